@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// Hexadecimal digits of the commit that are shown.
-const COMMIT_DIGITS: usize = 8;
+const SHORT_COMMIT_HASH_DIGITS: usize = 8;
 
 fn main() {
     println!("cargo::rerun-if-env-changed=POSTROAD_COMMIT");
@@ -17,7 +17,7 @@ fn main() {
         .filter(|commit| !commit.is_empty())
         .or_else(checked_out_commit);
     let commit = commit.as_deref().map_or("unknown commit", |commit| {
-        commit.get(..COMMIT_DIGITS).unwrap_or(commit)
+        commit.get(..SHORT_COMMIT_HASH_DIGITS).unwrap_or(commit)
     });
     let version = env!("CARGO_PKG_VERSION");
     println!("cargo::rustc-env=POSTROAD_VERSION={version} ({commit})");
@@ -25,18 +25,18 @@ fn main() {
 
 fn checked_out_commit() -> Option<String> {
     // Sources that were unpacked inside another repository must not report its commit.
-    git(&["ls-files", "--error-unmatch", "Cargo.toml"])?;
+    run_git(&["ls-files", "--error-unmatch", "Cargo.toml"])?;
     // Git appends to the reflog whenever HEAD moves. Cargo would always rebuild for a missing file.
     for name in ["HEAD", "logs/HEAD"] {
-        let path = git(&["rev-parse", "--git-path", name])?;
+        let path = run_git(&["rev-parse", "--git-path", name])?;
         if Path::new(&path).exists() {
             println!("cargo::rerun-if-changed={path}");
         }
     }
-    git(&["rev-parse", "HEAD"])
+    run_git(&["rev-parse", "HEAD"])
 }
 
-fn git(arguments: &[&str]) -> Option<String> {
+fn run_git(arguments: &[&str]) -> Option<String> {
     let output = Command::new("git").args(arguments).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     output.status.success().then(|| text.trim().to_owned())

@@ -12,46 +12,49 @@ use resource::{ClusterRef, Condition, EventSink, SubmissionAccount};
 use serde_json::json;
 
 use crate::config::resolve_cluster_ref;
-use crate::context::Context;
+use crate::context::ControllerContext;
+use crate::crds::KubeResourceKind;
 use crate::domain::missing_cluster_conditions;
 use crate::error::Error;
-use crate::kinds::Kind;
-use crate::ssa::{self, Controller};
+use crate::ssa::{self, ControllerId};
 use crate::{lookup, namespace_and_name};
 
 /// Requeue interval while the referenced RelayCluster is missing. Creating the RelayCluster does
 /// not trigger a reconcile of the resources that reference it.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const MISSING_CLUSTER_REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 /// Requeue interval when there is nothing to do.
-const IDLE_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Updates an account's status if its cluster does not exist.
 pub async fn reconcile(
     account: Arc<SubmissionAccount>,
-    context: Arc<Context>,
+    context: Arc<ControllerContext>,
 ) -> Result<Action, Error> {
     let before = account.status.clone().unwrap_or_default().conditions;
     report_missing_cluster(&*account, &account.spec.cluster_ref, &before, &context).await
 }
 
 /// Updates an EventSink's status if its cluster does not exist.
-pub async fn reconcile_sink(sink: Arc<EventSink>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile_event_sink(
+    sink: Arc<EventSink>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let before = sink.status.clone().unwrap_or_default().conditions;
     report_missing_cluster(&*sink, &sink.spec.cluster_ref, &before, &context).await
 }
 
-async fn report_missing_cluster<K: Kind<Scope = NamespaceResourceScope>>(
+async fn report_missing_cluster<K: KubeResourceKind<Scope = NamespaceResourceScope>>(
     object: &K,
     reference: &ClusterRef,
     before: &[Condition],
-    context: &Context,
+    context: &ControllerContext,
 ) -> Result<Action, Error> {
     let (cluster_namespace, cluster) = resolve_cluster_ref(reference, object.namespace());
-    if lookup::cluster(&context.client, &cluster_namespace, &cluster)
+    if lookup::get_relay_cluster(&context.client, &cluster_namespace, &cluster)
         .await?
         .is_some()
     {
-        return Ok(Action::requeue(IDLE_INTERVAL));
+        return Ok(Action::requeue(IDLE_REQUEUE_INTERVAL));
     }
     let generation = object.meta().generation;
     let updated = missing_cluster_conditions(before, generation, (&cluster_namespace, &cluster));
@@ -61,7 +64,7 @@ async fn report_missing_cluster<K: Kind<Scope = NamespaceResourceScope>>(
         let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
         // Use the config controller's field manager, because it writes the same fields once the
         // cluster exists.
-        ssa::apply_status(&api, Controller::Config, name, &status).await?;
+        ssa::apply_status(&api, ControllerId::Config, name, &status).await?;
     }
-    Ok(Action::requeue(RETRY_INTERVAL))
+    Ok(Action::requeue(MISSING_CLUSTER_REQUEUE_INTERVAL))
 }

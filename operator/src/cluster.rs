@@ -13,27 +13,31 @@ use resource::encode::{self, ResourceId};
 use resource::{DeliveryPool, EdgePool, QueuePool, RelayCluster, Retention};
 use serde_json::json;
 
-use crate::conditions::{Conditions, Reason};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason};
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::pool::maintenance::MaintenanceSchedule;
-use crate::pool::status::{PoolState, aggregate};
-use crate::pool::{image_of, list_in_cluster};
-use crate::queue_pool::{self, declared_hash, leftover};
-use crate::ssa::{self, Controller};
+use crate::pool::status::{PoolState, aggregate_pool_conditions};
+use crate::pool::{cluster_node_image, list_in_cluster};
+use crate::queue_pool::{self, declared_template_hash, orphans};
+use crate::ssa::{self, ControllerId};
 use crate::{hostname, internal_ca, names, namespace_and_name, pki};
 
 /// The RelayCluster conditions that this controller writes.
-const CONDITIONS: [&str; 3] = ["Ready", "CertificateAuthorityReady", "HostnameQualified"];
+const MANAGED_CONDITION_TYPES: [&str; 3] =
+    ["Ready", "CertificateAuthorityReady", "HostnameQualified"];
 /// Interval between certificate checks when nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Reconciles one RelayCluster.
-pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile(
+    cluster: Arc<RelayCluster>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let (namespace, name) = namespace_and_name(&*cluster)?;
     let before = cluster.status.clone().unwrap_or_default();
     let ca = reconcile_ca_and_sealing_key(&context, &cluster).await?;
-    let image = image_of(&cluster, &context.node_image);
+    let image = cluster_node_image(&cluster, &context.node_image);
     let edge: Vec<EdgePool> = list_in_cluster(&context, namespace, |pool: &EdgePool| {
         pool.spec.cluster_ref.name == name
     })
@@ -71,20 +75,20 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         })),
     ];
 
-    let mut conditions = Conditions::new(
+    let mut conditions = ConditionsBuilder::new(
         &before.conditions,
         cluster.metadata.generation,
         Timestamp::now(),
     );
-    let ends = ca.report(namespace, name, &mut conditions);
+    let ends = ca.set_condition_and_metrics(namespace, name, &mut conditions);
     let (good, reason, text) = hostname::hostname_condition(&cluster, &delivery);
     conditions.set("HostnameQualified", good, reason, text);
-    report_counts(&counts, &queue, &mut conditions);
+    set_ready_from_node_counts(&counts, &queue, &mut conditions);
     if let Some(pool) = queue.first().filter(|_| cluster.spec.paused) {
-        let pods = queue_pool::pods(&context, pool).await?;
-        report_unapplied(
+        let pods = queue_pool::list_queue_pods(&context, pool).await?;
+        set_not_ready_if_pods_outdated(
             &pods,
-            &declared_hash(pool, &cluster, &image),
+            &declared_template_hash(pool, &cluster, &image),
             &mut conditions,
         );
     }
@@ -92,16 +96,16 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     if !pools.is_empty() {
         pools.extend(delivery.iter().map(PoolState::from_pool));
         pools.extend(edge.iter().map(PoolState::from_pool));
-        aggregate(&cluster, &pools, &mut conditions);
+        aggregate_pool_conditions(&cluster, &pools, &mut conditions);
     }
     let schedule = MaintenanceSchedule::evaluate(&cluster, Timestamp::now());
-    schedule.report(&mut conditions);
-    report_invalid(&cluster, &mut conditions);
-    conditions.summarize();
+    schedule.set_conditions(&mut conditions);
+    set_not_ready_if_spec_invalid(&cluster, &mut conditions);
+    conditions.derive_summary_conditions();
     let show = |(ready, desired): (i32, i32)| format!("{ready}/{desired}");
     let mut status = json!({
         "observedGeneration": cluster.metadata.generation,
-        "conditions": conditions.finish(&CONDITIONS),
+        "conditions": conditions.finish(&MANAGED_CONDITION_TYPES),
         "image": image,
         "caNotAfter": ends.map(|ends| ends.to_string()),
         "edge": show(counts[0]), "queue": show(counts[1]), "delivery": show(counts[2]),
@@ -110,9 +114,16 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         status["nextMaintenanceWindow"] = json!(next.to_string());
     }
     let api: Api<RelayCluster> = Api::namespaced(context.client.clone(), namespace);
-    ssa::apply_status(&api, Controller::Cluster, name, &ca.with_rotation(status)).await?;
-    let waits = context.cache::<internal_ca::RotationWaits>();
-    let waited = waits.record(format!("{namespace}/{name}"), &ca, Instant::now());
+    ssa::apply_status(
+        &api,
+        ControllerId::Cluster,
+        name,
+        &ca.add_completed_rotation(status),
+    )
+    .await?;
+    let waits = context.cache::<internal_ca::RotationStallTracker>();
+    let waited =
+        waits.record_and_get_stall_time(format!("{namespace}/{name}"), &ca, Instant::now());
     let pause =
         schedule.cap_requeue_delay(ca.requeue_delay(RESYNC_INTERVAL, waited), Timestamp::now());
     Ok(Action::requeue(pause))
@@ -120,7 +131,11 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
 
 /// Sets the `Ready` condition from the ready and desired node counts of the edge, queue and
 /// delivery pools.
-fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut Conditions<'_>) {
+fn set_ready_from_node_counts(
+    counts: &[(i32, i32); 3],
+    queue: &[QueuePool],
+    conditions: &mut ConditionsBuilder<'_>,
+) {
     let text = format!(
         "edge {}/{}, queue {}/{}, delivery {}/{} ready",
         counts[0].0, counts[0].1, counts[1].0, counts[1].1, counts[2].0, counts[2].1
@@ -141,13 +156,13 @@ fn report_counts(counts: &[(i32, i32); 3], queue: &[QueuePool], conditions: &mut
 
 /// Sets `Ready` to `False` if the spec is invalid. Nodes keep their previous config then, so their
 /// readiness does not show the problem.
-fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
+fn set_not_ready_if_spec_invalid(cluster: &RelayCluster, conditions: &mut ConditionsBuilder<'_>) {
     let resource_id = ResourceId {
         namespace: "",
         name: "",
         generation: 0,
     };
-    if let Err(faults) = encode::relay_cluster(resource_id, &cluster.spec) {
+    if let Err(faults) = encode::encode_relay_cluster(resource_id, &cluster.spec) {
         let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
         let text = format!("no configuration reaches the nodes: {}", faults.join("; "));
         conditions.set("Ready", false, Reason::Invalid, text);
@@ -156,10 +171,14 @@ fn report_invalid(cluster: &RelayCluster, conditions: &mut Conditions<'_>) {
 
 /// Sets `Ready` to `False` if a paused cluster's pods do not have the desired template hash.
 /// Pausing also bumps the generation, so only the pods can show a pending change.
-fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
+fn set_not_ready_if_pods_outdated(
+    pods: &[Pod],
+    hash: &str,
+    conditions: &mut ConditionsBuilder<'_>,
+) {
     let mut hashes = pods
         .iter()
-        .filter_map(|pod| pod.annotations().get(names::TEMPLATE_HASH));
+        .filter_map(|pod| pod.annotations().get(names::TEMPLATE_HASH_ANNOTATION));
     if hashes.any(|running| running != hash) {
         let text =
             "the pods do not have the declared image or template; set paused: false to apply it";
@@ -171,14 +190,14 @@ fn report_unapplied(pods: &[Pod], hash: &str, conditions: &mut Conditions<'_>) {
 /// sealing key, and changes to `deletionPolicy` wait. Its bundle is still published, because its
 /// pools' certificates keep being renewed and nodes must trust them.
 async fn reconcile_ca_and_sealing_key(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
 ) -> Result<internal_ca::CaStatus, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
-    let outlives = leftover::must_drain_queue(context, namespace, name).await?;
+    let outlives = orphans::must_drain_queue(context, namespace, name).await?;
     let declared = outlives
-        .then(|| leftover::serialize_cluster(cluster))
+        .then(|| orphans::serialize_cluster(cluster))
         .transpose()?;
     let mut owner = cluster.clone();
     if outlives {
@@ -212,12 +231,12 @@ mod tests {
         let pool = QueuePool::new("main", Default::default());
         let hash = |spec: serde_json::Value| {
             let cluster = RelayCluster::new("postroad", serde_json::from_value(spec).unwrap());
-            declared_hash(&pool, &cluster, &image_of(&cluster, "a"))
+            declared_template_hash(&pool, &cluster, &cluster_node_image(&cluster, "a"))
         };
         let mut pods = [Pod::default()];
         pods[0]
             .annotations_mut()
-            .insert(names::TEMPLATE_HASH.into(), hash(json!({})));
+            .insert(names::TEMPLATE_HASH_ANNOTATION.into(), hash(json!({})));
         for (spec, pending) in [
             (json!({"paused": true}), false),
             (json!({"paused": true, "image": "b"}), true),
@@ -226,8 +245,8 @@ mod tests {
                 true,
             ),
         ] {
-            let mut conditions = Conditions::new(&[], Some(2), Timestamp::UNIX_EPOCH);
-            report_unapplied(&pods, &hash(spec), &mut conditions);
+            let mut conditions = ConditionsBuilder::new(&[], Some(2), Timestamp::UNIX_EPOCH);
+            set_not_ready_if_pods_outdated(&pods, &hash(spec), &mut conditions);
             assert_eq!(conditions.is_false("Ready"), pending);
         }
     }
@@ -240,24 +259,24 @@ mod tests {
     #[test]
     fn operator_upgrade_keeps_image_unless_spec_sets_one() {
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
-        assert_eq!(image_of(&cluster, "new"), "new");
+        assert_eq!(cluster_node_image(&cluster, "new"), "new");
         cluster.status = Some(RelayClusterStatus {
             image: Some("old".into()),
             ..RelayClusterStatus::default()
         });
-        assert_eq!(image_of(&cluster, "new"), "old");
+        assert_eq!(cluster_node_image(&cluster, "new"), "old");
         cluster.spec.image = Some("declared".into());
-        assert_eq!(image_of(&cluster, "new"), "declared");
+        assert_eq!(cluster_node_image(&cluster, "new"), "declared");
     }
 
     #[test]
     fn a_cluster_whose_configuration_is_refused_is_not_ready() {
         for (resolver, refused) in [("192.0.2.1", false), ("not an address", true)] {
             let spec = serde_json::from_value(json!({"dns": {"resolvers": [resolver]}})).unwrap();
-            let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+            let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
             conditions.set("Ready", true, Reason::AsDeclared, "all pods are ready");
-            report_invalid(&RelayCluster::new("postroad", spec), &mut conditions);
-            conditions.summarize();
+            set_not_ready_if_spec_invalid(&RelayCluster::new("postroad", spec), &mut conditions);
+            conditions.derive_summary_conditions();
             assert_eq!(conditions.is_true("Stalled"), refused);
         }
     }

@@ -34,25 +34,29 @@ const PROGRESSING_REASONS: [Reason; 3] =
 
 impl Reason {
     /// Returns the reason as written in the status.
-    pub fn text(self) -> String {
+    pub fn status_string(self) -> String {
         REASONS[self as usize].0.to_owned()
     }
 }
 
 /// Builder for an object's new conditions. A condition whose status is unchanged keeps its
 /// transition time, so an unchanged status compares equal.
-pub struct Conditions<'a> {
+pub struct ConditionsBuilder<'a> {
     before: &'a [Condition],
     generation: Option<i64>,
     now: Timestamp,
     after: Vec<Condition>,
 }
 
-impl<'a> Conditions<'a> {
+impl<'a> ConditionsBuilder<'a> {
     /// Creates a builder for the spec of `generation`. `before` holds the object's current
     /// conditions.
-    pub fn new(before: &'a [Condition], generation: Option<i64>, now: Timestamp) -> Conditions<'a> {
-        Conditions {
+    pub fn new(
+        before: &'a [Condition],
+        generation: Option<i64>,
+        now: Timestamp,
+    ) -> ConditionsBuilder<'a> {
+        ConditionsBuilder {
             before,
             generation,
             now,
@@ -73,20 +77,26 @@ impl<'a> Conditions<'a> {
         } else {
             ConditionStatus::False
         };
-        self.put(type_, status, reason.text(), message.into());
+        self.upsert_condition(type_, status, reason.status_string(), message.into());
     }
 
     /// Sets a condition to `Unknown`.
     pub fn set_unknown(&mut self, type_: &str, reason: Reason, message: impl Into<String>) {
-        self.put(
+        self.upsert_condition(
             type_,
             ConditionStatus::Unknown,
-            reason.text(),
+            reason.status_string(),
             message.into(),
         );
     }
 
-    fn put(&mut self, type_: &str, status: ConditionStatus, reason: String, message: String) {
+    fn upsert_condition(
+        &mut self,
+        type_: &str,
+        status: ConditionStatus,
+        reason: String,
+        message: String,
+    ) {
         debug_assert!(
             TYPES.iter().any(|(known, _)| *known == type_),
             "{type_} has no text in conditions/table.rs"
@@ -104,7 +114,7 @@ impl<'a> Conditions<'a> {
             observed_generation: self.generation,
             last_transition_time: since,
             reason,
-            message: sanitize(&message, MESSAGE_BYTES_MAX),
+            message: sanitize_message(&message, MESSAGE_BYTES_MAX),
         });
     }
 
@@ -112,7 +122,7 @@ impl<'a> Conditions<'a> {
     pub fn append_message(&mut self, type_: &str, text: &str) {
         if let Some(stated) = find(&self.after, type_).cloned() {
             let message = format!("{}; {text}", stated.message);
-            self.put(type_, stated.status, stated.reason, message);
+            self.upsert_condition(type_, stated.status, stated.reason, message);
         }
     }
 
@@ -159,7 +169,7 @@ impl<'a> Conditions<'a> {
     /// Derives `Reconciling` and `Stalled` from `Ready`, and also `Progressing` and `Degraded`
     /// unless the caller has set them. Call it after `Ready` is final. Helm 4 and Flux wait on
     /// `Reconciling` and `Stalled` through the kstatus library.
-    pub fn summarize(&mut self) {
+    pub fn derive_summary_conditions(&mut self) {
         // Only a paused pool leaves `Ready` unset. The previous value is still valid for the same
         // generation.
         let previous =
@@ -167,9 +177,13 @@ impl<'a> Conditions<'a> {
         let Some(ready) = find(&self.after, "Ready").or(previous).cloned() else {
             let text = "the RelayCluster is paused, so this spec is not applied";
             self.set("Ready", false, Reason::Paused, text);
-            return self.summarize();
+            return self.derive_summary_conditions();
         };
-        let is = |reasons: &[Reason]| reasons.iter().any(|one| one.text() == ready.reason);
+        let is = |reasons: &[Reason]| {
+            reasons
+                .iter()
+                .any(|one| one.status_string() == ready.reason)
+        };
         let stalled = is(&STALLED_REASONS);
         let failed = stalled || is(&[Reason::Rejected]);
         for (type_, holds, overrides) in [
@@ -180,29 +194,37 @@ impl<'a> Conditions<'a> {
         ] {
             if overrides || find(&self.after, type_).is_none() {
                 let status = if holds { True } else { False };
-                self.put(type_, status, ready.reason.clone(), ready.message.clone());
+                self.upsert_condition(type_, status, ready.reason.clone(), ready.message.clone());
             }
         }
     }
 
-    /// Sets a condition with the reason and message of a pool's condition.
-    pub fn inherit(&mut self, type_: &str, holds: bool, pool: &str, from: &resource::Condition) {
+    /// Sets the condition `type_` to the status `holds`, copying the reason and message of `from`,
+    /// a condition of the node pool `pool`. The message is prefixed with the pool's name.
+    pub fn inherit_from_pool(
+        &mut self,
+        type_: &str,
+        holds: bool,
+        pool: &str,
+        from: &resource::Condition,
+    ) {
         let status = if holds { True } else { False };
         let message = format!("{pool}: {}", from.message);
-        self.put(type_, status, from.reason.clone(), message);
+        self.upsert_condition(type_, status, from.reason.clone(), message);
     }
 }
 
-/// Prepares the message of a condition or an event: redacts private keys, then calls [`escape`].
-/// Messages quote untrusted text from tenants, name servers and containers.
-pub fn sanitize(text: &str, bytes_max: usize) -> String {
+/// Prepares the message of a condition or an event: redacts private keys, then calls
+/// [`escape_and_truncate`]. Messages quote untrusted text from tenants, name servers and
+/// containers.
+pub fn sanitize_message(text: &str, bytes_max: usize) -> String {
     // A user may have pasted a private key into a name field.
-    escape(&keys::redact_keys(text), bytes_max)
+    escape_and_truncate(&keys::redact_keys(text), bytes_max)
 }
 
 /// Escapes non-printable characters and truncates the result to `bytes_max`. Public keys in DNS
 /// records stay readable.
-pub fn escape(text: &str, bytes_max: usize) -> String {
+pub fn escape_and_truncate(text: &str, bytes_max: usize) -> String {
     let mut safe = String::new();
     for c in text.chars() {
         if c.is_ascii_graphic() {
@@ -220,7 +242,7 @@ pub fn escape(text: &str, bytes_max: usize) -> String {
 
 /// Returns whether the condition's message equals `text` after sanitizing.
 pub fn has_message(condition: &Condition, text: &str) -> bool {
-    condition.message == sanitize(text, MESSAGE_BYTES_MAX)
+    condition.message == sanitize_message(text, MESSAGE_BYTES_MAX)
 }
 
 /// Formats a timestamp for the API, in whole seconds.
@@ -242,26 +264,26 @@ pub fn is_true(conditions: &[Condition], type_: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn at(second: i64) -> Timestamp {
+    fn timestamp_from_seconds(second: i64) -> Timestamp {
         Timestamp::from_second(second).expect("in range")
     }
 
     #[test]
     fn a_condition_keeps_its_time_until_its_status_changes() {
-        let mut first = Conditions::new(&[], Some(1), at(10));
+        let mut first = ConditionsBuilder::new(&[], Some(1), timestamp_from_seconds(10));
         first.set("Ready", false, Reason::PodsNotReady, "0 of 2");
         let first = first.finish(&["Ready", "Accepted"]);
         assert_eq!(first.len(), 2);
         assert_eq!(first[0].status, ConditionStatus::Unknown);
 
-        let mut second = Conditions::new(&first, Some(2), at(20));
+        let mut second = ConditionsBuilder::new(&first, Some(2), timestamp_from_seconds(20));
         second.set("Ready", false, Reason::PodsNotReady, "1 of 2");
         let second = second.finish(&["Ready", "Accepted"]);
         assert_eq!(second[1].last_transition_time, "1970-01-01T00:00:10Z");
         assert_eq!(second[1].message, "1 of 2");
         assert_eq!(second[1].observed_generation, Some(2));
 
-        let mut third = Conditions::new(&second, Some(2), at(30));
+        let mut third = ConditionsBuilder::new(&second, Some(2), timestamp_from_seconds(30));
         third.set("Ready", true, Reason::AsDeclared, "2 of 2");
         assert!(third.is_true("Ready"));
         let third = third.finish(&[]);
@@ -271,7 +293,7 @@ mod tests {
     #[test]
     fn a_message_is_escaped_and_fits_into_a_status() {
         let stored = |text: &str| {
-            let mut conditions = Conditions::new(&[], Some(1), at(0));
+            let mut conditions = ConditionsBuilder::new(&[], Some(1), timestamp_from_seconds(0));
             conditions.set("Ready", false, Reason::Invalid, text);
             let condition = conditions.finish(&[]).remove(0);
             assert!(has_message(&condition, text));
@@ -286,9 +308,9 @@ mod tests {
 
     #[test]
     fn long_text_is_truncated_at_a_char_boundary() {
-        assert_eq!(sanitize("12345678", 8), "12345678");
-        assert_eq!(sanitize("123456789", 8), "12345…");
-        assert_eq!(sanitize("12\u{1F4EE}\u{1F4EE}", 8), "12…");
+        assert_eq!(sanitize_message("12345678", 8), "12345678");
+        assert_eq!(sanitize_message("123456789", 8), "12345…");
+        assert_eq!(sanitize_message("12\u{1F4EE}\u{1F4EE}", 8), "12…");
     }
 
     #[test]
@@ -301,9 +323,9 @@ mod tests {
             (Reason::Rejected, "Reconciling Degraded"),
             (Reason::Invalid, "Stalled Degraded"),
         ] {
-            let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+            let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
             conditions.set("Ready", reason == Reason::AsDeclared, reason, "why");
-            conditions.summarize();
+            conditions.derive_summary_conditions();
             let mut holding = vec!["Stalled", "Reconciling", "Progressing", "Degraded"];
             holding.retain(|type_| conditions.is_true(type_));
             assert_eq!(holding.join(" "), expected, "{reason:?}");
@@ -312,12 +334,12 @@ mod tests {
 
     #[test]
     fn a_paused_pool_stays_ready_until_its_spec_changes() {
-        let mut first = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        let mut first = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         first.set("Ready", true, Reason::AsDeclared, "why");
         let first = first.finish(&[]);
         for (generation, waits) in [(1, false), (2, true)] {
-            let mut next = Conditions::new(&first, Some(generation), Timestamp::UNIX_EPOCH);
-            next.summarize();
+            let mut next = ConditionsBuilder::new(&first, Some(generation), Timestamp::UNIX_EPOCH);
+            next.derive_summary_conditions();
             assert_eq!(next.is_true("Reconciling"), waits);
             assert_eq!(next.is_false("Ready"), waits);
         }

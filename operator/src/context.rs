@@ -19,8 +19,8 @@ use rpc::pki::{self, CertificateAndKey};
 use rpc::tls::NodeTls;
 use tokio::time::Instant;
 
-use crate::conditions::sanitize;
-use crate::error::{Backoff, Error};
+use crate::conditions::sanitize_message;
+use crate::error::{Error, ReconcileBackoff};
 use crate::index::ResourceIndex;
 use crate::names;
 
@@ -32,7 +32,7 @@ const NOTE_BYTES_MAX: usize = 1024;
 const RESOLVER_LISTS_MAX: usize = 256;
 
 /// State shared by all controllers.
-pub struct Context {
+pub struct ControllerContext {
     /// The Kubernetes API client.
     pub client: Client,
     /// The default node image, for clusters that specify none.
@@ -42,7 +42,7 @@ pub struct Context {
     /// Whether test annotations may speed up the clock. See [`crate::settings::Run::test_clock`].
     pub test_clock: bool,
     /// Backoff state for failed reconciles.
-    pub backoff: Backoff,
+    pub backoff: ReconcileBackoff,
     /// Publishes Kubernetes events.
     recorder: Recorder,
     /// Directory of the operator's client certificates, with one subdirectory per cluster.
@@ -50,17 +50,17 @@ pub struct Context {
     queues: Mutex<HashMap<String, CachedQueueClient>>,
     /// In-memory caches of the watched resources, such as RelayDomains and DkimKeys.
     pub index: ResourceIndex,
-    caches: Caches,
+    caches: CacheTypeMap,
     /// DNS clients, keyed by a cluster's resolver list.
-    authorities: Mutex<HashMap<Vec<String>, Arc<AuthoritativeResolver>>>,
+    dns_resolver_cache: Mutex<HashMap<Vec<String>, Arc<AuthoritativeResolver>>>,
 }
 
 /// A type map for the controllers' caches, with at most one value per type. There are only a few,
 /// so a list is enough.
 #[derive(Default)]
-struct Caches(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
+struct CacheTypeMap(Mutex<Vec<Arc<dyn Any + Send + Sync>>>);
 
-impl Caches {
+impl CacheTypeMap {
     fn get_or_default<T: Any + Default + Send + Sync>(&self) -> Arc<T> {
         let mut all = self.0.lock();
         if let Some(found) = all.iter().find_map(|one| one.clone().downcast::<T>().ok()) {
@@ -80,7 +80,7 @@ struct CachedQueueClient {
     created: Instant,
 }
 
-impl Context {
+impl ControllerContext {
     /// Creates the context. `state` is an empty directory for the operator's client certificates
     /// and keys.
     pub fn new(
@@ -91,19 +91,19 @@ impl Context {
         recorder: Recorder,
         state: PathBuf,
         index: ResourceIndex,
-    ) -> Context {
-        Context {
+    ) -> ControllerContext {
+        ControllerContext {
             client,
             node_image,
             node_architectures,
             test_clock,
-            backoff: Backoff::default(),
+            backoff: ReconcileBackoff::default(),
             recorder,
             state_dir: state,
             queues: Mutex::new(HashMap::new()),
             index,
-            caches: Caches::default(),
-            authorities: Mutex::new(HashMap::new()),
+            caches: CacheTypeMap::default(),
+            dns_resolver_cache: Mutex::new(HashMap::new()),
         }
     }
 
@@ -115,23 +115,26 @@ impl Context {
 
     /// Returns the DNS client for a cluster's resolvers, or for the system resolvers if the list is
     /// empty.
-    pub fn authorities(&self, resolvers: &[String]) -> Result<Arc<AuthoritativeResolver>, Error> {
-        let mut known = self.authorities.lock();
+    pub fn authoritative_resolver(
+        &self,
+        resolvers: &[String],
+    ) -> Result<Arc<AuthoritativeResolver>, Error> {
+        let mut known = self.dns_resolver_cache.lock();
         if let Some(known) = known.get(resolvers) {
             return Ok(known.clone());
         }
         let parsed: Result<Vec<SocketAddr>, _> = resolvers
             .iter()
-            .map(|text| resource::parse_resolver(text))
+            .map(|text| resource::parse_resolver_address(text))
             .collect();
         let parsed = parsed.map_err(|error| Error::Refused(error.to_string()))?;
         let made = if parsed.is_empty() {
-            Ok(AuthoritativeResolver::system())
+            Ok(AuthoritativeResolver::from_system_config())
         } else {
             AuthoritativeResolver::with_name_servers(&parsed)
         };
         let made = made.map_err(|error| Error::Dns(error.to_string()))?;
-        let made = Arc::new(made.restricted_to(may_be_name_server));
+        let made = Arc::new(made.with_address_filter(may_be_name_server));
         if known.len() >= RESOLVER_LISTS_MAX {
             known.clear();
         }
@@ -168,7 +171,7 @@ impl Context {
             .mode(0o700)
             .create(&dir)
             .map_err(problem)?;
-        let own = pki::make_leaf(
+        let own = pki::generate_leaf_certificate(
             ca,
             Role::Operator,
             "operator",
@@ -176,9 +179,9 @@ impl Context {
             CLIENT_CERT_LIFETIME,
         )?;
         for (file, text) in [
-            (pki::CA_CERTIFICATE, &ca.certificate),
-            (pki::NODE_CERTIFICATE, &own.certificate),
-            (pki::NODE_KEY, &own.key),
+            (pki::CA_CERTIFICATE_FILE, &ca.certificate),
+            (pki::NODE_CERTIFICATE_FILE, &own.certificate),
+            (pki::NODE_KEY_FILE, &own.key),
         ] {
             std::fs::write(dir.join(file), text).map_err(problem)?;
         }
@@ -199,26 +202,28 @@ impl Context {
     }
 
     /// Publishes a Normal event on the object.
-    pub async fn publish_info<K: Resource<DynamicType = ()>>(
+    pub async fn publish_normal_event<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
         note: String,
     ) {
-        self.event(object, EventType::Normal, reason, note).await;
+        self.publish_event(object, EventType::Normal, reason, note)
+            .await;
     }
 
     /// Publishes a Warning event on the object.
-    pub async fn publish_warning<K: Resource<DynamicType = ()>>(
+    pub async fn publish_warning_event<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         reason: &str,
         note: String,
     ) {
-        self.event(object, EventType::Warning, reason, note).await;
+        self.publish_event(object, EventType::Warning, reason, note)
+            .await;
     }
 
-    async fn event<K: Resource<DynamicType = ()>>(
+    async fn publish_event<K: Resource<DynamicType = ()>>(
         &self,
         object: &K,
         type_: EventType,
@@ -228,7 +233,7 @@ impl Context {
         let event = Event {
             type_,
             reason: reason.into(),
-            note: Some(sanitize(&note, NOTE_BYTES_MAX)),
+            note: Some(sanitize_message(&note, NOTE_BYTES_MAX)),
             action: reason.into(),
             secondary: None,
         };
@@ -239,7 +244,8 @@ impl Context {
     }
 }
 
-/// Whether a tenant's zone may direct the operator's queries to this address.
+/// Returns whether the operator may send DNS queries to this address when a tenant's zone names it
+/// as a name server.
 fn may_be_name_server(address: IpAddr) -> bool {
     address_scope(address) != AddressScope::Never
 }
@@ -250,7 +256,7 @@ mod tests {
 
     #[test]
     fn each_type_has_one_cache() {
-        let caches = Caches::default();
+        let caches = CacheTypeMap::default();
         let (number, text) = (
             caches.get_or_default::<u32>(),
             caches.get_or_default::<String>(),

@@ -21,51 +21,57 @@ use resource::{
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::index;
-use crate::names::Component;
+use crate::names::PoolRole;
 use crate::watch_mapping::{
-    self, ClusterKey, relevant_to_domains, same_cluster_mapper, same_cluster_mapper_by,
+    self, ClusterNamespaceAndName, relevant_to_domains, same_cluster_mapper, same_cluster_mapper_by,
 };
-use crate::{account, cluster, config, domain, kinds, names, node_pool, pki, queue_pool, ssa};
+use crate::{account, cluster, config, crds, domain, names, node_pool, pki, queue_pool, ssa};
 
 /// Maximum concurrent reconciles per kind.
-const CONCURRENCY: u16 = 8;
+const CONCURRENT_RECONCILES_MAX: u16 = 8;
 /// Maximum concurrent domain reconciles. It is higher because they mostly wait for name servers.
-const DOMAIN_CONCURRENCY: u16 = 64;
-/// Changes within this time trigger a single reconcile.
-const DEBOUNCE: Duration = Duration::from_millis(50);
-const _: () = assert!(DEBOUNCE.as_millis() < index::WAKE_INTERVAL.as_millis());
-const _: () = assert!(domain::NAMESPACE_CONCURRENCY < DOMAIN_CONCURRENCY as usize);
+const CONCURRENT_DOMAIN_RECONCILES_MAX: u16 = 64;
+/// Debounce period: changes to an object within this time trigger a single reconcile.
+const RECONCILE_DEBOUNCE: Duration = Duration::from_millis(50);
+const _: () =
+    assert!(RECONCILE_DEBOUNCE.as_millis() < index::MIN_RECONCILE_TRIGGER_INTERVAL.as_millis());
+const _: () =
+    assert!(domain::RECONCILES_PER_NAMESPACE_MAX < CONCURRENT_DOMAIN_RECONCILES_MAX as usize);
 /// Watches are reopened after this many seconds, because load balancers drop connections that are
 /// idle for four minutes.
-const WATCH_SECONDS: u32 = 200;
+const WATCH_TIMEOUT_SECONDS: u32 = 200;
 
 /// Runs all controllers until `stop` is cancelled, then lets running reconciles finish.
 pub async fn run(
     client: Client,
-    context: impl FnOnce(index::ResourceIndex) -> Context,
+    context: impl FnOnce(index::ResourceIndex) -> ControllerContext,
     namespace: Option<String>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let watches = Watches { client, namespace };
-    kinds::require_crds(&watches.api()).await?;
+    let watches = WatchFactory { client, namespace };
+    crds::require_crds(&watches.api()).await?;
     let kinds = index::WatchedApis {
         domains: watches.api(),
         keys: watches.api(),
-        accounts: kinds::if_installed(watches.api()).await,
-        sinks: kinds::if_installed(watches.api()).await,
+        accounts: crds::api_if_crd_installed(watches.api()).await,
+        sinks: crds::api_if_crd_installed(watches.api()).await,
         pools: watches.api(),
     };
     // Watch metadata only. A Secret's contents are fetched only if a resource references it.
-    let secrets = watcher::watcher(watches.api(), watches.all()).default_backoff();
-    let (index, declared) = index::start_watches(kinds, secrets, watches.all());
+    let secrets = watcher::watcher(watches.api(), watches.watch_all_config()).default_backoff();
+    let (index, declared) = index::start_watches(kinds, secrets, watches.watch_all_config());
     let context = Arc::new(context(index));
 
-    let of_type = |type_: &str| watches.managed().fields(&format!("type={type_}"));
+    let of_type = |type_: &str| {
+        watches
+            .watch_managed_config()
+            .fields(&format!("type={type_}"))
+    };
     let its_cluster = |secret: Secret| {
-        let cluster = secret.labels().get(names::CLUSTER)?.clone();
+        let cluster = secret.labels().get(names::CLUSTER_LABEL)?.clone();
         cluster_object_ref(&cluster, secret.namespace())
     };
     let clusters = watches
@@ -74,38 +80,42 @@ pub async fn run(
         // need it after the cluster is deleted.
         .watches(
             watches.api::<ConfigMap>(),
-            watches.managed(),
+            watches.watch_managed_config(),
             |file: ConfigMap| {
                 let labels = file.labels();
-                let cluster = labels.get(names::CLUSTER)?;
-                let of_cluster = !labels.contains_key(names::POOL);
+                let cluster = labels.get(names::CLUSTER_LABEL)?;
+                let of_cluster = !labels.contains_key(names::POOL_LABEL);
                 cluster_object_ref(cluster, file.namespace()).filter(|_| of_cluster)
             },
         )
-        // A CA or sealing key that outlives its cluster has no owner. Watch them so that a deleted
-        // one is recreated immediately.
-        .watches(watches.api::<Secret>(), of_type(pki::CA_TYPE), its_cluster)
+        // The Secrets of a CA or sealing (encryption) key have no owner if they must outlive their
+        // cluster. Watch them by type, so that a deleted one is recreated immediately.
         .watches(
             watches.api::<Secret>(),
-            of_type(pki::SEAL_TYPE),
+            of_type(pki::CA_SECRET_TYPE),
+            its_cluster,
+        )
+        .watches(
+            watches.api::<Secret>(),
+            of_type(pki::SEALING_KEY_SECRET_TYPE),
             its_cluster,
         )
         .watches(
             watches.api::<EdgePool>(),
-            watches.all(),
+            watches.watch_all_config(),
             |pool: EdgePool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         )
         .watches(
             watches.api::<QueuePool>(),
-            watches.all(),
+            watches.watch_all_config(),
             |pool: QueuePool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         )
         .watches(
             watches.api::<DeliveryPool>(),
-            watches.all(),
+            watches.watch_all_config(),
             |pool: DeliveryPool| cluster_object_ref(&pool.spec.cluster_ref.name, pool.namespace()),
         );
-    let controller_id = ssa::Controller::Cluster;
+    let controller_id = ssa::ControllerId::Cluster;
     let clusters = run_controller(
         controller_id,
         clusters,
@@ -116,11 +126,15 @@ pub async fn run(
     let configs = watches
         .controller::<RelayCluster>()
         .reconcile_all_on(declared)
-        .watches(watches.api::<Pod>(), watches.managed(), |pod: Pod| {
-            let cluster = pod.labels().get(names::CLUSTER)?.clone();
-            cluster_object_ref(&cluster, pod.namespace())
-        });
-    let controller_id = ssa::Controller::Config;
+        .watches(
+            watches.api::<Pod>(),
+            watches.watch_managed_config(),
+            |pod: Pod| {
+                let cluster = pod.labels().get(names::CLUSTER_LABEL)?.clone();
+                cluster_object_ref(&cluster, pod.namespace())
+            },
+        );
+    let controller_id = ssa::ControllerId::Config;
     let configs = run_controller(
         controller_id,
         configs,
@@ -130,21 +144,23 @@ pub async fn run(
     );
     // Use higher concurrency, so that a dead name server does not block other domains.
     let keys = Config::default()
-        .concurrency(DOMAIN_CONCURRENCY)
-        .debounce(DEBOUNCE);
+        .concurrency(CONCURRENT_DOMAIN_RECONCILES_MAX)
+        .debounce(RECONCILE_DEBOUNCE);
     let keys = watches.controller::<RelayDomain>().with_config(keys);
     let on_cluster_change = same_cluster_mapper_by(
         keys.store(),
-        config::cluster_of,
+        config::cluster_namespace_and_name,
         cluster_key,
         relevant_to_domains,
     );
-    let keys = keys.owns(watches.api::<DkimKey>(), watches.all()).watches(
-        watches.api::<RelayCluster>(),
-        watches.all(),
-        on_cluster_change,
-    );
-    let controller_id = ssa::Controller::Domain;
+    let keys = keys
+        .owns(watches.api::<DkimKey>(), watches.watch_all_config())
+        .watches(
+            watches.api::<RelayCluster>(),
+            watches.watch_all_config(),
+            on_cluster_change,
+        );
+    let controller_id = ssa::ControllerId::Domain;
     let keys = run_controller(controller_id, keys, &context, &stop, |object, context| {
         Box::pin(domain::reconcile(object, context))
     });
@@ -153,7 +169,8 @@ pub async fn run(
     let edges = run_edge_controller(&watches, &context, &stop);
     let deliveries = run_delivery_controller(&watches, &context, &stop);
     let queues = run_queue_controller(&watches, &context, &stop);
-    let left = queue_pool::leftover::run(watches.api(), context.clone(), stop.clone());
+    let left =
+        queue_pool::orphans::run_orphan_cleanup(watches.api(), context.clone(), stop.clone());
     tokio::join!(
         clusters, configs, accounts, sinks, edges, deliveries, queues, keys, left
     );
@@ -163,15 +180,15 @@ pub async fn run(
 /// Runs the controller that reports accounts whose cluster is missing. Acceptance is decided in
 /// `config`.
 async fn run_account_controller(
-    watches: &Watches,
-    context: &Arc<Context>,
+    watches: &WatchFactory,
+    context: &Arc<ControllerContext>,
     stop: &CancellationToken,
 ) {
     if !context.index.has_accounts {
-        return kinds::restart_when_installed(&watches.api::<SubmissionAccount>(), stop).await;
+        return crds::restart_when_installed(&watches.api::<SubmissionAccount>(), stop).await;
     }
     let accounts = watches.controller::<SubmissionAccount>();
-    let controller_id = ssa::Controller::Account;
+    let controller_id = ssa::ControllerId::Account;
     run_controller(controller_id, accounts, context, stop, |object, context| {
         Box::pin(account::reconcile(object, context))
     })
@@ -179,43 +196,56 @@ async fn run_account_controller(
 }
 
 /// Runs the controller that reports EventSinks whose cluster is missing.
-async fn run_sink_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_sink_controller(
+    watches: &WatchFactory,
+    context: &Arc<ControllerContext>,
+    stop: &CancellationToken,
+) {
     if !context.index.has_sinks {
-        return kinds::restart_when_installed(&watches.api::<EventSink>(), stop).await;
+        return crds::restart_when_installed(&watches.api::<EventSink>(), stop).await;
     }
     let sinks = watches.controller::<EventSink>();
-    let controller_id = ssa::Controller::Account;
+    let controller_id = ssa::ControllerId::Account;
     run_controller(controller_id, sinks, context, stop, |object, context| {
-        Box::pin(account::reconcile_sink(object, context))
+        Box::pin(account::reconcile_event_sink(object, context))
     })
     .await;
 }
 
-async fn run_edge_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_edge_controller(
+    watches: &WatchFactory,
+    context: &Arc<ControllerContext>,
+    stop: &CancellationToken,
+) {
     let edges = watches.controller::<EdgePool>();
     let on_cluster_change = same_cluster_mapper(edges.store(), edge_cluster_key, cluster_key);
-    // Edges switch to another queue when theirs is being removed.
+    // Reconcile when a QueuePool changes, because edge nodes must switch to another queue when
+    // theirs is being removed.
     let moved = same_cluster_mapper(edges.store(), edge_cluster_key, queue_cluster_key);
     let edges = edges
-        .owns(watches.api::<Deployment>(), watches.managed())
-        .owns(watches.api::<Service>(), watches.managed())
-        .owns(watches.api::<Secret>(), watches.managed())
+        .owns(watches.api::<Deployment>(), watches.watch_managed_config())
+        .owns(watches.api::<Service>(), watches.watch_managed_config())
+        .owns(watches.api::<Secret>(), watches.watch_managed_config())
         .watches(
             watches.api::<RelayCluster>(),
-            watches.all(),
+            watches.watch_all_config(),
             on_cluster_change,
         )
-        .watches(watches.api::<QueuePool>(), watches.all(), moved);
-    let controller_id = ssa::Controller::EdgePool;
+        .watches(
+            watches.api::<QueuePool>(),
+            watches.watch_all_config(),
+            moved,
+        );
+    let controller_id = ssa::ControllerId::EdgePool;
     run_controller(controller_id, edges, context, stop, |object, context| {
-        Box::pin(node_pool::reconcile_edge(object, context))
+        Box::pin(node_pool::reconcile_edge_pool(object, context))
     })
     .await;
 }
 
 async fn run_delivery_controller(
-    watches: &Watches,
-    context: &Arc<Context>,
+    watches: &WatchFactory,
+    context: &Arc<ControllerContext>,
     stop: &CancellationToken,
 ) {
     let home = |pool: &DeliveryPool| watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref);
@@ -232,50 +262,62 @@ async fn run_delivery_controller(
     let deliveries = deliveries
         .watches(
             watches.api::<Deployment>(),
-            watches.managed(),
+            watches.watch_managed_config(),
             delivery_pool_of,
         )
-        .watches(watches.api::<Secret>(), watches.managed(), delivery_pool_of)
+        .watches(
+            watches.api::<Secret>(),
+            watches.watch_managed_config(),
+            delivery_pool_of,
+        )
         .watches(
             watches.api::<RelayCluster>(),
-            watches.all(),
+            watches.watch_all_config(),
             on_cluster_change,
         )
-        .watches(watches.api::<EdgePool>(), watches.all(), named)
-        .watches(watches.api::<QueuePool>(), watches.all(), needed);
-    let controller_id = ssa::Controller::DeliveryPool;
+        .watches(watches.api::<EdgePool>(), watches.watch_all_config(), named)
+        .watches(
+            watches.api::<QueuePool>(),
+            watches.watch_all_config(),
+            needed,
+        );
+    let controller_id = ssa::ControllerId::DeliveryPool;
     run_controller(
         controller_id,
         deliveries,
         context,
         stop,
-        |object, context| Box::pin(node_pool::reconcile_delivery(object, context)),
+        |object, context| Box::pin(node_pool::reconcile_delivery_pool(object, context)),
     )
     .await;
 }
 
-async fn run_queue_controller(watches: &Watches, context: &Arc<Context>, stop: &CancellationToken) {
+async fn run_queue_controller(
+    watches: &WatchFactory,
+    context: &Arc<ControllerContext>,
+    stop: &CancellationToken,
+) {
     let queues = watches.controller::<QueuePool>();
     let on_cluster_change = same_cluster_mapper(queues.store(), queue_cluster_key, cluster_key);
     let queues = queues
-        .owns(watches.api::<Pod>(), watches.managed())
-        .owns(watches.api::<Service>(), watches.managed())
+        .owns(watches.api::<Pod>(), watches.watch_managed_config())
+        .owns(watches.api::<Service>(), watches.watch_managed_config())
         .watches(
             watches.api::<RelayCluster>(),
-            watches.all(),
+            watches.watch_all_config(),
             on_cluster_change,
         )
         .watches(
             watches.api::<PersistentVolumeClaim>(),
-            watches.managed(),
+            watches.watch_managed_config(),
             // PersistentVolumeClaims outlive their pool, so they have no owner and are mapped by
             // label.
             |claim: PersistentVolumeClaim| {
-                let pool = ObjectRef::new(claim.labels().get(names::POOL)?);
+                let pool = ObjectRef::new(claim.labels().get(names::POOL_LABEL)?);
                 Some(pool.within(&claim.namespace()?))
             },
         );
-    let controller_id = ssa::Controller::QueuePool;
+    let controller_id = ssa::ControllerId::QueuePool;
     run_controller(controller_id, queues, context, stop, |object, context| {
         Box::pin(queue_pool::reconcile(object, context))
     })
@@ -286,20 +328,20 @@ async fn run_queue_controller(watches: &Watches, context: &Arc<Context>, stop: &
 fn delivery_pool_of<K: ResourceExt>(object: K) -> Option<ObjectRef<DeliveryPool>> {
     let labels = object.labels();
     let component = labels.get("app.kubernetes.io/component")?;
-    let of_delivery = component == Component::Delivery.as_str();
-    let pool = ObjectRef::new(labels.get(names::POOL).filter(|_| of_delivery)?);
+    let of_delivery = component == PoolRole::Delivery.as_str();
+    let pool = ObjectRef::new(labels.get(names::POOL_LABEL).filter(|_| of_delivery)?);
     Some(pool.within(&object.namespace()?))
 }
 
-fn edge_cluster_key(pool: &EdgePool) -> ClusterKey {
+fn edge_cluster_key(pool: &EdgePool) -> ClusterNamespaceAndName {
     watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref)
 }
 
-fn queue_cluster_key(pool: &QueuePool) -> ClusterKey {
+fn queue_cluster_key(pool: &QueuePool) -> ClusterNamespaceAndName {
     watch_mapping::pool_cluster_key(pool, &pool.spec.cluster_ref)
 }
 
-fn cluster_key(cluster: &RelayCluster) -> ClusterKey {
+fn cluster_key(cluster: &RelayCluster) -> ClusterNamespaceAndName {
     (cluster.namespace().unwrap_or_default(), cluster.name_any())
 }
 
@@ -308,12 +350,12 @@ fn cluster_object_ref(cluster: &str, namespace: Option<String>) -> Option<Object
 }
 
 /// Builds APIs and watches for the watched namespace, or for all namespaces.
-struct Watches {
+struct WatchFactory {
     client: Client,
     namespace: Option<String>,
 }
 
-impl Watches {
+impl WatchFactory {
     fn api<K>(&self) -> Api<K>
     where
         K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
@@ -324,14 +366,17 @@ impl Watches {
         }
     }
 
-    fn all(&self) -> watcher::Config {
-        watcher::Config::default().timeout(WATCH_SECONDS)
+    fn watch_all_config(&self) -> watcher::Config {
+        watcher::Config::default().timeout(WATCH_TIMEOUT_SECONDS)
     }
 
     /// Returns a watch config that selects only objects managed by the operator.
-    fn managed(&self) -> watcher::Config {
-        let managed = format!("app.kubernetes.io/managed-by={}", names::MANAGED_BY);
-        self.all().labels(&managed)
+    fn watch_managed_config(&self) -> watcher::Config {
+        let managed = format!(
+            "app.kubernetes.io/managed-by={}",
+            names::MANAGED_BY_LABEL_VALUE
+        );
+        self.watch_all_config().labels(&managed)
     }
 
     fn controller<K>(&self) -> Controller<K>
@@ -345,22 +390,23 @@ impl Watches {
             + 'static,
     {
         let config = Config::default()
-            .concurrency(CONCURRENCY)
-            .debounce(DEBOUNCE);
-        Controller::new(self.api::<K>(), self.all()).with_config(config)
+            .concurrency(CONCURRENT_RECONCILES_MAX)
+            .debounce(RECONCILE_DEBOUNCE);
+        Controller::new(self.api::<K>(), self.watch_all_config()).with_config(config)
     }
 }
 
-/// Reconciles one object.
-type Reconcile<K> = fn(Arc<K>, Arc<Context>) -> BoxFuture<'static, Result<Action, Error>>;
+/// A function that reconciles one Kubernetes object of kind `K`.
+type ReconcileFn<K> =
+    fn(Arc<K>, Arc<ControllerContext>) -> BoxFuture<'static, Result<Action, Error>>;
 
 /// Runs one controller until shutdown.
 async fn run_controller<K>(
-    controller_id: ssa::Controller,
+    controller_id: ssa::ControllerId,
     controller: Controller<K>,
-    context: &Arc<Context>,
+    context: &Arc<ControllerContext>,
     stop: &CancellationToken,
-    reconcile: Reconcile<K>,
+    reconcile: ReconcileFn<K>,
 ) where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -372,7 +418,7 @@ async fn run_controller<K>(
 {
     let kind = K::kind(&()).into_owned();
     crate::telemetry::init_controller_metrics(&kind);
-    let once = move |object: Arc<K>, context: Arc<Context>| async move {
+    let once = move |object: Arc<K>, context: Arc<ControllerContext>| async move {
         if object.meta().deletion_timestamp.is_some() && !controller_id.handles_deletion() {
             return Ok(Action::await_change());
         }
@@ -384,7 +430,7 @@ async fn run_controller<K>(
         }
         outcome
     };
-    let failed = move |object: Arc<K>, error: &Error, context: Arc<Context>| {
+    let failed = move |object: Arc<K>, error: &Error, context: Arc<ControllerContext>| {
         let key = backoff_key(controller_id, &*object);
         let pause = context.backoff.record_failure(&key, rand::random());
         match error {
@@ -405,7 +451,10 @@ async fn run_controller<K>(
                     tracing::warn!(kind, %error, "cannot watch; it is tried again");
                 }
                 Err(controller::Error::ObjectNotFound(gone)) if kind == "RelayCluster" => {
-                    crate::telemetry::forget_cluster(gone.namespace.as_deref(), &gone.name);
+                    crate::telemetry::clear_cluster_ca_metrics(
+                        gone.namespace.as_deref(),
+                        &gone.name,
+                    );
                 }
                 // Reconcile errors were already logged by the error policy.
                 Err(error) => tracing::debug!(kind, %error, "a controller's turn ended"),
@@ -419,7 +468,7 @@ async fn run_controller<K>(
 /// Returns an object's backoff key. It includes the controller, because two controllers reconcile
 /// RelayClusters and fail independently.
 fn backoff_key<K: Resource<DynamicType = ()>>(
-    controller_id: ssa::Controller,
+    controller_id: ssa::ControllerId,
     object: &K,
 ) -> String {
     let meta = object.meta();
@@ -441,10 +490,10 @@ mod tests {
     #[test]
     fn backoff_is_tracked_per_controller() {
         let cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
-        let backoff = crate::error::Backoff::default();
-        let failing = backoff_key(ssa::Controller::Config, &cluster);
+        let backoff = crate::error::ReconcileBackoff::default();
+        let failing = backoff_key(ssa::ControllerId::Config, &cluster);
         let first = backoff.record_failure(&failing, 0.5);
-        backoff.reset(&backoff_key(ssa::Controller::Cluster, &cluster));
+        backoff.reset(&backoff_key(ssa::ControllerId::Cluster, &cluster));
         assert!(backoff.record_failure(&failing, 0.5) > first);
     }
 }

@@ -28,7 +28,7 @@ where
         return Ok(());
     };
     let by = found.labels().get("app.kubernetes.io/managed-by");
-    if by.is_none_or(|by| by != names::MANAGED_BY) {
+    if by.is_none_or(|by| by != names::MANAGED_BY_LABEL_VALUE) {
         return Ok(());
     }
     delete(api, name).await

@@ -2,14 +2,14 @@
 //! checks that every metric the crate uses is listed here.
 
 /// A metric's name, its labels (with their values, if few) and its description.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
 /// The operator's gauges.
-pub const GAUGES: &[Metric] = &[
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_build_info",
         &[("version", "")],
@@ -32,12 +32,13 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Phases of a DkimKey. The counter of each starts at 0.
+/// The phases of a DkimKey, as the label values of the DKIM transition counter. The counter is
+/// initialized to 0 for each.
 pub const KEY_PHASES: &str =
     "`Pending`, `Published`, `Active`, `Retiring`, `Retired`, `Revoked`, `Failed`";
 
 /// The operator's counters.
-pub const COUNTERS: &[Metric] = &[
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_operator_dkim_transitions_total",
         &[("to", KEY_PHASES)],

@@ -11,52 +11,58 @@ use kube::api::Api;
 use kube::runtime::controller::Action;
 use parking_lot::Mutex;
 use resource::{
-    CHALLENGE_LABEL, Condition, DnsPurpose, DnsRecord, DnsState, DomainOwnership, EVERY_DOMAIN,
-    RelayCluster, RelayDomain, apex, challenge_txt_value,
+    Condition, DnsPurpose, DnsRecord, DnsState, DomainOwnership, MATCH_ALL_WILDCARD,
+    OWNERSHIP_CHALLENGE_DNS_LABEL, RelayCluster, RelayDomain, challenge_txt_value,
+    strip_wildcard_prefix,
 };
 use serde_json::json;
 
-use crate::conditions::{Conditions, Reason, escape, find, has_message, is_true};
-use crate::config::cluster_of;
-use crate::context::Context;
+use crate::conditions::{
+    ConditionsBuilder, Reason, escape_and_truncate, find, has_message, is_true,
+};
+use crate::config::cluster_namespace_and_name;
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::ssa::{self, Controller};
+use crate::ssa::{self, ControllerId};
 use crate::{dkim_key, lookup, namespace_and_name};
 
 /// Requeue interval while waiting for another controller or a user.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const WAITING_REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum periodic reconciles per second across all domains. Each one reads about six objects and
 /// two DNS records. The controller schedules in no particular order, so without this limit a
 /// thousand domains with unpublished records could starve others.
 const RECONCILES_PER_SECOND: u32 = 10;
 /// Requeue interval when there is nothing to do.
-const IDLE_INTERVAL: Duration = Duration::from_secs(600);
+const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Maximum concurrent reconciles per namespace. A namespace's name servers determine how long each
 /// takes, so some capacity must remain for other namespaces.
-pub const NAMESPACE_CONCURRENCY: usize = 48;
+pub const RECONCILES_PER_NAMESPACE_MAX: usize = 48;
 /// Minimum requeue delay for a domain whose namespace is at its concurrency limit.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Counts running reconciles per namespace, as the reference count of an `Arc`.
 #[derive(Default)]
-struct NamespaceLimiter(Mutex<HashMap<String, Arc<()>>>);
+struct NamespaceReconcileLimiter(Mutex<HashMap<String, Arc<()>>>);
 
-impl NamespaceLimiter {
+impl NamespaceReconcileLimiter {
     /// Acquires a permit to run one reconcile in `namespace`, released on drop. Returns `None` if
     /// the namespace is at its concurrency limit.
     fn try_acquire(&self, namespace: &str) -> Option<Arc<()>> {
         let mut all = self.0.lock();
         all.retain(|_, permits| Arc::strong_count(permits) > 1);
         let permits = all.entry(namespace.to_owned()).or_default();
-        (Arc::strong_count(permits) <= NAMESPACE_CONCURRENCY).then(|| permits.clone())
+        (Arc::strong_count(permits) <= RECONCILES_PER_NAMESPACE_MAX).then(|| permits.clone())
     }
 }
 
 /// Reconciles one RelayDomain.
-pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile(
+    domain: Arc<RelayDomain>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let Some(_turn) = context
-        .cache::<NamespaceLimiter>()
+        .cache::<NamespaceReconcileLimiter>()
         .try_acquire(namespace_and_name(&*domain)?.0)
     else {
         // Add jitter, so that retries keep the namespace's reconcile capacity in use and do not all
@@ -66,21 +72,22 @@ pub async fn reconcile(domain: Arc<RelayDomain>, context: Arc<Context>) -> Resul
             BUSY_RETRY_DELAY + spread.mul_f64(rand::random()),
         ));
     };
-    let (cluster_namespace, cluster) = cluster_of(&domain);
-    let Some(cluster) = lookup::cluster(&context.client, &cluster_namespace, &cluster).await?
+    let (cluster_namespace, cluster) = cluster_namespace_and_name(&domain);
+    let Some(cluster) =
+        lookup::get_relay_cluster(&context.client, &cluster_namespace, &cluster).await?
     else {
         report_missing_cluster(&context, &domain, (&cluster_namespace, &cluster)).await?;
-        return Ok(Action::requeue(RETRY_INTERVAL));
+        return Ok(Action::requeue(WAITING_REQUEUE_INTERVAL));
     };
     if cluster.spec.paused || domain.metadata.deletion_timestamp.is_some() {
-        return Ok(Action::requeue(IDLE_INTERVAL));
+        return Ok(Action::requeue(IDLE_REQUEUE_INTERVAL));
     }
     let proven = verify_ownership(&context, &domain, &cluster).await?;
     let pause = dkim_key::reconcile_keys(&context, &domain, &cluster).await?;
     let pause = if proven {
         pause
     } else {
-        pause.min(RETRY_INTERVAL)
+        pause.min(WAITING_REQUEUE_INTERVAL)
     };
     Ok(Action::requeue(
         pause.max(min_resync_interval(context.index.domains.len())),
@@ -96,7 +103,7 @@ fn min_resync_interval(domains: usize) -> Duration {
 
 /// Writes the status of a domain whose cluster is missing, which the config controller never sees.
 async fn report_missing_cluster(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
     cluster: (&str, &str),
 ) -> Result<(), Error> {
@@ -111,7 +118,7 @@ async fn report_missing_cluster(
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
     // Use the config controller's field manager, because it writes the same fields once the cluster
     // exists.
-    Ok(ssa::apply_status(&api, Controller::Config, name, &status).await?)
+    Ok(ssa::apply_status(&api, ControllerId::Config, name, &status).await?)
 }
 
 /// Returns the conditions for an object whose RelayCluster does not exist, or `None` if they are
@@ -127,7 +134,7 @@ pub fn missing_cluster_conditions(
     if find(before, "Accepted").is_some_and(|old| has_message(old, &text)) {
         return None;
     }
-    let mut conditions = Conditions::new(before, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(before, generation, Timestamp::now());
     for type_ in ["Accepted", "Ready"] {
         conditions.set(type_, false, Reason::ClusterNotFound, text.clone());
     }
@@ -138,19 +145,19 @@ pub fn missing_cluster_conditions(
 /// required. Verification is permanent, so a timeout or a zone cleanup cannot stop the domain's
 /// mail. It ends when the RelayDomain is deleted.
 async fn verify_ownership(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
     cluster: &RelayCluster,
 ) -> Result<bool, Error> {
     let before = domain.status.clone().unwrap_or_default();
-    let mut conditions = Conditions::new(
+    let mut conditions = ConditionsBuilder::new(
         &before.conditions,
         domain.metadata.generation,
         Timestamp::now(),
     );
     // Ownership of the catch-all domain `*` cannot be verified.
-    let required = cluster.spec.access.ownership() == DomainOwnership::DNS
-        && domain.spec.domain != EVERY_DOMAIN;
+    let required = cluster.spec.access.effective_domain_ownership() == DomainOwnership::DNS
+        && domain.spec.domain != MATCH_ALL_WILDCARD;
     let was_verified = is_true(&before.conditions, "OwnershipVerified");
     let mut record = None;
     if !required {
@@ -170,13 +177,16 @@ async fn verify_ownership(
         let id = id.and_then(|text| uuid::Uuid::parse_str(text).ok());
         // Skip namespaces that the cluster does not allow, so that they cannot trigger DNS queries.
         let admitted = find(&before.conditions, "Accepted")
-            .is_none_or(|old| old.reason != Reason::NamespaceNotAllowed.text());
+            .is_none_or(|old| old.reason != Reason::NamespaceNotAllowed.status_string());
         let (Some(id), true) = (id, admitted) else {
             return Ok(false);
         };
         let (namespace, _) = namespace_and_name(domain)?;
         let value = challenge_txt_value(id.as_bytes(), namespace, &domain.spec.domain);
-        let name = format!("{CHALLENGE_LABEL}.{}", apex(&domain.spec.domain));
+        let name = format!(
+            "{OWNERSHIP_CHALLENGE_DNS_LABEL}.{}",
+            strip_wildcard_prefix(&domain.spec.domain)
+        );
         let (state, observed) = if was_verified {
             (DnsState::Present, Vec::new())
         } else {
@@ -234,27 +244,27 @@ async fn verify_ownership(
     if mine != status {
         let (namespace, name) = namespace_and_name(domain)?;
         let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
-        ssa::apply_status(&api, Controller::Domain, name, &status).await?;
+        ssa::apply_status(&api, ControllerId::Domain, name, &status).await?;
     }
     Ok(proven)
 }
 
 async fn check_ownership_record(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
     name: &str,
     value: &str,
 ) -> Result<(DnsState, Vec<String>), Error> {
     /// Maximum number of TXT values shown, and maximum bytes of each.
     const OBSERVED_TXT_LIMITS: (usize, usize) = (4, 512);
-    let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
+    let authorities = context.authoritative_resolver(&cluster.spec.dns.resolvers)?;
     Ok(match authorities.txt_by_resolver(name).await {
         TxtAnswer::Found { texts, .. } => {
             let there = texts.iter().any(|text| text.trim() == value);
             let shown = texts
                 .iter()
                 .take(OBSERVED_TXT_LIMITS.0)
-                .map(|text| escape(text, OBSERVED_TXT_LIMITS.1));
+                .map(|text| escape_and_truncate(text, OBSERVED_TXT_LIMITS.1));
             (
                 if there {
                     DnsState::Present
@@ -282,11 +292,11 @@ mod tests {
 
     #[test]
     fn namespace_concurrency_is_limited() {
-        let permits = NamespaceLimiter::default();
+        let permits = NamespaceReconcileLimiter::default();
         let mut taken: Vec<_> = (0..100)
             .filter_map(|_| permits.try_acquire("slow"))
             .collect();
-        assert_eq!(taken.len(), NAMESPACE_CONCURRENCY);
+        assert_eq!(taken.len(), RECONCILES_PER_NAMESPACE_MAX);
         assert!(permits.try_acquire("shop").is_some());
         taken.pop();
         assert!(permits.try_acquire("slow").is_some());

@@ -29,7 +29,8 @@ pub enum Error {
     /// The operation was rejected, and retrying will not help.
     #[error("{0}")]
     Refused(String),
-    /// Another controller has to do something first.
+    /// The reconcile cannot proceed until another controller has created or updated something, such
+    /// as the CA or the queue.
     #[error("{0}")]
     DependencyPending(String),
     /// A bug in the operator.
@@ -41,23 +42,23 @@ pub enum Error {
 }
 
 /// The retry delay after an object's first failed reconcile.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const INITIAL_RECONCILE_BACKOFF: Duration = Duration::from_secs(1);
 /// The maximum retry delay after failed reconciles.
-const MAX_BACKOFF: Duration = Duration::from_secs(60);
+const MAX_RECONCILE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// Exponential backoff, based on each object's consecutive failures.
 #[derive(Debug, Default)]
-pub struct Backoff(Mutex<HashMap<String, u32>>);
+pub struct ReconcileBackoff(Mutex<HashMap<String, u32>>);
 
-impl Backoff {
+impl ReconcileBackoff {
     /// Records a failed reconcile of `object` and returns the retry delay. `jitter` is a random
     /// number from 0 to 1 that scales the delay by 0.75 to 1.25.
     pub fn record_failure(&self, object: &str, jitter: f64) -> Duration {
         let mut failures = self.0.lock();
         let count = failures.entry(object.to_owned()).or_default();
-        let pause = INITIAL_BACKOFF
+        let pause = INITIAL_RECONCILE_BACKOFF
             .saturating_mul(1 << (*count).min(6))
-            .min(MAX_BACKOFF);
+            .min(MAX_RECONCILE_BACKOFF);
         *count = count.saturating_add(1);
         pause.mul_f64(0.75 + jitter / 2.0)
     }
@@ -75,14 +76,14 @@ mod tests {
 
     #[test]
     fn backoff_doubles_up_to_a_minute_and_resets_on_success() {
-        let backoff = Backoff::default();
+        let backoff = ReconcileBackoff::default();
         let mut pauses = Vec::new();
         for _ in 0..8 {
             pauses.push(backoff.record_failure("a", 0.5).as_secs());
         }
         assert_eq!(pauses, [1, 2, 4, 8, 16, 32, 60, 60]);
         backoff.reset("a");
-        assert_eq!(backoff.record_failure("a", 0.5), INITIAL_BACKOFF);
+        assert_eq!(backoff.record_failure("a", 0.5), INITIAL_RECONCILE_BACKOFF);
         assert!(backoff.record_failure("b", 1.0) > backoff.record_failure("c", 0.0));
     }
 }

@@ -9,22 +9,25 @@ use std::process::exit;
 const FAIL_POINTS_ENV: &str = "POSTROAD_FAIL_POINTS";
 /// File that records each triggered fail point on its own line. It lasts as long as the pod,
 /// whereas the kubelet may forget an exited process immediately.
-const LOG_FILE: &str = "/run/postroad/died-after";
+const TRIGGERED_FAIL_POINTS_FILE: &str = "/run/postroad/died-after";
 /// The process exit code when a fail point triggers. Nothing else uses this code.
-const EXIT_CODE: i32 = 86;
+const FAIL_POINT_EXIT_CODE: i32 = 86;
 
 /// Exits if a fail point is enabled for this write. Call it only after a write that changed
 /// something.
-pub fn crash_after(write: &str) {
+pub fn crash_after_write_if_enabled(write: &str) {
     let Ok(named) = std::env::var(FAIL_POINTS_ENV) else {
         return;
     };
     if named == "all" || named.split(',').any(|name| name == write) {
         tracing::error!("fail point: the operator ends after {write}");
-        let notes = OpenOptions::new().create(true).append(true).open(LOG_FILE);
+        let notes = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(TRIGGERED_FAIL_POINTS_FILE);
         if let Err(error) = notes.and_then(|mut notes| writeln!(notes, "{write}")) {
-            tracing::error!("{LOG_FILE}: {error}");
+            tracing::error!("{TRIGGERED_FAIL_POINTS_FILE}: {error}");
         }
-        exit(EXIT_CODE);
+        exit(FAIL_POINT_EXIT_CODE);
     }
 }

@@ -9,7 +9,7 @@ use kube::api::{Api, ObjectMeta, Patch, PatchParams};
 use serde_json::{Value, json};
 
 use crate::error::Error;
-use crate::names::{CLUSTER, INSTANCE, MANAGED_BY};
+use crate::names::{CLUSTER_LABEL, INSTANCE_LABEL, MANAGED_BY_LABEL_VALUE};
 
 /// The annotations that disable GitOps pruning, and the options that each must have. Argo CD's
 /// values are comma-separated lists.
@@ -26,7 +26,7 @@ const NO_PRUNE_ANNOTATIONS: [(&str, &[&str]); 3] = [
 pub fn protect_from_pruning(object: &mut Value) {
     let metadata = &mut object["metadata"];
     if let Some(labels) = metadata.get_mut("labels").and_then(Value::as_object_mut) {
-        labels.remove(INSTANCE);
+        labels.remove(INSTANCE_LABEL);
     }
     for (name, options) in NO_PRUNE_ANNOTATIONS {
         metadata["annotations"][name] = json!(options.join(","));
@@ -34,11 +34,11 @@ pub fn protect_from_pruning(object: &mut Value) {
 }
 
 /// Protects an existing object from GitOps pruning, if the operator manages it and it has no owner.
-pub async fn protect_existing<K>(api: &Api<K>, object: &K) -> Result<(), Error>
+pub async fn protect_existing_from_pruning<K>(api: &Api<K>, object: &K) -> Result<(), Error>
 where
     K: kube::Resource + Clone + serde::de::DeserializeOwned + std::fmt::Debug,
 {
-    let Some(patch) = missing_protection(object.meta()) else {
+    let Some(patch) = prune_protection_patch(object.meta()) else {
         return Ok(());
     };
     let (name, patch) = (object.name_any(), Patch::Merge(patch));
@@ -55,17 +55,17 @@ where
 
 /// Returns the merge patch that protects an object from GitOps pruning, if it needs one. Options
 /// that somebody else set are kept.
-fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
+fn prune_protection_patch(meta: &ObjectMeta) -> Option<Value> {
     let label = |name: &str| meta.labels.as_ref()?.get(name);
     let owned = meta.owner_references.iter().flatten().next().is_some();
-    if owned || label("app.kubernetes.io/managed-by")? != MANAGED_BY {
+    if owned || label("app.kubernetes.io/managed-by")? != MANAGED_BY_LABEL_VALUE {
         return None;
     }
     let mut changes = Value::Null;
     // Remove the instance label only if it has the operator's value. Any other value means that the
     // object is in Git, and the GitOps tool would restore the label.
-    if label(INSTANCE).is_some() && label(INSTANCE) == label(CLUSTER) {
-        changes["labels"][INSTANCE] = Value::Null;
+    if label(INSTANCE_LABEL).is_some() && label(INSTANCE_LABEL) == label(CLUSTER_LABEL) {
+        changes["labels"][INSTANCE_LABEL] = Value::Null;
     }
     for (name, wanted) in NO_PRUNE_ANNOTATIONS {
         let present = meta.annotations.as_ref().and_then(|all| all.get(name));
@@ -86,8 +86,8 @@ fn missing_protection(meta: &ObjectMeta) -> Option<Value> {
     (!changes.is_null()).then(|| json!({"metadata": changes}))
 }
 
-/// Returns an option's key, such as `Prune` for `Prune=false`. Options without a value are mutually
-/// exclusive, so they share one key.
+/// Returns the key of an option in a GitOps annotation, such as `Prune` for `Prune=false`. Options
+/// without a value are mutually exclusive, so they share the empty key.
 fn option_key(option: &str) -> &str {
     option.split_once('=').map_or("", |(key, _)| key.trim())
 }
@@ -96,47 +96,48 @@ fn option_key(option: &str) -> &str {
 mod tests {
     use super::*;
 
-    const SYNC: &str = NO_PRUNE_ANNOTATIONS[0].0;
+    const ARGO_SYNC_OPTIONS_ANNOTATION: &str = NO_PRUNE_ANNOTATIONS[0].0;
 
-    fn old_claim() -> Value {
+    fn unprotected_pvc() -> Value {
         let managed_by = "app.kubernetes.io/managed-by";
-        json!({"metadata": {"labels": {INSTANCE: "relay", CLUSTER: "relay", managed_by: MANAGED_BY}}})
+        json!({"metadata": {"labels": {INSTANCE_LABEL: "relay", CLUSTER_LABEL: "relay", managed_by: MANAGED_BY_LABEL_VALUE}}})
     }
 
-    fn patch_for(object: &Value) -> Option<Value> {
-        missing_protection(&serde_json::from_value(object["metadata"].clone()).unwrap())
+    fn protection_patch_for(object: &Value) -> Option<Value> {
+        prune_protection_patch(&serde_json::from_value(object["metadata"].clone()).unwrap())
     }
 
     #[test]
     fn an_object_of_an_older_operator_is_patched_to_look_like_a_new_one() {
-        let mut new = old_claim();
+        let mut new = unprotected_pvc();
         protect_from_pruning(&mut new);
-        assert!(new["metadata"]["labels"].get(INSTANCE).is_none());
+        assert!(new["metadata"]["labels"].get(INSTANCE_LABEL).is_none());
         assert_eq!(
-            new["metadata"]["annotations"][SYNC],
+            new["metadata"]["annotations"][ARGO_SYNC_OPTIONS_ANNOTATION],
             "Prune=false,Delete=false"
         );
-        assert_eq!(patch_for(&new), None);
+        assert_eq!(protection_patch_for(&new), None);
         let expected = json!({"metadata": {
-            "labels": {INSTANCE: null}, "annotations": new["metadata"]["annotations"],
+            "labels": {INSTANCE_LABEL: null}, "annotations": new["metadata"]["annotations"],
         }});
-        assert_eq!(patch_for(&old_claim()), Some(expected));
+        assert_eq!(protection_patch_for(&unprotected_pvc()), Some(expected));
     }
 
     #[test]
     fn foreign_options_labels_and_owned_objects_are_kept() {
-        let mut tracked = old_claim();
-        tracked["metadata"]["labels"][INSTANCE] = json!("my-app");
-        tracked["metadata"]["annotations"][SYNC] = json!("Replace=true, Prune=confirm");
-        let patch = patch_for(&tracked).unwrap();
+        let mut tracked = unprotected_pvc();
+        tracked["metadata"]["labels"][INSTANCE_LABEL] = json!("my-app");
+        tracked["metadata"]["annotations"][ARGO_SYNC_OPTIONS_ANNOTATION] =
+            json!("Replace=true, Prune=confirm");
+        let patch = protection_patch_for(&tracked).unwrap();
         assert!(patch["metadata"].get("labels").is_none());
-        let options = &patch["metadata"]["annotations"][SYNC];
+        let options = &patch["metadata"]["annotations"][ARGO_SYNC_OPTIONS_ANNOTATION];
         assert_eq!(options, "Replace=true, Prune=confirm,Delete=false");
 
-        let mut owned = old_claim();
+        let mut owned = unprotected_pvc();
         owned["metadata"]["ownerReferences"] =
             json!([{"apiVersion": "v1", "kind": "A", "name": "a", "uid": "1"}]);
-        assert_eq!(patch_for(&owned), None);
-        assert_eq!(patch_for(&json!({"metadata": {}})), None);
+        assert_eq!(protection_patch_for(&owned), None);
+        assert_eq!(protection_patch_for(&json!({"metadata": {}})), None);
     }
 }

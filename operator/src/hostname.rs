@@ -18,14 +18,16 @@ pub fn hostname_condition(
         cluster: cluster.as_deref(),
         ..HostnameCandidates::default()
     };
-    let hostname = names.select();
+    let hostname = names.select_preferred();
     if hostname.qualified {
         let text = format!("the relay is called {}", hostname.name);
         return (true, Reason::AsDeclared, text);
     }
     let unnamed = delivery.iter().any(|pool| {
         let pool = pool.spec.egress.hostname.as_deref();
-        !HostnameCandidates { pool, ..names }.select().qualified
+        !HostnameCandidates { pool, ..names }
+            .select_preferred()
+            .qualified
     });
     let hello = if unnamed {
         "EHLO says the address of a pod, for which some servers refuse mail, and "
@@ -45,7 +47,10 @@ mod tests {
 
     use super::*;
 
-    fn condition_for(hostname: Option<&str>, pools: &[Option<&str>]) -> (bool, Reason, String) {
+    fn hostname_condition_for(
+        hostname: Option<&str>,
+        pools: &[Option<&str>],
+    ) -> (bool, Reason, String) {
         let spec = RelayClusterSpec {
             hostname: hostname.map(Into::into),
             ..RelayClusterSpec::default()
@@ -61,20 +66,20 @@ mod tests {
 
     #[test]
     fn missing_hostname_message_explains_consequences() {
-        let (good, reason, text) = condition_for(Some("Mail.Example.org."), &[None]);
+        let (good, reason, text) = hostname_condition_for(Some("Mail.Example.org."), &[None]);
         assert_eq!((good, reason), (true, Reason::AsDeclared));
         assert_eq!(text, "the relay is called mail.example.org");
         for name in [None, Some(""), Some("relay"), Some("relay.mail.svc")] {
-            let (good, reason, text) = condition_for(name, &[None]);
+            let (good, reason, text) = hostname_condition_for(name, &[None]);
             assert_eq!((good, reason), (false, Reason::HostnameMissing), "{name:?}");
             assert!(
                 text.contains("EHLO") && text.contains("reports come from"),
                 "{text}"
             );
         }
-        let (good, _, text) = condition_for(None, &[Some("out.example.org")]);
+        let (good, _, text) = hostname_condition_for(None, &[Some("out.example.org")]);
         assert!(!good && !text.contains("EHLO"), "{text}");
-        let (good, reason, text) = condition_for(Some("192.0.2.1"), &[]);
+        let (good, reason, text) = hostname_condition_for(Some("192.0.2.1"), &[]);
         assert_eq!((good, reason), (false, Reason::Invalid));
         assert!(
             text.starts_with("spec.hostname: `192.0.2.1` is an address"),

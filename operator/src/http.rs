@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use metrics_exporter_prometheus::PrometheusHandle;
-use net::health::{Health, Readiness};
+use net::health::{HealthSource, ReadinessReport};
 use tokio::net::TcpListener;
 
 /// The operator's health and metrics endpoints. A replica is ready as soon as it listens.
 struct OperatorHealth(PrometheusHandle);
 
-impl Health for OperatorHealth {
-    fn readiness(&self) -> Readiness {
-        Readiness::default()
+impl HealthSource for OperatorHealth {
+    fn readiness(&self) -> ReadinessReport {
+        ReadinessReport::default()
     }
 
     fn metrics(&self) -> String {
@@ -27,6 +27,6 @@ pub async fn serve(address: SocketAddr, metrics: PrometheusHandle) -> anyhow::Re
     let listener = listener.with_context(|| {
         format!("cannot listen on {address} for health and metrics; give another --admin-listen")
     })?;
-    net::health::spawn(listener, Arc::new(OperatorHealth(metrics)));
+    net::health::spawn_health_server(listener, Arc::new(OperatorHealth(metrics)));
     Ok(())
 }

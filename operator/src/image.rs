@@ -5,14 +5,14 @@ use serde_json::{Value, json};
 
 /// The charts' default repository. This project does not own the name, so anyone could publish an
 /// image under it. It only names images that were loaded onto the machines.
-const PLACEHOLDER_REPOSITORY: &str = "ghcr.io/postroad/postroad";
+const PLACEHOLDER_IMAGE_REPOSITORY: &str = "ghcr.io/postroad/postroad";
 /// The label in which the kubelet reports its machine's architecture.
 const ARCHITECTURE_LABEL: &str = "kubernetes.io/arch";
 
 /// Returns the `imagePullPolicy` for an image: `Never` for the charts' placeholder repository,
 /// otherwise `IfNotPresent`.
 pub fn pull_policy(image: &str) -> &'static str {
-    let version = image.strip_prefix(PLACEHOLDER_REPOSITORY);
+    let version = image.strip_prefix(PLACEHOLDER_IMAGE_REPOSITORY);
     if version.is_some_and(|version| version.is_empty() || version.starts_with([':', '@'])) {
         "Never"
     } else {
@@ -42,7 +42,7 @@ pub fn require_architectures(spec: &mut Value, architectures: &[String]) {
         *terms = json!([{}]);
     }
     let required = json!({"key": ARCHITECTURE_LABEL, "operator": "In", "values": architectures});
-    // Terms are alternatives, so each of them needs the requirement.
+    // Node selector terms are ORed, so add the architecture requirement to each of them.
     let terms = terms.as_array_mut().into_iter().flatten();
     for expressions in terms.filter_map(|term| field_or_insert(term, "matchExpressions")) {
         match expressions {
@@ -78,13 +78,13 @@ mod tests {
         }
     }
 
-    fn with_terms(terms: Value) -> Value {
+    fn pod_spec_with_affinity_terms(terms: Value) -> Value {
         json!({"affinity": {"nodeAffinity": {
             "requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms},
         }}})
     }
 
-    fn restricted(mut spec: Value) -> Value {
+    fn restricted_to_amd64(mut spec: Value) -> Value {
         require_architectures(&mut spec, &["amd64".to_owned()]);
         spec
     }
@@ -95,14 +95,14 @@ mod tests {
         let disk = json!({"key": "disk", "operator": "Exists"});
         let name = json!({"key": "metadata.name", "operator": "In", "values": ["a"]});
         assert_eq!(
-            restricted(json!({})),
-            with_terms(json!([{"matchExpressions": [amd64]}]))
+            restricted_to_amd64(json!({})),
+            pod_spec_with_affinity_terms(json!([{"matchExpressions": [amd64]}]))
         );
         assert_eq!(
-            restricted(with_terms(
+            restricted_to_amd64(pod_spec_with_affinity_terms(
                 json!([{"matchExpressions": [disk]}, {"matchFields": [name]}])
             )),
-            with_terms(json!([
+            pod_spec_with_affinity_terms(json!([
                 {"matchExpressions": [disk, amd64]},
                 {"matchExpressions": [amd64], "matchFields": [name]},
             ]))
@@ -114,11 +114,11 @@ mod tests {
         let arm64 = json!({"key": "kubernetes.io/arch", "operator": "In", "values": ["arm64"]});
         for spec in [
             json!({"nodeSelector": {"kubernetes.io/arch": "arm64"}}),
-            with_terms(json!([{"matchExpressions": [arm64]}])),
+            pod_spec_with_affinity_terms(json!([{"matchExpressions": [arm64]}])),
             json!({"affinity": {"nodeAffinity": "any"}}),
-            with_terms(json!([7, {"matchExpressions": "any"}])),
+            pod_spec_with_affinity_terms(json!([7, {"matchExpressions": "any"}])),
         ] {
-            assert_eq!(restricted(spec.clone()), spec);
+            assert_eq!(restricted_to_amd64(spec.clone()), spec);
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Leader election. Only the operator replica that holds the Kubernetes Lease runs the controllers.
 //!
-//! [`decide`] is pure. It depends on how long this process has seen the same version of the Lease,
-//! by its own monotonic clock. The holder's clock is never compared with the local one. A holder
-//! that cannot renew in time exits, so two replicas never run at once.
+//! [`decide_lease_action`] is pure. It depends on how long this process has seen the same version
+//! of the Lease, by its own monotonic clock. The holder's clock is never compared with the local
+//! one. A holder that cannot renew in time exits, so two replicas never run at once.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +18,7 @@ const NAME: &str = "postroad-leader";
 
 /// Returns the Lease name. An operator limited to one namespace gets its own, so that several can
 /// coexist.
-fn name(watched: Option<&str>) -> String {
+fn lease_name_for_namespace(watched: Option<&str>) -> String {
     match watched {
         Some(namespace) => format!("{NAME}-{namespace}"),
         None => NAME.into(),
@@ -33,13 +33,14 @@ const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 /// How often the leader renews the leader election Lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval at which other replicas poll the Lease, and at which the holder retries.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Request timeout. It leaves time for another attempt before the deadline.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const LEASE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for one attempt to read and write the leader election Lease. It leaves time for another
+/// attempt before the renewal deadline.
+const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 const _: () = assert!(RENEW_DEADLINE.as_secs() < LEASE_DURATION.as_secs());
 const _: () =
-    assert!(RENEW_INTERVAL.as_secs() + REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
+    assert!(RENEW_INTERVAL.as_secs() + LEASE_REQUEST_TIMEOUT.as_secs() < RENEW_DEADLINE.as_secs());
 
 /// The Lease as last read, and when this version was first seen.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,7 +68,11 @@ pub enum LeaseAction {
 
 /// Chooses the next action from the last observed Lease, which is `None` if the Lease does not
 /// exist yet.
-pub fn decide(observed: Option<&ObservedLease>, identity: &str, now: Instant) -> LeaseAction {
+pub fn decide_lease_action(
+    observed: Option<&ObservedLease>,
+    identity: &str,
+    now: Instant,
+) -> LeaseAction {
     match observed {
         None => LeaseAction::Acquire,
         Some(observed) if observed.holder == identity => LeaseAction::Renew,
@@ -100,8 +105,8 @@ pub enum LeadershipLost {
     Taken(String),
 }
 
-/// One replica's view of the Lease.
-pub struct Election {
+/// One operator replica's state in the leader election, which uses a Kubernetes Lease.
+pub struct LeaderElection {
     api: Api<Lease>,
     lease_name: String,
     identity: String,
@@ -110,7 +115,7 @@ pub struct Election {
     renewed_at: Option<Instant>,
 }
 
-impl Election {
+impl LeaderElection {
     /// Creates a leader election. `watched` is the only namespace that the operator manages, if
     /// limited. The holder identity must be unique across replicas and restarts.
     pub fn new(
@@ -118,10 +123,10 @@ impl Election {
         namespace: &str,
         watched: Option<&str>,
         identity: String,
-    ) -> Election {
-        Election {
+    ) -> LeaderElection {
+        LeaderElection {
             api: Api::namespaced(client, namespace),
-            lease_name: name(watched),
+            lease_name: lease_name_for_namespace(watched),
             identity,
             observed: None,
             renewed_at: None,
@@ -137,14 +142,14 @@ impl Election {
     ) -> Result<(), LeadershipLost> {
         loop {
             let step = tokio::select! {
-                step = tokio::time::timeout(REQUEST_TIMEOUT, self.step()) => step,
+                step = tokio::time::timeout(LEASE_REQUEST_TIMEOUT, self.try_acquire_or_renew()) => step,
                 () = stop.cancelled() => break,
             };
             let problem = match step {
                 Ok(Ok(())) => None,
                 Ok(Err(error)) => Some(error.to_string()),
                 Err(_) => Some(format!(
-                    "no answer from the API server for {REQUEST_TIMEOUT:?}"
+                    "no answer from the API server for {LEASE_REQUEST_TIMEOUT:?}"
                 )),
             };
             self.check_leadership(problem.as_deref())?;
@@ -162,7 +167,7 @@ impl Election {
             }
             let pause = match problem {
                 None if held => RENEW_INTERVAL,
-                _ => RETRY_INTERVAL,
+                _ => LEASE_RETRY_INTERVAL,
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
@@ -191,10 +196,12 @@ impl Election {
     }
 
     /// Reads the Lease, and acquires or renews it if allowed.
-    async fn step(&mut self) -> kube::Result<()> {
+    async fn try_acquire_or_renew(&mut self) -> kube::Result<()> {
         let found = self.api.get_opt(&self.lease_name).await?;
-        self.observe(found.as_ref());
-        if decide(self.observed.as_ref(), &self.identity, Instant::now()) == LeaseAction::Wait {
+        self.record_observed_lease(found.as_ref());
+        if decide_lease_action(self.observed.as_ref(), &self.identity, Instant::now())
+            == LeaseAction::Wait
+        {
             return Ok(());
         }
         // Use the send time, because the exact time of the write is unknown.
@@ -211,20 +218,20 @@ impl Election {
         };
         match written {
             Ok(lease) => {
-                self.observe(Some(&lease));
+                self.record_observed_lease(Some(&lease));
                 self.renewed_at = Some(sent);
                 Ok(())
             }
             Err(kube::Error::Api(status)) if status.code == 409 => {
                 let now = self.api.get_opt(&self.lease_name).await?;
-                self.observe(now.as_ref());
+                self.record_observed_lease(now.as_ref());
                 Ok(())
             }
             Err(error) => Err(error),
         }
     }
 
-    fn observe(&mut self, lease: Option<&Lease>) {
+    fn record_observed_lease(&mut self, lease: Option<&Lease>) {
         let Some(lease) = lease else {
             self.observed = None;
             return;
@@ -258,9 +265,9 @@ impl Election {
         if self.renewed_at.is_none() {
             return;
         }
-        let written = tokio::time::timeout(REQUEST_TIMEOUT, async {
+        let written = tokio::time::timeout(LEASE_REQUEST_TIMEOUT, async {
             let found = self.api.get(&self.lease_name).await?;
-            self.observe(Some(&found));
+            self.record_observed_lease(Some(&found));
             if self
                 .observed
                 .as_ref()
@@ -333,7 +340,7 @@ fn build_lease(lease_name: &str, identity: &str, before: Option<&Lease>) -> Leas
 mod tests {
     use super::*;
 
-    fn seen(holder: &str, since: Instant) -> ObservedLease {
+    fn observed_lease(holder: &str, since: Instant) -> ObservedLease {
         ObservedLease {
             holder: holder.into(),
             version: "1".into(),
@@ -346,22 +353,22 @@ mod tests {
     fn lease_is_taken_only_when_free_or_expired() {
         let start = Instant::now();
         let later = start + LEASE_DURATION;
-        assert_eq!(decide(None, "a", start), LeaseAction::Acquire);
+        assert_eq!(decide_lease_action(None, "a", start), LeaseAction::Acquire);
         assert_eq!(
-            decide(Some(&seen("", start)), "a", start),
+            decide_lease_action(Some(&observed_lease("", start)), "a", start),
             LeaseAction::Acquire
         );
         assert_eq!(
-            decide(Some(&seen("a", start)), "a", later),
+            decide_lease_action(Some(&observed_lease("a", start)), "a", later),
             LeaseAction::Renew
         );
         assert_eq!(
-            decide(Some(&seen("b", start)), "a", later),
+            decide_lease_action(Some(&observed_lease("b", start)), "a", later),
             LeaseAction::Wait
         );
         let silent = later + Duration::from_millis(1);
         assert_eq!(
-            decide(Some(&seen("b", start)), "a", silent),
+            decide_lease_action(Some(&observed_lease("b", start)), "a", silent),
             LeaseAction::Acquire
         );
     }
@@ -370,7 +377,7 @@ mod tests {
     /// leadership after ten seconds.
     #[test]
     fn created_lease_uses_the_namespaced_name() {
-        let mine = name(Some("mail"));
+        let mine = lease_name_for_namespace(Some("mail"));
         let made = build_lease(&mine, "a", None);
         assert_eq!(made.metadata.name.as_deref(), Some("postroad-leader-mail"));
         let again = build_lease(&mine, "b", Some(&made))

@@ -31,7 +31,7 @@ where
 
 /// Returns the RelayCluster that a `clusterRef` names, or `None` if it does not exist or the name
 /// is invalid.
-pub async fn cluster(
+pub async fn get_relay_cluster(
     client: &Client,
     namespace: &str,
     name: &str,
@@ -67,7 +67,7 @@ mod tests {
         ] {
             assert_eq!(get(&secrets, name).await.unwrap().is_some(), sent, "{name}");
             for (namespace, name) in [("mail", name), (name, "postroad")] {
-                let found = cluster(&client, namespace, name).await.unwrap();
+                let found = get_relay_cluster(&client, namespace, name).await.unwrap();
                 assert_eq!(found.is_some(), sent, "{namespace} {name}");
             }
         }

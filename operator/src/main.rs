@@ -13,7 +13,7 @@
 //! node_pool/        EdgePool and DeliveryPool: Deployments that drain
 //! queue_pool/       QueuePool: operator-managed pods and volumes, one change at a time
 //! image.rs          pull policy and architectures of the node image
-//! kinds.rs          checks which CRDs the API server has
+//! crds.rs          checks which CRDs the API server has
 //! index/            a shared cache of watched resources and Secret versions
 //! config/           validates RelayDomains and SubmissionAccounts, and distributes them to nodes
 //! domain.rs         RelayDomain: ownership verification
@@ -53,6 +53,7 @@ mod conditions;
 mod config;
 mod context;
 mod controllers;
+mod crds;
 mod deletion;
 mod describe;
 mod dkim_key;
@@ -65,7 +66,6 @@ mod http;
 mod image;
 mod index;
 mod internal_ca;
-mod kinds;
 mod lease;
 mod lookup;
 mod names;
@@ -85,7 +85,7 @@ mod telemetry;
 mod template;
 mod watch_mapping;
 
-use context::Context;
+use context::ControllerContext;
 use error::Error;
 use settings::{Cli, Command, Run};
 
@@ -124,7 +124,7 @@ fn print_crds() -> anyhow::Result<()> {
 }
 
 async fn run(settings: Run) -> anyhow::Result<()> {
-    telemetry::start_logs(settings.log_format);
+    telemetry::init_logging(settings.log_format);
     // The dependency tree may contain two crypto providers, so rustls needs an explicit choice.
     if rustls::crypto::aws_lc_rs::default_provider()
         .install_default()
@@ -144,7 +144,7 @@ async fn run(settings: Run) -> anyhow::Result<()> {
     // The identity must be unique, even across container restarts in the same pod.
     let me = format!("{}_{}", settings.pod, uuid::Uuid::new_v4());
     let watched = settings.watch_namespace.as_deref();
-    let election = lease::Election::new(client.clone(), &settings.namespace, watched, me);
+    let election = lease::LeaderElection::new(client.clone(), &settings.namespace, watched, me);
     let (leading, mut leads) = watch::channel(false);
     // Release the Lease only after all controllers have stopped.
     let controllers_stopped = CancellationToken::new();
@@ -159,7 +159,7 @@ async fn run(settings: Run) -> anyhow::Result<()> {
         tokio::select! {
                     () = stop.cancelled() => Ok(()),
                     won = lease::wait_for_leadership(&mut leads) => if won {
-        let with = |index| Context::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
+        let with = |index| ControllerContext::new(client.clone(), settings.node_image, settings.node_architectures, settings.test_clock, recorder, settings.state, index);
                             controllers::run(client.clone(), with, settings.watch_namespace, stop.clone()).await
         } else {
         // The election ended before it was won. Its task reports the cause.

@@ -6,17 +6,19 @@ use kube::api::Api;
 use resource::Switch;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::deletion::delete_own;
 use crate::error::Error;
-use crate::names::{ADMIN_PORT, CLIENT_PORT, CLUSTER, Component, PEER_PORT, PoolName};
-use crate::ssa::{self, Controller};
+use crate::names::{
+    ADMIN_PORT, CLUSTER_LABEL, PoolIdentity, PoolRole, QUEUE_CLIENT_PORT, QUEUE_PEER_PORT,
+};
+use crate::ssa::{self, ControllerId};
 
 /// Applies a pool's NetworkPolicy, or deletes it if the cluster disables policies.
 pub async fn apply(
-    context: &Context,
-    controller: Controller,
-    name: &PoolName,
+    context: &ControllerContext,
+    controller: ControllerId,
+    name: &PoolIdentity,
     owners: &Value,
     wanted: Switch,
     listeners: &[u16],
@@ -24,7 +26,7 @@ pub async fn apply(
     let policies: Api<NetworkPolicy> = Api::namespaced(context.client.clone(), &name.namespace);
     match wanted {
         Switch::Enabled => {
-            let policy = policy(name, owners, listeners);
+            let policy = build_network_policy(name, owners, listeners);
             ssa::apply(&policies, controller, &policy).await?;
             Ok(())
         }
@@ -35,37 +37,37 @@ pub async fn apply(
 /// Builds a pool's NetworkPolicy. Health and metrics are open to all namespaces, for kubelets and
 /// scrapers. Queue nodes admit the cluster's own nodes and the operator in any namespace, all over
 /// mutual TLS.
-fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
+fn build_network_policy(name: &PoolIdentity, owners: &Value, listeners: &[u16]) -> Value {
     let port = |number: u16| json!({"protocol": "TCP", "port": number});
     let mut ingress = vec![json!({"ports": [port(ADMIN_PORT)]})];
     match name.component {
-        Component::Edge => {
+        PoolRole::Edge => {
             let ports: Vec<Value> = listeners.iter().map(|number| port(*number)).collect();
             if !ports.is_empty() {
                 // SMTP clients may connect from anywhere.
                 ingress.push(json!({"ports": ports}));
             }
         }
-        Component::Delivery => {}
-        Component::Queue => {
+        PoolRole::Delivery => {}
+        PoolRole::Queue => {
             let nodes = json!({"podSelector": {"matchLabels": {
-                "app.kubernetes.io/name": "postroad", CLUSTER: name.cluster,
+                "app.kubernetes.io/name": "postroad", CLUSTER_LABEL: name.cluster,
             }}});
             // The operator's namespace is unknown here. Its certificate is what authorizes it.
             let operator = json!({
                 "namespaceSelector": {},
                 "podSelector": {"matchLabels": {"app.kubernetes.io/name": "postroad-operator"}},
             });
-            let peers = json!({"podSelector": {"matchLabels": name.selector()}});
-            ingress.push(json!({"from": [nodes, operator], "ports": [port(CLIENT_PORT)]}));
-            ingress.push(json!({"from": [peers], "ports": [port(PEER_PORT)]}));
+            let peers = json!({"podSelector": {"matchLabels": name.pod_selector_labels()}});
+            ingress.push(json!({"from": [nodes, operator], "ports": [port(QUEUE_CLIENT_PORT)]}));
+            ingress.push(json!({"from": [peers], "ports": [port(QUEUE_PEER_PORT)]}));
         }
     }
     json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
         "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
         "spec": {
-            "podSelector": {"matchLabels": name.selector()},
+            "podSelector": {"matchLabels": name.pod_selector_labels()},
             "policyTypes": ["Ingress"],
             "ingress": ingress,
         },
@@ -76,14 +78,14 @@ fn policy(name: &PoolName, owners: &Value, listeners: &[u16]) -> Value {
 mod tests {
     use super::*;
 
-    fn policy_for(component: Component, listeners: &[u16]) -> Value {
-        let name = PoolName {
+    fn sample_network_policy(component: PoolRole, listeners: &[u16]) -> Value {
+        let name = PoolIdentity {
             namespace: "mail".into(),
             cluster: "postroad".into(),
             pool: "main".into(),
             component,
         };
-        policy(&name, &json!([]), listeners)
+        build_network_policy(&name, &json!([]), listeners)
     }
 
     /// Returns the ports that are open to everyone.
@@ -98,11 +100,14 @@ mod tests {
     #[test]
     fn only_listener_and_admin_ports_are_public() {
         assert_eq!(
-            public_ports(&policy_for(Component::Edge, &[2525, 2965])),
+            public_ports(&sample_network_policy(PoolRole::Edge, &[2525, 2965])),
             [9090, 2525, 2965]
         );
-        assert_eq!(public_ports(&policy_for(Component::Delivery, &[])), [9090]);
-        let queue = policy_for(Component::Queue, &[]);
+        assert_eq!(
+            public_ports(&sample_network_policy(PoolRole::Delivery, &[])),
+            [9090]
+        );
+        let queue = sample_network_policy(PoolRole::Queue, &[]);
         assert_eq!(public_ports(&queue), [9090]);
         let peer = &queue["spec"]["ingress"][2];
         assert_eq!(peer["ports"][0]["port"], 7101);

@@ -5,7 +5,7 @@
 //! signing CA changes. Nodes load the new files without a restart.
 //!
 //! `deletionPolicy` determines
-//! which Secrets are deleted with their owner ([`sync_owner`]).
+//! which Secrets are deleted with their owner ([`sync_owner_with_deletion_policy`]).
 
 use std::time::{Duration, SystemTime};
 
@@ -21,14 +21,14 @@ use rpc::{Role, pki};
 use serde_json::{Value, json};
 
 use crate::error::Error;
-use crate::ssa::{self, Controller};
+use crate::ssa::{self, ControllerId};
 use crate::{gitops, lookup, names};
 
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 /// Type of the Secret with a cluster's CA.
-pub const CA_TYPE: &str = "postroad.dev/ca";
+pub const CA_SECRET_TYPE: &str = "postroad.dev/ca";
 /// Type of the Secret with the keys that encrypt a cluster's signing keys.
-pub const SEAL_TYPE: &str = "postroad.dev/seal";
+pub const SEALING_KEY_SECRET_TYPE: &str = "postroad.dev/seal";
 
 /// Creates the Secret with a cluster's first CA. If the Secret already exists, returns that one.
 pub async fn create_ca(
@@ -37,11 +37,11 @@ pub async fn create_ca(
     state: &CaState,
 ) -> Result<Secret, Error> {
     let name = cluster.name_any();
-    let secret = names::ca_secret(&name);
+    let secret = names::ca_secret_name(&name);
     let owners = desired_owners(&[], cluster, cluster.spec.deletion_policy);
     let object: Secret = serde_json::from_value(json!({
         "metadata": {"name": secret, "labels": labels(&name), "ownerReferences": owners},
-        "type": CA_TYPE,
+        "type": CA_SECRET_TYPE,
         "data": ssa::without_nulls(secret_data_patch(state)),
     }))?;
     match secrets.create(&PostParams::default(), &object).await {
@@ -84,14 +84,14 @@ pub async fn find_ca(
     cluster: &str,
 ) -> Result<Option<CertificateAndKey>, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let found = lookup::get(&secrets, &names::ca_secret(cluster)).await?;
+    let found = lookup::get(&secrets, &names::ca_secret_name(cluster)).await?;
     let state = found.as_ref().map(decode_ca_state).transpose()?;
-    Ok(state.as_ref().map(CaState::pair))
+    Ok(state.as_ref().map(CaState::signing_key_and_certs))
 }
 
 /// Applies the ConfigMap with the nodes' trust bundle. `outlives` is the serialized cluster spec if
 /// the bundle must outlive the cluster.
-pub async fn apply_bundle(
+pub async fn apply_ca_bundle_config_map(
     client: &Client,
     cluster: &RelayCluster,
     bundle: &str,
@@ -101,19 +101,20 @@ pub async fn apply_bundle(
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     let mut object = json!({
         "apiVersion": "v1", "kind": "ConfigMap",
-        "metadata": {"name": names::ca_bundle(name), "labels": labels(name), "ownerReferences": ssa::owner_references(cluster)},
-        "data": {pki::CA_CERTIFICATE: bundle},
+        "metadata": {"name": names::ca_bundle_config_map_name(name), "labels": labels(name), "ownerReferences": ssa::owner_references(cluster)},
+        "data": {pki::CA_CERTIFICATE_FILE: bundle},
     });
     if let Some(declared) = outlives {
         object["metadata"]["ownerReferences"] = json!([]);
-        object["metadata"]["annotations"] = json!({names::LAST_DECLARED: declared});
+        object["metadata"]["annotations"] =
+            json!({names::LAST_DECLARED_CLUSTER_ANNOTATION: declared});
     }
-    ssa::apply(&bundles, Controller::Cluster, &object).await?;
+    ssa::apply(&bundles, ControllerId::Cluster, &object).await?;
     Ok(())
 }
 
 /// Describes a node certificate and the Secret that stores it.
-pub struct LeafRequest<'a> {
+pub struct NodeCertRequest<'a> {
     /// Namespace of the Secret.
     pub namespace: &'a str,
     /// Name of the Secret.
@@ -130,12 +131,12 @@ pub struct LeafRequest<'a> {
 
 /// Returns a PEM certificate's expiry time, or `None` if there is no certificate.
 pub fn certificate_expiry(pem: &[u8]) -> Option<Timestamp> {
-    Timestamp::from_second(pki::not_after(pem)?).ok()
+    Timestamp::from_second(pki::certificate_expiry_unix_secs(pem)?).ok()
 }
 
 /// The result of ensuring that a node certificate exists.
 #[derive(Clone, Copy, Debug)]
-pub struct EnsuredLeaf {
+pub struct EnsureNodeCertOutcome {
     /// Whether a new certificate was issued.
     pub issued: bool,
     /// The certificate's expiry time.
@@ -143,13 +144,13 @@ pub struct EnsuredLeaf {
 }
 
 /// Issues a node certificate unless a current one exists.
-pub async fn ensure_leaf(
+pub async fn ensure_node_certificate(
     client: &Client,
-    controller: Controller,
+    controller: ControllerId,
     ca: &CertificateAndKey,
     tls: &InternalTls,
-    leaf: LeafRequest<'_>,
-) -> Result<EnsuredLeaf, Error> {
+    leaf: NodeCertRequest<'_>,
+) -> Result<EnsureNodeCertOutcome, Error> {
     let secrets: Api<Secret> = Api::namespaced(client.clone(), leaf.namespace);
     let now = Timestamp::now();
     let issuer = issuer_digest(&ca.certificate);
@@ -160,23 +161,29 @@ pub async fn ensure_leaf(
                 .and_then(|annotations| annotations.get(name))
                 .map(String::as_str)
         };
-        let renew = note(names::RENEW_AFTER).and_then(|text| text.parse::<Timestamp>().ok());
-        note(names::ISSUED_BY) == Some(&issuer) && renew.is_some_and(|renew| now < renew)
+        let renew = note(names::CERT_RENEW_AFTER_ANNOTATION)
+            .and_then(|text| text.parse::<Timestamp>().ok());
+        note(names::ISSUING_CA_ANNOTATION) == Some(&issuer)
+            && renew.is_some_and(|renew| now < renew)
     };
     let found = secrets.get_opt(&leaf.secret).await?;
     let previous = found
         .as_ref()
-        .and_then(certificate)
+        .and_then(tls_certificate_pem)
         .and_then(certificate_expiry);
     match found {
         Some(found) if good(&found) => {
             update_owners(&secrets, &found, &leaf.desired_owners).await?;
-            return Ok(EnsuredLeaf {
+            return Ok(EnsureNodeCertOutcome {
                 issued: false,
                 expires: previous,
             });
         }
-        Some(found) if !found.annotations().contains_key(names::ISSUED_BY) => {
+        Some(found)
+            if !found
+                .annotations()
+                .contains_key(names::ISSUING_CA_ANNOTATION) =>
+        {
             return Err(Error::Refused(format!(
                 "the Secret {} is not of this operator's making and would be overwritten: delete it, or give the pool another name",
                 leaf.secret
@@ -184,13 +191,14 @@ pub async fn ensure_leaf(
         }
         _ => {}
     }
-    let mut life = days(tls.leaf_days);
+    let mut life = duration_from_days(tls.leaf_days);
     // Older node versions confirm that they loaded a certificate by reporting its expiry, so it
     // must differ from the previous one.
     if previous.is_some_and(|end| end.as_second().abs_diff(now.as_second()) == life.as_secs()) {
         life += Duration::from_secs(1);
     }
-    let pair = pki::make_leaf(ca, leaf.role, &leaf.name, SystemTime::from(now), life)?;
+    let pair =
+        pki::generate_leaf_certificate(ca, leaf.role, &leaf.name, SystemTime::from(now), life)?;
     let renew = now
         .checked_add(life * 2 / 3)
         .map_err(|error| Error::Internal(error.to_string()))?;
@@ -198,10 +206,10 @@ pub async fn ensure_leaf(
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
             "name": leaf.secret, "labels": leaf.labels, "ownerReferences": leaf.desired_owners,
-            "annotations": {names::RENEW_AFTER: renew.to_string(), names::ISSUED_BY: issuer},
+            "annotations": {names::CERT_RENEW_AFTER_ANNOTATION: renew.to_string(), names::ISSUING_CA_ANNOTATION: issuer},
         },
         "type": "kubernetes.io/tls",
-        "stringData": {pki::NODE_CERTIFICATE: pair.certificate, pki::NODE_KEY: pair.key},
+        "stringData": {pki::NODE_CERTIFICATE_FILE: pair.certificate, pki::NODE_KEY_FILE: pair.key},
     });
     ssa::apply(&secrets, controller, &object).await?;
     tracing::info!(
@@ -209,7 +217,7 @@ pub async fn ensure_leaf(
         namespace = leaf.namespace,
         "made a certificate"
     );
-    Ok(EnsuredLeaf {
+    Ok(EnsureNodeCertOutcome {
         issued: true,
         expires: certificate_expiry(pair.certificate.as_bytes()),
     })
@@ -223,7 +231,7 @@ async fn update_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) ->
         uids.collect::<std::collections::BTreeSet<_>>()
     };
     if uids(&owners) == uids(found.owner_references()) {
-        return gitops::protect_existing(secrets, found).await;
+        return gitops::protect_existing_from_pruning(secrets, found).await;
     }
     let patch = json!({"metadata": {"ownerReferences": wanted}});
     let patch = Patch::Merge(&patch);
@@ -237,10 +245,10 @@ async fn update_owners(secrets: &Api<Secret>, found: &Secret, wanted: &Value) ->
 pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Result<(), Error> {
     let (namespace, name) = crate::namespace_and_name(cluster)?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let secret = names::seal_secret(name);
+    let secret = names::sealing_key_secret_name(name);
     let policy = cluster.spec.deletion_policy;
     if let Some(found) = secrets.get_opt(&secret).await? {
-        return sync_owner(&secrets, &found, cluster, policy).await;
+        return sync_owner_with_deletion_policy(&secrets, &found, cluster, policy).await;
     }
     let key: [u8; 32] = rand::random();
     let id = Timestamp::now().as_second().to_string();
@@ -251,7 +259,7 @@ pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Resu
             owner_references: Some(desired_owners(&[], cluster, policy)),
             ..ObjectMeta::default()
         },
-        type_: Some(SEAL_TYPE.into()),
+        type_: Some(SEALING_KEY_SECRET_TYPE.into()),
         // The key whose id sorts last is used for encryption. A key recreated after its Secret was
         // lost needs a new id, or old ciphertexts would be attributed to it.
         data: Some([(id, k8s_openapi::ByteString(key.to_vec()))].into()),
@@ -267,7 +275,7 @@ pub async fn ensure_sealing_key(client: &Client, cluster: &RelayCluster) -> Resu
 /// Updates a Secret's owners to match the current `deletionPolicy`. The policy may have changed
 /// since the Secret was created, which would wrongly delete or retain keys. Writes only on a
 /// difference. A retained Secret is protected from pruning.
-pub async fn sync_owner<K: Resource<DynamicType = ()>>(
+pub async fn sync_owner_with_deletion_policy<K: Resource<DynamicType = ()>>(
     secrets: &Api<Secret>,
     found: &Secret,
     owner: &K,
@@ -275,7 +283,7 @@ pub async fn sync_owner<K: Resource<DynamicType = ()>>(
 ) -> Result<(), Error> {
     let wanted = desired_owners(found.owner_references(), owner, policy);
     if wanted == found.owner_references() {
-        return gitops::protect_existing(secrets, found).await;
+        return gitops::protect_existing_from_pruning(secrets, found).await;
     }
     let name = found.name_any();
     // Include the version that was read, so that a concurrently added owner is not removed.
@@ -320,7 +328,7 @@ fn desired_owners<K: Resource<DynamicType = ()>>(
 }
 
 fn labels(cluster: &str) -> Value {
-    json!({names::CLUSTER: cluster, "app.kubernetes.io/managed-by": names::MANAGED_BY})
+    json!({names::CLUSTER_LABEL: cluster, "app.kubernetes.io/managed-by": names::MANAGED_BY_LABEL_VALUE})
 }
 
 /// Decodes the CA state from a cluster's Secret.
@@ -340,19 +348,20 @@ pub fn secret_data(secret: &Secret) -> SecretData {
 
 /// Returns a Secret's certificate if the Secret also has a key. Nodes check whether the two match,
 /// and report that in their logs and metrics.
-pub fn certificate(secret: &Secret) -> Option<&[u8]> {
+pub fn tls_certificate_pem(secret: &Secret) -> Option<&[u8]> {
     let data = secret.data.as_ref()?;
-    let pem = data.get(pki::NODE_CERTIFICATE)?.0.as_slice();
-    (data.contains_key(pki::NODE_KEY) && !pem.is_empty()).then_some(pem)
+    let pem = data.get(pki::NODE_CERTIFICATE_FILE)?.0.as_slice();
+    (data.contains_key(pki::NODE_KEY_FILE) && !pem.is_empty()).then_some(pem)
 }
 
-/// The value of [`names::ISSUED_BY`] for leaves that the first of these certificates signs.
+/// The value of [`names::ISSUING_CA_ANNOTATION`] for leaves that the first of these certificates
+/// signs.
 pub fn issuer_digest(certificates: &str) -> String {
-    names::digest(authority::first_certificate(certificates))
+    names::stable_hash_hex(authority::first_certificate(certificates))
 }
 
 /// Converts days to a duration.
-pub fn days(days: u32) -> Duration {
+pub fn duration_from_days(days: u32) -> Duration {
     Duration::from_secs(u64::from(days) * SECONDS_PER_DAY)
 }
 
@@ -362,7 +371,7 @@ mod tests {
 
     use super::*;
 
-    fn cluster(uid: &str) -> RelayCluster {
+    fn cluster_with_uid(uid: &str) -> RelayCluster {
         let mut cluster = RelayCluster::new("postroad", RelayClusterSpec::default());
         cluster.metadata.uid = Some(uid.into());
         cluster
@@ -379,11 +388,11 @@ mod tests {
         }
     }
 
-    /// Changing the policy from Delete to Retain must keep the CA and the sealing key, and the
-    /// reverse must delete them.
+    /// Changing `deletionPolicy` from Delete to Retain must remove the cluster's owner reference
+    /// from the Secrets of the CA and the sealing key, and the reverse must add it.
     #[test]
     fn secret_owners_follow_the_current_policy() {
-        let (own, former) = (cluster("2"), cluster("1"));
+        let (own, former) = (cluster_with_uid("2"), cluster_with_uid("1"));
         let made = desired_owners(&[], &own, Retention::Delete);
         assert_eq!((made.len(), made[0].uid.as_str()), (1, "2"));
         let again = desired_owners(&made, &own, Retention::Delete);
@@ -397,7 +406,7 @@ mod tests {
 
     #[test]
     fn other_owners_are_kept_with_at_most_one_controller() {
-        let own = cluster("2");
+        let own = cluster_with_uid("2");
         let ours = desired_owners(&[], &own, Retention::Delete);
         let other = [foreign_owner(false)];
         let both = desired_owners(&other, &own, Retention::Delete);

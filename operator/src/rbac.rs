@@ -45,8 +45,8 @@ const fn permission(
 /// Postroad's API group.
 pub const POSTROAD: &str = "postroad.dev";
 const READ_ONLY_REASON: &str = "what people declare is read and never written";
-const STATUS_REASON: &str = "what became of it";
-const OWNER_REASON: &str =
+const STATUS_PERMISSION_REASON: &str = "what became of it";
+const FINALIZER_PERMISSION_REASON: &str =
     "blockOwnerDeletion in what belongs to it, where the API server asks for that";
 
 /// All cluster-wide permissions. The Lease is covered by a Role in the operator's own namespace.
@@ -112,92 +112,98 @@ pub const PERMISSIONS: &[Permission] = &[
         "relayclusters/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "edgepools/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "queuepools/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "deliverypools/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "relaydomains/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "submissionaccounts/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "eventsinks/status",
         "",
         STATUS_VERBS,
-        STATUS_REASON,
+        STATUS_PERMISSION_REASON,
     ),
-    permission(POSTROAD, "dkimkeys/status", "", STATUS_VERBS, STATUS_REASON),
+    permission(
+        POSTROAD,
+        "dkimkeys/status",
+        "",
+        STATUS_VERBS,
+        STATUS_PERMISSION_REASON,
+    ),
     permission(
         POSTROAD,
         "relayclusters/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "edgepools/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "queuepools/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "deliverypools/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "relaydomains/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         POSTROAD,
         "dkimkeys/finalizers",
         "",
         FINALIZER_VERBS,
-        OWNER_REASON,
+        FINALIZER_PERMISSION_REASON,
     ),
     permission(
         "",

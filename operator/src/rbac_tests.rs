@@ -31,7 +31,7 @@ fn identifiers_after<'a>(text: &'a str, before: &str) -> impl Iterator<Item = &'
 }
 
 /// Returns the variables bound to an `Api` in `text`, each with its kind.
-fn api_bindings<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
+fn find_api_variables<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
     let mut found = Vec::new();
     for (at, _) in text.match_indices(by) {
         let mut before = text[..at].rsplit(|c: char| !c.is_alphanumeric() && c != '_');
@@ -43,7 +43,7 @@ fn api_bindings<'a>(text: &'a str, by: &str) -> Vec<(&'a str, &'a str)> {
 
 /// Returns the verbs that a function uses on the `Api` variable `name`. A map field of the same
 /// name also has a `get`, which must not match.
-fn verbs(function: &str, name: &str) -> BTreeSet<&'static str> {
+fn verbs_used_on_variable(function: &str, name: &str) -> BTreeSet<&'static str> {
     let calls: [(String, &[&'static str]); 11] = [
         (format!("lookup::get(&{name}"), &["get"]),
         (format!("delete_own(&{name}"), &["get", "delete"]),
@@ -84,10 +84,10 @@ fn verbs_used_by_kind() -> BTreeMap<String, BTreeSet<&'static str>> {
         let given: Vec<(&str, &str)> = given.collect();
         for function in text.split("fn ") {
             let own = [": Api<", ": &Api<"]
-                .map(|by| api_bindings(function, by))
+                .map(|by| find_api_variables(function, by))
                 .concat();
             for (name, kind) in own.iter().chain(&given) {
-                let verbs: Vec<&str> = verbs(function, name).into_iter().collect();
+                let verbs: Vec<&str> = verbs_used_on_variable(function, name).into_iter().collect();
                 note(kind, &verbs);
             }
             for call in function.split("list_in_cluster(").skip(1) {

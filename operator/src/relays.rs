@@ -4,13 +4,13 @@
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use gateway::{QueueDirectory, QueueEndpoints, RelayTarget, Status};
+use gateway::{QueueEndpoints, QueueLocator, RelayTarget, Status};
 use kube::api::{Api, ListParams};
 use kube::{Client, ResourceExt};
 use resource::{QueuePool, RelayDomain};
 
 use crate::conditions::is_true;
-use crate::config::cluster_of;
+use crate::config::cluster_namespace_and_name;
 use crate::settings::Run;
 use crate::{names, pki};
 
@@ -21,9 +21,9 @@ pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()
     };
     let config = gateway::Config {
         reviewer: Arc::new(client.clone()),
-        directory: Arc::new(RelayDirectory(client.clone())),
+        directory: Arc::new(ApiServerQueueLocator(client.clone())),
         state_dir: settings.state.join("gateway"),
-        cache_ttl: gateway::CACHE_TTL,
+        cache_ttl: gateway::AUTHORIZATION_CACHE_TTL,
     };
     let serving = gateway::serve(port, config).await;
     serving.map(drop).with_context(|| {
@@ -31,11 +31,11 @@ pub async fn serve_gateway(client: &Client, settings: &Run) -> anyhow::Result<()
     })
 }
 
-struct RelayDirectory(Client);
+struct ApiServerQueueLocator(Client);
 
 #[gateway::async_trait]
-impl QueueDirectory for RelayDirectory {
-    async fn find(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status> {
+impl QueueLocator for ApiServerQueueLocator {
+    async fn find_queue(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status> {
         let RelayTarget {
             namespace,
             name,
@@ -48,10 +48,15 @@ impl QueueDirectory for RelayDirectory {
             let listed = domains.list(&ListParams::default()).await;
             let accepted = |domain: &RelayDomain| {
                 let status = domain.status.as_ref();
-                cluster_of(domain) == (namespace.clone(), name.clone())
+                cluster_namespace_and_name(domain) == (namespace.clone(), name.clone())
                     && status.is_some_and(|status| is_true(&status.conditions, "Accepted"))
             };
-            if !listed.map_err(unavailable)?.items.iter().any(accepted) {
+            if !listed
+                .map_err(lookup_failed_status)?
+                .items
+                .iter()
+                .any(accepted)
+            {
                 return Err(Status::permission_denied(format!(
                     "relay {namespace}/{name} has accepted no RelayDomain of namespace {tenant}; check --namespace and --relay"
                 )));
@@ -59,23 +64,23 @@ impl QueueDirectory for RelayDirectory {
         }
         let pools: Api<QueuePool> = Api::namespaced(self.0.clone(), &namespace);
         let listed = pools.list(&ListParams::default()).await;
-        let pool = oldest_queue_pool(&listed.map_err(unavailable)?.items, &name);
+        let pool = oldest_queue_pool(&listed.map_err(lookup_failed_status)?.items, &name);
         let ca = pki::find_ca(&self.0, &namespace, &name).await;
-        let (Some(pool), Some(ca)) = (pool, ca.map_err(unavailable)?) else {
+        let (Some(pool), Some(ca)) = (pool, ca.map_err(lookup_failed_status)?) else {
             return Err(Status::not_found(format!(
                 "namespace {namespace} has no relay {name} with a queue; check --namespace and --relay \
                  against `kubectl get relayclusters,queuepools`"
             )));
         };
         Ok(QueueEndpoints {
-            service: names::queue_service(&pool, &namespace),
+            service: names::queue_service_address(&pool, &namespace),
             has_node: Box::new(move |address| is_queue_node_address(&pool, &namespace, address)),
             ca,
         })
     }
 }
 
-fn unavailable(error: impl std::fmt::Display) -> Status {
+fn lookup_failed_status(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the operator cannot look up the relay: {error}"))
 }
 
@@ -98,8 +103,8 @@ fn is_queue_node_address(pool: &str, namespace: &str, address: &str) -> bool {
         .split(['-', '.'])
         .filter_map(|part| part.parse::<u64>().ok());
     numbers.any(|node| {
-        let host = names::queue_host(pool, namespace, node);
-        address == format!("{host}:{}", names::CLIENT_PORT)
+        let host = names::queue_pod_dns_name(pool, namespace, node);
+        address == format!("{host}:{}", names::QUEUE_CLIENT_PORT)
     })
 }
 

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// Identifies a controller. It is part of the field manager's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Controller {
+pub enum ControllerId {
     /// The RelayCluster controller.
     Cluster,
     /// The EdgePool controller.
@@ -32,18 +32,18 @@ pub enum Controller {
     DkimKey,
 }
 
-impl Controller {
+impl ControllerId {
     /// Returns the controller's name, as used in logs and events.
     pub fn as_str(self) -> &'static str {
         match self {
-            Controller::Cluster => "cluster",
-            Controller::EdgePool => "edge-pool",
-            Controller::DeliveryPool => "delivery-pool",
-            Controller::QueuePool => "queue-pool",
-            Controller::Config => "config",
-            Controller::Domain => "domain",
-            Controller::Account => "account",
-            Controller::DkimKey => "dkim-key",
+            ControllerId::Cluster => "cluster",
+            ControllerId::EdgePool => "edge-pool",
+            ControllerId::DeliveryPool => "delivery-pool",
+            ControllerId::QueuePool => "queue-pool",
+            ControllerId::Config => "config",
+            ControllerId::Domain => "domain",
+            ControllerId::Account => "account",
+            ControllerId::DkimKey => "dkim-key",
         }
     }
 
@@ -53,11 +53,11 @@ impl Controller {
     pub fn handles_deletion(self) -> bool {
         matches!(
             self,
-            Controller::QueuePool | Controller::Domain | Controller::DkimKey
+            ControllerId::QueuePool | ControllerId::Domain | ControllerId::DkimKey
         )
     }
 
-    fn params(self) -> PatchParams {
+    fn apply_patch_params(self) -> PatchParams {
         // Force ownership, which reverts other managers' changes to our fields. Their own fields
         // are never declared.
         PatchParams::apply(&format!("postroad/{}", self.as_str())).force()
@@ -66,7 +66,7 @@ impl Controller {
 
 /// Applies all operator-owned fields of a child object. An object without an owner is protected
 /// from pruning.
-pub async fn apply<K>(api: &Api<K>, controller: Controller, object: &Value) -> kube::Result<K>
+pub async fn apply<K>(api: &Api<K>, controller: ControllerId, object: &Value) -> kube::Result<K>
 where
     K: Resource + Clone + DeserializeOwned + Debug,
 {
@@ -75,14 +75,18 @@ where
     if object["metadata"]["ownerReferences"][0].is_null() {
         crate::gitops::protect_from_pruning(&mut object);
     }
-    api.patch(name, &controller.params(), &Patch::Apply(object))
-        .await
+    api.patch(
+        name,
+        &controller.apply_patch_params(),
+        &Patch::Apply(object),
+    )
+    .await
 }
 
 /// Applies all status fields that this controller owns. Ignores an object that has been deleted.
 pub async fn apply_status<K>(
     api: &Api<K>,
-    controller: Controller,
+    controller: ControllerId,
     name: &str,
     status: &Value,
 ) -> kube::Result<()>
@@ -95,7 +99,7 @@ where
         "metadata": {"name": name},
         "status": status,
     });
-    let (params, patch) = (controller.params(), Patch::Apply(&object));
+    let (params, patch) = (controller.apply_patch_params(), Patch::Apply(&object));
     match api.patch_status(name, &params, &patch).await {
         Ok(_) => Ok(()),
         Err(kube::Error::Api(status)) if status.code == 404 => Ok(()),
@@ -122,7 +126,7 @@ mod tests {
     use kube::{Client, ResourceExt};
 
     use super::*;
-    use crate::names::INSTANCE;
+    use crate::names::INSTANCE_LABEL;
 
     /// An object without an owner must lose the instance label, or Argo CD would prune it. Delivery
     /// pool objects have no owner while their queue has `whenDeleted: Delete`.
@@ -133,12 +137,12 @@ mod tests {
         let owner = json!({"apiVersion": "v1", "kind": "A", "name": "a", "uid": "1"});
         for (owners, tracked) in [(json!([owner]), true), (json!([]), false)] {
             let metadata =
-                json!({"name": "a", "labels": {INSTANCE: "a"}, "ownerReferences": owners});
+                json!({"name": "a", "labels": {INSTANCE_LABEL: "a"}, "ownerReferences": owners});
             let object = json!({"metadata": metadata});
-            let stored = apply(&api, Controller::DeliveryPool, &object)
+            let stored = apply(&api, ControllerId::DeliveryPool, &object)
                 .await
                 .unwrap();
-            assert_eq!(stored.labels().contains_key(INSTANCE), tracked);
+            assert_eq!(stored.labels().contains_key(INSTANCE_LABEL), tracked);
             assert_eq!(stored.annotations().is_empty(), tracked);
         }
     }

@@ -16,7 +16,7 @@ const DEFAULT_LOG_FILTER: &str =
     "info,kube_client=warn,kube_client::client=error,kube_runtime=warn";
 
 /// Sets up logging to standard error.
-pub fn start_logs(format: LogFormat) {
+pub fn init_logging(format: LogFormat) {
     let wanted = std::env::var("POSTROAD_LOG").unwrap_or_else(|_| DEFAULT_LOG_FILTER.into());
     let (filter, parse_error) = match EnvFilter::try_new(&wanted) {
         Ok(filter) => (filter, None),
@@ -27,9 +27,9 @@ pub fn start_logs(format: LogFormat) {
         .with_writer(std::io::stderr);
     // Fails only if a subscriber is already set, and nothing in this program sets one earlier.
     let _ = match format {
-        LogFormat::Text => builder.fmt_fields(EscapedFields).try_init(),
+        LogFormat::Text => builder.fmt_fields(EscapingFieldFormatter).try_init(),
         LogFormat::Json => {
-            let builder = builder.with_writer(|| escape::Writer(std::io::stderr()));
+            let builder = builder.with_writer(|| escape::EscapingWriter(std::io::stderr()));
             builder.json().flatten_event(true).try_init()
         }
     };
@@ -39,13 +39,13 @@ pub fn start_logs(format: LogFormat) {
 }
 
 /// Formats text log fields as usual and then escapes them, because they can contain network input.
-struct EscapedFields;
+struct EscapingFieldFormatter;
 
-impl<'w> FormatFields<'w> for EscapedFields {
+impl<'w> FormatFields<'w> for EscapingFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&escape::line(&text))
+        writer.write_str(&escape::single_line(&text))
     }
 }
 
@@ -72,7 +72,7 @@ pub fn init_controller_metrics(kind: &str) {
 
 /// Keeps the CA of a deleted RelayCluster from raising alerts. The recorder cannot remove a series,
 /// but NaN passes no threshold.
-pub fn forget_cluster(namespace: Option<&str>, name: &str) {
+pub fn clear_cluster_ca_metrics(namespace: Option<&str>, name: &str) {
     let labels = [
         ("namespace", namespace.unwrap_or_default().to_owned()),
         ("cluster", name.to_owned()),
@@ -87,7 +87,7 @@ mod tests {
     fn a_text_log_has_one_escaped_line_for_an_event() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt()
-            .fmt_fields(super::EscapedFields)
+            .fmt_fields(super::EscapingFieldFormatter)
             .with_writer(file.reopen().unwrap());
         let record = "a\u{202e}\nb";
         tracing::subscriber::with_default(

@@ -38,7 +38,11 @@ pub fn merge(cluster: &Template, pool: &Template) -> Template {
 
 /// Writes the scheduling constraints into a pod spec. By default, pods spread over zones and
 /// Kubernetes nodes where possible.
-pub fn apply_placement(spec: &mut Value, template: &Template, selector: &Map<String, Value>) {
+pub fn apply_scheduling_constraints(
+    spec: &mut Value,
+    template: &Template,
+    selector: &Map<String, Value>,
+) {
     let spread = |key: &str| {
         json!({
             "topologyKey": key, "maxSkew": 1, "whenUnsatisfiable": "ScheduleAnyway",

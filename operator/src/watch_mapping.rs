@@ -14,10 +14,10 @@ use resource::{ClusterRef, EdgePoolStatus, QueuePoolStatus, RelayClusterStatus};
 use crate::conditions::find;
 
 /// Namespace and name of a RelayCluster.
-pub type ClusterKey = (String, String);
+pub type ClusterNamespaceAndName = (String, String);
 
 /// Returns the key of a pool's cluster, which is in the same namespace.
-pub fn pool_cluster_key<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> ClusterKey {
+pub fn pool_cluster_key<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> ClusterNamespaceAndName {
     (pool.namespace().unwrap_or_default(), cluster.name.clone())
 }
 
@@ -25,8 +25,8 @@ pub fn pool_cluster_key<K: ResourceExt>(pool: &K, cluster: &ClusterRef) -> Clust
 /// the same cluster.
 pub fn same_cluster_mapper<K, Other>(
     own: Store<K>,
-    own_cluster_key: fn(&K) -> ClusterKey,
-    home: fn(&Other) -> ClusterKey,
+    own_cluster_key: fn(&K) -> ClusterNamespaceAndName,
+    home: fn(&Other) -> ClusterNamespaceAndName,
 ) -> impl Fn(Other) -> Vec<ObjectRef<K>> + Send + Sync + 'static
 where
     K: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
@@ -47,11 +47,12 @@ pub fn relevant_to_domains(status: &RelayClusterStatus) -> Option<String> {
     status.cluster_id.clone()
 }
 
-/// Like [`same_cluster_mapper`], for objects that depend on another part of the status.
+/// Returns a watch mapper that yields the controller's objects in the same cluster as a changed
+/// `Other`. A status-only change is ignored unless `relevant_part` of the status changes.
 pub fn same_cluster_mapper_by<K, Other>(
     own: Store<K>,
-    own_cluster_key: fn(&K) -> ClusterKey,
-    home: fn(&Other) -> ClusterKey,
+    own_cluster_key: fn(&K) -> ClusterNamespaceAndName,
+    home: fn(&Other) -> ClusterNamespaceAndName,
     relevant_part: fn(&Other::Status) -> Option<String>,
 ) -> impl Fn(Other) -> Vec<ObjectRef<K>> + Send + Sync + 'static
 where
@@ -61,7 +62,7 @@ where
 {
     let changes = ChangeTracker::<Other::Status>::default();
     move |other: Other| {
-        if !changes.is_relevant(&other, relevant_part) {
+        if !changes.record_and_check_relevant(&other, relevant_part) {
             return Vec::new();
         }
         let home = home(&other);
@@ -73,7 +74,8 @@ where
     }
 }
 
-/// A status that other objects partly depend on.
+/// A resource status, part of which other objects depend on. A change to that part triggers their
+/// reconcile.
 pub trait DependedOnStatus {
     /// Returns the part that other objects depend on.
     fn relevant_part(&self) -> Option<String>;
@@ -101,10 +103,11 @@ impl DependedOnStatus for QueuePoolStatus {
     }
 }
 
-/// The last seen state of each object.
-struct ChangeTracker<S>(Mutex<HashMap<ClusterKey, ObjectSnapshot<S>>>);
+/// The last seen UID, generation and status of each watched object, for ignoring irrelevant status
+/// changes.
+struct ChangeTracker<S>(Mutex<HashMap<ClusterNamespaceAndName, ObjectSnapshot<S>>>);
 
-/// A snapshot of an object.
+/// The UID, generation and status of a watched object at its last event.
 struct ObjectSnapshot<S> {
     uid: Option<String>,
     generation: Option<i64>,
@@ -122,7 +125,7 @@ impl<S: Clone + PartialEq> ChangeTracker<S> {
     /// not, unless `part` changes: the status is written for every new domain and pod, and each
     /// triggered reconcile would write it again. A watch does not distinguish deletions from
     /// changes, but a deleted object arrives with its status unchanged.
-    fn is_relevant<K: Resource + HasStatus<Status = S>>(
+    fn record_and_check_relevant<K: Resource + HasStatus<Status = S>>(
         &self,
         object: &K,
         part: fn(&S) -> Option<String>,
@@ -174,7 +177,10 @@ mod tests {
                 ca_not_after: Some(expiry.into()),
                 ..RelayClusterStatus::default()
             });
-            assert_eq!(changes.is_relevant(&cluster, relevant_to_domains), wakes);
+            assert_eq!(
+                changes.record_and_check_relevant(&cluster, relevant_to_domains),
+                wakes
+            );
         }
     }
 

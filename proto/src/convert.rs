@@ -1,7 +1,10 @@
 //! Converts body digests and DSN parameters between `mail` types and wire types.
 
 use bytes::Bytes;
-use message::{BodyDigest, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent};
+use message::{
+    BodyDigest, Digest, DsnNotifyFlags, MessageDsnParams, PrependedHeaderDigest,
+    RecipientDsnParams, ReturnContent,
+};
 
 use crate::v1;
 
@@ -9,7 +12,7 @@ use crate::v1;
 /// long.
 pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     let head = match &message.head {
-        Some(head) => Some(HeadDigest {
+        Some(head) => Some(PrependedHeaderDigest {
             size: head.size,
             digest: Digest::from_slice(&head.digest)?,
         }),
@@ -19,8 +22,8 @@ pub fn body_digest(message: &v1::HandoutMessage) -> Option<BodyDigest> {
     Some(BodyDigest { head, content })
 }
 
-impl From<&HeadDigest> for v1::HeadDigest {
-    fn from(head: &HeadDigest) -> v1::HeadDigest {
+impl From<&PrependedHeaderDigest> for v1::HeadDigest {
+    fn from(head: &PrependedHeaderDigest) -> v1::HeadDigest {
         v1::HeadDigest {
             size: head.size,
             digest: Bytes::copy_from_slice(&head.digest.0),
@@ -28,8 +31,8 @@ impl From<&HeadDigest> for v1::HeadDigest {
     }
 }
 
-impl From<&MessageDsn> for v1::MessageDsn {
-    fn from(dsn: &MessageDsn) -> v1::MessageDsn {
+impl From<&MessageDsnParams> for v1::MessageDsn {
+    fn from(dsn: &MessageDsnParams) -> v1::MessageDsn {
         let returned = match dsn.returned {
             None => v1::Returned::Unspecified,
             Some(ReturnContent::Whole) => v1::Returned::Whole,
@@ -42,20 +45,20 @@ impl From<&MessageDsn> for v1::MessageDsn {
     }
 }
 
-impl From<&v1::MessageDsn> for MessageDsn {
-    fn from(dsn: &v1::MessageDsn) -> MessageDsn {
+impl From<&v1::MessageDsn> for MessageDsnParams {
+    fn from(dsn: &v1::MessageDsn) -> MessageDsnParams {
         let returned = match dsn.returned() {
             v1::Returned::Unspecified => None,
             v1::Returned::Whole => Some(ReturnContent::Whole),
             v1::Returned::Header => Some(ReturnContent::Header),
         };
         let envid = dsn.envid.clone();
-        MessageDsn { returned, envid }
+        MessageDsnParams { returned, envid }
     }
 }
 
-impl From<&RecipientDsn> for v1::RecipientDsn {
-    fn from(dsn: &RecipientDsn) -> v1::RecipientDsn {
+impl From<&RecipientDsnParams> for v1::RecipientDsn {
+    fn from(dsn: &RecipientDsnParams) -> v1::RecipientDsn {
         let notify = dsn.notify.unwrap_or_default();
         v1::RecipientDsn {
             notify: dsn.notify.is_some(),
@@ -67,10 +70,10 @@ impl From<&RecipientDsn> for v1::RecipientDsn {
     }
 }
 
-impl From<&v1::RecipientDsn> for RecipientDsn {
-    fn from(dsn: &v1::RecipientDsn) -> RecipientDsn {
-        let notify = Notify::from([dsn.success, dsn.failure, dsn.delay]);
-        RecipientDsn {
+impl From<&v1::RecipientDsn> for RecipientDsnParams {
+    fn from(dsn: &v1::RecipientDsn) -> RecipientDsnParams {
+        let notify = DsnNotifyFlags::from([dsn.success, dsn.failure, dsn.delay]);
+        RecipientDsnParams {
             notify: dsn.notify.then_some(notify),
             original: dsn.original.clone(),
         }

@@ -1,7 +1,8 @@
 //! Converts events, filters and report queries to and from their wire form.
 
 use ::events::{
-    Acceptance, Attempt, Detail, Event, EventId, Feedback, Filter, Gap, Kind, Reason, ReportQuery,
+    AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventDetail, EventFilter,
+    EventId, EventKind, HistoryGap, Reason, ReportQuery,
 };
 
 use crate::v1::{self, event::Detail as Wire};
@@ -29,8 +30,8 @@ impl From<v1::EventId> for EventId {
 impl From<&Event> for v1::Event {
     fn from(event: &Event) -> Self {
         let detail = match &event.detail {
-            Detail::None => None,
-            Detail::Acceptance(it) => Some(Wire::Acceptance(v1::EventAcceptance {
+            EventDetail::None => None,
+            EventDetail::AcceptanceDetails(it) => Some(Wire::Acceptance(v1::EventAcceptance {
                 size: it.size,
                 client_address: (*it.client_address).to_owned(),
                 principal: (*it.principal).to_owned(),
@@ -38,7 +39,7 @@ impl From<&Event> for v1::Event {
                 tls: (*it.tls).to_owned(),
                 is_report: it.is_dsn,
             })),
-            Detail::Attempt(it) => Some(Wire::Attempt(v1::EventAttempt {
+            EventDetail::Attempt(it) => Some(Wire::Attempt(v1::EventAttempt {
                 number: it.number,
                 host: (*it.host).to_owned(),
                 address: (*it.address).to_owned(),
@@ -53,18 +54,18 @@ impl From<&Event> for v1::Event {
                 ambiguous: it.ambiguous,
                 corrects: it.supersedes_failure,
             })),
-            Detail::Feedback(it) => Some(Wire::Feedback(v1::EventFeedback {
+            EventDetail::Feedback(it) => Some(Wire::Feedback(v1::EventFeedback {
                 reporter: (*it.reporter).to_owned(),
                 status: (*it.status).to_owned(),
                 text: (*it.text).to_owned(),
                 reason: it.reason.map_or(0, |reason| reason as u32),
             })),
-            Detail::Gap(it) => Some(Wire::Gap(v1::EventGap {
+            EventDetail::HistoryGap(it) => Some(Wire::Gap(v1::EventGap {
                 first_index: it.first_index,
                 since_ms: it.since_ms,
                 cause: (*it.cause).to_owned(),
             })),
-            Detail::Action { actor, reason } => Some(Wire::Action(v1::EventAction {
+            EventDetail::Action { actor, reason } => Some(Wire::Action(v1::EventAction {
                 actor: actor.to_string(),
                 reason: reason.to_string(),
             })),
@@ -92,8 +93,8 @@ impl TryFrom<v1::Event> for Event {
 
     fn try_from(event: v1::Event) -> Result<Self, String> {
         let detail = match event.detail {
-            None => Detail::None,
-            Some(Wire::Acceptance(it)) => Detail::Acceptance(Acceptance {
+            None => EventDetail::None,
+            Some(Wire::Acceptance(it)) => EventDetail::AcceptanceDetails(AcceptanceDetails {
                 size: it.size,
                 client_address: it.client_address.into(),
                 principal: it.principal.into(),
@@ -101,7 +102,7 @@ impl TryFrom<v1::Event> for Event {
                 tls: it.tls.into(),
                 is_dsn: it.is_report,
             }),
-            Some(Wire::Attempt(it)) => Detail::Attempt(Attempt {
+            Some(Wire::Attempt(it)) => EventDetail::Attempt(DeliveryAttempt {
                 number: it.number,
                 host: it.host.into(),
                 address: it.address.into(),
@@ -116,26 +117,26 @@ impl TryFrom<v1::Event> for Event {
                 ambiguous: it.ambiguous,
                 supersedes_failure: it.corrects,
             }),
-            Some(Wire::Feedback(it)) => Detail::Feedback(Feedback {
+            Some(Wire::Feedback(it)) => EventDetail::Feedback(BounceOrComplaint {
                 reporter: it.reporter.into(),
                 status: it.status.into(),
                 text: it.text.into(),
                 reason: Reason::from_number(it.reason),
             }),
-            Some(Wire::Gap(it)) => Detail::Gap(Gap {
+            Some(Wire::Gap(it)) => EventDetail::HistoryGap(HistoryGap {
                 first_index: it.first_index,
                 since_ms: it.since_ms,
                 cause: it.cause.into(),
             }),
-            Some(Wire::Action(it)) => Detail::Action {
+            Some(Wire::Action(it)) => EventDetail::Action {
                 actor: it.actor.into(),
                 reason: it.reason.into(),
             },
         };
         Ok(Self {
             id: event.id.unwrap_or_default().into(),
-            kind: kind(event.kind)?,
-            message: queue_id(&event.message)?,
+            kind: parse_event_kind(event.kind)?,
+            message: parse_queue_id(&event.message)?,
             time_ms: event.time_ms,
             item: event.item,
             recipient: event.recipient.into(),
@@ -150,8 +151,8 @@ impl TryFrom<v1::Event> for Event {
     }
 }
 
-impl From<&Filter> for v1::EventFilter {
-    fn from(filter: &Filter) -> Self {
+impl From<&EventFilter> for v1::EventFilter {
+    fn from(filter: &EventFilter) -> Self {
         Self {
             message: filter.message.map(crate::ulid_bytes),
             message_id: filter.message_id.clone(),
@@ -166,12 +167,12 @@ impl From<&Filter> for v1::EventFilter {
     }
 }
 
-impl TryFrom<v1::EventFilter> for Filter {
+impl TryFrom<v1::EventFilter> for EventFilter {
     type Error = String;
 
     fn try_from(filter: v1::EventFilter) -> Result<Self, String> {
         Ok(Self {
-            message: filter.message.as_deref().map(queue_id).transpose()?,
+            message: filter.message.as_deref().map(parse_queue_id).transpose()?,
             message_id: filter.message_id,
             recipient: filter.recipient,
             sender: filter.sender,
@@ -180,7 +181,7 @@ impl TryFrom<v1::EventFilter> for Filter {
             kinds: filter
                 .kinds
                 .into_iter()
-                .map(kind)
+                .map(parse_event_kind)
                 .collect::<Result<_, _>>()?,
             since_ms: filter.since_ms,
             until_ms: filter.until_ms,
@@ -222,11 +223,11 @@ impl TryFrom<v1::ReportQuery> for ReportQuery {
     }
 }
 
-fn kind(number: u32) -> Result<Kind, String> {
-    Kind::from_number(number)
+fn parse_event_kind(number: u32) -> Result<EventKind, String> {
+    EventKind::from_number(number)
         .ok_or_else(|| format!("event kind {number} is unknown to this version; upgrade it"))
 }
 
-fn queue_id(bytes: &[u8]) -> Result<ulid::Ulid, String> {
+fn parse_queue_id(bytes: &[u8]) -> Result<ulid::Ulid, String> {
     crate::ulid(bytes).ok_or_else(|| format!("a queue id has 16 octets, not {}", bytes.len()))
 }

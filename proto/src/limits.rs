@@ -9,14 +9,16 @@ pub const PUT_DOCUMENTS_MAX: usize = 1_000;
 /// Maximum key size of a key-value record, in bytes. A key and value together fit in one row of the
 /// metadata store.
 pub const RECORD_KEY_MAX: usize = 768;
-/// Maximum value size in bytes. See [`RECORD_KEY_MAX`].
+/// Maximum value size of a key-value record, in bytes. A key (see [`RECORD_KEY_MAX`]) and value
+/// together fit in one row of the metadata store.
 pub const RECORD_VALUE_MAX: usize = 3_000;
 /// The state machine version that introduced key-value records.
-pub const RECORDS_SINCE: u32 = 5;
+pub const RECORDS_MIN_STATE_MACHINE_VERSION: u32 = 5;
 /// Maximum record writes per Records call, and also the maximum number of events. Mail waits while
 /// they are applied.
 pub const RECORD_WRITES_MAX: usize = 1_000;
-/// Maximum total bytes of keys and values per call, so that they fit in one log entry with framing.
+/// Maximum total bytes of keys and values in one write of key-value records, so that they fit in
+/// one Raft log entry with framing.
 pub const RECORD_WRITE_BYTES_MAX: usize = 192 * 1024;
 /// Maximum gRPC message size, in bytes. Fits a batch with 1 MiB of bodies plus envelopes, or a
 /// single 1 MiB body.

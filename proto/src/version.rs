@@ -2,10 +2,11 @@
 
 /// The newest state machine version that this program's edge and delivery nodes support.
 pub const STATE_MACHINE: u32 = 5;
-/// The version assumed for a program that does not report one.
+/// The state machine version assumed for a node that does not report one.
 pub const STATE_MACHINE_UNSAID: u32 = 3;
 
-/// Decodes a wire version. Older programs send 0, which maps to the default.
+/// Returns the state machine version that a node reported. Older nodes send 0, which maps to the
+/// default version.
 pub fn state_machine(reported: u32) -> u32 {
     match reported {
         0 => STATE_MACHINE_UNSAID,

@@ -22,29 +22,29 @@ use raft::{Config, RawNode, StateRole};
 use replica::wire::raft::{from_wire, to_wire};
 use wal::{Log, LogConfig, LogWriter, WriteTask};
 
-use crate::KeepRunning;
+use crate::KeepRunningFlag;
 use memory::MemoryStorage;
 
 mod memory;
 
 /// The number of replicas, as in the other benchmarks.
-const REPLICAS: u64 = 3;
-/// The one Raft group.
-const GROUP: u32 = 1;
+const REPLICA_COUNT: u64 = 3;
+/// The id of the only Raft group in this benchmark.
+const RAFT_GROUP_ID: u32 = 1;
 /// The Raft tick interval.
-const TICK: Duration = Duration::from_millis(10);
+const RAFT_TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// Applied entries kept in memory for a slightly lagging follower.
-const RETAINED_ENTRIES: u64 = 8192;
+const APPLIED_ENTRIES_KEPT_IN_MEMORY: u64 = 8192;
 /// Maximum size of a Raft append message, in bytes.
-const MESSAGE_BYTES: u64 = 1 << 20;
+const RAFT_MESSAGE_BYTES_MAX: u64 = 1 << 20;
 /// Approximate maximum size of one log write, in bytes.
-const WRITE_BYTES: usize = 4 << 20;
+const LOG_WRITE_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Maximum events processed before Raft's output is handled.
-const EVENT_BATCH: usize = 4096;
+const EVENTS_PER_BATCH_MAX: usize = 4096;
 
 /// The workload parameters.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub struct WorkloadParams {
     /// The entry size, in bytes.
     pub entry_bytes: usize,
     /// The number of entries proposed but not yet committed.
@@ -60,21 +60,21 @@ pub struct Load {
 
 /// The result of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Rate {
+pub struct ThroughputAndCpu {
     /// Entries per second.
     pub per_second: f64,
     /// CPU time per entry across all replicas, in microseconds.
     pub cpu_us: f64,
 }
 
-enum Event {
+enum ReplicaEvent {
     /// A message from another replica.
     Message(Bytes),
     /// The log has persisted everything up to the raft-rs `Ready` batch with this number.
     Persisted(u64),
 }
 
-struct Write {
+struct LogWriteRequest {
     task: WriteTask,
     /// Messages to send once the write is durable.
     messages_after_persist: Vec<Message>,
@@ -83,15 +83,19 @@ struct Write {
 }
 
 #[derive(Default)]
-struct Shared {
+struct SharedRunState {
     stop: AtomicBool,
     committed: AtomicU64,
 }
 
 /// Measures once, with logs under `dir`.
-pub fn run(dir: &Path, load: Load, keep_running: &KeepRunning) -> Result<Rate> {
-    let shared = Arc::new(Shared::default());
-    let (mails, peers): (Vec<_>, Vec<_>) = (1..=REPLICAS)
+pub fn run(
+    dir: &Path,
+    load: WorkloadParams,
+    keep_running: &KeepRunningFlag,
+) -> Result<ThroughputAndCpu> {
+    let shared = Arc::new(SharedRunState::default());
+    let (mails, peers): (Vec<_>, Vec<_>) = (1..=REPLICA_COUNT)
         .map(|_| channel())
         .map(|(to, inbox)| (inbox, to))
         .unzip();
@@ -114,7 +118,11 @@ pub fn run(dir: &Path, load: Load, keep_running: &KeepRunning) -> Result<Rate> {
     })
 }
 
-fn measure_commit_rate(load: Load, shared: &Shared, keep_running: &KeepRunning) -> Result<Rate> {
+fn measure_commit_rate(
+    load: WorkloadParams,
+    shared: &SharedRunState,
+    keep_running: &KeepRunningFlag,
+) -> Result<ThroughputAndCpu> {
     let pause = |length: Duration| {
         let until = Instant::now() + length;
         while keep_running.is_set()
@@ -130,7 +138,7 @@ fn measure_commit_rate(load: Load, shared: &Shared, keep_running: &KeepRunning) 
     let sample = || {
         (
             shared.committed.load(Ordering::Relaxed),
-            harness::child::own_cpu(),
+            harness::child::own_cpu_time(),
         )
     };
     let ((before, cpu_before), begun) = (sample(), Instant::now());
@@ -138,7 +146,7 @@ fn measure_commit_rate(load: Load, shared: &Shared, keep_running: &KeepRunning) 
     let ((after, cpu_after), seconds) = (sample(), begun.elapsed().as_secs_f64());
     let entries = (after - before) as f64;
     ensure!(entries > 0.0, "raft and log alone committed nothing");
-    Ok(Rate {
+    Ok(ThroughputAndCpu {
         per_second: entries / seconds,
         cpu_us: (cpu_after - cpu_before).as_secs_f64() * 1e6 / entries,
     })
@@ -147,10 +155,10 @@ fn measure_commit_rate(load: Load, shared: &Shared, keep_running: &KeepRunning) 
 fn run_replica(
     id: u64,
     dir: &Path,
-    load: Load,
-    inbox: Receiver<Event>,
-    peers: &[Sender<Event>],
-    shared: &Shared,
+    load: WorkloadParams,
+    inbox: Receiver<ReplicaEvent>,
+    peers: &[Sender<ReplicaEvent>],
+    shared: &SharedRunState,
 ) -> Result<()> {
     let config = LogConfig::new(ClusterId([1; 16]), u128::from(id));
     let (writer, _reader, _) = Log::open(dir, config)?;
@@ -171,19 +179,19 @@ fn run_replica(
 /// Runs the log thread, which batches all pending writes into one write and one flush.
 fn run_log_writer(
     mut writer: LogWriter,
-    waiting: &Receiver<Write>,
-    peers: &[Sender<Event>],
-    own: &Sender<Event>,
+    waiting: &Receiver<LogWriteRequest>,
+    peers: &[Sender<ReplicaEvent>],
+    own: &Sender<ReplicaEvent>,
     recycle: bool,
 ) -> Result<()> {
     let segments = writer.segments();
     while let Ok(first) = waiting.recv() {
-        let mut bytes = task_bytes(&first.task);
+        let mut bytes = write_task_bytes(&first.task);
         let mut batch = vec![first];
-        while bytes < WRITE_BYTES
+        while bytes < LOG_WRITE_BATCH_BYTES_MAX
             && let Ok(next) = waiting.try_recv()
         {
-            bytes += task_bytes(&next.task);
+            bytes += write_task_bytes(&next.task);
             batch.push(next);
         }
         let truncated = batch.last().map_or((0, 0), |write| write.truncated);
@@ -194,13 +202,13 @@ fn run_log_writer(
             after.extend(write.messages_after_persist);
         }
         writer.write(&tasks)?;
-        send(peers, after);
+        send_raft_messages(peers, after);
         if let Some(last) = tasks.last() {
-            let _ = own.send(Event::Persisted(last.number));
+            let _ = own.send(ReplicaEvent::Persisted(last.number));
         }
         if recycle && truncated.0 > 0 {
-            writer.set_truncation_point(GROUP, truncated);
-            for segment in segments.truncatable() {
+            writer.set_truncation_point(RAFT_GROUP_ID, truncated);
+            for segment in segments.fully_truncated_segment_ids() {
                 segments.release(segment);
             }
         }
@@ -208,27 +216,27 @@ fn run_log_writer(
     Ok(())
 }
 
-fn task_bytes(task: &WriteTask) -> usize {
+fn write_task_bytes(task: &WriteTask) -> usize {
     task.entries.iter().map(|entry| entry.data.len()).sum()
 }
 
 /// Encodes each message and sends it to its recipient, which decodes it.
-fn send(peers: &[Sender<Event>], messages: Vec<Message>) {
+fn send_raft_messages(peers: &[Sender<ReplicaEvent>], messages: Vec<Message>) {
     for message in messages {
         let to = message.to as usize - 1;
-        if let (Some(peer), Some(wire)) = (peers.get(to), to_wire(GROUP, message)) {
+        if let (Some(peer), Some(wire)) = (peers.get(to), to_wire(RAFT_GROUP_ID, message)) {
             // The recipient may have stopped.
-            let _ = peer.send(Event::Message(wire.encode_to_vec().into()));
+            let _ = peer.send(ReplicaEvent::Message(wire.encode_to_vec().into()));
         }
     }
 }
 
 struct Replica<'a> {
     raw: RawNode<MemoryStorage>,
-    load: Load,
-    inbox: Receiver<Event>,
-    peers: &'a [Sender<Event>],
-    writes: Sender<Write>,
+    load: WorkloadParams,
+    inbox: Receiver<ReplicaEvent>,
+    peers: &'a [Sender<ReplicaEvent>],
+    writes: Sender<LogWriteRequest>,
     body: Bytes,
     /// The number of the last raft-rs `Ready` batch sent to the log thread. `persisted` is the last
     /// one confirmed as durable.
@@ -243,16 +251,16 @@ struct Replica<'a> {
 impl<'a> Replica<'a> {
     fn new(
         id: u64,
-        load: Load,
-        inbox: Receiver<Event>,
-        peers: &'a [Sender<Event>],
-        writes: Sender<Write>,
+        load: WorkloadParams,
+        inbox: Receiver<ReplicaEvent>,
+        peers: &'a [Sender<ReplicaEvent>],
+        writes: Sender<LogWriteRequest>,
     ) -> Result<Replica<'a>> {
         let config = Config {
             id,
             election_tick: 100,
             heartbeat_tick: 10,
-            max_size_per_msg: MESSAGE_BYTES,
+            max_size_per_msg: RAFT_MESSAGE_BYTES_MAX,
             max_inflight_msgs: 1024,
             check_quorum: true,
             pre_vote: true,
@@ -260,7 +268,7 @@ impl<'a> Replica<'a> {
             ..Config::default()
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
-        let mut raw = RawNode::new(&config, MemoryStorage::new(1..=REPLICAS), &logger)?;
+        let mut raw = RawNode::new(&config, MemoryStorage::new(1..=REPLICA_COUNT), &logger)?;
         if id == 1 {
             raw.campaign()?;
         }
@@ -278,26 +286,26 @@ impl<'a> Replica<'a> {
         })
     }
 
-    fn run(&mut self, shared: &Shared) -> Result<()> {
+    fn run(&mut self, shared: &SharedRunState) -> Result<()> {
         let mut ticked = Instant::now();
         while !shared.stop.load(Ordering::Relaxed) {
             if !self.raw.has_ready() {
-                let pause = TICK.saturating_sub(ticked.elapsed());
+                let pause = RAFT_TICK_INTERVAL.saturating_sub(ticked.elapsed());
                 if let Ok(event) = self.inbox.recv_timeout(pause) {
                     self.handle_event(event)?;
                 }
             }
-            for _ in 0..EVENT_BATCH {
+            for _ in 0..EVENTS_PER_BATCH_MAX {
                 let Ok(event) = self.inbox.try_recv() else {
                     break;
                 };
                 self.handle_event(event)?;
             }
-            if ticked.elapsed() >= TICK {
+            if ticked.elapsed() >= RAFT_TICK_INTERVAL {
                 self.raw.tick();
                 ticked = Instant::now();
             }
-            self.propose()?;
+            self.propose_entries()?;
             while self.raw.has_ready() {
                 self.handle_ready()?;
             }
@@ -306,14 +314,14 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    fn handle_event(&mut self, event: Event) -> Result<()> {
+    fn handle_event(&mut self, event: ReplicaEvent) -> Result<()> {
         match event {
-            Event::Message(bytes) => {
+            ReplicaEvent::Message(bytes) => {
                 let (_, message) = from_wire(v1::RaftMessage::decode(bytes)?)?;
                 // Raft rejects stale messages, which is not a failure.
                 let _ = self.raw.step(message);
             }
-            Event::Persisted(number) => {
+            ReplicaEvent::Persisted(number) => {
                 self.persisted = number;
                 self.raw.on_persist_ready(number);
             }
@@ -321,7 +329,7 @@ impl<'a> Replica<'a> {
         Ok(())
     }
 
-    fn propose(&mut self) -> Result<()> {
+    fn propose_entries(&mut self) -> Result<()> {
         if self.raw.raft.state != StateRole::Leader || self.raw.raft.raft_log.committed == 0 {
             return Ok(());
         }
@@ -349,7 +357,7 @@ impl<'a> Replica<'a> {
 
     fn handle_ready(&mut self) -> Result<()> {
         let mut ready = self.raw.ready();
-        send(self.peers, ready.take_messages());
+        send_raft_messages(self.peers, ready.take_messages());
         if let Some(last) = ready.take_committed_entries().last() {
             self.applied = (last.index, last.term);
         }
@@ -360,7 +368,11 @@ impl<'a> Replica<'a> {
         if let Some(state) = &hard_state {
             memory.set_hard_state(state.clone());
         }
-        memory.compact(self.applied.0.saturating_sub(RETAINED_ENTRIES));
+        memory.compact(
+            self.applied
+                .0
+                .saturating_sub(APPLIED_ENTRIES_KEPT_IN_MEMORY),
+        );
         let after = ready.take_persisted_messages();
         let (number, must_sync) = (ready.number(), ready.must_sync());
         self.raw.advance_append_async(ready);
@@ -374,14 +386,14 @@ impl<'a> Replica<'a> {
         }
         self.written = number;
         let task = WriteTask {
-            group: GROUP,
+            group: RAFT_GROUP_ID,
             number,
-            entries: entries.into_iter().map(memory::to_log).collect(),
-            hard_state: hard_state.as_ref().map(memory::hard_state_to_log),
+            entries: entries.into_iter().map(memory::to_wal_entry).collect(),
+            hard_state: hard_state.as_ref().map(memory::to_wal_hard_state),
             reset: None,
             urgent: false,
         };
-        let write = Write {
+        let write = LogWriteRequest {
             task,
             messages_after_persist: after,
             truncated: self.raw.store().last_compacted(),
@@ -394,7 +406,7 @@ impl<'a> Replica<'a> {
 
     /// Counts newly committed entries and removes them from those in flight, which makes room for
     /// new proposals.
-    fn count_committed(&mut self, shared: &Shared) {
+    fn count_committed(&mut self, shared: &SharedRunState) {
         let committed = self.raw.raft.raft_log.committed;
         let mut done = 0;
         while self

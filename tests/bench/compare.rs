@@ -4,31 +4,31 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ::harness::netns::Namespace;
+use ::harness::netns::NetworkNamespace;
 use anyhow::{Result, ensure};
 use clap::Args;
 
-use crate::load::{LoadDriver, LoadShape, Sink};
-use crate::report::Table;
-use crate::systems::{Kind, System};
-use crate::{KeepRunning, machine};
+use crate::load::{LoadDriver, LoadShape, SmtpSinkProcess};
+use crate::report::MarkdownTable;
+use crate::systems::{Kind, SystemUnderTest};
+use crate::{KeepRunningFlag, machine};
 
-const PAIRS: usize = 10;
+const MEASUREMENT_PAIR_COUNT: usize = 10;
 /// Load runs of each build that add up to one pair of CPU measurements. A shared machine's speed
 /// changes within seconds, so the runs are many and short.
 const RUNS_PER_PAIR: u64 = 12;
 /// Student's t for 95 % and `PAIRS - 1` degrees of freedom.
-const STUDENT_T: f64 = 2.262;
-const SHAPE: LoadShape = LoadShape {
+const STUDENT_T_95_PERCENT: f64 = 2.262;
+const LOAD_SHAPE: LoadShape = LoadShape {
     body_bytes: 10 << 10,
     sessions: 100,
     reuse_connections: true,
 };
 /// Time for the warm-up's background work to finish. It would otherwise count against the build
 /// warmed up last.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
-/// A run that takes longer is considered hung.
-const RUN_TIMEOUT: Duration = Duration::from_secs(120);
+const PAUSE_AFTER_WARM_UP: Duration = Duration::from_secs(10);
+/// Timeout for one load run of the benchmark. A run that takes longer is considered hung.
+const LOAD_RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// What is compared.
 #[derive(Clone, Debug, Args)]
@@ -53,17 +53,17 @@ pub struct Options {
 
 /// One `postroad up` with its next hop.
 struct BuildUnderTest {
-    system: System,
-    sink: Sink,
-    namespace: Namespace,
+    system: SystemUnderTest,
+    sink: SmtpSinkProcess,
+    namespace: NetworkNamespace,
 }
 
 impl BuildUnderTest {
     fn start(program: &Path, resources: Option<&Path>, dir: &Path) -> Result<BuildUnderTest> {
-        let namespace = Namespace::new()?;
+        let namespace = NetworkNamespace::new()?;
         Ok(BuildUnderTest {
-            sink: Sink::start(&namespace)?,
-            system: System::start(
+            sink: SmtpSinkProcess::start(&namespace)?,
+            system: SystemUnderTest::start(
                 Kind::Up1,
                 &program.canonicalize()?,
                 resources,
@@ -74,7 +74,7 @@ impl BuildUnderTest {
         })
     }
 
-    fn bench<'a>(&'a self, keep_running: &'a KeepRunning) -> LoadDriver<'a> {
+    fn bench<'a>(&'a self, keep_running: &'a KeepRunningFlag) -> LoadDriver<'a> {
         LoadDriver {
             namespace: &self.namespace,
             sink: &self.sink,
@@ -85,9 +85,9 @@ impl BuildUnderTest {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
     ::harness::postfix::check_installed()?;
-    machine::report_machine(&options.dir)?;
+    machine::print_machine_info(&options.dir)?;
     let sides = [
         BuildUnderTest::start(
             &options.before,
@@ -102,14 +102,14 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     ];
     let benches = sides.each_ref().map(|side| side.bench(keep_running));
     for bench in &benches {
-        bench.wait_until_relaying(RUN_TIMEOUT)?;
+        bench.wait_until_relaying(LOAD_RUN_TIMEOUT)?;
         // Warm up until the log reuses its segments.
-        bench.send(SHAPE, 30 * options.messages, RUN_TIMEOUT)?;
+        bench.send_and_measure(LOAD_SHAPE, 30 * options.messages, LOAD_RUN_TIMEOUT)?;
     }
-    std::thread::sleep(SETTLE_TIME);
-    let table = Table::new(&["before, ms", "after, ms", "ratio"]);
-    println!("{}", table.header());
-    let mut ratios = [0.0; PAIRS];
+    std::thread::sleep(PAUSE_AFTER_WARM_UP);
+    let table = MarkdownTable::new(&["before, ms", "after, ms", "ratio"]);
+    println!("{}", table.format_header());
+    let mut ratios = [0.0; MEASUREMENT_PAIR_COUNT];
     for (pair, ratio) in ratios.iter_mut().enumerate() {
         ensure!(keep_running.is_set(), "interrupted");
         // Measure over the whole pair, because flushes and compactions continue during the other
@@ -119,14 +119,18 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
         };
         let before = [0, 1].map(cpu);
         for turn in 0..2 * RUNS_PER_PAIR as usize {
-            benches[(turn + pair) % 2].send(SHAPE, options.messages, RUN_TIMEOUT)?;
+            benches[(turn + pair) % 2].send_and_measure(
+                LOAD_SHAPE,
+                options.messages,
+                LOAD_RUN_TIMEOUT,
+            )?;
         }
         let messages = (RUNS_PER_PAIR * options.messages) as f64;
         let ms = [0, 1].map(|side| (cpu(side) - before[side]) * 1e3 / messages);
         *ratio = ms[1] / ms[0];
         println!(
             "{}",
-            table.row(&[ms[0], ms[1], *ratio].map(|figure| format!("{figure:.3}")))
+            table.format_row(&[ms[0], ms[1], *ratio].map(|figure| format!("{figure:.3}")))
         );
     }
     let [low, mean, high] = confidence_interval(ratios);
@@ -135,11 +139,11 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
 }
 
 /// Returns the lower 95 % confidence bound, the geometric mean and the upper bound of the ratios.
-fn confidence_interval(ratios: [f64; PAIRS]) -> [f64; 3] {
-    let (logs, count) = (ratios.map(f64::ln), PAIRS as f64);
+fn confidence_interval(ratios: [f64; MEASUREMENT_PAIR_COUNT]) -> [f64; 3] {
+    let (logs, count) = (ratios.map(f64::ln), MEASUREMENT_PAIR_COUNT as f64);
     let mean = logs.iter().sum::<f64>() / count;
     let squares: f64 = logs.iter().map(|log| (log - mean).powi(2)).sum();
-    let half = STUDENT_T * (squares / (count - 1.0) / count).sqrt();
+    let half = STUDENT_T_95_PERCENT * (squares / (count - 1.0) / count).sqrt();
     [mean - half, mean, mean + half].map(f64::exp)
 }
 

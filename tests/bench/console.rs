@@ -11,23 +11,23 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use futures::future::try_join_all;
 use harness::child::process_tree_cpu_time;
-use harness::process::{Client, Cluster, Load, Sink, Spec};
-use harness::program::DISK_BYTES;
+use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
+use harness::program::DISK_BYTES_FLAG_VALUE;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use crate::KeepRunning;
+use crate::KeepRunningFlag;
 use crate::report::median;
 
-const SHARDS: u32 = 16;
-const CONSOLES: usize = 10;
-const DOMAIN: &str = "measured.test";
+const SHARD_COUNT: u32 = 16;
+const OPEN_CONSOLE_COUNT: usize = 10;
+const RECIPIENT_DOMAIN: &str = "measured.test";
 /// A step that takes longer is considered hung.
-const TIMEOUT: Duration = Duration::from_secs(120);
+const BENCH_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The target duration of one throughput measurement, with or without consoles polling.
-const TURN_DURATION: Duration = Duration::from_secs(4);
+const THROUGHPUT_SAMPLE_DURATION: Duration = Duration::from_secs(4);
 /// The number of warm-up messages. Their rate also determines how many messages each throughput
 /// measurement sends.
 const WARM_UP_MESSAGES: u64 = 2_000;
@@ -56,30 +56,30 @@ pub struct Options {
 }
 
 impl Options {
-    fn appends(&self) -> u64 {
+    fn backlog_message_count(&self) -> u64 {
         self.waiting.div_ceil(self.items_per_message)
     }
 }
 
 /// A `postroad console` and its logged-in browser.
-struct Console {
+struct ConsoleSession {
     process: Child,
     address: String,
     cookie: String,
 }
 
-impl Console {
-    async fn start(cluster: &Cluster) -> Result<Console> {
-        let mut command = cluster.command(&["console", "--web-listen", "127.0.0.1:0", "-f"])?;
+impl ConsoleSession {
+    async fn start(cluster: &Cluster) -> Result<ConsoleSession> {
+        let mut command = cluster.cli_command(&["console", "--web-listen", "127.0.0.1:0", "-f"])?;
         let mut process = command
             .arg(cluster.resources_dir())
             .stdout(Stdio::piped())
             .spawn()?;
         let mut stdout = BufReader::new(process.stdout.as_mut().context("no output")?);
         let mut line = String::new();
-        timeout(TIMEOUT, stdout.read_line(&mut line)).await??;
+        timeout(BENCH_STEP_TIMEOUT, stdout.read_line(&mut line)).await??;
         let address = text_between(&line, "http://", "/")?.to_owned();
-        let mut console = Console {
+        let mut console = ConsoleSession {
             process,
             address,
             cookie: String::new(),
@@ -98,13 +98,13 @@ impl Console {
         let mut stream = TcpStream::connect(address.as_str()).await?;
         stream.write_all(request.as_bytes()).await?;
         let mut response = String::new();
-        timeout(TIMEOUT, stream.read_to_string(&mut response)).await??;
+        timeout(BENCH_STEP_TIMEOUT, stream.read_to_string(&mut response)).await??;
         Ok(response)
     }
 
     /// Polls a page as its refresh script does, until a request fails. Starts at a random point of
     /// the period, so that measurements shorter than the period still see their share of requests.
-    async fn poll(&self, path: &str, period: Duration) -> Result<()> {
+    async fn poll_page(&self, path: &str, period: Duration) -> Result<()> {
         sleep(period.mul_f64(rand::random())).await;
         loop {
             let page = self.get(path, "Postroad-Refresh: 1\r\n").await?;
@@ -130,39 +130,44 @@ fn loaded_without_errors(page: &str) -> bool {
 }
 
 /// Sends `count` more messages and returns the seconds until the next hop has them.
-async fn send(cluster: &Cluster, hop: &Sink, count: u64) -> Result<f64> {
-    let (began, first) = (Instant::now(), hop.count() as u64);
-    let load = Load {
+async fn send_and_time_delivery(cluster: &Cluster, hop: &FakeNextHop, count: u64) -> Result<f64> {
+    let (began, first) = (Instant::now(), hop.distinct_message_count() as u64);
+    let load = MailWorkload {
         first_id: first,
         connections: 32,
-        ..Load::new(count, &[DOMAIN])
+        ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
     };
-    Client::start(&cluster.edges, load)
-        .wait_until_done(TIMEOUT)
+    LoadGenerator::start(&cluster.edges, load)
+        .wait_until_done(BENCH_STEP_TIMEOUT)
         .await?;
-    while (hop.count() as u64) < first + count {
-        ensure!(began.elapsed() < TIMEOUT, "the mail was not delivered");
+    while (hop.distinct_message_count() as u64) < first + count {
+        ensure!(
+            began.elapsed() < BENCH_STEP_TIMEOUT,
+            "the mail was not delivered"
+        );
         sleep(Duration::from_millis(5)).await;
     }
     Ok(began.elapsed().as_secs_f64())
 }
 
 /// Runs the benchmark and prints the results.
-pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
-    let hop = Sink::start().await?;
-    let spec = Spec {
+pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
+    let hop = FakeNextHop::start().await?;
+    let spec = ClusterSpec {
         queues: 1,
         edges: 1,
         deliveries: 1,
-        shards: SHARDS,
-        ..Spec::full(&[(DOMAIN, hop.port)])
+        shards: SHARD_COUNT,
+        ..ClusterSpec::with_default_nodes(&[(RECIPIENT_DOMAIN, hop.port)])
     };
-    let mut cluster = Cluster::prepare(spec.with_args("queue-1", &["--disk-bytes", DISK_BYTES]))?;
-    cluster.spawn("queue-1")?;
+    let mut cluster = Cluster::new_unstarted(
+        spec.with_node_args("queue-1", &["--disk-bytes", DISK_BYTES_FLAG_VALUE]),
+    )?;
+    cluster.spawn_node("queue-1")?;
     cluster.wait_until_ready("queue-1").await?;
-    cluster.terminate("queue-1", TIMEOUT).await?;
+    cluster.terminate("queue-1", BENCH_STEP_TIMEOUT).await?;
     let began = Instant::now();
-    let old = fill::history(
+    let old = fill::fill_history(
         &cluster.data_dir("queue-1").join("history"),
         options,
         keep_running,
@@ -170,31 +175,40 @@ pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     println!("{options:?}\nfilled the history in {:.0?}", began.elapsed());
 
     let mut pids = Vec::new();
-    for name in cluster.names("") {
-        cluster.spawn(&name)?;
-        pids.push(cluster.process(&name)?.pid());
+    for name in cluster.node_names_with_prefix("") {
+        cluster.spawn_node(&name)?;
+        pids.push(cluster.node_process(&name)?.pid());
     }
-    for name in cluster.names("") {
+    for name in cluster.node_names_with_prefix("") {
         cluster.wait_until_ready(&name).await?;
     }
-    // After the restart the cluster no longer counts as new, so it would wait an hour to upgrade.
-    let upgraded = cluster.command(&["upgrade", "finish"])?.output().await?;
+    // Upgrade the storage format now. After its restart the cluster no longer counts as new, so it
+    // would wait an hour before upgrading.
+    let upgraded = cluster
+        .cli_command(&["upgrade", "finish"])?
+        .output()
+        .await?;
     ensure!(upgraded.status.success(), "{upgraded:?}");
-    let (appender, began) = (cluster.appender()?, Instant::now());
+    let (appender, began) = (cluster.edge_role_client()?, Instant::now());
     // Wait for the format upgrade. Appending held items needs the same state machine version as
     // key-value records, whose availability can be checked.
-    while !appender.records().available() {
-        ensure!(began.elapsed() < TIMEOUT, "the queue keeps an old format");
+    while !appender.records_client().is_supported() {
+        ensure!(
+            began.elapsed() < BENCH_STEP_TIMEOUT,
+            "the queue keeps an old format"
+        );
         sleep(Duration::from_millis(20)).await;
     }
-    let queued = fill::queue(&appender, options, keep_running).await?;
+    let queued = fill::fill_queue(&appender, options, keep_running).await?;
     println!("filled the queue in {:.0?}", began.elapsed());
-    let seconds = send(&cluster, &hop, WARM_UP_MESSAGES).await?;
-    let count = ((WARM_UP_MESSAGES as f64 * TURN_DURATION.as_secs_f64() / seconds) as u64).max(1);
+    let seconds = send_and_time_delivery(&cluster, &hop, WARM_UP_MESSAGES).await?;
+    let count = ((WARM_UP_MESSAGES as f64 * THROUGHPUT_SAMPLE_DURATION.as_secs_f64() / seconds)
+        as u64)
+        .max(1);
 
     let mut consoles = Vec::new();
-    for _ in 0..CONSOLES {
-        consoles.push(Console::start(&cluster).await?);
+    for _ in 0..OPEN_CONSOLE_COUNT {
+        consoles.push(ConsoleSession::start(&cluster).await?);
     }
     pids.extend(consoles.iter().filter_map(|one| one.process.id()));
     let queued = format!("/messages/{queued}");
@@ -230,7 +244,7 @@ pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
         println!("{times}  {path}");
     }
 
-    // The pages that update themselves.
+    // Choose the console pages that refresh themselves, and assign one to each open console.
     let live = ["/", "/messages", queued.as_str()];
     let mut open = Vec::new();
     for (console, path) in consoles.iter().zip(live.into_iter().cycle()) {
@@ -245,18 +259,18 @@ pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
             ensure!(keep_running.is_set(), "interrupted");
             let mut polls = Vec::new();
             for &(console, path, period) in &open {
-                polls.push(console.poll(path, period));
+                polls.push(console.poll_page(path, period));
             }
             let before = process_tree_cpu_time(&pids);
             let seconds = tokio::select! {
-                seconds = send(&cluster, &hop, count) => seconds?,
+                seconds = send_and_time_delivery(&cluster, &hop, count) => seconds?,
                 ended = try_join_all(polls), if turn == 1 => bail!("polling ended: {ended:?}"),
             };
             used[turn] += process_tree_cpu_time(&pids).saturating_sub(before);
             rates[turn] = count as f64 / seconds;
         }
         let [without, with] = rates;
-        println!("{without:.0} messages/s without consoles, {with:.0} with {CONSOLES}");
+        println!("{without:.0} messages/s without consoles, {with:.0} with {OPEN_CONSOLE_COUNT}");
         ratios.push(with / without);
     }
     let messages = count as f64 * options.rounds as f64;

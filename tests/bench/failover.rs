@@ -12,24 +12,24 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::Args;
-use harness::process::{Cluster, Sink, Spec};
+use harness::process::{Cluster, ClusterSpec, FakeNextHop};
 use harness::queue;
 use parking_lot::Mutex;
 use proto::v1::append_request::What;
 use rpc::client::{AppendResult, QueueClient};
 use serde_json::json;
 
-use crate::{KeepRunning, bare};
+use crate::{KeepRunningFlag, bare};
 
 /// Interval between probes of a shard, which is the measurement's resolution.
 const PROBE_INTERVAL: Duration = Duration::from_millis(5);
 /// A shard without a leader for this long fails the benchmark.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between a node's return and the next kill, for replicas to catch up and clients to
 /// connect.
-const SETTLE_TIME: Duration = Duration::from_millis(1500);
+const PAUSE_BETWEEN_KILLS: Duration = Duration::from_millis(1500);
 /// The recipient domain of all mail.
-const DOMAIN: &str = "d0.test";
+const RECIPIENT_DOMAIN: &str = "d0.test";
 
 /// What of it, and how.
 #[derive(Clone, Debug, Args)]
@@ -49,34 +49,39 @@ pub struct Options {
 }
 
 /// The start and response times of a shard's successful appends.
-type AppendTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
+type AppendStartAndEndTimes = Arc<Mutex<Vec<(Instant, Instant)>>>;
 
 /// Runs the benchmark and prints the results.
-pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
-    let sink = Sink::start().await?;
-    let spec = Spec {
+pub async fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
+    let sink = FakeNextHop::start().await?;
+    let spec = ClusterSpec {
         edges: 0,
         deliveries: 1,
         shards: options.shards,
-        ..Spec::full(&[(DOMAIN, sink.port)])
+        ..ClusterSpec::with_default_nodes(&[(RECIPIENT_DOMAIN, sink.port)])
     };
     let mut cluster = Cluster::start(spec).await?;
-    let client = cluster.appender()?;
-    client.ready(TIMEOUT).await?;
+    let client = cluster.edge_role_client()?;
+    client.wait_for_topology(LEADER_WAIT_TIMEOUT).await?;
     let stop = Arc::new(AtomicBool::new(false));
-    let accepted: Vec<AppendTimes> = (0..options.shards)
-        .map(|_| AppendTimes::default())
+    let accepted: Vec<AppendStartAndEndTimes> = (0..options.shards)
+        .map(|_| AppendStartAndEndTimes::default())
         .collect();
     let mut tasks = tokio::task::JoinSet::new();
     for (shard, accepted) in (0..options.shards).zip(&accepted) {
-        tasks.spawn(probe(client.clone(), shard, accepted.clone(), stop.clone()));
+        tasks.spawn(probe_shard_with_appends(
+            client.clone(),
+            shard,
+            accepted.clone(),
+            stop.clone(),
+        ));
     }
     tasks.spawn(load(client.clone(), options.clone(), stop.clone()));
     let mut times = Vec::new();
     for kill in 1..=options.kills {
         ensure!(keep_running.is_set(), "interrupted");
-        tokio::time::sleep(SETTLE_TIME).await;
-        let victim = cluster.busiest_leader(&client).await?;
+        tokio::time::sleep(PAUSE_BETWEEN_KILLS).await;
+        let victim = cluster.node_leading_most_shards(&client).await?;
         let led = cluster.shards_led_by(&client, &victim);
         let at = Instant::now();
         cluster.kill(&victim)?;
@@ -92,7 +97,7 @@ pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
             times.push(took);
         }
         eprintln!("kill {kill}: {victim}, all its shards after {worst:.2?}");
-        cluster.spawn(&victim)?;
+        cluster.spawn_node(&victim)?;
         cluster.wait_until_ready(&victim).await?;
     }
     stop.store(true, Ordering::Relaxed);
@@ -109,7 +114,7 @@ pub async fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
 }
 
 /// Returns the time from `at` until the shard accepted an append that started after `at`.
-async fn time_to_first_append(accepted: &AppendTimes, at: Instant) -> Result<Duration> {
+async fn time_to_first_append(accepted: &AppendStartAndEndTimes, at: Instant) -> Result<Duration> {
     loop {
         {
             let mut all = accepted.lock();
@@ -118,25 +123,33 @@ async fn time_to_first_append(accepted: &AppendTimes, at: Instant) -> Result<Dur
             }
             all.clear();
         }
-        ensure!(at.elapsed() < TIMEOUT, "it takes nothing for {TIMEOUT:?}");
+        ensure!(
+            at.elapsed() < LEADER_WAIT_TIMEOUT,
+            "it takes nothing for {LEADER_WAIT_TIMEOUT:?}"
+        );
         tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
-async fn probe(client: QueueClient, shard: u32, accepted: AppendTimes, stop: Arc<AtomicBool>) {
+async fn probe_shard_with_appends(
+    client: QueueClient,
+    shard: u32,
+    accepted: AppendStartAndEndTimes,
+    stop: Arc<AtomicBool>,
+) {
     let body = Bytes::from_static(b"Subject: probe\r\nX-Id: 0\r\n\r\n");
-    let view = client.view();
+    let view = client.current_topology();
     while !stop.load(Ordering::Relaxed) {
         // Generate random ids until one maps to this shard. The client's generator only picks
         // shards with a known leader.
         let id = loop {
-            let id = proto::Ulid::from_parts(queue::wall_ms(), rand::random());
-            if view.shard_of(id) == shard {
+            let id = proto::Ulid::from_parts(queue::unix_time_ms(), rand::random());
+            if view.shard_of_message(id) == shard {
                 break id;
             }
         };
-        let recipient = format!("probe@{DOMAIN}");
-        let what = What::Append(queue::message(id, &recipient, &body));
+        let recipient = format!("probe@{RECIPIENT_DOMAIN}");
+        let what = What::Append(queue::sample_append_message(id, &recipient, &body));
         let begun = Instant::now();
         let outcome = client.append(shard, what).await;
         // `AlreadyQueued` counts too: the response to the first attempt was lost.
@@ -165,7 +178,7 @@ async fn load(client: QueueClient, options: Options, stop: Arc<AtomicBool>) {
         if in_flight.len() < 256 {
             let (client, body) = (client.clone(), body.clone());
             in_flight.spawn(async move {
-                queue::append(&client, &format!("load@{DOMAIN}"), &body).await
+                queue::append_message(&client, &format!("load@{RECIPIENT_DOMAIN}"), &body).await
             });
         }
     }

@@ -9,22 +9,22 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ::history::Store;
+use ::history::HistoryStore;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use harness::child::{self, Process};
-use harness::program::{DISK_BYTES, start};
+use harness::program::{DISK_BYTES_FLAG_VALUE, start_with_log_file};
 use serde_json::{Value, json};
 
-use self::week::{COLUMNS, ExpectedTotals};
-use crate::{KeepRunning, machine};
+use self::week::{CHECKED_REPORT_COLUMNS, ExpectedTotals};
+use crate::{KeepRunningFlag, machine};
 
 /// The number of rows of `postroad report` that are checked against the expected counts.
-const TOP_ROWS: usize = 1_000;
-/// The design budget for one event on disk, in bytes.
+const CHECKED_REPORT_ROWS: usize = 1_000;
+/// The design budget for the size of one message history event on disk, in bytes.
 const EVENT_BYTES_BUDGET: u64 = 80;
 /// Timeout for `postroad up` to start.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const RELAY_START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How much history, and where.
 #[derive(Clone, Debug, Args)]
@@ -43,13 +43,13 @@ pub struct Options {
     postroad: Option<PathBuf>,
 }
 
-/// The program and its data directory.
-struct Relay {
+/// The path of the `postroad` binary under test and of its data directory.
+struct RelayInstallation {
     program: PathBuf,
     data: PathBuf,
 }
 
-impl Relay {
+impl RelayInstallation {
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
         // Clear the environment, because the caller's variables may point to another cluster.
@@ -61,11 +61,19 @@ impl Relay {
     }
 
     /// Starts `postroad up` and waits until it is ready.
-    fn up(&self, logs: &Path) -> Result<Process> {
+    fn start_relay(&self, logs: &Path) -> Result<Process> {
         let listen = format!("127.0.0.1:{}", free_port::free_port()?);
         let mut command = self.command(&["up", "--listen", &listen, "--admin-listen", "off"]);
-        command.args(["--hostname", "postroad.test", "--disk-bytes", DISK_BYTES]);
-        let (mut process, begun) = (start(logs, "up", &mut command)?, Instant::now());
+        command.args([
+            "--hostname",
+            "postroad.test",
+            "--disk-bytes",
+            DISK_BYTES_FLAG_VALUE,
+        ]);
+        let (mut process, begun) = (
+            start_with_log_file(logs, "up", &mut command)?,
+            Instant::now(),
+        );
         loop {
             let running = process.try_wait()?.is_none();
             let log = fs::read_to_string(logs.join("up.log"))?;
@@ -73,17 +81,17 @@ impl Relay {
                 return Ok(process);
             }
             ensure!(
-                running && begun.elapsed() < START_TIMEOUT,
+                running && begun.elapsed() < RELAY_START_TIMEOUT,
                 "postroad up did not start:\n{log}"
             );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
 
-    /// Creates the data directory. `up` has no flag for the number of shards, so its queue is
-    /// created a second time.
-    fn install(&self, logs: &Path, shards: u32) -> Result<()> {
-        self.up(logs)?.stop()?;
+    /// Creates the data directory. `start_relay` has no flag for the number of shards, so its queue
+    /// is created a second time.
+    fn init_data_dir(&self, logs: &Path, shards: u32) -> Result<()> {
+        self.start_relay(logs)?.stop()?;
         let path = self.data.join("up.json");
         let mut installation: Value = serde_json::from_slice(&fs::read(&path)?)?;
         installation["shards"] = shards.into();
@@ -91,7 +99,7 @@ impl Relay {
         for name in ["queue-1", "delivery"] {
             fs::remove_dir_all(self.data.join(name))?;
         }
-        self.up(logs)?.stop()?;
+        self.start_relay(logs)?.stop()?;
         Ok(())
     }
 
@@ -105,23 +113,23 @@ impl Relay {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
-    let machine = machine::report_machine(&options.dir)?;
+pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
+    let machine = machine::print_machine_info(&options.dir)?;
     let dir = tempfile::tempdir_in(&options.dir)?;
     let program = match &options.postroad {
         Some(path) => std::path::absolute(path)?,
         None => harness::process::node::program()?.to_owned(),
     };
-    let relay = Relay {
+    let relay = RelayInstallation {
         program,
         data: dir.path().join("data"),
     };
-    relay.install(dir.path(), options.shards)?;
+    relay.init_data_dir(dir.path(), options.shards)?;
 
     let directory = relay.data.join("queue-1/history");
     fs::remove_dir_all(&directory)?;
     println!("writing {} messages", options.messages);
-    let store = Store::open(&directory)?;
+    let store = HistoryStore::open(&directory)?;
     let week = week::write(&store, options.shards, options.messages, keep_running)?;
     let written = store.statistics();
     drop(store);
@@ -136,10 +144,10 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     );
 
     let begun = Instant::now();
-    let process = relay.up(dir.path())?;
+    let process = relay.start_relay(dir.path())?;
     let start_seconds = begun.elapsed().as_secs_f64();
-    let rss_idle = memory(&process, "VmRSS:")?;
-    let (mut traces, mut report, top) = ([0.0; 3], 0.0, TOP_ROWS.to_string());
+    let rss_idle = proc_status_memory_bytes(&process, "VmRSS:")?;
+    let (mut traces, mut report, top) = ([0.0; 3], 0.0, CHECKED_REPORT_ROWS.to_string());
     for mail in &week.samples {
         let id = mail.id.to_string();
         let ways: [&[&str]; 3] = [
@@ -169,9 +177,9 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
     let all = json!({
         "bench": "history", "machine": machine, "messages": options.messages, "shards": options.shards,
         "events": written.events, "octets_per_event": bytes_per_event, "octets_planned": EVENT_BYTES_BUDGET,
-        "domains": week.domains.len(), "equal_rows": TOP_ROWS.min(week.domains.len()), "start_seconds": start_seconds,
+        "domains": week.domains.len(), "equal_rows": CHECKED_REPORT_ROWS.min(week.domains.len()), "start_seconds": start_seconds,
         "slowest_seconds": {"trace_id": traces[0], "trace_message_id": traces[1], "trace_to": traces[2], "report": report},
-        "rss_idle": rss_idle, "rss_after": memory(&process, "VmRSS:")?, "rss_peak": memory(&process, "VmHWM:")?,
+        "rss_idle": rss_idle, "rss_after": proc_status_memory_bytes(&process, "VmRSS:")?, "rss_peak": proc_status_memory_bytes(&process, "VmHWM:")?,
     });
     println!("{all}");
     Ok(())
@@ -185,7 +193,7 @@ fn check_report(report: &Value, week: &ExpectedTotals) -> Result<()> {
     let mut sizes: Vec<u64> = week.domains.values().map(|counts| counts[0]).collect();
     sizes.sort_unstable();
     ensure!(
-        rows.len() == TOP_ROWS.min(sizes.len()),
+        rows.len() == CHECKED_REPORT_ROWS.min(sizes.len()),
         "the report has {} rows",
         rows.len()
     );
@@ -193,10 +201,10 @@ fn check_report(report: &Value, week: &ExpectedTotals) -> Result<()> {
     for (row, size) in rows.iter().zip(sizes.into_iter().rev()) {
         let domain = row["domain"].as_str().unwrap_or_default();
         let counted = week.domains.get(domain).copied().unwrap_or_default();
-        let reported = COLUMNS.map(|column| row[column].as_u64());
+        let reported = CHECKED_REPORT_COLUMNS.map(|column| row[column].as_u64());
         ensure!(
             reported == counted.map(Some),
-            "the report has {row}, but {COLUMNS:?} were {counted:?}"
+            "the report has {row}, but {CHECKED_REPORT_COLUMNS:?} were {counted:?}"
         );
         ensure!(
             counted[0] == size && seen.insert(domain),
@@ -207,7 +215,7 @@ fn check_report(report: &Value, week: &ExpectedTotals) -> Result<()> {
 }
 
 /// Returns a memory field of the process's status, in bytes.
-fn memory(process: &Process, field: &str) -> Result<u64> {
+fn proc_status_memory_bytes(process: &Process, field: &str) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", process.pid()))?;
     let kib = status
         .lines()

@@ -9,18 +9,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Args;
-use harness::netns::Namespace;
+use harness::netns::NetworkNamespace;
 
-use crate::load::{LoadDriver, SYSTEM_ADDRESS, Sink};
-use crate::report::Table;
-use crate::systems::{Kind, System};
-use crate::{Common, KeepRunning, machine};
+use crate::load::{LoadDriver, SYSTEM_UNDER_TEST_ADDRESS, SmtpSinkProcess};
+use crate::report::MarkdownTable;
+use crate::systems::{Kind, SystemUnderTest};
+use crate::{Common, KeepRunningFlag, machine};
 
 /// Messages per run, and the number of baseline writes.
-const MESSAGES: usize = 1_000;
+const MESSAGES_PER_RUN: usize = 1_000;
 const MESSAGE_BYTES: usize = 10 << 10;
 /// Timeout for a system to start accepting mail or to reply to a command.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const SMTP_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What of it, and how.
 #[derive(Clone, Debug, Args)]
@@ -38,12 +38,12 @@ pub struct Options {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
     harness::postfix::check_installed()?;
     let common = &options.common;
-    let program = common.program()?;
-    machine::report_machine(&common.dir)?;
-    let table = Table::new(&[
+    let program = common.postroad_binary()?;
+    machine::print_machine_info(&common.dir)?;
+    let table = MarkdownTable::new(&[
         "system",
         "p50 µs",
         "p90 µs",
@@ -52,43 +52,43 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
         "fdatasync p90",
         "fdatasync p99",
     ]);
-    println!("{}", table.header());
+    println!("{}", table.format_header());
     for &kind in &options.systems {
-        let namespace = Namespace::new()?;
-        let sink = Sink::start(&namespace)?;
-        let system = System::start(kind, &program, None, &common.dir, &namespace)?;
+        let namespace = NetworkNamespace::new()?;
+        let sink = SmtpSinkProcess::start(&namespace)?;
+        let system = SystemUnderTest::start(kind, &program, None, &common.dir, &namespace)?;
         let bench = LoadDriver {
             namespace: &namespace,
             sink: &sink,
             pids: system.pids(),
             keep_running,
         };
-        bench.wait_until_relaying(TIMEOUT)?;
+        bench.wait_until_relaying(SMTP_RESPONSE_TIMEOUT)?;
         let (mut replies, mut syncs) = (Vec::new(), Vec::new());
         for _ in 0..common.runs() {
             ensure!(keep_running.is_set(), "interrupted");
-            replies.extend(namespace.enter(time_replies)??);
-            syncs.extend(time_syncs(&common.dir)?);
+            replies.extend(namespace.run_inside(measure_final_dot_latencies)??);
+            syncs.extend(measure_fdatasync_latencies(&common.dir)?);
         }
         let mut row = vec![kind.name().to_owned()];
-        row.extend(percentiles(replies));
-        row.extend(percentiles(syncs));
-        println!("{}", table.row(&row));
+        row.extend(format_p50_p90_p99_micros(replies));
+        row.extend(format_p50_p90_p99_micros(syncs));
+        println!("{}", table.format_row(&row));
     }
     Ok(())
 }
 
-fn percentiles(mut times: Vec<Duration>) -> [String; 3] {
+fn format_p50_p90_p99_micros(mut times: Vec<Duration>) -> [String; 3] {
     times.sort();
     [50, 90, 99].map(|percent| times[times.len() * percent / 100].as_micros().to_string())
 }
 
 /// Sends messages in one SMTP session and returns each one's time to the 250. Content and final dot
 /// go in one write, so the time includes the server reading the content.
-fn time_replies() -> Result<Vec<Duration>> {
-    let stream = TcpStream::connect(SYSTEM_ADDRESS)?;
+fn measure_final_dot_latencies() -> Result<Vec<Duration>> {
+    let stream = TcpStream::connect(SYSTEM_UNDER_TEST_ADDRESS)?;
     stream.set_nodelay(true)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.set_read_timeout(Some(SMTP_RESPONSE_TIMEOUT))?;
     let mut replies = BufReader::new(&stream);
     let mut ask = |text: &str, code: &str| -> Result<Duration> {
         let (begun, mut reply) = (Instant::now(), String::new());
@@ -107,11 +107,11 @@ fn time_replies() -> Result<Vec<Duration>> {
         ask("DATA\r\n", "354")?;
         ask(&content, "250")
     };
-    (0..MESSAGES).map(one).collect()
+    (0..MESSAGES_PER_RUN).map(one).collect()
 }
 
 /// Times appending to a file and syncing it, the minimum needed to store a message.
-fn time_syncs(dir: &Path) -> Result<Vec<Duration>> {
+fn measure_fdatasync_latencies(dir: &Path) -> Result<Vec<Duration>> {
     let file = tempfile::tempfile_in(dir)?;
     let one = |number: usize| {
         let begun = Instant::now();
@@ -119,5 +119,5 @@ fn time_syncs(dir: &Path) -> Result<Vec<Duration>> {
         file.sync_data()?;
         Ok(begun.elapsed())
     };
-    (0..MESSAGES).map(one).collect()
+    (0..MESSAGES_PER_RUN).map(one).collect()
 }

@@ -9,19 +9,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use harness::child::{self, Process};
-use harness::netns::Namespace;
+use harness::netns::NetworkNamespace;
 
-use crate::KeepRunning;
+use crate::KeepRunningFlag;
 
 /// The address on which every system under test listens, in its own network namespace.
-pub const SYSTEM_ADDRESS: &str = "127.0.0.1:2525";
+pub const SYSTEM_UNDER_TEST_ADDRESS: &str = "127.0.0.1:2525";
 /// The port on which smtp-sink, the next hop of every system under test, listens.
-pub const SINK_PORT: u16 = 2526;
+pub const SMTP_SINK_PORT: u16 = 2526;
 /// Extra time after the last delivery, so that cleanup work (recording results, removal from the
 /// queue) is counted.
-const CLEANUP_TIME: Duration = Duration::from_millis(500);
-/// Poll interval for the sink's counter.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+const POST_DELIVERY_WAIT: Duration = Duration::from_millis(500);
+/// Interval at which the number of messages that smtp-sink has received is polled.
+const SINK_COUNT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The parameters of the SMTP load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct LoadShape {
 
 /// The results of one run.
 #[derive(Clone, Copy, Debug)]
-pub struct RunResult {
+pub struct LoadRunResult {
     /// The number of messages sent.
     pub messages: u64,
     /// Seconds from the first connection until the last message reached the sink.
@@ -53,19 +53,19 @@ pub struct RunResult {
 
 /// A running smtp-sink and its message count.
 #[derive(Debug)]
-pub struct Sink {
+pub struct SmtpSinkProcess {
     process: Process,
     count: Arc<AtomicU64>,
     reader: Option<JoinHandle<()>>,
 }
 
-impl Sink {
+impl SmtpSinkProcess {
     /// Starts smtp-sink in the namespace.
-    pub fn start(namespace: &Namespace) -> Result<Sink> {
+    pub fn start(namespace: &NetworkNamespace) -> Result<SmtpSinkProcess> {
         let mut command = namespace.command("smtp-sink");
         command
             .args(["-c", "-u", "postfix", "-m", "2000"])
-            .args([&format!("127.0.0.1:{SINK_PORT}"), "1000"])
+            .args([&format!("127.0.0.1:{SMTP_SINK_PORT}"), "1000"])
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
@@ -88,7 +88,7 @@ impl Sink {
                 rest = begun.to_owned();
             }
         });
-        Ok(Sink {
+        Ok(SmtpSinkProcess {
             process,
             count,
             reader: Some(reader),
@@ -100,7 +100,7 @@ impl Sink {
     }
 }
 
-impl Drop for Sink {
+impl Drop for SmtpSinkProcess {
     fn drop(&mut self) {
         let _ = self.process.stop();
         if let Some(reader) = self.reader.take() {
@@ -112,13 +112,13 @@ impl Drop for Sink {
 /// Sends load to one system under test.
 pub struct LoadDriver<'a> {
     /// The network namespace of the system under test.
-    pub namespace: &'a Namespace,
+    pub namespace: &'a NetworkNamespace,
     /// The smtp-sink process that the system under test delivers to.
-    pub sink: &'a Sink,
+    pub sink: &'a SmtpSinkProcess,
     /// The process ids of the system under test.
     pub pids: Vec<u32>,
-    /// Turns false when the benchmark is interrupted. See [`KeepRunning`].
-    pub keep_running: &'a KeepRunning,
+    /// Turns false when the benchmark is interrupted. See [`KeepRunningFlag`].
+    pub keep_running: &'a KeepRunningFlag,
 }
 
 impl LoadDriver<'_> {
@@ -150,7 +150,12 @@ impl LoadDriver<'_> {
     }
 
     /// Sends `messages` messages and waits until the sink has them.
-    pub fn send(&self, shape: LoadShape, messages: u64, limit: Duration) -> Result<RunResult> {
+    pub fn send_and_measure(
+        &self,
+        shape: LoadShape,
+        messages: u64,
+        limit: Duration,
+    ) -> Result<LoadRunResult> {
         let before = self.sink.count();
         let tools = [self.sink.process.pid()];
         let (cpu, sink_cpu) = (
@@ -173,9 +178,9 @@ impl LoadDriver<'_> {
             bail!("the thread that watches the sink has panicked");
         };
         wait_for_count?;
-        std::thread::sleep(CLEANUP_TIME);
+        std::thread::sleep(POST_DELIVERY_WAIT);
         let tools_cpu = source_cpu + child::process_tree_cpu_time(&tools).saturating_sub(sink_cpu);
-        Ok(RunResult {
+        Ok(LoadRunResult {
             messages,
             seconds: elapsed.as_secs_f64(),
             accepted_seconds: accepted.as_secs_f64(),
@@ -194,7 +199,7 @@ impl LoadDriver<'_> {
         messages: u64,
         limit: Duration,
     ) -> Result<Duration> {
-        let before = child::reaped_cpu();
+        let before = child::reaped_children_cpu_time();
         let mut command = self.namespace.command("smtp-source");
         command
             .args(["-C", "20", "-M", "client.test"])
@@ -203,7 +208,7 @@ impl LoadDriver<'_> {
             .args(["-s", &shape.sessions.to_string()])
             .args(["-m", &messages.to_string()])
             .args(shape.reuse_connections.then_some("-d"))
-            .arg(SYSTEM_ADDRESS)
+            .arg(SYSTEM_UNDER_TEST_ADDRESS)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped());
@@ -216,7 +221,7 @@ impl LoadDriver<'_> {
             }
             bail!("smtp-source failed: {}", stderr.trim());
         }
-        Ok(child::reaped_cpu().saturating_sub(before))
+        Ok(child::reaped_children_cpu_time().saturating_sub(before))
     }
 
     fn wait_for_count(&self, wanted: u64, limit: Duration) -> Result<()> {
@@ -230,7 +235,7 @@ impl LoadDriver<'_> {
                     limit.as_secs()
                 );
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(SINK_COUNT_POLL_INTERVAL);
         }
         Ok(())
     }

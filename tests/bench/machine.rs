@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use serde_json::{Value, json};
 
-/// How long each kind of flush is measured.
-const MEASURE_TIME: Duration = Duration::from_secs(1);
+/// How long the disk's `fdatasync` rate is measured, once for appending and once for overwriting.
+const FSYNC_MEASURE_TIME: Duration = Duration::from_secs(1);
 /// The size of one write in bytes, like a small message.
-const WRITE_BYTES: usize = 4096;
+const BYTES_PER_FSYNC: usize = 4096;
 /// The size of the file that is overwritten repeatedly, in bytes.
 const FILE: u64 = 16 << 20;
 
 /// Prints the machine's properties and returns them for the JSON output.
-pub fn report_machine(dir: &Path) -> Result<Value> {
+pub fn print_machine_info(dir: &Path) -> Result<Value> {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let cpuinfo = read("/proc/cpuinfo");
     let model = cpuinfo
@@ -58,10 +58,10 @@ fn flushes_per_second(dir: &Path, preallocated: bool) -> Result<f64> {
         file.write_all_at(&vec![0; FILE as usize], 0)?;
         file.sync_all()?;
     }
-    let page = [0x5a; WRITE_BYTES];
+    let page = [0x5a; BYTES_PER_FSYNC];
     let (begun, mut count) = (Instant::now(), 0_u64);
-    while begun.elapsed() < MEASURE_TIME {
-        let at = count * WRITE_BYTES as u64;
+    while begun.elapsed() < FSYNC_MEASURE_TIME {
+        let at = count * BYTES_PER_FSYNC as u64;
         file.write_all_at(&page, if preallocated { at % FILE } else { at })?;
         file.sync_data()?;
         count += 1;

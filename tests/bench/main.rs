@@ -108,18 +108,19 @@ struct Common {
 }
 
 impl Common {
-    /// Runs of each measurement.
+    /// Returns how many times each measurement is repeated: once with `--quick`, otherwise
+    /// `--runs`.
     fn runs(&self) -> usize {
         if self.quick { 1 } else { self.runs.max(1) }
     }
 
     /// How long one run should take.
-    fn duration(&self) -> Duration {
+    fn run_duration(&self) -> Duration {
         Duration::from_secs_f64(if self.quick { 3.0 } else { self.seconds })
     }
 
     /// The program to measure.
-    fn program(&self) -> Result<PathBuf> {
+    fn postroad_binary(&self) -> Result<PathBuf> {
         match &self.postroad {
             Some(path) => path
                 .canonicalize()
@@ -132,9 +133,9 @@ impl Common {
 /// A flag that turns false on interruption. Waiting code polls it, so everything that was started
 /// is stopped cleanly.
 #[derive(Clone, Debug)]
-struct KeepRunning(Arc<AtomicBool>);
+struct KeepRunningFlag(Arc<AtomicBool>);
 
-impl KeepRunning {
+impl KeepRunningFlag {
     fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
@@ -152,10 +153,10 @@ fn main() -> ExitCode {
 
 fn run(cli: Cli) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let keep_running = KeepRunning(Arc::new(AtomicBool::new(true)));
+    let keep_running = KeepRunningFlag(Arc::new(AtomicBool::new(true)));
     let stop = keep_running.clone();
     runtime.spawn(async move {
-        if interrupted().await.is_ok() {
+        if wait_for_interrupt_signal().await.is_ok() {
             eprintln!("bench: interrupted; what was started is taken away");
             stop.0.store(false, Ordering::Relaxed);
         }
@@ -174,7 +175,7 @@ fn run(cli: Cli) -> Result<()> {
     }
 }
 
-async fn interrupted() -> std::io::Result<()> {
+async fn wait_for_interrupt_signal() -> std::io::Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
     let (mut terminate, mut interrupt) = (
         signal(SignalKind::terminate())?,

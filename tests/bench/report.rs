@@ -12,44 +12,47 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 }
 
 /// A Markdown table that is also readable as plain text.
-pub struct Table {
+pub struct MarkdownTable {
     columns: Vec<&'static str>,
 }
 
 /// Minimum column width.
-const WIDTH_MIN: usize = 6;
+const COLUMN_WIDTH_MIN: usize = 6;
 /// Width of the column of system names, which are longer than its header.
-const WIDTH_NAME: usize = 16;
+const SYSTEM_COLUMN_WIDTH: usize = 16;
 
-impl Table {
+impl MarkdownTable {
     /// Creates a table with these column headers.
-    pub fn new(columns: &[&'static str]) -> Table {
-        Table {
+    pub fn new(columns: &[&'static str]) -> MarkdownTable {
+        MarkdownTable {
             columns: columns.to_vec(),
         }
     }
 
     /// Formats the header and separator lines.
-    pub fn header(&self) -> String {
+    pub fn format_header(&self) -> String {
         let names: Vec<String> = self.columns.iter().map(|name| (*name).to_owned()).collect();
-        let rule: Vec<String> = self.widths().map(|width| "-".repeat(width + 2)).collect();
-        format!("{}\n|{}|", self.row(&names), rule.join("|"))
+        let rule: Vec<String> = self
+            .column_widths()
+            .map(|width| "-".repeat(width + 2))
+            .collect();
+        format!("{}\n|{}|", self.format_row(&names), rule.join("|"))
     }
 
     /// Formats one row.
-    pub fn row(&self, cells: &[String]) -> String {
+    pub fn format_row(&self, cells: &[String]) -> String {
         let cells: Vec<String> = self
-            .widths()
+            .column_widths()
             .zip(cells)
             .map(|(width, cell)| format!(" {cell:>width$} "))
             .collect();
         format!("|{}|", cells.join("|"))
     }
 
-    fn widths(&self) -> impl Iterator<Item = usize> {
+    fn column_widths(&self) -> impl Iterator<Item = usize> {
         self.columns.iter().map(|name| match *name {
-            "system" => WIDTH_NAME,
-            _ => name.len().max(WIDTH_MIN),
+            "system" => SYSTEM_COLUMN_WIDTH,
+            _ => name.len().max(COLUMN_WIDTH_MIN),
         })
     }
 }

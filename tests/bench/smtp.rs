@@ -5,20 +5,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
-use harness::netns::Namespace;
+use harness::netns::NetworkNamespace;
 use serde_json::{Value, json};
 
-use crate::load::{LoadDriver, LoadShape, RunResult, Sink};
-use crate::report::{Table, median};
-use crate::systems::{Kind, System};
-use crate::{Common, KeepRunning, machine};
+use crate::load::{LoadDriver, LoadRunResult, LoadShape, SmtpSinkProcess};
+use crate::report::{MarkdownTable, median};
+use crate::systems::{Kind, SystemUnderTest};
+use crate::{Common, KeepRunningFlag, machine};
 
 /// Timeout for a started system to accept mail.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const SYSTEM_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Base number of warm-up messages, which fill caches and give an estimate of the rate.
 const WARM_UP_MESSAGES: u64 = 300;
 /// Maximum messages per run. More would only take longer.
-const MESSAGES_MAX: u64 = 200_000;
+const MESSAGES_PER_RUN_MAX: u64 = 200_000;
 
 /// What of it, and how.
 #[derive(Clone, Debug, Args)]
@@ -48,8 +48,8 @@ pub struct Options {
 }
 
 impl Options {
-    fn shapes(&self) -> Vec<LoadShape> {
-        fn or<T: Clone>(given: &[T], quick: bool, short: &[T], all: &[T]) -> Vec<T> {
+    fn load_shapes(&self) -> Vec<LoadShape> {
+        fn given_or_default<T: Clone>(given: &[T], quick: bool, short: &[T], all: &[T]) -> Vec<T> {
             let chosen = match (given.is_empty(), quick) {
                 (false, _) => given,
                 (true, true) => short,
@@ -59,9 +59,9 @@ impl Options {
         }
         let quick = self.common.quick;
         let mut shapes = Vec::new();
-        for octets in or(&self.octets, quick, &[10240], &[4096, 10240]) {
-            for sessions in or(&self.sessions, quick, &[100], &[1, 20, 100]) {
-                for keep in or(&self.keep, quick, &[true], &[true, false]) {
+        for octets in given_or_default(&self.octets, quick, &[10240], &[4096, 10240]) {
+            for sessions in given_or_default(&self.sessions, quick, &[100], &[1, 20, 100]) {
+                for keep in given_or_default(&self.keep, quick, &[true], &[true, false]) {
                     shapes.push(LoadShape {
                         body_bytes: octets,
                         sessions,
@@ -86,12 +86,12 @@ struct MedianResults {
 }
 
 /// Runs the benchmark and prints the results.
-pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
+pub fn run(options: &Options, keep_running: &KeepRunningFlag) -> Result<()> {
     harness::postfix::check_installed()?;
     let common = &options.common;
-    let program = common.program()?;
-    let facts = machine::report_machine(&common.dir)?;
-    let table = Table::new(&[
+    let program = common.postroad_binary()?;
+    let facts = machine::print_machine_info(&common.dir)?;
+    let table = MarkdownTable::new(&[
         "octets",
         "sessions",
         "kept",
@@ -104,9 +104,9 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
         "msgs",
         "twice",
     ]);
-    println!("{}", table.header());
+    println!("{}", table.format_header());
     let (mut cells, mut failed) = (Vec::new(), 0);
-    for shape in options.shapes() {
+    for shape in options.load_shapes() {
         let mut base = None;
         let all = run_interleaved(shape, options, &program, keep_running);
         ensure!(keep_running.is_set(), "interrupted");
@@ -123,7 +123,10 @@ pub fn run(options: &Options, keep_running: &KeepRunning) -> Result<()> {
                 base = Some(cell.rate);
             }
             let ratio = base.map(|base| cell.rate / base);
-            println!("{}", table.row(&table_row(kind, shape, &cell, ratio)));
+            println!(
+                "{}",
+                table.format_row(&table_row(kind, shape, &cell, ratio))
+            );
             cells.push(to_json(kind, shape, &cell, ratio));
         }
     }
@@ -169,12 +172,12 @@ fn run_interleaved(
     shape: LoadShape,
     options: &Options,
     program: &Path,
-    keep_running: &KeepRunning,
+    keep_running: &KeepRunningFlag,
 ) -> Vec<Result<MedianResults>> {
-    let start = |kind: &Kind| Candidate::start(*kind, shape, options, program, keep_running);
+    let start = |kind: &Kind| SystemBenchmark::start(*kind, shape, options, program, keep_running);
     let mut all: Vec<_> = options.systems.iter().map(start).collect();
     for _ in 0..options.common.runs() {
-        let run = |one: Result<Candidate>| one?.run(shape, options, keep_running);
+        let run = |one: Result<SystemBenchmark>| one?.run(shape, options, keep_running);
         all = all.into_iter().map(run).collect();
     }
     all.into_iter()
@@ -183,35 +186,35 @@ fn run_interleaved(
 }
 
 /// A system that is being measured.
-struct Candidate {
-    system: System,
-    sink: Sink,
+struct SystemBenchmark {
+    system: SystemUnderTest,
+    sink: SmtpSinkProcess,
     // Declared after the processes that use it, so that it is dropped last.
-    namespace: Namespace,
+    namespace: NetworkNamespace,
     /// The warm-up run, from which the first run's length is estimated.
-    warm_up: Option<RunResult>,
-    runs: Vec<RunResult>,
+    warm_up: Option<LoadRunResult>,
+    runs: Vec<LoadRunResult>,
 }
 
-impl Candidate {
+impl SystemBenchmark {
     fn start(
         kind: Kind,
         shape: LoadShape,
         options: &Options,
         program: &Path,
-        keep_running: &KeepRunning,
-    ) -> Result<Candidate> {
-        let namespace = Namespace::new()?;
-        let mut candidate = Candidate {
-            sink: Sink::start(&namespace)?,
-            system: System::start(kind, program, None, &options.common.dir, &namespace)?,
+        keep_running: &KeepRunningFlag,
+    ) -> Result<SystemBenchmark> {
+        let namespace = NetworkNamespace::new()?;
+        let mut candidate = SystemBenchmark {
+            sink: SmtpSinkProcess::start(&namespace)?,
+            system: SystemUnderTest::start(kind, program, None, &options.common.dir, &namespace)?,
             namespace,
             warm_up: None,
             runs: Vec::new(),
         };
         let bench = candidate.bench(keep_running);
-        bench.wait_until_relaying(START_TIMEOUT)?;
-        let warm_up = bench.send(
+        bench.wait_until_relaying(SYSTEM_START_TIMEOUT)?;
+        let warm_up = bench.send_and_measure(
             shape,
             WARM_UP_MESSAGES + u64::from(shape.sessions) * 5,
             run_timeout(options),
@@ -220,7 +223,7 @@ impl Candidate {
         Ok(candidate)
     }
 
-    fn bench<'a>(&'a self, keep_running: &'a KeepRunning) -> LoadDriver<'a> {
+    fn bench<'a>(&'a self, keep_running: &'a KeepRunningFlag) -> LoadDriver<'a> {
         LoadDriver {
             namespace: &self.namespace,
             sink: &self.sink,
@@ -233,17 +236,17 @@ impl Candidate {
         mut self,
         shape: LoadShape,
         options: &Options,
-        keep_running: &KeepRunning,
-    ) -> Result<Candidate> {
+        keep_running: &KeepRunningFlag,
+    ) -> Result<SystemBenchmark> {
         let before = self.runs.last().or(self.warm_up.as_ref());
         let rate = before.map_or(0.0, |run| run.messages as f64 / run.seconds);
-        let fitting = (rate * options.common.duration().as_secs_f64()) as u64;
+        let fitting = (rate * options.common.run_duration().as_secs_f64()) as u64;
         let messages = options
             .messages
-            .unwrap_or(fitting.clamp(WARM_UP_MESSAGES, MESSAGES_MAX));
-        let run = self
-            .bench(keep_running)
-            .send(shape, messages, run_timeout(options))?;
+            .unwrap_or(fitting.clamp(WARM_UP_MESSAGES, MESSAGES_PER_RUN_MAX));
+        let run =
+            self.bench(keep_running)
+                .send_and_measure(shape, messages, run_timeout(options))?;
         self.runs.push(run);
         Ok(self)
     }
@@ -251,11 +254,11 @@ impl Candidate {
 
 /// Returns a run's timeout: a multiple of its target duration, plus slack for a slow machine.
 fn run_timeout(options: &Options) -> Duration {
-    options.common.duration() * 4 + Duration::from_secs(60)
+    options.common.run_duration() * 4 + Duration::from_secs(60)
 }
 
-fn summarize_runs(runs: &[RunResult]) -> MedianResults {
-    let median_of = |metric: fn(&RunResult) -> f64| median(runs.iter().map(metric).collect());
+fn summarize_runs(runs: &[LoadRunResult]) -> MedianResults {
+    let median_of = |metric: fn(&LoadRunResult) -> f64| median(runs.iter().map(metric).collect());
     MedianResults {
         rate: median_of(|run| run.messages as f64 / run.seconds),
         accepted_rate: median_of(|run| run.messages as f64 / run.accepted_seconds),

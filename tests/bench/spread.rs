@@ -11,17 +11,17 @@ use harness::program::Cluster;
 use serde_json::{Value, json};
 
 use crate::append::measure_appends;
-use crate::bare::Rate;
-use crate::report::{Table, median};
-use crate::{Common, KeepRunning, machine};
+use crate::bare::ThroughputAndCpu;
+use crate::report::{MarkdownTable, median};
+use crate::{Common, KeepRunningFlag, machine};
 
 /// First client port of the queue nodes, followed by their peer ports. It is below Linux's
 /// ephemeral range.
-const FIRST_PORT: u16 = 27_300;
+const FIRST_QUEUE_PORT: u16 = 27_300;
 /// The cluster sizes that are compared.
-const NODES: [u16; 2] = [3, 6];
+const COMPARED_NODE_COUNTS: [u16; 2] = [3, 6];
 /// The number of shards. It is the Helm chart's default, and enough for six nodes to share evenly.
-const SHARDS: u32 = 16;
+const SHARD_COUNT: u32 = 16;
 
 /// With what load.
 #[derive(Clone, Debug, Args)]
@@ -42,33 +42,38 @@ pub struct Options {
 /// Runs the benchmark and prints the results.
 pub fn run(
     options: &Options,
-    keep_running: &KeepRunning,
+    keep_running: &KeepRunningFlag,
     runtime: &tokio::runtime::Runtime,
 ) -> Result<()> {
     let common = &options.common;
-    let facts = machine::report_machine(&common.dir)?;
-    let mut rates: [Vec<Rate>; NODES.len()] = Default::default();
+    let facts = machine::print_machine_info(&common.dir)?;
+    let mut rates: [Vec<ThroughputAndCpu>; COMPARED_NODE_COUNTS.len()] = Default::default();
     for _ in 0..common.runs() {
-        for (nodes, rates) in NODES.iter().zip(&mut rates) {
-            rates.push(runtime.block_on(measure(options, *nodes, keep_running))?);
+        for (nodes, rates) in COMPARED_NODE_COUNTS.iter().zip(&mut rates) {
+            rates.push(runtime.block_on(measure_cluster_throughput(
+                options,
+                *nodes,
+                keep_running,
+            ))?);
         }
     }
     println!(
-        "{} octets, {} in flight, {SHARDS} shards, three replicas of each, {} MiB/s a disk",
+        "{} octets, {} in flight, {SHARD_COUNT} shards, three replicas of each, {} MiB/s a disk",
         options.octets, options.in_flight, options.disk_mib_per_second
     );
-    let table = Table::new(&["nodes", "entries/s", "CPU us/entry", "cores busy", "ratio"]);
-    println!("{}", table.header());
-    let median_of =
-        |rates: &[Rate], metric: fn(&Rate) -> f64| median(rates.iter().map(metric).collect());
+    let table = MarkdownTable::new(&["nodes", "entries/s", "CPU us/entry", "cores busy", "ratio"]);
+    println!("{}", table.format_header());
+    let median_of = |rates: &[ThroughputAndCpu], metric: fn(&ThroughputAndCpu) -> f64| {
+        median(rates.iter().map(metric).collect())
+    };
     let base = median_of(&rates[0], |rate| rate.per_second);
     let mut cells: Vec<Value> = Vec::new();
-    for (nodes, rates) in NODES.iter().zip(&rates) {
+    for (nodes, rates) in COMPARED_NODE_COUNTS.iter().zip(&rates) {
         let per_second = median_of(rates, |rate| rate.per_second);
         let cpu_us = median_of(rates, |rate| rate.cpu_us);
         println!(
             "{}",
-            table.row(&[
+            table.format_row(&[
                 nodes.to_string(),
                 format!("{per_second:.0}"),
                 format!("{cpu_us:.1}"),
@@ -83,16 +88,20 @@ pub fn run(
     }
     let all = json!({
         "bench": "spread", "machine": facts, "octets": options.octets, "in_flight": options.in_flight,
-        "shards": SHARDS, "disk_mib_per_second": options.disk_mib_per_second, "runs": common.runs(), "cells": cells,
+        "shards": SHARD_COUNT, "disk_mib_per_second": options.disk_mib_per_second, "runs": common.runs(), "cells": cells,
     });
     println!("{all}");
     Ok(())
 }
 
 /// Measures one run with `nodes` queue nodes.
-async fn measure(options: &Options, nodes: u16, keep_running: &KeepRunning) -> Result<Rate> {
+async fn measure_cluster_throughput(
+    options: &Options,
+    nodes: u16,
+    keep_running: &KeepRunningFlag,
+) -> Result<ThroughputAndCpu> {
     let common = &options.common;
-    let program = common.program()?;
+    let program = common.postroad_binary()?;
     let dir = tempfile::Builder::new()
         .prefix("postroad-bench-")
         .tempdir_in(&common.dir)?;
@@ -102,7 +111,7 @@ async fn measure(options: &Options, nodes: u16, keep_running: &KeepRunning) -> R
         command.env("POSTROAD_DISK_BYTES_PER_SECOND", limit.to_string());
         command
     };
-    let cluster = Cluster::queue(dir.path(), nodes, SHARDS, FIRST_PORT, &command)?;
+    let cluster = Cluster::queue(dir.path(), nodes, SHARD_COUNT, FIRST_QUEUE_PORT, &command)?;
     let (rate, _) = measure_appends(
         &cluster,
         common,

@@ -9,17 +9,18 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use harness::child::Process;
-use harness::netns::Namespace;
+use harness::netns::NetworkNamespace;
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::program::{Cluster, DISK_BYTES, start, write_relay_config};
+use harness::program::{Cluster, DISK_BYTES_FLAG_VALUE, start_with_log_file, write_relay_config};
 
 use crate::floor;
-use crate::load::{SINK_PORT, SYSTEM_ADDRESS};
+use crate::load::{SMTP_SINK_PORT, SYSTEM_UNDER_TEST_ADDRESS};
 
 /// The first port on which the queue nodes of a benchmark cluster listen.
-pub const QUEUE_PORT: u16 = 7100;
-/// The same number of shards as `start_up`, so that the results are comparable.
-const SHARDS: u32 = 4;
+pub const FIRST_QUEUE_PORT: u16 = 7100;
+/// The number of shards of the benchmark cluster. It equals that of `postroad up`, so that the
+/// results are comparable.
+const SHARD_COUNT: u32 = 4;
 
 /// What is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -56,7 +57,7 @@ impl Kind {
 }
 
 /// A running system. Dropping it stops the system and removes its directory.
-pub struct System {
+pub struct SystemUnderTest {
     running: SystemProcesses,
     // Declared after the processes that use it, so that it is dropped last.
     _dir: tempfile::TempDir,
@@ -69,15 +70,15 @@ enum SystemProcesses {
     Floor(Vec<Process>),
 }
 
-impl System {
+impl SystemUnderTest {
     /// Starts a system. Postroad also gets the file `resources`.
     pub fn start(
         kind: Kind,
         program: &Path,
         resources: Option<&Path>,
         parent: &Path,
-        namespace: &Namespace,
-    ) -> Result<System> {
+        namespace: &NetworkNamespace,
+    ) -> Result<SystemUnderTest> {
         let dir = tempfile::Builder::new()
             .prefix("postroad-bench-")
             .tempdir_in(parent)?;
@@ -89,7 +90,7 @@ impl System {
                 &dir.path().join("files"),
                 "example.com",
                 "127.0.0.1",
-                SINK_PORT,
+                SMTP_SINK_PORT,
             )?;
             if let Some(path) = resources {
                 fs::copy(path, files.join("extra.yaml"))
@@ -108,18 +109,22 @@ impl System {
                     namespace.command(name)
                 })?)
             }
-            Kind::Up1 => SystemProcesses::Up(start_up(dir.path(), &files()?, 1, command())?),
-            Kind::Up3 => SystemProcesses::Up(start_up(dir.path(), &files()?, 3, command())?),
+            Kind::Up1 => {
+                SystemProcesses::Up(start_postroad_up(dir.path(), &files()?, 1, command())?)
+            }
+            Kind::Up3 => {
+                SystemProcesses::Up(start_postroad_up(dir.path(), &files()?, 3, command())?)
+            }
             Kind::Cluster3 => SystemProcesses::Cluster(
-                Cluster::queue(dir.path(), 3, SHARDS, QUEUE_PORT, &command)?
-                    .with_edge_and_delivery(SYSTEM_ADDRESS, &files()?, &command)?,
+                Cluster::queue(dir.path(), 3, SHARD_COUNT, FIRST_QUEUE_PORT, &command)?
+                    .with_edge_and_delivery(SYSTEM_UNDER_TEST_ADDRESS, &files()?, &command)?,
             ),
             Kind::Floor1 => {
                 SystemProcesses::Floor(floor::start_single_process(dir.path(), namespace)?)
             }
             Kind::Floor3 => SystemProcesses::Floor(floor::start_cluster(dir.path(), namespace)?),
         };
-        Ok(System { running, _dir: dir })
+        Ok(SystemUnderTest { running, _dir: dir })
     }
 
     /// Returns the ids of the system's processes, or of their ancestors.
@@ -133,27 +138,38 @@ impl System {
     }
 }
 
-fn start_up(dir: &Path, files: &Path, replicas: u32, mut command: Command) -> Result<Process> {
+fn start_postroad_up(
+    dir: &Path,
+    files: &Path,
+    replicas: u32,
+    mut command: Command,
+) -> Result<Process> {
     command
-        .args(["up", "--listen", SYSTEM_ADDRESS, "--admin-listen", "off"])
+        .args([
+            "up",
+            "--listen",
+            SYSTEM_UNDER_TEST_ADDRESS,
+            "--admin-listen",
+            "off",
+        ])
         .args(["--hostname", "postroad.test"])
         .args(["--replicas", &replicas.to_string()])
-        .args(["--disk-bytes", DISK_BYTES])
+        .args(["--disk-bytes", DISK_BYTES_FLAG_VALUE])
         .arg("-f")
         .arg(files)
         .arg("--data")
         .arg(dir.join("data"));
-    start(dir, "up", &mut command)
+    start_with_log_file(dir, "up", &mut command)
 }
 
 /// Returns Postfix's default setup, adjusted to allow 100 sessions from one client.
 fn default_postfix_setup() -> PostfixConfig {
-    PostfixConfig::new(SYSTEM_ADDRESS)
-        .set("relayhost", &format!("[127.0.0.1]:{SINK_PORT}"))
-        .set("default_process_limit", "150")
-        .set("smtpd_client_connection_count_limit", "0")
-        .set("smtpd_relay_restrictions", "permit_mynetworks, reject")
-        .set("smtpd_recipient_restrictions", "permit_mynetworks, reject")
+    PostfixConfig::new(SYSTEM_UNDER_TEST_ADDRESS)
+        .with_parameter("relayhost", &format!("[127.0.0.1]:{SMTP_SINK_PORT}"))
+        .with_parameter("default_process_limit", "150")
+        .with_parameter("smtpd_client_connection_count_limit", "0")
+        .with_parameter("smtpd_relay_restrictions", "permit_mynetworks, reject")
+        .with_parameter("smtpd_recipient_restrictions", "permit_mynetworks, reject")
 }
 
 /// Tunes Postfix for a busy relay: 100 concurrent deliveries, long-lived processes, and no delay
@@ -161,9 +177,9 @@ fn default_postfix_setup() -> PostfixConfig {
 /// message.
 fn tuned_postfix_setup(plain: PostfixConfig) -> PostfixConfig {
     plain
-        .set("default_process_limit", "300")
-        .set("default_destination_concurrency_limit", "100")
-        .set("initial_destination_concurrency", "20")
-        .set("max_use", "1000")
-        .set("in_flow_delay", "0")
+        .with_parameter("default_process_limit", "300")
+        .with_parameter("default_destination_concurrency_limit", "100")
+        .with_parameter("initial_destination_concurrency", "20")
+        .with_parameter("max_use", "1000")
+        .with_parameter("in_flow_delay", "0")
 }

@@ -10,22 +10,22 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use sim::{Bug, Profile, Search, all_bugs, env_number, find_failing_seed};
+use sim::{Bug, BugSearchStrategy, FaultProfile, all_bugs, find_failing_seed, number_from_env};
 
 /// Default number of seeds to try per bug.
-const SEEDS: u64 = 2000;
+const DEFAULT_SEEDS_PER_BUG: u64 = 2000;
 /// Maximum characters of a failure message in the table.
-const TEXT_MAX: usize = 110;
+const FAILURE_MESSAGE_CHARS_MAX: usize = 110;
 
 fn main() -> ExitCode {
-    let seeds = env_number("SEEDS").unwrap_or(SEEDS);
+    let seeds = number_from_env("SEEDS").unwrap_or(DEFAULT_SEEDS_PER_BUG);
     let begun = Instant::now();
     let mut missed = 0;
     println!("| bug | profile | first seed | how it shows |\n|---|---|---|---|");
     let wanted = std::env::var("BUG").ok();
     let profile_override = std::env::var("PROFILE").ok().map(|name| {
-        let named = |profile: &Profile| profile.name() == name;
-        let profile = Profile::ALL.into_iter().find(named);
+        let named = |profile: &FaultProfile| profile.name() == name;
+        let profile = FaultProfile::ALL.into_iter().find(named);
         profile.unwrap_or_else(|| panic!("there is no profile {name}"))
     });
     let mut bugs = all_bugs();
@@ -38,18 +38,20 @@ fn main() -> ExitCode {
             scope.spawn(|| {
                 let number = || next.fetch_add(1, Ordering::Relaxed);
                 while let Some((bug, line)) = work.get(number()) {
-                    let search = profile_override.map_or(bug.search, Search::Seeds);
+                    let search = profile_override.map_or(bug.search, BugSearchStrategy::Seeds);
                     let _ = line.set(find_failing_seed(&Bug { search, ..**bug }, seeds));
                 }
             });
         }
         for (bug, line) in &work {
             let (name, what) = (bug.name, bug.description);
-            let profile = profile_override.map_or(bug.search, Search::Seeds).name();
+            let profile = profile_override
+                .map_or(bug.search, BugSearchStrategy::Seeds)
+                .name();
             match line.wait() {
                 Some((seed, error)) => {
                     let line = error.lines().next().unwrap_or_default();
-                    let text: String = line.chars().take(TEXT_MAX).collect();
+                    let text: String = line.chars().take(FAILURE_MESSAGE_CHARS_MAX).collect();
                     println!("| {name}: {what} | {profile} | {seed} | {text} |");
                 }
                 None => {

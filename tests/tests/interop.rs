@@ -51,13 +51,13 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use dialogue::SmtpSession;
 use report::Dsn;
-use world::{Spec, TestEnv};
+use world::{TestEnv, TestEnvOptions};
 
 /// Timeout for undelayed mail to arrive on a busy machine.
-const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const MAIL_ARRIVAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs a test in a new environment, unless interop tests are skipped.
-fn with_test_env(spec: Spec, test: impl FnOnce(&mut TestEnv) -> Result<()>) {
+fn with_test_env(spec: TestEnvOptions, test: impl FnOnce(&mut TestEnv) -> Result<()>) {
     if std::env::var_os("POSTROAD_SKIP_INTEROP").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return;
@@ -72,7 +72,7 @@ fn with_test_env(spec: Spec, test: impl FnOnce(&mut TestEnv) -> Result<()>) {
 
 /// Returns content that relays tend to alter: leading dots, trailing spaces, a long line and 8-bit
 /// bytes.
-fn content(subject: &str) -> Vec<u8> {
+fn fragile_message(subject: &str) -> Vec<u8> {
     let mut text = format!(
         "From: Sender <sender@origin.test>\nTo: alice@example.com\nSubject: {subject}\n\
          Date: Thu, 01 Jan 2026 00:00:00 +0000\nMessage-ID: <{subject}@origin.test>\nMIME-Version: 1.0\n\
@@ -86,15 +86,17 @@ fn content(subject: &str) -> Vec<u8> {
 
 #[test]
 fn swaks_message_arrives_unchanged() {
-    with_test_env(Spec::default(), |world| {
-        let sent = content("octets");
-        world.swaks(
-            world.edge(),
+    with_test_env(TestEnvOptions::default(), |world| {
+        let sent = fragile_message("octets");
+        world.send_with_swaks(
+            world.relay_address(),
             "sender@origin.test",
             "alice@example.com",
             &sent,
         )?;
-        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        let got = world
+            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         let before = &text[..text.len() - sent.len()];
@@ -115,10 +117,10 @@ fn swaks_message_arrives_unchanged() {
 
 #[test]
 fn connections_from_and_to_postfix_are_reused() {
-    const MESSAGES: usize = 60;
-    with_test_env(Spec::default(), |world| {
-        world.smtp_source(world.client_postfix(), MESSAGES)?;
-        world.mailbox("alice", MESSAGES, ARRIVAL_TIMEOUT)?;
+    const MESSAGE_COUNT: usize = 60;
+    with_test_env(TestEnvOptions::default(), |world| {
+        world.send_with_smtp_source(world.client_postfix(), MESSAGE_COUNT)?;
+        world.wait_for_messages("alice", MESSAGE_COUNT, MAIL_ARRIVAL_TIMEOUT)?;
         let front = world.client_postfix_log();
         ensure!(
             front.contains("conn_use="),
@@ -128,8 +130,8 @@ fn connections_from_and_to_postfix_are_reused() {
         let back = world.next_hop_log();
         let connections = back.matches(": connect from").count();
         ensure!(
-            connections < MESSAGES / 2,
-            "{connections} connections for {MESSAGES} messages:\n{back}"
+            connections < MESSAGE_COUNT / 2,
+            "{connections} connections for {MESSAGE_COUNT} messages:\n{back}"
         );
         Ok(())
     });
@@ -137,9 +139,9 @@ fn connections_from_and_to_postfix_are_reused() {
 
 #[test]
 fn eight_bit_body_and_utf8_addresses_are_relayed() {
-    with_test_env(Spec::default(), |world| {
+    with_test_env(TestEnvOptions::default(), |world| {
         let mut dialogue = SmtpSession::open(world.client_postfix())?;
-        let offered = dialogue.command("EHLO client.test")?;
+        let offered = dialogue.send_command("EHLO client.test")?;
         ensure!(
             offered.contains("SMTPUTF8"),
             "this Postfix has no SMTPUTF8: {offered}"
@@ -158,7 +160,9 @@ fn eight_bit_body_and_utf8_addresses_are_relayed() {
         sent.extend([b'8', 0xe9, 0xff, 0x80, b'\n']);
         dialogue.send_content(&sent)?;
         dialogue.expect("QUIT", 221)?;
-        let got = world.mailbox("joerg", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        let got = world
+            .wait_for_messages("joerg", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         let text = String::from_utf8_lossy(&got).into_owned();
         ensure!(got.ends_with(&sent), "the content was changed:\n{text}");
         ensure!(
@@ -176,19 +180,21 @@ fn eight_bit_body_and_utf8_addresses_are_relayed() {
 
 #[test]
 fn one_rejected_recipient_of_many_is_bounced() {
-    with_test_env(Spec::default(), |world| {
-        let mut dialogue = SmtpSession::open(world.edge())?;
+    with_test_env(TestEnvOptions::default(), |world| {
+        let mut dialogue = SmtpSession::open(world.relay_address())?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect("MAIL FROM:<sender@origin.test>", 250)?;
         for n in 0..40 {
             dialogue.expect(&format!("RCPT TO:<user{n}@example.com>"), 250)?;
         }
         dialogue.expect("RCPT TO:<nobody@example.com>", 250)?;
-        dialogue.send_content(&content("refused"))?;
+        dialogue.send_content(&fragile_message("refused"))?;
         dialogue.expect("QUIT", 221)?;
         // Postfix writes one file for each recipient, all of them into one mailbox here.
-        world.mailbox("users", 40, ARRIVAL_TIMEOUT)?;
-        let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        world.wait_for_messages("users", 40, MAIL_ARRIVAL_TIMEOUT)?;
+        let got = world
+            .wait_for_messages("sender", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         let report = Dsn::parse(&got)?;
         ensure!(
             report.return_path == "<>",
@@ -218,22 +224,22 @@ fn one_rejected_recipient_of_many_is_bounced() {
 
 #[test]
 fn oversized_message_is_rejected_at_edge_or_bounced() {
-    let spec = Spec {
+    let spec = TestEnvOptions {
         edge_size_limit: Some("256Ki"),
         next_hop_size_limit: Some(100_000),
-        ..Spec::default()
+        ..TestEnvOptions::default()
     };
     with_test_env(spec, |world| {
-        let mut dialogue = SmtpSession::open(world.edge())?;
-        let offered = dialogue.command("EHLO client.test")?;
+        let mut dialogue = SmtpSession::open(world.relay_address())?;
+        let offered = dialogue.send_command("EHLO client.test")?;
         ensure!(offered.contains("SIZE 262144"), "{offered}");
-        let refusal = dialogue.command("MAIL FROM:<sender@origin.test> SIZE=262145")?;
+        let refusal = dialogue.send_command("MAIL FROM:<sender@origin.test> SIZE=262145")?;
         ensure!(refusal.starts_with("552 5.3.4"), "{refusal}");
         dialogue.expect("QUIT", 221)?;
         // Postfix sees the limit in the EHLO reply and bounces the message without sending it.
-        let mut large = content("large");
+        let mut large = fragile_message("large");
         large.extend(b"0123456789\n".repeat(30_000));
-        world.swaks(
+        world.send_with_swaks(
             world.client_postfix(),
             "sender@front.test",
             "alice@example.com",
@@ -241,21 +247,23 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
         )?;
         let expected = "exceeds size limit";
         ensure!(
-            world::poll_until(ARRIVAL_TIMEOUT, || world
+            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
                 .client_postfix_log()
                 .contains(expected)),
             "Postfix did not find it too large for us"
         );
         // Small enough for the edge, but too large for the next hop.
-        let mut medium = content("medium");
+        let mut medium = fragile_message("medium");
         medium.extend(b"0123456789\n".repeat(15_000));
-        world.swaks(
-            world.edge(),
+        world.send_with_swaks(
+            world.relay_address(),
             "sender@origin.test",
             "alice@example.com",
             &medium,
         )?;
-        let got = world.mailbox("sender", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        let got = world
+            .wait_for_messages("sender", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         let report = Dsn::parse(&got)?;
         report.expect_field("Final-Recipient", "rfc822; alice@example.com")?;
         report.expect_field("Action", "failed")?;
@@ -266,20 +274,20 @@ fn oversized_message_is_rejected_at_edge_or_bounced() {
 
 #[test]
 fn greylisted_message_is_deferred_and_delivered_on_retry() {
-    with_test_env(Spec::default(), |world| {
-        let sent = content("grey");
-        world.swaks(
-            world.edge(),
+    with_test_env(TestEnvOptions::default(), |world| {
+        let sent = fragile_message("grey");
+        world.send_with_swaks(
+            world.relay_address(),
             "sender@origin.test",
             "grey@example.com",
             &sent,
         )?;
         ensure!(
-            world::poll_until(ARRIVAL_TIMEOUT, || world
-                .queue(&["list", "--state", "waiting", "-o", "json"])
+            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
+                .run_queue_command(&["list", "--state", "waiting", "-o", "json"])
                 .is_ok_and(|list| list.contains("Greylisted"))),
             "it does not wait for its next attempt with Postfix's words: {:?}",
-            world.queue(&["list", "-o", "json"])
+            world.run_queue_command(&["list", "-o", "json"])
         );
         ensure!(
             world.message_count("alice") == 0,
@@ -289,19 +297,21 @@ fn greylisted_message_is_deferred_and_delivered_on_retry() {
         // Each Postfix process reads its tables only once, so wait until the relay closes its idle
         // connection. Expect two disconnects, because the first was the test's own.
         ensure!(
-            world::poll_until(ARRIVAL_TIMEOUT, || world
+            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
                 .next_hop_log()
                 .matches(": disconnect from")
                 .count()
                 >= 2),
             "an idle connection stays open"
         );
-        world.queue(&["retry", "--recipient", "grey@example.com", "--yes"])?;
-        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        world.run_queue_command(&["retry", "--recipient", "grey@example.com", "--yes"])?;
+        let got = world
+            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         ensure!(
-            world::poll_until(ARRIVAL_TIMEOUT, || world
-                .queue(&["list"])
+            world::poll_until(MAIL_ARRIVAL_TIMEOUT, || world
+                .run_queue_command(&["list"])
                 .is_ok_and(|list| !list.contains("grey@"))),
             "it is still in the queue"
         );

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     here.parent()
         .expect("the package lies in the workspace")
@@ -16,16 +16,16 @@ fn read(path: &Path) -> String {
 }
 
 /// Returns the top-level Markdown files and every page under `docs`.
-fn pages() -> Vec<PathBuf> {
+fn manual_page_paths() -> Vec<PathBuf> {
     let mut pages = vec![
-        root().join("README.md"),
-        root().join("ARCHITECTURE.md"),
-        root().join("CONTRIBUTING.md"),
-        root().join("SECURITY.md"),
-        root().join("tests/README.md"),
+        repo_root().join("README.md"),
+        repo_root().join("ARCHITECTURE.md"),
+        repo_root().join("CONTRIBUTING.md"),
+        repo_root().join("SECURITY.md"),
+        repo_root().join("tests/README.md"),
     ];
     for directory in ["docs", "docs/reference"] {
-        let entries = fs::read_dir(root().join(directory)).expect("the manual is there");
+        let entries = fs::read_dir(repo_root().join(directory)).expect("the manual is there");
         let paths = entries.map(|entry| entry.expect("an entry").path());
         pages.extend(paths.filter(|path| path.extension().is_some_and(|ending| ending == "md")));
     }
@@ -33,7 +33,7 @@ fn pages() -> Vec<PathBuf> {
 }
 
 /// Returns the lines outside code blocks.
-fn prose(page: &str) -> impl Iterator<Item = &str> {
+fn lines_outside_code_blocks(page: &str) -> impl Iterator<Item = &str> {
     let mut example = false;
     page.lines().filter(move |line| {
         let fence = line.trim_start().starts_with("```");
@@ -43,15 +43,15 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns a page's link targets, excluding external ones.
-fn links(page: &str) -> Vec<String> {
-    let ends = prose(page).flat_map(|line| line.split("](").skip(1));
+fn internal_link_targets(page: &str) -> Vec<String> {
+    let ends = lines_outside_code_blocks(page).flat_map(|line| line.split("](").skip(1));
     let targets = ends.filter_map(|rest| rest.split_once(')').map(|(target, _)| target.to_owned()));
     targets.filter(|target| !target.contains("://")).collect()
 }
 
 /// Returns the anchors that GitHub generates for a page's headings.
-fn anchors(page: &str) -> BTreeSet<String> {
-    let headings = prose(page).filter(|line| line.starts_with('#'));
+fn heading_anchors(page: &str) -> BTreeSet<String> {
+    let headings = lines_outside_code_blocks(page).filter(|line| line.starts_with('#'));
     let text = headings.map(|line| line.trim_start_matches('#').trim().to_lowercase());
     let name = |text: String| -> String {
         let kept = text
@@ -65,8 +65,8 @@ fn anchors(page: &str) -> BTreeSet<String> {
 #[test]
 fn no_links_are_broken() {
     let mut lost = Vec::new();
-    for page in pages() {
-        for link in links(&read(&page)) {
+    for page in manual_page_paths() {
+        for link in internal_link_targets(&read(&page)) {
             let (path, anchor) = link.split_once('#').unwrap_or((&link, ""));
             let target = match path {
                 "" => page.clone(),
@@ -75,8 +75,8 @@ fn no_links_are_broken() {
                     .expect("a page lies in a directory")
                     .join(path),
             };
-            let found =
-                target.exists() && (anchor.is_empty() || anchors(&read(&target)).contains(anchor));
+            let found = target.exists()
+                && (anchor.is_empty() || heading_anchors(&read(&target)).contains(anchor));
             if !found {
                 lost.push(format!("{}: {link}", page.display()));
             }
@@ -87,13 +87,13 @@ fn no_links_are_broken() {
 
 #[test]
 fn the_readme_names_every_page() {
-    let links: BTreeSet<PathBuf> = links(&read(&root().join("README.md")))
+    let links: BTreeSet<PathBuf> = internal_link_targets(&read(&repo_root().join("README.md")))
         .iter()
-        .map(|link| root().join(link.split('#').next().unwrap_or_default()))
+        .map(|link| repo_root().join(link.split('#').next().unwrap_or_default()))
         .collect();
-    let pages = pages()
+    let pages = manual_page_paths()
         .into_iter()
-        .filter(|page| page.starts_with(root().join("docs")));
+        .filter(|page| page.starts_with(repo_root().join("docs")));
     let missing: Vec<PathBuf> = pages.filter(|page| !links.contains(page)).collect();
     assert!(missing.is_empty(), "not in the README's table: {missing:?}");
 }
@@ -108,11 +108,11 @@ fn troubleshooting_covers_exactly_the_condition_types() {
     };
     // Read the condition types from the reference page, which is generated from the operator's
     // table.
-    let reference = read(&root().join("docs/reference/conditions.md"));
+    let reference = read(&repo_root().join("docs/reference/conditions.md"));
     let (types, _) = reference.split_once("\n## Reasons\n").unwrap();
     let types = first_cells(types);
     assert!(types.contains("Ready"), "{types:?}");
-    let covered = first_cells(&read(&root().join("docs/troubleshooting.md")));
+    let covered = first_cells(&read(&repo_root().join("docs/troubleshooting.md")));
     let wrong: Vec<_> = types.symmetric_difference(&covered).collect();
     assert!(
         wrong.is_empty(),
@@ -122,15 +122,15 @@ fn troubleshooting_covers_exactly_the_condition_types() {
 
 /// Each storage format's source file, the text before its version number, and its name in
 /// `docs/formats.md`.
-const FORMATS: [(&str, &str, &str); 6] = [
+const STORAGE_FORMAT_VERSION_SOURCES: [(&str, &str, &str); 6] = [
     (
         "crates/queue/wal/src/record.rs",
-        "const VERSION: u16 = ",
+        "const FORMAT_VERSION: u16 = ",
         "log records",
     ),
     (
         "crates/queue/replica/src/state/codec.rs",
-        "const ROW_VERSION: u8 = ",
+        "const ROW_FORMAT_VERSION: u8 = ",
         "rows",
     ),
     (
@@ -140,7 +140,7 @@ const FORMATS: [(&str, &str, &str); 6] = [
     ),
     (
         "crates/queue/replica/src/wire/snapshot.rs",
-        "const FORMAT: u32 = ",
+        "const SNAPSHOT_FORMAT_VERSION: u32 = ",
         "snapshots",
     ),
     (
@@ -157,9 +157,9 @@ const FORMATS: [(&str, &str, &str); 6] = [
 
 #[test]
 fn formats_page_matches_versions_in_code() {
-    let page = read(&root().join("docs/formats.md"));
-    for (file, before, name) in FORMATS {
-        let source = read(&root().join(file));
+    let page = read(&repo_root().join("docs/formats.md"));
+    for (file, before, name) in STORAGE_FORMAT_VERSION_SOURCES {
+        let source = read(&repo_root().join(file));
         let (_, rest) = source
             .split_once(before)
             .unwrap_or_else(|| panic!("{file} has no {before:?}"));

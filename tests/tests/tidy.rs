@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn root() -> PathBuf {
+fn repo_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the package lies in the workspace")
@@ -19,7 +19,7 @@ fn root() -> PathBuf {
 }
 
 /// Returns the path and content of every tracked or unignored text file.
-fn files() -> Vec<(String, String)> {
+fn repo_text_files() -> Vec<(String, String)> {
     let out = Command::new("git")
         .args([
             "ls-files",
@@ -28,25 +28,33 @@ fn files() -> Vec<(String, String)> {
             "--exclude-standard",
             "-z",
         ])
-        .current_dir(root())
+        .current_dir(repo_root())
         .output()
         .expect("git lists the files of the tree");
     assert!(out.status.success(), "{out:?}");
     let names = String::from_utf8(out.stdout).expect("names of files are UTF-8");
     names
         .split_terminator('\0')
-        .filter_map(|name| Some((name.into(), fs::read_to_string(root().join(name)).ok()?)))
+        .filter_map(|name| {
+            Some((
+                name.into(),
+                fs::read_to_string(repo_root().join(name)).ok()?,
+            ))
+        })
         .collect()
 }
 
-fn is_rust(name: &str) -> bool {
+fn is_handwritten_rust_file(name: &str) -> bool {
     name.ends_with(".rs") && !name.contains("/src/gen/")
 }
 
 /// Doctests are turned off in every manifest, so a Rust example would never be compiled.
 #[test]
 fn doc_comments_have_no_rust_examples() {
-    for (name, text) in files().into_iter().filter(|(name, _)| is_rust(name)) {
+    for (name, text) in repo_text_files()
+        .into_iter()
+        .filter(|(name, _)| is_handwritten_rust_file(name))
+    {
         let fences = text.lines().filter_map(|line| {
             let comment = line.trim_start().strip_prefix("//")?;
             comment.strip_prefix(['/', '!'])?.trim().strip_prefix("```")
@@ -59,9 +67,9 @@ fn doc_comments_have_no_rust_examples() {
 
 #[test]
 fn every_file_has_a_module_comment() {
-    let silent: Vec<String> = files()
+    let silent: Vec<String> = repo_text_files()
         .into_iter()
-        .filter(|(name, text)| is_rust(name) && !text.starts_with("//!"))
+        .filter(|(name, text)| is_handwritten_rust_file(name) && !text.starts_with("//!"))
         .map(|(name, _)| name)
         .collect();
     assert!(silent.is_empty(), "these open without `//!`: {silent:?}");
@@ -70,7 +78,7 @@ fn every_file_has_a_module_comment() {
 /// A test file that no `mod` declares is never compiled, so its tests would silently not run.
 #[test]
 fn every_file_is_compiled() {
-    let files = files();
+    let files = repo_text_files();
     // Crate roots are found by Cargo or named in a manifest.
     let is_root = |name: &str, stem: &str| {
         let mut manifests = files
@@ -99,7 +107,7 @@ fn every_file_is_compiled() {
             let near = beside == Some(place) || beside == place.parent();
             near && ways.iter().any(|way| text.contains(way))
         };
-        is_rust(name) && !is_root(name, stem) && !files.iter().any(declares)
+        is_handwritten_rust_file(name) && !is_root(name, stem) && !files.iter().any(declares)
     });
     let stray: Vec<&String> = stray.map(|(name, _)| name).collect();
     assert!(stray.is_empty(), "no `mod` names these: {stray:?}");
@@ -109,9 +117,11 @@ fn every_file_is_compiled() {
 fn no_todo_or_unimplemented_macros() {
     // Concatenated, so that this file does not match itself.
     let macros = [["todo", "!("].concat(), ["unimplemented", "!("].concat()];
-    let left: Vec<String> = files()
+    let left: Vec<String> = repo_text_files()
         .into_iter()
-        .filter(|(name, text)| is_rust(name) && macros.iter().any(|word| text.contains(word)))
+        .filter(|(name, text)| {
+            is_handwritten_rust_file(name) && macros.iter().any(|word| text.contains(word))
+        })
         .map(|(name, _)| name)
         .collect();
     assert!(left.is_empty(), "{left:?}");
@@ -121,7 +131,7 @@ fn no_todo_or_unimplemented_macros() {
 fn no_file_has_machine_specific_paths() {
     let places = ["home", "root", "work"].map(|place| format!("/{place}/"));
     let mut found = Vec::new();
-    for (name, text) in files() {
+    for (name, text) in repo_text_files() {
         for (number, line) in text.lines().enumerate() {
             // Ignore matches inside a relative path or a URL.
             let absolute = places.iter().any(|place| {
@@ -139,14 +149,16 @@ fn no_file_has_machine_specific_paths() {
 
 #[test]
 fn every_rfc_that_is_cited_is_in_the_table() {
-    let table = fs::read_to_string(root().join("docs/rfcs.md")).expect("docs/rfcs.md");
-    let listed = rfcs(&table);
+    let table = fs::read_to_string(repo_root().join("docs/rfcs.md")).expect("docs/rfcs.md");
+    let listed = cited_rfc_numbers(&table);
     let mut unknown: BTreeMap<u32, String> = BTreeMap::new();
-    for (name, text) in files() {
-        if !(is_rust(&name) || name.ends_with(".proto")) || name.ends_with("tidy.rs") {
+    for (name, text) in repo_text_files() {
+        if !(is_handwritten_rust_file(&name) || name.ends_with(".proto"))
+            || name.ends_with("tidy.rs")
+        {
             continue;
         }
-        for rfc in rfcs(&text) {
+        for rfc in cited_rfc_numbers(&text) {
             if !listed.contains(&rfc) {
                 unknown.entry(rfc).or_insert_with(|| name.clone());
             }
@@ -156,7 +168,7 @@ fn every_rfc_that_is_cited_is_in_the_table() {
 }
 
 /// Returns the RFC numbers cited in `text`.
-fn rfcs(text: &str) -> BTreeSet<u32> {
+fn cited_rfc_numbers(text: &str) -> BTreeSet<u32> {
     text.match_indices("RFC ")
         .filter_map(|(at, word)| {
             let rest = &text[at + word.len()..];

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use proto::v1::RejectedDocument;
 use resource::document::is_queue_internal;
-use resource::{Catalog, DocumentKey, Documents};
+use resource::{Catalog, ConfigDocumentStore, DocumentKey};
 use rpc::QueueClient;
 use rpc::client::{ConfigStream, ConfigUpdate};
 use tokio::sync::watch;
@@ -23,23 +23,23 @@ use tokio_util::sync::CancellationToken;
 use crate::failure::Failure;
 use crate::resource_dir::WatchedDir as Files;
 use crate::resource_dir::socket;
-use crate::secret_files::SECRETS;
+use crate::secret_files::SECRETS_DIR_NAME;
 use crate::threads;
-use credentials::SealedCredentials;
-use keys::SealedDkimKeys;
-use sinks::SealedSinks;
+use credentials::CredentialDecryptor;
+use keys::DkimKeyDecryptor;
+use sinks::WebhookSecretDecryptor;
 
-pub use directory::report as report_files;
+pub use directory::report_local_config_to_queue as report_files;
 pub use keys::read_sealing_keys;
 
 /// Receiver for the current catalog. `None` until the first config arrives.
 pub type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Receiver for the current DKIM keys.
-pub type SigningKeys = watch::Receiver<Arc<delivery::SigningKeys>>;
+pub type SigningKeysReceiver = watch::Receiver<Arc<delivery::SigningKeys>>;
 
 /// Receiver for the current smart host credentials.
-pub type Credentials = watch::Receiver<Arc<delivery::Credentials>>;
+pub type CredentialsReceiver = watch::Receiver<Arc<delivery::CredentialsBySecretName>>;
 
 /// Interval between attempts to decrypt (unseal) secrets, because a sealing key may arrive after
 /// the data that it encrypted.
@@ -50,9 +50,9 @@ pub struct ConfigReceivers {
     /// The current catalog: the compiled config.
     pub catalog: CatalogReceiver,
     /// The DKIM keys with which delivery nodes sign.
-    pub keys: SigningKeys,
+    pub keys: SigningKeysReceiver,
     /// The credentials with which delivery nodes log in to smart hosts.
-    pub credentials: Credentials,
+    pub credentials: CredentialsReceiver,
 }
 
 /// Watches the config in the directory `files`, or else in the queue. `pool` is a directory with
@@ -80,8 +80,9 @@ pub async fn watch_config(
     Ok(watch_directory_config(dir, files, queue, role, stop).await)
 }
 
-/// Watches a directory's config, and its DKIM keys on a delivery node. Reports this to the queue,
-/// so that anyone applying config there is warned that this node ignores it.
+/// Watches the config in a directory, and on a delivery node also its DKIM keys. Reports to the
+/// queue that this node reads a directory, so that `postroad apply` can warn that the node ignores
+/// applied config.
 pub async fn watch_directory_config(
     dir: &Path,
     files: Files,
@@ -94,14 +95,14 @@ pub async fn watch_directory_config(
     // Edge nodes serve a local status socket, so that `postroad account` can wait until a login
     // change is in effect.
     if role == rpc::Role::Edge {
-        let server = socket::Server::bind(files.clone()).await;
+        let server = socket::StatusSocketServer::bind(files.clone()).await;
         tokio::spawn(stop.clone().run_until_cancelled_owned(server.run()));
     }
     let (declared, credentials) = (files.catalog, files.credentials);
     let dir = std::path::absolute(dir).unwrap_or_else(|_| dir.into());
     let keys = match role {
         rpc::Role::Delivery => {
-            delivery::watch_keys(dir.join(SECRETS), declared.clone(), stop.clone()).await
+            delivery::watch_keys(dir.join(SECRETS_DIR_NAME), declared.clone(), stop.clone()).await
         }
         _ => watch::channel(Arc::default()).1,
     };
@@ -133,13 +134,13 @@ pub fn watch_queue_config(
     let unseals_secrets = role == rpc::Role::Delivery;
     let watcher = ConfigWatcher {
         queue: queue.clone(),
-        stream: queue.config().watch(),
+        stream: queue.config_client().watch(),
         role,
         received: ReceivedConfig::default(),
         pool,
-        keys: unseals_secrets.then(|| SealedDkimKeys::new(seal.clone())),
-        sinks: unseals_secrets.then(|| SealedSinks::new(seal.clone())),
-        credentials: unseals_secrets.then(|| SealedCredentials::new(seal)),
+        keys: unseals_secrets.then(|| DkimKeyDecryptor::new(seal.clone())),
+        sinks: unseals_secrets.then(|| WebhookSecretDecryptor::new(seal.clone())),
+        credentials: unseals_secrets.then(|| CredentialDecryptor::new(seal)),
         catalog_tx,
         keys_tx,
         credentials_tx,
@@ -158,20 +159,26 @@ struct ConfigWatcher {
     role: rpc::Role,
     received: ReceivedConfig,
     pool: Option<Files>,
-    keys: Option<SealedDkimKeys>,
-    sinks: Option<SealedSinks>,
-    credentials: Option<SealedCredentials>,
+    keys: Option<DkimKeyDecryptor>,
+    sinks: Option<WebhookSecretDecryptor>,
+    credentials: Option<CredentialDecryptor>,
     catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
     keys_tx: watch::Sender<Arc<delivery::SigningKeys>>,
-    credentials_tx: watch::Sender<Arc<delivery::Credentials>>,
+    credentials_tx: watch::Sender<Arc<delivery::CredentialsBySecretName>>,
 }
 
 impl ConfigWatcher {
     async fn run(mut self) {
         loop {
-            let needs_retry = self.keys.as_ref().is_some_and(SealedDkimKeys::needs_retry)
-                || self.sinks.as_ref().is_some_and(SealedSinks::needs_retry)
-                || (self.credentials.as_ref()).is_some_and(SealedCredentials::needs_retry);
+            let needs_retry = self
+                .keys
+                .as_ref()
+                .is_some_and(DkimKeyDecryptor::needs_retry)
+                || self
+                    .sinks
+                    .as_ref()
+                    .is_some_and(WebhookSecretDecryptor::needs_retry)
+                || (self.credentials.as_ref()).is_some_and(CredentialDecryptor::needs_retry);
             tokio::select! {
                 news = self.stream.next() => {
                     let has_declared_changes = changes_declared_config(&news);
@@ -180,30 +187,33 @@ impl ConfigWatcher {
                     } else {
                         self.received.apply_update(news);
                         let rejections = self.received.logged_rejections.clone();
-                        self.acknowledge(rejections).await;
+                        self.acknowledge_revision(rejections).await;
                         continue;
                     }
                 }
-                () = pool_changed(&mut self.pool), if self.received.is_complete => {}
+                () = wait_for_pool_change(&mut self.pool), if self.received.is_complete => {}
                 () = tokio::time::sleep(UNSEAL_RETRY_INTERVAL), if needs_retry => {}
             }
-            let rejected = threads::run_blocking(|| self.publish());
-            self.report_status(&rejected);
-            self.acknowledge(rejected).await;
+            let rejected = threads::run_blocking(|| self.publish_config());
+            self.log_status_and_set_metrics(&rejected);
+            self.acknowledge_revision(rejected).await;
         }
     }
 
     /// Builds and publishes the catalog and unseals the secrets. Returns the unusable documents
     /// with the reasons.
-    fn publish(&mut self) -> BTreeMap<String, String> {
+    fn publish_config(&mut self) -> BTreeMap<String, String> {
         let base = self.pool.as_mut().and_then(|pool| {
             pool.status.mark_unchanged();
             pool.catalog.borrow().clone()
         });
-        let mut catalog = self.received.documents.catalog(&base.unwrap_or_default());
-        let mut rejected = self.received.rejected();
+        let mut catalog = self
+            .received
+            .documents
+            .build_catalog(&base.unwrap_or_default());
+        let mut rejected = self.received.errors_by_document();
         if let Some(sinks) = &mut self.sinks {
-            let view = self.queue.view();
+            let view = self.queue.current_topology();
             rejected.extend(sinks.unseal(
                 &self.received.documents,
                 view.cluster_id(),
@@ -212,7 +222,7 @@ impl ConfigWatcher {
         }
         let catalog = Arc::new(catalog);
         if let Some(keys) = &mut self.keys {
-            let view = self.queue.view();
+            let view = self.queue.current_topology();
             let (signing, faults) =
                 keys.unseal(&self.received.documents, &catalog, view.cluster_id());
             rejected.extend(faults);
@@ -221,7 +231,7 @@ impl ConfigWatcher {
             self.keys_tx.send_replace(Arc::new(signing));
         }
         if let Some(sealed) = &mut self.credentials {
-            let view = self.queue.view();
+            let view = self.queue.current_topology();
             // Include the passwords stored in the directory of the node's own pool.
             let own = self
                 .pool
@@ -239,21 +249,21 @@ impl ConfigWatcher {
         rejected
     }
 
-    async fn acknowledge(&mut self, rejected: BTreeMap<String, String>) {
+    async fn acknowledge_revision(&mut self, rejected: BTreeMap<String, String>) {
         let rejected = rejected
             .into_iter()
             .map(|(key, text)| RejectedDocument { key, text });
         let of_pool = self
             .pool
             .iter()
-            .flat_map(|pool| directory::rejections(pool, self.role));
+            .flat_map(|pool| directory::local_config_errors(pool, self.role));
         let rejected = of_pool.chain(rejected).collect();
         self.stream
             .acknowledge(self.received.revision, rejected)
             .await;
     }
 
-    fn report_status(&mut self, rejected: &BTreeMap<String, String>) {
+    fn log_status_and_set_metrics(&mut self, rejected: &BTreeMap<String, String>) {
         let role = self.role.as_str();
         let revision = self.received.revision;
         metrics::gauge!("postroad_config_revision", "role" => role).set(revision as f64);
@@ -281,9 +291,9 @@ fn changes_declared_config(news: &ConfigUpdate) -> bool {
     news.is_snapshot || all.any(|key| !is_queue_internal(key))
 }
 
-/// Waits until the pool's resources change. Never completes if there is no pool or its watcher has
-/// stopped.
-async fn pool_changed(pool: &mut Option<Files>) {
+/// Waits until the resource files of this node's pool change. Never completes if there is no pool
+/// directory or its watcher has stopped.
+async fn wait_for_pool_change(pool: &mut Option<Files>) {
     if let Some(pool) = pool
         && pool.status.changed().await.is_ok()
     {
@@ -296,7 +306,7 @@ async fn pool_changed(pool: &mut Option<Files>) {
 /// make them valid.
 #[derive(Default)]
 struct ReceivedConfig {
-    documents: Documents,
+    documents: ConfigDocumentStore,
     /// The bodies and errors of rejected documents.
     refused: BTreeMap<DocumentKey, (Bytes, String)>,
     /// Errors for documents of kinds unknown to this version.
@@ -350,7 +360,7 @@ impl ReceivedConfig {
         }
     }
 
-    fn rejected(&self) -> BTreeMap<String, String> {
+    fn errors_by_document(&self) -> BTreeMap<String, String> {
         let refused = self.refused.iter();
         let refused = refused.map(|(key, (_, fault))| (key.to_string(), fault.clone()));
         refused.chain(self.unknown.clone()).collect()
@@ -363,9 +373,9 @@ mod tests {
     use proto::v1::ConfigDocument;
 
     /// Returns the document of one RelayDomain.
-    fn domain(name: &str, domain: &str) -> ConfigDocument {
+    fn domain(name: &str, relay_domain_document: &str) -> ConfigDocument {
         let text = format!(
-            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {domain}, inbound: {{}}}}\n"
+            "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {relay_domain_document}, inbound: {{}}}}\n"
         );
         let compiled = resource::compile_dir(vec![("a.yaml".into(), text)]).unwrap();
         let document = &compiled.documents[0];
@@ -390,12 +400,16 @@ mod tests {
         }
     }
 
-    fn inbound(received: &ReceivedConfig) -> Vec<bool> {
-        let catalog = received.documents.catalog(&Catalog::default());
+    fn inbound_domains_present(received: &ReceivedConfig) -> Vec<bool> {
+        let catalog = received.documents.build_catalog(&Catalog::default());
         let domains = ["one.example", "two.example"];
         domains
             .iter()
-            .map(|domain| catalog.inbound(domain).is_some())
+            .map(|relay_domain_document| {
+                catalog
+                    .inbound_settings_for(relay_domain_document)
+                    .is_some()
+            })
             .collect()
     }
 
@@ -408,22 +422,22 @@ mod tests {
             vec![domain("a", "one.example"), domain("b", "two.example")],
             &[],
         ));
-        assert_eq!(inbound(&received), [true, true]);
+        assert_eq!(inbound_domains_present(&received), [true, true]);
         received.apply_update(config_update(
             2,
             true,
             vec![domain("b", "two.example")],
             &[],
         ));
-        assert_eq!(inbound(&received), [false, true]);
+        assert_eq!(inbound_domains_present(&received), [false, true]);
         received.apply_update(config_update(
             3,
             false,
             vec![domain("a", "one.example")],
             &["RelayDomain/default/b"],
         ));
-        assert_eq!(inbound(&received), [true, false]);
-        assert!(received.rejected().is_empty());
+        assert_eq!(inbound_domains_present(&received), [true, false]);
+        assert!(received.errors_by_document().is_empty());
     }
 
     #[test]
@@ -442,8 +456,8 @@ mod tests {
             ..Default::default()
         };
         received.apply_update(config_update(2, false, vec![bad, unknown], &[]));
-        assert_eq!(inbound(&received), [true, false]);
-        let rejected = received.rejected();
+        assert_eq!(inbound_domains_present(&received), [true, false]);
+        let rejected = received.errors_by_document();
         let keys: Vec<&String> = rejected.keys().collect();
         assert_eq!(keys, ["RelayDomain/default/a", "Wonder/default/x"]);
         received.apply_update(config_update(
@@ -452,7 +466,7 @@ mod tests {
             vec![domain("a", "one.example")],
             &["Wonder/default/x"],
         ));
-        assert!(received.rejected().is_empty());
+        assert!(received.errors_by_document().is_empty());
     }
 
     #[test]
@@ -470,10 +484,17 @@ mod tests {
             vec![domain("b", "one.example")],
             &[],
         ));
-        assert!(received.rejected().contains_key("RelayDomain/default/b"));
+        assert!(
+            received
+                .errors_by_document()
+                .contains_key("RelayDomain/default/b")
+        );
         received.apply_update(config_update(3, false, vec![], &["RelayDomain/default/a"]));
         assert_eq!(
-            (inbound(&received), received.rejected().len()),
+            (
+                inbound_domains_present(&received),
+                received.errors_by_document().len()
+            ),
             (vec![true, false], 0)
         );
     }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 
 use rpc::QueueClient;
 use tokio::net::TcpListener;
-use web::{Guard, Login, Site};
+use web::{AccessGuard, LoginSecrets, SiteLayout};
 
 use crate::admin::{self, kubectl};
-use crate::console::{self, Console};
+use crate::console::{self, ConsoleState};
 use crate::failure::Failure;
-use crate::settings::{self, Listener, WebListen};
-use crate::shutdown::Signals;
+use crate::settings::{self, OptionalListenAddress, WebListen};
+use crate::shutdown::ShutdownSignals;
 
 /// Default port of the web console. Port 8025 is taken by `postroad dev`, and by the health
 /// listener of `postroad up`.
-const DEFAULT_PORT: u16 = 8026;
+const DEFAULT_CONSOLE_PORT: u16 = 8026;
 
 /// Runs `postroad console` until a shutdown signal arrives.
 pub async fn run(settings: settings::Console) -> Result<(), Failure> {
@@ -27,14 +27,14 @@ pub async fn run(settings: settings::Console) -> Result<(), Failure> {
             dir.display()
         )));
     }
-    let console = Console {
+    let console = ConsoleState {
         client: admin::connect(&settings.connection)?,
-        site: site(kubectl::as_tenant().unwrap_or_else(|| "console".into())),
+        site: console_site_layout(kubectl::as_tenant_flag().unwrap_or_else(|| "console".into())),
         files: settings.files,
         resolver: None,
     };
-    let mut signals = Signals::new()?;
-    let link = start(console, settings.web_listen).await?;
+    let mut signals = ShutdownSignals::new()?;
+    let link = spawn_console_server(console, settings.web_listen).await?;
     println!("Console: {link}");
     signals.next().await;
     Ok(())
@@ -49,36 +49,39 @@ pub async fn start_for_up(
     resolver: dns::Resolver,
 ) -> Result<Option<String>, Failure> {
     let address = match flags.web_listen {
-        Some(Listener(Some(address))) => Some(address),
+        Some(OptionalListenAddress(Some(address))) => Some(address),
         None if io::stdout().is_terminal() => None,
         // Without a terminal the console is off by default, so that a login link does not end up in
         // a service's log.
-        None | Some(Listener(None)) => return Ok(None),
+        None | Some(OptionalListenAddress(None)) => return Ok(None),
     };
-    let console = Console {
+    let console = ConsoleState {
         client: connect()?,
-        site: site("up".into()),
+        site: console_site_layout("up".into()),
         files,
         resolver: Some(resolver),
     };
-    start(console, address).await.map(Some)
+    spawn_console_server(console, address).await.map(Some)
 }
 
-fn site(label: String) -> Arc<Site> {
-    let links = console::LINKS.to_vec();
-    Arc::new(Site { label, links })
+fn console_site_layout(label: String) -> Arc<SiteLayout> {
+    let links = console::NAV_LINKS.to_vec();
+    Arc::new(SiteLayout { label, links })
 }
 
 /// Spawns the console's web server, which runs until the process exits, and returns the login link.
-async fn start(console: Console, address: Option<SocketAddr>) -> Result<String, Failure> {
-    let listener = bind(address).await?;
-    let login = Login::new(listener.local_addr().map_err(Failure::failed)?);
-    let link = login.link();
-    let guard = Guard {
+async fn spawn_console_server(
+    console: ConsoleState,
+    address: Option<SocketAddr>,
+) -> Result<String, Failure> {
+    let listener = bind_console_listener(address).await?;
+    let login = LoginSecrets::new(listener.local_addr().map_err(Failure::failed)?);
+    let link = login.one_time_login_url();
+    let guard = AccessGuard {
         hosts: Vec::new(),
         login: Some(login),
     };
-    let site = Site::clone(&console.site);
+    let site = SiteLayout::clone(&console.site);
     let pages = console::router(console);
     tokio::spawn(async move {
         if let Err(error) = web::serve(listener, pages, site, guard).await {
@@ -88,8 +91,11 @@ async fn start(console: Console, address: Option<SocketAddr>) -> Result<String, 
     Ok(link)
 }
 
-async fn bind(given: Option<SocketAddr>) -> Result<TcpListener, Failure> {
-    let address = given.unwrap_or(SocketAddr::from((Ipv4Addr::LOCALHOST, DEFAULT_PORT)));
+async fn bind_console_listener(given: Option<SocketAddr>) -> Result<TcpListener, Failure> {
+    let address = given.unwrap_or(SocketAddr::from((
+        Ipv4Addr::LOCALHOST,
+        DEFAULT_CONSOLE_PORT,
+    )));
     let bound = match TcpListener::bind(address).await {
         Err(_) if given.is_none() => TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await,
         bound => bound,

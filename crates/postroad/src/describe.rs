@@ -44,7 +44,7 @@ pub const GAUGES: &[Metric] = &[
 ];
 
 /// The process CPU time metric. It is a fractional counter, which the metrics recorder cannot
-/// represent, so `telemetry::render` writes it.
+/// represent, so `telemetry::render_metrics` writes it.
 pub const CPU_SECONDS: Metric = (
     "process_cpu_seconds_total",
     &[],

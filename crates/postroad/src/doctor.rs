@@ -3,7 +3,7 @@
 
 mod display;
 mod message;
-pub mod subject;
+pub mod target;
 
 use ::doctor::{Doctor, Verdict};
 use dns::Resolver;
@@ -22,7 +22,7 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     if let Some(path) = &args.message {
         return message::run(path, &args).await;
     }
-    let (subject, declared_servers) = subject::from_args(&args)?;
+    let (subject, declared_servers) = target::check_target_from_args(&args)?;
     let servers = if args.resolver.is_empty() {
         &declared_servers
     } else {
@@ -30,19 +30,23 @@ pub async fn run(args: Args) -> Result<(), Failure> {
     };
     let doctor = Doctor {
         resolver: if servers.is_empty() {
-            Resolver::system()
+            Resolver::from_system_config()
         } else {
             Resolver::with_name_servers(servers).map_err(Failure::failed)?
         },
-        tls: net::tls::TlsClients::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
-        proxies: net::http::Proxies::from_env(),
+        tls: net::tls::TlsClientConfigs::new(args.tls_ca.as_deref()).map_err(Failure::failed)?,
+        proxies: net::http::ProxyConfig::from_env(),
         policy_port: net::sts::HTTPS_PORT,
     };
     let findings = doctor.run_checks(&subject).await;
     let verdicts = || findings.iter().map(|finding| finding.verdict);
     let worst = verdicts().max().unwrap_or(Verdict::Pass);
     match args.output {
-        Output::Json => print_json(&display::json(&subject.domain, worst, &findings)),
+        Output::Json => print_json(&display::findings_to_json(
+            &subject.domain,
+            worst,
+            &findings,
+        )),
         Output::Table => print!("{}", display::text(&findings)),
     }
     let count = verdicts().filter(|verdict| *verdict == worst).count();

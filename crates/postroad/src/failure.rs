@@ -8,7 +8,7 @@ use rpc::CallError;
 use crate::exit_code;
 
 /// The advice for an unreachable queue. The kubectl plugin replaces it with its own.
-pub const CHECK_CONNECTION: &str = "is it running, and do --queue and --pki name it?";
+pub const QUEUE_UNREACHABLE_ADVICE: &str = "is it running, and do --queue and --pki name it?";
 
 /// The reason for a nonzero exit code.
 #[derive(Debug, PartialEq, Eq)]
@@ -60,7 +60,7 @@ impl From<CallError> for Failure {
     fn from(error: CallError) -> Failure {
         match &error {
             CallError::TimedOut { .. } => {
-                Failure::Unreachable(format!("{error}; {CHECK_CONNECTION}"))
+                Failure::Unreachable(format!("{error}; {QUEUE_UNREACHABLE_ADVICE}"))
             }
             CallError::Forbidden { .. } => Failure::Forbidden(error.to_string()),
             CallError::Gone | CallError::Refused { .. } | CallError::Declined { .. } => {

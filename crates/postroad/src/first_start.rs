@@ -27,21 +27,22 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::private;
+use crate::permissions;
 
-pub use dev::{open_dev, resolve_data_dir};
-pub use running::is_stopped;
+pub use dev::{open_dev_data_dir, resolve_data_dir};
+pub use running::is_up_stopped;
 
 /// Number of queue shards that `postroad up` creates. One machine needs no distribution, and a few
 /// shards keep its CPU cores busy.
-const SHARDS: u32 = 4;
+const INITIAL_SHARD_COUNT: u32 = 4;
 /// Range for randomly chosen ports. It lies below Linux's ephemeral ports (32768 and up), so that
 /// they are still free after a restart.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
+const RANDOM_PORT_RANGE: std::ops::Range<u16> = 20_000..32_000;
 /// Maximum attempts to find a free port.
 const PORT_ATTEMPTS_MAX: usize = 200;
 
-/// The cluster layout chosen at the first start.
+/// The cluster layout (ID, shard count and replica ports) that `postroad up` chose at its first
+/// start.
 #[derive(Clone, Debug, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Installation {
     /// UUID of the cluster.
@@ -65,12 +66,12 @@ pub struct Node {
 
 impl Node {
     /// Returns the address for the other replicas.
-    pub fn peer(&self) -> String {
+    pub fn peer_address(&self) -> String {
         format!("127.0.0.1:{}", self.peer_port)
     }
 
     /// Returns the address for clients.
-    pub fn client(&self) -> String {
+    pub fn client_address(&self) -> String {
         format!("127.0.0.1:{}", self.client_port)
     }
 }
@@ -122,12 +123,12 @@ impl DataDir {
 }
 
 /// Returns the certificate directory of `edge`, `delivery`, `admin` or `queue-N` in the data
-/// directory of an `up`.
+/// directory of `postroad up`.
 pub fn pki_dir(data: &Path, name: &str) -> PathBuf {
     data.join("pki").join(name)
 }
 
-/// Returns the sealing key directory in the data directory of an `up`.
+/// Returns the directory of the sealing (encryption) keys in the data directory of `postroad up`.
 pub fn seal_dir(data: &Path) -> PathBuf {
     data.join("seal")
 }
@@ -158,7 +159,7 @@ pub fn read(data: &Path) -> Result<Option<Installation>, Failure> {
 /// Opens the data directory and creates anything missing. `replicas` is the requested replica
 /// count, if any.
 pub fn open(data: &Path, replicas: Option<u32>) -> Result<DataDir, Failure> {
-    private::prepare_data_dir(data, &private::UP)?;
+    permissions::prepare_data_dir(data, &permissions::UP_DATA_DIR)?;
     let lock = lock(data)?;
     dev::reject_dev_directory(data)?;
     open_locked(data, replicas, lock)
@@ -174,7 +175,7 @@ fn open_locked(data: &Path, replicas: Option<u32>, lock: File) -> Result<DataDir
         dir: data.into(),
         _lock: lock,
     };
-    certificates::renew(data, &opened.installation, SystemTime::now())?;
+    certificates::renew_if_needed(data, &opened.installation, SystemTime::now())?;
     make_sealing_key(&opened.seal_dir())?;
     Ok(opened)
 }
@@ -219,8 +220,8 @@ fn reuse_installation(
             match TcpListener::bind(("127.0.0.1", *port)) {
                 Ok(listener) => held.push(listener),
                 Err(error) => {
-                    let listener = free_port()?;
-                    let new = port_of(&listener)?;
+                    let listener = bind_free_port()?;
+                    let new = listener_port(&listener)?;
                     tracing::warn!(old = *port, new, %error, "a port of the queue is taken; another one is used from now on");
                     (*port, changed) = (new, true);
                     held.push(listener);
@@ -234,7 +235,7 @@ fn reuse_installation(
     Ok(found)
 }
 
-/// Creates the installation at the first start.
+/// Chooses the cluster layout at the first start, stores it and creates the node certificates.
 fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failure> {
     if !matches!(replicas, 1 | 3 | 5) {
         return Err(Failure::usage(format!(
@@ -244,8 +245,8 @@ fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failu
     // Keep the listeners open until all ports are chosen, so that none is chosen twice.
     let mut held = Vec::new();
     let mut pick_port = || -> Result<u16, Failure> {
-        let listener = free_port()?;
-        let port = port_of(&listener)?;
+        let listener = bind_free_port()?;
+        let port = listener_port(&listener)?;
         held.push(listener);
         Ok(port)
     };
@@ -260,7 +261,7 @@ fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failu
     }
     let installation = Installation {
         cluster_id: uuid::Uuid::new_v4().to_string(),
-        shards: SHARDS,
+        shards: INITIAL_SHARD_COUNT,
         nodes,
     };
     certificates::create_all(data, &installation)?;
@@ -269,15 +270,15 @@ fn create_installation(data: &Path, replicas: u32) -> Result<Installation, Failu
     Ok(installation)
 }
 
-fn free_port() -> Result<TcpListener, Failure> {
+fn bind_free_port() -> Result<TcpListener, Failure> {
     (0..PORT_ATTEMPTS_MAX)
-        .map(|_| rand::random_range(PORTS))
+        .map(|_| rand::random_range(RANDOM_PORT_RANGE))
         .filter(|port| reserve(*port))
         .find_map(|port| TcpListener::bind(("127.0.0.1", port)).ok())
         .ok_or_else(|| {
             Failure::Failed(format!(
                 "found no free port on 127.0.0.1 from {} to {}; does this system have a loopback interface?",
-                PORTS.start, PORTS.end
+                RANDOM_PORT_RANGE.start, RANDOM_PORT_RANGE.end
             ))
         })
 }
@@ -292,7 +293,8 @@ fn reserve(port: u16) -> bool {
 
     let name = SocketAddr::from_abstract_name(format!("postroad-port-{port}"));
     let lock = name.and_then(|name| UnixDatagram::bind_addr(&name));
-    // A sandbox may forbid such sockets, which must not stop the start.
+    // Treat other errors as success: a sandbox may forbid abstract Unix sockets, which must not
+    // prevent startup.
     !lock
         .map(std::mem::forget)
         .is_err_and(|error| error.kind() == std::io::ErrorKind::AddrInUse)
@@ -303,7 +305,7 @@ fn reserve(_: u16) -> bool {
     true
 }
 
-fn port_of(listener: &TcpListener) -> Result<u16, Failure> {
+fn listener_port(listener: &TcpListener) -> Result<u16, Failure> {
     Ok(listener.local_addr().map_err(Failure::failed)?.port())
 }
 
@@ -388,7 +390,7 @@ mod tests {
     #[test]
     #[cfg(target_os = "linux")]
     fn chosen_port_stays_reserved_after_listener_closes() {
-        let port = port_of(&free_port().unwrap()).unwrap();
+        let port = listener_port(&bind_free_port().unwrap()).unwrap();
         assert!(!reserve(port));
     }
 
@@ -396,7 +398,7 @@ mod tests {
     fn a_port_that_was_taken_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let first = open(dir.path(), None).unwrap().installation;
-        let _taken = TcpListener::bind(first.nodes[0].client()).unwrap();
+        let _taken = TcpListener::bind(first.nodes[0].client_address()).unwrap();
         let second = open(dir.path(), None).unwrap().installation;
         assert_ne!(second.nodes[0].client_port, first.nodes[0].client_port);
         assert_eq!(second.nodes[0].peer_port, first.nodes[0].peer_port);

@@ -6,53 +6,58 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metrics_exporter_prometheus::PrometheusHandle;
-use net::health::{Health, Readiness};
+use net::health::{HealthSource, ReadinessReport};
 use tokio::net::TcpListener;
 
 use crate::failure::Failure;
-use crate::role::Probe;
-use crate::settings::Listener;
+use crate::role::ReadinessProbe;
+use crate::settings::OptionalListenAddress;
 
 /// Interval at which the metrics recorder discards old data.
-const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 struct NodeHealth {
-    probes: Vec<Probe>,
+    probes: Vec<ReadinessProbe>,
     metrics: PrometheusHandle,
 }
 
-impl Health for NodeHealth {
+impl HealthSource for NodeHealth {
     /// The process is ready if all its roles are. An outdated configuration is only noted, because
     /// a node with its previous configuration is more useful than none.
-    fn readiness(&self) -> Readiness {
+    fn readiness(&self) -> ReadinessReport {
         let problems = self
             .probes
             .iter()
             .filter_map(|probe| Some(format!("{}: {}", probe.name, probe.check().err()?)))
             .collect();
-        let outdated: BTreeSet<String> = self.probes.iter().filter_map(Probe::outdated).collect();
+        let outdated: BTreeSet<String> = self
+            .probes
+            .iter()
+            .filter_map(ReadinessProbe::outdated_config_reason)
+            .collect();
         let notes = outdated
             .iter()
             .map(|reason| format!("the previous configuration is in use: {reason}"))
             .collect();
-        Readiness { problems, notes }
+        ReadinessReport { problems, notes }
     }
 
     fn metrics(&self) -> String {
-        crate::telemetry::render(&self.metrics)
+        crate::telemetry::render_metrics(&self.metrics)
     }
 }
 
-/// Binds and serves until the process exits. Returns the bound address.
+/// Binds the admin port and serves readiness and metrics until the process exits. Returns the bound
+/// address, or `None` if the listener is turned off.
 pub async fn serve(
-    listen: Listener,
-    probes: Vec<Probe>,
+    listen: OptionalListenAddress,
+    probes: Vec<ReadinessProbe>,
     metrics: PrometheusHandle,
 ) -> Result<Option<SocketAddr>, Failure> {
     let upkeep = metrics.clone();
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
             upkeep.run_upkeep();
         }
     });
@@ -67,6 +72,6 @@ pub async fn serve(
     let listener = rpc::listen::bind(address).map_err(listen_error)?;
     let listener = TcpListener::from_std(listener).map_err(listen_error)?;
     let bound = listener.local_addr().map_err(listen_error)?;
-    net::health::spawn(listener, Arc::new(NodeHealth { probes, metrics }));
+    net::health::spawn_health_server(listener, Arc::new(NodeHealth { probes, metrics }));
     Ok(Some(bound))
 }

@@ -8,8 +8,8 @@ use clap::{Args, Command, Id};
 use crate::settings::Connection;
 
 /// Help headings with their commands. Unknown names are skipped, and unlisted commands go under
-/// [`OTHER`].
-const GROUPS: &[(&str, &[&str])] = &[
+/// [`UNGROUPED_HEADING`].
+const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["dev", "init", "up", "send", "console"]),
     ("Follow mail", &["status", "log", "trace", "why", "report"]),
     (
@@ -26,19 +26,19 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Maintain", &["doctor", "backup", "restore", "bundle"]),
 ];
-const OTHER: &str = "Other";
+const UNGROUPED_HEADING: &str = "Other";
 
-/// The arguments of each example, and what it does.
-type Examples = &'static [(&'static str, &'static str)];
+/// Example commands for `--help`, each as its arguments and a description.
+type HelpExamples = &'static [(&'static str, &'static str)];
 
-const EXAMPLES: Examples = &[
+const EXAMPLES: HelpExamples = &[
     ("dev", "Catch mail and show it in a browser"),
     ("up -f relay", "Run a relay from the directory relay"),
     ("log --follow", "Watch what happens to mail"),
     ("why example.com", "See why mail to a domain is waiting"),
     ("doctor example.com", "Check a domain's DNS records"),
 ];
-const PLUGIN_EXAMPLES: Examples = &[
+const PLUGIN_EXAMPLES: HelpExamples = &[
     ("status -n mail", "Show the relay in the namespace mail"),
     ("console -n mail", "Serve its web console"),
     ("log --follow -n mail", "Watch what happens to mail"),
@@ -50,7 +50,7 @@ const PLUGIN_EXAMPLES: Examples = &[
 
 const NODE_COMMANDS: &[&str] = &["up", "edge", "delivery", "queue"];
 /// Flags of the [`NODE_COMMANDS`] that `--help` shows and `-h` does not.
-const RARE_FLAGS: &[&str] = &[
+const LONG_HELP_ONLY_FLAGS: &[&str] = &[
     "advertise",
     "advertise-client",
     "client-address",
@@ -90,7 +90,7 @@ pub fn apply_help_layout(program: Command, is_plugin: bool) -> Command {
     let names = program.get_subcommands().map(Command::get_name);
     let width = names.map(str::len).max().unwrap_or(0);
     let mut commands = String::new();
-    for (title, members) in groups(&program) {
+    for (title, members) in group_subcommands(&program) {
         commands += &heading(title);
         for member in members {
             let about = member.get_about().map(ToString::to_string);
@@ -126,13 +126,13 @@ pub fn apply_help_layout(program: Command, is_plugin: bool) -> Command {
 }
 
 /// The visible commands under their headings, without empty groups.
-fn groups(program: &Command) -> Vec<(&'static str, Vec<&Command>)> {
+fn group_subcommands(program: &Command) -> Vec<(&'static str, Vec<&Command>)> {
     let visible = program
         .get_subcommands()
         .filter(|command| !command.is_hide_set());
     let mut rest: Vec<&Command> = visible.collect();
     let mut groups = Vec::new();
-    for &(title, names) in GROUPS {
+    for &(title, names) in COMMAND_GROUPS {
         let mut members = Vec::new();
         for &name in names {
             if let Some(index) = rest.iter().position(|command| command.get_name() == name) {
@@ -141,12 +141,13 @@ fn groups(program: &Command) -> Vec<(&'static str, Vec<&Command>)> {
         }
         groups.push((title, members));
     }
-    groups.push((OTHER, rest));
+    groups.push((UNGROUPED_HEADING, rest));
     groups.retain(|(_, members)| !members.is_empty());
     groups
 }
 
-/// Removes the [`Connection`] flags from `-h` at every level, and the [`RARE_FLAGS`] of a node.
+/// Removes the [`Connection`] flags from `-h` at every level, and the [`LONG_HELP_ONLY_FLAGS`] of a
+/// node.
 fn hide_rare_flags(command: Command, is_node: bool) -> Command {
     let connection: Vec<Id> = command
         .get_groups()
@@ -158,7 +159,7 @@ fn hide_rare_flags(command: Command, is_node: bool) -> Command {
             let is_rare = is_node
                 && flag
                     .get_long()
-                    .is_some_and(|long| RARE_FLAGS.contains(&long));
+                    .is_some_and(|long| LONG_HELP_ONLY_FLAGS.contains(&long));
             if !flag.is_required_set() && (is_rare || connection.contains(flag.get_id())) {
                 flag.hide_short_help(true)
             } else {
@@ -176,7 +177,7 @@ mod tests {
     use crate::admin::kubectl::Plugin;
     use crate::settings::Cli;
 
-    fn help(line: &str) -> String {
+    fn help_output_for(line: &str) -> String {
         let program = apply_help_layout(Cli::command(), false);
         let error = program.try_get_matches_from(line.split(' ')).unwrap_err();
         assert_eq!(error.kind(), clap::error::ErrorKind::DisplayHelp);
@@ -185,7 +186,7 @@ mod tests {
 
     #[test]
     fn every_visible_command_is_listed_once() {
-        for (program, is_plugin) in [(Cli::command(), false), (Plugin::command(), true)] {
+        for (program, is_plugin) in [(Cli::command(), false), (Plugin::cli_definition(), true)] {
             let text = apply_help_layout(program.clone(), is_plugin)
                 .render_help()
                 .to_string();
@@ -204,18 +205,18 @@ mod tests {
             .subcommand(Command::new("new"))
             .subcommand(Command::new("dev"))
             .subcommand(Command::new("log").hide(true));
-        let found: Vec<_> = groups(&program)
+        let found: Vec<_> = group_subcommands(&program)
             .into_iter()
             .map(|(title, members)| (title, members[0].get_name()))
             .collect();
-        assert_eq!(found, [("Get started", "dev"), (OTHER, "new")]);
+        assert_eq!(found, [("Get started", "dev"), (UNGROUPED_HEADING, "new")]);
     }
 
     #[test]
     fn every_example_parses() {
         for (program, examples) in [
             (Cli::command(), EXAMPLES),
-            (Plugin::command(), PLUGIN_EXAMPLES),
+            (Plugin::cli_definition(), PLUGIN_EXAMPLES),
         ] {
             for (arguments, _) in examples {
                 let words = std::iter::once("postroad").chain(arguments.split(' '));
@@ -233,9 +234,9 @@ mod tests {
             ("edge", "--tls-default <", "--queue <"),
             ("queue list", "--pki <", "--limit <"),
         ] {
-            let short = help(&format!("postroad {command} -h"));
+            let short = help_output_for(&format!("postroad {command} -h"));
             assert!(short.contains(common) && !short.contains(rare), "{short}");
-            assert!(help(&format!("postroad {command} --help")).contains(rare));
+            assert!(help_output_for(&format!("postroad {command} --help")).contains(rare));
         }
     }
 
@@ -247,7 +248,7 @@ mod tests {
             .map(|name| program.find_subcommand(name).unwrap());
         let flags = nodes.flat_map(Command::get_arguments);
         let flags: Vec<&str> = flags.filter_map(clap::Arg::get_long).collect();
-        for rare in RARE_FLAGS {
+        for rare in LONG_HELP_ONLY_FLAGS {
             assert!(flags.contains(rare), "{rare}");
         }
     }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use inbox::Tenants;
+use inbox::TenantInboxes;
 use message::{EnhancedCode, Envelope, Reply};
 use resource::CAUGHT_TENANT_PREFIX;
 use smtp::server::Answer;
@@ -11,19 +11,19 @@ use tokio::net::TcpListener;
 use crate::failure::Failure;
 use crate::inbox_smtp::{self, MailReceiver};
 use crate::settings;
-use crate::shutdown::Signals;
+use crate::shutdown::ShutdownSignals;
 
 /// Runs `postroad inbox` until a shutdown signal arrives.
 pub async fn run(settings: settings::Inbox) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
-    let tenants = Tenants::new(settings.data, settings.passwords).map_err(Failure::failed)?;
+    let mut signals = ShutdownSignals::new()?;
+    let tenants = TenantInboxes::new(settings.data, settings.passwords).map_err(Failure::failed)?;
     let (smtp_listener, smtp) = bind(settings.listen, "--listen")?;
     let (web_listener, pages) = bind(settings.web_listen, "--web-listen")?;
-    let site = web::Site {
+    let site = web::SiteLayout {
         label: String::new(),
         links: Vec::new(),
     };
-    let guard = web::Guard {
+    let guard = web::AccessGuard {
         hosts: settings.web_host,
         login: None,
     };
@@ -47,14 +47,14 @@ fn bind(address: SocketAddr, flag: &str) -> Result<(TcpListener, SocketAddr), Fa
     })
 }
 
-impl MailReceiver for Tenants {
-    async fn store(&self, envelope: &Envelope, mut content: Vec<u8>) -> Answer {
+impl MailReceiver for TenantInboxes {
+    async fn store_message(&self, envelope: &Envelope, mut content: Vec<u8>) -> Answer {
         // Defer with RFC 3463 X.2.1 (mailbox disabled), so that the mail stays queued until the
         // config is corrected.
         let defer = |text: &'static str| {
             Answer::Refuse(Reply::new(450, Some(EnhancedCode::new(4, 2, 1)), text))
         };
-        let Some(tenant) = take_tenant(&mut content) else {
+        let Some(tenant) = take_tenant_header(&mut content) else {
             return defer("This server accepts only mail from delivery.catch");
         };
         let inbox = match self.inbox(&tenant).await {
@@ -74,7 +74,7 @@ impl MailReceiver for Tenants {
 
 /// Removes the first line of `content`, which names the tenant, and returns the tenant. Only the
 /// first line is trusted: the relay writes it, whereas an application could forge later ones.
-fn take_tenant(content: &mut Vec<u8>) -> Option<String> {
+fn take_tenant_header(content: &mut Vec<u8>) -> Option<String> {
     let end = content.iter().position(|byte| *byte == b'\n')?;
     let line = std::str::from_utf8(&content[..end]).ok()?;
     let tenant = line

@@ -11,27 +11,31 @@ use smtp::server::{Answer, Config, Output, Question, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const READ_BYTES: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Delay after a failed accept, which usually indicates file descriptor exhaustion.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Decides what happens to the mail that the server receives.
 pub trait MailReceiver: Send + Sync + 'static {
     /// Returns the response to RCPT.
-    fn recipient(&self, _recipient: &Mailbox) -> Answer {
+    fn check_recipient(&self, _recipient: &Mailbox) -> Answer {
         Answer::Accept
     }
 
     /// Handles a complete message and returns the response.
-    fn store(&self, envelope: &Envelope, content: Vec<u8>) -> impl Future<Output = Answer> + Send;
+    fn store_message(
+        &self,
+        envelope: &Envelope,
+        content: Vec<u8>,
+    ) -> impl Future<Output = Answer> + Send;
 }
 
 /// Accepts connections until the future is dropped.
 pub async fn serve(listener: TcpListener, receiver: impl MailReceiver) {
-    let (config, receiver) = (Arc::new(config()), Arc::new(receiver));
+    let (config, receiver) = (Arc::new(smtp_server_config()), Arc::new(receiver));
     loop {
         let Ok((socket, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let (config, receiver) = (config.clone(), receiver.clone());
@@ -59,7 +63,7 @@ pub async fn store_in_inbox(
 
 /// Returns an SMTP server config that accepts any message that an edge node with default limits has
 /// accepted.
-fn config() -> Config {
+fn smtp_server_config() -> Config {
     let name = Domain::parse("inbox.catch.test").unwrap_or_else(|_| Domain::localhost());
     let mut config = Config::new(Host::Domain(name));
     // Raise the limits, because the relay adds header fields and encoding conversion makes content
@@ -89,17 +93,17 @@ async fn serve_connection(
             Output::Forget => content = Vec::new(),
             Output::Ask(question) => {
                 let answer = match question {
-                    Question::Rcpt(recipient, _) => receiver.recipient(&recipient),
-                    Question::Commit(commit) => {
+                    Question::Rcpt(recipient, _) => receiver.check_recipient(&recipient),
+                    Question::CommitRequest(commit) => {
                         let content = std::mem::take(&mut content);
-                        receiver.store(&commit.envelope, content).await
+                        receiver.store_message(&commit.envelope, content).await
                     }
                     _ => Answer::Accept,
                 };
                 session.answer(answer, Instant::now());
             }
             Output::Wait(until) => {
-                input.reserve(READ_BYTES);
+                input.reserve(READ_BUFFER_BYTES);
                 let reading = socket.read_buf(&mut input);
                 let read = tokio::time::timeout_at(until.into(), reading).await;
                 match read.ok().transpose()? {

@@ -16,7 +16,7 @@ pub enum ReadError {
 
 /// Returns standard input as a `File`, so that its size is available if it is redirected from a
 /// regular file.
-pub fn stdin() -> io::Result<File> {
+pub fn stdin_as_file() -> io::Result<File> {
     Ok(io::stdin().as_fd().try_clone_to_owned()?.into())
 }
 

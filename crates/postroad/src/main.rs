@@ -10,7 +10,7 @@
 //! resource_dir.rs   loads and reloads a resource directory
 //! queue_config.rs   passes retry times and other settings to a queue node
 //! secret_files.rs   reads the Secrets stored next to the resources
-//! private.rs        restricts file permissions to the owner
+//! permissions.rs        restricts file permissions to the owner
 //! role.rs           edge, queue and delivery tasks, with readiness and shutdown handles
 //! shutdown.rs       runs the roles and shuts them down in order
 //! telemetry.rs      logging, metrics and the panic hook
@@ -36,7 +36,8 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory, FromArgMatches};
 
-// Declared first, so that its macros shadow the standard library's in all later modules.
+// Declare the `out` module first, so that its `print!` and `println!` macros shadow the standard
+// library's in all later modules.
 #[macro_use]
 mod out;
 
@@ -56,7 +57,7 @@ mod inbox_command;
 mod inbox_smtp;
 mod input;
 mod manuals;
-mod private;
+mod permissions;
 mod queue_config;
 mod resource_dir;
 mod role;
@@ -80,20 +81,20 @@ const VERSION: &str = env!("POSTROAD_VERSION");
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    private::set_private_umask();
-    let (cli, plugin) = cli().unwrap_or_else(|error| exit_with_usage_error(&error));
-    telemetry::start_logs(&cli.logs, &cli.command);
+    permissions::set_private_umask();
+    let (cli, plugin) = parse_command_line().unwrap_or_else(|error| exit_with_usage_error(&error));
+    telemetry::init_logging(&cli.logs, &cli.command);
     #[cfg(target_os = "linux")]
-    if cli.command.is_node() {
+    if cli.command.runs_a_node() {
         // The allocator repeatedly releases and reacquires memory, and with huge pages each
         // acquisition zeroes 2 MiB. Disabling them measured 4 % less CPU per message and 70 MiB
         // less memory. Failure is harmless.
         let _ = rustix::thread::disable_transparent_huge_pages(true);
     }
     let is_queue_node = matches!(&cli.command, Command::Queue(queue) if queue.command.is_none());
-    let outcome = match threads::runtime(is_queue_node) {
+    let outcome = match threads::build_runtime(is_queue_node) {
         Ok(runtime) => {
-            let is_node = cli.command.is_node();
+            let is_node = cli.command.runs_a_node();
             let command = Box::pin(run(cli.command));
             let outcome = match plugin {
                 Some(plugin) => runtime.block_on(plugin.run(command)),
@@ -101,7 +102,7 @@ fn main() -> ExitCode {
             };
             // Nothing depends on a node's standard output, so ignore write errors for nodes.
             let outcome = outcome.and_then(|()| {
-                out::finish().or_else(|lost| if is_node { Ok(()) } else { Err(lost) })
+                out::flush_stdout().or_else(|lost| if is_node { Ok(()) } else { Err(lost) })
             });
             // After an orderly shutdown, the remaining tasks have nothing important to finish.
             runtime.shutdown_background();
@@ -112,8 +113,8 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::from(exit_code::DONE.0),
         Err(failure) => {
-            // Errors quote invalid input, and a setting or file may contain a misplaced private
-            // key.
+            // Redact private keys, because errors quote invalid input, and a setting or file may
+            // contain a misplaced key.
             eprintln!("postroad: {}", keys::redact_keys(&failure.to_string()));
             failure.exit_code()
         }
@@ -122,13 +123,13 @@ fn main() -> ExitCode {
 
 /// Parses the command line. When invoked as `kubectl-postroad`, the program is a kubectl plugin
 /// with the same commands.
-fn cli() -> Result<(Cli, Option<Plugin>), clap::Error> {
+fn parse_command_line() -> Result<(Cli, Option<Plugin>), clap::Error> {
     let program_path = std::env::args_os().next();
     let program_path = program_path.as_deref().map(std::path::Path::new);
     let name = program_path.and_then(|path| path.file_stem());
-    let is_plugin = name.is_some_and(|name| name == kubectl::PROGRAM);
+    let is_plugin = name.is_some_and(|name| name == kubectl::PLUGIN_PROGRAM_NAME);
     let command = if is_plugin {
-        Plugin::command
+        Plugin::cli_definition
     } else {
         Cli::command
     };

@@ -16,8 +16,8 @@ use message::escape;
 use crate::failure::Failure;
 
 /// The first error on standard output other than a broken pipe.
-static WRITE_ERROR: OnceLock<io::Error> = OnceLock::new();
-static CLOSED: AtomicBool = AtomicBool::new(false);
+static FIRST_STDOUT_ERROR: OnceLock<io::Error> = OnceLock::new();
+static STDOUT_CLOSED: AtomicBool = AtomicBool::new(false);
 
 macro_rules! print {
     ($($text:tt)*) => { $crate::out::write(format_args!($($text)*)) };
@@ -38,7 +38,11 @@ macro_rules! eprintln {
 
 /// Writes escaped text to standard output.
 pub fn write(text: Arguments<'_>) {
-    record_write_result(io::stdout().lock().write_all(escaped(text).as_bytes()));
+    record_write_result(
+        io::stdout()
+            .lock()
+            .write_all(escape_control_chars(text).as_bytes()),
+    );
 }
 
 /// Writes to standard output without escaping. Text from the network must not reach a terminal this
@@ -50,28 +54,30 @@ pub fn write_raw(bytes: &[u8]) {
 /// Writes escaped text to standard error. Errors are ignored, because there is nowhere to report
 /// them.
 pub fn warn(text: Arguments<'_>) {
-    let _ = io::stderr().lock().write_all(escaped(text).as_bytes());
+    let _ = io::stderr()
+        .lock()
+        .write_all(escape_control_chars(text).as_bytes());
 }
 
 /// Escapes the text. Keeps a leading byte order mark, which CSV exports need.
-fn escaped(text: Arguments<'_>) -> String {
+fn escape_control_chars(text: Arguments<'_>) -> String {
     let text = text.to_string();
     let (bom, rest) = text.split_at(text.len() - text.trim_start_matches('\u{feff}').len());
-    [bom, &escape::lines(rest)].concat()
+    [bom, &escape::multi_line(rest)].concat()
 }
 
 /// Returns whether a write to standard output has failed. A command that only prints can then stop
 /// early.
-pub fn is_closed() -> bool {
-    CLOSED.load(Ordering::Relaxed)
+pub fn is_stdout_closed() -> bool {
+    STDOUT_CLOSED.load(Ordering::Relaxed)
 }
 
 fn record_write_result(written: io::Result<()>) {
-    CLOSED.fetch_or(written.is_err(), Ordering::Relaxed);
+    STDOUT_CLOSED.fetch_or(written.is_err(), Ordering::Relaxed);
     if let Err(error) = written
         && error.kind() != ErrorKind::BrokenPipe
     {
-        let _ = WRITE_ERROR.set(error);
+        let _ = FIRST_STDOUT_ERROR.set(error);
     }
 }
 
@@ -79,9 +85,9 @@ fn record_write_result(written: io::Result<()>) {
 ///
 /// # Errors
 /// A write failed, for example on a full disk. A closed pipe is not an error.
-pub fn finish() -> Result<(), Failure> {
+pub fn flush_stdout() -> Result<(), Failure> {
     record_write_result(io::stdout().lock().flush());
-    match WRITE_ERROR.get() {
+    match FIRST_STDOUT_ERROR.get() {
         None => Ok(()),
         Some(error) => Err(Failure::Failed(format!(
             "the answer is not whole, as standard output cannot be written to: {error}"
@@ -97,7 +103,7 @@ mod tests {
     fn output_is_escaped_except_line_feeds_and_leading_bom() {
         let text = "\u{feff}a\u{202e}\u{feff}\x1b[2J\n";
         assert_eq!(
-            escaped(format_args!("{text}")),
+            escape_control_chars(format_args!("{text}")),
             "\u{feff}a\\u202e\\ufeff\\u001b[2J\n"
         );
     }

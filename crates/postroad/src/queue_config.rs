@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use message::AddressDetail;
 use queue::retry::RetryPolicy;
-use queue_node::{HistorySettings, ReportSettings};
+use queue_node::{DsnSettings, HistoryRetentionSettings};
 use resource::{Catalog, DsnSenderDomains, ProcessHostnames};
 use rpc::QueueClient;
 use rpc::client::ClientConfig;
@@ -17,11 +17,11 @@ use crate::resource_dir::WatchedDir;
 
 /// The source of a queue node's config, such as its retry times.
 pub enum QueueConfigSource {
-    /// A directory whose state another role of this process reports to the queue.
+    /// A resource directory whose status another role of this process already reports to the queue.
     Files(CatalogReceiver),
-    /// A directory that only this role reads.
+    /// A resource directory that only the queue role reads, so the queue role reports its status.
     OwnFiles(WatchedDir),
-    /// The queue itself, once this node is a member.
+    /// The config stored in the queue itself, available once this node is a member.
     Queue,
 }
 
@@ -37,9 +37,9 @@ pub struct ProcessSettings {
 pub struct QueueConfigSenders {
     process: ProcessSettings,
     retry: watch::Sender<RetryPolicy>,
-    history: watch::Sender<Option<HistorySettings>>,
+    history: watch::Sender<Option<HistoryRetentionSettings>>,
     suppression: watch::Sender<Option<Arc<Catalog>>>,
-    report_settings: watch::Sender<Option<Arc<ReportSettings>>>,
+    report_settings: watch::Sender<Option<Arc<DsnSettings>>>,
 }
 
 impl QueueConfigSenders {
@@ -53,7 +53,7 @@ impl QueueConfigSenders {
 impl QueueConfigSource {
     /// Initializes `config` from the current settings. [`QueueConfigSource::forward_updates`] sends
     /// later changes.
-    pub fn initialize(
+    pub fn initialize_node_config(
         &self,
         process: ProcessSettings,
         config: &mut queue_node::Config,
@@ -70,7 +70,7 @@ impl QueueConfigSource {
         let suppression = watch::Sender::new(catalog.clone());
         let now = catalog.as_deref().map(retry_policy).unwrap_or_default();
         let (retry, retry_rx) = watch::channel(now);
-        let now = catalog.map(|catalog| Arc::new(process.report_settings(&catalog)));
+        let now = catalog.map(|catalog| Arc::new(process.dsn_and_log_settings(&catalog)));
         let (report_settings, report_settings_rx) = watch::channel(now);
         (config.retry, config.report_settings) = (retry_rx, report_settings_rx);
         QueueConfigSenders {
@@ -121,7 +121,7 @@ impl QueueConfigSource {
                 // Send the retry policy before the DSN settings: a receiver of the DSN settings may
                 // rely on the policy being current.
                 send_if_changed(&senders.retry, retry_policy(&catalog));
-                let report_settings = Arc::new(senders.process.report_settings(&catalog));
+                let report_settings = Arc::new(senders.process.dsn_and_log_settings(&catalog));
                 send_if_changed(&senders.report_settings, Some(report_settings));
             }
         }
@@ -139,10 +139,10 @@ fn send_if_changed<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
 
 impl ProcessSettings {
     /// Returns the DSN and address logging settings for `catalog`.
-    fn report_settings(&self, catalog: &Catalog) -> ReportSettings {
-        ReportSettings {
+    fn dsn_and_log_settings(&self, catalog: &Catalog) -> DsnSettings {
+        DsnSettings {
             reports: DsnSenderDomains::new(self.name.for_queue(Some(catalog)), catalog),
-            log_addresses: self.log_addresses.unwrap_or(catalog.log_addresses()),
+            log_addresses: self.log_addresses.unwrap_or(catalog.address_log_detail()),
         }
     }
 }
@@ -150,7 +150,7 @@ impl ProcessSettings {
 /// The retry times that a RelayCluster declares.
 fn retry_policy(catalog: &Catalog) -> RetryPolicy {
     let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    let declared = catalog.retry();
+    let declared = catalog.retry_schedule();
     let default = RetryPolicy::default();
     RetryPolicy {
         first_delay_ms: ms(declared.initial_delay),
@@ -163,9 +163,9 @@ fn retry_policy(catalog: &Catalog) -> RetryPolicy {
     }
 }
 
-fn history_settings(catalog: &Catalog) -> HistorySettings {
-    let declared = catalog.events();
-    HistorySettings {
+fn history_settings(catalog: &Catalog) -> HistoryRetentionSettings {
+    let declared = catalog.event_history_settings();
+    HistoryRetentionSettings {
         days: declared.days,
         max_share_percent: declared.max_share_percent,
     }

@@ -13,26 +13,26 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use delivery::{Credential, Credentials};
+use delivery::{CredentialsBySecretName, SmartHostCredential};
 use parking_lot::Mutex;
-use resource::{Catalog, CompiledResources, DocumentKind, InvalidResources};
+use resource::{Catalog, CompiledResources, DocumentKind, InvalidResourcesError};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use util::clock::unix_ms;
 
 use crate::secret_files::{self, SecretReader};
-use files::{Fingerprint, fingerprint, read_files};
+use files::{FileStamps, fingerprint, read_files};
 
 /// Interval between polls of the resource directory. Polling works on every kind of volume, and
 /// changes apply within seconds.
-const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
+const DIR_POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
 /// A change is read only after the directory has been stable this long, to avoid partially written
 /// files.
-const DEBOUNCE: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
+const CHANGE_DEBOUNCE_DELAY: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 300 });
 /// A network file system that does not respond within this time counts as unavailable.
 const FILE_SYSTEM_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The directory cannot be used.
+/// Why a resource directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirError {
     /// The directory or a file in it cannot be read.
@@ -59,7 +59,7 @@ pub enum DirError {
         /// The directory.
         path: PathBuf,
         /// All validation errors.
-        source: InvalidResources,
+        source: InvalidResourcesError,
     },
     /// Previously declared resources are missing.
     #[error("{path}: {text}")]
@@ -81,7 +81,7 @@ impl DirError {
 }
 
 /// The fingerprints of a directory's resource files and of its Secret files.
-type DirFingerprint = (Fingerprint, Fingerprint);
+type DirFingerprint = (FileStamps, FileStamps);
 
 fn dir_fingerprint(path: &Path) -> Result<DirFingerprint, DirError> {
     Ok((fingerprint(path)?, secret_files::file_stamps(path)))
@@ -111,13 +111,15 @@ impl DirSnapshot {
                 declaring.insert(name.clone())
             };
         }
-        let mut compiled = compile(path, files.texts)?;
+        let mut compiled = compile_texts(path, files.texts)?;
         // The shared reader remembers the last good value of each Secret across reads.
         let mut secrets = secrets.lock();
         let mut secrets = secrets.read(&mut compiled);
-        // A directory with only a pool belongs to a pod, which receives its Secrets through the
-        // queue. Missing Secret files are then not errors.
-        if compiled.documents.is_empty() && !path.join(crate::secret_files::SECRETS).exists() {
+        // A directory that declares only a node pool belongs to a Kubernetes pod, which receives
+        // its Secrets through the queue. Missing Secret files are then not errors.
+        if compiled.documents.is_empty()
+            && !path.join(crate::secret_files::SECRETS_DIR_NAME).exists()
+        {
             secrets.faults.clear();
         }
         Ok(DirSnapshot {
@@ -130,10 +132,10 @@ impl DirSnapshot {
         })
     }
 
-    fn credentials(&self) -> Credentials {
-        let mut credentials = Credentials::default();
+    fn credentials(&self) -> CredentialsBySecretName {
+        let mut credentials = CredentialsBySecretName::default();
         for ((namespace, name), login) in &self.secrets.credentials {
-            let credential = Credential {
+            let credential = SmartHostCredential {
                 username: login.username.clone().unwrap_or_default(),
                 password: login.password.clone(),
                 client_secret: login.client_secret.clone(),
@@ -145,11 +147,11 @@ impl DirSnapshot {
         credentials
     }
 
-    fn status(&self) -> Status {
+    fn status(&self) -> DirStatus {
         let keys = self.compiled.documents.iter().map(|one| &one.key);
         let domains = keys.filter(|key| key.kind == DocumentKind::RelayDomain);
         let (faults, accounts) = (self.secrets.faults.iter(), self.secrets.account_faults);
-        Status {
+        DirStatus {
             rejected: None,
             edge_faults: faults.clone().take(accounts).cloned().collect(),
             delivery_faults: faults.skip(accounts).cloned().collect(),
@@ -159,7 +161,7 @@ impl DirSnapshot {
 
     /// Returns why the change from `before` looks like accidental loss of resources, or `None` if
     /// it is plausible.
-    fn accidental_loss(&self, before: &DirSnapshot) -> Option<String> {
+    fn detect_accidental_loss(&self, before: &DirSnapshot) -> Option<String> {
         if let Some(name) = self.empty.intersection(&before.declaring).next() {
             return Some(format!(
                 "{name} is empty, or holds no resources any more; write it again, or delete it if nothing of what it declared is wanted"
@@ -178,7 +180,7 @@ impl DirSnapshot {
 
 /// The outcome of the latest read of a resource directory, as reported to admin commands.
 #[derive(Clone, Default)]
-pub struct Status {
+pub struct DirStatus {
     /// The reason why the latest version was rejected and the previous config is still in use, if
     /// so.
     pub rejected: Option<String>,
@@ -191,7 +193,7 @@ pub struct Status {
 }
 
 /// A request to reread the directory now. Completed once the result is published.
-type Refresh = oneshot::Sender<()>;
+type RefreshRequest = oneshot::Sender<()>;
 
 /// Receivers for the current contents of a watched resource directory.
 #[derive(Clone)]
@@ -200,18 +202,18 @@ pub struct WatchedDir {
     pub path: PathBuf,
     /// The outcome of the latest read. Updated after each change of the catalog or credentials, and
     /// after each rejection.
-    pub status: watch::Receiver<Status>,
-    refresh: mpsc::Sender<Refresh>,
+    pub status: watch::Receiver<DirStatus>,
+    refresh: mpsc::Sender<RefreshRequest>,
     /// The catalog, or `None` while there are no resources yet.
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
     /// The smart host credentials.
-    pub credentials: watch::Receiver<Arc<Credentials>>,
+    pub credentials: watch::Receiver<Arc<CredentialsBySecretName>>,
 }
 
 impl WatchedDir {
     /// Returns the status after applying all changes made before this call, or `None` if the node
     /// is stopping.
-    async fn refreshed(&self) -> Option<Status> {
+    async fn refresh_and_get_status(&self) -> Option<DirStatus> {
         let (request, done) = oneshot::channel();
         self.refresh.send(request).await.ok()?;
         done.await.ok()?;
@@ -221,7 +223,7 @@ impl WatchedDir {
 
 /// Reads the directory and watches it until `stop` is cancelled. The first version must be valid. A
 /// later version that is invalid or has lost resources leaves the previous one in use, as reported
-/// by [`Catalog::outdated`].
+/// by [`Catalog::outdated_reason`].
 ///
 /// # Errors
 /// The first version is unusable.
@@ -236,10 +238,10 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
     let first = first.unwrap_or_else(|error| Err(DirError::io(&path, io::Error::other(error))))?;
     let (catalog_tx, declared) = watch::channel(None);
     let (credentials_tx, credentials) = watch::channel(Arc::default());
-    let (status_tx, status) = watch::channel(Status::default());
+    let (status_tx, status) = watch::channel(DirStatus::default());
     let (refresh, requests) = mpsc::channel(1);
     let absolute = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
-    let mut watcher = Watcher {
+    let mut watcher = DirWatcher {
         path,
         secrets,
         catalog_tx,
@@ -248,7 +250,7 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
         current: None,
         rejected_fingerprint: None,
     };
-    watcher.apply(first);
+    watcher.publish_snapshot(first);
     tokio::spawn(async move { stop.run_until_cancelled(watcher.run(requests)).await });
     Ok(WatchedDir {
         path: absolute,
@@ -259,13 +261,13 @@ pub async fn watch_dir(path: PathBuf, stop: CancellationToken) -> Result<Watched
     })
 }
 
-struct Watcher {
+struct DirWatcher {
     path: PathBuf,
     /// The reader of Secret files. Only one directory read uses it at a time.
     secrets: Arc<Mutex<SecretReader>>,
     catalog_tx: watch::Sender<Option<Arc<Catalog>>>,
-    credentials_tx: watch::Sender<Arc<Credentials>>,
-    status_tx: watch::Sender<Status>,
+    credentials_tx: watch::Sender<Arc<CredentialsBySecretName>>,
+    status_tx: watch::Sender<DirStatus>,
     /// The snapshot of the directory that is currently in effect.
     current: Option<DirSnapshot>,
     /// The fingerprint of the last rejected version. The inner `None` means that the directory was
@@ -273,14 +275,14 @@ struct Watcher {
     rejected_fingerprint: Option<Option<DirFingerprint>>,
 }
 
-impl Watcher {
-    async fn run(&mut self, mut requests: mpsc::Receiver<Refresh>) {
+impl DirWatcher {
+    async fn run(&mut self, mut requests: mpsc::Receiver<RefreshRequest>) {
         loop {
             let request = tokio::select! {
-                () = tokio::time::sleep(POLL_INTERVAL) => None,
+                () = tokio::time::sleep(DIR_POLL_INTERVAL) => None,
                 Some(request) = requests.recv() => Some(request),
             };
-            while !self.update().await {}
+            while !self.reload_if_changed().await {}
             if let Some(request) = request {
                 // Ignore send errors: the requesting command may have timed out.
                 let _ = request.send(());
@@ -289,7 +291,7 @@ impl Watcher {
     }
 
     /// Reads the directory if it changed. Returns false if it is still changing.
-    async fn update(&mut self) -> bool {
+    async fn reload_if_changed(&mut self) -> bool {
         let current_fingerprint = self.run_blocking(dir_fingerprint).await.ok();
         let same =
             self.current.as_ref().map(|used| &used.fingerprint) == current_fingerprint.as_ref();
@@ -302,7 +304,7 @@ impl Watcher {
         if known {
             return true;
         }
-        tokio::time::sleep(DEBOUNCE).await;
+        tokio::time::sleep(CHANGE_DEBOUNCE_DELAY).await;
         if self.run_blocking(dir_fingerprint).await.ok() != current_fingerprint {
             return false;
         }
@@ -322,14 +324,14 @@ impl Watcher {
                 if retry_secrets
                     && found.secrets.should_retry
                     && self.rejected_fingerprint.is_none() => {}
-            Ok(found) => crate::threads::run_blocking(|| self.apply(found)),
+            Ok(found) => crate::threads::run_blocking(|| self.publish_snapshot(found)),
             Err(error) => {
                 // I/O errors can be transient, so retry even if the files have not changed.
                 self.rejected_fingerprint = match error {
                     DirError::Io { .. } => Some(None),
                     _ => Some(current_fingerprint),
                 };
-                self.keep_previous(error.to_string());
+                self.keep_previous_config(error.to_string());
             }
         }
         true
@@ -346,7 +348,7 @@ impl Watcher {
             Ok(answer) => answer,
             Err(_) => {
                 self.rejected_fingerprint = Some(None);
-                self.keep_previous(format!(
+                self.keep_previous_config(format!(
                     "{} did not answer for {} s; look after its file system",
                     self.path.display(),
                     FILE_SYSTEM_TIMEOUT.as_secs()
@@ -358,15 +360,15 @@ impl Watcher {
     }
 
     /// Publishes a new version, unless it looks like accidental loss of resources.
-    fn apply(&mut self, found: DirSnapshot) {
+    fn publish_snapshot(&mut self, found: DirSnapshot) {
         let missing = self
             .current
             .as_ref()
-            .and_then(|used| found.accidental_loss(used));
+            .and_then(|used| found.detect_accidental_loss(used));
         if let Some(text) = missing {
             self.rejected_fingerprint = Some(Some(found.fingerprint));
             let path = self.path.clone();
-            return self.keep_previous(DirError::Missing { path, text }.to_string());
+            return self.keep_previous_config(DirError::Missing { path, text }.to_string());
         }
         let path = self.path.display();
         let noted = self.current.as_ref().map(|used| &used.notes);
@@ -395,7 +397,7 @@ impl Watcher {
                 tracing::warn!(%path, "there are no resources yet; mail is deferred until they come");
             }
         } else {
-            let catalog = found.compiled.catalog();
+            let catalog = found.compiled.to_catalog();
             if !is_first {
                 let (inbound, networks) = catalog.domain_and_network_counts();
                 tracing::info!(%path, inbound, networks, "resources read again");
@@ -410,10 +412,13 @@ impl Watcher {
 
     /// Adds the previous credentials that the catalog still references, so that queued mail of a
     /// removed domain can still log in to its smart host ([`Catalog::carry_over_from`]).
-    fn with_previous_credentials(&self, mut credentials: Credentials) -> Credentials {
+    fn with_previous_credentials(
+        &self,
+        mut credentials: CredentialsBySecretName,
+    ) -> CredentialsBySecretName {
         let catalog = self.catalog_tx.borrow().clone().unwrap_or_default();
         let before = self.credentials_tx.borrow().clone();
-        for name in catalog.credentials() {
+        for name in catalog.smart_host_credential_names() {
             if credentials.get(name).is_none()
                 && let Some(former) = before.get(name)
             {
@@ -425,7 +430,7 @@ impl Watcher {
 
     /// Keeps the previous config and reports the error: once in the log, and in metrics and
     /// readiness output for as long as it lasts.
-    fn keep_previous(&mut self, fault: String) {
+    fn keep_previous_config(&mut self, fault: String) {
         if self.status_tx.borrow().rejected.as_ref() == Some(&fault) {
             return;
         }
@@ -433,7 +438,9 @@ impl Watcher {
         let path = self.path.display().to_string();
         metrics::gauge!("postroad_config_unusable", "path" => path).set(1.0);
         self.catalog_tx.send_if_modified(|catalog| {
-            let outdated = catalog.as_ref().map(|now| now.with_outdated(Some(&fault)));
+            let outdated = catalog
+                .as_ref()
+                .map(|now| now.with_outdated_reason(Some(&fault)));
             *catalog = outdated.map(Arc::new);
             catalog.is_some()
         });
@@ -449,17 +456,18 @@ impl Watcher {
 /// The resources are unreadable or invalid.
 pub fn compile_dir(path: &Path) -> Result<(CompiledResources, Vec<String>), DirError> {
     let files = read_files(path)?;
-    Ok((compile(path, files.texts)?, files.notes))
+    Ok((compile_texts(path, files.texts)?, files.notes))
 }
 
 /// The name and the text of each file.
 pub type FileTexts = Vec<(String, String)>;
 
-/// Returns a directory's resource files, and notes as from [`compile_dir`].
+/// Returns the name and text of each resource file in a directory, and notes about ignored files
+/// that seem to hold resources.
 ///
 /// # Errors
 /// A file is unreadable.
-pub fn read_texts(path: &Path) -> Result<(FileTexts, Vec<String>), DirError> {
+pub fn read_resource_texts(path: &Path) -> Result<(FileTexts, Vec<String>), DirError> {
     let files = read_files(path)?;
     Ok((files.texts, files.notes))
 }
@@ -468,7 +476,10 @@ pub fn read_texts(path: &Path) -> Result<(FileTexts, Vec<String>), DirError> {
 ///
 /// # Errors
 /// The resources are invalid.
-pub fn compile(path: &Path, texts: Vec<(String, String)>) -> Result<CompiledResources, DirError> {
+pub fn compile_texts(
+    path: &Path,
+    texts: Vec<(String, String)>,
+) -> Result<CompiledResources, DirError> {
     resource::compile_dir(texts).map_err(|source| DirError::Invalid {
         path: path.into(),
         source,

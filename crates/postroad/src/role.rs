@@ -21,14 +21,17 @@ mod delivery;
 mod edge;
 mod queue;
 
-pub use delivery::{delivery, own_addresses, resolver, run_delivery};
-pub use edge::{edge, edge_config, run_edge, set_client_addresses};
-pub use queue::{disk_bytes, disk_bytes_per_second, queue, retention, run_queue, segment_bytes};
+pub use delivery::{build_delivery_role, build_resolver, mail_loop_addresses, run_delivery};
+pub use edge::{edge_config, run_edge, set_client_addresses, start_edge_role};
+pub use queue::{
+    disk_bytes_per_second, disk_limit_bytes, log_retention, run_queue, segment_bytes,
+    start_queue_role,
+};
 
-/// A role that runs as soon as its task is polled.
+/// A node role (edge, queue or delivery) that runs as soon as its task is polled.
 pub struct Role {
     /// The role's readiness probe.
-    pub probe: Probe,
+    pub probe: ReadinessProbe,
     /// Cancelled to make the role shut down.
     pub stop: CancellationToken,
     /// Completes when the role has shut down or failed.
@@ -37,7 +40,7 @@ pub struct Role {
 
 /// A role's readiness probe.
 #[derive(Clone)]
-pub struct Probe {
+pub struct ReadinessProbe {
     /// The role's display name.
     pub name: String,
     check: Arc<dyn Fn() -> Result<(), String> + Send + Sync>,
@@ -45,13 +48,13 @@ pub struct Probe {
     declared: Option<CatalogReceiver>,
 }
 
-impl Probe {
+impl ReadinessProbe {
     /// Creates a probe. `check_ready` returns the reason if the role is not ready.
     pub fn new(
         name: impl Into<String>,
         check_ready: impl Fn() -> Result<(), String> + Send + Sync + 'static,
-    ) -> Probe {
-        Probe {
+    ) -> ReadinessProbe {
+        ReadinessProbe {
             name: name.into(),
             check: Arc::new(check_ready),
             declared: None,
@@ -59,9 +62,9 @@ impl Probe {
     }
 
     /// Attaches the catalog that the role watches.
-    fn with_catalog(self, declared: CatalogReceiver) -> Probe {
+    fn with_catalog(self, declared: CatalogReceiver) -> ReadinessProbe {
         let declared = Some(declared);
-        Probe { declared, ..self }
+        ReadinessProbe { declared, ..self }
     }
 
     /// Creates a probe from a boolean channel, with a fixed reason for not being ready.
@@ -69,8 +72,8 @@ impl Probe {
         name: impl Into<String>,
         ready: watch::Receiver<bool>,
         not_ready_reason: &'static str,
-    ) -> Probe {
-        Probe::new(name, move || {
+    ) -> ReadinessProbe {
+        ReadinessProbe::new(name, move || {
             if *ready.borrow() {
                 Ok(())
             } else {
@@ -86,9 +89,9 @@ impl Probe {
 
     /// Returns why the role still uses a previous config, if it does. The role may still be ready
     /// and handle mail as before.
-    pub fn outdated(&self) -> Option<String> {
+    pub fn outdated_config_reason(&self) -> Option<String> {
         let declared = self.declared.as_ref()?.borrow();
-        declared.as_ref()?.outdated().map(str::to_owned)
+        declared.as_ref()?.outdated_reason().map(str::to_owned)
     }
 }
 
@@ -100,13 +103,17 @@ async fn run_single_role(
 ) -> Result<(), Failure> {
     health::serve(admin.admin_listen, vec![role.probe.clone()], metrics).await?;
     let name = role.probe.name.clone();
-    shutdown::run(vec![vec![role]], move || {
+    shutdown::run_until_shutdown(vec![vec![role]], move || {
         tracing::info!(role = name, "the node is ready");
     })
     .await
 }
 
-fn client(node: &ClientNode, tls: Arc<NodeTls>, name: &str) -> Result<QueueClient, Failure> {
+fn new_queue_client(
+    node: &ClientNode,
+    tls: Arc<NodeTls>,
+    name: &str,
+) -> Result<QueueClient, Failure> {
     Ok(QueueClient::new(ClientConfig {
         endpoints: node.queue.clone(),
         tls,
@@ -130,10 +137,10 @@ pub fn load_certificate(dir: &Path, role: rpc::Role) -> Result<Arc<NodeTls>, Fai
 }
 
 fn node_name(given: Option<&str>) -> String {
-    given.map_or_else(system_name, str::to_owned)
+    given.map_or_else(machine_host_name, str::to_owned)
 }
 
-fn system_name() -> String {
+fn machine_host_name() -> String {
     rustix::system::uname()
         .nodename()
         .to_string_lossy()
@@ -141,13 +148,13 @@ fn system_name() -> String {
 }
 
 /// Returns the candidates for this process's SMTP name: the configured name and the machine's.
-pub fn process_name(given: Option<&str>) -> Result<ProcessHostnames, Failure> {
+pub fn process_hostnames(given: Option<&str>) -> Result<ProcessHostnames, Failure> {
     let given = parse_hostname(given.unwrap_or_default());
     let given = given.map_err(|error| Failure::usage(format!("--hostname: {error}")))?;
     Ok(ProcessHostnames {
         given: given.map(Into::into),
         // An invalid host name counts as none.
-        machine: parse_hostname(&system_name())
+        machine: parse_hostname(&machine_host_name())
             .ok()
             .flatten()
             .map(Into::into),
@@ -155,7 +162,7 @@ pub fn process_name(given: Option<&str>) -> Result<ProcessHostnames, Failure> {
 }
 
 /// Returns the SMTP host name that a command uses.
-pub fn hostname(given: Option<&str>) -> Result<message::Domain, Failure> {
-    let name = process_name(given)?;
+pub fn smtp_hostname(given: Option<&str>) -> Result<message::Domain, Failure> {
+    let name = process_hostnames(given)?;
     message::Domain::parse(name.for_queue(None).name).map_err(Failure::failed)
 }

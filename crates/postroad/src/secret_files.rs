@@ -24,35 +24,36 @@ use resource::document::sha256;
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::seal::CertificateBody;
 use resource::{
-    AccountFile, CA_FILE, CaBundle, CompiledResources, Document, SinkSecrets, read_ca_bundle,
+    AccountPasswordFile, CA_BUNDLE_FILE_NAME, CaBundle, CompiledResources, Document,
+    WebhookSecrets, read_ca_bundle,
 };
-use sasl::{SALT_BYTES, Secret, Verifier};
+use sasl::{SALT_BYTES, ScramVerifier, Secret};
 
 /// The subdirectory of a resource directory that holds one directory per Secret, with its keys as
 /// files.
-pub const SECRETS: &str = "secrets";
-/// The files of a Secret that are read here, in addition to [`SinkSecrets::FILES`], which includes
-/// `ca.crt`.
-const FILES: [&str; 7] = [
-    USERNAME,
+pub const SECRETS_DIR_NAME: &str = "secrets";
+/// The files of a Secret that are read here, in addition to [`WebhookSecrets::SECRET_FILE_NAMES`],
+/// which includes `ca.crt`.
+const LOGIN_FILE_NAMES: [&str; 7] = [
+    USERNAME_FILE,
     PASSWORD,
-    CLIENT_SECRET,
-    REFRESH_TOKEN,
-    PREVIOUS_PASSWORD,
-    CertificateBody::CERTIFICATE,
-    CertificateBody::KEY,
+    CLIENT_SECRET_FILE,
+    REFRESH_TOKEN_FILE,
+    PREVIOUS_PASSWORD_FILE,
+    CertificateBody::CERTIFICATE_FILE_NAME,
+    CertificateBody::KEY_FILE_NAME,
 ];
-pub const USERNAME: &str = "username";
+pub const USERNAME_FILE: &str = "username";
 pub const PASSWORD: &str = "password";
-const CLIENT_SECRET: &str = "client-secret";
-const REFRESH_TOKEN: &str = "refresh-token";
-const PREVIOUS_PASSWORD: &str = "previousPassword";
+const CLIENT_SECRET_FILE: &str = "client-secret";
+const REFRESH_TOKEN_FILE: &str = "refresh-token";
+const PREVIOUS_PASSWORD_FILE: &str = "previousPassword";
 /// Maximum bytes of a password. Tokens used as passwords have a few thousand.
 pub const PASSWORD_BYTES_MAX: usize = 8192;
 
 /// The login credentials stored in a Secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Login {
+pub struct LoginSecret {
     /// The user name, if the Secret has one.
     pub username: Option<String>,
     /// The password, or else the OAuth client secret. Empty if there is neither.
@@ -100,16 +101,18 @@ impl SecretError {
 ///
 /// # Errors
 /// The Secret has no password, or a file is unusable.
-pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
-    let dir = resources.join(SECRETS).join(secret_name);
+pub fn read(resources: &Path, secret_name: &str) -> Result<LoginSecret, SecretError> {
+    let dir = resources.join(SECRETS_DIR_NAME).join(secret_name);
     let password = none_if_missing(read_single_line(&dir.join(PASSWORD)))?;
-    let client_secret = none_if_missing(read_single_line(&dir.join(CLIENT_SECRET)))?;
-    let refresh_token = none_if_missing(read_single_line(&dir.join(REFRESH_TOKEN)))?;
-    let certificate = certificate(&dir)?;
+    let client_secret = none_if_missing(read_single_line(&dir.join(CLIENT_SECRET_FILE)))?;
+    let refresh_token = none_if_missing(read_single_line(&dir.join(REFRESH_TOKEN_FILE)))?;
+    let read_client_certificate = certificate(&dir)?;
     let (password, client_secret) = match (password, client_secret) {
         (Some(password), client_secret) => (password, client_secret),
         (None, Some(client_secret)) => (client_secret, None),
-        (None, None) if certificate.is_some() || refresh_token.is_some() => (String::new(), None),
+        (None, None) if read_client_certificate.is_some() || refresh_token.is_some() => {
+            (String::new(), None)
+        }
         (None, None) => {
             return Err(SecretError::Content {
                 path: dir,
@@ -120,13 +123,13 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
             });
         }
     };
-    Ok(Login {
-        username: none_if_missing(read_single_line(&dir.join(USERNAME)))?,
+    Ok(LoginSecret {
+        username: none_if_missing(read_single_line(&dir.join(USERNAME_FILE)))?,
         password: password.into(),
         client_secret: client_secret.map(Secret::from),
         refresh_token: refresh_token.map(Secret::from),
-        certificate,
-        previous: none_if_missing(read_single_line(&dir.join(PREVIOUS_PASSWORD)))?
+        certificate: read_client_certificate,
+        previous: none_if_missing(read_single_line(&dir.join(PREVIOUS_PASSWORD_FILE)))?
             .map(Secret::from),
     })
 }
@@ -134,46 +137,48 @@ pub fn read(resources: &Path, secret_name: &str) -> Result<Login, SecretError> {
 /// Reads the client certificate in `dir`, if there is one.
 fn certificate(dir: &Path) -> Result<Option<CertificateBody>, SecretError> {
     let read = |name: &str| {
-        let found = keys::read_limited(&dir.join(name)).map_err(SecretError::from);
+        let found = keys::read_with_size_limit(&dir.join(name)).map_err(SecretError::from);
         none_if_missing(found)
     };
-    let certificate = read(CertificateBody::CERTIFICATE)?;
-    let key = read(CertificateBody::KEY)?;
-    let found = CertificateBody::read(certificate.as_deref(), key.as_deref());
+    let read_client_certificate = read(CertificateBody::CERTIFICATE_FILE_NAME)?;
+    let key = read(CertificateBody::KEY_FILE_NAME)?;
+    let found = CertificateBody::read(read_client_certificate.as_deref(), key.as_deref());
     found.map_err(|reason| SecretError::Content {
         path: dir.into(),
         reason: reason.to_string(),
     })
 }
 
-fn sink_secrets(dir: PathBuf) -> Result<SinkSecrets, SecretError> {
+fn read_webhook_secrets(dir: PathBuf) -> Result<WebhookSecrets, SecretError> {
     let read = |name: &str| {
-        none_if_missing(keys::read_limited(&dir.join(name)).map_err(SecretError::from))
+        none_if_missing(keys::read_with_size_limit(&dir.join(name)).map_err(SecretError::from))
     };
-    let [current, next, ca] = SinkSecrets::FILES.map(read);
+    let [current, next, ca] = WebhookSecrets::SECRET_FILE_NAMES.map(read);
     let (current, next, ca) = (current?, next?, ca?);
-    let found = SinkSecrets::read([current.as_deref(), next.as_deref(), ca.as_deref()]);
+    let found = WebhookSecrets::read([current.as_deref(), next.as_deref(), ca.as_deref()]);
     found.map_err(|reason| SecretError::Content {
         path: dir,
         reason: reason.to_string(),
     })
 }
 
-fn ca_bundle(dir: PathBuf) -> Result<CaBundle, SecretError> {
-    let file = none_if_missing(keys::read_limited(&dir.join(CA_FILE)).map_err(SecretError::from))?;
+fn read_ca_file(dir: PathBuf) -> Result<CaBundle, SecretError> {
+    let file = none_if_missing(
+        keys::read_with_size_limit(&dir.join(CA_BUNDLE_FILE_NAME)).map_err(SecretError::from),
+    )?;
     read_ca_bundle(file.as_deref()).map_err(|error| SecretError::Content {
         path: dir,
         reason: error.to_string(),
     })
 }
 
-fn is_missing(fault: &SecretError) -> bool {
+fn is_file_not_found(fault: &SecretError) -> bool {
     matches!(fault, SecretError::File(FileError::Read { source, .. }) if source.kind() == ErrorKind::NotFound)
 }
 
 fn none_if_missing<T>(found: Result<T, SecretError>) -> Result<Option<T>, SecretError> {
     match found {
-        Err(fault) if is_missing(&fault) => Ok(None),
+        Err(fault) if is_file_not_found(&fault) => Ok(None),
         found => found.map(Some),
     }
 }
@@ -214,14 +219,14 @@ pub fn validate_single_line(text: &str) -> Result<String, &'static str> {
 /// Returns the file metadata of all Secret files, for change detection.
 pub fn file_stamps(resources: &Path) -> Vec<(PathBuf, FileStamp)> {
     // The directory is optional. An unreadable Secret is reported when a resource references it.
-    let Ok(secrets) = std::fs::read_dir(resources.join(SECRETS)) else {
+    let Ok(secrets) = std::fs::read_dir(resources.join(SECRETS_DIR_NAME)) else {
         return Vec::new();
     };
     let files = secrets.flatten().flat_map(|secret| {
         let dir = secret.path();
-        FILES
+        LOGIN_FILE_NAMES
             .into_iter()
-            .chain(SinkSecrets::FILES)
+            .chain(WebhookSecrets::SECRET_FILE_NAMES)
             .map(move |name| dir.join(name))
     });
     let mut found: Vec<_> = files
@@ -236,12 +241,12 @@ pub struct SecretReader {
     resources: PathBuf,
     /// The key from which salts are derived, so that an account always gets the same salt.
     key: Vec<u8>,
-    last_good: HashMap<String, Login>,
-    /// Cached verifiers by namespace and name. Hashing a password takes 1 ms of CPU, which adds up
-    /// over thousands of accounts.
-    accounts: HashMap<(String, String), (Login, AccountSecret)>,
+    last_good: HashMap<String, LoginSecret>,
+    /// Cached password verifiers (hashes) by account namespace and name. Hashing a password takes 1
+    /// ms of CPU, which adds up over thousands of accounts.
+    accounts: HashMap<(String, String), (LoginSecret, AccountSecret)>,
     /// The last good secrets of EventSinks, by the name of the Secret.
-    sinks: HashMap<String, SinkSecrets>,
+    sinks: HashMap<String, WebhookSecrets>,
     /// The last good CA bundles, by the name of the Secret.
     ca_bundles: HashMap<String, CaBundle>,
 }
@@ -250,7 +255,7 @@ pub struct SecretReader {
 #[derive(Default)]
 pub struct LoadedSecrets {
     /// Smart host credentials, by namespace and Secret name.
-    pub credentials: BTreeMap<(String, String), Login>,
+    pub credentials: BTreeMap<(String, String), LoginSecret>,
     /// Error messages for unusable Secrets.
     pub faults: Vec<String>,
     /// Number of entries at the start of `faults` that concern accounts.
@@ -282,7 +287,9 @@ impl SecretReader {
         let mut usernames = HashMap::new();
         for account in &compiled.accounts {
             let label = format!("account {} of {}", account.name, account.namespace);
-            let Some(login) = self.login(&account.secret_name, &label, &mut found) else {
+            let Some(login) =
+                self.read_login_or_last_good(&account.secret_name, &label, &mut found)
+            else {
                 continue;
             };
             if login.password.expose().is_empty() {
@@ -295,13 +302,13 @@ impl SecretReader {
             let key = (account.namespace.clone(), account.name.clone());
             let secret = match self.accounts.remove(&key) {
                 Some((of, secret)) if of == login => secret,
-                _ => self.verifiers(account, &login),
+                _ => self.hash_account_passwords(account, &login),
             };
             let username = encode::account_username(resource_id(account), &account.spec, &secret);
             if let Some(other) = usernames.insert(username.to_lowercase(), label.clone()) {
                 found.faults.push(format!("{label}: {other} has the user name {username} too, and only one of them can log in; change one"));
             }
-            match document(account, &secret) {
+            match account_document(account, &secret) {
                 Ok(document) => {
                     // Replace the document compiled without passwords, which allows no logins.
                     // Documents are sorted by key.
@@ -318,7 +325,8 @@ impl SecretReader {
         found.account_faults = found.faults.len();
         for one in &compiled.credentials {
             let label = format!("login {} at a smart host", one.secret_name);
-            if let Some(login) = self.login(&one.secret_name, &label, &mut found) {
+            if let Some(login) = self.read_login_or_last_good(&one.secret_name, &label, &mut found)
+            {
                 good.insert(one.secret_name.clone(), login.clone());
                 let name = (one.namespace.clone(), one.secret_name.clone());
                 found.credentials.insert(name, login);
@@ -330,10 +338,10 @@ impl SecretReader {
         found
     }
 
-    /// Returns whether this Secret was deliberately removed, which revokes it. If all Secrets are
-    /// gone, a missing volume is more likely.
-    fn is_removed(&self, secret_name: &str) -> bool {
-        let all = self.resources.join(SECRETS);
+    /// Returns whether the named Secret was deliberately removed, which revokes it. If the whole
+    /// `secrets` directory is gone, a missing volume is more likely, so this returns false.
+    fn is_secret_removed(&self, secret_name: &str) -> bool {
+        let all = self.resources.join(SECRETS_DIR_NAME);
         all.is_dir() && matches!(all.join(secret_name).try_exists(), Ok(false))
     }
 
@@ -341,17 +349,21 @@ impl SecretReader {
         let before = std::mem::take(&mut self.sinks);
         for sink in &mut compiled.sinks {
             let name = &sink.secret_name;
-            sink.secrets = match sink_secrets(self.resources.join(SECRETS).join(name)) {
-                Ok(secrets) => Some(secrets),
-                Err(fault) => {
-                    found.should_retry |= fault.is_transient();
-                    found.faults.push(format!(
-                        "EventSink {}/{}: {fault}",
-                        sink.key.namespace, sink.key.name
-                    ));
-                    before.get(name).filter(|_| !self.is_removed(name)).cloned()
-                }
-            };
+            sink.secrets =
+                match read_webhook_secrets(self.resources.join(SECRETS_DIR_NAME).join(name)) {
+                    Ok(secrets) => Some(secrets),
+                    Err(fault) => {
+                        found.should_retry |= fault.is_transient();
+                        found.faults.push(format!(
+                            "EventSink {}/{}: {fault}",
+                            sink.key.namespace, sink.key.name
+                        ));
+                        before
+                            .get(name)
+                            .filter(|_| !self.is_secret_removed(name))
+                            .cloned()
+                    }
+                };
             self.sinks
                 .extend(sink.secrets.clone().map(|secrets| (name.clone(), secrets)));
         }
@@ -361,12 +373,15 @@ impl SecretReader {
         let before = std::mem::take(&mut self.ca_bundles);
         for file in &mut compiled.ca_files {
             let name = &file.secret_name;
-            file.bundle = match ca_bundle(self.resources.join(SECRETS).join(name)) {
+            file.bundle = match read_ca_file(self.resources.join(SECRETS_DIR_NAME).join(name)) {
                 Ok(bundle) => Some(bundle),
                 Err(fault) => {
                     found.should_retry |= fault.is_transient();
                     found.faults.push(format!("caSecretName {name}: {fault}"));
-                    before.get(name).filter(|_| !self.is_removed(name)).cloned()
+                    before
+                        .get(name)
+                        .filter(|_| !self.is_secret_removed(name))
+                        .cloned()
                 }
             };
             let good = file.bundle.clone().map(|bundle| (name.clone(), bundle));
@@ -375,7 +390,12 @@ impl SecretReader {
     }
 
     /// Returns a Secret's credentials, or its last good ones on error.
-    fn login(&self, secret_name: &str, label: &str, found: &mut LoadedSecrets) -> Option<Login> {
+    fn read_login_or_last_good(
+        &self,
+        secret_name: &str,
+        label: &str,
+        found: &mut LoadedSecrets,
+    ) -> Option<LoginSecret> {
         match read(&self.resources, secret_name) {
             Ok(login) => Some(login),
             Err(fault) => {
@@ -383,7 +403,7 @@ impl SecretReader {
                 let former = self
                     .last_good
                     .get(secret_name)
-                    .filter(|_| !self.is_removed(secret_name))
+                    .filter(|_| !self.is_secret_removed(secret_name))
                     .cloned();
                 let consequence = match former {
                     Some(_) => "the previous one goes on",
@@ -399,19 +419,23 @@ impl SecretReader {
 
     /// Builds the verifiers for the current and previous password. They share a salt, so that a
     /// challenge-response client can use either.
-    fn verifiers(&self, account: &AccountFile, login: &Login) -> AccountSecret {
-        let salt = salt(&self.key, &account.namespace, &account.name);
+    fn hash_account_passwords(
+        &self,
+        account: &AccountPasswordFile,
+        login: &LoginSecret,
+    ) -> AccountSecret {
+        let salt = derive_account_salt(&self.key, &account.namespace, &account.name);
         let passwords = std::iter::once(&login.password).chain(&login.previous);
         AccountSecret {
             username: login.username.clone(),
             verifiers: passwords
-                .map(|password| Verifier::from_password(password.expose(), salt))
+                .map(|password| ScramVerifier::from_password(password.expose(), salt))
                 .collect(),
         }
     }
 }
 
-fn resource_id(account: &AccountFile) -> ResourceId<'_> {
+fn resource_id(account: &AccountPasswordFile) -> ResourceId<'_> {
     ResourceId {
         namespace: &account.namespace,
         name: &account.name,
@@ -419,8 +443,11 @@ fn resource_id(account: &AccountFile) -> ResourceId<'_> {
     }
 }
 
-fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, String> {
-    let document = encode::submission_account(resource_id(account), &account.spec, secret);
+fn account_document(
+    account: &AccountPasswordFile,
+    secret: &AccountSecret,
+) -> Result<Document, String> {
+    let document = encode::encode_submission_account(resource_id(account), &account.spec, secret);
     document.map_err(|faults| {
         let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
         texts.join("; ")
@@ -429,7 +456,7 @@ fn document(account: &AccountFile, secret: &AccountSecret) -> Result<Document, S
 
 /// Derives an account's salt. It differs between clusters, so that no precomputed hash table fits
 /// two.
-fn salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYTES] {
+fn derive_account_salt(key: &[u8], namespace: &str, name: &str) -> [u8; SALT_BYTES] {
     let mut text = b"postroad account salt v1\0".to_vec();
     text.extend_from_slice(key);
     // Slashes separate the parts unambiguously, because neither a namespace nor a name contains

@@ -10,7 +10,7 @@ use tokio::task::{Id, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::failure::Failure;
-use crate::role::{Probe, Role};
+use crate::role::{ReadinessProbe, Role};
 
 /// Interval between readiness checks at startup.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -18,17 +18,17 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const NOT_READY_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Listeners for the shutdown signals SIGTERM and SIGINT.
-pub struct Signals {
+pub struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
 }
 
-impl Signals {
-    pub fn new() -> Result<Signals, Failure> {
+impl ShutdownSignals {
+    pub fn new() -> Result<ShutdownSignals, Failure> {
         let on = |kind| {
             signal(kind).map_err(|e| Failure::Failed(format!("cannot listen for signals: {e}")))
         };
-        Ok(Signals {
+        Ok(ShutdownSignals {
             terminate: on(SignalKind::terminate())?,
             interrupt: on(SignalKind::interrupt())?,
         })
@@ -109,9 +109,12 @@ impl RunningRoles {
 ///
 /// # Errors
 /// Returns the error of the first role that failed, or an error if the shutdown was not graceful.
-pub async fn run(stages: Vec<Vec<Role>>, announce: impl FnOnce()) -> Result<(), Failure> {
-    let mut signals = Signals::new()?;
-    let probes: Vec<Probe> = stages
+pub async fn run_until_shutdown(
+    stages: Vec<Vec<Role>>,
+    announce: impl FnOnce(),
+) -> Result<(), Failure> {
+    let mut signals = ShutdownSignals::new()?;
+    let probes: Vec<ReadinessProbe> = stages
         .iter()
         .flatten()
         .map(|role| role.probe.clone())
@@ -161,7 +164,7 @@ async fn shut_down(running: &mut RunningRoles) -> Result<(), Failure> {
     failure
 }
 
-async fn wait_until_all_ready(probes: &[Probe]) {
+async fn wait_until_all_ready(probes: &[ReadinessProbe]) {
     let mut next_warning = tokio::time::Instant::now() + NOT_READY_WARN_INTERVAL;
     loop {
         let waiting = probes

@@ -16,12 +16,12 @@ use crate::failure::Failure;
 use crate::settings::{Command, LogFormat, Logs};
 
 /// Log filter for nodes, unless `POSTROAD_LOG` is set. Hides verbose logs from libraries.
-const NODE_FILTER: &str =
+const NODE_LOG_FILTER: &str =
     "info,raft=warn,hickory_resolver=warn,hickory_net=warn,fjall=warn,lsm_tree=warn,rustls=error";
 /// Log filter for `dev`, whose logs are interleaved with its user-facing output.
-const DEV_FILTER: &str = "warn,rustls=error";
+const DEV_LOG_FILTER: &str = "warn,rustls=error";
 /// Log filter for commands, which print their result on standard output.
-const COMMAND_FILTER: &str = "error";
+const COMMAND_LOG_FILTER: &str = "error";
 /// Bucket bounds of all duration histograms, in seconds. They range from an append on a fast disk
 /// to a slow next hop.
 const SECONDS_BUCKETS: [f64; 16] = [
@@ -34,11 +34,11 @@ const BYTES_BUCKETS: [f64; 8] = [
 ];
 
 /// Sets up logging to standard error and installs a hook that logs panics.
-pub fn start_logs(logs: &Logs, command: &Command) {
+pub fn init_logging(logs: &Logs, command: &Command) {
     let default = match command {
-        Command::Dev(_) => DEV_FILTER,
-        _ if command.is_node() => NODE_FILTER,
-        _ => COMMAND_FILTER,
+        Command::Dev(_) => DEV_LOG_FILTER,
+        _ if command.runs_a_node() => NODE_LOG_FILTER,
+        _ => COMMAND_LOG_FILTER,
     };
     let (filter, parse_error) = match std::env::var("POSTROAD_LOG") {
         Ok(text) => match EnvFilter::try_new(with_parts(&text)) {
@@ -57,12 +57,12 @@ pub fn start_logs(logs: &Logs, command: &Command) {
             set_global_default(
                 builder
                     .with_ansi(is_terminal)
-                    .fmt_fields(EscapedFields)
+                    .fmt_fields(EscapingFieldFormatter)
                     .finish(),
             )
         }
         LogFormat::Json => {
-            let builder = builder.with_writer(|| escape::Writer(std::io::stderr()));
+            let builder = builder.with_writer(|| escape::EscapingWriter(std::io::stderr()));
             set_global_default(builder.json().flatten_event(true).finish())
         }
     };
@@ -74,13 +74,13 @@ pub fn start_logs(logs: &Logs, command: &Command) {
 }
 
 /// Formats text log fields as usual and then escapes them, because they can contain network input.
-struct EscapedFields;
+struct EscapingFieldFormatter;
 
-impl<'w> FormatFields<'w> for EscapedFields {
+impl<'w> FormatFields<'w> for EscapingFieldFormatter {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
         let mut text = String::new();
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&escape::line(&text))
+        writer.write_str(&escape::single_line(&text))
     }
 }
 
@@ -144,15 +144,15 @@ pub fn start_metrics(counters: &[&[Metric]]) -> Result<PrometheusHandle, Failure
     queue_node::describe_metrics();
     delivery::describe_metrics();
     webhook::describe_metrics();
-    start_at_zero(rpc::COUNTERS);
-    counters.iter().copied().for_each(start_at_zero);
+    init_counters_to_zero(rpc::COUNTERS);
+    counters.iter().copied().for_each(init_counters_to_zero);
     metrics::gauge!("postroad_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     Ok(handle)
 }
 
 /// Initializes counters to 0. Otherwise `rate()` and `increase()` would miss the first event of a
 /// series.
-fn start_at_zero(counters: &[Metric]) {
+fn init_counters_to_zero(counters: &[Metric]) {
     for &(name, labels, _) in counters {
         match *labels {
             [] => metrics::counter!(name).increment(0),
@@ -170,12 +170,12 @@ fn start_at_zero(counters: &[Metric]) {
 }
 
 /// Renders the response body of `/metrics`.
-pub fn render(handle: &PrometheusHandle) -> String {
+pub fn render_metrics(handle: &PrometheusHandle) -> String {
     record_process_metrics();
     let mut text = handle.render();
     let older = legacy_gauge_aliases(&text);
     text.push_str(&older);
-    if let Some(seconds) = cpu_seconds() {
+    if let Some(seconds) = process_cpu_seconds() {
         let (name, _, meaning) = CPU_SECONDS;
         text += &format!("# HELP {name} {meaning}\n# TYPE {name} counter\n{name} {seconds}\n");
     }
@@ -201,7 +201,7 @@ fn legacy_gauge_aliases(text: &str) -> String {
 /// Records this process's memory and open files from `/proc`, under the standard Prometheus names.
 fn record_process_metrics() {
     let pages = std::fs::read_to_string("/proc/self/statm").ok();
-    let resident = pages.as_deref().and_then(|text| parse_field(text, 1));
+    let resident = pages.as_deref().and_then(|text| parse_nth_number(text, 1));
     if let Some(pages) = resident {
         metrics::gauge!("process_resident_memory_bytes")
             .set((pages * rustix::param::page_size() as u64) as f64);
@@ -211,17 +211,17 @@ fn record_process_metrics() {
     }
 }
 
-fn cpu_seconds() -> Option<f64> {
+fn process_cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     // The command name can contain anything. It is followed by the state and then numbers
     // (proc(5)). The CPU times are the 12th and 13th of those fields.
     let rest = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
-    let (user, system) = (parse_field(rest, 11)?, parse_field(rest, 12)?);
+    let (user, system) = (parse_nth_number(rest, 11)?, parse_nth_number(rest, 12)?);
     let ticks = rustix::param::clock_ticks_per_second().max(1) as f64;
     Some((user + system) as f64 / ticks)
 }
 
-fn parse_field(text: &str, position: usize) -> Option<u64> {
+fn parse_nth_number(text: &str, position: usize) -> Option<u64> {
     text.split_ascii_whitespace().nth(position)?.parse().ok()
 }
 
@@ -233,11 +233,11 @@ mod tests {
     fn scrape_has_zeroed_counters_gauge_aliases_and_cpu_counter() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let text = metrics::with_local_recorder(&recorder, || {
-            start_at_zero(edge::COUNTERS);
+            init_counters_to_zero(edge::COUNTERS);
             metrics::gauge!("postroad_config_rejected", "role" => "edge").set(2.0);
             metrics::gauge!("postroad_config_rejected", "role" => "queue").set(0.0);
             metrics::gauge!("postroad_secrets_unusable").set(3.0);
-            render(&recorder.handle())
+            render_metrics(&recorder.handle())
         });
         for wanted in [
             "postroad_sessions_total 0",

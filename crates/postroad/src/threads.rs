@@ -11,7 +11,7 @@ const QUEUE_CORES_PER_THREAD: usize = 4;
 
 /// Builds the runtime with one worker thread per core, or fewer for a queue node.
 /// `TOKIO_WORKER_THREADS` overrides both.
-pub fn runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
+pub fn build_runtime(is_queue_node: bool) -> std::io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
     if is_queue_node && std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use resource::AuthUse;
-use rpc::client::{ClientConfig, LocalNodes};
+use rpc::client::{ClientConfig, InProcessNodeRegistry};
 use rpc::{NodeTls, QueueClient};
 use tokio_util::sync::CancellationToken;
 
@@ -21,16 +21,16 @@ use crate::{config_watch, console_command, health, settings, shutdown, telemetry
 
 /// Size in bytes of a write-ahead log segment. It is smaller than in a cluster, because a laptop's
 /// disk is shared with other uses.
-const SEGMENT_BYTES: u64 = 16 << 20;
+const WAL_SEGMENT_BYTES: u64 = 16 << 20;
 /// How long to wait for a queue leader before accepting connections anyway. Telling clients to
 /// retry is better than not responding.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Poll interval while waiting for a queue leader.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The started edge, delivery and queue roles of one process, ready to be passed to
 /// [`shutdown::run`].
-pub struct Relay {
+pub struct RunningRelay {
     /// The roles, grouped into stages in shutdown order.
     pub stages: Vec<Vec<Role>>,
     /// The bound SMTP listen addresses.
@@ -43,35 +43,37 @@ pub struct Relay {
     admin_address: Option<SocketAddr>,
     catalog: CatalogReceiver,
     resolver: dns::Resolver,
-    local_nodes: LocalNodes,
+    local_nodes: InProcessNodeRegistry,
 }
 
-/// Settings that no flag or resource can express.
-pub struct Overrides {
+/// Changes that the caller makes to the configs of the in-process roles, beyond what flags and
+/// resources can express.
+pub struct RoleConfigOverrides {
     /// Replaces the configured resolver.
     pub resolver: Option<dns::Resolver>,
     /// Expands the edge config into one config per edge to start.
     pub edges: fn(edge::Config) -> Vec<edge::Config>,
     /// Changes the delivery node's configuration.
-    pub delivery: fn(&mut delivery::Config),
+    pub delivery: fn(&mut delivery::DeliveryNodeConfig),
 }
 
 /// Runs all roles until a signal arrives.
 pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
     let mut data_dir = None;
     if let Some(generated) = GeneratedConfig::new(&settings)? {
-        // Lock first, so that a second `up` cannot change the resources of one that is running.
+        // Lock the data directory before writing the generated config, so that a second `postroad
+        // up` cannot overwrite the config of a running one.
         data_dir = Some(first_start::open(&settings.data, settings.replicas)?);
         settings.files = Some(generated.write(&settings.data)?);
     }
     let open = || data_dir.map_or_else(|| first_start::open(&settings.data, settings.replicas), Ok);
-    let overrides = Overrides {
+    let overrides = RoleConfigOverrides {
         resolver: None,
         edges: |config| vec![config],
         delivery: |_| {},
     };
-    let relay = start(&settings, open, overrides).await?;
-    let connect = || client(&relay.data_dir, rpc::Role::Admin, &relay.local_nodes);
+    let relay = start_roles(&settings, open, overrides).await?;
+    let connect = || local_queue_client(&relay.data_dir, rpc::Role::Admin, &relay.local_nodes);
     let (files, resolver) = (settings.files.clone(), relay.resolver.clone());
     let console = console_command::start_for_up(&settings.web, connect, files, resolver).await?;
     let announce = || {
@@ -88,15 +90,15 @@ pub async fn run(mut settings: settings::Up) -> Result<(), Failure> {
             println!("Console: {link}");
         }
     };
-    shutdown::run(relay.stages, announce).await
+    shutdown::run_until_shutdown(relay.stages, announce).await
 }
 
 /// Starts the roles. `open` opens the data directory, after the settings have been checked.
-pub async fn start(
+pub async fn start_roles(
     settings: &settings::Up,
     open: impl FnOnce() -> Result<DataDir, Failure>,
-    overrides: Overrides,
-) -> Result<Relay, Failure> {
+    overrides: RoleConfigOverrides,
+) -> Result<RunningRelay, Failure> {
     let metrics =
         telemetry::start_metrics(&[edge::COUNTERS, queue_node::COUNTERS, delivery::COUNTERS])?;
     let stop_watching = CancellationToken::new();
@@ -105,7 +107,7 @@ pub async fn start(
         Some(dir) => Some((dir, config_watch::watch_files(dir, &stop_watching).await?)),
         None => None,
     };
-    let hostname = role::process_name(settings.mail.hostname.as_deref())?;
+    let hostname = role::process_hostnames(settings.mail.hostname.as_deref())?;
     let data_dir = open()?;
     data_dir.spawn_certificate_renewal();
     // Generating a certificate can take seconds. Do it before the queue answers commands.
@@ -116,7 +118,7 @@ pub async fn start(
     );
     let mut config = role::edge_config("up", hostname.clone(), listen, tls, Some(&keep))?;
 
-    let local = LocalNodes::default();
+    let local = InProcessNodeRegistry::default();
     let mut queues = Vec::new();
     for node in &data_dir.installation.nodes {
         let config = queue_config(settings, &data_dir, node, &local)?;
@@ -128,14 +130,14 @@ pub async fn start(
             name: hostname.clone(),
             log_addresses: settings.logs.log_addresses,
         };
-        queues.push(role::queue(config, process, times));
+        queues.push(role::start_queue_role(config, process, times));
     }
     wait_for_leader(&queues).await;
     config.auth = AuthUse::Optional;
     config.tls_ca = settings.resolver.tls_ca.clone();
     role::set_client_addresses(&settings.clients, &mut config);
     config.log_addresses = settings.logs.log_addresses;
-    let queue = client(&data_dir, rpc::Role::Edge, &local)?;
+    let queue = local_queue_client(&data_dir, rpc::Role::Edge, &local)?;
     let at_edge = match &files {
         Some((dir, files)) => {
             let role = rpc::Role::Edge;
@@ -148,18 +150,18 @@ pub async fn start(
     };
     let resolver = match overrides.resolver {
         Some(resolver) => resolver,
-        None => role::resolver(&settings.resolver.name_servers, &at_edge.catalog)?,
+        None => role::build_resolver(&settings.resolver.name_servers, &at_edge.catalog)?,
     };
     config.resolver = resolver.clone();
     let (mut edges, mut addresses) = (Vec::new(), Vec::new());
     for config in (overrides.edges)(config) {
-        let (edge, bound) = role::edge(config, queue.clone(), at_edge.catalog.clone())?;
+        let (edge, bound) = role::start_edge_role(config, queue.clone(), at_edge.catalog.clone())?;
         edges.push(edge);
         addresses.extend(bound);
     }
     let edge_queue = queue;
-    let mut config = delivery::Config::new("up", hostname, data_dir.delivery_dir());
-    config.own_addresses = role::own_addresses(&addresses);
+    let mut config = delivery::DeliveryNodeConfig::new("up", hostname, data_dir.delivery_dir());
+    config.own_addresses = role::mail_loop_addresses(&addresses);
     config.own_listen.clone_from(&addresses);
     config.log_addresses = settings.logs.log_addresses;
     config.smtp_port = settings.resolver.smtp_port.unwrap_or(config.smtp_port);
@@ -167,7 +169,7 @@ pub async fn start(
     config.federated_token_file = settings.resolver.federated_token_file.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
     (overrides.delivery)(&mut config);
-    let queue = client(&data_dir, rpc::Role::Delivery, &local)?;
+    let queue = local_queue_client(&data_dir, rpc::Role::Delivery, &local)?;
     let (seal, role) = (Some(data_dir.seal_dir()), rpc::Role::Delivery);
     let followed = match &files {
         Some((dir, files)) => {
@@ -176,12 +178,12 @@ pub async fn start(
         }
         None => config_watch::watch_queue_config(&queue, None, seal, role, &stop_watching),
     };
-    let delivery = role::delivery(config, queue.clone(), resolver.clone(), followed);
+    let delivery = role::build_delivery_role(config, queue.clone(), resolver.clone(), followed);
 
     let stages: Vec<Vec<Role>> = vec![edges, vec![delivery], queues];
     let probes = stages.iter().flatten().map(|role| role.probe.clone());
     let admin = health::serve(settings.admin_listen, probes.collect(), metrics).await?;
-    Ok(Relay {
+    Ok(RunningRelay {
         stages,
         addresses,
         clients: [edge_queue, queue],
@@ -209,9 +211,9 @@ fn describe_accepted_mail(declared: &CatalogReceiver) -> String {
 /// Waits for the queue to recover and elect a leader. Roles started earlier would only log
 /// connection errors. If the queue fails to start, its role reports the cause.
 async fn wait_for_leader(queues: &[Role]) {
-    let until = Instant::now() + RECOVERY_TIMEOUT;
+    let until = Instant::now() + LEADER_WAIT_TIMEOUT;
     while Instant::now() < until && queues.iter().any(|queue| queue.probe.check().is_err()) {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
 }
 
@@ -228,17 +230,17 @@ fn load_tls(data_dir: &DataDir, name: &str) -> Result<Arc<NodeTls>, Failure> {
 }
 
 /// Creates a client for the in-process queue, using the certificate of `role`.
-pub fn client(
+pub fn local_queue_client(
     data_dir: &DataDir,
     role: rpc::Role,
-    local: &LocalNodes,
+    local: &InProcessNodeRegistry,
 ) -> Result<QueueClient, Failure> {
     let config = ClientConfig {
         endpoints: data_dir
             .installation
             .nodes
             .iter()
-            .map(Node::client)
+            .map(Node::client_address)
             .collect(),
         tls: load_tls(data_dir, role.as_str())?,
         name: "up".into(),
@@ -250,13 +252,13 @@ fn queue_config(
     settings: &settings::Up,
     data_dir: &DataDir,
     node: &Node,
-    local: &LocalNodes,
+    local: &InProcessNodeRegistry,
 ) -> Result<queue_node::Config, Failure> {
     let installation = &data_dir.installation;
     let initial: BTreeMap<u64, String> = installation
         .nodes
         .iter()
-        .map(|node| (node.node.into(), node.peer()))
+        .map(|node| (node.node.into(), node.peer_address()))
         .collect();
     let on_loopback = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     Ok(queue_node::Config {
@@ -270,20 +272,20 @@ fn queue_config(
         })?,
         listen_peer: on_loopback(node.peer_port),
         listen_client: on_loopback(node.client_port),
-        advertise_peer: node.peer(),
-        advertise_client: node.client(),
+        advertise_peer: node.peer_address(),
+        advertise_client: node.client_address(),
         local: local.clone(),
         replication_factor: initial.len() as u32,
         initial_cluster: initial,
-        initial_state: queue_node::InitialState::New,
+        initial_state: queue_node::BootstrapMode::New,
         shards: installation.shards,
         tls: load_tls(data_dir, &format!("queue-{}", node.node))?,
-        disk_bytes: role::disk_bytes(&settings.disk),
+        disk_bytes: role::disk_limit_bytes(&settings.disk),
         disk_bytes_per_second: role::disk_bytes_per_second(&settings.disk),
-        segment_bytes: role::segment_bytes(&settings.disk, SEGMENT_BYTES),
-        retention: role::retention(&settings.disk),
+        segment_bytes: role::segment_bytes(&settings.disk, WAL_SEGMENT_BYTES),
+        retention: role::log_retention(&settings.disk),
         retry: tokio::sync::watch::channel(queue::retry::RetryPolicy::default()).1,
-        history: queue_node::HistoryConfig::default(),
+        history: queue_node::HistoryChannels::default(),
         report_settings: tokio::sync::watch::channel(None).1,
         zone: String::new(),
         machine: String::new(),

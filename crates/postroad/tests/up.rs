@@ -44,14 +44,14 @@ mod verified;
 mod version_4;
 mod world;
 
-use world::{MockSmtpServer, TestEnv, without_trace};
+use world::{MockSmtpServer, TestEnv, strip_trace_headers};
 
 /// A test message with LF line endings and content that a faulty relay might alter: folding,
 /// leading dots, trailing spaces and 8-bit bytes.
 const MESSAGE: &[u8] =
     b"Subject: bytes\nX-Folded: a\n\tb\n\n.\n..\n.dot\n trailing  \n\ngr\xc3\xbc\xc3\x9fe\n";
 
-fn with_crlf(text: &[u8]) -> Vec<u8> {
+fn lf_to_crlf(text: &[u8]) -> Vec<u8> {
     let text = text.split_inclusive(|byte| *byte == b'\n');
     text.flat_map(|line| [&line[..line.len() - 1], b"\r\n"].concat())
         .collect()
@@ -60,14 +60,14 @@ fn with_crlf(text: &[u8]) -> Vec<u8> {
 /// Returns the JSON output of `queue list`.
 fn queue_list_json(env: &TestEnv, more: &[&str]) -> serde_json::Value {
     let all = [&["queue", "list", "-o", "json"][..], more].concat();
-    let out = env.run(&all);
+    let out = env.run_postroad(&all);
     assert!(out.status.success());
     serde_json::from_slice(&out.stdout).unwrap()
 }
 
 /// Asserts that the `more` field of `queue list` is true only if a matching item was omitted. The
 /// queue must hold exactly one message.
-fn assert_more_flag(env: &TestEnv) {
+fn assert_list_truncation_flag(env: &TestEnv) {
     let all = queue_list_json(env, &["--limit", "1"]);
     assert_eq!(all["more"], false);
     let id = all["items"][0]["message"].as_str().unwrap();
@@ -83,9 +83,12 @@ fn assert_more_flag(env: &TestEnv) {
 fn message_arrives_unchanged_and_shutdown_is_graceful() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.up(&[]);
-    env.send(MESSAGE);
-    assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
+    let up = env.start_relay(&[]);
+    env.send_message(MESSAGE);
+    assert_eq!(
+        strip_trace_headers(&sink.next_message(), "Subject:"),
+        lf_to_crlf(MESSAGE)
+    );
 
     assert!(env.http_get("/readyz").starts_with("HTTP/1.1 200"));
     for metric in [
@@ -95,12 +98,13 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
         assert!(env.http_get("/metrics").contains(metric), "{metric}");
     }
     let status = || {
-        let out = env.run(&["status", "-o", "json"]);
+        let out = env.run_postroad(&["status", "-o", "json"]);
         assert!(out.status.success());
         serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap()
     };
     assert_eq!(status()["nodes"][0]["node"], 1);
-    // Applied entries become durable at the next state flush, and `status` shows this.
+    // Wait until `status` shows that every Raft group has flushed all its applied log entries to
+    // disk.
     let flushed = |status: &serde_json::Value| {
         let groups = status["nodes"][0]["groups"].as_array().unwrap();
         let durable = |g: &serde_json::Value| g["durable_applied"].as_u64().unwrap();
@@ -114,7 +118,7 @@ fn message_arrives_unchanged_and_shutdown_is_graceful() {
 
     assert!(up.stop().success());
     // The exit code tells scripts that the relay is not running.
-    assert_eq!(env.run(&["status"]).status.code(), Some(3));
+    assert_eq!(env.run_postroad(&["status"]).status.code(), Some(3));
 }
 
 #[test]
@@ -122,10 +126,10 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
     // The port is reserved, but nothing listens on it yet.
     let port = free_port::free_port().unwrap();
     let env = TestEnv::new(port);
-    let up = env.up(&["--replicas", "3"]);
-    env.send(MESSAGE);
+    let up = env.start_relay(&["--replicas", "3"]);
+    env.send_message(MESSAGE);
     let waits = |state: &str| {
-        let out = env.run(&["queue", "summary", "-o", "json"]);
+        let out = env.run_postroad(&["queue", "summary", "-o", "json"]);
         let summary: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
         summary[state].as_u64().unwrap()
     };
@@ -139,21 +143,28 @@ fn queued_mail_is_delivered_once_after_kill_and_restart() {
         let counts = of_groups.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         counts.sum::<f64>()
     };
-    // The leader updates this gauge every second.
+    // Wait for the gauge of queued messages, which the shard leader updates every second.
     while counted() != 1.0 {
         std::thread::sleep(Duration::from_millis(50));
     }
-    assert_more_flag(&env);
-    let refused = env.run(&["queue", "drop", "--all"]);
+    assert_list_truncation_flag(&env);
+    let refused = env.run_postroad(&["queue", "drop", "--all"]);
     assert_eq!(refused.status.code(), Some(2), "nobody said --yes");
     up.kill();
 
     let sink =
         MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     assert_eq!(waits("messages"), 1);
-    assert!(env.run(&["queue", "retry", "--all"]).status.success());
-    assert_eq!(without_trace(&sink.next(), "Subject:"), with_crlf(MESSAGE));
+    assert!(
+        env.run_postroad(&["queue", "retry", "--all"])
+            .status
+            .success()
+    );
+    assert_eq!(
+        strip_trace_headers(&sink.next_message(), "Subject:"),
+        lf_to_crlf(MESSAGE)
+    );
     while waits("messages") > 0 {
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -182,11 +193,11 @@ fn start_rejecting_server(line: &'static str) -> u16 {
 }
 
 #[test]
-fn mail_waits_when_a_next_hop_refuses_the_relay_and_the_list_says_why() {
+fn next_hop_530_defers_mail_and_queue_list_shows_reply() {
     let env = TestEnv::new(start_rejecting_server("530 5.7.0 Authentication required"));
-    let up = env.up(&[]);
-    env.send(b"Subject: password\n\nNo umlaut.\n");
-    let listed = || String::from_utf8(env.run(&["queue", "list"]).stdout).unwrap();
+    let up = env.start_relay(&[]);
+    env.send_message(b"Subject: password\n\nNo umlaut.\n");
+    let listed = || String::from_utf8(env.run_postroad(&["queue", "list"]).stdout).unwrap();
     let until = Instant::now() + Duration::from_secs(60);
     while !listed().contains("530 5.7.0 Authentication required") {
         assert!(Instant::now() < until, "{}", listed());

@@ -9,11 +9,11 @@ use rcgen::{KeyPair, PublicKeyData};
 use rpc::Role;
 use rpc::pki::{self, CertificateAndKey, PkiError};
 
-/// The data of a Secret.
+/// The `data` of a Kubernetes Secret: entry names and their bytes.
 pub type SecretData = BTreeMap<String, Vec<u8>>;
 
-const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const END: &str = "-----END CERTIFICATE-----";
+const PEM_BEGIN_LINE: &str = "-----BEGIN CERTIFICATE-----";
+const PEM_END_LINE: &str = "-----END CERTIFICATE-----";
 /// Bytes encoded by one 64-character PEM line (RFC 7468 section 2).
 const PEM_LINE_BYTES: usize = 48;
 /// Lifetime of the leaf certificate used to test an imported CA. It is verified once and discarded.
@@ -38,7 +38,7 @@ impl fmt::Debug for Ca {
 
 /// Why a user's CA cannot be imported.
 #[derive(Debug, thiserror::Error)]
-pub enum ImportError {
+pub enum CaImportError {
     /// The Secret has no pair of certificate and key.
     #[error("it needs tls.crt and tls.key, or ca.crt and ca.key")]
     MissingEntries,
@@ -86,14 +86,17 @@ pub enum ImportError {
 impl Ca {
     /// Generates a self-signed CA for a trust domain.
     pub fn generate(cluster: &str, now: SystemTime, life: Duration) -> Result<Ca, PkiError> {
-        let pair = pki::make_ca(cluster, now, life)?;
-        let read = Ca::from_stored(pair.certificate.as_bytes(), pair.key.as_bytes());
+        let pair = pki::generate_ca(cluster, now, life)?;
+        let read = Ca::from_stored_pem(pair.certificate.as_bytes(), pair.key.as_bytes());
         read.ok_or(PkiError::Make(rcgen::Error::CouldNotParseCertificate))
     }
 
     /// Parses a stored CA. Returns `None` if it is corrupt.
-    pub(crate) fn from_stored(certificate: &[u8], key: &[u8]) -> Option<Ca> {
-        let first = keys::certificates(certificate).ok()?.into_iter().next()?;
+    pub(crate) fn from_stored_pem(certificate: &[u8], key: &[u8]) -> Option<Ca> {
+        let first = keys::parse_certificates(certificate)
+            .ok()?
+            .into_iter()
+            .next()?;
         Some(Ca {
             certificate: format!("{}\n", str::from_utf8(certificate).ok()?.trim_end()),
             key: str::from_utf8(key).ok()?.to_owned(),
@@ -108,29 +111,34 @@ impl Ca {
     ///
     /// # Errors
     /// Returns why the CA cannot be used and how to fix it.
-    pub fn import(entries: &SecretData, cluster: &str, now: SystemTime) -> Result<Ca, ImportError> {
+    pub fn import(
+        entries: &SecretData,
+        cluster: &str,
+        now: SystemTime,
+    ) -> Result<Ca, CaImportError> {
         let forms = [("tls.crt", "tls.key"), ("ca.crt", "ca.key")];
         let (chain_name, key_name) = forms
             .into_iter()
             .find(|(chain, key)| entries.contains_key(*chain) && entries.contains_key(*key))
-            .ok_or(ImportError::MissingEntries)?;
-        let chain =
-            keys::certificates(&entries[chain_name]).map_err(|error| ImportError::Unparsable {
+            .ok_or(CaImportError::MissingEntries)?;
+        let chain = keys::parse_certificates(&entries[chain_name]).map_err(|error| {
+            CaImportError::Unparsable {
                 entry: chain_name,
                 error,
-            })?;
-        let key = keys::private_key(&entries[key_name])
-            .map_err(|error| ImportError::Unparsable {
+            }
+        })?;
+        let key = keys::parse_private_key(&entries[key_name])
+            .map_err(|error| CaImportError::Unparsable {
                 entry: key_name,
                 error,
             })?
-            .pem();
+            .to_pem();
         // Discard rcgen's error, because its message might quote the private key.
         let public = KeyPair::from_pem(&key)
-            .map_err(|_| ImportError::UnsupportedKey(key_name))?
+            .map_err(|_| CaImportError::UnsupportedKey(key_name))?
             .subject_public_key_info();
         let own = chain.iter().find(|one| one.public_key == public);
-        let own = own.ok_or(ImportError::KeyMismatch {
+        let own = own.ok_or(CaImportError::KeyMismatch {
             key: key_name,
             chain: chain_name,
         })?;
@@ -139,13 +147,13 @@ impl Ca {
             .unwrap_or_default();
         let (seconds, subject) = (since_epoch.as_secs() as i64, &own.subject);
         if !own.is_ca {
-            return Err(ImportError::NotCa(subject.clone()));
+            return Err(CaImportError::NotCa(subject.clone()));
         }
         if seconds > own.not_after {
-            return Err(ImportError::Expired(subject.clone()));
+            return Err(CaImportError::Expired(subject.clone()));
         }
         if seconds < own.not_before {
-            return Err(ImportError::NotYetValid(subject.clone()));
+            return Err(CaImportError::NotYetValid(subject.clone()));
         }
         let lines: Vec<String> = own
             .der
@@ -153,12 +161,12 @@ impl Ca {
             .map(keys::base64::encode)
             .collect();
         let certificate = format!(
-            "{}{cluster}\n{BEGIN}\n{}\n{END}\n",
-            pki::CLUSTER_LINE,
+            "{}{cluster}\n{PEM_BEGIN_LINE}\n{}\n{PEM_END_LINE}\n",
+            pki::CLUSTER_NAME_COMMENT_PREFIX,
             lines.join("\n")
         );
         let pair = CertificateAndKey { certificate, key };
-        verify_can_sign(&pair, now).map_err(|reason| ImportError::TestLeafRejected {
+        verify_can_sign(&pair, now).map_err(|reason| CaImportError::TestLeafRejected {
             subject: subject.clone(),
             reason,
         })?;
@@ -172,12 +180,13 @@ impl Ca {
 
     /// Returns whether the CA was imported from a user's Secret.
     pub fn is_imported(&self) -> bool {
-        self.certificate.starts_with(pki::CLUSTER_LINE)
+        self.certificate
+            .starts_with(pki::CLUSTER_NAME_COMMENT_PREFIX)
     }
 
     /// Returns the time at which two thirds of the CA's lifetime have passed, in seconds since the
     /// Unix epoch.
-    pub fn renew_at(&self) -> i64 {
+    pub fn renewal_unix_seconds(&self) -> i64 {
         self.not_after - (self.not_after - self.not_before) / 3
     }
 }
@@ -187,7 +196,7 @@ fn verify_can_sign(
     ca: &CertificateAndKey,
     now: SystemTime,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let leaf = pki::make_leaf(ca, Role::Edge, "trial", now, TEST_LEAF_LIFETIME);
+    let leaf = pki::generate_leaf_certificate(ca, Role::Edge, "trial", now, TEST_LEAF_LIFETIME);
     let leaf = leaf.map_err(|_| "its certificate cannot be used for signing")?;
     Ok(rpc::tls::verify_leaf(
         &ca.certificate,
@@ -199,7 +208,7 @@ fn verify_can_sign(
 /// Returns a PEM bundle's text up to the end of its first certificate.
 pub fn first_certificate(bundle: &str) -> &str {
     bundle
-        .split_inclusive(END)
+        .split_inclusive(PEM_END_LINE)
         .next()
         .unwrap_or_default()
         .trim()

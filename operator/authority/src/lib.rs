@@ -19,9 +19,10 @@ mod state;
 #[cfg(test)]
 mod tests;
 
-pub use ca::{Ca, ImportError, SecretData, first_certificate};
-pub use loaded::{CertFingerprint, LoadedCerts, QueryError};
+pub use ca::{Ca, CaImportError, SecretData, first_certificate};
+pub use loaded::{CertFingerprint, CertQueryError, LoadedCerts};
 pub use rotation::{
-    CaSource, Leaf, Node, NodeReport, RotationBlocker, RotationStep, next_rotation_step,
+    CaSource, NodeCertReport, NodeCertStatus, RotationBlocker, RotationStep, StoredLeafCert,
+    next_rotation_step,
 };
-pub use state::{CaState, Phase};
+pub use state::{CaRotationPhase, CaState};

@@ -11,12 +11,12 @@ use hyper::Request;
 use hyper::client::conn::http1;
 use hyper::header::HOST;
 use hyper_util::rt::TokioIo;
-use rpc::pki::short_hash;
+use rpc::pki::sha256_first_48_bits;
 use tokio::net::TcpStream;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Request timeout. A healthy node responds in milliseconds, and a slow one is retried.
-const TIMEOUT: Duration = Duration::from_secs(3);
+const METRICS_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of a metrics response, in bytes. It bounds the operator's memory, whatever responds
 /// at a pod's address.
 const METRICS_BYTES_MAX: usize = 4 << 20;
@@ -26,22 +26,23 @@ const METRICS_BYTES_MAX: usize = 4 << 20;
 pub struct CertFingerprint {
     /// Expiry of the first certificate, seconds since the Unix epoch.
     pub not_after: i64,
-    /// The [`short_hash`] of the certificate or bundle. Older node versions do not report it.
+    /// The [`sha256_first_48_bits`] of the certificate or bundle. Older node versions do not report
+    /// it.
     pub hash: Option<u64>,
 }
 
 impl CertFingerprint {
     /// Computes the fingerprint of a PEM leaf certificate.
     pub fn from_leaf_pem(pem: &[u8]) -> Option<CertFingerprint> {
-        let leaf = keys::certificates(pem).ok()?.into_iter().next()?;
+        let leaf = keys::parse_certificates(pem).ok()?.into_iter().next()?;
         Some(CertFingerprint {
             not_after: leaf.not_after,
-            hash: Some(short_hash(&leaf.der)),
+            hash: Some(sha256_first_48_bits(&leaf.der)),
         })
     }
 
     /// Returns whether a node that reports this fingerprint has loaded `wanted`.
-    pub(crate) fn confirms(self, wanted: CertFingerprint) -> bool {
+    pub(crate) fn matches_expected(self, wanted: CertFingerprint) -> bool {
         self.not_after == wanted.not_after && (self.hash.is_none() || self.hash == wanted.hash)
     }
 }
@@ -57,9 +58,9 @@ pub struct LoadedCerts {
 
 /// Why a node's certificates are unknown. Each variant holds the node's address.
 #[derive(Debug, thiserror::Error)]
-pub enum QueryError {
+pub enum CertQueryError {
     /// The node did not respond in time.
-    #[error("{0} did not answer within {seconds} s", seconds = TIMEOUT.as_secs())]
+    #[error("{0} did not answer within {seconds} s", seconds = METRICS_REQUEST_TIMEOUT.as_secs())]
     Timeout(SocketAddr),
     /// The connection or the HTTP exchange failed.
     #[error("{0}: {1}")]
@@ -77,11 +78,12 @@ impl LoadedCerts {
     ///
     /// # Errors
     /// Fails if the node does not respond or serves no certificate metrics.
-    pub async fn query(address: SocketAddr) -> Result<LoadedCerts, QueryError> {
-        let page = tokio::time::timeout(TIMEOUT, fetch(address))
+    pub async fn query_node(address: SocketAddr) -> Result<LoadedCerts, CertQueryError> {
+        let page = tokio::time::timeout(METRICS_REQUEST_TIMEOUT, fetch_metrics(address))
             .await
-            .map_err(|_| QueryError::Timeout(address))??;
-        LoadedCerts::parse(&String::from_utf8_lossy(&page)).ok_or(QueryError::NoMetrics(address))
+            .map_err(|_| CertQueryError::Timeout(address))??;
+        LoadedCerts::parse(&String::from_utf8_lossy(&page))
+            .ok_or(CertQueryError::NoMetrics(address))
     }
 
     pub(crate) fn parse(page: &str) -> Option<LoadedCerts> {
@@ -105,8 +107,8 @@ impl LoadedCerts {
     }
 }
 
-async fn fetch(address: SocketAddr) -> Result<Bytes, QueryError> {
-    let failed = |error| QueryError::Request(address, error);
+async fn fetch_metrics(address: SocketAddr) -> Result<Bytes, CertQueryError> {
+    let failed = |error| CertQueryError::Request(address, error);
     let stream = TcpStream::connect(address)
         .await
         .map_err(|error| failed(error.into()))?;
@@ -125,6 +127,6 @@ async fn fetch(address: SocketAddr) -> Result<Bytes, QueryError> {
     let page = Limited::new(response.into_body(), METRICS_BYTES_MAX)
         .collect()
         .await;
-    let page = page.map_err(|_| QueryError::Body(address))?;
+    let page = page.map_err(|_| CertQueryError::Body(address))?;
     Ok(page.to_bytes())
 }

@@ -7,11 +7,11 @@
 
 use std::fmt;
 
-use rpc::pki::short_hash;
+use rpc::pki::sha256_first_48_bits;
 
 use crate::ca::Ca;
 use crate::loaded::{CertFingerprint, LoadedCerts};
-use crate::state::{CaState, Phase};
+use crate::state::{CaRotationPhase, CaState};
 
 /// The configured source of the relay's CA.
 #[derive(Clone, Debug)]
@@ -26,7 +26,7 @@ pub enum CaSource {
 
 /// The certificate that is stored for a node.
 #[derive(Clone, Copy, Debug)]
-pub struct Leaf {
+pub struct StoredLeafCert {
     /// The fingerprint that the node reports once it has loaded the certificate.
     pub fingerprint: CertFingerprint,
     /// Whether [`CaState::signer`] signed the certificate.
@@ -35,25 +35,27 @@ pub struct Leaf {
 
 /// The result of asking a node which certificates it has loaded.
 #[derive(Clone, Debug)]
-pub enum NodeReport {
-    /// The pod is not scheduled yet, so it will start with whatever files are current then.
+pub enum NodeCertReport {
+    /// The pod is not scheduled yet, so it will start with the certificate files that are current
+    /// at that time.
     Unscheduled,
-    /// The node did not respond, for this reason. It may be running with old files, or start with
-    /// them.
+    /// The node did not respond, for the given reason. It may be running with outdated certificate
+    /// files, or start with them.
     Silent(String),
     /// The node reported these certificates.
     Loaded(LoadedCerts),
 }
 
-/// A node that runs or may run later.
+/// The certificate status of a relay node that is running or may run later, used to decide whether
+/// a CA rotation can advance.
 #[derive(Clone, Debug)]
-pub struct Node {
+pub struct NodeCertStatus {
     /// The name of the node's pod.
     pub name: String,
     /// The certificate stored for the node, if any.
-    pub leaf: Option<Leaf>,
+    pub leaf: Option<StoredLeafCert>,
     /// The certificates that the node reports.
-    pub report: NodeReport,
+    pub report: NodeCertReport,
 }
 
 /// The reason why a node blocks a rotation.
@@ -61,7 +63,7 @@ pub struct Node {
 pub enum RotationBlocker {
     /// The new CA has not signed a leaf for the node yet.
     NotIssued,
-    /// The node still uses older files.
+    /// The node has not yet loaded the current CA bundle or its new leaf certificate.
     NotLoaded,
     /// The node did not respond, for this reason.
     Silent(String),
@@ -88,32 +90,36 @@ impl fmt::Display for RotationBlocker {
 #[derive(Debug, PartialEq, Eq)]
 pub enum RotationStep {
     /// No action is needed.
-    Rest,
-    /// Generate a new CA and start a rotation to it by storing the result of [`CaState::begin`].
+    Idle,
+    /// Generate a new CA and start a rotation to it by storing the result of
+    /// [`CaState::begin_rotation`].
     Generate,
-    /// Start a rotation to this imported CA by storing the result of [`CaState::begin`].
+    /// Start a rotation to this imported CA by storing the result of [`CaState::begin_rotation`].
     Import(Ca),
-    /// Move to the next rotation phase by storing the result of [`CaState::advance`].
+    /// Move to the next rotation phase by storing the result of [`CaState::advance_rotation`].
     Advance,
     /// Wait for these nodes, each given by its pod name and the reason it blocks the rotation.
     Wait(Vec<(String, RotationBlocker)>),
 }
 
-/// Returns the next rotation step. [`CaState::bundle`] must be published before `nodes` are listed.
-/// `nodes` matter only during a rotation. Each new value of `request` triggers one rotation. `now`
-/// is in seconds since the Unix epoch.
+/// Returns the next rotation step. [`CaState::trust_bundle_pem`] must be published before `nodes`
+/// are listed. `nodes` matter only during a rotation. Each new value of `request` triggers one
+/// rotation. `now` is in seconds since the Unix epoch.
 pub fn next_rotation_step(
     state: &CaState,
     source: &CaSource,
     request: Option<&str>,
-    nodes: &[Node],
+    nodes: &[NodeCertStatus],
     now: i64,
 ) -> RotationStep {
-    if state.phase != Phase::Stable {
-        let bundle = short_hash(state.bundle().as_bytes());
-        let blocked = nodes
-            .iter()
-            .filter_map(|node| Some((node.name.clone(), obstacle(state, bundle, node)?)));
+    if state.phase != CaRotationPhase::Stable {
+        let bundle = sha256_first_48_bits(state.trust_bundle_pem().as_bytes());
+        let blocked = nodes.iter().filter_map(|node| {
+            Some((
+                node.name.clone(),
+                find_rotation_blocker(state, bundle, node)?,
+            ))
+        });
         let blocked: Vec<_> = blocked.collect();
         return if blocked.is_empty() {
             RotationStep::Advance
@@ -127,35 +133,41 @@ pub fn next_rotation_step(
         CaSource::Imported(ca) if ca.certificate != signer.certificate => {
             RotationStep::Import(ca.clone())
         }
-        CaSource::Generated if requested || signer.is_imported() || now >= signer.renew_at() => {
+        CaSource::Generated
+            if requested || signer.is_imported() || now >= signer.renewal_unix_seconds() =>
+        {
             RotationStep::Generate
         }
-        _ => RotationStep::Rest,
+        _ => RotationStep::Idle,
     }
 }
 
-fn obstacle(state: &CaState, bundle: u64, node: &Node) -> Option<RotationBlocker> {
+fn find_rotation_blocker(
+    state: &CaState,
+    bundle: u64,
+    node: &NodeCertStatus,
+) -> Option<RotationBlocker> {
     let issued = node.leaf.filter(|leaf| leaf.signed_by_current_ca);
-    if matches!(state.phase, Phase::Reissuing(_)) && issued.is_none() {
+    if matches!(state.phase, CaRotationPhase::Reissuing(_)) && issued.is_none() {
         return Some(RotationBlocker::NotIssued);
     }
     let loaded = match &node.report {
-        NodeReport::Unscheduled => return None,
-        NodeReport::Silent(reason) => return Some(RotationBlocker::Silent(reason.clone())),
-        NodeReport::Loaded(loaded) => loaded,
+        NodeCertReport::Unscheduled => return None,
+        NodeCertReport::Silent(reason) => return Some(RotationBlocker::Silent(reason.clone())),
+        NodeCertReport::Loaded(loaded) => loaded,
     };
     let acknowledged = match (&state.phase, loaded.bundle.hash) {
-        (Phase::Reissuing(_), _) => {
-            issued.is_some_and(|leaf| loaded.leaf.confirms(leaf.fingerprint))
+        (CaRotationPhase::Reissuing(_), _) => {
+            issued.is_some_and(|leaf| loaded.leaf.matches_expected(leaf.fingerprint))
         }
         (_, Some(hash)) => hash == bundle,
-        (Phase::Distributing(next), None) if next.not_after == state.signer.not_after => {
+        (CaRotationPhase::Distributing(next), None) if next.not_after == state.signer.not_after => {
             return Some(RotationBlocker::Ambiguous);
         }
-        (Phase::Distributing(next), None) => loaded.bundle.not_after == next.not_after,
+        (CaRotationPhase::Distributing(next), None) => loaded.bundle.not_after == next.not_after,
         // Older node versions cannot report that the previous CA left their bundle. Treat them as
         // done, since no connection depends on the removal.
-        (Phase::Retiring | Phase::Stable, None) => true,
+        (CaRotationPhase::Retiring | CaRotationPhase::Stable, None) => true,
     };
     (!acknowledged).then_some(RotationBlocker::NotLoaded)
 }

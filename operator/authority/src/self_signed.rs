@@ -9,9 +9,9 @@ use rpc::pki::{CertificateAndKey, PkiError};
 
 /// Validity of the self-signed certificate: ten years, because clients that trust it need a new
 /// copy whenever it changes.
-const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// Validity starts a day early to allow for clock skew on clients.
-const BACKDATED: Duration = Duration::from_secs(24 * 60 * 60);
+const NOT_BEFORE_BACKDATE: Duration = Duration::from_secs(24 * 60 * 60);
 /// The certificate is replaced this many seconds before it expires, earlier than any alert would
 /// fire.
 const RENEW_BEFORE_SECONDS: i64 = 90 * 24 * 60 * 60;
@@ -26,8 +26,8 @@ pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, 
         .push(DnType::CommonName, "Postroad self-signed certificate");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    params.not_before = (now - BACKDATED).into();
-    params.not_after = (now + VALIDITY).into();
+    params.not_before = (now - NOT_BEFORE_BACKDATE).into();
+    params.not_after = (now + CERTIFICATE_VALIDITY).into();
     let ecdsa_key = KeyPair::generate()?;
     let ecdsa = params.self_signed(&ecdsa_key)?;
     // Clients look up trusted certificates by subject, so the RSA certificate needs a different
@@ -45,8 +45,8 @@ pub fn generate(names: &[String], now: SystemTime) -> Result<CertificateAndKey, 
 
 /// Returns whether the certificate has exactly these names and is not due for renewal. `now` is in
 /// seconds since the Unix epoch.
-pub fn is_current(pem: &[u8], names: &[String], now: i64) -> bool {
-    let found = keys::certificates(pem).unwrap_or_default();
+pub fn is_certificate_up_to_date(pem: &[u8], names: &[String], now: i64) -> bool {
+    let found = keys::parse_certificates(pem).unwrap_or_default();
     found
         .first()
         .is_some_and(|one| one.names == names && now + RENEW_BEFORE_SECONDS < one.not_after)

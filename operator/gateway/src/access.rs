@@ -18,11 +18,11 @@ const NAME_BYTES_MAX: usize = 253;
 /// Maximum number of concurrent TokenReview and SubjectAccessReview checks. Callers can trigger
 /// them without a valid token, and they share the operator's API server capacity with its
 /// controllers and its leader election Lease.
-const REVIEWS_MAX: usize = 16;
+const CONCURRENT_REVIEWS_MAX: usize = 16;
 
 /// An RBAC verb on a RelayCluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Verb {
+pub enum RbacVerb {
     /// Inspect the queue.
     Get,
     /// Change the queue.
@@ -32,12 +32,12 @@ pub enum Verb {
     ReadContent,
 }
 
-impl fmt::Display for Verb {
+impl fmt::Display for RbacVerb {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Verb::Get => "get",
-            Verb::Update => "update",
-            Verb::ReadContent => "read-content",
+            RbacVerb::Get => "get",
+            RbacVerb::Update => "update",
+            RbacVerb::ReadContent => "read-content",
         })
     }
 }
@@ -83,33 +83,38 @@ impl RelayTarget {
 
 /// Authentication and authorization checks, as done by the API server.
 #[async_trait]
-pub trait Reviewer: Send + Sync {
+pub trait AccessReviewer: Send + Sync {
     /// Returns the token's user, or `None` if the token is invalid.
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status>;
     /// Returns whether the user has the verb on the RelayCluster.
-    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status>;
+    async fn allows(
+        &self,
+        user: &User,
+        verb: RbacVerb,
+        relay: &RelayTarget,
+    ) -> Result<bool, Status>;
 }
 
 /// A caller's token and the permission that the call needs.
 pub struct AccessRequest {
     pub token: String,
-    pub verb: Verb,
+    pub verb: RbacVerb,
     pub relay: RelayTarget,
 }
 
 pub struct AccessChecker {
-    reviewer: Arc<dyn Reviewer>,
+    reviewer: Arc<dyn AccessReviewer>,
     reviews: Semaphore,
     /// Cached successful checks. The key holds the token's digest, so tokens do not outlive their
     /// call.
-    pub allowed_cache: TtlCache<(Vec<u8>, Verb, RelayTarget), User>,
+    pub allowed_cache: TtlCache<(Vec<u8>, RbacVerb, RelayTarget), User>,
 }
 
 impl AccessChecker {
-    pub fn new(reviewer: Arc<dyn Reviewer>, ttl: Duration) -> AccessChecker {
+    pub fn new(reviewer: Arc<dyn AccessReviewer>, ttl: Duration) -> AccessChecker {
         AccessChecker {
             reviewer,
-            reviews: Semaphore::new(REVIEWS_MAX),
+            reviews: Semaphore::new(CONCURRENT_REVIEWS_MAX),
             allowed_cache: TtlCache::new(ttl),
         }
     }
@@ -120,12 +125,12 @@ impl AccessChecker {
             .as_ref()
             .to_vec();
         let key = (token, access_request.verb, access_request.relay.clone());
-        let cell = self.allowed_cache.cell(key, Instant::now());
-        let user = cell.get_or_try_init(|| self.review(access_request));
+        let cell = self.allowed_cache.get_or_insert_cell(key, Instant::now());
+        let user = cell.get_or_try_init(|| self.review_uncached(access_request));
         crate::with_api_timeout(user).await.cloned()
     }
 
-    async fn review(&self, access_request: &AccessRequest) -> Result<User, Status> {
+    async fn review_uncached(&self, access_request: &AccessRequest) -> Result<User, Status> {
         let AccessRequest { token, verb, relay } = access_request;
         let _permit = self.reviews.acquire().await;
         let Some(user) = self.reviewer.authenticate(token).await? else {
@@ -176,13 +181,13 @@ mod tests {
     struct UnresponsiveReviewer(AtomicUsize);
 
     #[async_trait]
-    impl Reviewer for UnresponsiveReviewer {
+    impl AccessReviewer for UnresponsiveReviewer {
         async fn authenticate(&self, _: &str) -> Result<Option<User>, Status> {
             self.0.fetch_add(1, Ordering::Relaxed);
             std::future::pending().await
         }
 
-        async fn allows(&self, _: &User, _: Verb, _: &RelayTarget) -> Result<bool, Status> {
+        async fn allows(&self, _: &User, _: RbacVerb, _: &RelayTarget) -> Result<bool, Status> {
             Ok(false)
         }
     }
@@ -190,11 +195,11 @@ mod tests {
     #[tokio::test]
     async fn concurrent_reviews_are_limited() {
         let server = Arc::new(UnresponsiveReviewer::default());
-        let access = AccessChecker::new(server.clone(), crate::CACHE_TTL);
-        let claims: Vec<AccessRequest> = (0..REVIEWS_MAX + 8)
+        let access = AccessChecker::new(server.clone(), crate::AUTHORIZATION_CACHE_TTL);
+        let claims: Vec<AccessRequest> = (0..CONCURRENT_REVIEWS_MAX + 8)
             .map(|n| AccessRequest {
                 token: n.to_string(),
-                verb: Verb::Get,
+                verb: RbacVerb::Get,
                 relay: RelayTarget::parse("mail/postroad", None).unwrap(),
             })
             .collect();
@@ -204,6 +209,6 @@ mod tests {
                 .map(|access_request| access.check(access_request)),
         );
         assert!(futures::poll!(std::pin::pin!(checks)).is_pending());
-        assert_eq!(server.0.load(Ordering::Relaxed), REVIEWS_MAX);
+        assert_eq!(server.0.load(Ordering::Relaxed), CONCURRENT_REVIEWS_MAX);
     }
 }

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use bytes::Bytes;
-use rpc::client::{Gateway, describe_status};
+use rpc::client::{GatewayConnection, describe_status};
 use rpc::identity::TENANT_HEADER;
 use rpc::tls::MESSAGE_BYTES_MAX;
 use tonic::body::Body;
@@ -19,11 +19,11 @@ use tonic::server::ServerStreamingService;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::Config;
-use crate::access::{AccessChecker, AccessRequest, RelayTarget, User, Verb};
+use crate::access::{AccessChecker, AccessRequest, RbacVerb, RelayTarget, User};
 use crate::cache::TtlCache;
 use crate::codec::RawCodec;
-use crate::methods::{self, PrepareRequest};
-use crate::upstream::Upstream;
+use crate::methods::{self, RequestRewriteFn};
+use crate::upstream::QueueConnections;
 
 /// Maximum request size, in bytes. An action on 1,000 items, the most that a node accepts, is about
 /// 25 KiB.
@@ -32,20 +32,20 @@ const REQUEST_BYTES_MAX: usize = 256 * 1024;
 const RESPONSE_BYTES_MAX: usize = 6 * MESSAGE_BYTES_MAX;
 /// Key of the token's id in the user's extra info. The API server's audit log shows who created the
 /// ServiceAccount token with that id.
-const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+const CREDENTIAL_ID_EXTRA_KEY: &str = "authentication.kubernetes.io/credential-id";
 
 #[derive(Clone)]
-pub struct Forwarder(Arc<ForwarderState>);
+pub struct GrpcForwarder(Arc<ForwarderState>);
 
 struct ForwarderState {
     config: Config,
     access: AccessChecker,
-    upstreams: TtlCache<RelayTarget, Arc<Upstream>>,
+    upstreams: TtlCache<RelayTarget, Arc<QueueConnections>>,
 }
 
-impl Forwarder {
-    pub fn new(config: Config) -> Forwarder {
-        Forwarder(Arc::new(ForwarderState {
+impl GrpcForwarder {
+    pub fn new(config: Config) -> GrpcForwarder {
+        GrpcForwarder(Arc::new(ForwarderState {
             access: AccessChecker::new(config.reviewer.clone(), config.cache_ttl),
             upstreams: TtlCache::new(config.cache_ttl),
             config,
@@ -63,10 +63,10 @@ impl Forwarder {
     }
 
     async fn authorize(self, head: &Parts) -> Result<AuthorizedCall, Status> {
-        let (verb, prepare) = methods::find(head.uri.path())?;
+        let (verb, prepare) = methods::find_forwarded_method(head.uri.path())?;
         let path = head.uri.path().parse::<PathAndQuery>();
         let path = path.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let token = header(head, "authorization").strip_prefix("Bearer ");
+        let token = header_or_empty(head, "authorization").strip_prefix("Bearer ");
         let Some(token) = token.filter(|token| !token.is_empty()) else {
             return Err(Status::unauthenticated(
                 "the call has no bearer token; use `kubectl postroad`",
@@ -75,19 +75,25 @@ impl Forwarder {
         let tenant = head
             .headers
             .contains_key(TENANT_HEADER)
-            .then(|| header(head, TENANT_HEADER));
+            .then(|| header_or_empty(head, TENANT_HEADER));
         let claim = AccessRequest {
             token: token.to_owned(),
             verb,
-            relay: RelayTarget::parse(header(head, Gateway::RELAY_HEADER), tenant)?,
+            relay: RelayTarget::parse(
+                header_or_empty(head, GatewayConnection::RELAY_CLUSTER_HEADER),
+                tenant,
+            )?,
         };
         let user = self.0.access.check(&claim).await?;
-        let cell = self.0.upstreams.cell(claim.relay.clone(), Instant::now());
-        let upstream = cell.get_or_try_init(|| self.connect(&claim.relay));
+        let cell = self
+            .0
+            .upstreams
+            .get_or_insert_cell(claim.relay.clone(), Instant::now());
+        let upstream = cell.get_or_try_init(|| self.connect_to_relay(&claim.relay));
         let upstream = crate::with_api_timeout(upstream).await?.clone();
         Ok(AuthorizedCall {
             shared: self.0.clone(),
-            node: header(head, Gateway::NODE_HEADER).to_owned(),
+            node: header_or_empty(head, GatewayConnection::TARGET_NODE_HEADER).to_owned(),
             path,
             prepare,
             access_request: claim,
@@ -96,18 +102,19 @@ impl Forwarder {
         })
     }
 
-    async fn connect(&self, relay: &RelayTarget) -> Result<Arc<Upstream>, Status> {
-        let queue = self.0.config.directory.find(relay).await?;
-        Upstream::new(queue, relay.tenant.as_deref(), &self.0.config.state_dir).map(Arc::new)
+    async fn connect_to_relay(&self, relay: &RelayTarget) -> Result<Arc<QueueConnections>, Status> {
+        let queue = self.0.config.directory.find_queue(relay).await?;
+        QueueConnections::new(queue, relay.tenant.as_deref(), &self.0.config.state_dir)
+            .map(Arc::new)
     }
 }
 
-fn header<'a>(head: &'a Parts, name: &str) -> &'a str {
+fn header_or_empty<'a>(head: &'a Parts, name: &str) -> &'a str {
     let value = head.headers.get(name).and_then(|value| value.to_str().ok());
     value.unwrap_or_default()
 }
 
-impl Service<http::Request<Body>> for Forwarder {
+impl Service<http::Request<Body>> for GrpcForwarder {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -121,7 +128,7 @@ impl Service<http::Request<Body>> for Forwarder {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             let admitted = match forwarder.authorize(&head).await {
-                Ok(call) => CallService(Arc::new(call)),
+                Ok(call) => AuthorizedCallService(Arc::new(call)),
                 Err(refusal) => {
                     tracing::info!(reason = refusal.message(), "the gateway refused a call");
                     return Ok(refusal.into_http::<Body>());
@@ -135,15 +142,16 @@ impl Service<http::Request<Body>> for Forwarder {
     }
 }
 
-/// An authorized call.
+/// A gRPC call whose caller passed the RBAC check, with everything needed to forward it to a queue
+/// node.
 struct AuthorizedCall {
     shared: Arc<ForwarderState>,
     node: String,
     path: PathAndQuery,
-    prepare: PrepareRequest,
+    prepare: RequestRewriteFn,
     access_request: AccessRequest,
     user: User,
-    upstream: Arc<Upstream>,
+    upstream: Arc<QueueConnections>,
 }
 
 impl AuthorizedCall {
@@ -151,11 +159,11 @@ impl AuthorizedCall {
         // Check authorization again, because the client can delay the request body long after the
         // headers.
         self.shared.access.check(&self.access_request).await?;
-        let channel = self.upstream.channel(&self.node).await?;
+        let channel = self.upstream.channel_to_node(&self.node).await?;
         let user = self.user.username.as_deref().unwrap_or_default();
         let (request, change) = (self.prepare)(request, user)?;
-        if self.access_request.verb == Verb::Update {
-            self.log_change(&change);
+        if self.access_request.verb == RbacVerb::Update {
+            self.write_audit_log(&change);
         }
         let mut grpc =
             tonic::client::Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
@@ -165,9 +173,9 @@ impl AuthorizedCall {
         Ok(answer.await.map_err(inline_error_source)?.into_inner())
     }
 
-    fn log_change(&self, change: &str) {
+    fn write_audit_log(&self, change: &str) {
         let extra = self.user.extra.as_ref();
-        let credential = extra.and_then(|extra| extra.get(CREDENTIAL_ID)?.first());
+        let credential = extra.and_then(|extra| extra.get(CREDENTIAL_ID_EXTRA_KEY)?.first());
         tracing::info!(
             user = self.user.username.as_deref(),
             credential = credential.map(String::as_str),
@@ -189,9 +197,9 @@ fn inline_error_source(status: Status) -> Status {
     }
 }
 
-struct CallService(Arc<AuthorizedCall>);
+struct AuthorizedCallService(Arc<AuthorizedCall>);
 
-impl ServerStreamingService<Bytes> for CallService {
+impl ServerStreamingService<Bytes> for AuthorizedCallService {
     type Response = Bytes;
     type ResponseStream = BoxStream<Bytes>;
     type Future = BoxFuture<Response<Self::ResponseStream>, Status>;
@@ -222,10 +230,15 @@ struct AuthorizedStream {
 
 impl AuthorizedStream {
     fn into_stream(self) -> BoxStream<Bytes> {
-        Box::pin(futures::stream::try_unfold(self, AuthorizedStream::advance))
+        Box::pin(futures::stream::try_unfold(
+            self,
+            AuthorizedStream::next_authorized_message,
+        ))
     }
 
-    async fn advance(mut self) -> Result<Option<(Bytes, AuthorizedStream)>, Status> {
+    async fn next_authorized_message(
+        mut self,
+    ) -> Result<Option<(Bytes, AuthorizedStream)>, Status> {
         loop {
             let now = tokio::time::Instant::now();
             if now >= self.check_at {

@@ -28,32 +28,32 @@ mod methods;
 mod review;
 mod upstream;
 
-pub use access::{RelayTarget, Reviewer, User, Verb};
+pub use access::{AccessReviewer, RbacVerb, RelayTarget, User};
 pub use async_trait::async_trait;
 pub use tonic::Status;
-pub use upstream::{QueueDirectory, QueueEndpoints};
+pub use upstream::{QueueEndpoints, QueueLocator};
 
 /// How long a successful authorization and a relay's certificates are cached, and how often an open
 /// stream is reauthorized. Revoking a role therefore ends a stream after at most twice this time.
-pub const CACHE_TTL: Duration = Duration::from_secs(10);
+pub const AUTHORIZATION_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Timeout for API server requests. It is below the client's 5 s timeout, so the client learns the
 /// cause.
-const API_TIMEOUT: Duration = Duration::from_secs(4);
+const API_SERVER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Interval of HTTP/2 pings, which detect clients that disappeared behind their port-forward.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum concurrent calls per connection. Further calls wait. A command makes one call per shard.
-const CALLS_MAX: u32 = 512;
+const CALLS_PER_CONNECTION_MAX: u32 = 512;
 
 /// Gateway configuration.
 pub struct Config {
     /// Authenticates and authorizes callers. `kube::Client` implements this.
-    pub reviewer: Arc<dyn Reviewer>,
+    pub reviewer: Arc<dyn AccessReviewer>,
     /// Finds the queue of a relay.
-    pub directory: Arc<dyn QueueDirectory>,
+    pub directory: Arc<dyn QueueLocator>,
     /// The directory for the gateway's short-lived certificates.
     pub state_dir: PathBuf,
-    /// How long successful authorizations and relay certificates are cached: [`CACHE_TTL`], or less
-    /// in tests.
+    /// How long successful authorizations and relay certificates are cached:
+    /// [`AUTHORIZATION_CACHE_TTL`], or less in tests.
     pub cache_ttl: Duration,
 }
 
@@ -66,11 +66,11 @@ pub async fn serve(port: u16, config: Config) -> std::io::Result<u16> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
     let port = listener.local_addr()?.port();
     let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
-    let forwarder = forward::Forwarder::new(config);
+    let forwarder = forward::GrpcForwarder::new(config);
     tokio::spawn(forwarder.clone().expire_caches_periodically());
     let server = Server::builder()
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .max_concurrent_streams(CALLS_MAX);
+        .http2_keepalive_interval(Some(HTTP2_PING_INTERVAL))
+        .max_concurrent_streams(CALLS_PER_CONNECTION_MAX);
     let serving = tokio::spawn(server.serve_with_incoming(forwarder, incoming));
     tokio::spawn(async move {
         if let Ok(Err(error)) = serving.await {
@@ -80,10 +80,10 @@ pub async fn serve(port: u16, config: Config) -> std::io::Result<u16> {
     Ok(port)
 }
 
-/// Applies `API_TIMEOUT` to an API server request.
+/// Applies `API_SERVER_TIMEOUT` to an API server request.
 async fn with_api_timeout<T>(
     request: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, Status> {
-    let answer = tokio::time::timeout(API_TIMEOUT, request).await;
+    let answer = tokio::time::timeout(API_SERVER_TIMEOUT, request).await;
     answer.map_err(|_| Status::unavailable("the API server did not answer the operator in time"))?
 }

@@ -12,31 +12,31 @@ use prost::Message;
 use proto::v1;
 use tonic::Status;
 
-use crate::access::Verb::{self, Get, ReadContent, Update};
+use crate::access::RbacVerb::{self, Get, ReadContent, Update};
 
 /// A function that checks or rewrites an encoded gRPC request, given the authenticated user's name.
 /// Returns the request to forward and a description for the audit log.
-pub type PrepareRequest = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
+pub type RequestRewriteFn = fn(Bytes, &str) -> Result<(Bytes, String), Status>;
 
-const PACKAGE: &str = "/postroad.v1.";
+const GRPC_PATH_PREFIX: &str = "/postroad.v1.";
 
 /// The forwarded gRPC methods, each with its required RBAC verb and request preparation. They must
 /// be unary or server-streaming. A request with an `actor` field needs a function that overwrites
-/// it, like [`prepare_act`].
-const METHODS: &[(&str, Verb, PrepareRequest)] = &[
+/// it, like [`prepare_queue_action`].
+const FORWARDED_METHODS: &[(&str, RbacVerb, RequestRewriteFn)] = &[
     ("Queue/WatchTopology", Get, forward_unchanged),
     ("Admin/Status", Get, forward_unchanged),
     ("Admin/Summary", Get, forward_unchanged),
     ("Admin/List", Get, forward_unchanged),
     ("Admin/Show", Get, forward_unchanged),
-    ("Admin/ReadContent", ReadContent, read_content),
+    ("Admin/ReadContent", ReadContent, prepare_read_content),
     ("Admin/Members", Get, forward_unchanged),
     ("Config/ConfigStatus", Get, reject_document_listing),
     // The response lists accounts and webhooks, which Kubernetes' `view` role must not see.
-    ("Config/TenantResources", Update, list_resources),
+    ("Config/TenantResources", Update, prepare_list_resources),
     ("Records/Get", Get, forward_unchanged),
     ("Records/List", Get, forward_unchanged),
-    ("Records/Write", Update, write_records),
+    ("Records/Write", Update, prepare_write_records),
     ("History/Find", Get, forward_unchanged),
     ("History/Read", Get, forward_unchanged),
     ("History/Seek", Get, forward_unchanged),
@@ -44,7 +44,7 @@ const METHODS: &[(&str, Verb, PrepareRequest)] = &[
     ("History/Coverage", Get, forward_unchanged),
     ("Pacing/Why", Get, forward_unchanged),
     ("Pacing/Pause", Update, prepare_pause),
-    ("Admin/Act", Update, prepare_act),
+    ("Admin/Act", Update, prepare_queue_action),
     (
         "Admin/AddNode",
         Update,
@@ -72,15 +72,15 @@ const METHODS: &[(&str, Verb, PrepareRequest)] = &[
     ),
 ];
 
-pub fn find(path: &str) -> Result<(Verb, PrepareRequest), Status> {
-    let name = path.strip_prefix(PACKAGE);
-    match METHODS.iter().find(|row| Some(row.0) == name) {
+pub fn find_forwarded_method(path: &str) -> Result<(RbacVerb, RequestRewriteFn), Status> {
+    let name = path.strip_prefix(GRPC_PATH_PREFIX);
+    match FORWARDED_METHODS.iter().find(|row| Some(row.0) == name) {
         Some(&(_, verb, prepare)) => Ok((verb, prepare)),
-        None => Err(not_offered(path)),
+        None => Err(unsupported_call_error(path)),
     }
 }
 
-fn not_offered(what: &str) -> Status {
+fn unsupported_call_error(what: &str) -> Status {
     Status::permission_denied(format!(
         "the operator's gateway does not offer {what}; use `kubectl get` and `kubectl apply` for resources, \
          or call the queue with an admin certificate (--queue and --pki)"
@@ -95,7 +95,7 @@ fn forward_unchanged(request: Bytes, _: &str) -> Result<(Bytes, String), Status>
     Ok((request, String::new()))
 }
 
-fn list_resources(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+fn prepare_list_resources(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     Ok((request, "list the tenant's resources".to_owned()))
 }
 
@@ -109,8 +109,9 @@ fn forward_and_log<M: Message + Default + Debug>(
     Ok((request, format!("{decoded:?}")))
 }
 
-/// Replaces the actor that the client claims with the authenticated user.
-fn prepare_act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+/// Prepares an `Admin/Act` request (an action on queue items, such as hold or drop): overwrites its
+/// client-supplied `actor` field with the authenticated user.
+fn prepare_queue_action(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut act: v1::ActRequest = decode(request)?;
     act.actor = user.into();
     let (action, items) = (act.action(), act.items.len());
@@ -118,8 +119,8 @@ fn prepare_act(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     Ok((act.encode_to_vec().into(), description))
 }
 
-/// Sets the actor of a pause request to the authenticated user, as [`prepare_act`] does. The reason
-/// is free text and may name a person, so it is not logged.
+/// Sets the actor of a pause request to the authenticated user, as [`prepare_queue_action`] does.
+/// The reason is free text and may name a person, so it is not logged.
 fn prepare_pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::PauseRequest = decode(request)?;
     let description = match &mut decoded.pause {
@@ -140,9 +141,9 @@ fn prepare_pause(request: Bytes, user: &str) -> Result<(Bytes, String), Status> 
     Ok((decoded.encode_to_vec().into(), description))
 }
 
-/// Sets the actor of a content read request to the authenticated user, as [`prepare_act`] does. The
-/// queue node logs the read.
-fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
+/// Sets the actor of a content read request to the authenticated user, as [`prepare_queue_action`]
+/// does. The queue node logs the read.
+fn prepare_read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     let mut decoded: v1::ReadContentRequest = decode(request)?;
     decoded.actor = user.into();
     Ok((decoded.encode_to_vec().into(), String::new()))
@@ -150,10 +151,10 @@ fn read_content(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
 
 /// Prepares a request that writes key-value records. Logs only their number, because keys hold mail
 /// addresses. Rejects events, which only nodes may write.
-fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
+fn prepare_write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
     let batch: v1::WriteRecordsRequest = decode(request.clone())?;
     if !batch.events.is_empty() {
-        return Err(not_offered("writing events"));
+        return Err(unsupported_call_error("writing events"));
     }
     let description = format!("{} record(s) of shard {}", batch.writes.len(), batch.shard);
     Ok((request, description))
@@ -164,7 +165,7 @@ fn write_records(request: Bytes, _: &str) -> Result<(Bytes, String), Status> {
 fn reject_document_listing(request: Bytes, user: &str) -> Result<(Bytes, String), Status> {
     match decode::<v1::ConfigStatusRequest>(request.clone())?.limit {
         0 => forward_unchanged(request, user),
-        _ => Err(not_offered("configuration documents")),
+        _ => Err(unsupported_call_error("configuration documents")),
     }
 }
 
@@ -175,9 +176,9 @@ mod tests {
     #[test]
     fn every_forwarded_method_exists() {
         let generated = include_str!("../../../crates/cluster/rpc/src/gen/postroad.v1.rs");
-        for (name, ..) in METHODS {
+        for (name, ..) in FORWARDED_METHODS {
             assert!(
-                generated.contains(&format!("\"{PACKAGE}{name}\"")),
+                generated.contains(&format!("\"{GRPC_PATH_PREFIX}{name}\"")),
                 "{name}"
             );
         }
@@ -193,14 +194,23 @@ mod tests {
             "Admin/Status/../Act",
             "Admin/",
         ] {
-            assert!(find(&format!("{PACKAGE}{name}")).is_err(), "{name}");
+            assert!(
+                find_forwarded_method(&format!("{GRPC_PATH_PREFIX}{name}")).is_err(),
+                "{name}"
+            );
         }
     }
 
     #[test]
     fn a_pause_needs_update_and_names_the_authenticated_user() {
-        assert!(find(&format!("{PACKAGE}Pacing/Why")).unwrap().0 == Get);
-        let (verb, prepare) = find(&format!("{PACKAGE}Pacing/Pause")).unwrap();
+        assert!(
+            find_forwarded_method(&format!("{GRPC_PATH_PREFIX}Pacing/Why"))
+                .unwrap()
+                .0
+                == Get
+        );
+        let (verb, prepare) =
+            find_forwarded_method(&format!("{GRPC_PATH_PREFIX}Pacing/Pause")).unwrap();
         assert!(verb == Update);
         let by = |actor: &str| v1::PauseRequest {
             pause: Some(v1::ManualPause {
@@ -224,7 +234,8 @@ mod tests {
 
     #[test]
     fn reading_content_needs_its_own_verb_and_names_the_authenticated_user() {
-        let (verb, prepare) = find(&format!("{PACKAGE}Admin/ReadContent")).unwrap();
+        let (verb, prepare) =
+            find_forwarded_method(&format!("{GRPC_PATH_PREFIX}Admin/ReadContent")).unwrap();
         assert_eq!(verb.to_string(), "read-content");
         let by = |actor: &str| v1::ReadContentRequest {
             offset: 7,
@@ -237,7 +248,7 @@ mod tests {
 
     #[test]
     fn a_truncated_request_is_refused() {
-        let refusal = prepare_act(Bytes::from_static(b"\x2a\x07"), "alice").unwrap_err();
+        let refusal = prepare_queue_action(Bytes::from_static(b"\x2a\x07"), "alice").unwrap_err();
         assert_eq!(refusal.code(), tonic::Code::InvalidArgument);
     }
 }

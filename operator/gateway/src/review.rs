@@ -7,18 +7,21 @@ use k8s_openapi::api::authorization::v1::{
 };
 use kube::Client;
 use kube::api::{Api, PostParams};
-use rpc::client::Gateway;
+use rpc::client::GatewayConnection;
 use tonic::Status;
 
-use crate::access::{RelayTarget, Reviewer, User, Verb};
+use crate::access::{AccessReviewer, RbacVerb, RelayTarget, User};
 
 #[async_trait]
-impl Reviewer for Client {
+impl AccessReviewer for Client {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         let reviews: Api<TokenReview> = Api::all(self.clone());
         // Try both audiences: a user's own token has the API server's, and a token created by the
         // kubectl plugin has only the gateway's.
-        for audiences in [None, Some(vec![Gateway::AUDIENCE.to_owned()])] {
+        for audiences in [
+            None,
+            Some(vec![GatewayConnection::TOKEN_AUDIENCE.to_owned()]),
+        ] {
             let mut review = TokenReview::default();
             review.spec.token = Some(token.to_owned());
             review.spec.audiences.clone_from(&audiences);
@@ -35,7 +38,12 @@ impl Reviewer for Client {
         Ok(None)
     }
 
-    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status> {
+    async fn allows(
+        &self,
+        user: &User,
+        verb: RbacVerb,
+        relay: &RelayTarget,
+    ) -> Result<bool, Status> {
         let (resource, namespace, name) = match &relay.tenant {
             Some(tenant) => ("relaydomains", tenant, None),
             None => ("relayclusters", &relay.namespace, Some(relay.name.clone())),

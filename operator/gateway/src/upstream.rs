@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use async_trait::async_trait;
-use rpc::client::Gateway;
-use rpc::tls::{Connector, endpoint};
+use rpc::client::GatewayConnection;
+use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 use tonic::Status;
@@ -20,13 +20,13 @@ use crate::access::RelayTarget;
 use crate::cache::TtlCache;
 
 /// Validity of the gateway's certificate. It is needed for seconds; the rest allows for clock skew.
-const CERTIFICATE_VALIDITY: Duration = Duration::from_secs(60 * 60);
+const CLIENT_CERT_VALIDITY: Duration = Duration::from_secs(60 * 60);
 
 /// Looks up the queue of a relay.
 #[async_trait]
-pub trait QueueDirectory: Send + Sync {
+pub trait QueueLocator: Send + Sync {
     /// Returns a relay's queue. Called only for authorized callers.
-    async fn find(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status>;
+    async fn find_queue(&self, relay: &RelayTarget) -> Result<QueueEndpoints, Status>;
 }
 
 /// How to reach the queue of a relay.
@@ -41,7 +41,7 @@ pub struct QueueEndpoints {
     pub ca: pki::CertificateAndKey,
 }
 
-pub struct Upstream {
+pub struct QueueConnections {
     queue: QueueEndpoints,
     tls: Arc<NodeTls>,
     channels: TtlCache<String, Channel>,
@@ -50,31 +50,31 @@ pub struct Upstream {
     _files: TempDir,
 }
 
-impl Upstream {
+impl QueueConnections {
     /// Issues a client certificate for the queue. A tenant's calls use a tenant certificate, which
     /// a node that cannot enforce the restriction rejects in the handshake.
     pub fn new(
         queue: QueueEndpoints,
         tenant: Option<&str>,
         state: &Path,
-    ) -> Result<Upstream, Status> {
-        let (tls, files) = issue(&queue.ca, tenant, state).map_err(|error| {
+    ) -> Result<QueueConnections, Status> {
+        let (tls, files) = issue_client_certificate(&queue.ca, tenant, state).map_err(|error| {
             Status::internal(format!(
                 "the operator cannot issue its gateway a certificate: {error}"
             ))
         })?;
-        Ok(Upstream {
+        Ok(QueueConnections {
             queue,
             tls: Arc::new(tls),
-            channels: TtlCache::new(CERTIFICATE_VALIDITY),
+            channels: TtlCache::new(CLIENT_CERT_VALIDITY),
             _files: files,
         })
     }
 
     /// Returns the channel to the node that the caller named.
-    pub async fn channel(&self, node: &str) -> Result<Channel, Status> {
+    pub async fn channel_to_node(&self, node: &str) -> Result<Channel, Status> {
         let address = match node {
-            Gateway::ANY_NODE => self.queue.service.as_str(),
+            GatewayConnection::ANY_NODE_ADDRESS => self.queue.service.as_str(),
             node if (self.queue.has_node)(node) => node,
             node => {
                 return Err(Status::permission_denied(format!(
@@ -83,29 +83,34 @@ impl Upstream {
             }
         };
         let endpoint =
-            endpoint(address).map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let connector = Connector::new(self.tls.clone());
+            grpc_endpoint(address).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let connector = QueueTlsConnector::new(self.tls.clone());
         let connect = move || std::future::ready(endpoint.connect_with_connector_lazy(connector));
-        let cell = self.channels.cell(address.to_owned(), Instant::now());
+        let cell = self
+            .channels
+            .get_or_insert_cell(address.to_owned(), Instant::now());
         Ok(cell.get_or_init(connect).await.clone())
     }
 }
 
-fn issue(
+fn issue_client_certificate(
     ca: &pki::CertificateAndKey,
     tenant: Option<&str>,
     state: &Path,
 ) -> Result<(NodeTls, TempDir), Box<dyn Error>> {
     let now = SystemTime::now();
     let (role, name) = tenant.map_or((Role::Admin, "gateway"), |name| (Role::Tenant, name));
-    let own = pki::make_leaf(ca, role, name, now, CERTIFICATE_VALIDITY)?;
+    let own = pki::generate_leaf_certificate(ca, role, name, now, CLIENT_CERT_VALIDITY)?;
     fs::create_dir_all(state)?;
     let files = tempfile::Builder::new()
         .permissions(Permissions::from_mode(0o700))
         .tempdir_in(state)?;
-    fs::write(files.path().join(pki::CA_CERTIFICATE), &ca.certificate)?;
-    fs::write(files.path().join(pki::NODE_CERTIFICATE), &own.certificate)?;
-    fs::write(files.path().join(pki::NODE_KEY), &own.key)?;
+    fs::write(files.path().join(pki::CA_CERTIFICATE_FILE), &ca.certificate)?;
+    fs::write(
+        files.path().join(pki::NODE_CERTIFICATE_FILE),
+        &own.certificate,
+    )?;
+    fs::write(files.path().join(pki::NODE_KEY_FILE), &own.key)?;
     // Loading records the expiry as a metric, and this short-lived certificate would trigger an
     // alert.
     let tls = metrics::with_local_recorder(&metrics::NoopRecorder, || NodeTls::load(files.path()))?;

@@ -40,8 +40,9 @@ use resource::{DkimAlgorithm, DkimMode, DkimSpec, KeyPhase};
 /// cache a missing record for no longer than this. A longer TTL extends the wait.
 const PROPAGATION_DELAY_MIN: Duration = Duration::from_secs(60 * 60);
 /// Cap on DNS TTLs, in seconds. Resolvers cache an answer for at most a day, whatever its TTL.
-const TTL_MAX: u32 = 24 * 60 * 60;
-/// Extra lead time when generating a key, so that a person can publish its record.
+const DNS_TTL_SECONDS_MAX: u32 = 24 * 60 * 60;
+/// Extra lead time when generating a successor DKIM key, so that a person can publish its DNS
+/// record before the rotation is due.
 const PUBLISH_LEAD_TIME: Duration = Duration::from_secs(60 * 60);
 /// How long a DKIM key's DNS record may be missing before the key stops signing. This tolerates
 /// zone reloads.
@@ -52,10 +53,12 @@ const RETIRE_AFTER_DAYS_MIN: u32 = 12;
 /// How long a DKIM key's DNS record stays published as revoked.
 const REVOKED_RECORD_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// Maximum interval between DNS checks of a required record.
-const CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
-/// Interval between DNS checks while someone may be publishing the record.
-const FAST_CHECK_INTERVAL: Duration = Duration::from_secs(15);
-/// Lower bound for durations scaled by the test clock, because API timestamps have whole seconds.
+const DNS_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
+/// Short interval between DNS checks of a new DKIM key, while a person may be publishing its
+/// record.
+const FAST_DNS_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+/// Lower bound for key lifecycle durations after tests speed them up with the clock divisor,
+/// because Kubernetes timestamps have whole seconds.
 const MIN_SCALED_DURATION: Duration = Duration::from_secs(1);
 
 /// The desired DKIM configuration of a domain.
@@ -72,7 +75,7 @@ pub struct DesiredKeys<'a> {
 
 /// The result of checking a key's DNS record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RecordStatus {
+pub enum DnsRecordStatus {
     /// Every required name server has the record.
     Present,
     /// At least one server has no record or a different one.
@@ -111,7 +114,8 @@ pub struct Key {
     pub algorithm: DkimAlgorithm,
     /// The DKIM selector.
     pub selector: String,
-    /// Whether the key came from `mode: Imported`.
+    /// Whether the user supplied the key (`dkim.mode: Imported`), as opposed to the operator
+    /// generating it.
     pub imported: bool,
     /// When the key was registered.
     pub created: Timestamp,
@@ -122,7 +126,7 @@ pub struct Key {
     /// Whether the private key is available.
     pub readable: bool,
     /// The result of the latest DNS check.
-    pub record: RecordStatus,
+    pub record: DnsRecordStatus,
     /// When the key's DNS record went missing. Unanswered DNS checks do not reset this.
     pub absent_since: Option<Timestamp>,
     /// The record's last observed TTL, in seconds.
@@ -135,7 +139,7 @@ pub struct Key {
 
 /// The outcome of one lifecycle step for a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum KeyOutcome {
+pub enum KeyTransition {
     /// The key moves to, or stays in, this state.
     State(KeyState),
     /// The DkimKey object is deleted, along with its DNS record.
@@ -143,30 +147,40 @@ pub enum KeyOutcome {
 }
 
 /// Returns the next state of each key, in the order of `keys`.
-pub fn step(desired: &DesiredKeys<'_>, keys: &[Key], now: Timestamp) -> Vec<KeyOutcome> {
+pub fn next_key_states(
+    desired: &DesiredKeys<'_>,
+    keys: &[Key],
+    now: Timestamp,
+) -> Vec<KeyTransition> {
     keys.iter()
-        .map(|key| step_key(desired, keys, key, now))
+        .map(|key| next_key_state(desired, keys, key, now))
         .collect()
 }
 
-fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) -> KeyOutcome {
+fn next_key_state(
+    desired: &DesiredKeys<'_>,
+    keys: &[Key],
+    key: &Key,
+    now: Timestamp,
+) -> KeyTransition {
     use KeyPhase::{Active, Failed, Pending, Published, Retired, Retiring, Revoked};
-    let since = |time: Option<Timestamp>| time.map_or(Duration::ZERO, |time| age(time, now));
+    let since =
+        |time: Option<Timestamp>| time.map_or(Duration::ZERO, |time| elapsed_since(time, now));
     let state = key.state;
-    let to = |phase| KeyOutcome::State(KeyState { phase, ..state });
-    let wanted = is_wanted(desired, keys, key);
+    let to = |phase| KeyTransition::State(KeyState { phase, ..state });
+    let wanted = is_wanted_by_spec(desired, keys, key);
     let listed = desired
         .dkim
         .is_some_and(|dkim| dkim.keys.iter().any(|one| one.selector == key.selector));
     if key.revoked {
-        let over =
-            since(state.stopped_signing_at) >= scale_duration(REVOKED_RECORD_RETENTION, desired);
+        let over = since(state.stopped_signing_at)
+            >= scale_by_test_clock(REVOKED_RECORD_RETENTION, desired);
         return match state.phase {
             // Keep an imported key while the spec lists it. Otherwise it would be imported again as
             // valid.
-            Revoked if over && !(key.imported && listed) => KeyOutcome::Gone,
+            Revoked if over && !(key.imported && listed) => KeyTransition::Gone,
             Revoked => to(Revoked),
-            _ => KeyOutcome::State(KeyState {
+            _ => KeyTransition::State(KeyState {
                 phase: Revoked,
                 stopped_signing_at: Some(now),
                 ..state
@@ -176,26 +190,26 @@ fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) 
     match state.phase {
         // The key never signed anything, so it can be deleted.
         Pending if !wanted || has_successor(keys, key, &[Pending, Published, Active]) => {
-            KeyOutcome::Gone
+            KeyTransition::Gone
         }
-        Published if !wanted || has_successor(keys, key, &[Active]) => KeyOutcome::Gone,
+        Published if !wanted || has_successor(keys, key, &[Active]) => KeyTransition::Gone,
         Active | Failed if !wanted || has_successor(keys, key, &[Active]) => {
-            KeyOutcome::State(KeyState {
+            KeyTransition::State(KeyState {
                 phase: Retiring,
                 stopped_signing_at: Some(now),
                 ..state
             })
         }
-        Pending if key.readable && key.record == RecordStatus::Present => {
-            KeyOutcome::State(KeyState {
+        Pending if key.readable && key.record == DnsRecordStatus::Present => {
+            KeyTransition::State(KeyState {
                 phase: Published,
                 published_at: Some(now),
                 ..state
             })
         }
         Pending => to(Pending),
-        Published if !key.readable || key.record == RecordStatus::Absent => {
-            KeyOutcome::State(KeyState {
+        Published if !key.readable || key.record == DnsRecordStatus::Absent => {
+            KeyTransition::State(KeyState {
                 phase: Pending,
                 published_at: None,
                 ..state
@@ -204,9 +218,9 @@ fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) 
         Published => {
             let held = since(state.published_at) >= propagation_delay(key, desired);
             let needed = needs_urgent_replacement(keys, key.algorithm);
-            let go = key.record == RecordStatus::Present && key.acknowledged && (held || needed);
+            let go = key.record == DnsRecordStatus::Present && key.acknowledged && (held || needed);
             if go {
-                KeyOutcome::State(KeyState {
+                KeyTransition::State(KeyState {
                     phase: Active,
                     activated_at: Some(now),
                     ..state
@@ -216,15 +230,15 @@ fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) 
             }
         }
         Active => {
-            let gone = key.record == RecordStatus::Absent
-                && since(key.absent_since) >= scale_duration(MISSING_RECORD_GRACE, desired);
+            let gone = key.record == DnsRecordStatus::Absent
+                && since(key.absent_since) >= scale_by_test_clock(MISSING_RECORD_GRACE, desired);
             to(if gone || !key.readable {
                 Failed
             } else {
                 Active
             })
         }
-        Failed => to(if key.readable && key.record == RecordStatus::Present {
+        Failed => to(if key.readable && key.record == DnsRecordStatus::Present {
             Active
         } else {
             Failed
@@ -232,18 +246,21 @@ fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) 
         // A withdrawn imported key is listed again. Restart its lifecycle, because its DNS record
         // may have been changed or removed since.
         Retiring | Retired if key.imported && wanted && key.readable => {
-            KeyOutcome::State(KeyState::NEW)
+            KeyTransition::State(KeyState::NEW)
         }
         Retiring => {
-            let over =
-                since(state.stopped_signing_at) >= scale_duration(retire_after(desired), desired);
+            let over = since(state.stopped_signing_at)
+                >= scale_by_test_clock(retiring_phase_duration(desired), desired);
             to(if over { Retired } else { Retiring })
         }
         Retired => {
             let over = since(state.stopped_signing_at)
-                >= scale_duration(retire_after(desired) + REVOKED_RECORD_RETENTION, desired);
+                >= scale_by_test_clock(
+                    retiring_phase_duration(desired) + REVOKED_RECORD_RETENTION,
+                    desired,
+                );
             if over && !(key.imported && listed) {
-                KeyOutcome::Gone
+                KeyTransition::Gone
             } else {
                 to(Retired)
             }
@@ -255,11 +272,12 @@ fn step_key(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key, now: Timestamp) 
 }
 
 /// Returns whether the domain's spec still asks for this key.
-fn is_wanted(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
+fn is_wanted_by_spec(desired: &DesiredKeys<'_>, keys: &[Key], key: &Key) -> bool {
     let Some(dkim) = desired.dkim else {
         return false;
     };
-    // After a mode change, the existing keys keep signing until the new ones do.
+    // After `dkim.mode` changes between managed and imported keys, the old mode's keys keep signing
+    // until a key of the new mode is active.
     let other_mode_signs = || {
         keys.iter()
             .any(|one| one.imported != key.imported && one.state.phase == KeyPhase::Active)
@@ -298,7 +316,7 @@ fn needs_urgent_replacement(keys: &[Key], algorithm: DkimAlgorithm) -> bool {
 
 /// Returns how long a key's record must stay after it stops signing: the configured time, but at
 /// least the minimum.
-fn retire_after(desired: &DesiredKeys<'_>) -> Duration {
+fn retiring_phase_duration(desired: &DesiredKeys<'_>) -> Duration {
     let days = desired.dkim.map_or(0, |dkim| dkim.retire_after_days);
     from_days(days.max(RETIRE_AFTER_DAYS_MIN))
 }
@@ -309,12 +327,14 @@ fn propagation_delay(key: &Key, desired: &DesiredKeys<'_>) -> Duration {
         // An imported key's record is assumed to be published already.
         Duration::ZERO
     } else {
-        scale_duration(propagation_delay_for_ttl(key.ttl), desired)
+        scale_by_test_clock(propagation_delay_for_ttl(key.ttl), desired)
     }
 }
 
 fn propagation_delay_for_ttl(ttl: u32) -> Duration {
-    PROPAGATION_DELAY_MIN.max(Duration::from_secs(2 * u64::from(ttl.min(TTL_MAX))))
+    PROPAGATION_DELAY_MIN.max(Duration::from_secs(
+        2 * u64::from(ttl.min(DNS_TTL_SECONDS_MAX)),
+    ))
 }
 
 /// Returns the algorithms that need a new key now.
@@ -332,7 +352,7 @@ pub fn algorithms_to_generate(
                 .iter()
                 .filter(|key| !key.imported && key.algorithm == *algorithm);
             let newest = made
-                .filter(|key| is_live(key))
+                .filter(|key| signs_or_will_sign(key))
                 .reduce(|a, b| if is_newer(a, b) { a } else { b });
             newest.is_none_or(|key| {
                 let requested =
@@ -353,32 +373,34 @@ pub fn successor_due_at(desired: &DesiredKeys<'_>, key: &Key) -> Option<Timestam
     let active = key.state.activated_at.filter(|_| !key.imported)?;
     let before = propagation_delay_for_ttl(key.ttl) + PUBLISH_LEAD_TIME;
     let life = from_days(dkim.rotate_after_days).saturating_sub(before);
-    active.checked_add(scale_duration(life, desired)).ok()
+    active.checked_add(scale_by_test_clock(life, desired)).ok()
 }
 
 /// Returns whether the key signs or will sign. A failed key may recover, but its record may have
 /// been removed on purpose. So it gets a successor, which waits for its own record and blocks
 /// nothing.
-fn is_live(key: &Key) -> bool {
+fn signs_or_will_sign(key: &Key) -> bool {
     use KeyPhase::{Active, Pending, Published};
     !key.revoked && matches!(key.state.phase, Pending | Published | Active)
 }
 
 /// Returns the interval between DNS checks of the key's record.
-pub fn check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> Duration {
+pub fn dns_check_interval(desired: &DesiredKeys<'_>, key: &Key, now: Timestamp) -> Duration {
     let pause = match key.state.phase {
-        KeyPhase::Pending if age(key.created, now) < PROPAGATION_DELAY_MIN => FAST_CHECK_INTERVAL,
-        KeyPhase::Published => FAST_CHECK_INTERVAL * 4,
-        KeyPhase::Active | KeyPhase::Failed if key.absent_since.is_some() => {
-            FAST_CHECK_INTERVAL * 4
+        KeyPhase::Pending if elapsed_since(key.created, now) < PROPAGATION_DELAY_MIN => {
+            FAST_DNS_CHECK_INTERVAL
         }
-        _ => CHECK_INTERVAL,
+        KeyPhase::Published => FAST_DNS_CHECK_INTERVAL * 4,
+        KeyPhase::Active | KeyPhase::Failed if key.absent_since.is_some() => {
+            FAST_DNS_CHECK_INTERVAL * 4
+        }
+        _ => DNS_CHECK_INTERVAL,
     };
-    scale_duration(pause, desired)
+    scale_by_test_clock(pause, desired)
 }
 
 /// Scales a duration by the test clock divisor.
-fn scale_duration(time: Duration, desired: &DesiredKeys<'_>) -> Duration {
+fn scale_by_test_clock(time: Duration, desired: &DesiredKeys<'_>) -> Duration {
     (time / desired.clock_divisor.max(1)).max(MIN_SCALED_DURATION)
 }
 
@@ -386,7 +408,7 @@ fn from_days(days: u32) -> Duration {
     Duration::from_secs(u64::from(days) * 24 * 60 * 60)
 }
 
-fn age(time: Timestamp, now: Timestamp) -> Duration {
+fn elapsed_since(time: Timestamp, now: Timestamp) -> Duration {
     Duration::try_from(now.duration_since(time)).unwrap_or_default()
 }
 

@@ -5,29 +5,30 @@ use std::collections::BTreeSet;
 
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{
-    AccountClaim, AccountRefusal, AccountState, ClaimRejection, Cluster, Document, SenderDomains,
-    SubmissionAccount, validate_accounts,
+    AccountCandidate, AccountRefusal, AccountState, Cluster, Document, DomainClaimRejection,
+    SenderDomainOwners, SubmissionAccount, validate_accounts,
 };
 
-use super::compile::{NamespaceLabels, admits, join_field_errors, resource_id};
+use super::compile::{NamespaceLabels, admits_namespace, join_field_errors, resource_id};
 use super::secrets::SecretValue;
 use crate::conditions::{Reason, is_true};
 
 /// An account and the result of reading its Secret, or `None` if it names no Secret.
-pub type AccountLogin<'a> = (&'a SubmissionAccount, Option<SecretValue<AccountSecret>>);
+pub type AccountWithSecret<'a> = (&'a SubmissionAccount, Option<SecretValue<AccountSecret>>);
 
 /// A condition reason with a human-readable message.
-pub type Problem = (Reason, String);
+pub type ReasonAndMessage = (Reason, String);
 
 /// The outcome of compiling one account.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccountOutcome {
+pub struct AccountCompileResult {
     /// The name that clients log in with.
     pub username: String,
     /// Why the account was rejected, in which case edge nodes do not get it.
-    pub refusal: Option<Problem>,
-    /// A problem that limits an accepted account.
-    pub fault: Option<Problem>,
+    pub refusal: Option<ReasonAndMessage>,
+    /// A problem that does not reject the account but keeps it from being ready, such as an
+    /// unreadable Secret or one disallowed sender.
+    pub fault: Option<ReasonAndMessage>,
     /// The key of the account's config document. Nodes may lack the document if the Secret has
     /// never been read.
     pub document: Option<String>,
@@ -42,7 +43,7 @@ pub struct CompiledAccounts {
     /// copy.
     pub kept_keys: BTreeSet<String>,
     /// The outcome for each account, in input order.
-    pub outcomes: Vec<AccountOutcome>,
+    pub outcomes: Vec<AccountCompileResult>,
 }
 
 /// Compiles all accounts of a cluster. `domains` holds the owners of the accepted domains.
@@ -50,8 +51,8 @@ pub struct CompiledAccounts {
 pub fn compile(
     cluster: Cluster<'_>,
     labels: &NamespaceLabels,
-    domains: &SenderDomains,
-    accounts: &[AccountLogin<'_>],
+    domains: &SenderDomainOwners,
+    accounts: &[AccountWithSecret<'_>],
     issuer_error: Option<&String>,
 ) -> CompiledAccounts {
     let none = AccountSecret::default();
@@ -60,7 +61,7 @@ pub fn compile(
         .map(|(_, secret_value)| {
             secret_value
                 .as_ref()
-                .and_then(SecretValue::value)
+                .and_then(SecretValue::current_or_previous)
                 .unwrap_or(&none)
         })
         .collect();
@@ -70,11 +71,12 @@ pub fn compile(
         .map(|((account, secret_value), secret)| username(account, secret_value.as_ref(), secret))
         .collect();
     // An account from a namespace that the cluster does not allow does not reserve its username.
-    let is_admitted = |account: &SubmissionAccount| admits(cluster, labels, namespace(account));
+    let is_admitted =
+        |account: &SubmissionAccount| admits_namespace(cluster, labels, account_namespace(account));
     let admitted = accounts.iter().zip(&usernames);
     let admitted = admitted.filter(|((account, _), _)| is_admitted(account));
-    let claims: Vec<AccountClaim<'_>> = admitted
-        .map(|((account, _), username)| claim(account, username))
+    let claims: Vec<AccountCandidate<'_>> = admitted
+        .map(|((account, _), username)| username_claim(account, username))
         .collect();
     let mut judged = validate_accounts(domains, &claims).into_iter();
     let mut all = CompiledAccounts::default();
@@ -83,11 +85,11 @@ pub fn compile(
         let refusals = if is_admitted(account) {
             judged.next().unwrap_or_default()
         } else {
-            let namespace = namespace(account).to_owned();
-            let refusal = ClaimRejection::NamespaceNotAllowed { namespace };
+            let namespace = account_namespace(account).to_owned();
+            let refusal = DomainClaimRejection::NamespaceNotAllowed { namespace };
             let trouble = (Reason::NamespaceNotAllowed, refusal.to_string());
             all.outcomes
-                .push(AccountOutcome::rejected(username, trouble));
+                .push(AccountCompileResult::rejected(username, trouble));
             continue;
         };
         let mut verdict =
@@ -108,12 +110,12 @@ impl CompiledAccounts {
         secret: &AccountSecret,
         username: String,
         refusals: &[AccountRefusal],
-    ) -> AccountOutcome {
+    ) -> AccountCompileResult {
         let of = resource_id_of(account);
-        let document = match encode::submission_account(of, &account.spec, secret) {
+        let document = match encode::encode_submission_account(of, &account.spec, secret) {
             Ok(document) => document,
             Err(faults) => {
-                return AccountOutcome::rejected(
+                return AccountCompileResult::rejected(
                     username,
                     (Reason::Invalid, join_field_errors(&faults)),
                 );
@@ -125,7 +127,7 @@ impl CompiledAccounts {
         let sender_refusal =
             sender_refusal.filter(|_| refusals.len() >= account.spec.senders.len());
         if let Some(refusal) = name_refusal.or(sender_refusal) {
-            return AccountOutcome::rejected(username, refusal_problem(refusal));
+            return AccountCompileResult::rejected(username, refusal_reason_and_message(refusal));
         }
         let unread = secret_value.and_then(SecretValue::error_message);
         let unread = unread.map(|text| (Reason::SecretUnreadable, text.to_owned()));
@@ -139,18 +141,18 @@ impl CompiledAccounts {
             }
             _ => self.documents.push(document),
         }
-        AccountOutcome {
+        AccountCompileResult {
             username,
             refusal: None,
-            fault: unread.or_else(|| refusals.first().map(refusal_problem)),
+            fault: unread.or_else(|| refusals.first().map(refusal_reason_and_message)),
             document: Some(key),
         }
     }
 }
 
-impl AccountOutcome {
-    fn rejected(username: String, refusal: Problem) -> AccountOutcome {
-        AccountOutcome {
+impl AccountCompileResult {
+    fn rejected(username: String, refusal: ReasonAndMessage) -> AccountCompileResult {
+        AccountCompileResult {
             username,
             refusal: Some(refusal),
             fault: None,
@@ -159,7 +161,7 @@ impl AccountOutcome {
     }
 }
 
-fn refusal_problem(refusal: &AccountRefusal) -> Problem {
+fn refusal_reason_and_message(refusal: &AccountRefusal) -> ReasonAndMessage {
     let reason = match refusal {
         AccountRefusal::UsernameConflict { .. } => Reason::UsernameConflict,
         AccountRefusal::UsernameNotAllowed { .. } => Reason::UsernameNotAllowed,
@@ -188,7 +190,7 @@ fn username(
     }
 }
 
-fn namespace(account: &SubmissionAccount) -> &str {
+fn account_namespace(account: &SubmissionAccount) -> &str {
     account.metadata.namespace.as_deref().unwrap_or_default()
 }
 
@@ -201,12 +203,12 @@ fn resource_id_of(account: &SubmissionAccount) -> ResourceId<'_> {
     )
 }
 
-fn claim<'a>(account: &'a SubmissionAccount, username: &'a str) -> AccountClaim<'a> {
+fn username_claim<'a>(account: &'a SubmissionAccount, username: &'a str) -> AccountCandidate<'a> {
     let created = account.metadata.creation_timestamp.as_ref();
     let status = account.status.as_ref();
     let accepted = status.filter(|status| is_true(&status.conditions, "Accepted"));
-    AccountClaim {
-        namespace: namespace(account),
+    AccountCandidate {
+        namespace: account_namespace(account),
         name: account.metadata.name.as_deref().unwrap_or_default(),
         created: created.map_or(0, |time| time.0.as_second()),
         username,

@@ -3,13 +3,13 @@
 use prost::Message;
 use resource::document::AccountBody;
 use resource::{RelayClusterSpec, RelayDomainSpec, SubmissionAccountStatus};
-use sasl::{SALT_BYTES, Verifier};
+use sasl::{SALT_BYTES, ScramVerifier};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::conditions::Conditions;
+use crate::conditions::ConditionsBuilder;
 
-fn account(namespace: &str, name: &str, created: i64, more: Value) -> SubmissionAccount {
+fn sample_account(namespace: &str, name: &str, created: i64, more: Value) -> SubmissionAccount {
     let mut spec = json!({"secretName": "login", "senders": ["shop.test"]});
     for (field, value) in more.as_object().into_iter().flatten() {
         spec[field] = value.clone();
@@ -23,20 +23,23 @@ fn account(namespace: &str, name: &str, created: i64, more: Value) -> Submission
     account
 }
 
-fn secret(password: &str) -> AccountSecret {
+fn secret_with_password(password: &str) -> AccountSecret {
     AccountSecret {
         username: None,
-        verifiers: vec![Verifier::from_password(password, [7; SALT_BYTES])],
+        verifiers: vec![ScramVerifier::from_password(password, [7; SALT_BYTES])],
     }
 }
 
-fn with_readable_secret(account: &SubmissionAccount) -> AccountLogin<'_> {
-    (account, Some(SecretValue::Valid(secret("one"))))
+fn with_readable_secret(account: &SubmissionAccount) -> AccountWithSecret<'_> {
+    (
+        account,
+        Some(SecretValue::Valid(secret_with_password("one"))),
+    )
 }
 
 /// Compiles accounts in a cluster where namespace `shop` owns shop.test and its subdomains, `other`
 /// owns other.test, and `stranger` is not an allowed namespace.
-fn compile_accounts(accounts: &[AccountLogin<'_>]) -> CompiledAccounts {
+fn compile_accounts(accounts: &[AccountWithSecret<'_>]) -> CompiledAccounts {
     let in_list = json!({"key": "kubernetes.io/metadata.name", "operator": "In", "values": ["shop", "other"]});
     let selector = json!({"matchExpressions": [in_list]});
     let access = json!({"allowedNamespaces": {"from": "Selector", "selector": selector}});
@@ -59,11 +62,11 @@ fn compile_accounts(accounts: &[AccountLogin<'_>]) -> CompiledAccounts {
         ("shop", domain("*.shop.test")),
         ("other", domain("other.test")),
     ];
-    let domains = SenderDomains::new(domains.iter().map(|(of, spec)| (*of, spec)));
+    let domains = SenderDomainOwners::new(domains.iter().map(|(of, spec)| (*of, spec)));
     compile(home, &labels.into(), &domains, accounts, None)
 }
 
-fn refusals(all: &CompiledAccounts) -> Vec<Option<Reason>> {
+fn rejection_reasons(all: &CompiledAccounts) -> Vec<Option<Reason>> {
     let verdicts = all.outcomes.iter();
     let refusals = verdicts.map(|verdict| verdict.refusal.as_ref().map(|(reason, _)| *reason));
     refusals.collect()
@@ -76,21 +79,21 @@ fn only_document_body(all: &CompiledAccounts) -> AccountBody {
 
 #[test]
 fn an_account_sends_from_domains_of_its_own_namespace_only() {
-    let own = account("shop", "own", 1, json!({}));
-    let below = account(
+    let own = sample_account("shop", "own", 1, json!({}));
+    let below = sample_account(
         "shop",
         "below",
         1,
         json!({"senders": ["news@eu.shop.test"]}),
     );
-    let thief = account("other", "thief", 1, json!({}));
-    let half = account(
+    let thief = sample_account("other", "thief", 1, json!({}));
+    let half = sample_account(
         "other",
         "half",
         1,
         json!({"senders": ["other.test", "shop.test"]}),
     );
-    let stranger = account("stranger", "any", 1, json!({}));
+    let stranger = sample_account("stranger", "any", 1, json!({}));
     let all = [&own, &below, &thief, &half, &stranger].map(with_readable_secret);
     let all = compile_accounts(&all);
     let refused = [
@@ -100,7 +103,7 @@ fn an_account_sends_from_domains_of_its_own_namespace_only() {
         None,
         Some(Reason::NamespaceNotAllowed),
     ];
-    assert_eq!(refusals(&all), refused);
+    assert_eq!(rejection_reasons(&all), refused);
     let keys: Vec<String> = all
         .documents
         .iter()
@@ -121,27 +124,33 @@ fn an_account_sends_from_domains_of_its_own_namespace_only() {
 
 #[test]
 fn older_account_wins_username_conflict() {
-    let young = account("shop", "a", 20, json!({"username": "Web"}));
-    let old = account(
+    let young = sample_account("shop", "a", 20, json!({"username": "Web"}));
+    let old = sample_account(
         "other",
         "b",
         10,
         json!({"username": "web", "senders": ["other.test"]}),
     );
     let all = compile_accounts(&[with_readable_secret(&young), with_readable_secret(&old)]);
-    assert_eq!(refusals(&all), [Some(Reason::UsernameConflict), None]);
+    assert_eq!(
+        rejection_reasons(&all),
+        [Some(Reason::UsernameConflict), None]
+    );
     // An account from a namespace that the cluster does not allow does not reserve its username.
-    let stranger = account("stranger", "c", 1, json!({"username": "web"}));
+    let stranger = sample_account("stranger", "c", 1, json!({"username": "web"}));
     let all = compile_accounts(&[with_readable_secret(&old), with_readable_secret(&stranger)]);
-    assert_eq!(refusals(&all), [None, Some(Reason::NamespaceNotAllowed)]);
+    assert_eq!(
+        rejection_reasons(&all),
+        [None, Some(Reason::NamespaceNotAllowed)]
+    );
     assert_eq!(all.outcomes[0].username, "web");
 }
 
 #[test]
 fn unreadable_secret_keeps_password_and_deleted_one_revokes_it() {
-    let own = account("shop", "own", 1, json!({}));
+    let own = sample_account("shop", "own", 1, json!({}));
     let unread = |former| Some(SecretValue::Unreadable("has no `password`".into(), former));
-    let all = compile_accounts(&[(&own, unread(Some(secret("one"))))]);
+    let all = compile_accounts(&[(&own, unread(Some(secret_with_password("one"))))]);
     assert_eq!(
         only_document_body(&all),
         only_document_body(&compile_accounts(&[with_readable_secret(&own)]))
@@ -166,29 +175,32 @@ fn unreadable_secret_keeps_password_and_deleted_one_revokes_it() {
 
 #[test]
 fn suspension_applies_despite_unreadable_secret() {
-    let own = account("shop", "own", 1, json!({"state": "Suspended"}));
+    let own = sample_account("shop", "own", 1, json!({"state": "Suspended"}));
     let all = compile_accounts(&[(&own, Some(SecretValue::Unreadable("no".into(), None)))]);
     assert!(only_document_body(&all).suspended && all.kept_keys.is_empty());
 }
 
 #[test]
 fn username_from_secret_is_kept_while_unreadable() {
-    let mut own = account("shop", "own", 1, json!({}));
+    let mut own = sample_account("shop", "own", 1, json!({}));
     own.status = Some(SubmissionAccountStatus {
         username: Some("web".into()),
         ..SubmissionAccountStatus::default()
     });
-    let young = account("shop", "young", 2, json!({"username": "web"}));
+    let young = sample_account("shop", "young", 2, json!({"username": "web"}));
     let unread = Some(SecretValue::Unreadable("no".into(), None));
     let all = compile_accounts(&[(&own, unread), with_readable_secret(&young)]);
-    assert_eq!(refusals(&all), [None, Some(Reason::UsernameConflict)]);
+    assert_eq!(
+        rejection_reasons(&all),
+        [None, Some(Reason::UsernameConflict)]
+    );
 }
 
 #[test]
 fn an_account_with_verifiers_of_its_own_needs_no_secret() {
-    let verifier = secret("one").verifiers[0].to_string();
+    let verifier = secret_with_password("one").verifiers[0].to_string();
     let own = json!({"secretName": null, "verifiers": [verifier]});
-    let own = account("shop", "own", 1, own);
+    let own = sample_account("shop", "own", 1, own);
     let all = compile_accounts(&[(&own, None)]);
     assert_eq!(only_document_body(&all).verifiers, [verifier]);
     assert_eq!(all.outcomes[0].fault, None);
@@ -197,7 +209,7 @@ fn an_account_with_verifiers_of_its_own_needs_no_secret() {
 #[test]
 fn an_older_account_cannot_take_a_username_that_is_in_use() {
     let status = |username: &str, accepted| {
-        let mut conditions = Conditions::new(&[], None, jiff::Timestamp::UNIX_EPOCH);
+        let mut conditions = ConditionsBuilder::new(&[], None, jiff::Timestamp::UNIX_EPOCH);
         let reason = if accepted {
             Reason::AsDeclared
         } else {
@@ -210,15 +222,18 @@ fn an_older_account_cannot_take_a_username_that_is_in_use() {
             ..Default::default()
         }
     };
-    let mut young = account("shop", "a", 20, json!({"username": "web"}));
+    let mut young = sample_account("shop", "a", 20, json!({"username": "web"}));
     young.status = Some(status("Web", true));
     let renamed = json!({"username": "web", "senders": ["other.test"]});
-    let mut old = account("other", "b", 10, renamed);
+    let mut old = sample_account("other", "b", 10, renamed);
     // Check the older account with both statuses: right after its rename, and after the rejection
     // was written.
     for before in [status("printer", true), status("web", false)] {
         old.status = Some(before);
         let all = compile_accounts(&[with_readable_secret(&old), with_readable_secret(&young)]);
-        assert_eq!(refusals(&all), [Some(Reason::UsernameConflict), None]);
+        assert_eq!(
+            rejection_reasons(&all),
+            [Some(Reason::UsernameConflict), None]
+        );
     }
 }

@@ -6,18 +6,21 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use k8s_openapi::ByteString;
 use kube::Client;
-use resource::{Catalog, Documents, RelayCluster, RelayClusterSpec};
+use resource::{Catalog, ConfigDocumentStore, RelayCluster, RelayClusterSpec};
 use serde_json::json;
 
 use super::*;
 use crate::config::compile::{self, AcceptedDomains, NamespaceLabels};
-use crate::config::logins::tests::context;
+use crate::config::logins::tests::test_context;
 
 /// Returns a client of a mock API server. Every Secret in the namespace `large` is too large, and
 /// the namespace `absent` has no Secrets.
-fn api_server() -> Client {
-    let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
-    let pem = rpc::pki::make_ca("test", now, life)
+fn mock_api_client() -> Client {
+    let (now, life) = (
+        std::time::SystemTime::now(),
+        crate::pki::duration_from_days(1),
+    );
+    let pem = rpc::pki::generate_ca("test", now, life)
         .expect("a CA")
         .certificate;
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {
@@ -63,7 +66,12 @@ async fn bundles_are_namespaced_and_bad_ones_block_no_others() {
         accepted_domains: &accepted,
         pools: &pools,
     };
-    let bundles = read(&context(api_server()), "mail/postroad", &references).await;
+    let bundles = read(
+        &test_context(mock_api_client()),
+        "mail/postroad",
+        &references,
+    )
+    .await;
     let faults: Vec<&str> = bundles
         .values()
         .filter_map(SecretValue::error_message)
@@ -80,15 +88,15 @@ async fn bundles_are_namespaced_and_bad_ones_block_no_others() {
         accounts: Vec::new(),
         lacks_sealing_key: false,
     };
-    add_documents(&bundles, &pools, &mut compiled);
+    add_config_documents(&bundles, &pools, &mut compiled);
     assert_eq!(Vec::from_iter(&compiled.kept_keys), ["CaBundle/large/ca"]);
-    let mut node = Documents::default();
+    let mut node = ConfigDocumentStore::default();
     let sent = compiled
         .documents
         .into_iter()
         .map(|one| (one.key, one.body));
     assert!(node.apply_changes(sent, []).is_empty());
-    let catalog = node.catalog(&Catalog::default());
+    let catalog = node.build_catalog(&Catalog::default());
     let arrived = ["absent/ca", "large/ca", "mail/ca", "shop/ca"]
         .map(|name| catalog.ca_bundle(name).is_some());
     assert_eq!(arrived, [false, false, true, true]);

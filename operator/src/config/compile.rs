@@ -4,16 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use resource::encode::{self, DkimKeyInfo, FieldErrors, ResourceId, ResourceSource};
-use resource::seal::Sealed;
+use resource::seal::SealedSecret;
 use resource::{
-    ClaimRejection, Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind,
-    DomainClaim, KeyPhase, OutboundSpec, RelayCluster, RelayDomain, SenderDomains,
+    Cluster, DeliveryPool, DkimKey, DkimMode, Document, DocumentKey, DocumentKind, DomainClaim,
+    DomainClaimRejection, KeyPhase, OutboundSpec, RelayCluster, RelayDomain, SenderDomainOwners,
     resolve_domain_claims,
 };
 
-use super::accounts::{self, AccountLogin, AccountOutcome};
-use super::issuer::Issuer;
-use super::logins::{self, Credentials, SecretName};
+use super::accounts::{self, AccountCompileResult, AccountWithSecret};
+use super::issuer::ServiceAccountTokenIssuer;
+use super::logins::{self, NamespacedSecretName, SmartHostCredentialsBySecret};
 use super::secrets::SecretValue;
 use crate::conditions::is_true;
 
@@ -29,19 +29,19 @@ pub struct CompileInput<'a> {
     pub domains: &'a [&'a RelayDomain],
     /// The config document or rejection reason for each entry of `domains`, in the same order, as
     /// returned by [`validate_domains`].
-    pub domain_results: &'a [Result<Document, ClaimRejection>],
+    pub domain_results: &'a [Result<Document, DomainClaimRejection>],
     /// Labels of the domains' and accounts' namespaces.
     pub labels: &'a NamespaceLabels,
     /// Signing keys of the domains.
-    pub keys: &'a [SealedKey<'a>],
+    pub keys: &'a [EncryptedDkimKey<'a>],
     /// The accounts that reference the cluster.
-    pub accounts: &'a [AccountLogin<'a>],
+    pub accounts: &'a [AccountWithSecret<'a>],
     /// The cluster's delivery pools.
     pub pools: &'a [&'a DeliveryPool],
     /// Credentials for the smart hosts of pools and domains.
-    pub credentials: &'a Credentials,
+    pub credentials: &'a SmartHostCredentialsBySecret,
     /// The issuer of ServiceAccount tokens, if any account uses a ServiceAccount.
-    pub issuer: Option<&'a SecretValue<Issuer>>,
+    pub issuer: Option<&'a SecretValue<ServiceAccountTokenIssuer>>,
     /// Whether the sealing key, which encrypts secrets sent to the nodes, is available.
     pub has_sealing_key: bool,
 }
@@ -53,28 +53,28 @@ pub struct CompiledConfig {
     /// Keys of documents that could not be built now. Nodes must keep their current copies.
     pub kept_keys: BTreeSet<String>,
     /// For each domain, in input order: its document key, or why it was rejected.
-    pub domain_outcomes: Vec<Result<String, ClaimRejection>>,
+    pub domain_outcomes: Vec<Result<String, DomainClaimRejection>>,
     /// For each signing key, in input order: its document key, or `None` if nodes do not get it.
     pub keys: Vec<Option<String>>,
     /// The outcome for each account, in input order.
-    pub accounts: Vec<AccountOutcome>,
+    pub accounts: Vec<AccountCompileResult>,
     /// Whether a secret must be encrypted for the nodes but the cluster's sealing key is
     /// unavailable.
     pub lacks_sealing_key: bool,
 }
 
 /// A DKIM key and its encrypted private key.
-pub struct SealedKey<'a> {
+pub struct EncryptedDkimKey<'a> {
     /// The DkimKey resource.
     pub object: &'a DkimKey,
     /// The result of encrypting the private key.
-    pub sealed: SealOutcome,
+    pub sealed: KeyEncryptionOutcome,
 }
 
 /// The result of encrypting a private key for the nodes.
-pub enum SealOutcome {
+pub enum KeyEncryptionOutcome {
     /// The encrypted key, ready to send.
-    Sealed(Sealed),
+    Sealed(SealedSecret),
     /// The cluster's encryption (sealing) key is unavailable. Nodes keep their current copy of the
     /// DKIM key, because otherwise all mail would go unsigned.
     KeepExisting,
@@ -83,7 +83,7 @@ pub enum SealOutcome {
 }
 
 /// Returns whether delivery nodes should have the key in its current phase.
-pub fn is_distributed(key: &DkimKey) -> bool {
+pub fn should_distribute_key(key: &DkimKey) -> bool {
     let phase = key.status.as_ref().and_then(|status| status.phase);
     let used = matches!(phase, Some(KeyPhase::Published | KeyPhase::Active));
     used && key.spec.revoked != Some(true) && key.metadata.deletion_timestamp.is_none()
@@ -98,7 +98,7 @@ pub fn cluster_access(cluster: &RelayCluster) -> Cluster<'_> {
 }
 
 /// Returns whether the cluster accepts RelayDomains and accounts from `namespace`.
-pub fn admits(home: Cluster<'_>, labels: &NamespaceLabels, namespace: &str) -> bool {
+pub fn admits_namespace(home: Cluster<'_>, labels: &NamespaceLabels, namespace: &str) -> bool {
     let none = BTreeMap::new();
     resource::is_namespace_allowed(home, namespace, labels.get(namespace).unwrap_or(&none))
 }
@@ -108,19 +108,19 @@ pub fn validate_domains(
     home: Cluster<'_>,
     domains: &[&RelayDomain],
     labels: &NamespaceLabels,
-) -> Vec<Result<Document, ClaimRejection>> {
+) -> Vec<Result<Document, DomainClaimRejection>> {
     let none = BTreeMap::new();
     let claims: Vec<DomainClaim<'_>> = domains
         .iter()
-        .map(|domain| claim(domain, labels, &none))
+        .map(|domain| build_domain_claim(domain, labels, &none))
         .collect();
     let document = |domain: &RelayDomain| {
-        encode::relay_domain(
+        encode::encode_relay_domain(
             resource_id_of(domain),
             &domain.spec,
             ResourceSource::Kubernetes,
         )
-        .map_err(|faults| ClaimRejection::Invalid {
+        .map_err(|faults| DomainClaimRejection::Invalid {
             text: join_field_errors(&faults),
         })
     };
@@ -136,7 +136,7 @@ pub type AcceptedDomains<'a> = BTreeMap<(&'a str, &'a str), &'a RelayDomain>;
 /// Returns the accepted domains. `judged` holds the outcome for each domain, in the same order.
 pub fn accepted_domains<'a>(
     domains: &[&'a RelayDomain],
-    judged: &[Result<Document, ClaimRejection>],
+    judged: &[Result<Document, DomainClaimRejection>],
 ) -> AcceptedDomains<'a> {
     let judged = domains.iter().zip(judged);
     let counts = judged.filter(|(_, verdict)| verdict.is_ok());
@@ -165,10 +165,11 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
         cluster.metadata.name.as_deref(),
         cluster.metadata.generation,
     );
-    let document = encode::relay_cluster(own, &cluster.spec).map_err(FieldErrors)?;
+    let document = encode::encode_relay_cluster(own, &cluster.spec).map_err(FieldErrors)?;
     let mut documents = vec![document];
     let mut verdicts = Vec::new();
-    // Reserving the name of a rejected domain matters only if there are wildcard domains.
+    // A rejected domain gets a placeholder document, so that no wildcard domain matches its name.
+    // Without wildcard domains this is unnecessary.
     let wildcards = domains
         .iter()
         .any(|domain| domain.spec.domain.starts_with('*'));
@@ -176,9 +177,9 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
         if let Err(refusal) = verdict
             && refusal.reserves_domain()
         {
-            let held = encode::placeholder_domain(resource_id_of(domain), &domain.spec)
+            let held = encode::encode_placeholder_domain(resource_id_of(domain), &domain.spec)
                 .filter(|_| wildcards);
-            documents.extend(held.map(into_reservation));
+            documents.extend(held.map(into_domain_reservation));
         }
         verdicts.push(verdict.clone().map(|document| {
             let key = document.key.to_string();
@@ -189,7 +190,7 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
     let accepted = accepted_domains(domains, declared.domain_results);
     let mut kept = BTreeSet::new();
     let used = keys.iter().map(|key| {
-        let outbound = signing_outbound(key.object, &accepted)?;
+        let outbound = outbound_spec_for_signing_key(key.object, &accepted)?;
         let id = resource_id(
             key.object.metadata.namespace.as_deref(),
             key.object.metadata.name.as_deref(),
@@ -197,19 +198,19 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
         );
         let name = DocumentKey::new(DocumentKind::DkimKey, id.namespace, id.name).to_string();
         match &key.sealed {
-            SealOutcome::Sealed(sealed) => {
+            KeyEncryptionOutcome::Sealed(sealed) => {
                 documents.push(dkim_key_document(id, key.object, outbound, sealed.clone()));
             }
-            SealOutcome::KeepExisting => {
+            KeyEncryptionOutcome::KeepExisting => {
                 kept.insert(name.clone());
             }
-            SealOutcome::Nothing => return None,
+            KeyEncryptionOutcome::Nothing => return None,
         }
         Some(name)
     });
     let used: Vec<Option<String>> = used.collect();
     let owners = accepted.iter();
-    let owners = SenderDomains::new(owners.map(|((id, _), domain)| (*id, &domain.spec)));
+    let owners = SenderDomainOwners::new(owners.map(|((id, _), domain)| (*id, &domain.spec)));
     let issuer = declared
         .issuer
         .map(|found| token_issuer_document(own, found));
@@ -232,12 +233,12 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
         }
         None => {}
     }
-    let needed = credential_secrets(&accepted, declared.pools);
+    let needed = smart_host_secret_names(&accepted, declared.pools);
     let mut named = declared.accounts.iter();
     let named = named.any(|(account, _)| account.spec.secret_name.is_some());
     let needs_seal = !kept.is_empty() || !needed.is_empty() || named;
     for name in needed {
-        add_credential(
+        add_credential_document(
             &name,
             declared.credentials.get(&name),
             &mut documents,
@@ -255,10 +256,11 @@ pub fn compile(declared: CompileInput<'_>) -> Result<CompiledConfig, FieldErrors
     })
 }
 
-/// Why there is no token issuer document.
+/// The reason why the config document that describes the issuer of ServiceAccount tokens cannot be
+/// built.
 #[derive(Debug, thiserror::Error)]
-enum IssuerError<'a> {
-    /// The issuer could not be read. Holds the cached reason.
+enum TokenIssuerError<'a> {
+    /// The token issuer could not be read from the API server. Holds the cached error message.
     #[error("{0}")]
     Unreadable(&'a str),
     /// The issuer's name or keys are invalid.
@@ -272,32 +274,39 @@ enum IssuerError<'a> {
 /// Returns why the issuer is unknown. Nodes then keep their current copy.
 fn token_issuer_document<'a>(
     id: ResourceId<'_>,
-    found: &'a SecretValue<Issuer>,
-) -> Result<Document, IssuerError<'a>> {
-    let unread = || IssuerError::Unreadable(found.error_message().unwrap_or_default());
-    let issuer = found.value().ok_or_else(unread)?;
-    let document = encode::token_issuer(id, &issuer.name, &issuer.jwks);
-    document.map_err(|faults| IssuerError::Invalid(FieldErrors(faults)))
+    found: &'a SecretValue<ServiceAccountTokenIssuer>,
+) -> Result<Document, TokenIssuerError<'a>> {
+    let unread = || TokenIssuerError::Unreadable(found.error_message().unwrap_or_default());
+    let issuer = found.current_or_previous().ok_or_else(unread)?;
+    let document = encode::encode_token_issuer_document(id, &issuer.name, &issuer.jwks);
+    document.map_err(|faults| TokenIssuerError::Invalid(FieldErrors(faults)))
 }
 
 /// Returns the Secrets with smart host credentials for the accepted domains and the pools.
-fn credential_secrets(
+fn smart_host_secret_names(
     domains: &AcceptedDomains<'_>,
     pools: &[&DeliveryPool],
-) -> BTreeSet<SecretName> {
+) -> BTreeSet<NamespacedSecretName> {
     let of_domains = domains.values();
-    let of_domains = of_domains.flat_map(|domain| logins::domain_logins(domain));
-    let of_pools = pools.iter().flat_map(|pool| logins::pool_logins(pool));
+    let of_domains = of_domains.flat_map(|domain| logins::domain_smart_host_logins(domain));
+    let of_pools = pools
+        .iter()
+        .flat_map(|pool| logins::pool_smart_host_logins(pool));
     let all = of_domains.chain(of_pools);
-    all.map(|(namespace, auth)| (namespace.to_owned(), auth.secret().to_owned()))
-        .collect()
+    all.map(|(namespace, auth)| {
+        (
+            namespace.to_owned(),
+            auth.credential_secret_name().to_owned(),
+        )
+    })
+    .collect()
 }
 
 /// Adds the config document for a smart host's credential Secret. If the Secret cannot be read,
 /// adds its key to `kept`, so nodes keep their current copy.
-fn add_credential(
-    (namespace, secret): &SecretName,
-    found: Option<&SecretValue<Sealed>>,
+fn add_credential_document(
+    (namespace, secret): &NamespacedSecretName,
+    found: Option<&SecretValue<SealedSecret>>,
     documents: &mut Vec<Document>,
     kept: &mut BTreeSet<String>,
 ) {
@@ -305,7 +314,7 @@ fn add_credential(
         Some(SecretValue::Missing(_)) => {}
         Some(SecretValue::Valid(sealed) | SecretValue::Unreadable(_, Some(sealed))) => {
             let id = resource_id(Some(namespace), Some(secret), None);
-            documents.push(encode::credential(id, sealed.clone()));
+            documents.push(encode::encode_credential_document(id, sealed.clone()));
         }
         Some(SecretValue::Unreadable(_, None)) | None => {
             let key = DocumentKey::new(DocumentKind::Credential, namespace, secret);
@@ -315,19 +324,19 @@ fn add_credential(
 }
 
 /// Name suffix of a document that only reserves a domain name. No resource name can contain `~`.
-const RESERVATION_SUFFIX: &str = "~held";
+const DOMAIN_RESERVATION_SUFFIX: &str = "~held";
 
 /// Appends the reservation suffix to the key of a document that only reserves a rejected domain's
 /// name. This keeps it from replacing the domain's previous document, which nodes retain while
 /// queued mail needs it.
-fn into_reservation(mut held: Document) -> Document {
-    held.key.name += RESERVATION_SUFFIX;
+fn into_domain_reservation(mut held: Document) -> Document {
+    held.key.name += DOMAIN_RESERVATION_SUFFIX;
     held
 }
 
 /// Returns whether the document only reserves a domain name, so that no mail needs it.
-pub fn is_reservation(key: &DocumentKey) -> bool {
-    key.name.ends_with(RESERVATION_SUFFIX)
+pub fn is_domain_reservation(key: &DocumentKey) -> bool {
+    key.name.ends_with(DOMAIN_RESERVATION_SUFFIX)
 }
 
 /// Builds a `ResourceId` from an object's metadata.
@@ -360,7 +369,7 @@ fn resource_id_of(domain: &RelayDomain) -> ResourceId<'_> {
     )
 }
 
-fn claim<'a>(
+fn build_domain_claim<'a>(
     domain: &'a RelayDomain,
     labels: &'a NamespaceLabels,
     none: &'a BTreeMap<String, String>,
@@ -382,11 +391,11 @@ fn claim<'a>(
 
 /// Returns the domain's outbound spec if nodes should have this key: the domain is accepted and
 /// signs, and the key is in a suitable phase.
-pub fn signing_outbound<'a>(
+pub fn outbound_spec_for_signing_key<'a>(
     object: &DkimKey,
     accepted: &AcceptedDomains<'a>,
 ) -> Option<&'a OutboundSpec> {
-    if !is_distributed(object) {
+    if !should_distribute_key(object) {
         return None;
     }
     let namespace = object.metadata.namespace.as_deref().unwrap_or_default();
@@ -403,7 +412,7 @@ fn dkim_key_document(
     id: ResourceId<'_>,
     object: &DkimKey,
     outbound: &OutboundSpec,
-    sealed: Sealed,
+    sealed: SealedSecret,
 ) -> Document {
     let phase = object.status.as_ref().and_then(|status| status.phase);
     let used = DkimKeyInfo {
@@ -413,7 +422,7 @@ fn dkim_key_document(
         active: phase == Some(KeyPhase::Active),
         has_smart_hosts: !outbound.smart_hosts.is_empty(),
     };
-    encode::dkim_key(id, &used, sealed)
+    encode::encode_dkim_key_document(id, &used, sealed)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::*;
 
-fn cluster() -> RelayCluster {
+fn sample_cluster() -> RelayCluster {
     let spec = json!({"access": {"networks": ["10.0.0.0/8"], "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"}});
     let spec: RelayClusterSpec = serde_json::from_value(spec).expect("good");
     let mut cluster = RelayCluster::new("postroad", spec);
@@ -14,7 +14,12 @@ fn cluster() -> RelayCluster {
     cluster
 }
 
-fn domain(namespace: &str, name: &str, created: i64, spec: serde_json::Value) -> RelayDomain {
+fn sample_domain(
+    namespace: &str,
+    name: &str,
+    created: i64,
+    spec: serde_json::Value,
+) -> RelayDomain {
     let mut domain = RelayDomain::new(name, serde_json::from_value(spec).expect("good"));
     domain.metadata.namespace = Some(namespace.into());
     domain.metadata.generation = Some(1);
@@ -24,7 +29,7 @@ fn domain(namespace: &str, name: &str, created: i64, spec: serde_json::Value) ->
     domain
 }
 
-fn key(domain: &RelayDomain, selector: &str, phase: KeyPhase) -> DkimKey {
+fn sample_dkim_key(domain: &RelayDomain, selector: &str, phase: KeyPhase) -> DkimKey {
     let spec = json!({
         "domainRef": {"name": domain.metadata.name}, "domain": domain.spec.domain, "selector": selector,
         "algorithm": "Ed25519", "secretName": selector, "source": "Generated",
@@ -38,8 +43,8 @@ fn key(domain: &RelayDomain, selector: &str, phase: KeyPhase) -> DkimKey {
     key
 }
 
-fn sealed() -> SealOutcome {
-    SealOutcome::Sealed(Sealed {
+fn sample_encrypted_key() -> KeyEncryptionOutcome {
+    KeyEncryptionOutcome::Sealed(SealedSecret {
         key_id: "1".into(),
         nonce: vec![0; 12].into(),
         sealed: vec![1; 48].into(),
@@ -47,22 +52,22 @@ fn sealed() -> SealOutcome {
 }
 
 fn compile_domains(domains: &[&RelayDomain], keys: &[DkimKey]) -> CompiledConfig {
-    compile_with_seal_outcome(domains, keys, sealed)
+    compile_with_seal_outcome(domains, keys, sample_encrypted_key)
 }
 
 fn compile_with_seal_outcome(
     domains: &[&RelayDomain],
     keys: &[DkimKey],
-    sealed: fn() -> SealOutcome,
+    sealed: fn() -> KeyEncryptionOutcome,
 ) -> CompiledConfig {
-    let keys: Vec<SealedKey<'_>> = keys
+    let keys: Vec<EncryptedDkimKey<'_>> = keys
         .iter()
-        .map(|object| SealedKey {
+        .map(|object| EncryptedDkimKey {
             object,
             sealed: sealed(),
         })
         .collect();
-    let cluster = cluster();
+    let cluster = sample_cluster();
     let declared = CompileInput {
         cluster: &cluster,
         domains,
@@ -75,7 +80,7 @@ fn compile_with_seal_outcome(
         keys: &keys,
         accounts: &[],
         pools: &[],
-        credentials: &Credentials::new(),
+        credentials: &SmartHostCredentialsBySecret::new(),
         issuer: None,
         has_sealing_key: true,
     };
@@ -92,28 +97,28 @@ fn document_keys(compiled: &CompiledConfig) -> Vec<String> {
 
 #[test]
 fn rejected_domain_and_its_keys_are_not_sent() {
-    let first = domain(
+    let first = sample_domain(
         "a",
         "first",
         10,
         json!({"domain": "gmail.test", "outbound": {}}),
     );
-    let second = domain(
+    let second = sample_domain(
         "b",
         "second",
         20,
         json!({"domain": "gmail.test", "inbound": {}, "outbound": {}}),
     );
-    let wide = domain(
+    let wide = sample_domain(
         "b",
         "wide",
         5,
         json!({"domain": "wide.test", "outbound": {"networks": ["192.0.2.0/24"]}}),
     );
     let keys = [
-        key(&first, "one", KeyPhase::Active),
-        key(&second, "two", KeyPhase::Active),
-        key(&wide, "three", KeyPhase::Active),
+        sample_dkim_key(&first, "one", KeyPhase::Active),
+        sample_dkim_key(&second, "two", KeyPhase::Active),
+        sample_dkim_key(&wide, "three", KeyPhase::Active),
     ];
     let compiled = compile_domains(&[&first, &second, &wide], &keys);
     assert_eq!(
@@ -126,19 +131,19 @@ fn rejected_domain_and_its_keys_are_not_sent() {
     );
     assert!(matches!(
         compiled.domain_outcomes[1],
-        Err(ClaimRejection::DomainConflict { .. })
+        Err(DomainClaimRejection::DomainConflict { .. })
     ));
     assert!(matches!(
         compiled.domain_outcomes[2],
-        Err(ClaimRejection::NetworkNotAllowed { .. })
+        Err(DomainClaimRejection::NetworkNotAllowed { .. })
     ));
     assert_eq!(compiled.keys, [Some("DkimKey/a/one".into()), None, None]);
 }
 
 #[test]
 fn key_distribution_follows_its_phase() {
-    use resource::document::KeyBody;
-    let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
+    use resource::document::DkimKeyBody;
+    let owner = sample_domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
     for (phase, expected) in [
         (KeyPhase::Pending, None),
         (KeyPhase::Published, Some(false)),
@@ -148,49 +153,50 @@ fn key_distribution_follows_its_phase() {
         (KeyPhase::Revoked, None),
         (KeyPhase::Failed, None),
     ] {
-        let made = compile_domains(&[&owner], &[key(&owner, "s", phase)]);
+        let made = compile_domains(&[&owner], &[sample_dkim_key(&owner, "s", phase)]);
         let document = made
             .documents
             .iter()
             .find(|one| one.key.to_string() == "DkimKey/a/s");
         let active = document.map(|one| {
-            let body: KeyBody = prost::Message::decode(one.body.clone()).expect("its own");
-            assert_eq!(one.audience, resource::Audience::Delivery);
+            let body: DkimKeyBody = prost::Message::decode(one.body.clone()).expect("its own");
+            assert_eq!(one.audience, resource::DocumentAudience::Delivery);
             body.active
         });
         assert_eq!(active, expected, "{phase:?}");
     }
-    let mut revoked = key(&owner, "s", KeyPhase::Active);
+    let mut revoked = sample_dkim_key(&owner, "s", KeyPhase::Active);
     revoked.spec.revoked = Some(true);
     assert_eq!(
         compile_domains(&[&owner], &[revoked]).keys,
         [None],
         "before its phase says so"
     );
-    let off = domain(
+    let off = sample_domain(
         "a",
         "own",
         1,
         json!({"domain": "own.test", "outbound": {"dkim": {"mode": "Off"}}}),
     );
     assert_eq!(
-        compile_domains(&[&off], &[key(&off, "s", KeyPhase::Active)]).keys,
+        compile_domains(&[&off], &[sample_dkim_key(&off, "s", KeyPhase::Active)]).keys,
         [None]
     );
 }
 
-/// Deleting the sealing key's Secret must not remove every domain's DKIM keys from the nodes.
+/// If the Secret with the cluster's sealing key (which encrypts DKIM keys for the nodes) is
+/// deleted, nodes must keep their active DKIM keys.
 #[test]
 fn without_sealing_key_nodes_keep_only_live_keys() {
-    let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
-    let mut revoked = key(&owner, "r", KeyPhase::Active);
+    let owner = sample_domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
+    let mut revoked = sample_dkim_key(&owner, "r", KeyPhase::Active);
     revoked.spec.revoked = Some(true);
     let keys = [
-        key(&owner, "s", KeyPhase::Active),
-        key(&owner, "t", KeyPhase::Retiring),
+        sample_dkim_key(&owner, "s", KeyPhase::Active),
+        sample_dkim_key(&owner, "t", KeyPhase::Retiring),
         revoked,
     ];
-    let made = compile_with_seal_outcome(&[&owner], &keys, || SealOutcome::KeepExisting);
+    let made = compile_with_seal_outcome(&[&owner], &keys, || KeyEncryptionOutcome::KeepExisting);
     assert_eq!(
         document_keys(&made),
         ["RelayCluster/mail/postroad", "RelayDomain/a/own"]
@@ -198,7 +204,7 @@ fn without_sealing_key_nodes_keep_only_live_keys() {
     let kept: Vec<&str> = made.kept_keys.iter().map(String::as_str).collect();
     assert_eq!(kept, ["DkimKey/a/s"]);
     assert_eq!(made.keys, [Some("DkimKey/a/s".into()), None, None]);
-    let unreadable = compile_with_seal_outcome(&[&owner], &keys, || SealOutcome::Nothing);
+    let unreadable = compile_with_seal_outcome(&[&owner], &keys, || KeyEncryptionOutcome::Nothing);
     assert!(
         unreadable.kept_keys.is_empty(),
         "no other key signs in its place"
@@ -209,10 +215,10 @@ fn without_sealing_key_nodes_keep_only_live_keys() {
 
 #[test]
 fn a_key_of_another_tenant_that_names_the_domain_is_not_sent() {
-    let owner = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
-    let mut stranger = key(&owner, "s", KeyPhase::Active);
+    let owner = sample_domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
+    let mut stranger = sample_dkim_key(&owner, "s", KeyPhase::Active);
     stranger.metadata.namespace = Some("b".into());
-    let mut liar = key(&owner, "t", KeyPhase::Active);
+    let mut liar = sample_dkim_key(&owner, "t", KeyPhase::Active);
     liar.spec.domain = "other.test".into();
     assert_eq!(
         compile_domains(&[&owner], &[stranger, liar]).keys,
@@ -225,20 +231,23 @@ fn a_key_of_another_tenant_that_names_the_domain_is_not_sent() {
 #[test]
 fn rejected_domain_is_reserved_against_wildcards() {
     use resource::document::DomainBody;
-    let all = domain(
+    let all = sample_domain(
         "mail",
         "all",
         9,
         json!({"domain": "*", "outbound": {"networks": ["10.0.0.0/8"]}}),
     );
-    let wide = domain(
+    let wide = sample_domain(
         "b",
         "wide",
         5,
         json!({"domain": "wide.test", "outbound": {"networks": ["192.0.2.0/24"]}}),
     );
     let made = compile_domains(&[&all, &wide], &[]);
-    let held = made.documents.iter().find(|one| is_reservation(&one.key));
+    let held = made
+        .documents
+        .iter()
+        .find(|one| is_domain_reservation(&one.key));
     let body: DomainBody =
         prost::Message::decode(held.expect("it is sent").body.clone()).expect("its own");
     assert_eq!(
@@ -249,11 +258,12 @@ fn rejected_domain_is_reserved_against_wildcards() {
     assert!(made.domain_outcomes[0].is_ok() && made.domain_outcomes[1].is_err());
 }
 
-/// The name reservation must not replace the document that routes the domain's mail.
+/// The placeholder document that reserves a rejected domain's name must not replace the document
+/// that still routes and signs its queued mail.
 #[test]
 fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
-    use resource::{Catalog, Documents, Route, retire};
-    let all = domain(
+    use resource::{Catalog, ConfigDocumentStore, Route, retire_domain_document};
+    let all = sample_domain(
         "mail",
         "all",
         9,
@@ -263,7 +273,7 @@ fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
         let inbound = json!({"targets": [{"host": "192.0.2.7"}]});
         let outbound = json!({"networks": networks});
         let spec = json!({"domain": "shop.test", "inbound": inbound, "outbound": outbound});
-        domain("b", "shop", 5, spec)
+        sample_domain("b", "shop", 5, spec)
     };
     let good = compile_domains(&[&all, &of_networks(json!(["10.1.0.0/16"]))], &[]);
     let live = good.documents.iter();
@@ -274,18 +284,23 @@ fn queued_mail_of_rejected_domain_keeps_route_and_signature() {
     // Simulate the config sync, which keeps a document that is no longer declared as "retired" for
     // queued mail.
     assert!(bad.documents.iter().all(|one| one.key != live.key));
-    let retired = retire(live.key.clone(), 2, &live.body, 7).expect("it is read");
-    let mut documents = Documents::default();
+    let retired = retire_domain_document(live.key.clone(), 2, &live.body, 7).expect("it is read");
+    let mut documents = ConfigDocumentStore::default();
     let sent = bad.documents.iter().chain([&retired.document]);
     let rejected = documents.apply_changes(sent.map(|one| (one.key.clone(), one.body.clone())), []);
     assert!(rejected.is_empty(), "{rejected:?}");
-    let catalog = documents.catalog(&Catalog::default());
+    let catalog = documents.build_catalog(&Catalog::default());
     assert!(matches!(
-        catalog.route_at("shop.test", 1),
+        catalog.route_for_arrival_time("shop.test", 1),
         Route::Targets(_)
     ));
-    assert!(catalog.dkim().iter().any(|one| &*one.domain == "shop.test"));
-    assert!(catalog.inbound("shop.test").is_none());
+    assert!(
+        catalog
+            .dkim_settings()
+            .iter()
+            .any(|one| &*one.domain == "shop.test")
+    );
+    assert!(catalog.inbound_settings_for("shop.test").is_none());
 }
 
 #[test]
@@ -294,24 +309,24 @@ fn accepted_credentials_are_sent_and_unreadable_ones_kept() {
     let of = |namespace: &str, name: &str, networks: serde_json::Value| {
         let outbound = json!({"smartHosts": host(name), "networks": networks});
         let spec = json!({"domain": format!("{name}.test"), "outbound": outbound});
-        domain(namespace, name, 1, spec)
+        sample_domain(namespace, name, 1, spec)
     };
     let good = of("a", "good", json!([]));
     let refused = of("a", "refused", json!(["192.0.2.0/24"]));
     let spec = json!({"egress": {"smartHosts": host("pool")}});
     let mut pool = DeliveryPool::new("out", serde_json::from_value(spec).expect("good"));
     pool.metadata.namespace = Some("mail".into());
-    let SealOutcome::Sealed(sealed) = sealed() else {
+    let KeyEncryptionOutcome::Sealed(sealed) = sample_encrypted_key() else {
         unreachable!("it is sealed");
     };
-    let found = |found: SecretValue<Sealed>, has_seal: bool| {
+    let found = |found: SecretValue<SealedSecret>, has_seal: bool| {
         let name = |namespace: &str, secret: &str| (namespace.to_owned(), secret.to_owned());
-        let credentials = Credentials::from([
+        let credentials = SmartHostCredentialsBySecret::from([
             (name("a", "good"), SecretValue::Valid(sealed.clone())),
             (name("a", "refused"), SecretValue::Valid(sealed.clone())),
             (name("mail", "pool"), found),
         ]);
-        let cluster = cluster();
+        let cluster = sample_cluster();
         let declared = CompileInput {
             cluster: &cluster,
             domains: &[&good, &refused],
@@ -363,9 +378,9 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
     let spec = json!({"serviceAccountName": "web", "senders": ["own.test"]});
     let mut account = SubmissionAccount::new("web", serde_json::from_value(spec).expect("good"));
     account.metadata.namespace = Some("a".into());
-    let own = domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
-    let made = |issuer: Option<&SecretValue<Issuer>>| {
-        let cluster = cluster();
+    let own = sample_domain("a", "own", 1, json!({"domain": "own.test", "outbound": {}}));
+    let made = |issuer: Option<&SecretValue<ServiceAccountTokenIssuer>>| {
+        let cluster = sample_cluster();
         let declared = CompileInput {
             cluster: &cluster,
             domains: &[&own],
@@ -378,7 +393,7 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
             keys: &[],
             accounts: &[(&account, None)],
             pools: &[],
-            credentials: &Credentials::new(),
+            credentials: &SmartHostCredentialsBySecret::new(),
             issuer,
             has_sealing_key: true,
         };
@@ -386,7 +401,7 @@ fn token_issuer_is_sent_and_kept_while_unreadable() {
     };
     let key = "TokenIssuer/mail/postroad".to_owned();
     let jwks = json!({"keys": [{"kty": "RSA", "kid": "1", "n": "AQAB", "e": "AQAB"}]});
-    let issuer = Issuer {
+    let issuer = ServiceAccountTokenIssuer {
         name: "https://kubernetes.default.svc".into(),
         jwks: jwks.to_string(),
     };

@@ -10,18 +10,19 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use super::secrets::SecretValue;
-use crate::context::Context;
+use crate::context::ControllerContext;
 
 /// The API server's OpenID discovery path. Every ServiceAccount may read this and the keys, unless
 /// the ClusterRole `system:service-account-issuer-discovery` was removed.
-const DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
+const OIDC_DISCOVERY_PATH: &str = "/.well-known/openid-configuration";
 const JWKS_PATH: &str = "/openid/v1/jwks";
-/// How long the issuer is cached. New keys are published before anything is signed with them.
-const CACHE_TTL: Duration = Duration::from_secs(60);
+/// How long the issuer of ServiceAccount tokens and its public keys are cached. The API server
+/// publishes new keys before it signs with them.
+const ISSUER_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// The token issuer, as published by the API server.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Issuer {
+pub struct ServiceAccountTokenIssuer {
     /// The issuer name that appears in tokens.
     pub name: String,
     /// The issuer's public keys, as a JWK set.
@@ -29,15 +30,15 @@ pub struct Issuer {
 }
 
 /// Backoff after a failed discovery request.
-const RETRY_BACKOFF: Duration = Duration::from_secs(10);
+const DISCOVERY_RETRY_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Cache of the most recently read issuer.
+/// Cache of the ServiceAccount token issuer most recently read from the API server.
 #[derive(Debug, Default)]
 pub struct IssuerCache(Mutex<CachedIssuer>);
 
 #[derive(Clone, Debug, Default)]
 struct CachedIssuer {
-    issuer: Option<(Instant, Issuer)>,
+    issuer: Option<(Instant, ServiceAccountTokenIssuer)>,
     /// The time and error of the last failed read, if none has succeeded since.
     last_failure: Option<(Instant, String)>,
 }
@@ -48,22 +49,22 @@ struct Discovery {
 }
 
 /// Returns the token issuer of this Kubernetes cluster.
-pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
+pub async fn issuer(context: &ControllerContext) -> SecretValue<ServiceAccountTokenIssuer> {
     let cache = context.cache::<IssuerCache>();
     let last = &cache.0;
     let former = last.lock().clone();
     let fresh = former.issuer.as_ref();
-    if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < CACHE_TTL) {
+    if let Some((_, issuer)) = fresh.filter(|(read, _)| read.elapsed() < ISSUER_CACHE_TTL) {
         return SecretValue::Valid(issuer.clone());
     }
     let known = former.issuer.map(|(_, issuer)| issuer);
     if let Some((_, text)) = former
         .last_failure
-        .filter(|(failed_at, _)| failed_at.elapsed() < RETRY_BACKOFF)
+        .filter(|(failed_at, _)| failed_at.elapsed() < DISCOVERY_RETRY_BACKOFF)
     {
         return SecretValue::Unreadable(text, known);
     }
-    let read = read(&context.client).await;
+    let read = fetch_token_issuer(&context.client).await;
     let mut last = last.lock();
     match read {
         Ok(issuer) => {
@@ -79,15 +80,15 @@ pub async fn issuer(context: &Context) -> SecretValue<Issuer> {
     }
 }
 
-async fn read(client: &Client) -> Result<Issuer, kube::Error> {
+async fn fetch_token_issuer(client: &Client) -> Result<ServiceAccountTokenIssuer, kube::Error> {
     let get = async |path: &str| {
         let request = Request::get(path).body(Vec::new());
         let request = request.map_err(kube::Error::HttpError)?;
         client.request_text(request).await
     };
     let discovery: Discovery =
-        serde_json::from_str(&get(DISCOVERY_PATH).await?).map_err(kube::Error::SerdeError)?;
-    Ok(Issuer {
+        serde_json::from_str(&get(OIDC_DISCOVERY_PATH).await?).map_err(kube::Error::SerdeError)?;
+    Ok(ServiceAccountTokenIssuer {
         name: discovery.issuer,
         jwks: get(JWKS_PATH).await?,
     })

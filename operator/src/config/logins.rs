@@ -10,16 +10,18 @@ use k8s_openapi::api::core::v1::Secret;
 use prost::Message;
 use resource::encode::AccountSecret;
 use resource::seal::{
-    CertificateBody, ClientCertificateError, SealContext, Sealed, SealingKey, SecretBody,
+    CertificateBody, ClientCertificateError, SealContext, SealedSecret, SealingKey,
+    SmartHostSecretBody,
 };
 use resource::{Cluster, DeliveryPool, RelayDomain, SmartHostAuth, SubmissionAccount};
-use sasl::{SALT_BYTES, Verifier};
+use sasl::{SALT_BYTES, ScramVerifier};
 
 use super::compile::{self, AcceptedDomains, NamespaceLabels};
 use super::secrets::{
-    CachedSecret, SecretCache, SecretRequest, SecretValue, TextError, read_cached, secret_text,
+    CachedSecret, SecretCache, SecretReadRequest, SecretTextError, SecretValue, read_cached,
+    secret_text,
 };
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::index::smart_host_logins;
 
 /// Maximum concurrent Secret reads. The API server gives each client a fair share and queues the
@@ -30,30 +32,30 @@ const USERNAME_CHARACTERS_MAX: usize = 254;
 /// Maximum size of a smart host's credentials in bytes, leaving room for encryption. The queue
 /// would reject a larger config document, along with all other tenants' changes.
 const CREDENTIAL_BYTES_MAX: usize = resource::document::BODY_BYTES_MAX - 1024;
-/// The data keys in the Secrets of accounts and smart hosts.
-const PASSWORD: &str = "password";
-const PREVIOUS_PASSWORD: &str = "previousPassword";
-const USERNAME: &str = "username";
+/// The data key of the password in the Kubernetes Secret of an account or smart host.
+const PASSWORD_DATA_KEY: &str = "password";
+const PREVIOUS_PASSWORD_DATA_KEY: &str = "previousPassword";
+const USERNAME_DATA_KEY: &str = "username";
 /// Key of a smart host's OAuth 2.0 client secret, used instead of or alongside a password.
-const CLIENT_SECRET: &str = "client-secret";
+const CLIENT_SECRET_DATA_KEY: &str = "client-secret";
 /// Key of an OAuth 2.0 refresh token, used with or without a client secret.
-const REFRESH_TOKEN: &str = "refresh-token";
+const REFRESH_TOKEN_DATA_KEY: &str = "refresh-token";
 
 /// Cached results of reading login Secrets, by cluster.
 #[derive(Default)]
 pub struct LoginSecretCaches {
     accounts: SecretCache<AccountSecret>,
-    read_smart_host_credentials: SecretCache<Sealed>,
+    smart_host_credentials: SecretCache<SealedSecret>,
 }
 
 /// Namespace and name of a Secret.
-pub type SecretName = (String, String);
+pub type NamespacedSecretName = (String, String);
 
 /// Encrypted smart host credentials, by Secret.
-pub type Credentials = BTreeMap<SecretName, SecretValue<Sealed>>;
+pub type SmartHostCredentialsBySecret = BTreeMap<NamespacedSecretName, SecretValue<SealedSecret>>;
 
-/// The cluster for which Secrets are read.
-pub struct SecretReader<'a> {
+/// The identity and encryption key of the RelayCluster for which Secrets are read and encrypted.
+pub struct SecretReadContext<'a> {
     /// The string that identifies the cluster in the Secret caches.
     pub cluster: &'a str,
     /// The cluster's key for encrypting secrets sent to nodes. Account password salts are also
@@ -80,52 +82,52 @@ pub struct SecretReferences<'a> {
 impl SecretReferences<'_> {
     /// Returns whether the cluster admits the account's namespace. The operator reads no Secret for
     /// an account that is not admitted.
-    pub fn admits(&self, account: &SubmissionAccount) -> bool {
+    pub fn admits_account(&self, account: &SubmissionAccount) -> bool {
         let namespace = account.metadata.namespace.as_deref();
-        compile::admits(self.cluster, self.labels, namespace.unwrap_or_default())
+        compile::admits_namespace(self.cluster, self.labels, namespace.unwrap_or_default())
     }
 }
 
 /// Reads each account's Secret, in input order. An entry is `None` if the account names no Secret
 /// or is not admitted.
 pub async fn read_account_secrets(
-    context: &Context,
-    reader: &SecretReader<'_>,
+    context: &ControllerContext,
+    reader: &SecretReadContext<'_>,
     references: &SecretReferences<'_>,
 ) -> Vec<Option<SecretValue<AccountSecret>>> {
-    let &SecretReader {
+    let &SecretReadContext {
         cluster,
         sealing_key,
         ..
     } = reader;
     let cache = context.cache::<LoginSecretCaches>();
     let results = &cache.accounts;
-    let mut before = results.take(cluster);
+    let mut before = results.take_cluster_entries(cluster);
     let reads = references.accounts.iter().map(|account| {
         let (namespace, name) = crate::namespace_and_name(*account).unwrap_or_default();
         let cache_key = format!("{namespace}/{name}");
         let previous = before.remove(&cache_key);
         async move {
             let secret = account.spec.secret_name.as_deref();
-            let secret = secret.filter(|_| references.admits(account))?;
+            let secret = secret.filter(|_| references.admits_account(account))?;
             let Some(sealing_key) = sealing_key else {
-                return Some(SecretRead::skipped(
+                return Some(SecretReadResult::skipped_keeping_previous(
                     cache_key,
                     previous,
                     NO_SEALING_KEY_MESSAGE,
                 ));
             };
-            let request = SecretRequest {
+            let request = SecretReadRequest {
                 namespace,
                 secret,
                 inputs: format!("{secret} {}", sealing_key.id()),
             };
-            let salt = sealing_key.salt(namespace, name);
+            let salt = sealing_key.password_salt(namespace, name);
             let made = read_cached(context, previous, request, move |secret| {
                 parse_account_secret(secret, salt)
             })
             .await;
-            Some(SecretRead::new(cache_key, made))
+            Some(SecretReadResult::new(cache_key, made))
         }
     });
     let reads: Vec<_> = reads.collect();
@@ -138,17 +140,18 @@ pub async fn read_account_secrets(
     let found = read
         .map(|read| Some(read?.store_in_cache(&mut known)))
         .collect();
-    results.store(cluster, known);
+    results.store_cluster_entries(cluster, known);
     found
 }
 
-/// Status message when there is no sealing key to derive salts from.
+/// Status message for an account when the cluster has no sealing key, the encryption key from which
+/// password salts are derived.
 const NO_SEALING_KEY_MESSAGE: &str = "the RelayCluster has no sealing key, and without it no password is taken over; see its condition ConfigSynced";
 /// Status message when credentials cannot be encrypted.
 const CANNOT_ENCRYPT_MESSAGE: &str = "the RelayCluster has no sealing key or no queue, and without them no password reaches a node; see its condition ConfigSynced";
 
 /// The result of reading one Secret.
-struct SecretRead<T> {
+struct SecretReadResult<T> {
     /// The cache key, as `namespace/name`.
     cache_key: String,
     /// The cache entry for the next reconcile.
@@ -156,11 +159,11 @@ struct SecretRead<T> {
     value: SecretValue<T>,
 }
 
-impl<T: Clone> SecretRead<T> {
-    fn new(cache_key: String, made: CachedSecret<T>) -> SecretRead<T> {
+impl<T: Clone> SecretReadResult<T> {
+    fn new(cache_key: String, made: CachedSecret<T>) -> SecretReadResult<T> {
         let found = made.value.clone();
         let made = Some(made);
-        SecretRead {
+        SecretReadResult {
             cache_key,
             cache_entry: made,
             value: found,
@@ -168,10 +171,16 @@ impl<T: Clone> SecretRead<T> {
     }
 
     /// Returns the result for a Secret that was not read, keeping the previous value.
-    fn skipped(cache_key: String, made: Option<CachedSecret<T>>, reason: &str) -> SecretRead<T> {
-        let previous = made.as_ref().and_then(|made| made.value.value());
+    fn skipped_keeping_previous(
+        cache_key: String,
+        made: Option<CachedSecret<T>>,
+        reason: &str,
+    ) -> SecretReadResult<T> {
+        let previous = made
+            .as_ref()
+            .and_then(|made| made.value.current_or_previous());
         let found = SecretValue::Unreadable(reason.into(), previous.cloned());
-        SecretRead {
+        SecretReadResult {
             cache_key,
             cache_entry: made,
             value: found,
@@ -190,19 +199,19 @@ impl<T: Clone> SecretRead<T> {
 enum LoginSecretError {
     /// A value is not one line of text.
     #[error(transparent)]
-    Text(#[from] TextError),
+    Text(#[from] SecretTextError),
     /// The client certificate is unusable.
     #[error(transparent)]
     Certificate(#[from] ClientCertificateError),
     /// An account's Secret has no password.
-    #[error("has no `{PASSWORD}`")]
+    #[error("has no `{PASSWORD_DATA_KEY}`")]
     MissingPassword,
     /// The username would not fit in the account's status.
-    #[error("has a `{USERNAME}` of more than {USERNAME_CHARACTERS_MAX} characters")]
+    #[error("has a `{USERNAME_DATA_KEY}` of more than {USERNAME_CHARACTERS_MAX} characters")]
     UsernameTooLong,
     /// A smart host's Secret has nothing to log in with.
     #[error(
-        "has no `{PASSWORD}`, nor a `{CLIENT_SECRET}` or `{REFRESH_TOKEN}` for OAuth, nor a \
+        "has no `{PASSWORD_DATA_KEY}`, nor a `{CLIENT_SECRET_DATA_KEY}` or `{REFRESH_TOKEN_DATA_KEY}` for OAuth, nor a \
          certificate"
     )]
     MissingCredentials,
@@ -219,38 +228,44 @@ fn parse_account_secret(
     secret: &Secret,
     salt: [u8; SALT_BYTES],
 ) -> Result<AccountSecret, LoginSecretError> {
-    let password = secret_text(secret, PASSWORD)?.ok_or(LoginSecretError::MissingPassword)?;
-    let username = secret_text(secret, USERNAME)?;
+    let password =
+        secret_text(secret, PASSWORD_DATA_KEY)?.ok_or(LoginSecretError::MissingPassword)?;
+    let username = secret_text(secret, USERNAME_DATA_KEY)?;
     if username
         .as_ref()
         .is_some_and(|name| name.chars().count() > USERNAME_CHARACTERS_MAX)
     {
         return Err(LoginSecretError::UsernameTooLong);
     }
-    let previous = secret_text(secret, PREVIOUS_PASSWORD)?;
+    let previous = secret_text(secret, PREVIOUS_PASSWORD_DATA_KEY)?;
     let previous = previous.filter(|previous| *previous != password);
     let passwords = [Some(password), previous];
     let verifiers = passwords.iter().flatten();
     Ok(AccountSecret {
         username,
         verifiers: verifiers
-            .map(|password| Verifier::from_password(password, salt))
+            .map(|password| ScramVerifier::from_password(password, salt))
             .collect(),
     })
 }
 
-/// The namespace of the referencing resource, and a smart host's login.
-pub type NamedLogin<'a> = (&'a str, &'a SmartHostAuth);
+/// A smart host's login settings, paired with the namespace of the RelayDomain or DeliveryPool that
+/// declares them.
+pub type NamespacedSmartHostAuth<'a> = (&'a str, &'a SmartHostAuth);
 
 /// Returns the logins of a pool's smart hosts that need a Secret.
-pub fn pool_logins(pool: &DeliveryPool) -> impl Iterator<Item = NamedLogin<'_>> {
+pub fn pool_smart_host_logins(
+    pool: &DeliveryPool,
+) -> impl Iterator<Item = NamespacedSmartHostAuth<'_>> {
     let namespace = pool.metadata.namespace.as_deref().unwrap_or_default();
     let logins = smart_host_logins(pool).filter(|auth| !auth.uses_workload_identity());
     logins.map(move |auth| (namespace, auth))
 }
 
 /// Returns the logins of a domain's smart hosts.
-pub fn domain_logins(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_>> {
+pub fn domain_smart_host_logins(
+    domain: &RelayDomain,
+) -> impl Iterator<Item = NamespacedSmartHostAuth<'_>> {
     let namespace = domain.metadata.namespace.as_deref().unwrap_or_default();
     let outbound = domain.spec.outbound.iter();
     let hosts = outbound.flat_map(|outbound| &outbound.smart_hosts);
@@ -260,26 +275,29 @@ pub fn domain_logins(domain: &RelayDomain) -> impl Iterator<Item = NamedLogin<'_
 /// Reads the smart host credentials and encrypts them for delivery nodes. Each Secret is read once
 /// and all its credentials are sent, because one smart host may need its password and another its
 /// client secret.
-pub async fn credentials(
-    context: &Context,
-    reader: &SecretReader<'_>,
+pub async fn read_encrypted_credentials(
+    context: &ControllerContext,
+    reader: &SecretReadContext<'_>,
     references: &SecretReferences<'_>,
-) -> Credentials {
-    let &SecretReader {
+) -> SmartHostCredentialsBySecret {
+    let &SecretReadContext {
         cluster,
         sealing_key,
         cluster_id,
     } = reader;
     let of_domains = references.accepted_domains.values();
-    let of_domains = of_domains.flat_map(|domain| domain_logins(domain));
-    let of_pools = references.pools.iter().flat_map(|pool| pool_logins(pool));
+    let of_domains = of_domains.flat_map(|domain| domain_smart_host_logins(domain));
+    let of_pools = references
+        .pools
+        .iter()
+        .flat_map(|pool| pool_smart_host_logins(pool));
     let named: BTreeSet<(&str, &str)> = of_domains
         .chain(of_pools)
-        .map(|(namespace, auth)| (namespace, auth.secret()))
+        .map(|(namespace, auth)| (namespace, auth.credential_secret_name()))
         .collect();
     let cache = context.cache::<LoginSecretCaches>();
-    let results = &cache.read_smart_host_credentials;
-    let mut before = results.take(cluster);
+    let results = &cache.smart_host_credentials;
+    let mut before = results.take_cluster_entries(cluster);
     let reads = named.into_iter().map(|(namespace, secret)| {
         let cache_key = format!("{namespace}/{secret}");
         let previous = before.remove(&cache_key);
@@ -288,22 +306,26 @@ pub async fn credentials(
             let (Some(sealing_key), Some(cluster_id)) = (sealing_key, cluster_id) else {
                 return (
                     name,
-                    SecretRead::skipped(cache_key, previous, CANNOT_ENCRYPT_MESSAGE),
+                    SecretReadResult::skipped_keeping_previous(
+                        cache_key,
+                        previous,
+                        CANNOT_ENCRYPT_MESSAGE,
+                    ),
                 );
             };
-            let request = SecretRequest {
+            let request = SecretReadRequest {
                 namespace,
                 secret,
                 inputs: format!("{} {cluster_id:?}", sealing_key.id()),
             };
             let (sealing_key, id, own) = (sealing_key.clone(), *cluster_id, name.clone());
-            let seal = move |secret: &Secret| -> Result<Sealed, LoginSecretError> {
+            let seal = move |secret: &Secret| -> Result<SealedSecret, LoginSecretError> {
                 let body = parse_smart_host_secret(secret)?;
-                let bound = SealContext::credential(&id, &own.0, &own.1);
+                let bound = SealContext::for_smart_host_credential(&id, &own.0, &own.1);
                 Ok(sealing_key.seal(bound, &body.encode_to_vec()))
             };
             let made = read_cached(context, previous, request, seal).await;
-            (name, SecretRead::new(cache_key, made))
+            (name, SecretReadResult::new(cache_key, made))
         }
     });
     let reads: Vec<_> = reads.collect();
@@ -315,28 +337,31 @@ pub async fn credentials(
     let read = read.into_iter();
     let found = read.map(|(name, read)| (name, read.store_in_cache(&mut known)));
     let found = found.collect();
-    results.store(cluster, known);
+    results.store_cluster_entries(cluster, known);
     found
 }
 
 /// Parses a smart host's Secret. If it has only a password or only a client secret, that value
 /// serves every login.
-fn parse_smart_host_secret(secret: &Secret) -> Result<SecretBody, LoginSecretError> {
+fn parse_smart_host_secret(secret: &Secret) -> Result<SmartHostSecretBody, LoginSecretError> {
     let data = |key: &str| Some(&*secret.data.as_ref()?.get(key)?.0);
-    let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
+    let (certificate, key) = (
+        CertificateBody::CERTIFICATE_FILE_NAME,
+        CertificateBody::KEY_FILE_NAME,
+    );
     let certificate = CertificateBody::read(data(certificate), data(key))?;
-    let refresh_token = secret_text(secret, REFRESH_TOKEN)?;
+    let refresh_token = secret_text(secret, REFRESH_TOKEN_DATA_KEY)?;
     let (password, client_secret) = match (
-        secret_text(secret, PASSWORD)?,
-        secret_text(secret, CLIENT_SECRET)?,
+        secret_text(secret, PASSWORD_DATA_KEY)?,
+        secret_text(secret, CLIENT_SECRET_DATA_KEY)?,
     ) {
         (Some(password), client_secret) => (password, client_secret.unwrap_or_default()),
         (None, Some(client_secret)) => (client_secret, String::new()),
         (None, None) if certificate.is_some() || refresh_token.is_some() => Default::default(),
         (None, None) => return Err(LoginSecretError::MissingCredentials),
     };
-    let body = SecretBody {
-        username: secret_text(secret, USERNAME)?.unwrap_or_default(),
+    let body = SmartHostSecretBody {
+        username: secret_text(secret, USERNAME_DATA_KEY)?.unwrap_or_default(),
         password,
         client_secret,
         certificate,

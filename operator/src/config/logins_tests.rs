@@ -16,7 +16,7 @@ use serde_json::json;
 use super::*;
 use crate::index::ResourceIndex;
 
-fn secret(data: &[(&str, &str)]) -> Secret {
+fn secret_with_data(data: &[(&str, &str)]) -> Secret {
     let to_bytes = |text: &str| ByteString(text.as_bytes().into());
     let data = data
         .iter()
@@ -31,34 +31,48 @@ fn secret(data: &[(&str, &str)]) -> Secret {
 fn both_passwords_verify_and_verifiers_are_deterministic() {
     let salt = [3; SALT_BYTES];
     let texts = |data: &[(&str, &str)]| -> Vec<String> {
-        let login = parse_account_secret(&secret(data), salt).expect("it is good");
-        login.verifiers.iter().map(Verifier::to_string).collect()
+        let login = parse_account_secret(&secret_with_data(data), salt).expect("it is good");
+        login
+            .verifiers
+            .iter()
+            .map(ScramVerifier::to_string)
+            .collect()
     };
-    let (one, two) = ((PASSWORD, "one\n"), (PREVIOUS_PASSWORD, "two"));
-    let both =
-        parse_account_secret(&secret(&[one, two, (USERNAME, "web")]), salt).expect("it is good");
+    let (one, two) = (
+        (PASSWORD_DATA_KEY, "one\n"),
+        (PREVIOUS_PASSWORD_DATA_KEY, "two"),
+    );
+    let both = parse_account_secret(
+        &secret_with_data(&[one, two, (USERNAME_DATA_KEY, "web")]),
+        salt,
+    )
+    .expect("it is good");
     assert_eq!(both.username.as_deref(), Some("web"));
-    assert!(both.verifiers[0].verifies("one") && both.verifiers[1].verifies("two"));
+    assert!(both.verifiers[0].matches_password("one") && both.verifiers[1].matches_password("two"));
     assert!(both.verifiers[0].shares_salt(&both.verifiers[1]));
     assert_eq!(texts(&[one, two]), texts(&[one, two]));
-    assert_eq!(texts(&[one, (PREVIOUS_PASSWORD, "one")]).len(), 1);
-    let fault = parse_account_secret(&secret(&[two]), salt).unwrap_err();
+    assert_eq!(texts(&[one, (PREVIOUS_PASSWORD_DATA_KEY, "one")]).len(), 1);
+    let fault = parse_account_secret(&secret_with_data(&[two]), salt).unwrap_err();
     assert_eq!(fault.to_string(), "has no `password`");
 }
 
 #[test]
 fn secret_can_hold_password_and_client_secret() {
     let read = |data: &[(&str, &str)]| {
-        let body = parse_smart_host_secret(&secret(data)).expect("it is good");
+        let body = parse_smart_host_secret(&secret_with_data(data)).expect("it is good");
         [body.username, body.password, body.client_secret]
     };
-    let (one, two) = ((PASSWORD, "p"), (CLIENT_SECRET, "c"));
-    assert_eq!(read(&[one, two, (USERNAME, "ann")]), ["ann", "p", "c"]);
+    let (one, two) = ((PASSWORD_DATA_KEY, "p"), (CLIENT_SECRET_DATA_KEY, "c"));
+    assert_eq!(
+        read(&[one, two, (USERNAME_DATA_KEY, "ann")]),
+        ["ann", "p", "c"]
+    );
     // A lone password or client secret is stored as the password, which then serves both password
     // and OAuth logins.
     assert_eq!(read(&[one]), ["", "p", ""]);
     assert_eq!(read(&[two]), ["", "c", ""]);
-    let fault = parse_smart_host_secret(&secret(&[(USERNAME, "ann")])).unwrap_err();
+    let fault =
+        parse_smart_host_secret(&secret_with_data(&[(USERNAME_DATA_KEY, "ann")])).unwrap_err();
     assert!(
         fault.to_string().starts_with("has no `password`"),
         "{fault}"
@@ -67,18 +81,19 @@ fn secret_can_hold_password_and_client_secret() {
 
 #[test]
 fn a_refresh_token_needs_no_client_secret() {
-    let body =
-        parse_smart_host_secret(&secret(&[("refresh-token", "1//token\n")])).expect("it is good");
+    let body = parse_smart_host_secret(&secret_with_data(&[("refresh-token", "1//token\n")]))
+        .expect("it is good");
     assert_eq!([body.refresh_token, body.password], ["1//token", ""]);
 }
 
-/// An oversized username or credential would fail a write that other tenants depend on.
+/// An oversized username or credential must be rejected early. Otherwise it would fail the config
+/// write to the queue, which all tenants share.
 #[test]
 fn oversized_username_or_credential_is_rejected() {
     let name = "a".repeat(USERNAME_CHARACTERS_MAX + 1);
     let account = |name: &str| {
         parse_account_secret(
-            &secret(&[(PASSWORD, "p"), (USERNAME, name)]),
+            &secret_with_data(&[(PASSWORD_DATA_KEY, "p"), (USERNAME_DATA_KEY, name)]),
             [3; SALT_BYTES],
         )
     };
@@ -90,12 +105,21 @@ fn oversized_username_or_credential_is_rejected() {
             .contains("more than 254")
     );
 
-    let (now, life) = (std::time::SystemTime::now(), crate::pki::days(1));
-    let pair = rpc::pki::make_ca("test", now, life).unwrap();
+    let (now, life) = (
+        std::time::SystemTime::now(),
+        crate::pki::duration_from_days(1),
+    );
+    let pair = rpc::pki::generate_ca("test", now, life).unwrap();
     let chain = |length: usize| {
         let chain = pair.certificate.repeat(length);
-        let (certificate, key) = (CertificateBody::CERTIFICATE, CertificateBody::KEY);
-        parse_smart_host_secret(&secret(&[(certificate, &chain), (key, &pair.key)]))
+        let (certificate, key) = (
+            CertificateBody::CERTIFICATE_FILE_NAME,
+            CertificateBody::KEY_FILE_NAME,
+        );
+        parse_smart_host_secret(&secret_with_data(&[
+            (certificate, &chain),
+            (key, &pair.key),
+        ]))
     };
     assert!(chain(5).is_ok());
     assert!(
@@ -104,11 +128,17 @@ fn oversized_username_or_credential_is_rejected() {
             .to_string()
             .contains("bytes of credentials")
     );
-    assert!(parse_smart_host_secret(&secret(&[(PASSWORD, &"p".repeat(40_000))])).is_err());
+    assert!(
+        parse_smart_host_secret(&secret_with_data(&[(
+            PASSWORD_DATA_KEY,
+            &"p".repeat(40_000)
+        )]))
+        .is_err()
+    );
 }
 
 /// Returns a mock API server that serves any Secret and records the requested names.
-fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
+fn recording_api_client(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
     let requested = requested.clone();
     let give = move |Path((namespace, name)): Path<(String, String)>| async move {
         requested.lock().insert(format!("{namespace}/{name}"));
@@ -123,7 +153,7 @@ fn api_server(requested: &Arc<Mutex<BTreeSet<String>>>) -> Client {
 }
 
 /// Returns a controller context whose resource index is empty.
-pub fn context(client: Client) -> Context {
+pub fn test_context(client: Client) -> ControllerContext {
     let reporter = Reporter {
         controller: "test".into(),
         instance: None,
@@ -139,7 +169,7 @@ pub fn context(client: Client) -> Context {
         secrets: Arc::default(),
     };
     let recorder = Recorder::new(client.clone(), reporter);
-    Context::new(
+    ControllerContext::new(
         client,
         String::new(),
         Vec::new(),
@@ -191,16 +221,16 @@ async fn secrets_of_rejected_resources_are_not_read() {
         pools: &[],
     };
     let key = SealingKey::new("1", &[1; 32]);
-    let reader = SecretReader {
+    let reader = SecretReadContext {
         cluster: "mail/postroad",
         sealing_key: Some(&key),
         cluster_id: Some(&[7; 16]),
     };
     let requested = Arc::default();
-    let context = context(api_server(&requested));
+    let context = test_context(recording_api_client(&requested));
     let found = read_account_secrets(&context, &reader, &references).await;
     assert!(matches!(found[..], [Some(SecretValue::Valid(_)), None]));
-    let credentials = credentials(&context, &reader, &references).await;
+    let credentials = read_encrypted_credentials(&context, &reader, &references).await;
     assert_eq!(credentials.len(), 1);
     let requested = requested.lock().clone();
     assert_eq!(Vec::from_iter(requested), ["mail/account", "mail/good"]);

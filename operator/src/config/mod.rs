@@ -39,7 +39,7 @@ use resource::{
 use tokio::time::Instant;
 
 use crate::conditions::Reason;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::index::ResourceIndex;
 use crate::names;
@@ -62,52 +62,56 @@ mod status;
 mod status_writer;
 
 use compile::{
-    AcceptedDomains, CompileInput, CompiledConfig, NamespaceLabels, SealOutcome, SealedKey,
+    AcceptedDomains, CompileInput, CompiledConfig, EncryptedDkimKey, KeyEncryptionOutcome,
+    NamespaceLabels,
 };
-use logins::{SecretReader, SecretReferences};
-use push::{PushOutcome, StoredConfig};
-use quota::OverQuota;
+use logins::{SecretReadContext, SecretReferences};
+use push::{ConfigPushOutcome, StoredConfig};
+use quota::OverQuotaNamespaces;
 use status_writer::StatusWriter;
 
 /// Interval at which all domains are re-evaluated when nothing changes.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// How long namespace labels are cached.
-const LABELS_TTL: Duration = Duration::from_secs(30);
+const NAMESPACE_LABELS_CACHE_TTL: Duration = Duration::from_secs(30);
 /// Poll intervals while waiting for nodes to acknowledge a change, as (maximum time since the
 /// change, interval). Nodes usually need only a moment.
-const POLL_INTERVALS: [(Duration, Duration); 2] = [
+const ACK_POLL_INTERVALS_BY_AGE: [(Duration, Duration); 2] = [
     (Duration::from_secs(5), Duration::from_millis(100)),
     (Duration::from_secs(60), Duration::from_secs(1)),
 ];
 /// Poll interval for node acknowledgements once the change is older than every entry of
-/// `POLL_INTERVALS`.
-const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// `ACK_POLL_INTERVALS_BY_AGE`.
+const SLOW_ACK_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Cache of each cluster's stored config, and of namespace labels.
 #[derive(Default)]
-pub struct PushCache {
+pub struct ConfigPushCache {
     stored: Mutex<HashMap<String, StoredConfig>>,
     /// The documents of each cluster's last successful write to the queue. Unlike `stored`, they
     /// are kept after an error.
     last_written: Mutex<HashMap<String, Arc<[Document]>>>,
-    labels: Mutex<HashMap<String, CachedLabels>>,
+    labels: Mutex<HashMap<String, CachedNamespaceLabels>>,
 }
 
 /// The time of a lookup and the namespace labels it returned.
-type CachedLabels = (Instant, BTreeMap<String, String>);
+type CachedNamespaceLabels = (Instant, BTreeMap<String, String>);
 
 /// Evaluates all domains of a cluster, writes the accepted ones to its queue, and checks which
 /// nodes have them.
-pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile(
+    cluster: Arc<RelayCluster>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let (namespace, name) = namespace_and_name(&*cluster)?;
     if cluster.spec.paused {
         return Ok(Action::requeue(RESYNC_INTERVAL));
     }
-    context.index.ready().await;
-    let domains = domains_of(&context.index, namespace, name);
-    let keys = keys_of(&context.index, &domains);
-    let accounts = accounts_of(&context.index, namespace, name);
-    let pools = pools_of(&context.index, namespace, name);
+    context.index.wait_until_synced().await;
+    let domains = cluster_domains(&context.index, namespace, name);
+    let keys = dkim_keys_of_domains(&context.index, &domains);
+    let accounts = cluster_accounts(&context.index, namespace, name);
+    let pools = cluster_delivery_pools(&context.index, namespace, name);
     let domains: Vec<&RelayDomain> = domains.iter().map(|domain| &**domain).collect();
     let keys: Vec<&DkimKey> = keys.iter().map(|key| &**key).collect();
     let accounts: Vec<&SubmissionAccount> = accounts.iter().map(|account| &**account).collect();
@@ -119,12 +123,12 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let namespaces = of_domains.chain(of_accounts).chain(of_sinks).collect();
     let labels = namespace_labels(&context, &cluster, namespaces).await?;
     let queue = find_queue_identity(&context, &cluster).await?;
-    let sealing_key = seal::sealing_key(&context, namespace, name).await?;
+    let sealing_key = seal::load_sealing_key(&context, namespace, name).await?;
     // Evaluate domains first, so that no Secret of a rejected domain is read.
     let domain_results =
         compile::validate_domains(compile::cluster_access(&cluster), &domains, &labels);
     let accepted = compile::accepted_domains(&domains, &domain_results);
-    let sealed = sealed_keys(
+    let sealed = encrypt_dkim_keys(
         &context,
         sealing_key.as_ref(),
         queue.as_ref(),
@@ -133,7 +137,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     )
     .await;
     let key = names::trust_domain(namespace, name);
-    let reader = SecretReader {
+    let reader = SecretReadContext {
         cluster: &key,
         sealing_key: sealing_key.as_ref(),
         cluster_id: queue.as_ref().map(|queue| &queue.id),
@@ -146,8 +150,10 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         pools: &pools,
     };
     let found = logins::read_account_secrets(&context, &reader, &references).await;
-    let credentials = logins::credentials(&context, &reader, &references).await;
-    let mut admitted = accounts.iter().filter(|account| references.admits(account));
+    let credentials = logins::read_encrypted_credentials(&context, &reader, &references).await;
+    let mut admitted = accounts
+        .iter()
+        .filter(|account| references.admits_account(account));
     let by_token = admitted.any(|account| account.spec.service_account_name.is_some());
     let issuer = if by_token {
         Some(issuer::issuer(&context).await)
@@ -157,7 +163,7 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let sent: Vec<&DkimKey> = keys
         .iter()
         .copied()
-        .filter(|key| compile::is_distributed(key))
+        .filter(|key| compile::should_distribute_key(key))
         .collect();
     // The cache of encrypted DKIM keys is shared by all clusters, so prune it only if this cluster
     // owns every key.
@@ -187,9 +193,10 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         }
     };
     let bundles = ca_bundles::read(&context, &key, &references).await;
-    ca_bundles::add_documents(&bundles, &pools, &mut compiled);
-    let sinks = sinks::add_documents(&context, &reader, &references, sinks, &mut compiled).await;
-    let over_quota = OverQuota::measure(&compiled.documents, namespace);
+    ca_bundles::add_config_documents(&bundles, &pools, &mut compiled);
+    let sinks =
+        sinks::add_config_documents(&context, &reader, &references, sinks, &mut compiled).await;
+    let over_quota = OverQuotaNamespaces::from_documents(&compiled.documents, namespace);
     let pushed = match &queue {
         Some(queue) => push_config(&context, &cluster, queue, &compiled, &over_quota).await,
         None => Err(Error::DependencyPending(
@@ -199,17 +206,17 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     let status_writer = StatusWriter {
         context: &context,
         cluster: &cluster,
-        domains: &domains,
+        relay_domains: &domains,
         keys: &keys,
-        accounts: &accounts,
+        submission_accounts: &accounts,
         credentials: &credentials,
         ca_bundles: &bundles,
-        sinks: &sinks,
+        event_sink_results: &sinks,
         compiled: &compiled,
         over_quota: &over_quota,
         queue_pool_name: queue.as_ref().map_or("", |queue| &queue.name),
     };
-    let pushes = context.cache::<PushCache>();
+    let pushes = context.cache::<ConfigPushCache>();
     let written = {
         let mut written = pushes.last_written.lock();
         if pushed.is_ok() {
@@ -221,19 +228,19 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
         Ok(pushed) => {
             let changed = pushed.stored.changed_at;
             let nodes_pending = status_writer
-                .write_pushed(&pushed, cluster_id.as_deref())
+                .write_after_successful_push(&pushed, cluster_id.as_deref())
                 .await?;
             let mut known = pushes.stored.lock();
             known.insert(key, pushed.stored);
             Ok(Action::requeue(if nodes_pending {
-                poll_interval(changed.elapsed())
+                ack_poll_interval(changed.elapsed())
             } else {
                 RESYNC_INTERVAL
             }))
         }
         Err(error) => {
             status_writer
-                .write_push_failed(
+                .write_after_failed_push(
                     &error.to_string(),
                     cluster_id.as_deref(),
                     written.as_deref(),
@@ -244,19 +251,19 @@ pub async fn reconcile(cluster: Arc<RelayCluster>, context: Arc<Context>) -> Res
     }
 }
 
-fn poll_interval(since: Duration) -> Duration {
-    let mut nodes_pending = POLL_INTERVALS.iter();
+fn ack_poll_interval(since: Duration) -> Duration {
+    let mut nodes_pending = ACK_POLL_INTERVALS_BY_AGE.iter();
     nodes_pending
         .find(|(until, _)| since < *until)
-        .map_or(SLOW_POLL_INTERVAL, |(_, pause)| *pause)
+        .map_or(SLOW_ACK_POLL_INTERVAL, |(_, pause)| *pause)
 }
 
 /// Returns all domains that reference the cluster, in any namespace.
-fn domains_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<RelayDomain>> {
+fn cluster_domains(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<RelayDomain>> {
     let mut found = index.domains.state();
     found.retain(|domain| {
         domain.metadata.deletion_timestamp.is_none()
-            && cluster_of(domain) == (namespace.into(), cluster.into())
+            && cluster_namespace_and_name(domain) == (namespace.into(), cluster.into())
     });
     // Sort, so that the same set of domains always yields the same config documents.
     found.sort_by_key(|domain| (domain.namespace(), domain.name_any()));
@@ -264,7 +271,7 @@ fn domains_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<
 }
 
 /// Returns the DKIM keys of these domains.
-fn keys_of(index: &ResourceIndex, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
+fn dkim_keys_of_domains(index: &ResourceIndex, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimKey>> {
     let owners: BTreeSet<(Option<String>, String)> = domains
         .iter()
         .map(|domain| (domain.namespace(), domain.name_any()))
@@ -276,7 +283,7 @@ fn keys_of(index: &ResourceIndex, domains: &[Arc<RelayDomain>]) -> Vec<Arc<DkimK
 }
 
 /// Returns all accounts that reference the cluster, in any namespace.
-fn accounts_of(
+fn cluster_accounts(
     index: &ResourceIndex,
     namespace: &str,
     cluster: &str,
@@ -292,7 +299,11 @@ fn accounts_of(
 }
 
 /// Returns the cluster's delivery pools, including those being deleted, which still deliver.
-fn pools_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<DeliveryPool>> {
+fn cluster_delivery_pools(
+    index: &ResourceIndex,
+    namespace: &str,
+    cluster: &str,
+) -> Vec<Arc<DeliveryPool>> {
     let mut found = index.pools.state();
     found.retain(|pool| {
         pool.metadata.namespace.as_deref() == Some(namespace)
@@ -303,34 +314,36 @@ fn pools_of(index: &ResourceIndex, namespace: &str, cluster: &str) -> Vec<Arc<De
 }
 
 /// Encrypts the DKIM keys for the nodes, using the cluster's sealing key.
-async fn sealed_keys<'a>(
-    context: &Context,
+async fn encrypt_dkim_keys<'a>(
+    context: &ControllerContext,
     sealing_key: Option<&SealingKey>,
     queue: Option<&QueueIdentity>,
     keys: &[&'a DkimKey],
     accepted: &AcceptedDomains<'_>,
-) -> Vec<SealedKey<'a>> {
+) -> Vec<EncryptedDkimKey<'a>> {
     let mut sealed = Vec::new();
     for object in keys.iter().copied() {
         let made = match (sealing_key, queue) {
-            (None, _) => SealOutcome::KeepExisting,
+            (None, _) => KeyEncryptionOutcome::KeepExisting,
             (Some(sealing_key), Some(queue))
-                if compile::signing_outbound(object, accepted).is_some() =>
+                if compile::outbound_spec_for_signing_key(object, accepted).is_some() =>
             {
-                match seal::seal(context, sealing_key, &queue.id, object).await {
-                    Ok(made) => made.map_or(SealOutcome::Nothing, SealOutcome::Sealed),
+                match seal::encrypt_dkim_key(context, sealing_key, &queue.id, object).await {
+                    Ok(made) => {
+                        made.map_or(KeyEncryptionOutcome::Nothing, KeyEncryptionOutcome::Sealed)
+                    }
                     // One tenant's unreadable Secret must not block the configuration of all
                     // tenants.
                     Err(error) => {
                         let (namespace, key) = (object.namespace(), object.name_any());
                         tracing::warn!(namespace, key, %error, "cannot read a DKIM key");
-                        SealOutcome::KeepExisting
+                        KeyEncryptionOutcome::KeepExisting
                     }
                 }
             }
-            _ => SealOutcome::Nothing,
+            _ => KeyEncryptionOutcome::Nothing,
         };
-        sealed.push(SealedKey {
+        sealed.push(EncryptedDkimKey {
             object,
             sealed: made,
         });
@@ -339,7 +352,7 @@ async fn sealed_keys<'a>(
 }
 
 /// Returns the namespace and name of a domain's cluster.
-pub fn cluster_of(domain: &RelayDomain) -> (String, String) {
+pub fn cluster_namespace_and_name(domain: &RelayDomain) -> (String, String) {
     resolve_cluster_ref(&domain.spec.cluster_ref, domain.namespace())
 }
 
@@ -352,7 +365,7 @@ pub fn resolve_cluster_ref(reference: &ClusterRef, own: Option<String>) -> (Stri
 /// Returns the labels of these namespaces. Empty unless the cluster admits namespaces by label
 /// selector.
 async fn namespace_labels(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
     names: BTreeSet<String>,
 ) -> Result<NamespaceLabels, Error> {
@@ -363,11 +376,11 @@ async fn namespace_labels(
     let api: Api<Namespace> = Api::all(context.client.clone());
     for name in names {
         let known = {
-            let pushes = context.cache::<PushCache>();
+            let pushes = context.cache::<ConfigPushCache>();
             let known = pushes.labels.lock();
             let recent = known
                 .get(&name)
-                .filter(|(fetched_at, _)| fetched_at.elapsed() < LABELS_TTL);
+                .filter(|(fetched_at, _)| fetched_at.elapsed() < NAMESPACE_LABELS_CACHE_TTL);
             recent.map(|(_, labels)| labels.clone())
         };
         let found = match known {
@@ -377,7 +390,7 @@ async fn namespace_labels(
                 let found = found
                     .and_then(|namespace| namespace.metadata.labels)
                     .unwrap_or_default();
-                let pushes = context.cache::<PushCache>();
+                let pushes = context.cache::<ConfigPushCache>();
                 let mut known = pushes.labels.lock();
                 known.insert(name.clone(), (Instant::now(), found.clone()));
                 found
@@ -388,7 +401,7 @@ async fn namespace_labels(
     Ok(labels)
 }
 
-/// The identity of a cluster's queue.
+/// The UUID and QueuePool name of a RelayCluster's queue.
 struct QueueIdentity {
     id: [u8; 16],
     id_text: String,
@@ -397,7 +410,7 @@ struct QueueIdentity {
 }
 
 async fn find_queue_identity(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
 ) -> Result<Option<QueueIdentity>, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
@@ -422,24 +435,25 @@ async fn find_queue_identity(
 }
 
 async fn push_config(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
     queue: &QueueIdentity,
     compiled: &CompiledConfig,
-    over_quota: &OverQuota,
-) -> Result<PushOutcome, Error> {
+    over_quota: &OverQuotaNamespaces,
+) -> Result<ConfigPushOutcome, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let Some(ca) = pki::find_ca(&context.client, namespace, name).await? else {
         return Err(Error::DependencyPending(format!(
             "the CA of {name} is not there yet"
         )));
     };
-    let address = names::queue_service(&queue.name, namespace);
+    let address = names::queue_service_address(&queue.name, namespace);
     let client = context.queue_client(namespace, name, &address, &ca)?;
     let key = names::trust_domain(namespace, name);
-    // Remove the cached state, because it is unreliable after an error.
+    // Take the stored config out of the cache. The caller puts it back only after a successful
+    // push, because a failed push makes it unreliable.
     let known = {
-        let pushes = context.cache::<PushCache>();
+        let pushes = context.cache::<ConfigPushCache>();
         let mut known = pushes.stored.lock();
         known.remove(&key)
     };

@@ -3,14 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proto::v1::ConfigNode;
-use resource::Audience;
+use resource::DocumentAudience;
 
 /// Maximum number of pending pods named in a status message.
 const LISTED_PODS_MAX: usize = 3;
 
 /// The ready pods by role, and their config acknowledgements.
 #[derive(Debug, Default)]
-pub struct ReadyNodes {
+pub struct ReadyNodeAcks {
     edge: BTreeSet<String>,
     delivery: BTreeSet<String>,
     acks: BTreeMap<String, ConfigNode>,
@@ -27,19 +27,19 @@ pub enum RolloutProgress {
     Rejected(String),
 }
 
-impl ReadyNodes {
+impl ReadyNodeAcks {
     /// Creates the view from the ready pods' names and the acknowledgements that the queue has
     /// received.
     pub fn new(
         edge: BTreeSet<String>,
         delivery: BTreeSet<String>,
         acks: Vec<ConfigNode>,
-    ) -> ReadyNodes {
+    ) -> ReadyNodeAcks {
         let acks = acks
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
-        ReadyNodes {
+        ReadyNodeAcks {
             edge,
             delivery,
             acks,
@@ -47,15 +47,23 @@ impl ReadyNodes {
     }
 
     /// Returns the progress of a document written at `revision`, across the nodes in `audience`.
-    pub fn progress(&self, key: &str, revision: u64, audience: Audience) -> RolloutProgress {
-        let gets = |role| [Audience::All, role].contains(&audience);
-        let delivery = self.delivery.iter().filter(|_| gets(Audience::Delivery));
-        let edge = self.edge.iter().filter(|_| gets(Audience::Edge));
-        self.progress_among(delivery.chain(edge), key, revision)
+    pub fn document_progress(
+        &self,
+        key: &str,
+        revision: u64,
+        audience: DocumentAudience,
+    ) -> RolloutProgress {
+        let gets = |role| [DocumentAudience::All, role].contains(&audience);
+        let delivery = self
+            .delivery
+            .iter()
+            .filter(|_| gets(DocumentAudience::Delivery));
+        let edge = self.edge.iter().filter(|_| gets(DocumentAudience::Edge));
+        self.document_progress_among(delivery.chain(edge), key, revision)
     }
 
     /// Returns the progress of a document written at `revision`, across `pods`.
-    pub fn progress_among<'a>(
+    pub fn document_progress_among<'a>(
         &self,
         pods: impl Iterator<Item = &'a String>,
         key: &str,
@@ -103,7 +111,7 @@ impl ReadyNodes {
     }
 
     /// Returns the number of ready nodes.
-    pub fn total(&self) -> usize {
+    pub fn ready_node_count(&self) -> usize {
         self.edge.len() + self.delivery.len()
     }
 
@@ -121,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    fn node(name: &str, acknowledged: u64, rejected: &[&str]) -> ConfigNode {
+    fn node_with_ack(name: &str, acknowledged: u64, rejected: &[&str]) -> ConfigNode {
         let reject = |key: &&str| RejectedDocument {
             key: (*key).into(),
             text: "no".into(),
@@ -134,39 +142,42 @@ mod tests {
         }
     }
 
-    fn set(names: &[&str]) -> BTreeSet<String> {
+    fn pod_name_set(names: &[&str]) -> BTreeSet<String> {
         names.iter().map(|name| (*name).to_owned()).collect()
     }
 
     #[test]
     fn document_is_done_when_all_ready_pods_acknowledge() {
         let acks = vec![
-            node("e1", 5, &[]),
-            node("d1", 7, &["b"]),
-            node("gone", 0, &[]),
+            node_with_ack("e1", 5, &[]),
+            node_with_ack("d1", 7, &["b"]),
+            node_with_ack("gone", 0, &[]),
         ];
-        let nodes = ReadyNodes::new(set(&["e1"]), set(&["d1"]), acks);
-        assert_eq!(nodes.progress("a", 5, Audience::All), RolloutProgress::Done);
+        let nodes = ReadyNodeAcks::new(pod_name_set(&["e1"]), pod_name_set(&["d1"]), acks);
+        assert_eq!(
+            nodes.document_progress("a", 5, DocumentAudience::All),
+            RolloutProgress::Done
+        );
         assert!(
-            matches!(nodes.progress("a", 6, Audience::All), RolloutProgress::Waits(text) if text.starts_with("e1 "))
+            matches!(nodes.document_progress("a", 6, DocumentAudience::All), RolloutProgress::Waits(text) if text.starts_with("e1 "))
         );
         assert_eq!(
-            nodes.progress("a", 6, Audience::Delivery),
+            nodes.document_progress("a", 6, DocumentAudience::Delivery),
             RolloutProgress::Done,
             "edges do not get it"
         );
         assert!(matches!(
-            nodes.progress("b", 5, Audience::All),
+            nodes.document_progress("b", 5, DocumentAudience::All),
             RolloutProgress::Rejected(_)
         ));
         assert_eq!(
-            nodes.progress("b", 5, Audience::Edge),
+            nodes.document_progress("b", 5, DocumentAudience::Edge),
             RolloutProgress::Done,
             "delivery nodes do not get it"
         );
         assert!(
             matches!(
-                nodes.progress("b", 8, Audience::All),
+                nodes.document_progress("b", 8, DocumentAudience::All),
                 RolloutProgress::Waits(_)
             ),
             "it spoke of the previous one"
@@ -175,26 +186,30 @@ mod tests {
             (
                 nodes.count_at_revision(5),
                 nodes.count_at_revision(6),
-                nodes.total()
+                nodes.ready_node_count()
             ),
             (2, 1, 2)
         );
 
-        let silent = ReadyNodes::new(
-            set(&["e1", "e2"]),
-            set(&["d1"]),
-            vec![node("e1", 9, &[]), node("d1", 9, &[])],
+        let silent = ReadyNodeAcks::new(
+            pod_name_set(&["e1", "e2"]),
+            pod_name_set(&["d1"]),
+            vec![node_with_ack("e1", 9, &[]), node_with_ack("d1", 9, &[])],
         );
         assert!(
             matches!(
-                silent.progress("a", 1, Audience::All),
+                silent.document_progress("a", 1, DocumentAudience::All),
                 RolloutProgress::Waits(_)
             ),
             "a ready pod that the queue does not know"
         );
-        let nobody = ReadyNodes::new(set(&[]), set(&[]), vec![node("e1", 9, &[])]);
+        let nobody = ReadyNodeAcks::new(
+            pod_name_set(&[]),
+            pod_name_set(&[]),
+            vec![node_with_ack("e1", 9, &[])],
+        );
         assert!(matches!(
-            nobody.progress("a", 1, Audience::All),
+            nobody.document_progress("a", 1, DocumentAudience::All),
             RolloutProgress::Waits(_)
         ));
     }

@@ -4,17 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, PutConfigOutcome};
-use resource::{Audience, Document, DocumentKind, Requirement};
-use rpc::client::{ConfigView, OutdatedNode, PutChange, PutError, QueueClient};
+use resource::{Document, DocumentAudience, DocumentKind, FeatureLevelRequirement};
+use rpc::client::{ConfigChangeSet, ConfigView, OutdatedNodeError, PutError, QueueClient};
 use tokio::time::Instant;
 
-use super::quota::OverQuota;
-use super::retire::{self, Retirements};
+use super::quota::OverQuotaNamespaces;
+use super::retire::{self, RetiredDomains};
 use crate::error::Error;
 
-/// The operator's writer name. It keeps the operator's documents separate from those of `postroad
-/// apply`.
-const WRITER: &str = "operator";
+/// The name under which the operator writes config documents to the queue. It keeps them separate
+/// from the documents of `postroad apply`.
+const CONFIG_WRITER_NAME: &str = "operator";
 
 /// Metadata of a config document stored in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,16 +33,16 @@ pub struct StoredConfig {
     /// The stored documents, by key.
     pub documents: BTreeMap<String, StoredDocument>,
     /// Deleted domains that queued mail may still need.
-    pub retired: Retirements,
+    pub retired: RetiredDomains,
     /// The time of the last write.
     pub changed_at: Instant,
 }
 
 /// Maps a document key to a node that is too old for that document.
-pub type OutdatedNodes = BTreeMap<String, OutdatedNode>;
+pub type OutdatedNodeByDocument = BTreeMap<String, OutdatedNodeError>;
 
 /// The result of a push: the stored config and the nodes' acknowledgements.
-pub struct PushOutcome {
+pub struct ConfigPushOutcome {
     /// The documents now stored in the queue.
     pub stored: StoredConfig,
     /// The revision of the whole config.
@@ -51,19 +51,22 @@ pub struct PushOutcome {
     pub nodes: Vec<ConfigNode>,
     /// Documents that were not written because they use a setting that an older node would ignore.
     /// Their previous versions stay in the queue.
-    pub outdated: OutdatedNodes,
+    pub outdated: OutdatedNodeByDocument,
 }
 
 impl StoredConfig {
     /// Returns the revision at which a document's current version was written.
-    pub fn revision_of(&self, key: &str) -> Option<u64> {
+    pub fn document_revision(&self, key: &str) -> Option<u64> {
         self.documents
             .get(key)
             .map(|stored_document| stored_document.revision)
     }
 
     fn from_view(view: &ConfigView) -> StoredConfig {
-        let own = view.documents.iter().filter(|one| one.writer == WRITER);
+        let own = view
+            .documents
+            .iter()
+            .filter(|one| one.writer == CONFIG_WRITER_NAME);
         let stored_document = |one: &proto::v1::ConfigListed| StoredDocument {
             sha256: one.sha256.clone(),
             generation: one.generation,
@@ -71,11 +74,11 @@ impl StoredConfig {
             revision: one.revision,
         };
         StoredConfig {
-            revision: view.writer_revision(WRITER),
+            revision: view.writer_revision(CONFIG_WRITER_NAME),
             documents: own
                 .map(|one| (one.key.clone(), stored_document(one)))
                 .collect(),
-            retired: Retirements::default(),
+            retired: RetiredDomains::default(),
             changed_at: Instant::now(),
         }
     }
@@ -86,8 +89,8 @@ impl StoredConfig {
         &self,
         wanted: &[Document],
         kept: &BTreeSet<String>,
-        over_quota: &OverQuota,
-    ) -> PutChange {
+        over_quota: &OverQuotaNamespaces,
+    ) -> ConfigChangeSet {
         let (upserts, refused): (Vec<ConfigDocument>, Vec<ConfigDocument>) = wanted
             .iter()
             .map(to_wire)
@@ -96,10 +99,11 @@ impl StoredConfig {
                     .get(&one.key)
                     .is_none_or(|stored_document| !is_unchanged(stored_document, one))
             })
-            // Deleting a domain writes its retired document, so allow that write even if the
-            // namespace is over quota.
+            // A deleted domain is rewritten as a retired document, which only serves its queued
+            // mail. Allow that write even if the namespace is over quota.
             .partition(|one| {
-                over_quota.refusal(&one.key).is_none() || self.retired.contains(&one.key)
+                over_quota.quota_error_for_key(&one.key).is_none()
+                    || self.retired.contains(&one.key)
             });
         let mut names: BTreeSet<String> = wanted.iter().map(|one| one.key.to_string()).collect();
         // Delete an account whose update exceeds the quota. Otherwise it would stay usable after
@@ -112,7 +116,7 @@ impl StoredConfig {
             .documents
             .keys()
             .filter(|key| !names.contains(*key) && !kept.contains(*key));
-        PutChange {
+        ConfigChangeSet {
             deletes: gone.cloned().collect(),
             upserts,
             complete: false,
@@ -121,16 +125,16 @@ impl StoredConfig {
 
     /// Returns `wanted` without the changes that some node would ignore, and one such node for each
     /// omitted change.
-    fn filter_supported(
+    fn filter_supported_by_nodes(
         &self,
         wanted: &[Document],
         kept: &mut BTreeSet<String>,
         view: &ConfigView,
-    ) -> (Vec<Document>, OutdatedNodes) {
-        let (mut filter_supported, mut outdated) = (Vec::new(), OutdatedNodes::new());
+    ) -> (Vec<Document>, OutdatedNodeByDocument) {
+        let (mut filter_supported, mut outdated) = (Vec::new(), OutdatedNodeByDocument::new());
         for document in wanted {
-            if let Some(needs) = Requirement::for_document(document)
-                && let Err(node) = view.check_setting(&needs.field, needs.feature_level)
+            if let Some(needs) = FeatureLevelRequirement::for_document(document)
+                && let Err(node) = view.check_nodes_support_field(&needs.field, needs.feature_level)
             {
                 let key = document.key.to_string();
                 outdated.insert(key.clone(), node);
@@ -148,7 +152,7 @@ impl StoredConfig {
     }
 
     /// Records that `change` was written at `revision`.
-    fn record_write(&mut self, change: &PutChange, revision: u64) {
+    fn record_write(&mut self, change: &ConfigChangeSet, revision: u64) {
         for key in &change.deletes {
             self.documents.remove(key);
         }
@@ -174,16 +178,16 @@ fn is_unchanged(stored_document: &StoredDocument, one: &ConfigDocument) -> bool 
 
 fn to_wire(document: &Document) -> ConfigDocument {
     let audience = match document.audience {
-        Audience::All => ConfigAudience::All,
-        Audience::Edge => ConfigAudience::Edge,
-        Audience::Delivery => ConfigAudience::Delivery,
-        Audience::Queue => ConfigAudience::Queue,
+        DocumentAudience::All => ConfigAudience::All,
+        DocumentAudience::Edge => ConfigAudience::Edge,
+        DocumentAudience::Delivery => ConfigAudience::Delivery,
+        DocumentAudience::Queue => ConfigAudience::Queue,
     };
     ConfigDocument {
         key: document.key.to_string(),
         generation: document.generation,
         audience: audience.into(),
-        sha256: Bytes::copy_from_slice(&document.sha256()),
+        sha256: Bytes::copy_from_slice(&document.body_sha256()),
         body: document.body.clone(),
     }
 }
@@ -199,13 +203,14 @@ pub async fn push(
     stored: Option<StoredConfig>,
     wanted: &[Document],
     kept: &BTreeSet<String>,
-    over_quota: &OverQuota,
-) -> Result<PushOutcome, Error> {
-    let client = queue.config();
+    over_quota: &OverQuotaNamespaces,
+) -> Result<ConfigPushOutcome, Error> {
+    let client = queue.config_client();
     let call = |error: rpc::client::CallError| Error::Queue(error.to_string());
     let mut view = client.writers_and_nodes().await.map_err(call)?;
     // Reload the state if another operator has written or the queue was replaced.
-    let stored = stored.filter(|stored| stored.revision == view.writer_revision(WRITER));
+    let stored =
+        stored.filter(|stored| stored.revision == view.writer_revision(CONFIG_WRITER_NAME));
     let mut stored = match stored {
         Some(stored) => stored,
         None => {
@@ -213,17 +218,18 @@ pub async fn push(
             StoredConfig::from_view(&view)
         }
     };
-    // Update retirements before filtering: a domain held back for older nodes is still declared,
-    // and must not be retired.
-    let retained = retire::update_retired(queue, &mut stored, wanted).await?;
+    // Find the deleted domains before filtering out changes that older nodes do not support. A
+    // domain whose change is filtered out is still declared, and must not count as deleted.
+    let retained = retire::update_retired_domains(queue, &mut stored, wanted).await?;
     let mut kept = kept.clone();
-    let (wanted, outdated) = stored.filter_supported(wanted, &mut kept, &view);
+    let (wanted, outdated) = stored.filter_supported_by_nodes(wanted, &mut kept, &view);
     let (wanted, kept) = (wanted.as_slice(), &kept);
-    // Retired documents go first, so a domain is released before its new owner claims it.
+    // Write the documents of deleted domains first, so that a domain name is released before its
+    // new owner claims it.
     let all = [retained.documents.as_slice(), wanted].concat();
     let mut change = stored.diff(&all, &(kept | &retained.keys), over_quota);
     if change.upserts.is_empty() && change.deletes.is_empty() {
-        return Ok(PushOutcome {
+        return Ok(ConfigPushOutcome {
             stored,
             revision: view.revision,
             nodes: view.nodes,
@@ -231,18 +237,19 @@ pub async fn push(
         });
     }
     let mut put = client
-        .put(WRITER, Some(stored.revision), change.clone())
+        .put(CONFIG_WRITER_NAME, Some(stored.revision), change.clone())
         .await;
-    // If the config is too large, retry without the retired domains' documents, because declared
-    // documents take priority.
+    // If the config is too large, retry without the documents that are kept only for deleted
+    // domains' queued mail, because declared documents take priority.
     if is_too_large(&put) && !retained.documents.is_empty() {
         tracing::warn!(
             domains = retained.documents.len(),
             "the configuration has no room for domains that are declared no more: mail that waits for them follows their MX records"
         );
         change = stored.diff(wanted, kept, over_quota);
-        // The first attempt may have been partly written, so expect no revision.
-        put = client.put(WRITER, None, change.clone()).await;
+        // The first attempt may have been partly written, so skip the check of the expected config
+        // revision.
+        put = client.put(CONFIG_WRITER_NAME, None, change.clone()).await;
     }
     let (upserts, deletes) = (change.upserts.len(), change.deletes.len());
     let revision = put.map_err(|error| match error {
@@ -255,7 +262,7 @@ pub async fn push(
     tracing::info!(revision, upserts, deletes, "wrote what is declared");
     stored.record_write(&change, revision);
     let nodes = client.writers_and_nodes().await.map_err(call)?.nodes;
-    Ok(PushOutcome {
+    Ok(ConfigPushOutcome {
         stored,
         revision,
         nodes,
@@ -265,7 +272,7 @@ pub async fn push(
 
 fn is_too_large(put: &Result<u64, PutError>) -> bool {
     let too_large = PutConfigOutcome::TooLarge;
-    matches!(put, Err(PutError::Refused { outcome, .. }) if *outcome == too_large)
+    matches!(put, Err(PutError::Refused { put_response_to_result: outcome, .. }) if *outcome == too_large)
 }
 
 #[cfg(test)]
@@ -273,11 +280,11 @@ mod tests {
     use super::*;
     use resource::DocumentKey;
 
-    fn document(name: &str, generation: u64, body: &'static [u8]) -> Document {
+    fn sample_document(name: &str, generation: u64, body: &'static [u8]) -> Document {
         Document {
             key: DocumentKey::new(DocumentKind::RelayDomain, "a", name),
             generation,
-            audience: Audience::All,
+            audience: DocumentAudience::All,
             body: Bytes::from_static(body),
         }
     }
@@ -287,16 +294,19 @@ mod tests {
         let mut stored = StoredConfig {
             revision: 0,
             documents: BTreeMap::new(),
-            retired: Retirements::default(),
+            retired: RetiredDomains::default(),
             changed_at: Instant::now(),
         };
-        let first = [document("x", 1, b"x"), document("y", 1, b"y")];
-        let (none, within) = (BTreeSet::new(), OverQuota::default());
+        let first = [sample_document("x", 1, b"x"), sample_document("y", 1, b"y")];
+        let (none, within) = (BTreeSet::new(), OverQuotaNamespaces::default());
         let change = stored.diff(&first, &none, &within);
         assert_eq!((change.upserts.len(), change.complete), (2, false));
         stored.record_write(&change, 7);
-        assert_eq!(stored.diff(&first, &none, &within), PutChange::default());
-        let second = [document("x", 2, b"x"), document("z", 1, b"z")];
+        assert_eq!(
+            stored.diff(&first, &none, &within),
+            ConfigChangeSet::default()
+        );
+        let second = [sample_document("x", 2, b"x"), sample_document("z", 1, b"z")];
         let kept = BTreeSet::from(["RelayDomain/a/y".to_owned()]);
         assert!(stored.diff(&second, &kept, &within).deletes.is_empty());
         let change = stored.diff(&second, &none, &within);
@@ -304,9 +314,12 @@ mod tests {
         assert_eq!(keys, ["RelayDomain/a/x", "RelayDomain/a/z"]);
         assert_eq!(change.deletes, ["RelayDomain/a/y"]);
         stored.record_write(&change, 9);
-        assert_eq!(stored.revision_of("RelayDomain/a/x"), Some(9));
-        assert_eq!(stored.revision_of("RelayDomain/a/y"), None);
-        assert_eq!(stored.diff(&second, &none, &within), PutChange::default());
+        assert_eq!(stored.document_revision("RelayDomain/a/x"), Some(9));
+        assert_eq!(stored.document_revision("RelayDomain/a/y"), None);
+        assert_eq!(
+            stored.diff(&second, &none, &within),
+            ConfigChangeSet::default()
+        );
     }
 
     #[test]
@@ -318,7 +331,7 @@ mod tests {
             let compiled = resource::compile_dir(vec![("r.yaml".into(), text)]).unwrap();
             compiled.documents
         };
-        let within = OverQuota::default();
+        let within = OverQuotaNamespaces::default();
         let mut stored = StoredConfig::from_view(&ConfigView::default());
         stored.record_write(&stored.diff(&cluster(""), &BTreeSet::new(), &within), 1);
         for (access, role, feature_level, waits) in [
@@ -338,9 +351,10 @@ mod tests {
                 nodes: vec![node],
                 ..ConfigView::default()
             };
-            let wanted = [cluster(access), vec![document("x", 1, b"x")]].concat();
+            let wanted = [cluster(access), vec![sample_document("x", 1, b"x")]].concat();
             let mut kept = BTreeSet::new();
-            let (filter_supported, outdated) = stored.filter_supported(&wanted, &mut kept, &view);
+            let (filter_supported, outdated) =
+                stored.filter_supported_by_nodes(&wanted, &mut kept, &view);
             let change = stored.diff(&filter_supported, &kept, &within);
             assert_eq!(!outdated.is_empty(), waits, "{access} {role}");
             assert_eq!(change.upserts.len(), if waits { 1 } else { 2 });
@@ -358,12 +372,12 @@ mod tests {
             let compiled = resource::compile_dir(vec![("d.yaml".into(), text)]).unwrap();
             compiled.documents[0].clone()
         };
-        let within = OverQuota::default();
+        let within = OverQuotaNamespaces::default();
         let mut stored = StoredConfig::from_view(&ConfigView::default());
         let first = stored.diff(&[domain("changed", "")], &BTreeSet::new(), &within);
         stored.record_write(&first, 1);
         let ca = ", tls: Required, caSecretName: ca";
-        let mut bundle = document("ca", 0, b"");
+        let mut bundle = sample_document("ca", 0, b"");
         bundle.key.kind = DocumentKind::CaBundle;
         let wanted = [
             domain("plain", ""),
@@ -375,7 +389,7 @@ mod tests {
             ("edge", 1, 1),
             ("delivery", 1, 1),
             ("queue", 1, 1),
-            ("delivery", rpc::client::FEATURE_LEVEL, 4),
+            ("delivery", rpc::client::CONFIG_FEATURE_LEVEL, 4),
         ] {
             let node = ConfigNode {
                 role: role.into(),
@@ -388,7 +402,8 @@ mod tests {
                 ..ConfigView::default()
             };
             let mut kept = BTreeSet::new();
-            let (filter_supported, outdated) = stored.filter_supported(&wanted, &mut kept, &view);
+            let (filter_supported, outdated) =
+                stored.filter_supported_by_nodes(&wanted, &mut kept, &view);
             let change = stored.diff(&filter_supported, &kept, &within);
             assert_eq!(
                 (change.upserts.len(), outdated.len()),
@@ -401,15 +416,23 @@ mod tests {
 
     #[test]
     fn over_quota_namespace_only_deletes_and_blocks_no_others() {
-        use crate::config::quota::tests::documents;
+        use crate::config::quota::tests::sample_documents;
 
         let mut stored = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = stored.diff(&documents("large", 2, 1), &none, &OverQuota::default());
+        let first = stored.diff(
+            &sample_documents("large", 2, 1),
+            &none,
+            &OverQuotaNamespaces::default(),
+        );
         stored.record_write(&first, 1);
-        let mut wanted = documents("large", 600, 32 << 10).split_off(1);
-        wanted.extend(documents("shop", 1, 1));
-        let change = stored.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
+        let mut wanted = sample_documents("large", 600, 32 << 10).split_off(1);
+        wanted.extend(sample_documents("shop", 1, 1));
+        let change = stored.diff(
+            &wanted,
+            &none,
+            &OverQuotaNamespaces::from_documents(&wanted, "mail"),
+        );
         let keys: Vec<&str> = change.upserts.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(keys, ["RelayDomain/shop/0"]);
         assert_eq!(change.deletes, ["RelayDomain/large/0"]);
@@ -417,21 +440,25 @@ mod tests {
 
     #[test]
     fn a_namespace_over_its_quota_loses_only_the_accounts_that_changed() {
-        use crate::config::quota::tests::documents;
+        use crate::config::quota::tests::sample_documents;
 
-        let mut wanted = documents("large", 3, 1);
+        let mut wanted = sample_documents("large", 3, 1);
         for account in &mut wanted[..2] {
             account.key.kind = DocumentKind::SubmissionAccount;
         }
         let mut stored = StoredConfig::from_view(&ConfigView::default());
         let none = BTreeSet::new();
-        let first = stored.diff(&wanted, &none, &OverQuota::default());
+        let first = stored.diff(&wanted, &none, &OverQuotaNamespaces::default());
         stored.record_write(&first, 1);
         for changed in &mut wanted[1..] {
             changed.generation += 1;
         }
-        wanted.extend(documents("large", 600, 32 << 10).split_off(3));
-        let change = stored.diff(&wanted, &none, &OverQuota::measure(&wanted, "mail"));
+        wanted.extend(sample_documents("large", 600, 32 << 10).split_off(3));
+        let change = stored.diff(
+            &wanted,
+            &none,
+            &OverQuotaNamespaces::from_documents(&wanted, "mail"),
+        );
         assert!(change.upserts.is_empty());
         assert_eq!(change.deletes, ["SubmissionAccount/large/1"]);
     }

@@ -11,17 +11,18 @@ use resource::Document;
 
 /// Maximum config documents per namespace: a quarter of the queue's capacity, or 5,000 domains with
 /// two DKIM keys each.
-const DOCUMENTS_MAX: usize = 16_384;
+const DOCUMENTS_PER_NAMESPACE_MAX: usize = 16_384;
 /// Maximum total bytes of a namespace's documents: a quarter of the queue's capacity.
-const BYTES_MAX: usize = 16 << 20;
+const BYTES_PER_NAMESPACE_MAX: usize = 16 << 20;
 
-/// The namespaces that declare more than their quota.
+/// The namespaces whose config documents exceed the per-namespace limit on count or total size.
 #[derive(Debug, Default)]
-pub struct OverQuota(BTreeSet<String>);
+pub struct OverQuotaNamespaces(BTreeSet<String>);
 
-impl OverQuota {
-    /// Measures every namespace except `cluster_namespace`, the RelayCluster's own.
-    pub fn measure(documents: &[Document], cluster_namespace: &str) -> OverQuota {
+impl OverQuotaNamespaces {
+    /// Finds the namespaces whose config documents exceed the quota. `cluster_namespace`, the
+    /// RelayCluster's own, is exempt.
+    pub fn from_documents(documents: &[Document], cluster_namespace: &str) -> OverQuotaNamespaces {
         let mut used: HashMap<&str, (usize, usize)> = HashMap::new();
         for document in documents {
             let (count, bytes) = used.entry(&document.key.namespace).or_default();
@@ -29,20 +30,22 @@ impl OverQuota {
             *bytes += document.key.to_string().len() + document.body.len();
         }
         used.remove(cluster_namespace);
-        used.retain(|_, (count, bytes)| *count > DOCUMENTS_MAX || *bytes > BYTES_MAX);
-        OverQuota(used.into_keys().map(str::to_owned).collect())
+        used.retain(|_, (count, bytes)| {
+            *count > DOCUMENTS_PER_NAMESPACE_MAX || *bytes > BYTES_PER_NAMESPACE_MAX
+        });
+        OverQuotaNamespaces(used.into_keys().map(str::to_owned).collect())
     }
 
     /// Returns an error message if the document's namespace is over its quota.
-    pub fn refusal(&self, key: &str) -> Option<String> {
+    pub fn quota_error_for_key(&self, key: &str) -> Option<String> {
         let namespace = key.split('/').nth(1)?;
         self.0.contains(namespace).then(|| {
             format!(
-                "namespace {namespace} declares more than {DOCUMENTS_MAX} domains, keys, accounts \
+                "namespace {namespace} declares more than {DOCUMENTS_PER_NAMESPACE_MAX} domains, keys, accounts \
                  and Secrets, or more than {} MiB of them, so only its deletions are applied, \
                  and accounts that changed cannot log in; delete some resources, or shorten their \
                  lists",
-                BYTES_MAX >> 20
+                BYTES_PER_NAMESPACE_MAX >> 20
             )
         })
     }
@@ -51,17 +54,17 @@ impl OverQuota {
 #[cfg(test)]
 pub mod tests {
     use bytes::Bytes;
-    use resource::{Audience, DocumentKey, DocumentKind};
+    use resource::{DocumentAudience, DocumentKey, DocumentKind};
 
     use super::*;
 
     /// Returns `count` documents of a namespace, each with a body of `bytes` bytes.
-    pub fn documents(namespace: &str, count: usize, bytes: usize) -> Vec<Document> {
+    pub fn sample_documents(namespace: &str, count: usize, bytes: usize) -> Vec<Document> {
         let body = Bytes::from(vec![0; bytes]);
         let document = |n: usize| Document {
             key: DocumentKey::new(DocumentKind::RelayDomain, namespace, &n.to_string()),
             generation: 1,
-            audience: Audience::All,
+            audience: DocumentAudience::All,
             body: body.clone(),
         };
         (0..count).map(document).collect()
@@ -70,12 +73,12 @@ pub mod tests {
     #[test]
     fn only_tenants_with_too_many_or_too_large_documents_are_over_quota() {
         let all = [
-            documents("mail", 600, 32 << 10),
-            documents("large", 600, 32 << 10),
-            documents("many", DOCUMENTS_MAX + 1, 1),
-            documents("full", DOCUMENTS_MAX, 900),
+            sample_documents("mail", 600, 32 << 10),
+            sample_documents("large", 600, 32 << 10),
+            sample_documents("many", DOCUMENTS_PER_NAMESPACE_MAX + 1, 1),
+            sample_documents("full", DOCUMENTS_PER_NAMESPACE_MAX, 900),
         ];
-        let over = OverQuota::measure(&all.concat(), "mail");
+        let over = OverQuotaNamespaces::from_documents(&all.concat(), "mail");
         assert_eq!(Vec::from_iter(&over.0), ["large", "many"]);
     }
 }

@@ -8,37 +8,40 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use resource::{
-    Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
+    Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key,
+    retire_domain_document,
 };
 use rpc::client::{QueueClient, RemovedDomain};
 use tokio::time::{Instant, timeout};
 use util::clock::unix_ms;
 
-use super::compile::is_reservation;
+use super::compile::is_domain_reservation;
 use super::push::StoredConfig;
 use crate::error::Error;
 
 /// Minimum interval between checks whether queued mail still needs retired (deleted) domains. A
 /// check may scan the whole queue.
-const CHECK_INTERVAL: Duration = Duration::from_secs(50);
+const RETIRED_DOMAIN_CHECK_INTERVAL: Duration = Duration::from_secs(50);
 /// Timeout for fetching all config documents. It expires only if the queue's control Raft group has
 /// no leader.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for the queue's scan of its mail, which delays config changes.
-const SCAN_TIMEOUT: Duration = Duration::from_secs(20);
+const DOCUMENT_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for the queue's scan for mail that still needs a deleted domain. Config changes wait
+/// while the scan runs.
+const QUEUE_SCAN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Retired domains (deleted, but possibly still needed by queued mail), by config document key.
 #[derive(Clone, Debug, Default)]
-pub struct Retirements {
+pub struct RetiredDomains {
     domains: BTreeMap<String, RetiredDomain>,
     /// When the queue was last asked whether mail still needs these domains.
     last_check: Option<Instant>,
 }
 
-/// The documents that the queue must retain in addition to the declared ones.
+/// The config documents that must stay in the queue although they are no longer declared, because
+/// queued mail of deleted domains needs them.
 #[derive(Debug, Default)]
 pub struct RetainedDocuments {
-    /// The documents of retired domains.
+    /// The config documents of retired domains (deleted, but still needed by queued mail).
     pub documents: Vec<Document>,
     /// Document keys of the retired domains' DKIM keys and smart host credentials, which stay
     /// unchanged.
@@ -50,7 +53,7 @@ pub struct RetainedDocuments {
 ///
 /// # Errors
 /// Fails if the queue does not return its config documents.
-pub async fn update_retired(
+pub async fn update_retired_domains(
     queue: &QueueClient,
     stored: &mut StoredConfig,
     wanted: &[Document],
@@ -67,7 +70,11 @@ pub async fn update_retired(
         let bodies = fetch_document_bodies(queue).await?;
         // Use the later of the queue's and the operator's clock, so that no queued message is newer
         // than the retirement time.
-        let time = queue.admin().time_ms().await.unwrap_or_default();
+        let time = queue
+            .admin_client()
+            .fetch_cluster_time_ms()
+            .await
+            .unwrap_or_default();
         let now_ms = time.max(unix_ms());
         for (text, key) in news {
             let Some(body) = bodies.get(text) else {
@@ -77,7 +84,7 @@ pub async fn update_retired(
                 .documents
                 .get(text)
                 .map_or(0, |stored_keys| stored_keys.generation);
-            match retire(key.clone(), generation, body, now_ms) {
+            match retire_domain_document(key.clone(), generation, body, now_ms) {
                 Ok(one) => drop(retired.domains.insert(text.clone(), one)),
                 Err(error) => {
                     let error = error.to_string();
@@ -86,8 +93,8 @@ pub async fn update_retired(
             }
         }
     }
-    retired.drop_unneeded(queue).await;
-    Ok(retired.retained(stored.documents.keys(), &declared))
+    retired.drop_domains_without_mail(queue).await;
+    Ok(retired.documents_to_retain(stored.documents.keys(), &declared))
 }
 
 /// Returns the stored domains that are no longer declared.
@@ -98,32 +105,33 @@ fn undeclared_domains<'a>(
     let domain = |text: &'a String| {
         let key: DocumentKey = text.parse().ok()?;
         let gone = key.kind == DocumentKind::RelayDomain && !declared.contains(&key);
-        (gone && !is_reservation(&key)).then(|| (text.clone(), key))
+        (gone && !is_domain_reservation(&key)).then(|| (text.clone(), key))
     };
     stored_keys.filter_map(domain).collect()
 }
 
 /// Fetches the document bodies, which the queue's listing omits.
 async fn fetch_document_bodies(queue: &QueueClient) -> Result<BTreeMap<String, Bytes>, Error> {
-    let mut stream = queue.config().watch();
-    let news = timeout(FETCH_TIMEOUT, stream.next()).await;
+    let mut stream = queue.config_client().watch();
+    let news = timeout(DOCUMENT_FETCH_TIMEOUT, stream.next()).await;
     let news = news.map_err(|_| Error::Queue("it does not tell its documents".into()))?;
     let bodies = news.upserts.into_iter().map(|one| (one.key, one.body));
     Ok(bodies.collect())
 }
 
-impl Retirements {
-    /// Whether the document with this key is retired.
+impl RetiredDomains {
+    /// Returns whether this config document key belongs to a retired domain (deleted, but possibly
+    /// still needed by queued mail).
     pub fn contains(&self, key: &str) -> bool {
         self.domains.contains_key(key)
     }
 
-    /// Asks the queue which retired domains are still needed, and drops the rest.
-    async fn drop_unneeded(&mut self, queue: &QueueClient) {
+    /// Asks the queue which retired (deleted) domains still have queued mail, and forgets the rest.
+    async fn drop_domains_without_mail(&mut self, queue: &QueueClient) {
         let now_ms = unix_ms();
         let recently = self
             .last_check
-            .is_some_and(|last_check| last_check.elapsed() < CHECK_INTERVAL);
+            .is_some_and(|last_check| last_check.elapsed() < RETIRED_DOMAIN_CHECK_INTERVAL);
         if recently || self.past_grace_period(now_ms).is_empty() {
             return;
         }
@@ -131,10 +139,10 @@ impl Retirements {
         let due = self.past_grace_period(now_ms);
         let former: Vec<RemovedDomain<'_>> =
             due.iter().map(|(_, one)| to_removed_domain(one)).collect();
-        let admin = queue.admin();
-        let needed = match timeout(SCAN_TIMEOUT, admin.domains_still_needed(&former)).await {
+        let admin = queue.admin_client();
+        let needed = match timeout(QUEUE_SCAN_TIMEOUT, admin.domains_still_needed(&former)).await {
             Ok(Ok(needed)) => needed,
-            // Keep all retired domains for now.
+            // The check failed, so keep all retired domains until the next one.
             Ok(Err(error)) => {
                 tracing::info!(%error, "the queue does not say whether mail needs retired domains");
                 return;
@@ -164,7 +172,7 @@ impl Retirements {
     }
 
     /// Returns the retired domains' documents and the keys of the documents they depend on.
-    fn retained<'a>(
+    fn documents_to_retain<'a>(
         &self,
         stored_keys: impl Iterator<Item = &'a String>,
         declared: &BTreeSet<&DocumentKey>,
@@ -209,11 +217,11 @@ fn to_removed_domain(one: &RetiredDomain) -> RemovedDomain<'_> {
 
 #[cfg(test)]
 mod tests {
-    use resource::encode::{ResourceId, ResourceSource, relay_domain};
+    use resource::encode::{ResourceId, ResourceSource, encode_relay_domain};
 
     use super::*;
 
-    fn retired(name: &str, since_ms: u64) -> Retirements {
+    fn single_retired_domain(name: &str, since_ms: u64) -> RetiredDomains {
         let of = ResourceId {
             namespace: "a",
             name,
@@ -223,9 +231,10 @@ mod tests {
         let outbound = serde_json::json!({"smartHosts": [host]});
         let spec = serde_json::json!({"domain": format!("{name}.test"), "outbound": outbound});
         let spec = serde_json::from_value(spec).expect("a spec");
-        let document = relay_domain(of, &spec, ResourceSource::Kubernetes).expect("good");
-        let retired = retire(document.key, 1, &document.body, since_ms).expect("it is read");
-        Retirements {
+        let document = encode_relay_domain(of, &spec, ResourceSource::Kubernetes).expect("good");
+        let retired =
+            retire_domain_document(document.key, 1, &document.body, since_ms).expect("it is read");
+        RetiredDomains {
             domains: BTreeMap::from([(format!("RelayDomain/a/{name}"), retired)]),
             last_check: None,
         }
@@ -243,7 +252,8 @@ mod tests {
             "RelayCluster/a/postroad",
             "RelayDomain/a/gone",
             "RelayDomain/a/gone-by",
-            // A name reservation for a domain that is no longer rejected.
+            // This placeholder only reserved the name of a once-rejected domain, so it must not
+            // count as a deleted domain.
             "RelayDomain/a/mended~held",
         ]
         .map(str::to_owned);
@@ -251,7 +261,8 @@ mod tests {
         let declared = BTreeSet::from([&by]);
         let gone = undeclared_domains(stored_keys.iter(), &declared);
         assert_eq!(gone.keys().collect::<Vec<_>>(), ["RelayDomain/a/gone"]);
-        let stays = retired("gone", 1).retained(stored_keys.iter(), &declared);
+        let stays =
+            single_retired_domain("gone", 1).documents_to_retain(stored_keys.iter(), &declared);
         assert_eq!(stays.documents[0].key.to_string(), "RelayDomain/a/gone");
         let kept: Vec<&String> = stays.keys.iter().collect();
         assert_eq!(kept, ["Credential/a/provider", "DkimKey/a/gone-pr1a"]);
@@ -259,7 +270,7 @@ mod tests {
 
     #[test]
     fn retired_domain_is_checked_after_propagation_delay() {
-        let one = retired("gone", 1_000);
+        let one = single_retired_domain("gone", 1_000);
         assert!(
             one.past_grace_period(1_000 + RETIREMENT_GRACE_MS - 1)
                 .is_empty()

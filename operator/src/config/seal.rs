@@ -8,28 +8,31 @@ use kube::api::Api;
 use parking_lot::Mutex;
 use resource::DkimKey;
 use resource::dkim::PublicKey;
-use resource::seal::{SealContext, Sealed, SealingKey, SealingKeys};
+use resource::seal::{SealContext, SealedSecret, SealingKey, SealingKeys};
 
-use crate::context::Context;
-use crate::dkim_key::private_key;
+use crate::context::ControllerContext;
+use crate::dkim_key::private_key_from_secret;
 use crate::error::Error;
 use crate::{lookup, names};
 
 /// Cache of encrypted keys, by namespace and name of the DkimKey.
 #[derive(Debug, Default)]
-pub struct SealedKeys(Mutex<HashMap<String, (String, Sealed)>>);
+pub struct EncryptedDkimKeyCache(Mutex<HashMap<String, (String, SealedSecret)>>);
 
-/// Returns the cluster's newest sealing key, or `None` if the Secret is missing or holds no key.
-pub async fn sealing_key(
-    context: &Context,
+/// Returns the cluster's newest sealing key, which encrypts secrets sent to nodes. Returns `None`
+/// if its Secret is missing or holds no key.
+pub async fn load_sealing_key(
+    context: &ControllerContext,
     namespace: &str,
     cluster: &str,
 ) -> Result<Option<SealingKey>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
-    let found = secrets.get_opt(&names::seal_secret(cluster)).await?;
+    let found = secrets
+        .get_opt(&names::sealing_key_secret_name(cluster))
+        .await?;
     let data = found.and_then(|secret| secret.data).unwrap_or_default();
     let found = data.iter().filter_map(|(id, bytes)| {
-        let key = keys::sealing_key(&bytes.0)?;
+        let key = keys::parse_sealing_key(&bytes.0)?;
         Some(SealingKey::new(id.clone(), &key))
     });
     Ok(SealingKeys::new(found.collect()).newest().cloned())
@@ -37,12 +40,12 @@ pub async fn sealing_key(
 
 /// Encrypts a DKIM key. Returns `None` if its Secret does not hold the key whose DNS record was
 /// checked, because no other key may sign in its place.
-pub async fn seal(
-    context: &Context,
+pub async fn encrypt_dkim_key(
+    context: &ControllerContext,
     sealing_key: &SealingKey,
     cluster_id: &[u8; 16],
     key: &DkimKey,
-) -> Result<Option<Sealed>, Error> {
+) -> Result<Option<SealedSecret>, Error> {
     let (namespace, name) = crate::namespace_and_name(key)?;
     let Some(record) = key
         .status
@@ -54,7 +57,7 @@ pub async fn seal(
     let cache_key = format!("{namespace}/{name}");
     let fingerprint = format!("{} {} {cluster_id:?}", record.value, sealing_key.id());
     let remembered = {
-        let cache = context.cache::<SealedKeys>();
+        let cache = context.cache::<EncryptedDkimKeyCache>();
         let sealed = cache.0.lock();
         sealed
             .get(&cache_key)
@@ -66,20 +69,20 @@ pub async fn seal(
     }
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let secret = lookup::get(&secrets, &key.spec.secret_name).await?;
-    let Some(private) = secret.and_then(|secret| private_key(&secret).ok()) else {
+    let Some(private) = secret.and_then(|secret| private_key_from_secret(&secret).ok()) else {
         return Ok(None);
     };
     if PublicKey::from_private(&private)
-        .map(|key| key.record())
+        .map(|key| key.to_txt_record())
         .as_ref()
         != Ok(&record.value)
     {
         return Ok(None);
     }
-    let bound = SealContext::key(cluster_id, &key.spec.domain, &key.spec.selector);
+    let bound = SealContext::for_dkim_key(cluster_id, &key.spec.domain, &key.spec.selector);
     // Use a PEM form that older nodes can read, whatever the Secret's format.
-    let made = sealing_key.seal(bound, private.pem().as_bytes());
-    let cache = context.cache::<SealedKeys>();
+    let made = sealing_key.seal(bound, private.to_pem().as_bytes());
+    let cache = context.cache::<EncryptedDkimKeyCache>();
     let mut sealed = cache.0.lock();
     sealed.insert(cache_key, (fingerprint, made.clone()));
     Ok(Some(made))
@@ -87,8 +90,8 @@ pub async fn seal(
 
 /// Evicts the cached encrypted DKIM keys that are not in `sent`, the keys currently distributed to
 /// nodes.
-pub fn prune_cache(context: &Context, sent: &[&DkimKey]) {
-    let cache = context.cache::<SealedKeys>();
+pub fn prune_cache(context: &ControllerContext, sent: &[&DkimKey]) {
+    let cache = context.cache::<EncryptedDkimKeyCache>();
     let mut sealed = cache.0.lock();
     if sealed.len() <= sent.len() {
         return;

@@ -11,7 +11,7 @@ use kube::ResourceExt;
 use kube::api::Api;
 use parking_lot::Mutex;
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::lookup;
 
 /// Maximum size of a password or client secret, in bytes. The longest real ones are signed tokens
@@ -31,8 +31,9 @@ pub enum SecretValue<T> {
 }
 
 impl<T> SecretValue<T> {
-    /// Returns the value that nodes should have.
-    pub fn value(&self) -> Option<&T> {
+    /// Returns the value that nodes should have: the current one, or the previous one if the Secret
+    /// is unreadable.
+    pub fn current_or_previous(&self) -> Option<&T> {
         match self {
             SecretValue::Valid(value) => Some(value),
             SecretValue::Unreadable(_, previous) => previous.as_ref(),
@@ -75,20 +76,20 @@ impl<T> Default for SecretCache<T> {
 
 impl<T> SecretCache<T> {
     /// Removes and returns a cluster's entries.
-    pub fn take(&self, cluster: &str) -> HashMap<String, CachedSecret<T>> {
+    pub fn take_cluster_entries(&self, cluster: &str) -> HashMap<String, CachedSecret<T>> {
         let mut all = self.0.lock();
         all.remove(cluster).unwrap_or_default()
     }
 
     /// Stores a cluster's entries.
-    pub fn store(&self, cluster: &str, known: HashMap<String, CachedSecret<T>>) {
+    pub fn store_cluster_entries(&self, cluster: &str, known: HashMap<String, CachedSecret<T>>) {
         let mut all = self.0.lock();
         all.insert(cluster.to_owned(), known);
     }
 }
 
 /// A request to read a Secret and derive a value from it.
-pub struct SecretRequest<'a> {
+pub struct SecretReadRequest<'a> {
     /// The Secret's namespace.
     pub namespace: &'a str,
     /// The Secret's name.
@@ -100,9 +101,9 @@ pub struct SecretRequest<'a> {
 /// Returns the cached value if it is current. Otherwise reads the Secret and derives the value
 /// again. `derive` may use milliseconds of CPU.
 pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>(
-    context: &Context,
+    context: &ControllerContext,
     previous: Option<CachedSecret<T>>,
-    request: SecretRequest<'_>,
+    request: SecretReadRequest<'_>,
     derive: impl FnOnce(&Secret) -> Result<T, E> + Send + 'static,
 ) -> CachedSecret<T> {
     let place = (request.namespace.to_owned(), request.secret.to_owned());
@@ -112,7 +113,7 @@ pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>
         Some(made) if is_current && made.api_responded && made.inputs == request.inputs => {
             return made;
         }
-        Some(made) => made.value.value().cloned(),
+        Some(made) => made.value.current_or_previous().cloned(),
         None => None,
     };
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), request.namespace);
@@ -152,7 +153,7 @@ pub async fn read_cached<T: Clone + Send + 'static, E: Display + Send + 'static>
 /// An unusable text value in a Secret. Each variant holds the value's key. The message is worded to
 /// follow the Secret's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TextError {
+pub enum SecretTextError {
     /// The value exceeds the size limit.
     #[error("has a `{0}` of more than {TEXT_BYTES_MAX} bytes")]
     TooLong(&'static str),
@@ -172,19 +173,19 @@ pub enum TextError {
 ///
 /// # Errors
 /// Fails unless the value is one line of UTF-8. The error does not quote the value.
-pub fn secret_text(secret: &Secret, key: &'static str) -> Result<Option<String>, TextError> {
+pub fn secret_text(secret: &Secret, key: &'static str) -> Result<Option<String>, SecretTextError> {
     let data = secret.data.as_ref();
     let Some(bytes) = data.and_then(|data| data.get(key)) else {
         return Ok(None);
     };
     if bytes.0.len() > TEXT_BYTES_MAX {
-        return Err(TextError::TooLong(key));
+        return Err(SecretTextError::TooLong(key));
     }
-    let text = std::str::from_utf8(&bytes.0).map_err(|_| TextError::NotUtf8(key))?;
+    let text = std::str::from_utf8(&bytes.0).map_err(|_| SecretTextError::NotUtf8(key))?;
     let text = text.trim_matches(['\r', '\n', '\u{feff}']);
     match text {
-        "" => Err(TextError::Empty(key)),
-        text if text.contains(char::is_control) => Err(TextError::ControlCharacter(key)),
+        "" => Err(SecretTextError::Empty(key)),
+        text if text.contains(char::is_control) => Err(SecretTextError::ControlCharacter(key)),
         text => Ok(Some(text.to_owned())),
     }
 }

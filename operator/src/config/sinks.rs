@@ -6,21 +6,21 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
-use resource::{Document, DocumentKey, DocumentKind, EventSink, SinkSecrets, encode};
+use resource::{Document, DocumentKey, DocumentKind, EventSink, WebhookSecrets, encode};
 use serde_json::json;
 
 use super::compile::{self, CompiledConfig};
-use super::logins::{SecretReader, SecretReferences};
+use super::logins::{SecretReadContext, SecretReferences};
 use super::progress::RolloutProgress;
 use super::resolve_cluster_ref;
-use super::secrets::{CachedSecret, SecretCache, SecretRequest, SecretValue, read_cached};
+use super::secrets::{CachedSecret, SecretCache, SecretReadRequest, SecretValue, read_cached};
 use super::status;
-use crate::conditions::{Conditions, Reason, find, has_message};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason, find, has_message};
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::namespace_and_name;
 
-const CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
+const MANAGED_CONDITION_TYPES: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 const IN_EFFECT_MESSAGE: &str = "in effect at every ready delivery node";
 const CANNOT_ENCRYPT_MESSAGE: &str =
     "the RelayCluster has no sealing key or no queue yet; see its condition ConfigSynced";
@@ -30,15 +30,19 @@ const CANNOT_ENCRYPT_MESSAGE: &str =
 struct SinkSecretCache(SecretCache<Document>);
 
 /// The outcome of compiling an EventSink.
-pub struct SinkOutcome {
+pub struct EventSinkCompileResult {
     sink: Arc<EventSink>,
     /// The result of reading its Secret, or why the EventSink was rejected.
     secret: Result<SecretValue<Document>, (Reason, String)>,
 }
 
 /// Returns the EventSinks that reference a cluster, oldest first, so that a new one cannot push an
-/// old one over the limit.
-pub fn event_sinks_of(context: &Context, namespace: &str, cluster: &str) -> Vec<Arc<EventSink>> {
+/// old one over the per-namespace limit.
+pub fn event_sinks_of(
+    context: &ControllerContext,
+    namespace: &str,
+    cluster: &str,
+) -> Vec<Arc<EventSink>> {
     let mut found = context.index.sinks.state();
     found.retain(|sink| {
         sink.metadata.deletion_timestamp.is_none()
@@ -55,25 +59,25 @@ pub fn event_sinks_of(context: &Context, namespace: &str, cluster: &str) -> Vec<
 }
 
 /// Adds the documents of accepted EventSinks. The Secret of a rejected one is not read.
-pub async fn add_documents(
-    context: &Context,
-    reader: &SecretReader<'_>,
+pub async fn add_config_documents(
+    context: &ControllerContext,
+    reader: &SecretReadContext<'_>,
     references: &SecretReferences<'_>,
     sinks: Vec<Arc<EventSink>>,
     compiled: &mut CompiledConfig,
-) -> Vec<SinkOutcome> {
+) -> Vec<EventSinkCompileResult> {
     let cache = context.cache::<SinkSecretCache>();
-    let (mut before, mut known) = (cache.0.take(reader.cluster), HashMap::new());
+    let (mut before, mut known) = (cache.0.take_cluster_entries(reader.cluster), HashMap::new());
     let mut counts: HashMap<String, usize> = HashMap::new();
     let mut verdicts = Vec::new();
     for sink in sinks {
         let (namespace, name) = namespace_and_name(&*sink).unwrap_or_default();
-        let key = SinkSecrets::key(namespace, name);
+        let key = WebhookSecrets::document_key(namespace, name);
         let earlier_in_namespace = counts.entry(namespace.to_owned()).or_default();
-        match validate_sink(references, &sink, *earlier_in_namespace) {
+        match validate_event_sink(references, &sink, *earlier_in_namespace) {
             Ok(document) => compiled.documents.push(document),
             Err(refusal) => {
-                verdicts.push(SinkOutcome {
+                verdicts.push(EventSinkCompileResult {
                     sink,
                     secret: Err(refusal),
                 });
@@ -82,28 +86,31 @@ pub async fn add_documents(
         }
         *earlier_in_namespace += 1;
         let former = before.remove(&key.to_string());
-        let sealed = seal(context, reader, &key, &sink.spec.secret_name, former).await;
+        let sealed =
+            encrypt_event_sink_secret(context, reader, &key, &sink.spec.secret_name, former).await;
         let found = sealed.as_ref().map_or_else(
             || SecretValue::Unreadable(CANNOT_ENCRYPT_MESSAGE.into(), None),
             |sealed| sealed.value.clone(),
         );
         known.extend(sealed.map(|sealed| (key.to_string(), sealed)));
-        compiled.documents.extend(found.value().cloned());
+        compiled
+            .documents
+            .extend(found.current_or_previous().cloned());
         if matches!(found, SecretValue::Unreadable(_, None)) {
             compiled.kept_keys.insert(key.to_string());
         }
         compiled.lacks_sealing_key |= reader.sealing_key.is_none();
-        verdicts.push(SinkOutcome {
+        verdicts.push(EventSinkCompileResult {
             sink,
             secret: Ok(found),
         });
     }
-    cache.0.store(reader.cluster, known);
+    cache.0.store_cluster_entries(reader.cluster, known);
     compiled.documents.sort_by(|a, b| a.key.cmp(&b.key));
     verdicts
 }
 
-fn validate_sink(
+fn validate_event_sink(
     references: &SecretReferences<'_>,
     sink: &EventSink,
     earlier_in_namespace: usize,
@@ -114,11 +121,11 @@ fn validate_sink(
         meta.name.as_deref(),
         meta.generation,
     );
-    if !compile::admits(references.cluster, references.labels, of.namespace) {
+    if !compile::admits_namespace(references.cluster, references.labels, of.namespace) {
         let text = "the RelayCluster does not admit this namespace; ask its administrator to add it to access.allowedNamespaces";
         return Err((Reason::NamespaceNotAllowed, text.into()));
     }
-    let document = encode::event_sink(
+    let document = encode::encode_event_sink(
         of,
         &sink.spec,
         references.cluster.namespace,
@@ -128,9 +135,9 @@ fn validate_sink(
 }
 
 /// Reads and encrypts an EventSink's Secret. Returns `None` if there is no sealing key or no queue.
-async fn seal(
-    context: &Context,
-    reader: &SecretReader<'_>,
+async fn encrypt_event_sink_secret(
+    context: &ControllerContext,
+    reader: &SecretReadContext<'_>,
     key: &DocumentKey,
     secret: &str,
     former: Option<CachedSecret<Document>>,
@@ -140,14 +147,14 @@ async fn seal(
         *reader.cluster_id?,
         key.clone(),
     );
-    let wanted = SecretRequest {
+    let wanted = SecretReadRequest {
         namespace: &key.namespace,
         secret,
         inputs: format!("{secret} {} {id:?}", sealing_key.id()),
     };
     let make = move |secret: &Secret| {
         let data = |name: &str| Some(&*secret.data.as_ref()?.get(name)?.0);
-        SinkSecrets::read(SinkSecrets::FILES.map(data))
+        WebhookSecrets::read(WebhookSecrets::SECRET_FILE_NAMES.map(data))
             .map(|secrets| secrets.seal(&sealing_key, &id, own))
     };
     Some(read_cached(context, former, wanted, make).await)
@@ -156,22 +163,22 @@ async fn seal(
 /// Writes an EventSink's status and returns whether any nodes are pending. `rollout_of` returns a
 /// document's rollout state.
 pub async fn write_status(
-    context: &Context,
-    verdict: &SinkOutcome,
+    context: &ControllerContext,
+    verdict: &EventSinkCompileResult,
     rollout_of: &impl Fn(&str) -> status::RolloutResult,
 ) -> Result<bool, Error> {
     let sink = &*verdict.sink;
     let before = sink.status.clone().unwrap_or_default();
     let generation = sink.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     let (revision, waits) = match &verdict.secret {
         Err((reason, text)) => {
             if find(&before.conditions, "Accepted").is_none_or(|old| !has_message(old, text)) {
                 context
-                    .publish_warning(sink, &reason.text(), text.clone())
+                    .publish_warning_event(sink, &reason.status_string(), text.clone())
                     .await;
             }
-            for condition in CONDITIONS {
+            for condition in MANAGED_CONDITION_TYPES {
                 conditions.set(condition, false, *reason, text.clone());
             }
             (None, false)
@@ -188,7 +195,7 @@ pub async fn write_status(
                 rollout_of(&DocumentKey::new(DocumentKind::EventSink, namespace, name).to_string());
             match (
                 &mut both,
-                rollout_of(&SinkSecrets::key(namespace, name).to_string()),
+                rollout_of(&WebhookSecrets::document_key(namespace, name).to_string()),
             ) {
                 (Ok(both), Ok(sealed)) => {
                     both.revision = both.revision.max(sealed.revision);
@@ -202,8 +209,13 @@ pub async fn write_status(
                 _ => {}
             }
             let (old, known) = (&before.conditions, before.programmed_revision);
-            let outcome =
-                status::set_programmed(&mut conditions, old, known, &both, IN_EFFECT_MESSAGE);
+            let outcome = status::set_programmed_condition(
+                &mut conditions,
+                old,
+                known,
+                &both,
+                IN_EFFECT_MESSAGE,
+            );
             let (reason, text) = match secret.error_message() {
                 _ if sink.spec.suspended && conditions.is_true("Programmed") => {
                     (Reason::Suspended, "the sink is suspended")
@@ -216,7 +228,7 @@ pub async fn write_status(
             outcome
         }
     };
-    let now = json!({"observedGeneration": generation, "conditions": conditions.finish(&CONDITIONS), "programmedRevision": revision});
+    let now = json!({"observedGeneration": generation, "conditions": conditions.finish(&MANAGED_CONDITION_TYPES), "programmedRevision": revision});
     status::write_if_changed(context, sink, json!(before), now).await?;
     Ok(waits)
 }

@@ -5,27 +5,27 @@ use jiff::Timestamp;
 use kube::ResourceExt;
 use kube::api::Api;
 use resource::{
-    AccountState, ClaimRejection, Condition, DkimKey, OnMissingKey, RelayCluster, RelayDomain,
-    SubmissionAccount,
+    AccountState, Condition, DkimKey, DomainClaimRejection, OnMissingKey, RelayCluster,
+    RelayDomain, SubmissionAccount,
 };
 use serde_json::{Value, json};
 
-use super::accounts::AccountOutcome;
+use super::accounts::AccountCompileResult;
 use super::progress::RolloutProgress;
-use crate::conditions::{Conditions, Reason, find, has_message, is_true};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason, find, has_message, is_true};
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::namespace_and_name;
-use crate::ssa::{self, Controller};
+use crate::ssa::{self, ControllerId};
 
 /// The RelayDomain conditions that this controller writes.
 const DOMAIN_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// The conditions of a SubmissionAccount.
 const ACCOUNT_CONDITIONS: [&str; 3] = ["Ready", "Accepted", "Programmed"];
 /// The condition that a RelayDomain or DeliveryPool has while it references Secrets.
-const CREDENTIALS_READY: &str = "CredentialsReady";
+const CREDENTIALS_READY_CONDITION: &str = "CredentialsReady";
 /// The DkimKey conditions that this controller writes.
-const KEY_CONDITIONS: [&str; 1] = ["Programmed"];
+const DKIM_KEY_CONDITIONS: [&str; 1] = ["Programmed"];
 /// The pool conditions that this controller writes.
 const POOL_CONDITIONS: [&str; 1] = ["Programmed"];
 /// The RelayCluster conditions that this controller writes.
@@ -53,7 +53,7 @@ impl DocumentRollout {
 
 /// Why a document's rollout state is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum RolloutUnknown {
+pub enum RolloutUnknownError {
     /// The push succeeded, but the queue does not have the document.
     #[error("the queue does not hold it")]
     NotInQueue,
@@ -63,22 +63,22 @@ pub enum RolloutUnknown {
 }
 
 /// A document's rollout state, or why it is unknown.
-pub type RolloutResult = Result<DocumentRollout, RolloutUnknown>;
+pub type RolloutResult = Result<DocumentRollout, RolloutUnknownError>;
 
 /// Whether a resource's login and CA Secrets are usable. `None` if it references none.
-pub type SecretsStatus = Option<Result<(), String>>;
+pub type ReferencedSecretsStatus = Option<Result<(), String>>;
 
 /// Writes a domain's status and returns whether any nodes are pending. An inner `Err` in `verdict`
 /// says why nothing could be written to the queue.
 pub async fn write_domain_status(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
-    verdict: Result<&RolloutResult, &ClaimRejection>,
-    secrets: &SecretsStatus,
+    verdict: Result<&RolloutResult, &DomainClaimRejection>,
+    secrets: &ReferencedSecretsStatus,
 ) -> Result<bool, Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     let mut revision = before.programmed_revision;
     let mut nodes_pending = false;
     match verdict {
@@ -89,7 +89,7 @@ pub async fn write_domain_status(
                 Reason::AsDeclared,
                 "the cluster relays for this domain",
             );
-            (revision, nodes_pending) = set_programmed(
+            (revision, nodes_pending) = set_programmed_condition(
                 &mut conditions,
                 &before.conditions,
                 revision,
@@ -100,13 +100,13 @@ pub async fn write_domain_status(
             set_domain_ready(domain, &before.conditions, &mut conditions);
         }
         Err(refusal) => {
-            let (reason, text) = (refusal_reason(refusal), refusal.to_string());
+            let (reason, text) = (condition_reason_for_rejection(refusal), refusal.to_string());
             let mut old = before.conditions.iter();
             if !old.any(|old| old.type_ == "Accepted" && has_message(old, &text)) {
-                // Use the specific reason: of two events with the same reason within minutes, only
-                // the first one's text is kept.
+                // Use the specific rejection reason for the Kubernetes event. Events with the same
+                // reason are merged for some minutes, and only the first one's text is kept.
                 context
-                    .publish_warning(domain, &reason.text(), text.clone())
+                    .publish_warning_event(domain, &reason.status_string(), text.clone())
                     .await;
             }
             conditions.set("Accepted", false, reason, text.clone());
@@ -138,8 +138,8 @@ const IN_EFFECT_AT_EDGES_MESSAGE: &str = "in effect at every ready edge node";
 
 /// Sets `Programmed` from a document's rollout state. Returns the programmed revision and whether
 /// any nodes are pending.
-pub fn set_programmed(
-    conditions: &mut Conditions<'_>,
+pub fn set_programmed_condition(
+    conditions: &mut ConditionsBuilder<'_>,
     before: &[Condition],
     revision: Option<i64>,
     rollout: &RolloutResult,
@@ -182,24 +182,45 @@ pub fn set_programmed(
     (revision, nodes_pending)
 }
 
-fn set_credentials_ready(conditions: &mut Conditions<'_>, secrets: &SecretsStatus) {
-    const GOOD: &str = "all Secrets with logins and CA certificates can be used";
+fn set_credentials_ready(
+    conditions: &mut ConditionsBuilder<'_>,
+    secrets: &ReferencedSecretsStatus,
+) {
+    const SECRETS_USABLE_MESSAGE: &str = "all Secrets with logins and CA certificates can be used";
     match secrets {
         None => {}
-        Some(Ok(())) => conditions.set(CREDENTIALS_READY, true, Reason::AsDeclared, GOOD),
-        Some(Err(text)) => conditions.set(CREDENTIALS_READY, false, Reason::SecretUnreadable, text),
+        Some(Ok(())) => conditions.set(
+            CREDENTIALS_READY_CONDITION,
+            true,
+            Reason::AsDeclared,
+            SECRETS_USABLE_MESSAGE,
+        ),
+        Some(Err(text)) => conditions.set(
+            CREDENTIALS_READY_CONDITION,
+            false,
+            Reason::SecretUnreadable,
+            text,
+        ),
     }
 }
 
 /// Returns the condition types `types` plus `CredentialsReady`, which exists only while Secrets are
 /// referenced.
 fn with_credentials_ready<const N: usize>(types: &[&'static str; N]) -> Vec<&'static str> {
-    types.iter().copied().chain([CREDENTIALS_READY]).collect()
+    types
+        .iter()
+        .copied()
+        .chain([CREDENTIALS_READY_CONDITION])
+        .collect()
 }
 
 /// Sets a domain's `Ready`. The domain must be accepted and in effect, and have a signing key if
 /// its mail would otherwise be deferred.
-fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut Conditions<'_>) {
+fn set_domain_ready(
+    domain: &RelayDomain,
+    before: &[Condition],
+    conditions: &mut ConditionsBuilder<'_>,
+) {
     let outbound = domain.spec.outbound.as_ref();
     let defers =
         outbound.is_some_and(|outbound| outbound.dkim.on_missing_key == OnMissingKey::Defer);
@@ -216,7 +237,7 @@ fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut
             Reason::NoKeySigns,
             "mail from the domain waits for a key that signs; see the condition DKIMReady",
         ),
-        () if conditions.is_false(CREDENTIALS_READY) => conditions.set(
+        () if conditions.is_false(CREDENTIALS_READY_CONDITION) => conditions.set(
             "Ready",
             false,
             Reason::SecretUnreadable,
@@ -229,21 +250,21 @@ fn set_domain_ready(domain: &RelayDomain, before: &[Condition], conditions: &mut
 /// Writes an account's status and returns whether any nodes are pending. `rollout` is its
 /// document's rollout state, or `None` if it has no document.
 pub async fn write_account_status(
-    context: &Context,
+    context: &ControllerContext,
     account: &SubmissionAccount,
-    verdict: &AccountOutcome,
+    verdict: &AccountCompileResult,
     rollout: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = account.status.clone().unwrap_or_default();
     let generation = account.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     let (mut revision, mut nodes_pending) = (None, false);
     let text = format!("clients log in as {}", verdict.username);
     match (&verdict.refusal, rollout) {
         (None, Some(rollout)) => {
             conditions.set("Accepted", true, Reason::AsDeclared, text);
             let (old, known) = (&before.conditions, before.programmed_revision);
-            (revision, nodes_pending) = set_programmed(
+            (revision, nodes_pending) = set_programmed_condition(
                 &mut conditions,
                 old,
                 known,
@@ -261,7 +282,7 @@ pub async fn write_account_status(
             let mut old = before.conditions.iter();
             if !old.any(|old| old.type_ == "Accepted" && has_message(old, text)) {
                 context
-                    .publish_warning(account, &reason.text(), text.clone())
+                    .publish_warning_event(account, &reason.status_string(), text.clone())
                     .await;
             }
             conditions.set("Accepted", false, *reason, text.clone());
@@ -285,8 +306,8 @@ pub async fn write_account_status(
 /// Sets `Ready` of an accepted account. `Programmed` must be set already.
 fn set_account_ready(
     state: AccountState,
-    verdict: &AccountOutcome,
-    conditions: &mut Conditions<'_>,
+    verdict: &AccountCompileResult,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     let (reason, text) = match (state, conditions.is_true("Programmed"), &verdict.fault) {
         (AccountState::Suspended, true, _) => {
@@ -308,12 +329,12 @@ fn set_account_ready(
 
 /// Writes whether delivery nodes have a DKIM key, and returns whether any are pending.
 pub async fn write_key_status(
-    context: &Context,
+    context: &ControllerContext,
     key: &DkimKey,
     rollout: Option<&RolloutResult>,
 ) -> Result<bool, Error> {
     let before = key.status.clone().unwrap_or_default();
-    let mut conditions = Conditions::new(
+    let mut conditions = ConditionsBuilder::new(
         &before.conditions,
         key.metadata.generation,
         Timestamp::now(),
@@ -352,11 +373,11 @@ pub async fn write_key_status(
         Some(Err(_)) => return Ok(true),
     }
     let status = json!({
-        "conditions": conditions.finish(&KEY_CONDITIONS),
+        "conditions": conditions.finish(&DKIM_KEY_CONDITIONS),
         "programmedRevision": revision,
     });
     let current = json!({
-        "conditions": conditions_of_types(&before.conditions, &KEY_CONDITIONS),
+        "conditions": conditions_of_types(&before.conditions, &DKIM_KEY_CONDITIONS),
         "programmedRevision": before.programmed_revision,
     });
     write_if_changed(context, key, current, status).await?;
@@ -365,14 +386,14 @@ pub async fn write_key_status(
 
 /// Writes the rollout status of the cluster's config.
 pub async fn write_cluster_status(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
     cluster_id: Option<&str>,
     synced: Result<(u64, RolloutProgress, usize, usize), (Reason, String)>,
 ) -> Result<(), Error> {
     let before = cluster.status.clone().unwrap_or_default();
     let generation = cluster.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     let (mut revision, mut nodes) = (json!(before.config_revision), json!(before.nodes));
     match synced {
         Ok((at, progress, with, total)) => {
@@ -418,11 +439,11 @@ pub async fn write_cluster_status(
 /// Writes whether an edge or delivery pool's nodes have the cluster's config, and whether its smart
 /// host credentials are usable.
 pub async fn write_pool_status<K>(
-    context: &Context,
+    context: &ControllerContext,
     pool: &K,
     before: &[Condition],
     progress: RolloutProgress,
-    secrets: &SecretsStatus,
+    secrets: &ReferencedSecretsStatus,
 ) -> Result<bool, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
@@ -432,7 +453,7 @@ where
 {
     // Set no generation, because these conditions describe the cluster's config, not the pool's own
     // spec.
-    let mut conditions = Conditions::new(before, None, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(before, None, Timestamp::now());
     let nodes_pending = matches!(progress, RolloutProgress::Waits(_));
     match progress {
         RolloutProgress::Done => {
@@ -455,7 +476,7 @@ where
 
 /// Writes this controller's part of a status if it has changed.
 pub async fn write_if_changed<K>(
-    context: &Context,
+    context: &ControllerContext,
     object: &K,
     current: Value,
     status: Value,
@@ -472,7 +493,7 @@ where
     }
     let (namespace, _) = namespace_and_name(object)?;
     let api: Api<K> = Api::namespaced(context.client.clone(), namespace);
-    Ok(ssa::apply_status(&api, Controller::Config, &object.name_any(), &status).await?)
+    Ok(ssa::apply_status(&api, ControllerId::Config, &object.name_any(), &status).await?)
 }
 
 fn conditions_of_types(conditions: &[Condition], types: &[&str]) -> Vec<Condition> {
@@ -482,15 +503,14 @@ fn conditions_of_types(conditions: &[Condition], types: &[&str]) -> Vec<Conditio
     own.cloned().collect()
 }
 
-fn refusal_reason(refusal: &ClaimRejection) -> Reason {
+fn condition_reason_for_rejection(refusal: &DomainClaimRejection) -> Reason {
     match refusal {
-        ClaimRejection::NamespaceNotAllowed { .. } | ClaimRejection::EveryDomain { .. } => {
-            Reason::NamespaceNotAllowed
-        }
-        ClaimRejection::OwnershipNotVerified { .. } => Reason::OwnershipNotVerified,
-        ClaimRejection::DomainConflict { .. } => Reason::DomainConflict,
-        ClaimRejection::NetworkNotAllowed { .. } => Reason::NetworkNotAllowed,
-        ClaimRejection::Invalid { .. } => Reason::Invalid,
+        DomainClaimRejection::NamespaceNotAllowed { .. }
+        | DomainClaimRejection::EveryDomain { .. } => Reason::NamespaceNotAllowed,
+        DomainClaimRejection::OwnershipNotVerified { .. } => Reason::OwnershipNotVerified,
+        DomainClaimRejection::DomainConflict { .. } => Reason::DomainConflict,
+        DomainClaimRejection::NetworkNotAllowed { .. } => Reason::NetworkNotAllowed,
+        DomainClaimRejection::Invalid { .. } => Reason::Invalid,
     }
 }
 

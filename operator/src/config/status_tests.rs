@@ -4,8 +4,8 @@
 use super::*;
 
 /// Returns the reason of `Ready` for an account that was in effect at revision 5 of generation 1.
-fn ready_reason(state: AccountState, generation: i64, sent: RolloutResult) -> String {
-    let mut before = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+fn account_ready_reason(state: AccountState, generation: i64, sent: RolloutResult) -> String {
+    let mut before = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
     before.set(
         "Programmed",
         true,
@@ -13,15 +13,15 @@ fn ready_reason(state: AccountState, generation: i64, sent: RolloutResult) -> St
         IN_EFFECT_AT_EDGES_MESSAGE,
     );
     let before = before.finish(&[]);
-    let mut conditions = Conditions::new(&before, Some(generation), Timestamp::UNIX_EPOCH);
-    set_programmed(
+    let mut conditions = ConditionsBuilder::new(&before, Some(generation), Timestamp::UNIX_EPOCH);
+    set_programmed_condition(
         &mut conditions,
         &before,
         Some(5),
         &sent,
         IN_EFFECT_AT_EDGES_MESSAGE,
     );
-    let verdict = AccountOutcome {
+    let verdict = AccountCompileResult {
         username: "web".into(),
         refusal: None,
         fault: None,
@@ -53,26 +53,29 @@ fn an_account_is_suspended_only_when_every_edge_has_confirmed_it() {
             "NotAcknowledged",
         ),
         (
-            Err(RolloutUnknown::PushFailed("no answer".into())),
+            Err(RolloutUnknownError::PushFailed("no answer".into())),
             "NotAcknowledged",
         ),
     ] {
-        assert_eq!(ready_reason(AccountState::Suspended, 2, sent), expected);
+        assert_eq!(
+            account_ready_reason(AccountState::Suspended, 2, sent),
+            expected
+        );
     }
 }
 
 #[test]
 fn unwritten_password_change_clears_ready() {
-    let unchanged = Err(RolloutUnknown::PushFailed("no answer".into()));
+    let unchanged = Err(RolloutUnknownError::PushFailed("no answer".into()));
     assert_eq!(
-        ready_reason(AccountState::Active, 1, unchanged),
+        account_ready_reason(AccountState::Active, 1, unchanged),
         "AsDeclared"
     );
     let changed = Ok(DocumentRollout::not_written(RolloutProgress::Waits(
         "no answer".into(),
     )));
     assert_eq!(
-        ready_reason(AccountState::Active, 1, changed),
+        account_ready_reason(AccountState::Active, 1, changed),
         "NotAcknowledged"
     );
 }

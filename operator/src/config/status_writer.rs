@@ -8,56 +8,59 @@ use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use resource::seal::SEALING_KEY_BYTES;
 use resource::{
-    Audience, DeliveryPool, DkimKey, Document, EdgePool, RelayCluster, RelayDomain, Requirement,
-    SubmissionAccount,
+    DeliveryPool, DkimKey, Document, DocumentAudience, EdgePool, FeatureLevelRequirement,
+    RelayCluster, RelayDomain, SubmissionAccount,
 };
 use rpc::client::ConfigView;
 
-use super::POLL_INTERVALS;
-use super::ca_bundles::{self, CaBundles};
+use super::ACK_POLL_INTERVALS_BY_AGE;
+use super::ca_bundles::{self, CaBundlesBySecret};
 use super::compile::CompiledConfig;
-use super::logins::{self, Credentials, NamedLogin, SecretName};
-use super::progress::{ReadyNodes, RolloutProgress};
-use super::push::PushOutcome;
-use super::quota::OverQuota;
+use super::logins::{
+    self, NamespacedSecretName, NamespacedSmartHostAuth, SmartHostCredentialsBySecret,
+};
+use super::progress::{ReadyNodeAcks, RolloutProgress};
+use super::push::ConfigPushOutcome;
+use super::quota::OverQuotaNamespaces;
 use super::sinks;
-use super::status::{self, DocumentRollout, SecretsStatus};
+use super::status::{self, DocumentRollout, ReferencedSecretsStatus};
 use crate::conditions::Reason;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{self, Component};
+use crate::names::{self, PoolRole};
 use crate::namespace_and_name;
 use crate::pool::build;
 use crate::pool::list_in_cluster;
 use crate::pool::rejection::ApiRejection;
 use crate::queue_pool::is_ready;
-use crate::queue_pool::leftover::extra_pool_name;
+use crate::queue_pool::orphans::extra_pool_name;
 
 /// Maximum concurrent status writes. The API server gives each client a fair share and queues the
 /// rest.
 const MAX_CONCURRENT_WRITES: usize = 16;
 
-/// Returns the status message for a missing sealing key.
+/// Returns the status message for a cluster that lacks its sealing key, which encrypts secrets sent
+/// to nodes.
 fn missing_sealing_key_message(cluster: &str) -> String {
     format!(
         "there is no Secret {} with a key of {SEALING_KEY_BYTES} octets, so signing keys and passwords stay at the nodes as they are, and \
          new ones do not reach them; a Secret that is not there is made within seconds: delete one that holds no such key",
-        names::seal_secret(cluster)
+        names::sealing_key_secret_name(cluster)
     )
 }
 
 /// Returns the ready pods of a role that use this queue, with the pool of each.
-async fn ready_pods(
-    context: &Context,
+async fn list_ready_pods(
+    context: &ControllerContext,
     cluster: &RelayCluster,
-    component: Component,
+    component: PoolRole,
     queue: &str,
 ) -> Result<PoolByPod, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
     let selected = format!(
         "{}={name},app.kubernetes.io/component={}",
-        names::CLUSTER,
+        names::CLUSTER_LABEL,
         component.as_str()
     );
     let pods = pods
@@ -65,13 +68,18 @@ async fn ready_pods(
         .await?
         .items;
     // Skip pods that connect to a different queue, because they get their config from there.
-    let address = names::queue_service(queue, namespace);
+    let address = names::queue_service_address(queue, namespace);
     let uses_queue =
         |pod: &Pod| pod.spec.as_ref().and_then(build::queue_address) == Some(&*address);
     let ready = pods.iter().filter(|pod| {
         is_ready(pod) && pod.metadata.deletion_timestamp.is_none() && uses_queue(pod)
     });
-    let pool = |pod: &Pod| pod.labels().get(names::POOL).cloned().unwrap_or_default();
+    let pool = |pod: &Pod| {
+        pod.labels()
+            .get(names::POOL_LABEL)
+            .cloned()
+            .unwrap_or_default()
+    };
     Ok(ready.map(|pod| (pod.name_any(), pool(pod))).collect())
 }
 
@@ -79,7 +87,9 @@ async fn ready_pods(
 ///
 /// A failed write does not stop the others. They belong to other tenants, whose DKIM keys do not
 /// sign until their status is written.
-async fn write_concurrently(writes: Vec<impl Future<Output = Result<bool, Error>>>) -> bool {
+async fn run_status_writes_concurrently(
+    writes: Vec<impl Future<Output = Result<bool, Error>>>,
+) -> bool {
     let results = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_WRITES);
     let outcomes: Vec<Result<bool, Error>> = results.collect().await;
     let errors: Vec<&Error> = outcomes
@@ -124,82 +134,88 @@ type PoolByPod = BTreeMap<String, String>;
 /// Writes the status of all resources of a cluster.
 pub struct StatusWriter<'a> {
     /// The shared controller context.
-    pub context: &'a Context,
+    pub context: &'a ControllerContext,
     /// The cluster.
     pub cluster: &'a RelayCluster,
     /// The cluster's domains.
-    pub domains: &'a [&'a RelayDomain],
+    pub relay_domains: &'a [&'a RelayDomain],
     /// The domains' DKIM keys.
     pub keys: &'a [&'a DkimKey],
     /// The cluster's accounts.
-    pub accounts: &'a [&'a SubmissionAccount],
+    pub submission_accounts: &'a [&'a SubmissionAccount],
     /// Smart host credentials.
-    pub credentials: &'a Credentials,
+    pub credentials: &'a SmartHostCredentialsBySecret,
     /// CA bundles for verifying next hops.
-    pub ca_bundles: &'a CaBundles,
+    pub ca_bundles: &'a CaBundlesBySecret,
     /// The outcome for each EventSink.
-    pub sinks: &'a [sinks::SinkOutcome],
+    pub event_sink_results: &'a [sinks::EventSinkCompileResult],
     /// The compiled config and the outcome for each resource.
     pub compiled: &'a CompiledConfig,
     /// Namespaces over their config quota, whose changes are not written to the queue.
-    pub over_quota: &'a OverQuota,
+    pub over_quota: &'a OverQuotaNamespaces,
     /// The name of the QueuePool that the config is written to.
     pub queue_pool_name: &'a str,
 }
 
 impl StatusWriter<'_> {
     /// Writes all statuses after a successful push. Returns whether any nodes are pending.
-    pub async fn write_pushed(
+    pub async fn write_after_successful_push(
         &self,
-        pushed: &PushOutcome,
+        pushed: &ConfigPushOutcome,
         cluster_id: Option<&str>,
     ) -> Result<bool, Error> {
-        let ready =
-            |component| ready_pods(self.context, self.cluster, component, self.queue_pool_name);
-        let edge = ready(Component::Edge).await?;
-        let delivery = ready(Component::Delivery).await?;
+        let ready = |component| {
+            list_ready_pods(self.context, self.cluster, component, self.queue_pool_name)
+        };
+        let edge = ready(PoolRole::Edge).await?;
+        let delivery = ready(PoolRole::Delivery).await?;
         let names = |pods: &PoolByPod| pods.keys().cloned().collect();
-        let nodes = ReadyNodes::new(names(&edge), names(&delivery), pushed.nodes.clone());
-        let rollout_of = |key: &str, audience: Audience| -> status::RolloutResult {
+        let nodes = ReadyNodeAcks::new(names(&edge), names(&delivery), pushed.nodes.clone());
+        let rollout_of = |key: &str, audience: DocumentAudience| -> status::RolloutResult {
             let outdated = pushed.outdated.get(key).map(ToString::to_string);
-            if let Some(text) = self.over_quota.refusal(key).or(outdated) {
+            if let Some(text) = self.over_quota.quota_error_for_key(key).or(outdated) {
                 return Ok(DocumentRollout::not_written(RolloutProgress::Rejected(
                     text,
                 )));
             }
-            let revision = pushed.stored.revision_of(key);
-            let revision = revision.ok_or(status::RolloutUnknown::NotInQueue)?;
-            let progress = nodes.progress(key, revision, audience);
+            let revision = pushed.stored.document_revision(key);
+            let revision = revision.ok_or(status::RolloutUnknownError::NotInQueue)?;
+            let progress = nodes.document_progress(key, revision, audience);
             Ok(DocumentRollout { revision, progress })
         };
-        let mut nodes_pending = self.domains(|key| rollout_of(key, Audience::All)).await;
+        let mut nodes_pending = self
+            .write_domain_statuses(|key| rollout_of(key, DocumentAudience::All))
+            .await;
         nodes_pending |= self
-            .accounts(|key| {
+            .write_account_statuses(|key| {
                 // No node has an account whose Secret has never been read.
-                rollout_of(key, Audience::Edge).ok().map(Ok)
+                rollout_of(key, DocumentAudience::Edge).ok().map(Ok)
             })
             .await;
-        nodes_pending |= self.sinks(|key| rollout_of(key, Audience::Delivery)).await;
+        nodes_pending |= self
+            .write_event_sink_statuses(|key| rollout_of(key, DocumentAudience::Delivery))
+            .await;
         let of_keys = self.keys.iter().zip(&self.compiled.keys);
         let of_keys = of_keys.map(|(key, document)| {
             let rollout_of = document
                 .as_ref()
-                .map(|document| rollout_of(document, Audience::Delivery));
+                .map(|document| rollout_of(document, DocumentAudience::Delivery));
             async move { status::write_key_status(self.context, key, rollout_of.as_ref()).await }
         });
-        nodes_pending |= write_concurrently(of_keys.collect()).await;
+        nodes_pending |= run_status_writes_concurrently(of_keys.collect()).await;
         let (namespace, name) = namespace_and_name(self.cluster)?;
         let key = format!("RelayCluster/{namespace}/{name}");
-        // Skip pools while a domain is rolling out. That takes milliseconds and does not change
-        // their status.
-        if let Some(revision) = pushed.stored.revision_of(&key)
-            && (!nodes_pending || pushed.stored.changed_at.elapsed() > POLL_INTERVALS[0].0)
+        // Skip the pools' statuses while a recent config change is still reaching the nodes. That
+        // usually takes milliseconds and does not change their status.
+        if let Some(revision) = pushed.stored.document_revision(&key)
+            && (!nodes_pending
+                || pushed.stored.changed_at.elapsed() > ACK_POLL_INTERVALS_BY_AGE[0].0)
         {
             let at = |pods: &PoolByPod, pool: &str| {
                 let beside = extra_pool_name(pool, self.queue_pool_name);
                 let of_pool = pods.iter();
                 let of_pool = of_pool.filter(|(_, its)| **its == *pool || **its == beside);
-                nodes.progress_among(of_pool.map(|(pod, _)| pod), &key, revision)
+                nodes.document_progress_among(of_pool.map(|(pod, _)| pod), &key, revision)
             };
             let view = ConfigView {
                 nodes: pushed.nodes.clone(),
@@ -209,12 +225,13 @@ impl StatusWriter<'_> {
                 .write_pool_statuses(&view, |pool| at(&edge, pool), |pool| at(&delivery, pool))
                 .await?;
         }
-        let own = rollout_of(&key, Audience::All);
+        let own = rollout_of(&key, DocumentAudience::All);
         let progress = own.map_or_else(
             |error| RolloutProgress::Waits(error.to_string()),
             |rollout_of| rollout_of.progress,
         );
-        nodes_pending |= matches!(progress, RolloutProgress::Waits(_)) && nodes.total() > 0;
+        nodes_pending |=
+            matches!(progress, RolloutProgress::Waits(_)) && nodes.ready_node_count() > 0;
         let synced = if self.compiled.lacks_sealing_key {
             Err((Reason::KeyUnreadable, missing_sealing_key_message(name)))
         } else if let Some(node) = pushed.outdated.get(&key) {
@@ -222,7 +239,7 @@ impl StatusWriter<'_> {
             Err((Reason::Rejected, node.to_string()))
         } else {
             let with = nodes.count_at_revision(pushed.revision);
-            Ok((pushed.revision, progress, with, nodes.total()))
+            Ok((pushed.revision, progress, with, nodes.ready_node_count()))
         };
         status::write_cluster_status(self.context, self.cluster, cluster_id, synced).await?;
         Ok(nodes_pending || self.compiled.lacks_sealing_key)
@@ -256,14 +273,15 @@ impl StatusWriter<'_> {
             .filter(|pool| pool.spec.replicas > 0)
         {
             let before = pool.status.clone().unwrap_or_default().conditions;
-            let needs = Requirement::for_pool(&pool.spec);
-            let progress = match needs.map(|one| view.check_setting(&one.field, one.feature_level))
+            let needs = FeatureLevelRequirement::for_pool(&pool.spec);
+            let progress = match needs
+                .map(|one| view.check_nodes_support_field(&one.field, one.feature_level))
             {
                 Some(Err(node)) => RolloutProgress::Rejected(node.to_string()),
                 _ => delivery(&pool.name_any()),
             };
-            let secrets = self.secrets_status(
-                logins::pool_logins(pool),
+            let secrets = self.check_referenced_secrets(
+                logins::pool_smart_host_logins(pool),
                 &ca_bundles::pool_ca_secrets(pool),
             );
             nodes_pending |=
@@ -273,34 +291,46 @@ impl StatusWriter<'_> {
     }
 
     /// Writes each domain's rejection or rollout progress. Returns whether any nodes are pending.
-    async fn domains(&self, rollout_of: impl Fn(&str) -> status::RolloutResult) -> bool {
-        let domains = self.domains.iter().zip(&self.compiled.domain_outcomes);
+    async fn write_domain_statuses(
+        &self,
+        rollout_of: impl Fn(&str) -> status::RolloutResult,
+    ) -> bool {
+        let domains = self
+            .relay_domains
+            .iter()
+            .zip(&self.compiled.domain_outcomes);
         let domains = domains.map(|(domain, verdict)| {
             let verdict = verdict.as_ref().map(|key| rollout_of(key));
             async move {
                 let verdict = verdict.as_ref().map_err(|refusal| *refusal);
-                let secrets = self.secrets_status(
-                    logins::domain_logins(domain),
+                let secrets = self.check_referenced_secrets(
+                    logins::domain_smart_host_logins(domain),
                     &ca_bundles::domain_ca_secrets(domain),
                 );
                 status::write_domain_status(self.context, domain, verdict, &secrets).await
             }
         });
-        write_concurrently(domains.collect()).await
+        run_status_writes_concurrently(domains.collect()).await
     }
 
     /// Writes each EventSink's status. Returns whether any nodes are pending.
-    async fn sinks(&self, rollout_of: impl Fn(&str) -> status::RolloutResult) -> bool {
+    async fn write_event_sink_statuses(
+        &self,
+        rollout_of: impl Fn(&str) -> status::RolloutResult,
+    ) -> bool {
         let mut writes = Vec::new();
-        for verdict in self.sinks {
+        for verdict in self.event_sink_results {
             writes.push(sinks::write_status(self.context, verdict, &rollout_of));
         }
-        write_concurrently(writes).await
+        run_status_writes_concurrently(writes).await
     }
 
     /// Writes each account's status. Returns whether any nodes are pending.
-    async fn accounts(&self, rollout_of: impl Fn(&str) -> Option<status::RolloutResult>) -> bool {
-        let accounts = self.accounts.iter().zip(&self.compiled.accounts);
+    async fn write_account_statuses(
+        &self,
+        rollout_of: impl Fn(&str) -> Option<status::RolloutResult>,
+    ) -> bool {
+        let accounts = self.submission_accounts.iter().zip(&self.compiled.accounts);
         let accounts = accounts.map(|(account, verdict)| {
             let rollout_of = verdict.document.as_deref().and_then(&rollout_of);
             async move {
@@ -308,22 +338,25 @@ impl StatusWriter<'_> {
                     .await
             }
         });
-        write_concurrently(accounts.collect()).await
+        run_status_writes_concurrently(accounts.collect()).await
     }
 
     /// Collects the errors of these login and CA Secrets. Returns `None` if no Secret is
     /// referenced.
-    fn secrets_status<'b>(
+    fn check_referenced_secrets<'b>(
         &self,
-        named: impl Iterator<Item = NamedLogin<'b>>,
-        bundles: &[SecretName],
-    ) -> SecretsStatus {
+        named: impl Iterator<Item = NamespacedSmartHostAuth<'b>>,
+        bundles: &[NamespacedSecretName],
+    ) -> ReferencedSecretsStatus {
         let mut named = named.peekable();
         if named.peek().is_none() && bundles.is_empty() {
             return None;
         }
-        let fault = |(namespace, auth): NamedLogin<'_>| {
-            let name = (namespace.to_owned(), auth.secret().to_owned());
+        let fault = |(namespace, auth): NamespacedSmartHostAuth<'_>| {
+            let name = (
+                namespace.to_owned(),
+                auth.credential_secret_name().to_owned(),
+            );
             // A pool may have added the reference after the Secrets were read.
             let found = self.credentials.get(&name)?;
             found.error_message().map(str::to_owned)
@@ -341,7 +374,7 @@ impl StatusWriter<'_> {
 
     /// Writes the statuses after a push failed with the error `text`. `written` holds the documents
     /// of the last successful push.
-    pub async fn write_push_failed(
+    pub async fn write_after_failed_push(
         &self,
         text: &str,
         cluster_id: Option<&str>,
@@ -354,12 +387,13 @@ impl StatusWriter<'_> {
                     text.to_owned(),
                 )))
             } else {
-                Err(status::RolloutUnknown::PushFailed(text.to_owned()))
+                Err(status::RolloutUnknownError::PushFailed(text.to_owned()))
             }
         };
-        self.domains(rollout_of).await;
-        self.accounts(|key| Some(rollout_of(key))).await;
-        self.sinks(rollout_of).await;
+        self.write_domain_statuses(rollout_of).await;
+        self.write_account_statuses(|key| Some(rollout_of(key)))
+            .await;
+        self.write_event_sink_statuses(rollout_of).await;
         let fault = Err((Reason::QueueUnreachable, text.to_owned()));
         status::write_cluster_status(self.context, self.cluster, cluster_id, fault).await
     }
@@ -372,7 +406,7 @@ mod tests {
     use kube::core::Status;
 
     use super::*;
-    use crate::config::quota::tests::documents;
+    use crate::config::quota::tests::sample_documents;
 
     #[tokio::test]
     async fn a_status_that_cannot_be_written_does_not_stop_the_others() {
@@ -387,7 +421,7 @@ mod tests {
                 Ok(false)
             };
             assert_eq!(
-                write_concurrently((0..100).map(write).collect()).await,
+                run_status_writes_concurrently((0..100).map(write).collect()).await,
                 retries_soon
             );
             assert_eq!(written.load(Ordering::Relaxed), 99);
@@ -396,7 +430,7 @@ mod tests {
 
     #[test]
     fn changed_body_with_same_generation_is_pending() {
-        let written = documents("shop", 2, 1);
+        let written = sample_documents("shop", 2, 1);
         let mut wanted = written.clone();
         wanted[1].body = "new password".into();
         assert_eq!(

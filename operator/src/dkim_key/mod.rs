@@ -19,7 +19,7 @@ use kube::ResourceExt;
 use resource::{DkimMode, KeySource, RelayCluster, RelayDomain};
 
 use crate::conditions::is_true;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::names;
 use crate::namespace_and_name;
@@ -30,22 +30,23 @@ mod publish;
 mod status;
 mod verify;
 
-pub use provision::private_key;
+pub use provision::private_key_from_secret;
 
 use key_lifecycle::DesiredKeys;
-use observe::ObservedKeys;
-use provision::KeyOwner;
+use observe::ObservedDkimKeys;
+use provision::KeyOwningDomain;
 
 /// Requeue interval while waiting for another controller or a user.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const WAITING_REQUEUE_INTERVAL: Duration = Duration::from_secs(30);
 /// Requeue interval when the domain's keys need no action.
-const IDLE_INTERVAL: Duration = Duration::from_secs(600);
-/// Maximum speedup of the test clock: a year in six minutes.
+const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(600);
+/// Maximum factor by which a test annotation may speed up the DKIM key lifecycle. At this value a
+/// year passes in six minutes.
 const CLOCK_DIVISOR_MAX: u32 = 86_400;
 
 /// Advances all keys of a domain by one step and returns the requeue delay.
 pub async fn reconcile_keys(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
     cluster: &RelayCluster,
 ) -> Result<Duration, Error> {
@@ -56,38 +57,40 @@ pub async fn reconcile_keys(
         .is_some_and(|status| is_true(&status.conditions, "Accepted"));
     if !accepted {
         status::write_not_accepted(context, domain).await?;
-        return Ok(IDLE_INTERVAL);
+        return Ok(IDLE_REQUEUE_INTERVAL);
     }
-    let key_owner = KeyOwner {
+    let key_owner = KeyOwningDomain {
         domain,
         namespace,
         name,
         deletion_policy: cluster.spec.deletion_policy,
     };
-    let wish = desired_keys(domain, context.test_clock);
+    let desired = desired_keys(domain, context.test_clock);
     let now = Timestamp::now();
-    let mut observed = observe::observe(context, &key_owner, cluster, &wish, now).await?;
-    if ensure_keys(context, &key_owner, &wish, &mut observed, now).await? {
+    let mut observed =
+        observe::observe_domain_keys(context, &key_owner, cluster, &desired, now).await?;
+    if create_missing_keys(context, &key_owner, &desired, &mut observed, now).await? {
         let problems = observed.problems;
-        observed = observe::observe(context, &key_owner, cluster, &wish, now).await?;
+        observed =
+            observe::observe_domain_keys(context, &key_owner, cluster, &desired, now).await?;
         observed.problems.extend(problems);
     }
     let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
-    let next = key_lifecycle::step(&wish, &keys, now);
+    let next = key_lifecycle::next_key_states(&desired, &keys, now);
     for (one, next) in observed.keys.iter_mut().zip(next) {
         status::apply_transition(context, &key_owner, one, next, now).await?;
     }
     observed.keys.retain(|one| !one.deleted);
-    status::write_domain_status(context, domain, cluster, &wish, &observed, now).await?;
+    status::write_domain_status(context, domain, cluster, &desired, &observed, now).await?;
     let check_intervals = observed
         .keys
         .iter()
-        .map(|one| key_lifecycle::check_interval(&wish, &one.key, now));
-    let problem_retry = (!observed.problems.is_empty()).then_some(RETRY_INTERVAL);
+        .map(|one| key_lifecycle::dns_check_interval(&desired, &one.key, now));
+    let problem_retry = (!observed.problems.is_empty()).then_some(WAITING_REQUEUE_INTERVAL);
     let pause = check_intervals
         .chain(problem_retry)
         .min()
-        .unwrap_or(IDLE_INTERVAL);
+        .unwrap_or(IDLE_REQUEUE_INTERVAL);
     Ok(pause)
 }
 
@@ -96,28 +99,30 @@ fn desired_keys(domain: &RelayDomain, test_clock: bool) -> DesiredKeys<'_> {
     let annotations = domain.annotations();
     // The catch-all domain `*` cannot have a DKIM key.
     let outbound = domain.spec.outbound.as_ref();
-    let outbound = outbound.filter(|_| domain.spec.domain != resource::EVERY_DOMAIN);
+    let outbound = outbound.filter(|_| domain.spec.domain != resource::MATCH_ALL_WILDCARD);
     let divisor = annotations
-        .get(names::TEST_CLOCK_DIVISOR)
+        .get(names::TEST_CLOCK_DIVISOR_ANNOTATION)
         .filter(|_| test_clock)
         .and_then(|text| text.parse().ok())
         .unwrap_or(1);
     DesiredKeys {
         dkim: outbound.map(|outbound| &outbound.dkim),
-        rotate: annotations.get(names::ROTATE).map(String::as_str),
+        rotate: annotations
+            .get(names::ROTATE_DKIM_KEY_ANNOTATION)
+            .map(String::as_str),
         clock_divisor: u32::clamp(divisor, 1, CLOCK_DIVISOR_MAX),
     }
 }
 
 /// Generates, adopts and imports missing keys. Returns whether anything changed.
-async fn ensure_keys(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
-    wish: &DesiredKeys<'_>,
-    observed: &mut ObservedKeys,
+async fn create_missing_keys(
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
+    desired: &DesiredKeys<'_>,
+    observed: &mut ObservedDkimKeys,
     now: Timestamp,
 ) -> Result<bool, Error> {
-    let Some(dkim) = wish.dkim else {
+    let Some(dkim) = desired.dkim else {
         return Ok(false);
     };
     let objects: Vec<resource::DkimKey> =
@@ -154,9 +159,14 @@ async fn ensure_keys(
             {
                 Ok(public) => {
                     let (selector, secret) = (&wanted.selector, &wanted.secret_name);
-                    let made =
-                        provision::import(context, key_owner, public.algorithm, selector, secret)
-                            .await?;
+                    let made = provision::create_imported_key(
+                        context,
+                        key_owner,
+                        public.algorithm,
+                        selector,
+                        secret,
+                    )
+                    .await?;
                     changed |= made.is_ok();
                     observed
                         .problems
@@ -170,7 +180,7 @@ async fn ensure_keys(
         }
     }
     let keys: Vec<key_lifecycle::Key> = observed.keys.iter().map(|one| one.key.clone()).collect();
-    for algorithm in key_lifecycle::algorithms_to_generate(wish, &keys, now) {
+    for algorithm in key_lifecycle::algorithms_to_generate(desired, &keys, now) {
         let day = now.strftime("%Y%m%d").to_string();
         let taken = |selector: &str| keys.iter().any(|key| key.selector == selector);
         // A wildcard's records share a zone with those of its parent domain, so they need a

@@ -6,30 +6,30 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::{Api, ListParams};
 use kube::runtime::reflector::Store;
-use resource::dkim::{PublicKey, record_name};
+use resource::dkim::{PublicKey, dns_record_name};
 use resource::{
     ConditionStatus, DkimKey, DkimKeyStatus, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
 };
 
-use super::provision::{self, KeyOwner, KeySecretError};
-use super::verify::{self, RecordCheck, RecordCheckCache};
+use super::provision::{self, KeyOwningDomain, KeySecretError};
+use super::verify::{self, DkimRecordCheckResult, RecordCheckCache};
 use crate::conditions::{find, is_true};
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::{lookup, names};
-use key_lifecycle::{self, DesiredKeys, Key, KeyState, RecordStatus};
+use key_lifecycle::{self, DesiredKeys, DnsRecordStatus, Key, KeyState};
 
 /// The observed DKIM keys of a domain.
 #[derive(Default)]
-pub struct ObservedKeys {
+pub struct ObservedDkimKeys {
     /// The keys, oldest first.
-    pub keys: Vec<ObservedKey>,
+    pub keys: Vec<ObservedDkimKey>,
     /// Human-readable errors for declared keys that cannot be used.
     pub problems: Vec<String>,
 }
 
 /// One observed DKIM key.
-pub struct ObservedKey {
+pub struct ObservedDkimKey {
     /// The DkimKey resource.
     pub object: DkimKey,
     /// The key's Secret, if it exists.
@@ -37,25 +37,27 @@ pub struct ObservedKey {
     /// The public key, or why the Secret is unusable.
     pub public: Result<PublicKey, KeySecretError>,
     /// The result of the DNS check.
-    pub dns_check: RecordCheck,
-    /// The input to the key lifecycle state machine.
+    pub dns_check: DkimRecordCheckResult,
+    /// The key's observed state, in the form that the DKIM key lifecycle state machine takes as
+    /// input.
     pub key: Key,
     /// Whether this reconcile deleted the DkimKey.
     pub deleted: bool,
 }
 
 /// Observes all keys of the domain.
-pub async fn observe(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+pub async fn observe_domain_keys(
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     cluster: &RelayCluster,
     desired: &DesiredKeys<'_>,
     now: Timestamp,
-) -> Result<ObservedKeys, Error> {
+) -> Result<ObservedDkimKeys, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let mut keys = Vec::new();
     for object in list_dkim_keys(context, key_owner).await? {
-        // Labels only help to find keys. The spec determines the owner.
+        // Skip keys that are being deleted or whose spec names another domain. The label used for
+        // listing does not prove ownership.
         if object.metadata.deletion_timestamp.is_some()
             || object.spec.domain_ref.name != key_owner.name
             || object.spec.domain != key_owner.domain.spec.domain
@@ -70,7 +72,7 @@ pub async fn observe(
     let check = cluster.spec.dns.key_check;
     let checks = keys
         .iter()
-        .map(|one| check_record(context, cluster, check, desired, one, now));
+        .map(|one| check_dns_record_cached(context, cluster, check, desired, one, now));
     let found = join_all(checks).await;
     for (one, found) in keys.iter_mut().zip(found) {
         let found = found?;
@@ -78,7 +80,7 @@ pub async fn observe(
         one.key.ttl = found.ttl.unwrap_or(one.key.ttl);
         one.dns_check = found;
     }
-    Ok(ObservedKeys {
+    Ok(ObservedDkimKeys {
         keys,
         problems: Vec::new(),
     })
@@ -87,14 +89,14 @@ pub async fn observe(
 /// Returns the DkimKeys that may belong to the domain. Listing by label includes newly created
 /// keys. Keys that lost the label are fetched by name.
 async fn list_dkim_keys(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
 ) -> Result<Vec<DkimKey>, Error> {
     let api: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let selected =
-        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, key_owner.name));
+        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN_LABEL, key_owner.name));
     let mut found = api.list(&selected).await?.items;
-    context.index.ready().await;
+    context.index.wait_until_synced().await;
     for name in unlabelled_key_names(
         &context.index.keys,
         key_owner.namespace,
@@ -124,21 +126,21 @@ fn unlabelled_key_names(
 
 /// Returns the public key of a user-provided key, or why its Secret is unusable.
 pub async fn imported_public_key(
-    context: &Context,
+    context: &ControllerContext,
     namespace: &str,
     secret: &str,
 ) -> Result<Result<PublicKey, KeySecretError>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     Ok(match lookup::get(&secrets, secret).await? {
-        Some(secret) => provision::public_key(&secret),
+        Some(secret) => provision::public_key_from_secret(&secret),
         None => Err(KeySecretError::NotFound),
     })
 }
 
-fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
+fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedDkimKey {
     let status = object.status.clone().unwrap_or_default();
     let public = match &secret {
-        Some(secret) => provision::public_key(secret),
+        Some(secret) => provision::public_key_from_secret(secret),
         None => Err(KeySecretError::NotFound),
     };
     // A Secret whose algorithm has changed holds a different key.
@@ -168,21 +170,24 @@ fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
         selector: object.spec.selector.clone(),
         imported: object.spec.source == KeySource::Imported,
         created: created.unwrap_or(Timestamp::UNIX_EPOCH),
-        rotation: object.annotations().get(names::ROTATE).cloned(),
+        rotation: object
+            .annotations()
+            .get(names::ROTATE_DKIM_KEY_ANNOTATION)
+            .cloned(),
         revoked: object.spec.revoked == Some(true),
         readable: public.is_ok(),
-        record: RecordStatus::Unknown,
+        record: DnsRecordStatus::Unknown,
         absent_since: absent.and_then(|condition| condition.last_transition_time.parse().ok()),
         ttl: status.ttl_seconds.unwrap_or_default(),
         acknowledged: is_true(&status.conditions, "Programmed"),
         state,
     };
-    ObservedKey {
+    ObservedDkimKey {
         object,
         secret,
         public,
-        dns_check: RecordCheck {
-            record: RecordStatus::Unknown,
+        dns_check: DkimRecordCheckResult {
+            record: DnsRecordStatus::Unknown,
             state: DnsState::Unknown,
             revoked_state: DnsState::Unknown,
             ttl: None,
@@ -197,7 +202,7 @@ fn observe_key(object: DkimKey, secret: Option<Secret>) -> ObservedKey {
 /// Returns whether `public` matches the record in the status, or the status has no record.
 fn matches_status_record(status: &DkimKeyStatus, public: &PublicKey) -> bool {
     let record = status.record.as_ref();
-    record.is_none_or(|record| record.value == public.record())
+    record.is_none_or(|record| record.value == public.to_txt_record())
 }
 
 /// Handles a Secret that now holds a different key. A key that is not yet retiring starts over,
@@ -233,49 +238,51 @@ fn stored_key_state(object: &DkimKey, secret: Option<&Secret>) -> KeyState {
     let Some(annotations) = secret.filter(|_| made).map(ResourceExt::annotations) else {
         return KeyState::NEW;
     };
-    let phase = annotations.get(names::KEY_PHASE).and_then(|text| {
-        serde_json::from_value::<KeyPhase>(serde_json::Value::String(text.clone())).ok()
-    });
+    let phase = annotations
+        .get(names::DKIM_PHASE_ANNOTATION)
+        .and_then(|text| {
+            serde_json::from_value::<KeyPhase>(serde_json::Value::String(text.clone())).ok()
+        });
     match phase {
         None => KeyState::NEW,
         Some(phase) => KeyState {
             phase,
-            published_at: time(annotations.get(names::KEY_PUBLISHED)),
-            activated_at: time(annotations.get(names::KEY_ACTIVE)),
-            stopped_signing_at: time(annotations.get(names::KEY_RETIRING)),
+            published_at: time(annotations.get(names::DKIM_PUBLISHED_AT_ANNOTATION)),
+            activated_at: time(annotations.get(names::DKIM_ACTIVATED_AT_ANNOTATION)),
+            stopped_signing_at: time(annotations.get(names::DKIM_RETIRING_AT_ANNOTATION)),
         },
     }
 }
 
 /// Checks the key's DNS record, using a recent cached result if there is one.
-async fn check_record(
-    context: &Context,
+async fn check_dns_record_cached(
+    context: &ControllerContext,
     cluster: &RelayCluster,
     check: KeyCheck,
     desired: &DesiredKeys<'_>,
-    one: &ObservedKey,
+    one: &ObservedDkimKey,
     now: Timestamp,
-) -> Result<RecordCheck, Error> {
+) -> Result<DkimRecordCheckResult, Error> {
     // The status still has the record of a key whose Secret is gone.
     let recorded = one
         .object
         .status
         .as_ref()
         .and_then(|status| status.record.as_ref());
-    let recorded = recorded.and_then(|record| PublicKey::from_record(&record.value));
+    let recorded = recorded.and_then(|record| PublicKey::from_txt_record(&record.value));
     let Some(public) = one.public.clone().ok().or(recorded) else {
-        return Ok(RecordCheck {
+        return Ok(DkimRecordCheckResult {
             summary: "the key is missing, so its record is not known".into(),
             ..one.dns_check.clone()
         });
     };
-    let name = record_name(&one.object.spec.selector, &one.object.spec.domain);
-    let every = key_lifecycle::check_interval(desired, &one.key, now);
+    let name = dns_record_name(&one.object.spec.selector, &one.object.spec.domain);
+    let every = key_lifecycle::dns_check_interval(desired, &one.key, now);
     let checks = context.cache::<RecordCheckCache>();
     if let Some(found) = checks.get_if_fresh(&name, &public, check, every) {
         return Ok(found);
     }
-    let authorities = context.authorities(&cluster.spec.dns.resolvers)?;
+    let authorities = context.authoritative_resolver(&cluster.spec.dns.resolvers)?;
     let found = verify::check_record(&authorities, check, &name, &public).await;
     checks.insert(name, public, check, found.clone());
     Ok(found)
@@ -291,9 +298,9 @@ mod tests {
     use super::*;
 
     fn secret(private: &keys::PrivateKey) -> Secret {
-        let bytes = ByteString(private.pem().into_bytes());
+        let bytes = ByteString(private.to_pem().into_bytes());
         Secret {
-            data: Some([(names::PRIVATE_KEY.to_owned(), bytes)].into()),
+            data: Some([(names::PRIVATE_KEY_SECRET_ENTRY.to_owned(), bytes)].into()),
             ..Secret::default()
         }
     }
@@ -343,7 +350,8 @@ mod tests {
     #[test]
     fn replaced_key_restarts_unless_retiring() {
         let made = || provision::generate(DkimAlgorithm::Ed25519).expect("made");
-        let record = |key: &keys::PrivateKey| PublicKey::from_private(key).expect("a key").record();
+        let record =
+            |key: &keys::PrivateKey| PublicKey::from_private(key).expect("a key").to_txt_record();
         let (old, new) = (made(), made());
         for phase in [KeyPhase::Published, KeyPhase::Active, KeyPhase::Failed] {
             let same = observe_key(object(phase, &record(&old)), Some(secret(&old)));
@@ -359,7 +367,7 @@ mod tests {
         assert_eq!(retiring.key.state.phase, KeyPhase::Retiring);
         assert!(!retiring.key.readable);
         assert_eq!(
-            super::super::publish::record_text(&retiring),
+            super::super::publish::txt_record_value(&retiring),
             Some(record(&old))
         );
     }

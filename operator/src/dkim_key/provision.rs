@@ -11,14 +11,14 @@ use resource::dkim::PublicKey;
 use resource::{DkimAlgorithm, DkimKey, KeySource, RelayDomain, Retention};
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::ssa;
 use crate::{lookup, names};
 
 /// The domain that DKIM keys are created for.
-pub struct KeyOwner<'a> {
+pub struct KeyOwningDomain<'a> {
     /// The RelayDomain.
     pub domain: &'a RelayDomain,
     /// The RelayDomain's namespace.
@@ -31,8 +31,9 @@ pub struct KeyOwner<'a> {
 
 /// Another domain's object has the name that a new key needs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NameConflict {
-    /// A Secret of that name does not hold this key.
+pub enum KeyObjectNameConflict {
+    /// A Secret with the name that the new DKIM key needs already exists, and is for another domain
+    /// or selector.
     #[error(
         "there is a Secret {name} that has no key of {domain} with the selector {selector}: \
          choose another selectorPrefix, or delete that Secret"
@@ -45,7 +46,8 @@ pub enum NameConflict {
         /// The new key's selector.
         selector: String,
     },
-    /// A DkimKey of that name belongs to another RelayDomain.
+    /// A DkimKey with the name that the new key needs already exists, and belongs to another
+    /// RelayDomain.
     #[error(
         "the DkimKey {name} is of the RelayDomain {owner}, and a key of {domain} with the \
          selector {selector} would have the same name: choose another selector"
@@ -69,10 +71,10 @@ pub enum KeySecretError {
     #[error("it is not there")]
     NotFound,
     /// The Secret has no private key.
-    #[error("it has no `{}`", names::PRIVATE_KEY)]
+    #[error("it has no `{}`", names::PRIVATE_KEY_SECRET_ENTRY)]
     MissingKey,
     /// The private key cannot be parsed.
-    #[error("its `{entry}` {0}", entry = names::PRIVATE_KEY)]
+    #[error("its `{entry}` {0}", entry = names::PRIVATE_KEY_SECRET_ENTRY)]
     InvalidKey(#[from] keys::KeyError),
     /// The key has this algorithm instead of the DkimKey's.
     #[error("it holds a key of {0:?}")]
@@ -87,18 +89,19 @@ pub enum KeySecretError {
 /// # Errors
 /// Fails only if the random source is broken.
 pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, Error> {
-    resource::dkim::generate(algorithm).map_err(|error| Error::Internal(error.to_string()))
+    resource::dkim::generate_private_key(algorithm)
+        .map_err(|error| Error::Internal(error.to_string()))
 }
 
 /// Generates a key with this selector, and creates its Secret and DkimKey. The inner error
 /// describes a name conflict.
 pub async fn create_key(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
-) -> Result<Result<(), NameConflict>, Error> {
-    let name = object_name(key_owner, selector);
+) -> Result<Result<(), KeyObjectNameConflict>, Error> {
+    let name = key_object_name(key_owner, selector);
     if let Err(conflict) = check_name_available(context, key_owner, &name, selector).await? {
         return Ok(Err(conflict));
     }
@@ -106,7 +109,7 @@ pub async fn create_key(
         .await
         .map_err(|error| Error::Internal(error.to_string()))??;
     let secret: Secret =
-        serde_json::from_value(secret_manifest(key_owner, &name, selector, &made.pem()))?;
+        serde_json::from_value(secret_manifest(key_owner, &name, selector, &made.to_pem()))?;
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(_) => {}
@@ -119,20 +122,20 @@ pub async fn create_key(
     if made.is_ok() {
         let text = format!("the key {selector} ({algorithm:?}) was made; publish its record");
         context
-            .publish_info(key_owner.domain, "KeyMade", text)
+            .publish_normal_event(key_owner.domain, "KeyMade", text)
             .await;
     }
     Ok(made)
 }
 
 /// Creates the DkimKey for a user-provided key. The inner error describes a name conflict.
-pub async fn import(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+pub async fn create_imported_key(
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
-) -> Result<Result<(), NameConflict>, Error> {
+) -> Result<Result<(), KeyObjectNameConflict>, Error> {
     let object = dkim_key_manifest(key_owner, algorithm, selector, secret, KeySource::Imported);
     create_dkim_key_object(context, key_owner, &object).await
 }
@@ -141,8 +144,8 @@ pub async fn import(
 /// were any. If the Secret had a DkimKey under this same RelayDomain, a user deleted the key, so
 /// the Secret is deleted too.
 pub async fn adopt_orphaned_secrets(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     keys: &[DkimKey],
 ) -> Result<bool, Error> {
     // During deletion, the DkimKeys may be removed first while the Secrets must stay.
@@ -152,7 +155,7 @@ pub async fn adopt_orphaned_secrets(
     let objects: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), key_owner.namespace);
     let selected =
-        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN, key_owner.name));
+        ListParams::default().labels(&format!("{}={}", names::RELAY_DOMAIN_LABEL, key_owner.name));
     let mut found = false;
     for secret in secrets.list(&selected).await?.items {
         let name = secret.name_any();
@@ -160,27 +163,28 @@ pub async fn adopt_orphaned_secrets(
             continue;
         }
         let annotations = secret.annotations();
-        let domain = annotations.get(names::KEY_DOMAIN);
-        let (Some(selector), Ok(public)) =
-            (annotations.get(names::KEY_SELECTOR), public_key(&secret))
-        else {
+        let domain = annotations.get(names::DKIM_DOMAIN_ANNOTATION);
+        let (Some(selector), Ok(public)) = (
+            annotations.get(names::DKIM_SELECTOR_ANNOTATION),
+            public_key_from_secret(&secret),
+        ) else {
             continue;
         };
         if domain != Some(&key_owner.domain.spec.domain) {
             continue;
         }
         let owner = key_owner.domain.uid();
-        if owner.is_some() && annotations.get(names::KEY_OWNER) == owner.as_ref() {
+        if owner.is_some() && annotations.get(names::DKIM_OWNER_UID_ANNOTATION) == owner.as_ref() {
             // Deleting a private key is irreversible and a list may be stale or incomplete, so
             // fetch the DkimKey by name.
-            let there = lookup::get(&objects, &object_name(key_owner, selector)).await?;
+            let there = lookup::get(&objects, &key_object_name(key_owner, selector)).await?;
             if there.is_some_and(|key| key.spec.secret_name == name) {
                 continue;
             }
             delete(&secrets, &name).await?;
             let text = format!("the DkimKey of {selector} was deleted, and its Secret with it");
             context
-                .publish_info(key_owner.domain, "KeyDeleted", text)
+                .publish_normal_event(key_owner.domain, "KeyDeleted", text)
                 .await;
             continue;
         }
@@ -200,7 +204,7 @@ pub async fn adopt_orphaned_secrets(
             );
             continue;
         }
-        let owned = json!({"metadata": {"annotations": {names::KEY_OWNER: owner}}});
+        let owned = json!({"metadata": {"annotations": {names::DKIM_OWNER_UID_ANNOTATION: owner}}});
         let merge = kube::api::PatchParams::default();
         let patch = kube::api::Patch::Merge(&owned);
         secrets.patch(&name, &merge, &patch).await?;
@@ -213,61 +217,69 @@ pub async fn adopt_orphaned_secrets(
 ///
 /// # Errors
 /// Fails if the Secret has no valid private key.
-pub fn public_key(secret: &Secret) -> Result<PublicKey, KeySecretError> {
-    Ok(PublicKey::from_private(&private_key(secret)?)?)
+pub fn public_key_from_secret(secret: &Secret) -> Result<PublicKey, KeySecretError> {
+    Ok(PublicKey::from_private(&private_key_from_secret(secret)?)?)
 }
 
 /// Returns a Secret's private key.
 ///
 /// # Errors
 /// Fails if the Secret has no valid private key.
-pub fn private_key(secret: &Secret) -> Result<PrivateKey, KeySecretError> {
+pub fn private_key_from_secret(secret: &Secret) -> Result<PrivateKey, KeySecretError> {
     let data = secret.data.as_ref();
     let bytes = data
-        .and_then(|data| data.get(names::PRIVATE_KEY))
+        .and_then(|data| data.get(names::PRIVATE_KEY_SECRET_ENTRY))
         .ok_or(KeySecretError::MissingKey)?;
-    Ok(keys::private_key(&bytes.0)?)
+    Ok(keys::parse_private_key(&bytes.0)?)
 }
 
-fn object_name(key_owner: &KeyOwner<'_>, selector: &str) -> String {
+fn key_object_name(key_owner: &KeyOwningDomain<'_>, selector: &str) -> String {
     format!("{}-{selector}", key_owner.name)
 }
 
-fn labels(key_owner: &KeyOwner<'_>) -> Value {
+fn key_object_labels(key_owner: &KeyOwningDomain<'_>) -> Value {
     json!({
-        names::CLUSTER: key_owner.domain.spec.cluster_ref.name,
-        names::RELAY_DOMAIN: key_owner.name,
-        "app.kubernetes.io/managed-by": names::MANAGED_BY,
+        names::CLUSTER_LABEL: key_owner.domain.spec.cluster_ref.name,
+        names::RELAY_DOMAIN_LABEL: key_owner.name,
+        "app.kubernetes.io/managed-by": names::MANAGED_BY_LABEL_VALUE,
     })
 }
 
-fn secret_manifest(key_owner: &KeyOwner<'_>, name: &str, selector: &str, text: &str) -> Value {
+fn secret_manifest(
+    key_owner: &KeyOwningDomain<'_>,
+    name: &str,
+    selector: &str,
+    text: &str,
+) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Secret",
         "metadata": {
-            "name": name, "labels": labels(key_owner),
+            "name": name, "labels": key_object_labels(key_owner),
             "annotations": {
-                names::KEY_DOMAIN: key_owner.domain.spec.domain, names::KEY_SELECTOR: selector,
-                names::KEY_OWNER: key_owner.domain.uid(),
+                names::DKIM_DOMAIN_ANNOTATION: key_owner.domain.spec.domain, names::DKIM_SELECTOR_ANNOTATION: selector,
+                names::DKIM_OWNER_UID_ANNOTATION: key_owner.domain.uid(),
             },
         },
-        "type": names::KEY_SECRET_TYPE,
-        "stringData": {names::PRIVATE_KEY: text},
+        "type": names::DKIM_SECRET_TYPE,
+        "stringData": {names::PRIVATE_KEY_SECRET_ENTRY: text},
     })
 }
 
 fn dkim_key_manifest(
-    key_owner: &KeyOwner<'_>,
+    key_owner: &KeyOwningDomain<'_>,
     algorithm: DkimAlgorithm,
     selector: &str,
     secret: &str,
     source: KeySource,
 ) -> Value {
-    let rotation = key_owner.domain.annotations().get(names::ROTATE);
+    let rotation = key_owner
+        .domain
+        .annotations()
+        .get(names::ROTATE_DKIM_KEY_ANNOTATION);
     json!({
         "metadata": {
-            "name": object_name(key_owner, selector), "labels": labels(key_owner),
-            "annotations": rotation.map(|value| json!({names::ROTATE: value})),
+            "name": key_object_name(key_owner, selector), "labels": key_object_labels(key_owner),
+            "annotations": rotation.map(|value| json!({names::ROTATE_DKIM_KEY_ANNOTATION: value})),
             "ownerReferences": ssa::owner_references(key_owner.domain),
         },
         "spec": {
@@ -280,11 +292,11 @@ fn dkim_key_manifest(
 /// Checks that no other domain uses this object name. Domain `a` with selector `b-c` has the same
 /// name as `a-b` with `c`. Runs before a key is generated, so that none is orphaned.
 async fn check_name_available(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     name: &str,
     selector: &str,
-) -> Result<Result<(), NameConflict>, Error> {
+) -> Result<Result<(), KeyObjectNameConflict>, Error> {
     let keys: Api<DkimKey> = Api::namespaced(context.client.clone(), key_owner.namespace);
     if let Some(key) = keys.get_opt(name).await?
         && let Err(conflict) = check_key_owner(&key, key_owner.name)
@@ -303,16 +315,16 @@ fn check_secret_owner(
     secret: &Secret,
     domain: &RelayDomain,
     selector: &str,
-) -> Result<(), NameConflict> {
+) -> Result<(), KeyObjectNameConflict> {
     let annotations = secret.annotations();
     let of = (
-        annotations.get(names::KEY_DOMAIN),
-        annotations.get(names::KEY_SELECTOR),
+        annotations.get(names::DKIM_DOMAIN_ANNOTATION),
+        annotations.get(names::DKIM_SELECTOR_ANNOTATION),
     );
     if of == (Some(&domain.spec.domain), Some(&selector.to_owned())) {
         Ok(())
     } else {
-        Err(NameConflict::Secret {
+        Err(KeyObjectNameConflict::Secret {
             name: secret.name_any(),
             domain: domain.spec.domain.clone(),
             selector: selector.into(),
@@ -322,10 +334,10 @@ fn check_secret_owner(
 
 /// Creates a DkimKey, unless another domain uses its name.
 async fn create_dkim_key_object(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     object: &Value,
-) -> Result<Result<(), NameConflict>, Error> {
+) -> Result<Result<(), KeyObjectNameConflict>, Error> {
     let mut object = object.clone();
     object["apiVersion"] = json!(resource::API_VERSION);
     object["kind"] = json!("DkimKey");
@@ -344,13 +356,13 @@ async fn create_dkim_key_object(
 }
 
 /// Checks that a DkimKey belongs to this RelayDomain.
-fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), NameConflict> {
+fn check_key_owner(key: &DkimKey, domain: &str) -> Result<(), KeyObjectNameConflict> {
     let (name, owner) = (key.name_any(), &key.spec.domain_ref.name);
     if owner == domain {
         return Ok(());
     }
     let selector = name.strip_prefix(&format!("{domain}-")).unwrap_or(&name);
-    Err(NameConflict::DkimKey {
+    Err(KeyObjectNameConflict::DkimKey {
         selector: selector.into(),
         owner: owner.clone(),
         domain: domain.into(),
@@ -395,9 +407,12 @@ mod tests {
             metadata: kube::api::ObjectMeta {
                 name: Some("a-b-c".into()),
                 annotations: Some(
-                    [(names::KEY_DOMAIN, of), (names::KEY_SELECTOR, selector)]
-                        .map(|(key, value)| (key.to_owned(), value.to_owned()))
-                        .into(),
+                    [
+                        (names::DKIM_DOMAIN_ANNOTATION, of),
+                        (names::DKIM_SELECTOR_ANNOTATION, selector),
+                    ]
+                    .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                    .into(),
                 ),
                 ..Default::default()
             },

@@ -1,23 +1,23 @@
 //! Builds the DKIM DNS records shown in a domain's status. Pure.
 
-use resource::dkim::{REVOKED_RECORD, record_name};
+use resource::dkim::{REVOKED_KEY_TXT_RECORD, dns_record_name};
 use resource::{DnsPurpose, DnsRecord, DnsState, KeyPhase};
 
-use super::observe::ObservedKey;
+use super::observe::ObservedDkimKey;
 
 /// Maximum number of DKIM records in a domain's status. The API server's limit on the list also
 /// counts records for other purposes.
-const RECORDS_MAX: usize = 24;
+const STATUS_DKIM_RECORDS_MAX: usize = 24;
 
 /// Returns the DNS records that the domain should publish for its keys.
-pub fn required_records(keys: &[ObservedKey]) -> Vec<DnsRecord> {
+pub fn required_records(keys: &[ObservedDkimKey]) -> Vec<DnsRecord> {
     keys.iter()
         .filter_map(required_record)
-        .take(RECORDS_MAX)
+        .take(STATUS_DKIM_RECORDS_MAX)
         .collect()
 }
 
-fn required_record(observed: &ObservedKey) -> Option<DnsRecord> {
+fn required_record(observed: &ObservedDkimKey) -> Option<DnsRecord> {
     let spec = &observed.object.spec;
     let is_withdrawn = matches!(
         observed.key.state.phase,
@@ -25,19 +25,19 @@ fn required_record(observed: &ObservedKey) -> Option<DnsRecord> {
     );
     let (value, purpose, state) = if is_withdrawn {
         (
-            REVOKED_RECORD.to_owned(),
+            REVOKED_KEY_TXT_RECORD.to_owned(),
             DnsPurpose::DKIMRevoked,
             observed.dns_check.revoked_state,
         )
     } else {
         (
-            record_text(observed)?,
+            txt_record_value(observed)?,
             DnsPurpose::DKIM,
             observed.dns_check.state,
         )
     };
     Some(DnsRecord {
-        name: record_name(&spec.selector, &spec.domain),
+        name: dns_record_name(&spec.selector, &spec.domain),
         type_: "TXT".into(),
         values: vec![value],
         observed: observed.dns_check.observed.clone(),
@@ -47,14 +47,14 @@ fn required_record(observed: &ObservedKey) -> Option<DnsRecord> {
 }
 
 /// Returns the text of a key's record, or `None` if the public key is unknown.
-pub fn record_text(observed: &ObservedKey) -> Option<String> {
+pub fn txt_record_value(observed: &ObservedDkimKey) -> Option<String> {
     let recorded = observed
         .object
         .status
         .as_ref()
         .and_then(|status| status.record.as_ref());
     match &observed.public {
-        Ok(public) => Some(public.record()),
+        Ok(public) => Some(public.to_txt_record()),
         Err(_) => recorded.map(|record| record.value.clone()),
     }
 }
@@ -68,7 +68,7 @@ pub fn describe_pending_changes(records: &[DnsRecord]) -> Option<String> {
             (_, DnsState::Present)
             | (DnsPurpose::DKIMRevoked, DnsState::Missing | DnsState::Unknown) => {}
             (DnsPurpose::DKIMRevoked, DnsState::Mismatch) => texts.push(format!(
-                "take the record of {name} away, or write \"{REVOKED_RECORD}\" there"
+                "take the record of {name} away, or write \"{REVOKED_KEY_TXT_RECORD}\" there"
             )),
             (_, DnsState::Missing) => texts.push(format!("{name} is not there")),
             (_, DnsState::Mismatch) => texts.push(format!("{name} is another record")),
@@ -79,7 +79,7 @@ pub fn describe_pending_changes(records: &[DnsRecord]) -> Option<String> {
 }
 
 /// Returns the DKIM records among a domain's records.
-pub fn dkim_records(records: &[DnsRecord]) -> Vec<DnsRecord> {
+pub fn filter_dkim_records(records: &[DnsRecord]) -> Vec<DnsRecord> {
     let of_keys =
         |record: &&DnsRecord| matches!(record.purpose, DnsPurpose::DKIM | DnsPurpose::DKIMRevoked);
     records.iter().filter(of_keys).cloned().collect()

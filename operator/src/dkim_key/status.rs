@@ -5,42 +5,42 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::{Api, Patch, PatchParams};
-use resource::dkim::record_name;
+use resource::dkim::dns_record_name;
 use resource::{
     DkimKey, DkimKeyStatus, DkimMode, DnsState, KeyCheck, KeyPhase, KeySource, RelayCluster,
     RelayDomain,
 };
 use serde_json::json;
 
-use super::observe::{ObservedKey, ObservedKeys};
-use super::provision::KeyOwner;
+use super::observe::{ObservedDkimKey, ObservedDkimKeys};
+use super::provision::KeyOwningDomain;
 use super::publish;
-use crate::conditions::{Conditions, Reason, find, format_timestamp};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason, find, format_timestamp};
+use crate::context::ControllerContext;
 use crate::deletion::delete;
 use crate::error::Error;
 use crate::names;
 use crate::pki;
-use crate::ssa::{self, Controller};
-use key_lifecycle::{self, DesiredKeys, KeyOutcome, KeyState, RecordStatus};
+use crate::ssa::{self, ControllerId};
+use key_lifecycle::{self, DesiredKeys, DnsRecordStatus, KeyState, KeyTransition};
 
 /// The DkimKey conditions that this controller writes.
-const KEY_CONDITIONS: [&str; 3] = ["Ready", "KeyReady", "RecordSeen"];
+const DKIM_KEY_CONDITIONS: [&str; 3] = ["Ready", "KeyReady", "RecordSeen"];
 /// The RelayDomain conditions that this controller writes.
 const DOMAIN_CONDITIONS: [&str; 2] = ["DKIMReady", "DNSReady"];
 
 /// Writes a key's next state, and updates or deletes its Secret accordingly.
 pub async fn apply_transition(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
-    observed_key: &mut ObservedKey,
-    next: KeyOutcome,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
+    observed_key: &mut ObservedDkimKey,
+    next: KeyTransition,
     now: Timestamp,
 ) -> Result<(), Error> {
     let made = observed_key.object.spec.source == KeySource::Generated;
     let state = match next {
-        KeyOutcome::State(state) => state,
-        KeyOutcome::Gone => {
+        KeyTransition::State(state) => state,
+        KeyTransition::Gone => {
             if made {
                 delete(
                     &secrets(context, key_owner),
@@ -58,7 +58,7 @@ pub async fn apply_transition(
     // and the retry then reads it again.
     if let Some(secret) = observed_key.secret.as_ref().filter(|_| made && !over) {
         let api = secrets(context, key_owner);
-        pki::sync_owner(
+        pki::sync_owner_with_deletion_policy(
             &api,
             secret,
             &observed_key.object,
@@ -78,19 +78,19 @@ pub async fn apply_transition(
             )
             .await?
         } else {
-            annotate_secret(context, key_owner, observed_key, state).await?
+            record_state_on_secret(context, key_owner, observed_key, state).await?
         }
     }
     if before != state.phase {
-        report_transition(context, key_owner, observed_key, state.phase).await;
+        publish_phase_change_events(context, key_owner, observed_key, state.phase).await;
     }
     Ok(())
 }
 
 /// Deletes the DkimKey of a selector.
 pub async fn delete_key(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
     selector: &str,
 ) -> Result<(), Error> {
     delete(
@@ -100,23 +100,24 @@ pub async fn delete_key(
     .await
 }
 
-fn secrets(context: &Context, key_owner: &KeyOwner<'_>) -> Api<Secret> {
+fn secrets(context: &ControllerContext, key_owner: &KeyOwningDomain<'_>) -> Api<Secret> {
     Api::namespaced(context.client.clone(), key_owner.namespace)
 }
 
-fn keys(context: &Context, key_owner: &KeyOwner<'_>) -> Api<DkimKey> {
+fn keys(context: &ControllerContext, key_owner: &KeyOwningDomain<'_>) -> Api<DkimKey> {
     Api::namespaced(context.client.clone(), key_owner.namespace)
 }
 
 async fn write_key_status(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
-    observed_key: &ObservedKey,
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
+    observed_key: &ObservedDkimKey,
     now: Timestamp,
 ) -> Result<(), Error> {
     let (object, state) = (&observed_key.object, observed_key.key.state);
     let before = object.status.clone().unwrap_or_default();
-    let mut conditions = Conditions::new(&before.conditions, object.metadata.generation, now);
+    let mut conditions =
+        ConditionsBuilder::new(&before.conditions, object.metadata.generation, now);
     match &observed_key.public {
         Ok(_) => conditions.set(
             "KeyReady",
@@ -143,16 +144,16 @@ async fn write_key_status(
     let was_absent = observed_key.key.absent_since.is_some();
     let text = observed_key.dns_check.summary.clone();
     match observed_key.key.record {
-        RecordStatus::Present if observed_key.dns_check.state == DnsState::Unknown => {
+        DnsRecordStatus::Present if observed_key.dns_check.state == DnsState::Unknown => {
             conditions.set("RecordSeen", true, Reason::NotChecked, text);
         }
-        RecordStatus::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
-        RecordStatus::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
+        DnsRecordStatus::Present => conditions.set("RecordSeen", true, Reason::RecordSeen, text),
+        DnsRecordStatus::Absent => conditions.set("RecordSeen", false, Reason::RecordMissing, text),
         // An unanswered DNS query does not clear an earlier finding that the record is missing.
-        RecordStatus::Unknown if was_absent => {
+        DnsRecordStatus::Unknown if was_absent => {
             conditions.set("RecordSeen", false, Reason::RecordMissing, text);
         }
-        RecordStatus::Unknown => conditions.set_unknown("RecordSeen", Reason::NoAnswer, text),
+        DnsRecordStatus::Unknown => conditions.set_unknown("RecordSeen", Reason::NoAnswer, text),
     }
     let text = format!("the key is {:?}", state.phase);
     conditions.set(
@@ -161,7 +162,7 @@ async fn write_key_status(
         Reason::InPhase,
         text,
     );
-    if observed_key.key.record == RecordStatus::Absent
+    if observed_key.key.record == DnsRecordStatus::Absent
         && find(&before.conditions, "RecordSeen")
             .is_some_and(|old| old.status == resource::ConditionStatus::True)
     {
@@ -170,14 +171,14 @@ async fn write_key_status(
             object.spec.selector, observed_key.dns_check.summary
         );
         context
-            .publish_warning(key_owner.domain, "RecordGone", text)
+            .publish_warning_event(key_owner.domain, "RecordGone", text)
             .await;
     }
-    let value = publish::record_text(observed_key);
-    let name = record_name(&object.spec.selector, &object.spec.domain);
+    let value = publish::txt_record_value(observed_key);
+    let name = dns_record_name(&object.spec.selector, &object.spec.domain);
     let status = json!({
         "observedGeneration": object.metadata.generation,
-        "conditions": conditions.finish(&KEY_CONDITIONS),
+        "conditions": conditions.finish(&DKIM_KEY_CONDITIONS),
         "phase": state.phase,
         "record": value.map(|value| json!({"name": name, "value": value})),
         "ttlSeconds": observed_key.dns_check.ttl.or(before.ttl_seconds),
@@ -188,7 +189,7 @@ async fn write_key_status(
     // Leave the revision and the `Programmed` condition out of the comparison, because the config
     // controller owns them.
     let current = DkimKeyStatus {
-        conditions: conditions_of_types(&before.conditions, &KEY_CONDITIONS),
+        conditions: conditions_of_types(&before.conditions, &DKIM_KEY_CONDITIONS),
         programmed_revision: None,
         ..before
     };
@@ -199,7 +200,7 @@ async fn write_key_status(
     let name = object.name_any();
     Ok(ssa::apply_status(
         &keys(context, key_owner),
-        Controller::DkimKey,
+        ControllerId::DkimKey,
         &name,
         &status,
     )
@@ -217,18 +218,18 @@ fn conditions_of_types(
 }
 
 /// Records the key's state in annotations on its Secret, which can outlive the RelayDomain.
-async fn annotate_secret(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
-    observed_key: &ObservedKey,
+async fn record_state_on_secret(
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
+    observed_key: &ObservedDkimKey,
     state: KeyState,
 ) -> Result<(), Error> {
     let time = |time: Option<Timestamp>| time.map(format_timestamp);
     let annotations = json!({
-        names::KEY_PHASE: format!("{:?}", state.phase),
-        names::KEY_PUBLISHED: time(state.published_at),
-        names::KEY_ACTIVE: time(state.activated_at),
-        names::KEY_RETIRING: time(state.stopped_signing_at),
+        names::DKIM_PHASE_ANNOTATION: format!("{:?}", state.phase),
+        names::DKIM_PUBLISHED_AT_ANNOTATION: time(state.published_at),
+        names::DKIM_ACTIVATED_AT_ANNOTATION: time(state.activated_at),
+        names::DKIM_RETIRING_AT_ANNOTATION: time(state.stopped_signing_at),
     });
     let there = observed_key.secret.as_ref().map(ResourceExt::annotations);
     let current_value = |name: &String| {
@@ -261,10 +262,10 @@ async fn annotate_secret(
     }
 }
 
-async fn report_transition(
-    context: &Context,
-    key_owner: &KeyOwner<'_>,
-    observed_key: &ObservedKey,
+async fn publish_phase_change_events(
+    context: &ControllerContext,
+    key_owner: &KeyOwningDomain<'_>,
+    observed_key: &ObservedDkimKey,
     phase: KeyPhase,
 ) {
     let selector = &observed_key.object.spec.selector;
@@ -302,28 +303,31 @@ async fn report_transition(
     match phase {
         KeyPhase::Failed | KeyPhase::Revoked => {
             context
-                .publish_warning(key_owner.domain, &reason, text.clone())
+                .publish_warning_event(key_owner.domain, &reason, text.clone())
                 .await;
             context
-                .publish_warning(&observed_key.object, &reason, text)
+                .publish_warning_event(&observed_key.object, &reason, text)
                 .await;
         }
         _ => {
             context
-                .publish_info(key_owner.domain, &reason, text.clone())
+                .publish_normal_event(key_owner.domain, &reason, text.clone())
                 .await;
             context
-                .publish_info(&observed_key.object, &reason, text)
+                .publish_normal_event(&observed_key.object, &reason, text)
                 .await;
         }
     }
 }
 
 /// Writes the DKIM status of a rejected domain, whose keys are not managed.
-pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Result<(), Error> {
+pub async fn write_not_accepted(
+    context: &ControllerContext,
+    domain: &RelayDomain,
+) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
     let generation = domain.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     for type_ in DOMAIN_CONDITIONS {
         let text = "the cluster does not relay for the domain; see the condition Accepted";
         conditions.set_unknown(type_, Reason::NotAccepted, text);
@@ -331,7 +335,7 @@ pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Resu
     let status = json!({
         "conditions": conditions.finish(&DOMAIN_CONDITIONS),
         "activeSelectors": before.active_selectors,
-        "dnsRecords": publish::dkim_records(&before.dns_records),
+        "dnsRecords": publish::filter_dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     });
     apply_domain_status(context, domain, status).await
@@ -339,15 +343,16 @@ pub async fn write_not_accepted(context: &Context, domain: &RelayDomain) -> Resu
 
 /// Writes the DKIM part of a domain's status.
 pub async fn write_domain_status(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
     cluster: &RelayCluster,
     desired: &DesiredKeys<'_>,
-    observed: &ObservedKeys,
+    observed: &ObservedDkimKeys,
     now: Timestamp,
 ) -> Result<(), Error> {
     let before = domain.status.clone().unwrap_or_default();
-    let mut conditions = Conditions::new(&before.conditions, domain.metadata.generation, now);
+    let mut conditions =
+        ConditionsBuilder::new(&before.conditions, domain.metadata.generation, now);
     let signing = observed
         .keys
         .iter()
@@ -432,7 +437,7 @@ pub async fn write_domain_status(
 
 /// Writes this controller's part of a domain's status if it has changed.
 async fn apply_domain_status(
-    context: &Context,
+    context: &ControllerContext,
     domain: &RelayDomain,
     status: serde_json::Value,
 ) -> Result<(), Error> {
@@ -440,7 +445,7 @@ async fn apply_domain_status(
     let current = ssa::without_nulls(json!({
         "conditions": conditions_of_types(&before.conditions, &DOMAIN_CONDITIONS),
         "activeSelectors": before.active_selectors,
-        "dnsRecords": publish::dkim_records(&before.dns_records),
+        "dnsRecords": publish::filter_dkim_records(&before.dns_records),
         "nextRotationTime": before.next_rotation_time,
     }));
     let status = ssa::without_nulls(status);
@@ -449,5 +454,5 @@ async fn apply_domain_status(
     }
     let (namespace, name) = crate::namespace_and_name(domain)?;
     let api: Api<RelayDomain> = Api::namespaced(context.client.clone(), namespace);
-    Ok(ssa::apply_status(&api, Controller::DkimKey, name, &status).await?)
+    Ok(ssa::apply_status(&api, ControllerId::DkimKey, name, &status).await?)
 }

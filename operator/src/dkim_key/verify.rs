@@ -9,13 +9,13 @@ use parking_lot::Mutex;
 use resource::dkim::{PublicKey, RecordComparison};
 use resource::{DnsState, KeyCheck};
 
-use key_lifecycle::RecordStatus;
+use key_lifecycle::DnsRecordStatus;
 use tokio::time::Instant;
 
-use crate::conditions::escape;
+use crate::conditions::escape_and_truncate;
 
 /// Timeout for all queries about one record. A dead server costs a few seconds per address.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of servers named per result in a status message.
 const LISTED_SERVERS_MAX: usize = 4;
 /// Maximum number of observed TXT values shown, and maximum bytes of each.
@@ -23,12 +23,14 @@ const OBSERVED_TXT_LIMITS: (usize, usize) = (4, 512);
 
 /// The result of checking a DKIM record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecordCheck {
-    /// The result as input to the key lifecycle.
-    pub record: RecordStatus,
-    /// The result as shown in the domain's status.
+pub struct DkimRecordCheckResult {
+    /// Whether the DKIM record is present, absent or unknown, as input to the key lifecycle state
+    /// machine.
+    pub record: DnsRecordStatus,
+    /// The state of the DKIM record as shown in the RelayDomain's status.
     pub state: DnsState,
-    /// The result to show if the record is expected to mark the key as revoked.
+    /// The state shown in the RelayDomain's status instead of `state` once the key is retired or
+    /// revoked, when its record should have an empty public key.
     pub revoked_state: DnsState,
     /// The record's TTL, in seconds.
     pub ttl: Option<u32>,
@@ -44,22 +46,24 @@ pub async fn check_record(
     check: KeyCheck,
     name: &str,
     key: &PublicKey,
-) -> RecordCheck {
+) -> DkimRecordCheckResult {
     match check {
         KeyCheck::Authoritative => {
-            let responses = tokio::time::timeout(LOOKUP_TIMEOUT, authorities.txt(name)).await;
+            let responses =
+                tokio::time::timeout(DNS_LOOKUP_TIMEOUT, authorities.txt_from_each_server(name))
+                    .await;
             let late = |_| {
-                let reason = format!("not finished within {} s", LOOKUP_TIMEOUT.as_secs());
+                let reason = format!("not finished within {} s", DNS_LOOKUP_TIMEOUT.as_secs());
                 vec![("the lookup".into(), TxtAnswer::TempFail(reason))]
             };
-            evaluate_responses(key, &responses.unwrap_or_else(late))
+            evaluate_txt_answers(key, &responses.unwrap_or_else(late))
         }
         KeyCheck::Resolver => {
             let responses = authorities.txt_by_resolver(name).await;
-            evaluate_responses(key, &[("the resolver".into(), responses)])
+            evaluate_txt_answers(key, &[("the resolver".into(), responses)])
         }
-        KeyCheck::None => RecordCheck {
-            record: RecordStatus::Present,
+        KeyCheck::None => DkimRecordCheckResult {
+            record: DnsRecordStatus::Present,
             state: DnsState::Unknown,
             revoked_state: DnsState::Unknown,
             ttl: None,
@@ -75,14 +79,14 @@ const CACHE_ENTRIES_MAX: usize = 20_000;
 
 /// Caches the last check of each record, so that not every reconcile queries DNS.
 #[derive(Debug, Default)]
-pub struct RecordCheckCache(Mutex<HashMap<String, CachedCheck>>);
+pub struct RecordCheckCache(Mutex<HashMap<String, CachedRecordCheck>>);
 
 #[derive(Debug)]
-struct CachedCheck {
+struct CachedRecordCheck {
     checked_at: Instant,
     key: PublicKey,
     check: KeyCheck,
-    result: RecordCheck,
+    result: DkimRecordCheckResult,
 }
 
 impl RecordCheckCache {
@@ -93,7 +97,7 @@ impl RecordCheckCache {
         key: &PublicKey,
         check: KeyCheck,
         age: Duration,
-    ) -> Option<RecordCheck> {
+    ) -> Option<DkimRecordCheckResult> {
         let cache = self.0.lock();
         let cached = cache.get(name)?;
         let good = cached.checked_at.elapsed() < age && cached.key == *key && cached.check == check;
@@ -101,7 +105,13 @@ impl RecordCheckCache {
     }
 
     /// Caches the result of a check.
-    pub(super) fn insert(&self, name: String, key: PublicKey, check: KeyCheck, found: RecordCheck) {
+    pub(super) fn insert(
+        &self,
+        name: String,
+        key: PublicKey,
+        check: KeyCheck,
+        found: DkimRecordCheckResult,
+    ) {
         let mut cache = self.0.lock();
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.clear();
@@ -109,7 +119,7 @@ impl RecordCheckCache {
         let when = Instant::now();
         cache.insert(
             name,
-            CachedCheck {
+            CachedRecordCheck {
                 checked_at: when,
                 key,
                 check,
@@ -120,7 +130,10 @@ impl RecordCheckCache {
 }
 
 /// Combines the responses of all servers into one result.
-pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) -> RecordCheck {
+pub fn evaluate_txt_answers(
+    key: &PublicKey,
+    responses: &[(String, TxtAnswer)],
+) -> DkimRecordCheckResult {
     let mut observed: Vec<String> = Vec::new();
     let mut ttl: Option<u32> = None;
     let (mut same, mut revoked, mut other, mut missing, mut silent) =
@@ -130,14 +143,14 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
             TxtAnswer::Found { texts, ttl: own } => {
                 ttl = Some(ttl.map_or(*own, |ttl| ttl.max(*own)));
                 for text in texts {
-                    let shown = escape(text, OBSERVED_TXT_LIMITS.1);
+                    let shown = escape_and_truncate(text, OBSERVED_TXT_LIMITS.1);
                     if observed.len() < OBSERVED_TXT_LIMITS.0 && !observed.contains(&shown) {
                         observed.push(shown);
                     }
                 }
                 // Several records at one selector are undefined (RFC 6376 section 3.6.2.2).
                 match texts.as_slice() {
-                    [text] => match key.compare(text) {
+                    [text] => match key.compare_with_record(text) {
                         RecordComparison::Same => same.push(server.clone()),
                         RecordComparison::Revoked => revoked.push(server.clone()),
                         RecordComparison::Other => other.push(server.clone()),
@@ -152,15 +165,15 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
     let present = same.len() == responses.len() && !responses.is_empty();
     let denied = !revoked.is_empty() || !other.is_empty() || !missing.is_empty();
     let record = match (present, denied) {
-        (true, _) => RecordStatus::Present,
-        (_, true) => RecordStatus::Absent,
-        _ => RecordStatus::Unknown,
+        (true, _) => DnsRecordStatus::Present,
+        (_, true) => DnsRecordStatus::Absent,
+        _ => DnsRecordStatus::Unknown,
     };
     let state = match record {
-        RecordStatus::Present => DnsState::Present,
-        RecordStatus::Unknown => DnsState::Unknown,
-        RecordStatus::Absent if other.is_empty() && revoked.is_empty() => DnsState::Missing,
-        RecordStatus::Absent => DnsState::Mismatch,
+        DnsRecordStatus::Present => DnsState::Present,
+        DnsRecordStatus::Unknown => DnsState::Unknown,
+        DnsRecordStatus::Absent if other.is_empty() && revoked.is_empty() => DnsState::Missing,
+        DnsRecordStatus::Absent => DnsState::Mismatch,
     };
     let revoked_state = match () {
         () if !same.is_empty() || !other.is_empty() => DnsState::Mismatch,
@@ -183,7 +196,7 @@ pub fn evaluate_responses(key: &PublicKey, responses: &[(String, TxtAnswer)]) ->
                 .map(|server| format!("{server} {what}")),
         );
     }
-    RecordCheck {
+    DkimRecordCheckResult {
         record,
         state,
         revoked_state,

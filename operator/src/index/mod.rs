@@ -27,14 +27,14 @@ use secrets::SecretVersions;
 /// Minimum interval between reconcile triggers. Each trigger restarts a controller's debounce
 /// timer, so without this pause a tenant who keeps changing a resource could postpone every
 /// reconcile forever.
-pub const WAKE_INTERVAL: Duration = Duration::from_millis(100);
+pub const MIN_RECONCILE_TRIGGER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cache of watched resources.
 #[derive(Clone)]
 pub struct ResourceIndex {
     /// All RelayDomains.
     pub domains: Store<RelayDomain>,
-    /// All signing keys.
+    /// All DkimKeys.
     pub keys: Store<DkimKey>,
     /// All accounts.
     pub accounts: Store<SubmissionAccount>,
@@ -53,7 +53,7 @@ pub struct ResourceIndex {
 impl ResourceIndex {
     /// Waits until every kind has been listed once. Before that, conflicts between resources cannot
     /// be detected.
-    pub async fn ready(&self) {
+    pub async fn wait_until_synced(&self) {
         // Ignore the results: waiting fails only if a store's writer is dropped, and the watches
         // run as long as the program.
         let _ = tokio::join!(
@@ -70,7 +70,7 @@ impl ResourceIndex {
 pub struct WatchedApis {
     /// RelayDomains.
     pub domains: Api<RelayDomain>,
-    /// Signing keys.
+    /// The API for DkimKeys.
     pub keys: Api<DkimKey>,
     /// Accounts, or `None` if the CRD is not available.
     pub accounts: Option<Api<SubmissionAccount>>,
@@ -92,19 +92,20 @@ pub fn start_watches(
     let (wake, notifications) = mpsc::channel(1);
     let index = ResourceIndex {
         domains: watch_kind(kinds.domains, config.clone(), wake.clone(), hash_domain),
-        keys: watch_kind(kinds.keys, config.clone(), wake.clone(), hash_key),
+        keys: watch_kind(kinds.keys, config.clone(), wake.clone(), hash_dkim_key),
         has_accounts: kinds.accounts.is_some(),
         accounts: match kinds.accounts {
-            Some(accounts) => watch_kind(accounts, config.clone(), wake.clone(), hash_spec),
-            // The store's writer is dropped, so waiting for it returns immediately.
+            Some(accounts) => watch_kind(accounts, config.clone(), wake.clone(), hash_generation),
+            // The CRD is not installed, so use an empty store. Its writer is dropped, so waiting
+            // for it returns immediately.
             None => reflector::store().0,
         },
         has_sinks: kinds.sinks.is_some(),
         sinks: match kinds.sinks {
-            Some(sinks) => watch_kind(sinks, config.clone(), wake.clone(), hash_spec),
+            Some(sinks) => watch_kind(sinks, config.clone(), wake.clone(), hash_generation),
             None => reflector::store().0,
         },
-        pools: watch_kind(kinds.pools, config, wake.clone(), hash_spec),
+        pools: watch_kind(kinds.pools, config, wake.clone(), hash_generation),
         secrets: Arc::default(),
     };
     let versions = index.secrets.clone();
@@ -112,19 +113,28 @@ pub fn start_watches(
         "Secret",
         secrets,
         wake,
-        move |event| versions.record(event),
+        move |event| versions.record_watch_event(event),
     ));
-    (index, throttled(notifications))
+    (index, throttle_notifications(notifications))
 }
 
-/// Yields the change notifications from the channel, at least [`WAKE_INTERVAL`] apart.
-fn throttled(notifications: mpsc::Receiver<()>) -> impl Stream<Item = ()> + Send + 'static {
+/// Yields the change notifications from the channel, at least [`MIN_RECONCILE_TRIGGER_INTERVAL`]
+/// apart.
+fn throttle_notifications(
+    notifications: mpsc::Receiver<()>,
+) -> impl Stream<Item = ()> + Send + 'static {
     futures::stream::unfold(
         (notifications, Instant::now()),
         |(mut notifications, next)| async move {
             notifications.recv().await?;
             tokio::time::sleep_until(next).await;
-            Some(((), (notifications, Instant::now() + WAKE_INTERVAL)))
+            Some((
+                (),
+                (
+                    notifications,
+                    Instant::now() + MIN_RECONCILE_TRIGGER_INTERVAL,
+                ),
+            ))
         },
     )
 }
@@ -152,7 +162,7 @@ where
         kind,
         events,
         wake,
-        move |event| changes.record(event),
+        move |event| changes.record_event(event),
     ));
     reader
 }
@@ -182,7 +192,7 @@ struct ChangeTracker<K>(Arc<Mutex<HashMap<String, u64>>>, fn(&K) -> u64);
 
 impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
     /// Records an event and returns whether it changed a relevant field.
-    fn record(&self, event: &Event<K>) -> bool {
+    fn record_event(&self, event: &Event<K>) -> bool {
         let mut seen = self.0.lock();
         let key = |object: &K| {
             format!(
@@ -213,7 +223,7 @@ impl<K: Resource<DynamicType = ()>> ChangeTracker<K> {
     }
 }
 
-fn digest(value: impl Hash) -> u64 {
+fn hash_value(value: impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
     hasher.finish()
@@ -228,7 +238,7 @@ fn hash_domain(domain: &RelayDomain) -> u64 {
         .map(|condition| format!("{}{:?}", condition.type_, condition.status))
         .collect();
     let meta = &domain.metadata;
-    digest((
+    hash_value((
         &meta.uid,
         meta.generation,
         meta.deletion_timestamp.is_some(),
@@ -238,9 +248,9 @@ fn hash_domain(domain: &RelayDomain) -> u64 {
 
 /// Hashes an object's generation and deletion state. The status is ignored, because the controller
 /// that this hash triggers writes it.
-fn hash_spec<K: Resource>(object: &K) -> u64 {
+fn hash_generation<K: Resource>(object: &K) -> u64 {
     let meta = object.meta();
-    digest((
+    hash_value((
         &meta.uid,
         meta.generation,
         meta.deletion_timestamp.is_some(),
@@ -255,7 +265,7 @@ pub fn smart_host_logins(pool: &DeliveryPool) -> impl Iterator<Item = &SmartHost
 }
 
 /// Hashes a DkimKey's generation (which covers revocation), deletion state, phase and record.
-fn hash_key(key: &DkimKey) -> u64 {
+fn hash_dkim_key(key: &DkimKey) -> u64 {
     let status = key.status.as_ref();
     let record = status
         .and_then(|status| status.record.as_ref())
@@ -264,7 +274,7 @@ fn hash_key(key: &DkimKey) -> u64 {
         .and_then(|status| status.phase)
         .map(|phase| format!("{phase:?}"));
     let meta = &key.metadata;
-    digest((
+    hash_value((
         &meta.uid,
         meta.generation,
         meta.deletion_timestamp.is_some(),
@@ -282,17 +292,17 @@ mod tests {
         let spec = serde_json::from_value(serde_json::json!({"domain": "a.test", "inbound": {}}));
         let mut domain = RelayDomain::new("a", spec.expect("good"));
         let changes = ChangeTracker(Arc::default(), hash_domain);
-        assert!(changes.record(&Event::Apply(domain.clone())));
+        assert!(changes.record_event(&Event::Apply(domain.clone())));
         domain.status = Some(resource::RelayDomainStatus {
             active_selectors: vec!["x".into()],
             ..Default::default()
         });
-        assert!(!changes.record(&Event::Apply(domain.clone())));
+        assert!(!changes.record_event(&Event::Apply(domain.clone())));
         domain.metadata.generation = Some(2);
-        assert!(changes.record(&Event::Apply(domain.clone())));
-        assert!(changes.record(&Event::Delete(domain.clone())));
+        assert!(changes.record_event(&Event::Apply(domain.clone())));
+        assert!(changes.record_event(&Event::Delete(domain.clone())));
         assert!(
-            changes.record(&Event::Apply(domain)),
+            changes.record_event(&Event::Apply(domain)),
             "one that comes back is new"
         );
     }
@@ -302,7 +312,10 @@ mod tests {
         let (wake, notifications) = mpsc::channel(1);
         tokio::spawn(async move { while wake.send(()).await.is_ok() {} });
         let start = Instant::now();
-        assert_eq!(throttled(notifications).take(3).count().await, 3);
-        assert!(start.elapsed() >= WAKE_INTERVAL * 2);
+        assert_eq!(
+            throttle_notifications(notifications).take(3).count().await,
+            3
+        );
+        assert!(start.elapsed() >= MIN_RECONCILE_TRIGGER_INTERVAL * 2);
     }
 }

@@ -9,7 +9,7 @@ use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
 /// Namespace and name of a Secret.
-type SecretKey = (String, String);
+type NamespacedSecretName = (String, String);
 
 /// The last seen version of each referenced Secret.
 #[derive(Debug, Default)]
@@ -18,14 +18,14 @@ pub struct SecretVersions(Mutex<TrackedSecrets>);
 #[derive(Debug, Default)]
 struct TrackedSecrets {
     /// The Secrets that resources reference.
-    referenced: HashMap<SecretKey, Version>,
+    referenced: HashMap<NamespacedSecretName, WatchedSecretVersion>,
     /// The referenced Secrets seen so far in the current relist.
-    listed: HashSet<SecretKey>,
+    listed: HashSet<NamespacedSecretName>,
 }
 
 /// The last state of a referenced Secret that the watch reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Version {
+enum WatchedSecretVersion {
     /// No event has arrived since the Secret was first referenced.
     NoEventYet,
     /// The Secret's `resourceVersion`.
@@ -37,21 +37,21 @@ enum Version {
 impl SecretVersions {
     /// Returns whether a Secret is unchanged since it was read. `read` is its version at that time,
     /// or `None` if it did not exist. The first call starts tracking the Secret.
-    pub fn is_current(&self, secret_key: SecretKey, read: Option<&str>) -> bool {
+    pub fn is_current(&self, secret_key: NamespacedSecretName, read: Option<&str>) -> bool {
         let mut seen = self.0.lock();
         match seen
             .referenced
             .entry(secret_key)
-            .or_insert(Version::NoEventYet)
+            .or_insert(WatchedSecretVersion::NoEventYet)
         {
-            Version::NoEventYet => true,
-            Version::Of(version) => read == Some(version),
-            Version::Deleted => read.is_none(),
+            WatchedSecretVersion::NoEventYet => true,
+            WatchedSecretVersion::Of(version) => read == Some(version),
+            WatchedSecretVersion::Deleted => read.is_none(),
         }
     }
 
     /// Records a watch event and returns whether it changed a referenced Secret.
-    pub fn record(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
+    pub fn record_watch_event(&self, event: &Event<PartialObjectMeta<Secret>>) -> bool {
         let mut seen = self.0.lock();
         let TrackedSecrets {
             referenced: named,
@@ -60,7 +60,9 @@ impl SecretVersions {
         let secret_key = |secret: &PartialObjectMeta<Secret>| {
             (secret.namespace().unwrap_or_default(), secret.name_any())
         };
-        let mut set = |secret_key: &SecretKey, version: Version| match named.get_mut(secret_key) {
+        let mut set = |secret_key: &NamespacedSecretName, version: WatchedSecretVersion| match named
+            .get_mut(secret_key)
+        {
             Some(known) if *known != version => {
                 *known = version;
                 true
@@ -74,20 +76,21 @@ impl SecretVersions {
             }
             Event::InitApply(secret) | Event::Apply(secret) => {
                 let secret_key = secret_key(secret);
-                let version = Version::Of(secret.resource_version().unwrap_or_default());
+                let version =
+                    WatchedSecretVersion::Of(secret.resource_version().unwrap_or_default());
                 let changed = set(&secret_key, version);
                 if matches!(event, Event::InitApply(_)) && named.contains_key(&secret_key) {
                     listed.insert(secret_key);
                 }
                 changed
             }
-            Event::Delete(secret) => set(&secret_key(secret), Version::Deleted),
+            Event::Delete(secret) => set(&secret_key(secret), WatchedSecretVersion::Deleted),
             Event::InitDone => {
                 let gone = named.iter_mut().filter(|(secret_key, version)| {
-                    !listed.contains(*secret_key) && **version != Version::Deleted
+                    !listed.contains(*secret_key) && **version != WatchedSecretVersion::Deleted
                 });
                 let gone: Vec<()> = gone
-                    .map(|(_, version)| *version = Version::Deleted)
+                    .map(|(_, version)| *version = WatchedSecretVersion::Deleted)
                     .collect();
                 !gone.is_empty()
             }
@@ -101,7 +104,7 @@ mod tests {
 
     use super::*;
 
-    fn secret(name: &str, version: &str) -> PartialObjectMeta<Secret> {
+    fn secret_metadata(name: &str, version: &str) -> PartialObjectMeta<Secret> {
         let meta = ObjectMeta {
             namespace: Some("shop".into()),
             name: Some(name.into()),
@@ -111,45 +114,48 @@ mod tests {
         meta.into_response_partial()
     }
 
-    fn named(name: &str) -> SecretKey {
+    fn namespaced_name(name: &str) -> NamespacedSecretName {
         ("shop".into(), name.into())
     }
 
     #[test]
     fn only_changes_to_referenced_secrets_cause_a_reread() {
         let versions = SecretVersions::default();
-        assert!(!versions.record(&Event::Apply(secret("a", "1"))));
-        assert!(versions.is_current(named("a"), Some("1")));
+        assert!(!versions.record_watch_event(&Event::Apply(secret_metadata("a", "1"))));
+        assert!(versions.is_current(namespaced_name("a"), Some("1")));
         // The watch may lag behind the reader, so an event for the version already read must not
         // invalidate it.
-        assert!(versions.record(&Event::Apply(secret("a", "1"))));
-        assert!(versions.is_current(named("a"), Some("1")));
-        assert!(versions.record(&Event::Apply(secret("a", "2"))));
-        assert!(!versions.is_current(named("a"), Some("1")));
-        assert!(versions.is_current(named("a"), Some("2")));
-        assert!(!versions.record(&Event::Apply(secret("b", "9"))));
-        assert!(versions.record(&Event::Delete(secret("a", "3"))));
-        assert!(!versions.is_current(named("a"), Some("2")));
-        assert!(versions.is_current(named("a"), None));
+        assert!(versions.record_watch_event(&Event::Apply(secret_metadata("a", "1"))));
+        assert!(versions.is_current(namespaced_name("a"), Some("1")));
+        assert!(versions.record_watch_event(&Event::Apply(secret_metadata("a", "2"))));
+        assert!(!versions.is_current(namespaced_name("a"), Some("1")));
+        assert!(versions.is_current(namespaced_name("a"), Some("2")));
+        assert!(!versions.record_watch_event(&Event::Apply(secret_metadata("b", "9"))));
+        assert!(versions.record_watch_event(&Event::Delete(secret_metadata("a", "3"))));
+        assert!(!versions.is_current(namespaced_name("a"), Some("2")));
+        assert!(versions.is_current(namespaced_name("a"), None));
     }
 
     #[test]
     fn relist_detects_missed_changes() {
         let versions = SecretVersions::default();
         for name in ["a", "b", "c"] {
-            versions.is_current(named(name), Some("1"));
-            versions.record(&Event::Apply(secret(name, "1")));
+            versions.is_current(namespaced_name(name), Some("1"));
+            versions.record_watch_event(&Event::Apply(secret_metadata(name, "1")));
         }
-        assert!(!versions.record(&Event::Init));
-        assert!(!versions.record(&Event::InitApply(secret("a", "1"))));
-        assert!(versions.record(&Event::InitApply(secret("b", "2"))));
-        assert!(versions.record(&Event::InitDone));
-        assert!(versions.is_current(named("a"), Some("1")));
-        assert!(!versions.is_current(named("b"), Some("1")));
-        assert!(!versions.is_current(named("c"), Some("1")));
-        versions.record(&Event::Init);
-        versions.record(&Event::InitApply(secret("a", "1")));
-        versions.record(&Event::InitApply(secret("b", "2")));
-        assert!(!versions.record(&Event::InitDone), "it was gone before");
+        assert!(!versions.record_watch_event(&Event::Init));
+        assert!(!versions.record_watch_event(&Event::InitApply(secret_metadata("a", "1"))));
+        assert!(versions.record_watch_event(&Event::InitApply(secret_metadata("b", "2"))));
+        assert!(versions.record_watch_event(&Event::InitDone));
+        assert!(versions.is_current(namespaced_name("a"), Some("1")));
+        assert!(!versions.is_current(namespaced_name("b"), Some("1")));
+        assert!(!versions.is_current(namespaced_name("c"), Some("1")));
+        versions.record_watch_event(&Event::Init);
+        versions.record_watch_event(&Event::InitApply(secret_metadata("a", "1")));
+        versions.record_watch_event(&Event::InitApply(secret_metadata("b", "2")));
+        assert!(
+            !versions.record_watch_event(&Event::InitDone),
+            "it was gone before"
+        );
     }
 }

@@ -6,21 +6,21 @@
 
 use std::time::{Duration, SystemTime};
 
-use authority::{Ca, CaSource, CaState, Phase, RotationStep, next_rotation_step};
+use authority::{Ca, CaRotationPhase, CaSource, CaState, RotationStep, next_rotation_step};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 use kube::ResourceExt;
 use kube::api::Api;
 use resource::RelayCluster;
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::{fail_point, lookup, names, namespace_and_name, pki};
 
 mod nodes;
 mod status;
 
-pub use status::{CaStatus, RotationWaits};
+pub use status::{CaStatus, RotationStallTracker};
 
 /// Maximum length in characters of the annotation that requests a rotation. `status.caRotation`
 /// repeats its value.
@@ -28,24 +28,24 @@ const REQUEST_CHARACTERS_MAX: usize = 253;
 
 /// Creates the cluster's CA or takes the next rotation step. For a paused cluster, only publishes
 /// the CA bundle. `outlives` is the serialized RelayCluster if its queue must outlive it (see
-/// [`pki::apply_bundle`]).
+/// [`pki::apply_ca_bundle_config_map`]).
 pub async fn reconcile(
-    context: &Context,
+    context: &ControllerContext,
     cluster: &RelayCluster,
     outlives: Option<String>,
 ) -> Result<CaStatus, Error> {
     let (namespace, name) = namespace_and_name(cluster)?;
     let client = &context.client;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    let found = secrets.get_opt(&names::ca_secret(name)).await?;
+    let found = secrets.get_opt(&names::ca_secret_name(name)).await?;
     let domain = trust_domain(found.as_ref(), namespace, name);
     let request = cluster
         .annotations()
-        .get(names::ROTATE_CA)
+        .get(names::ROTATE_CA_ANNOTATION)
         .map(String::as_str);
-    let source = match rotation_blocker(cluster, found.as_ref(), request) {
+    let source = match rotation_refusal_reason(cluster, found.as_ref(), request) {
         Some(reason) => CaSource::Unusable(reason),
-        None => read_source(&secrets, cluster, &domain).await?,
+        None => read_ca_source(&secrets, cluster, &domain).await?,
     };
     let paused = cluster.spec.paused;
     let mut status = CaStatus {
@@ -65,23 +65,24 @@ pub async fn reconcile(
             };
             let first = CaState {
                 signer,
-                phase: Phase::Stable,
+                phase: CaRotationPhase::Stable,
                 request: request.map(str::to_owned),
             };
             pki::create_ca(&secrets, cluster, &first).await?
         }
     };
     let state = pki::decode_ca_state(&secret)?;
-    pki::apply_bundle(client, cluster, &state.bundle(), outlives).await?;
+    pki::apply_ca_bundle_config_map(client, cluster, &state.trust_bundle_pem(), outlives).await?;
     status.state = Some(state.clone());
     if paused {
         return Ok(status);
     }
-    pki::sync_owner(&secrets, &secret, cluster, cluster.spec.deletion_policy).await?;
+    pki::sync_owner_with_deletion_policy(&secrets, &secret, cluster, cluster.spec.deletion_policy)
+        .await?;
 
     let seen = match state.phase {
-        Phase::Stable => nodes::ObservedNodes::default(),
-        _ => nodes::observe(client, namespace, name, &state).await?,
+        CaRotationPhase::Stable => nodes::ObservedNodes::default(),
+        _ => nodes::observe_node_certificates(client, namespace, name, &state).await?,
     };
     let next = match next_rotation_step(
         &state,
@@ -90,7 +91,7 @@ pub async fn reconcile(
         &seen.nodes,
         Timestamp::now().as_second(),
     ) {
-        RotationStep::Rest => return Ok(status),
+        RotationStep::Idle => return Ok(status),
         RotationStep::Wait(blocked) => {
             seen.refresh_volumes(client, namespace, &blocked).await;
             status.blocking_pods = blocked;
@@ -103,17 +104,17 @@ pub async fn reconcile(
             if ca.not_after == state.signer.not_after {
                 ca = generate(cluster, &domain, Duration::from_secs(1))?;
             }
-            state.begin(ca, request)
+            state.begin_rotation(ca, request)
         }
-        RotationStep::Import(ca) => state.begin(ca, request),
-        RotationStep::Advance => state.advance(),
+        RotationStep::Import(ca) => state.begin_rotation(ca, request),
+        RotationStep::Advance => state.advance_rotation(),
     };
     pki::store_ca(&secrets, &secret, &next).await?;
-    fail_point::crash_after("ca-step");
-    let (_, text) = status::describe(&next.phase);
+    fail_point::crash_after_write_if_enabled("ca-step");
+    let (_, text) = status::describe_rotation_phase(&next.phase);
     tracing::info!(namespace, cluster = name, "{text}");
     context
-        .publish_info(cluster, "CARotation", text.to_owned())
+        .publish_normal_event(cluster, "CARotation", text.to_owned())
         .await;
     status.state = Some(next);
     Ok(status)
@@ -129,17 +130,17 @@ fn trust_domain(stored: Option<&Secret>, namespace: &str, cluster: &str) -> Stri
 }
 
 fn generate(cluster: &RelayCluster, domain: &str, extra: Duration) -> Result<Ca, Error> {
-    let life = pki::days(cluster.spec.internal_tls.ca_days) + extra;
+    let life = pki::duration_from_days(cluster.spec.internal_tls.ca_days) + extra;
     Ok(Ca::generate(domain, SystemTime::now(), life)?)
 }
 
 /// Returns the reason why no CA rotation may start, whatever the new CA is, or `None` if one may.
-fn rotation_blocker(
+fn rotation_refusal_reason(
     cluster: &RelayCluster,
     stored: Option<&Secret>,
     request: Option<&str>,
 ) -> Option<String> {
-    let secret = names::ca_secret(&cluster.name_any());
+    let secret = names::ca_secret_name(&cluster.name_any());
     if cluster.spec.internal_tls.ca_secret_name.as_ref() == Some(&secret) {
         return Some(format!(
             "internalTLS.caSecretName names {secret}, which the operator writes itself; give your Secret another name"
@@ -148,7 +149,7 @@ fn rotation_blocker(
     if request.is_some_and(|text| text.chars().count() > REQUEST_CHARACTERS_MAX) {
         return Some(format!(
             "the annotation {} has more than {REQUEST_CHARACTERS_MAX} characters; shorten it",
-            names::ROTATE_CA
+            names::ROTATE_CA_ANNOTATION
         ));
     }
     let mut owners = stored?.owner_references().iter();
@@ -160,7 +161,7 @@ fn rotation_blocker(
     ))
 }
 
-async fn read_source(
+async fn read_ca_source(
     secrets: &Api<Secret>,
     cluster: &RelayCluster,
     domain: &str,
@@ -193,7 +194,8 @@ mod tests {
 
     #[test]
     fn the_next_ca_has_the_trust_domain_of_the_stored_one() {
-        let ca = rpc::pki::make_ca("relay.old", SystemTime::now(), pki::days(30)).unwrap();
+        let ca = rpc::pki::generate_ca("relay.old", SystemTime::now(), pki::duration_from_days(30))
+            .unwrap();
         let encode = |text: &str| keys::base64::encode(text.as_bytes());
         let data = json!({"ca.crt": encode(&ca.certificate), "ca.key": encode(&ca.key)});
         let stored: Secret = serde_json::from_value(json!({"data": data})).unwrap();
@@ -209,14 +211,14 @@ mod tests {
             let secret: Secret =
                 serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
             assert_eq!(
-                rotation_blocker(&cluster, Some(&secret), None).is_some(),
+                rotation_refusal_reason(&cluster, Some(&secret), None).is_some(),
                 refused
             );
         }
         let long = "x".repeat(REQUEST_CHARACTERS_MAX + 1);
-        assert!(rotation_blocker(&cluster, None, Some(&long)).is_some());
-        assert!(rotation_blocker(&cluster, None, Some(&long[1..])).is_none());
+        assert!(rotation_refusal_reason(&cluster, None, Some(&long)).is_some());
+        assert!(rotation_refusal_reason(&cluster, None, Some(&long[1..])).is_none());
         cluster.spec.internal_tls.ca_secret_name = Some("relay-ca".into());
-        assert!(rotation_blocker(&cluster, None, None).is_some());
+        assert!(rotation_refusal_reason(&cluster, None, None).is_some());
     }
 }

@@ -3,7 +3,10 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use authority::{CaState, CertFingerprint, Leaf, LoadedCerts, Node, NodeReport, RotationBlocker};
+use authority::{
+    CaState, CertFingerprint, LoadedCerts, NodeCertReport, NodeCertStatus, RotationBlocker,
+    StoredLeafCert,
+};
 use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, Secret};
@@ -16,22 +19,22 @@ use crate::{names, pki};
 
 /// Maximum number of nodes queried concurrently. Each uses a socket and holds a metrics page in
 /// memory.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_NODE_QUERIES_MAX: usize = 16;
 /// Interval at which a pod with outdated certificates is annotated again to refresh its volumes. A
 /// kubelet may see the first annotation before the Secret change.
-const REANNOTATE_AFTER: SignedDuration = SignedDuration::from_secs(15);
+const VOLUME_REFRESH_INTERVAL: SignedDuration = SignedDuration::from_secs(15);
 
 /// A snapshot of a cluster's nodes.
 #[derive(Default)]
 pub struct ObservedNodes {
     pods: Vec<Pod>,
     /// The certificates that each node has loaded.
-    pub nodes: Vec<Node>,
+    pub nodes: Vec<NodeCertStatus>,
 }
 
 /// Queries every pod that runs or may run later. Terminating pods count, because they handle mail
 /// while they drain.
-pub async fn observe(
+pub async fn observe_node_certificates(
     client: &Client,
     namespace: &str,
     cluster: &str,
@@ -39,26 +42,26 @@ pub async fn observe(
 ) -> Result<ObservedNodes, Error> {
     let labels = format!(
         "{}={cluster},app.kubernetes.io/managed-by={}",
-        names::CLUSTER,
-        names::MANAGED_BY
+        names::CLUSTER_LABEL,
+        names::MANAGED_BY_LABEL_VALUE
     );
     let selected = ListParams::default().labels(&labels);
     let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
     let mut pods = api.list(&selected).await?.items;
-    pods.retain(|pod| leaf_secret(pod).is_some() && !has_ended(pod));
+    pods.retain(|pod| leaf_cert_secret_name(pod).is_some() && !pod_has_terminated(pod));
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
     // Filter by Secret type, or every DKIM key would be listed too.
     let selected = selected.fields("type=kubernetes.io/tls");
     let leaves = secrets.list(&selected).await?.items;
     let issuer = pki::issuer_digest(&state.signer.certificate);
     let mut nodes = Vec::new();
-    for batch in pods.chunks(CONCURRENCY) {
-        let queries: Vec<_> = batch.iter().map(query_pod).collect();
+    for batch in pods.chunks(CONCURRENT_NODE_QUERIES_MAX) {
+        let queries: Vec<_> = batch.iter().map(query_loaded_certificates).collect();
         let answers = join_all(queries).await;
         for (pod, answer) in batch.iter().zip(answers) {
-            nodes.push(Node {
+            nodes.push(NodeCertStatus {
                 name: pod.name_any(),
-                leaf: stored_leaf(pod, &leaves, &issuer),
+                leaf: stored_leaf_certificate(pod, &leaves, &issuer),
                 report: answer,
             });
         }
@@ -66,7 +69,7 @@ pub async fn observe(
     Ok(ObservedNodes { pods, nodes })
 }
 
-fn has_ended(pod: &Pod) -> bool {
+fn pod_has_terminated(pod: &Pod) -> bool {
     let phase = pod
         .status
         .as_ref()
@@ -74,7 +77,7 @@ fn has_ended(pod: &Pod) -> bool {
     matches!(phase, Some("Succeeded" | "Failed"))
 }
 
-fn leaf_secret(pod: &Pod) -> Option<&String> {
+fn leaf_cert_secret_name(pod: &Pod) -> Option<&String> {
     let volumes = pod.spec.as_ref()?.volumes.as_ref()?;
     let volume = volumes.iter().find(|volume| volume.name == "pki")?;
     let sources = volume.projected.as_ref()?.sources.as_ref()?;
@@ -86,35 +89,35 @@ fn leaf_secret(pod: &Pod) -> Option<&String> {
     )
 }
 
-fn stored_leaf(pod: &Pod, leaves: &[Secret], issuer: &str) -> Option<Leaf> {
+fn stored_leaf_certificate(pod: &Pod, leaves: &[Secret], issuer: &str) -> Option<StoredLeafCert> {
     let secret = leaves
         .iter()
-        .find(|one| one.metadata.name.as_ref() == leaf_secret(pod))?;
-    Some(Leaf {
-        fingerprint: CertFingerprint::from_leaf_pem(pki::certificate(secret)?)?,
-        signed_by_current_ca: secret.annotations().get(names::ISSUED_BY)? == issuer,
+        .find(|one| one.metadata.name.as_ref() == leaf_cert_secret_name(pod))?;
+    Some(StoredLeafCert {
+        fingerprint: CertFingerprint::from_leaf_pem(pki::tls_certificate_pem(secret)?)?,
+        signed_by_current_ca: secret.annotations().get(names::ISSUING_CA_ANNOTATION)? == issuer,
     })
 }
 
-async fn query_pod(pod: &Pod) -> NodeReport {
+async fn query_loaded_certificates(pod: &Pod) -> NodeCertReport {
     if pod
         .spec
         .as_ref()
         .is_none_or(|spec| spec.node_name.is_none())
     {
-        return NodeReport::Unscheduled;
+        return NodeCertReport::Unscheduled;
     }
     let ip = pod
         .status
         .as_ref()
         .and_then(|status| status.pod_ip.as_deref());
     let Some(ip) = ip.and_then(|ip| ip.parse::<IpAddr>().ok()) else {
-        return NodeReport::Silent("it has not started".into());
+        return NodeCertReport::Silent("it has not started".into());
     };
-    let loaded = LoadedCerts::query(SocketAddr::new(ip, names::ADMIN_PORT)).await;
+    let loaded = LoadedCerts::query_node(SocketAddr::new(ip, names::ADMIN_PORT)).await;
     loaded.map_or_else(
-        |error| NodeReport::Silent(error.to_string()),
-        NodeReport::Loaded,
+        |error| NodeCertReport::Silent(error.to_string()),
+        NodeCertReport::Loaded,
     )
 }
 
@@ -130,15 +133,16 @@ impl ObservedNodes {
         let api: Api<Pod> = Api::namespaced(client.clone(), namespace);
         let now = Timestamp::now();
         let patch = Patch::Merge(
-            json!({"metadata": {"annotations": {names::VOLUMES_REFRESHED: now.to_string()}}}),
+            json!({"metadata": {"annotations": {names::VOLUMES_REFRESHED_AT_ANNOTATION: now.to_string()}}}),
         );
         for pod in &self.pods {
             let name = pod.name_any();
             let last = pod
                 .annotations()
-                .get(names::VOLUMES_REFRESHED)
+                .get(names::VOLUMES_REFRESHED_AT_ANNOTATION)
                 .and_then(|text| text.parse::<Timestamp>().ok());
-            let recent = last.is_some_and(|last| now.duration_since(last) < REANNOTATE_AFTER);
+            let recent =
+                last.is_some_and(|last| now.duration_since(last) < VOLUME_REFRESH_INTERVAL);
             if recent || !blocked.contains(&(name.clone(), RotationBlocker::NotLoaded)) {
                 continue;
             }
@@ -161,12 +165,15 @@ mod tests {
             serde_json::from_value(json!({"spec": spec, "status": {"phase": phase}})).unwrap()
         };
         assert!(matches!(
-            query_pod(&pod(None, "Pending")).await,
-            NodeReport::Unscheduled
+            query_loaded_certificates(&pod(None, "Pending")).await,
+            NodeCertReport::Unscheduled
         ));
         let starting = pod(Some("a"), "Pending");
-        assert!(matches!(query_pod(&starting).await, NodeReport::Silent(_)));
-        assert_eq!(leaf_secret(&starting).unwrap(), "leaf");
-        assert!(!has_ended(&starting) && has_ended(&pod(Some("a"), "Failed")));
+        assert!(matches!(
+            query_loaded_certificates(&starting).await,
+            NodeCertReport::Silent(_)
+        ));
+        assert_eq!(leaf_cert_secret_name(&starting).unwrap(), "leaf");
+        assert!(!pod_has_terminated(&starting) && pod_has_terminated(&pod(Some("a"), "Failed")));
     }
 }

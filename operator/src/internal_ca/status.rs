@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-use authority::{Ca, CaSource, CaState, Phase, RotationBlocker};
+use authority::{Ca, CaRotationPhase, CaSource, CaState, RotationBlocker};
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason};
+use crate::conditions::{ConditionsBuilder, Reason};
 use crate::names;
 
 /// A CA counts as expiring soon this many seconds before its expiry, but never before it is due for
@@ -20,20 +20,25 @@ const ROTATION_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The poll interval of a stalled CA rotation is the time it has waited divided by this, so short
 /// waits are barely extended.
-const BACKOFF_DIVISOR: u32 = 10;
+const STALL_TIME_TO_POLL_DIVISOR: u32 = 10;
 /// Maximum poll interval of a stalled CA rotation. Kubelets refresh volumes about this often.
-const BACKOFF_MAX: Duration = Duration::from_secs(60);
+const ROTATION_POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// Maximum number of pods named in a status message.
 const LISTED_PODS_MAX: usize = 5;
 
 /// For each cluster with a waiting rotation: the number of pending pods, and when that number last
 /// changed.
 #[derive(Default)]
-pub struct RotationWaits(Mutex<HashMap<String, (usize, Instant)>>);
+pub struct RotationStallTracker(Mutex<HashMap<String, (usize, Instant)>>);
 
-impl RotationWaits {
+impl RotationStallTracker {
     /// Records a reconcile. Returns how long the rotation has made no progress.
-    pub fn record(&self, cluster: String, status: &CaStatus, now: Instant) -> Duration {
+    pub fn record_and_get_stall_time(
+        &self,
+        cluster: String,
+        status: &CaStatus,
+        now: Instant,
+    ) -> Duration {
         let mut all = self.0.lock();
         let pods = status.blocking_pods.len();
         let same = all.remove(&cluster).filter(|(before, _)| *before == pods);
@@ -57,13 +62,13 @@ pub struct CaStatus {
 impl CaStatus {
     /// Sets the `CertificateAuthorityReady` condition and the CA expiry metrics. Returns when the
     /// CA expires.
-    pub fn report(
+    pub fn set_condition_and_metrics(
         &self,
         namespace: &str,
         cluster: &str,
-        conditions: &mut Conditions<'_>,
+        conditions: &mut ConditionsBuilder<'_>,
     ) -> Option<Timestamp> {
-        let (good, reason, text) = self.condition(cluster, Timestamp::now().as_second());
+        let (good, reason, text) = self.ca_ready_condition(cluster, Timestamp::now().as_second());
         conditions.set("CertificateAuthorityReady", good, reason, text);
         let ca = &self.state.as_ref()?.signer;
         let labels = [
@@ -78,9 +83,9 @@ impl CaStatus {
     }
 
     /// Adds `caRotation` to a status once a requested rotation is complete.
-    pub fn with_rotation(&self, mut status: Value) -> Value {
+    pub fn add_completed_rotation(&self, mut status: Value) -> Value {
         if let Some(CaState {
-            phase: Phase::Stable,
+            phase: CaRotationPhase::Stable,
             request: Some(request),
             ..
         }) = &self.state
@@ -90,13 +95,14 @@ impl CaStatus {
         status
     }
 
-    /// Returns the requeue delay, at most `usual`. `waited` comes from [`RotationWaits::record`].
+    /// Returns the requeue delay, at most `usual`. `waited` comes from
+    /// [`RotationStallTracker::record_and_get_stall_time`].
     pub fn requeue_delay(&self, usual: Duration, waited: Duration) -> Duration {
         let rotates = !self.paused
             && self
                 .state
                 .as_ref()
-                .is_some_and(|state| state.phase != Phase::Stable);
+                .is_some_and(|state| state.phase != CaRotationPhase::Stable);
         let stuck = self.blocking_pods.iter().any(|(_, cause)| {
             matches!(
                 cause,
@@ -105,19 +111,20 @@ impl CaStatus {
         });
         match (rotates, &self.source) {
             (false, CaSource::Generated) => usual,
-            (true, _) if !stuck => {
-                usual.min((waited / BACKOFF_DIVISOR).clamp(ROTATION_POLL_INTERVAL, BACKOFF_MAX))
-            }
+            (true, _) if !stuck => usual.min(
+                (waited / STALL_TIME_TO_POLL_DIVISOR)
+                    .clamp(ROTATION_POLL_INTERVAL, ROTATION_POLL_INTERVAL_MAX),
+            ),
             _ => usual.min(SLOW_POLL_INTERVAL),
         }
     }
 
-    fn condition(&self, cluster: &str, now: i64) -> (bool, Reason, String) {
+    fn ca_ready_condition(&self, cluster: &str, now: i64) -> (bool, Reason, String) {
         let Some(state) = &self.state else {
             if let CaSource::Unusable(cause) = &self.source {
                 return (false, Reason::CASourceUnusable, cause.clone());
             }
-            let secret = names::ca_secret(cluster);
+            let secret = names::ca_secret_name(cluster);
             let text = format!(
                 "the Secret {secret} is missing, and a paused cluster gets no CA; restore the Secret, or set paused: false"
             );
@@ -125,8 +132,8 @@ impl CaStatus {
         };
         let ca = &state.signer;
         let valid = now <= ca.not_after;
-        if state.phase != Phase::Stable {
-            let (reason, text) = describe(&state.phase);
+        if state.phase != CaRotationPhase::Stable {
+            let (reason, text) = describe_rotation_phase(&state.phase);
             let mut parts = vec![text.to_owned()];
             parts.extend(
                 self.blocking_pods
@@ -184,26 +191,27 @@ impl CaStatus {
 }
 
 /// Returns the condition reason and message for a rotation phase.
-pub fn describe(phase: &Phase) -> (Reason, &'static str) {
+pub fn describe_rotation_phase(phase: &CaRotationPhase) -> (Reason, &'static str) {
     match phase {
-        Phase::Distributing(_) => (
+        CaRotationPhase::Distributing(_) => (
             Reason::DistributingCA,
             "nodes are getting a bundle with the new CA",
         ),
-        Phase::Reissuing(_) => (
+        CaRotationPhase::Reissuing(_) => (
             Reason::ReissuingCertificates,
             "nodes are getting certificates of the new CA",
         ),
-        Phase::Retiring => (
+        CaRotationPhase::Retiring => (
             Reason::RetiringCA,
             "nodes are getting a bundle without the previous CA",
         ),
-        Phase::Stable => (Reason::Valid, "the rotation of the CA is complete"),
+        CaRotationPhase::Stable => (Reason::Valid, "the rotation of the CA is complete"),
     }
 }
 
 fn expires_soon_at(ca: &Ca) -> i64 {
-    ca.renew_at().max(ca.not_after - EXPIRES_SOON_SECONDS)
+    ca.renewal_unix_seconds()
+        .max(ca.not_after - EXPIRES_SOON_SECONDS)
 }
 
 #[cfg(test)]
@@ -211,10 +219,11 @@ mod tests {
     use std::time::SystemTime;
 
     use super::*;
-    use crate::pki::days;
+    use crate::pki::duration_from_days;
 
-    fn status(life: u32, phase: Phase) -> CaStatus {
-        let signer = Ca::generate("relay.mail", SystemTime::now(), days(life)).unwrap();
+    fn sample_ca_status(life: u32, phase: CaRotationPhase) -> CaStatus {
+        let signer =
+            Ca::generate("relay.mail", SystemTime::now(), duration_from_days(life)).unwrap();
         let state = CaState {
             signer,
             phase,
@@ -230,8 +239,8 @@ mod tests {
 
     #[test]
     fn a_rotation_backs_off_until_it_makes_progress() {
-        let (waits, start) = (RotationWaits::default(), Instant::now());
-        let mut status = status(365, Phase::Retiring);
+        let (waits, start) = (RotationStallTracker::default(), Instant::now());
+        let mut status = sample_ca_status(365, CaRotationPhase::Retiring);
         for (second, pods, expected) in [
             (0, 2, 2),
             (100, 2, 10),
@@ -243,7 +252,11 @@ mod tests {
             status.blocking_pods = (0..pods)
                 .map(|n| (format!("edge-{n}"), RotationBlocker::NotLoaded))
                 .collect();
-            let waited = waits.record("relay".into(), &status, start + Duration::from_secs(second));
+            let waited = waits.record_and_get_stall_time(
+                "relay".into(),
+                &status,
+                start + Duration::from_secs(second),
+            );
             assert_eq!(
                 status.requeue_delay(Duration::MAX, waited).as_secs(),
                 expected
@@ -260,22 +273,22 @@ mod tests {
             (365, 59, Reason::EndsSoon),
             (365, -1, Reason::Ended),
         ] {
-            let status = status(life, Phase::Stable);
+            let status = sample_ca_status(life, CaRotationPhase::Stable);
             let end = status.state.as_ref().unwrap().signer.not_after;
-            let (good, reason, text) = status.condition("relay", end - left * 86_400);
+            let (good, reason, text) = status.ca_ready_condition("relay", end - left * 86_400);
             assert_eq!((good, reason), (left > 0, expected), "{text}");
         }
     }
 
     #[test]
     fn rotation_status_names_pending_pods_until_complete() {
-        let mut waiting = status(365, Phase::Retiring);
+        let mut waiting = sample_ca_status(365, CaRotationPhase::Retiring);
         waiting.blocking_pods = vec![("edge-1".into(), RotationBlocker::Silent("refused".into()))];
-        let (good, _, text) = waiting.condition("relay", 0);
+        let (good, _, text) = waiting.ca_ready_condition("relay", 0);
         assert!(good && text.contains("edge-1 does not report"), "{text}");
-        assert_eq!(waiting.with_rotation(json!({})), json!({}));
+        assert_eq!(waiting.add_completed_rotation(json!({})), json!({}));
         assert_eq!(
-            status(365, Phase::Stable).with_rotation(json!({})),
+            sample_ca_status(365, CaRotationPhase::Stable).add_completed_rotation(json!({})),
             json!({"caRotation": "1"})
         );
     }
@@ -285,9 +298,9 @@ mod tests {
         let paused = CaStatus {
             state: None,
             paused: true,
-            ..status(365, Phase::Stable)
+            ..sample_ca_status(365, CaRotationPhase::Stable)
         };
-        let (good, reason, text) = paused.condition("relay", 0);
+        let (good, reason, text) = paused.ca_ready_condition("relay", 0);
         assert_eq!((good, reason), (false, Reason::Paused));
         assert!(
             text.contains("relay-ca") && text.contains("paused: false"),

@@ -22,7 +22,7 @@ const PROXY_ANNOTATION_PREFIXES: [&str; 3] = [
 
 /// Why a load balancer hides the addresses of clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressHiding {
+pub enum ClientAddressLossCause {
     /// An AWS Classic Load Balancer: one already exists, or the Service has AWS annotations without
     /// a class or type.
     Classic,
@@ -34,23 +34,23 @@ pub enum AddressHiding {
     Proxy,
 }
 
-impl AddressHiding {
+impl ClientAddressLossCause {
     /// Returns why the load balancer would hide client addresses, judging by the `declared` Service
     /// and the `existing` one, if any.
     pub fn detect(
         declared: &resource::Service,
         existing: Option<&Service>,
-    ) -> Option<AddressHiding> {
+    ) -> Option<ClientAddressLossCause> {
         if declared.type_ != ServiceType::LoadBalancer {
             return None;
         }
         let annotations = &declared.annotations;
         let uses = |prefix: &str| annotations.keys().any(|key| key.starts_with(prefix));
         if PROXY_ANNOTATION_PREFIXES.into_iter().any(uses) {
-            return Some(AddressHiding::Proxy);
+            return Some(ClientAddressLossCause::Proxy);
         }
         if existing.is_some_and(has_classic_balancer) {
-            return Some(AddressHiding::Classic);
+            return Some(ClientAddressLossCause::Classic);
         }
         // Prefer the existing Service's class: the class of a LoadBalancer cannot be changed, and
         // AWS's webhook may have set it.
@@ -67,7 +67,7 @@ impl AddressHiding {
         };
         let has_type = matches!(aws("type"), Some("external" | "nlb" | "nlb-ip"));
         if uses(AWS_ANNOTATION_PREFIX) && class.is_none() && !has_type {
-            return Some(AddressHiding::Classic);
+            return Some(ClientAddressLossCause::Classic);
         }
         let ip_targets = match aws("nlb-target-type") {
             Some(target_type) => target_type == "ip",
@@ -75,31 +75,31 @@ impl AddressHiding {
         };
         let preserved = aws("target-group-attributes").and_then(preserves_client_ip);
         if !preserved.unwrap_or(!ip_targets) {
-            return Some(AddressHiding::NotPreserved);
+            return Some(ClientAddressLossCause::NotPreserved);
         }
-        (aws("ip-address-type") == Some("dualstack")).then_some(AddressHiding::DualStack)
+        (aws("ip-address-type") == Some("dualstack")).then_some(ClientAddressLossCause::DualStack)
     }
 
     /// Returns a message with the cause and the remedy.
-    pub fn explain(self) -> &'static str {
+    pub fn cause_and_remedy(self) -> &'static str {
         match self {
-            AddressHiding::Classic => {
+            ClientAddressLossCause::Classic => {
                 "without service.loadBalancerClass, AWS gives the Service a Classic Load Balancer, \
                  which replaces client addresses. Set service.loadBalancerClass to \
                  service.k8s.aws/nlb. If the Service is already a LoadBalancer, set service.type \
                  to ClusterIP first, because its class cannot be changed"
             }
-            AddressHiding::NotPreserved => {
+            ClientAddressLossCause::NotPreserved => {
                 "the NLB does not preserve client addresses. Add preserve_client_ip.enabled=true \
                  to the annotation \
                  service.beta.kubernetes.io/aws-load-balancer-target-group-attributes"
             }
-            AddressHiding::DualStack => {
+            ClientAddressLossCause::DualStack => {
                 "a dual-stack NLB replaces the addresses of clients whose IP family differs from \
                  that of its targets. Use an IPv4 NLB, or the PROXY protocol with clientAddress: \
                  ProxyProtocol"
             }
-            AddressHiding::Proxy => {
+            ClientAddressLossCause::Proxy => {
                 "this provider's load balancers replace client addresses. Enable the PROXY \
                  protocol on the balancer and set clientAddress: ProxyProtocol"
             }
@@ -133,14 +133,14 @@ mod tests {
 
     use super::*;
 
-    const NLB: Option<&str> = Some("service.k8s.aws/nlb");
-    const IP: (&str, &str) = ("nlb-target-type", "ip");
-    const PRESERVE: (&str, &str) = (
+    const NLB_CLASS: Option<&str> = Some("service.k8s.aws/nlb");
+    const IP_TARGET_ANNOTATION: (&str, &str) = ("nlb-target-type", "ip");
+    const PRESERVE_CLIENT_IP_ANNOTATION: (&str, &str) = (
         "target-group-attributes",
         "a=1, preserve_client_ip.enabled=true",
     );
 
-    fn declared(class: Option<&str>, annotations: &[(&str, &str)]) -> resource::Service {
+    fn load_balancer_spec(class: Option<&str>, annotations: &[(&str, &str)]) -> resource::Service {
         resource::Service {
             type_: ServiceType::LoadBalancer,
             load_balancer_class: class.map(Into::into),
@@ -166,44 +166,80 @@ mod tests {
         let dual = ("ip-address-type", "dualstack");
         for (class, annotations, expected) in [
             (None, vec![], None),
-            (None, vec![IP, PRESERVE], Some(AddressHiding::Classic)),
+            (
+                None,
+                vec![IP_TARGET_ANNOTATION, PRESERVE_CLIENT_IP_ANNOTATION],
+                Some(ClientAddressLossCause::Classic),
+            ),
             (
                 None,
                 vec![("scheme", "internal")],
-                Some(AddressHiding::Classic),
+                Some(ClientAddressLossCause::Classic),
             ),
-            (None, vec![("type", "NLB")], Some(AddressHiding::Classic)),
+            (
+                None,
+                vec![("type", "NLB")],
+                Some(ClientAddressLossCause::Classic),
+            ),
             (None, vec![("type", "nlb")], None),
-            (None, vec![("type", "external"), IP, PRESERVE], None),
+            (
+                None,
+                vec![
+                    ("type", "external"),
+                    IP_TARGET_ANNOTATION,
+                    PRESERVE_CLIENT_IP_ANNOTATION,
+                ],
+                None,
+            ),
             (
                 None,
                 vec![("type", "nlb-ip")],
-                Some(AddressHiding::NotPreserved),
+                Some(ClientAddressLossCause::NotPreserved),
             ),
-            (NLB, vec![], None),
-            (NLB, vec![IP, PRESERVE], None),
-            (NLB, vec![IP], Some(AddressHiding::NotPreserved)),
-            (NLB, vec![off], Some(AddressHiding::NotPreserved)),
+            (NLB_CLASS, vec![], None),
             (
-                NLB,
-                vec![IP, PRESERVE, dual],
-                Some(AddressHiding::DualStack),
+                NLB_CLASS,
+                vec![IP_TARGET_ANNOTATION, PRESERVE_CLIENT_IP_ANNOTATION],
+                None,
+            ),
+            (
+                NLB_CLASS,
+                vec![IP_TARGET_ANNOTATION],
+                Some(ClientAddressLossCause::NotPreserved),
+            ),
+            (
+                NLB_CLASS,
+                vec![off],
+                Some(ClientAddressLossCause::NotPreserved),
+            ),
+            (
+                NLB_CLASS,
+                vec![IP_TARGET_ANNOTATION, PRESERVE_CLIENT_IP_ANNOTATION, dual],
+                Some(ClientAddressLossCause::DualStack),
             ),
             (
                 Some(AUTO_MODE_CLASS),
                 vec![],
-                Some(AddressHiding::NotPreserved),
+                Some(ClientAddressLossCause::NotPreserved),
             ),
-            (Some(AUTO_MODE_CLASS), vec![PRESERVE], None),
+            (
+                Some(AUTO_MODE_CLASS),
+                vec![PRESERVE_CLIENT_IP_ANNOTATION],
+                None,
+            ),
         ] {
-            let mut service = declared(class, &annotations);
+            let mut service = load_balancer_spec(class, &annotations);
             assert_eq!(
-                AddressHiding::detect(&service, None),
+                ClientAddressLossCause::detect(&service, None),
                 expected,
                 "{service:?}"
             );
             service.type_ = ServiceType::ClusterIP;
-            assert_eq!(AddressHiding::detect(&service, None), None, "{service:?}");
+            assert_eq!(
+                ClientAddressLossCause::detect(&service, None),
+                None,
+                "{service:?}"
+            );
         }
     }
 
@@ -212,36 +248,43 @@ mod tests {
         let detect = |declared: &resource::Service, spec: Value, host: &str| {
             let status = json!({"loadBalancer": {"ingress": [{"hostname": host}]}});
             let existing = serde_json::from_value(json!({"spec": spec, "status": status}));
-            AddressHiding::detect(declared, Some(&existing.unwrap()))
+            ClientAddressLossCause::detect(declared, Some(&existing.unwrap()))
         };
         let (with, without) = (
-            declared(NLB, &[IP, PRESERVE]),
-            declared(None, &[IP, PRESERVE]),
+            load_balancer_spec(
+                NLB_CLASS,
+                &[IP_TARGET_ANNOTATION, PRESERVE_CLIENT_IP_ANNOTATION],
+            ),
+            load_balancer_spec(None, &[IP_TARGET_ANNOTATION, PRESERVE_CLIENT_IP_ANNOTATION]),
         );
         let (inside, outside) = (
             json!({"type": "ClusterIP"}),
             json!({"type": "LoadBalancer"}),
         );
-        let classic = Some(AddressHiding::Classic);
+        let classic = Some(ClientAddressLossCause::Classic);
         assert_eq!(detect(&without, inside.clone(), ""), classic);
         assert_eq!(detect(&with, inside, ""), None);
-        // The API server refuses the new class, so the old balancer stays.
+        // An existing LoadBalancer Service cannot change its class, so the Classic Load Balancer
+        // stays even though the spec now names the NLB class.
         assert_eq!(detect(&with, outside.clone(), ""), classic);
-        let by_webhook = json!({"type": "LoadBalancer", "loadBalancerClass": NLB});
+        let by_webhook = json!({"type": "LoadBalancer", "loadBalancerClass": NLB_CLASS});
         let host = "k8s-mail-1.elb.eu-west-1.amazonaws.com";
         assert_eq!(detect(&without, by_webhook, host), None);
         let host = "a1-2.eu-west-1.elb.amazonaws.com";
-        assert_eq!(detect(&declared(None, &[]), outside, host), classic);
+        assert_eq!(
+            detect(&load_balancer_spec(None, &[]), outside, host),
+            classic
+        );
     }
 
     #[test]
     fn providers_whose_balancers_are_proxies_are_recognised() {
-        let mut service = declared(None, &[]);
+        let mut service = load_balancer_spec(None, &[]);
         let location = "load-balancer.hetzner.cloud/location";
         service.annotations.insert(location.into(), "fsn1".into());
         assert_eq!(
-            AddressHiding::detect(&service, None),
-            Some(AddressHiding::Proxy)
+            ClientAddressLossCause::detect(&service, None),
+            Some(ClientAddressLossCause::Proxy)
         );
     }
 
@@ -253,7 +296,7 @@ mod tests {
         let fields = recipe
             .lines()
             .filter_map(|line| line.trim().split_once(": "));
-        let mut service = declared(None, &[]);
+        let mut service = load_balancer_spec(None, &[]);
         for (name, value) in fields {
             if name == "loadBalancerClass" {
                 service.load_balancer_class = Some(value.into());
@@ -262,6 +305,6 @@ mod tests {
             }
         }
         assert!(!service.annotations.is_empty());
-        assert_eq!(AddressHiding::detect(&service, None), None);
+        assert_eq!(ClientAddressLossCause::detect(&service, None), None);
     }
 }

@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use crate::deletion::delete_own;
 use crate::error::Error;
-use crate::names::{self, PoolName};
-use crate::ssa::{self, Controller};
+use crate::names::{self, PoolIdentity};
+use crate::ssa::{self, ControllerId};
 
 type Certificate = DynamicObject;
 
@@ -22,12 +22,12 @@ fn certificates(client: &Client, namespace: &str) -> Api<Certificate> {
 /// cert-manager problems must not block the rest of the pool.
 pub async fn apply_certificate(
     client: &Client,
-    name: &PoolName,
+    name: &PoolIdentity,
     owners: &Value,
     issuer: &IssuerRef,
     hostname: &str,
 ) -> Option<String> {
-    let secret = names::issued_secret(&name.object_name());
+    let secret = names::cert_manager_secret_name(&name.object_name());
     let object = json!({
         "apiVersion": "cert-manager.io/v1", "kind": "Certificate",
         "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": owners},
@@ -37,7 +37,7 @@ pub async fn apply_certificate(
         },
     });
     let certificates = certificates(client, &name.namespace);
-    match ssa::apply(&certificates, Controller::EdgePool, &object).await {
+    match ssa::apply(&certificates, ControllerId::EdgePool, &object).await {
         Ok(found) => not_ready_reason(&found.data, found.metadata.generation).map(|reason| {
             format!("cert-manager has not issued a certificate for {hostname} ({reason}); see `kubectl describe certificate {secret}`")
         }),
@@ -49,9 +49,14 @@ pub async fn apply_certificate(
 }
 
 /// Deletes the Certificate of a pool that names no issuer.
-pub async fn delete_certificate(client: &Client, name: &PoolName) -> Result<(), Error> {
+pub async fn delete_certificate(client: &Client, name: &PoolIdentity) -> Result<(), Error> {
     let certificates = certificates(client, &name.namespace);
-    match delete_own(&certificates, &names::issued_secret(&name.object_name())).await {
+    match delete_own(
+        &certificates,
+        &names::cert_manager_secret_name(&name.object_name()),
+    )
+    .await
+    {
         // Without cert-manager, the permission may be missing, and the 404 is plain text, which
         // `get_opt` returns as an error.
         Err(Error::Api(kube::Error::Api(status))) if matches!(status.code, 403 | 404) => Ok(()),
@@ -87,7 +92,7 @@ mod tests {
         let unknown_group = || async { (StatusCode::NOT_FOUND, "404 page not found") };
         let server: Router = Router::new().fallback(unknown_group);
         let client = Client::new(server, "mail");
-        let name = edge::pool_name(&EdgePool::new("front", Default::default()), "mail");
+        let name = edge::pool_identity(&EdgePool::new("front", Default::default()), "mail");
         delete_certificate(&client, &name).await.unwrap();
     }
 }

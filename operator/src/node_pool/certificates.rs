@@ -17,11 +17,11 @@ use resource::{EdgePool, Listener, ListenerStatus, RelayCluster, TlsMode, parse_
 use serde_json::json;
 
 use super::{cert_manager, edge};
-use crate::conditions::{Conditions, Reason};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason};
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{self, PoolName};
-use crate::ssa::{self, Controller};
+use crate::names::{self, PoolIdentity};
+use crate::ssa::{self, ControllerId};
 use crate::{lookup, pki};
 
 /// The resolved certificate sources of an edge pool.
@@ -38,18 +38,22 @@ pub struct ResolvedCertificates {
 /// Requests or generates the certificate that a pool needs in addition to the user's Secrets.
 /// `running` is the pool's Deployment.
 pub async fn resolve_certificates(
-    context: &Context,
+    context: &ControllerContext,
     pool: &EdgePool,
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
     running: Option<&Deployment>,
 ) -> Result<ResolvedCertificates, Error> {
     let client = &context.client;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), &name.namespace);
-    let mounted = running.map(mounted_secrets);
-    let hosts = host_names(pool, cluster, name);
+    let mounted = running.map(mounted_tls_secret_names);
+    let hosts = certificate_host_names(pool, cluster, name);
     let (mut issued, mut pending) = (None, None);
-    let issuer = pool.spec.listeners.iter().find_map(Listener::issuer);
+    let issuer = pool
+        .spec
+        .listeners
+        .iter()
+        .find_map(Listener::certificate_issuer);
     if let Some(issuer) = issuer {
         pending = cert_manager::apply_certificate(
             client,
@@ -61,14 +65,14 @@ pub async fn resolve_certificates(
         .await;
         // The pool keeps its current certificate until the first one is issued, and never falls
         // back during a reissue.
-        let secret = names::issued_secret(&name.object_name());
+        let secret = names::cert_manager_secret_name(&name.object_name());
         let in_use = mounted.as_ref().is_some_and(|all| all.contains(&secret));
         if in_use
             || secrets
                 .get_opt(&secret)
                 .await?
                 .as_ref()
-                .and_then(pki::certificate)
+                .and_then(pki::tls_certificate_pem)
                 .is_some()
         {
             issued = Some(secret);
@@ -88,7 +92,7 @@ pub async fn resolve_certificates(
 }
 
 /// Returns the SMTP certificate Secrets that a Deployment mounts.
-fn mounted_secrets(deployment: &Deployment) -> Vec<String> {
+fn mounted_tls_secret_names(deployment: &Deployment) -> Vec<String> {
     let pod = deployment
         .spec
         .as_ref()
@@ -104,7 +108,11 @@ fn mounted_secrets(deployment: &Deployment) -> Vec<String> {
 }
 
 /// Returns the pool's hostname, followed by the names of its Service.
-fn host_names(pool: &EdgePool, cluster: &RelayCluster, name: &PoolName) -> Vec<String> {
+fn certificate_host_names(
+    pool: &EdgePool,
+    cluster: &RelayCluster,
+    name: &PoolIdentity,
+) -> Vec<String> {
     let mut declared = pool.spec.hostname.iter().chain(&cluster.spec.hostname);
     let declared = declared.find_map(|text| parse_hostname(text).ok().flatten());
     let service = format!("{}.{}", name.object_name(), name.namespace);
@@ -149,25 +157,27 @@ fn wants_self_signed(pool: &EdgePool, mounted: Option<&[String]>) -> bool {
         .iter()
         .any(|one| matches!(one.tls_mode(), TlsMode::Implicit | TlsMode::Required));
     let wanted = needed || pool.spec.self_signed_certificate.unwrap_or(by_default);
-    wanted && offers_tls(pool) && edge::certificate_secrets(pool).is_empty()
+    wanted && offers_tls(pool) && edge::certificate_secret_names(pool).is_empty()
 }
 
 /// Creates or renews the self-signed certificate and returns its Secret's name.
 async fn ensure_self_signed(
     secrets: &Api<Secret>,
     pool: &EdgePool,
-    name: &PoolName,
+    name: &PoolIdentity,
     hosts: &[String],
 ) -> Result<String, Error> {
     let secret = names::self_signed_secret(&name.object_name());
     if let Some(found) = secrets.get_opt(&secret).await? {
-        if found.labels().get(names::POOL) != Some(&name.pool) {
+        if found.labels().get(names::POOL_LABEL) != Some(&name.pool) {
             return Err(Error::Refused(format!(
                 "the operator did not make the Secret {secret} and would overwrite it; name it in tls.secretNames, or delete it"
             )));
         }
         let now = Timestamp::now().as_second();
-        if pki::certificate(&found).is_some_and(|pem| self_signed::is_current(pem, hosts, now)) {
+        if pki::tls_certificate_pem(&found)
+            .is_some_and(|pem| self_signed::is_certificate_up_to_date(pem, hosts, now))
+        {
             return Ok(secret);
         }
     }
@@ -177,7 +187,7 @@ async fn ensure_self_signed(
         "metadata": {"name": secret, "labels": name.labels(), "ownerReferences": ssa::owner_references(pool)},
         "stringData": {"tls.crt": pair.certificate, "tls.key": pair.key},
     });
-    ssa::apply(secrets, Controller::EdgePool, &object).await?;
+    ssa::apply(secrets, ControllerId::EdgePool, &object).await?;
     Ok(secret)
 }
 
@@ -204,19 +214,19 @@ fn pool_for_nodes(pool: &EdgePool, added: Option<&str>) -> EdgePool {
 
 /// Checks the pool's Secrets and sets `CertificatesReady`. Returns the earliest certificate expiry
 /// of each listener.
-pub async fn check_secrets(
-    context: &Context,
+pub async fn check_certificate_secrets(
+    context: &ControllerContext,
     resolved: &ResolvedCertificates,
     namespace: &str,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<Vec<ListenerStatus>, Error> {
     let secrets: Api<Secret> = Api::namespaced(context.client.clone(), namespace);
     let (mut missing, mut expiries) = (Vec::new(), BTreeMap::new());
-    for name in edge::certificate_secrets(&resolved.pool) {
+    for name in edge::certificate_secret_names(&resolved.pool) {
         match lookup::get(&secrets, &name)
             .await?
             .as_ref()
-            .and_then(pki::certificate)
+            .and_then(pki::tls_certificate_pem)
         {
             Some(certificate) => {
                 expiries.extend(pki::certificate_expiry(certificate).map(|end| (name, end)))
@@ -254,7 +264,7 @@ fn certificates_ready_reason(
     resolved: &ResolvedCertificates,
     missing: &[String],
 ) -> (Reason, String) {
-    const REMEDY: &str =
+    const SELF_SIGNED_REMEDY_MESSAGE: &str =
         "clients that verify certificates refuse it: set tls.issuerRef or tls.secretNames";
     if let Some(reason) = &resolved.pending_reason {
         (Reason::CertificateMissing, reason.clone())
@@ -268,16 +278,16 @@ fn certificates_ready_reason(
         (
             Reason::SelfSigned,
             format!(
-                "the pool offers TLS with the self-signed certificate in the Secret {secret}; {REMEDY}, or selfSignedCertificate: false"
+                "the pool offers TLS with the self-signed certificate in the Secret {secret}; {SELF_SIGNED_REMEDY_MESSAGE}, or selfSignedCertificate: false"
             ),
         )
-    } else if !edge::certificate_secrets(&resolved.pool).is_empty() {
+    } else if !edge::certificate_secret_names(&resolved.pool).is_empty() {
         (Reason::AsDeclared, "the Secrets are there".into())
     } else if offers_tls(&resolved.pool) {
         (
             Reason::SelfSigned,
             format!(
-                "the pool offers STARTTLS only where accounts log in, with a certificate that each node signs itself; {REMEDY}"
+                "the pool offers STARTTLS only where accounts log in, with a certificate that each node signs itself; {SELF_SIGNED_REMEDY_MESSAGE}"
             ),
         )
     } else {

@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use super::*;
 
-fn pool(tls: Value) -> EdgePool {
+fn edge_pool_with_tls(tls: Value) -> EdgePool {
     let listener = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "tls": tls});
     EdgePool::new(
         "front",
@@ -13,24 +13,24 @@ fn pool(tls: Value) -> EdgePool {
     )
 }
 
-fn cluster() -> RelayCluster {
+fn default_cluster() -> RelayCluster {
     RelayCluster::new("postroad", RelayClusterSpec::default())
 }
 
 #[test]
 fn self_signed_cert_is_default_only_for_new_pools() {
-    let mut plain = pool(Value::Null);
+    let mut plain = edge_pool_with_tls(Value::Null);
     plain.metadata.uid = Some("owner".into());
     assert!(wants_self_signed(&plain, None));
     for added in [None, Some("made")] {
         let built = edge::build_deployment(
             &pool_for_nodes(&plain, added),
-            &cluster(),
-            &edge::pool_name(&plain, "mail"),
+            &default_cluster(),
+            &edge::pool_identity(&plain, "mail"),
             "image:1",
             "q:7100",
         );
-        let mounted = mounted_secrets(&serde_json::from_value(built).unwrap());
+        let mounted = mounted_tls_secret_names(&serde_json::from_value(built).unwrap());
         assert_eq!(wants_self_signed(&plain, Some(&mounted)), added.is_some());
     }
     plain.status = Some(EdgePoolStatus {
@@ -45,20 +45,24 @@ fn self_signed_cert_is_default_only_for_new_pools() {
     assert!(wants_self_signed(&plain, Some(&[])));
     plain.spec.self_signed_certificate = Some(false);
     assert!(!wants_self_signed(&plain, Some(&["made".into()])));
-    assert!(!wants_self_signed(&pool(json!({"mode": "Disabled"})), None));
     assert!(!wants_self_signed(
-        &pool(json!({"secretNames": ["a"]})),
+        &edge_pool_with_tls(json!({"mode": "Disabled"})),
+        None
+    ));
+    assert!(!wants_self_signed(
+        &edge_pool_with_tls(json!({"secretNames": ["a"]})),
         None
     ));
     assert!(wants_self_signed(
-        &pool(json!({"mode": "Required", "issuerRef": {"name": "ca"}})),
+        &edge_pool_with_tls(json!({"mode": "Required", "issuerRef": {"name": "ca"}})),
         Some(&[])
     ));
 }
 
 #[test]
 fn nodes_get_secret_names_but_no_operator_only_fields() {
-    let mut declared = pool(json!({"issuerRef": {"name": "ca"}, "secretNames": ["a"]}));
+    let mut declared =
+        edge_pool_with_tls(json!({"issuerRef": {"name": "ca"}, "secretNames": ["a"]}));
     declared.spec.self_signed_certificate = Some(true);
     let spec = json!(pool_for_nodes(&declared, Some("issued")).spec);
     assert_eq!(
@@ -66,26 +70,35 @@ fn nodes_get_secret_names_but_no_operator_only_fields() {
         json!({"secretNames": ["issued", "a"]})
     );
     assert!(spec.get("selfSignedCertificate").is_none());
-    assert_eq!(pool_for_nodes(&pool(Value::Null), None), pool(Value::Null));
+    assert_eq!(
+        pool_for_nodes(&edge_pool_with_tls(Value::Null), None),
+        edge_pool_with_tls(Value::Null)
+    );
 }
 
 #[test]
 fn the_hostname_is_that_of_the_pool_the_cluster_or_the_service() {
-    let (mut pool, mut cluster) = (pool(Value::Null), cluster());
-    let name = edge::pool_name(&pool, "mail");
-    assert_eq!(host_names(&pool, &cluster, &name)[0], "front-edge.mail.svc");
+    let (mut pool, mut cluster) = (edge_pool_with_tls(Value::Null), default_cluster());
+    let name = edge::pool_identity(&pool, "mail");
+    assert_eq!(
+        certificate_host_names(&pool, &cluster, &name)[0],
+        "front-edge.mail.svc"
+    );
     cluster.spec.hostname = Some("Mail.Bücher.example.".into());
     assert_eq!(
-        host_names(&pool, &cluster, &name)[0],
+        certificate_host_names(&pool, &cluster, &name)[0],
         "mail.xn--bcher-kva.example"
     );
     pool.spec.hostname = Some("mx.example.org".into());
-    assert_eq!(host_names(&pool, &cluster, &name)[0], "mx.example.org");
+    assert_eq!(
+        certificate_host_names(&pool, &cluster, &name)[0],
+        "mx.example.org"
+    );
 }
 
 #[test]
 fn listener_status_has_earliest_expiry() {
-    let pool = pool(json!({"secretNames": ["a", "b", "gone"]}));
+    let pool = edge_pool_with_tls(json!({"secretNames": ["a", "b", "gone"]}));
     let at = |second| Timestamp::from_second(second).expect("a time");
     let ends = [("a".to_owned(), at(86_400)), ("b".to_owned(), at(60))];
     let statuses = listener_statuses(&pool, &ends.into());
@@ -98,7 +111,7 @@ fn listener_status_has_earliest_expiry() {
 #[test]
 fn status_names_missing_certificates() {
     let provided = |tls| ResolvedCertificates {
-        pool: pool(tls),
+        pool: edge_pool_with_tls(tls),
         self_signed: None,
         pending_reason: None,
     };

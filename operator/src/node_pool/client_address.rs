@@ -10,26 +10,27 @@ use kube::ResourceExt;
 use resource::{ClientAddress, EdgePoolSpec, EdgePoolStatus, ServiceType};
 use serde_json::{Value, json};
 
-use super::balancer::AddressHiding;
-use crate::conditions::{Conditions, Reason, find};
-use crate::names::MISSING_CLIENT_ADDRESS;
+use super::balancer::ClientAddressLossCause;
+use crate::conditions::{ConditionsBuilder, Reason, find};
+use crate::names::UNSET_CLIENT_ADDRESS_ANNOTATION;
 
 /// The condition that reports the client address source.
-pub const CONDITION: &str = "SourceAddressReliable";
+pub const SOURCE_ADDRESS_CONDITION_TYPE: &str = "SourceAddressReliable";
 /// The flag that stops every version from treating a connection's address as the client's.
 const CLIENTS_HIDDEN_FLAG: &str = "--clients-hidden";
 /// The environment variable for the client address source.
-const SOURCE_ENV: &str = "POSTROAD_CLIENT_ADDRESS";
+const CLIENT_ADDRESS_SOURCE_ENV: &str = "POSTROAD_CLIENT_ADDRESS";
 /// The environment variable for the networks of trusted PROXY protocol senders.
-const PROXIES_ENV: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
+const TRUSTED_PROXY_NETWORKS_ENV: &str = "POSTROAD_PROXY_TRUSTED_NETWORKS";
 
 /// The behavior of a pool whose `clientAddress` is unset. It is persisted in the annotation
-/// [`MISSING_CLIENT_ADDRESS`] on the Deployment.
+/// [`UNSET_CLIENT_ADDRESS_ANNOTATION`] on the Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnsetAddressPolicy {
     /// Network-based permissions are disabled: no client may relay because of its address.
     Refuse,
-    /// The pool predates the field, and its clients rely on network-based permissions.
+    /// The pool is older than the `clientAddress` field, and its clients rely on being permitted by
+    /// their network address.
     AsBefore,
 }
 
@@ -40,14 +41,16 @@ impl UnsetAddressPolicy {
     pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> UnsetAddressPolicy {
         let before = match deployment {
             Some(found) => {
-                let kept = found.annotations().get(MISSING_CLIENT_ADDRESS);
-                kept.is_none_or(|kept| *kept != UnsetAddressPolicy::Refuse.text())
+                let kept = found.annotations().get(UNSET_CLIENT_ADDRESS_ANNOTATION);
+                kept.is_none_or(|kept| *kept != UnsetAddressPolicy::Refuse.annotation_value())
             }
-            None => find(&status.conditions, CONDITION).is_some_and(|condition| {
-                [Reason::ClientAddressAssumed, Reason::ClientAddressDeferred]
-                    .iter()
-                    .any(|reason| reason.text() == condition.reason)
-            }),
+            None => {
+                find(&status.conditions, SOURCE_ADDRESS_CONDITION_TYPE).is_some_and(|condition| {
+                    [Reason::ClientAddressAssumed, Reason::ClientAddressDeferred]
+                        .iter()
+                        .any(|reason| reason.status_string() == condition.reason)
+                })
+            }
         };
         if before {
             UnsetAddressPolicy::AsBefore
@@ -56,55 +59,62 @@ impl UnsetAddressPolicy {
         }
     }
 
-    fn text(self) -> String {
+    fn annotation_value(self) -> String {
         format!("{self:?}")
     }
 }
 
 /// The source of the client address that is matched against permitted networks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressSource {
+pub enum ClientAddressSource {
     /// The source set in `clientAddress`.
     Stated(ClientAddress),
     /// Kubernetes replaces client addresses with those of its nodes.
     Replaced,
     /// `clientAddress` is `Connection`, but the load balancer replaces client addresses.
-    Balancer(AddressHiding),
-    /// No address, because `clientAddress` is unset.
+    Balancer(ClientAddressLossCause),
+    /// No client address is trusted, because the pool's `clientAddress` is unset.
     Missing,
-    /// No address, and clients that a network would permit get a 451. `clientAddress` is unset, and
-    /// any external client could arrive with a balancer's address.
+    /// No client address is trusted, and clients that a permitted network would admit get a 451
+    /// reply. Applies to an older, externally exposed pool with `clientAddress` unset, where any
+    /// client could arrive with a load balancer's address.
     Deferred,
     /// The connection's address, as in older versions. `clientAddress` is unset and the Service is
     /// cluster-internal.
     Assumed,
 }
 
-impl AddressSource {
+impl ClientAddressSource {
     /// Determines a pool's source. `missing` applies if `clientAddress` is unset.
-    pub fn resolve(spec: &EdgePoolSpec, missing: UnsetAddressPolicy) -> AddressSource {
+    pub fn resolve(spec: &EdgePoolSpec, missing: UnsetAddressPolicy) -> ClientAddressSource {
         let replaced = !spec.source_address_is_reliable();
         match (spec.client_address, missing) {
-            (Some(ClientAddress::Connection), _) if replaced => AddressSource::Replaced,
-            (Some(stated), _) => AddressSource::Stated(stated),
-            (None, UnsetAddressPolicy::Refuse) => AddressSource::Missing,
+            (Some(ClientAddress::Connection), _) if replaced => ClientAddressSource::Replaced,
+            (Some(stated), _) => ClientAddressSource::Stated(stated),
+            (None, UnsetAddressPolicy::Refuse) => ClientAddressSource::Missing,
             // Kubernetes replaces client addresses here, so older versions did not permit any
             // client by network either.
-            (None, UnsetAddressPolicy::AsBefore) if replaced => AddressSource::Replaced,
+            (None, UnsetAddressPolicy::AsBefore) if replaced => ClientAddressSource::Replaced,
             (None, UnsetAddressPolicy::AsBefore)
                 if spec.service.type_ == ServiceType::ClusterIP =>
             {
-                AddressSource::Assumed
+                ClientAddressSource::Assumed
             }
-            (None, UnsetAddressPolicy::AsBefore) => AddressSource::Deferred,
+            (None, UnsetAddressPolicy::AsBefore) => ClientAddressSource::Deferred,
         }
     }
 
     /// Replaces a source that trusts the connection's address with `Balancer` if the pool's load
     /// balancer is known to replace client addresses.
-    pub fn behind_balancer(self, spec: &EdgePoolSpec, existing: Option<&Service>) -> AddressSource {
-        match AddressHiding::detect(&spec.service, existing) {
-            Some(hidden) if self.trusts_connection_address() => AddressSource::Balancer(hidden),
+    pub fn adjust_for_load_balancer(
+        self,
+        spec: &EdgePoolSpec,
+        existing: Option<&Service>,
+    ) -> ClientAddressSource {
+        match ClientAddressLossCause::detect(&spec.service, existing) {
+            Some(hidden) if self.trusts_connection_address() => {
+                ClientAddressSource::Balancer(hidden)
+            }
             _ => self,
         }
     }
@@ -112,7 +122,7 @@ impl AddressSource {
     /// The `reason` field of the Kubernetes warning event about this source.
     pub fn event_reason(self) -> &'static str {
         match self {
-            AddressSource::Balancer(_) => "SourceAddressHidden",
+            ClientAddressSource::Balancer(_) => "SourceAddressHidden",
             _ => "ClientAddressNotStated",
         }
     }
@@ -121,18 +131,19 @@ impl AddressSource {
     pub fn trusts_connection_address(self) -> bool {
         matches!(
             self,
-            AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection)
+            ClientAddressSource::Assumed | ClientAddressSource::Stated(ClientAddress::Connection)
         )
     }
 
-    /// Describes how nodes behave differently if `image` predates the environment variables.
+    /// Returns a warning about how nodes behave if `image` predates the `clientAddress` setting, or
+    /// `None` if they would behave the same.
     fn older_image_caveat(self, image: &str) -> Option<String> {
         match self {
-            AddressSource::Deferred => Some(format!(
+            ClientAddressSource::Deferred => Some(format!(
                 "nodes that keep the image {image} answer 550 in place of 451 if it is older than this field: write a newer one in image of \
                  the RelayCluster"
             )),
-            AddressSource::Stated(ClientAddress::ProxyProtocol) => Some(format!(
+            ClientAddressSource::Stated(ClientAddress::ProxyProtocol) => Some(format!(
                 "nodes that keep the image {image} know no PROXY protocol and permit no network if it is older than this field: write a \
                  newer one in image of the RelayCluster"
             )),
@@ -143,15 +154,14 @@ impl AddressSource {
     /// Returns the corresponding value of `--client-address`.
     fn flag_value(self) -> &'static str {
         match self {
-            AddressSource::Assumed | AddressSource::Stated(ClientAddress::Connection) => {
-                "Connection"
-            }
-            AddressSource::Stated(ClientAddress::ProxyProtocol) => "ProxyProtocol",
-            AddressSource::Stated(ClientAddress::Unknown)
-            | AddressSource::Replaced
-            | AddressSource::Balancer(_) => "Unknown",
-            AddressSource::Missing => "Missing",
-            AddressSource::Deferred => "MissingDefer",
+            ClientAddressSource::Assumed
+            | ClientAddressSource::Stated(ClientAddress::Connection) => "Connection",
+            ClientAddressSource::Stated(ClientAddress::ProxyProtocol) => "ProxyProtocol",
+            ClientAddressSource::Stated(ClientAddress::Unknown)
+            | ClientAddressSource::Replaced
+            | ClientAddressSource::Balancer(_) => "Unknown",
+            ClientAddressSource::Missing => "Missing",
+            ClientAddressSource::Deferred => "MissingDefer",
         }
     }
 
@@ -166,7 +176,8 @@ impl AddressSource {
         held_back: bool,
         deployment: &mut Value,
     ) {
-        deployment["metadata"]["annotations"] = json!({ (MISSING_CLIENT_ADDRESS): missing.text() });
+        deployment["metadata"]["annotations"] =
+            json!({ (UNSET_CLIENT_ADDRESS_ANNOTATION): missing.annotation_value() });
         let container = &mut deployment["spec"]["template"]["spec"]["containers"][0];
         let mut add = |list: &str, value: Value| {
             if let Some(list) = container[list].as_array_mut() {
@@ -187,71 +198,71 @@ impl AddressSource {
         let trusted = trusted.map_or(&[][..], |protocol| &protocol.trusted_networks);
         add(
             "env",
-            json!({"name": SOURCE_ENV, "value": self.flag_value()}),
+            json!({"name": CLIENT_ADDRESS_SOURCE_ENV, "value": self.flag_value()}),
         );
         add(
             "env",
-            json!({"name": PROXIES_ENV, "value": trusted.join(",")}),
+            json!({"name": TRUSTED_PROXY_NETWORKS_ENV, "value": trusted.join(",")}),
         );
     }
 
-    /// Sets the pool's condition. `image` is the nodes' image if it may predate the field. Returns
-    /// the text for an event if `clientAddress` is unset or is overridden because of the load
-    /// balancer.
+    /// Sets the pool's `SourceAddressReliable` condition. `image` is the nodes' image if it may
+    /// predate the `clientAddress` field. Returns the text for a warning event if `clientAddress`
+    /// is unset or is overridden because of the load balancer.
     pub fn set_condition(
         self,
         image: Option<&str>,
-        conditions: &mut Conditions<'_>,
+        conditions: &mut ConditionsBuilder<'_>,
     ) -> Option<String> {
-        const STATE: &str = "write Connection when nothing in front of the pool replaces clients' addresses, ProxyProtocol when its proxies \
+        const SET_CLIENT_ADDRESS_ADVICE: &str = "write Connection when nothing in front of the pool replaces clients' addresses, ProxyProtocol when its proxies \
                              send them, else Unknown (docs/client-addresses.md)";
         let (status, reason, text) = match self {
-            AddressSource::Stated(ClientAddress::Connection) => (
+            ClientAddressSource::Stated(ClientAddress::Connection) => (
                 Some(true),
                 Reason::AsDeclared,
                 "clients come with their own addresses".to_owned(),
             ),
-            AddressSource::Stated(ClientAddress::ProxyProtocol) => (
+            ClientAddressSource::Stated(ClientAddress::ProxyProtocol) => (
                 Some(true),
                 Reason::AsDeclared,
                 "proxies in proxyProtocol.trustedNetworks say what clients' addresses are".to_owned(),
             ),
-            AddressSource::Stated(ClientAddress::Unknown) => (
+            ClientAddressSource::Stated(ClientAddress::Unknown) => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 "clientAddress is Unknown, so networks permit nobody".to_owned(),
             ),
-            AddressSource::Replaced => (
+            ClientAddressSource::Replaced => (
                 Some(false),
                 Reason::SourceAddressHidden,
                 "externalTrafficPolicy: Cluster replaces clients' addresses, so networks permit nobody: write Local, or have a proxy send \
                  them and write clientAddress: ProxyProtocol"
                     .to_owned(),
             ),
-            AddressSource::Balancer(hidden) => (
+            ClientAddressSource::Balancer(hidden) => (
                 Some(false),
                 Reason::SourceAddressHidden,
-                format!("networks permit nobody: {} (docs/client-addresses.md)", hidden.explain()),
+                format!("networks permit nobody: {} (docs/client-addresses.md)", hidden.cause_and_remedy()),
             ),
-            AddressSource::Missing => (
+            ClientAddressSource::Missing => (
                 Some(false),
                 Reason::ClientAddressMissing,
-                format!("networks permit nobody until spec.clientAddress is stated: {STATE}"),
+                format!("networks permit nobody until spec.clientAddress is stated: {SET_CLIENT_ADDRESS_ADVICE}"),
             ),
-            AddressSource::Deferred => (
+            ClientAddressSource::Deferred => (
                 Some(false),
                 Reason::ClientAddressDeferred,
                 format!(
                     "clients whom a network would permit get 451 until spec.clientAddress is stated, because everybody may come with the \
-                     balancer's address: {STATE}"
+                     balancer's address: {SET_CLIENT_ADDRESS_ADVICE}"
                 ),
             ),
-            AddressSource::Assumed => (
+            ClientAddressSource::Assumed => (
                 None,
                 Reason::ClientAddressAssumed,
                 format!(
                     "spec.clientAddress is not stated, so connections' addresses are taken for clients'. Behind a TCP ingress or another \
-                     proxy in a permitted network this pool relays for strangers: {STATE}"
+                     proxy in a permitted network this pool relays for strangers: {SET_CLIENT_ADDRESS_ADVICE}"
                 ),
             ),
         };
@@ -260,10 +271,16 @@ impl AddressSource {
             None => text,
         };
         match status {
-            Some(status) => conditions.set(CONDITION, status, reason, text.clone()),
-            None => conditions.set_unknown(CONDITION, reason, text.clone()),
+            Some(status) => {
+                conditions.set(SOURCE_ADDRESS_CONDITION_TYPE, status, reason, text.clone())
+            }
+            None => conditions.set_unknown(SOURCE_ADDRESS_CONDITION_TYPE, reason, text.clone()),
         }
-        (!matches!(self, AddressSource::Stated(_) | AddressSource::Replaced)).then_some(text)
+        (!matches!(
+            self,
+            ClientAddressSource::Stated(_) | ClientAddressSource::Replaced
+        ))
+        .then_some(text)
     }
 }
 
@@ -278,10 +295,10 @@ fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter()
 }
 
-/// Returns the value of [`SOURCE_ENV`] in a pod spec.
+/// Returns the value of [`CLIENT_ADDRESS_SOURCE_ENV`] in a pod spec.
 fn address_source_env(spec: &PodSpec) -> Option<&str> {
     let mut variables = containers(spec).flat_map(|one| one.env.iter().flatten());
-    let found = variables.find(|variable| variable.name == SOURCE_ENV)?;
+    let found = variables.find(|variable| variable.name == CLIENT_ADDRESS_SOURCE_ENV)?;
     found.value.as_deref()
 }
 

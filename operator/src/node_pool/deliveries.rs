@@ -1,5 +1,5 @@
-//! DeliveryPool controller. Applies the objects from [`super::delivery_specs`] for each queue that
-//! the pool delivers for, which is usually one.
+//! DeliveryPool controller. Applies the objects from [`super::delivery_specs_by_version`] for each
+//! queue that the pool delivers for, which is usually one.
 
 use std::sync::Arc;
 
@@ -11,38 +11,39 @@ use resource::{DeliveryPool, EdgePool, RelayCluster};
 use serde_json::{Value, json};
 
 use super::{
-    PoolObjects, check_spec, delivery, files, load_cluster_info, report_held_back, report_replicas,
-    rollout, upgrade_order, write_status,
+    PoolObjects, check_spec_and_set_conditions, delivery, files, load_cluster_info,
+    report_held_back, rollout, upgrade_order, write_replica_status, write_status,
 };
-use crate::conditions::{Conditions, Reason};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason};
+use crate::context::ControllerContext;
 use crate::error::Error;
 use crate::image::require_architectures;
-use crate::names::{self, PoolName};
+use crate::names::{self, PoolIdentity};
 use crate::namespace_and_name;
-use crate::pool::status::CLUSTER_GENERATION;
-use crate::pool::{build, image_of, list_in_cluster, rejection};
-use crate::queue_pool::leftover;
-use crate::ssa::{self, Controller};
+use crate::pool::status::OBSERVED_CLUSTER_GENERATION_FIELD;
+use crate::pool::{build, cluster_node_image, list_in_cluster, rejection};
+use crate::queue_pool::orphans;
+use crate::ssa::{self, ControllerId};
 
 /// Reconciles one DeliveryPool.
-pub async fn reconcile_delivery(
+pub async fn reconcile_delivery_pool(
     pool: Arc<DeliveryPool>,
-    context: Arc<Context>,
+    context: Arc<ControllerContext>,
 ) -> Result<Action, Error> {
     let (namespace, _) = namespace_and_name(&*pool)?;
-    let name = delivery::pool_name(&pool, namespace);
+    let name = delivery::pool_identity(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
-    let mut conditions = Conditions::new(old, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(old, generation, Timestamp::now());
     // Start from the previous status, because server-side apply removes omitted fields.
     let mut state = json!(before);
     let outcome = apply_pool(&context, &pool, &name, &mut state, &mut conditions).await;
-    let refused = rejection::report(&context, &*pool, old, outcome, &mut conditions).await?;
-    conditions.summarize();
-    state["selector"] = json!(name.selector_text());
+    let refused =
+        rejection::report_rejection(&context, &*pool, old, outcome, &mut conditions).await?;
+    conditions.derive_summary_conditions();
+    state["selector"] = json!(name.pod_selector_string());
     let (controller, conditions) = (
-        Controller::DeliveryPool,
+        ControllerId::DeliveryPool,
         conditions.finish(&["Ready", "Accepted"]),
     );
     let action =
@@ -54,16 +55,16 @@ pub async fn reconcile_delivery(
 /// Applies a delivery pool's objects if its cluster exists, and records the result in `state` and
 /// `conditions`.
 async fn apply_pool(
-    context: &Context,
+    context: &ControllerContext,
     pool: &DeliveryPool,
-    name: &PoolName,
+    name: &PoolIdentity,
     state: &mut Value,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<(), Error> {
     let namespace = &name.namespace;
     // A queue whose volumes are deleted with it must drain first, so the delivery nodes may need to
     // outlive their pool.
-    let owners = if leftover::must_drain_queue(context, namespace, &name.cluster).await? {
+    let owners = if orphans::must_drain_queue(context, namespace, &name.cluster).await? {
         json!([])
     } else {
         ssa::owner_references(pool)
@@ -71,9 +72,9 @@ async fn apply_pool(
     let Some(cluster_info) = load_cluster_info(context, name, &owners, conditions).await? else {
         return Ok(());
     };
-    state[CLUSTER_GENERATION] = json!(cluster_info.cluster.metadata.generation);
-    if !check_spec(
-        resource::encode::delivery_pool(namespace, &pool.spec).err(),
+    state[OBSERVED_CLUSTER_GENERATION_FIELD] = json!(cluster_info.cluster.metadata.generation);
+    if !check_spec_and_set_conditions(
+        resource::encode::validate_delivery_pool(namespace, &pool.spec).err(),
         conditions,
     ) {
         return super::renew_certificate_only(context, name, &owners, &cluster_info.cluster).await;
@@ -81,7 +82,7 @@ async fn apply_pool(
     let edges = list_in_cluster(context, namespace, |edge: &EdgePool| {
         edge.spec.cluster_ref.name == name.cluster
     });
-    let nodes = DeliveryNodes {
+    let nodes = DeliveryNodeSettings {
         pool,
         owners,
         cluster: &cluster_info.cluster,
@@ -90,19 +91,21 @@ async fn apply_pool(
     };
     let image = &cluster_info.image.image;
     let deployment = nodes
-        .apply(context, name, image, &cluster_info.queue_address)
+        .apply_objects_for_queue(context, name, image, &cluster_info.queue_address)
         .await?;
-    report_replicas(&deployment, pool.spec.replicas, state, conditions);
+    write_replica_status(&deployment, pool.spec.replicas, state, conditions);
     report_held_back(&cluster_info, &deployment, state, conditions);
     super::report_pod_startup_problems(context, name, &deployment, conditions).await?;
-    let wanted = image_of(&cluster_info.cluster, &context.node_image);
+    let wanted = cluster_node_image(&cluster_info.cluster, &context.node_image);
     for queue in &cluster_info.other_queues {
-        let other = leftover::extra_pool(name, &queue.name_any());
+        let other = orphans::extra_delivery_pool(name, &queue.name_any());
         let image = upgrade_order::choose_image(context, &other, queue, &wanted)
             .await?
             .image;
-        let address = names::queue_service(&queue.name_any(), namespace);
-        nodes.apply(context, &other, &image, &address).await?;
+        let address = names::queue_service_address(&queue.name_any(), namespace);
+        nodes
+            .apply_objects_for_queue(context, &other, &image, &address)
+            .await?;
         let text = format!(
             "the pool's nodes deliver what is left in a QueuePool that is to go; until then those of the Deployment {} deliver for the \
              QueuePool {}",
@@ -115,7 +118,7 @@ async fn apply_pool(
 }
 
 /// The settings shared by a delivery pool's nodes across all queues that they deliver for.
-struct DeliveryNodes<'a> {
+struct DeliveryNodeSettings<'a> {
     pool: &'a DeliveryPool,
     owners: Value,
     cluster: &'a RelayCluster,
@@ -123,12 +126,12 @@ struct DeliveryNodes<'a> {
     window_closed: bool,
 }
 
-impl DeliveryNodes<'_> {
+impl DeliveryNodeSettings<'_> {
     /// Applies the objects of the nodes that deliver for one queue.
-    async fn apply(
+    async fn apply_objects_for_queue(
         &self,
-        context: &Context,
-        name: &PoolName,
+        context: &ControllerContext,
+        name: &PoolIdentity,
         image: &str,
         queue: &str,
     ) -> Result<Deployment, Error> {
@@ -139,16 +142,20 @@ impl DeliveryNodes<'_> {
         let pod = &mut deployment["spec"]["template"]["spec"];
         require_architectures(pod, &context.node_architectures);
         let running = super::find_pool_object::<Deployment>(context, name).await?;
-        rollout::limit_restarts(&mut deployment, running.as_ref(), self.window_closed);
+        rollout::defer_pod_restarts(&mut deployment, running.as_ref(), self.window_closed);
         let own = pool.name_any();
-        let file = |spec| build::resource_json("DeliveryPool", &name.namespace, &own, &json!(spec));
+        let file = |spec| {
+            build::serialize_pool_resource("DeliveryPool", &name.namespace, &own, &json!(spec))
+        };
         let objects = PoolObjects {
-            controller: Controller::DeliveryPool,
+            controller: ControllerId::DeliveryPool,
             owners,
             replicas: pool.spec.replicas,
             listeners: Vec::new(),
             deployment,
-            files: files::delivery_specs(&pool.spec).map(file).into(),
+            files: files::delivery_specs_by_version(&pool.spec)
+                .map(file)
+                .into(),
         };
         objects.apply(context, name, &self.cluster.spec).await
     }

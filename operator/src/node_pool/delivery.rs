@@ -8,18 +8,20 @@ use serde_json::{Value, json};
 
 use super::edge;
 use crate::index::smart_host_logins;
-use crate::names::{self, ADMIN_PORT, Component, DATA_DIR, PKI_DIR, POOL_DIR, PoolName};
-use crate::pool::build::{DeploymentParams, QUEUE_FLAG, deployment, wildcard_address};
+use crate::names::{self, ADMIN_PORT, DATA_DIR, PKI_DIR, POOL_CONFIG_DIR, PoolIdentity, PoolRole};
+use crate::pool::build::{
+    DeploymentParams, QUEUE_ADDRESS_FLAG, build_pool_deployment, wildcard_listen_address,
+};
 use crate::ssa;
 use crate::template;
 
 /// Returns the identity from which a delivery pool's object names and labels are derived.
-pub fn pool_name(pool: &DeliveryPool, namespace: &str) -> PoolName {
-    PoolName {
+pub fn pool_identity(pool: &DeliveryPool, namespace: &str) -> PoolIdentity {
+    PoolIdentity {
         namespace: namespace.into(),
         cluster: pool.spec.cluster_ref.name.clone(),
         pool: pool.metadata.name.clone().unwrap_or_default(),
-        component: Component::Delivery,
+        component: PoolRole::Delivery,
     }
 }
 
@@ -33,13 +35,13 @@ const FEDERATED_TOKEN_FILE_ENV: &str = "AZURE_FEDERATED_TOKEN_FILE";
 /// Mount path of the workload identity token.
 const FEDERATED_TOKEN_DIR: &str = "/etc/postroad/identity";
 /// The audience that Microsoft Entra expects. The API server does not accept such a token.
-const FEDERATED_AUDIENCE: &str = "api://AzureADTokenExchange";
+const FEDERATED_TOKEN_AUDIENCE: &str = "api://AzureADTokenExchange";
 /// Lifetime of the workload identity token, in seconds. The kubelet replaces the token before it
 /// expires.
 const FEDERATED_TOKEN_SECONDS: u32 = 3600;
 
 /// Returns the spec for the nodes' pool file. Older versions fail to start on unknown fields or
-/// values, so those settings are passed as environment variables ([`env_variables`]), which older
+/// values, so those settings are passed as environment variables ([`egress_env_vars`]), which older
 /// versions ignore. Smart hosts with a login are for newer versions only: without the login their
 /// mail would bounce, so it waits instead.
 pub fn spec_for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
@@ -57,7 +59,7 @@ pub fn spec_for_nodes(spec: &DeliveryPoolSpec) -> DeliveryPoolSpec {
 }
 
 /// Returns environment variables for the settings that [`spec_for_nodes`] removes.
-fn env_variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
+fn egress_env_vars(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
     let egress = &spec.egress;
     let any_certificate = |host: &SmartHostSpec| host.tls() == SmartHostTls::Encrypted;
     let all = [
@@ -69,13 +71,13 @@ fn env_variables(spec: &DeliveryPoolSpec) -> impl Iterator<Item = Value> {
     ];
     let enabled = all.into_iter().filter(|(_, enabled)| *enabled);
     let switches = enabled.map(|(name, _)| json!({"name": name, "value": "true"}));
-    switches.chain(egress.proxy.iter().flat_map(proxy_variables))
+    switches.chain(egress.proxy.iter().flat_map(proxy_env_vars))
 }
 
 /// Returns the environment variables for an egress proxy. The kubelet reads the URL from its
 /// Secret, so a password never appears in the Deployment. The reference is not optional, because a
 /// pod without the Secret would bypass the proxy.
-fn proxy_variables(proxy: &EgressProxy) -> Vec<Value> {
+fn proxy_env_vars(proxy: &EgressProxy) -> Vec<Value> {
     let url = |name: &str| match &proxy.secret_name {
         Some(secret) => {
             json!({"name": name, "valueFrom": {"secretKeyRef": {"name": secret, "key": "url"}}})
@@ -93,18 +95,18 @@ fn proxy_variables(proxy: &EgressProxy) -> Vec<Value> {
 pub fn build_deployment(
     pool: &DeliveryPool,
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
     image: &str,
     queue: &str,
     edges: &[EdgePool],
 ) -> Value {
-    let mut args: Vec<String> = ["delivery", QUEUE_FLAG, queue, "--pki", PKI_DIR]
+    let mut args: Vec<String> = ["delivery", QUEUE_ADDRESS_FLAG, queue, "--pki", PKI_DIR]
         .map(Into::into)
         .into();
-    args.extend(["--pool".into(), POOL_DIR.into()]);
-    args.extend(["--seal".into(), names::SEAL_DIR.into()]);
+    args.extend(["--pool".into(), POOL_CONFIG_DIR.into()]);
+    args.extend(["--seal".into(), names::SEALING_KEYS_DIR.into()]);
     args.extend(["--data".into(), DATA_DIR.into()]);
-    args.extend(["--admin-listen".into(), wildcard_address(ADMIN_PORT)]);
+    args.extend(["--admin-listen".into(), wildcard_listen_address(ADMIN_PORT)]);
     args.extend(["--log-format".into(), "json".into()]);
     if let Some(host) = &pool.spec.egress.hostname {
         args.extend(["--hostname".into(), host.clone()]);
@@ -113,7 +115,7 @@ pub fn build_deployment(
     // backup MX must not be sent to them.
     let mut names: Vec<String> = edges
         .iter()
-        .map(|pool| edge::hostname(pool, &name.namespace))
+        .map(|pool| edge::smtp_hostname(pool, &name.namespace))
         .collect();
     names.sort();
     if !names.is_empty() {
@@ -123,17 +125,17 @@ pub fn build_deployment(
     // connection that could still get a 250.
     let mut volumes = vec![
         json!({"name": "journal", "emptyDir": {}}),
-        json!({"name": "seal", "secret": {"secretName": names::seal_secret(&name.cluster), "defaultMode": 0o440, "optional": true}}),
+        json!({"name": "seal", "secret": {"secretName": names::sealing_key_secret_name(&name.cluster), "defaultMode": 0o440, "optional": true}}),
     ];
     let mut mounts = vec![
         json!({"name": "journal", "mountPath": DATA_DIR}),
-        json!({"name": "seal", "mountPath": names::SEAL_DIR, "readOnly": true}),
+        json!({"name": "seal", "mountPath": names::SEALING_KEYS_DIR, "readOnly": true}),
     ];
-    let mut variables: Vec<Value> = env_variables(&pool.spec).collect();
+    let mut variables: Vec<Value> = egress_env_vars(&pool.spec).collect();
     if smart_host_logins(pool).any(SmartHostAuth::uses_workload_identity) {
         let source = json!({"serviceAccountToken": {
             "path": "token",
-            "audience": FEDERATED_AUDIENCE,
+            "audience": FEDERATED_TOKEN_AUDIENCE,
             "expirationSeconds": FEDERATED_TOKEN_SECONDS,
         }});
         let projected = json!({"defaultMode": 0o440, "sources": [source]});
@@ -143,7 +145,7 @@ pub fn build_deployment(
         let file = format!("{FEDERATED_TOKEN_DIR}/token");
         variables.push(json!({"name": FEDERATED_TOKEN_FILE_ENV, "value": file}));
     }
-    let mut made = deployment(DeploymentParams {
+    let mut made = build_pool_deployment(DeploymentParams {
         name,
         owners: ssa::owner_references(pool),
         replicas: pool.spec.replicas,
@@ -159,8 +161,8 @@ pub fn build_deployment(
     });
     // An evicted node first finishes its SMTP transactions and reports the results to the queue, so
     // its journal can be discarded.
-    let evictable =
-        &mut made["spec"]["template"]["metadata"]["annotations"][names::EVICTABLE_VOLUMES];
+    let evictable = &mut made["spec"]["template"]["metadata"]["annotations"]
+        [names::EVICTABLE_VOLUMES_ANNOTATION];
     *evictable = match evictable.as_str() {
         Some(declared) => json!(format!("{declared},journal")),
         None => json!("journal"),
@@ -175,8 +177,8 @@ pub fn build_deployment(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node_pool::tests::cluster;
-    use crate::pool::tests::assert_restricted;
+    use crate::node_pool::tests::default_cluster;
+    use crate::pool::tests::assert_restricted_pod_security;
 
     #[test]
     fn a_proxy_reaches_the_pods_by_variables_and_not_by_their_files() {
@@ -184,7 +186,7 @@ mod tests {
             let spec = serde_json::from_value(json!({"egress": {"proxy": proxy}}));
             let spec: DeliveryPoolSpec = spec.expect("a pool");
             assert_eq!(spec_for_nodes(&spec), DeliveryPoolSpec::default());
-            env_variables(&spec).collect::<Vec<_>>()
+            egress_env_vars(&spec).collect::<Vec<_>>()
         };
         assert_eq!(
             variables_of(json!({"url": "http://p:3128", "noProxy": [".svc", "10.0.0.0/8"]})),
@@ -210,14 +212,14 @@ mod tests {
             let spec = serde_json::from_value(json!({"egress": {"smartHosts": [host]}}));
             let mut pool = DeliveryPool::new("out", spec.expect("a pool"));
             pool.metadata.uid = Some("u".into());
-            let name = pool_name(&pool, "mail");
-            build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[])["spec"]["template"]
+            let name = pool_identity(&pool, "mail");
+            build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100", &[])["spec"]["template"]
                 .take()
         };
         assert!(!pod("Certificate").to_string().contains("identity"));
 
         let pod = pod("WorkloadIdentity");
-        assert_restricted(&pod);
+        assert_restricted_pod_security(&pod);
         let last = |list: &Value| {
             list.as_array()
                 .and_then(|all| all.last())

@@ -4,27 +4,29 @@ use k8s_openapi::api::core::v1::Service;
 use resource::{EdgePool, RelayCluster, ServiceType, TlsMode, TrafficPolicy};
 use serde_json::{Value, json};
 
-use crate::names::{ADMIN_PORT, Component, PKI_DIR, POOL_DIR, PoolName, TLS_DIR};
-use crate::pool::build::{DeploymentParams, QUEUE_FLAG, deployment, wildcard_address};
+use crate::names::{ADMIN_PORT, PKI_DIR, POOL_CONFIG_DIR, PoolIdentity, PoolRole, SMTP_TLS_DIR};
+use crate::pool::build::{
+    DeploymentParams, QUEUE_ADDRESS_FLAG, build_pool_deployment, wildcard_listen_address,
+};
 use crate::ssa;
 use crate::template;
 
 /// Returns the identity from which an edge pool's object names and labels are derived.
-pub fn pool_name(pool: &EdgePool, namespace: &str) -> PoolName {
-    PoolName {
+pub fn pool_identity(pool: &EdgePool, namespace: &str) -> PoolIdentity {
+    PoolIdentity {
         namespace: namespace.into(),
         cluster: pool.spec.cluster_ref.name.clone(),
         pool: pool.metadata.name.clone().unwrap_or_default(),
-        component: Component::Edge,
+        component: PoolRole::Edge,
     }
 }
 
 /// Returns the hostname that the pool's nodes use in SMTP.
-pub fn hostname(pool: &EdgePool, namespace: &str) -> String {
+pub fn smtp_hostname(pool: &EdgePool, namespace: &str) -> String {
     let service = || {
         format!(
             "{}.{namespace}.svc",
-            pool_name(pool, namespace).object_name()
+            pool_identity(pool, namespace).object_name()
         )
     };
     pool.spec.hostname.clone().unwrap_or_else(service)
@@ -34,23 +36,23 @@ pub fn hostname(pool: &EdgePool, namespace: &str) -> String {
 pub fn build_deployment(
     pool: &EdgePool,
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
     image: &str,
     queue: &str,
 ) -> Value {
     let spec = &pool.spec;
-    let mut args: Vec<String> = ["edge", QUEUE_FLAG, queue, "--pki", PKI_DIR]
+    let mut args: Vec<String> = ["edge", QUEUE_ADDRESS_FLAG, queue, "--pki", PKI_DIR]
         .map(Into::into)
         .into();
-    args.extend(["--pool".into(), POOL_DIR.into()]);
-    args.extend(["--admin-listen".into(), wildcard_address(ADMIN_PORT)]);
+    args.extend(["--pool".into(), POOL_CONFIG_DIR.into()]);
+    args.extend(["--admin-listen".into(), wildcard_listen_address(ADMIN_PORT)]);
     args.extend(["--log-format".into(), "json".into()]);
-    args.extend(["--hostname".into(), hostname(pool, &name.namespace)]);
+    args.extend(["--hostname".into(), smtp_hostname(pool, &name.namespace)]);
     let listen = |implicit: bool| {
         let wanted = spec.listeners.iter();
         let wanted =
             wanted.filter(|listener| (listener.tls_mode() == TlsMode::Implicit) == implicit);
-        let addresses = wanted.map(|listener| wildcard_address(listener.container_port()));
+        let addresses = wanted.map(|listener| wildcard_listen_address(listener.container_port()));
         addresses.collect::<Vec<String>>().join(",")
     };
     for (flag, addresses) in [("--listen", listen(false)), ("--listen-tls", listen(true))] {
@@ -58,11 +60,11 @@ pub fn build_deployment(
             args.extend([flag.into(), addresses]);
         }
     }
-    let secrets = certificate_secrets(pool);
+    let secrets = certificate_secret_names(pool);
     if let Some(first) = secrets.first() {
         args.extend([
             "--tls".into(),
-            TLS_DIR.into(),
+            SMTP_TLS_DIR.into(),
             "--tls-default".into(),
             first.clone(),
             "--tls-may-wait".into(),
@@ -80,7 +82,7 @@ pub fn build_deployment(
         .iter()
         .map(|listener| (listener.name.clone(), listener.container_port()))
         .collect();
-    deployment(DeploymentParams {
+    build_pool_deployment(DeploymentParams {
         name,
         owners: ssa::owner_references(pool),
         replicas: spec.replicas,
@@ -91,10 +93,10 @@ pub fn build_deployment(
         mounts: secrets
             .iter()
             .enumerate()
-            .map(|(n, secret)| json!({"name": format!("tls-{n}"), "mountPath": format!("{TLS_DIR}/{secret}"), "readOnly": true}))
+            .map(|(n, secret)| json!({"name": format!("tls-{n}"), "mountPath": format!("{SMTP_TLS_DIR}/{secret}"), "readOnly": true}))
             .collect(),
         drain_seconds: spec.drain_seconds,
-        accept_seconds: spec.accept_seconds(),
+        accept_seconds: spec.shutdown_accept_seconds(),
         template: template::merge(&cluster.spec.template, &spec.template),
         cluster,
     })
@@ -102,7 +104,7 @@ pub fn build_deployment(
 
 /// Returns the distinct certificate Secrets of all listeners. The first is the default for clients
 /// that request no known name.
-pub fn certificate_secrets(pool: &EdgePool) -> Vec<String> {
+pub fn certificate_secret_names(pool: &EdgePool) -> Vec<String> {
     let mut names: Vec<String> = Vec::new();
     let listeners = pool.spec.listeners.iter();
     for secret in
@@ -126,18 +128,20 @@ fn tls_volume(number: usize, secret: &str) -> Value {
 /// Whether a Service can be exposed as declared. Exposure waits while some nodes would mistake a
 /// balancer's address for the client's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Exposure {
-    /// All nodes are updated, so the Service is applied as declared.
+pub enum ServiceExposure {
+    /// No edge node would mistake a load balancer's address for the client's, so the Service is
+    /// applied as declared.
     Now,
-    /// Some nodes are not updated yet, so the Service keeps this type.
-    Later(ServiceType),
+    /// Some edge nodes would still mistake a load balancer's address for the client's, so the
+    /// Service keeps this type for now.
+    Deferred(ServiceType),
 }
 
-impl Exposure {
+impl ServiceExposure {
     /// Defers exposure: an existing Service keeps its type, and a new one is ClusterIP.
-    pub fn later(service: Option<&Service>) -> Exposure {
+    pub fn deferred_for(service: Option<&Service>) -> ServiceExposure {
         let spec = service.and_then(|service| service.spec.as_ref());
-        Exposure::Later(match spec.and_then(|spec| spec.type_.as_deref()) {
+        ServiceExposure::Deferred(match spec.and_then(|spec| spec.type_.as_deref()) {
             Some("LoadBalancer") => ServiceType::LoadBalancer,
             Some("NodePort") => ServiceType::NodePort,
             _ => ServiceType::ClusterIP,
@@ -148,14 +152,14 @@ impl Exposure {
     /// admits no new clients.
     pub fn effective_type(self, wanted: ServiceType) -> ServiceType {
         match self {
-            Exposure::Later(present) if wanted != ServiceType::ClusterIP => present,
+            ServiceExposure::Deferred(present) if wanted != ServiceType::ClusterIP => present,
             _ => wanted,
         }
     }
 }
 
 /// Builds an edge pool's Service.
-pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
+pub fn build_service(pool: &EdgePool, name: &PoolIdentity, exposure: ServiceExposure) -> Value {
     let wanted = &pool.spec.service;
     let type_ = exposure.effective_type(wanted.type_);
     let ports: Vec<Value> = pool
@@ -168,13 +172,13 @@ pub fn service(pool: &EdgePool, name: &PoolName, exposure: Exposure) -> Value {
         .collect();
     let mut spec = json!({
         "type": type_,
-        "selector": name.selector(),
+        "selector": name.pod_selector_labels(),
         "ports": ports,
     });
     if type_ != ServiceType::ClusterIP {
         let policy = match exposure {
-            Exposure::Now => wanted.external_traffic_policy,
-            Exposure::Later(_) => TrafficPolicy::Local,
+            ServiceExposure::Now => wanted.external_traffic_policy,
+            ServiceExposure::Deferred(_) => TrafficPolicy::Local,
         };
         spec["externalTrafficPolicy"] = json!(policy);
     }
@@ -207,7 +211,7 @@ pub fn ip_family_policy(pool: &EdgePool, existing: Option<&Service>) -> Value {
 }
 
 /// Returns a Service's load balancer addresses, or else its cluster IPs.
-pub fn addresses(service: &Service) -> Vec<String> {
+pub fn service_addresses(service: &Service) -> Vec<String> {
     let status = service
         .status
         .as_ref()

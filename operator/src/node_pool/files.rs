@@ -1,14 +1,14 @@
 //! Builds a pool's spec for several node versions. A node fails to start on an unknown field or
-//! value, so each version gets its own file ([`crate::document_keys::NEWER_POOL_FILES`]). Pure.
+//! value, so each version gets its own file ([`crate::names::NEWER_POOL_FILES`]). Pure.
 
 use resource::{Dane, DeliveryPoolSpec, EdgePoolSpec, MtaSts, SmtpExtension};
 
 use super::client_address;
-use super::logins::{self, MissingAuth};
+use super::logins::{self, UnsetAuthPolicy};
 
-/// Returns the edge spec for versions without logins, for versions without milters, and for the
-/// current version.
-pub fn edge_specs(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
+/// Returns three variants of an EdgePool spec, one per node version: for versions without logins,
+/// for versions without milters, and for the current version.
+pub fn edge_specs_by_version(spec: &EdgePoolSpec, auth: UnsetAuthPolicy) -> [EdgePoolSpec; 3] {
     let spec = client_address::spec_for_nodes(spec);
     let newest = auth.with_login_fields(&spec).unwrap_or(spec);
     let mut older = EdgePoolSpec {
@@ -22,9 +22,9 @@ pub fn edge_specs(spec: &EdgePoolSpec, auth: MissingAuth) -> [EdgePoolSpec; 3] {
     [logins::without_login_fields(&older), older, newest]
 }
 
-/// Returns the delivery spec for versions without `poolLimits`, without MTA-STS, without CA
-/// Secrets, and for the current version.
-pub fn delivery_specs(spec: &DeliveryPoolSpec) -> [DeliveryPoolSpec; 4] {
+/// Returns four variants of a DeliveryPool spec, one per node version: for versions without
+/// `poolLimits`, without MTA-STS, without CA Secrets, and for the current version.
+pub fn delivery_specs_by_version(spec: &DeliveryPoolSpec) -> [DeliveryPoolSpec; 4] {
     let newest = super::delivery::spec_for_nodes(spec);
     let newer = resource::pool_for_older_nodes(&newest);
     let older = DeliveryPoolSpec {
@@ -45,7 +45,7 @@ mod tests {
 
     /// Returns the data of the pool's ConfigMap (file name to content) for these per-version specs.
     fn config_map_data<const N: usize>(specs: [Value; N]) -> Value {
-        let name = crate::node_pool::edge::pool_name(&edge_pool(json!({})), "mail");
+        let name = crate::node_pool::edge::pool_identity(&edge_pool(json!({})), "mail");
         pool_config_map(&name, &json!([]), &specs.map(|spec| spec.to_string()))["data"].take()
     }
 
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn each_edge_reads_only_the_fields_that_it_knows() {
         let of = |spec| {
-            let specs = edge_specs(&edge_pool(spec).spec, MissingAuth::Require);
+            let specs = edge_specs_by_version(&edge_pool(spec).spec, UnsetAuthPolicy::Require);
             config_map_data(specs.map(|spec| json!(spec)))
         };
         let files = of(json!({
@@ -83,7 +83,7 @@ mod tests {
     fn each_delivery_node_reads_only_the_fields_that_it_knows() {
         let of = |spec| {
             let spec = serde_json::from_value(spec).expect("a pool");
-            config_map_data(delivery_specs(&spec).map(|spec| json!(spec)))
+            config_map_data(delivery_specs_by_version(&spec).map(|spec| json!(spec)))
         };
         let limits = json!({"connections": 9});
         let files =

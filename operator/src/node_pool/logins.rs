@@ -9,55 +9,61 @@ use kube::ResourceExt;
 use resource::{AuthUse, EdgePoolSpec, EdgePoolStatus, Listener, ListenerProtocol};
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason, find};
-use crate::names::MISSING_AUTH;
+use crate::conditions::{ConditionsBuilder, Reason, find};
+use crate::names::UNSET_AUTH_POLICY_ANNOTATION;
 
 /// The condition that reports whether logins are required.
-pub const CONDITION: &str = "LoginRequired";
+pub const LOGIN_REQUIRED_CONDITION_TYPE: &str = "LoginRequired";
 
 /// The behavior of submission listeners whose `auth` is unset. It is persisted in the annotation
-/// [`MISSING_AUTH`] on the pool's Deployment.
+/// [`UNSET_AUTH_POLICY_ANNOTATION`] on the pool's Deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum MissingAuth {
+pub enum UnsetAuthPolicy {
     /// A login is required.
     Require,
-    /// A login is optional, because the pool predates the field.
+    /// A login is optional, because the pool is older than the listeners' `auth` field.
     Offer,
 }
 
-impl MissingAuth {
+impl UnsetAuthPolicy {
     /// Determines how a pool treats an unset `auth`. A Deployment without the annotation predates
     /// that field. If the Deployment was deleted, the pool's status distinguishes an old pool from
     /// a new one.
-    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> MissingAuth {
-        let before = match deployment {
-            Some(found) => {
-                let kept = found.annotations().get(MISSING_AUTH);
-                kept.is_none_or(|kept| *kept != MissingAuth::Require.text())
-            }
-            None => find(&status.conditions, CONDITION)
-                .is_some_and(|condition| condition.reason == Reason::LoginNotStated.text()),
-        };
+    pub fn detect(deployment: Option<&Deployment>, status: &EdgePoolStatus) -> UnsetAuthPolicy {
+        let before =
+            match deployment {
+                Some(found) => {
+                    let kept = found.annotations().get(UNSET_AUTH_POLICY_ANNOTATION);
+                    kept.is_none_or(|kept| *kept != UnsetAuthPolicy::Require.annotation_value())
+                }
+                None => find(&status.conditions, LOGIN_REQUIRED_CONDITION_TYPE).is_some_and(
+                    |condition| condition.reason == Reason::LoginNotStated.status_string(),
+                ),
+            };
         if before {
-            MissingAuth::Offer
+            UnsetAuthPolicy::Offer
         } else {
-            MissingAuth::Require
+            UnsetAuthPolicy::Require
         }
     }
 
-    fn text(self) -> String {
+    fn annotation_value(self) -> String {
         format!("{self:?}")
     }
 
-    /// Records the behavior on the pool's Deployment, without changing its pods.
-    pub fn annotate(self, deployment: &mut Value) {
-        deployment["metadata"]["annotations"][MISSING_AUTH] = json!(self.text());
+    /// Records this policy for an unset `auth` as an annotation on the pool's Deployment, without
+    /// changing its pods.
+    pub fn annotate_deployment(self, deployment: &mut Value) {
+        deployment["metadata"]["annotations"][UNSET_AUTH_POLICY_ANNOTATION] =
+            json!(self.annotation_value());
     }
 
     /// Returns a listener's effective `auth` setting.
     fn effective_auth(self, listener: &Listener) -> AuthUse {
         match (listener.auth, self) {
-            (None, MissingAuth::Require) if is_submission_listener(listener) => AuthUse::Required,
+            (None, UnsetAuthPolicy::Require) if is_submission_listener(listener) => {
+                AuthUse::Required
+            }
             _ => listener.auth(),
         }
     }
@@ -78,7 +84,7 @@ impl MissingAuth {
     }
 
     /// Sets the pool's `LoginRequired` condition.
-    pub fn set_condition(self, spec: &EdgePoolSpec, conditions: &mut Conditions<'_>) {
+    pub fn set_condition(self, spec: &EdgePoolSpec, conditions: &mut ConditionsBuilder<'_>) {
         let all = spec.listeners.iter();
         let all: Vec<&Listener> = all.filter(|one| is_submission_listener(one)).collect();
         let open = all.iter().copied();
@@ -108,7 +114,7 @@ impl MissingAuth {
             }
             () => (false, Reason::LoginOptional, free),
         };
-        conditions.set(CONDITION, required, reason, text);
+        conditions.set(LOGIN_REQUIRED_CONDITION_TYPE, required, reason, text);
     }
 }
 
@@ -135,12 +141,12 @@ mod tests {
     use resource::{Condition, EdgePool};
 
     use super::*;
-    use crate::node_pool::client_address::{AddressSource, UnsetAddressPolicy};
+    use crate::node_pool::client_address::{ClientAddressSource, UnsetAddressPolicy};
     use crate::node_pool::edge;
-    use crate::node_pool::tests::{cluster, edge_pool};
+    use crate::node_pool::tests::{default_cluster, edge_pool};
     use crate::pool::build;
 
-    fn pool(submission: Value) -> EdgePool {
+    fn pool_with_submission_listener(submission: Value) -> EdgePool {
         let mut listener = json!({"name": "submission", "protocol": "Submission", "port": 587});
         for (field, value) in submission.as_object().into_iter().flatten() {
             listener[field] = value.clone();
@@ -150,10 +156,14 @@ mod tests {
         )
     }
 
-    fn made(pool: &EdgePool, missing: Option<MissingAuth>) -> Deployment {
-        let name = edge::pool_name(pool, "mail");
-        let mut deployment = edge::build_deployment(pool, &cluster(), &name, "image:1", "q:7100");
-        let source = AddressSource::resolve(&pool.spec, UnsetAddressPolicy::Refuse);
+    fn deployment_with_auth_policy(
+        pool: &EdgePool,
+        missing: Option<UnsetAuthPolicy>,
+    ) -> Deployment {
+        let name = edge::pool_identity(pool, "mail");
+        let mut deployment =
+            edge::build_deployment(pool, &default_cluster(), &name, "image:1", "q:7100");
+        let source = ClientAddressSource::resolve(&pool.spec, UnsetAddressPolicy::Refuse);
         source.apply_to_deployment(
             &pool.spec,
             UnsetAddressPolicy::Refuse,
@@ -162,39 +172,42 @@ mod tests {
             &mut deployment,
         );
         if let Some(missing) = missing {
-            missing.annotate(&mut deployment);
+            missing.annotate_deployment(&mut deployment);
         }
         serde_json::from_value(deployment).expect("a Deployment")
     }
 
-    fn login_conditions(pool: &EdgePool, missing: MissingAuth) -> Vec<Condition> {
-        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+    fn login_conditions(pool: &EdgePool, missing: UnsetAuthPolicy) -> Vec<Condition> {
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         missing.set_condition(&pool.spec, &mut conditions);
-        conditions.finish(&[CONDITION])
+        conditions.finish(&[LOGIN_REQUIRED_CONDITION_TYPE])
     }
 
-    fn auth(pool: &EdgePool, missing: MissingAuth) -> Option<AuthUse> {
+    fn auth(pool: &EdgePool, missing: UnsetAuthPolicy) -> Option<AuthUse> {
         let with_login_fields = missing.with_login_fields(&pool.spec)?;
         Some(with_login_fields.listeners[1].auth())
     }
 
     #[test]
     fn only_new_pools_require_login_by_default() {
-        let pool = pool(json!({}));
-        let new = MissingAuth::detect(None, &EdgePoolStatus::default());
+        let pool = pool_with_submission_listener(json!({}));
+        let new = UnsetAuthPolicy::detect(None, &EdgePoolStatus::default());
         assert_eq!(auth(&pool, new), Some(AuthUse::Required));
         assert_eq!(
             login_conditions(&pool, new)[0].reason,
-            Reason::AsDeclared.text()
+            Reason::AsDeclared.status_string()
         );
-        let running = made(&pool, Some(new));
+        let running = deployment_with_auth_policy(&pool, Some(new));
         assert_eq!(
-            MissingAuth::detect(Some(&running), &EdgePoolStatus::default()),
+            UnsetAuthPolicy::detect(Some(&running), &EdgePoolStatus::default()),
             new
         );
 
-        let old = MissingAuth::detect(Some(&made(&pool, None)), &EdgePoolStatus::default());
-        assert_eq!(old, MissingAuth::Offer);
+        let old = UnsetAuthPolicy::detect(
+            Some(&deployment_with_auth_policy(&pool, None)),
+            &EdgePoolStatus::default(),
+        );
+        assert_eq!(old, UnsetAuthPolicy::Offer);
         assert_eq!(auth(&pool, old), None, "its file does not change");
         let status = EdgePoolStatus {
             conditions: login_conditions(&pool, old),
@@ -202,9 +215,12 @@ mod tests {
         };
         assert!(status.conditions[0].message.contains("submission"));
         // Simulate a deleted Deployment: the status alone must preserve the legacy behavior.
-        assert_eq!(MissingAuth::detect(None, &status), old);
+        assert_eq!(UnsetAuthPolicy::detect(None, &status), old);
         assert_eq!(
-            MissingAuth::detect(Some(&made(&pool, Some(old))), &status),
+            UnsetAuthPolicy::detect(
+                Some(&deployment_with_auth_policy(&pool, Some(old))),
+                &status
+            ),
             old
         );
     }
@@ -212,13 +228,13 @@ mod tests {
     #[test]
     fn explicit_auth_applies_to_every_pool() {
         for (written, is_required) in [("Off", false), ("Optional", false), ("Required", true)] {
-            let pool = pool(json!({"auth": written}));
-            for missing in [MissingAuth::Require, MissingAuth::Offer] {
+            let pool = pool_with_submission_listener(json!({"auth": written}));
+            for missing in [UnsetAuthPolicy::Require, UnsetAuthPolicy::Offer] {
                 let auth = auth(&pool, missing).expect("older programs do not know it");
                 assert_eq!(format!("{auth:?}"), written);
                 let condition = &login_conditions(&pool, missing)[0];
                 assert_eq!(
-                    condition.reason == Reason::AsDeclared.text(),
+                    condition.reason == Reason::AsDeclared.status_string(),
                     is_required,
                     "{condition:?}"
                 );
@@ -230,14 +246,17 @@ mod tests {
     /// fail to start.
     #[test]
     fn versions_without_logins_can_read_their_pool_file() {
-        let pool = pool(json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}));
+        let pool = pool_with_submission_listener(
+            json!({"auth": "Required", "clearTextLoginNetworks": ["10.0.0.0/8"]}),
+        );
         let file = json!(without_login_fields(&pool.spec)).to_string();
         assert!(
             !file.contains("auth") && !file.contains("clearText"),
             "{file}"
         );
-        let name = edge::pool_name(&pool, "mail");
-        let with_login_fields = json!(MissingAuth::Offer.with_login_fields(&pool.spec)).to_string();
+        let name = edge::pool_identity(&pool, "mail");
+        let with_login_fields =
+            json!(UnsetAuthPolicy::Offer.with_login_fields(&pool.spec)).to_string();
         assert!(
             with_login_fields.contains("clearTextLoginNetworks"),
             "{with_login_fields}"

@@ -1,8 +1,8 @@
 //! Controllers for edge and delivery pools, whose diskless nodes run as Deployments and drain on
 //! shutdown.
 //!
-//! The two differ in arguments, ports and Services ([`edge_specs`], [`delivery`]). This module has
-//! the shared reconcile steps, and [`build_deployment`] has the shared objects.
+//! The two differ in arguments, ports and Services ([`edge_specs_by_version`], [`delivery`]). This
+//! module has the shared reconcile steps, and [`build_deployment`] has the shared objects.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,25 +18,25 @@ use resource::encode::FieldError;
 use resource::{Condition, EdgePool, QueuePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason, find, has_message, is_true};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason, find, has_message, is_true};
+use crate::context::ControllerContext;
 use crate::deletion::delete_own;
 use crate::error::Error;
 use crate::image::require_architectures;
 use crate::lookup;
-use crate::names::{self, PoolName};
+use crate::names::{self, PoolIdentity};
 use crate::namespace_and_name;
 use crate::network;
 use crate::pki;
 use crate::pool::maintenance::MaintenanceSchedule;
-use crate::pool::status::{self, CLUSTER_GENERATION};
-use crate::pool::{build, image_of, rejection, renew_leaf, startup};
-use crate::queue_pool::leftover;
-use crate::ssa::{self, Controller};
-use rollout::report_replicas;
+use crate::pool::status::{self, OBSERVED_CLUSTER_GENERATION_FIELD};
+use crate::pool::{build, cluster_node_image, rejection, renew_node_certificate, startup};
+use crate::queue_pool::orphans;
+use crate::ssa::{self, ControllerId};
+use rollout::write_replica_status;
 use upgrade_order::ImageChoice;
 
-pub use deliveries::reconcile_delivery;
+pub use deliveries::reconcile_delivery_pool;
 
 mod balancer;
 mod cert_manager;
@@ -57,13 +57,14 @@ const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Poll interval for a missing Secret. Users' Secrets are not watched.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Poll interval while a pool waits for a maintenance window.
-const WINDOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const MAINTENANCE_WINDOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// Poll interval for the pods of a pool that is not ready. Pods are not watched.
 const POD_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Requeue interval while waiting for another controller.
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const WAITING_REQUEUE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The information that a pool needs from its cluster.
+/// What an edge or delivery pool needs from its RelayCluster: the image, the queue address and the
+/// maintenance window state.
 struct ClusterInfo {
     cluster: RelayCluster,
     image: ImageChoice,
@@ -76,21 +77,24 @@ struct ClusterInfo {
 }
 
 /// Reconciles one EdgePool.
-pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile_edge_pool(
+    pool: Arc<EdgePool>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let (namespace, _) = namespace_and_name(&*pool)?;
-    let name = edge::pool_name(&pool, namespace);
+    let name = edge::pool_identity(&pool, namespace);
     let before = pool.status.clone().unwrap_or_default();
     let (old, generation) = (&before.conditions, pool.metadata.generation);
-    let mut conditions = Conditions::new(old, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(old, generation, Timestamp::now());
     let running = find_pool_object::<Deployment>(&context, &name).await?;
     let missing = client_address::UnsetAddressPolicy::detect(running.as_ref(), &before);
     let service = find_pool_object::<Service>(&context, &name).await?;
-    let source = client_address::AddressSource::resolve(&pool.spec, missing);
-    let clients = ClientSettings {
-        source: source.behind_balancer(&pool.spec, service.as_ref()),
+    let source = client_address::ClientAddressSource::resolve(&pool.spec, missing);
+    let clients = SmtpClientTrustSettings {
+        source: source.adjust_for_load_balancer(&pool.spec, service.as_ref()),
         service,
         missing,
-        auth: logins::MissingAuth::detect(running.as_ref(), &before),
+        auth: logins::UnsetAuthPolicy::detect(running.as_ref(), &before),
         deployment: running,
     };
     // Warn about old images only if the image is not the operator's default, which is known to
@@ -98,7 +102,7 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     let image = clients
         .deployment
         .as_ref()
-        .and_then(upgrade_order::image_of);
+        .and_then(upgrade_order::deployment_image);
     let image = image.filter(|image| *image != context.node_image);
     if let Some(text) = clients.source.set_condition(image, &mut conditions) {
         warn_once(&context, &*pool, old, clients.source.event_reason(), text).await;
@@ -108,17 +112,18 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
     let mut state = json!(before);
     let outcome = apply_edge_pool(&context, &pool, &name, clients, &mut state, &mut conditions);
     let outcome = outcome.await;
-    let refused = rejection::report(&context, &*pool, old, outcome, &mut conditions).await?;
-    conditions.summarize();
-    state["selector"] = json!(name.selector_text());
+    let refused =
+        rejection::report_rejection(&context, &*pool, old, outcome, &mut conditions).await?;
+    conditions.derive_summary_conditions();
+    state["selector"] = json!(name.pod_selector_string());
     let known = [
         "Ready",
         "Accepted",
         "CertificatesReady",
-        client_address::CONDITION,
-        logins::CONDITION,
+        client_address::SOURCE_ADDRESS_CONDITION_TYPE,
+        logins::LOGIN_REQUIRED_CONDITION_TYPE,
     ];
-    let (controller, conditions) = (Controller::EdgePool, conditions.finish(&known));
+    let (controller, conditions) = (ControllerId::EdgePool, conditions.finish(&known));
     let action =
         write_status::<EdgePool>(&context, controller, &name, generation, state, conditions)
             .await?;
@@ -126,10 +131,10 @@ pub async fn reconcile_edge(pool: Arc<EdgePool>, context: Arc<Context>) -> Resul
 }
 
 /// An edge pool's client address and login settings, with the objects they were derived from.
-struct ClientSettings {
-    source: client_address::AddressSource,
+struct SmtpClientTrustSettings {
+    source: client_address::ClientAddressSource,
     missing: client_address::UnsetAddressPolicy,
-    auth: logins::MissingAuth,
+    auth: logins::UnsetAuthPolicy,
     /// The pool's Deployment, if there is one.
     deployment: Option<Deployment>,
     /// The pool's Service, if there is one.
@@ -137,7 +142,10 @@ struct ClientSettings {
 }
 
 /// Returns the pool's object of kind `K`, if the operator has created it.
-async fn find_pool_object<K>(context: &Context, name: &PoolName) -> Result<Option<K>, Error>
+async fn find_pool_object<K>(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<Option<K>, Error>
 where
     K: kube::Resource<DynamicType = (), Scope = k8s_openapi::NamespaceResourceScope>
         + Clone
@@ -145,7 +153,7 @@ where
         + std::fmt::Debug,
 {
     let api: Api<K> = Api::namespaced(context.client.clone(), &name.namespace);
-    let selected = ListParams::default().labels(&name.selector_text());
+    let selected = ListParams::default().labels(&name.pod_selector_string());
     let found = api.list(&selected).await?.items;
     Ok(found
         .into_iter()
@@ -154,7 +162,7 @@ where
 
 /// Publishes a warning event, unless an existing condition already has the same message.
 async fn warn_once<K>(
-    context: &Context,
+    context: &ControllerContext,
     object: &K,
     before: &[Condition],
     reason: &str,
@@ -163,27 +171,30 @@ async fn warn_once<K>(
     K: kube::Resource<DynamicType = ()>,
 {
     if before.iter().all(|old| !has_message(old, &text)) {
-        context.publish_warning(object, reason, text).await;
+        context.publish_warning_event(object, reason, text).await;
     }
 }
 
 /// Applies an edge pool's objects if its cluster exists, and records the result in `state` and
 /// `conditions`.
 async fn apply_edge_pool(
-    context: &Context,
+    context: &ControllerContext,
     pool: &EdgePool,
-    name: &PoolName,
-    clients: ClientSettings,
+    name: &PoolIdentity,
+    clients: SmtpClientTrustSettings,
     state: &mut Value,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<(), Error> {
     let (namespace, own) = (&name.namespace, &name.pool);
     let owners = ssa::owner_references(pool);
     let Some(home) = load_cluster_info(context, name, &owners, conditions).await? else {
         return Ok(());
     };
-    state[CLUSTER_GENERATION] = json!(home.cluster.metadata.generation);
-    if !check_spec(resource::encode::edge_pool(&pool.spec).err(), conditions) {
+    state[OBSERVED_CLUSTER_GENERATION_FIELD] = json!(home.cluster.metadata.generation);
+    if !check_spec_and_set_conditions(
+        resource::encode::validate_edge_pool(&pool.spec).err(),
+        conditions,
+    ) {
         return renew_certificate_only(context, name, &owners, &home.cluster).await;
     }
     let running = clients.deployment.as_ref();
@@ -207,14 +218,14 @@ async fn apply_edge_pool(
         image.wait_reason.is_some(),
         &mut deployment,
     );
-    clients.auth.annotate(&mut deployment);
+    clients.auth.annotate_deployment(&mut deployment);
     let pod = &mut deployment["spec"]["template"]["spec"];
     require_architectures(pod, &context.node_architectures);
     let closed = home.window_closed.is_some();
-    rollout::limit_restarts(&mut deployment, clients.deployment.as_ref(), closed);
-    let file = |spec| build::resource_json("EdgePool", namespace, own, &json!(spec));
+    rollout::defer_pod_restarts(&mut deployment, clients.deployment.as_ref(), closed);
+    let file = |spec| build::serialize_pool_resource("EdgePool", namespace, own, &json!(spec));
     let objects = PoolObjects {
-        controller: Controller::EdgePool,
+        controller: ControllerId::EdgePool,
         owners,
         replicas: pool.spec.replicas,
         listeners: pool
@@ -224,19 +235,21 @@ async fn apply_edge_pool(
             .map(|listener| listener.container_port())
             .collect(),
         deployment,
-        files: files::edge_specs(&pool.spec, clients.auth).map(file).into(),
+        files: files::edge_specs_by_version(&pool.spec, clients.auth)
+            .map(file)
+            .into(),
     };
     let deployment = objects.apply(context, name, &home.cluster.spec).await?;
-    report_replicas(&deployment, pool.spec.replicas, state, conditions);
+    write_replica_status(&deployment, pool.spec.replicas, state, conditions);
     report_held_back(&home, &deployment, state, conditions);
     let services: Api<Service> = Api::namespaced(context.client.clone(), namespace);
     let can_expose = clients.source.trusts_connection_address()
         || all_pods_distrust_connections(context, name).await?;
     let existing = clients.service;
     let exposure = if can_expose {
-        edge::Exposure::Now
+        edge::ServiceExposure::Now
     } else {
-        edge::Exposure::later(existing.as_ref())
+        edge::ServiceExposure::deferred_for(existing.as_ref())
     };
     let wanted = pool.spec.service.type_;
     if exposure.effective_type(wanted) != wanted {
@@ -245,42 +258,49 @@ async fn apply_edge_pool(
         );
         conditions.set("Ready", false, Reason::NotItsTurn, text);
     }
-    let mut service = edge::service(pool, name, exposure);
+    let mut service = edge::build_service(pool, name, exposure);
     service["spec"]["ipFamilyPolicy"] = edge::ip_family_policy(pool, existing.as_ref());
-    // New annotations would reconfigure a running balancer while nodes still trust its address.
-    let waits = matches!(clients.source, client_address::AddressSource::Balancer(_))
-        && exposure == edge::Exposure::Later(wanted);
+    // Leave the existing Service unchanged while some nodes still trust the load balancer's
+    // address, because new annotations would reconfigure the running balancer.
+    let waits = matches!(
+        clients.source,
+        client_address::ClientAddressSource::Balancer(_)
+    ) && exposure == edge::ServiceExposure::Deferred(wanted);
     let service = match existing.filter(|_| waits) {
         Some(unchanged) => {
             let text = "the Service is updated when no node trusts the balancer's address any more";
             conditions.set("Ready", false, Reason::NotItsTurn, text);
             unchanged
         }
-        None => ssa::apply(&services, Controller::EdgePool, &service).await?,
+        None => ssa::apply(&services, ControllerId::EdgePool, &service).await?,
     };
-    state["addresses"] = json!(edge::addresses(&service));
-    let listeners = certificates::check_secrets(context, &resolved, namespace, conditions).await?;
+    state["addresses"] = json!(edge::service_addresses(&service));
+    let listeners =
+        certificates::check_certificate_secrets(context, &resolved, namespace, conditions).await?;
     state["listeners"] = json!(listeners);
     report_pod_startup_problems(context, name, &deployment, conditions).await
 }
 
-async fn pods(context: &Context, name: &PoolName) -> Result<Vec<Pod>, Error> {
+async fn list_pool_pods(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<Vec<Pod>, Error> {
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
-    let selected = ListParams::default().labels(&name.selector_text());
+    let selected = ListParams::default().labels(&name.pod_selector_string());
     Ok(pods.list(&selected).await?.items)
 }
 
 /// If the pool is not ready, adds the reasons why its pods cannot start to its conditions.
 async fn report_pod_startup_problems(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
     deployment: &Deployment,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<(), Error> {
     if conditions.is_false("Ready") {
-        let pods = pods(context, name).await?;
-        startup::report(
-            rollout::startup_obstacles(deployment, &pods, conditions.now()),
+        let pods = list_pool_pods(context, name).await?;
+        startup::report_startup_problems(
+            rollout::find_startup_problems(deployment, &pods, conditions.now()),
             conditions,
         );
     }
@@ -288,8 +308,11 @@ async fn report_pod_startup_problems(
 }
 
 /// Returns whether no pod remains that would mistake a load balancer's address for a client's.
-async fn all_pods_distrust_connections(context: &Context, name: &PoolName) -> Result<bool, Error> {
-    let pods = pods(context, name).await?;
+async fn all_pods_distrust_connections(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<bool, Error> {
+    let pods = list_pool_pods(context, name).await?;
     Ok(pods
         .iter()
         .all(client_address::distrusts_connection_address))
@@ -297,7 +320,10 @@ async fn all_pods_distrust_connections(context: &Context, name: &PoolName) -> Re
 
 /// Returns whether the spec is valid, and sets the conditions if not. The API server accepts some
 /// specs that nodes would fail to start with, so those are not passed on.
-fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) -> bool {
+fn check_spec_and_set_conditions(
+    faults: Option<Vec<FieldError>>,
+    conditions: &mut ConditionsBuilder<'_>,
+) -> bool {
     let Some(faults) = faults else {
         return true;
     };
@@ -311,12 +337,13 @@ fn check_spec(faults: Option<Vec<FieldError>>, conditions: &mut Conditions<'_>) 
 /// Looks up the pool's cluster and queue. Returns `None` if either is missing or the cluster is
 /// paused. Running pods are then left as they are.
 async fn load_cluster_info(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
     owners: &Value,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<Option<ClusterInfo>, Error> {
-    let Some(cluster) = lookup::cluster(&context.client, &name.namespace, &name.cluster).await?
+    let Some(cluster) =
+        lookup::get_relay_cluster(&context.client, &name.namespace, &name.cluster).await?
     else {
         let text = format!(
             "there is no RelayCluster {} in this namespace: apply one, or name another in clusterRef",
@@ -326,8 +353,8 @@ async fn load_cluster_info(
         conditions.set("Ready", false, Reason::ClusterNotFound, text);
         return Ok(None);
     };
-    let queues = leftover::list_queue_pools(context, &name.namespace, &name.cluster).await?;
-    let (queue, others) = leftover::assign_queues(name.component, queues);
+    let queues = orphans::list_queue_pools(context, &name.namespace, &name.cluster).await?;
+    let (queue, others) = orphans::select_queues_for_role(name.component, queues);
     let Some(queue) = queue else {
         let text = format!(
             "the RelayCluster {} has no QueuePool: apply one",
@@ -348,10 +375,10 @@ async fn load_cluster_info(
         return Ok(None);
     }
     conditions.set("Accepted", true, Reason::AsDeclared, "the cluster is there");
-    let image = image_of(&cluster, &context.node_image);
+    let image = cluster_node_image(&cluster, &context.node_image);
     Ok(Some(ClusterInfo {
         image: upgrade_order::choose_image(context, name, &queue, &image).await?,
-        queue_address: names::queue_service(&queue.name_any(), &name.namespace),
+        queue_address: names::queue_service_address(&queue.name_any(), &name.namespace),
         window_closed: MaintenanceSchedule::evaluate(&cluster, Timestamp::now()).closed_reason,
         other_queues: others,
         cluster,
@@ -361,25 +388,26 @@ async fn load_cluster_info(
 /// Renews the certificate of a pool whose spec is not applied. Otherwise its running nodes would
 /// block a CA rotation, and lose access to the queue when the certificate expires.
 async fn renew_certificate_only(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
     owners: &Value,
     cluster: &RelayCluster,
 ) -> Result<(), Error> {
     match pki::find_ca(&context.client, &name.namespace, &name.cluster).await? {
-        Some(ca) => renew_leaf(context, name, owners, &ca, &cluster.spec).await,
+        Some(ca) => renew_node_certificate(context, name, owners, &ca, &cluster.spec).await,
         None => Ok(()),
     }
 }
 
 /// The objects common to edge and delivery pools.
 struct PoolObjects {
-    controller: Controller,
+    controller: ControllerId,
     owners: Value,
     replicas: i32,
     listeners: Vec<u16>,
     deployment: Value,
-    /// The pool's resource for each node version, oldest first.
+    /// The contents of the nodes' config files: the pool's resource serialized for each node
+    /// version, oldest first.
     files: Vec<String>,
 }
 
@@ -387,8 +415,8 @@ impl PoolObjects {
     /// Applies all objects, in the order in which pods need them.
     async fn apply(
         self,
-        context: &Context,
-        name: &PoolName,
+        context: &ControllerContext,
+        name: &PoolIdentity,
         cluster: &RelayClusterSpec,
     ) -> Result<Deployment, Error> {
         let client = &context.client;
@@ -396,7 +424,7 @@ impl PoolObjects {
         let ca = ca.ok_or_else(|| {
             Error::DependencyPending(format!("the CA of {} is not there yet", name.cluster))
         })?;
-        renew_leaf(context, name, &self.owners, &ca, cluster).await?;
+        renew_node_certificate(context, name, &self.owners, &ca, cluster).await?;
         let (owners, wanted) = (&self.owners, cluster.network_policy);
         network::apply(
             context,
@@ -425,7 +453,7 @@ fn report_held_back(
     home: &ClusterInfo,
     deployment: &Deployment,
     state: &mut Value,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     let paused = deployment.spec.as_ref().and_then(|spec| spec.paused) == Some(true);
     let (reason, text) = match (&home.window_closed, &home.image.wait_reason) {
@@ -438,9 +466,9 @@ fn report_held_back(
 }
 
 async fn write_status<K>(
-    context: &Context,
-    controller: Controller,
-    name: &PoolName,
+    context: &ControllerContext,
+    controller: ControllerId,
+    name: &PoolIdentity,
     generation: Option<i64>,
     mut state: Value,
     conditions: Vec<Condition>,
@@ -454,13 +482,15 @@ where
     state["observedGeneration"] = json!(generation);
     state["conditions"] = json!(conditions);
     let has_reason = |type_: &str, reason: Reason| {
-        find(&conditions, type_).is_some_and(|condition| condition.reason == reason.text())
+        find(&conditions, type_).is_some_and(|condition| condition.reason == reason.status_string())
     };
     let pause = match () {
         () if has_reason("Accepted", Reason::Invalid) => RESYNC_INTERVAL,
-        () if !has_reason("Accepted", Reason::AsDeclared) => RETRY_INTERVAL,
-        () if has_reason("Ready", Reason::NotItsTurn) => RETRY_INTERVAL,
-        () if has_reason("Ready", Reason::OutsideMaintenanceWindow) => WINDOW_POLL_INTERVAL,
+        () if !has_reason("Accepted", Reason::AsDeclared) => WAITING_REQUEUE_INTERVAL,
+        () if has_reason("Ready", Reason::NotItsTurn) => WAITING_REQUEUE_INTERVAL,
+        () if has_reason("Ready", Reason::OutsideMaintenanceWindow) => {
+            MAINTENANCE_WINDOW_POLL_INTERVAL
+        }
         () if !is_true(&conditions, "Ready") => POD_POLL_INTERVAL,
         () if has_reason("CertificatesReady", Reason::CertificateMissing) => SECRET_POLL_INTERVAL,
         () => RESYNC_INTERVAL,

@@ -9,30 +9,34 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::conditions::{Conditions, Reason};
-use crate::names::{self, EVICTABLE_VOLUMES, IMAGE, PREVIOUS_IMAGE, ROLLED_OUT};
-use crate::pool::startup::StartupProblem;
+use crate::conditions::{ConditionsBuilder, Reason};
+use crate::names::{
+    self, EVICTABLE_VOLUMES_ANNOTATION, IMAGE, PREVIOUS_IMAGE_ANNOTATION,
+    ROLLED_OUT_TEMPLATE_ANNOTATION,
+};
+use crate::pool::startup::PodStartupProblem;
 
 /// Adjusts the `wanted` Deployment so that it restarts no pods that need not or may not restart.
-pub fn limit_restarts(wanted: &mut Value, running: Option<&Deployment>, window_closed: bool) {
+pub fn defer_pod_restarts(wanted: &mut Value, running: Option<&Deployment>, window_closed: bool) {
     let running = json!(running);
-    let rollback = image(wanted).is_some_and(|new| is_urgent_rollback(&running, new));
+    let rollback = deployment_image(wanted).is_some_and(|new| is_urgent_rollback(&running, new));
     record_previous_image(wanted, &running);
     let template = &mut wanted["spec"]["template"];
     defer_changes_until_next_image(template, &running["spec"]["template"]);
-    let urgent = urgent_digest(template);
-    let mut digests = format!("{urgent} {}", names::digest(&template.to_string()));
-    let previous = running["metadata"]["annotations"][ROLLED_OUT].as_str();
+    let urgent = hash_urgent_settings(template);
+    let mut digests = format!("{urgent} {}", names::stable_hash_hex(&template.to_string()));
+    let previous = running["metadata"]["annotations"][ROLLED_OUT_TEMPLATE_ANNOTATION].as_str();
     let can_wait = previous.filter(|old| old.starts_with(&urgent) && *old != digests);
     let status = &running["status"];
-    // A change to a pool that is down or mid-rollout is probably a fix.
+    // Do not hold a change for the maintenance window if the pool is down or mid-rollout, because
+    // the change is probably a fix.
     let at_rest = is_not_rolling_out(&running);
     let serves = status["readyReplicas"].as_i64() > Some(0);
     if let Some(previous) = can_wait.filter(|_| window_closed && at_rest && serves && !rollback) {
         digests = previous.to_owned();
         wanted["spec"]["paused"] = json!(true);
     }
-    wanted["metadata"]["annotations"][ROLLED_OUT] = json!(digests);
+    wanted["metadata"]["annotations"][ROLLED_OUT_TEMPLATE_ANNOTATION] = json!(digests);
 }
 
 /// Whether `wanted` takes a Deployment that lacks ready pods, or is in mid-rollout, back to its
@@ -40,7 +44,7 @@ pub fn limit_restarts(wanted: &mut Value, running: Option<&Deployment>, window_c
 /// window nor for other pools.
 pub fn is_urgent_rollback(running: &Value, wanted: &str) -> bool {
     let count = |field: &str| running["status"][field].as_i64();
-    running["metadata"]["annotations"][PREVIOUS_IMAGE] == wanted
+    running["metadata"]["annotations"][PREVIOUS_IMAGE_ANNOTATION] == wanted
         && (!is_not_rolling_out(running) || count("readyReplicas") < count("replicas"))
 }
 
@@ -49,33 +53,33 @@ fn is_not_rolling_out(running: &Value) -> bool {
     running["spec"]["paused"] == true || status["updatedReplicas"] == status["replicas"]
 }
 
-fn image(deployment: &Value) -> Option<&str> {
+fn deployment_image(deployment: &Value) -> Option<&str> {
     deployment["spec"]["template"]["metadata"]["annotations"][IMAGE].as_str()
 }
 
 /// Records the previous image. A rollback records nothing, so a second upgrade attempt follows the
 /// normal order.
 fn record_previous_image(wanted: &mut Value, running: &Value) {
-    let recorded = running["metadata"]["annotations"][PREVIOUS_IMAGE].as_str();
-    let previous = if image(wanted) == image(running) {
+    let recorded = running["metadata"]["annotations"][PREVIOUS_IMAGE_ANNOTATION].as_str();
+    let previous = if deployment_image(wanted) == deployment_image(running) {
         recorded
     } else {
-        image(running).filter(|_| image(wanted) != recorded)
+        deployment_image(running).filter(|_| deployment_image(wanted) != recorded)
     };
     if let Some(previous) = previous {
-        wanted["metadata"]["annotations"][PREVIOUS_IMAGE] = json!(previous);
+        wanted["metadata"]["annotations"][PREVIOUS_IMAGE_ANNOTATION] = json!(previous);
     }
 }
 
 /// Hashes the settings that affect mail handling: listeners, trust in client addresses and the
 /// queue. The Service and the pool file follow such changes immediately, so the pods must too.
-fn urgent_digest(template: &Value) -> String {
+fn hash_urgent_settings(template: &Value) -> String {
     let container = &template["spec"]["containers"][0];
     let parts = ["args", "env", "ports", "volumeMounts"].map(|part| &container[part]);
-    names::digest(&ipv4_only(&json!(parts).to_string()))
+    names::stable_hash_hex(&replace_ipv6_wildcards(&json!(parts).to_string()))
 }
 
-fn ipv4_only(text: &str) -> String {
+fn replace_ipv6_wildcards(text: &str) -> String {
     text.replace("[::]:", "0.0.0.0:")
 }
 
@@ -87,25 +91,26 @@ fn defer_changes_until_next_image(template: &mut Value, running: &Value) {
     if old[IMAGE] != new[IMAGE] {
         return;
     }
-    let added = old[EVICTABLE_VOLUMES].is_null() && new[EVICTABLE_VOLUMES] == "journal";
+    let added = old[EVICTABLE_VOLUMES_ANNOTATION].is_null()
+        && new[EVICTABLE_VOLUMES_ANNOTATION] == "journal";
     if let Some(annotations) = new.as_object_mut().filter(|_| added) {
-        annotations.remove(EVICTABLE_VOLUMES);
+        annotations.remove(EVICTABLE_VOLUMES_ANNOTATION);
     }
     let old_args = running["spec"]["containers"][0]["args"].to_string();
     if old_args.contains("0.0.0.0:") {
         let args = template["spec"]["containers"][0]["args"].as_array_mut();
         for arg in args.into_iter().flatten() {
-            *arg = json!(arg.as_str().map(ipv4_only));
+            *arg = json!(arg.as_str().map(replace_ipv6_wildcards));
         }
     }
 }
 
 /// Writes the replica counts, `Ready` and `Degraded` of a pool.
-pub fn report_replicas(
+pub fn write_replica_status(
     deployment: &Deployment,
     desired: i32,
     state: &mut Value,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     let status = deployment.status.clone().unwrap_or_default();
     let ready = status.ready_replicas.unwrap_or_default();
@@ -142,11 +147,11 @@ pub fn report_replicas(
 ///
 /// Broken pods of an old ReplicaSet stay until their replacements are ready, and must not stall the
 /// rollout that repairs them.
-pub fn startup_obstacles(
+pub fn find_startup_problems(
     deployment: &Deployment,
     pods: &[Pod],
     now: Timestamp,
-) -> Vec<StartupProblem> {
+) -> Vec<PodStartupProblem> {
     let status = deployment.status.clone().unwrap_or_default();
     let seen = status.observed_generation >= deployment.metadata.generation;
     // Only the message of the `Progressing` condition names the current ReplicaSet, as in
@@ -157,7 +162,7 @@ pub fn startup_obstacles(
     let obstacle = |pod: &Pod| {
         let owners = pod.owner_references();
         let old = current.is_some_and(|name| owners.iter().all(|owner| owner.name != name));
-        Some(StartupProblem::diagnose(pod, None, now)?.outdated_if(old || !seen))
+        Some(PodStartupProblem::diagnose(pod, None, now)?.non_stalling_if_outdated(old || !seen))
     };
     pods.iter().filter_map(obstacle).collect()
 }

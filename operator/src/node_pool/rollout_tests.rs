@@ -5,11 +5,11 @@ use resource::DeliveryPool;
 
 use super::*;
 use crate::conditions::find;
-use crate::node_pool::tests::{cluster, edge_pool};
+use crate::node_pool::tests::{default_cluster, edge_pool};
 use crate::node_pool::{delivery, edge};
 
 /// Returns an edge pool's Deployment as stored after applying it, with healthy pods.
-fn applied_deployment(
+fn healthy_deployment_after_apply(
     spec: Value,
     image: &str,
     running: Option<&Deployment>,
@@ -18,33 +18,33 @@ fn applied_deployment(
     let pool = edge_pool(spec);
     let mut wanted = edge::build_deployment(
         &pool,
-        &cluster(),
-        &edge::pool_name(&pool, "mail"),
+        &default_cluster(),
+        &edge::pool_identity(&pool, "mail"),
         image,
         "q:1",
     );
-    limit_restarts(&mut wanted, running, closed);
+    defer_pod_restarts(&mut wanted, running, closed);
     wanted["status"] = json!({"replicas": 2, "updatedReplicas": 2, "readyReplicas": 2});
     serde_json::from_value(wanted).unwrap()
 }
 
-fn paused(deployment: &Deployment) -> bool {
+fn is_paused(deployment: &Deployment) -> bool {
     json!(deployment)["spec"]["paused"] == true
 }
 
 #[test]
 fn a_failing_pool_returns_to_its_previous_image_at_once() {
-    let first = applied_deployment(json!({}), "a", None, false);
-    let second = applied_deployment(json!({}), "b", Some(&first), false);
-    let mut bad = applied_deployment(json!({}), "b", Some(&second), true);
+    let first = healthy_deployment_after_apply(json!({}), "a", None, false);
+    let second = healthy_deployment_after_apply(json!({}), "b", Some(&first), false);
+    let mut bad = healthy_deployment_after_apply(json!({}), "b", Some(&second), true);
     assert!(!is_urgent_rollback(&json!(bad), "a"), "it is healthy");
     for (replicas, ready) in [(3, 2), (2, 0), (2, 1)] {
         let status = json!({"replicas": replicas, "updatedReplicas": 2, "readyReplicas": ready});
         bad.status = serde_json::from_value(status).unwrap();
         assert!(is_urgent_rollback(&json!(bad), "a"));
         assert!(!is_urgent_rollback(&json!(bad), "c"));
-        let mut back = applied_deployment(json!({}), "a", Some(&bad), true);
-        assert!(!paused(&back));
+        let mut back = healthy_deployment_after_apply(json!({}), "a", Some(&bad), true);
+        assert!(!is_paused(&back));
         back.status = bad.status.take();
         assert!(!is_urgent_rollback(&json!(back), "b"));
     }
@@ -52,10 +52,10 @@ fn a_failing_pool_returns_to_its_previous_image_at_once() {
 
 #[test]
 fn only_non_urgent_changes_wait_for_the_window() {
-    let first = applied_deployment(json!({}), "a", None, true);
-    assert!(!paused(&first));
-    let mut waiting = applied_deployment(json!({}), "b", Some(&first), true);
-    assert!(paused(&waiting));
+    let first = healthy_deployment_after_apply(json!({}), "a", None, true);
+    assert!(!is_paused(&first));
+    let mut waiting = healthy_deployment_after_apply(json!({}), "b", Some(&first), true);
+    assert!(is_paused(&waiting));
     waiting.status.as_mut().unwrap().updated_replicas = None;
     for (case, spec, image, closed, expected) in [
         ("scaled", json!({"replicas": 5}), "b", true, true),
@@ -63,11 +63,11 @@ fn only_non_urgent_changes_wait_for_the_window() {
         ("taken back", json!({}), "a", true, false),
         ("urgent", json!({"hostname": "mx.test"}), "b", true, false),
     ] {
-        let next = applied_deployment(spec, image, Some(&waiting), closed);
-        assert_eq!(paused(&next), expected, "{case}");
+        let next = healthy_deployment_after_apply(spec, image, Some(&waiting), closed);
+        assert_eq!(is_paused(&next), expected, "{case}");
     }
-    let begun = applied_deployment(json!({}), "b", Some(&waiting), false);
-    assert!(!paused(&applied_deployment(
+    let begun = healthy_deployment_after_apply(json!({}), "b", Some(&waiting), false);
+    assert!(!is_paused(&healthy_deployment_after_apply(
         json!({}),
         "b",
         Some(&begun),
@@ -80,9 +80,9 @@ fn change_to_unhealthy_pool_ignores_maintenance_window() {
     let down = json!({"replicas": 2, "updatedReplicas": 2});
     let stuck = json!({"replicas": 3, "updatedReplicas": 1, "readyReplicas": 2});
     for status in [down, stuck] {
-        let mut running = applied_deployment(json!({}), "a", None, true);
+        let mut running = healthy_deployment_after_apply(json!({}), "a", None, true);
         running.status = serde_json::from_value(status).unwrap();
-        assert!(!paused(&applied_deployment(
+        assert!(!is_paused(&healthy_deployment_after_apply(
             json!({}),
             "b",
             Some(&running),
@@ -94,19 +94,23 @@ fn change_to_unhealthy_pool_ignores_maintenance_window() {
 #[test]
 fn pods_of_an_older_operator_change_with_their_next_image() {
     let pool = DeliveryPool::new("out", Default::default());
-    let name = delivery::pool_name(&pool, "mail");
+    let name = delivery::pool_identity(&pool, "mail");
     let template = |image: &str| {
-        delivery::build_deployment(&pool, &cluster(), &name, image, "q:1", &[])["spec"]["template"]
+        delivery::build_deployment(&pool, &default_cluster(), &name, image, "q:1", &[])["spec"]["template"]
             .clone()
     };
-    let mut old: Value = serde_json::from_str(&ipv4_only(&template("a").to_string())).unwrap();
+    let mut old: Value =
+        serde_json::from_str(&replace_ipv6_wildcards(&template("a").to_string())).unwrap();
     let annotations = old["metadata"]["annotations"].as_object_mut().unwrap();
-    assert_eq!(annotations.remove(EVICTABLE_VOLUMES).unwrap(), "journal");
+    assert_eq!(
+        annotations.remove(EVICTABLE_VOLUMES_ANNOTATION).unwrap(),
+        "journal"
+    );
     for (image, expected) in [("a", old.clone()), ("b", template("b"))] {
         let mut wanted = template(image);
         defer_changes_until_next_image(&mut wanted, &old);
         assert_eq!(wanted, expected);
-        assert_eq!(urgent_digest(&wanted), urgent_digest(&old));
+        assert_eq!(hash_urgent_settings(&wanted), hash_urgent_settings(&old));
     }
 }
 
@@ -124,8 +128,8 @@ fn rollout_is_distinguished_from_failure() {
             "conditions": [{"type": "Progressing", "status": "True", "reason": progress}],
         }});
         let deployment: Deployment = serde_json::from_value(deployment).unwrap();
-        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        write_replica_status(&deployment, 2, &mut json!({}), &mut conditions);
         assert_eq!(conditions.is_true("Degraded"), degraded, "{reason}");
         let conditions = conditions.finish(&[]);
         assert_eq!(find(&conditions, "Ready").unwrap().reason, reason);
@@ -152,10 +156,13 @@ fn only_pods_of_the_current_replica_set_stall_a_pool() {
         }});
         let deployment: Deployment = serde_json::from_value(deployment).unwrap();
         let now = Timestamp::from_second(300).unwrap();
-        let mut conditions = Conditions::new(&[], Some(1), now);
-        report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
-        crate::pool::startup::report(startup_obstacles(&deployment, &pods, now), &mut conditions);
-        conditions.summarize();
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), now);
+        write_replica_status(&deployment, 2, &mut json!({}), &mut conditions);
+        crate::pool::startup::report_startup_problems(
+            find_startup_problems(&deployment, &pods, now),
+            &mut conditions,
+        );
+        conditions.derive_summary_conditions();
         assert_eq!(conditions.is_true("Stalled"), stalled, "{message}");
         let conditions = conditions.finish(&[]);
         assert!(

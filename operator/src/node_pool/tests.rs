@@ -5,11 +5,11 @@ use k8s_openapi::api::apps::v1::Deployment;
 use resource::{DeliveryPool, EdgePool, RelayCluster, RelayClusterSpec};
 use serde_json::{Value, json};
 
-use super::{delivery, edge, report_replicas};
-use crate::conditions::{Conditions, find};
+use super::{delivery, edge, write_replica_status};
+use crate::conditions::{ConditionsBuilder, find};
 use crate::names;
 use crate::pool::build;
-use crate::pool::tests::assert_restricted;
+use crate::pool::tests::assert_restricted_pod_security;
 
 pub fn edge_pool(spec: Value) -> EdgePool {
     let mut pool = EdgePool::new("front", serde_json::from_value(spec).expect("a good spec"));
@@ -18,11 +18,11 @@ pub fn edge_pool(spec: Value) -> EdgePool {
     pool
 }
 
-pub fn cluster() -> RelayCluster {
+pub fn default_cluster() -> RelayCluster {
     RelayCluster::new("postroad", RelayClusterSpec::default())
 }
 
-fn argument(deployment: &Value, flag: &str) -> Option<String> {
+fn container_flag_value(deployment: &Value, flag: &str) -> Option<String> {
     let args = deployment["spec"]["template"]["spec"]["containers"][0]["args"].as_array()?;
     let at = args.iter().position(|arg| arg == flag)?;
     Some(args.get(at + 1)?.as_str()?.to_owned())
@@ -41,8 +41,9 @@ fn starttls_mode_is_independent_of_other_listeners_certificates() {
         ("Optional", None),
     ] {
         let pool = pool(mode);
-        let name = edge::pool_name(&pool, "mail");
-        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_identity(&pool, "mail");
+        let deployment =
+            edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
         let args = deployment["spec"]["template"]["spec"]["containers"][0]["args"].to_string();
         for flag in ["--no-starttls", "--require-starttls"] {
             assert_eq!(args.contains(flag), wanted == Some(flag), "{mode}: {args}");
@@ -59,27 +60,30 @@ fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
             {"name": "smtps", "protocol": "Submissions", "port": 465, "tls": {"secretNames": ["b"]}},
         ],
     }));
-    let name = edge::pool_name(&pool, "mail");
-    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+    let name = edge::pool_identity(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
     assert_eq!(deployment["metadata"]["name"], "front-edge");
     assert_eq!(deployment["spec"]["replicas"], 3);
     assert_eq!(
-        argument(&deployment, "--listen"),
-        Some(build::wildcard_address(2525))
+        container_flag_value(&deployment, "--listen"),
+        Some(build::wildcard_listen_address(2525))
     );
     assert_eq!(
-        argument(&deployment, "--listen-tls"),
-        Some(build::wildcard_address(2965))
+        container_flag_value(&deployment, "--listen-tls"),
+        Some(build::wildcard_listen_address(2965))
     );
-    assert_eq!(argument(&deployment, "--tls-default").as_deref(), Some("a"));
+    assert_eq!(
+        container_flag_value(&deployment, "--tls-default").as_deref(),
+        Some("a")
+    );
     let pod = &deployment["spec"]["template"];
-    assert_restricted(pod);
+    assert_restricted_pod_security(pod);
     assert_eq!(pod["spec"]["terminationGracePeriodSeconds"], 45);
     let selector = &deployment["spec"]["selector"]["matchLabels"];
     for (label, value) in selector.as_object().expect("labels") {
         assert_eq!(&pod["metadata"]["labels"][label], value);
     }
-    let service = edge::service(&pool, &name, edge::Exposure::Now);
+    let service = edge::build_service(&pool, &name, edge::ServiceExposure::Now);
     assert_eq!(service["spec"]["ports"][0]["port"], 25);
     assert!(
         service["spec"]["externalTrafficPolicy"].is_null(),
@@ -90,31 +94,39 @@ fn edge_uses_unprivileged_ports_and_has_time_to_drain() {
 #[test]
 fn only_delivery_pods_get_the_sealing_key() {
     let pool = edge_pool(json!({"listeners": [{"name": "smtp", "protocol": "SMTP", "port": 25}]}));
-    let name = edge::pool_name(&pool, "mail");
-    let edges = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100").to_string();
-    assert!(!edges.contains(&names::seal_secret("postroad")));
+    let name = edge::pool_identity(&pool, "mail");
+    let edges =
+        edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100").to_string();
+    assert!(!edges.contains(&names::sealing_key_secret_name("postroad")));
 
     let mut pool = DeliveryPool::new(
         "out",
         serde_json::from_value(json!({})).expect("all defaults"),
     );
     pool.metadata.uid = Some("u".into());
-    let name = delivery::pool_name(&pool, "mail");
+    let name = delivery::pool_identity(&pool, "mail");
     let named = edge_pool(json!({"hostname": "mx.example.org"}));
     let edges = [edge_pool(json!({})), named];
-    let deployment =
-        delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &edges);
-    // Delivery nodes learn the edges' names only from this flag.
-    let own = argument(&deployment, "--own-names");
+    let deployment = delivery::build_deployment(
+        &pool,
+        &default_cluster(),
+        &name,
+        "image:1",
+        "q:7100",
+        &edges,
+    );
+    // Check `--own-names`, the only way for delivery nodes to learn the edge pools' host names.
+    let own = container_flag_value(&deployment, "--own-names");
     assert_eq!(own.as_deref(), Some("front-edge.mail.svc,mx.example.org"));
-    let alone = delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
-    assert_eq!(argument(&alone, "--own-names"), None);
+    let alone =
+        delivery::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100", &[]);
+    assert_eq!(container_flag_value(&alone, "--own-names"), None);
     assert!(
         deployment
             .to_string()
-            .contains(&names::seal_secret("postroad"))
+            .contains(&names::sealing_key_secret_name("postroad"))
     );
-    assert_restricted(&deployment["spec"]["template"]);
+    assert_restricted_pod_security(&deployment["spec"]["template"]);
 }
 
 /// An unknown field would stop delivery nodes with an older image from starting.
@@ -123,9 +135,9 @@ fn older_versions_can_read_the_delivery_pool_file() {
     let made = |egress: Value| {
         let spec = serde_json::from_value(json!({"egress": egress})).expect("a good spec");
         let pool = DeliveryPool::new("out", spec);
-        let name = delivery::pool_name(&pool, "mail");
+        let name = delivery::pool_identity(&pool, "mail");
         let deployment =
-            delivery::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100", &[]);
+            delivery::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100", &[]);
         let env = deployment["spec"]["template"]["spec"]["containers"][0]["env"].to_string();
         (
             json!(delivery::spec_for_nodes(&pool.spec))["egress"].clone(),
@@ -153,7 +165,7 @@ fn older_versions_can_read_the_delivery_pool_file() {
 #[test]
 fn a_single_node_has_no_disruption_budget() {
     let pool = edge_pool(json!({}));
-    let name = edge::pool_name(&pool, "mail");
+    let name = edge::pool_identity(&pool, "mail");
     assert!(build::disruption_budget(&name, &json!([]), 1).is_none());
     assert!(build::disruption_budget(&name, &json!([]), 2).is_some());
 }
@@ -162,8 +174,9 @@ fn a_single_node_has_no_disruption_budget() {
 fn default_resource_requests_can_be_overridden() {
     let resources = |spec: Value| {
         let pool = edge_pool(spec);
-        let name = edge::pool_name(&pool, "mail");
-        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_identity(&pool, "mail");
+        let deployment =
+            edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
         deployment["spec"]["template"]["spec"]["containers"][0]["resources"].clone()
     };
     let usual = json!({"requests": {"cpu": "100m", "memory": "128Mi"}});
@@ -175,13 +188,14 @@ fn default_resource_requests_can_be_overridden() {
 
 #[test]
 fn user_labels_do_not_override_selector_labels() {
-    let pool =
-        edge_pool(json!({"template": {"podLabels": {(names::POOL): "other", "team": "mail"}}}));
-    let name = edge::pool_name(&pool, "mail");
-    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+    let pool = edge_pool(
+        json!({"template": {"podLabels": {(names::POOL_LABEL): "other", "team": "mail"}}}),
+    );
+    let name = edge::pool_identity(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
     let labels = &deployment["spec"]["template"]["metadata"]["labels"];
     assert_eq!(
-        (&labels[names::POOL], &labels["team"]),
+        (&labels[names::POOL_LABEL], &labels["team"]),
         (&json!("front"), &json!("mail"))
     );
 }
@@ -192,8 +206,8 @@ fn user_labels_do_not_override_selector_labels() {
 fn image_annotation_cannot_be_overridden() {
     let template = json!({"podAnnotations": {(names::IMAGE): "other", "team": "mail"}});
     let pool = edge_pool(json!({"template": template}));
-    let name = edge::pool_name(&pool, "mail");
-    let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+    let name = edge::pool_identity(&pool, "mail");
+    let deployment = edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
     let annotations = &deployment["spec"]["template"]["metadata"]["annotations"];
     let wanted = json!({(names::IMAGE): "image:1", "team": "mail"});
     assert_eq!(*annotations, wanted);
@@ -210,8 +224,8 @@ fn status_reports_why_deployment_cannot_create_pods() {
         ]},
     }))
     .expect("a Deployment");
-    let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-    report_replicas(&deployment, 2, &mut json!({}), &mut conditions);
+    let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+    write_replica_status(&deployment, 2, &mut json!({}), &mut conditions);
     let conditions = conditions.finish(&["Ready"]);
     let ready = find(&conditions, "Ready").expect("it is said");
     assert!(ready.message.starts_with("0 of 2 pods are ready"));
@@ -229,8 +243,9 @@ fn terminating_edge_accepts_until_load_balancer_removes_it() {
     ] {
         let pool =
             edge_pool(json!({"service": {"type": type_}, "drain": {"acceptSeconds": declared}}));
-        let name = edge::pool_name(&pool, "mail");
-        let deployment = edge::build_deployment(&pool, &cluster(), &name, "image:1", "q:7100");
+        let name = edge::pool_identity(&pool, "mail");
+        let deployment =
+            edge::build_deployment(&pool, &default_cluster(), &name, "image:1", "q:7100");
         let pod = &deployment["spec"]["template"]["spec"];
         let hook = &pod["containers"][0]["lifecycle"]["preStop"];
         assert_eq!(hook["sleep"]["seconds"].as_u64(), sleep, "{type_}");

@@ -11,9 +11,9 @@ use kube::api::{Api, ListParams};
 use resource::{DeliveryPool, QueuePool};
 
 use super::rollout::is_urgent_rollback;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{self, Component, PoolName};
+use crate::names::{self, PoolIdentity, PoolRole};
 use crate::pool::list_in_cluster;
 use crate::queue_pool::is_ready;
 
@@ -27,33 +27,33 @@ pub struct ImageChoice {
 }
 
 /// Returns the components that are upgraded before `component`.
-fn upgraded_before(component: Component) -> &'static [Component] {
+fn roles_upgraded_before(component: PoolRole) -> &'static [PoolRole] {
     match component {
-        Component::Queue => &[],
-        Component::Delivery => &[Component::Queue],
-        Component::Edge => &[Component::Queue, Component::Delivery],
+        PoolRole::Queue => &[],
+        PoolRole::Delivery => &[PoolRole::Queue],
+        PoolRole::Edge => &[PoolRole::Queue, PoolRole::Delivery],
     }
 }
 
 /// Chooses the image for an edge or delivery pool. `wanted` is the cluster's declared image, and
 /// `queue` is its QueuePool.
 pub async fn choose_image(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
     queue: &QueuePool,
     wanted: &str,
 ) -> Result<ImageChoice, Error> {
     let deployments: Api<Deployment> = Api::namespaced(context.client.clone(), &name.namespace);
-    let own = ListParams::default().labels(&name.selector_text());
+    let own = ListParams::default().labels(&name.pod_selector_string());
     let own = deployments.list(&own).await?.items;
-    let running = own.first().and_then(image_of);
+    let running = own.first().and_then(deployment_image);
     let rollback = is_urgent_rollback(&serde_json::json!(own.first()), wanted);
     if rollback || running.is_none_or(|running| running == wanted) {
-        return Ok(decide(wanted, running, 0, &[]));
+        return Ok(choose_image_by_upgrade_order(wanted, running, 0, &[]));
     }
     let mut declared = queue.spec.replicas;
     let mut pools = BTreeSet::new();
-    if upgraded_before(name.component).contains(&Component::Delivery) {
+    if roles_upgraded_before(name.component).contains(&PoolRole::Delivery) {
         let deliveries = list_in_cluster(context, &name.namespace, |pool: &DeliveryPool| {
             pool.spec.cluster_ref.name == name.cluster
         });
@@ -64,27 +64,29 @@ pub async fn choose_image(
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
     let mut ahead = Vec::new();
-    for component in upgraded_before(name.component).iter().copied() {
-        let others = PoolName {
+    for component in roles_upgraded_before(name.component).iter().copied() {
+        let others = PoolIdentity {
             component,
             ..name.clone()
         };
-        let selected = ListParams::default().labels(&others.cluster_selector());
+        let selected = ListParams::default().labels(&others.role_pods_selector());
         ahead.extend(pods.list(&selected).await?.items);
     }
     // Ignore delivery nodes that outlive their pool, since they are never upgraded.
     ahead.retain(|pod: &Pod| {
         let label = |name: &str| pod.labels().get(name).map_or("", String::as_str);
-        let delivers = label("app.kubernetes.io/component") == Component::Delivery.as_str();
-        !delivers || pools.contains(label(names::POOL))
+        let delivers = label("app.kubernetes.io/component") == PoolRole::Delivery.as_str();
+        !delivers || pools.contains(label(names::POOL_LABEL))
     });
     let declared = usize::try_from(declared).unwrap_or_default();
-    Ok(decide(wanted, running, declared, &ahead))
+    Ok(choose_image_by_upgrade_order(
+        wanted, running, declared, &ahead,
+    ))
 }
 
 /// Returns the image declared for a Deployment's pods. It reads the annotation, because clusters
 /// may rewrite the container's image to a mirror.
-pub fn image_of(deployment: &Deployment) -> Option<&str> {
+pub fn deployment_image(deployment: &Deployment) -> Option<&str> {
     let template = deployment.spec.as_ref()?.template.metadata.as_ref()?;
     let image = template.annotations.as_ref()?.get(names::IMAGE)?;
     Some(image)
@@ -93,7 +95,12 @@ pub fn image_of(deployment: &Deployment) -> Option<&str> {
 /// Chooses between the wanted and the running image. `running` is the pool's current image, if any.
 /// `ahead` are the pods that upgrade first. `declared` is their expected count, since a pod is
 /// briefly absent while it is recreated.
-fn decide(wanted: &str, running: Option<&str>, declared: usize, ahead: &[Pod]) -> ImageChoice {
+fn choose_image_by_upgrade_order(
+    wanted: &str,
+    running: Option<&str>,
+    declared: usize,
+    ahead: &[Pod],
+) -> ImageChoice {
     let old = running.filter(|running| *running != wanted);
     let ahead = ahead.iter().filter(|pod| !is_terminating_or_ended(pod));
     let (having, lacking): (Vec<&Pod>, Vec<&Pod>) =
@@ -132,7 +139,7 @@ mod tests {
 
     use super::*;
 
-    fn pod(image: &str, ready: bool, more: serde_json::Value) -> Pod {
+    fn pod_with_image(image: &str, ready: bool, more: serde_json::Value) -> Pod {
         let ready = if ready { "True" } else { "False" };
         let mut pod = json!({
             "metadata": {"annotations": {(names::IMAGE): image}},
@@ -147,7 +154,7 @@ mod tests {
     }
 
     fn is_held_back(running: Option<&str>, ahead: &[Pod]) -> bool {
-        let turn = decide("new", running, 2, ahead);
+        let turn = choose_image_by_upgrade_order("new", running, 2, ahead);
         assert_eq!(
             turn.image,
             if turn.wait_reason.is_some() {
@@ -161,32 +168,32 @@ mod tests {
 
     #[test]
     fn upgrade_order_is_queue_then_delivery_then_edge() {
-        assert!(upgraded_before(Component::Queue).is_empty());
-        assert_eq!(upgraded_before(Component::Delivery), [Component::Queue]);
+        assert!(roles_upgraded_before(PoolRole::Queue).is_empty());
+        assert_eq!(roles_upgraded_before(PoolRole::Delivery), [PoolRole::Queue]);
         assert_eq!(
-            upgraded_before(Component::Edge),
-            [Component::Queue, Component::Delivery]
+            roles_upgraded_before(PoolRole::Edge),
+            [PoolRole::Queue, PoolRole::Delivery]
         );
     }
 
     #[test]
     fn a_new_image_waits_until_all_ahead_are_ready_with_it() {
         let none = json!({});
-        let new = || pod("new", true, none.clone());
+        let new = || pod_with_image("new", true, none.clone());
         assert!(is_held_back(
             Some("old"),
-            &[new(), pod("old", true, none.clone())]
+            &[new(), pod_with_image("old", true, none.clone())]
         ));
         assert!(is_held_back(
             Some("old"),
-            &[new(), pod("new", false, none.clone())]
+            &[new(), pod_with_image("new", false, none.clone())]
         ));
         assert!(!is_held_back(Some("old"), &[new(), new()]));
-        let text = decide(
+        let text = choose_image_by_upgrade_order(
             "new",
             Some("old"),
             2,
-            &[new(), pod("old", true, none.clone())],
+            &[new(), pod_with_image("old", true, none.clone())],
         )
         .wait_reason;
         let text = text.expect("it waits");
@@ -196,30 +203,36 @@ mod tests {
     /// Delivery nodes must not upgrade while the last queue pod is deleted but not yet recreated.
     #[test]
     fn upgrade_waits_for_a_pod_being_recreated() {
-        let new = || pod("new", true, json!({}));
+        let new = || pod_with_image("new", true, json!({}));
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         assert!(is_held_back(Some("old"), &[new()]));
-        assert!(is_held_back(Some("old"), &[new(), pod("old", true, goes)]));
+        assert!(is_held_back(
+            Some("old"),
+            &[new(), pod_with_image("old", true, goes)]
+        ));
     }
 
     #[test]
     fn ended_and_surplus_pods_do_not_block_upgrade() {
-        let new = || pod("new", true, json!({}));
+        let new = || pod_with_image("new", true, json!({}));
         let goes = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}});
         let failed = json!({"status": {"phase": "Failed"}});
-        let over = [pod("old", true, goes), pod("old", false, failed)];
+        let over = [
+            pod_with_image("old", true, goes),
+            pod_with_image("old", false, failed),
+        ];
         assert!(!is_held_back(Some("old"), &[[new(), new()], over].concat()));
         assert!(!is_held_back(Some("old"), &[new(), new(), new()]));
         // A surplus pod with the old image blocks the upgrade until it starts terminating.
         assert!(is_held_back(
             Some("old"),
-            &[new(), new(), pod("old", true, json!({}))]
+            &[new(), new(), pod_with_image("old", true, json!({}))]
         ));
     }
 
     #[test]
     fn first_or_already_running_image_is_not_held_back() {
-        let old = [pod("old", true, json!({}))];
+        let old = [pod_with_image("old", true, json!({}))];
         assert!(!is_held_back(None, &old));
         assert!(!is_held_back(Some("new"), &old));
     }

@@ -8,20 +8,21 @@ use resource::{RelayCluster, Template};
 use serde_json::{Map, Value, json};
 
 use crate::names::{
-    self, ADMIN_PORT, NEWER_POOL_FILES, PKI_DIR, POOL_DIR, POOL_FILE, PoolName, RUN_AS_USER,
+    self, ADMIN_PORT, NEWER_POOL_FILES, PKI_DIR, POOL_CONFIG_DIR, POOL_CONFIG_FILE, PoolIdentity,
+    RUN_AS_USER,
 };
 use crate::ssa;
 use crate::template;
 
 /// The flag that gives a node its queue's address.
-pub const QUEUE_FLAG: &str = "--queue";
-/// Extra grace time after the drain, for the process to exit.
+pub const QUEUE_ADDRESS_FLAG: &str = "--queue";
+/// Seconds added to a pod's termination grace period after the drain time, for the process to exit.
 const EXIT_GRACE_SECONDS: u32 = 10;
 
 /// The inputs for building a pool's Deployment.
 pub struct DeploymentParams<'a> {
     /// The pool's identity, from which object names and labels are derived.
-    pub name: &'a PoolName,
+    pub name: &'a PoolIdentity,
     /// Owner references.
     pub owners: Value,
     /// The declared number of replicas.
@@ -30,7 +31,7 @@ pub struct DeploymentParams<'a> {
     pub image: &'a str,
     /// The program's arguments.
     pub args: Vec<String>,
-    /// Ports by name.
+    /// The container ports, as name and port number.
     pub ports: Vec<(String, u16)>,
     /// Volumes in addition to the certificates and the pool's resource.
     pub volumes: Vec<Value>,
@@ -49,7 +50,7 @@ pub struct DeploymentParams<'a> {
 /// Returns the wildcard listen address for a port, covering IPv4 and IPv6. Nodes fall back to IPv4
 /// on a kernel without IPv6, but those of the first release would fail to start. So the operator's
 /// own kernel decides for the cluster.
-pub fn wildcard_address(port: u16) -> String {
+pub fn wildcard_listen_address(port: u16) -> String {
     static HAS_IPV6: LazyLock<bool> =
         LazyLock::new(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, 0)).is_ok());
     let host = if *HAS_IPV6 { "[::]" } else { "0.0.0.0" };
@@ -57,7 +58,7 @@ pub fn wildcard_address(port: u16) -> String {
 }
 
 /// Builds a pool's Deployment.
-pub fn deployment(params: DeploymentParams<'_>) -> Value {
+pub fn build_pool_deployment(params: DeploymentParams<'_>) -> Value {
     let name = params.name.object_name();
     let linger = params.accept_seconds;
     let mut ports: Vec<Value> =
@@ -66,23 +67,23 @@ pub fn deployment(params: DeploymentParams<'_>) -> Value {
         ports.push(json!({"name": port, "containerPort": number, "protocol": "TCP"}));
     }
     let mut volumes = vec![
-        pki_volume(&params.name.cluster, &names::leaf_secret(&name)),
+        pki_volume(&params.name.cluster, &names::node_cert_secret_name(&name)),
         json!({"name": "pool", "configMap": {"name": name}}),
     ];
     volumes.extend(params.volumes);
     let mut mounts = vec![
         json!({"name": "pki", "mountPath": PKI_DIR, "readOnly": true}),
-        json!({"name": "pool", "mountPath": POOL_DIR, "readOnly": true}),
+        json!({"name": "pool", "mountPath": POOL_CONFIG_DIR, "readOnly": true}),
     ];
     mounts.extend(params.mounts);
-    let mut container = container(params.image, &params.args, &params.template);
+    let mut container = build_node_container(params.image, &params.args, &params.template);
     container["ports"] = json!(ports);
     container["volumeMounts"] = json!(mounts);
     container["env"] = json!([{"name": "POSTROAD_NAME", "valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}]);
     if linger > 0 {
         container["lifecycle"] = json!({"preStop": {"sleep": {"seconds": linger}}});
     }
-    let mut pod = pod(
+    let mut pod = build_node_pod(
         params.cluster,
         params.name,
         &params.template,
@@ -96,7 +97,7 @@ pub fn deployment(params: DeploymentParams<'_>) -> Value {
         "metadata": {"name": name, "labels": params.name.labels(), "ownerReferences": params.owners},
         "spec": {
             "replicas": params.replicas,
-            "selector": {"matchLabels": params.name.selector()},
+            "selector": {"matchLabels": params.name.pod_selector_labels()},
             "strategy": {"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": "25%", "maxSurge": "25%"}},
             "template": pod,
         },
@@ -109,20 +110,20 @@ pub fn queue_address(pod: &PodSpec) -> Option<&str> {
         .containers
         .iter()
         .flat_map(|one| one.args.iter().flatten());
-    let mut args = args.skip_while(|arg| *arg != QUEUE_FLAG);
+    let mut args = args.skip_while(|arg| *arg != QUEUE_ADDRESS_FLAG);
     args.nth(1).map(String::as_str)
 }
 
 /// Builds a PodDisruptionBudget that allows one eviction at a time. Returns `None` for a single
 /// node, where a budget could only block evictions.
-pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Option<Value> {
+pub fn disruption_budget(name: &PoolIdentity, owners: &Value, replicas: i32) -> Option<Value> {
     (replicas > 1).then(|| {
         json!({
             "apiVersion": "policy/v1", "kind": "PodDisruptionBudget",
             "metadata": {"name": name.object_name(), "labels": name.labels(), "ownerReferences": owners},
             "spec": {
                 "maxUnavailable": 1,
-                "selector": {"matchLabels": name.selector()},
+                "selector": {"matchLabels": name.pod_selector_labels()},
                 "unhealthyPodEvictionPolicy": "AlwaysAllow",
             },
         })
@@ -130,7 +131,7 @@ pub fn disruption_budget(name: &PoolName, owners: &Value, replicas: i32) -> Opti
 }
 
 /// Serializes a resource for the nodes' pool file. JSON is valid YAML.
-pub fn resource_json(kind: &str, namespace: &str, name: &str, spec: &Value) -> String {
+pub fn serialize_pool_resource(kind: &str, namespace: &str, name: &str, spec: &Value) -> String {
     let document = json!({
         "apiVersion": resource::API_VERSION, "kind": kind,
         "metadata": {"name": name, "namespace": namespace}, "spec": spec,
@@ -140,8 +141,8 @@ pub fn resource_json(kind: &str, namespace: &str, name: &str, spec: &Value) -> S
 
 /// Builds the ConfigMap with the pool's resource, which nodes read as a file. `files` has one entry
 /// per node version, oldest first. An entry equal to its predecessor is omitted.
-pub fn pool_config_map(name: &PoolName, owners: &Value, files: &[String]) -> Value {
-    let mut data = json!({POOL_FILE: files[0]});
+pub fn pool_config_map(name: &PoolIdentity, owners: &Value, files: &[String]) -> Value {
+    let mut data = json!({POOL_CONFIG_FILE: files[0]});
     for (file, pair) in NEWER_POOL_FILES.into_iter().zip(files.windows(2)) {
         if pair[0] != pair[1] {
             data[file] = json!(pair[1]);
@@ -158,7 +159,7 @@ pub fn pool_config_map(name: &PoolName, owners: &Value, files: &[String]) -> Val
 /// it by subPath, because such files are not updated.
 pub fn pki_volume(cluster: &str, leaf: &str) -> Value {
     json!({"name": "pki", "projected": {"defaultMode": 0o440, "sources": [
-        {"configMap": {"name": names::ca_bundle(cluster), "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+        {"configMap": {"name": names::ca_bundle_config_map_name(cluster), "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"secret": {"name": leaf, "items": [
             {"key": "tls.crt", "path": "tls.crt"}, {"key": "tls.key", "path": "tls.key"},
         ]}},
@@ -167,12 +168,12 @@ pub fn pki_volume(cluster: &str, leaf: &str) -> Value {
 
 /// Returns the default resource requests. They are small enough to always be schedulable, and keep
 /// the pod from being evicted first, as pods without requests are.
-fn default_resources() -> Value {
+fn default_resource_requests() -> Value {
     json!({"requests": {"cpu": "100m", "memory": "128Mi"}})
 }
 
 /// Builds a node's only container.
-pub fn container(image: &str, args: &[String], template: &Template) -> Value {
+pub fn build_node_container(image: &str, args: &[String], template: &Template) -> Value {
     let probe = |path: &str, period: u32, failures: u32| {
         json!({
             "httpGet": {"path": path, "port": "admin", "scheme": "HTTP"},
@@ -184,7 +185,7 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
         "image": image,
         "imagePullPolicy": crate::image::pull_policy(image),
         "args": args,
-        "resources": template.resources.clone().unwrap_or_else(default_resources),
+        "resources": template.resources.clone().unwrap_or_else(default_resource_requests),
         "securityContext": {
             "allowPrivilegeEscalation": false,
             "readOnlyRootFilesystem": true,
@@ -198,9 +199,9 @@ pub fn container(image: &str, args: &[String], template: &Template) -> Value {
 }
 
 /// Builds a pod that meets the `restricted` Pod Security Standard.
-pub fn pod(
+pub fn build_node_pod(
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
     template: &Template,
     container: Value,
     volumes: Vec<Value>,
@@ -231,7 +232,7 @@ pub fn pod(
             .collect();
         spec["imagePullSecrets"] = json!(names);
     }
-    template::apply_placement(&mut spec, template, &name.selector());
+    template::apply_scheduling_constraints(&mut spec, template, &name.pod_selector_labels());
     let mut annotations = json!(template.pod_annotations.clone().unwrap_or_default());
     annotations[names::IMAGE] = image;
     json!({"metadata": {"labels": labels, "annotations": annotations}, "spec": spec})

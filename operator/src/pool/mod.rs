@@ -7,11 +7,11 @@ use rpc::Role;
 use rpc::pki::CertificateAndKey;
 use serde_json::{Value, json};
 
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{self, Component, PoolName};
-use crate::pki::{self, LeafRequest};
-use crate::ssa::Controller;
+use crate::names::{self, PoolIdentity, PoolRole};
+use crate::pki::{self, NodeCertRequest};
+use crate::ssa::ControllerId;
 
 pub mod build;
 pub mod maintenance;
@@ -22,34 +22,34 @@ pub mod status;
 pub mod tests;
 
 /// Issues or renews the certificate of a pool's nodes when due.
-pub async fn renew_leaf(
-    context: &Context,
-    name: &PoolName,
+pub async fn renew_node_certificate(
+    context: &ControllerContext,
+    name: &PoolIdentity,
     owners: &Value,
     ca: &CertificateAndKey,
     cluster: &RelayClusterSpec,
 ) -> Result<(), Error> {
     let (controller, role) = match name.component {
-        Component::Edge => (Controller::EdgePool, Role::Edge),
-        Component::Delivery => (Controller::DeliveryPool, Role::Delivery),
-        Component::Queue => (Controller::QueuePool, Role::Queue),
+        PoolRole::Edge => (ControllerId::EdgePool, Role::Edge),
+        PoolRole::Delivery => (ControllerId::DeliveryPool, Role::Delivery),
+        PoolRole::Queue => (ControllerId::QueuePool, Role::Queue),
     };
-    let leaf = LeafRequest {
+    let leaf = NodeCertRequest {
         namespace: &name.namespace,
-        secret: names::leaf_secret(&name.object_name()),
+        secret: names::node_cert_secret_name(&name.object_name()),
         labels: json!(name.labels()),
         desired_owners: owners.clone(),
         role,
         name: name.pool.clone(),
     };
     let tls = &cluster.internal_tls;
-    pki::ensure_leaf(&context.client, controller, ca, tls, leaf).await?;
+    pki::ensure_node_certificate(&context.client, controller, ca, tls, leaf).await?;
     Ok(())
 }
 
 /// Returns a cluster's node image: from the spec, else from the status, else the default. Upgrading
 /// only the operator therefore replaces no pod.
-pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
+pub fn cluster_node_image(cluster: &RelayCluster, default_image: &str) -> String {
     let running = cluster
         .status
         .as_ref()
@@ -60,7 +60,7 @@ pub fn image_of(cluster: &RelayCluster, default_image: &str) -> String {
 
 /// Lists the objects of a kind in the namespace that belong to the cluster, oldest first.
 pub async fn list_in_cluster<K>(
-    context: &Context,
+    context: &ControllerContext,
     namespace: &str,
     belongs: impl Fn(&K) -> bool,
 ) -> Result<Vec<K>, Error>

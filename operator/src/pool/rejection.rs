@@ -6,13 +6,13 @@ use kube::Resource;
 use kube::core::Status;
 use resource::Condition;
 
-use crate::conditions::{Conditions, Reason, has_message};
-use crate::context::Context;
+use crate::conditions::{ConditionsBuilder, Reason, has_message};
+use crate::context::ControllerContext;
 use crate::error::Error;
 
 /// Maximum message size in bytes. Longer messages are not useful, and the API server limits a
 /// condition's message to 32,768 characters.
-const TEXT_BYTES_MAX: usize = 4096;
+const REJECTION_MESSAGE_BYTES_MAX: usize = 4096;
 /// Prefix of the server-side apply error for an unknown or mistyped field. It comes with status
 /// 500, as if it were a server fault (kubernetes#122480).
 pub(super) const UNKNOWN_FIELD_ERROR_PREFIX: &str = "failed to create typed patch object";
@@ -34,39 +34,44 @@ impl ApiRejection {
                 let text = format!("the API server refuses it: {}", status.message);
                 (reason(status)?, text)
             }
-            // The template is the only user-provided part of a pool's objects.
+            // Blame the user's pod template for a malformed object, because it is the only
+            // user-provided part of a pool's objects.
             Error::Object(problem) => {
                 let text = format!("no pod can be made of what template says: {problem}");
                 (Reason::Invalid, text)
             }
             _ => return None,
         };
-        let text = truncate(&text, TEXT_BYTES_MAX).to_owned();
+        let text = truncate(&text, REJECTION_MESSAGE_BYTES_MAX).to_owned();
         Some(ApiRejection { reason, text })
     }
 
-    /// Like [`ApiRejection::from_error`], but also covers the operator's own rejections, such as
-    /// not overwriting a foreign Secret.
+    /// Classifies an error as a rejection, either by the API server or by the operator itself, such
+    /// as refusing to overwrite a foreign Secret. Returns `None` for errors that may be transient.
     pub fn from_api_or_operator_error(error: &Error) -> Option<ApiRejection> {
         match error {
             Error::Refused(text) => Some(ApiRejection {
                 reason: Reason::Rejected,
-                text: truncate(text, TEXT_BYTES_MAX).to_owned(),
+                text: truncate(text, REJECTION_MESSAGE_BYTES_MAX).to_owned(),
             }),
             other => ApiRejection::from_error(other),
         }
     }
 
     /// Publishes a warning event, unless an existing condition already has the same message.
-    pub async fn warn<K>(&self, context: &Context, object: &K, before: &[Condition])
-    where
+    pub async fn publish_warning_once<K>(
+        &self,
+        context: &ControllerContext,
+        object: &K,
+        before: &[Condition],
+    ) where
         K: Resource<DynamicType = ()>,
     {
         if before.iter().any(|old| has_message(old, &self.text)) {
             return;
         }
         context
-            .publish_warning(object, &self.reason.text(), self.text.clone())
+            .publish_warning_event(object, &self.reason.status_string(), self.text.clone())
             .await;
     }
 }
@@ -94,12 +99,12 @@ fn truncate(text: &str, max_bytes: usize) -> &str {
 /// Reports a rejection in the conditions and as an event, and returns it as `Ok(Some(error))`. The
 /// caller writes the status and then fails with it, which triggers backoff. Other errors are
 /// returned as `Err`.
-pub async fn report<K>(
-    context: &Context,
+pub async fn report_rejection<K>(
+    context: &ControllerContext,
     object: &K,
     before: &[Condition],
     outcome: Result<(), Error>,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Result<Option<Error>, Error>
 where
     K: Resource<DynamicType = ()>,
@@ -110,7 +115,7 @@ where
     let Some(refusal) = ApiRejection::from_api_or_operator_error(&error) else {
         return Err(error);
     };
-    refusal.warn(context, object, before).await;
+    refusal.publish_warning_once(context, object, before).await;
     // Running pods keep running, but they do not match the spec.
     for type_ in ["Accepted", "Ready"] {
         conditions.set(type_, false, refusal.reason, refusal.text.clone());
@@ -172,6 +177,6 @@ mod tests {
         assert_eq!(truncate("grün", 3), "gr");
         let long =
             ApiRejection::from_error(&api_error(422, &"x".repeat(40_000))).expect("a refusal");
-        assert_eq!(long.text.len(), TEXT_BYTES_MAX);
+        assert_eq!(long.text.len(), REJECTION_MESSAGE_BYTES_MAX);
     }
 }

@@ -8,22 +8,22 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStatus, PersistentVolumeClaim, Pod, PodCondition};
 use kube::ResourceExt;
 
-use crate::conditions::{Conditions, Reason};
+use crate::conditions::{ConditionsBuilder, Reason};
 
 /// Grace period before an unbound volume claim without a StorageClass stalls the pool. Nothing will
 /// be provisioned, and existing volumes are bound within 15 seconds.
-const NO_CLASS_GRACE: SignedDuration = SignedDuration::from_mins(1);
+const NO_STORAGE_CLASS_GRACE: SignedDuration = SignedDuration::from_mins(1);
 /// Grace period before a retried failure stalls the pool. It covers several retries of a
 /// provisioner, an image pull or a container start.
-const RETRY_GRACE: SignedDuration = SignedDuration::from_mins(2);
+const RETRIED_FAILURE_GRACE: SignedDuration = SignedDuration::from_mins(2);
 /// Grace period before an unschedulable pod stalls the pool. It lets an autoscaler add a machine,
 /// and ends before Helm's default timeout of five minutes.
-const SCHEDULING_GRACE: SignedDuration = SignedDuration::from_mins(4);
+const UNSCHEDULABLE_POD_GRACE: SignedDuration = SignedDuration::from_mins(4);
 /// How long a pod may take to start if Kubernetes reports no cause. It equals the default progress
 /// deadline of a Deployment.
-pub const START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
+pub const POD_START_DEADLINE: SignedDuration = SignedDuration::from_mins(10);
 /// A container that ran for less than this has crashed. The kubelet resets its back-off after it.
-const STABLE_RUN: SignedDuration = SignedDuration::from_mins(10);
+const MIN_STABLE_CONTAINER_RUNTIME: SignedDuration = SignedDuration::from_mins(10);
 /// Maximum characters quoted from a Kubernetes message, so that the remedy is not cut off.
 const QUOTED_CHARACTERS_MAX: usize = 500;
 /// Maximum number of additional pods named for the same reason.
@@ -31,7 +31,7 @@ const LISTED_PODS_MAX: usize = 4;
 
 /// Why one pod cannot start.
 #[derive(Debug)]
-pub struct StartupProblem {
+pub struct PodStartupProblem {
     pod: String,
     reason: Reason,
     /// A message with the cause and the remedy.
@@ -42,18 +42,18 @@ pub struct StartupProblem {
 
 /// Why a pod cannot start: the condition reason, the message, and the grace period before the pool
 /// counts as stalled.
-type Cause = (Reason, String, SignedDuration);
+type ReasonMessageAndGrace = (Reason, String, SignedDuration);
 
-impl StartupProblem {
+impl PodStartupProblem {
     /// Returns why a pod cannot start, judging by its status and its volume claim, or `None` if no
     /// cause is known.
     pub fn diagnose(
         pod: &Pod,
         claim: Option<&PersistentVolumeClaim>,
         now: Timestamp,
-    ) -> Option<StartupProblem> {
+    ) -> Option<PodStartupProblem> {
         let status = pod.status.as_ref();
-        let ready = condition(pod, "Ready");
+        let ready = find_pod_condition(pod, "Ready");
         let ended = matches!(
             status.and_then(|status| status.phase.as_deref()),
             Some("Failed" | "Succeeded")
@@ -73,12 +73,13 @@ impl StartupProblem {
             let init = status.init_container_statuses.iter().flatten();
             init.chain(status.container_statuses.iter().flatten())
         });
-        let (reason, text, grace) = scheduling_cause(pod, claim).or_else(|| {
+        let (reason, text, grace) = diagnose_unscheduled_pod(pod, claim).or_else(|| {
             containers.find_map(|one| {
-                crash_loop_cause(&name, one, now).or_else(|| waiting(&name, one, waited))
+                crash_loop_cause(&name, one, now)
+                    .or_else(|| diagnose_waiting_container(&name, one, waited))
             })
         })?;
-        Some(StartupProblem {
+        Some(PodStartupProblem {
             pod: name,
             reason,
             text,
@@ -88,25 +89,28 @@ impl StartupProblem {
 
     /// If `outdated` is set, keeps this problem from stalling the pool, because the pod is being
     /// replaced and that may fix it.
-    pub fn outdated_if(mut self, outdated: bool) -> StartupProblem {
+    pub fn non_stalling_if_outdated(mut self, outdated: bool) -> PodStartupProblem {
         self.stalls &= !outdated;
         self
     }
 }
 
-fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
+fn find_pod_condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     let mut conditions = pod.status.as_ref()?.conditions.iter().flatten();
     conditions.find(|condition| condition.type_ == type_)
 }
 
-fn quote(message: Option<&str>) -> String {
+fn shorten_kubernetes_message(message: Option<&str>) -> String {
     let message = message.unwrap_or("no reason is given").trim();
     let message = message.trim_end_matches('.');
     message.chars().take(QUOTED_CHARACTERS_MAX).collect()
 }
 
-fn scheduling_cause(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<Cause> {
-    let scheduled = condition(pod, "PodScheduled");
+fn diagnose_unscheduled_pod(
+    pod: &Pod,
+    claim: Option<&PersistentVolumeClaim>,
+) -> Option<ReasonMessageAndGrace> {
+    let scheduled = find_pod_condition(pod, "PodScheduled");
     let has_machine = pod.spec.iter().any(|spec| spec.node_name.is_some());
     if has_machine || scheduled.is_some_and(|scheduled| scheduled.status == "True") {
         return None;
@@ -129,12 +133,12 @@ fn scheduling_cause(pod: &Pod, claim: Option<&PersistentVolumeClaim>) -> Option<
     let text = format!(
         "it fits on no Kubernetes node ({}). Add a node, or change resources, nodeSelector, \
          affinity or tolerations in spec.template",
-        quote(Some(message?))
+        shorten_kubernetes_message(Some(message?))
     );
-    Some((Reason::Unschedulable, text, SCHEDULING_GRACE))
+    Some((Reason::Unschedulable, text, UNSCHEDULABLE_POD_GRACE))
 }
 
-fn unbound_claim_cause(claim: &PersistentVolumeClaim) -> Option<Cause> {
+fn unbound_claim_cause(claim: &PersistentVolumeClaim) -> Option<ReasonMessageAndGrace> {
     let name = claim.name_any();
     let phase = claim
         .status
@@ -159,14 +163,14 @@ fn unbound_claim_cause(claim: &PersistentVolumeClaim) -> Option<Cause> {
                  StorageClass as the default, or create a matching PersistentVolume. To name a \
                  class in storage.storageClassName, delete the QueuePool and its unbound claims first"
             ),
-            NO_CLASS_GRACE,
+            NO_STORAGE_CLASS_GRACE,
         ),
         (_, Some(class)) => (
             format!(
                 "its volume claim {name} is not bound. Check that the StorageClass {class} exists \
                  and can provide a volume; see `kubectl describe pvc {name}`"
             ),
-            RETRY_GRACE,
+            RETRIED_FAILURE_GRACE,
         ),
     };
     Some((Reason::VolumeNotBound, text, grace))
@@ -174,16 +178,22 @@ fn unbound_claim_cause(claim: &PersistentVolumeClaim) -> Option<Cause> {
 
 /// Returns the cause if the container is in a crash loop. A crash loop alternates between running,
 /// terminated and waiting, so each of these states must be recognized.
-fn crash_loop_cause(pod: &str, container: &ContainerStatus, now: Timestamp) -> Option<Cause> {
+fn crash_loop_cause(
+    pod: &str,
+    container: &ContainerStatus,
+    now: Timestamp,
+) -> Option<ReasonMessageAndGrace> {
     let state = container.state.as_ref()?;
     let last = container.last_state.as_ref()?.terminated.as_ref()?;
     let run = last.started_at.as_ref().zip(last.finished_at.as_ref());
-    let was_short = run.is_some_and(|(start, end)| end.0.duration_since(start.0) < STABLE_RUN);
+    let was_short = run
+        .is_some_and(|(start, end)| end.0.duration_since(start.0) < MIN_STABLE_CONTAINER_RUNTIME);
     let crashes = if let Some(waiting) = &state.waiting {
         waiting.reason.as_deref() == Some("CrashLoopBackOff")
     } else if let Some(running) = &state.running {
         let started = running.started_at.as_ref();
-        was_short && started.is_some_and(|start| now.duration_since(start.0) < RETRY_GRACE)
+        was_short
+            && started.is_some_and(|start| now.duration_since(start.0) < RETRIED_FAILURE_GRACE)
     } else {
         was_short && state.terminated.iter().any(|end| end.exit_code != 0)
     };
@@ -201,19 +211,28 @@ fn crash_loop_cause(pod: &str, container: &ContainerStatus, now: Timestamp) -> O
             .message
             .as_deref()
             .filter(|text| !text.trim().is_empty());
-        let message = message.map_or_else(String::new, |text| format!(" ({})", quote(Some(text))));
+        let message = message.map_or_else(String::new, |text| {
+            format!(" ({})", shorten_kubernetes_message(Some(text)))
+        });
         format!(
             "its container {name} keeps exiting with code {}{message}. Correct what `kubectl logs \
              --previous {pod} -c {name}` shows, or undo the last change",
             last.exit_code
         )
     };
-    Some((Reason::CrashLoop, text, RETRY_GRACE))
+    Some((Reason::CrashLoop, text, RETRIED_FAILURE_GRACE))
 }
 
-fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Option<Cause> {
+fn diagnose_waiting_container(
+    pod: &str,
+    container: &ContainerStatus,
+    waited: SignedDuration,
+) -> Option<ReasonMessageAndGrace> {
     let waiting = container.state.as_ref()?.waiting.as_ref()?;
-    let (image, message) = (&container.image, quote(waiting.message.as_deref()));
+    let (image, message) = (
+        &container.image,
+        shorten_kubernetes_message(waiting.message.as_deref()),
+    );
     Some(match waiting.reason.as_deref()? {
         "ErrImageNeverPull" => (
             Reason::ImageNotLoaded,
@@ -236,7 +255,7 @@ fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Op
                 "the image {image} cannot be pulled ({message}). Check spec.image and \
                  spec.imagePullSecrets of the RelayCluster, and that machines reach the registry"
             ),
-            RETRY_GRACE,
+            RETRIED_FAILURE_GRACE,
         ),
         "CreateContainerConfigError" | "CreateContainerError" | "RunContainerError" => (
             Reason::ContainerNotCreated,
@@ -245,33 +264,37 @@ fn waiting(pod: &str, container: &ContainerStatus, waited: SignedDuration) -> Op
                  change",
                 container.name
             ),
-            RETRY_GRACE,
+            RETRIED_FAILURE_GRACE,
         ),
         // The kubelet reports failed mounts and network errors only in events.
-        "ContainerCreating" if waited >= RETRY_GRACE => (
+        "ContainerCreating" if waited >= RETRIED_FAILURE_GRACE => (
             Reason::ContainerNotCreated,
             format!(
                 "its container is still being created, usually because a volume cannot be \
                  attached or mounted. See the events in `kubectl describe pod {pod}`"
             ),
-            START_DEADLINE,
+            POD_START_DEADLINE,
         ),
         _ => return None,
     })
 }
 
-/// Adds the obstacles to the conditions of a pool that is not ready. Call it after `Ready` is set.
-/// Returns the reason and message for `Stalled` if an obstacle needs an administrator.
-pub fn report(
-    mut obstacles: Vec<StartupProblem>,
-    conditions: &mut Conditions<'_>,
+/// Adds the pods' startup problems to the conditions of a pool that is not ready. Call it after
+/// `Ready` is set. Returns the reason and message for `Stalled` if a problem needs an
+/// administrator.
+pub fn report_startup_problems(
+    mut obstacles: Vec<PodStartupProblem>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) -> Option<(Reason, String)> {
     if obstacles.is_empty() || !conditions.is_false("Ready") {
         return None;
     }
     obstacles.sort_by_key(|one| (!one.stalls, one.reason as usize, one.pod.clone()));
     let groups = obstacles.chunk_by(|a, b| (a.stalls, a.reason) == (b.stalls, b.reason));
-    let text = groups.map(describe).collect::<Vec<_>>().join("; ");
+    let text = groups
+        .map(describe_problem_group)
+        .collect::<Vec<_>>()
+        .join("; ");
     if obstacles[0].stalls {
         let reason = obstacles[0].reason;
         for type_ in ["Ready", "Progressing"] {
@@ -289,7 +312,7 @@ pub fn report(
 }
 
 /// Describes the first of several pods with the same reason, and names the others.
-fn describe(group: &[StartupProblem]) -> String {
+fn describe_problem_group(group: &[PodStartupProblem]) -> String {
     let (first, others) = (&group[0], &group[1..]);
     let mut names: Vec<String> = others
         .iter()

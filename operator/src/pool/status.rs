@@ -9,17 +9,17 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::rejection::UNKNOWN_FIELD_ERROR_PREFIX;
-use crate::conditions::{Conditions, Reason, find, is_true};
-use crate::ssa::{self, Controller};
+use crate::conditions::{ConditionsBuilder, Reason, find, is_true};
+use crate::ssa::{self, ControllerId};
 
 /// The status field with the cluster generation that a pool has observed.
-pub const CLUSTER_GENERATION: &str = "observedClusterGeneration";
+pub const OBSERVED_CLUSTER_GENERATION_FIELD: &str = "observedClusterGeneration";
 
 /// Writes a pool's status. If the CRDs are older than the operator, omits the fields that they
 /// lack.
 pub async fn write<K>(
     api: &Api<K>,
-    controller: Controller,
+    controller: ControllerId,
     name: &str,
     mut status: Value,
 ) -> kube::Result<()>
@@ -30,7 +30,7 @@ where
         Err(kube::Error::Api(error)) if error.message.starts_with(UNKNOWN_FIELD_ERROR_PREFIX) => {}
         outcome => return outcome,
     }
-    status[CLUSTER_GENERATION] = Value::Null;
+    status[OBSERVED_CLUSTER_GENERATION_FIELD] = Value::Null;
     let members = status["members"].as_array_mut();
     for member in members.into_iter().flatten() {
         member["machine"] = Value::Null;
@@ -38,7 +38,8 @@ where
     ssa::apply_status(api, controller, name, &ssa::without_nulls(status)).await
 }
 
-/// The state of a pool of any kind.
+/// The name, generations and conditions of an edge, delivery or queue pool, for aggregation into
+/// the cluster's status.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PoolState {
@@ -66,38 +67,47 @@ impl PoolState {
 
     /// Returns whether the status reflects the latest specs of both pool and cluster. A cluster
     /// change does not bump the pool's generation, so a stale `Ready` would otherwise look current.
-    fn is_current(&self, cluster: &RelayCluster) -> bool {
+    fn has_observed_latest_specs(&self, cluster: &RelayCluster) -> bool {
         let seen = self.observed_cluster_generation;
         self.observed_generation == self.generation
             && (cluster.spec.paused || seen.is_none() || seen == cluster.metadata.generation)
     }
 }
 
-/// Makes a cluster not ready, progressing or degraded when one of its pools is. Every stalled pool
-/// is named, or else the first such pool.
-pub fn aggregate(cluster: &RelayCluster, pools: &[PoolState], conditions: &mut Conditions<'_>) {
+/// Sets a cluster's `Ready`, `Progressing` and `Degraded` conditions from those of its pools. The
+/// message names every stalled pool, or else the first pool that is affected.
+pub fn aggregate_pool_conditions(
+    cluster: &RelayCluster,
+    pools: &[PoolState],
+    conditions: &mut ConditionsBuilder<'_>,
+) {
     let first = |type_: &str, holds: bool| {
-        let mut current = pools.iter().filter(|pool| pool.is_current(cluster));
+        let mut current = pools
+            .iter()
+            .filter(|pool| pool.has_observed_latest_specs(cluster));
         let pool = current.find(|pool| is_true(&pool.conditions, type_) == holds)?;
         Some((&pool.name, find(&pool.conditions, type_)?))
     };
     if let Some((pool, cause)) = first("Stalled", true).or_else(|| first("Ready", false)) {
-        conditions.inherit("Ready", false, pool, cause);
-        let stalled = pools
-            .iter()
-            .filter(|other| other.is_current(cluster) && is_true(&other.conditions, "Stalled"));
+        conditions.inherit_from_pool("Ready", false, pool, cause);
+        let stalled = pools.iter().filter(|other| {
+            other.has_observed_latest_specs(cluster) && is_true(&other.conditions, "Stalled")
+        });
         for other in stalled.skip(1) {
             let cause =
                 find(&other.conditions, "Stalled").map_or("", |cause| cause.message.as_str());
             conditions.append_message("Ready", &format!("{}: {cause}", other.name));
         }
-    } else if let Some(pool) = pools.iter().find(|pool| !pool.is_current(cluster)) {
+    } else if let Some(pool) = pools
+        .iter()
+        .find(|pool| !pool.has_observed_latest_specs(cluster))
+    {
         let text = format!("{}: the latest change is not applied yet", pool.name);
         conditions.set("Ready", false, Reason::Working, text);
     }
     for type_ in ["Progressing", "Degraded"] {
         if let Some((pool, cause)) = first(type_, true) {
-            conditions.inherit(type_, true, pool, cause);
+            conditions.inherit_from_pool(type_, true, pool, cause);
         }
     }
 }
@@ -112,9 +122,9 @@ mod tests {
     /// Returns a pool of generation 2 whose status has observed these generations of the pool and
     /// the cluster.
     fn pool(own: i64, cluster: i64, reason: Reason) -> PoolState {
-        let mut conditions = Conditions::new(&[], Some(own), Timestamp::UNIX_EPOCH);
+        let mut conditions = ConditionsBuilder::new(&[], Some(own), Timestamp::UNIX_EPOCH);
         conditions.set("Ready", reason == Reason::AsDeclared, reason, "why");
-        conditions.summarize();
+        conditions.derive_summary_conditions();
         let mut pool = EdgePool::new("front", Default::default());
         pool.metadata.generation = Some(2);
         pool.status = Some(EdgePoolStatus {
@@ -141,10 +151,10 @@ mod tests {
                 "Stalled",
             ),
         ] {
-            let mut conditions = Conditions::new(&[], Some(7), Timestamp::UNIX_EPOCH);
+            let mut conditions = ConditionsBuilder::new(&[], Some(7), Timestamp::UNIX_EPOCH);
             conditions.set("Ready", true, Reason::AsDeclared, "all pods are ready");
-            aggregate(&cluster, &pools, &mut conditions);
-            conditions.summarize();
+            aggregate_pool_conditions(&cluster, &pools, &mut conditions);
+            conditions.derive_summary_conditions();
             assert!(conditions.is_true(expected), "{:?}", conditions.finish(&[]));
         }
     }
@@ -156,9 +166,9 @@ mod tests {
         let mut pools = [Reason::Working, Reason::VolumeNotBound, Reason::CrashLoop]
             .map(|reason| pool(2, 7, reason));
         (pools[1].name, pools[2].name) = ("QueuePool a".into(), "DeliveryPool b".into());
-        let mut conditions = Conditions::new(&[], Some(7), Timestamp::UNIX_EPOCH);
-        aggregate(&cluster, &pools, &mut conditions);
-        conditions.summarize();
+        let mut conditions = ConditionsBuilder::new(&[], Some(7), Timestamp::UNIX_EPOCH);
+        aggregate_pool_conditions(&cluster, &pools, &mut conditions);
+        conditions.derive_summary_conditions();
         assert!(conditions.is_true("Stalled"));
         let all = conditions.finish(&[]);
         let stalled = find(&all, "Stalled").unwrap();

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// Asserts that a pod meets the `restricted` Pod Security Standard.
-pub fn assert_restricted(pod: &Value) {
+pub fn assert_restricted_pod_security(pod: &Value) {
     let spec = &pod["spec"];
     assert_eq!(spec["securityContext"]["runAsNonRoot"], true);
     assert_eq!(

@@ -4,7 +4,7 @@ use proto::v1::{GroupStatus, MemberGroup, NodeAddress, ReplicaProgress};
 
 use super::*;
 
-fn group(group: u32, role: &str, matched: u64) -> GroupStatus {
+fn raft_group_status(group: u32, role: &str, matched: u64) -> GroupStatus {
     let copy = |node: u64, matched: u64| ReplicaProgress {
         node,
         matched,
@@ -23,7 +23,7 @@ fn group(group: u32, role: &str, matched: u64) -> GroupStatus {
     }
 }
 
-fn status(node: u64, groups: Vec<GroupStatus>) -> NodeStatus {
+fn node_status(node: u64, groups: Vec<GroupStatus>) -> NodeStatus {
     let nodes = [1, 2, 3].map(|node| NodeAddress {
         node,
         ..NodeAddress::default()
@@ -38,23 +38,23 @@ fn status(node: u64, groups: Vec<GroupStatus>) -> NodeStatus {
 
 #[test]
 fn detects_silent_nodes_leaderless_groups_and_lagging_replicas() {
-    let first = status(
+    let first = node_status(
         1,
         vec![
-            group(0, "Leader", 49_999),
-            group(1, "Leader", 3),
-            group(2, "Follower", 0),
+            raft_group_status(0, "Leader", 49_999),
+            raft_group_status(1, "Leader", 3),
+            raft_group_status(2, "Follower", 0),
         ],
     );
-    let second = status(
+    let second = node_status(
         2,
         vec![
-            group(0, "Follower", 0),
-            group(1, "Follower", 0),
-            group(2, "Follower", 0),
+            raft_group_status(0, "Follower", 0),
+            raft_group_status(1, "Follower", 0),
+            raft_group_status(2, "Follower", 0),
         ],
     );
-    let answer = merge_statuses(&[first, second]);
+    let answer = report_from_node_statuses(&[first, second]);
     assert_eq!(
         (
             answer.groups,
@@ -66,7 +66,7 @@ fn detects_silent_nodes_leaderless_groups_and_lagging_replicas() {
     assert_eq!(answer.nodes.len(), 3);
     assert_eq!(
         (answer.nodes[&1].led_groups, answer.nodes[&3].stage),
-        (2, MemberStage::Silent)
+        (2, MembershipState::Silent)
     );
     assert_eq!(answer.overview, None, "single nodes are no overview");
 }
@@ -104,7 +104,7 @@ fn group_is_in_sync_when_placed_and_all_voters_report() {
         moves_left: 1,
         ..MembersResponse::default()
     };
-    let answer = from_members(&members);
+    let answer = report_from_members(&members);
     assert_eq!(
         (
             answer.groups,
@@ -113,7 +113,7 @@ fn group_is_in_sync_when_placed_and_all_voters_report() {
         ),
         (5, 4, 1)
     );
-    assert_eq!(answer.nodes[&2].stage, MemberStage::Leaving);
+    assert_eq!(answer.nodes[&2].stage, MembershipState::Leaving);
     let overview = answer.overview.expect("its leader answered");
     assert_eq!((overview.highest_node, overview.moves_left), (7, 1));
     assert_eq!(overview.replication_factor, 3);

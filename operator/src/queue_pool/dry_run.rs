@@ -13,7 +13,7 @@ use crate::error::Error;
 ///
 /// # Errors
 /// Returns the API server's rejection.
-pub async fn dry_run(
+pub async fn dry_run_pod_replacement(
     pods: &Api<Pod>,
     wanted: serde_json::Value,
     present: Option<&Pod>,
@@ -58,18 +58,21 @@ fn is_harmless_error(status: &Status, wanted: &Pod, present: Option<&Pod>) -> bo
 
 /// Returns whether the new pod's requests and limits are all at most those of the current pod.
 fn requests_no_more(wanted: &Pod, present: &Pod) -> bool {
-    let (wanted, present) = (resource_amounts(wanted), resource_amounts(present));
+    let (wanted, present) = (
+        pod_requests_and_limits(wanted),
+        pod_requests_and_limits(present),
+    );
     wanted.iter().all(|(resource_name, text)| {
         let Some(had) = present.get(resource_name) else {
             return false;
         };
-        let enough = parse_amount(text).zip(parse_amount(had));
+        let enough = parse_resource_quantity(text).zip(parse_resource_quantity(had));
         text == had || enough.is_some_and(|(text, had)| text <= had)
     })
 }
 
 /// Returns a pod's requests and limits, keyed by section and resource name.
-fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
+fn pod_requests_and_limits(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
     let containers = pod.spec.iter().flat_map(|spec| &spec.containers);
     let mut amounts_by_name = BTreeMap::new();
     for resources in containers.filter_map(|one| one.resources.as_ref()) {
@@ -87,7 +90,7 @@ fn resource_amounts(pod: &Pod) -> BTreeMap<(&'static str, &str), &str> {
 }
 
 /// Parses the common forms of a Kubernetes quantity.
-fn parse_amount(text: &str) -> Option<f64> {
+fn parse_resource_quantity(text: &str) -> Option<f64> {
     let thousandths = text.strip_suffix('m').map(str::parse::<f64>);
     match thousandths {
         Some(number) => number.ok().map(|number| number / 1000.0),
@@ -104,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    fn pod(resources: serde_json::Value) -> Pod {
+    fn pod_with_resources(resources: serde_json::Value) -> Pod {
         let container = json!({"name": "postroad", "resources": resources});
         let pod =
             json!({"metadata": {"name": "main-queue-1"}, "spec": {"containers": [container]}});
@@ -113,7 +116,7 @@ mod tests {
 
     #[test]
     fn pod_is_deleted_only_if_replacement_is_admitted() {
-        let old = pod(json!({"requests": {"cpu": "1"}}));
+        let old = pod_with_resources(json!({"requests": {"cpu": "1"}}));
         let is_admitted = |code, message| {
             let status = Status::failure(message, "").with_code(code);
             is_harmless_error(&status, &old, Some(&old))
@@ -139,8 +142,10 @@ mod tests {
 
     #[test]
     fn full_quota_allows_replacement_with_no_larger_requests() {
-        let old = pod(json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2"}}));
-        let fits = |resources| requests_no_more(&pod(resources), &old);
+        let old = pod_with_resources(
+            json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2"}}),
+        );
+        let fits = |resources| requests_no_more(&pod_with_resources(resources), &old);
         assert!(fits(
             json!({"requests": {"cpu": "1000m", "memory": "512Mi"}})
         ));
@@ -150,7 +155,7 @@ mod tests {
             json!({"requests": {"cpu": "1"}, "limits": {"memory": "1Gi"}})
         ));
         let status = Status::failure("exceeded quota: mail", "").with_code(403);
-        let more = pod(json!({"requests": {"cpu": "3"}}));
+        let more = pod_with_resources(json!({"requests": {"cpu": "3"}}));
         assert!(!is_harmless_error(&status, &more, Some(&old)));
     }
 }

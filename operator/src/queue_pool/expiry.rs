@@ -11,22 +11,24 @@ use proto::v1::{AdminAction, ItemFilter, ItemRef, ItemSummary};
 use rpc::client::{AdminClient, CallError};
 
 /// Interval between scans for mail that is about to expire in a queue being deleted.
-const SCAN_INTERVAL: Duration = Duration::from_secs(300);
+const EXPIRY_SCAN_INTERVAL: Duration = Duration::from_secs(300);
 /// A scan considers delivery attempts due within this many milliseconds. It covers two scan
 /// intervals, because a scan may fail.
-const LOOKAHEAD_MS: u64 = 600_000;
+const EXPIRY_SCAN_LOOKAHEAD_MS: u64 = 600_000;
 /// A delivery attempt within this many milliseconds of a message's expiry counts as its last. It
 /// covers a RelayCluster's longest first retry delay plus the duration of an attempt. For
 /// short-lived mail, it is capped at half the lifetime.
-const LAST_ATTEMPT_MS: u64 = 70 * 60_000;
+const LAST_ATTEMPT_WINDOW_MS: u64 = 70 * 60_000;
 /// The hold reason shown by `postroad queue list`.
-const HOLD_REASON: &str = "it would have expired undelivered while its QueuePool is being deleted";
+const EXPIRING_MAIL_HOLD_REASON: &str =
+    "it would have expired undelivered while its QueuePool is being deleted";
 
-/// The time of each queue's last scan, by namespace and name of its pool.
+/// When each queue that is being deleted was last scanned for mail about to expire, by namespace
+/// and name of its QueuePool.
 #[derive(Debug, Default)]
-pub struct ExpiryScans(Mutex<HashMap<String, Instant>>);
+pub struct LastExpiryScanTimes(Mutex<HashMap<String, Instant>>);
 
-impl ExpiryScans {
+impl LastExpiryScanTimes {
     /// If a scan is due, puts mail on hold that is about to have its last delivery attempt.
     /// `now_ms` is the queue's clock.
     ///
@@ -39,7 +41,7 @@ impl ExpiryScans {
         now_ms: u64,
     ) -> Result<(), CallError> {
         let last = self.lock().get(pool_key).copied();
-        if last.is_some_and(|last| last.elapsed() < SCAN_INTERVAL) {
+        if last.is_some_and(|last| last.elapsed() < EXPIRY_SCAN_INTERVAL) {
             return Ok(());
         }
         hold_expiring_mail(admin, now_ms).await?;
@@ -54,7 +56,7 @@ impl ExpiryScans {
 
 async fn hold_expiring_mail(admin: &AdminClient, now_ms: u64) -> Result<(), CallError> {
     let filter = ItemFilter {
-        expires_until_ms: now_ms + LOOKAHEAD_MS + LAST_ATTEMPT_MS,
+        expires_until_ms: now_ms + EXPIRY_SCAN_LOOKAHEAD_MS + LAST_ATTEMPT_WINDOW_MS,
         ..ItemFilter::default()
     };
     let mut items: Vec<ItemRef> = Vec::new();
@@ -70,7 +72,7 @@ async fn hold_expiring_mail(admin: &AdminClient, now_ms: u64) -> Result<(), Call
     }
     let (count, action) = (items.len(), AdminAction::Hold);
     let held = admin
-        .apply_action(action, items, "operator", HOLD_REASON)
+        .apply_action(action, items, "operator", EXPIRING_MAIL_HOLD_REASON)
         .await?;
     tracing::warn!(
         count,
@@ -85,8 +87,10 @@ fn is_last_attempt(item: &ItemSummary, now_ms: u64) -> bool {
     let life = item.expires_ms.saturating_sub(item.arrived_ms);
     let last = item
         .expires_ms
-        .saturating_sub(LAST_ATTEMPT_MS.min(life / 2));
-    item.state == "Waiting" && item.due_ms > last && item.due_ms <= now_ms + LOOKAHEAD_MS
+        .saturating_sub(LAST_ATTEMPT_WINDOW_MS.min(life / 2));
+    item.state == "Waiting"
+        && item.due_ms > last
+        && item.due_ms <= now_ms + EXPIRY_SCAN_LOOKAHEAD_MS
 }
 
 #[cfg(test)]
@@ -95,24 +99,27 @@ mod tests {
 
     #[test]
     fn mail_is_held_before_its_last_attempt() {
-        const DAY: u64 = 24 * 60 * 60_000;
+        const DAY_MS: u64 = 24 * 60 * 60_000;
         let item = |state: &str, due_ms| ItemSummary {
             state: state.into(),
             due_ms,
-            expires_ms: 5 * DAY,
+            expires_ms: 5 * DAY_MS,
             ..ItemSummary::default()
         };
-        let last = 5 * DAY - LAST_ATTEMPT_MS;
+        let last = 5 * DAY_MS - LAST_ATTEMPT_WINDOW_MS;
         assert!(
             !is_last_attempt(&item("Waiting", last), last),
             "it is tried again"
         );
         assert!(is_last_attempt(&item("Waiting", last + 1), last));
         assert!(is_last_attempt(
-            &item("Waiting", 5 * DAY),
-            5 * DAY - LOOKAHEAD_MS
+            &item("Waiting", 5 * DAY_MS),
+            5 * DAY_MS - EXPIRY_SCAN_LOOKAHEAD_MS
         ));
-        assert!(!is_last_attempt(&item("Waiting", 5 * DAY), last), "not yet");
+        assert!(
+            !is_last_attempt(&item("Waiting", 5 * DAY_MS), last),
+            "not yet"
+        );
         assert!(!is_last_attempt(&item("Held", last + 1), last));
         let brief = ItemSummary {
             expires_ms: 60 * 60_000,

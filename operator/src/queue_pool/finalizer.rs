@@ -17,28 +17,28 @@ use k8s_openapi::api::core::v1::{Namespace, PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 use kube::api::{Api, ListParams, Patch, PatchParams};
 use resource::{QueuePool, Retention};
-use rpc::client::{AdminClient, Summary};
+use rpc::client::{AdminClient, QueueSummary};
 use serde_json::json;
 
-use super::expiry::ExpiryScans;
-use super::termination::has_ended;
-use super::{leftover, observe};
-use crate::context::Context;
+use super::expiry::LastExpiryScanTimes;
+use super::termination::pod_has_terminated;
+use super::{observe, orphans};
+use crate::context::ControllerContext;
 use crate::deletion::delete;
 use crate::error::Error;
-use crate::names::{self, Component, PoolName};
+use crate::names::{self, PoolIdentity, PoolRole};
 use crate::pki;
 use crate::pool::build::queue_address;
 use crate::pool::list_in_cluster;
 
-/// The finalizer's name.
+/// The name of the finalizer that blocks a QueuePool's deletion while its volumes hold mail.
 const NAME: &str = "postroad.dev/mail-is-left";
 /// The API server's finalizer that deletes all dependents before the pool. It would delete the
 /// nodes that hold the mail.
 const FOREGROUND_FINALIZER: &str = "foregroundDeletion";
-/// Timeout for asking the queue. On timeout the next reconcile retries, since the nodes may need to
-/// be recreated first.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for asking the queue whether it still holds mail. On timeout the next reconcile retries,
+/// since the nodes may need to be recreated first.
+const QUEUE_SUMMARY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The deletion state of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub fn would_lose_mail(pool: &QueuePool) -> bool {
 
 /// Adds or removes the finalizer, and returns the pool's deletion state.
 pub async fn reconcile_finalizer(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
 ) -> Result<DeletionState, Error> {
     let (namespace, _) = crate::namespace_and_name(pool)?;
@@ -78,11 +78,14 @@ pub async fn reconcile_finalizer(
     if is_deleting {
         return remove_finalizer(context, pool).await;
     }
-    let name = super::build::name(pool, namespace);
+    let name = super::build::queue_pool_identity(pool, namespace);
     if !would_lose_mail(pool) {
         return remove_finalizer(context, pool).await;
     }
-    if pool.annotations().contains_key(names::FORCE_FORGET) {
+    if pool
+        .annotations()
+        .contains_key(names::DISCARD_MAIL_ANNOTATION)
+    {
         return delete_claims_and_release(context, pool, &name).await;
     }
     let stays = desired_finalizers(pool, true);
@@ -103,15 +106,15 @@ fn desired_finalizers(pool: &QueuePool, ours: bool) -> Vec<String> {
     others.cloned().chain(own).collect()
 }
 
-/// Deletes the volume claims, then releases the pool. Each volume remains until its pod, which is
-/// deleted with the pool, has exited.
+/// Deletes the pool's volume claims, then removes its finalizer. Each volume remains until its pod,
+/// which is deleted with the pool, has exited.
 async fn delete_claims_and_release(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
-    name: &PoolName,
+    name: &PoolIdentity,
 ) -> Result<DeletionState, Error> {
     let claims = claims(context, name);
-    let selected = ListParams::default().labels(&name.selector_text());
+    let selected = ListParams::default().labels(&name.pod_selector_string());
     for claim in claims.list(&selected).await?.items {
         delete(&claims, &claim.name_any()).await?;
     }
@@ -120,23 +123,26 @@ async fn delete_claims_and_release(
 
 /// Removes the finalizer without touching the volumes. Objects kept for the pool's mail are cleaned
 /// up shortly afterwards ([`leftover`]).
-async fn remove_finalizer(context: &Context, pool: &QueuePool) -> Result<DeletionState, Error> {
+async fn remove_finalizer(
+    context: &ControllerContext,
+    pool: &QueuePool,
+) -> Result<DeletionState, Error> {
     write_finalizers(context, pool, &desired_finalizers(pool, false)).await?;
     Ok(DeletionState::Released)
 }
 
-fn claims(context: &Context, name: &PoolName) -> Api<PersistentVolumeClaim> {
+fn claims(context: &ControllerContext, name: &PoolIdentity) -> Api<PersistentVolumeClaim> {
     Api::namespaced(context.client.clone(), &name.namespace)
 }
 
 /// Advances the deletion of a pool whose mail would be lost with it. Does not depend on objects
 /// that may already be gone, such as the RelayCluster.
 pub async fn advance_deletion(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
-    name: &PoolName,
+    name: &PoolIdentity,
 ) -> Result<DeletionState, Error> {
-    let selected = ListParams::default().labels(&name.selector_text());
+    let selected = ListParams::default().labels(&name.pod_selector_string());
     if claims(context, name)
         .list(&selected)
         .await?
@@ -150,7 +156,7 @@ pub async fn advance_deletion(
         return Ok(DeletionState::By(text));
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
-    if !observe::any_running(&pods.list(&selected).await?.items) {
+    if !observe::any_pod_running(&pods.list(&selected).await?.items) {
         return Ok(DeletionState::By(
             "no queue node runs that would say whether mail is left".into(),
         ));
@@ -166,37 +172,40 @@ pub async fn advance_deletion(
         Err(error @ Error::BadCa(_)) => return Ok(blocked_by_unknown_state(&error.to_string())),
         Err(error) => return Err(error),
     };
-    let address = names::queue_service(&name.pool, &name.namespace);
+    let address = names::queue_service_address(&name.pool, &name.namespace);
     let queue = match context.queue_client(&name.namespace, &name.cluster, &address, &ca) {
         Ok(queue) => queue,
         Err(error) => return Ok(blocked_by_unknown_state(&error.to_string())),
     };
-    release_if_empty(context, pool, name, &queue.admin()).await
+    release_if_empty(context, pool, name, &queue.admin_client()).await
 }
 
 /// Stops new mail from entering a queue that is being deleted. The edge controller moves edge nodes
 /// to the cluster's next queue. If there is none, they are scaled to zero here. Returns a message
 /// while any edge node still uses this queue.
-async fn stop_edges(context: &Context, name: &PoolName) -> Result<Option<String>, Error> {
+async fn stop_edges(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<Option<String>, Error> {
     let next = list_in_cluster(context, &name.namespace, |pool: &QueuePool| {
         pool.spec.cluster_ref.name == name.cluster
     });
     let next = next.await?.first().map(ResourceExt::name_any);
-    let edge = PoolName {
-        component: Component::Edge,
+    let edge = PoolIdentity {
+        component: PoolRole::Edge,
         ..name.clone()
     };
-    let edges = ListParams::default().labels(&edge.cluster_selector());
+    let edges = ListParams::default().labels(&edge.role_pods_selector());
     let api: Api<Deployment> = Api::namespaced(context.client.clone(), &name.namespace);
     let deployments = api.list(&edges).await?.items;
     if next.is_none() {
-        for deployment in deployments.iter().filter(|one| replicas(one) > 0) {
+        for deployment in deployments.iter().filter(|one| declared_replicas(one) > 0) {
             scale_to_zero(&api, &deployment.name_any()).await?;
         }
     }
     let pods: Api<Pod> = Api::namespaced(context.client.clone(), &name.namespace);
     let pods = pods.list(&edges).await?.items;
-    let queue = names::queue_service(&name.pool, &name.namespace);
+    let queue = names::queue_service_address(&name.pool, &name.namespace);
     let left = count_accepting_edges(&queue, &deployments, &pods);
     Ok((left > 0).then(|| match next {
         None => format!(
@@ -219,7 +228,7 @@ async fn scale_to_zero(deployments: &Api<Deployment>, name: &str) -> Result<(), 
     }
 }
 
-fn replicas(deployment: &Deployment) -> usize {
+fn declared_replicas(deployment: &Deployment) -> usize {
     let declared = deployment.spec.as_ref().and_then(|spec| spec.replicas);
     usize::try_from(declared.unwrap_or(1)).unwrap_or_default()
 }
@@ -227,29 +236,32 @@ fn replicas(deployment: &Deployment) -> usize {
 /// Counts the edge nodes that accept mail into this queue, or will once started. A node being
 /// recreated briefly has no pod.
 fn count_accepting_edges(queue: &str, deployments: &[Deployment], pods: &[Pod]) -> usize {
-    let pods = pods.iter().filter(|pod| !has_ended(pod));
+    let pods = pods.iter().filter(|pod| !pod_has_terminated(pod));
     let using_queue = pods.filter(|pod| pod.spec.as_ref().and_then(queue_address) == Some(queue));
     let declared = deployments.iter().filter(|one| {
         let spec = one.spec.as_ref();
         spec.and_then(|spec| queue_address(spec.template.spec.as_ref()?)) == Some(queue)
     });
-    using_queue.count().max(declared.map(replicas).sum())
+    using_queue
+        .count()
+        .max(declared.map(declared_replicas).sum())
 }
 
-/// Releases the pool if its queue is empty. Otherwise returns what blocks the deletion.
+/// Deletes the volume claims and removes the pool's finalizer if its queue is empty. Otherwise
+/// returns the reason that blocks the deletion.
 async fn release_if_empty(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
-    name: &PoolName,
+    name: &PoolIdentity,
     admin: &AdminClient,
 ) -> Result<DeletionState, Error> {
-    let left = match tokio::time::timeout(QUEUE_TIMEOUT, admin.summary(1)).await {
+    let left = match tokio::time::timeout(QUEUE_SUMMARY_TIMEOUT, admin.queue_summary(1)).await {
         Ok(Ok(left)) => left,
         Ok(Err(error)) => return Ok(blocked_by_unknown_state(&error.to_string())),
         Err(_) => {
             return Ok(blocked_by_unknown_state(&format!(
                 "no answer for {} s",
-                QUEUE_TIMEOUT.as_secs()
+                QUEUE_SUMMARY_TIMEOUT.as_secs()
             )));
         }
     };
@@ -258,13 +270,13 @@ async fn release_if_empty(
     }
     let pool_key = format!("{}/{}", name.namespace, name.pool);
     let holds = context
-        .cache::<ExpiryScans>()
+        .cache::<LastExpiryScanTimes>()
         .scan_if_due(&pool_key, admin, left.cluster_time_ms)
         .await;
     if let Err(error) = holds {
         tracing::warn!(pool = name.pool, %error, "mail that may expire soon could not be held; it is tried again");
     }
-    let delivery_node_count = leftover::count_delivery_nodes(context, name).await?;
+    let delivery_node_count = orphans::count_delivery_nodes(context, name).await?;
     Ok(DeletionState::By(mail_left_message(
         &left,
         delivery_node_count,
@@ -274,19 +286,19 @@ async fn release_if_empty(
 fn blocked_by_unknown_state(reason: &str) -> DeletionState {
     DeletionState::By(format!(
         "the queue does not say whether it is empty: {reason}; {}",
-        override_advice()
+        force_deletion_advice()
     ))
 }
 
-fn override_advice() -> String {
+fn force_deletion_advice() -> String {
     format!(
         "write storage.whenDeleted: Retain to keep its volumes, or annotate this pool with {}=true to lose its mail",
-        names::FORCE_FORGET
+        names::DISCARD_MAIL_ANNOTATION
     )
 }
 
 /// Builds the status message for a queue that still holds mail.
-fn mail_left_message(left: &Summary, delivery_node_count: i32) -> String {
+fn mail_left_message(left: &QueueSummary, delivery_node_count: i32) -> String {
     let (messages, held) = (left.messages, left.held);
     let senders = match delivery_node_count {
         0 => "no delivery node sends them".to_owned(),
@@ -302,12 +314,12 @@ fn mail_left_message(left: &Summary, delivery_node_count: i32) -> String {
     }
     format!(
         "{text}; wait until all is delivered, or {}",
-        override_advice()
+        force_deletion_advice()
     )
 }
 
 async fn write_finalizers(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
     finalizers: &[String],
 ) -> Result<(), Error> {
@@ -333,7 +345,7 @@ async fn write_finalizers(
 mod tests {
     use super::*;
 
-    fn pool(is_deleting: bool, finalizers: &[&str]) -> QueuePool {
+    fn pool_with_finalizers(is_deleting: bool, finalizers: &[&str]) -> QueuePool {
         let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": "Delete"}});
         let mut pool = QueuePool::new("main", serde_json::from_value(spec).expect("a good spec"));
         pool.metadata.finalizers = Some(finalizers.iter().map(|one| (*one).to_owned()).collect());
@@ -347,13 +359,19 @@ mod tests {
     #[test]
     fn foreground_deletion_waits_for_the_mail() {
         let other = "example.com/other";
-        let kept = desired_finalizers(&pool(true, &[NAME, FOREGROUND_FINALIZER, other]), true);
+        let kept = desired_finalizers(
+            &pool_with_finalizers(true, &[NAME, FOREGROUND_FINALIZER, other]),
+            true,
+        );
         assert_eq!(kept, [other, NAME]);
         // Once the pool is released, foreground deletion proceeds as requested.
-        let gone = desired_finalizers(&pool(true, &[NAME, FOREGROUND_FINALIZER, other]), false);
+        let gone = desired_finalizers(
+            &pool_with_finalizers(true, &[NAME, FOREGROUND_FINALIZER, other]),
+            false,
+        );
         assert_eq!(gone, [FOREGROUND_FINALIZER, other]);
         assert_eq!(
-            desired_finalizers(&pool(false, &[other]), true),
+            desired_finalizers(&pool_with_finalizers(false, &[other]), true),
             [other, NAME]
         );
     }
@@ -386,9 +404,9 @@ mod tests {
 
     #[test]
     fn mail_left_message_has_counts_and_advice() {
-        let mut left = Summary {
+        let mut left = QueueSummary {
             messages: 7,
-            ..Summary::default()
+            ..QueueSummary::default()
         };
         let text = mail_left_message(&left, 2);
         assert!(

@@ -5,22 +5,22 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-use super::build::{self, PoolInputs};
+use super::build::{self, QueuePoolInputs};
 use super::observe::PoolSnapshot;
-use super::plan::Step;
-use super::query::{MemberStage, QueueReport};
-use crate::conditions::{Conditions, Reason, is_true};
+use super::plan::PlannedStep;
+use super::query::{MembershipState, QueueReport};
+use crate::conditions::{ConditionsBuilder, Reason, is_true};
 use crate::names;
-use crate::pool::startup::{self, START_DEADLINE, StartupProblem};
+use crate::pool::startup::{self, POD_START_DEADLINE, PodStartupProblem};
 
 /// Sets `Ready` and `Degraded`, and explains pods that cannot start. `QuorumHealthy`, `Progressing`
 /// and `ScaleBlocked` must be set already.
-pub fn set_readiness(
-    inputs: &PoolInputs<'_>,
+pub fn set_ready_and_degraded(
+    inputs: &QueuePoolInputs<'_>,
     snapshot: &PoolSnapshot,
-    step: &Step,
+    step: &PlannedStep,
     window_closed: Option<String>,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     let spec = &inputs.pool.spec;
     let before = inputs.pool.status.clone().unwrap_or_default();
@@ -55,7 +55,7 @@ pub fn set_readiness(
         && missing.len() <= 1
         && missing
             .iter()
-            .all(|node| is_restarting(snapshot, step, *node, now));
+            .all(|node| is_restarting_normally(snapshot, step, *node, now));
     let complete = [queue.members.len(), ready, updated] == [desired; 3]
         && snapshot.nodes_with_deleting_claims().is_empty()
         && usize::try_from(spec.replication_factor) == Ok(queue.replication_factor)
@@ -70,7 +70,8 @@ pub fn set_readiness(
     let degraded = !healthy && !before.members.is_empty();
     conditions.set("Degraded", degraded, reason, &text);
     conditions.set("Ready", reason == Reason::AsDeclared, reason, &text);
-    if let Some(text) = window_closed.filter(|_| *step == Step::Done && updated < pods.len()) {
+    if let Some(text) = window_closed.filter(|_| *step == PlannedStep::Done && updated < pods.len())
+    {
         for type_ in ["Ready", "Progressing"] {
             conditions.set(type_, false, Reason::OutsideMaintenanceWindow, &text);
         }
@@ -78,12 +79,13 @@ pub fn set_readiness(
     let was_stalled = is_true(&before.conditions, "Stalled");
     // An outdated pod is about to be replaced, which may fix it.
     let stuck = snapshot.pods.iter().find(|&(node, found)| {
-        pod(node).is_some_and(|pod| pod.hash == hash) && cannot_start(found, was_stalled, now)
+        pod(node).is_some_and(|pod| pod.hash == hash)
+            && is_past_start_deadline(found, was_stalled, now)
     });
     if let Some((node, _)) = stuck {
         let text = format!(
             "{text}; node {node} has not started within {} minutes: read the events and the log of its pod",
-            START_DEADLINE.as_mins()
+            POD_START_DEADLINE.as_mins()
         );
         for type_ in ["Ready", "Progressing"] {
             conditions.set(type_, false, Reason::RolloutStalled, &text);
@@ -91,9 +93,12 @@ pub fn set_readiness(
     }
     let obstacles = snapshot.pods.iter().filter_map(|(node, found)| {
         let outdated = pod(node).is_none_or(|pod| pod.hash != hash);
-        Some(StartupProblem::diagnose(found, snapshot.claims.get(node), now)?.outdated_if(outdated))
+        Some(
+            PodStartupProblem::diagnose(found, snapshot.claims.get(node), now)?
+                .non_stalling_if_outdated(outdated),
+        )
     });
-    let stalled = startup::report(obstacles.collect(), conditions);
+    let stalled = startup::report_startup_problems(obstacles.collect(), conditions);
     if let Some((reason, text)) = stalled.filter(|_| !conditions.is_true("ScaleBlocked")) {
         conditions.set("ScaleBlocked", true, reason, text);
     }
@@ -102,14 +107,14 @@ pub fn set_readiness(
 /// Sets `Degraded` while the volume claim of a queue member is being deleted. Call it after
 /// `summarize`, which also sets that condition.
 pub fn report_deleted_claims(
-    inputs: &PoolInputs<'_>,
+    inputs: &QueuePoolInputs<'_>,
     snapshot: &PoolSnapshot,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     let claims: Vec<String> = snapshot
         .nodes_with_deleting_claims()
         .into_iter()
-        .map(|node| names::queue_claim(&inputs.pool_name.pool, node))
+        .map(|node| names::queue_pvc_name(&inputs.pool_name.pool, node))
         .collect();
     if claims.is_empty() {
         return;
@@ -124,37 +129,42 @@ pub fn report_deleted_claims(
 }
 
 /// Returns whether a node's pod is being replaced, on schedule and without crashing.
-fn is_restarting(snapshot: &PoolSnapshot, step: &Step, node: u64, now: Timestamp) -> bool {
+fn is_restarting_normally(
+    snapshot: &PoolSnapshot,
+    step: &PlannedStep,
+    node: u64,
+    now: Timestamp,
+) -> bool {
     match snapshot.observed.pods.get(&node) {
-        None => *step == Step::CreatePod { node },
+        None => *step == PlannedStep::CreatePod { node },
         Some(pod) if pod.terminating => !pod.overdue,
         Some(pod) if pod.replace_in_ms.is_some() => false,
         Some(_) => snapshot.pods.get(&node).is_some_and(|pod| {
             let created = pod.metadata.creation_timestamp.as_ref();
-            created.is_some_and(|time| now.duration_since(time.0) <= START_DEADLINE)
-                && containers(pod).all(|one| one.restart_count == 0)
+            created.is_some_and(|time| now.duration_since(time.0) <= POD_START_DEADLINE)
+                && container_statuses(pod).all(|one| one.restart_count == 0)
         }),
     }
 }
 
 /// Whether a pod is unready past the deadline with a container that does not run. The short runs of
 /// a crash loop do not end a stall.
-fn cannot_start(pod: &Pod, was_stalled: bool, now: Timestamp) -> bool {
+fn is_past_start_deadline(pod: &Pod, was_stalled: bool, now: Timestamp) -> bool {
     let overdue = pod
         .status
         .iter()
         .flat_map(|status| status.conditions.iter().flatten())
         .filter(|one| one.type_ == "Ready" && one.status != "True")
         .filter_map(|one| one.last_transition_time.as_ref())
-        .any(|since| now.duration_since(since.0) > START_DEADLINE);
+        .any(|since| now.duration_since(since.0) > POD_START_DEADLINE);
     overdue
-        && containers(pod).any(|one| {
+        && container_statuses(pod).any(|one| {
             let runs = one.state.iter().any(|state| state.running.is_some());
             !runs || (was_stalled && one.restart_count > 0)
         })
 }
 
-fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
+fn container_statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     pod.status
         .iter()
         .flat_map(|status| status.container_statuses.iter().flatten())
@@ -162,7 +172,7 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
 
 /// Sets `CopiesSpread`, which tells whether each shard's replicas are on different machines. Does
 /// nothing if a Raft group's voters or a voter's machine are unknown.
-pub fn report_spread(report: &QueueReport, conditions: &mut Conditions<'_>) {
+pub fn set_replica_spread_condition(report: &QueueReport, conditions: &mut ConditionsBuilder<'_>) {
     let machine = |id: &u64| {
         report
             .nodes
@@ -182,7 +192,7 @@ pub fn report_spread(report: &QueueReport, conditions: &mut Conditions<'_>) {
     let hosts = report
         .nodes
         .values()
-        .filter(|node| node.stage != MemberStage::Leaving && !node.machine.is_empty());
+        .filter(|node| node.stage != MembershipState::Leaving && !node.machine.is_empty());
     let machines: BTreeSet<&String> = hosts.map(|node| &node.machine).collect();
     let (machines, copies) = (machines.len(), overview.replication_factor as usize);
     let (reason, text) = if shared == 0 {

@@ -8,43 +8,44 @@ use serde_json::{Value, json};
 use super::*;
 use crate::conditions::find;
 use crate::pool::startup::tests::{UNBOUND_CLAIM_MESSAGE, pending_pod};
-use crate::queue_pool::build::tests::with_inputs;
-use crate::queue_pool::plan::{Member, ObservedState, Pod, Queue};
-use crate::queue_pool::query::{Node, Overview};
+use crate::queue_pool::build::tests::with_default_pool_inputs;
+use crate::queue_pool::plan::{ObservedPod, ObservedQueue, ObservedState, QueueMember};
+use crate::queue_pool::query::{ControlLeaderOverview, ReportedQueueNode};
 
-fn reason(conditions: Conditions<'_>, type_: &str) -> String {
+fn condition_reason(conditions: ConditionsBuilder<'_>, type_: &str) -> String {
     let all = conditions.finish(&[type_]);
     find(&all, type_).unwrap().reason.clone()
 }
 
 /// Returns the reason of `Ready` for three healthy nodes, after a change to the first pod or to the
 /// queue.
-fn ready_reason_after(closed: bool, change: fn(&mut Pod, &mut Queue)) -> String {
+fn ready_reason_after(closed: bool, change: fn(&mut ObservedPod, &mut ObservedQueue)) -> String {
     ready_reason_with_pod(closed, json!({}), 0, change)
 }
 
-/// Like `ready_reason_after`, but at the given second and with `first` as the first pod's API
-/// object.
+/// Returns the reason of the `Ready` condition of a three-node queue pool at time `second`, after
+/// `change` is applied. `first` is the first pod's API object, and `closed` means that no
+/// maintenance window is open.
 fn ready_reason_with_pod(
     closed: bool,
     first: Value,
     second: i64,
-    change: fn(&mut Pod, &mut Queue),
+    change: fn(&mut ObservedPod, &mut ObservedQueue),
 ) -> String {
-    let pod = Pod {
-        hash: with_inputs(build::template_hash),
+    let pod = ObservedPod {
+        hash: with_default_pool_inputs(build::template_hash),
         running: true,
         ready: true,
         terminating: false,
         overdue: false,
         replace_in_ms: None,
     };
-    let mut pods: BTreeMap<u64, Pod> = (1..=3).map(|node| (node, pod.clone())).collect();
-    let mut queue = Queue {
-        members: (1..=3).map(|node| (node, Member::default())).collect(),
+    let mut pods: BTreeMap<u64, ObservedPod> = (1..=3).map(|node| (node, pod.clone())).collect();
+    let mut queue = ObservedQueue {
+        members: (1..=3).map(|node| (node, QueueMember::default())).collect(),
         replication_factor: 3,
         settled: true,
-        ..Queue::default()
+        ..ObservedQueue::default()
     };
     change(pods.get_mut(&1).unwrap(), &mut queue);
     let snapshot = PoolSnapshot {
@@ -58,11 +59,20 @@ fn ready_reason_with_pod(
         claims: BTreeMap::new(),
         queue_report: None,
     };
-    let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(second).unwrap());
+    let mut conditions =
+        ConditionsBuilder::new(&[], Some(1), Timestamp::from_second(second).unwrap());
     conditions.set("QuorumHealthy", true, Reason::EveryGroupHasALeader, "");
     let closed = closed.then(String::new);
-    with_inputs(|inputs| set_readiness(inputs, &snapshot, &Step::Done, closed, &mut conditions));
-    reason(conditions, "Ready")
+    with_default_pool_inputs(|inputs| {
+        set_ready_and_degraded(
+            inputs,
+            &snapshot,
+            &PlannedStep::Done,
+            closed,
+            &mut conditions,
+        )
+    });
+    condition_reason(conditions, "Ready")
 }
 
 #[test]
@@ -130,29 +140,29 @@ fn too_few_machines_is_distinguished_from_pending_replica_moves() {
         (["a", "a", "b", ""], "TooFewMachines"),
         (["a", "", "b", "c"], "NotLookedAt"),
     ] {
-        let nodes = machines.map(|machine| Node {
+        let nodes = machines.map(|machine| ReportedQueueNode {
             machine: machine.into(),
-            ..Node::default()
+            ..ReportedQueueNode::default()
         });
         let answer = QueueReport {
             nodes: (1..).zip(nodes).collect(),
             voters: vec![vec![1, 2, 3]],
-            overview: Some(Overview {
+            overview: Some(ControlLeaderOverview {
                 replication_factor: 3,
-                ..Overview::default()
+                ..ControlLeaderOverview::default()
             }),
             ..QueueReport::default()
         };
-        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        report_spread(&answer, &mut conditions);
-        assert_eq!(reason(conditions, "CopiesSpread"), expected);
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        set_replica_spread_condition(&answer, &mut conditions);
+        assert_eq!(condition_reason(conditions, "CopiesSpread"), expected);
     }
 }
 
 /// Returns an unresponsive queue whose node 1 has this pod and claim.
 fn single_node_snapshot(pod: Value, claim: Value) -> PoolSnapshot {
-    let planned = Pod {
-        hash: with_inputs(build::template_hash),
+    let planned = ObservedPod {
+        hash: with_default_pool_inputs(build::template_hash),
         running: false,
         ready: false,
         terminating: false,
@@ -174,8 +184,8 @@ fn single_node_snapshot(pod: Value, claim: Value) -> PoolSnapshot {
 #[test]
 fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
     let degraded = |snapshot: &PoolSnapshot| {
-        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
-        with_inputs(|inputs| report_deleted_claims(inputs, snapshot, &mut conditions));
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        with_default_pool_inputs(|inputs| report_deleted_claims(inputs, snapshot, &mut conditions));
         conditions.finish(&[]).pop()
     };
     assert_eq!(degraded(&single_node_snapshot(json!({}), json!({}))), None);
@@ -188,7 +198,7 @@ fn a_pool_is_degraded_while_the_claim_of_a_member_is_being_deleted() {
     );
     assert!(condition.message.contains("data-main-queue-1"));
     // Once the node has left the queue, deleting its claim no longer degrades the pool.
-    snapshot.observed.queue = Some(Queue::default());
+    snapshot.observed.queue = Some(ObservedQueue::default());
     assert_eq!(degraded(&snapshot), None);
 }
 
@@ -198,10 +208,12 @@ fn a_queue_without_a_default_storage_class_is_stalled_and_names_the_remedy() {
         pending_pod(UNBOUND_CLAIM_MESSAGE),
         json!({"metadata": {"name": "data-main-queue-1"}}),
     );
-    let mut conditions = Conditions::new(&[], Some(1), Timestamp::from_second(300).unwrap());
-    let step = Step::Wait("the queue does not answer yet".into());
-    with_inputs(|inputs| set_readiness(inputs, &snapshot, &step, None, &mut conditions));
-    conditions.summarize();
+    let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::from_second(300).unwrap());
+    let step = PlannedStep::Wait("the queue does not answer yet".into());
+    with_default_pool_inputs(|inputs| {
+        set_ready_and_degraded(inputs, &snapshot, &step, None, &mut conditions)
+    });
+    conditions.derive_summary_conditions();
     assert!(conditions.is_true("Stalled") && conditions.is_true("ScaleBlocked"));
     assert!(conditions.is_false("Progressing") && conditions.is_false("Reconciling"));
     for condition in conditions.finish(&[]) {

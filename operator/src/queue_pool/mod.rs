@@ -7,7 +7,7 @@
 //! plan.rs         computes the next step (pure)
 //! execute.rs      executes that step
 //! finalizer.rs    blocks the deletion of a pool if it would delete volumes that hold mail
-//! leftover.rs     keeps the objects needed to deliver that mail
+//! orphans.rs     keeps the objects needed to deliver that mail
 //! expiry.rs       keeps that mail from expiring
 //! termination.rs  tracks permanently terminated pods and the cause
 //! dry_run.rs      checks that a pod can be recreated before it is deleted
@@ -30,14 +30,14 @@ use rpc::client::AdminClient;
 use rpc::pki::CertificateAndKey;
 
 use crate::conditions::Reason;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::deletion::delete_own;
 use crate::error::Error;
-use crate::names::{self, PoolName};
+use crate::names::{self, PoolIdentity};
 use crate::pool::maintenance::MaintenanceSchedule;
 use crate::pool::rejection::ApiRejection;
-use crate::pool::{image_of, list_in_cluster};
-use crate::ssa::{self, Controller};
+use crate::pool::{cluster_node_image, list_in_cluster};
+use crate::ssa::{self, ControllerId};
 use crate::{lookup, namespace_and_name, network, pki};
 
 mod build;
@@ -46,8 +46,8 @@ mod execute;
 mod expiry;
 mod finalizer;
 mod health;
-pub mod leftover;
 mod observe;
+pub mod orphans;
 mod plan;
 mod query;
 mod state;
@@ -55,22 +55,25 @@ mod status;
 mod termination;
 
 pub use observe::is_ready;
-use termination::Terminations;
+use termination::TerminatedPodTracker;
 
-use build::PoolInputs;
+use build::QueuePoolInputs;
 use finalizer::DeletionState;
 use observe::PoolSnapshot;
-use plan::{DesiredState, Step};
+use plan::{DesiredState, PlannedStep};
 
 /// Poll interval while a change is in progress. The queue cannot be watched.
-const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for checking whether a pool that is being deleted is empty.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(5);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Poll interval when the pool matches its spec.
-const IDLE_INTERVAL: Duration = Duration::from_secs(15);
+const IDLE_REQUEUE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Reconciles one QueuePool by a single step.
-pub async fn reconcile(pool: Arc<QueuePool>, context: Arc<Context>) -> Result<Action, Error> {
+pub async fn reconcile(
+    pool: Arc<QueuePool>,
+    context: Arc<ControllerContext>,
+) -> Result<Action, Error> {
     let mut deletion_blocker = None;
     let outcome = reconcile_once(&pool, &context, &mut deletion_blocker).await;
     let Err(error) = &outcome else {
@@ -80,19 +83,25 @@ pub async fn reconcile(pool: Arc<QueuePool>, context: Arc<Context>) -> Result<Ac
     let refusal = ApiRejection::from_error(error);
     if let Some(refusal) = &refusal {
         refusal
-            .warn(&context, &*pool, current_conditions(&pool))
+            .publish_warning_once(&context, &*pool, current_conditions(&pool))
             .await;
     }
     // For `Error::Refused`, the status has already been written.
     let status_written = matches!(error, Error::Refused(_));
     if refusal.is_some() || deletion_blocker.is_some() && !status_written {
         let (namespace, _) = namespace_and_name(&*pool)?;
-        let name = build::name(&pool, namespace);
+        let name = build::queue_pool_identity(&pool, namespace);
         let refused = refusal.map(|refusal| (refusal.reason, refusal.text));
         // The original error is more useful than a failure to report it.
         drop(
-            status::write_blocked(&context, &pool, &name, refused, deletion_blocker.as_deref())
-                .await,
+            status::write_blocked_status(
+                &context,
+                &pool,
+                &name,
+                refused,
+                deletion_blocker.as_deref(),
+            )
+            .await,
         );
     }
     outcome
@@ -110,7 +119,7 @@ fn current_conditions(pool: &QueuePool) -> &[Condition] {
 /// pool's deletion, even if a later step fails.
 async fn reconcile_once(
     pool: &QueuePool,
-    context: &Context,
+    context: &ControllerContext,
     deletion_blocker: &mut Option<String>,
 ) -> Result<Action, Error> {
     let (namespace, own) = namespace_and_name(pool)?;
@@ -118,7 +127,7 @@ async fn reconcile_once(
     if state == DeletionState::Released {
         return Ok(Action::await_change());
     }
-    let name = build::name(pool, namespace);
+    let name = build::queue_pool_identity(pool, namespace);
     let state = match state {
         DeletionState::By(_) => finalizer::advance_deletion(context, pool, &name).await?,
         other => other,
@@ -132,7 +141,7 @@ async fn reconcile_once(
     let refuse = async |reason: Reason, text: String| {
         let text = [Some(text), deletion_blocker.clone()].into_iter().flatten();
         let text = text.collect::<Vec<_>>().join("; ");
-        status::write_blocked(
+        status::write_blocked_status(
             context,
             pool,
             &name,
@@ -141,11 +150,12 @@ async fn reconcile_once(
         )
         .await
     };
-    let cluster = match lookup::cluster(&context.client, namespace, &name.cluster).await? {
+    let cluster = match lookup::get_relay_cluster(&context.client, namespace, &name.cluster).await?
+    {
         // The cluster is gone but the queue must still drain, so keep its nodes running with the
         // last declared cluster spec.
         None if deletion_blocker.is_some() => {
-            leftover::last_declared_cluster(context, &name).await?
+            orphans::last_declared_cluster(context, &name).await?
         }
         found => found,
     };
@@ -186,52 +196,56 @@ async fn reconcile_once(
 
 /// Returns the hash that a pool's pods have when they use the declared image, pull secrets and
 /// template.
-pub fn declared_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> String {
+pub fn declared_template_hash(pool: &QueuePool, cluster: &RelayCluster, image: &str) -> String {
     // The hash covers neither the namespace nor the id of the queue.
-    build::template_hash(&PoolInputs {
+    build::template_hash(&QueuePoolInputs {
         pool,
         cluster,
-        pool_name: &build::name(pool, ""),
+        pool_name: &build::queue_pool_identity(pool, ""),
         image,
         cluster_id: "",
     })
 }
 
 /// The pods of a pool.
-pub async fn pods(context: &Context, pool: &QueuePool) -> Result<Vec<Pod>, Error> {
+pub async fn list_queue_pods(
+    context: &ControllerContext,
+    pool: &QueuePool,
+) -> Result<Vec<Pod>, Error> {
     let (namespace, _) = namespace_and_name(pool)?;
     let api: Api<Pod> = Api::namespaced(context.client.clone(), namespace);
-    let selected = ListParams::default().labels(&build::name(pool, namespace).selector_text());
+    let selected = ListParams::default()
+        .labels(&build::queue_pool_identity(pool, namespace).pod_selector_string());
     Ok(api.list(&selected).await?.items)
 }
 
 /// Renews node certificates for a paused cluster. Otherwise they would expire and disconnect the
 /// nodes from each other.
 async fn renew_while_paused(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
 ) -> Result<(), Error> {
     let Some(ca) = pki::find_ca(&context.client, &name.namespace, &name.cluster).await? else {
         return Ok(());
     };
-    let snapshot = observe::observe(
+    let snapshot = observe::observe_pool(
         &context.client,
         name,
         None,
-        &context.cache::<Terminations>(),
+        &context.cache::<TerminatedPodTracker>(),
     )
     .await?;
-    let inputs = PoolInputs {
+    let inputs = QueuePoolInputs {
         pool,
         cluster,
         pool_name: name,
-        image: &image_of(cluster, &context.node_image),
+        image: &cluster_node_image(cluster, &context.node_image),
         // Certificate renewal does not use the queue id.
         cluster_id: "",
     };
-    execute::renew_leaves(context, &inputs, &snapshot, &ca)
+    execute::renew_node_certificates(context, &inputs, &snapshot, &ca)
         .await
         .map(drop)
 }
@@ -240,39 +254,39 @@ async fn renew_while_paused(
 /// is reported even if the step is rejected. The last argument is the reason that blocks the pool's
 /// deletion, if any.
 async fn plan_and_execute(
-    context: &Context,
+    context: &ControllerContext,
     pool: &QueuePool,
     cluster: &RelayCluster,
-    name: &PoolName,
+    name: &PoolIdentity,
     ca: &CertificateAndKey,
     deletion_blocker: Option<String>,
 ) -> Result<Action, Error> {
-    let address = names::queue_service(&name.pool, &name.namespace);
+    let address = names::queue_service_address(&name.pool, &name.namespace);
     let queue = context.queue_client(&name.namespace, &name.cluster, &address, ca)?;
-    let admin = queue.admin();
+    let admin = queue.admin_client();
     // Without a running node, the query would only time out.
-    let answer = if observe::any_running(&pods(context, pool).await?) {
+    let answer = if observe::any_pod_running(&list_queue_pods(context, pool).await?) {
         query::query_queue(&admin).await
     } else {
-        Err(query::QueryError::NotRunning)
+        Err(query::QueueQueryError::NotRunning)
     };
     let unreachable = answer.as_ref().err().map(ToString::to_string);
-    let snapshot = observe::observe(
+    let snapshot = observe::observe_pool(
         &context.client,
         name,
         answer.ok(),
-        &context.cache::<Terminations>(),
+        &context.cache::<TerminatedPodTracker>(),
     )
     .await?;
 
     let noted = pool.status.as_ref().and_then(|old| old.cluster_id.clone());
     let known = snapshot.cluster_id.clone().or_else(|| noted.clone());
     let cluster_id = known.unwrap_or_else(|| uuid::Uuid::new_v4().to_string());
-    let inputs = PoolInputs {
+    let inputs = QueuePoolInputs {
         pool,
         cluster,
         pool_name: name,
-        image: &image_of(cluster, &context.node_image),
+        image: &cluster_node_image(cluster, &context.node_image),
         cluster_id: &cluster_id,
     };
     let window_closed = MaintenanceSchedule::evaluate(cluster, Timestamp::now()).closed_reason;
@@ -281,13 +295,13 @@ async fn plan_and_execute(
     let lost = queue.map(|queue| plan::lost_nodes(&desired, &snapshot.observed, queue));
     // Persist the queue id before creating the first claim, so that it is never generated twice.
     let step = if noted.as_ref() != Some(&cluster_id) {
-        Step::Wait("the id of the queue is written down".into())
+        PlannedStep::Wait("the id of the queue is written down".into())
     } else if deletion_blocker.is_some() {
         plan::plan_draining(&snapshot.observed)
     } else {
-        plan::plan(&desired, &snapshot.observed)
+        plan::plan_next_step(&desired, &snapshot.observed)
     };
-    let mut results = StepResults::default();
+    let mut results = StepExecutionResults::default();
     let outcome =
         apply_and_execute(context, &inputs, &snapshot, ca, &admin, &step, &mut results).await;
     let rejected = match outcome {
@@ -313,15 +327,15 @@ async fn plan_and_execute(
         return Err(Error::Refused(rejected.text));
     }
     Ok(Action::requeue(match step {
-        Step::Done | Step::Wait(_) if holds => DRAIN_INTERVAL,
-        Step::Done => IDLE_INTERVAL,
-        _ => BUSY_INTERVAL,
+        PlannedStep::Done | PlannedStep::Wait(_) if holds => DRAIN_POLL_INTERVAL,
+        PlannedStep::Done => IDLE_REQUEUE_INTERVAL,
+        _ => CHANGE_POLL_INTERVAL,
     }))
 }
 
 /// Builds the desired state for the planner.
 fn desired_state(
-    inputs: &PoolInputs<'_>,
+    inputs: &QueuePoolInputs<'_>,
     snapshot: &PoolSnapshot,
     may_restart: bool,
 ) -> DesiredState {
@@ -342,57 +356,59 @@ fn desired_state(
 
 /// The results of executing a step, which may be partial after an error.
 #[derive(Default)]
-struct StepResults {
+struct StepExecutionResults {
     /// The expiry time of each node's certificate.
     cert_expiries: BTreeMap<u64, Timestamp>,
     /// Why a volume cannot grow.
     volume_error: Option<String>,
-    /// Why the queue rejected the step.
+    /// The message with which the queue rejected the planned step, such as adding or removing a
+    /// node.
     refusal: Option<String>,
 }
 
 /// Applies the objects that every queue pool has, then executes the step.
 async fn apply_and_execute(
-    context: &Context,
-    inputs: &PoolInputs<'_>,
+    context: &ControllerContext,
+    inputs: &QueuePoolInputs<'_>,
     snapshot: &PoolSnapshot,
     ca: &CertificateAndKey,
     admin: &AdminClient,
-    step: &Step,
-    results: &mut StepResults,
+    step: &PlannedStep,
+    results: &mut StepExecutionResults,
 ) -> Result<(), Error> {
     let (pool, name) = (inputs.pool, inputs.pool_name);
-    execute::protect_claims(context, inputs, snapshot).await?;
+    execute::protect_claims_from_pruning(context, inputs, snapshot).await?;
     let services: Api<Service> = Api::namespaced(context.client.clone(), &name.namespace);
-    for service in build::services(pool, name) {
-        ssa::apply(&services, Controller::QueuePool, &service).await?;
+    for service in build::build_services(pool, name) {
+        ssa::apply(&services, ControllerId::QueuePool, &service).await?;
     }
     let (owners, wanted) = (
         ssa::owner_references(pool),
         inputs.cluster.spec.network_policy,
     );
-    network::apply(context, Controller::QueuePool, name, &owners, wanted, &[]).await?;
+    network::apply(context, ControllerId::QueuePool, name, &owners, wanted, &[]).await?;
     let queue = snapshot.observed.queue.as_ref();
     let members = queue.map_or(0, |queue| queue.members.len());
     let budgets: Api<PodDisruptionBudget> =
         Api::namespaced(context.client.clone(), &name.namespace);
     match build::disruption_budget(pool, name, members) {
-        Some(budget) => drop(ssa::apply(&budgets, Controller::QueuePool, &budget).await?),
-        // Keep the previous budget while the queue does not respond.
+        Some(budget) => drop(ssa::apply(&budgets, ControllerId::QueuePool, &budget).await?),
+        // Keep the previous PodDisruptionBudget while the queue does not respond, and delete it
+        // only once the queue reports a single node.
         None if queue.is_some() => delete_own(&budgets, &name.object_name()).await?,
         None => {}
     }
-    results.cert_expiries = execute::renew_leaves(context, inputs, snapshot, ca).await?;
-    execute::label_members(context, inputs, snapshot).await?;
+    results.cert_expiries = execute::renew_node_certificates(context, inputs, snapshot, ca).await?;
+    execute::sync_pod_member_labels(context, inputs, snapshot).await?;
     results.volume_error = execute::grow_volumes(context, inputs, snapshot).await?;
-    if matches!(step, Step::Done | Step::Wait(_)) {
+    if matches!(step, PlannedStep::Done | PlannedStep::Wait(_)) {
         return Ok(());
     }
     tracing::info!(pool = name.pool, namespace = name.namespace, ?step, "acts");
     match execute::execute_step(context, inputs, snapshot, ca, admin, step).await {
         Ok(()) => {
             context
-                .publish_info(pool, "Changed", status::describe_step(step))
+                .publish_normal_event(pool, "Changed", status::describe_step(step))
                 .await
         }
         // A rejection is reported in the status rather than as a failure.

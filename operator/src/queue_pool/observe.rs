@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::plan::{self, Claim, Member, ObservedState, Queue};
-use super::query::{MemberStage, Node, Overview, QueueReport};
-use super::termination::{self, Terminations};
+use super::plan::{self, ObservedQueue, ObservedState, ObservedVolumeClaim, QueueMember};
+use super::query::{ControlLeaderOverview, MembershipState, QueueReport, ReportedQueueNode};
+use super::termination::{self, TerminatedPodTracker};
 use crate::error::Error;
-use crate::names::{self, PoolName};
+use crate::names::{self, PoolIdentity};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{Api, ListParams, ObjectMeta};
@@ -14,11 +14,12 @@ use kube::{Client, ResourceExt};
 
 /// A pod that is this long past its deletion deadline counts as overdue: its kubelet is
 /// unreachable, so it is not about to exit.
-const OVERDUE_AFTER: SignedDuration = SignedDuration::from_secs(60);
+const POD_DELETION_OVERDUE_AFTER: SignedDuration = SignedDuration::from_secs(60);
 
 /// A snapshot of a queue pool.
 pub struct PoolSnapshot {
-    /// The planner's view of the snapshot.
+    /// The claims, pods and queue membership, reduced to what the planner needs to choose the next
+    /// step.
     pub observed: ObservedState,
     /// Id of the queue, from its claims.
     pub cluster_id: Option<String>,
@@ -34,7 +35,9 @@ impl PoolSnapshot {
     /// Returns the nodes whose claims request less than `size`.
     pub fn nodes_with_claim_smaller_than(&self, size: &str) -> BTreeSet<u64> {
         let wanted = resource::parse_quantity(size).unwrap_or_default();
-        self.nodes_whose_claim(|claim| requested_bytes(claim).is_some_and(|size| size < wanted))
+        self.nodes_whose_claim(|claim| {
+            requested_storage_bytes(claim).is_some_and(|size| size < wanted)
+        })
     }
 
     /// Nodes whose claims are being deleted. Kubernetes keeps such a claim until its pod ends.
@@ -55,20 +58,21 @@ impl PoolSnapshot {
 }
 
 /// Lists the pool's claims and pods, and combines them with the queue's report, if any.
-pub async fn observe(
+pub async fn observe_pool(
     client: &Client,
-    name: &PoolName,
+    name: &PoolIdentity,
     mut queue_report: Option<QueueReport>,
-    terminations: &Terminations,
+    terminations: &TerminatedPodTracker,
 ) -> Result<PoolSnapshot, Error> {
-    let selected = ListParams::default().labels(&name.selector_text());
+    let selected = ListParams::default().labels(&name.pod_selector_string());
     let api: Api<Pod> = Api::namespaced(client.clone(), &name.namespace);
-    let pods: BTreeMap<u64, Pod> = by_node(api.list(&selected).await?.items);
+    let pods: BTreeMap<u64, Pod> = index_by_node_id(api.list(&selected).await?.items);
     let claims: Api<PersistentVolumeClaim> = Api::namespaced(client.clone(), &name.namespace);
-    let claims: BTreeMap<u64, PersistentVolumeClaim> = by_node(claims.list(&selected).await?.items);
+    let claims: BTreeMap<u64, PersistentVolumeClaim> =
+        index_by_node_id(claims.list(&selected).await?.items);
     let cluster_id = claims
         .values()
-        .find_map(|claim| claim.labels().get(names::CLUSTER_ID).cloned());
+        .find_map(|claim| claim.labels().get(names::CLUSTER_ID_LABEL).cloned());
     // Kubernetes also knows the machines of nodes whose version or storage format is too old to
     // report them.
     for (id, node) in queue_report
@@ -109,72 +113,72 @@ pub async fn observe(
     })
 }
 
-fn by_node<K: ResourceExt>(objects: Vec<K>) -> BTreeMap<u64, K> {
+fn index_by_node_id<K: ResourceExt>(objects: Vec<K>) -> BTreeMap<u64, K> {
     objects
         .into_iter()
         .filter_map(|object| {
-            let node = object.labels().get(names::NODE_ID)?.parse().ok()?;
+            let node = object.labels().get(names::NODE_ID_LABEL)?.parse().ok()?;
             Some((node, object))
         })
         .collect()
 }
 
-fn requested_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
+fn requested_storage_bytes(claim: &PersistentVolumeClaim) -> Option<u64> {
     let requests = claim.spec.as_ref()?.resources.as_ref()?.requests.as_ref()?;
     resource::parse_quantity(&requests.get("storage")?.0).ok()
 }
 
-fn observed_claim(metadata: &ObjectMeta) -> Claim {
+fn observed_claim(metadata: &ObjectMeta) -> ObservedVolumeClaim {
     let note = |name: &str| {
         metadata
             .annotations
             .as_ref()
             .and_then(|notes| notes.get(name))
     };
-    let list = note(names::INITIAL_CLUSTER).map(|list| {
+    let list = note(names::INITIAL_CLUSTER_ANNOTATION).map(|list| {
         let ids = list.split(',').filter_map(|id| id.parse().ok());
         ids.collect::<BTreeSet<u64>>()
     });
-    Claim {
+    ObservedVolumeClaim {
         initial: list,
-        used: note(names::USED_BY_NODE_ID).is_some(),
-        retired: note(names::RETIRED_NODE_ID).is_some(),
+        used: note(names::USED_BY_NODE_ID_ANNOTATION).is_some(),
+        retired: note(names::RETIRED_NODE_ID_ANNOTATION).is_some(),
     }
 }
 
-fn observed_pod(pod: &Pod, terminations: &Terminations) -> plan::Pod {
+fn observed_pod(pod: &Pod, terminations: &TerminatedPodTracker) -> plan::ObservedPod {
     let now = Timestamp::now();
     let ended = terminations.replacement_delay(pod, now);
-    plan::Pod {
+    plan::ObservedPod {
         hash: pod
             .annotations()
-            .get(names::TEMPLATE_HASH)
+            .get(names::TEMPLATE_HASH_ANNOTATION)
             .cloned()
             .unwrap_or_default(),
-        running: has_process(pod),
+        running: has_running_container(pod),
         // An evicted pod may report Ready forever.
         ready: is_ready(pod) && ended.is_none(),
         terminating: pod.metadata.deletion_timestamp.is_some(),
-        overdue: is_overdue(pod, now),
+        overdue: is_deletion_overdue(pod, now),
         replace_in_ms: ended.map(|pause| u64::try_from(pause.as_millis()).unwrap_or(u64::MAX)),
     }
 }
 
 /// Returns whether a pod is long past its deletion timestamp, which includes the grace period.
-fn is_overdue(pod: &Pod, now: Timestamp) -> bool {
+fn is_deletion_overdue(pod: &Pod, now: Timestamp) -> bool {
     let end = pod.metadata.deletion_timestamp.as_ref();
-    end.is_some_and(|end| now.duration_since(end.0) > OVERDUE_AFTER)
+    end.is_some_and(|end| now.duration_since(end.0) > POD_DELETION_OVERDUE_AFTER)
 }
 
 /// Returns whether any pod has a running process. Readiness is no indicator: one leaderless group
 /// makes all pods unready, which is when a diagnosis is most needed.
-pub fn any_running(pods: &[Pod]) -> bool {
-    pods.iter().any(has_process)
+pub fn any_pod_running(pods: &[Pod]) -> bool {
+    pods.iter().any(has_running_container)
 }
 
 /// Returns whether the kubelet reports a running container in the pod.
-fn has_process(pod: &Pod) -> bool {
-    if termination::has_ended(pod) {
+fn has_running_container(pod: &Pod) -> bool {
+    if termination::pod_has_terminated(pod) {
         return false;
     }
     let status = pod.status.as_ref();
@@ -196,7 +200,7 @@ pub fn is_ready(pod: &Pod) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-fn observed_queue(queue_report: &QueueReport, overview: Overview) -> Queue {
+fn observed_queue(queue_report: &QueueReport, overview: ControlLeaderOverview) -> ObservedQueue {
     let in_zone = |zone: &str| {
         let nodes = queue_report.nodes.values();
         nodes.filter(|node| node.zone == zone).count()
@@ -205,17 +209,17 @@ fn observed_queue(queue_report: &QueueReport, overview: Overview) -> Queue {
         let nodes = queue_report.nodes.values();
         nodes.filter(|node| node.machine == machine).count()
     };
-    let member = |node: &Node| Member {
+    let member = |node: &ReportedQueueNode| QueueMember {
         nodes_in_zone: in_zone(&node.zone),
         nodes_on_machine: on_machine(&node.machine),
-        leaving: node.stage == MemberStage::Leaving,
-        joining: node.stage == MemberStage::Joining,
+        leaving: node.stage == MembershipState::Leaving,
+        joining: node.stage == MembershipState::Joining,
         avoids_leadership: node.avoids_leadership,
         led_groups: u32::try_from(node.led_groups).unwrap_or(u32::MAX),
         silent_ms: node.silent_ms,
     };
-    let is_reporting = |node: &Node| node.stage != MemberStage::Silent;
-    Queue {
+    let is_reporting = |node: &ReportedQueueNode| node.stage != MembershipState::Silent;
+    ObservedQueue {
         members: queue_report
             .nodes
             .iter()
@@ -236,7 +240,7 @@ mod tests {
 
     use super::*;
 
-    fn pod(state: &str) -> Pod {
+    fn pod_in_container_state(state: &str) -> Pod {
         let pod = json!({
             "metadata": {"name": "main-queue-1", "deletionTimestamp": "2026-01-01T00:01:00Z"},
             "status": {
@@ -252,32 +256,38 @@ mod tests {
 
     #[test]
     fn unready_but_running_pods_are_queried() {
-        let (runs, waits) = (pod("running"), pod("waiting"));
+        let (runs, waits) = (
+            pod_in_container_state("running"),
+            pod_in_container_state("waiting"),
+        );
         assert!(!is_ready(&runs));
-        assert!(any_running(&[waits.clone(), runs]));
-        assert!(!any_running(&[waits]));
+        assert!(any_pod_running(&[waits.clone(), runs]));
+        assert!(!any_pod_running(&[waits]));
     }
 
     #[test]
     fn terminated_pod_is_neither_running_nor_ready() {
-        let mut evicted = pod("running");
+        let mut evicted = pod_in_container_state("running");
         let status = evicted.status.as_mut().expect("it has one");
         status.phase = Some("Failed".into());
         status.conditions.as_mut().expect("one")[0].status = "True".into();
-        let seen = observed_pod(&evicted, &Terminations::default());
+        let seen = observed_pod(&evicted, &TerminatedPodTracker::default());
         assert_eq!(
             (seen.running, seen.ready, seen.replace_in_ms),
             (false, false, Some(0))
         );
-        assert!(!any_running(&[evicted]));
+        assert!(!any_pod_running(&[evicted]));
     }
 
     #[test]
     fn a_pod_is_overdue_a_minute_after_it_should_have_ended() {
         let at = |time: &str| -> Timestamp { time.parse().expect("a time") };
-        let leaves = pod("running");
-        assert!(!is_overdue(&leaves, at("2026-01-01T00:02:00Z")));
-        assert!(is_overdue(&leaves, at("2026-01-01T00:02:01Z")));
-        assert!(!is_overdue(&Pod::default(), at("2026-01-01T00:02:01Z")));
+        let leaves = pod_in_container_state("running");
+        assert!(!is_deletion_overdue(&leaves, at("2026-01-01T00:02:00Z")));
+        assert!(is_deletion_overdue(&leaves, at("2026-01-01T00:02:01Z")));
+        assert!(!is_deletion_overdue(
+            &Pod::default(),
+            at("2026-01-01T00:02:01Z")
+        ));
     }
 }

@@ -1,5 +1,6 @@
-//! The queue pool planner. Pure: it derives one [`Step`] from the desired and the observed state,
-//! and the next step from the next observation. So the operator can crash at any point and resume.
+//! The queue pool planner. Pure: it derives one [`PlannedStep`] from the desired and the observed
+//! state, and the next step from the next observation. So the operator can crash at any point and
+//! resume.
 //!
 //! The rules, in order:
 //! * The initial nodes are defined by their volume claims, each of which carries the whole list. A
@@ -21,7 +22,10 @@
 //!   in sync. An outdated, unready pod skips this if nothing depends on it. Being unready does not
 //!   prove that, because all pods are unready while a group has no leader.
 
-pub use super::state::{Claim, DesiredState, Member, ObservedState, Pod, Queue, Step};
+pub use super::state::{
+    DesiredState, ObservedPod, ObservedQueue, ObservedState, ObservedVolumeClaim, PlannedStep,
+    QueueMember,
+};
 
 /// Milliseconds without a report after which a node counts as silent. By then the queue also
 /// considers it silent and works without it.
@@ -29,7 +33,7 @@ const SILENT_AFTER_MS: u64 = 10_000;
 
 /// Returns the next step that moves a queue pool toward its desired state. See the module
 /// documentation for the order of rules.
-pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Step {
+pub fn plan_next_step(desired: &DesiredState, observed: &ObservedState) -> PlannedStep {
     create_initial_claims(desired, observed)
         .or_else(|| cancel_pending_node(desired, observed))
         .or_else(|| replace_ended_pods(observed))
@@ -42,17 +46,18 @@ pub fn plan(desired: &DesiredState, observed: &ObservedState) -> Step {
             clean_up_removed(observed, queue)
                 .or_else(|| plan_membership_change(desired, observed, queue))
                 .or_else(|| {
-                    rolling_restart(desired, observed, queue).filter(|_| desired.may_restart)
+                    plan_rolling_restart(desired, observed, queue).filter(|_| desired.may_restart)
                 })
                 .or_else(|| wait_for_termination(observed, queue))
                 .or_else(|| wait_for_backoff(observed))
                 .or_else(|| wait_until_settled(queue))
         })
-        .unwrap_or(Step::Done)
+        .unwrap_or(PlannedStep::Done)
 }
 
-/// Creates the initial claims. All of them are needed, or there would never be a majority.
-fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
+/// Returns the step that creates the next missing volume claim of the initial queue nodes. All of
+/// them are needed, or the queue would never have a Raft majority.
+fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Option<PlannedStep> {
     let list = observed
         .claims
         .values()
@@ -63,7 +68,7 @@ fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Op
             // A queue that had members but has no claims has lost all its volumes. Do not bootstrap
             // it again: that would hide the lost mail and reuse node ids.
             if observed.queue.is_some() || desired.bootstrapped {
-                return Some(Step::Wait(
+                return Some(PlannedStep::Wait(
                     "every volume claim is gone: restore them, or delete this QueuePool and apply it again to begin without their mail".into(),
                 ));
             }
@@ -71,8 +76,8 @@ fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Op
         }
         None => return None,
     };
-    // All initial claims existed when the first got its pod. One that is missing since was lost,
-    // and its id is not reused.
+    // Once any claim has had a pod, all initial claims had been created. A missing one is then a
+    // lost disk, and its node id must not be reused.
     if observed.queue.is_some() || observed.claims.values().any(|claim| claim.used) {
         return None;
     }
@@ -81,13 +86,13 @@ fn create_initial_claims(desired: &DesiredState, observed: &ObservedState) -> Op
         .copied()
         .find(|node| !observed.claims.contains_key(node))?;
     let initial = Some(initial);
-    Some(Step::CreateClaim { node, initial })
+    Some(PlannedStep::CreateClaim { node, initial })
 }
 
 /// Plans for a pool that is being deleted but still holds mail: keeps its nodes running until the
 /// mail is delivered.
-pub fn plan_draining(observed: &ObservedState) -> Step {
-    let reason = || Step::Wait("the pool goes when its mail is delivered".into());
+pub fn plan_draining(observed: &ObservedState) -> PlannedStep {
+    let reason = || PlannedStep::Wait("the pool goes when its mail is delivered".into());
     replace_ended_pods(observed)
         .or_else(|| create_missing_pod(observed))
         .or_else(|| wait_for_backoff(observed))
@@ -100,7 +105,8 @@ fn ended_pods_to_replace(observed: &ObservedState) -> impl Iterator<Item = (u64,
     let comes_again = |node: u64| {
         let claim = observed.claims.get(&node);
         let mut queue = observed.queue.iter();
-        claim.is_some_and(|claim| !claim.retired) && !queue.any(|queue| is_removed(queue, node))
+        claim.is_some_and(|claim| !claim.retired)
+            && !queue.any(|queue| is_node_removed(queue, node))
     };
     let pods = observed.pods.iter().filter(|(_, pod)| !pod.terminating);
     let ended = pods.filter_map(|(node, pod)| Some((*node, pod.replace_in_ms?)));
@@ -108,16 +114,16 @@ fn ended_pods_to_replace(observed: &ObservedState) -> impl Iterator<Item = (u64,
 }
 
 /// Replaces the terminated pods whose backoff has expired.
-fn replace_ended_pods(observed: &ObservedState) -> Option<Step> {
+fn replace_ended_pods(observed: &ObservedState) -> Option<PlannedStep> {
     let due = ended_pods_to_replace(observed).filter(|(_, ms)| *ms == 0);
     let nodes: Vec<u64> = due.map(|(node, _)| node).collect();
-    (!nodes.is_empty()).then_some(Step::ReplacePods { nodes })
+    (!nodes.is_empty()).then_some(PlannedStep::ReplacePods { nodes })
 }
 
 /// Waits while the replacement of a repeatedly short-lived pod is in backoff.
-fn wait_for_backoff(observed: &ObservedState) -> Option<Step> {
+fn wait_for_backoff(observed: &ObservedState) -> Option<PlannedStep> {
     let (node, ms) = ended_pods_to_replace(observed).next()?;
-    Some(Step::Wait(format!(
+    Some(PlannedStep::Wait(format!(
         "the pods of node {node} end soon after they start: the next one comes in {} s; see the events of this pool",
         ms.div_ceil(1000)
     )))
@@ -125,24 +131,24 @@ fn wait_for_backoff(observed: &ObservedState) -> Option<Step> {
 
 /// Cancels a node that has not joined the queue yet if there are enough nodes without it. An
 /// unschedulable pod must not block the scale-down that reverts it.
-fn cancel_pending_node(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
+fn cancel_pending_node(desired: &DesiredState, observed: &ObservedState) -> Option<PlannedStep> {
     let queue = observed.queue.as_ref()?;
     let healthy = queue.members.len() - lost_nodes(desired, observed, queue).len();
     if healthy < desired.replicas {
         return None;
     }
-    let node = pending_node(observed, queue)?;
+    let node = node_awaiting_join(observed, queue)?;
     Some(match observed.pods.get(&node) {
-        Some(pod) if pod.terminating => Step::Wait(termination_message(node, pod)),
-        Some(_) => Step::DeletePod { node },
-        None => Step::Retire { node },
+        Some(pod) if pod.terminating => PlannedStep::Wait(terminating_pod_message(node, pod)),
+        Some(_) => PlannedStep::DeletePod { node },
+        None => PlannedStep::Retire { node },
     })
 }
 
 /// Returns a node that has a volume but is not yet known to the queue. Skips nodes whose pod is
 /// stuck terminating, since other nodes replace them.
-fn pending_node(observed: &ObservedState, queue: &Queue) -> Option<u64> {
-    let waits = |(node, claim): &(&u64, &Claim)| {
+fn node_awaiting_join(observed: &ObservedState, queue: &ObservedQueue) -> Option<u64> {
+    let waits = |(node, claim): &(&u64, &ObservedVolumeClaim)| {
         let overdue = observed.pods.get(node).is_some_and(|pod| pod.overdue);
         let known = **node <= queue.highest_node || queue.members.contains_key(node);
         !claim.retired && !overdue && !known
@@ -151,23 +157,23 @@ fn pending_node(observed: &ObservedState, queue: &Queue) -> Option<u64> {
 }
 
 /// Creates the missing pod of a claim whose node is or will be in the queue.
-fn create_missing_pod(observed: &ObservedState) -> Option<Step> {
+fn create_missing_pod(observed: &ObservedState) -> Option<PlannedStep> {
     let live = observed.claims.iter().filter(|(_, claim)| !claim.retired);
     let bare = |node: &u64| !observed.pods.contains_key(node);
     let node = live.map(|(node, _)| *node).find(bare)?;
     // A node that the queue has removed gets no pod. Its claim is retired later.
     let queue = observed.queue.as_ref();
-    if queue.is_some_and(|queue| is_removed(queue, node)) {
+    if queue.is_some_and(|queue| is_node_removed(queue, node)) {
         return None;
     }
-    Some(Step::CreatePod { node })
+    Some(PlannedStep::CreatePod { node })
 }
 
 /// Deletes an outdated, unready pod that nothing depends on.
-fn delete_broken_pod(desired: &DesiredState, observed: &ObservedState) -> Option<Step> {
+fn delete_broken_pod(desired: &DesiredState, observed: &ObservedState) -> Option<PlannedStep> {
     let mut broken = nodes_with_broken_pods(desired, observed)
         .filter(|node| is_safe_to_delete(desired, observed, *node));
-    broken.next().map(|node| Step::DeletePod { node })
+    broken.next().map(|node| PlannedStep::DeletePod { node })
 }
 
 /// Returns the nodes whose pods are outdated and not ready. Excludes pods whose claim is being
@@ -196,22 +202,23 @@ fn is_safe_to_delete(desired: &DesiredState, observed: &ObservedState, node: u64
     };
     let Some(queue) = &observed.queue else {
         let mut others = observed.pods.keys().filter(|other| **other != node);
-        let new = |pod: &Pod| pod.hash == desired.template_hash;
-        let at_rest = |pod: &Pod| pod.overdue || !pod.terminating && (pod.running || !new(pod));
+        let new = |pod: &ObservedPod| pod.hash == desired.template_hash;
+        let at_rest =
+            |pod: &ObservedPod| pod.overdue || !pod.terminating && (pod.running || !new(pod));
         return others.all(sound)
             || !observed.pods[&node].running && observed.pods.values().all(at_rest);
     };
-    let is_reporting = |member: &Member| !member.joining && member.silent_ms < SILENT_AFTER_MS;
+    let is_reporting = |member: &QueueMember| !member.joining && member.silent_ms < SILENT_AFTER_MS;
     let mut others = queue.members.keys().filter(|other| **other != node);
     !queue.members.get(&node).is_some_and(is_reporting) || others.all(sound)
 }
 
 /// Waits for an unresponsive queue. Its state is unknown, and it may need a pod that looks useless.
-fn wait_for_queue(desired: &DesiredState, observed: &ObservedState) -> Step {
+fn wait_for_queue(desired: &DesiredState, observed: &ObservedState) -> PlannedStep {
     let mut pods = observed.pods.iter();
     if let Some((node, pod)) = pods.find(|(_, pod)| pod.overdue) {
-        let ends = termination_message(*node, pod);
-        return Step::Wait(format!("the queue does not answer, and {ends}"));
+        let ends = terminating_pod_message(*node, pod);
+        return PlannedStep::Wait(format!("the queue does not answer, and {ends}"));
     }
     if let Some(wait) = wait_for_backoff(observed) {
         return wait;
@@ -219,7 +226,7 @@ fn wait_for_queue(desired: &DesiredState, observed: &ObservedState) -> Step {
     let broken: Vec<String> = nodes_with_broken_pods(desired, observed)
         .map(|node| node.to_string())
         .collect();
-    Step::Wait(if broken.is_empty() {
+    PlannedStep::Wait(if broken.is_empty() {
         "the queue does not answer yet".into()
     } else {
         format!(
@@ -230,34 +237,34 @@ fn wait_for_queue(desired: &DesiredState, observed: &ObservedState) -> Step {
 }
 
 /// Returns whether the node's id has been used and the node is permanently out of the queue.
-fn is_removed(queue: &Queue, node: u64) -> bool {
+fn is_node_removed(queue: &ObservedQueue, node: u64) -> bool {
     node <= queue.highest_node && !queue.members.contains_key(&node)
 }
 
 /// Cleans up the pods and claims of removed nodes. A terminating pod is not waited for, but its
 /// claim is retired only after it has exited, since it may write until then.
-fn clean_up_removed(observed: &ObservedState, queue: &Queue) -> Option<Step> {
+fn clean_up_removed(observed: &ObservedState, queue: &ObservedQueue) -> Option<PlannedStep> {
     let mut pods = observed.pods.iter();
-    let left = pods.find(|(node, pod)| is_removed(queue, **node) && !pod.terminating);
+    let left = pods.find(|(node, pod)| is_node_removed(queue, **node) && !pod.terminating);
     if let Some((node, _)) = left {
-        return Some(Step::DeletePod { node: *node });
+        return Some(PlannedStep::DeletePod { node: *node });
     }
-    let is_left = |(node, claim): &(&u64, &Claim)| {
-        !claim.retired && is_removed(queue, **node) && !observed.pods.contains_key(node)
+    let is_left = |(node, claim): &(&u64, &ObservedVolumeClaim)| {
+        !claim.retired && is_node_removed(queue, **node) && !observed.pods.contains_key(node)
     };
     let (node, _) = observed.claims.iter().find(is_left)?;
-    Some(Step::Retire { node: *node })
+    Some(PlannedStep::Retire { node: *node })
 }
 
 /// Waits for a pod that is overdue or belongs to a removed node.
-fn wait_for_termination(observed: &ObservedState, queue: &Queue) -> Option<Step> {
+fn wait_for_termination(observed: &ObservedState, queue: &ObservedQueue) -> Option<PlannedStep> {
     let mut pods = observed.pods.iter();
-    let left = pods.find(|(node, pod)| pod.overdue || is_removed(queue, **node));
-    left.map(|(node, pod)| Step::Wait(termination_message(*node, pod)))
+    let left = pods.find(|(node, pod)| pod.overdue || is_node_removed(queue, **node));
+    left.map(|(node, pod)| PlannedStep::Wait(terminating_pod_message(*node, pod)))
 }
 
 /// Returns the wait message for a terminating pod, with advice if it is overdue.
-fn termination_message(node: u64, pod: &Pod) -> String {
+fn terminating_pod_message(node: u64, pod: &ObservedPod) -> String {
     if pod.overdue {
         format!(
             "the pod of node {node} does not end: if its Kubernetes node is dead, delete that Node object"
@@ -271,25 +278,27 @@ fn termination_message(node: u64, pod: &Pod) -> String {
 fn plan_membership_change(
     desired: &DesiredState,
     observed: &ObservedState,
-    queue: &Queue,
-) -> Option<Step> {
+    queue: &ObservedQueue,
+) -> Option<PlannedStep> {
     if let Some((node, _)) = queue.members.iter().find(|(_, member)| member.leaving) {
-        return Some(Step::Wait(format!(
+        return Some(PlannedStep::Wait(format!(
             "node {node} hands its groups to the others"
         )));
     }
     if queue.leaderless_groups > 0 {
-        return Some(Step::Wait(format!(
+        return Some(PlannedStep::Wait(format!(
             "{} groups have no leader",
             queue.leaderless_groups
         )));
     }
     let lost: Vec<u64> = lost_nodes(desired, observed, queue);
     let healthy = queue.members.len() - lost.len();
-    if let Some(node) = pending_node(observed, queue) {
+    if let Some(node) = node_awaiting_join(observed, queue) {
         return Some(match observed.pods.get(&node) {
-            Some(pod) if !pod.terminating && pod.replace_in_ms.is_none() => Step::AddNode { node },
-            _ => Step::Wait(format!("the pod of node {node} starts")),
+            Some(pod) if !pod.terminating && pod.replace_in_ms.is_none() => {
+                PlannedStep::AddNode { node }
+            }
+            _ => PlannedStep::Wait(format!("the pod of node {node} starts")),
         });
     }
     let mut members = queue.members.iter();
@@ -297,33 +306,33 @@ fn plan_membership_change(
     {
         // A joining node holds no replicas, so it can be removed safely if it is no longer wanted.
         return Some(if healthy > desired.replicas {
-            Step::RemoveNode { node: *node }
+            PlannedStep::RemoveNode { node: *node }
         } else {
-            Step::Wait(format!("node {node} joins"))
+            PlannedStep::Wait(format!("node {node} joins"))
         });
     }
     if healthy < desired.replicas {
         let node = next_node_id(observed, queue);
-        return Some(Step::CreateClaim {
+        return Some(PlannedStep::CreateClaim {
             node,
             initial: None,
         });
     }
-    // Remove a lost node before raising the replication factor. Lowering it does not wait for one,
-    // or the queue might never be able to remove it.
+    // Raise the replication factor only after lost nodes are removed and replicas are in sync.
+    // Lower it even while a node is lost, or the queue might never be able to remove that node.
     let fewer = desired.replication_factor < queue.replication_factor;
     let other = desired.replication_factor != queue.replication_factor;
     if other && (queue.settled || fewer && !lost.is_empty()) {
         let factor = desired.replication_factor;
-        return Some(Step::SetReplicationFactor { factor });
+        return Some(PlannedStep::SetReplicationFactor { factor });
     }
     if other && lost.is_empty() {
         let reason = "copies are brought in step before their number changes";
-        return Some(Step::Wait(reason.into()));
+        return Some(PlannedStep::Wait(reason.into()));
     }
     if queue.members.len() > desired.replicas {
-        // Prefer a lost node, then one with an undersized volume, then the newest on the fullest
-        // machine and in the fullest zone.
+        // Choose the node to remove: a lost node first, then one with an undersized volume, then
+        // the newest on the fullest machine and in the fullest zone.
         let still_serves = |node: &u64| {
             desired.deleting_claims.contains(node)
                 && observed.pods.get(node).is_some_and(|pod| pod.ready)
@@ -344,9 +353,9 @@ fn plan_membership_change(
         };
         let node = victim.or_else(|| crowded().map(|(node, _)| *node))?;
         return Some(if queue.settled || down.is_some() {
-            Step::RemoveNode { node }
+            PlannedStep::RemoveNode { node }
         } else {
-            Step::Wait("copies are brought in step before a node goes".into())
+            PlannedStep::Wait("copies are brought in step before a node goes".into())
         });
     }
     None
@@ -354,8 +363,12 @@ fn plan_membership_change(
 
 /// Returns the nodes that will not come back: their volume claim is gone or being deleted, or they
 /// have been silent too long and have no ready pod.
-pub fn lost_nodes(desired: &DesiredState, observed: &ObservedState, queue: &Queue) -> Vec<u64> {
-    let is_lost = |node: u64, member: &Member| {
+pub fn lost_nodes(
+    desired: &DesiredState,
+    observed: &ObservedState,
+    queue: &ObservedQueue,
+) -> Vec<u64> {
+    let is_lost = |node: u64, member: &QueueMember| {
         let ready = observed.pods.get(&node).is_some_and(|pod| pod.ready);
         let silent = desired
             .replace_after_ms
@@ -370,7 +383,7 @@ pub fn lost_nodes(desired: &DesiredState, observed: &ObservedState, queue: &Queu
 }
 
 /// Returns a node id that no disk has ever had.
-fn next_node_id(observed: &ObservedState, queue: &Queue) -> u64 {
+fn next_node_id(observed: &ObservedState, queue: &ObservedQueue) -> u64 {
     let claimed = observed
         .claims
         .keys()
@@ -388,48 +401,48 @@ fn next_node_id(observed: &ObservedState, queue: &Queue) -> u64 {
 
 /// Restarts outdated pods one at a time. Ignores pods of removed nodes, and overdue pods of nodes
 /// that never joined.
-fn rolling_restart(
+fn plan_rolling_restart(
     desired: &DesiredState,
     observed: &ObservedState,
-    queue: &Queue,
-) -> Option<Step> {
+    queue: &ObservedQueue,
+) -> Option<PlannedStep> {
     let mut pods = observed.pods.iter();
-    let concern = |(node, pod): &(&u64, &Pod)| {
-        let comes = !pod.overdue && !is_removed(queue, **node);
+    let concern = |(node, pod): &(&u64, &ObservedPod)| {
+        let comes = !pod.overdue && !is_node_removed(queue, **node);
         comes || queue.members.contains_key(node)
     };
-    let old = |(_, pod): &(&u64, &Pod)| pod.hash != desired.template_hash;
+    let old = |(_, pod): &(&u64, &ObservedPod)| pod.hash != desired.template_hash;
     let (node, pod) = pods.clone().filter(concern).find(old)?;
     if pod.terminating {
-        return Some(Step::Wait(termination_message(*node, pod)));
+        return Some(PlannedStep::Wait(terminating_pod_message(*node, pod)));
     }
-    let away = |(_, pod): &(&u64, &Pod)| !pod.ready || pod.terminating;
+    let away = |(_, pod): &(&u64, &ObservedPod)| !pod.ready || pod.terminating;
     if let Some((other, _)) = pods.find(|pod| concern(pod) && away(pod)) {
-        return Some(Step::Wait(format!("node {other} is not ready")));
+        return Some(PlannedStep::Wait(format!("node {other} is not ready")));
     }
     if !queue.settled {
-        return Some(Step::Wait(
+        return Some(PlannedStep::Wait(
             "copies are brought in step before the next pod".into(),
         ));
     }
     let member = queue.members.get(node).copied().unwrap_or_default();
     let alone = queue.members.len() < 2;
     Some(if member.led_groups == 0 || alone {
-        Step::DeletePod { node: *node }
+        PlannedStep::DeletePod { node: *node }
     } else if member.avoids_leadership {
-        Step::Wait(format!("others take over what node {node} leads"))
+        PlannedStep::Wait(format!("others take over what node {node} leads"))
     } else {
-        Step::MoveLeaders { node: *node }
+        PlannedStep::MoveLeaders { node: *node }
     })
 }
 
 /// Waits until all replicas are at their target placement.
-fn wait_until_settled(queue: &Queue) -> Option<Step> {
+fn wait_until_settled(queue: &ObservedQueue) -> Option<PlannedStep> {
     let reason = match queue.leaderless_groups {
         0 => "copies move to where they should be".into(),
         groups => format!("{groups} groups have no leader"),
     };
-    (!queue.settled).then_some(Step::Wait(reason))
+    (!queue.settled).then_some(PlannedStep::Wait(reason))
 }
 
 #[cfg(test)]

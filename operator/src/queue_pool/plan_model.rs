@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::*;
 
 /// Model ticks until a new pod's process runs, or a deleted pod is gone.
-const POD_TICKS: u8 = 2;
+const POD_START_OR_EXIT_TICKS: u8 = 2;
 /// An image whose process never runs.
-pub const BAD_IMAGE: &str = "bad";
+pub const NEVER_STARTING_IMAGE: &str = "bad";
 
 #[derive(Clone, Debug)]
 pub enum Fault {
@@ -35,23 +35,23 @@ pub enum Fault {
     Scale(usize),
     /// The desired replication factor changes.
     Copies(usize),
-    /// The image changes. Image 0 is [`BAD_IMAGE`].
+    /// The image changes. Image 0 is [`NEVER_STARTING_IMAGE`].
     Image(u8),
     /// The queue does not respond.
     QueueSilent,
     /// No pod can be scheduled for this many ticks.
     Unschedulable(u8),
-    /// A group has no leader for this many ticks, so no node is ready and all are needed. The flag
-    /// selects the control group.
+    /// A Raft group has no leader for this many ticks, so no node is ready and all are needed. If
+    /// the flag is set, it is the control group, which stores membership.
     Leaderless(u8, bool),
 }
 
 /// Kubernetes and the queue, as far as the planner sees them.
-pub struct Model {
+pub struct QueuePoolModel {
     pub desired: DesiredState,
-    pub claims: BTreeMap<u64, Claim>,
-    pods: BTreeMap<u64, Pod>,
-    pub members: BTreeMap<u64, Member>,
+    pub claims: BTreeMap<u64, ObservedVolumeClaim>,
+    pods: BTreeMap<u64, ObservedPod>,
+    pub members: BTreeMap<u64, QueueMember>,
     highest_node: u64,
     bootstrapped: bool,
     /// The queue's current replication factor.
@@ -70,9 +70,9 @@ pub struct Model {
     answered: Cell<bool>,
 }
 
-impl Model {
-    pub fn new(replicas: usize, factor: usize) -> Model {
-        Model {
+impl QueuePoolModel {
+    pub fn new(replicas: usize, factor: usize) -> QueuePoolModel {
+        QueuePoolModel {
             desired: DesiredState {
                 replicas: replicas.max(factor),
                 replication_factor: factor,
@@ -100,14 +100,14 @@ impl Model {
     }
 
     /// Returns whether a node responds: its process runs and its disk exists.
-    fn is_up(&self, node: u64) -> bool {
+    fn is_node_up(&self, node: u64) -> bool {
         let runs = self.pods.get(&node).is_some_and(|pod| pod.running);
         self.claims.contains_key(&node) && runs && !self.stuck_nodes.contains(&node)
     }
 
     /// Returns whether a node is up and its pod is not terminating.
     fn is_up_and_not_terminating(&self, node: u64) -> bool {
-        self.is_up(node) && !self.pods[&node].terminating
+        self.is_node_up(node) && !self.pods[&node].terminating
     }
 
     /// Returns whether a majority of voters is up. Joining nodes have no vote yet.
@@ -115,7 +115,7 @@ impl Model {
         let voters = self.members.iter().filter(|(_, member)| !member.joining);
         let up = voters
             .clone()
-            .filter(|(node, _)| self.is_up(**node))
+            .filter(|(node, _)| self.is_node_up(**node))
             .count();
         self.bootstrapped && up * 2 > voters.count()
     }
@@ -124,19 +124,20 @@ impl Model {
         self.has_majority() && !(self.leaderless_ticks > 0 && self.control_group_leaderless)
     }
 
-    fn settled(&self) -> bool {
+    fn are_replicas_in_sync(&self) -> bool {
         let mut members = self.members.iter();
         self.leaderless_ticks == 0
-            && members.all(|(node, member)| self.is_up(*node) && !member.leaving && !member.joining)
+            && members
+                .all(|(node, member)| self.is_node_up(*node) && !member.leaving && !member.joining)
     }
 
     pub fn observe(&self, silent: bool) -> ObservedState {
-        let queue = (self.queue_responds() && !silent).then(|| Queue {
+        let queue = (self.queue_responds() && !silent).then(|| ObservedQueue {
             members: self.members.clone(),
             highest_node: self.highest_node,
             replication_factor: self.factor,
             leaderless_groups: self.leaderless_ticks.into(),
-            settled: self.settled(),
+            settled: self.are_replicas_in_sync(),
         });
         self.answered.set(queue.is_some());
         ObservedState {
@@ -153,12 +154,14 @@ impl Model {
             *age = age.saturating_add(1);
         }
         self.pods.retain(|node, pod| {
-            !pod.terminating || self.age[node] < POD_TICKS || self.stuck_nodes.contains(node)
+            !pod.terminating
+                || self.age[node] < POD_START_OR_EXIT_TICKS
+                || self.stuck_nodes.contains(node)
         });
         for (node, pod) in &mut self.pods {
-            pod.overdue = pod.terminating && self.age[node] >= POD_TICKS;
-            let starts = pod.hash != BAD_IMAGE
-                && self.age[node] >= POD_TICKS
+            pod.overdue = pod.terminating && self.age[node] >= POD_START_OR_EXIT_TICKS;
+            let starts = pod.hash != NEVER_STARTING_IMAGE
+                && self.age[node] >= POD_START_OR_EXIT_TICKS
                 && self.unschedulable_ticks == 0;
             pod.running |= starts && pod.replace_in_ms.is_none();
             pod.replace_in_ms = pod.replace_in_ms.map(|ticks| ticks.saturating_sub(1));
@@ -166,7 +169,7 @@ impl Model {
         let first = self.claims.values().find_map(|claim| claim.initial.clone());
         if let Some(first) = first
             && !self.bootstrapped
-            && first.iter().all(|node| self.is_up(*node))
+            && first.iter().all(|node| self.is_node_up(*node))
         {
             self.bootstrapped = true;
             self.desired.bootstrapped = true;
@@ -174,14 +177,14 @@ impl Model {
             self.highest_node = *first.last().expect("at least one");
             self.members = first
                 .iter()
-                .map(|node| (*node, Member::default()))
+                .map(|node| (*node, QueueMember::default()))
                 .collect();
         }
         let up: BTreeSet<u64> = self
             .members
             .keys()
             .copied()
-            .filter(|node| self.is_up(*node))
+            .filter(|node| self.is_node_up(*node))
             .collect();
         for (node, member) in &mut self.members {
             if up.contains(node) {
@@ -198,7 +201,7 @@ impl Model {
         }
         self.leaderless_ticks = self.leaderless_ticks.saturating_sub(1);
         self.unschedulable_ticks = self.unschedulable_ticks.saturating_sub(1);
-        // Groups are moved only while there is a majority.
+        // Leaving nodes finish handing over their Raft groups only while the queue has a majority.
         if self.queue_responds() {
             self.members.retain(|_, member| !member.leaving);
         }
@@ -215,10 +218,10 @@ impl Model {
         }
     }
 
-    pub fn execute(&mut self, step: &Step) {
+    pub fn execute(&mut self, step: &PlannedStep) {
         match step {
-            Step::Done | Step::Wait(_) => {}
-            Step::CreateClaim { node, initial } => {
+            PlannedStep::Done | PlannedStep::Wait(_) => {}
+            PlannedStep::CreateClaim { node, initial } => {
                 assert!(
                     self.used_node_ids.insert(*node),
                     "node id {node} was given twice"
@@ -227,49 +230,54 @@ impl Model {
                     *node > self.highest_node,
                     "node id {node} belonged to another disk"
                 );
-                let claim = Claim {
+                let claim = ObservedVolumeClaim {
                     initial: initial.clone(),
                     used: false,
                     retired: false,
                 };
                 self.claims.insert(*node, claim);
             }
-            Step::CreatePod { node } => self.create_pod(*node),
-            Step::ReplacePods { nodes } => nodes.iter().for_each(|node| self.replace_pod(*node)),
-            Step::AddNode { node } => {
+            PlannedStep::CreatePod { node } => self.create_pod(*node),
+            PlannedStep::ReplacePods { nodes } => {
+                nodes.iter().for_each(|node| self.replace_pod(*node))
+            }
+            PlannedStep::AddNode { node } => {
                 assert!(self.pods.contains_key(node), "node {node} is not there");
                 self.highest_node = self.highest_node.max(*node);
-                let joins = Member {
+                let joins = QueueMember {
                     joining: true,
-                    ..Member::default()
+                    ..QueueMember::default()
                 };
                 self.members.entry(*node).or_insert(joins);
             }
-            Step::RemoveNode { node } => self.remove(*node),
-            Step::SetReplicationFactor { factor } => {
+            PlannedStep::RemoveNode { node } => self.remove(*node),
+            PlannedStep::SetReplicationFactor { factor } => {
                 assert!(
-                    self.settled() || *factor < self.factor,
+                    self.are_replicas_in_sync() || *factor < self.factor,
                     "copies are made while others are behind"
                 );
                 assert!(self.members.len() >= *factor, "fewer nodes than copies");
                 self.factor = *factor;
             }
-            Step::MoveLeaders { node } => {
-                assert!(self.settled(), "leaders are moved while copies are behind");
+            PlannedStep::MoveLeaders { node } => {
+                assert!(
+                    self.are_replicas_in_sync(),
+                    "leaders are moved while copies are behind"
+                );
                 self.members
                     .get_mut(node)
                     .expect("a member")
                     .avoids_leadership = true;
             }
-            Step::DeletePod { node } => {
+            PlannedStep::DeletePod { node } => {
                 let member = self.members.contains_key(node);
                 let mut others = self.members.keys().filter(|other| *other != node);
                 let sound = others.all(|other| self.is_up_and_not_terminating(*other));
-                let needed = member && self.is_up(*node);
+                let needed = member && self.is_node_up(*node);
                 assert!(!needed || sound, "a second process was taken down");
                 self.delete_pod(*node);
             }
-            Step::Retire { node } => {
+            PlannedStep::Retire { node } => {
                 assert!(
                     !self.members.contains_key(node),
                     "the disk of a member was given up"
@@ -297,7 +305,7 @@ impl Model {
         let claim = self.claims.get_mut(&node).expect("a pod has a disk");
         assert!(!claim.retired, "the disk of node {node} was given up");
         claim.used = true;
-        let pod = Pod {
+        let pod = ObservedPod {
             hash: self.desired.template_hash.clone(),
             running: false,
             ready: false,
@@ -331,10 +339,10 @@ impl Model {
         let up = self
             .members
             .keys()
-            .filter(|other| **other != node && self.is_up(**other))
+            .filter(|other| **other != node && self.is_node_up(**other))
             .count();
         assert!(
-            self.is_up(node) <= self.settled(),
+            self.is_node_up(node) <= self.are_replicas_in_sync(),
             "a sound node goes while copies are behind"
         );
         assert!(
@@ -350,14 +358,14 @@ impl Model {
         self.members.get_mut(&node).expect("a member").leaving = true;
     }
 
-    pub fn inject(&mut self, fault: &Fault) {
+    pub fn inject_fault(&mut self, fault: &Fault) {
         match fault {
             Fault::PodGone(node) => {
                 self.pods.remove(node);
                 self.stuck_nodes.remove(node);
             }
             Fault::Evicted(node) => {
-                let sound = |pod: &Pod| pod.ready && !pod.terminating;
+                let sound = |pod: &ObservedPod| pod.ready && !pod.terminating;
                 if self.pods.contains_key(node) && self.pods.values().all(sound) {
                     self.delete_pod(*node);
                 }
@@ -392,7 +400,7 @@ impl Model {
                 self.desired.replication_factor = *copies;
                 self.desired.replicas = self.desired.replicas.max(*copies);
             }
-            Fault::Image(0) => self.desired.template_hash = BAD_IMAGE.into(),
+            Fault::Image(0) => self.desired.template_hash = NEVER_STARTING_IMAGE.into(),
             Fault::Image(image) => self.desired.template_hash = format!("{image}"),
             Fault::Leaderless(ticks, control) => {
                 (self.leaderless_ticks, self.control_group_leaderless) = (*ticks, *control);
@@ -409,7 +417,7 @@ impl Model {
             .members
             .keys()
             .all(|member| self.is_up_and_not_terminating(*member));
-        self.bootstrapped && self.settled() && whole && self.members.len() > 2
+        self.bootstrapped && self.are_replicas_in_sync() && whole && self.members.len() > 2
     }
 
     /// Returns whether the pool matches the spec, ignoring the remains of nodes whose pods are
@@ -431,10 +439,10 @@ impl Model {
     }
 
     /// Returns whether the planner is done, or only waits for a pod that is stuck terminating.
-    pub fn is_idle(&self, step: &Step) -> bool {
+    pub fn is_planner_idle(&self, step: &PlannedStep) -> bool {
         match step {
-            Step::Wait(_) => !self.stuck_nodes.is_empty(),
-            step => *step == Step::Done,
+            PlannedStep::Wait(_) => !self.stuck_nodes.is_empty(),
+            step => *step == PlannedStep::Done,
         }
     }
 }

@@ -9,7 +9,7 @@ use proto::v1::{MemberNode, MembersResponse, NodeStatus};
 use rpc::client::AdminClient;
 
 /// Timeout for queue requests. It is short because the next reconcile follows soon.
-const TIMEOUT: Duration = Duration::from_secs(4);
+const QUEUE_QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum lag in log entries for a replica to count as in sync. It allows for entries in flight
 /// under load.
 const IN_SYNC_LAG_MAX: u64 = 10_000;
@@ -18,7 +18,7 @@ const IN_SYNC_LAG_MAX: u64 = 10_000;
 #[derive(Clone, Debug, Default)]
 pub struct QueueReport {
     /// The queue nodes, by id.
-    pub nodes: BTreeMap<u64, Node>,
+    pub nodes: BTreeMap<u64, ReportedQueueNode>,
     /// The number of Raft groups, including the control group.
     pub groups: usize,
     /// The number of groups with a leader.
@@ -27,14 +27,15 @@ pub struct QueueReport {
     pub groups_in_sync: usize,
     /// The node ids of each Raft group's voters. Empty while the control group has no leader.
     pub voters: Vec<Vec<u64>>,
-    /// Information that only the control group's leader has. `None` while there is no leader.
-    pub overview: Option<Overview>,
+    /// Cluster-wide information that only the leader of the control Raft group has. `None` while
+    /// that group has no leader.
+    pub overview: Option<ControlLeaderOverview>,
 }
 
 /// Cluster-wide information that only the leader of the control Raft group has. See
 /// [`QueueReport::overview`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Overview {
+pub struct ControlLeaderOverview {
     /// The highest node id used. No id up to this one may be given to another disk.
     pub highest_node: u64,
     /// The number of replicas of each group.
@@ -45,12 +46,12 @@ pub struct Overview {
 
 /// A node's membership state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum MemberStage {
-    /// Added, but has not reported yet.
+pub enum MembershipState {
+    /// The node was added to the queue, but has not reported to the control group's leader yet.
     Joining,
-    /// The node is reporting.
+    /// The node reports regularly to the control group's leader.
     Ready,
-    /// The node is not reporting.
+    /// The node has stopped reporting to the control group's leader.
     #[default]
     Silent,
     /// The node is being removed.
@@ -59,9 +60,9 @@ pub enum MemberStage {
 
 /// A queue node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Node {
+pub struct ReportedQueueNode {
     /// The node's membership state.
-    pub stage: MemberStage,
+    pub stage: MembershipState,
     /// Time since the node last reported, in milliseconds.
     pub silent_ms: u64,
     /// Whether the node was asked not to lead any group.
@@ -80,12 +81,12 @@ pub struct Node {
 
 /// Why the queue's state is unknown.
 #[derive(Debug, thiserror::Error)]
-pub enum QueryError {
+pub enum QueueQueryError {
     /// No queue pod is running, so no query was sent.
     #[error("no queue node runs")]
     NotRunning,
     /// The nodes did not respond in time.
-    #[error("no answer for {} s", TIMEOUT.as_secs())]
+    #[error("no answer for {} s", QUEUE_QUERY_TIMEOUT.as_secs())]
     Timeout,
     /// The client knows no node's address.
     #[error("no node is known")]
@@ -104,20 +105,20 @@ pub enum QueryError {
 ///
 /// # Errors
 /// Fails if no node responds.
-pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, QueryError> {
-    if let Ok(Ok(members)) = tokio::time::timeout(TIMEOUT, admin.members()).await {
-        return Ok(from_members(&members));
+pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, QueueQueryError> {
+    if let Ok(Ok(members)) = tokio::time::timeout(QUEUE_QUERY_TIMEOUT, admin.list_members()).await {
+        return Ok(report_from_members(&members));
     }
-    let statuses = tokio::time::timeout(TIMEOUT, admin.statuses())
+    let statuses = tokio::time::timeout(QUEUE_QUERY_TIMEOUT, admin.all_node_statuses())
         .await
-        .map_err(|_| QueryError::Timeout)?;
-    let mut last = QueryError::NoNodes;
+        .map_err(|_| QueueQueryError::Timeout)?;
+    let mut last = QueueQueryError::NoNodes;
     let mut answered = Vec::new();
     for (address, status) in statuses {
         match status {
             Ok(status) => answered.push(status),
             Err(error) => {
-                last = QueryError::Node {
+                last = QueueQueryError::Node {
                     address,
                     error: error.into(),
                 }
@@ -127,18 +128,18 @@ pub async fn query_queue(admin: &AdminClient) -> Result<QueueReport, QueryError>
     if answered.is_empty() {
         Err(last)
     } else {
-        Ok(merge_statuses(&answered))
+        Ok(report_from_node_statuses(&answered))
     }
 }
 
 /// Converts the response of the control group's leader.
-fn from_members(members: &MembersResponse) -> QueueReport {
-    let node = |node: &MemberNode| Node {
+fn report_from_members(members: &MembersResponse) -> QueueReport {
+    let node = |node: &MemberNode| ReportedQueueNode {
         stage: match node.state.as_str() {
-            "Joining" => MemberStage::Joining,
-            "Ready" => MemberStage::Ready,
-            "Leaving" => MemberStage::Leaving,
-            _ => MemberStage::Silent,
+            "Joining" => MembershipState::Joining,
+            "Ready" => MembershipState::Ready,
+            "Leaving" => MembershipState::Leaving,
+            _ => MembershipState::Silent,
         },
         silent_ms: node.silent_ms,
         avoids_leadership: node.rests_ms > 0,
@@ -164,7 +165,7 @@ fn from_members(members: &MembersResponse) -> QueueReport {
         groups_with_leader: groups.clone().filter(|group| group.leader_node > 0).count(),
         groups_in_sync: in_sync.count(),
         voters: groups.map(|group| group.voters.clone()).collect(),
-        overview: Some(Overview {
+        overview: Some(ControlLeaderOverview {
             highest_node: members.highest_node,
             replication_factor: members.replication_factor,
             moves_left: members.moves_left,
@@ -174,7 +175,7 @@ fn from_members(members: &MembersResponse) -> QueueReport {
 
 /// Merges the nodes' individual statuses. Each node lists all nodes and its own replicas, and
 /// leaders report their followers' progress.
-fn merge_statuses(answered: &[NodeStatus]) -> QueueReport {
+fn report_from_node_statuses(answered: &[NodeStatus]) -> QueueReport {
     let mut answer = QueueReport::default();
     for status in answered {
         for node in &status.nodes {
@@ -195,12 +196,12 @@ fn merge_statuses(answered: &[NodeStatus]) -> QueueReport {
             });
             groups.insert(group.group, (true, in_sync));
         }
-        let known = Node {
-            stage: MemberStage::Ready,
+        let known = ReportedQueueNode {
+            stage: MembershipState::Ready,
             version: status.version.clone(),
             replica_count: status.groups.len(),
             led_groups: leads.count(),
-            ..Node::default()
+            ..ReportedQueueNode::default()
         };
         answer.nodes.insert(status.node, known);
     }

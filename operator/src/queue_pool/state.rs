@@ -28,16 +28,16 @@ pub struct DesiredState {
 #[derive(Clone, Debug, Default)]
 pub struct ObservedState {
     /// Volume claims by node id, including retired ones.
-    pub claims: BTreeMap<u64, Claim>,
+    pub claims: BTreeMap<u64, ObservedVolumeClaim>,
     /// Pods by node id.
-    pub pods: BTreeMap<u64, Pod>,
+    pub pods: BTreeMap<u64, ObservedPod>,
     /// The state that the queue reports, or `None` if it does not respond.
-    pub queue: Option<Queue>,
+    pub queue: Option<ObservedQueue>,
 }
 
 /// The planner's view of a queue node's PersistentVolumeClaim.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Claim {
+pub struct ObservedVolumeClaim {
     /// The ids of all initial nodes, if this claim belongs to one of them.
     pub initial: Option<BTreeSet<u64>>,
     /// Whether the claim has ever had a pod, so that the queue may have bootstrapped.
@@ -48,7 +48,7 @@ pub struct Claim {
 
 /// The planner's view of a queue node's pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pod {
+pub struct ObservedPod {
     /// The hash of the template that the pod was created from.
     pub hash: String,
     /// Whether the pod's process is running.
@@ -67,9 +67,9 @@ pub struct Pod {
 
 /// The state that the queue reports.
 #[derive(Clone, Debug, Default)]
-pub struct Queue {
+pub struct ObservedQueue {
     /// The queue's nodes, by id.
-    pub members: BTreeMap<u64, Member>,
+    pub members: BTreeMap<u64, QueueMember>,
     /// The highest node id used. No id up to this one may be reused.
     pub highest_node: u64,
     /// The replication factor that the queue has or is moving to.
@@ -82,7 +82,7 @@ pub struct Queue {
 
 /// A node as the queue knows it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Member {
+pub struct QueueMember {
     /// Whether the node is being removed.
     pub leaving: bool,
     /// Whether the node was added but has not reported yet.
@@ -102,7 +102,7 @@ pub struct Member {
 
 /// The planner's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum PlannedStep {
     /// No action: the pool matches its spec, or the rest waits for a maintenance window.
     Done,
     /// Wait for the operation that the message describes.
@@ -111,7 +111,8 @@ pub enum Step {
     CreateClaim {
         /// The node that the claim is for.
         node: u64,
-        /// The ids of all initial nodes, if this node is one of them. See [`Claim::initial`].
+        /// The ids of all initial nodes, if this node is one of them. See
+        /// [`ObservedVolumeClaim::initial`].
         initial: Option<BTreeSet<u64>>,
     },
     /// Annotate the node's volume claim as used, then create its pod.

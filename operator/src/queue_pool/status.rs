@@ -9,19 +9,19 @@ use kube::runtime::controller::Action;
 use resource::{Groups, Member, MemberState, Operation, OperationType, QueuePool, QueuePoolStatus};
 use serde_json::json;
 
-use super::build::PoolInputs;
+use super::build::QueuePoolInputs;
 use super::health;
 use super::observe::PoolSnapshot;
-use super::plan::Step;
-use super::query::{MemberStage, Node, QueueReport};
-use crate::conditions::{Conditions, Reason, has_message};
-use crate::context::Context;
+use super::plan::PlannedStep;
+use super::query::{MembershipState, QueueReport, ReportedQueueNode};
+use crate::conditions::{ConditionsBuilder, Reason, has_message};
+use crate::context::ControllerContext;
 use crate::error::Error;
-use crate::names::{self, PoolName};
+use crate::names::{self, PoolIdentity};
 use crate::pool::rejection::ApiRejection;
-use crate::ssa::Controller;
+use crate::ssa::ControllerId;
 
-const CONDITIONS: [&str; 6] = [
+const MANAGED_CONDITION_TYPES: [&str; 6] = [
     "CopiesSpread",
     "Ready",
     "Accepted",
@@ -30,37 +30,37 @@ const CONDITIONS: [&str; 6] = [
     "ScaleBlocked",
 ];
 /// Requeue interval for a blocked pool. No watch reports when the obstacle goes away.
-const BLOCKED_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+const BLOCKED_REQUEUE_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Writes the status of a pool that is not being reconciled. `refused` is the rejection, if that is
 /// the cause. `held` is the reason that blocks the pool's deletion. Running pods and the rest of
 /// the status are unchanged.
-pub async fn write_blocked(
-    context: &Context,
+pub async fn write_blocked_status(
+    context: &ControllerContext,
     pool: &QueuePool,
-    name: &PoolName,
+    name: &PoolIdentity,
     refused: Option<(Reason, String)>,
     held: Option<&str>,
 ) -> Result<Action, Error> {
     if let Some(text) = held {
-        warn_once(context, pool, text).await;
+        warn_scale_blocked_once(context, pool, text).await;
     }
     let status = blocked_status(pool, name, refused, held, Timestamp::now());
     apply_pool_status(context, name, &status).await?;
-    Ok(Action::requeue(BLOCKED_INTERVAL))
+    Ok(Action::requeue(BLOCKED_REQUEUE_INTERVAL))
 }
 
 /// Builds the status of a pool that is not being reconciled.
 fn blocked_status(
     pool: &QueuePool,
-    name: &PoolName,
+    name: &PoolIdentity,
     refused: Option<(Reason, String)>,
     held: Option<&str>,
     now: Timestamp,
 ) -> QueuePoolStatus {
     let mut status = pool.status.clone().unwrap_or_default();
     let before = status.conditions.clone();
-    let mut conditions = Conditions::new(&before, pool.metadata.generation, now);
+    let mut conditions = ConditionsBuilder::new(&before, pool.metadata.generation, now);
     if let Some((reason, text)) = refused {
         conditions.set("Accepted", false, reason, text.clone());
         if reason != Reason::Paused {
@@ -72,22 +72,22 @@ fn blocked_status(
     } else if let Some(text) = held {
         conditions.set("Ready", false, Reason::RefusedByQueue, text);
     }
-    conditions.summarize();
+    conditions.derive_summary_conditions();
     if let Some(text) = held {
         conditions.set("ScaleBlocked", true, Reason::RefusedByQueue, text);
     }
     status.observed_generation = pool.metadata.generation;
-    status.conditions = conditions.finish(&CONDITIONS);
-    status.selector = name.selector_text();
+    status.conditions = conditions.finish(&MANAGED_CONDITION_TYPES);
+    status.selector = name.pod_selector_string();
     status
 }
 
 /// Publishes a `ScaleBlocked` event, unless the condition already has this message.
-async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
+async fn warn_scale_blocked_once(context: &ControllerContext, pool: &QueuePool, text: &str) {
     let mut old = pool.status.iter().flat_map(|status| &status.conditions);
     if !old.any(|old| old.type_ == "ScaleBlocked" && has_message(old, text)) {
         context
-            .publish_warning(pool, "ScaleBlocked", text.to_owned())
+            .publish_warning_event(pool, "ScaleBlocked", text.to_owned())
             .await;
     }
 }
@@ -95,7 +95,7 @@ async fn warn_once(context: &Context, pool: &QueuePool, text: &str) {
 /// The results of one reconcile, for the status.
 pub struct ReconcileReport<'a> {
     /// The planned step.
-    pub step: &'a Step,
+    pub step: &'a PlannedStep,
     /// The expiry time of each node's certificate.
     pub cert_expiries: &'a BTreeMap<u64, Timestamp>,
     /// Lost nodes, which are being replaced.
@@ -114,8 +114,8 @@ pub struct ReconcileReport<'a> {
 
 /// Writes the pool's status from the snapshot and the reconcile's results.
 pub async fn write(
-    context: &Context,
-    inputs: &PoolInputs<'_>,
+    context: &ControllerContext,
+    inputs: &QueuePoolInputs<'_>,
     snapshot: &PoolSnapshot,
     report: ReconcileReport<'_>,
 ) -> Result<(), Error> {
@@ -131,20 +131,20 @@ pub async fn write(
     } = report;
     let before = inputs.pool.status.clone().unwrap_or_default();
     let generation = inputs.pool.metadata.generation;
-    let mut conditions = Conditions::new(&before.conditions, generation, Timestamp::now());
+    let mut conditions = ConditionsBuilder::new(&before.conditions, generation, Timestamp::now());
     let groups = snapshot.queue_report.as_ref();
     let groups = groups.map(|queue_report| summarize_groups(queue_report, inputs.pool.spec.shards));
     // Always report quorum health first.
-    set_quorum(groups.as_ref(), unreachable, &mut conditions);
+    set_quorum_condition(groups.as_ref(), unreachable, &mut conditions);
     if let Some(rejected) = rejected {
         rejected
-            .warn(context, inputs.pool, &before.conditions)
+            .publish_warning_once(context, inputs.pool, &before.conditions)
             .await;
     }
-    set_progress(step, rejected, &mut conditions);
+    set_accepted_and_progressing(step, rejected, &mut conditions);
     match refusal {
         Some(text) => {
-            warn_once(context, inputs.pool, &text).await;
+            warn_scale_blocked_once(context, inputs.pool, &text).await;
             conditions.set("ScaleBlocked", true, Reason::RefusedByQueue, text);
         }
         None => conditions.set(
@@ -160,16 +160,16 @@ pub async fn write(
         .values()
         .filter(|pod| pod.ready)
         .count();
-    health::set_readiness(inputs, snapshot, step, window_closed, &mut conditions);
+    health::set_ready_and_degraded(inputs, snapshot, step, window_closed, &mut conditions);
     if let Some(text) = volume {
         conditions.set("Ready", false, Reason::VolumeCannotGrow, text);
     } else if let Some(rejected) = rejected {
         conditions.set("Ready", false, rejected.reason, &rejected.text);
     }
     if let Some(queue_report) = &snapshot.queue_report {
-        health::report_spread(queue_report, &mut conditions);
+        health::set_replica_spread_condition(queue_report, &mut conditions);
     }
-    conditions.summarize();
+    conditions.derive_summary_conditions();
     health::report_deleted_claims(inputs, snapshot, &mut conditions);
     let hash = super::build::template_hash(inputs);
     let updated = snapshot
@@ -181,7 +181,7 @@ pub async fn write(
     let status = QueuePoolStatus {
         observed_generation: generation,
         observed_cluster_generation: inputs.cluster.metadata.generation,
-        conditions: conditions.finish(&CONDITIONS),
+        conditions: conditions.finish(&MANAGED_CONDITION_TYPES),
         // Keep the previous count while the queue does not respond.
         replicas: match &snapshot.observed.queue {
             Some(queue) => saturating_i32(queue.members.len()),
@@ -189,11 +189,11 @@ pub async fn write(
         },
         ready_replicas: saturating_i32(ready),
         updated_replicas: saturating_i32(updated),
-        selector: inputs.pool_name.selector_text(),
+        selector: inputs.pool_name.pod_selector_string(),
         cluster_id: Some(inputs.cluster_id.to_owned()),
         members: match &snapshot.queue_report {
             Some(queue_report) if queue_report.overview.is_some() => {
-                members(inputs, queue_report, cert_expiries, lost)
+                member_statuses(inputs, queue_report, cert_expiries, lost)
             }
             _ => before.members.clone(),
         },
@@ -204,12 +204,12 @@ pub async fn write(
 }
 
 async fn apply_pool_status(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
     status: &QueuePoolStatus,
 ) -> Result<(), Error> {
     let api: Api<QueuePool> = Api::namespaced(context.client.clone(), &name.namespace);
-    crate::pool::status::write(&api, Controller::QueuePool, &name.pool, json!(status)).await?;
+    crate::pool::status::write(&api, ControllerId::QueuePool, &name.pool, json!(status)).await?;
     Ok(())
 }
 
@@ -232,10 +232,10 @@ fn summarize_groups(queue_report: &QueueReport, shards: i32) -> Groups {
 }
 
 /// Sets `QuorumHealthy`: whether all queued mail can be served and new mail can be stored.
-fn set_quorum(
+fn set_quorum_condition(
     groups: Option<&Groups>,
     unreachable: Option<String>,
-    conditions: &mut Conditions<'_>,
+    conditions: &mut ConditionsBuilder<'_>,
 ) {
     match (groups, unreachable) {
         (Some(groups), _) if groups.total > 0 && groups.with_leader == groups.total => {
@@ -256,7 +256,11 @@ fn set_quorum(
 
 /// Sets `Accepted` and `Progressing`. The API server may block progress because of the spec
 /// or something external, such as a quota.
-fn set_progress(step: &Step, rejected: Option<&ApiRejection>, conditions: &mut Conditions<'_>) {
+fn set_accepted_and_progressing(
+    step: &PlannedStep,
+    rejected: Option<&ApiRejection>,
+    conditions: &mut ConditionsBuilder<'_>,
+) {
     let wrong = rejected.filter(|rejected| rejected.reason == Reason::Invalid);
     match wrong {
         Some(wrong) => conditions.set("Accepted", false, wrong.reason, wrong.text.clone()),
@@ -266,7 +270,7 @@ fn set_progress(step: &Step, rejected: Option<&ApiRejection>, conditions: &mut C
         (Some(rejected), _) => {
             conditions.set("Progressing", false, rejected.reason, rejected.text.clone());
         }
-        (None, Step::Done) => {
+        (None, PlannedStep::Done) => {
             conditions.set("Progressing", false, Reason::Settled, "all is as declared");
         }
         (None, step) => conditions.set("Progressing", true, Reason::Working, describe_step(step)),
@@ -275,30 +279,30 @@ fn set_progress(step: &Step, rejected: Option<&ApiRejection>, conditions: &mut C
 
 /// Maps a node's stage to its status value. A silent node is `Lost` only when it is being
 /// replaced.
-fn member_state(stage: MemberStage, lost: bool) -> MemberState {
+fn member_state(stage: MembershipState, lost: bool) -> MemberState {
     match stage {
-        MemberStage::Joining => MemberState::Joining,
-        MemberStage::Leaving => MemberState::Leaving,
+        MembershipState::Joining => MemberState::Joining,
+        MembershipState::Leaving => MemberState::Leaving,
         _ if lost => MemberState::Lost,
-        MemberStage::Ready => MemberState::Ready,
-        MemberStage::Silent => MemberState::Silent,
+        MembershipState::Ready => MemberState::Ready,
+        MembershipState::Silent => MemberState::Silent,
     }
 }
 
-fn members(
-    inputs: &PoolInputs<'_>,
+fn member_statuses(
+    inputs: &QueuePoolInputs<'_>,
     queue_report: &QueueReport,
     cert_expiries: &BTreeMap<u64, Timestamp>,
     lost: &[u64],
 ) -> Vec<Member> {
-    let known = |node: &Node| !node.version.is_empty();
+    let known = |node: &ReportedQueueNode| !node.version.is_empty();
     queue_report
         .nodes
         .iter()
         .map(|(id, node)| Member {
             node_id: i64::try_from(*id).unwrap_or(i64::MAX),
-            pod_name: names::queue_pod(&inputs.pool_name.pool, *id),
-            pvc_name: names::queue_claim(&inputs.pool_name.pool, *id),
+            pod_name: names::queue_pod_name(&inputs.pool_name.pool, *id),
+            pvc_name: names::queue_pvc_name(&inputs.pool_name.pool, *id),
             zone: (!node.zone.is_empty()).then(|| node.zone.clone()),
             machine: (!node.machine.is_empty()).then(|| node.machine.clone()),
             state: member_state(node.stage, lost.contains(id)),
@@ -311,55 +315,62 @@ fn members(
 }
 
 /// Returns a human-readable description of a step.
-pub fn describe_step(step: &Step) -> String {
+pub fn describe_step(step: &PlannedStep) -> String {
     match step {
-        Step::Done => "all is as declared".into(),
-        Step::Wait(detail) => detail.clone(),
-        Step::CreateClaim { node, .. } => format!("node {node} gets a volume"),
-        Step::CreatePod { node } => format!("node {node} gets a pod"),
-        Step::ReplacePods { nodes } => {
+        PlannedStep::Done => "all is as declared".into(),
+        PlannedStep::Wait(detail) => detail.clone(),
+        PlannedStep::CreateClaim { node, .. } => format!("node {node} gets a volume"),
+        PlannedStep::CreatePod { node } => format!("node {node} gets a pod"),
+        PlannedStep::ReplacePods { nodes } => {
             let nodes: Vec<String> = nodes.iter().map(u64::to_string).collect();
             let nodes = nodes.join(", ");
             format!("another pod in the place of one that ended, for each of these nodes: {nodes}")
         }
-        Step::AddNode { node } => format!("node {node} joins the queue"),
-        Step::RemoveNode { node } => format!("node {node} leaves the queue"),
-        Step::SetReplicationFactor { factor } => format!("every shard gets {factor} copies"),
-        Step::MoveLeaders { node } => format!("others lead what node {node} leads"),
-        Step::DeletePod { node } => format!("the pod of node {node} is taken away"),
-        Step::Retire { node } => format!("the volume of node {node} is retired"),
+        PlannedStep::AddNode { node } => format!("node {node} joins the queue"),
+        PlannedStep::RemoveNode { node } => format!("node {node} leaves the queue"),
+        PlannedStep::SetReplicationFactor { factor } => format!("every shard gets {factor} copies"),
+        PlannedStep::MoveLeaders { node } => format!("others lead what node {node} leads"),
+        PlannedStep::DeletePod { node } => format!("the pod of node {node} is taken away"),
+        PlannedStep::Retire { node } => format!("the volume of node {node} is retired"),
     }
 }
 
-fn current_operation(step: &Step, before: Option<&Operation>) -> Option<Operation> {
+fn current_operation(step: &PlannedStep, before: Option<&Operation>) -> Option<Operation> {
     let (type_, node) = match step {
-        Step::Done => return None,
-        // A wait belongs to the operation already in progress.
-        Step::Wait(detail) => {
+        PlannedStep::Done => return None,
+        // A wait step keeps the operation that is already in the status, and only updates its
+        // description.
+        PlannedStep::Wait(detail) => {
             let step = detail.chars().take(64).collect();
             return before.map(|old| Operation {
                 step,
                 ..old.clone()
             });
         }
-        Step::CreateClaim {
+        PlannedStep::CreateClaim {
             node,
             initial: Some(_),
         } => (OperationType::Bootstrap, node),
-        Step::CreateClaim {
+        PlannedStep::CreateClaim {
             node,
             initial: None,
         }
-        | Step::AddNode { node } => (OperationType::Add, node),
-        Step::CreatePod { node } => (before.map_or(OperationType::Roll, |old| old.type_), node),
-        Step::ReplacePods { nodes } => (
+        | PlannedStep::AddNode { node } => (OperationType::Add, node),
+        PlannedStep::CreatePod { node } => {
+            (before.map_or(OperationType::Roll, |old| old.type_), node)
+        }
+        PlannedStep::ReplacePods { nodes } => (
             before.map_or(OperationType::Roll, |old| old.type_),
             nodes.first().unwrap_or(&0),
         ),
-        Step::RemoveNode { node } | Step::Retire { node } => (OperationType::Remove, node),
-        Step::SetReplicationFactor { .. } => (OperationType::Copies, &0),
-        Step::MoveLeaders { node } => (OperationType::Roll, node),
-        Step::DeletePod { node } => (before.map_or(OperationType::Roll, |old| old.type_), node),
+        PlannedStep::RemoveNode { node } | PlannedStep::Retire { node } => {
+            (OperationType::Remove, node)
+        }
+        PlannedStep::SetReplicationFactor { .. } => (OperationType::Copies, &0),
+        PlannedStep::MoveLeaders { node } => (OperationType::Roll, node),
+        PlannedStep::DeletePod { node } => {
+            (before.map_or(OperationType::Roll, |old| old.type_), node)
+        }
     };
     let same = before.filter(|old| old.type_ == type_);
     Some(Operation {
@@ -379,13 +390,13 @@ mod tests {
 
     use super::*;
     use crate::conditions::find;
-    use crate::queue_pool::query::Overview;
+    use crate::queue_pool::query::ControlLeaderOverview;
 
     fn reported_condition(
-        set_conditions: impl FnOnce(&mut Conditions<'_>),
+        set_conditions: impl FnOnce(&mut ConditionsBuilder<'_>),
         type_: &str,
     ) -> (ConditionStatus, String) {
-        let mut conditions = Conditions::new(&[], Some(1), Timestamp::UNIX_EPOCH);
+        let mut conditions = ConditionsBuilder::new(&[], Some(1), Timestamp::UNIX_EPOCH);
         set_conditions(&mut conditions);
         let all = conditions.finish(&[]);
         let one = find(&all, type_).expect("it is said");
@@ -406,14 +417,14 @@ mod tests {
         let quorum_of = |groups: Option<&Groups>| {
             let detail = groups.is_none().then(|| "no queue node runs".to_owned());
             reported_condition(
-                |conditions| set_quorum(groups, detail, conditions),
+                |conditions| set_quorum_condition(groups, detail, conditions),
                 "QuorumHealthy",
             )
         };
         let (status, text) = quorum_of(Some(&alone));
         assert_eq!(status, ConditionStatus::False);
         assert_eq!(text, "GroupsWithoutLeader: 15 of 17 groups have no leader");
-        queue_report.overview = Some(Overview::default());
+        queue_report.overview = Some(ControlLeaderOverview::default());
         assert_eq!(summarize_groups(&queue_report, 16).total, 3);
         let (status, text) = quorum_of(None);
         assert_eq!(status, ConditionStatus::Unknown);
@@ -425,7 +436,7 @@ mod tests {
     fn blocked_deletion_is_always_reported() {
         let spec = json!({"clusterRef": {"name": "a"}, "storage": {"whenDeleted": "Delete"}});
         let pool = QueuePool::new("main", serde_json::from_value(spec).expect("a good spec"));
-        let name = super::super::build::name(&pool, "mail");
+        let name = super::super::build::queue_pool_identity(&pool, "mail");
         let gone = (Reason::ClusterNotFound, "there is no RelayCluster a".into());
         for refused in [None, Some(gone)] {
             let status = blocked_status(&pool, &name, refused, Some("why"), Timestamp::UNIX_EPOCH);
@@ -440,12 +451,15 @@ mod tests {
     #[test]
     fn a_node_is_lost_only_when_another_takes_its_place() {
         assert_eq!(
-            member_state(MemberStage::Silent, false),
+            member_state(MembershipState::Silent, false),
             MemberState::Silent
         );
-        assert_eq!(member_state(MemberStage::Silent, true), MemberState::Lost);
         assert_eq!(
-            member_state(MemberStage::Leaving, true),
+            member_state(MembershipState::Silent, true),
+            MemberState::Lost
+        );
+        assert_eq!(
+            member_state(MembershipState::Leaving, true),
             MemberState::Leaving
         );
     }
@@ -456,10 +470,10 @@ mod tests {
             reason,
             text: "the API server refuses it: why".into(),
         };
-        let step = Step::CreatePod { node: 4 };
+        let step = PlannedStep::CreatePod { node: 4 };
         let report = |rejected: Option<&ApiRejection>, type_: &str| {
             let (status, _) = reported_condition(
-                |conditions| set_progress(&step, rejected, conditions),
+                |conditions| set_accepted_and_progressing(&step, rejected, conditions),
                 type_,
             );
             status

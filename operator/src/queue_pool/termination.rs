@@ -14,28 +14,28 @@ use kube::ResourceExt;
 use parking_lot::Mutex;
 
 /// Delay before replacing the second consecutive short-lived pod. It doubles with each further one.
-const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
+const INITIAL_POD_REPLACE_BACKOFF: Duration = Duration::from_secs(10);
 /// Maximum delay before a terminated pod is replaced.
-const MAX_BACKOFF: Duration = Duration::from_secs(300);
+const MAX_POD_REPLACE_BACKOFF: Duration = Duration::from_secs(300);
 /// A pod younger than this counts as short-lived.
 const SHORT_LIVED_AGE: SignedDuration = SignedDuration::from_mins(10);
 
 /// Terminated pods, by namespace and name. This is in memory only, so an operator restart resets
 /// the backoff.
 #[derive(Debug, Default)]
-pub struct Terminations(Mutex<HashMap<String, Termination>>);
+pub struct TerminatedPodTracker(Mutex<HashMap<String, PodTerminationRecord>>);
 
 #[derive(Debug)]
-struct Termination {
+struct PodTerminationRecord {
     uid: Option<String>,
     consecutive_count: u32,
     since: Timestamp,
 }
 
-impl Terminations {
+impl TerminatedPodTracker {
     /// Returns the remaining delay before the pod is replaced, or `None` if it has not terminated.
     pub fn replacement_delay(&self, pod: &Pod, now: Timestamp) -> Option<Duration> {
-        if !has_ended(pod) {
+        if !pod_has_terminated(pod) {
             return None;
         }
         let pod_key = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
@@ -49,19 +49,19 @@ impl Terminations {
         let uid = pod.uid();
         all.insert(
             pod_key,
-            Termination {
+            PodTerminationRecord {
                 uid,
                 consecutive_count,
                 since,
             },
         );
         let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
-        Some(backoff_after(consecutive_count).saturating_sub(waited))
+        Some(replacement_backoff(consecutive_count).saturating_sub(waited))
     }
 }
 
 /// Returns whether the pod has terminated permanently.
-pub fn has_ended(pod: &Pod) -> bool {
+pub fn pod_has_terminated(pod: &Pod) -> bool {
     let phase = pod
         .status
         .as_ref()
@@ -74,12 +74,12 @@ fn is_short_lived(pod: &Pod, now: Timestamp) -> bool {
     made.is_some_and(|made| now.duration_since(made.0) < SHORT_LIVED_AGE)
 }
 
-fn backoff_after(consecutive_count: u32) -> Duration {
+fn replacement_backoff(consecutive_count: u32) -> Duration {
     match consecutive_count {
         0 | 1 => Duration::ZERO,
-        more => INITIAL_BACKOFF
+        more => INITIAL_POD_REPLACE_BACKOFF
             .saturating_mul(1 << (more - 2).min(8))
-            .min(MAX_BACKOFF),
+            .min(MAX_POD_REPLACE_BACKOFF),
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    fn pod(uid: &str, status: serde_json::Value) -> Pod {
+    fn pod_with_status(uid: &str, status: serde_json::Value) -> Pod {
         let pod = json!({
             "metadata": {"namespace": "a", "name": "main-queue-1", "uid": uid, "creationTimestamp": "2026-01-01T00:00:00Z"},
             "status": status,
@@ -111,27 +111,31 @@ mod tests {
         serde_json::from_value(pod).expect("a pod")
     }
 
-    fn at(time: &str) -> Timestamp {
+    fn parse_timestamp(time: &str) -> Timestamp {
         time.parse().expect("a time")
     }
 
     #[test]
     fn short_lived_pods_are_replaced_with_growing_backoff() {
-        let terminations = Terminations::default();
-        let (soon, late) = (at("2026-01-01T00:00:09Z"), at("2026-01-01T01:00:00Z"));
-        let failed = |uid: &str| pod(uid, json!({"phase": "Failed"}));
+        let terminations = TerminatedPodTracker::default();
+        let (soon, late) = (
+            parse_timestamp("2026-01-01T00:00:09Z"),
+            parse_timestamp("2026-01-01T01:00:00Z"),
+        );
+        let failed = |uid: &str| pod_with_status(uid, json!({"phase": "Failed"}));
         let seconds = |uid: &str, now| {
             terminations
                 .replacement_delay(&failed(uid), now)
                 .map(|pause| pause.as_secs())
         };
         assert_eq!(
-            terminations.replacement_delay(&pod("0", json!({"phase": "Running"})), soon),
+            terminations
+                .replacement_delay(&pod_with_status("0", json!({"phase": "Running"})), soon),
             None
         );
         assert_eq!(seconds("1", soon), Some(0));
         assert_eq!(seconds("2", soon), Some(10));
-        let later = at("2026-01-01T00:00:13Z");
+        let later = parse_timestamp("2026-01-01T00:00:13Z");
         assert_eq!(seconds("2", later), Some(6), "it is the same one");
         let next: Vec<_> = (3..9)
             .map(|uid: u32| seconds(&uid.to_string(), soon))
@@ -144,7 +148,7 @@ mod tests {
     fn termination_reason_includes_the_message() {
         let evicted = json!({"phase": "Failed", "reason": "Evicted", "message": "The node was low on resource: memory."});
         assert_eq!(
-            termination_reason(&pod("1", evicted)),
+            termination_reason(&pod_with_status("1", evicted)),
             "Evicted: The node was low on resource: memory."
         );
     }

@@ -8,7 +8,7 @@ use raft::{Storage, StorageError};
 use wal::EntryKind;
 
 /// Per-entry overhead in bytes, for Raft's message size limit.
-const ENTRY_OVERHEAD: u64 = 32;
+const ENTRY_OVERHEAD_BYTES: u64 = 32;
 
 /// A suffix of the Raft log, held in memory.
 pub struct MemoryStorage {
@@ -86,7 +86,7 @@ impl Storage for MemoryStorage {
         let (mut found, mut size) = (Vec::new(), 0);
         for index in low..high {
             let entry = self.entry_at(index)?;
-            size += entry.data.len() as u64 + ENTRY_OVERHEAD;
+            size += entry.data.len() as u64 + ENTRY_OVERHEAD_BYTES;
             if size > most && !found.is_empty() {
                 break;
             }
@@ -118,7 +118,7 @@ impl Storage for MemoryStorage {
 }
 
 /// Converts a Raft entry to the log's type.
-pub fn to_log(mut entry: Entry) -> wal::Entry {
+pub fn to_wal_entry(mut entry: Entry) -> wal::Entry {
     wal::Entry {
         index: entry.index,
         term: entry.term,
@@ -129,7 +129,7 @@ pub fn to_log(mut entry: Entry) -> wal::Entry {
 }
 
 /// Converts a Raft hard state to the log's type.
-pub fn hard_state_to_log(state: &HardState) -> wal::HardState {
+pub fn to_wal_hard_state(state: &HardState) -> wal::HardState {
     wal::HardState {
         term: state.term,
         vote: state.vote,

@@ -4,43 +4,43 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use ::history::Store;
+use ::history::HistoryStore;
 use anyhow::{Result, ensure};
 use events::Reason;
 use message::{Destination, Digest, Ulid};
 use queue::{
-    Append, Command, ExpressGrant, GrantBatch, ItemEnvelope, ItemId, LeaseBatch, LeaseSessionId,
-    LeaseToken, LogEntry, MemoryRows, MessageEnvelope, OpenSession, Origin, RecipientResult,
-    SettleItem, Timestamp, Verdict,
+    AppendCommand, AppendTimeLeaseGrant, Command, DeliveryVerdict, ItemDeliveryReport,
+    ItemEnvelope, ItemId, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken, LogEntry,
+    MemoryRows, MessageEnvelope, MessageOrigin, OpenSession, RecipientResult, Timestamp,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::KeepRunning;
+use crate::KeepRunningFlag;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Age of the oldest generated message, in milliseconds: seven days less an hour, so that nothing
 /// expires during the run.
-const AGE_MS: u64 = 167 * HOUR_MS;
-/// Time from a deferral to the second attempt.
-const RETRY_MS: u64 = 300_000;
+const OLDEST_MESSAGE_AGE_MS: u64 = 167 * HOUR_MS;
+/// Milliseconds from a generated message's deferral to its second delivery attempt.
+const RETRY_DELAY_MS: u64 = 300_000;
 /// The number of recipient domains. Their shares of the mail follow Zipf's law.
-const DOMAINS: f64 = 100_000.0;
+const RECIPIENT_DOMAIN_COUNT: f64 = 100_000.0;
 /// Messages written between syncs of the history store, so that its buffer never overflows.
-const SYNC_MESSAGES: u64 = 10_000;
-/// A sync that takes longer is considered hung.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
+const MESSAGES_PER_SYNC: u64 = 10_000;
+/// Timeout for syncing the history store to disk. A sync that takes longer is considered hung.
+const HISTORY_SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 /// The log index after which the synthetic entries start. The real node's entries stay below it, so
 /// the history store ignores them as replayed.
-const BASE_INDEX: u64 = 1_000_000;
-const SESSION: LeaseSessionId = LeaseSessionId(BASE_INDEX + 1);
+const SYNTHETIC_LOG_BASE_INDEX: u64 = 1_000_000;
+const LEASE_SESSION_ID: LeaseSessionId = LeaseSessionId(SYNTHETIC_LOG_BASE_INDEX + 1);
 
 /// The columns of `postroad report` that are checked against the expected counts.
-pub const COLUMNS: [&str; 4] = ["accepted", "delivered", "deferred", "bounced"];
+pub const CHECKED_REPORT_COLUMNS: [&str; 4] = ["accepted", "delivered", "deferred", "bounced"];
 
 /// One generated message and its outcome.
 #[derive(Clone)]
-pub struct Mail {
+pub struct GeneratedMessage {
     pub id: Ulid,
     pub message_id: String,
     pub recipient: String,
@@ -54,20 +54,21 @@ pub struct Mail {
 /// The expected totals, counted independently of the events.
 #[derive(Default)]
 pub struct ExpectedTotals {
-    /// The [`COLUMNS`] of each domain.
+    /// The [`CHECKED_REPORT_COLUMNS`] of each domain.
     pub domains: HashMap<String, [u64; 4]>,
-    /// Messages from the start, the middle and the end.
-    pub samples: Vec<Mail>,
+    /// Sample messages from the start, the middle and the end of the generated week, for timing
+    /// `postroad trace`.
+    pub samples: Vec<GeneratedMessage>,
 }
 
-impl Mail {
-    fn generate(rng: &mut StdRng, number: u64, time_ms: u64) -> Mail {
-        let rank = (DOMAINS + 1.0).powf(rng.random()) as u32;
+impl GeneratedMessage {
+    fn generate(rng: &mut StdRng, number: u64, time_ms: u64) -> GeneratedMessage {
+        let rank = (RECIPIENT_DOMAIN_COUNT + 1.0).powf(rng.random()) as u32;
         let (domain, tenant) = (
             format!("domain{rank}.example"),
             format!("shop{}", rng.random_range(0..8u32)),
         );
-        Mail {
+        GeneratedMessage {
             id: Ulid::from_parts(time_ms, rng.random()),
             message_id: format!("<{:032x}@{tenant}.example>", rng.random::<u128>()),
             recipient: format!("{:x}.{number}@{domain}", rng.random::<u32>()),
@@ -79,14 +80,14 @@ impl Mail {
         }
     }
 
-    fn item(&self) -> ItemId {
+    fn item_id(&self) -> ItemId {
         ItemId {
             message: self.id,
             number: 0,
         }
     }
 
-    fn append(&self, rng: &mut StdRng, now: Timestamp) -> Command {
+    fn append_command(&self, rng: &mut StdRng, now: Timestamp) -> Command {
         // Mail that bounces has the null return path, because there is no leader here to write a
         // DSN.
         let return_path = if self.bounced {
@@ -114,27 +115,27 @@ impl Mail {
             eight_bit: false,
             smtputf8: false,
             chunks: 0,
-            origin: Arc::new(Origin {
+            origin: Arc::new(MessageOrigin {
                 message_id: self.message_id.clone(),
                 client_address: format!("192.0.2.1:{}", rng.random_range(32_768..61_000u32)),
                 principal: format!("{}/app", self.tenant),
                 listener: "submission".into(),
                 tls_version: "TLSv1.3".into(),
                 edge: format!("edge-{}", rng.random_range(0..3u32)),
-                ..Origin::default()
+                ..MessageOrigin::default()
             }),
             trace_context: "".into(),
             arrived: now,
             dsn: None,
         };
-        let grant_to = vec![ExpressGrant {
+        let grant_to = vec![AppendTimeLeaseGrant {
             number: 0,
-            session: SESSION,
-            deadline: now.plus(HOUR_MS),
+            session: LEASE_SESSION_ID,
+            deadline: now.plus_ms(HOUR_MS),
         }];
-        Command::Append(Box::new(Append {
+        Command::Append(Box::new(AppendCommand {
             facts,
-            expires: now.plus(AGE_MS),
+            expires: now.plus_ms(OLDEST_MESSAGE_AGE_MS),
             delay_notice_at: None,
             express_grants: grant_to,
         }))
@@ -142,22 +143,27 @@ impl Mail {
 
     /// Builds the queue command that records a delivery result: a deferral if `retry` is set, and
     /// otherwise the final result.
-    fn settle(&self, rng: &mut StdRng, token: LeaseToken, retry: Option<Timestamp>) -> Command {
+    fn settle_command(
+        &self,
+        rng: &mut StdRng,
+        token: LeaseToken,
+        retry: Option<Timestamp>,
+    ) -> Command {
         let (verdict, code, enhanced, text) = match (retry, self.bounced) {
             (Some(_), _) => (
-                Verdict::Deferred,
+                DeliveryVerdict::Deferred,
                 451,
                 "4.7.1",
                 "Greylisted, try again later".to_owned(),
             ),
             (None, true) => (
-                Verdict::Failed,
+                DeliveryVerdict::Failed,
                 550,
                 "5.1.1",
                 format!("<{}>: user unknown", self.recipient),
             ),
             (None, false) => (
-                Verdict::Delivered,
+                DeliveryVerdict::Delivered,
                 250,
                 "2.0.0",
                 format!("Ok: queued as {:X}", rng.random::<u64>() >> 16),
@@ -179,13 +185,13 @@ impl Mail {
             ambiguous: false,
             dsn_passed: false,
             smart_host: false,
-            reason: (verdict == Verdict::Failed).then_some(Reason::UnknownRecipient),
+            reason: (verdict == DeliveryVerdict::Failed).then_some(Reason::UnknownRecipient),
             suppressed: false,
         };
-        Command::Settle(vec![SettleItem {
-            item: self.item(),
+        Command::Settle(vec![ItemDeliveryReport {
+            item: self.item_id(),
             token,
-            session: SESSION,
+            session: LEASE_SESSION_ID,
             release: false,
             results: vec![result],
             retry_at: retry,
@@ -195,21 +201,21 @@ impl Mail {
     }
 }
 
-struct Shard<'a> {
-    store: &'a Store,
+struct SimulatedShard<'a> {
+    store: &'a HistoryStore,
     number: u32,
     rows: MemoryRows,
     index: u64,
 }
 
-impl<'a> Shard<'a> {
-    fn new(store: &'a Store, number: u32, now: Timestamp) -> Self {
-        store.append(number, 1..=BASE_INDEX, Vec::new());
-        let mut shard = Shard {
+impl<'a> SimulatedShard<'a> {
+    fn new(store: &'a HistoryStore, number: u32, now: Timestamp) -> Self {
+        store.append(number, 1..=SYNTHETIC_LOG_BASE_INDEX, Vec::new());
+        let mut shard = SimulatedShard {
             store,
             number,
             rows: MemoryRows::default(),
-            index: BASE_INDEX,
+            index: SYNTHETIC_LOG_BASE_INDEX,
         };
         let session = OpenSession {
             node: "delivery-1".into(),
@@ -250,24 +256,28 @@ impl<'a> Shard<'a> {
 /// Writes the events of `messages` finished messages into an empty history store. Returns the
 /// expected totals.
 pub fn write(
-    store: &Store,
+    store: &HistoryStore,
     shard_count: u32,
     messages: u64,
-    keep_running: &KeepRunning,
+    keep_running: &KeepRunningFlag,
 ) -> Result<ExpectedTotals> {
     let rng = &mut StdRng::seed_from_u64(1);
-    let start = Timestamp(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - AGE_MS);
+    let start =
+        Timestamp(SystemTime::UNIX_EPOCH.elapsed()?.as_millis() as u64 - OLDEST_MESSAGE_AGE_MS);
     let mut shards: Vec<_> = (0..shard_count)
-        .map(|number| Shard::new(store, number, start))
+        .map(|number| SimulatedShard::new(store, number, start))
         .collect();
     let mut week = ExpectedTotals::default();
     // Pending delivery attempts, ordered by the time of their result. A second attempt has no lease
     // token yet.
-    let mut attempts: BTreeMap<(Timestamp, Ulid), (Mail, Option<LeaseToken>)> = BTreeMap::new();
-    let arrival = |number: u64| start.plus((AGE_MS - 2 * RETRY_MS) * number / messages);
+    let mut attempts: BTreeMap<(Timestamp, Ulid), (GeneratedMessage, Option<LeaseToken>)> =
+        BTreeMap::new();
+    let arrival = |number: u64| {
+        start.plus_ms((OLDEST_MESSAGE_AGE_MS - 2 * RETRY_DELAY_MS) * number / messages)
+    };
     for number in 0..messages {
         let (now, is_last) = (arrival(number), number + 1 == messages);
-        let mail = Mail::generate(rng, number, now.0);
+        let mail = GeneratedMessage::generate(rng, number, now.0);
         let counts = week.domains.entry(mail.domain.clone()).or_default();
         for (count, happens) in
             counts
@@ -279,10 +289,10 @@ pub fn write(
         if number == 0 || number == messages / 2 || is_last {
             week.samples.push(mail.clone());
         }
-        let token =
-            shards[message::shard(mail.id, shard_count) as usize].apply(now, mail.append(rng, now));
+        let token = shards[message::shard_of_message(mail.id, shard_count) as usize]
+            .apply(now, mail.append_command(rng, now));
         attempts.insert(
-            (now.plus(rng.random_range(50..3_000)), mail.id),
+            (now.plus_ms(rng.random_range(50..3_000)), mail.id),
             (mail, Some(token)),
         );
 
@@ -291,12 +301,12 @@ pub fn write(
             .filter(|next| is_last || next.key().0 <= arrival(number + 1))
         {
             let ((now, id), (mail, token)) = next.remove_entry();
-            let shard = &mut shards[message::shard(id, shard_count) as usize];
-            let retry = (mail.deferred && token.is_some()).then_some(now.plus(RETRY_MS));
+            let shard = &mut shards[message::shard_of_message(id, shard_count) as usize];
+            let retry = (mail.deferred && token.is_some()).then_some(now.plus_ms(RETRY_DELAY_MS));
             let token = token.unwrap_or_else(|| {
-                let grants = vec![GrantBatch {
-                    session: SESSION,
-                    items: vec![(mail.item(), now.plus(HOUR_MS))],
+                let grants = vec![LeaseGrantBatch {
+                    session: LEASE_SESSION_ID,
+                    items: vec![(mail.item_id(), now.plus_ms(HOUR_MS))],
                 }];
                 shard.apply(
                     now,
@@ -306,13 +316,13 @@ pub fn write(
                     }),
                 )
             });
-            shard.apply(now, mail.settle(rng, token, retry));
+            shard.apply(now, mail.settle_command(rng, token, retry));
             attempts.extend(retry.map(|due| ((due, id), (mail, None))));
         }
-        if is_last || number.is_multiple_of(SYNC_MESSAGES) {
+        if is_last || number.is_multiple_of(MESSAGES_PER_SYNC) {
             ensure!(keep_running.is_set(), "interrupted");
             ensure!(
-                store.sync(SYNC_TIMEOUT),
+                store.sync(HISTORY_SYNC_TIMEOUT),
                 "the history cannot be written; check the disk of --dir"
             );
         }

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::{ExternalMailServer, IMAGE, Kubernetes};
+use harness::kubernetes::{ExternalMailServer, KubernetesCluster, POSTROAD_IMAGE};
 use parking_lot::Mutex;
 use serde_json::json;
 
@@ -20,7 +20,7 @@ use crate::relay::{Relay, SHORT_TIMEOUT};
 const APP_NAMESPACE: &str = "shop";
 /// A client script that prints the code and text of the first rejection, or `250`. Without a
 /// recipient, it only logs in.
-const CLIENT_SCRIPT: &str = r#"
+const SMTP_CLIENT_SCRIPT: &str = r#"
 import smtplib, ssl, sys
 host, port, user, password, sender, author, recipient = sys.argv[1:]
 message = f"From: {author}\r\nTo: {recipient}\r\nSubject: an order\r\n\r\nOne line.\r\n"
@@ -39,7 +39,7 @@ except smtplib.SMTPRecipientsRefused as error:
 "#;
 /// A Python script that prints the first DNS name in an edge's self-signed certificate, then the
 /// certificate.
-const CERTIFICATE_SCRIPT: &str = r#"
+const PRINT_CERTIFICATE_SCRIPT: &str = r#"
 import smtplib, ssl, sys
 def certificate(context, binary):
     with smtplib.SMTP(sys.argv[1], int(sys.argv[2]), "app.test", timeout=30) as client:
@@ -52,9 +52,9 @@ trusting.verify_flags = ssl.VERIFY_X509_PARTIAL_CHAIN
 print(certificate(trusting, False)["subjectAltName"][0][1])
 print(ssl.DER_cert_to_PEM_cert(der))
 "#;
-/// A Python script that prints `ready`, starts its clock when it reads a line, and prints the
-/// milliseconds until every edge has accepted the login. Each attempt has its own thread, because
-/// an edge delays its rejections.
+/// A Python script that prints `install_or_reset`, starts its clock when it reads a line, and
+/// prints the milliseconds until every edge has accepted the login. Each attempt has its own
+/// thread, because an edge delays its rejections.
 const LOGIN_TIMER_SCRIPT: &str = r#"
 import os, smtplib, ssl, sys, threading, time
 user, password, *edges = sys.argv[1:]
@@ -85,13 +85,13 @@ os._exit(0 if done else 1)
 
 /// An application's SMTP settings.
 #[derive(Clone, Debug)]
-struct Application {
+struct SmtpClientSettings {
     server: SocketAddr,
     username: &'static str,
     password: String,
 }
 
-impl Application {
+impl SmtpClientSettings {
     /// Logs in and sends a message with these envelope and From addresses. Returns the relay's
     /// reply.
     fn send(&self, sender: &str, author: &str, recipient: &str) -> Result<String> {
@@ -99,7 +99,7 @@ impl Application {
         let mut client = Command::new("/usr/bin/python3");
         client.args([
             "-c",
-            CLIENT_SCRIPT,
+            SMTP_CLIENT_SCRIPT,
             &host,
             &port,
             self.username,
@@ -116,7 +116,11 @@ impl Application {
 }
 
 /// Writes the application's Secret.
-fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) -> Result<()> {
+fn write_password_secret(
+    cluster: &KubernetesCluster,
+    password: &str,
+    previous: Option<&str>,
+) -> Result<()> {
     let mut texts = json!({"password": password});
     if let Some(previous) = previous {
         texts["previousPassword"] = json!(previous);
@@ -132,7 +136,7 @@ fn write_secret(cluster: &Kubernetes, password: &str, previous: Option<&str>) ->
 
 /// Returns an account in the application's namespace. `by` is the name and value of its login
 /// field.
-fn account(name: &str, by: (&str, &str), sender: &str) -> String {
+fn account_manifest(name: &str, by: (&str, &str), sender: &str) -> String {
     let account = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "SubmissionAccount", "metadata": {"name": name, "namespace": APP_NAMESPACE},
         "spec": {"clusterRef": {"name": "postroad", "namespace": "mail"}, (by.0): by.1, "senders": [sender]},
@@ -141,7 +145,7 @@ fn account(name: &str, by: (&str, &str), sender: &str) -> String {
 }
 
 /// Returns an outbound RelayDomain for a namespace.
-fn domain(namespace: &str, name: &str) -> String {
+fn relay_domain_manifest(namespace: &str, name: &str) -> String {
     let domain = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain", "metadata": {"name": name, "namespace": namespace},
         "spec": {
@@ -155,8 +159,8 @@ fn domain(namespace: &str, name: &str) -> String {
 /// Waits until every edge replies with `code` to a login with this password.
 fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result<()> {
     let what = format!("every edge says {code}");
-    relay.until(&what, SHORT_TIMEOUT, || {
-        for pod in relay.pods("edgepool")? {
+    relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+        for pod in relay.pod_names("edgepool")? {
             let application = application(relay.edge_pod_address(&pod)?, password);
             let answer = application.log_in()?;
             ensure!(answer.starts_with(code), "{pod}: {answer}");
@@ -165,8 +169,8 @@ fn wait_for_login_reply(relay: &Relay<'_>, password: &str, code: &str) -> Result
     })
 }
 
-fn application(server: SocketAddr, password: &str) -> Application {
-    Application {
+fn application(server: SocketAddr, password: &str) -> SmtpClientSettings {
+    SmtpClientSettings {
         server,
         username: "app@shop",
         password: password.into(),
@@ -176,39 +180,42 @@ fn application(server: SocketAddr, password: &str) -> Application {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn account_survives_password_rotation_and_cannot_spoof() {
-    crate::in_namespace(APP_NAMESPACE, |cluster| {
-        let relay = Relay::ready(cluster)?;
+    crate::run_in_own_namespace(APP_NAMESPACE, |cluster| {
+        let relay = Relay::install_or_reset(cluster)?;
         let mail_server = ExternalMailServer::start()?;
-        cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n")?;
+        cluster.kubectl_apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n")?;
         let open = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
         relay.patch_spec("relaycluster", &json!({"access": open}))?;
         // Use the chart's own listener, so that no node restarts.
         let listener = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "auth": "Optional"});
         relay.patch_spec("edgepool", &json!({"listeners": [listener]}))?;
-        write_secret(cluster, "first", None)?;
-        let declared = [domain(APP_NAMESPACE, "shop"), domain("mail", "other")];
+        write_password_secret(cluster, "first", None)?;
+        let declared = [
+            relay_domain_manifest(APP_NAMESPACE, "shop"),
+            relay_domain_manifest("mail", "other"),
+        ];
         let (secret, pod) = (("secretName", "smtp"), ("serviceAccountName", "default"));
         let accounts = [
-            account("app", secret, "shop.test"),
-            account("thief", secret, "other.test"),
-            account("pods", pod, "shop.test"),
+            account_manifest("app", secret, "shop.test"),
+            account_manifest("thief", secret, "other.test"),
+            account_manifest("pods", pod, "shop.test"),
         ];
         let declared = [declared.as_slice(), &accounts].concat();
-        cluster.apply(&declared.join("\n---\n"))?;
+        cluster.kubectl_apply(&declared.join("\n---\n"))?;
         wait_for_login_reply(&relay, "first", "250")?;
         wait_for_login_reply(&relay, "wrong", "535")?;
 
         let sent = send_during_password_rotation(&relay)?;
-        mail_server.mailbox("anna", sent, SHORT_TIMEOUT)?;
+        mail_server.wait_for_messages("anna", sent, SHORT_TIMEOUT)?;
         assert_foreign_senders_rejected(&relay)?;
         assert_service_account_token_login(&relay)?;
         assert_pod_sends_with_projected_token(&relay)?;
-        mail_server.mailbox("anna", sent + 1, SHORT_TIMEOUT)?;
+        mail_server.wait_for_messages("anna", sent + 1, SHORT_TIMEOUT)?;
 
         cluster.kubectl(&["-n", APP_NAMESPACE, "delete", "secret", "smtp"])?;
         wait_for_login_reply(&relay, "second", "535")?;
         let path = "{.status.conditions[?(@.type=='Ready')].message}";
-        let status = cluster.field(APP_NAMESPACE, "submissionaccount/app", path)?;
+        let status = cluster.get_jsonpath(APP_NAMESPACE, "submissionaccount/app", path)?;
         ensure!(status.contains("no Secret smtp"), "{status}");
         // Run this check last, because its early logins fail and count against the test's IP
         // address.
@@ -222,7 +229,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
     let password = Mutex::new("first".to_owned());
     let (over, answers) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     let change = || {
-        write_secret(cluster, "second", Some("first"))?;
+        write_password_secret(cluster, "second", Some("first"))?;
         let start = Instant::now();
         wait_for_login_reply(relay, "second", "250")?;
         eprintln!(
@@ -234,7 +241,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
         // Wait for sends that still use the old password.
         let count = || answers.lock().len();
         let before = count();
-        relay.until(
+        relay.poll_until_ok(
             "the application has the new password",
             SHORT_TIMEOUT,
             || {
@@ -242,7 +249,7 @@ fn send_during_password_rotation(relay: &Relay<'_>) -> Result<usize> {
                 Ok(())
             },
         )?;
-        write_secret(cluster, "second", None)?;
+        write_password_secret(cluster, "second", None)?;
         wait_for_login_reply(relay, "first", "535")
     };
     let changed = std::thread::scope(|scope| {
@@ -283,7 +290,7 @@ fn assert_foreign_senders_rejected(relay: &Relay<'_>) -> Result<()> {
     let status = format!("{{{of}.status}} {{{of}.reason}}");
     let status = relay
         .cluster
-        .field(APP_NAMESPACE, "submissionaccount/thief", &status)?;
+        .get_jsonpath(APP_NAMESPACE, "submissionaccount/thief", &status)?;
     ensure!(status == "False SenderNotAllowed", "{status}");
     Ok(())
 }
@@ -318,16 +325,17 @@ fn assert_service_account_token_login(relay: &Relay<'_>) -> Result<()> {
 /// certificate.
 fn assert_pod_sends_with_projected_token(relay: &Relay<'_>) -> Result<()> {
     let cluster = relay.cluster;
-    let edges = relay.pods("edgepool")?;
+    let edges = relay.pod_names("edgepool")?;
     let edge = relay.edge_pod_address(edges.first().context("there is no edge")?)?;
     let (ip, port) = (edge.ip().to_string(), edge.port().to_string());
-    let shown = run(Command::new("/usr/bin/python3").args(["-c", CERTIFICATE_SCRIPT, &ip, &port]))?;
+    let shown =
+        run(Command::new("/usr/bin/python3").args(["-c", PRINT_CERTIFICATE_SCRIPT, &ip, &port]))?;
     let (name, certificate) = shown.split_once('\n').context("no certificate")?;
     let trusted = json!({
         "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "edge", "namespace": APP_NAMESPACE}, "data": {"tls.crt": certificate},
     });
     let container = json!({
-        "name": "send", "image": IMAGE, "imagePullPolicy": "Never",
+        "name": "send", "image": POSTROAD_IMAGE, "imagePullPolicy": "Never",
         "args": [
             "send", "--server", format!("{name}:{port}"), "--hostname", "app.test", "--from", "orders@shop.test", "--to", "anna@world.test",
             "--token-file", "/login/token", "--tls-ca", "/login/tls.crt",
@@ -343,10 +351,10 @@ fn assert_pod_sends_with_projected_token(relay: &Relay<'_>) -> Result<()> {
             "containers": [container], "volumes": [{"name": "login", "projected": {"sources": sources}}],
         },
     });
-    cluster.apply(&trusted.to_string())?;
-    cluster.apply(&pod.to_string())?;
-    let phase = relay.until("the pod has ended", SHORT_TIMEOUT, || {
-        let phase = cluster.field(APP_NAMESPACE, "pod/send", "{.status.phase}")?;
+    cluster.kubectl_apply(&trusted.to_string())?;
+    cluster.kubectl_apply(&pod.to_string())?;
+    let phase = relay.poll_until_ok("the pod has ended", SHORT_TIMEOUT, || {
+        let phase = cluster.get_jsonpath(APP_NAMESPACE, "pod/send", "{.status.phase}")?;
         ensure!(phase == "Succeeded" || phase == "Failed", "{phase}");
         Ok(phase)
     })?;
@@ -362,10 +370,10 @@ fn assert_pod_sends_with_projected_token(relay: &Relay<'_>) -> Result<()> {
 /// starts when kubectl prints the API server's answer, and Python runs by then, so the start-up of
 /// neither counts.
 fn time_a_new_account(relay: &Relay<'_>) -> Result<()> {
-    write_secret(relay.cluster, "third", None)?;
+    write_password_secret(relay.cluster, "third", None)?;
     let mut python = Command::new("/usr/bin/python3");
     python.args(["-c", LOGIN_TIMER_SCRIPT, "new@shop", "third"]);
-    for pod in relay.pods("edgepool")? {
+    for pod in relay.pod_names("edgepool")? {
         python.arg(relay.edge_pod_address(&pod)?.to_string());
     }
     let mut stopwatch = python
@@ -377,12 +385,12 @@ fn time_a_new_account(relay: &Relay<'_>) -> Result<()> {
     let trigger = stopwatch.stdin.take().context("it is piped")?;
     let mut kubectl = relay
         .cluster
-        .command(&["create", "-f", "-"])
+        .kubectl_command(&["create", "-f", "-"])
         .stdin(Stdio::piped())
         .stdout(trigger)
         .spawn()?;
     let mut input = kubectl.stdin.take().context("it is piped")?;
-    input.write_all(account("new", ("secretName", "smtp"), "shop.test").as_bytes())?;
+    input.write_all(account_manifest("new", ("secretName", "smtp"), "shop.test").as_bytes())?;
     drop(input);
     let (created, timed) = (kubectl.wait()?, stopwatch.wait()?);
     ensure!(created.success(), "the account was not created");

@@ -5,19 +5,19 @@ use anyhow::{Context, Result, ensure};
 use crate::readme;
 use crate::relay::Relay;
 
-const PAGE: &str = "docs/kubernetes.md";
-const SECTION: &str = "\n## Questions to the queue\n";
+const DOC_PAGE_PATH: &str = "docs/kubernetes.md";
+const DOC_SECTION_HEADING: &str = "\n## Questions to the queue\n";
 
 /// Runs a `postroad` command against the relay's queue and returns its output.
-pub fn run_command(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
+pub fn run_admin_command(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
     // An interrupted run may have left the pod and Secret behind.
-    clean_up(relay)?;
+    delete_admin_pod_and_secret(relay)?;
     let outcome = issue_admin_certificate(relay).and_then(|()| run_in_pod(relay, command));
-    clean_up(relay)?;
+    delete_admin_pod_and_secret(relay)?;
     outcome
 }
 
-fn clean_up(relay: &Relay<'_>) -> Result<()> {
+fn delete_admin_pod_and_secret(relay: &Relay<'_>) -> Result<()> {
     for object in ["pod/ask", "secret/postroad-admin"] {
         relay.kubectl(&["delete", object, "--ignore-not-found", "--now"])?;
     }
@@ -29,33 +29,33 @@ fn issue_admin_certificate(relay: &Relay<'_>) -> Result<()> {
     let test = std::env::current_exe()?;
     let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
     let files = tempfile::tempdir()?;
-    let lines = readme::shell_block(PAGE, SECTION, 0)?;
+    let lines = readme::manual_shell_block(DOC_PAGE_PATH, DOC_SECTION_HEADING, 0)?;
     let lines = format!(
         "cd {}; PATH={}:$PATH\n{lines}",
         files.path().display(),
         programs.display()
     );
-    relay.cluster.shell(&lines).map(drop)
+    relay.cluster.run_shell(&lines).map(drop)
 }
 
 fn run_in_pod(relay: &Relay<'_>, command: &[&str]) -> Result<String> {
-    let lines = readme::shell_block(PAGE, SECTION, 1)?;
+    let lines = readme::manual_shell_block(DOC_PAGE_PATH, DOC_SECTION_HEADING, 1)?;
     let (function, _) = lines
         .rsplit_once("\nask ")
         .context("the block ends with a question")?;
     relay
         .cluster
-        .shell(&format!("{function}\nask {}", command.join(" ")))
+        .run_shell(&format!("{function}\nask {}", command.join(" ")))
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn documented_admin_commands_work() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let summary = run_command(&relay, &["queue", "summary"])?;
+        let relay = Relay::install_or_reset(cluster)?;
+        let summary = run_admin_command(&relay, &["queue", "summary"])?;
         ensure!(summary.contains(" messages; items: "), "{summary}");
-        let status = run_command(&relay, &["config", "status"])?;
+        let status = run_admin_command(&relay, &["config", "status"])?;
         ensure!(status.contains("WRITER"), "{status}");
         Ok(())
     });

@@ -8,19 +8,20 @@ use anyhow::{Result, ensure};
 use harness::kubernetes::ExternalMailServer;
 use serde_json::json;
 
-use crate::dkim::{CLOCK_ANNOTATION, Domain, NETWORK, ZONE};
+use crate::dkim::{FAST_CLOCK_ANNOTATION, SigningTestDomain, TEST_DNS_ZONE, TEST_HOST_CIDR};
 use crate::readme::section;
-use crate::relay::{POD_PORT, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
-use crate::terminal::Terminal;
+use crate::relay::{EDGE_POD_PORT, POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::terminal::TempDirShell;
 use crate::{operator, smtp};
 
-const PAGE: &str = "docs/backup.md";
-/// A separate namespace, so that the other tests' relay is unaffected.
-const NAMESPACE: &str = "backup";
+const MANUAL_PAGE: &str = "docs/backup.md";
+/// The backup test's own Kubernetes namespace, so that the relay shared by the other tests is
+/// unaffected.
+const BACKUP_TEST_NAMESPACE: &str = "backup";
 
 /// A shell script that creates two empty volumes and a relay with one node per pool. With
 /// `deletionPolicy: Delete`, key Secrets have owner references that a restore must drop.
-const INSTALL_SCRIPT: &str = r#"
+const RELAY_INSTALL_SCRIPT: &str = r#"
 for _ in 1 2; do
     volume=$(mktemp -d "$volumes/backup.XXXXXX")
     chown 65532:65532 "$volume"
@@ -43,17 +44,19 @@ kubectl --namespace backup create secret generic own --from-literal=password=kep
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
-    crate::in_namespace(NAMESPACE, |cluster| {
-        let relay = Relay::ready(cluster)?;
-        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
-        let terminal = Terminal::open(cluster, &["jq"])?;
+    crate::run_in_own_namespace(BACKUP_TEST_NAMESPACE, |cluster| {
+        let relay = Relay::install_or_reset(cluster)?;
+        operator::restart_with_env(&relay, operator::ENABLE_TEST_CLOCK_ENV)?;
+        let terminal = TempDirShell::open(cluster, &["jq"])?;
         let run_manual_section = |heading: &str| -> Result<String> {
-            terminal.run(&section(PAGE, heading)?.replace("namespace mail", "namespace backup"))
+            terminal
+                .run(&section(MANUAL_PAGE, heading)?.replace("namespace mail", "namespace backup"))
         };
-        let field = |object: &str, path: &str| cluster.field(NAMESPACE, object, path);
+        let field =
+            |object: &str, path: &str| cluster.get_jsonpath(BACKUP_TEST_NAMESPACE, object, path);
         let world = ExternalMailServer::start()?;
-        let name = format!("saved.{ZONE}");
-        let domain = Domain {
+        let name = format!("saved.{TEST_DNS_ZONE}");
+        let domain = SigningTestDomain {
             relay: &relay,
             external_server: &world,
             resource_name: "saved",
@@ -62,18 +65,21 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         let mut server = domain.start_name_server();
         let volumes = cluster.dir.join("volumes");
         terminal.run(&format!(
-            "volumes='{}' network={NETWORK}{INSTALL_SCRIPT}",
+            "volumes='{}' network={TEST_HOST_CIDR}{RELAY_INSTALL_SCRIPT}",
             volumes.display()
         ))?;
         let declared = json!({
             "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain",
-            "metadata": {"name": "saved", "namespace": NAMESPACE, "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
-            "spec": {"domain": name, "outbound": {"networks": [NETWORK]}},
+            "metadata": {"name": "saved", "namespace": BACKUP_TEST_NAMESPACE, "annotations": {FAST_CLOCK_ANNOTATION.0: FAST_CLOCK_ANNOTATION.1}},
+            "spec": {"domain": name, "outbound": {"networks": [TEST_HOST_CIDR]}},
         });
-        cluster.apply(&declared.to_string())?;
-        domain.publish(&mut server, &domain.wait_for_records_in(NAMESPACE, 2)?);
+        cluster.kubectl_apply(&declared.to_string())?;
+        domain.publish_txt_records(
+            &mut server,
+            &domain.wait_for_records_in(BACKUP_TEST_NAMESPACE, 2)?,
+        );
         let active = || {
-            cluster.until("two keys sign", STARTUP_TIMEOUT, || {
+            cluster.poll_until_ok("two keys sign", POD_STARTUP_TIMEOUT, || {
                 let text = field("relaydomain/saved", "{.status.activeSelectors[*]}")?;
                 let selectors: BTreeSet<String> =
                     text.split_whitespace().map(str::to_owned).collect();
@@ -86,11 +92,11 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         // would wait an hour before signing, so the test would notice.
         terminal.run(&format!(
             "kubectl -n backup annotate relaydomain/saved {}-",
-            CLOCK_ANNOTATION.0
+            FAST_CLOCK_ANNOTATION.0
         ))?;
 
         run_manual_section("Back up")?;
-        cluster.kubectl(&["delete", "namespace", NAMESPACE, "--timeout=5m"])?;
+        cluster.kubectl(&["delete", "namespace", BACKUP_TEST_NAMESPACE, "--timeout=5m"])?;
         run_manual_section("Restore")?;
 
         ensure!(active()? == before, "the selectors changed");
@@ -100,12 +106,13 @@ fn a_restored_relay_signs_with_the_keys_that_were_published_before() {
         // address, which may not relay.
         let edges = "--selector=app.kubernetes.io/component=edge";
         let path = "--output=jsonpath={.items[0].status.podIP}";
-        let address = cluster.kubectl(&["-n", NAMESPACE, "get", "pods", edges, path])?;
-        let edge = SocketAddr::new(address.parse()?, POD_PORT);
+        let address =
+            cluster.kubectl(&["-n", BACKUP_TEST_NAMESPACE, "get", "pods", edges, path])?;
+        let edge = SocketAddr::new(address.parse()?, EDGE_POD_PORT);
         let from = format!("alice@{name}");
         let message = format!("From: {from}\r\nSubject: restored\r\n\r\nOne line.");
-        cluster.until("the relay accepts mail", SHORT_TIMEOUT, || {
-            let answer = smtp::send(edge, &from, "anna@world.test", &message)?;
+        cluster.poll_until_ok("the relay accepts mail", SHORT_TIMEOUT, || {
+            let answer = smtp::send_message(edge, &from, "anna@world.test", &message)?;
             ensure!(answer.starts_with("250"), "{answer}");
             Ok(())
         })?;

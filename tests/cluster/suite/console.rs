@@ -9,22 +9,22 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::Process;
-use harness::kubernetes::HOST;
+use harness::kubernetes::TEST_HOST_IP;
 use serde_json::json;
 use tokio::net::TcpSocket;
 
-use crate::plugin::{AS_SUPPORT, Workstation};
+use crate::plugin::{KubectlUserEnv, SUPPORT_KUBECONFIG_FLAG};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::{smtp, traffic};
 
 const SENDER: &str = "sender@origin.test";
 /// A recipient of the tenant `mail`.
-const MAIL_RECIPIENT: &str = "ann@console.test";
+const MAIL_TENANT_RECIPIENT: &str = "ann@console.test";
 /// A recipient of the tenant `shop`.
-const SHOP_RECIPIENT: &str = "bob@shop-console.test";
+const SHOP_TENANT_RECIPIENT: &str = "bob@shop-console.test";
 
 /// A running console, and a browser's session with it.
-struct Console {
+struct ConsoleSession {
     /// The `kubectl postroad console` process. Dropping it stops the console, and the plugin then
     /// ends its port-forward.
     _process: Process,
@@ -32,12 +32,12 @@ struct Console {
     cookie: String,
 }
 
-impl Console {
+impl ConsoleSession {
     /// Starts the console with these flags and opens the link that it prints.
-    fn log_in(station: &Workstation<'_>, flags: &str) -> Result<Console> {
+    fn start_and_log_in(station: &KubectlUserEnv<'_>, flags: &str) -> Result<ConsoleSession> {
         let (cluster, home) = (station.relay.cluster, station.home.path());
         let words = ["postroad", "console", "--web-listen", "127.0.0.1:0"];
-        let mut command = cluster.tool("kubectl", &words);
+        let mut command = cluster.tool_command("kubectl", &words);
         // kubectl looks for the plugin in PATH, and the plugin for kubectl.
         let tools = Path::new(command.get_program()).parent();
         let tools = PathBuf::from(tools.context("kubectl has no directory")?);
@@ -58,7 +58,7 @@ impl Console {
         let line = line.context("the console ended without a link")??;
         let address = text_between(&line, "Console: http://", '/')?;
         let (_, login) = line.split_once(address).context("no path in the link")?;
-        let mut console = Console {
+        let mut console = ConsoleSession {
             _process: process,
             address: address.to_owned(),
             cookie: String::new(),
@@ -113,82 +113,85 @@ fn text_between<'a>(text: &'a str, start: &str, end: char) -> Result<&'a str> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn the_console_shows_and_changes_only_what_the_role_allows() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let station = Workstation {
+        let relay = Relay::install_or_reset(cluster)?;
+        let station = KubectlUserEnv {
             relay: &relay,
             home: tempfile::tempdir()?,
         };
-        station.run_section("Install")?;
+        station.run_manual_section("Install")?;
         clean_up(&station)?;
-        station.run_section("Give access")?;
+        station.run_manual_section("Give access")?;
         station.write_kubeconfig()?;
 
         // The next hop's port is bound but does not listen, so the messages stay in the queue.
         let next_hop = TcpSocket::new_v4()?;
-        next_hop.bind(SocketAddr::new(HOST, 0))?;
+        next_hop.bind(SocketAddr::new(TEST_HOST_IP, 0))?;
         let port = next_hop.local_addr()?.port();
-        traffic::declare_domain(&relay, "console", port)?;
-        declare_shop(&station, port)?;
-        for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
+        traffic::create_relay_domain(&relay, "console", port)?;
+        create_shop_tenant(&station, port)?;
+        for recipient in [MAIL_TENANT_RECIPIENT, SHOP_TENANT_RECIPIENT] {
             let message = format!("From: {SENDER}\r\nSubject: waits\r\n\r\nHello.");
-            let reply = smtp::send(relay.edge_address()?, SENDER, recipient, &message)?;
+            let reply = smtp::send_message(relay.edge_address()?, SENDER, recipient, &message)?;
             ensure!(reply.starts_with("250"), "{reply}");
         }
-        check_roles(&station).and(clean_up(&station))
+        check_permissions_of_each_role(&station).and(clean_up(&station))
     });
 }
 
 /// Creates the tenant `shop`, with a domain and a ServiceAccount that may view its mail.
-fn declare_shop(station: &Workstation<'_>, port: u16) -> Result<()> {
+fn create_shop_tenant(station: &KubectlUserEnv<'_>, port: u16) -> Result<()> {
     let relay = station.relay;
     let access = json!({"allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust"});
     relay.patch_spec("relaycluster", &json!({"access": access}))?;
-    station.shell(
+    station.run_shell(
         "kubectl create namespace shop
          kubectl -n shop create serviceaccount clerk
          kubectl -n shop create role clerk --verb=get --resource=relaydomains.postroad.dev
          kubectl -n shop create rolebinding clerk --role=clerk --serviceaccount=shop:clerk",
     )?;
-    relay.cluster.apply(&format!(
+    relay.cluster.kubectl_apply(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
          metadata: {{name: shop, namespace: shop}}\nspec:\n  \
          clusterRef: {{name: postroad, namespace: mail}}\n  domain: shop-console.test\n  \
-         inbound: {{targets: [{{host: '{HOST}', port: {port}}}]}}\n"
+         inbound: {{targets: [{{host: '{TEST_HOST_IP}', port: {port}}}]}}\n"
     ))?;
-    traffic::wait_until_accepted(relay, SHOP_RECIPIENT)
+    traffic::wait_until_accepted(relay, SHOP_TENANT_RECIPIENT)
 }
 
-fn check_roles(station: &Workstation<'_>) -> Result<()> {
+fn check_permissions_of_each_role(station: &KubectlUserEnv<'_>) -> Result<()> {
     let relay = station.relay;
-    let admin = Console::log_in(station, "-n mail")?;
-    let viewer = Console::log_in(station, AS_SUPPORT)?;
+    let admin = ConsoleSession::start_and_log_in(station, "-n mail")?;
+    let viewer = ConsoleSession::start_and_log_in(station, SUPPORT_KUBECONFIG_FLAG)?;
     // The gateway refuses a tenant until its domain has the status Accepted.
-    let tenant = relay.until("the tenant logs in", SHORT_TIMEOUT, || {
-        Console::log_in(station, "-n mail --as-tenant shop --service-account clerk")
+    let tenant = relay.poll_until_ok("the tenant logs in", SHORT_TIMEOUT, || {
+        ConsoleSession::start_and_log_in(
+            station,
+            "-n mail --as-tenant shop --service-account clerk",
+        )
     })?;
     for console in [&admin, &viewer, &tenant] {
         for path in ["/", "/messages", "/queue", "/reports"] {
-            relay.until("the page loads", SHORT_TIMEOUT, || console.get(path, 200))?;
+            relay.poll_until_ok("the page loads", SHORT_TIMEOUT, || console.get(path, 200))?;
         }
     }
 
-    let find = |console: &Console, recipient: &str, state: &str| {
+    let find = |console: &ConsoleSession, recipient: &str, state: &str| {
         let what = format!("the item for {recipient} is {state}");
-        relay.until(&what, SHORT_TIMEOUT, || {
+        relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
             console.queue_item_name(recipient, state)
         })
     };
-    let item = find(&viewer, MAIL_RECIPIENT, "waiting")?;
+    let item = find(&viewer, MAIL_TENANT_RECIPIENT, "waiting")?;
     let hold = format!("action=hold&items={item}");
     let refusal = viewer.request("POST /queue/act", &hold, 403)?;
     ensure!(refusal.contains("cannot update relayclusters"), "{refusal}");
-    ensure!(find(&admin, MAIL_RECIPIENT, "waiting")? == item);
+    ensure!(find(&admin, MAIL_TENANT_RECIPIENT, "waiting")? == item);
     admin.request("POST /queue/act", &hold, 303)?;
-    ensure!(find(&viewer, MAIL_RECIPIENT, "held")? == item);
+    ensure!(find(&viewer, MAIL_TENANT_RECIPIENT, "held")? == item);
 
     let (id, _) = item.split_once('.').context("an item has a number")?;
     let message = format!("/messages/{id}");
-    ensure!(viewer.get(&message, 200)?.contains(MAIL_RECIPIENT));
+    ensure!(viewer.get(&message, 200)?.contains(MAIL_TENANT_RECIPIENT));
     tenant.get(&message, 404)?;
     let source = format!("{message}/source");
     let text = admin.get(&source, 200)?;
@@ -202,23 +205,23 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
         ensure!(refusal.contains("cannot read-content"), "{refusal}");
     }
     for path in ["/queue", "/messages"] {
-        let page = relay.until("the tenant sees its mail", SHORT_TIMEOUT, || {
+        let page = relay.poll_until_ok("the tenant sees its mail", SHORT_TIMEOUT, || {
             let page = tenant.get(path, 200)?;
-            ensure!(page.contains(SHOP_RECIPIENT), "{page}");
+            ensure!(page.contains(SHOP_TENANT_RECIPIENT), "{page}");
             Ok(page)
         })?;
         ensure!(
-            !page.contains(MAIL_RECIPIENT) && !page.contains(id),
+            !page.contains(MAIL_TENANT_RECIPIENT) && !page.contains(id),
             "{page}"
         );
     }
     let refusal = tenant.get("/applications", 403)?;
     ensure!(refusal.contains("cannot update relaydomains"), "{refusal}");
-    station.shell(
+    station.run_shell(
         "kubectl -n shop create role editor --verb=update --resource=relaydomains.postroad.dev
          kubectl -n shop create rolebinding editor --role=editor --serviceaccount=shop:clerk",
     )?;
-    let domains = relay.until("the tenant sees its domain", SHORT_TIMEOUT, || {
+    let domains = relay.poll_until_ok("the tenant sees its domain", SHORT_TIMEOUT, || {
         let page = tenant.get("/domains", 200)?;
         ensure!(page.contains("name=shop-console.test"), "{page}");
         Ok(page)
@@ -228,11 +231,11 @@ fn check_roles(station: &Workstation<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Drops the test's queued mail and cleans up the workstation. The next `Relay::ready` removes the
-/// domains and the namespace `shop`.
-fn clean_up(station: &Workstation<'_>) -> Result<()> {
-    for recipient in [MAIL_RECIPIENT, SHOP_RECIPIENT] {
-        station.shell(&format!(
+/// Drops the test's queued mail and cleans up the simulated kubectl user's environment. The next
+/// `Relay::install_or_reset` removes the domains and the namespace `shop`.
+fn clean_up(station: &KubectlUserEnv<'_>) -> Result<()> {
+    for recipient in [MAIL_TENANT_RECIPIENT, SHOP_TENANT_RECIPIENT] {
+        station.run_shell(&format!(
             "kubectl postroad queue drop --yes --recipient {recipient} -n mail"
         ))?;
     }

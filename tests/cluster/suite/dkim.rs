@@ -22,17 +22,17 @@ pub use knot::Knot;
 
 /// Address of the external name server to which CoreDNS forwards `signed.test` and `example.com`
 /// (see `tests/cluster/up`).
-const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
-/// Annotation that speeds up the operator's clock 600 times: a one-hour hold or grace period takes
-/// six seconds.
-pub const CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
+const NAME_SERVER_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 0, 9));
+/// Annotation that speeds up the operator's clock 600 times, so that a one-hour waiting period in
+/// the DKIM key lifecycle takes six seconds.
+pub const FAST_CLOCK_ANNOTATION: (&str, &str) = ("postroad.dev/test-clock-divisor", "600");
 /// CoreDNS forwards this domain and its subdomains to the external name server.
-pub const ZONE: &str = "signed.test";
+pub const TEST_DNS_ZONE: &str = "signed.test";
 /// The network from which the test host submits mail.
-pub const NETWORK: &str = "172.30.255.0/30";
-/// Timeout for one key lifecycle step: a six-second hold or grace period, plus the DNS checks
-/// before and after it.
-const STEP_TIMEOUT: Duration = Duration::from_secs(90);
+pub const TEST_HOST_CIDR: &str = "172.30.255.0/30";
+/// Timeout for one step of the DKIM key lifecycle: a waiting period (six seconds on the accelerated
+/// clock), plus the DNS checks before and after it.
+const KEY_LIFECYCLE_STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// Python script that prints the selector, domain and verification result of each DKIM signature.
 /// Its argument is the name server's address.
 const VERIFIER_SCRIPT: &str = r#"
@@ -49,7 +49,7 @@ for index in range(count):
 "#;
 
 /// A domain whose mail is signed.
-pub struct Domain<'a> {
+pub struct SigningTestDomain<'a> {
     /// The relay under test.
     pub relay: &'a Relay<'a>,
     /// The external mail server that receives the domain's messages.
@@ -63,13 +63,16 @@ pub struct Domain<'a> {
 /// Runs a key lifecycle test with the operator's accelerated clock. The zone is served without keys
 /// at first. Each test uses its own zone, because queued mail keeps the keys of a deleted domain
 /// alive.
-pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -> Result<()>) {
+pub fn with_fast_clock(
+    object: &str,
+    test: impl FnOnce(&SigningTestDomain<'_>, &mut Knot) -> Result<()>,
+) {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
+        let relay = Relay::install_or_reset(cluster)?;
+        operator::restart_with_env(&relay, operator::ENABLE_TEST_CLOCK_ENV)?;
         let world = ExternalMailServer::start()?;
-        let name = format!("{object}.{ZONE}");
-        let domain = Domain {
+        let name = format!("{object}.{TEST_DNS_ZONE}");
+        let domain = SigningTestDomain {
             relay: &relay,
             external_server: &world,
             resource_name: object,
@@ -80,7 +83,7 @@ pub fn with_fast_clock(object: &str, test: impl FnOnce(&Domain<'_>, &mut Knot) -
     });
 }
 
-impl Domain<'_> {
+impl SigningTestDomain<'_> {
     /// Deletes key Secrets left by an earlier run, which the operator would otherwise adopt.
     pub fn delete_old_keys(&self) -> Result<()> {
         let label = format!("postroad.dev/relay-domain={}", self.resource_name);
@@ -90,36 +93,39 @@ impl Domain<'_> {
 
     /// Applies the RelayDomain with this `outbound.dkim` and the accelerated clock. Waits until
     /// every edge accepts its mail from the test host.
-    pub fn declare(&self, dkim: &Value) -> Result<()> {
+    pub fn apply_relay_domain(&self, dkim: &Value) -> Result<()> {
         let relay = self.relay;
-        relay.patch_spec("relaycluster", &json!({"access": {"networks": [NETWORK]}}))?;
+        relay.patch_spec(
+            "relaycluster",
+            &json!({"access": {"networks": [TEST_HOST_CIDR]}}),
+        )?;
         let domain = json!({
             "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayDomain",
-            "metadata": {"name": self.resource_name, "namespace": "mail", "annotations": {CLOCK_ANNOTATION.0: CLOCK_ANNOTATION.1}},
-            "spec": {"domain": self.name, "outbound": {"networks": [NETWORK], "dkim": dkim}},
+            "metadata": {"name": self.resource_name, "namespace": "mail", "annotations": {FAST_CLOCK_ANNOTATION.0: FAST_CLOCK_ANNOTATION.1}},
+            "spec": {"domain": self.name, "outbound": {"networks": [TEST_HOST_CIDR], "dkim": dkim}},
         });
-        relay.cluster.apply(&domain.to_string())?;
+        relay.cluster.kubectl_apply(&domain.to_string())?;
         wait_until_accepted_from(relay, &format!("alice@{}", self.name), "anna@world.test")
     }
 
     /// Starts a name server for the domain's zone, without DKIM records.
     pub fn start_name_server(&self) -> Knot {
-        let zone = self.zone(&[]);
+        let zone = self.zone_file_text(&[]);
         let zones = [(self.name, zone.as_str())];
-        knot::Knot::start_with_command(NAME_SERVER, 53, &zones, |program| {
-            self.external_server.command(program)
+        knot::Knot::start_with_command(NAME_SERVER_IP, 53, &zones, |program| {
+            self.external_server.command_in_netns(program)
         })
     }
 
     /// Replaces the zone's TXT records with `records`.
-    pub fn publish(&self, server: &mut Knot, records: &[(String, String)]) {
-        server.replace_zone(self.name, &self.zone(records));
+    pub fn publish_txt_records(&self, server: &mut Knot, records: &[(String, String)]) {
+        server.replace_zone(self.name, &self.zone_file_text(records));
     }
 
     /// Returns the zone file with these records. TXT values are split into strings of at most 255
     /// bytes.
-    fn zone(&self, records: &[(String, String)]) -> String {
-        let mut text = format!("@ 60 NS ns1\nns1 A {NAME_SERVER}\nmx 5 A {NAME_SERVER}\n");
+    fn zone_file_text(&self, records: &[(String, String)]) -> String {
+        let mut text = format!("@ 60 NS ns1\nns1 A {NAME_SERVER_IP}\nmx 5 A {NAME_SERVER_IP}\n");
         for (name, value) in records {
             let value: Vec<char> = value.chars().collect();
             let parts = value
@@ -130,7 +136,7 @@ impl Domain<'_> {
         text
     }
 
-    fn reference(&self) -> String {
+    fn kubectl_resource_ref(&self) -> String {
         format!("relaydomain/{}", self.resource_name)
     }
 
@@ -146,22 +152,23 @@ impl Domain<'_> {
         namespace: &str,
         count: usize,
     ) -> Result<Vec<(String, String)>> {
-        self.relay.until("keys are made", SHORT_TIMEOUT, || {
-            let reference = self.reference();
-            let status = ["-n", namespace, "get", &reference, "-o", "json"];
-            let object: Value = serde_json::from_str(&self.relay.cluster.kubectl(&status)?)?;
-            let all = object["status"]["dnsRecords"].as_array();
-            let keys = all
-                .into_iter()
-                .flatten()
-                .filter(|one| one["purpose"] == "DKIM");
-            let text = |value: &Value| value.as_str().map(str::to_owned);
-            let found: Vec<(String, String)> = keys
-                .filter_map(|one| text(&one["name"]).zip(text(&one["values"][0])))
-                .collect();
-            ensure!(found.len() == count, "{found:?}");
-            Ok(found)
-        })
+        self.relay
+            .poll_until_ok("keys are made", SHORT_TIMEOUT, || {
+                let reference = self.kubectl_resource_ref();
+                let status = ["-n", namespace, "get", &reference, "-o", "json"];
+                let object: Value = serde_json::from_str(&self.relay.cluster.kubectl(&status)?)?;
+                let all = object["status"]["dnsRecords"].as_array();
+                let keys = all
+                    .into_iter()
+                    .flatten()
+                    .filter(|one| one["purpose"] == "DKIM");
+                let text = |value: &Value| value.as_str().map(str::to_owned);
+                let found: Vec<(String, String)> = keys
+                    .filter_map(|one| text(&one["name"]).zip(text(&one["values"][0])))
+                    .collect();
+                ensure!(found.len() == count, "{found:?}");
+                Ok(found)
+            })
     }
 
     /// Waits until the active selectors satisfy the predicate, and returns them.
@@ -170,31 +177,35 @@ impl Domain<'_> {
         what: &str,
         predicate: impl Fn(&BTreeSet<String>) -> bool,
     ) -> Result<BTreeSet<String>> {
-        self.relay.until(what, STEP_TIMEOUT, || {
-            let path = "{.status.activeSelectors[*]}";
-            let active = self.relay.field(&self.reference(), path)?;
-            let active: BTreeSet<String> = active.split_whitespace().map(str::to_owned).collect();
-            ensure!(predicate(&active), "{active:?}");
-            Ok(active)
-        })
+        self.relay
+            .poll_until_ok(what, KEY_LIFECYCLE_STEP_TIMEOUT, || {
+                let path = "{.status.activeSelectors[*]}";
+                let active = self
+                    .relay
+                    .get_jsonpath(&self.kubectl_resource_ref(), path)?;
+                let active: BTreeSet<String> =
+                    active.split_whitespace().map(str::to_owned).collect();
+                ensure!(predicate(&active), "{active:?}");
+                Ok(active)
+            })
     }
 
     /// Sends a message to an external user, verifies all its signatures and returns their
     /// selectors.
     pub fn send_and_verify(&self, user: &str) -> Result<BTreeSet<String>> {
-        self.send(user)?;
+        self.send_message_to(user)?;
         self.verify_last_message(user, 1)
     }
 
     /// Sends a message from the domain to an external user.
-    pub fn send(&self, user: &str) -> Result<()> {
-        let pods = self.relay.pods("edgepool")?;
+    pub fn send_message_to(&self, user: &str) -> Result<()> {
+        let pods = self.relay.pod_names("edgepool")?;
         let edge = self
             .relay
             .edge_pod_address(pods.first().context("no edge")?)?;
         let (from, to) = (format!("alice@{}", self.name), format!("{user}@world.test"));
         let message = format!("From: {from}\r\nTo: {to}\r\nSubject: signed?\r\n\r\nOne line.");
-        let answer = smtp::send(edge, &from, &to, &message)?;
+        let answer = smtp::send_message(edge, &from, &to, &message)?;
         ensure!(answer.starts_with("250"), "{answer}");
         Ok(())
     }
@@ -204,10 +215,10 @@ impl Domain<'_> {
     pub fn verify_last_message(&self, user: &str, messages: usize) -> Result<BTreeSet<String>> {
         let message = self
             .external_server
-            .mailbox(user, messages, SHORT_TIMEOUT)?;
+            .wait_for_messages(user, messages, SHORT_TIMEOUT)?;
         let message = message.last().context("no message")?;
         let mut verifier = Command::new("/usr/bin/python3")
-            .args(["-c", VERIFIER_SCRIPT, &NAME_SERVER.to_string()])
+            .args(["-c", VERIFIER_SCRIPT, &NAME_SERVER_IP.to_string()])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()?;

@@ -7,19 +7,19 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use harness::kubernetes::Kubernetes;
-use harness::process::size;
+use harness::kubernetes::KubernetesCluster;
+use harness::process::pick_by_test_size;
 use serde_json::json;
 
 use crate::operator;
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
 use crate::smtp;
 use crate::traffic::wait_until_accepted;
 
 /// The operator's memory limit in the chart, in KiB. A thousand domains need far less.
 const RSS_KIB_MAX: u64 = 256 << 10;
 /// Number of domains that are created one at a time.
-const SEQUENTIAL_DOMAINS: usize = 5;
+const SEQUENTIAL_DOMAIN_COUNT: usize = 5;
 /// Limit on the median time from a new domain's watch event until every ready node has the domain.
 const MAX_MEDIAN_LATENCY: Duration = Duration::from_secs(1);
 /// Spec fragment for a domain whose mail is signed.
@@ -30,8 +30,8 @@ const PROGRAMMED_STATUS_PATH: &str = "{.status.conditions[?(@.type=='Programmed'
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn many_domains_reach_every_edge_and_are_rejected_after_deletion() {
-    crate::in_namespace("many", |cluster| {
-        create_and_delete_domains(&Relay::ready(cluster)?)
+    crate::run_in_own_namespace("many", |cluster| {
+        create_and_delete_domains(&Relay::install_or_reset(cluster)?)
     });
 }
 
@@ -43,15 +43,15 @@ pub fn create_and_delete_domains(relay: &Relay<'_>) -> Result<()> {
         "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
     });
     relay.patch_spec("relaycluster", &json!({"access": open}))?;
-    cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: many}\n")?;
-    create_sequentially(relay)?;
-    create_in_bulk(relay, size(100, 1000))?;
+    cluster.kubectl_apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: many}\n")?;
+    create_domains_sequentially(relay)?;
+    create_domains_in_bulk(relay, pick_by_test_size(100, 1000))?;
     let gone = Instant::now();
     cluster.kubectl(&["delete", "namespace", "many"])?;
-    for pod in relay.pods("edgepool")? {
-        relay.until("no edge takes mail to them", SHORT_TIMEOUT, || {
+    for pod in relay.pod_names("edgepool")? {
+        relay.poll_until_ok("no edge takes mail to them", SHORT_TIMEOUT, || {
             let edge = relay.edge_pod_address(&pod)?;
-            let answer = smtp::rcpt_reply(edge, "a@origin.test", "anybody@d0.many.test")?;
+            let answer = smtp::probe_rcpt_reply(edge, "a@origin.test", "anybody@d0.many.test")?;
             ensure!(answer.starts_with("550"), "{pod}: {answer}");
             Ok(())
         })?;
@@ -70,14 +70,14 @@ fn domain_manifest(name: &str, more: &str) -> String {
 
 /// Measures the time from the watch event to `Programmed`, which means that every ready node has
 /// the domain.
-fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
-    let watch = Watch::start(relay.cluster)?;
+fn create_domains_sequentially(relay: &Relay<'_>) -> Result<()> {
+    let watch = RelayDomainWatch::start(relay.cluster)?;
     let mut all = Vec::new();
-    for number in 0..SEQUENTIAL_DOMAINS {
+    for number in 0..SEQUENTIAL_DOMAIN_COUNT {
         let name = format!("one{number}");
-        relay.cluster.apply(&domain_manifest(&name, ""))?;
-        let seen = watch.wait(|line| line.split(' ').next() == Some(name.as_str()))?;
-        let programmed = watch.wait(|line| line == format!("{name} True"))?;
+        relay.cluster.kubectl_apply(&domain_manifest(&name, ""))?;
+        let seen = watch.wait_for_event(|line| line.split(' ').next() == Some(name.as_str()))?;
+        let programmed = watch.wait_for_event(|line| line == format!("{name} True"))?;
         all.push(programmed - seen);
         wait_until_accepted(relay, &format!("anybody@{name}.many.test"))?;
     }
@@ -85,7 +85,7 @@ fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
         "one domain is in effect at every node after {all:?}, counted from the watch's event"
     );
     all.sort();
-    let median = all[SEQUENTIAL_DOMAINS / 2];
+    let median = all[SEQUENTIAL_DOMAIN_COUNT / 2];
     ensure!(
         median < MAX_MEDIAN_LATENCY,
         "{median:?}, and {MAX_MEDIAN_LATENCY:?} is the most"
@@ -93,31 +93,31 @@ fn create_sequentially(relay: &Relay<'_>) -> Result<()> {
     Ok(())
 }
 
-fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
+fn create_domains_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
     let cluster = relay.cluster;
     let all: String = (0..count)
         .map(|number| domain_manifest(&format!("d{number}"), SIGNED_DOMAIN_SPEC))
         .collect();
-    let timeout = size(STARTUP_TIMEOUT, 4 * STARTUP_TIMEOUT);
+    let timeout = pick_by_test_size(POD_STARTUP_TIMEOUT, 4 * POD_STARTUP_TIMEOUT);
     let (before, start) = (api_request_count(cluster)?, Instant::now());
-    cluster.apply(&all)?;
+    cluster.kubectl_apply(&all)?;
     let applied = start.elapsed();
     let path = format!("{{range .items[*]}}{PROGRAMMED_STATUS_PATH}{{\" \"}}{{end}}");
-    relay.until("every domain is in effect", timeout, || {
-        let seen = cluster.field("many", "relaydomains", &path)?;
+    relay.poll_until_ok("every domain is in effect", timeout, || {
+        let seen = cluster.get_jsonpath("many", "relaydomains", &path)?;
         let yes = seen
             .split_whitespace()
             .filter(|word| *word == "True")
             .count();
         ensure!(
-            yes == count + SEQUENTIAL_DOMAINS,
+            yes == count + SEQUENTIAL_DOMAIN_COUNT,
             "{yes} of {}",
-            count + SEQUENTIAL_DOMAINS
+            count + SEQUENTIAL_DOMAIN_COUNT
         );
         Ok(())
     })?;
     let programmed = start.elapsed();
-    relay.until("every domain has both its keys", timeout, || {
+    relay.poll_until_ok("every domain has both its keys", timeout, || {
         let keys = cluster.kubectl(&["-n", "many", "get", "dkimkeys", "-o", "name"])?;
         let made = keys.lines().count();
         ensure!(made == 2 * count, "{made} of {}", 2 * count);
@@ -139,7 +139,7 @@ fn create_in_bulk(relay: &Relay<'_>, count: usize) -> Result<()> {
 }
 
 /// Returns the number of requests that the API server has served.
-fn api_request_count(cluster: &Kubernetes) -> Result<f64> {
+fn api_request_count(cluster: &KubernetesCluster) -> Result<f64> {
     let metrics = cluster.kubectl(&["get", "--raw", "/metrics"])?;
     let lines = metrics.lines();
     let counts = lines.filter(|line| line.starts_with("apiserver_request_total{"));
@@ -148,16 +148,19 @@ fn api_request_count(cluster: &Kubernetes) -> Result<f64> {
 }
 
 /// Streams the events of `kubectl get --watch` for the domains.
-struct Watch {
+struct RelayDomainWatch {
     kubectl: Child,
     events: Receiver<(Instant, String)>,
 }
 
-impl Watch {
-    fn start(cluster: &Kubernetes) -> Result<Watch> {
+impl RelayDomainWatch {
+    fn start(cluster: &KubernetesCluster) -> Result<RelayDomainWatch> {
         let path = format!("jsonpath={{.metadata.name}} {PROGRAMMED_STATUS_PATH}{{\"\\n\"}}");
         let get = ["-n", "many", "get", "relaydomains", "--watch", "-o", &path];
-        let mut kubectl = cluster.command(&get).stdout(Stdio::piped()).spawn()?;
+        let mut kubectl = cluster
+            .kubectl_command(&get)
+            .stdout(Stdio::piped())
+            .spawn()?;
         let output = BufReader::new(kubectl.stdout.take().context("it is piped")?);
         let (sender, events) = channel();
         std::thread::spawn(move || {
@@ -166,11 +169,11 @@ impl Watch {
                 let _ = sender.send((Instant::now(), line.trim_end().to_owned()));
             }
         });
-        Ok(Watch { kubectl, events })
+        Ok(RelayDomainWatch { kubectl, events })
     }
 
     /// Waits for the next matching event and returns its arrival time.
-    fn wait(&self, predicate: impl Fn(&str) -> bool) -> Result<Instant> {
+    fn wait_for_event(&self, predicate: impl Fn(&str) -> bool) -> Result<Instant> {
         let end = Instant::now() + SHORT_TIMEOUT;
         loop {
             let left = end.saturating_duration_since(Instant::now());
@@ -183,7 +186,7 @@ impl Watch {
     }
 }
 
-impl Drop for Watch {
+impl Drop for RelayDomainWatch {
     fn drop(&mut self) {
         // The process may have exited already.
         let _ = self.kubectl.kill();

@@ -8,48 +8,48 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use harness::child::run;
-use harness::process::Verdict;
+use harness::process::FinalDotVerdict;
 use serde_json::json;
 
 use crate::administrator;
-use crate::relay::{MAIL_NAMESPACE, Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::relay::{MAIL_NAMESPACE, POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::traffic::BackgroundMailTraffic;
 
 /// Number of queued messages.
-const MESSAGES: u64 = 1_000;
+const QUEUED_MESSAGE_COUNT: u64 = 1_000;
 /// How long the next hop keeps deferring after the uninstall. Longer than one retry interval.
-const OUTAGE_DURATION: Duration = Duration::from_secs(45);
+const NEXT_HOP_OUTAGE_DURATION: Duration = Duration::from_secs(45);
 /// Longest allowed gap between 250 replies. The relay is not disturbed while it accepts mail.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn uninstall_delivers_queued_mail_before_deleting_volumes() {
-    check_drain("drains", "background");
+    check_uninstall_drains_queue("drains", "background");
 }
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn uninstall_with_foreground_cascade_delivers_queued_mail() {
-    check_drain("drains-first", "foreground");
+    check_uninstall_drains_queue("drains-first", "foreground");
 }
 
-fn check_drain(name: &str, cascade: &str) {
+fn check_uninstall_drains_queue(name: &str, cascade: &str) {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
+        let relay = Relay::install_or_reset(cluster)?;
         // Mail from earlier tests to hosts that no longer exist would keep the volumes for days.
-        administrator::run_command(&relay, &["queue", "drop", "--all", "--yes"])?;
+        administrator::run_admin_command(&relay, &["queue", "drop", "--all", "--yes"])?;
         relay.patch_spec(
             "relaycluster",
             &json!({"retry": {"firstSeconds": 30, "maxSeconds": 30}}),
         )?;
         relay.patch_spec("queuepool", &json!({"storage": {"whenDeleted": "Delete"}}))?;
-        relay.until(
+        relay.poll_until_ok(
             "delivery nodes do not go with their pool",
             SHORT_TIMEOUT,
             || {
                 let owners = "{.metadata.ownerReferences}";
-                let owners = relay.field("deployment/postroad-delivery", owners)?;
+                let owners = relay.get_jsonpath("deployment/postroad-delivery", owners)?;
                 ensure!(owners.is_empty(), "{owners}");
                 Ok(())
             },
@@ -58,13 +58,14 @@ fn check_drain(name: &str, cascade: &str) {
         let is_next_hop_up = next_hop_up.clone();
         let judge = move |_| {
             if is_next_hop_up.load(Ordering::SeqCst) {
-                Verdict::Accept
+                FinalDotVerdict::Accept
             } else {
-                Verdict::Defer
+                FinalDotVerdict::Defer
             }
         };
-        let mut traffic = Traffic::start_with_verdicts(&relay, name, Box::new(judge))?;
-        traffic.wait_for_acks(MESSAGES)?;
+        let mut traffic =
+            BackgroundMailTraffic::start_with_verdicts(&relay, name, Box::new(judge))?;
+        traffic.wait_for_acks(QUEUED_MESSAGE_COUNT)?;
         traffic.stop();
 
         if cascade == "foreground" {
@@ -81,23 +82,23 @@ fn check_drain(name: &str, cascade: &str) {
             "--cascade",
             cascade,
         ];
-        run(&mut relay.cluster.tool("helm4", &uninstall))?;
+        run(&mut relay.cluster.tool_command("helm4", &uninstall))?;
         let claims = ["get", "pvc", "-o", "name"];
         let before = relay.kubectl(&claims)?;
-        relay.until("the pool says what holds it", STARTUP_TIMEOUT, || {
+        relay.poll_until_ok("the pool says what holds it", POD_STARTUP_TIMEOUT, || {
             let message = "{.status.conditions[?(@.type=='ScaleBlocked')].message}";
-            let message = relay.field("queuepool/postroad", message)?;
+            let message = relay.get_jsonpath("queuepool/postroad", message)?;
             let ways = ["mail is in the queue", "whenDeleted: Retain"];
             ensure!(ways.iter().all(|way| message.contains(way)), "{message}");
             Ok(())
         })?;
-        std::thread::sleep(OUTAGE_DURATION.saturating_sub(start.elapsed()));
+        std::thread::sleep(NEXT_HOP_OUTAGE_DURATION.saturating_sub(start.elapsed()));
         ensure!(
             relay.kubectl(&claims)? == before,
             "volumes went with mail in them"
         );
         ensure!(
-            relay.pods("edgepool")?.is_empty(),
+            relay.pod_names("edgepool")?.is_empty(),
             "somebody still accepts mail"
         );
 
@@ -115,17 +116,17 @@ fn check_drain(name: &str, cascade: &str) {
             "name",
         ];
         left.extend(["-l", "app.kubernetes.io/managed-by=postroad-operator"]);
-        relay.until("nothing of it is left", STARTUP_TIMEOUT, || {
+        relay.poll_until_ok("nothing of it is left", POD_STARTUP_TIMEOUT, || {
             let left = relay.kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
         })?;
-        clear_volumes(&relay)
+        delete_released_volumes(&relay)
     });
 }
 
 /// Deletes released volumes to make room for new ones.
-fn clear_volumes(relay: &Relay<'_>) -> Result<()> {
+fn delete_released_volumes(relay: &Relay<'_>) -> Result<()> {
     let all = "jsonpath={range .items[?(@.status.phase=='Released')]}{.metadata.name} {.spec.hostPath.path}{\"\\n\"}{end}";
     let released = relay.cluster.kubectl(&["get", "pv", "-o", all])?;
     for line in released.lines() {

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::relay::{Relay, STARTUP_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay};
+use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. The kubelet terminates a pod within seconds of its
 /// deadline; new pods then start and elect leaders.
@@ -23,16 +23,16 @@ fn queue_pod_uids(relay: &Relay<'_>) -> Result<BTreeSet<String>> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn queue_recovers_without_loss_after_all_pods_terminate() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let traffic = Traffic::start(&relay, "ended")?;
-        let (before, pods) = (queue_pod_uids(&relay)?, relay.pods("queuepool")?);
+        let relay = Relay::install_or_reset(cluster)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "ended")?;
+        let (before, pods) = (queue_pod_uids(&relay)?, relay.pod_names("queuepool")?);
         ensure!((before.len(), pods.len()) == (3, 3), "{pods:?}");
         let start = Instant::now();
         for pod in &pods {
             let deadline = "{\"spec\":{\"activeDeadlineSeconds\":1}}";
             relay.kubectl(&["patch", "pod", pod, "--type=merge", "-p", deadline])?;
         }
-        relay.until("all of them are other pods", STARTUP_TIMEOUT, || {
+        relay.poll_until_ok("all of them are other pods", POD_STARTUP_TIMEOUT, || {
             let now = queue_pod_uids(&relay)?;
             ensure!(
                 now.len() == 3 && now.is_disjoint(&before),
@@ -44,7 +44,7 @@ fn queue_recovers_without_loss_after_all_pods_terminate() {
         traffic.wait_for_acks(20)?;
         eprintln!("it accepts again after {:?}", start.elapsed());
         relay.wait_for_replicas("queuepool", 3)?;
-        ensure!(relay.pods("queuepool")? == pods, "not the same nodes");
+        ensure!(relay.pod_names("queuepool")? == pods, "not the same nodes");
         traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }

@@ -17,7 +17,7 @@ fn imported_key_signs_once_published_until_managed_keys_take_over() {
         let relay = domain.relay;
         domain.delete_old_keys()?;
         create_key_secret(relay)?;
-        domain.declare(
+        domain.apply_relay_domain(
             &json!({"mode": "Imported", "keys": [{"selector": "mine", "secretName": "own-key"}]}),
         )?;
         let own: BTreeSet<String> = ["mine".to_owned()].into();
@@ -31,18 +31,18 @@ fn imported_key_signs_once_published_until_managed_keys_take_over() {
             domain.send_and_verify("anna")?.is_empty(),
             "signed before the record was seen"
         );
-        domain.publish(server, &records);
+        domain.publish_txt_records(server, &records);
         domain.wait_for_selectors("the key signs", |active| *active == own)?;
         ensure!(domain.send_and_verify("bert")? == own, "others sign");
 
         // The imported key signs until the managed keys are active.
-        domain.declare(&json!({"mode": "Managed", "keys": []}))?;
+        domain.apply_relay_domain(&json!({"mode": "Managed", "keys": []}))?;
         let records = domain.wait_for_records(3)?;
         ensure!(
             domain.send_and_verify("carl")? == own,
             "nobody signs meanwhile"
         );
-        domain.publish(server, &records);
+        domain.publish_txt_records(server, &records);
         let made = domain.wait_for_selectors("made keys sign", |active| {
             active.len() == 2 && active.is_disjoint(&own)
         })?;

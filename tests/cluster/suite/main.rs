@@ -131,22 +131,25 @@ mod volumes;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use anyhow::Result;
-use harness::kubernetes::Kubernetes;
+use harness::kubernetes::KubernetesCluster;
 
 /// Runs a test. On failure, prints the namespace's objects and the operator's logs.
-fn with_diagnostics(namespace: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
-    let cluster = Kubernetes::find().unwrap_or_else(|error| panic!("{error:#}"));
+fn with_diagnostics(namespace: &str, test: impl FnOnce(&KubernetesCluster) -> Result<()>) {
+    let cluster = KubernetesCluster::find_running().unwrap_or_else(|error| panic!("{error:#}"));
     let error = match catch_unwind(AssertUnwindSafe(|| test(&cluster))) {
         Ok(Ok(())) => return,
         Ok(Err(error)) => format!("{error:#}"),
         Err(_) => "the test panicked; its message is above".to_owned(),
     };
     // Print the error first, because logs are truncated at the end.
-    panic!("{error}\n{}", failure::report(&cluster, namespace));
+    panic!(
+        "{error}\n{}",
+        failure::failure_diagnostics(&cluster, namespace)
+    );
 }
 
 /// Runs a test in its own namespace, which is deleted if the test passes.
-fn in_namespace(name: &str, test: impl FnOnce(&Kubernetes) -> Result<()>) {
+fn run_in_own_namespace(name: &str, test: impl FnOnce(&KubernetesCluster) -> Result<()>) {
     with_diagnostics(name, |cluster| {
         let outcome = test(cluster);
         // After a failure, keep the pods for the diagnostics.

@@ -3,14 +3,14 @@
 use anyhow::{Context, ensure};
 use harness::kubernetes::repo_root;
 
-use crate::readme::{section, shell_block};
+use crate::readme::{manual_shell_block, section};
 use crate::relay::{Relay, SHORT_TIMEOUT};
-use crate::terminal::Terminal;
+use crate::terminal::TempDirShell;
 
 /// The manual's shell blocks to run, as (page, section, block index). The queries of
 /// `docs/kubernetes.md` are tested in `administrator.rs`, and the uninstall commands in
 /// `uninstall.rs`.
-const BLOCKS: [(&str, &str, usize); 7] = [
+const MANUAL_SHELL_BLOCKS: [(&str, &str, usize); 7] = [
     ("docs/hostname.md", "\n## Without a name\n", 0),
     ("docs/uninstall.md", "\n## How to look\n", 0),
     (
@@ -33,7 +33,7 @@ const BLOCKS: [(&str, &str, usize); 7] = [
 ];
 
 /// The example domain of the conditions reference page.
-const DOMAIN: &str = "
+const EXAMPLE_DOMAIN_MANIFEST: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: example-com, namespace: mail}
@@ -44,32 +44,34 @@ spec: {domain: example.com, inbound: {targets: [{host: mx.example.com}]}}
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn manual_commands_succeed() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        for (page, section, number) in BLOCKS {
-            let lines = shell_block(page, section, number)?;
-            // `scale.rs` covers scaling the queue pool, and waits for it.
+        let relay = Relay::install_or_reset(cluster)?;
+        for (page, section, number) in MANUAL_SHELL_BLOCKS {
+            let lines = manual_shell_block(page, section, number)?;
+            // Skip the command that scales the queue pool. `scale.rs` tests it and waits for the
+            // scaling to finish.
             let lines = lines
                 .lines()
                 .filter(|line| !line.contains("scale queuepool"));
             let lines: Vec<_> = lines.collect();
-            let output = cluster.shell(&lines.join("\n"));
+            let output = cluster.run_shell(&lines.join("\n"));
             output.with_context(|| format!("{page},{section}"))?;
         }
         // Run the uninstall commands as server-side dry runs, because other tests still need the
         // relay.
         let dry = "kubectl() { command kubectl \"$@\" --dry-run=server; }";
-        let remove = shell_block("docs/uninstall.md", "\n## No operator runs any more\n", 0)?;
-        cluster.shell(&format!("{dry}\n{remove}"))?;
+        let remove =
+            manual_shell_block("docs/uninstall.md", "\n## No operator runs any more\n", 0)?;
+        cluster.run_shell(&format!("{dry}\n{remove}"))?;
         let page = std::fs::read_to_string(repo_root().join("docs/uninstall.md"))?;
         for command in page.split('`').filter(|span| span.starts_with("kubectl ")) {
             let guard = if command.contains(" get ") { "" } else { dry };
-            cluster.shell(&format!("{guard}\n{command}"))?;
+            cluster.run_shell(&format!("{guard}\n{command}"))?;
         }
-        cluster.apply(DOMAIN)?;
-        cluster.shell(&shell_block("docs/reference/conditions.md", "", 0)?)?;
+        cluster.kubectl_apply(EXAMPLE_DOMAIN_MANIFEST)?;
+        cluster.run_shell(&manual_shell_block("docs/reference/conditions.md", "", 0)?)?;
         relay.kubectl(&["delete", "relaydomain", "example-com"])?;
         relay.wait_for_replicas("edgepool", 4)?;
-        let stated = relay.field("edgepool/postroad", "{.spec.clientAddress}")?;
+        let stated = relay.get_jsonpath("edgepool/postroad", "{.spec.clientAddress}")?;
         ensure!(stated == "Connection", "{stated}");
         Ok(())
     });
@@ -79,50 +81,50 @@ fn manual_commands_succeed() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn keys_are_diagnosed_rotated_and_revoked_as_the_manual_says() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
+        let relay = Relay::install_or_reset(cluster)?;
         let page = "docs/dkim-keys.md";
-        let step = |number| shell_block(page, "\n## Keys that the operator makes\n", number);
+        let step = |number| manual_shell_block(page, "\n## Keys that the operator makes\n", number);
         let label = "postroad.dev/relay-domain=example-com";
         let secrets = || relay.kubectl(&["get", "secrets", "-l", label, "-o", "name"]);
         relay.kubectl(&["delete", "secrets", "-l", label])?;
-        cluster.shell(&crate::readme::install_step(1)?)?;
-        relay.until(
+        cluster.run_shell(&crate::readme::install_step_commands(1)?)?;
+        relay.poll_until_ok(
             "the records are shown, and reported as unpublished",
             SHORT_TIMEOUT,
             || {
-                let records = cluster.shell(&step(0)?)?;
+                let records = cluster.run_shell(&step(0)?)?;
                 ensure!(records.matches("\tv=DKIM1").count() == 2, "{records}");
-                let output =
-                    cluster.shell(&section("docs/troubleshooting.md", "Find the condition")?)?;
+                let output = cluster
+                    .run_shell(&section("docs/troubleshooting.md", "Find the condition")?)?;
                 ensure!(output.contains("DKIMReady=False"), "{output}");
                 Ok(())
             },
         )?;
-        let logs = cluster.shell(&section("docs/troubleshooting.md", "Pods and logs")?)?;
+        let logs = cluster.run_shell(&section("docs/troubleshooting.md", "Pods and logs")?)?;
         for prefix in ["[pod/postroad-queue", "[pod/postroad-operator"] {
             ensure!(logs.contains(prefix), "{logs}");
         }
 
         let old = secrets()?;
-        cluster.shell(&step(1)?)?;
+        cluster.run_shell(&step(1)?)?;
         // A key and its Secret have the same name.
-        let key = relay.until("a new key exists", SHORT_TIMEOUT, || {
+        let key = relay.poll_until_ok("a new key exists", SHORT_TIMEOUT, || {
             let keys = relay.kubectl(&["get", "dkimkeys", "-l", label, "-o", "name"])?;
             let mut names = keys.lines().filter_map(|key| key.rsplit('/').next());
             let new = names.find(|name| !old.contains(*name));
             new.map(str::to_owned).context("only the old keys exist")
         })?;
-        cluster.shell(&step(2)?.replace("KEY", &key))?;
-        relay.until("the revoked private key is deleted", SHORT_TIMEOUT, || {
+        cluster.run_shell(&step(2)?.replace("KEY", &key))?;
+        relay.poll_until_ok("the revoked private key is deleted", SHORT_TIMEOUT, || {
             let left = secrets()?;
             ensure!(!left.lines().any(|name| name.ends_with(&key)), "{left}");
             Ok(())
         })?;
         relay.kubectl(&["delete", "relaydomain", "example-com"])?;
 
-        let terminal = Terminal::open(cluster, &[])?;
+        let terminal = TempDirShell::open(cluster, &[])?;
         for number in 0..2 {
-            terminal.run(&shell_block(page, "\n## Make one\n", number)?)?;
+            terminal.run(&manual_shell_block(page, "\n## Make one\n", number)?)?;
         }
         relay
             .kubectl(&["delete", "secret", "shop-rsa", "shop-ed25519"])

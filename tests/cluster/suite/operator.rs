@@ -12,7 +12,7 @@ use crate::relay::{OPERATOR_NAMESPACE, Relay};
 const PROCESS_NAME: &str = "postroad-operat";
 
 /// The operator's Deployment.
-const DEPLOYMENT: &str = "deployment/postroad-operator";
+const OPERATOR_DEPLOYMENT: &str = "deployment/postroad-operator";
 /// The file written by `operator/src/fail_point.rs`, relative to the kubelet's pod directory.
 const FAIL_POINT_LOG: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
 
@@ -20,7 +20,7 @@ const FAIL_POINT_LOG: &str = "volumes/kubernetes.io~empty-dir/state/died-after";
 pub const CRASH_AFTER_WRITES: &str = "POSTROAD_FAIL_POINTS=all";
 /// Environment setting that makes the operator honour the annotation that speeds up a domain's DKIM
 /// key clock.
-pub const TEST_CLOCK: &str = "POSTROAD_TEST_CLOCK=true";
+pub const ENABLE_TEST_CLOCK_ENV: &str = "POSTROAD_TEST_CLOCK=true";
 /// `kubectl set env` arguments that unset the operator's fail point and test clock variables.
 const UNSET_TEST_ENV: [&str; 2] = ["POSTROAD_FAIL_POINTS-", "POSTROAD_TEST_CLOCK-"];
 
@@ -39,12 +39,12 @@ fn set_env(relay: &Relay<'_>, variables: &[&str]) -> Result<()> {
         let all = [["--namespace", OPERATOR_NAMESPACE].as_slice(), rest].concat();
         relay.cluster.kubectl(&all).map(drop)
     };
-    operator_kubectl(&[["set", "env", DEPLOYMENT].as_slice(), variables].concat())?;
-    operator_kubectl(&["rollout", "status", DEPLOYMENT, "--timeout=2m"])
+    operator_kubectl(&[["set", "env", OPERATOR_DEPLOYMENT].as_slice(), variables].concat())?;
+    operator_kubectl(&["rollout", "status", OPERATOR_DEPLOYMENT, "--timeout=2m"])
 }
 
-/// Returns the writes after which an operator crashed since the last call. Deletes each crashed
-/// pod, so that its replacement starts without backoff.
+/// Returns the names of the Kubernetes API writes after which a fail point crashed the operator
+/// since the last call. Deletes each crashed pod, so that its replacement starts without backoff.
 pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
     let cluster = relay.cluster;
     let operator_kubectl =
@@ -55,7 +55,7 @@ pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
         let Some((pod, uid)) = line.split_once(' ') else {
             continue;
         };
-        // The file exists only after a crash.
+        // The fail point log exists only after a crash, so treat a missing file as empty.
         let notes = cluster
             .dir
             .join("kubelet/pods")
@@ -72,7 +72,7 @@ pub fn take_crash_points(relay: &Relay<'_>) -> Result<Vec<String>> {
 }
 
 /// Returns the `/proc` directories of all operator processes on this host.
-fn processes() -> Result<Vec<PathBuf>> {
+fn operator_proc_dirs() -> Result<Vec<PathBuf>> {
     let all = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
     // A process that has just exited has no `comm` file.
     let comm = |process: &PathBuf| fs::read_to_string(process.join("comm")).unwrap_or_default();
@@ -87,12 +87,12 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
     let lease = "lease/postroad-leader";
     let holder = relay
         .cluster
-        .field(OPERATOR_NAMESPACE, lease, "{.spec.holderIdentity}")?;
+        .get_jsonpath(OPERATOR_NAMESPACE, lease, "{.spec.holderIdentity}")?;
     let Some((pod, _)) = holder.split_once('_') else {
         return Ok(false);
     };
     let own = format!("POD_NAME={pod}");
-    for process in processes()? {
+    for process in operator_proc_dirs()? {
         let environment = fs::read(process.join("environ")).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0);
         if !variables.any(|variable| variable == own.as_bytes()) {
@@ -109,7 +109,7 @@ pub fn kill_leader(relay: &Relay<'_>) -> Result<bool> {
 /// Returns the largest resident set size of the operator processes, in KiB.
 pub fn max_rss_kib() -> Result<u64> {
     let mut largest = None;
-    for process in processes()? {
+    for process in operator_proc_dirs()? {
         // The process may have exited since it was listed.
         let status = fs::read_to_string(process.join("status")).unwrap_or_default();
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));

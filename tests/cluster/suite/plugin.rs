@@ -6,50 +6,55 @@ use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use harness::kubernetes::HOST;
+use harness::kubernetes::TEST_HOST_IP;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::readme::shell_block;
+use crate::readme::manual_shell_block;
 use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT};
 use crate::{smtp, traffic};
 
-const PAGE: &str = "docs/kubectl.md";
-const SUPPORT: &str = "system:serviceaccount:mail:support";
+const MANUAL_PAGE: &str = "docs/kubectl.md";
+const SUPPORT_USERNAME: &str = "system:serviceaccount:mail:support";
 const SENDER: &str = "quentin@sender.test";
 const RECIPIENT: &str = "rosalind@plugin.test";
 /// Flag that selects the kubeconfig of a user who has only a token.
-pub const AS_SUPPORT: &str = "--kubeconfig support.conf";
+pub const SUPPORT_KUBECONFIG_FLAG: &str = "--kubeconfig support.conf";
 /// A withdrawn role must stop working within this time.
-const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
+const ROLE_REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A home directory with the plugin installed.
-pub struct Workstation<'a> {
+/// A simulated kubectl user's environment: a temporary home directory in which the `kubectl
+/// postroad` plugin is installed.
+pub struct KubectlUserEnv<'a> {
     pub relay: &'a Relay<'a>,
     pub home: TempDir,
 }
 
-impl Workstation<'_> {
-    pub fn shell(&self, lines: &str) -> Result<String> {
+impl KubectlUserEnv<'_> {
+    pub fn run_shell(&self, lines: &str) -> Result<String> {
         let test = std::env::current_exe()?;
         let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
         let (home, programs) = (self.home.path().display(), programs.display());
         let setup = format!("export HOME={home} PATH={home}/.local/bin:{programs}:$PATH; cd");
-        self.relay.cluster.shell(&format!("{setup}\n{lines}"))
+        self.relay.cluster.run_shell(&format!("{setup}\n{lines}"))
     }
 
-    pub fn run_section(&self, name: &str) -> Result<String> {
-        self.shell(&shell_block(PAGE, &format!("\n## {name}\n"), 0)?)
+    pub fn run_manual_section(&self, name: &str) -> Result<String> {
+        self.run_shell(&manual_shell_block(
+            MANUAL_PAGE,
+            &format!("\n## {name}\n"),
+            0,
+        )?)
     }
 
     /// Runs a `kubectl postroad queue` subcommand on the test message, selected by its recipient.
     fn run_queue_command(&self, command: &str, flags: &str) -> Result<String> {
-        self.shell(&format!(
+        self.run_shell(&format!(
             "kubectl postroad queue {command} --recipient {RECIPIENT} -o json {flags}"
         ))
     }
 
-    fn expect_denied(&self, command: &str, flags: &str, reason: &str) -> Result<()> {
+    fn expect_queue_command_denied(&self, command: &str, flags: &str, reason: &str) -> Result<()> {
         match self.run_queue_command(command, flags) {
             Ok(output) => bail!("{command} was allowed: {output}"),
             Err(error) if error.to_string().contains(reason) => Ok(()),
@@ -70,7 +75,7 @@ impl Workstation<'_> {
     }
 
     pub fn clean_up(&self) -> Result<()> {
-        self.shell(&format!(
+        self.run_shell(&format!(
             "kubectl -n mail delete --ignore-not-found serviceaccount/support rolebinding/support rolebinding/support-acts
              kubectl -n {OPERATOR_NAMESPACE} delete --ignore-not-found rolebinding/support clusterrolebinding/postroad-operator-auth-delegator"
         ))?;
@@ -82,88 +87,104 @@ impl Workstation<'_> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn kubectl_plugin_enforces_rbac_and_redacts_bundle() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let station = Workstation {
+        let relay = Relay::install_or_reset(cluster)?;
+        let station = KubectlUserEnv {
             relay: &relay,
             home: tempfile::tempdir()?,
         };
-        station.run_section("Install")?;
+        station.run_manual_section("Install")?;
         station.clean_up()?;
         // Run the manual's commands as the cluster administrator, who authenticates with a client
         // certificate.
-        let output = station.run_section("Commands")?;
+        let output = station.run_manual_section("Commands")?;
         ensure!(
             output.contains("LEADS") && output.contains("WRITER"),
             "{output}"
         );
-        station.run_section("Give access")?;
-        station.run_section("An operator for one namespace")?;
+        station.run_manual_section("Give access")?;
+        station.run_manual_section("An operator for one namespace")?;
 
-        // The next hop's port is closed again, so the message stays in the queue.
-        let port = TcpListener::bind((HOST, 0))?.local_addr()?.port();
-        traffic::declare_domain(&relay, "plugin", port)?;
+        // Pick a free port and close it again. Nothing listens at this next hop, so the message
+        // stays in the queue.
+        let port = TcpListener::bind((TEST_HOST_IP, 0))?.local_addr()?.port();
+        traffic::create_relay_domain(&relay, "plugin", port)?;
         let message = format!("From: {SENDER}\r\nSubject: waits\r\n\r\nHello.");
-        let reply = smtp::send(relay.edge_address()?, SENDER, RECIPIENT, &message)?;
+        let reply = smtp::send_message(relay.edge_address()?, SENDER, RECIPIENT, &message)?;
         ensure!(reply.starts_with("250"), "{reply}");
 
-        let outcome = check_roles(&station).and_then(|()| check_bundle(&station, &reply));
+        let outcome =
+            check_role_permissions(&station).and_then(|()| check_support_bundle(&station, &reply));
         outcome.and(station.clean_up())
     });
 }
 
-fn check_roles(station: &Workstation<'_>) -> Result<()> {
+fn check_role_permissions(station: &KubectlUserEnv<'_>) -> Result<()> {
     let relay = station.relay;
-    let lacks = |verb: &str| format!("{SUPPORT:?} cannot {verb} relayclusters.postroad.dev");
+    let lacks =
+        |verb: &str| format!("{SUPPORT_USERNAME:?} cannot {verb} relayclusters.postroad.dev");
     station.write_kubeconfig()?;
-    station.expect_denied("hold", AS_SUPPORT, &lacks("update"))?;
-    relay.until("the viewer sees the message wait", SHORT_TIMEOUT, || {
-        let seen = station.run_queue_command("list --state Waiting", AS_SUPPORT)?;
+    station.expect_queue_command_denied("hold", SUPPORT_KUBECONFIG_FLAG, &lacks("update"))?;
+    relay.poll_until_ok("the viewer sees the message wait", SHORT_TIMEOUT, || {
+        let seen = station.run_queue_command("list --state Waiting", SUPPORT_KUBECONFIG_FLAG)?;
         ensure!(seen.contains(SENDER), "{seen}");
         Ok(())
     })?;
     for command in ["trace --to", "log --since 1h --to", "report --domain"] {
-        relay.until("the viewer reads the history", SHORT_TIMEOUT, || {
-            let seen = station.shell(&format!(
-                "kubectl postroad {command} @plugin.test {AS_SUPPORT}"
+        relay.poll_until_ok("the viewer reads the history", SHORT_TIMEOUT, || {
+            let seen = station.run_shell(&format!(
+                "kubectl postroad {command} @plugin.test {SUPPORT_KUBECONFIG_FLAG}"
             ))?;
             ensure!(seen.contains("plugin.test"), "{seen}");
             Ok(())
         })?;
     }
-    station.expect_denied("list -n default", AS_SUPPORT, &lacks("get"))?;
-    station.expect_denied(
+    station.expect_queue_command_denied(
+        "list -n default",
+        SUPPORT_KUBECONFIG_FLAG,
+        &lacks("get"),
+    )?;
+    station.expect_queue_command_denied(
         "list",
         "-n mail --token wrong",
         "does not accept your token",
     )?;
-    station.expect_denied("list", "-n mail --relay other", "has no relay other")?;
+    station.expect_queue_command_denied("list", "-n mail --relay other", "has no relay other")?;
 
-    station.shell(
+    station.run_shell(
         "kubectl -n mail create rolebinding support-acts --clusterrole=postroad-operator-queue-admin --serviceaccount=mail:support",
     )?;
-    relay.until("the hold has the user's name", SHORT_TIMEOUT, || {
-        station.run_queue_command("hold", AS_SUPPORT)?;
-        let seen = station.run_queue_command("list", AS_SUPPORT)?;
-        ensure!(seen.contains(&format!("held by {SUPPORT}")), "{seen}");
+    relay.poll_until_ok("the hold has the user's name", SHORT_TIMEOUT, || {
+        station.run_queue_command("hold", SUPPORT_KUBECONFIG_FLAG)?;
+        let seen = station.run_queue_command("list", SUPPORT_KUBECONFIG_FLAG)?;
+        ensure!(
+            seen.contains(&format!("held by {SUPPORT_USERNAME}")),
+            "{seen}"
+        );
         Ok(())
     })?;
 
     relay.kubectl(&["delete", "rolebinding", "support", "support-acts"])?;
     let start = Instant::now();
-    relay.until("the withdrawn role is refused", REVOCATION_TIMEOUT, || {
-        station.expect_denied("list", AS_SUPPORT, &lacks("get"))
-    })?;
+    relay.poll_until_ok(
+        "the withdrawn role is refused",
+        ROLE_REVOCATION_TIMEOUT,
+        || station.expect_queue_command_denied("list", SUPPORT_KUBECONFIG_FLAG, &lacks("get")),
+    )?;
     eprintln!("a withdrawn role was refused after {:?}", start.elapsed());
 
-    station.shell(&format!(
+    station.run_shell(&format!(
         "kubectl -n {OPERATOR_NAMESPACE} delete rolebinding support"
     ))?;
-    relay.until("a user without any role is refused", SHORT_TIMEOUT, || {
-        station.expect_denied("list", AS_SUPPORT, "cannot list resource \"pods\"")
+    relay.poll_until_ok("a user without any role is refused", SHORT_TIMEOUT, || {
+        station.expect_queue_command_denied(
+            "list",
+            SUPPORT_KUBECONFIG_FLAG,
+            "cannot list resource \"pods\"",
+        )
     })
 }
 
-fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
+fn check_support_bundle(station: &KubectlUserEnv<'_>, reply: &str) -> Result<()> {
     let relay = station.relay;
     let logs = relay.kubectl(&[
         "logs",
@@ -176,7 +197,7 @@ fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
         "the logs have no address to remove"
     );
     // Simulate a private key pasted into an object that the bundle collects.
-    station.shell("postroad pki init --cluster pasted --out pasted")?;
+    station.run_shell("postroad pki init --cluster pasted --out pasted")?;
     let key = fs::read_to_string(station.home.path().join("pasted/ca.key"))?;
     relay.kubectl(&[
         "annotate",
@@ -184,8 +205,8 @@ fn check_bundle(station: &Workstation<'_>, reply: &str) -> Result<()> {
         &format!("postroad.dev/note={key}"),
     ])?;
 
-    station.run_section("A bundle for a bug report")?;
-    let all = station.shell("find postroad-bundle -type f -exec cat {} +")?;
+    station.run_manual_section("A bundle for a bug report")?;
+    let all = station.run_shell("find postroad-bundle -type f -exec cat {} +")?;
     let id = reply.rsplit(' ').next().unwrap_or(reply);
     for wanted in [
         id,

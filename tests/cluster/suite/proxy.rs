@@ -11,18 +11,18 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result, anyhow, ensure};
-use harness::kubernetes::Kubernetes;
+use harness::kubernetes::KubernetesCluster;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use serde_json::{Value, json};
 
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
 use crate::smtp;
 
 /// Namespace of the proxy pod and the client pod.
-const INGRESS: &str = "ingress";
+const INGRESS_NAMESPACE: &str = "ingress";
 /// A pause pod that only provides a network namespace. Its environment variable identifies its
 /// process.
-const POD: &str = "
+const PAUSE_POD_MANIFEST: &str = "
 apiVersion: v1
 kind: Pod
 metadata: {name: NAME, namespace: ingress}
@@ -37,7 +37,7 @@ spec:
 ";
 /// A RelayDomain that accepts outbound mail only from the pod network, which excludes the test
 /// host.
-const DOMAIN: &str = "
+const RELAY_DOMAIN_MANIFEST: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: proxied, namespace: mail}
@@ -46,28 +46,28 @@ spec: {domain: proxied.test, outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Of
 const SENDER: &str = "a@proxied.test";
 const RECIPIENT: &str = "b@elsewhere.test";
 /// Port on which the test proxy listens.
-const PORT: u16 = 2500;
+const PROXY_PORT: u16 = 2500;
 
 /// A pod's network namespace, found through the pod's process.
-struct Pod {
+struct PausePod {
     network: PathBuf,
     address: IpAddr,
 }
 
-impl Pod {
-    fn start(cluster: &Kubernetes, name: &str) -> Result<Pod> {
-        cluster.apply(&format!(
-            "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {INGRESS}}}\n"
+impl PausePod {
+    fn start(cluster: &KubernetesCluster, name: &str) -> Result<PausePod> {
+        cluster.kubectl_apply(&format!(
+            "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {INGRESS_NAMESPACE}}}\n"
         ))?;
-        let account = ["-n", INGRESS, "get", "serviceaccount", "default"];
-        cluster.until("the default service account", SHORT_TIMEOUT, || {
+        let account = ["-n", INGRESS_NAMESPACE, "get", "serviceaccount", "default"];
+        cluster.poll_until_ok("the default service account", SHORT_TIMEOUT, || {
             cluster.kubectl(&account)
         })?;
-        cluster.apply(&POD.replace("NAME", name))?;
+        cluster.kubectl_apply(&PAUSE_POD_MANIFEST.replace("NAME", name))?;
         let object = format!("pod/{name}");
         let wait = ["wait", "--for=condition=Ready", &object, "--timeout=60s"];
-        cluster.kubectl(&[["-n", INGRESS].as_slice(), &wait].concat())?;
-        let address = cluster.field(INGRESS, &object, "{.status.podIP}")?;
+        cluster.kubectl(&[["-n", INGRESS_NAMESPACE].as_slice(), &wait].concat())?;
+        let address = cluster.get_jsonpath(INGRESS_NAMESPACE, &object, "{.status.podIP}")?;
         let mark = format!("POSTROAD_TEST_POD={name}");
         let processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
         let marked = |process: &PathBuf| {
@@ -76,14 +76,14 @@ impl Pod {
             variables.any(|variable| variable == mark.as_bytes())
         };
         let process = processes.into_iter().find(marked);
-        Ok(Pod {
+        Ok(PausePod {
             network: process.context("the pod has no process")?.join("ns/net"),
             address: address.parse()?,
         })
     }
 
     /// Runs a closure in the pod's network namespace. Threads that it spawns inherit the namespace.
-    fn run_inside<T: Send + 'static>(
+    fn run_in_network_namespace<T: Send + 'static>(
         &self,
         run: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -98,14 +98,14 @@ impl Pod {
     /// Starts a proxy in front of `server`. It sends a PROXY protocol header while `headers` is
     /// set.
     fn start_proxy(&self, server: SocketAddr, headers: Arc<AtomicBool>) -> Result<SocketAddr> {
-        let address = SocketAddr::new(self.address, PORT);
-        self.run_inside(move || {
+        let address = SocketAddr::new(self.address, PROXY_PORT);
+        self.run_in_network_namespace(move || {
             let listener = TcpListener::bind(address)?;
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
                     let headers = headers.load(Ordering::Relaxed);
                     // The test notices a broken connection on the client side.
-                    thread::spawn(move || forward(client, server, headers));
+                    thread::spawn(move || proxy_connection(client, server, headers));
                 }
             });
             Ok(address)
@@ -113,7 +113,7 @@ impl Pod {
     }
 }
 
-fn forward(client: TcpStream, server: SocketAddr, headers: bool) -> io::Result<()> {
+fn proxy_connection(client: TcpStream, server: SocketAddr, headers: bool) -> io::Result<()> {
     let mut upstream = TcpStream::connect(server)?;
     if headers {
         let (from, to) = (client.peer_addr()?, client.local_addr()?);
@@ -153,22 +153,25 @@ fn check_reply(case: &str, reply: &str, prefix: &str, expected_text: &str) -> Re
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn outside_client_cannot_relay_via_proxy_in_permitted_network() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        cluster.apply(DOMAIN)?;
-        relay.wait(
+        let relay = Relay::install_or_reset(cluster)?;
+        cluster.kubectl_apply(RELAY_DOMAIN_MANIFEST)?;
+        relay.kubectl_wait(
             "relaydomain/proxied",
             "condition=Programmed",
-            STARTUP_TIMEOUT,
+            POD_STARTUP_TIMEOUT,
         )?;
-        let pod = Pod::start(cluster, "proxy")?;
-        let other = Pod::start(cluster, "client")?;
+        let pod = PausePod::start(cluster, "proxy")?;
+        let other = PausePod::start(cluster, "client")?;
         let headers = Arc::new(AtomicBool::new(false));
         let edge = relay.edge_address()?;
         let proxy = pod.start_proxy(edge, headers.clone())?;
         // The test host is outside the permitted network, so it acts as the untrusted client. All
         // pods are inside that network.
-        let rcpt_from_outside = || smtp::rcpt_reply(proxy, SENDER, RECIPIENT);
-        let inside = |server| other.run_inside(move || smtp::rcpt_reply(server, SENDER, RECIPIENT));
+        let rcpt_from_outside = || smtp::probe_rcpt_reply(proxy, SENDER, RECIPIENT);
+        let inside = |server| {
+            other
+                .run_in_network_namespace(move || smtp::probe_rcpt_reply(server, SENDER, RECIPIENT))
+        };
         let field = "EdgePool.spec.clientAddress";
 
         update_edge_pool(&relay, &json!({"clientAddress": null}))?;
@@ -180,7 +183,7 @@ fn outside_client_cannot_relay_via_proxy_in_permitted_network() {
         )?;
         check_reply("unstated, a pod", &inside(edge)?, "550 5.7.1", field)?;
         let reason = "{.status.conditions[?(@.type=='SourceAddressReliable')].reason}";
-        let reply = relay.field("edgepool/postroad", reason)?;
+        let reply = relay.get_jsonpath("edgepool/postroad", reason)?;
         ensure!(reply == "ClientAddressMissing", "{reply}");
 
         let trusted = json!({"trustedNetworks": [format!("{}/32", pod.address)]});
@@ -206,7 +209,7 @@ fn outside_client_cannot_relay_via_proxy_in_permitted_network() {
         )?;
         check_reply("Connection, a pod", &inside(edge)?, "250", "")?;
         check_legacy_pool(&relay, &|| inside(edge))?;
-        cluster.kubectl(&["delete", "namespace", INGRESS, "--wait=false"])?;
+        cluster.kubectl(&["delete", "namespace", INGRESS_NAMESPACE, "--wait=false"])?;
         relay
             .kubectl(&["delete", "relaydomain", "proxied"])
             .map(drop)
@@ -223,9 +226,9 @@ fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> 
     };
     // Make the Deployment look as if an older operator had created it.
     mark("-")?;
-    relay.until("the operator sees an older pool", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the operator sees an older pool", SHORT_TIMEOUT, || {
         let path = "{.metadata.annotations.postroad\\.dev/missing-client-address}";
-        let kept = relay.field("deployment/postroad-edge", path)?;
+        let kept = relay.get_jsonpath("deployment/postroad-edge", path)?;
         ensure!(kept == "AsBefore", "{kept}");
         Ok(())
     })?;
@@ -243,11 +246,15 @@ fn check_legacy_pool(relay: &Relay<'_>, inside: &dyn Fn() -> Result<String>) -> 
     }
     let service = |type_: &str| json!({"service": {"type": type_}});
     relay.patch_spec("edgepool", &service("LoadBalancer"))?;
-    relay.until("the Service is open to the world", STARTUP_TIMEOUT, || {
-        let type_ = relay.field("service/postroad-edge", "{.spec.type}")?;
-        ensure!(type_ == "LoadBalancer", "{type_}");
-        Ok(())
-    })?;
+    relay.poll_until_ok(
+        "the Service is open to the world",
+        POD_STARTUP_TIMEOUT,
+        || {
+            let type_ = relay.get_jsonpath("service/postroad-edge", "{.spec.type}")?;
+            ensure!(type_ == "LoadBalancer", "{type_}");
+            Ok(())
+        },
+    )?;
     let reply = inside()?;
     check_reply("with a load balancer", &reply, "451 4.7.1", "clientAddress")?;
     update_edge_pool(relay, &service("ClusterIP"))?;

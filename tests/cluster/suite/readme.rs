@@ -6,25 +6,26 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use harness::kubernetes::{ExternalMailServer, repo_root};
 
-use crate::dkim::{CLOCK_ANNOTATION, Domain};
+use crate::dkim::{FAST_CLOCK_ANNOTATION, SigningTestDomain};
 use crate::operator;
 use crate::relay::{INSTALL_DURATION, Relay};
 
-const PAGE: &str = "docs/install.md";
-const SECTIONS: [&str; 3] = ["Operator and relay", "A domain", "A first message"];
+const INSTALL_GUIDE_PATH: &str = "docs/install.md";
+const INSTALL_GUIDE_HEADINGS: [&str; 3] = ["Operator and relay", "A domain", "A first message"];
 
 /// Returns the shell commands of step `number` (from 0) of the installation guide.
-pub fn install_step(number: usize) -> Result<String> {
-    section(PAGE, SECTIONS[number])
+pub fn install_step_commands(number: usize) -> Result<String> {
+    section(INSTALL_GUIDE_PATH, INSTALL_GUIDE_HEADINGS[number])
 }
 
 /// Returns the first shell block under `heading` in the manual page `page`.
 pub fn section(page: &str, heading: &str) -> Result<String> {
-    shell_block(page, &format!("\n## {heading}\n"), 0).with_context(|| format!("{page}, {heading}"))
+    manual_shell_block(page, &format!("\n## {heading}\n"), 0)
+        .with_context(|| format!("{page}, {heading}"))
 }
 
 /// Returns shell block `number` (from 0) of the section that follows the text `section`.
-pub fn shell_block(page: &str, section: &str, number: usize) -> Result<String> {
+pub fn manual_shell_block(page: &str, section: &str, number: usize) -> Result<String> {
     let text = fs::read_to_string(repo_root().join(page))?;
     let (_, section) = text.split_once(section).context("the section is gone")?;
     let section = section.split("\n## ").next().unwrap_or_default();
@@ -39,13 +40,13 @@ pub fn shell_block(page: &str, section: &str, number: usize) -> Result<String> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn install_guide_relays_signed_mail_to_external_postfix() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        operator::restart_with_env(&relay, operator::TEST_CLOCK)?;
+        let relay = Relay::install_or_reset(cluster)?;
+        operator::restart_with_env(&relay, operator::ENABLE_TEST_CLOCK_ENV)?;
         // Delete keys left by an earlier run, which the operator would otherwise adopt.
         let old = "postroad.dev/relay-domain=example-com";
         relay.kubectl(&["delete", "secrets", "-l", old])?;
         let world = ExternalMailServer::start()?;
-        let domain = Domain {
+        let domain = SigningTestDomain {
             relay: &relay,
             external_server: &world,
             resource_name: "example-com",
@@ -53,11 +54,13 @@ fn install_guide_relays_signed_mail_to_external_postfix() {
         };
         let mut server = domain.start_name_server();
         let start = Instant::now();
-        cluster.shell(&install_step(1)?).context(SECTIONS[1])?;
+        cluster
+            .run_shell(&install_step_commands(1)?)
+            .context(INSTALL_GUIDE_HEADINGS[1])?;
         let declared = start.elapsed();
-        let mail = install_step(2)?;
-        let first = SECTIONS[2];
-        cluster.shell(&mail).context(first)?;
+        let mail = install_step_commands(2)?;
+        let first = INSTALL_GUIDE_HEADINGS[2];
+        cluster.run_shell(&mail).context(first)?;
         let signers = domain.verify_last_message("alice", 1)?;
         ensure!(
             signers.is_empty(),
@@ -70,11 +73,11 @@ fn install_guide_relays_signed_mail_to_external_postfix() {
         );
 
         let start = Instant::now();
-        let clock = format!("{}={}", CLOCK_ANNOTATION.0, CLOCK_ANNOTATION.1);
+        let clock = format!("{}={}", FAST_CLOCK_ANNOTATION.0, FAST_CLOCK_ANNOTATION.1);
         relay.kubectl(&["annotate", "relaydomain/example-com", &clock])?;
-        domain.publish(&mut server, &domain.wait_for_records(2)?);
+        domain.publish_txt_records(&mut server, &domain.wait_for_records(2)?);
         let active = domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
-        cluster.shell(&mail).context(first)?;
+        cluster.run_shell(&mail).context(first)?;
         let signers = domain.verify_last_message("alice", 2)?;
         ensure!(
             signers == active,

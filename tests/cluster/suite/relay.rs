@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::{IMAGE, Kubernetes, repo_root};
+use harness::kubernetes::{KubernetesCluster, POSTROAD_IMAGE, repo_root};
 use serde_json::{Value, json};
 
 use crate::{operator, readme};
@@ -20,24 +20,27 @@ pub const MAIL_NAMESPACE: &str = "mail";
 /// Namespace of the operator.
 pub const OPERATOR_NAMESPACE: &str = "postroad-system";
 /// Release name and namespace of both charts, as in the manual. The dependent chart comes first.
-const RELEASES: [(&str, &str); 2] = [("relay", MAIL_NAMESPACE), ("postroad", OPERATOR_NAMESPACE)];
+const HELM_RELEASES: [(&str, &str); 2] =
+    [("relay", MAIL_NAMESPACE), ("postroad", OPERATOR_NAMESPACE)];
 /// Namespaces that tests make for tenants.
-const TENANTS: [&str; 5] = ["tenant", "many", "brief", "alone", "shop"];
+const TENANT_NAMESPACES: [&str; 5] = ["tenant", "many", "brief", "alone", "shop"];
 /// The pools that the charts create, with their node counts.
-const POOLS: [(&str, usize); 3] = [("edgepool", 2), ("queuepool", 3), ("deliverypool", 2)];
+const DEFAULT_POOL_SIZES: [(&str, usize); 3] =
+    [("edgepool", 2), ("queuepool", 3), ("deliverypool", 2)];
 /// The UID that the image runs as. Volume directories are chowned to it, because the kubelet does
 /// not apply `fsGroup` to a hostPath volume.
 const IMAGE_UID: u32 = 65532;
 /// Number of volumes to provision: three for the initial queue, the rest for nodes that tests add.
-const VOLUMES: usize = 48;
+const PERSISTENT_VOLUME_COUNT: usize = 48;
 /// SMTP port of the edge Service: the `port` of the chart's listener.
-pub const SERVICE_PORT: u16 = 25;
+pub const EDGE_SERVICE_PORT: u16 = 25;
 /// SMTP port of each edge pod: its `containerPort`.
-pub const POD_PORT: u16 = 2525;
+pub const EDGE_POD_PORT: u16 = 2525;
 /// Timeout for pods to start, discover each other and elect leaders. This takes seconds on an idle
 /// machine.
-pub const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// Timeout for operations that should not have to wait for anything.
+pub const POD_STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for polling a cluster state that should be reached almost at once, because no pod has to
+/// start.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time from the first installation until the relay was ready. Set by the test that installed it.
@@ -46,19 +49,19 @@ pub static INSTALL_DURATION: OnceLock<Duration> = OnceLock::new();
 /// Handle to the relay that the tests share.
 pub struct Relay<'a> {
     /// The cluster in which the relay runs.
-    pub cluster: &'a Kubernetes,
+    pub cluster: &'a KubernetesCluster,
 }
 
 impl<'a> Relay<'a> {
     /// Installs the relay if needed and resets it to the charts' defaults.
-    pub fn ready(cluster: &'a Kubernetes) -> Result<Relay<'a>> {
+    pub fn install_or_reset(cluster: &'a KubernetesCluster) -> Result<Relay<'a>> {
         // An earlier test may have failed while the API server was stopped.
-        let started = cluster.script("apiserver").arg("start").status()?;
+        let started = cluster.script_command("apiserver").arg("start").status()?;
         ensure!(started.success(), "the API server does not come back");
         let relay = Relay { cluster };
         let mut both_deployed = true;
-        for (release, namespace) in RELEASES {
-            both_deployed &= is_deployed(cluster, release, namespace)?;
+        for (release, namespace) in HELM_RELEASES {
+            both_deployed &= is_helm_release_deployed(cluster, release, namespace)?;
         }
         if !both_deployed {
             // The manual's commands expect neither release to exist, but an aborted installation
@@ -67,25 +70,25 @@ impl<'a> Relay<'a> {
             relay.uninstall()?;
             relay.install()?;
         }
-        relay.restore()?;
+        relay.reset_to_chart_defaults()?;
         Ok(relay)
     }
 
     /// Creates the prerequisites: volumes, and a namespace that enforces the `restricted` pod
     /// security level.
-    pub fn prepare(&self) -> Result<()> {
+    pub fn create_volumes_and_namespace(&self) -> Result<()> {
         self.create_volumes()?;
-        self.cluster.apply(&format!(
+        self.cluster.kubectl_apply(&format!(
             "apiVersion: v1\nkind: Namespace\nmetadata: {{name: {MAIL_NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: restricted}}}}\n"
         ))
     }
 
     /// Installs both charts with the manual's commands.
     pub fn install(&self) -> Result<()> {
-        self.prepare()?;
+        self.create_volumes_and_namespace()?;
         let start = Instant::now();
         self.cluster
-            .shell(&readme::install_step(0)?)
+            .run_shell(&readme::install_step_commands(0)?)
             .context("the first commands of docs/install.md")?;
         let took = start.elapsed();
         eprintln!("both charts are installed and the relay is ready after {took:?}");
@@ -109,14 +112,14 @@ impl<'a> Relay<'a> {
             return Ok(());
         }
         let waits = "jsonpath={.items[*].metadata.deletionTimestamp}";
-        self.until("no queue waits for its mail", SHORT_TIMEOUT, || {
+        self.poll_until_ok("no queue waits for its mail", SHORT_TIMEOUT, || {
             let waits = self.kubectl(&["get", "queuepools", "-o", waits])?;
             ensure!(waits.is_empty(), "deleted {waits}");
             Ok(())
         })?;
         // Wait for the operator to remove the draining delivery nodes, because it is uninstalled
         // next.
-        self.until(
+        self.poll_until_ok(
             "no nodes go on for a queue that is gone",
             SHORT_TIMEOUT,
             || {
@@ -129,12 +132,12 @@ impl<'a> Relay<'a> {
 
     /// Uninstalls both charts, if present, and waits until no node runs.
     pub fn uninstall(&self) -> Result<()> {
-        for (release, namespace) in RELEASES {
+        for (release, namespace) in HELM_RELEASES {
             let uninstall = ["uninstall", release, "--namespace", namespace];
-            let mut uninstall = self.cluster.tool("helm4", &uninstall);
+            let mut uninstall = self.cluster.tool_command("helm4", &uninstall);
             run(uninstall.arg("--ignore-not-found"))?;
         }
-        self.until("all pods are gone", STARTUP_TIMEOUT, || {
+        self.poll_until_ok("all pods are gone", POD_STARTUP_TIMEOUT, || {
             let pods = self.kubectl(&["get", "pods", "-o", "name"])?;
             ensure!(pods.is_empty(), "{pods}");
             Ok(())
@@ -144,7 +147,7 @@ impl<'a> Relay<'a> {
     /// Creates hostPath volumes, because the cluster has no dynamic provisioner.
     fn create_volumes(&self) -> Result<()> {
         let mut all = String::new();
-        for number in 0..VOLUMES {
+        for number in 0..PERSISTENT_VOLUME_COUNT {
             let path = self.cluster.dir.join("volumes").join(number.to_string());
             fs::create_dir_all(&path)?;
             chown(&path, Some(IMAGE_UID), Some(IMAGE_UID))?;
@@ -156,14 +159,14 @@ impl<'a> Relay<'a> {
         }
         // Always apply: an earlier run may have died after creating a directory but before creating
         // its volume.
-        self.cluster.apply(&all)
+        self.cluster.kubectl_apply(&all)
     }
 
     /// Undoes the changes of earlier tests, including failed ones. Deletes all domains, resets the
     /// cluster and pools to the chart's manifest, and waits until all nodes are ready.
-    fn restore(&self) -> Result<()> {
+    fn reset_to_chart_defaults(&self) -> Result<()> {
         let mut delete = vec!["delete", "namespace", "--ignore-not-found"];
-        delete.extend(TENANTS);
+        delete.extend(TENANT_NAMESPACES);
         // Deleting a namespace takes five seconds or more, so restore the rest meanwhile.
         self.cluster
             .kubectl(&[delete.as_slice(), &["--wait=false"]].concat())?;
@@ -172,9 +175,9 @@ impl<'a> Relay<'a> {
         // Replace rather than merge, so that fields the chart omits, including the node count,
         // return to their defaults.
         let manifest = ["get", "manifest", "relay", "--namespace", MAIL_NAMESPACE];
-        let manifest = run(&mut self.cluster.tool("helm4", &manifest))?;
+        let manifest = run(&mut self.cluster.tool_command("helm4", &manifest))?;
         // Retry on conflict: the operator may write a status between kubectl's read and write.
-        self.until("everything is as the chart made it", SHORT_TIMEOUT, || {
+        self.poll_until_ok("everything is as the chart made it", SHORT_TIMEOUT, || {
             self.cluster
                 .kubectl_with_stdin(&["replace", "-f", "-"], &manifest)
         })?;
@@ -187,10 +190,10 @@ impl<'a> Relay<'a> {
         let annotate = [owned.as_slice(), &by].concat();
         self.cluster.kubectl_with_stdin(&annotate, &manifest)?;
         // A RelayCluster without an image keeps using its previous one.
-        if self.field("relaycluster/postroad", "{.status.image}")? != IMAGE {
-            self.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
+        if self.get_jsonpath("relaycluster/postroad", "{.status.image}")? != POSTROAD_IMAGE {
+            self.patch_spec("relaycluster", &json!({"image": POSTROAD_IMAGE}))?;
         }
-        self.wait_for_image(IMAGE)?;
+        self.wait_for_image(POSTROAD_IMAGE)?;
         self.cluster.kubectl(&delete)?;
         self.wait_until_ready()
     }
@@ -198,24 +201,32 @@ impl<'a> Relay<'a> {
     /// Waits until each pool has its default node count, all nodes are up to date, and the relay is
     /// ready.
     pub fn wait_until_ready(&self) -> Result<()> {
-        for (pool, nodes) in POOLS {
+        for (pool, nodes) in DEFAULT_POOL_SIZES {
             self.wait_for_replicas(pool, nodes)?;
         }
-        self.wait("relaycluster/postroad", "condition=Ready", STARTUP_TIMEOUT)
+        self.kubectl_wait(
+            "relaycluster/postroad",
+            "condition=Ready",
+            POD_STARTUP_TIMEOUT,
+        )
     }
 
     /// Waits until the default number of nodes run `image`.
     pub fn wait_for_image(&self, image: &str) -> Result<()> {
-        let count: usize = POOLS.iter().map(|(_, nodes)| nodes).sum();
+        let count: usize = DEFAULT_POOL_SIZES.iter().map(|(_, nodes)| nodes).sum();
         let nodes = ["get", "pods", "-l", "app.kubernetes.io/name=postroad"];
         let path = "jsonpath={.items[*].spec.containers[0].image}";
-        self.until(&format!("every node has {image}"), STARTUP_TIMEOUT, || {
-            let images = self.kubectl(&[nodes.as_slice(), &["-o", path]].concat())?;
-            let images: Vec<&str> = images.split_whitespace().collect();
-            let new = images.iter().filter(|found| **found == image).count();
-            ensure!((new, images.len()) == (count, count), "{images:?}");
-            Ok(())
-        })
+        self.poll_until_ok(
+            &format!("every node has {image}"),
+            POD_STARTUP_TIMEOUT,
+            || {
+                let images = self.kubectl(&[nodes.as_slice(), &["-o", path]].concat())?;
+                let images: Vec<&str> = images.split_whitespace().collect();
+                let new = images.iter().filter(|found| **found == image).count();
+                ensure!((new, images.len()) == (count, count), "{images:?}");
+                Ok(())
+            },
+        )
     }
 
     /// Merge-patches the spec of the relay's object of `kind`. `null` removes a field.
@@ -226,7 +237,7 @@ impl<'a> Relay<'a> {
     }
 
     /// Runs `kubectl scale` on a pool.
-    pub fn scale(&self, pool: &str, nodes: usize) -> Result<()> {
+    pub fn scale_pool(&self, pool: &str, nodes: usize) -> Result<()> {
         let object = format!("{pool}/postroad");
         let replicas = format!("--replicas={nodes}");
         self.kubectl(&["scale", &object, &replicas]).map(drop)
@@ -251,8 +262,8 @@ impl<'a> Relay<'a> {
         ]
         .join("|");
         let number = nodes.to_string();
-        self.until(&what, STARTUP_TIMEOUT, || {
-            let seen = self.field(&format!("{pool}/postroad"), &fields)?;
+        self.poll_until_ok(&what, POD_STARTUP_TIMEOUT, || {
+            let seen = self.get_jsonpath(&format!("{pool}/postroad"), &fields)?;
             let words: Vec<&str> = seen.split('|').collect();
             let generation = words[0];
             // Accept a missing Progressing condition: in the first release only queue pools have
@@ -264,14 +275,14 @@ impl<'a> Relay<'a> {
                     && idle,
                 "generation|seen|judged|ready|nodes|updated|ready nodes|working: {seen}"
             );
-            let pods = self.pods(pool)?;
+            let pods = self.pod_names(pool)?;
             ensure!(pods.len() == nodes, "{pods:?}");
             Ok(())
         })
     }
 
     /// Returns the names of a pool's pods.
-    pub fn pods(&self, pool: &str) -> Result<Vec<String>> {
+    pub fn pod_names(&self, pool: &str) -> Result<Vec<String>> {
         let component = pool.trim_end_matches("pool");
         let selector = format!("app.kubernetes.io/component={component}");
         let names = self.kubectl(&["get", "pods", "-l", &selector, "-o", "name"])?;
@@ -280,7 +291,7 @@ impl<'a> Relay<'a> {
     }
 
     /// Runs `kubectl wait`.
-    pub fn wait(&self, object: &str, condition: &str, limit: Duration) -> Result<()> {
+    pub fn kubectl_wait(&self, object: &str, condition: &str, limit: Duration) -> Result<()> {
         let condition = format!("--for={condition}");
         let limit = format!("--timeout={}s", limit.as_secs());
         let waited = self.kubectl(&["wait", &condition, object, &limit]);
@@ -291,13 +302,13 @@ impl<'a> Relay<'a> {
     }
 
     /// Polls a check until it succeeds or `limit` elapses.
-    pub fn until<T>(
+    pub fn poll_until_ok<T>(
         &self,
         what: &str,
         limit: Duration,
         check: impl Fn() -> Result<T>,
     ) -> Result<T> {
-        self.cluster.until(what, limit, check)
+        self.cluster.poll_until_ok(what, limit, check)
     }
 
     /// Runs `kubectl` in the relay's namespace and returns its output.
@@ -308,31 +319,35 @@ impl<'a> Relay<'a> {
     }
 
     /// Returns the field at JSONPath `path` of an object in the relay's namespace.
-    pub fn field(&self, object: &str, path: &str) -> Result<String> {
-        self.cluster.field(MAIL_NAMESPACE, object, path)
+    pub fn get_jsonpath(&self, object: &str, path: &str) -> Result<String> {
+        self.cluster.get_jsonpath(MAIL_NAMESPACE, object, path)
     }
 
     /// Returns the SMTP address of the edge Service.
     pub fn edge_address(&self) -> Result<SocketAddr> {
-        let address = self.field("service/postroad-edge", "{.spec.clusterIP}")?;
+        let address = self.get_jsonpath("service/postroad-edge", "{.spec.clusterIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
-        Ok(SocketAddr::new(address, SERVICE_PORT))
+        Ok(SocketAddr::new(address, EDGE_SERVICE_PORT))
     }
 
     /// Returns the SMTP address of one edge pod, bypassing the Service. Pods listen on an
     /// unprivileged port.
     pub fn edge_pod_address(&self, pod: &str) -> Result<SocketAddr> {
-        let address = self.field(&format!("pod/{pod}"), "{.status.podIP}")?;
+        let address = self.get_jsonpath(&format!("pod/{pod}"), "{.status.podIP}")?;
         let address = address.parse().with_context(|| address.clone())?;
-        Ok(SocketAddr::new(address, POD_PORT))
+        Ok(SocketAddr::new(address, EDGE_POD_PORT))
     }
 }
 
 /// Returns whether a Helm release is fully deployed. A release whose installation was aborted does
 /// not count.
-fn is_deployed(cluster: &Kubernetes, release: &str, namespace: &str) -> Result<bool> {
+fn is_helm_release_deployed(
+    cluster: &KubernetesCluster,
+    release: &str,
+    namespace: &str,
+) -> Result<bool> {
     let list = ["list", "--namespace", namespace, "--deployed", "--short"];
-    let found = run(&mut cluster.tool("helm4", &list))?;
+    let found = run(&mut cluster.tool_command("helm4", &list))?;
     Ok(found.lines().any(|name| name == release))
 }
 

@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use crate::operator;
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Draining nodes must not block clients.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 /// Longest allowed gap between 250 replies when leaders move: one or two elections.
 const MAX_ELECTION_GAP: Duration = Duration::from_secs(20);
 /// Zone of the single Kubernetes node (see `tests/cluster/up`).
-const ZONE: &str = "a";
-/// The operator's writes when it adds a queue node; `SCALE_IN_WRITES` lists those for removal (see
-/// `operator/src/queue_pool/execute.rs`).
+const NODE_TOPOLOGY_ZONE: &str = "a";
+/// The names of the Kubernetes API writes that the operator makes when it adds a queue node. Each
+/// is a fail point in `operator/src/queue_pool/execute.rs`.
 const SCALE_OUT_WRITES: [&str; 5] = [
     "claim-created",
     "certificate-made",
@@ -31,13 +31,13 @@ const SCALE_IN_WRITES: [&str; 3] = ["node-removed", "pod-deleted", "claim-retire
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let traffic = Traffic::start(&relay, "stateless")?;
+        let relay = Relay::install_or_reset(cluster)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "stateless")?;
         for nodes in [4, 2] {
             let start = Instant::now();
             // Scale both at once, since the pools are independent.
-            relay.scale("edgepool", nodes)?;
-            relay.scale("deliverypool", nodes)?;
+            relay.scale_pool("edgepool", nodes)?;
+            relay.scale_pool("deliverypool", nodes)?;
             relay.wait_for_replicas("edgepool", nodes)?;
             relay.wait_for_replicas("deliverypool", nodes)?;
             eprintln!(
@@ -54,30 +54,37 @@ fn edges_and_delivery_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refuse
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let before = relay.pods("queuepool")?;
-        let traffic = Traffic::start(&relay, "queue")?;
+        let relay = Relay::install_or_reset(cluster)?;
+        let before = relay.pod_names("queuepool")?;
+        let traffic = BackgroundMailTraffic::start(&relay, "queue")?;
         for nodes in [5, 3] {
             let start = Instant::now();
-            relay.scale("queuepool", nodes)?;
+            relay.scale_pool("queuepool", nodes)?;
             relay.wait_for_replicas("queuepool", nodes)?;
-            let groups = relay.field("queuepool/postroad", "{.status.groups}")?;
+            let groups = relay.get_jsonpath("queuepool/postroad", "{.status.groups}")?;
             eprintln!(
                 "queue nodes: {nodes} after {:?}; groups {groups}",
                 start.elapsed()
             );
-            relay.until("copies are shared out", SHORT_TIMEOUT, || {
+            relay.poll_until_ok("copies are shared out", SHORT_TIMEOUT, || {
                 check_replicas_balanced(&relay, nodes)
             })?;
-            let zones = relay.field("queuepool/postroad", "{.status.members[*].zone}")?;
-            ensure!(zones.split(' ').eq(vec![ZONE; nodes]), "{zones}");
+            let zones = relay.get_jsonpath("queuepool/postroad", "{.status.members[*].zone}")?;
+            ensure!(
+                zones.split(' ').eq(vec![NODE_TOPOLOGY_ZONE; nodes]),
+                "{zones}"
+            );
             traffic.wait_for_acks(100)?;
         }
         traffic.stop_and_verify(MAX_ELECTION_GAP)?;
-        // The newest nodes are removed first, and their claims record the retired node IDs.
-        ensure!(relay.pods("queuepool")? == before, "other nodes stayed");
+        // The newest queue nodes are removed first, and their PersistentVolumeClaims are annotated
+        // with the retired node IDs.
+        ensure!(
+            relay.pod_names("queuepool")? == before,
+            "other nodes stayed"
+        );
         let retired = "{.items[*].metadata.annotations.postroad\\.dev/retired-node-id}";
-        let retired = relay.field("persistentvolumeclaims", retired)?;
+        let retired = relay.get_jsonpath("persistentvolumeclaims", retired)?;
         ensure!(
             retired.split_whitespace().count() >= 2,
             "volumes that are kept do not say so: {retired}"
@@ -90,14 +97,14 @@ fn queue_nodes_come_and_go_under_load_and_no_mail_is_lost_or_refused() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn queue_pool_scales_despite_operator_crash_after_each_write() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let traffic = Traffic::start(&relay, "frail")?;
+        let relay = Relay::install_or_reset(cluster)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "frail")?;
         operator::restart_with_env(&relay, operator::CRASH_AFTER_WRITES)?;
         let all = RefCell::new(BTreeSet::new());
         for (nodes, writes) in [(4, SCALE_OUT_WRITES.as_slice()), (3, &SCALE_IN_WRITES)] {
             let start = Instant::now();
-            relay.scale("queuepool", nodes)?;
-            relay.until("the operator gets there", STARTUP_TIMEOUT, || {
+            relay.scale_pool("queuepool", nodes)?;
+            relay.poll_until_ok("the operator gets there", POD_STARTUP_TIMEOUT, || {
                 let died = operator::take_crash_points(&relay)?;
                 all.borrow_mut().extend(died);
                 let all = all.borrow();
@@ -105,7 +112,7 @@ fn queue_pool_scales_despite_operator_crash_after_each_write() {
                     .iter()
                     .filter(|write| !all.contains(**write))
                     .collect();
-                let pods = relay.pods("queuepool")?;
+                let pods = relay.pod_names("queuepool")?;
                 ensure!(
                     missing.is_empty() && pods.len() == nodes,
                     "{pods:?}, died after {all:?}"
@@ -124,7 +131,7 @@ fn queue_pool_scales_despite_operator_crash_after_each_write() {
 /// Checks that the three replicas of each of the 17 Raft groups are spread evenly over all queue
 /// nodes.
 fn check_replicas_balanced(relay: &Relay<'_>, nodes: usize) -> Result<()> {
-    let held = relay.field("queuepool/postroad", "{.status.members[*].groups}")?;
+    let held = relay.get_jsonpath("queuepool/postroad", "{.status.members[*].groups}")?;
     let held: Vec<usize> = held
         .split_whitespace()
         .map(str::parse)
@@ -143,9 +150,9 @@ fn check_replicas_balanced(relay: &Relay<'_>, nodes: usize) -> Result<()> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn api_server_rejects_replicas_below_replication_factor() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
+        let relay = Relay::install_or_reset(cluster)?;
         let refusal = relay
-            .scale("queuepool", 2)
+            .scale_pool("queuepool", 2)
             .err()
             .map(|error| error.to_string())
             .unwrap_or_default();

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use serde_json::json;
 
 use crate::administrator;
-use crate::dkim::{Domain, Knot, with_fast_clock};
+use crate::dkim::{Knot, SigningTestDomain, with_fast_clock};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 
 #[test]
@@ -17,7 +17,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
     with_fast_clock("signed", |domain, server| {
         let relay = domain.relay;
         domain.delete_old_keys()?;
-        domain.declare(&json!({"mode": "Managed"}))?;
+        domain.apply_relay_domain(&json!({"mode": "Managed"}))?;
         let records = domain.wait_for_records(2)?;
         ensure!(
             domain.send_and_verify("anna")?.is_empty(),
@@ -25,7 +25,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
         );
 
         let start = Instant::now();
-        domain.publish(server, &records);
+        domain.publish_txt_records(server, &records);
         let first = domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
         eprintln!(
             "{first:?} sign {:?} after they were published",
@@ -42,7 +42,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
             domain.send_and_verify("carl")? == first,
             "new keys sign before their records were seen"
         );
-        domain.publish(server, &records);
+        domain.publish_txt_records(server, &records);
         let second = domain.wait_for_selectors("the next keys sign", |active| {
             active.len() == 2 && active.is_disjoint(&first)
         })?;
@@ -56,7 +56,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
             .into_iter()
             .filter(|(name, _)| !name.starts_with(&format!("{gone}.")))
             .collect();
-        domain.publish(server, &others);
+        domain.publish_txt_records(server, &others);
         let left =
             domain.wait_for_selectors("one key is left", |active| !active.contains(&gone))?;
         ensure!(
@@ -65,7 +65,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
         );
         let key = format!("dkimkey/signed-{gone}");
         let seen = "{.status.phase} {.status.conditions[?(@.type=='RecordSeen')].status}";
-        let seen = relay.field(&key, seen)?;
+        let seen = relay.get_jsonpath(&key, seen)?;
         ensure!(seen == "Failed False", "{key}: {seen}");
         let events = relay.kubectl(&["get", "events"])?;
         ensure!(events.contains("RecordGone"), "no event says it:\n{events}");
@@ -75,7 +75,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
         );
 
         let last = left.first().context("one is left")?;
-        revoke(relay, last)?;
+        revoke_dkim_key(relay, last)?;
         domain.wait_for_selectors("none signs", BTreeSet::is_empty)?;
         ensure!(
             domain.send_and_verify("fred")?.is_empty(),
@@ -88,7 +88,7 @@ fn dkim_key_activates_rotates_and_fails_with_its_record() {
     });
 }
 
-fn revoke(relay: &Relay<'_>, selector: &str) -> Result<()> {
+fn revoke_dkim_key(relay: &Relay<'_>, selector: &str) -> Result<()> {
     let key = format!("dkimkey/signed-{selector}");
     let patch = |revoked: bool| {
         let patch = json!({"spec": {"revoked": revoked}}).to_string();
@@ -101,17 +101,21 @@ fn revoke(relay: &Relay<'_>, selector: &str) -> Result<()> {
 
 /// Checks that with `onMissingKey: Defer`, mail waits until the record of the revoked key's
 /// successor is published.
-fn check_mail_waits_for_key(domain: &Domain<'_>, server: &mut Knot, revoked: &str) -> Result<()> {
+fn check_mail_waits_for_key(
+    domain: &SigningTestDomain<'_>,
+    server: &mut Knot,
+    revoked: &str,
+) -> Result<()> {
     let relay = domain.relay;
     let patch = json!({"spec": {"outbound": {"dkim": {"onMissingKey": "Defer"}}}}).to_string();
     relay.kubectl(&["patch", "relaydomain/signed", "--type=merge", "-p", &patch])?;
     let seen = "{.metadata.generation} {.status.conditions[?(@.type=='Programmed')].observedGeneration} \
                 {.status.conditions[?(@.type=='Programmed')].status}";
-    relay.until(
+    relay.poll_until_ok(
         "every node knows that mail must wait",
         SHORT_TIMEOUT,
         || {
-            let seen = relay.field("relaydomain/signed", seen)?;
+            let seen = relay.get_jsonpath("relaydomain/signed", seen)?;
             let words: Vec<&str> = seen.split(' ').collect();
             ensure!(
                 words.len() == 3 && words[0] == words[1] && words[2] == "True",
@@ -120,12 +124,12 @@ fn check_mail_waits_for_key(domain: &Domain<'_>, server: &mut Knot, revoked: &st
             Ok(())
         },
     )?;
-    domain.send("gina")?;
-    relay.until(
+    domain.send_message_to("gina")?;
+    relay.poll_until_ok(
         "the message waits, and says for what",
         SHORT_TIMEOUT,
         || {
-            let list = administrator::run_command(relay, &["queue", "list"])?;
+            let list = administrator::run_admin_command(relay, &["queue", "list"])?;
             ensure!(
                 list.contains("signed.test") && list.to_lowercase().contains("key"),
                 "{list}"
@@ -136,11 +140,11 @@ fn check_mail_waits_for_key(domain: &Domain<'_>, server: &mut Knot, revoked: &st
     // Expect five DKIM records: the two original keys (they still verify mail in transit), the
     // failed key (it may recover), and the successors of the failed and the revoked key.
     let records = domain.wait_for_records(5)?;
-    domain.publish(server, &records);
+    domain.publish_txt_records(server, &records);
     domain.wait_for_selectors("another key signs", |active| {
         !active.is_empty() && !active.contains(revoked)
     })?;
-    administrator::run_command(relay, &["queue", "retry", "--all", "--yes"])?;
+    administrator::run_admin_command(relay, &["queue", "retry", "--all", "--yes"])?;
     ensure!(
         !domain.verify_last_message("gina", 1)?.is_empty(),
         "it went unsigned"

@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use harness::child::run;
-use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, IMAGE};
+use harness::kubernetes::{EXTERNAL_MX_ADDRESS, ExternalMailServer, POSTROAD_IMAGE};
 
-use crate::in_namespace;
+use crate::run_in_own_namespace;
 
 /// Manifest of a namespace with the `restricted` pod security level, and a ConfigMap for `postroad
 /// up` with one domain that routes to an external mail server.
-const MANIFEST: &str = r#"
+const NAMESPACE_AND_CONFIG_MANIFEST: &str = r#"
 apiVersion: v1
 kind: Namespace
 metadata:
@@ -31,7 +31,7 @@ data:
       domain: example.com
       inbound: {targets: [{host: WORLD}]}
 "#;
-const POD: &str = r#"
+const POD_MANIFEST: &str = r#"
 apiVersion: v1
 kind: Pod
 metadata: {name: up, namespace: smoke}
@@ -65,17 +65,18 @@ spec:
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
-    in_namespace("smoke", |cluster| {
+    run_in_own_namespace("smoke", |cluster| {
         let world = ExternalMailServer::start()?;
         let start = Instant::now();
-        cluster.apply(&MANIFEST.replace("WORLD", EXTERNAL_MX_ADDRESS))?;
+        cluster
+            .kubectl_apply(&NAMESPACE_AND_CONFIG_MANIFEST.replace("WORLD", EXTERNAL_MX_ADDRESS))?;
         // Pods are rejected until the default ServiceAccount exists, shortly after the namespace.
-        cluster.until(
+        cluster.poll_until_ok(
             "the default service account",
             Duration::from_secs(10),
             || cluster.kubectl(&["-n", "smoke", "get", "serviceaccount", "default"]),
         )?;
-        cluster.apply(&POD.replace("IMAGE", IMAGE))?;
+        cluster.kubectl_apply(&POD_MANIFEST.replace("IMAGE", POSTROAD_IMAGE))?;
         cluster.kubectl(&[
             "-n",
             "smoke",
@@ -106,7 +107,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
             "--version",
         ])?;
         ensure!(operator.starts_with("postroad-operator "), "{operator}");
-        let address = cluster.field("smoke", "pod/up", "{.status.podIP}")?;
+        let address = cluster.get_jsonpath("smoke", "pod/up", "{.status.podIP}")?;
         run(Command::new("swaks")
             .args([
                 "--server",
@@ -119,7 +120,7 @@ fn a_bare_pod_under_restricted_security_relays_a_message_to_postfix() {
             .args(["--from", "sender@origin.test", "--to", "alice@example.com"])
             .args(["--header", "Subject: from a pod", "--hide-all"]))?;
         let message = world
-            .mailbox("alice", 1, Duration::from_secs(30))?
+            .wait_for_messages("alice", 1, Duration::from_secs(30))?
             .remove(0);
         ensure!(message.contains("Subject: from a pod"), "{message}");
         eprintln!("the message arrived after {:?}", start.elapsed());

@@ -5,18 +5,18 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
+use crate::traffic::BackgroundMailTraffic;
 
-const NAMESPACE: &str = "startup";
+const TEST_NAMESPACE: &str = "startup";
 /// Longest allowed gap between 250 replies while Raft leadership moves.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 
-fn condition_path(type_: &str) -> String {
+fn condition_jsonpath(type_: &str) -> String {
     format!("{{.status.conditions[?(@.type=='{type_}')]}}")
 }
 
-fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
+fn ensure_contains_all(text: &str, parts: &[&str]) -> Result<()> {
     ensure!(parts.iter().all(|part| text.contains(part)), "{text}");
     Ok(())
 }
@@ -24,26 +24,30 @@ fn contains_all(text: &str, parts: &[&str]) -> Result<()> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn conditions_report_unbound_claim_and_unschedulable_pod() {
-    crate::in_namespace(NAMESPACE, |cluster| {
+    crate::run_in_own_namespace(TEST_NAMESPACE, |cluster| {
         // Ensures that the operator is installed.
-        Relay::ready(cluster)?;
-        cluster.shell(&format!(
-            "helm upgrade --install stuck charts/postroad-cluster -n {NAMESPACE} --create-namespace \
+        Relay::install_or_reset(cluster)?;
+        cluster.run_shell(&format!(
+            "helm upgrade --install stuck charts/postroad-cluster -n {TEST_NAMESPACE} --create-namespace \
              --set delivery.enabled=false,queue.spec.replicas=1,queue.spec.replicationFactor=1 \
              --set queue.spec.storage.storageClassName=absent \
              --set edge.spec.template.nodeSelector.disk=absent"
         ))?;
-        cluster.until("the edge pool names its cause", SHORT_TIMEOUT, || {
-            let ready = cluster.field(NAMESPACE, "edgepool/postroad", &condition_path("Ready"))?;
-            contains_all(&ready, &["fits on no Kubernetes node", "nodeSelector"])
-        })?;
-        cluster.until("the cluster is stalled", STARTUP_TIMEOUT, || {
-            let stalled = cluster.field(
-                NAMESPACE,
-                "relaycluster/postroad",
-                &condition_path("Stalled"),
+        cluster.poll_until_ok("the edge pool names its cause", SHORT_TIMEOUT, || {
+            let ready = cluster.get_jsonpath(
+                TEST_NAMESPACE,
+                "edgepool/postroad",
+                &condition_jsonpath("Ready"),
             )?;
-            contains_all(
+            ensure_contains_all(&ready, &["fits on no Kubernetes node", "nodeSelector"])
+        })?;
+        cluster.poll_until_ok("the cluster is stalled", POD_STARTUP_TIMEOUT, || {
+            let stalled = cluster.get_jsonpath(
+                TEST_NAMESPACE,
+                "relaycluster/postroad",
+                &condition_jsonpath("Stalled"),
+            )?;
+            ensure_contains_all(
                 &stalled,
                 &[r#""True""#, "VolumeNotBound", "StorageClass absent"],
             )
@@ -55,32 +59,37 @@ fn conditions_report_unbound_claim_and_unschedulable_pod() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn claims_are_hidden_from_argo_cd_and_a_deleted_one_is_evacuated() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let traffic = Traffic::start(&relay, "pruned")?;
-        let pod = relay.pods("queuepool")?.pop().unwrap_or_default();
+        let relay = Relay::install_or_reset(cluster)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "pruned")?;
+        let pod = relay.pod_names("queuepool")?.pop().unwrap_or_default();
         let claim = format!("pvc/data-{pod}");
 
         // Make the claim look as if an older operator had created it.
         relay.kubectl(&["annotate", &claim, "argocd.argoproj.io/sync-options-"])?;
         relay.kubectl(&["label", &claim, "app.kubernetes.io/instance=postroad"])?;
         for object in [claim.as_str(), "secret/postroad-ca", "secret/postroad-seal"] {
-            relay.until(&format!("{object} is protected"), SHORT_TIMEOUT, || {
-                let metadata = relay.field(object, "{.metadata.labels} {.metadata.annotations}")?;
+            relay.poll_until_ok(&format!("{object} is protected"), SHORT_TIMEOUT, || {
+                let metadata =
+                    relay.get_jsonpath(object, "{.metadata.labels} {.metadata.annotations}")?;
                 ensure!(
                     !metadata.contains("app.kubernetes.io/instance"),
                     "{metadata}"
                 );
-                contains_all(&metadata, &["Prune=false,Delete=false"])
+                ensure_contains_all(&metadata, &["Prune=false,Delete=false"])
             })?;
         }
 
         relay.kubectl(&["delete", &claim, "--wait=false"])?;
-        relay.until("the cluster is degraded", SHORT_TIMEOUT, || {
-            let degraded = relay.field("relaycluster/postroad", &condition_path("Degraded"))?;
-            contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])
+        relay.poll_until_ok("the cluster is degraded", SHORT_TIMEOUT, || {
+            let degraded =
+                relay.get_jsonpath("relaycluster/postroad", &condition_jsonpath("Degraded"))?;
+            ensure_contains_all(&degraded, &[r#""True""#, "ClaimBeingDeleted", &pod])
         })?;
-        relay.until("the node is replaced", STARTUP_TIMEOUT, || {
-            ensure!(!relay.pods("queuepool")?.contains(&pod), "{pod} still runs");
+        relay.poll_until_ok("the node is replaced", POD_STARTUP_TIMEOUT, || {
+            ensure!(
+                !relay.pod_names("queuepool")?.contains(&pod),
+                "{pod} still runs"
+            );
             Ok(())
         })?;
         relay.wait_for_replicas("queuepool", 3)?;

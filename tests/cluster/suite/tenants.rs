@@ -8,16 +8,16 @@ use harness::kubernetes::ExternalMailServer;
 use serde_json::json;
 
 use crate::administrator;
-use crate::dkim::{Domain, ZONE};
+use crate::dkim::{SigningTestDomain, TEST_DNS_ZONE};
 use crate::relay::{Relay, SHORT_TIMEOUT};
 use crate::smtp;
-use crate::traffic::{declare_domain, wait_until_accepted};
+use crate::traffic::{create_relay_domain, wait_until_accepted};
 
 /// Timeout for an ownership recheck. The operator rechecks after 30 s and caches a negative DNS
 /// answer for a minute.
-const RECHECK_TIMEOUT: Duration = Duration::from_secs(150);
+const OWNERSHIP_RECHECK_TIMEOUT: Duration = Duration::from_secs(150);
 /// An inbound spec whose target does not listen, so mail would stay queued.
-const UNREACHABLE_INBOUND: &str = "{targets: [{host: 172.30.255.1, port: 9}]}";
+const UNREACHABLE_INBOUND_SPEC: &str = "{targets: [{host: 172.30.255.1, port: 9}]}";
 
 fn apply_domain(
     relay: &Relay<'_>,
@@ -26,29 +26,34 @@ fn apply_domain(
     domain: &str,
     more: &str,
 ) -> Result<()> {
-    relay.cluster.apply(&format!(
+    relay.cluster.kubectl_apply(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec:\n  \
          clusterRef: {{name: postroad, namespace: mail}}\n  domain: {domain}\n{more}"
     ))
 }
 
 /// Waits until the RelayDomain is rejected with `reason`, both in its status and in an event.
-fn expect_rejected(relay: &Relay<'_>, namespace: &str, name: &str, reason: &str) -> Result<()> {
+fn wait_until_domain_rejected(
+    relay: &Relay<'_>,
+    namespace: &str,
+    name: &str,
+    reason: &str,
+) -> Result<()> {
     let (object, cluster) = (format!("relaydomain/{name}"), relay.cluster);
     let condition = ".status.conditions[?(@.type=='Accepted')]";
-    relay.until(
+    relay.poll_until_ok(
         &format!("{name} is refused: {reason}"),
         SHORT_TIMEOUT,
         || {
             let path = format!("{{{condition}.status}} {{{condition}.reason}}");
-            let seen = cluster.field(namespace, &object, &path)?;
+            let seen = cluster.get_jsonpath(namespace, &object, &path)?;
             ensure!(seen == format!("False {reason}"), "{seen}");
             Ok(())
         },
     )?;
-    let text = cluster.field(namespace, &object, &format!("{{{condition}.message}}"))?;
+    let text = cluster.get_jsonpath(namespace, &object, &format!("{{{condition}.message}}"))?;
     eprintln!("{name}: {text}");
-    relay.until("an event says it", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("an event says it", SHORT_TIMEOUT, || {
         let events = cluster.kubectl(&["--namespace", namespace, "get", "events"])?;
         ensure!(events.contains(&text), "{events}");
         Ok(())
@@ -58,14 +63,14 @@ fn expect_rejected(relay: &Relay<'_>, namespace: &str, name: &str, reason: &str)
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_node() {
-    crate::in_namespace("tenant", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: tenant}\n")?;
-        declare_domain(&relay, "taken", 9)?;
+    crate::run_in_own_namespace("tenant", |cluster| {
+        let relay = Relay::install_or_reset(cluster)?;
+        cluster.kubectl_apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: tenant}\n")?;
+        create_relay_domain(&relay, "taken", 9)?;
 
-        let inbound = format!("  inbound: {UNREACHABLE_INBOUND}\n");
+        let inbound = format!("  inbound: {UNREACHABLE_INBOUND_SPEC}\n");
         apply_domain(&relay, "tenant", "stranger", "stranger.test", &inbound)?;
-        expect_rejected(&relay, "tenant", "stranger", "NamespaceNotAllowed")?;
+        wait_until_domain_rejected(&relay, "tenant", "stranger", "NamespaceNotAllowed")?;
 
         let open = json!({
             "allowedNamespaces": {"from": "All"}, "domainOwnership": "Trust", "networks": ["10.0.0.0/8"],
@@ -75,27 +80,28 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
         // modified.
         wait_until_accepted(&relay, "anybody@stranger.test")?;
         apply_domain(&relay, "tenant", "thief", "taken.test", &inbound)?;
-        expect_rejected(&relay, "tenant", "thief", "DomainConflict")?;
+        wait_until_domain_rejected(&relay, "tenant", "thief", "DomainConflict")?;
         let wide = "  outbound: {networks: [172.30.0.0/16]}\n";
         apply_domain(&relay, "tenant", "wide", "wide.test", wide)?;
-        expect_rejected(&relay, "tenant", "wide", "NetworkNotAllowed")?;
+        wait_until_domain_rejected(&relay, "tenant", "wide", "NetworkNotAllowed")?;
 
         // The test host is in the requested network, but no edge may let it send from the domain.
-        for pod in relay.pods("edgepool")? {
+        for pod in relay.pod_names("edgepool")? {
             let edge = relay.edge_pod_address(&pod)?;
-            let answer = smtp::rcpt_reply(edge, "boss@wide.test", "victim@elsewhere.test")?;
+            let answer = smtp::probe_rcpt_reply(edge, "boss@wide.test", "victim@elsewhere.test")?;
             ensure!(answer.starts_with("550"), "{pod}: {answer}");
         }
-        let documents = administrator::run_command(&relay, &["get", "RelayDomain"])?;
+        let documents = administrator::run_admin_command(&relay, &["get", "RelayDomain"])?;
         let has = |name: &str| documents.contains(name);
         ensure!(has("taken") && has("stranger"), "{documents}");
         ensure!(!has("thief") && !has("wide"), "reaches nodes: {documents}");
 
-        // Deleting the older claim makes the newer one valid.
+        // Delete the older RelayDomain for `taken.test`. The tenant's conflicting RelayDomain must
+        // then be accepted.
         relay.kubectl(&["delete", "relaydomain", "taken"])?;
-        relay.until("the second claim counts", SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the second claim counts", SHORT_TIMEOUT, || {
             let condition = ".status.conditions[?(@.type=='Accepted')]";
-            let seen = cluster.field(
+            let seen = cluster.get_jsonpath(
                 "tenant",
                 "relaydomain/thief",
                 &format!("{{{condition}.status}}"),
@@ -104,11 +110,11 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
             Ok(())
         })?;
         relay.patch_spec("relaycluster", &json!({"access": null}))?;
-        expect_rejected(&relay, "tenant", "thief", "NamespaceNotAllowed")?;
-        relay.until("no edge takes mail to it any more", SHORT_TIMEOUT, || {
-            for pod in relay.pods("edgepool")? {
+        wait_until_domain_rejected(&relay, "tenant", "thief", "NamespaceNotAllowed")?;
+        relay.poll_until_ok("no edge takes mail to it any more", SHORT_TIMEOUT, || {
+            for pod in relay.pod_names("edgepool")? {
                 let edge = relay.edge_pod_address(&pod)?;
-                let answer = smtp::rcpt_reply(edge, "a@origin.test", "anybody@taken.test")?;
+                let answer = smtp::probe_rcpt_reply(edge, "a@origin.test", "anybody@taken.test")?;
                 ensure!(answer.starts_with("550"), "{pod}: {answer}");
             }
             Ok(())
@@ -121,15 +127,15 @@ fn a_tenant_who_claims_what_is_not_his_is_told_so_and_nothing_of_it_reaches_a_no
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn tenant_domain_is_accepted_after_dns_verification() {
-    crate::in_namespace("owner", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        cluster.apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: owner}\n")?;
+    crate::run_in_own_namespace("owner", |cluster| {
+        let relay = Relay::install_or_reset(cluster)?;
+        cluster.kubectl_apply("apiVersion: v1\nkind: Namespace\nmetadata: {name: owner}\n")?;
         let world = ExternalMailServer::start()?;
-        let domain = Domain {
+        let domain = SigningTestDomain {
             relay: &relay,
             external_server: &world,
             resource_name: "owned",
-            name: ZONE,
+            name: TEST_DNS_ZONE,
         };
         let mut server = domain.start_name_server();
         let admitted = json!({"allowedNamespaces": {"from": "All"}});
@@ -138,33 +144,34 @@ fn tenant_domain_is_accepted_after_dns_verification() {
             &relay,
             "owner",
             "owned",
-            ZONE,
-            &format!("  inbound: {UNREACHABLE_INBOUND}\n"),
+            TEST_DNS_ZONE,
+            &format!("  inbound: {UNREACHABLE_INBOUND_SPEC}\n"),
         )?;
-        expect_rejected(&relay, "owner", "owned", "OwnershipNotVerified")?;
-        let documents = administrator::run_command(&relay, &["get", "RelayDomain"])?;
+        wait_until_domain_rejected(&relay, "owner", "owned", "OwnershipNotVerified")?;
+        let documents = administrator::run_admin_command(&relay, &["get", "RelayDomain"])?;
         ensure!(!documents.contains("owned"), "reaches nodes: {documents}");
 
-        let status = |path: &str| cluster.field("owner", "relaydomain/owned", path);
-        let record = relay.until("the status says what to publish", SHORT_TIMEOUT, || {
-            let record = status("{.status.ownershipRecord}")?;
-            ensure!(record.starts_with("postroad-challenge="), "{record}");
-            Ok(record)
-        })?;
-        domain.publish(
+        let status = |path: &str| cluster.get_jsonpath("owner", "relaydomain/owned", path);
+        let record =
+            relay.poll_until_ok("the status says what to publish", SHORT_TIMEOUT, || {
+                let record = status("{.status.ownershipRecord}")?;
+                ensure!(record.starts_with("postroad-challenge="), "{record}");
+                Ok(record)
+            })?;
+        domain.publish_txt_records(
             &mut server,
-            &[(format!("_postroad-challenge.{ZONE}"), record)],
+            &[(format!("_postroad-challenge.{TEST_DNS_ZONE}"), record)],
         );
-        relay.until("the claim counts", RECHECK_TIMEOUT, || {
+        relay.poll_until_ok("the claim counts", OWNERSHIP_RECHECK_TIMEOUT, || {
             let seen = status("{.status.conditions[?(@.type=='Accepted')].status}")?;
             ensure!(seen == "True", "{seen}");
             Ok(())
         })?;
-        wait_until_accepted(&relay, &format!("anybody@{ZONE}"))?;
+        wait_until_accepted(&relay, &format!("anybody@{TEST_DNS_ZONE}"))?;
 
         // Remove the challenge record. The domain's mail keeps flowing.
-        domain.publish(&mut server, &[]);
+        domain.publish_txt_records(&mut server, &[]);
         relay.patch_spec("relaycluster", &json!({"access": null}))?;
-        expect_rejected(&relay, "owner", "owned", "NamespaceNotAllowed")
+        wait_until_domain_rejected(&relay, "owner", "owned", "NamespaceNotAllowed")
     });
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use harness::child::run;
-use harness::kubernetes::{Kubernetes, repo_root};
+use harness::kubernetes::{KubernetesCluster, repo_root};
 
 /// Shell functions that wrap the manual's tools: `cargo run -p release` reuses the test build, and
 /// skopeo and cosign neither read nor write the user's settings.
@@ -23,20 +23,20 @@ cosign() { HOME=$PWD COSIGN_PASSWORD=test command cosign "$@"; }
 "#;
 
 /// A shell in a temporary directory that links to the charts.
-pub struct Terminal<'a> {
-    cluster: &'a Kubernetes,
+pub struct TempDirShell<'a> {
+    cluster: &'a KubernetesCluster,
     directory: tempfile::TempDir,
     /// The directory into which `tests/release/tools` installed the tools; `$tools` in the shell.
     pub tools: PathBuf,
 }
 
-impl<'a> Terminal<'a> {
+impl<'a> TempDirShell<'a> {
     /// Creates a terminal and installs `tools` with the script `tests/release/tools`.
-    pub fn open(cluster: &'a Kubernetes, tools: &[&str]) -> Result<Terminal<'a>> {
+    pub fn open(cluster: &'a KubernetesCluster, tools: &[&str]) -> Result<TempDirShell<'a>> {
         let tools = run(Command::new(repo_root().join("tests/release/tools")).args(tools))?;
         let directory = tempfile::tempdir()?;
         std::os::unix::fs::symlink(repo_root().join("charts"), directory.path().join("charts"))?;
-        Ok(Terminal {
+        Ok(TempDirShell {
             cluster,
             directory,
             tools: tools.trim_end().into(),
@@ -44,7 +44,7 @@ impl<'a> Terminal<'a> {
     }
 
     /// Returns the path of a file in the working directory.
-    pub fn file(&self, name: &str) -> PathBuf {
+    pub fn file_path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
@@ -53,7 +53,7 @@ impl<'a> Terminal<'a> {
         let (tools, directory) = (self.tools.display(), self.directory.path().display());
         let test = std::env::current_exe()?;
         let programs = test.ancestors().nth(2).context("a test lies in `deps`")?;
-        self.cluster.shell(&format!(
+        self.cluster.run_shell(&format!(
             "checkout=$PWD tools='{tools}'\nPATH=$tools:$PATH:{programs:?}\ncd '{directory}'{SHELL_FUNCTIONS}{lines}"
         ))
     }

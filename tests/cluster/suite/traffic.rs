@@ -5,84 +5,103 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use harness::kubernetes::{HOST, HOST_V6};
-use harness::process::client::Outcome;
-use harness::process::{Client, Load, Sink, Verdict, VerdictFn, check_delivery};
+use harness::kubernetes::{TEST_HOST_IP, TEST_HOST_IPV6};
+use harness::process::client::SubmissionOutcome;
+use harness::process::{
+    FakeNextHop, FinalDotVerdict, LoadGenerator, MailWorkload, VerdictFn, check_delivery,
+};
 use tokio::runtime::Runtime;
 
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
 use crate::smtp;
 
 /// Number of concurrent SMTP sessions.
-const SESSIONS: usize = 4;
+const CONCURRENT_SMTP_SESSIONS: usize = 4;
 /// Pause between messages in one session. Gives about 40 messages per second, which leaves capacity
 /// on a two-core machine.
-const PAUSE: Duration = Duration::from_millis(100);
+const PAUSE_BETWEEN_MESSAGES: Duration = Duration::from_millis(100);
 /// Time after which an undelivered message counts as lost. Deferred mail is retried after five
 /// minutes.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(400);
 
 /// A continuous mail load through the relay, with its receiving server.
-pub struct Traffic<'a> {
+pub struct BackgroundMailTraffic<'a> {
     relay: &'a Relay<'a>,
     name: String,
-    client: Client,
-    sink: Sink,
+    client: LoadGenerator,
+    sink: FakeNextHop,
     runtime: Runtime,
 }
 
-impl<'a> Traffic<'a> {
+impl<'a> BackgroundMailTraffic<'a> {
     /// Creates the domain `<name>.test`, routed to the test host, and starts sending once every
     /// edge accepts it.
-    pub fn start(relay: &'a Relay<'a>, name: &str) -> Result<Traffic<'a>> {
-        Traffic::start_with_verdicts(relay, name, Box::new(|_| Verdict::Accept))
+    pub fn start(relay: &'a Relay<'a>, name: &str) -> Result<BackgroundMailTraffic<'a>> {
+        BackgroundMailTraffic::start_with_verdicts(
+            relay,
+            name,
+            Box::new(|_| FinalDotVerdict::Accept),
+        )
     }
 
-    /// Like `start`, but `judge` decides the next hop's reply to each message.
+    /// Starts sending mail to the new domain `<name>.test`. `judge` decides the next hop's reply to
+    /// each message.
     pub fn start_with_verdicts(
         relay: &'a Relay<'a>,
         name: &str,
         judge: VerdictFn,
-    ) -> Result<Traffic<'a>> {
-        Traffic::begin(relay, name, relay.edge_address()?, HOST, judge)
+    ) -> Result<BackgroundMailTraffic<'a>> {
+        BackgroundMailTraffic::start_with_addresses_and_verdicts(
+            relay,
+            name,
+            relay.edge_address()?,
+            TEST_HOST_IP,
+            judge,
+        )
     }
 
-    /// Like [`Traffic::start`], with explicit edge and next hop addresses.
+    /// Like [`BackgroundMailTraffic::start`], with explicit edge and next hop addresses.
     pub fn start_with_addresses(
         relay: &'a Relay<'a>,
         name: &str,
         edge: SocketAddr,
         next_hop: IpAddr,
-    ) -> Result<Traffic<'a>> {
-        Traffic::begin(relay, name, edge, next_hop, Box::new(|_| Verdict::Accept))
+    ) -> Result<BackgroundMailTraffic<'a>> {
+        BackgroundMailTraffic::start_with_addresses_and_verdicts(
+            relay,
+            name,
+            edge,
+            next_hop,
+            Box::new(|_| FinalDotVerdict::Accept),
+        )
     }
 
-    fn begin(
+    fn start_with_addresses_and_verdicts(
         relay: &'a Relay<'a>,
         name: &str,
         edge: SocketAddr,
         next_hop: IpAddr,
         judge: VerdictFn,
-    ) -> Result<Traffic<'a>> {
+    ) -> Result<BackgroundMailTraffic<'a>> {
         let runtime = Runtime::new()?;
-        let sink = runtime.block_on(Sink::start_with_verdicts_at(next_hop, judge))?;
+        let sink = runtime.block_on(FakeNextHop::start_with_verdicts_at(next_hop, judge))?;
         let domain = format!("{name}.test");
         // Refer to the IPv6 next hop by name, so that the delivery nodes must look up an AAAA
         // record.
-        let host = if next_hop == HOST_V6 {
+        let host = if next_hop == TEST_HOST_IPV6 {
             "host6.test".to_owned()
         } else {
             next_hop.to_string()
         };
-        declare_domain_at(relay, name, &host, sink.port)?;
-        let mut load = Load::new(u64::MAX, &[&domain]);
-        load.connections = SESSIONS;
-        load.pause = PAUSE;
+        create_relay_domain_to_host(relay, name, &host, sink.port)?;
+        let mut load = MailWorkload::new(u64::MAX, &[&domain]);
+        load.connections = CONCURRENT_SMTP_SESSIONS;
+        load.pause = PAUSE_BETWEEN_MESSAGES;
         let client = {
             let _inside = runtime.enter();
-            Client::start_at(vec![edge], load)
+            LoadGenerator::start_with_addresses(vec![edge], load)
         };
-        let traffic = Traffic {
+        let traffic = BackgroundMailTraffic {
             relay,
             name: name.to_owned(),
             client,
@@ -94,23 +113,23 @@ impl<'a> Traffic<'a> {
     }
 
     /// Returns the number of messages that got 250.
-    pub fn acked(&self) -> u64 {
-        self.client.attempt_log.acked()
+    pub fn acked_message_count(&self) -> u64 {
+        self.client.attempt_log.acked_count()
     }
 
     /// Checks that every attempt so far got 250: none was deferred, and no connection broke.
     pub fn check_no_failures(&self) -> Result<()> {
         for attempt in self.client.attempt_log.attempts().values().flatten() {
-            ensure!(attempt.outcome == Outcome::Acked, "{attempt:?}");
+            ensure!(attempt.outcome == SubmissionOutcome::Acked, "{attempt:?}");
         }
         Ok(())
     }
 
     /// Waits until `more` additional messages get 250.
     pub fn wait_for_acks(&self, more: u64) -> Result<()> {
-        let count = self.acked() + more;
+        let count = self.acked_message_count() + more;
         self.runtime
-            .block_on(self.client.wait_for_acks(count, STARTUP_TIMEOUT))
+            .block_on(self.client.wait_for_acks(count, POD_STARTUP_TIMEOUT))
     }
 
     /// Stops sending, after every message in progress has got its 250.
@@ -118,7 +137,7 @@ impl<'a> Traffic<'a> {
         self.runtime.block_on(self.client.stop());
     }
 
-    /// Stops the traffic and checks it with [`Traffic::verify_delivery`].
+    /// Stops the traffic and checks it with [`BackgroundMailTraffic::verify_delivery`].
     pub fn stop_and_verify(mut self, max_gap: Duration) -> Result<()> {
         self.wait_for_acks(20)?;
         self.stop();
@@ -128,7 +147,7 @@ impl<'a> Traffic<'a> {
     /// Checks that every acknowledged message arrives intact, with no unexplained duplicates and no
     /// permanent rejections. No gap between 250 replies may exceed `max_gap`.
     pub fn verify_delivery(self, max_gap: Duration) -> Result<()> {
-        let acked = self.acked();
+        let acked = self.acked_message_count();
         let end = Instant::now() + DELIVERY_TIMEOUT;
         let tally = loop {
             let tally = check_delivery(&self.client, &[&self.sink], &[]);
@@ -143,7 +162,7 @@ impl<'a> Traffic<'a> {
             }
             std::thread::sleep(Duration::from_millis(200));
         };
-        if let Some(fault) = tally.violation() {
+        if let Some(fault) = tally.describe_violation() {
             bail!("{fault}");
         }
         let attempts = self.client.attempt_log.attempts();
@@ -167,12 +186,12 @@ impl<'a> Traffic<'a> {
 
 /// Creates the domain `<name>.test`, routed to a port of the test host, and waits until every edge
 /// accepts it.
-pub fn declare_domain(relay: &Relay<'_>, name: &str, port: u16) -> Result<()> {
-    declare_domain_at(relay, name, &HOST.to_string(), port)
+pub fn create_relay_domain(relay: &Relay<'_>, name: &str, port: u16) -> Result<()> {
+    create_relay_domain_to_host(relay, name, &TEST_HOST_IP.to_string(), port)
 }
 
-fn declare_domain_at(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()> {
-    relay.cluster.apply(&format!(
+fn create_relay_domain_to_host(relay: &Relay<'_>, name: &str, host: &str, port: u16) -> Result<()> {
+    relay.cluster.kubectl_apply(&format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: mail}}\nspec:\n  \
          domain: {name}.test\n  inbound: {{targets: [{{host: '{host}', port: {port}}}]}}\n"
     ))?;
@@ -187,10 +206,10 @@ pub fn wait_until_accepted(relay: &Relay<'_>, recipient: &str) -> Result<()> {
 /// Waits until every edge accepts mail from `sender` to `recipient`.
 pub fn wait_until_accepted_from(relay: &Relay<'_>, sender: &str, recipient: &str) -> Result<()> {
     let what = format!("every edge takes mail from {sender} to {recipient}");
-    relay.until(&what, SHORT_TIMEOUT, || {
-        for pod in relay.pods("edgepool")? {
+    relay.poll_until_ok(&what, SHORT_TIMEOUT, || {
+        for pod in relay.pod_names("edgepool")? {
             let edge = relay.edge_pod_address(&pod)?;
-            let answer = smtp::rcpt_reply(edge, sender, recipient)?;
+            let answer = smtp::probe_rcpt_reply(edge, sender, recipient)?;
             ensure!(answer.starts_with("250"), "{pod}: {answer}");
         }
         Ok(())

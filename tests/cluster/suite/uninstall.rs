@@ -5,60 +5,64 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-use crate::readme::shell_block;
-use crate::relay::{Relay, SHORT_TIMEOUT, STARTUP_TIMEOUT};
+use crate::readme::manual_shell_block;
+use crate::relay::{POD_STARTUP_TIMEOUT, Relay, SHORT_TIMEOUT};
 use crate::smtp;
-use crate::traffic::Traffic;
+use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. The relay is not disturbed while it accepts mail.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(10);
 /// Resource types that must survive: CRDs, volume claims, and the Secrets with the CA, sealing key
 /// and DKIM keys.
-const RETAINED_KINDS: [&str; 3] = [
+const KINDS_KEPT_AFTER_UNINSTALL: [&str; 3] = [
     "customresourcedefinitions",
     "persistentvolumeclaims",
     "secrets",
 ];
 
 /// A domain whose mail is signed.
-const SIGNED_DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: signs, namespace: mail}\nspec: {domain: signs.test, outbound: {}}\n";
+const SIGNED_DOMAIN_MANIFEST: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: signs, namespace: mail}\nspec: {domain: signs.test, outbound: {}}\n";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn reinstall_adopts_retained_objects_and_queued_mail() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let mut traffic = Traffic::start(&relay, "stays")?;
-        relay.cluster.apply(SIGNED_DOMAIN)?;
-        relay.until("its mail has keys", SHORT_TIMEOUT, || {
-            let keys = retained_objects(&relay)?
+        let relay = Relay::install_or_reset(cluster)?;
+        let mut traffic = BackgroundMailTraffic::start(&relay, "stays")?;
+        relay.cluster.kubectl_apply(SIGNED_DOMAIN_MANIFEST)?;
+        relay.poll_until_ok("its mail has keys", SHORT_TIMEOUT, || {
+            let keys = list_objects_kept_after_uninstall(&relay)?
                 .matches("postroad.dev/dkim")
                 .count();
             ensure!(keys >= 2, "{keys} keys");
             Ok(())
         })?;
         // Without delivery nodes, mail stays queued.
-        relay.scale("deliverypool", 0)?;
+        relay.scale_pool("deliverypool", 0)?;
         relay.wait_for_replicas("deliverypool", 0)?;
         traffic.wait_for_acks(40)?;
         // Stop the client: the reinstalled relay gets a new address, and the client would hang on
         // the old one.
         traffic.stop();
-        let before = retained_objects(&relay)?;
+        let before = list_objects_kept_after_uninstall(&relay)?;
         let start = Instant::now();
-        cluster.shell(&shell_block("docs/uninstall.md", "\n## In short\n", 0)?)?;
+        cluster.run_shell(&manual_shell_block(
+            "docs/uninstall.md",
+            "\n## In short\n",
+            0,
+        )?)?;
         // The manual's commands have already removed the releases. This call waits until the pods
         // are gone.
         relay.uninstall()?;
         eprintln!("uninstalled after {:?}", start.elapsed());
-        let stayed = retained_objects(&relay)?;
+        let stayed = list_objects_kept_after_uninstall(&relay)?;
         ensure!(before == stayed, "before:\n{before}\nafter:\n{stayed}");
-        let domain = relay.field("relaydomain/stays", "{.spec.domain}")?;
+        let domain = relay.get_jsonpath("relaydomain/stays", "{.spec.domain}")?;
         ensure!(domain == "stays.test", "what a user declared is gone");
 
         relay.install()?;
-        relay.until("the queue has what it had", SHORT_TIMEOUT, || {
-            let now = retained_objects(&relay)?;
+        relay.poll_until_ok("the queue has what it had", SHORT_TIMEOUT, || {
+            let now = list_objects_kept_after_uninstall(&relay)?;
             ensure!(before == now, "before:\n{before}\nnow:\n{now}");
             Ok(())
         })?;
@@ -67,7 +71,7 @@ fn reinstall_adopts_retained_objects_and_queued_mail() {
 }
 
 /// A single-node queue without edges, whose volume is deleted with the pool.
-pub const EPHEMERAL_QUEUE: &str = "
+pub const EPHEMERAL_QUEUE_MANIFEST: &str = "
 apiVersion: v1
 kind: Namespace
 metadata: {name: brief}
@@ -90,22 +94,22 @@ spec:
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn empty_queue_is_deleted_even_after_its_cluster() {
-    crate::in_namespace("brief", |cluster| {
+    crate::run_in_own_namespace("brief", |cluster| {
         // Ensures that the operator is installed.
-        Relay::ready(cluster)?;
-        cluster.apply(EPHEMERAL_QUEUE)?;
+        Relay::install_or_reset(cluster)?;
+        cluster.kubectl_apply(EPHEMERAL_QUEUE_MANIFEST)?;
         let namespaced_kubectl = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
         };
         let ready = ["wait", "--for=condition=Ready", "queuepool/brief"];
-        cluster.until("the queue is ready", STARTUP_TIMEOUT, || {
+        cluster.poll_until_ok("the queue is ready", POD_STARTUP_TIMEOUT, || {
             namespaced_kubectl(&ready)
         })?;
         namespaced_kubectl(&["delete", "relaycluster", "brief"])?;
         namespaced_kubectl(&["delete", "queuepool", "brief", "--wait=false"])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
-        cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
+        cluster.poll_until_ok("nothing of it is left", POD_STARTUP_TIMEOUT, || {
             let left = namespaced_kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -113,8 +117,8 @@ fn empty_queue_is_deleted_even_after_its_cluster() {
     });
 }
 
-/// An edge pool for `EPHEMERAL_QUEUE`, and a domain whose mail is never delivered.
-pub const EDGE_AND_DOMAIN: &str = "
+/// An edge pool for `EPHEMERAL_QUEUE_MANIFEST`, and a domain whose mail is never delivered.
+pub const EDGE_AND_DOMAIN_MANIFEST: &str = "
 apiVersion: postroad.dev/v1alpha1
 kind: EdgePool
 metadata: {name: brief, namespace: brief}
@@ -135,10 +139,10 @@ spec:
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn non_empty_queue_is_deleted_only_when_forced() {
-    crate::in_namespace("brief", |cluster| {
-        Relay::ready(cluster)?;
-        cluster.apply(EPHEMERAL_QUEUE)?;
-        cluster.apply(EDGE_AND_DOMAIN)?;
+    crate::run_in_own_namespace("brief", |cluster| {
+        Relay::install_or_reset(cluster)?;
+        cluster.kubectl_apply(EPHEMERAL_QUEUE_MANIFEST)?;
+        cluster.kubectl_apply(EDGE_AND_DOMAIN_MANIFEST)?;
         let namespaced_kubectl = |arguments: &[&str]| {
             let all = [["--namespace", "brief"].as_slice(), arguments].concat();
             cluster.kubectl(&all)
@@ -152,17 +156,17 @@ fn non_empty_queue_is_deleted_only_when_forced() {
             "-o",
             ip,
         ];
-        cluster.until("a message is in the queue", STARTUP_TIMEOUT, || {
+        cluster.poll_until_ok("a message is in the queue", POD_STARTUP_TIMEOUT, || {
             let edge = SocketAddr::new(namespaced_kubectl(&pod)?.parse()?, 2525);
             let message = "Subject: left\r\n\r\nOne line.";
-            let answer = smtp::send(edge, "a@origin.test", "b@brief.test", message)?;
+            let answer = smtp::send_message(edge, "a@origin.test", "b@brief.test", message)?;
             ensure!(answer.starts_with("250"), "{answer}");
             Ok(())
         })?;
 
         namespaced_kubectl(&["delete", "queuepool", "brief", "--wait=false"])?;
         let wait_for_message = |expected: &str| {
-            cluster.until(expected, STARTUP_TIMEOUT, || {
+            cluster.poll_until_ok(expected, POD_STARTUP_TIMEOUT, || {
                 let pool = namespaced_kubectl(&["get", "queuepool", "brief", "-o", "yaml"])?;
                 ensure!(pool.contains(expected), "{pool}");
                 Ok(())
@@ -191,7 +195,7 @@ fn non_empty_queue_is_deleted_only_when_forced() {
             "postroad.dev/force-forget=true",
         ])?;
         let left = ["get", "queuepools,pods,pvc", "-o", "name"];
-        cluster.until("nothing of it is left", STARTUP_TIMEOUT, || {
+        cluster.poll_until_ok("nothing of it is left", POD_STARTUP_TIMEOUT, || {
             let left = namespaced_kubectl(&left)?;
             ensure!(left.is_empty(), "{left}");
             Ok(())
@@ -201,10 +205,10 @@ fn non_empty_queue_is_deleted_only_when_forced() {
 
 /// Returns the names and UIDs of the objects that outlive a release. Node certificates are
 /// excluded, because they are deleted with their nodes.
-fn retained_objects(relay: &Relay<'_>) -> Result<String> {
+fn list_objects_kept_after_uninstall(relay: &Relay<'_>) -> Result<String> {
     let columns = "custom-columns=NAME:.metadata.name,UID:.metadata.uid,TYPE:.type";
     let mut all = String::new();
-    for kind in RETAINED_KINDS {
+    for kind in KINDS_KEPT_AFTER_UNINSTALL {
         let found = relay.kubectl(&["get", kind, "--no-headers", "-o", columns])?;
         let lines = found.lines().filter(|line| match kind {
             "customresourcedefinitions" => line.contains("postroad.dev"),

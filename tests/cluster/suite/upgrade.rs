@@ -9,27 +9,27 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::kubernetes::IMAGE;
+use harness::kubernetes::POSTROAD_IMAGE;
 use serde_json::json;
 
 use crate::relay::{Relay, SHORT_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Each queue node transfers leadership before it stops.
 const MAX_ACCEPT_GAP: Duration = Duration::from_secs(20);
 /// Time allowed for an edge to serve a changed certificate file, including polling slack.
 const CERTIFICATE_RELOAD_TIMEOUT: Duration = Duration::from_secs(6);
 /// A second tag of the same image, which Kubernetes treats as a different image.
-const NEXT_IMAGE: &str = "ghcr.io/postroad/postroad:next";
+const UPGRADE_TARGET_IMAGE: &str = "ghcr.io/postroad/postroad:next";
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn another_image_reaches_all_nodes_under_load_and_no_mail_is_lost() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        cluster.tag_image(NEXT_IMAGE)?;
-        let traffic = Traffic::start(&relay, "upgrade")?;
-        for image in [NEXT_IMAGE, IMAGE] {
+        let relay = Relay::install_or_reset(cluster)?;
+        cluster.tag_image(UPGRADE_TARGET_IMAGE)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "upgrade")?;
+        for image in [UPGRADE_TARGET_IMAGE, POSTROAD_IMAGE] {
             let start = Instant::now();
             relay.patch_spec("relaycluster", &json!({"image": image}))?;
             relay.wait_for_image(image)?;
@@ -47,7 +47,7 @@ fn another_image_reaches_all_nodes_under_load_and_no_mail_is_lost() {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_to_do() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
+        let relay = Relay::install_or_reset(cluster)?;
         let each = "jsonpath={range .items[*]}{.spec.containers[0].imagePullPolicy} \
                     {.spec.affinity.nodeAffinity..matchExpressions}{'\\n'}{end}";
         let ours = "app.kubernetes.io/name in (postroad,postroad-operator)";
@@ -63,15 +63,15 @@ fn an_image_of_the_default_repository_is_not_pulled_and_the_condition_says_what_
 
         let absent = "ghcr.io/postroad/postroad:absent";
         relay.patch_spec("relaycluster", &json!({"image": absent}))?;
-        relay.until("the cluster is stalled", 2 * SHORT_TIMEOUT, || {
+        relay.poll_until_ok("the cluster is stalled", 2 * SHORT_TIMEOUT, || {
             let path = "{.status.conditions[?(@.type=='Stalled')]}";
-            let stalled = relay.field("relaycluster/postroad", path)?;
+            let stalled = relay.get_jsonpath("relaycluster/postroad", path)?;
             let texts = [r#""True""#, "ImageNotLoaded", absent, "cluster.image"];
             ensure!(texts.iter().all(|text| stalled.contains(text)), "{stalled}");
             Ok(())
         })?;
-        relay.patch_spec("relaycluster", &json!({"image": IMAGE}))?;
-        relay.wait_for_image(IMAGE)?;
+        relay.patch_spec("relaycluster", &json!({"image": POSTROAD_IMAGE}))?;
+        relay.wait_for_image(POSTROAD_IMAGE)?;
         relay.wait_until_ready()
     });
 }
@@ -99,18 +99,18 @@ pub fn check_rollout_order(relay: &Relay<'_>) -> Result<()> {
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn replaced_certificate_is_served_without_dropping_sessions() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
+        let relay = Relay::install_or_reset(cluster)?;
         let files = tempfile::tempdir()?;
-        let traffic = Traffic::start(&relay, "certificate")?;
-        put_certificate(&relay, files.path())?;
+        let traffic = BackgroundMailTraffic::start(&relay, "certificate")?;
+        store_new_certificate_in_secret(&relay, files.path())?;
         let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25, "tls": {"secretNames": ["public"]}});
         relay.patch_spec("edgepool", &json!({"listeners": [smtp]}))?;
         relay.wait_for_replicas("edgepool", 2)?;
 
         let mut edges = Vec::new();
-        for pod in relay.pods("edgepool")? {
+        for pod in relay.pod_names("edgepool")? {
             let edge = relay.edge_pod_address(&pod)?;
-            relay.until("the edge shows its certificate", SHORT_TIMEOUT, || {
+            relay.poll_until_ok("the edge shows its certificate", SHORT_TIMEOUT, || {
                 served_certificate(edge)
             })?;
             edges.push((
@@ -119,9 +119,9 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
                 mounted_certificate_path(&relay, &pod)?,
             ));
         }
-        let new = put_certificate(&relay, files.path())?;
+        let new = store_new_certificate_in_secret(&relay, files.path())?;
         for (session, edge, file) in &mut edges {
-            relay.until(
+            relay.poll_until_ok(
                 "the kubelet writes the certificate",
                 2 * SHORT_TIMEOUT,
                 || {
@@ -130,7 +130,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
                 },
             )?;
             let written = Instant::now();
-            relay.until(
+            relay.poll_until_ok(
                 "the edge shows the new one",
                 CERTIFICATE_RELOAD_TIMEOUT,
                 || {
@@ -142,7 +142,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
                 },
             )?;
             eprintln!("{edge}: shown {:?} after it was written", written.elapsed());
-            let answer = session.command("NOOP")?;
+            let answer = session.send_command("NOOP")?;
             ensure!(answer.starts_with("250"), "an open session: {answer}");
         }
         let smtp = json!({"name": "smtp", "protocol": "SMTP", "port": 25});
@@ -153,7 +153,7 @@ fn replaced_certificate_is_served_without_dropping_sessions() {
 }
 
 /// Generates a certificate, stores it in the Secret and returns its PEM text.
-fn put_certificate(relay: &Relay<'_>, dir: &Path) -> Result<String> {
+fn store_new_certificate_in_secret(relay: &Relay<'_>, dir: &Path) -> Result<String> {
     let (certificate, key) = (dir.join("tls.crt"), dir.join("tls.key"));
     let mut make = Command::new("openssl");
     make.args([
@@ -180,19 +180,19 @@ fn put_certificate(relay: &Relay<'_>, dir: &Path) -> Result<String> {
         &format!("--cert={c}"),
         &format!("--key={k}"),
     ])?;
-    relay.cluster.apply(&secret)?;
+    relay.cluster.kubectl_apply(&secret)?;
     Ok(fs::read_to_string(certificate)?)
 }
 
 /// Returns the path of the kubelet's copy of the pod's certificate.
 fn mounted_certificate_path(relay: &Relay<'_>, pod: &str) -> Result<PathBuf> {
-    let uid = relay.field(&format!("pod/{pod}"), "{.metadata.uid}")?;
+    let uid = relay.get_jsonpath(&format!("pod/{pod}"), "{.metadata.uid}")?;
     let pods = relay.cluster.dir.join("kubelet/pods");
     let volumes = pods.join(uid).join("volumes/kubernetes.io~secret");
     Ok(volumes.join("tls-0/tls.crt"))
 }
 
-fn starttls(edge: SocketAddr) -> Command {
+fn openssl_starttls_command(edge: SocketAddr) -> Command {
     let mut command = Command::new("openssl");
     command.args([
         "s_client",
@@ -207,7 +207,7 @@ fn starttls(edge: SocketAddr) -> Command {
 
 /// Returns the certificate that the edge presents in a TLS handshake.
 fn served_certificate(edge: SocketAddr) -> Result<String> {
-    let output = run(starttls(edge).stdin(Stdio::null()))?;
+    let output = run(openssl_starttls_command(edge).stdin(Stdio::null()))?;
     let begin = output.find("-----BEGIN CERTIFICATE-----");
     let end = output.find("-----END CERTIFICATE-----");
     let (begin, end) = begin.zip(end).context("no certificate was shown")?;
@@ -222,7 +222,7 @@ struct TlsSession {
 
 impl TlsSession {
     fn open(edge: SocketAddr) -> Result<TlsSession> {
-        let mut openssl = starttls(edge)
+        let mut openssl = openssl_starttls_command(edge)
             .arg("-quiet")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -233,12 +233,12 @@ impl TlsSession {
             openssl,
             read: BufReader::new(read),
         };
-        let answer = session.command("NOOP")?;
+        let answer = session.send_command("NOOP")?;
         ensure!(answer.starts_with("250"), "{answer}");
         Ok(session)
     }
 
-    fn command(&mut self, line: &str) -> Result<String> {
+    fn send_command(&mut self, line: &str) -> Result<String> {
         let input = self.openssl.stdin.as_mut().context("it is piped")?;
         input.write_all(format!("{line}\r\n").as_bytes())?;
         // Skip leftover lines of openssl's own SMTP dialogue.

@@ -4,19 +4,19 @@ use std::fs;
 use std::os::unix::fs::chown;
 
 use anyhow::{Result, ensure};
-use harness::kubernetes::Kubernetes;
+use harness::kubernetes::KubernetesCluster;
 use serde_json::json;
 
-use crate::readme::shell_block;
+use crate::readme::manual_shell_block;
 use crate::relay::{Relay, SHORT_TIMEOUT};
 
-const NAMESPACE: &str = "volumes";
-const POOL: &str = "queuepool/postroad";
+const TEST_NAMESPACE: &str = "volumes";
+const QUEUE_POOL_RESOURCE: &str = "queuepool/postroad";
 /// The UID that the Postroad image runs as.
 const IMAGE_UID: u32 = 65532;
 
 /// Creates non-expandable volumes of 2Gi and 3Gi, and returns their storage class.
-fn create_fixed_size_volumes(cluster: &Kubernetes) -> Result<String> {
+fn create_fixed_size_volumes(cluster: &KubernetesCluster) -> Result<String> {
     let class = format!("fixed-{}", std::process::id());
     for size in [2, 3] {
         let name = format!("{class}-{size}");
@@ -27,22 +27,30 @@ fn create_fixed_size_volumes(cluster: &Kubernetes) -> Result<String> {
             "capacity": {"storage": format!("{size}Gi")}, "accessModes": ["ReadWriteOnce"],
             "storageClassName": class, "hostPath": {"path": path},
         }});
-        cluster.apply(&volume.to_string())?;
+        cluster.kubectl_apply(&volume.to_string())?;
     }
     Ok(class)
 }
 
 /// Sets the queue pool's volume size and waits until its Ready condition has `reason`.
-fn resize(cluster: &Kubernetes, size: &str, reason: &str) -> Result<()> {
+fn resize_queue_volumes(cluster: &KubernetesCluster, size: &str, reason: &str) -> Result<()> {
     let patch = json!({"spec": {"storage": {"size": size}}}).to_string();
-    cluster.kubectl(&["-n", NAMESPACE, "patch", POOL, "--type=merge", "-p", &patch])?;
+    cluster.kubectl(&[
+        "-n",
+        TEST_NAMESPACE,
+        "patch",
+        QUEUE_POOL_RESOURCE,
+        "--type=merge",
+        "-p",
+        &patch,
+    ])?;
     wait_for_ready_reason(cluster, reason)
 }
 
-fn wait_for_ready_reason(cluster: &Kubernetes, reason: &str) -> Result<()> {
-    cluster.until(reason, SHORT_TIMEOUT, || {
+fn wait_for_ready_reason(cluster: &KubernetesCluster, reason: &str) -> Result<()> {
+    cluster.poll_until_ok(reason, SHORT_TIMEOUT, || {
         let path = "{.status.conditions[?(@.type=='Ready')].reason}";
-        let found = cluster.field(NAMESPACE, POOL, path)?;
+        let found = cluster.get_jsonpath(TEST_NAMESPACE, QUEUE_POOL_RESOURCE, path)?;
         ensure!(found == reason, "{found}");
         Ok(())
     })
@@ -51,37 +59,41 @@ fn wait_for_ready_reason(cluster: &Kubernetes, reason: &str) -> Result<()> {
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn helm_waits_for_pods_and_volume_resize_advice_works() {
-    crate::in_namespace(NAMESPACE, |cluster| {
+    crate::run_in_own_namespace(TEST_NAMESPACE, |cluster| {
         // Ensures that the operator is installed.
-        Relay::ready(cluster)?;
+        Relay::install_or_reset(cluster)?;
         let class = create_fixed_size_volumes(cluster)?;
         // The upgrade changes only the RelayCluster, not the pool's generation. Helm must still
         // wait for the new pod.
         for round in ["install", "upgrade"] {
-            cluster.shell(&format!(
-                "helm upgrade --install small charts/postroad-cluster -n {NAMESPACE} --create-namespace --wait \
+            cluster.run_shell(&format!(
+                "helm upgrade --install small charts/postroad-cluster -n {TEST_NAMESPACE} --create-namespace --wait \
                  --set edge.enabled=false,delivery.enabled=false,queue.spec.replicas=1,queue.spec.replicationFactor=1 \
                  --set queue.spec.shards=2,queue.spec.storage.size=2Gi,queue.spec.storage.storageClassName={class} \
                  --set cluster.template.podLabels.round={round}"
             ))?;
             let path = "{.metadata.labels.round} {.status.conditions[?(@.type=='Ready')].status}";
-            let pod = cluster.field(NAMESPACE, "pod/postroad-queue-1", path)?;
+            let pod = cluster.get_jsonpath(TEST_NAMESPACE, "pod/postroad-queue-1", path)?;
             ensure!(pod == format!("{round} True"), "Helm returned early: {pod}");
         }
 
-        resize(cluster, "3Ti", "VolumeCannotGrow")?;
-        resize(cluster, "2Gi", "AsDeclared")?;
-        resize(cluster, "3Gi", "VolumeCannotGrow")?;
-        let advice = shell_block("docs/scale.md", "\n## Volumes\n", 0)?
-            .replace("--namespace mail", &format!("--namespace {NAMESPACE}"))
+        resize_queue_volumes(cluster, "3Ti", "VolumeCannotGrow")?;
+        resize_queue_volumes(cluster, "2Gi", "AsDeclared")?;
+        resize_queue_volumes(cluster, "3Gi", "VolumeCannotGrow")?;
+        let advice = manual_shell_block("docs/scale.md", "\n## Volumes\n", 0)?
+            .replace("--namespace mail", &format!("--namespace {TEST_NAMESPACE}"))
             .replace("--replicas=4", "--replicas=2")
             .replace("--replicas=3", "--replicas=1");
-        cluster.shell(&advice)?;
+        cluster.run_shell(&advice)?;
         wait_for_ready_reason(cluster, "AsDeclared")?;
-        let claim = cluster.field(NAMESPACE, POOL, "pvc/{.status.members[*].pvcName}")?;
-        let size = cluster.field(NAMESPACE, &claim, "{.status.capacity.storage}")?;
+        let claim = cluster.get_jsonpath(
+            TEST_NAMESPACE,
+            QUEUE_POOL_RESOURCE,
+            "pvc/{.status.members[*].pvcName}",
+        )?;
+        let size = cluster.get_jsonpath(TEST_NAMESPACE, &claim, "{.status.capacity.storage}")?;
         ensure!(size == "3Gi", "{claim} has {size}");
-        let shrunk = format!("{:?}", resize(cluster, "2Gi", "AsDeclared"));
+        let shrunk = format!("{:?}", resize_queue_volumes(cluster, "2Gi", "AsDeclared"));
         ensure!(shrunk.contains("never shrinks"), "{shrunk}");
         Ok(())
     });

@@ -18,7 +18,7 @@ use proto::v1::{
 };
 use rpc::grpc::queue_server::{Queue, QueueServer};
 use rpc::grpc::records_server::RecordsServer;
-use rpc::{NodeTls, Permission, incoming, require, tls};
+use rpc::{NodeTls, RpcPermission, accept_tls_connections, require_permission, tls};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -39,7 +39,7 @@ pub enum Reaction<T> {
 }
 
 /// The behaviour of a fake node. A test implements the methods it needs; the defaults fail.
-pub trait Script: Send + Sync + 'static {
+pub trait FakeQueueBehaviour: Send + Sync + 'static {
     /// Handles an append request from an edge. Requests run concurrently and may complete out of
     /// order.
     fn append(
@@ -49,12 +49,14 @@ pub trait Script: Send + Sync + 'static {
         std::future::ready(Reaction::AbortStream)
     }
 
-    /// Handles a settle request from a delivery node. Requests are handled in order.
+    /// Handles a settle request, in which a delivery node reports a delivery result. Requests are
+    /// handled in order.
     fn settle(&self, _: SettleRequest) -> Reaction<SettleAnswer> {
         Reaction::AbortStream
     }
 
-    /// Handles an entire Lease stream.
+    /// Handles an entire gRPC Lease stream, over which a delivery node receives queue items to
+    /// deliver.
     fn lease(
         &self,
         _: Streaming<LeaseFrame>,
@@ -66,7 +68,7 @@ pub trait Script: Send + Sync + 'static {
     ///
     /// # Errors
     /// Defined by the script.
-    fn fetch(&self, _: FetchRequest) -> Result<FetchResponse, Status> {
+    fn fetch_body(&self, _: FetchRequest) -> Result<FetchResponse, Status> {
         Err(Status::unimplemented("this test fetches nothing"))
     }
 
@@ -78,18 +80,20 @@ pub trait Script: Send + Sync + 'static {
         Err(Status::unimplemented("this test counts no recipients"))
     }
 
-    /// Looks up records by key.
+    /// Looks up replicated key-value records by key.
     ///
     /// # Errors
-    /// Defined by the script.
+    /// Returns the error that the test's implementation chooses. The default returns
+    /// `Unimplemented`.
     fn get_records(&self, _: GetRecordsRequest) -> Result<GetRecordsResponse, Status> {
         Err(Status::unimplemented("this test keeps no records"))
     }
 
-    /// Writes a batch of records.
+    /// Writes a batch of replicated key-value records.
     ///
     /// # Errors
-    /// Defined by the script.
+    /// Returns the error that the test's implementation chooses. The default returns
+    /// `Unimplemented`.
     fn write_records(&self, _: WriteRecordsRequest) -> Result<WriteRecordsResponse, Status> {
         Err(Status::unimplemented("this test keeps no records"))
     }
@@ -108,7 +112,7 @@ pub struct FakeQueue {
 ///
 /// # Panics
 /// Panics if no port is available.
-pub async fn listen() -> (TcpListener, String) {
+pub async fn bind_loopback() -> (TcpListener, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("it is bound").to_string();
     (listener, address)
@@ -136,30 +140,34 @@ pub fn single_node_topology(address: &str, shards: u32) -> Topology {
 }
 
 impl FakeQueue {
-    /// Starts a node. `topology` is called with the node's address.
+    /// Starts a fake queue node on a free loopback port. `topology` is called with the node's
+    /// address.
     pub async fn start(
         tls: Arc<NodeTls>,
         topology: impl FnOnce(&str) -> Topology,
-        script: Arc<impl Script>,
+        script: Arc<impl FakeQueueBehaviour>,
     ) -> FakeQueue {
-        let (listener, address) = listen().await;
-        FakeQueue::start_on(listener, address, tls, topology, script)
+        let (listener, address) = bind_loopback().await;
+        FakeQueue::start_on_listener(listener, address, tls, topology, script)
     }
 
-    /// Like `start`, on a listener that is already bound.
-    pub fn start_on(
+    /// Starts a fake queue node on a listener that is already bound to `address`. `topology` is
+    /// called with that address.
+    pub fn start_on_listener(
         listener: TcpListener,
         address: String,
         tls: Arc<NodeTls>,
         topology: impl FnOnce(&str) -> Topology,
-        script: Arc<impl Script>,
+        script: Arc<impl FakeQueueBehaviour>,
     ) -> FakeQueue {
         let (publish, topology) = watch::channel(topology(&address));
-        let records = RecordsServer::new(records::Service(script.clone()));
-        let service = QueueServer::new(Service { script, topology });
+        let records = RecordsServer::new(records::FakeRecordsService(script.clone()));
+        let service = QueueServer::new(FakeQueueService { script, topology });
         let service = service.max_decoding_message_size(tls::MESSAGE_BYTES_MAX);
-        let server = tls::server().add_service(service).add_service(records);
-        tokio::spawn(server.serve_with_incoming(incoming(listener, tls)));
+        let server = tls::grpc_server_builder()
+            .add_service(service)
+            .add_service(records);
+        tokio::spawn(server.serve_with_incoming(accept_tls_connections(listener, tls)));
         FakeQueue {
             address,
             topology: publish,
@@ -167,7 +175,7 @@ impl FakeQueue {
     }
 }
 
-struct Service<S> {
+struct FakeQueueService<S> {
     script: Arc<S>,
     topology: watch::Receiver<Topology>,
 }
@@ -178,7 +186,7 @@ fn aborted_status() -> Status {
 }
 
 #[tonic::async_trait]
-impl<S: Script> Queue for Service<S> {
+impl<S: FakeQueueBehaviour> Queue for FakeQueueService<S> {
     type AppendStream = ResponseStream<AppendAnswers>;
     type LeaseStream = ResponseStream<LeaseEvents>;
     type SettleStream = ResponseStream<SettleAnswers>;
@@ -188,7 +196,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<Streaming<AppendFrame>>,
     ) -> Result<Response<Self::AppendStream>, Status> {
-        require(&request, Permission::Append)?;
+        require_permission(&request, RpcPermission::Append)?;
         let (out, answers) = mpsc::channel(64);
         let (script, mut frames) = (self.script.clone(), request.into_inner());
         tokio::spawn(async move {
@@ -219,7 +227,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<Streaming<LeaseFrame>>,
     ) -> Result<Response<Self::LeaseStream>, Status> {
-        require(&request, Permission::Lease)?;
+        require_permission(&request, RpcPermission::Lease)?;
         let events = self.script.lease(request.into_inner()).await?;
         Ok(Response::new(events))
     }
@@ -228,7 +236,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<Streaming<SettleFrame>>,
     ) -> Result<Response<Self::SettleStream>, Status> {
-        require(&request, Permission::Settle)?;
+        require_permission(&request, RpcPermission::Settle)?;
         let script = self.script.clone();
         let frames = request.into_inner();
         let answers = futures::StreamExt::map(frames, move |frame| {
@@ -253,15 +261,17 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<FetchRequest>,
     ) -> Result<Response<FetchResponse>, Status> {
-        require(&request, Permission::Fetch)?;
-        self.script.fetch(request.into_inner()).map(Response::new)
+        require_permission(&request, RpcPermission::Fetch)?;
+        self.script
+            .fetch_body(request.into_inner())
+            .map(Response::new)
     }
 
     async fn reserve_recipients(
         &self,
         request: Request<ReserveRecipientsRequest>,
     ) -> Result<Response<ReserveRecipientsResponse>, Status> {
-        require(&request, Permission::Lease)?;
+        require_permission(&request, RpcPermission::Lease)?;
         self.script.reserve(request.into_inner()).map(Response::new)
     }
 
@@ -269,7 +279,7 @@ impl<S: Script> Queue for Service<S> {
         &self,
         request: Request<WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        require(&request, Permission::WatchTopology)?;
+        require_permission(&request, RpcPermission::WatchTopology)?;
         let mut topology = self.topology.clone();
         topology.mark_changed();
         let topology = futures::stream::unfold(topology, |mut topology| async {

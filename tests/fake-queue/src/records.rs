@@ -1,4 +1,5 @@
-//! The fake Records service. Reads and writes go to the script; watches see no keys.
+//! The fake gRPC service for replicated key-value records. The test's `FakeQueueBehaviour`
+//! implementation handles reads and writes; watches see no keys.
 
 use std::sync::Arc;
 
@@ -8,22 +9,22 @@ use proto::v1::{
     WatchRecordsRequest, WatchRecordsResponse, WriteRecordsRequest, WriteRecordsResponse,
 };
 use rpc::grpc::records_server::Records;
-use rpc::{Permission, require};
+use rpc::{RpcPermission, require_permission};
 use tonic::{Request, Response, Status};
 
-use crate::{ResponseStream, Script};
+use crate::{FakeQueueBehaviour, ResponseStream};
 
-pub(crate) struct Service<S>(pub(crate) Arc<S>);
+pub(crate) struct FakeRecordsService<S>(pub(crate) Arc<S>);
 
 #[tonic::async_trait]
-impl<S: Script> Records for Service<S> {
+impl<S: FakeQueueBehaviour> Records for FakeRecordsService<S> {
     type WatchStream = ResponseStream<WatchRecordsResponse>;
 
     async fn write(
         &self,
         request: Request<WriteRecordsRequest>,
     ) -> Result<Response<WriteRecordsResponse>, Status> {
-        require(&request, Permission::Records)?;
+        require_permission(&request, RpcPermission::Records)?;
         self.0
             .write_records(request.into_inner())
             .map(Response::new)
@@ -33,7 +34,7 @@ impl<S: Script> Records for Service<S> {
         &self,
         request: Request<GetRecordsRequest>,
     ) -> Result<Response<GetRecordsResponse>, Status> {
-        require(&request, Permission::Records)?;
+        require_permission(&request, RpcPermission::Records)?;
         self.0.get_records(request.into_inner()).map(Response::new)
     }
 
@@ -48,7 +49,7 @@ impl<S: Script> Records for Service<S> {
         &self,
         request: Request<WatchRecordsRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        require(&request, Permission::Records)?;
+        require_permission(&request, RpcPermission::Records)?;
         let frame = |synced| WatchRecordsResponse {
             synced,
             ..Default::default()

@@ -27,8 +27,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::unbounded_channel;
 
-use batch::Batch;
-use replicas::Log;
+use batch::MessageBatch;
+use replicas::RingLogFile;
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> io::Result<()> {
@@ -36,12 +36,12 @@ async fn main() -> io::Result<()> {
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         ["alone", listen, next_hop, file] => run_standalone(listen, next_hop, file).await,
-        ["edge", listen, leader] => edge(listen, leader).await,
+        ["edge", listen, leader] => run_edge(listen, leader).await,
         ["leader", listen, file, first, second, delivery] => {
             replicas::run_leader(listen, file, [first, second], delivery)
         }
         ["follower", listen, file] => replicas::run_follower(listen, file),
-        ["delivery", listen, next_hop] => delivery(listen, next_hop).await,
+        ["delivery", listen, next_hop] => run_delivery(listen, next_hop).await,
         _ => Err(io::Error::other(
             "unknown arguments: tests/floor/src/main.rs lists the roles",
         )),
@@ -49,20 +49,23 @@ async fn main() -> io::Result<()> {
 }
 
 async fn run_standalone(listen: &str, next_hop: &str, file: &str) -> io::Result<()> {
-    let (mut log, next_hop) = (Log::create(file)?, smtp::NextHop::new(next_hop));
+    let (mut log, next_hop) = (
+        RingLogFile::create(file)?,
+        smtp::NextHopClient::new(next_hop),
+    );
     let (to, mut accepted) = unbounded_channel();
     let (synced, mut durable) = unbounded_channel();
     std::thread::spawn(move || {
-        let (mut messages, mut batch) = (Vec::new(), Batch::default());
-        while accepted.blocking_recv_many(&mut messages, batch::MESSAGES_MAX) > 0 {
-            batch.fill(&messages);
+        let (mut messages, mut batch) = (Vec::new(), MessageBatch::default());
+        while accepted.blocking_recv_many(&mut messages, batch::MESSAGES_PER_BATCH_MAX) > 0 {
+            batch.encode_messages(&messages);
             log.write_and_sync(&batch).expect("the log can be written");
             let _ = synced.send(std::mem::take(&mut messages));
         }
     });
     tokio::spawn(async move {
         while let Some(messages) = durable.recv().await {
-            for smtp::Message { content, durable } in messages {
+            for smtp::ReceivedMessage { content, durable } in messages {
                 let _ = durable.send(());
                 next_hop.send(content);
             }
@@ -71,15 +74,19 @@ async fn run_standalone(listen: &str, next_hop: &str, file: &str) -> io::Result<
     smtp::serve(listen, to).await
 }
 
-async fn edge(listen: &str, leader: &str) -> io::Result<()> {
-    let leader = replicas::connect(leader)?;
+async fn run_edge(listen: &str, leader: &str) -> io::Result<()> {
+    let leader = replicas::connect_with_retry(leader)?;
     leader.set_nonblocking(true)?;
     let mut leader = TcpStream::from_std(leader)?;
     let (to, mut accepted) = unbounded_channel();
     let append = async {
-        let (mut messages, mut batch) = (Vec::new(), Batch::default());
-        while accepted.recv_many(&mut messages, batch::MESSAGES_MAX).await > 0 {
-            batch.fill(&messages);
+        let (mut messages, mut batch) = (Vec::new(), MessageBatch::default());
+        while accepted
+            .recv_many(&mut messages, batch::MESSAGES_PER_BATCH_MAX)
+            .await
+            > 0
+        {
+            batch.encode_messages(&messages);
             leader.write_all(batch.as_bytes()).await?;
             leader.read_exact(&mut [0]).await?;
             for message in messages.drain(..) {
@@ -91,9 +98,9 @@ async fn edge(listen: &str, leader: &str) -> io::Result<()> {
     tokio::try_join!(smtp::serve(listen, to), append).map(drop)
 }
 
-async fn delivery(listen: &str, next_hop: &str) -> io::Result<()> {
+async fn run_delivery(listen: &str, next_hop: &str) -> io::Result<()> {
     let (mut leader, _) = TcpListener::bind(listen).await?.accept().await?;
-    let (next_hop, mut batch) = (smtp::NextHop::new(next_hop), Batch::default());
+    let (next_hop, mut batch) = (smtp::NextHopClient::new(next_hop), MessageBatch::default());
     loop {
         leader.read_exact(batch.length_prefix_mut()).await?;
         leader.read_exact(batch.payload_mut()).await?;

@@ -7,33 +7,33 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use crate::batch::Batch;
+use crate::batch::MessageBatch;
 
 /// Size of the log. It is preallocated and overwritten as a ring, so fsync changes no metadata.
-const LOG_BYTES: u64 = 64 << 20;
+const LOG_FILE_BYTES: u64 = 64 << 20;
 /// Page size in bytes. Batches are page-aligned, so that an fsynced page is not rewritten.
 const PAGE_BYTES: u64 = 4096;
 /// Timeout for the other processes to start listening.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const PEER_STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct Log {
+pub struct RingLogFile {
     file: File,
     offset: u64,
 }
 
-impl Log {
-    pub fn create(path: &str) -> io::Result<Log> {
+impl RingLogFile {
+    pub fn create(path: &str) -> io::Result<RingLogFile> {
         let mut file = File::create(path)?;
-        for _ in 0..LOG_BYTES / PAGE_BYTES {
+        for _ in 0..LOG_FILE_BYTES / PAGE_BYTES {
             file.write_all(&[0; PAGE_BYTES as usize])?;
         }
         file.sync_all()?;
-        Ok(Log { file, offset: 0 })
+        Ok(RingLogFile { file, offset: 0 })
     }
 
-    pub fn write_and_sync(&mut self, batch: &Batch) -> io::Result<()> {
+    pub fn write_and_sync(&mut self, batch: &MessageBatch) -> io::Result<()> {
         let length = (batch.as_bytes().len() as u64).next_multiple_of(PAGE_BYTES);
-        if self.offset + length > LOG_BYTES {
+        if self.offset + length > LOG_FILE_BYTES {
             self.offset = 0;
         }
         self.file.write_all_at(batch.as_bytes(), self.offset)?;
@@ -49,12 +49,18 @@ pub fn run_leader(
     followers: [&str; 2],
     delivery: &str,
 ) -> io::Result<()> {
-    let (mut log, mut batch) = (Log::create(file)?, Batch::default());
-    let (mut first, mut second) = (connect(followers[0])?, connect(followers[1])?);
-    let (mut delivery, mut edge) = (connect(delivery)?, accept(listen)?);
+    let (mut log, mut batch) = (RingLogFile::create(file)?, MessageBatch::default());
+    let (mut first, mut second) = (
+        connect_with_retry(followers[0])?,
+        connect_with_retry(followers[1])?,
+    );
+    let (mut delivery, mut edge) = (
+        connect_with_retry(delivery)?,
+        accept_one_connection(listen)?,
+    );
     let mut second_ack_pending = false;
     loop {
-        read(&mut edge, &mut batch)?;
+        read_batch(&mut edge, &mut batch)?;
         first.write_all(batch.as_bytes())?;
         second.write_all(batch.as_bytes())?;
         log.write_and_sync(&batch)?;
@@ -69,32 +75,32 @@ pub fn run_leader(
 }
 
 pub fn run_follower(listen: &str, file: &str) -> io::Result<()> {
-    let (mut log, mut batch) = (Log::create(file)?, Batch::default());
-    let mut leader = accept(listen)?;
+    let (mut log, mut batch) = (RingLogFile::create(file)?, MessageBatch::default());
+    let mut leader = accept_one_connection(listen)?;
     loop {
-        read(&mut leader, &mut batch)?;
+        read_batch(&mut leader, &mut batch)?;
         log.write_and_sync(&batch)?;
         leader.write_all(&[1])?;
     }
 }
 
-pub fn connect(address: &str) -> io::Result<TcpStream> {
+pub fn connect_with_retry(address: &str) -> io::Result<TcpStream> {
     let begun = Instant::now();
     loop {
         match TcpStream::connect(address) {
             Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
-            Err(error) if begun.elapsed() > START_TIMEOUT => return Err(error),
+            Err(error) if begun.elapsed() > PEER_STARTUP_TIMEOUT => return Err(error),
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }
     }
 }
 
-fn accept(address: &str) -> io::Result<TcpStream> {
+fn accept_one_connection(address: &str) -> io::Result<TcpStream> {
     let (stream, _) = TcpListener::bind(address)?.accept()?;
     stream.set_nodelay(true).map(|()| stream)
 }
 
-fn read(from: &mut TcpStream, batch: &mut Batch) -> io::Result<()> {
+fn read_batch(from: &mut TcpStream, batch: &mut MessageBatch) -> io::Result<()> {
     from.read_exact(batch.length_prefix_mut())?;
     from.read_exact(batch.payload_mut())
 }

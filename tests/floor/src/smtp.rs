@@ -10,31 +10,34 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// Read buffer size. Fits a whole `bench` message.
-const READ_BYTES: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum concurrent connections to the next hop.
-const CONNECTIONS_MAX: usize = 20;
-const ENVELOPE: &[u8] =
+const NEXT_HOP_CONNECTIONS_MAX: usize = 20;
+const ENVELOPE_COMMANDS: &[u8] =
     b"MAIL FROM:<sender@origin.test>\r\nRCPT TO:<someone@example.com>\r\nDATA\r\n";
 
 /// A message whose client waits for the 250.
-pub struct Message {
+pub struct ReceivedMessage {
     pub content: Vec<u8>,
     pub durable: oneshot::Sender<()>,
 }
 
-pub async fn serve(listen: &str, to: mpsc::UnboundedSender<Message>) -> io::Result<()> {
+pub async fn serve(listen: &str, to: mpsc::UnboundedSender<ReceivedMessage>) -> io::Result<()> {
     let listener = TcpListener::bind(listen).await?;
     loop {
         let (stream, _) = listener.accept().await?;
-        tokio::spawn(session(stream, to.clone()));
+        tokio::spawn(serve_session(stream, to.clone()));
     }
 }
 
 /// Serves one SMTP session, without pipelining.
-async fn session(mut client: TcpStream, to: mpsc::UnboundedSender<Message>) -> io::Result<()> {
+async fn serve_session(
+    mut client: TcpStream,
+    to: mpsc::UnboundedSender<ReceivedMessage>,
+) -> io::Result<()> {
     client.set_nodelay(true)?;
     client.write_all(b"220 floor\r\n").await?;
-    let mut command = Vec::with_capacity(READ_BYTES);
+    let mut command = Vec::with_capacity(READ_BUFFER_BYTES);
     loop {
         read_until(&mut client, &mut command, |it| it.ends_with(b"\r\n")).await?;
         if command.starts_with(b"QUIT") {
@@ -42,10 +45,10 @@ async fn session(mut client: TcpStream, to: mpsc::UnboundedSender<Message>) -> i
         }
         if command.starts_with(b"DATA") {
             client.write_all(b"354 go on\r\n").await?;
-            let mut content = Vec::with_capacity(READ_BYTES);
+            let mut content = Vec::with_capacity(READ_BUFFER_BYTES);
             read_until(&mut client, &mut content, |it| it.ends_with(b"\r\n.\r\n")).await?;
             let (durable, synced) = oneshot::channel();
-            let _ = to.send(Message { content, durable });
+            let _ = to.send(ReceivedMessage { content, durable });
             synced.await.map_err(io::Error::other)?;
         }
         client.write_all(b"250 ok\r\n").await?;
@@ -54,20 +57,20 @@ async fn session(mut client: TcpStream, to: mpsc::UnboundedSender<Message>) -> i
 
 /// A pool of persistent connections to one server.
 #[derive(Clone)]
-pub struct NextHop(Arc<Pool>);
+pub struct NextHopClient(Arc<ConnectionPool>);
 
-struct Pool {
+struct ConnectionPool {
     address: String,
     idle: Mutex<Vec<TcpStream>>,
     slots: Semaphore,
 }
 
-impl NextHop {
-    pub fn new(address: &str) -> NextHop {
-        NextHop(Arc::new(Pool {
+impl NextHopClient {
+    pub fn new(address: &str) -> NextHopClient {
+        NextHopClient(Arc::new(ConnectionPool {
             address: address.to_owned(),
             idle: Mutex::default(),
-            slots: Semaphore::new(CONNECTIONS_MAX),
+            slots: Semaphore::new(NEXT_HOP_CONNECTIONS_MAX),
         }))
     }
 
@@ -83,7 +86,7 @@ impl NextHop {
     }
 }
 
-impl Pool {
+impl ConnectionPool {
     async fn send(&self, content: &[u8]) -> io::Result<()> {
         let _slot = self.slots.acquire().await;
         let idle = || self.idle.lock();
@@ -92,7 +95,7 @@ impl Pool {
             Some(server) => server,
             None => self.connect().await?,
         };
-        send_and_wait(&mut server, ENVELOPE, 3).await?;
+        send_and_wait(&mut server, ENVELOPE_COMMANDS, 3).await?;
         send_and_wait(&mut server, content, 1).await?;
         idle().push(server);
         Ok(())

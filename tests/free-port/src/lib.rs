@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 /// The range from which ports are picked. It is below Linux's ephemeral range (32768 and up), so
 /// that no outgoing connection takes a port before a program binds it or while the program
 /// restarts. `postroad up` picks its queue ports above this range.
-const PORTS: Range<u16> = 12_000..20_000;
+const CANDIDATE_PORT_RANGE: Range<u16> = 12_000..20_000;
 /// Number of random ports to try before failing.
 const MAX_ATTEMPTS: usize = 200;
 
@@ -27,10 +27,10 @@ pub fn free_port_on(addresses: &[IpAddr]) -> Result<u16> {
         })
     };
     (0..MAX_ATTEMPTS)
-        .map(|_| rand::random_range(PORTS))
+        .map(|_| rand::random_range(CANDIDATE_PORT_RANGE))
         .find(|port| reserve(*port) && free(*port))
         .ok_or_else(|| {
-            let (first, end) = (PORTS.start, PORTS.end);
+            let (first, end) = (CANDIDATE_PORT_RANGE.start, CANDIDATE_PORT_RANGE.end);
             let text = format!("found no free port from {first} to {end} on {addresses:?}");
             Error::new(ErrorKind::AddrInUse, text)
         })

@@ -1,7 +1,8 @@
-//! The checks of the fuzz targets, one function for each.
+//! The functions that the fuzz targets call, one per target.
 //!
-//! A check panics if the parser panics or if its output is out of bounds. It returns whether the
-//! parser accepted the input, which shows that the seeds get past the first error.
+//! Each function feeds the input to a parser, and panics if the parser panics or its output exceeds
+//! the expected bounds. It returns whether the parser accepted the input, so that a test can check
+//! that the seed inputs exercise more than the first error path.
 
 mod dns_records;
 mod files;
@@ -25,10 +26,10 @@ pub use sessions::{smtp_client, smtp_server};
 
 /// A fuzz check. It panics on a violated invariant, and returns whether the parser accepted the
 /// input.
-pub type Check = fn(&[u8]) -> bool;
+pub type FuzzCheckFn = fn(&[u8]) -> bool;
 
 /// Every target, by the name of its directory in `seeds/`.
-pub const TARGETS: [(&str, Check); 13] = [
+pub const TARGETS: [(&str, FuzzCheckFn); 13] = [
     ("address", address),
     ("dkim", dkim),
     ("dmarc", dmarc),
@@ -45,12 +46,12 @@ pub const TARGETS: [(&str, Check); 13] = [
 ];
 
 /// Splits off the first input byte as eight config flags.
-fn split_flags(input: &[u8]) -> ([bool; 8], &[u8]) {
+fn split_off_flags_byte(input: &[u8]) -> ([bool; 8], &[u8]) {
     let (first, rest) = input.split_first().unwrap_or((&0, &[]));
     (std::array::from_fn(|bit| (first >> bit) & 1 == 1), rest)
 }
 
 /// Returns a packet size derived from the input, so that packet boundaries vary.
-fn packet_bytes(input: &[u8]) -> usize {
+fn packet_size_for_input(input: &[u8]) -> usize {
     1 + input.len() / 64 + input.len() % 61
 }

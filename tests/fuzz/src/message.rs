@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use message::author::{AUTHORS_MAX, Authors};
+use message::author::{AUTHOR_ADDRESSES_MAX, AuthorAddresses};
 use message::header::HeaderScanner;
 use message::limits::{FIELD_BYTES_MAX, MAILBOX_BYTES_MAX, MESSAGE_ID_BYTES_MAX};
-use message::mime::{Analyzer, NextHopSupport, Rewriter};
-use message::submission::{DefaultFields, SubmittedHeader};
+use message::mime::{ConversionAnalyzer, MimeRewriter, NextHopSupport};
+use message::submission::{DefaultHeaderFields, SubmissionHeaderFixer};
 use message::{AddressDetail, Mailbox};
 
 use crate::report_parser::{self, Report};
-use crate::{packet_bytes, split_flags};
+use crate::{packet_size_for_input, split_off_flags_byte};
 
 /// Checks that a parsed address is bounded, has no control characters and round-trips.
 pub fn address(input: &[u8]) -> bool {
@@ -18,8 +18,10 @@ pub fn address(input: &[u8]) -> bool {
     for detail in [AddressDetail::Domain, AddressDetail::None] {
         assert!(detail.redact_reply(&text, &text).len() <= 2 * text.len());
     }
-    let escaped = message::escape::line(&text);
-    assert!(escaped.len() <= 6 * text.len() && !escaped.contains(message::escape::is_unsafe));
+    let escaped = message::escape::single_line(&text);
+    assert!(
+        escaped.len() <= 6 * text.len() && !escaped.contains(message::escape::is_unsafe_to_display)
+    );
     let Ok(mailbox) = Mailbox::parse(&text, true) else {
         return false;
     };
@@ -41,7 +43,7 @@ pub fn header(input: &[u8]) -> bool {
         Some(scanner.finish())
     };
     let summary = scan(usize::MAX);
-    assert_eq!(scan(packet_bytes(input)), summary);
+    assert_eq!(scan(packet_size_for_input(input)), summary);
     let Some(summary) = summary else {
         return false;
     };
@@ -56,14 +58,14 @@ pub fn header(input: &[u8]) -> bool {
         // invalid byte becomes a three-byte U+FFFD.
         assert!(value.len() <= 4 * FIELD_BYTES_MAX);
     }
-    assert!(message::author::from_addresses(input).len() <= input.len());
-    assert!(message::author::domains(input).len() <= input.len());
-    if let Ok(authors) = Authors::from_header(input) {
-        assert!((1..=AUTHORS_MAX).contains(&authors.all().count()));
+    assert!(message::author::parse_from_field_addresses(input).len() <= input.len());
+    assert!(message::author::address_list_domains(input).len() <= input.len());
+    if let Ok(authors) = AuthorAddresses::from_header(input) {
+        assert!((1..=AUTHOR_ADDRESSES_MAX).contains(&authors.all().count()));
     }
     auth::claims_authserv_id(input, "mx.example");
 
-    let mut submitted = SubmittedHeader::new(DefaultFields {
+    let mut submitted = SubmissionHeaderFixer::new(DefaultHeaderFields {
         from: Some("ann@shop.example".into()),
         date: "Thu, 17 Dec 2026 10:00:00 +0000".into(),
         message_id: "<1@shop.example>".into(),
@@ -75,17 +77,17 @@ pub fn header(input: &[u8]) -> bool {
 
 /// Checks that MIME conversion output is bounded and independent of how the input is chunked.
 pub fn mime(input: &[u8]) -> bool {
-    let ([eight_bit, utf8_header, ..], message) = split_flags(input);
+    let ([eight_bit, utf8_header, ..], message) = split_off_flags_byte(input);
     let convert = |piece_bytes: usize| {
-        let mut survey = Analyzer::for_next_hop(NextHopSupport {
+        let mut survey = ConversionAnalyzer::for_next_hop(NextHopSupport {
             eight_bit,
             utf8_header,
         });
         message
             .chunks(piece_bytes)
             .for_each(|piece| survey.push(piece));
-        let plan = Some(survey.finish()).filter(message::mime::ConversionPlan::is_needed)?;
-        let mut rewriter = Rewriter::new(Arc::new(plan));
+        let plan = Some(survey.finish()).filter(message::mime::ConversionPlan::changes_message)?;
+        let mut rewriter = MimeRewriter::new(Arc::new(plan));
         let pieces = message.chunks(piece_bytes);
         let mut converted: Vec<u8> = pieces.flat_map(|piece| rewriter.push(piece)).collect();
         converted.extend(rewriter.finish());
@@ -93,7 +95,7 @@ pub fn mime(input: &[u8]) -> bool {
     };
     let converted = convert(usize::MAX);
     assert!(
-        convert(packet_bytes(input)) == converted,
+        convert(packet_size_for_input(input)) == converted,
         "the pieces change the result"
     );
     let Some(converted) = converted else {

@@ -5,16 +5,16 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use message::{Envelope, Mailbox, ReversePath};
 use milter::limits::{HEADER_GROWTH_BYTES_MAX, REASON_BYTES_MAX, REPLY_LINES_MAX};
-use milter::{Conversation, Message, Next, SessionInfo, Verdict};
+use milter::{Message, MilterConversation, NextIoAction, SessionInfo, Verdict};
 use sasl::client::Credentials;
-use sasl::server::{Login, Step};
-use sasl::{Mechanism, Verifier};
+use sasl::server::{CredentialCheck, ExchangeStep};
+use sasl::{Mechanism, ScramVerifier};
 
-use crate::packet_bytes;
+use crate::packet_size_for_input;
 use crate::proxy_header::Parser;
 
 /// SCRAM verifier for the password `pencil`. One iteration keeps logins cheap.
-pub(crate) static VERIFIER: LazyLock<Verifier> = LazyLock::new(|| {
+pub(crate) static SAMPLE_SCRAM_VERIFIER: LazyLock<ScramVerifier> = LazyLock::new(|| {
     "SCRAM-SHA-256$1:c2FsdA==$Otk5kdnAo/6UDUcm0KaO+uESed84FVLF7Qg4N9v1MRA=:Uc4DDcQRN5WJ44eNiyKPEO+MJvVo84Ucr4WI9nixz60=".parse().expect("it is a verifier")
 });
 
@@ -38,7 +38,7 @@ pub fn proxy(input: &[u8]) -> bool {
         None
     };
     let parsed = parse(usize::MAX);
-    assert_eq!(parse(packet_bytes(input)), parsed);
+    assert_eq!(parse(packet_size_for_input(input)), parsed);
     matches!(parsed, Some(Ok(_)))
 }
 
@@ -46,7 +46,7 @@ pub fn proxy(input: &[u8]) -> bool {
 pub fn sasl(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     assert!(sasl::line::decode(&text).is_none_or(|bytes| bytes.len() <= input.len()));
-    if let Ok(verifier) = text.parse::<Verifier>() {
+    if let Ok(verifier) = text.parse::<ScramVerifier>() {
         assert_eq!(verifier.to_string().parse(), Ok(verifier));
     }
     let messages = || input.split(|byte| *byte == b'\n').take(4);
@@ -56,10 +56,10 @@ pub fn sasl(input: &[u8]) -> bool {
     };
     let mut is_accepted = false;
     for mechanism in Mechanism::ALL {
-        is_accepted |= serve_login(mechanism, messages());
+        is_accepted |= run_sasl_server_exchange(mechanism, messages());
         let (mut client, _) = sasl::client::Exchange::new(mechanism, &credentials, "abc");
         for challenge in messages() {
-            let Ok(response) = client.challenge(challenge) else {
+            let Ok(response) = client.respond_to_challenge(challenge) else {
                 break;
             };
             assert!(response.len() <= challenge.len() + 64);
@@ -68,31 +68,40 @@ pub fn sasl(input: &[u8]) -> bool {
     is_accepted
 }
 
-fn serve_login<'a>(mechanism: Mechanism, responses: impl Iterator<Item = &'a [u8]>) -> bool {
+fn run_sasl_server_exchange<'a>(
+    mechanism: Mechanism,
+    responses: impl Iterator<Item = &'a [u8]>,
+) -> bool {
     let mut server = sasl::server::Exchange::new(mechanism);
     for response in responses {
-        let Ok(mut step) = server.response(response) else {
+        let Ok(mut step) = server.handle_response(response) else {
             break;
         };
-        if let Step::Ask(login) = &step {
+        if let ExchangeStep::Ask(login) = &step {
             assert!(login.username().len() <= 1024);
             step = match login {
-                Login::Verifiers { .. } => server.verifiers(vec![VERIFIER.clone()], "def"),
-                Login::Password { password, .. } if !VERIFIER.verifies(password.expose()) => {
-                    server.refused()
+                CredentialCheck::Verifiers { .. } => {
+                    server.provide_verifiers(vec![SAMPLE_SCRAM_VERIFIER.clone()], "def")
                 }
-                Login::Token { .. } => server.refused(),
-                // Without a proof, the exchange must reject even if the caller accepts.
-                Login::Proven { proven: None, .. } => {
-                    assert_eq!(server.accepted(), Step::Refused);
-                    Step::Refused
+                CredentialCheck::Password {
+                    expect_password_check: password,
+                    ..
+                } if !SAMPLE_SCRAM_VERIFIER.matches_password(password.expose()) => {
+                    server.reject_login()
                 }
-                _ => server.accepted(),
+                CredentialCheck::Token { .. } => server.reject_login(),
+                // Without a valid SCRAM client proof, the exchange must reject the login even if
+                // the caller accepts it.
+                CredentialCheck::Proven { proven: None, .. } => {
+                    assert_eq!(server.accept_login(), ExchangeStep::Refused);
+                    ExchangeStep::Refused
+                }
+                _ => server.accept_login(),
             };
         }
         match step {
-            Step::Challenge(challenge) => assert!(challenge.len() <= 1024 + 128),
-            step => return step == Step::Accepted,
+            ExchangeStep::Challenge(challenge) => assert!(challenge.len() <= 1024 + 128),
+            step => return step == ExchangeStep::Accepted,
         }
     }
     false
@@ -101,7 +110,8 @@ fn serve_login<'a>(mechanism: Mechanism, responses: impl Iterator<Item = &'a [u8
 /// Feeds the input as milter responses. Checks that the resulting changes and reply are bounded and
 /// have no bare CR or LF.
 pub fn milter(input: &[u8]) -> bool {
-    const CONTENT: &[u8] = b"From: ann@shop.example\r\nSubject: two\r\n\tlines\r\n\r\nhello\r\n";
+    const SAMPLE_MESSAGE: &[u8] =
+        b"From: ann@shop.example\r\nSubject: two\r\n\tlines\r\n\r\nhello\r\n";
     const BODY_BYTES_MAX: u64 = 4096;
     let mut envelope = Envelope::new(ReversePath::Null);
     let recipients = ["bob@else.example", "carol@else.example"];
@@ -121,18 +131,18 @@ pub fn milter(input: &[u8]) -> bool {
         login: None,
         envelope: &envelope,
     };
-    let message = Message::new(Bytes::from_static(CONTENT));
-    let mut conversation = Conversation::new(&session, &message, BODY_BYTES_MAX);
-    let (mut packets, mut written) = (input.chunks(packet_bytes(input)), 0);
+    let message = Message::new(Bytes::from_static(SAMPLE_MESSAGE));
+    let mut conversation = MilterConversation::new(&session, &message, BODY_BYTES_MAX);
+    let (mut packets, mut written) = (input.chunks(packet_size_for_input(input)), 0);
     let decision = loop {
-        match conversation.drain() {
-            Ok(Next::Write(bytes)) => written += bytes.len(),
-            Ok(Next::Read) => match packets.next() {
+        match conversation.next_action() {
+            Ok(NextIoAction::Write(bytes)) => written += bytes.len(),
+            Ok(NextIoAction::Read) => match packets.next() {
                 Some(packet) => conversation.feed(packet),
                 None => return false,
             },
-            Ok(Next::Progress) => {}
-            Ok(Next::Done(decision)) => break decision,
+            Ok(NextIoAction::Progress) => {}
+            Ok(NextIoAction::Done(decision)) => break decision,
             Err(_) => return false,
         }
         // The output bound is generous because a milter may request macros, whose values are longer
@@ -147,8 +157,8 @@ pub fn milter(input: &[u8]) -> bool {
         Verdict::Hold(reason) => assert!(reason.len() <= REASON_BYTES_MAX),
         Verdict::Accept | Verdict::Discard => {}
     }
-    if let Ok(changed) = message.apply(&decision.changes) {
-        assert!(changed.header().len() <= CONTENT.len() + HEADER_GROWTH_BYTES_MAX);
+    if let Ok(changed) = message.apply_changes(&decision.changes) {
+        assert!(changed.header().len() <= SAMPLE_MESSAGE.len() + HEADER_GROWTH_BYTES_MAX);
         assert!(changed.body().len() as u64 <= 2 * BODY_BYTES_MAX + 2);
         let content = [&changed.header()[..], &changed.body()[..]].concat();
         assert!(has_only_crlf(&content));

@@ -32,7 +32,7 @@ fn main() -> Result<()> {
     let mut stale = Vec::new();
     let mut files = generate_grpc_code(root)?;
     files.extend(generate_crds_and_rbac()?);
-    files.extend(reference::pages(root)?);
+    files.extend(reference::generate_pages(root)?);
     for file in files {
         let path = root.join(&file.path);
         // An unreadable file counts as stale.
@@ -82,7 +82,7 @@ fn generate_grpc_code(root: &Path) -> Result<Vec<GeneratedFile>> {
         .context("generate Rust")?;
 
     let code = fs::read_to_string(out.path().join("postroad.v1.rs"))?;
-    let (messages, services) = split_services(&code);
+    let (messages, services) = split_messages_from_services(&code);
     Ok(vec![
         GeneratedFile {
             path: "proto/src/gen/postroad.v1.rs".into(),
@@ -97,7 +97,7 @@ fn generate_grpc_code(root: &Path) -> Result<Vec<GeneratedFile>> {
 
 /// Splits generated code into the messages and tonic's client and server modules, so that the crate
 /// `proto` builds without tonic. Both parts keep the first line, which marks them as generated.
-fn split_services(code: &str) -> (String, String) {
+fn split_messages_from_services(code: &str) -> (String, String) {
     let mut lines = code.split_inclusive('\n');
     let mut messages = lines.next().unwrap_or_default().to_owned();
     let mut services = messages.clone();

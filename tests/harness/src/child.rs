@@ -11,9 +11,9 @@ use anyhow::{Context, Result, bail};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Time between SIGTERM and SIGKILL.
-const GRACE_PERIOD: Duration = Duration::from_secs(15);
+const SIGTERM_GRACE_PERIOD: Duration = Duration::from_secs(15);
 /// Poll interval while waiting for a process to exit.
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A child process. On drop it gets SIGTERM, then SIGKILL if it does not exit.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Process {
             if Instant::now() >= until {
                 bail!("{} did not end within {} s", self.name, limit.as_secs());
             }
-            std::thread::sleep(POLL_INTERVAL);
+            std::thread::sleep(EXIT_POLL_INTERVAL);
         }
     }
 
@@ -94,7 +94,7 @@ impl Process {
             return Ok(status);
         }
         self.signal(Signal::TERM);
-        match self.wait(GRACE_PERIOD, || true) {
+        match self.wait(SIGTERM_GRACE_PERIOD, || true) {
             Ok(status) => Ok(status),
             Err(error) => {
                 self.child.kill()?;
@@ -145,12 +145,12 @@ pub fn program_exists(program: &str) -> bool {
 /// Returns the user and system CPU time of these processes and all their descendants, including
 /// exited ones. Linux reports it in ticks, usually of 10 ms.
 pub fn process_tree_cpu_time(roots: &[u32]) -> Duration {
-    let stats: HashMap<u32, Stat> = fs::read_dir("/proc")
+    let stats: HashMap<u32, ProcStat> = fs::read_dir("/proc")
         .into_iter()
         .flatten()
         .flatten()
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter_map(|pid| Some((pid, stat(pid)?)))
+        .filter_map(|pid| Some((pid, read_proc_stat(pid)?)))
         .collect();
     let ours = |mut pid: u32| {
         // Bound the walk, because the process tree may change while it is read.
@@ -170,26 +170,30 @@ pub fn process_tree_cpu_time(roots: &[u32]) -> Duration {
         .filter(|(pid, _)| ours(**pid))
         .map(|(_, stat)| stat.own_ticks + stat.reaped_ticks)
         .sum();
-    from_ticks(ticks)
+    duration_from_clock_ticks(ticks)
 }
 
 /// Returns the CPU time of this process, excluding its children.
-pub fn own_cpu() -> Duration {
-    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.own_ticks))
+pub fn own_cpu_time() -> Duration {
+    read_proc_stat(std::process::id()).map_or(Duration::ZERO, |stat| {
+        duration_from_clock_ticks(stat.own_ticks)
+    })
 }
 
 /// Returns the CPU time of all children of this process that have exited and been waited for.
-pub fn reaped_cpu() -> Duration {
-    stat(std::process::id()).map_or(Duration::ZERO, |stat| from_ticks(stat.reaped_ticks))
+pub fn reaped_children_cpu_time() -> Duration {
+    read_proc_stat(std::process::id()).map_or(Duration::ZERO, |stat| {
+        duration_from_clock_ticks(stat.reaped_ticks)
+    })
 }
 
-struct Stat {
+struct ProcStat {
     parent: u32,
     own_ticks: u64,
     reaped_ticks: u64,
 }
 
-fn stat(pid: u32) -> Option<Stat> {
+fn read_proc_stat(pid: u32) -> Option<ProcStat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The command name may contain any character, so split at the last parenthesis.
     let (_, numbers) = text.rsplit_once(") ")?;
@@ -197,14 +201,14 @@ fn stat(pid: u32) -> Option<Stat> {
     // proc(5) numbers fields from 1, starting at the pid. Its third field, `state`, is index 0
     // here.
     let field = |number: usize| numbers.get(number - 3)?.parse::<u64>().ok();
-    Some(Stat {
+    Some(ProcStat {
         parent: u32::try_from(field(4)?).ok()?,
         own_ticks: field(14)? + field(15)?,
         reaped_ticks: field(16)? + field(17)?,
     })
 }
 
-fn from_ticks(ticks: u64) -> Duration {
+fn duration_from_clock_ticks(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
@@ -214,7 +218,7 @@ mod tests {
 
     #[test]
     fn cpu_time_of_ended_children_is_counted() {
-        let before = reaped_cpu();
+        let before = reaped_children_cpu_time();
         let mut busy = Process::start(
             "busy",
             Command::new("sh").args(["-c", "i=0; while [ $i -lt 300000 ]; do i=$((i+1)); done"]),
@@ -225,7 +229,7 @@ mod tests {
                 .unwrap()
                 .success()
         );
-        assert!(reaped_cpu() > before);
+        assert!(reaped_children_cpu_time() > before);
     }
 
     #[test]

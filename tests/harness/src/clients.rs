@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 
 /// Returns the path of the `tests/clients` directory.
-pub fn folder() -> PathBuf {
+pub fn clients_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
 }
 
 /// Returns the directory of a language's clients, fetching their libraries on first use. Returns
 /// `None` if `POSTROAD_SKIP_CLIENTS` names the language.
-pub fn fetch(language: &str) -> Result<Option<PathBuf>> {
+pub fn fetch_client_libraries(language: &str) -> Result<Option<PathBuf>> {
     let skipped = std::env::var("POSTROAD_SKIP_CLIENTS").unwrap_or_default();
     if skipped.split_whitespace().any(|one| one == language) {
         eprintln!(
@@ -21,7 +21,7 @@ pub fn fetch(language: &str) -> Result<Option<PathBuf>> {
         );
         return Ok(None);
     }
-    let output = Command::new(folder().join("fetch"))
+    let output = Command::new(clients_dir().join("fetch"))
         .arg(language)
         .stdin(Stdio::null())
         .output()?;

@@ -11,17 +11,17 @@ use rpc::client::{QueueClient, SettleOutcome};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-/// Fail if nothing is settled for this long. Allows for a ten-second disk stall and the following
-/// election.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The fake delivery node fails if it completes no queue item for this long. Allows for a
+/// ten-second disk stall and the following leader election.
+const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Reopen the lease sessions after this long without an event: the leader has changed or a response
 /// was lost.
-const REOPEN_AFTER: Duration = Duration::from_secs(2);
+const IDLE_SESSION_REOPEN_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for leaders to be elected.
-const READY_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Flow-control credit that exceeds what any test appends.
-const CREDIT: v1::Credit = v1::Credit {
+const LARGE_FLOW_CONTROL_CREDIT: v1::Credit = v1::Credit {
     items: 10_000,
     bytes: 256 << 20,
     classes: Vec::new(),
@@ -42,14 +42,14 @@ pub fn delivered_result() -> v1::RecipientResult {
     }
 }
 
-/// Statistics of a `deliver_all` run.
+/// Statistics of a `lease_and_settle_all_items` run.
 #[derive(Debug)]
 pub struct DeliveryStats {
     /// Number of leases received, including repeats for the same item.
-    pub handouts: usize,
+    pub leases_received: usize,
     /// Number of times the lease sessions of all shards were opened. More than one after a leader
     /// change or node restart.
-    pub openings: usize,
+    pub session_open_rounds: usize,
 }
 
 /// Leases items and settles them as delivered until `expected` are done. Reopens lease sessions and
@@ -57,7 +57,7 @@ pub struct DeliveryStats {
 ///
 /// # Errors
 /// Fails after 30 s without progress, or if a body's length differs from its message's size.
-pub async fn deliver_all(
+pub async fn lease_and_settle_all_items(
     client: &QueueClient,
     shards: u32,
     expected: usize,
@@ -70,9 +70,9 @@ pub async fn deliver_all(
     let mut settled = HashSet::new();
     let mut since = Instant::now();
     while settled.len() < expected {
-        let (count, opened) = (settled.len(), leases.openings);
+        let (count, opened) = (settled.len(), leases.session_open_rounds);
         ensure!(
-            since.elapsed() < STALL_TIMEOUT,
+            since.elapsed() < NO_PROGRESS_TIMEOUT,
             "{count} of {expected} items are delivered, after {handouts} handouts and {opened} times opened lease sessions"
         );
         tokio::select! {
@@ -83,15 +83,18 @@ pub async fn deliver_all(
             Some(event) = all.recv() => {
                 if let Some(request) = settle_request_for(event)? {
                     handouts += 1;
-                    settles.spawn(settle(client.clone(), request));
+                    settles.spawn(report_delivery_result(client.clone(), request));
                 }
             }
-            () = tokio::time::sleep(REOPEN_AFTER) => leases.open().await,
+            () = tokio::time::sleep(IDLE_SESSION_REOPEN_DELAY) => leases.open().await,
         }
     }
-    let openings = leases.openings;
+    let session_open_rounds = leases.session_open_rounds;
     leases.streams.shutdown().await;
-    Ok(DeliveryStats { handouts, openings })
+    Ok(DeliveryStats {
+        leases_received: handouts,
+        session_open_rounds,
+    })
 }
 
 /// Returns a request that settles a newly leased queue item (a `Handout` event) as delivered, or
@@ -119,7 +122,10 @@ fn settle_request_for(event: LeaseEvent) -> Result<Option<v1::SettleRequest>> {
 
 /// Reports a queue item's delivery result and returns the item's ID, or `None` if the queue
 /// rejected the lease as stale (fenced).
-async fn settle(client: QueueClient, request: v1::SettleRequest) -> Option<(Bytes, u32)> {
+async fn report_delivery_result(
+    client: QueueClient,
+    request: v1::SettleRequest,
+) -> Option<(Bytes, u32)> {
     let item = request.item.clone()?;
     let outcome = client.settle(request).await;
     (outcome != SettleOutcome::Fenced).then_some((item.message, item.number))
@@ -131,56 +137,58 @@ struct LeaseStreams<'a> {
     shards: u32,
     event_sender: mpsc::UnboundedSender<LeaseEvent>,
     incarnation: Bytes,
-    openings: usize,
+    session_open_rounds: usize,
     streams: JoinSet<()>,
 }
 
 impl<'a> LeaseStreams<'a> {
     fn new(client: &'a QueueClient, shards: u32, done: mpsc::UnboundedSender<LeaseEvent>) -> Self {
         // Prefix the incarnation ID with a timestamp, so that later incarnations compare greater.
-        let begun = crate::queue::wall_ms().to_be_bytes();
+        let begun = crate::queue::unix_time_ms().to_be_bytes();
         LeaseStreams {
             client,
             shards,
             event_sender: done,
             incarnation: Bytes::copy_from_slice(&[begun, rand::random()].concat()),
-            openings: 0,
+            session_open_rounds: 0,
             streams: JoinSet::new(),
         }
     }
 
     /// Replaces all streams with new ones to the reachable leaders.
     async fn open(&mut self) {
-        self.openings += 1;
+        self.session_open_rounds += 1;
         self.streams.shutdown().await;
-        let Ok(view) = self.client.ready(READY_TIMEOUT).await else {
+        let Ok(view) = self.client.wait_for_topology(LEADER_ELECTION_TIMEOUT).await else {
             return;
         };
-        for (address, groups) in view.leaders() {
+        for (address, groups) in view.shards_by_leader() {
             // An unreachable node is retried in the next round.
-            let _ = self.open_at(address, groups).await;
+            let _ = self.open_stream_to_leader(address, groups).await;
         }
     }
 
-    async fn open_at(&mut self, address: &str, groups: Vec<u32>) -> Result<()> {
+    async fn open_stream_to_leader(&mut self, address: &str, groups: Vec<u32>) -> Result<()> {
         let hello = v1::LeaseHello {
             node: "d1".into(),
             incarnation: self.incarnation.clone(),
             boot_id: "boot".into(),
             state_machine: proto::version::STATE_MACHINE,
         };
-        let (to, mut events) = self.client.lease(address, hello).await?;
+        let (to, mut events) = self.client.open_lease_stream(address, hello).await?;
         for shard in groups.into_iter().filter(|g| *g < self.shards) {
             let open = v1::OpenSession {
                 shard,
-                sequence: self.openings as u64,
+                sequence: self.session_open_rounds as u64,
                 ..Default::default()
             };
             to.send(wrap_lease_request(lease_request::What::Open(open)))
                 .await?;
         }
-        to.send(wrap_lease_request(lease_request::What::Credit(CREDIT)))
-            .await?;
+        to.send(wrap_lease_request(lease_request::What::Credit(
+            LARGE_FLOW_CONTROL_CREDIT,
+        )))
+        .await?;
         let done = self.event_sender.clone();
         self.streams.spawn(async move {
             let _keep = to;

@@ -20,11 +20,11 @@ use crate::postfix::{self, Postfix, PostfixConfig};
 /// DNS.
 pub const EXTERNAL_MX_ADDRESS: &str = "172.30.0.9";
 /// Address at which pods reach the test host. `host.test` in the cluster's DNS.
-pub const HOST: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 255, 1));
+pub const TEST_HOST_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(172, 30, 255, 1));
 /// IPv6 address at which pods reach the test host. `host6.test` in the cluster's DNS.
-pub const HOST_V6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd30, 0x255, 0, 0, 0, 0, 0, 1));
+pub const TEST_HOST_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0xfd30, 0x255, 0, 0, 0, 0, 0, 1));
 /// The charts' default image, built by `tests/cluster/run`.
-pub const IMAGE: &str = concat!("ghcr.io/postroad/postroad:", env!("CARGO_PKG_VERSION"));
+pub const POSTROAD_IMAGE: &str = concat!("ghcr.io/postroad/postroad:", env!("CARGO_PKG_VERSION"));
 /// Network namespace of the external mail server.
 const EXTERNAL_NETNS: &str = "postroad-world";
 /// The user that owns the mailboxes.
@@ -38,35 +38,35 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 const DIAGNOSTIC_LINES_MAX: usize = 80;
 /// A kubectl output template that prints each object with its generation, followed by its
 /// conditions.
-const CONDITIONS_TEMPLATE: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
+const CONDITIONS_GO_TEMPLATE: &str = "go-template={{range .items}}{{.kind}}/{{.metadata.name}}, generation {{.metadata.generation}}\n\
     {{with .status}}{{range .conditions}}  {{.type}}={{.status}} ({{.observedGeneration}}) {{.reason}}: {{.message}}\n{{end}}{{end}}{{end}}";
 
 /// Handle to the test cluster.
 #[derive(Debug)]
-pub struct Kubernetes {
+pub struct KubernetesCluster {
     /// The cluster's state directory.
     pub dir: PathBuf,
     programs: PathBuf,
 }
 
-impl Kubernetes {
+impl KubernetesCluster {
     /// Finds the cluster in `POSTROAD_CLUSTER_DIR` or the default directory.
     ///
     /// # Errors
     /// Fails if no cluster is up.
-    pub fn find() -> Result<Kubernetes> {
+    pub fn find_running() -> Result<KubernetesCluster> {
         let dir = std::env::var_os("POSTROAD_CLUSTER_DIR")
             .map_or_else(|| "/var/tmp/postroad-cluster".into(), PathBuf::from);
         let programs = fs::read_to_string(dir.join("bin"))
             .context("no test cluster is up; bring one up with: tests/cluster/up")?;
-        Ok(Kubernetes {
+        Ok(KubernetesCluster {
             dir,
             programs: programs.trim().into(),
         })
     }
 
     /// Returns a command for a script in `tests/cluster`.
-    pub fn script(&self, name: &str) -> Command {
+    pub fn script_command(&self, name: &str) -> Command {
         let mut command = Command::new(repo_root().join("tests/cluster").join(name));
         command.env("POSTROAD_CLUSTER_DIR", &self.dir);
         command
@@ -76,7 +76,7 @@ impl Kubernetes {
     ///
     /// # Errors
     /// Fails if a line fails. The error includes the output.
-    pub fn shell(&self, lines: &str) -> Result<String> {
+    pub fn run_shell(&self, lines: &str) -> Result<String> {
         let names = tempfile::tempdir()?;
         for (name, program) in [("helm", "helm4"), ("kubectl", "kubectl")] {
             std::os::unix::fs::symlink(self.programs.join(program), names.path().join(name))?;
@@ -84,7 +84,7 @@ impl Kubernetes {
         let mut path = OsString::from(names.path());
         path.push(":");
         path.push(std::env::var_os("PATH").unwrap_or_default());
-        let mut shell = self.tool_at("bash".as_ref(), &["-euxc", lines]);
+        let mut shell = self.command_with_kubeconfig("bash".as_ref(), &["-euxc", lines]);
         run(shell.env("PATH", path).current_dir(repo_root()))
     }
 
@@ -93,7 +93,7 @@ impl Kubernetes {
     /// # Errors
     /// Fails if `ctr` fails.
     pub fn tag_image(&self, name: &str) -> Result<()> {
-        self.ctr_images_on_every_node(&["tag", "--force", IMAGE, name])
+        self.ctr_images_on_every_node(&["tag", "--force", POSTROAD_IMAGE, name])
     }
 
     /// Loads an image archive on every node.
@@ -123,23 +123,23 @@ impl Kubernetes {
     }
 
     /// Returns an unstarted `kubectl` command with these arguments.
-    pub fn command(&self, arguments: &[&str]) -> Command {
-        self.tool("kubectl", arguments)
+    pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
+        self.tool_command("kubectl", arguments)
     }
 
     /// Returns a command for `kubectl`, `helm3` or `helm4` with the cluster's kubeconfig.
-    pub fn tool(&self, program: &str, arguments: &[&str]) -> Command {
-        self.tool_at(&self.programs.join(program), arguments)
+    pub fn tool_command(&self, program: &str, arguments: &[&str]) -> Command {
+        self.command_with_kubeconfig(&self.programs.join(program), arguments)
     }
 
     /// Returns a command for Debian's promtool, which `tests/cluster/install` puts next to the
     /// cluster's programs.
-    pub fn promtool(&self) -> Command {
+    pub fn promtool_command(&self) -> Command {
         let beside = self.programs.parent().unwrap_or(&self.programs);
         Command::new(beside.join("promtool"))
     }
 
-    fn tool_at(&self, program: &Path, arguments: &[&str]) -> Command {
+    fn command_with_kubeconfig(&self, program: &Path, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         let kubeconfig = self.dir.join("admin.conf");
         command.env("KUBECONFIG", kubeconfig).args(arguments);
@@ -151,14 +151,14 @@ impl Kubernetes {
     /// # Errors
     /// Fails if `kubectl` fails. The error includes its output.
     pub fn kubectl(&self, arguments: &[&str]) -> Result<String> {
-        run(&mut self.command(arguments)).map(|text| text.trim_end().to_owned())
+        run(&mut self.kubectl_command(arguments)).map(|text| text.trim_end().to_owned())
     }
 
     /// Runs `kubectl apply` on YAML documents.
     ///
     /// # Errors
     /// Returns the API server's error.
-    pub fn apply(&self, documents: &str) -> Result<()> {
+    pub fn kubectl_apply(&self, documents: &str) -> Result<()> {
         self.kubectl_with_stdin(&["apply", "-f", "-"], documents)
     }
 
@@ -167,16 +167,16 @@ impl Kubernetes {
     /// # Errors
     /// Returns the API server's error.
     pub fn kubectl_with_stdin(&self, arguments: &[&str], documents: &str) -> Result<()> {
-        let mut apply = self
-            .command(arguments)
+        let mut kubectl_apply = self
+            .kubectl_command(arguments)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()?;
-        let mut input = apply.stdin.take().context("it is piped")?;
+        let mut input = kubectl_apply.stdin.take().context("it is piped")?;
         input.write_all(documents.as_bytes())?;
         drop(input);
-        let output = apply.wait_with_output()?;
+        let output = kubectl_apply.wait_with_output()?;
         let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "{stderr}\nin:\n{documents}");
         Ok(())
@@ -186,7 +186,7 @@ impl Kubernetes {
     ///
     /// # Errors
     /// Fails if the object does not exist.
-    pub fn field(&self, namespace: &str, object: &str, path: &str) -> Result<String> {
+    pub fn get_jsonpath(&self, namespace: &str, object: &str, path: &str) -> Result<String> {
         let output = format!("jsonpath={path}");
         self.kubectl(&["-n", namespace, "get", object, "-o", &output])
     }
@@ -195,7 +195,7 @@ impl Kubernetes {
     ///
     /// # Errors
     /// Returns the last error if `limit` elapses.
-    pub fn until<T>(
+    pub fn poll_until_ok<T>(
         &self,
         what: &str,
         limit: Duration,
@@ -224,7 +224,7 @@ impl Kubernetes {
             self.kubectl(&all).unwrap_or_else(|error| error.to_string())
         };
         let kinds = "relayclusters,queuepools,deliverypools,edgepools,relaydomains";
-        let conditions = ask(&["get", kinds, "-o", CONDITIONS_TEMPLATE]);
+        let conditions = ask(&["get", kinds, "-o", CONDITIONS_GO_TEMPLATE]);
         let conditions: Vec<&str> = conditions.lines().take(DIAGNOSTIC_LINES_MAX).collect();
         let events = ask(&["get", "events", "--sort-by=.lastTimestamp"]);
         let events: Vec<&str> = events.lines().collect();
@@ -283,7 +283,7 @@ impl ExternalMailServer {
     }
 
     /// Returns a command that runs in the external server's network namespace.
-    pub fn command(&self, program: &str) -> Command {
+    pub fn command_in_netns(&self, program: &str) -> Command {
         netns::command_in(EXTERNAL_NETNS, program)
     }
 
@@ -291,7 +291,12 @@ impl ExternalMailServer {
     ///
     /// # Errors
     /// Fails if there are more, or still fewer after `limit`.
-    pub fn mailbox(&self, user: &str, messages: usize, limit: Duration) -> Result<Vec<String>> {
+    pub fn wait_for_messages(
+        &self,
+        user: &str,
+        messages: usize,
+        limit: Duration,
+    ) -> Result<Vec<String>> {
         let end = Instant::now() + limit;
         let new = self.dir.path().join("mail").join(user).join("new");
         while fs::read_dir(&new).map_or(0, Iterator::count) < messages && Instant::now() < end {
@@ -317,7 +322,7 @@ impl ExternalMailServer {
 
 /// Users with a mailbox in both domains. Listed explicitly, because Postfix's virtual(8) does not
 /// allow pattern substitution.
-const USERS: [&str; 8] = [
+const MAILBOX_USERS: [&str; 8] = [
     "alice", "anna", "bert", "carl", "dora", "emil", "fred", "gina",
 ];
 
@@ -327,22 +332,22 @@ fn mailbox_config(dir: &Path) -> Result<PostfixConfig> {
     fs::create_dir_all(&mail)?;
     chown(&mail, Some(NOBODY_UID), Some(NOBODY_UID)).context("a Postfix of our own needs root")?;
     let users = dir.join("users");
-    let lines =
-        USERS.map(|user| format!("{user}@example.com {user}/\n{user}@world.test {user}/\n"));
+    let lines = MAILBOX_USERS
+        .map(|user| format!("{user}@example.com {user}/\n{user}@world.test {user}/\n"));
     fs::write(&users, lines.concat())?;
     let nobody = format!("static:{NOBODY_UID}");
     let mut setup = PostfixConfig::new(&format!("{EXTERNAL_MX_ADDRESS}:25"))
-        .set("myhostname", "mx.test")
-        .set("virtual_mailbox_domains", "example.com, world.test")
-        .set("virtual_mailbox_base", &mail.display().to_string())
-        .set(
+        .with_parameter("myhostname", "mx.test")
+        .with_parameter("virtual_mailbox_domains", "example.com, world.test")
+        .with_parameter("virtual_mailbox_base", &mail.display().to_string())
+        .with_parameter(
             "virtual_mailbox_maps",
             &format!("texthash:{}", users.display()),
         )
-        .set("virtual_uid_maps", &nobody)
-        .set("virtual_gid_maps", &nobody)
-        .set("smtpd_relay_restrictions", "reject_unauth_destination")
-        .set("smtpd_client_connection_count_limit", "0");
+        .with_parameter("virtual_uid_maps", &nobody)
+        .with_parameter("virtual_gid_maps", &nobody)
+        .with_parameter("smtpd_relay_restrictions", "reject_unauth_destination")
+        .with_parameter("smtpd_client_connection_count_limit", "0");
     setup.log = true;
     Ok(setup)
 }

@@ -5,12 +5,12 @@ use std::net::{SocketAddr, UdpSocket};
 use std::sync::OnceLock;
 
 /// Size of a DNS header, in bytes.
-const HEADER_BYTES: usize = 12;
+const DNS_HEADER_BYTES: usize = 12;
 /// Maximum number of bytes read from a query.
 pub(crate) const PACKET_BYTES_MAX: usize = 512;
 /// TTL of answers. Typical for MX records, and short enough that long tests query again.
 const TTL_SECONDS: u32 = 300;
-const SOA: u16 = 6;
+const RECORD_TYPE_SOA: u16 = 6;
 /// A DNS compression pointer to the name in the question section. Every record in a response uses
 /// it as its owner name.
 const QUERY_NAME_POINTER: [u8; 2] = [0xc0, 12];
@@ -21,26 +21,30 @@ pub(crate) const NXDOMAIN: u16 = 3;
 
 /// Returns the address, for `--resolver`, of a server that always answers NXDOMAIN. It runs until
 /// the process exits.
-pub fn empty() -> String {
+pub fn nxdomain_server_address() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
-    ADDRESS.get_or_init(|| start(NXDOMAIN)).to_string()
+    ADDRESS
+        .get_or_init(|| start_with_response_code(NXDOMAIN))
+        .to_string()
 }
 
 /// Returns the address, for `--resolver`, of a server that always answers SERVFAIL, so that
 /// MX-routed mail is deferred. It runs until the process exits.
-pub fn failing() -> String {
+pub fn servfail_server_address() -> String {
     static ADDRESS: OnceLock<SocketAddr> = OnceLock::new();
-    ADDRESS.get_or_init(|| start(SERVFAIL)).to_string()
+    ADDRESS
+        .get_or_init(|| start_with_response_code(SERVFAIL))
+        .to_string()
 }
 
-fn start(code: u16) -> SocketAddr {
+fn start_with_response_code(code: u16) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a port on loopback");
     let address = socket.local_addr().expect("it is bound");
     std::thread::spawn(move || {
         let mut packet = [0; PACKET_BYTES_MAX];
         loop {
             if let Ok((length, from)) = socket.recv_from(&mut packet)
-                && let Some(answer) = reply(&packet[..length], |_, _| (code, Vec::new()))
+                && let Some(answer) = build_response(&packet[..length], |_, _| (code, Vec::new()))
             {
                 // The client may have exited.
                 let _ = socket.send_to(&answer, from);
@@ -62,7 +66,7 @@ pub(crate) fn encode_name(name: &str) -> Vec<u8> {
 
 /// Parses a query's lowercased name, type and end offset.
 fn parse_question(packet: &[u8]) -> Option<(String, u16, usize)> {
-    let (mut labels, mut at) = (Vec::new(), HEADER_BYTES);
+    let (mut labels, mut at) = (Vec::new(), DNS_HEADER_BYTES);
     loop {
         let length = usize::from(*packet.get(at)?);
         at += 1;
@@ -78,7 +82,7 @@ fn parse_question(packet: &[u8]) -> Option<(String, u16, usize)> {
 
 /// Builds the response to a query. `lookup` maps a name and type to a response code and record
 /// data.
-pub(crate) fn reply(
+pub(crate) fn build_response(
     packet: &[u8],
     lookup: impl Fn(&str, u16) -> (u16, Vec<Vec<u8>>),
 ) -> Option<Vec<u8>> {
@@ -95,7 +99,7 @@ pub(crate) fn reply(
     ] {
         out.extend(field.to_be_bytes());
     }
-    out.extend_from_slice(packet.get(HEADER_BYTES..end)?);
+    out.extend_from_slice(packet.get(DNS_HEADER_BYTES..end)?);
     for data in &answers {
         push_record(&mut out, query_type, data);
     }
@@ -104,7 +108,7 @@ pub(crate) fn reply(
         // being the negative TTL.
         let names = [encode_name("ns.test"), encode_name("hostmaster.test")].concat();
         let data = [names, TTL_SECONDS.to_be_bytes().repeat(5)].concat();
-        push_record(&mut out, SOA, &data);
+        push_record(&mut out, RECORD_TYPE_SOA, &data);
     }
     Some(out)
 }

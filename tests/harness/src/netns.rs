@@ -13,25 +13,25 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::child::run;
 
 /// Counter that makes namespace names unique within this process.
-static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+static NEXT_NAMESPACE_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// A network namespace with only loopback. Deleted on drop.
 #[derive(Debug)]
-pub struct Namespace {
+pub struct NetworkNamespace {
     name: String,
 }
 
-impl Namespace {
+impl NetworkNamespace {
     /// Creates a namespace. Requires root.
     ///
     /// # Errors
     /// Fails if `ip` fails.
-    pub fn new() -> Result<Namespace> {
-        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    pub fn new() -> Result<NetworkNamespace> {
+        let number = NEXT_NAMESPACE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let name = format!("postroad-{}-{number}", std::process::id());
         run(Command::new("ip").args(["netns", "add", &name]))
             .context("cannot make a network namespace; this needs root and the package iproute2")?;
-        let namespace = Namespace { name };
+        let namespace = NetworkNamespace { name };
         run(Command::new("ip").args(["-n", &namespace.name, "link", "set", "lo", "up"]))?;
         Ok(namespace)
     }
@@ -45,8 +45,8 @@ impl Namespace {
     ///
     /// # Errors
     /// Fails if the namespace cannot be opened or entered.
-    pub fn enter<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
-        let file = File::open(path(&self.name))?;
+    pub fn run_inside<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
+        let file = File::open(namespace_file_path(&self.name))?;
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))?;
@@ -61,7 +61,7 @@ impl Namespace {
 }
 
 /// Returns the path of the namespace's handle.
-fn path(namespace: &str) -> PathBuf {
+fn namespace_file_path(namespace: &str) -> PathBuf {
     ["/var/run/netns", namespace].iter().collect()
 }
 
@@ -70,12 +70,15 @@ fn path(namespace: &str) -> PathBuf {
 pub fn command_in(namespace: &str, program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new("nsenter");
     command
-        .arg(format!("--net={}", path(namespace).display()))
+        .arg(format!(
+            "--net={}",
+            namespace_file_path(namespace).display()
+        ))
         .arg(program);
     command
 }
 
-impl Drop for Namespace {
+impl Drop for NetworkNamespace {
     fn drop(&mut self) {
         if let Err(error) = run(Command::new("ip").args(["netns", "del", &self.name])) {
             eprintln!("a network namespace stays behind: {error}");

@@ -48,7 +48,7 @@ impl PostfixConfig {
 
     /// Sets a `main.cf` parameter, replacing any earlier value.
     #[must_use]
-    pub fn set(mut self, name: &str, value: &str) -> PostfixConfig {
+    pub fn with_parameter(mut self, name: &str, value: &str) -> PostfixConfig {
         self.main.retain(|(earlier, _)| earlier != name);
         self.main.push((name.to_owned(), value.to_owned()));
         self
@@ -86,10 +86,10 @@ impl Postfix {
             fs::create_dir_all(each)?;
             fs::set_permissions(each, fs::Permissions::from_mode(0o755))?;
         }
-        let (user, group) = postfix_user()?;
+        let (user, group) = postfix_uid_and_gid()?;
         chown(&data, Some(user), Some(group)).context("a Postfix of our own needs root")?;
-        fs::write(config.join("main.cf"), main_cf(dir, setup))?;
-        fs::write(config.join("master.cf"), master_cf(setup))?;
+        fs::write(config.join("main.cf"), render_main_cf(dir, setup))?;
+        fs::write(config.join("master.cf"), render_master_cf(setup))?;
         let mut start = command("postfix");
         start.arg("-c").arg(&config).arg("start-fg");
         let output = fs::File::create(log.join("start"))?;
@@ -112,7 +112,10 @@ impl Postfix {
             let ended = self.master.try_wait()?;
             if ended.is_some() || Instant::now() > until {
                 let output = fs::read_to_string(self.dir.join("log/start")).unwrap_or_default();
-                bail!("postfix does not start ({ended:?}): {output}{}", self.log());
+                bail!(
+                    "postfix does not start ({ended:?}): {output}{}",
+                    self.read_log()
+                );
             }
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -125,7 +128,7 @@ impl Postfix {
     }
 
     /// Returns the log, or an empty string if file logging is off.
-    pub fn log(&self) -> String {
+    pub fn read_log(&self) -> String {
         fs::read_to_string(self.dir.join("log/maillog")).unwrap_or_default()
     }
 
@@ -133,7 +136,7 @@ impl Postfix {
     ///
     /// # Errors
     /// Fails if `postqueue` fails.
-    pub fn flush(&self) -> Result<()> {
+    pub fn flush_queue(&self) -> Result<()> {
         run(Command::new("postqueue")
             .arg("-c")
             .arg(self.dir.join("etc"))
@@ -156,7 +159,7 @@ impl Drop for Postfix {
     }
 }
 
-fn main_cf(dir: &Path, setup: &PostfixConfig) -> String {
+fn render_main_cf(dir: &Path, setup: &PostfixConfig) -> String {
     let path = |name: &str| dir.join(name).display().to_string();
     let mut lines = vec![
         ("compatibility_level".to_owned(), "3.6".to_owned()),
@@ -189,8 +192,8 @@ fn main_cf(dir: &Path, setup: &PostfixConfig) -> String {
 
 /// Returns the text of `master.cf`: Debian's default services plus those of `setup`. Chroot is off,
 /// because it would need library copies in each queue directory.
-fn master_cf(setup: &PostfixConfig) -> String {
-    const SERVICES: &str = "\
+fn render_master_cf(setup: &PostfixConfig) -> String {
+    const DEFAULT_MASTER_CF_SERVICES: &str = "\
 cleanup   unix  n  -  n  -     0  cleanup
 qmgr      unix  n  -  n  300   1  qmgr
 pickup    unix  n  -  n  60    1  pickup
@@ -213,7 +216,10 @@ scache    unix  -  -  n  -     1  scache
 tlsmgr    unix  -  -  n  1000? 1  tlsmgr
 postlog   unix-dgram n - n -   1  postlogd
 ";
-    let mut text = format!("{} inet n - n - - smtpd\n{SERVICES}", setup.listen);
+    let mut text = format!(
+        "{} inet n - n - - smtpd\n{DEFAULT_MASTER_CF_SERVICES}",
+        setup.listen
+    );
     for service in &setup.services {
         text.push_str(service);
         text.push('\n');
@@ -221,7 +227,7 @@ postlog   unix-dgram n - n -   1  postlogd
     text
 }
 
-fn postfix_user() -> Result<(u32, u32)> {
+fn postfix_uid_and_gid() -> Result<(u32, u32)> {
     let users = fs::read_to_string("/etc/passwd")?;
     let find = || {
         let line = users.lines().find(|line| line.starts_with("postfix:"))?;

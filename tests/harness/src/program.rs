@@ -13,7 +13,7 @@ use crate::child::Process;
 const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
 /// Value for `--disk-bytes`. A queue node keeps a fraction of it free, which a large, nearly full
 /// disk might not allow.
-pub const DISK_BYTES: &str = "32GiB";
+pub const DISK_BYTES_FLAG_VALUE: &str = "32GiB";
 
 /// Writes resources that relay `domain` to one mail server and allow many sessions per client.
 /// Verification is off, because the benchmark baselines, Postfix and the first release, do not
@@ -55,7 +55,7 @@ pub fn write_relay_config(
 ///
 /// # Errors
 /// Fails if the log cannot be created or the process cannot start.
-pub fn start(dir: &Path, name: &str, command: &mut Command) -> Result<Process> {
+pub fn start_with_log_file(dir: &Path, name: &str, command: &mut Command) -> Result<Process> {
     fs::create_dir_all(dir)?;
     let log = fs::File::create(dir.join(format!("{name}.log")))?;
     command
@@ -89,7 +89,7 @@ impl Cluster {
         port: u16,
         command: &dyn Fn() -> Command,
     ) -> Result<Cluster> {
-        pki::init("test", &dir.join("ca"))?;
+        pki::init_ca("test", &dir.join("ca"))?;
         let peer = |node: u16| format!("127.0.0.1:{}", port + replicas + node);
         let client = |node: u16| format!("127.0.0.1:{}", port + node);
         let initial: Vec<String> = (1..=replicas)
@@ -102,20 +102,20 @@ impl Cluster {
             dir: dir.to_owned(),
         };
         for node in 1..=replicas {
-            let pki = cluster.issue(Role::Queue, &node.to_string())?;
+            let pki = cluster.issue_certificate(Role::Queue, &node.to_string())?;
             let mut command = command();
             command
                 .args(["queue", "--cluster-id", CLUSTER_ID])
                 .args(["--node-id", &node.to_string()])
                 .args(["--initial-cluster", &initial.join(",")])
                 .args(["--shards", &shards.to_string()])
-                .args(["--disk-bytes", DISK_BYTES])
+                .args(["--disk-bytes", DISK_BYTES_FLAG_VALUE])
                 .args(["--listen-peer", &peer(node), "--listen", &client(node)])
                 .arg("--pki")
                 .arg(pki)
                 .arg("--data")
                 .arg(dir.join(format!("queue-{node}")));
-            let process = start(dir, &format!("queue-{node}"), &mut command)?;
+            let process = start_with_log_file(dir, &format!("queue-{node}"), &mut command)?;
             cluster.queue.push(process);
         }
         Ok(cluster)
@@ -133,7 +133,7 @@ impl Cluster {
     ) -> Result<Cluster> {
         let queue = self.endpoints.join(",");
         for role in [Role::Edge, Role::Delivery] {
-            let pki = self.issue(role, role.as_str())?;
+            let pki = self.issue_certificate(role, role.as_str())?;
             let mut command = command();
             command
                 .args([role.as_str(), "--queue", &queue])
@@ -147,7 +147,7 @@ impl Cluster {
                 command.arg("--data").arg(self.dir.join("delivery"));
             }
             self.nodes
-                .push(start(&self.dir, role.as_str(), &mut command)?);
+                .push(start_with_log_file(&self.dir, role.as_str(), &mut command)?);
         }
         Ok(self)
     }
@@ -156,14 +156,14 @@ impl Cluster {
     ///
     /// # Errors
     /// Fails on PKI errors.
-    pub fn issue(&self, role: Role, name: &str) -> Result<PathBuf> {
+    pub fn issue_certificate(&self, role: Role, name: &str) -> Result<PathBuf> {
         let out = self.dir.join(format!("pki-{role}-{name}"));
-        pki::issue(&self.dir.join("ca"), role, name, &out)?;
+        pki::issue_node_certificate(&self.dir.join("ca"), role, name, &out)?;
         Ok(out)
     }
 
     /// Client addresses of the queue nodes.
-    pub fn endpoints(&self) -> &[String] {
+    pub fn queue_endpoints(&self) -> &[String] {
         &self.endpoints
     }
 

@@ -11,8 +11,8 @@ use free_port::free_port;
 use proto::Ulid;
 use proto::v1::{self, append_request::What};
 use queue_node::identity::ClusterId;
-use queue_node::{Config, InitialState};
-use rpc::client::{AppendResult, ClientConfig, LocalNodes, QueueClient};
+use queue_node::{BootstrapMode, Config};
+use rpc::client::{AppendResult, ClientConfig, InProcessNodeRegistry, QueueClient};
 use rpc::{NodeTls, Role, pki};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -20,37 +20,38 @@ use tokio_util::sync::CancellationToken;
 
 /// Settings for starting in-process queue nodes.
 #[derive(Clone)]
-pub struct Options {
+pub struct QueueClusterOptions {
     /// Number of queue nodes.
     pub replicas: u64,
     /// Number of queue shards.
     pub shards: u32,
-    /// See [`Config::disk_bytes`].
+    /// Disk capacity that each node may use, in bytes. See [`Config::disk_bytes`].
     pub disk_bytes: Option<u64>,
-    /// See [`Config::segment_bytes`].
+    /// Size of each write-ahead log segment, in bytes. See [`Config::segment_bytes`].
     pub segment_bytes: u64,
-    /// See [`Config::history`].
-    pub history: queue_node::HistoryConfig,
-    /// See [`Config::retry`].
+    /// Settings for the on-disk history of message events. See [`Config::history`].
+    pub history: queue_node::HistoryChannels,
+    /// The retry schedule for deferred mail. See [`Config::retry`].
     pub retry: watch::Receiver<queue::retry::RetryPolicy>,
-    /// See [`Config::report_settings`].
-    pub report_settings: watch::Receiver<Option<Arc<queue_node::ReportSettings>>>,
-    /// See [`Config::state_machine`].
+    /// Settings for generating bounces and other DSNs. See [`Config::report_settings`].
+    pub report_settings: watch::Receiver<Option<Arc<queue_node::DsnSettings>>>,
+    /// The newest state machine version that the nodes support. See [`Config::state_machine`].
     pub state_machine: u32,
-    /// See [`Config::upgrade_after`].
+    /// Delay before the cluster switches to a newer state machine version. See
+    /// [`Config::upgrade_after`].
     pub upgrade_after: Duration,
-    /// See [`Config::machine`].
+    /// Name of the host machine that the nodes report. See [`Config::machine`].
     pub machine: String,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options {
+impl Default for QueueClusterOptions {
+    fn default() -> QueueClusterOptions {
+        QueueClusterOptions {
             replicas: 1,
             shards: 4,
             disk_bytes: None,
             segment_bytes: 4 << 20,
-            history: queue_node::HistoryConfig::default(),
+            history: queue_node::HistoryChannels::default(),
             retry: watch::channel(queue::retry::RetryPolicy::default()).1,
             report_settings: watch::channel(Some(report_settings())).1,
             state_machine: replica::wire::log::STATE_MACHINE_VERSION,
@@ -61,26 +62,26 @@ impl Default for Options {
 }
 
 /// Returns the DSN settings of the test nodes.
-pub fn report_settings() -> Arc<queue_node::ReportSettings> {
-    Arc::new(queue_node::ReportSettings {
-        reports: queue_node::DsnSenderDomains::named("queue.test"),
+pub fn report_settings() -> Arc<queue_node::DsnSettings> {
+    Arc::new(queue_node::DsnSettings {
+        reports: queue_node::DsnSenderDomains::with_fixed_domain("queue.test"),
         ..Default::default()
     })
 }
 
 /// A test cluster of queue nodes that run in this process.
-pub struct Queue {
+pub struct InProcessQueueCluster {
     dir: PathBuf,
     /// Options for nodes started from now on.
-    pub options: Options,
+    pub options: QueueClusterOptions,
     peers: BTreeMap<u64, String>,
     clients: BTreeMap<u64, String>,
-    running: BTreeMap<u64, Node>,
+    running: BTreeMap<u64, RunningNode>,
     /// The running nodes, for in-process clients that bypass gRPC.
-    pub local: LocalNodes,
+    pub local: InProcessNodeRegistry,
 }
 
-struct Node {
+struct RunningNode {
     stop: CancellationToken,
     ready: watch::Receiver<bool>,
     task: JoinHandle<Result<(), queue_node::Error>>,
@@ -89,24 +90,24 @@ struct Node {
 /// The cluster id of all tests.
 const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a09";
 
-impl Queue {
+impl InProcessQueueCluster {
     /// Starts a cluster under `dir` and waits until every group has a leader.
-    pub async fn start(dir: &Path, options: Options) -> Result<Queue> {
-        pki::init("test", &dir.join("ca"))?;
-        let mut queue = Queue {
+    pub async fn start(dir: &Path, options: QueueClusterOptions) -> Result<InProcessQueueCluster> {
+        pki::init_ca("test", &dir.join("ca"))?;
+        let mut queue = InProcessQueueCluster {
             dir: dir.to_owned(),
             peers: BTreeMap::new(),
             clients: BTreeMap::new(),
             running: BTreeMap::new(),
-            local: LocalNodes::default(),
+            local: InProcessNodeRegistry::default(),
             options,
         };
         for node in 1..=queue.options.replicas {
-            pki::issue(
+            pki::issue_node_certificate(
                 &dir.join("ca"),
                 Role::Queue,
                 &node.to_string(),
-                &queue.pki(node),
+                &queue.pki_dir(node),
             )?;
             queue.peers.insert(node, free_address()?);
             queue.clients.insert(node, free_address()?);
@@ -116,7 +117,7 @@ impl Queue {
             (Role::Delivery, "delivery"),
             (Role::Admin, "admin"),
         ] {
-            pki::issue(&dir.join("ca"), role, name, &dir.join(name))?;
+            pki::issue_node_certificate(&dir.join("ca"), role, name, &dir.join(name))?;
         }
         for node in 1..=queue.options.replicas {
             queue.start_node(node)?;
@@ -127,7 +128,7 @@ impl Queue {
         Ok(queue)
     }
 
-    fn pki(&self, node: u64) -> PathBuf {
+    fn pki_dir(&self, node: u64) -> PathBuf {
         self.dir.join(format!("pki-{node}"))
     }
 
@@ -148,11 +149,11 @@ impl Queue {
 
     /// Adds a node to the running cluster, and waits until it knows the leaders.
     pub async fn add_node(&mut self, node: u64) -> Result<()> {
-        pki::issue(
+        pki::issue_node_certificate(
             &self.dir.join("ca"),
             Role::Queue,
             &node.to_string(),
-            &self.pki(node),
+            &self.pki_dir(node),
         )?;
         let add = v1::AddNodeRequest {
             node,
@@ -160,7 +161,10 @@ impl Queue {
             client_address: free_address()?,
             ..Default::default()
         };
-        self.client("admin")?.admin().add_node(add.clone()).await?;
+        self.client_for_role("admin")?
+            .admin_client()
+            .add_node(add.clone())
+            .await?;
         self.peers.insert(node, add.peer_address);
         self.clients.insert(node, add.client_address);
         self.start_node(node)?;
@@ -182,18 +186,18 @@ impl Queue {
             local: self.local.clone(),
             initial_cluster: first,
             initial_state: if node <= self.options.replicas {
-                InitialState::New
+                BootstrapMode::New
             } else {
-                InitialState::Existing
+                BootstrapMode::Existing
             },
             shards: self.options.shards,
             replication_factor: self.options.replicas as u32,
-            tls: Arc::new(NodeTls::load(&self.pki(node))?),
+            tls: Arc::new(NodeTls::load(&self.pki_dir(node))?),
             disk_bytes: self.options.disk_bytes,
             disk_bytes_per_second: None,
             segment_bytes: self.options.segment_bytes,
             history: self.options.history.clone(),
-            retention: queue_node::Retention::default(),
+            retention: queue_node::LogRetention::default(),
             retry: self.options.retry.clone(),
             report_settings: self.options.report_settings.clone(),
             zone: String::new(),
@@ -204,7 +208,7 @@ impl Queue {
         let stop = CancellationToken::new();
         let (to, ready) = watch::channel(false);
         let task = tokio::spawn(queue_node::run(config, stop.clone(), to));
-        self.running.insert(node, Node { stop, ready, task });
+        self.running.insert(node, RunningNode { stop, ready, task });
         Ok(())
     }
 
@@ -235,7 +239,7 @@ impl Queue {
         // An in-flight call may hold the directory lock briefly after `run` returns. A real process
         // would release it on exit.
         for _ in 0..100 {
-            if queue_node::identity::Lock::acquire(&self.data_dir(node)).is_ok() {
+            if queue_node::identity::DataDirLock::acquire(&self.data_dir(node)).is_ok() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -249,13 +253,19 @@ impl Queue {
         Ok(tokio::time::timeout(Duration::from_secs(20), running.task).await??)
     }
 
-    /// Returns a queue client with the certificate of `role` (`edge`, `delivery` or `admin`).
-    pub fn client(&self, role: &str) -> Result<QueueClient> {
+    /// Returns a queue client with the certificate of `role` (`edge`, `delivery` or
+    /// `admin_client`).
+    pub fn client_for_role(&self, role: &str) -> Result<QueueClient> {
         Ok(QueueClient::new(self.client_config(role)?))
     }
 
-    /// Like `client`, but streams to `nodes` stay in-process.
-    pub fn in_process_client(&self, role: &str, nodes: &LocalNodes) -> Result<QueueClient> {
+    /// Returns a queue client with the certificate of `role`. Its streams to `nodes` stay in this
+    /// process and bypass gRPC.
+    pub fn in_process_client(
+        &self,
+        role: &str,
+        nodes: &InProcessNodeRegistry,
+    ) -> Result<QueueClient> {
         Ok(QueueClient::with_local_nodes(
             self.client_config(role)?,
             nodes.clone(),
@@ -277,7 +287,7 @@ pub fn free_address() -> Result<String> {
 }
 
 /// Builds an append request for a message with one recipient.
-pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
+pub fn sample_append_message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
     let destination = recipient.rsplit('@').next().unwrap_or_default().to_owned();
     let recipients = vec![v1::RecipientFacts {
         address: recipient.to_owned(),
@@ -302,7 +312,7 @@ pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
             digest: Bytes::copy_from_slice(&message::Digest::compute(body).0),
             header_size: header as u32,
             origin: Some(v1::Origin::default()),
-            arrived_ms: wall_ms(),
+            arrived_ms: unix_time_ms(),
             ..Default::default()
         }),
         body: body.clone(),
@@ -310,19 +320,26 @@ pub fn message(id: Ulid, recipient: &str, body: &Bytes) -> v1::AppendMessage {
 }
 
 /// Appends one message to `recipient`, and returns its ID and the outcome.
-pub async fn append(client: &QueueClient, recipient: &str, body: &Bytes) -> (Ulid, AppendResult) {
-    let id = client.new_message_id(wall_ms(), rand::random());
-    let shard = client.view().shard_of(id);
+pub async fn append_message(
+    client: &QueueClient,
+    recipient: &str,
+    body: &Bytes,
+) -> (Ulid, AppendResult) {
+    let id = client.new_message_id(unix_time_ms(), rand::random());
+    let shard = client.current_topology().shard_of_message(id);
     (
         id,
         client
-            .append(shard, What::Append(message(id, recipient, body)))
+            .append(
+                shard,
+                What::Append(sample_append_message(id, recipient, body)),
+            )
             .await,
     )
 }
 
 /// Returns the wall clock time in milliseconds since the Unix epoch.
-pub fn wall_ms() -> u64 {
+pub fn unix_time_ms() -> u64 {
     std::time::SystemTime::now()
         .duration_since(std::time::UNIX_EPOCH)
         .map_or(0, |d| d.as_millis() as u64)

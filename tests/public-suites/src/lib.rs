@@ -11,7 +11,7 @@ const DIRECTORY_ENV_VAR: &str = "POSTROAD_TEST_SUITES";
 /// # Panics
 /// If the variable is set and the file cannot be read.
 pub fn read(name: &str) -> Option<String> {
-    let path = path(name)?;
+    let path = suite_path(name)?;
     match std::fs::read_to_string(&path) {
         Ok(text) => Some(text),
         Err(error) => panic!(
@@ -21,8 +21,10 @@ pub fn read(name: &str) -> Option<String> {
     }
 }
 
-/// Returns the path of a suite, for one that is not text. Otherwise like [`read`].
-pub fn path(name: &str) -> Option<PathBuf> {
+/// Returns the path of the public test suite file `name`, or `None` if `POSTROAD_TEST_SUITES` is
+/// not set; the calling test then counts as skipped. Use it instead of [`read`] for files that are
+/// not text.
+pub fn suite_path(name: &str) -> Option<PathBuf> {
     let Some(directory) = std::env::var_os(DIRECTORY_ENV_VAR).filter(|value| !value.is_empty())
     else {
         eprintln!("skipped: needs a public test suite; set {DIRECTORY_ENV_VAR} (tests/README.md)");

@@ -20,11 +20,11 @@ use clap::Parser;
 mod schedule;
 mod test;
 
-use schedule::{FULL_CORE_PERCENT, Requirements, Schedule};
-use test::{Outcome, Test, Verdict};
+use schedule::{FULL_CORE_PERCENT, TestRequirements, TestSchedule};
+use test::{Test, TestOutcome, TestVerdict};
 
 /// Upper limit of the default for `--cores`, so that a large machine does not overload its disk.
-const CORES_MAX: usize = 8;
+const DEFAULT_CORES_MAX: usize = 8;
 /// Passing tests that take less are printed only with `--verbose`.
 const SLOW_TEST_THRESHOLD: Duration = Duration::from_secs(5);
 
@@ -60,7 +60,7 @@ struct Cli {
 }
 
 #[derive(Default)]
-struct Summary {
+struct TestRunSummary {
     passed: usize,
     failed: Vec<String>,
     /// Number of skipped tests by reason.
@@ -73,39 +73,51 @@ fn main() -> Result<ExitCode> {
         fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
     };
     let in_schedule = || format!("invalid schedule {}", cli.schedule.display());
-    let schedule = Schedule::parse(&read(&cli.schedule)?).with_context(in_schedule)?;
-    let tests = test::discover(&read(&cli.artifacts)?)?;
-    let needs: Vec<Requirements> = tests
+    let schedule = TestSchedule::parse(&read(&cli.schedule)?).with_context(in_schedule)?;
+    let tests = test::discover_tests(&read(&cli.artifacts)?)?;
+    let needs: Vec<TestRequirements> = tests
         .iter()
         .map(|test| schedule.requirements_for(&test.name))
         .collect();
-    schedule.check_used(&needs).with_context(in_schedule)?;
+    schedule
+        .check_every_rule_matched(&needs)
+        .with_context(in_schedule)?;
 
-    let mut queue: Vec<(&Test, Requirements)> = tests.iter().zip(needs).collect();
+    let mut queue: Vec<(&Test, TestRequirements)> = tests.iter().zip(needs).collect();
     queue.retain(|(test, _)| {
         cli.filters.is_empty() || cli.filters.iter().any(|filter| test.name.contains(filter))
     });
     ensure!(!queue.is_empty(), "no test matches {:?}", cli.filters);
-    let mut summary = Summary::default();
+    let mut summary = TestRunSummary::default();
     queue.retain(|(test, needs)| {
         let reason = cli.reason_to_skip(test, *needs);
-        reason.inspect(|reason| summary.skip(reason)).is_none()
+        reason
+            .inspect(|reason| summary.record_skipped(reason))
+            .is_none()
     });
     queue.sort_by_key(|(_, needs)| (needs.exclusive, needs.rank));
-    run_all(&cli, queue, &mut summary)?;
+    run_tests_in_parallel(&cli, queue, &mut summary)?;
     summary.print(cli.note.as_deref());
     Ok(ExitCode::from(u8::from(!summary.failed.is_empty())))
 }
 
 /// Runs the tests in parallel. Each starts, in order, as soon as the CPU capacity that the schedule
 /// assigns to it is free.
-fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summary) -> Result<()> {
+fn run_tests_in_parallel(
+    cli: &Cli,
+    mut queue: Vec<(&Test, TestRequirements)>,
+    summary: &mut TestRunSummary,
+) -> Result<()> {
     let cores = match cli.cores {
         Some(cores) => cores.get(),
-        None => u32::try_from(std::thread::available_parallelism()?.get().min(CORES_MAX))?,
+        None => u32::try_from(
+            std::thread::available_parallelism()?
+                .get()
+                .min(DEFAULT_CORES_MAX),
+        )?,
     };
     let capacity = cores * FULL_CORE_PERCENT;
-    let share = |needs: &Requirements| {
+    let share = |needs: &TestRequirements| {
         if needs.exclusive {
             capacity
         } else {
@@ -128,7 +140,7 @@ fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summa
                 let (test, needs, outcome) = outcomes.recv().expect("a sender is kept");
                 free += share(&needs);
                 let outcome = outcome.with_context(|| format!("cannot run {}", test.name))?;
-                summary.record(test, outcome, cli.verbose);
+                summary.record_outcome(test, outcome, cli.verbose);
             }
         }
         Ok(())
@@ -136,7 +148,7 @@ fn run_all(cli: &Cli, mut queue: Vec<(&Test, Requirements)>, summary: &mut Summa
 }
 
 impl Cli {
-    fn reason_to_skip(&self, test: &Test, needs: Requirements) -> Option<&'static str> {
+    fn reason_to_skip(&self, test: &Test, needs: TestRequirements) -> Option<&'static str> {
         if test.ignored && needs.kubernetes {
             Some("needs Kubernetes; tests/cluster/run runs it")
         } else if test.ignored && needs.measurement {
@@ -151,27 +163,27 @@ impl Cli {
     }
 }
 
-impl Summary {
-    fn skip(&mut self, reason: &str) {
+impl TestRunSummary {
+    fn record_skipped(&mut self, reason: &str) {
         *self.skipped.entry(reason.to_owned()).or_default() += 1;
     }
 
-    fn record(&mut self, test: &Test, outcome: Outcome, verbose: bool) {
+    fn record_outcome(&mut self, test: &Test, outcome: TestOutcome, verbose: bool) {
         let (elapsed, cpu) = (outcome.elapsed.as_secs_f32(), outcome.cpu.as_secs_f32());
         let print =
             |word: &str| println!("{word:7} {elapsed:5.1} s, CPU {cpu:5.1} s  {}", test.name);
         match outcome.verdict {
-            Verdict::Passed => {
+            TestVerdict::Passed => {
                 self.passed += 1;
                 if verbose || outcome.elapsed >= SLOW_TEST_THRESHOLD {
                     print("ok");
                 }
             }
-            Verdict::Skipped(reason) => {
-                self.skip(&reason);
+            TestVerdict::Skipped(reason) => {
+                self.record_skipped(&reason);
                 print("skipped");
             }
-            Verdict::Failed(output) => {
+            TestVerdict::Failed(output) => {
                 self.failed.push(test.name.clone());
                 print("FAILED");
                 println!("{output}\n");

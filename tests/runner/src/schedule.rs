@@ -3,12 +3,12 @@
 
 use anyhow::{Context, Result, bail};
 
-/// One core, in the unit of [`Requirements::cpu`].
+/// One core, in the unit of [`TestRequirements::cpu`].
 pub const FULL_CORE_PERCENT: u32 = 100;
 
 /// A test's resource requirements and start order.
 #[derive(Clone, Copy, Debug)]
-pub struct Requirements {
+pub struct TestRequirements {
     /// Expected CPU use, in percent of one core.
     pub cpu: u32,
     /// The test must run exclusively.
@@ -22,11 +22,12 @@ pub struct Requirements {
     pub rank: usize,
 }
 
-/// The rules of the schedule, in order.
-pub struct Schedule(Vec<(String, Requirements)>);
+/// The parsed rules of `tests/schedule.txt` in file order: each is a test name prefix and the
+/// resource requirements of matching tests.
+pub struct TestSchedule(Vec<(String, TestRequirements)>);
 
-impl Schedule {
-    pub fn parse(text: &str) -> Result<Schedule> {
+impl TestSchedule {
+    pub fn parse(text: &str) -> Result<TestSchedule> {
         let mut rules = Vec::new();
         for (rank, line) in text.lines().enumerate() {
             let mut words = line
@@ -35,9 +36,9 @@ impl Schedule {
                 .unwrap_or_default()
                 .split_whitespace();
             let Some(prefix) = words.next() else { continue };
-            let mut needs = Requirements {
+            let mut needs = TestRequirements {
                 rank,
-                ..Requirements::DEFAULT
+                ..TestRequirements::DEFAULT
             };
             for word in words {
                 match word {
@@ -55,17 +56,17 @@ impl Schedule {
             }
             rules.push((prefix.to_owned(), needs));
         }
-        Ok(Schedule(rules))
+        Ok(TestSchedule(rules))
     }
 
     /// Returns the requirements of the first rule that matches `test`.
-    pub fn requirements_for(&self, test: &str) -> Requirements {
+    pub fn requirements_for(&self, test: &str) -> TestRequirements {
         let rule = self.0.iter().find(|(prefix, _)| test.starts_with(prefix));
-        rule.map_or(Requirements::DEFAULT, |(_, needs)| *needs)
+        rule.map_or(TestRequirements::DEFAULT, |(_, needs)| *needs)
     }
 
     /// Fails if a rule matched no test, for example after a test was renamed.
-    pub fn check_used(&self, used: &[Requirements]) -> Result<()> {
+    pub fn check_every_rule_matched(&self, used: &[TestRequirements]) -> Result<()> {
         for (prefix, rule) in &self.0 {
             if !used.iter().any(|needs| needs.rank == rule.rank) {
                 bail!("the rule for {prefix} applies to no test: correct or remove it");
@@ -75,8 +76,8 @@ impl Schedule {
     }
 }
 
-impl Requirements {
-    const DEFAULT: Requirements = Requirements {
+impl TestRequirements {
+    const DEFAULT: TestRequirements = TestRequirements {
         cpu: FULL_CORE_PERCENT,
         exclusive: false,
         root: false,

@@ -10,7 +10,7 @@ use rustix::process::{Pid, WaitId, WaitIdOptions, geteuid, waitid};
 use serde_json::Value;
 
 /// A test that cannot run, in whole or in part, prints a line with this prefix and the reason.
-const SKIPPED_PREFIX: &str = "skipped: ";
+const SKIPPED_LINE_PREFIX: &str = "skipped: ";
 /// The exit code of timeout(1) when the time ran out.
 const TIMEOUT_EXIT_CODE: i32 = 124;
 
@@ -25,7 +25,7 @@ pub struct Test {
 }
 
 /// How a test ended.
-pub enum Verdict {
+pub enum TestVerdict {
     Passed,
     /// Skipped, with the reason.
     Skipped(String),
@@ -34,15 +34,15 @@ pub enum Verdict {
 }
 
 /// A test's result, wall time and CPU time.
-pub struct Outcome {
-    pub verdict: Verdict,
+pub struct TestOutcome {
+    pub verdict: TestVerdict,
     pub elapsed: Duration,
     /// CPU time of the test, including the processes that it started and waited for.
     pub cpu: Duration,
 }
 
 /// Lists the tests of all executables in the output of `cargo test --message-format=json`.
-pub fn discover(messages: &str) -> Result<Vec<Test>> {
+pub fn discover_tests(messages: &str) -> Result<Vec<Test>> {
     let mut tests = Vec::new();
     for line in messages.lines() {
         let message: Value = serde_json::from_str(line).context("invalid message from Cargo")?;
@@ -57,20 +57,24 @@ pub fn discover(messages: &str) -> Result<Vec<Test>> {
             _ => "unit",
         };
         let package_name = package.file_name().unwrap_or_default().display();
-        let ignored = list(executable, &["--ignored"])?;
-        tests.extend(list(executable, &[])?.into_iter().map(|function| Test {
-            name: format!("{package_name}/{target}/{function}"),
-            ignored: ignored.contains(&function),
-            function,
-            executable: executable.into(),
-            package: package.into(),
-        }));
+        let ignored = list_test_functions(executable, &["--ignored"])?;
+        tests.extend(
+            list_test_functions(executable, &[])?
+                .into_iter()
+                .map(|function| Test {
+                    name: format!("{package_name}/{target}/{function}"),
+                    ignored: ignored.contains(&function),
+                    function,
+                    executable: executable.into(),
+                    package: package.into(),
+                }),
+        );
     }
     tests.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(tests)
 }
 
-fn list(executable: &str, flags: &[&str]) -> Result<Vec<String>> {
+fn list_test_functions(executable: &str, flags: &[&str]) -> Result<Vec<String>> {
     let output = Command::new(executable)
         .args(["--list", "--format=terse"])
         .args(flags)
@@ -84,7 +88,7 @@ fn list(executable: &str, flags: &[&str]) -> Result<Vec<String>> {
 
 impl Test {
     /// Runs the test, through sudo if it needs root and this process is not root.
-    pub fn run(&self, needs_root: bool, timeout_seconds: u32) -> Result<Outcome> {
+    pub fn run(&self, needs_root: bool, timeout_seconds: u32) -> Result<TestOutcome> {
         // Collect the output in a file. With a pipe, a process that the test leaves behind would
         // keep the runner waiting.
         let log = tempfile::NamedTempFile::new()?;
@@ -124,17 +128,17 @@ impl Test {
         // With one thread, libtest prints `test NAME ... ` before the test's first line.
         let reason = output.lines().find_map(|line| {
             let line = line.split_once(" ... ").map_or(line, |(_, rest)| rest);
-            line.strip_prefix(SKIPPED_PREFIX)
+            line.strip_prefix(SKIPPED_LINE_PREFIX)
         });
         let verdict = match (status.code(), reason) {
-            (Some(0), None) => Verdict::Passed,
-            (Some(0), Some(reason)) => Verdict::Skipped(reason.to_owned()),
+            (Some(0), None) => TestVerdict::Passed,
+            (Some(0), Some(reason)) => TestVerdict::Skipped(reason.to_owned()),
             (Some(TIMEOUT_EXIT_CODE), _) => {
-                Verdict::Failed(format!("{output}\ntimed out after {timeout_seconds} s"))
+                TestVerdict::Failed(format!("{output}\ntimed out after {timeout_seconds} s"))
             }
-            _ => Verdict::Failed(format!("{output}\n{status}")),
+            _ => TestVerdict::Failed(format!("{output}\n{status}")),
         };
-        Ok(Outcome {
+        Ok(TestOutcome {
             verdict,
             elapsed: started.elapsed(),
             cpu,

@@ -6,7 +6,7 @@ use std::time::Instant;
 use leader::placement::PlacementController;
 use queue::control::{ControlCommand, LeadershipPause, NodeRow};
 
-use crate::churn::{Churn, GROUP, NODES_MAX, row};
+use crate::churn::{NODES_PER_RUN_MAX, NodeChurnState, SIMULATED_RAFT_GROUP, sample_node_row};
 use crate::world::Simulation;
 
 /// Maximum number of active nodes.
@@ -17,13 +17,13 @@ const FACTOR_CHANGE_ONE_IN: u64 = 8;
 
 impl Simulation {
     /// Randomly adds, removes or loses a node.
-    pub(super) fn change_nodes(&mut self, churn: &mut Churn, now: Instant) {
+    pub(super) fn randomly_change_nodes(&mut self, churn: &mut NodeChurnState, now: Instant) {
         if churn.rng.one_in(500) {
             churn.controller = PlacementController::new(now);
             churn.term += 1;
             self.log_trace(|| format!("the control group has a leader of term {}", churn.term));
         }
-        if !churn.rng.chance(self.faults.churn) {
+        if !churn.rng.one_in_or_never(self.faults.churn) {
             return;
         }
         let state = &churn.state;
@@ -39,7 +39,7 @@ impl Simulation {
         }
         let of = churn.rng.below(staying.len() as u64) as usize;
         match churn.rng.below(6) {
-            0..=2 if staying.len() < ACTIVE_NODES_MAX && state.highest_node < NODES_MAX => {
+            0..=2 if staying.len() < ACTIVE_NODES_MAX && state.highest_node < NODES_PER_RUN_MAX => {
                 let node = state.highest_node + 1;
                 self.log_trace(|| format!("node {node} is added"));
                 let NodeRow {
@@ -47,19 +47,19 @@ impl Simulation {
                     client_address,
                     zone,
                     ..
-                } = row(node);
+                } = sample_node_row(node);
                 churn.state.apply(&ControlCommand::AddNode {
                     node,
                     peer_address,
                     client_address,
                     zone,
                 });
-                let row = row(node);
+                let row = sample_node_row(node);
                 churn
                     .state
                     .apply(&ControlCommand::AnnounceNode { node, row });
             }
-            3 => self.lose_node(churn, staying[of], now),
+            3 => self.destroy_disk_and_remove_node(churn, staying[of], now),
             4 => {
                 let rest = LeadershipPause {
                     process: self.replicas[staying[of] as usize - 1].process_generation,
@@ -74,9 +74,9 @@ impl Simulation {
         }
     }
 
-    /// Changes the replication factor. A factor of 1 is skipped while a disk is lost, because no
-    /// guarantee could hold.
-    fn change_replication_factor(&mut self, churn: &mut Churn) {
+    /// Changes the replication factor to a random value. A factor of 1 is skipped while a node's
+    /// disk is lost, because that node could hold the only remaining replica.
+    fn change_replication_factor(&mut self, churn: &mut NodeChurnState) {
         let factor = [1, 3, 5][churn.factor_rng.below(3) as usize];
         if factor == 1 && self.has_lost_node(churn) {
             return;
@@ -89,23 +89,33 @@ impl Simulation {
     }
 
     /// Returns whether a node with a lost disk is still a member.
-    fn has_lost_node(&self, churn: &Churn) -> bool {
+    fn has_lost_node(&self, churn: &NodeChurnState) -> bool {
         let lost = |node: &u64| self.replicas[*node as usize - 1].dead;
         churn.state.nodes.keys().any(lost)
     }
 
-    fn remove_node(&mut self, churn: &mut Churn, node: u64, now: Instant) {
+    fn remove_node(&mut self, churn: &mut NodeChurnState, node: u64, now: Instant) {
         // Like the real API, do not remove a node while a group has no leader.
-        if churn.controller.leader_of(GROUP, now).is_none() {
+        if churn
+            .controller
+            .group_leader_report(SIMULATED_RAFT_GROUP, now)
+            .is_none()
+        {
             return;
         }
         let effects = churn.state.apply(&ControlCommand::RemoveNode { node });
         self.log_trace(|| format!("node {node} is to be removed: {effects:?}"));
     }
 
-    /// Destroys a node's disk and removes the node. Loses only one replica at a time and never the
-    /// only one, because no guarantee could hold otherwise.
-    fn lose_node(&mut self, churn: &mut Churn, node: u64, now: Instant) {
+    /// Destroys a node's disk and removes the node. Does nothing if another member's disk is
+    /// already lost or the group may have a single replica, because the queue then cannot guarantee
+    /// that no mail is lost.
+    fn destroy_disk_and_remove_node(
+        &mut self,
+        churn: &mut NodeChurnState,
+        node: u64,
+        now: Instant,
+    ) {
         let k = node as usize - 1;
         let alone = churn.min_voters == 1;
         if alone || self.has_lost_node(churn) || churn.state.check_can_leave(node).is_err() {
@@ -114,7 +124,7 @@ impl Simulation {
         self.remove_node(churn, node, now);
         if churn.state.leaving.contains(&node) {
             self.log_trace(|| format!("the disk of node {node} is lost"));
-            self.kill(k, u64::MAX, true, false);
+            self.crash_replica(k, u64::MAX, true, false);
             self.replicas[k].dead = true;
         }
     }

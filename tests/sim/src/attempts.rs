@@ -1,15 +1,15 @@
 //! Simulated delivery attempts, driven by the production rules in `lease`. Next hops accept some
 //! recipients, reject others, require another transaction or stop responding.
 
-use lease::outcomes::{self, Admission, FinalDotError};
-use lease::transaction::{NextStep, TransactionEnd};
-use lease::{ItemId, StopReason};
+use lease::outcomes::{self, AttemptAdmission, FinalDotError};
+use lease::transaction::{StepAfterTransaction, TransactionEnd};
+use lease::{AttemptStopReason, ItemId};
 use proto::v1;
-use queue::{LeaseSessionId, LeaseToken, Verdict};
+use queue::{DeliveryVerdict, LeaseSessionId, LeaseToken};
 
 use crate::duplicates::DuplicateCause;
 use crate::recipients::recipient_id;
-use crate::serve::SHARD;
+use crate::serve::SIMULATED_SHARD;
 use crate::world::Simulation;
 
 /// Maximum simulation steps that a slow next hop takes to reply: twice the lease session TTL.
@@ -17,11 +17,11 @@ const SLOW_HOST_STEPS_MAX: u64 = 600;
 /// One in this many transactions loses its connection before the final dot.
 const LOST_CONNECTION_ONE_IN: u64 = 30;
 /// Number of hosts per next hop.
-const HOSTS: u32 = 2;
+const HOSTS_PER_NEXT_HOP: u32 = 2;
 
 /// A delivery attempt for a leased queue item that has no final results yet.
 #[derive(Clone)]
-pub struct Attempt {
+pub struct DeliveryAttempt {
     /// The simulation step at which the attempt continues.
     next_step: u64,
     phase: AttemptPhase,
@@ -32,7 +32,7 @@ pub struct Attempt {
     /// Number of hosts left to try.
     hosts_left: u32,
     /// Token and session of the lease grant under which a final dot was last sent.
-    grant: Option<(u64, u64)>,
+    lease_grant: Option<(u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
@@ -45,9 +45,10 @@ enum AttemptPhase {
     AwaitingReply,
 }
 
-impl Attempt {
-    /// Builds a settle request from the final results, using `result` for each pending recipient.
-    fn settle_request(
+impl DeliveryAttempt {
+    /// Builds the request that reports this attempt's delivery results to the queue. `result`
+    /// supplies the result of each recipient that is still pending.
+    fn build_settle_request(
         &self,
         mut result: impl FnMut(u32) -> v1::RecipientResult,
     ) -> v1::SettleRequest {
@@ -55,7 +56,7 @@ impl Attempt {
         let mut results: Vec<_> = self.decided.iter().cloned().chain(open).collect();
         results.sort_by_key(|result| result.recipient);
         v1::SettleRequest {
-            shard: SHARD,
+            shard: SIMULATED_SHARD,
             results,
             ..Default::default()
         }
@@ -63,7 +64,7 @@ impl Attempt {
 
     /// Keeps the recipients whose result matches the predicate pending, and records the remaining
     /// results as final.
-    fn partition_results(
+    fn split_pending_from_final(
         &mut self,
         results: &[v1::RecipientResult],
         open: impl Fn(&v1::RecipientResult) -> bool,
@@ -75,8 +76,8 @@ impl Attempt {
     }
 
     /// Returns the lease token and the results that are already final, if any.
-    pub fn decided_results(&self) -> Option<(u64, &[v1::RecipientResult])> {
-        let (token, _) = self.grant?;
+    pub fn token_and_final_results(&self) -> Option<(u64, &[v1::RecipientResult])> {
+        let (token, _) = self.lease_grant?;
         (!self.decided.is_empty()).then_some((token, &self.decided))
     }
 }
@@ -88,27 +89,31 @@ impl Simulation {
             return;
         };
         let token = LeaseToken(handout.token);
-        if self.model.committed_facts.is_settled(id(item), token) {
+        if self
+            .model
+            .committed_facts
+            .has_committed_result(to_queue_item_id(item), token)
+        {
             self.failure = Some(format!(
                 "delivery node {node_idx} begins anew with {item:?}, which was settled under {token:?}"
             ));
         }
         let node = &mut self.delivery_nodes[node_idx];
-        let leaving = node.leases.is_leaving();
-        if let Admission::Released(release) = outcomes::admit(node, item, leaving) {
+        let leaving = node.leases.is_draining();
+        if let AttemptAdmission::Released(release) = outcomes::admit_attempt(node, item, leaving) {
             if let Some(release) = release {
-                self.push_settle(node_idx, release);
+                self.enqueue_settle_request(node_idx, release);
             }
             return;
         }
         let recipients = handout.recipients.iter();
-        let attempt = Attempt {
+        let attempt = DeliveryAttempt {
             next_step: self.next_step_at(12),
             phase: AttemptPhase::Waits,
             pending: recipients.map(|recipient| recipient.recipient).collect(),
             decided: Vec::new(),
-            hosts_left: HOSTS,
-            grant: None,
+            hosts_left: HOSTS_PER_NEXT_HOP,
+            lease_grant: None,
         };
         if self.delivery_nodes[node_idx]
             .attempts
@@ -130,9 +135,11 @@ impl Simulation {
                 continue;
             };
             let next = match attempt.phase {
-                AttemptPhase::Waits => self.begin_attempt(node_idx, item),
-                AttemptPhase::Sends => self.send(node_idx, item, &mut attempt)?,
-                AttemptPhase::AwaitingReply => self.reply(node_idx, item, &mut attempt)?,
+                AttemptPhase::Waits => self.try_begin_sending(node_idx, item),
+                AttemptPhase::Sends => self.send_message_content(node_idx, item, &mut attempt)?,
+                AttemptPhase::AwaitingReply => {
+                    self.simulate_next_hop_reply(node_idx, item, &mut attempt)?
+                }
             };
             if let Some(at) = next {
                 attempt.next_step = 1 + self.next_step_at(20);
@@ -145,18 +152,21 @@ impl Simulation {
 
     /// Returns the step at which an attempt continues, normally within `usual` steps.
     fn next_step_at(&mut self, usual: u64) -> u64 {
-        let slow = !self.faults_stopped && self.rng.chance(self.faults.slow_host);
+        let slow = !self.faults_stopped && self.rng.one_in_or_never(self.faults.slow_host);
         self.now
             + if slow {
-                self.rng.within(50, SLOW_HOST_STEPS_MAX)
+                self.rng.in_range_inclusive(50, SLOW_HOST_STEPS_MAX)
             } else {
                 self.rng.below(usual)
             }
     }
 
-    fn begin_attempt(&mut self, node_idx: usize, item: ItemId) -> Option<AttemptPhase> {
-        let now = self.delivery_now(node_idx);
-        match self.delivery_nodes[node_idx].leased.begin(item, now) {
+    fn try_begin_sending(&mut self, node_idx: usize, item: ItemId) -> Option<AttemptPhase> {
+        let now = self.delivery_node_clock(node_idx);
+        match self.delivery_nodes[node_idx]
+            .leased
+            .begin_transaction(item, now)
+        {
             Ok(()) => Some(AttemptPhase::Sends),
             Err(stop) => {
                 self.give_up_item(node_idx, item, stop);
@@ -166,35 +176,35 @@ impl Simulation {
     }
 
     /// Sends the content and final dot, or simulates a lost connection.
-    fn send(
+    fn send_message_content(
         &mut self,
         node_idx: usize,
         item: ItemId,
-        attempt: &mut Attempt,
+        attempt: &mut DeliveryAttempt,
     ) -> Result<Option<AttemptPhase>, String> {
-        let later = |number| result(number, Verdict::Deferred);
+        let later = |number| result(number, DeliveryVerdict::Deferred);
         if self.rng.one_in(LOST_CONNECTION_ONE_IN) {
             let ended = if self.rng.one_in(4) {
                 TransactionEnd::Aborted
             } else {
                 TransactionEnd::Lost
             };
-            let results = attempt.settle_request(later);
-            return self.after_transaction(node_idx, item, attempt, ended, results);
+            let results = attempt.build_settle_request(later);
+            return self.next_phase_after_transaction(node_idx, item, attempt, ended, results);
         }
-        let now = self.delivery_now(node_idx);
-        let if_lost = attempt.settle_request(|number| v1::RecipientResult {
+        let now = self.delivery_node_clock(node_idx);
+        let if_lost = attempt.build_settle_request(|number| v1::RecipientResult {
             ambiguous: true,
             ..later(number)
         });
-        let if_lost = with_item(item, if_lost);
+        let if_lost = settle_request_for_item(item, if_lost);
         let node = &mut self.delivery_nodes[node_idx];
         let (token, session) = match outcomes::prepare_final_dot(node, item, if_lost, now) {
             Ok(grant) => grant,
             Err(FinalDotError::Journal(error)) => return Err(error.to_string()),
             Err(FinalDotError::Stop(stop)) => {
-                let results = attempt.settle_request(later);
-                return self.after_transaction(
+                let results = attempt.build_settle_request(later);
+                return self.next_phase_after_transaction(
                     node_idx,
                     item,
                     attempt,
@@ -211,36 +221,48 @@ impl Simulation {
         self.log_trace(|| {
             format!("delivery node {node_idx} sends {item:?} under {token} of {session}")
         });
-        self.update_grant(item, attempt, (token, session));
+        self.update_lease_grant(item, attempt, (token, session));
         let session = LeaseSessionId(session);
         self.model
-            .check_final_dot(id(item), session, LeaseToken(token))?;
+            .check_final_dot(to_queue_item_id(item), session, LeaseToken(token))?;
         Ok(Some(AttemptPhase::AwaitingReply))
     }
 
-    /// Updates the model if the item's lease grant has changed since the last final dot.
-    fn update_grant(&mut self, item: ItemId, attempt: &mut Attempt, grant: (u64, u64)) {
-        let before = attempt.grant.replace(grant);
+    /// Records the lease grant (token and session) under which a final dot is sent. If it differs
+    /// from the attempt's previous grant, moves the reference model's recorded deliveries to the
+    /// new grant.
+    fn update_lease_grant(
+        &mut self,
+        item: ItemId,
+        attempt: &mut DeliveryAttempt,
+        grant: (u64, u64),
+    ) {
+        let before = attempt.lease_grant.replace(grant);
         if let Some((old, _)) = before.filter(|before| *before != grant) {
             let (token, session) = (LeaseToken(grant.0), LeaseSessionId(grant.1));
             let deliveries = &mut self.model.deliveries;
-            deliveries.transfer_grant(id(item), LeaseToken(old), session, token);
+            deliveries.transfer_lease_grant(
+                to_queue_item_id(item),
+                LeaseToken(old),
+                session,
+                token,
+            );
         }
     }
 
     /// Simulates the next hop's reply for each recipient.
-    fn reply(
+    fn simulate_next_hop_reply(
         &mut self,
         node_idx: usize,
         item: ItemId,
-        attempt: &mut Attempt,
+        attempt: &mut DeliveryAttempt,
     ) -> Result<Option<AttemptPhase>, String> {
         if !self.delivery_nodes[node_idx].journal.contains_item(item) {
             return Err(format!(
                 "{item:?} is past its dot, and the journal of delivery node {node_idx} does not know it"
             ));
         }
-        let defers = !self.faults_stopped && self.rng.chance(self.faults.defer);
+        let defers = !self.faults_stopped && self.rng.one_in_or_never(self.faults.defer);
         // The next hop's recipient limit per transaction.
         let at_once = if self.rng.one_in(3) {
             1 + self.rng.below(2) as usize
@@ -251,15 +273,15 @@ impl Simulation {
         let mut replies = Vec::new();
         for number in attempt.pending.clone() {
             let verdict = match self.rng.below(if self.faults_stopped { 1 } else { 10 }) {
-                _ if defers || replies.len() >= at_once => Verdict::Deferred,
-                8 => Verdict::Deferred,
-                9 => Verdict::Failed,
-                _ => Verdict::Delivered,
+                _ if defers || replies.len() >= at_once => DeliveryVerdict::Deferred,
+                8 => DeliveryVerdict::Deferred,
+                9 => DeliveryVerdict::Failed,
+                _ => DeliveryVerdict::Delivered,
             };
-            let delivered = verdict == Verdict::Delivered;
-            if let Some((token, session)) = attempt.grant.filter(|_| delivered) {
+            let delivered = verdict == DeliveryVerdict::Delivered;
+            if let Some((token, session)) = attempt.lease_grant.filter(|_| delivered) {
                 let (recipient, grant) = (
-                    recipient_id(id(item), number),
+                    recipient_id(to_queue_item_id(item), number),
                     (LeaseSessionId(session), LeaseToken(token)),
                 );
                 let deliveries = &mut self.model.deliveries;
@@ -275,19 +297,19 @@ impl Simulation {
             .any(|replies| replies.verdict() == v1::Verdict::Delivered);
         let more = taken && !defers && replies.len() > at_once;
         let first = attempt.pending.clone();
-        let results = attempt.settle_request(|number| {
+        let results = attempt.build_settle_request(|number| {
             let at = first.iter().position(|open| *open == number);
             replies[at.unwrap_or_default()].clone()
         });
         let too_many: Vec<u32> = first.into_iter().skip(at_once).collect();
-        attempt.partition_results(&results.results, |result| {
+        attempt.split_pending_from_final(&results.results, |result| {
             if more {
                 too_many.contains(&result.recipient)
             } else {
                 lease::transaction::is_retryable_on_next_host(result)
             }
         });
-        self.after_transaction(
+        self.next_phase_after_transaction(
             node_idx,
             item,
             attempt,
@@ -299,25 +321,28 @@ impl Simulation {
     }
 
     /// Chooses the next step after a transaction, using the production rules.
-    fn after_transaction(
+    fn next_phase_after_transaction(
         &mut self,
         node_idx: usize,
         item: ItemId,
-        attempt: &mut Attempt,
+        attempt: &mut DeliveryAttempt,
         ended: TransactionEnd,
         results: v1::SettleRequest,
     ) -> Result<Option<AttemptPhase>, String> {
-        let (now, results) = (self.delivery_now(node_idx), with_item(item, results));
+        let (now, results) = (
+            self.delivery_node_clock(node_idx),
+            settle_request_for_item(item, results),
+        );
         let node = &mut self.delivery_nodes[node_idx];
         let request = || results.clone();
-        match outcomes::after_transaction(node, item, ended, &results.results, request, now) {
-            NextStep::Release(stop) => {
+        match outcomes::step_after_transaction(node, item, ended, &results.results, request, now) {
+            StepAfterTransaction::Release(stop) => {
                 self.give_up_item(node_idx, item, stop);
                 return Ok(None);
             }
-            NextStep::Reconnect => return Ok(Some(AttemptPhase::Waits)),
-            NextStep::NextTransaction => return Ok(Some(AttemptPhase::Sends)),
-            NextStep::TryNextHost if attempt.hosts_left > 1 => {
+            StepAfterTransaction::Reconnect => return Ok(Some(AttemptPhase::Waits)),
+            StepAfterTransaction::NextTransaction => return Ok(Some(AttemptPhase::Sends)),
+            StepAfterTransaction::TryNextHost if attempt.hosts_left > 1 => {
                 attempt.hosts_left -= 1;
                 if let Err(stop) = outcomes::begin_next_host(node, item, now) {
                     self.give_up_item(node_idx, item, stop);
@@ -325,22 +350,25 @@ impl Simulation {
                 }
                 return Ok(Some(AttemptPhase::Sends));
             }
-            NextStep::TryNextHost | NextStep::Settle => {}
+            StepAfterTransaction::TryNextHost | StepAfterTransaction::Settle => {}
         }
         if let Some(request) = outcomes::finish_attempt(node, item, results) {
-            self.update_grant(item, attempt, (request.token, request.session));
-            self.push_settle(node_idx, request);
+            self.update_lease_grant(item, attempt, (request.token, request.session));
+            self.enqueue_settle_request(node_idx, request);
         }
         Ok(None)
     }
 
     /// Drops a node's connections and returns the aborted attempts. Items past the final dot may
     /// have been accepted without the node knowing.
-    pub fn cut_connections(&mut self, node_idx: usize) -> Result<Vec<(ItemId, Attempt)>, String> {
+    pub fn drop_next_hop_connections(
+        &mut self,
+        node_idx: usize,
+    ) -> Result<Vec<(ItemId, DeliveryAttempt)>, String> {
         let attempts = std::mem::take(&mut self.delivery_nodes[node_idx].attempts);
         for (item, attempt) in &attempts {
             let Some((token, session)) = attempt
-                .grant
+                .lease_grant
                 .filter(|_| matches!(attempt.phase, AttemptPhase::AwaitingReply))
             else {
                 continue;
@@ -348,7 +376,7 @@ impl Simulation {
             for number in &attempt.pending {
                 if self.rng.one_in(2) {
                     let (recipient, duplicate_cause) = (
-                        recipient_id(id(*item), *number),
+                        recipient_id(to_queue_item_id(*item), *number),
                         Some(DuplicateCause::DiedAfterFinalDot),
                     );
                     let grant = (LeaseSessionId(session), LeaseToken(token));
@@ -366,7 +394,7 @@ impl Simulation {
         &mut self,
         (item, token): (ItemId, u64),
         results: &[v1::RecipientResult],
-        left: &delivery::Replay,
+        left: &delivery::RecoveredResults,
     ) {
         let delivered = |result: &&v1::RecipientResult| result.verdict() == v1::Verdict::Delivered;
         let knows = |request: &v1::SettleRequest| {
@@ -379,24 +407,25 @@ impl Simulation {
         if !left.results.iter().chain(&left.past_dot).any(knows) {
             self.model
                 .deliveries
-                .journal_lost(id(item), LeaseToken(token));
+                .record_journal_lost(to_queue_item_id(item), LeaseToken(token));
         }
     }
 
-    fn give_up_item(&mut self, node_idx: usize, item: ItemId, stop: StopReason) {
+    fn give_up_item(&mut self, node_idx: usize, item: ItemId, stop: AttemptStopReason) {
         let release = outcomes::abandon_attempt(&mut self.delivery_nodes[node_idx], item, stop);
         if let Some(release) = release {
-            self.push_settle(node_idx, release);
+            self.enqueue_settle_request(node_idx, release);
         }
     }
 
-    /// Shuts a node down gracefully, and checks that it releases no item that may have been sent.
+    /// Shuts a delivery node down gracefully, and checks that it does not return to the queue any
+    /// item whose final dot may have been sent.
     pub fn shut_down_delivery_node(&mut self, node_idx: usize) -> Result<(), String> {
         self.delivery_nodes[node_idx].leases.start_draining();
-        self.cut_connections(node_idx)?;
+        self.drop_next_hop_connections(node_idx)?;
         let last = outcomes::prepare_shutdown(&mut self.delivery_nodes[node_idx]);
         for release in last.releases {
-            self.push_settle(node_idx, release);
+            self.enqueue_settle_request(node_idx, release);
         }
         for request in last.in_doubt {
             if request.release {
@@ -405,23 +434,23 @@ impl Simulation {
                     "delivery node {node_idx} leaves and hands {item:?} back, which is past its final dot"
                 ));
             }
-            self.push_settle(node_idx, request);
+            self.enqueue_settle_request(node_idx, request);
         }
         Ok(())
     }
 }
 
-fn with_item(item: ItemId, results: v1::SettleRequest) -> v1::SettleRequest {
+fn settle_request_for_item(item: ItemId, results: v1::SettleRequest) -> v1::SettleRequest {
     let item = Some(item.to_wire());
     v1::SettleRequest { item, ..results }
 }
 
-fn result(recipient: u32, verdict: Verdict) -> v1::RecipientResult {
-    replica::wire::log::result_to_wire(&crate::message::result(recipient, verdict))
+fn result(recipient: u32, verdict: DeliveryVerdict) -> v1::RecipientResult {
+    replica::wire::log::result_to_wire(&crate::message::sample_recipient_result(recipient, verdict))
 }
 
 /// Converts a `lease` item ID to a `queue` item ID.
-pub fn id(item: ItemId) -> queue::ItemId {
+pub fn to_queue_item_id(item: ItemId) -> queue::ItemId {
     queue::ItemId {
         message: item.message,
         number: item.number,

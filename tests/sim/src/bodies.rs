@@ -3,11 +3,11 @@
 use queue::Effect;
 use replica::node::CommittedEntry;
 
-use crate::replica::{LiveEntry, Replica};
+use crate::replica::{LiveBodyLocation, SimulatedReplica};
 
 /// Updates the replica's map of log entries with live bodies and their locations.
 pub fn update_live_bodies(
-    replica: &mut Replica,
+    replica: &mut SimulatedReplica,
     entry: &CommittedEntry,
     effects: &[Effect],
 ) -> Result<(), String> {
@@ -18,7 +18,9 @@ pub fn update_live_bodies(
                     return Err(format!("entry {} is applied and lies nowhere", entry.index));
                 };
                 let place = replica.live_entries.entry(extent.index);
-                place.or_insert(LiveEntry { live_bytes: 0, at }).live_bytes += extent.length;
+                place
+                    .or_insert(LiveBodyLocation { live_bytes: 0, at })
+                    .live_bytes += extent.length;
             }
             Effect::BodyDropped(extent) => {
                 let place = replica.live_entries.get_mut(&extent.index);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use message::Ulid;
 use queue::{
-    Command, Effect, Item, ItemId, ItemState, LeaseToken, LogEntry, Rows, SettleItem,
-    SettleOutcome, Timestamp, Verdict,
+    Command, DeliveryVerdict, Effect, Item, ItemDeliveryReport, ItemId, ItemState, LeaseToken,
+    LogEntry, Rows, SettleOutcome, Timestamp,
 };
 
-use crate::model::Model;
+use crate::model::ReferenceModel;
 use crate::recipients::recipient_id;
 
 /// The state that an entry affects, captured before it is applied.
@@ -25,16 +25,19 @@ pub struct PreApplyState {
     expires: Option<Timestamp>,
 }
 
-impl Model {
+impl ReferenceModel {
     /// Captures the relevant state before an entry is applied.
-    pub(crate) fn capture_before(&mut self, entry: &LogEntry) -> Result<PreApplyState, String> {
+    pub(crate) fn capture_pre_apply_state(
+        &mut self,
+        entry: &LogEntry,
+    ) -> Result<PreApplyState, String> {
         if entry.time.0 > self.latest_clock {
             return Err(format!(
                 "an entry has cluster time {}, and no clock is past {}",
                 entry.time.0, self.latest_clock
             ));
         }
-        let time = self.rows.shard().time.max(entry.time);
+        let time = self.rows.shard_state().time.max(entry.time);
         let (mut ids, mut expires, mut creates) = (Vec::new(), None, None);
         let mut held = Vec::new();
         match &entry.command {
@@ -55,7 +58,7 @@ impl Model {
                     .flat_map(|batch| batch.items.iter().map(|item| item.0)),
             ),
             Command::Settle(items) => ids.extend(items.iter().map(|settle| settle.item)),
-            Command::ItemTimer(timer) => {
+            Command::ItemTimerCommand(timer) => {
                 ids.push(timer.item);
                 let message = self.rows.messages().get(&timer.item.message);
                 expires = message.map(|message| message.expires);
@@ -76,7 +79,7 @@ impl Model {
     }
 
     /// Checks an entry's effects against the invariants.
-    pub(crate) fn check_entry(
+    pub(crate) fn check_applied_entry(
         &mut self,
         index: u64,
         entry: &LogEntry,
@@ -85,18 +88,19 @@ impl Model {
     ) -> Result<(), String> {
         for effect in effects {
             if let Effect::Granted { item, token, .. } = effect {
-                self.check_grant(index, *item, *token, before)?;
+                self.check_lease_grant(index, *item, *token, before)?;
             }
         }
         self.check_held_items(entry, effects, before)?;
         match &entry.command {
-            // Skip items settled more than once in this entry, because later settles see the
-            // earlier ones' changes.
+            // Skip queue items with more than one delivery result in this log entry. The later
+            // results are applied on top of the earlier ones, so the captured state does not
+            // describe them.
             Command::Settle(items) => items
                 .iter()
                 .filter(|settle| items.iter().filter(|it| it.item == settle.item).count() == 1)
                 .try_for_each(|settle| self.check_settle(settle, effects, before)),
-            Command::ItemTimer(timer) if timer.expire => {
+            Command::ItemTimerCommand(timer) if timer.expire => {
                 let ended = effects.contains(&Effect::Finished {
                     message: timer.item.message,
                 });
@@ -114,7 +118,7 @@ impl Model {
 
     /// Checks that an item has at most one valid lease grant, is not granted before it is due, and
     /// gets increasing tokens.
-    fn check_grant(
+    fn check_lease_grant(
         &mut self,
         index: u64,
         item: ItemId,
@@ -123,7 +127,8 @@ impl Model {
     ) -> Result<(), String> {
         let row = before.items.iter().find(|(id, _)| *id == item);
         match row.map(|(_, row)| row.as_ref().map(|row| row.state.clone())) {
-            // Valid without an earlier row: the item is leased in the same entry that creates it.
+            // An item that did not exist before may be leased by the log entry that creates it,
+            // unless it starts on hold.
             None if before.creates == Some(item.message) && !before.held.contains(&item) => {}
             Some(Some(ItemState::Waiting { due })) if due <= before.time => {}
             Some(Some(ItemState::Waiting { due })) => {
@@ -149,7 +154,7 @@ impl Model {
         effects: &[Effect],
         before: &PreApplyState,
     ) -> Result<(), String> {
-        let held = self.rows.held().range(None, usize::MAX);
+        let held = self.rows.held_index().range(None, usize::MAX);
         let held: BTreeSet<ItemId> = held.into_iter().map(|(item, _)| item).collect();
         let creates = |effect: &Effect| matches!(effect, Effect::Created { message } if before.creates == Some(*message));
         if effects.iter().any(creates)
@@ -173,7 +178,7 @@ impl Model {
     /// under the item's current lease grant.
     fn check_settle(
         &mut self,
-        settle: &SettleItem,
+        settle: &ItemDeliveryReport,
         effects: &[Effect],
         before: &PreApplyState,
     ) -> Result<(), String> {
@@ -191,15 +196,16 @@ impl Model {
                 if *item == settle.item)
         });
         let delivered = settle.results.iter();
-        let delivered = delivered.filter(|result| result.verdict == Verdict::Delivered);
+        let delivered = delivered.filter(|result| result.verdict == DeliveryVerdict::Delivered);
         let mut delivered = delivered.map(|result| recipient_id(settle.item, result.recipient));
         let success = delivered.clone().next().is_some();
         if holds || success {
-            // A success changes nothing if it is already known, or if the item has been given up.
+            // A successful delivery result may have no effect if the recipient already has a final
+            // result, or if the queue has given up on the item.
             let over = row.state == ItemState::Settled;
             let is_open = |recipient| {
                 let row = self.rows.recipients().get(&recipient);
-                row.is_some_and(|row| !row.is_ended())
+                row.is_some_and(|row| !row.has_final_outcome())
             };
             return if applied || !holds && (over || !delivered.any(is_open)) {
                 Ok(())

@@ -1,19 +1,21 @@
-//! Simulates queue nodes joining and leaving. The control group runs the real `leader::placement`
-//! over a real `ControlState`, without Raft, so its decisions commit immediately. Its placement
-//! orders may be delayed, duplicated, stale or lost. Nodes handle them with production code.
+//! Simulates queue nodes joining and leaving. The control group runs the real
+//! `leader::desired_placement` over a real `ControlState`, without Raft, so its decisions commit
+//! immediately. Its placement orders may be delayed, duplicated, stale or lost. Nodes handle them
+//! with production code.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use leader::GroupOrder;
-use leader::placement::{HostedReplica, PlacementController, ReplicaChange, replica_change};
+use leader::GroupPlacementOrder;
+use leader::placement::{HostedReplica, PlacementController, ReplicaChange, decide_replica_change};
 use proto::v1;
 use queue::control::log_group;
 use queue::control::{
-    Cluster, ControlCommand, ControlEffect, ControlState, NodeRow, Placement, node_of, peer_id,
+    ClusterParams, ControlCommand, ControlEffect, ControlState, GroupPlacement, NodeRow,
+    node_of_peer, peer_id,
 };
-use replica::node::{GroupStatus, Input, Membership, MembershipPlan, Role};
+use replica::node::{GroupInput, GroupStatus, Membership, MembershipPlan, Role};
 
 use crate::net::Packet;
 use crate::replica::FlushedState;
@@ -22,24 +24,24 @@ use crate::world::{Simulation, TICK_STEP_MS};
 
 /// The simulated Raft group: the first shard. The control group is assumed to always match its
 /// placement.
-pub const GROUP: u32 = 1;
+pub const SIMULATED_RAFT_GROUP: u32 = 1;
 /// Maximum number of nodes in a run. IDs are never reused.
-pub const NODES_MAX: u64 = 9;
+pub const NODES_PER_RUN_MAX: u64 = 9;
 /// Initial replication factor of the simulated shard.
 const INITIAL_REPLICATION_FACTOR: u32 = 3;
 /// Maximum replication factor.
 pub const REPLICATION_FACTOR_MAX: u32 = 5;
 /// Simulation steps between reconciliations of replica placement (200 ms).
-const RECONCILE_STEPS: u64 = 12;
+const RECONCILE_INTERVAL_STEPS: u64 = 12;
 /// Simulation steps between broadcasts of the desired replica placement to all nodes (500 ms).
-const BROADCAST_STEPS: u64 = 30;
+const BROADCAST_INTERVAL_STEPS: u64 = 30;
 /// Number of past broadcasts that a stale leader may replay.
 const RECENT_ORDERS_MAX: usize = 24;
 
 /// Returns the index into the simulation's replica list for a Raft peer ID. Without membership
 /// changes, the peer IDs are 1, 2, 3.
 pub fn replica_index_of(peer: u64) -> usize {
-    match node_of(peer) {
+    match node_of_peer(peer) {
         0 => peer as usize - 1,
         node => node as usize - 1,
     }
@@ -50,16 +52,18 @@ pub fn replica_index_of(peer: u64) -> usize {
 #[derive(Clone)]
 pub struct PlacementOrder {
     pub request: Arc<v1::SteerRequest>,
-    /// The recipient's process generation. A restarted process does not receive the order.
+    /// Restart count of the receiving node's process when the placement order was sent. A process
+    /// that has restarted since does not receive the order.
     pub process: u64,
 }
 
-pub struct Churn {
+pub struct NodeChurnState {
     pub state: ControlState,
     pub(super) controller: PlacementController,
     /// The control group's term.
     pub(super) term: u64,
-    /// Recently broadcast orders.
+    /// Recently broadcast replica placement orders, kept so that they can be replayed as stale
+    /// messages.
     recent_orders: Vec<Arc<v1::SteerRequest>>,
     /// Random source for node additions and removals, separate from the rest of the simulation.
     pub(super) rng: Rng,
@@ -68,14 +72,14 @@ pub struct Churn {
     pub(super) factor_rng: Rng,
     /// Lowest replication factor requested since placement last converged.
     pub(super) min_voters: u32,
-    /// Number of placement changes.
+    /// Number of times that the simulated Raft group's replica placement has changed.
     pub moves: u64,
 }
 
-impl Churn {
-    pub fn new(seed: u64, now: Instant) -> Churn {
+impl NodeChurnState {
+    pub fn new(seed: u64, now: Instant) -> NodeChurnState {
         let mut state = ControlState::default();
-        let cluster = Cluster {
+        let cluster = ClusterParams {
             id: [7; 16],
             shards: 1,
             replication_factor: INITIAL_REPLICATION_FACTOR,
@@ -85,10 +89,10 @@ impl Churn {
             initial_nodes: vec![1, 2, 3],
         });
         for node in 1..=3 {
-            let row = row(node);
+            let row = sample_node_row(node);
             state.apply(&ControlCommand::AnnounceNode { node, row });
         }
-        Churn {
+        NodeChurnState {
             state,
             controller: PlacementController::new(now),
             term: 1,
@@ -108,8 +112,8 @@ impl Churn {
         }
     }
 
-    pub fn placement(&self) -> &Placement {
-        &self.state.groups[&GROUP]
+    pub fn desired_placement(&self) -> &GroupPlacement {
+        &self.state.groups[&SIMULATED_RAFT_GROUP]
     }
 
     /// Returns the minimum number of voters that the group may have.
@@ -127,15 +131,16 @@ impl Churn {
     }
 
     /// Returns whether placement has converged, according to both the plan and the group's leader.
-    pub fn is_settled(&self) -> bool {
+    pub fn has_placement_converged(&self) -> bool {
         let groups = self.state.groups.iter();
-        let mut settled = groups.map(|(id, placement)| self.controller.is_settled(*id, placement));
-        let (_, steps) = self.state.placement_map().desired();
+        let mut settled =
+            groups.map(|(id, placement)| self.controller.is_membership_stable(*id, placement));
+        let (_, steps) = self.state.placement_map().converged_placement();
         settled.all(|settled| settled) && steps == 0 && self.state.leaving.is_empty()
     }
 }
 
-pub(super) fn row(node: u64) -> NodeRow {
+pub(super) fn sample_node_row(node: u64) -> NodeRow {
     NodeRow {
         incarnation: u128::from(node).to_be_bytes(),
         peer_address: format!("node-{node}:7101").into(),
@@ -153,13 +158,13 @@ impl Simulation {
         };
         let now = self.global_instant();
         if !self.faults_stopped {
-            self.change_nodes(&mut churn, now);
+            self.randomly_change_nodes(&mut churn, now);
         }
-        if self.now.is_multiple_of(RECONCILE_STEPS) {
+        if self.now.is_multiple_of(RECONCILE_INTERVAL_STEPS) {
             self.reconcile_placement(&mut churn, now);
         }
-        if self.now.is_multiple_of(BROADCAST_STEPS) {
-            self.broadcast_orders(&mut churn, now);
+        if self.now.is_multiple_of(BROADCAST_INTERVAL_STEPS) {
+            self.broadcast_placement_orders(&mut churn, now);
         }
         self.churn = Some(churn);
         Ok(())
@@ -170,13 +175,13 @@ impl Simulation {
     }
 
     pub(super) fn global_wall_ms(&self) -> u64 {
-        crate::world::EPOCH_MS + self.now * TICK_STEP_MS
+        crate::world::START_TIME_UNIX_MS + self.now * TICK_STEP_MS
     }
 
     /// Reconciles placement and commits the resulting commands.
-    fn reconcile_placement(&mut self, churn: &mut Churn, now: Instant) {
-        churn.controller.update_settled(&churn.state, now);
-        if churn.is_settled() {
+    fn reconcile_placement(&mut self, churn: &mut NodeChurnState, now: Instant) {
+        churn.controller.update_stable_groups(&churn.state, now);
+        if churn.has_placement_converged() {
             churn.min_voters = churn.replication_factor();
         }
         let wall_ms = self.global_wall_ms();
@@ -188,26 +193,31 @@ impl Simulation {
                 churn.state.placement_counts.clear();
             }
             let effects = churn.state.apply(&command);
-            if effects.contains(&ControlEffect::Placed { group: GROUP }) {
+            if effects.contains(&ControlEffect::Placed {
+                group: SIMULATED_RAFT_GROUP,
+            }) {
                 churn.moves += 1;
-                self.log_trace(|| format!("placed: {:?}", churn.placement()));
+                self.log_trace(|| format!("placed: {:?}", churn.desired_placement()));
             }
         }
     }
 
-    fn broadcast_orders(&mut self, churn: &mut Churn, now: Instant) {
-        let Some((request, addresses)) = churn.controller.orders(&churn.state, churn.term, now)
+    fn broadcast_placement_orders(&mut self, churn: &mut NodeChurnState, now: Instant) {
+        let Some((request, addresses)) =
+            churn
+                .controller
+                .build_placement_request(&churn.state, churn.term, now)
         else {
             return;
         };
         let request = Arc::new(request);
         for node in addresses.keys() {
-            self.send_order(*node, request.clone(), 0);
+            self.send_placement_order(*node, request.clone(), 0);
             // Replay an old order, as if delayed or sent by a stale leader.
             if !self.faults_stopped && churn.rng.one_in(8) && !churn.recent_orders.is_empty() {
                 let of = churn.rng.below(churn.recent_orders.len() as u64) as usize;
                 let late = churn.rng.below(60);
-                self.send_order(*node, churn.recent_orders[of].clone(), late);
+                self.send_placement_order(*node, churn.recent_orders[of].clone(), late);
             }
         }
         churn.recent_orders.push(request);
@@ -216,7 +226,7 @@ impl Simulation {
         }
     }
 
-    fn send_order(&mut self, node: u64, request: Arc<v1::SteerRequest>, late: u64) {
+    fn send_placement_order(&mut self, node: u64, request: Arc<v1::SteerRequest>, late: u64) {
         let to = node as usize - 1;
         let process = self.replicas[to].process_generation;
         let order = PlacementOrder { request, process };
@@ -227,8 +237,9 @@ impl Simulation {
         }
     }
 
-    /// Delivers a placement order to a node.
-    pub fn handle_order(
+    /// Delivers a placement order, which tells a queue node which replicas to host, and sends the
+    /// node's status report back.
+    pub fn handle_placement_order(
         &mut self,
         replica_idx: usize,
         order: PlacementOrder,
@@ -248,17 +259,17 @@ impl Simulation {
             if own <= request.highest_node {
                 // The node was removed, so its process exits for good.
                 self.log_trace(|| format!("node {own} hears that it is gone"));
-                self.kill(replica_idx, u64::MAX, false, false);
+                self.crash_replica(replica_idx, u64::MAX, false, false);
                 self.replicas[replica_idx].dead = true;
             }
             return Ok(());
         }
         for wire in &request.groups {
-            if wire.group == GROUP {
+            if wire.group == SIMULATED_RAFT_GROUP {
                 self.handle_group_order(replica_idx, wire)?;
             }
         }
-        let report = self.steer_report(replica_idx, request);
+        let report = self.build_node_status_report(replica_idx, request);
         let term = request.term;
         let packet = Packet::Report {
             node: own,
@@ -274,9 +285,9 @@ impl Simulation {
         replica_idx: usize,
         wire: &v1::GroupOrder,
     ) -> Result<(), String> {
-        let order = GroupOrder {
+        let order = GroupPlacementOrder {
             group: wire.group,
-            placement: Placement {
+            placement: GroupPlacement {
                 version: wire.version,
                 voters: wire.voters.iter().copied().collect(),
                 leader: wire.leader,
@@ -293,28 +304,28 @@ impl Simulation {
         } else {
             &replica.former_replica_ids
         };
-        let what = replica_change(own, &order, replica.hosted, gone);
+        let what = decide_replica_change(own, &order, replica.hosted, gone);
         self.trace
-            .fold_all(&[own, order.placement.version, order.settled.into()]);
+            .hash_words(&[own, order.placement.version, order.settled.into()]);
         match what {
             Some(ReplicaChange::Create(peer)) => self.create_replica(replica_idx, peer, &order)?,
             Some(ReplicaChange::Destroy(peer)) => self.destroy_replica(replica_idx, peer)?,
             None => {}
         }
-        let leader = order.placement.peer_on(wire.leader).unwrap_or(0);
+        let leader = order.placement.peer_on_node(wire.leader).unwrap_or(0);
         let plan = MembershipPlan {
             version: wire.version,
             voters: order.placement.voters,
             leader,
         };
-        self.send_raft_input(replica_idx, Input::Plan(plan))
+        self.send_raft_input(replica_idx, GroupInput::Plan(plan))
     }
 
     fn create_replica(
         &mut self,
         replica_idx: usize,
         peer: u64,
-        order: &GroupOrder,
+        order: &GroupPlacementOrder,
     ) -> Result<(), String> {
         self.log_trace(|| format!("node {} is given replica {peer}", replica_idx + 1));
         let replica = &mut self.replicas[replica_idx];
@@ -324,7 +335,9 @@ impl Simulation {
             created_at_version: order.placement.version,
             leaving: false,
         });
-        replica.disk.assign_replica(log_group(GROUP, peer));
+        replica
+            .disk
+            .assign_replica(log_group(SIMULATED_RAFT_GROUP, peer));
         replica.flushed = FlushedState {
             members: Membership {
                 voters: order.initial_voters.clone(),
@@ -345,7 +358,7 @@ impl Simulation {
                 self.model.latest_voters()
             ));
         }
-        self.send_raft_input(replica_idx, Input::Stop)?;
+        self.send_raft_input(replica_idx, GroupInput::Stop)?;
         self.drain_raft_actions(replica_idx)?;
         self.replicas[replica_idx].disk.remove_replica();
         let process = self.replicas[replica_idx].process_generation;
@@ -356,24 +369,30 @@ impl Simulation {
         let replica = &mut self.replicas[replica_idx];
         replica.process_generation = process;
         replica.hosted = None;
-        replica.former_replica_ids.insert(log_group(GROUP, peer));
+        replica
+            .former_replica_ids
+            .insert(log_group(SIMULATED_RAFT_GROUP, peer));
         replica.flushed = FlushedState::default();
         replica.applied = 0;
         Ok(())
     }
 
-    fn steer_report(&self, replica_idx: usize, request: &v1::SteerRequest) -> v1::SteerReport {
+    fn build_node_status_report(
+        &self,
+        replica_idx: usize,
+        request: &v1::SteerRequest,
+    ) -> v1::SteerReport {
         let own = replica_idx as u64 + 1;
         let replica = &self.replicas[replica_idx];
         let mut replicas = Vec::new();
         let control = request.groups.iter().find(|wire| wire.group == 0);
         if let Some(control) = control
-            && control.voters.iter().any(|peer| node_of(*peer) == own)
+            && control.voters.iter().any(|peer| node_of_peer(*peer) == own)
         {
             replicas.push(v1::ReplicaReport {
                 group: 0,
                 peer: peer_id(own, 0),
-                leads: self.control_leader(control) == own,
+                leads: self.control_group_leader(control) == own,
                 term: request.term,
                 members: Some(v1::MembersRow {
                     voters: control.voters.clone(),
@@ -383,7 +402,7 @@ impl Simulation {
             });
         }
         if let Some(group) = &replica.group {
-            replicas.push(report(&group.status()));
+            replicas.push(to_replica_report(&group.status()));
         }
         v1::SteerReport {
             process: replica.process_generation,
@@ -394,9 +413,9 @@ impl Simulation {
 
     /// Returns the control group's leader: the preferred node, or the first live voter if that node
     /// is dead. This replaces an election, since the control group has no simulated Raft.
-    fn control_leader(&self, control: &v1::GroupOrder) -> u64 {
+    fn control_group_leader(&self, control: &v1::GroupOrder) -> u64 {
         let lives = |node: &u64| !self.replicas[*node as usize - 1].dead;
-        let mut nodes = control.voters.iter().map(|peer| node_of(*peer));
+        let mut nodes = control.voters.iter().map(|peer| node_of_peer(*peer));
         if lives(&control.leader) {
             control.leader
         } else {
@@ -406,15 +425,20 @@ impl Simulation {
 
     /// Passes a node's status report to the control group's leader. Reports for other terms are
     /// ignored.
-    pub fn handle_report(&mut self, node: u64, term: u64, report: Box<v1::SteerReport>) {
+    pub fn handle_node_status_report(
+        &mut self,
+        node: u64,
+        term: u64,
+        report: Box<v1::SteerReport>,
+    ) {
         let now = self.global_instant();
         if let Some(churn) = self.churn.as_mut().filter(|churn| churn.term == term) {
-            churn.controller.record_report(node, report, now);
+            churn.controller.record_node_report(node, report, now);
         }
     }
 }
 
-fn report(s: &GroupStatus) -> v1::ReplicaReport {
+fn to_replica_report(s: &GroupStatus) -> v1::ReplicaReport {
     v1::ReplicaReport {
         group: s.group,
         peer: s.peer,

@@ -1,44 +1,47 @@
-//! Drives the real log garbage collector step by step. Its body moves are applied by the apply
-//! worker and become durable when the state is flushed.
+//! Drives the production garbage collector of the write-ahead log step by step. The collector
+//! copies live message bodies to new segments; the apply worker records their new locations, which
+//! become durable when the state is flushed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
-use replica::collect::{BodyIndex, BodyMove, CollectConfig, CollectStep, Collector, MoveBatch};
+use replica::collect::{
+    BodyLocationIndex, BodyMove, BodyMoveBatch, GcStepOutcome, LogGarbageCollector, LogGcConfig,
+};
 use replica::state::{SegmentLiveData, StoreError};
-use wal::{Location, LogReader, LogWriter, Segments};
+use wal::{LogReader, LogWriter, RecordLocation, Segments};
 
 use crate::disk::DiskError;
-use crate::replica::LiveEntry;
+use crate::replica::LiveBodyLocation;
 
-/// Body locations of a single replica, as of the last flush.
+/// The write-ahead log locations of one replica's message bodies, as of the last state flush.
 struct FlushedBodyIndex {
     replica: u32,
-    locations: Mutex<BTreeMap<u64, Location>>,
+    locations: Mutex<BTreeMap<u64, RecordLocation>>,
 }
 
 impl FlushedBodyIndex {
-    fn locations(&self) -> MutexGuard<'_, BTreeMap<u64, Location>> {
+    fn locations(&self) -> MutexGuard<'_, BTreeMap<u64, RecordLocation>> {
         self.locations.lock()
     }
 }
 
-impl BodyIndex for FlushedBodyIndex {
-    fn locate(&self, replica: u32, index: u64) -> Result<Option<Location>, StoreError> {
+impl BodyLocationIndex for FlushedBodyIndex {
+    fn locate(&self, replica: u32, index: u64) -> Result<Option<RecordLocation>, StoreError> {
         let found = self.locations().get(&index).copied();
         Ok(found.filter(|_| replica == self.replica))
     }
 
-    fn replica_of(&self, _group: u32) -> Option<u32> {
+    fn local_replica_of_group(&self, _group: u32) -> Option<u32> {
         Some(self.replica)
     }
 
-    fn rows(
+    fn list_locations(
         &self,
         from: (u32, u64),
         limit: usize,
-    ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
+    ) -> Result<Vec<(u32, u64, RecordLocation)>, StoreError> {
         if from.0 > self.replica {
             return Ok(Vec::new());
         }
@@ -51,12 +54,13 @@ impl BodyIndex for FlushedBodyIndex {
     }
 }
 
-pub struct CollectorDriver {
-    collector: Collector,
+pub struct GarbageCollectorDriver {
+    collector: LogGarbageCollector,
     index: Arc<FlushedBodyIndex>,
     segments: Segments,
-    /// Body moves waiting to be applied.
-    pending_moves: VecDeque<MoveBatch>,
+    /// Batches of message bodies that the collector has copied, whose new locations are not yet
+    /// applied to the state.
+    pending_moves: VecDeque<BodyMoveBatch>,
     /// Pins that keep log segments from being deleted while body moves are applied but not yet
     /// flushed.
     pins: Vec<u64>,
@@ -64,32 +68,32 @@ pub struct CollectorDriver {
     last_applied_batch: u64,
 }
 
-impl CollectorDriver {
+impl GarbageCollectorDriver {
     pub fn new(
         replica: u32,
         writer: &LogWriter,
         reader: LogReader,
-        live: &BTreeMap<u64, LiveEntry>,
-    ) -> CollectorDriver {
+        live: &BTreeMap<u64, LiveBodyLocation>,
+    ) -> GarbageCollectorDriver {
         let index = Arc::new(FlushedBodyIndex {
             replica,
             locations: Mutex::default(),
         });
         // Aggressive settings: collect nearly every segment that has dead data.
-        let config = CollectConfig {
+        let config = LogGcConfig {
             live_threshold_percent: Some(90),
             min_age_ms: 100,
             bytes_per_second: u64::MAX,
             step_bytes: 2 << 10,
         };
-        let collector = Collector::new(
+        let collector = LogGarbageCollector::new(
             config,
             writer,
             reader,
             index.clone(),
             live_data_by_segment(live),
         );
-        let collecting = CollectorDriver {
+        let collecting = GarbageCollectorDriver {
             collector,
             index,
             segments: writer.segments(),
@@ -97,11 +101,11 @@ impl CollectorDriver {
             pins: Vec::new(),
             last_applied_batch: 0,
         };
-        collecting.publish(live);
+        collecting.publish_body_locations(live);
         collecting
     }
 
-    fn publish(&self, live: &BTreeMap<u64, LiveEntry>) {
+    fn publish_body_locations(&self, live: &BTreeMap<u64, LiveBodyLocation>) {
         let locations = live.iter().map(|(index, place)| (*index, place.at));
         *self.index.locations() = locations.collect();
     }
@@ -110,14 +114,14 @@ impl CollectorDriver {
     pub fn step(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let step = self.collector.step(now_ms);
         match step.map_err(|error| DiskError::Failed(error.to_string()))? {
-            CollectStep::Idle => return Ok(false),
-            CollectStep::Worked { .. } => {}
-            CollectStep::Moved(moves) => self.pending_moves.push_back(moves),
-            CollectStep::NoRoom(moves) => {
+            GcStepOutcome::Idle => return Ok(false),
+            GcStepOutcome::Worked { .. } => {}
+            GcStepOutcome::Moved(moves) => self.pending_moves.push_back(moves),
+            GcStepOutcome::NoRoom(moves) => {
                 self.pending_moves.push_back(moves);
                 return Ok(false);
             }
-            CollectStep::Examined { moves, damages } => {
+            GcStepOutcome::Examined { moves, damages } => {
                 self.pending_moves.extend(moves);
                 if let Some(damage) = damages.first() {
                     return Err(DiskError::InvariantViolated(format!(
@@ -129,8 +133,9 @@ impl CollectorDriver {
         Ok(true)
     }
 
-    /// Takes the pending body moves for the apply worker.
-    pub fn take_moves(&mut self) -> Vec<BodyMove> {
+    /// Takes the new locations of the message bodies that the garbage collector has copied, so that
+    /// they can be applied to the replica's state.
+    pub fn take_body_moves(&mut self) -> Vec<BodyMove> {
         let mut all = Vec::new();
         for moves in self.pending_moves.drain(..) {
             self.pins.push(moves.pin);
@@ -141,22 +146,25 @@ impl CollectorDriver {
     }
 
     /// Tells the collector that the state was flushed.
-    pub fn on_flush(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
-        self.publish(live);
+    pub fn on_state_flushed(&mut self, live: &BTreeMap<u64, LiveBodyLocation>, now_ms: u64) {
+        self.publish_body_locations(live);
         for pin in self.pins.drain(..) {
             self.segments.unpin(pin);
         }
-        self.collector
-            .on_durable(self.last_applied_batch, live_data_by_segment(live), now_ms);
+        self.collector.on_state_flushed(
+            self.last_applied_batch,
+            live_data_by_segment(live),
+            now_ms,
+        );
     }
 
     /// Returns the bytes copied since the start.
-    pub fn copied(&self) -> u64 {
+    pub fn copied_bytes(&self) -> u64 {
         self.collector.copied_bytes
     }
 }
 
-fn live_data_by_segment(live: &BTreeMap<u64, LiveEntry>) -> BTreeMap<u64, SegmentLiveData> {
+fn live_data_by_segment(live: &BTreeMap<u64, LiveBodyLocation>) -> BTreeMap<u64, SegmentLiveData> {
     let mut segments = BTreeMap::<u64, SegmentLiveData>::new();
     for place in live.values() {
         let of = segments.entry(place.at.segment).or_default();

@@ -2,31 +2,31 @@
 
 use std::collections::BTreeSet;
 
-use crate::churn::{Churn, REPLICATION_FACTOR_MAX, replica_index_of};
+use crate::churn::{NodeChurnState, REPLICATION_FACTOR_MAX, replica_index_of};
 use crate::world::Simulation;
 
 /// Fault-free steps allowed for added nodes to get their replicas and removed nodes to leave.
-const CONVERGE_STEPS: u64 = 9000;
+const MEMBERSHIP_CONVERGENCE_STEPS_MAX: u64 = 9000;
 
 impl Simulation {
     /// Checks that every group reaches its placement, leaves any joint configuration and drops
     /// removed nodes.
-    pub fn converge(&mut self) -> Result<(), String> {
+    pub fn run_until_membership_converges(&mut self) -> Result<(), String> {
         if self.churn.is_none() {
             return Ok(());
         }
         // In the worst case every voter is replaced and each successor needs the whole log.
-        let logs = u64::from(REPLICATION_FACTOR_MAX) * self.model.committed();
+        let logs = u64::from(REPLICATION_FACTOR_MAX) * self.model.committed_index();
         self.run_until(
-            CONVERGE_STEPS + self.entry_steps(logs),
+            MEMBERSHIP_CONVERGENCE_STEPS_MAX + self.extra_steps_to_replicate(logs),
             "the group does not come to where it shall be",
             |world| {
                 let Some(churn) = &world.churn else {
                     return true;
                 };
-                let voters = &churn.placement().voters;
+                let voters = &churn.desired_placement().voters;
                 let there = |peer: &u64| world.replicas[replica_index_of(*peer)].peer == *peer;
-                churn.is_settled()
+                churn.has_placement_converged()
                     && voters.iter().all(there)
                     && world
                         .replicas
@@ -37,12 +37,16 @@ impl Simulation {
         )
         .map_err(|error| {
             let churn = self.churn.as_ref();
-            let placement = churn.map(Churn::placement);
+            let placement = churn.map(NodeChurnState::desired_placement);
             let leaving = churn.map(|churn| &churn.state.leaving);
             format!("{error}; {placement:?}, leaving: {leaving:?}")
         })?;
         let voters: BTreeSet<u64> = self.model.latest_voters();
-        match self.churn.as_ref().map(|churn| &churn.placement().voters) {
+        match self
+            .churn
+            .as_ref()
+            .map(|churn| &churn.desired_placement().voters)
+        {
             Some(wanted) if *wanted != voters => Err(format!(
                 "the members are {voters:?}, and should be {wanted:?}"
             )),

@@ -7,54 +7,57 @@ use std::ops::DerefMut;
 use std::time::{Duration, Instant};
 
 use delivery::Journal;
-use lease::outcomes::{self, Stores};
-use lease::{Effect, FENCE_TIMEOUT, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases};
+use lease::outcomes::{self, LeaseAndJournalAccess};
+use lease::{
+    Effect, ItemId, KEEPALIVE_INTERVAL, LEASE_CONFIRMATION_TIMEOUT, LeaseManager, LeasedItems,
+};
 use proto::v1;
 use proto::v1::lease_request::What as Request;
 use queue::Rows;
 use rpc::TopologyView;
 
-use crate::attempts::Attempt;
-use crate::churn::{GROUP, replica_index_of};
+use crate::attempts::DeliveryAttempt;
+use crate::churn::{SIMULATED_RAFT_GROUP, replica_index_of};
 use crate::memory::MemoryFile;
-use crate::net::{Actor, Packet};
-use crate::serve::SHARD;
-use crate::settles::PendingSettle;
-use crate::streams::Link;
+use crate::net::{Packet, SimulatedClient};
+use crate::serve::SIMULATED_SHARD;
+use crate::settles::PendingSettleRequest;
+use crate::streams::DeliveryNodeStreamEnd;
 use crate::world::{STEP_MS, Simulation};
 
 /// Maximum items that a delivery node may lease from each queue node. Small enough that its
 /// flow-control credit runs out.
 const ITEMS_PER_QUEUE_NODE: u32 = 4;
 /// Average number of simulation steps between lease timer ticks.
-const TICK_INTERVAL: u64 = 3;
+const LEASE_TICK_INTERVAL_STEPS: u64 = 3;
 /// Average number of simulation steps between topology updates.
-const TOPOLOGY_INTERVAL: u64 = 15;
+const TOPOLOGY_UPDATE_INTERVAL_STEPS: u64 = 15;
 /// One in this many node exits is graceful.
 const GRACEFUL_EXIT_ONE_IN: u64 = 3;
 /// Simulation steps that a delivery node waits during shutdown for the queue to confirm its last
 /// results.
-const SHUTDOWN_STEPS: u64 = 30;
+const GRACEFUL_SHUTDOWN_STEPS: u64 = 30;
 /// Simulation steps to wait before reconnecting to an unreachable queue node.
-const RECONNECT_AFTER: u64 = 4;
+const RECONNECT_DELAY_STEPS: u64 = 4;
 
 pub struct DeliveryNode {
     /// Counts process restarts.
     incarnation: u64,
     /// Counts machine reboots.
     boot: u64,
-    pub leases: Leases,
+    pub leases: LeaseManager,
     pub leased: LeasedItems,
     pub journal: Journal<MemoryFile>,
     /// Lease streams by queue node address, including those to former leaders.
-    pub links: BTreeMap<String, Link>,
+    pub links: BTreeMap<String, DeliveryNodeStreamEnd>,
     /// Addresses of the queue nodes to connect to.
     wanted_addresses: Vec<String>,
     connect_at: u64,
     /// Delivery attempts in progress.
-    pub attempts: BTreeMap<ItemId, Attempt>,
-    /// Results and releases waiting for the queue's response.
-    pub settles: Vec<PendingSettle>,
+    pub attempts: BTreeMap<ItemId, DeliveryAttempt>,
+    /// Delivery results and lease releases that the node is reporting to the queue, and for which
+    /// it has no response yet.
+    pub settles: Vec<PendingSettleRequest>,
     pub last_settle: u64,
     /// Completed settle (delivery result) requests, kept so that they can be replayed as stale
     /// duplicates.
@@ -71,7 +74,7 @@ pub struct DeliveryNode {
     pub mute_until: u64,
     /// Clock speed, in thousandths of a step per step.
     clock_rate: u64,
-    /// Steps skipped by fast-forwarding.
+    /// Number of simulation steps by which the node's clock was fast-forwarded.
     pub skipped_steps: u64,
 }
 
@@ -83,8 +86,8 @@ impl DeliveryNode {
         DeliveryNode {
             incarnation: 0,
             boot: 0,
-            leases: Leases::new(KEEPALIVE_INTERVAL, items_max),
-            leased: LeasedItems::new(FENCE_TIMEOUT),
+            leases: LeaseManager::new(KEEPALIVE_INTERVAL, items_max),
+            leased: LeasedItems::new(LEASE_CONFIRMATION_TIMEOUT),
             journal,
             links: BTreeMap::new(),
             wanted_addresses: Vec::new(),
@@ -105,13 +108,13 @@ impl DeliveryNode {
     }
 
     /// Returns the node's monotonic time.
-    fn instant(&self, origin: Instant, now: u64) -> Instant {
+    fn monotonic_time(&self, origin: Instant, now: u64) -> Instant {
         let ms = (now + self.skipped_steps) * STEP_MS * self.clock_rate / 1000;
         origin + Duration::from_millis(ms)
     }
 
-    /// Returns the hello that identifies the node on a new stream.
-    pub fn hello(&self, node_idx: usize) -> v1::LeaseHello {
+    /// Returns the handshake message that identifies this delivery node on a new Lease stream.
+    pub fn lease_stream_hello(&self, node_idx: usize) -> v1::LeaseHello {
         v1::LeaseHello {
             node: format!("delivery-{node_idx}"),
             incarnation: u128::from(self.incarnation).to_be_bytes().to_vec().into(),
@@ -121,8 +124,11 @@ impl DeliveryNode {
     }
 
     /// Returns the replica that the node believes is the leader.
-    fn leader(&self) -> Option<usize> {
-        self.view.known_leader(SHARD)?.parse().ok()
+    fn known_leader_index(&self) -> Option<usize> {
+        self.view
+            .shard_leader_address(SIMULATED_SHARD)?
+            .parse()
+            .ok()
     }
 
     /// Clears the node's injected faults.
@@ -137,7 +143,7 @@ impl DeliveryNode {
     }
 }
 
-impl Stores for DeliveryNode {
+impl LeaseAndJournalAccess for DeliveryNode {
     type Journal = Journal<MemoryFile>;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
@@ -164,11 +170,11 @@ impl Simulation {
             if self.delivery_nodes[node_idx].is_unavailable(self.now) {
                 continue;
             }
-            if self.rng.one_in(TOPOLOGY_INTERVAL) {
-                self.send_topology(Actor::Delivery(node_idx));
+            if self.rng.one_in(TOPOLOGY_UPDATE_INTERVAL_STEPS) {
+                self.send_topology(SimulatedClient::Delivery(node_idx));
             }
-            self.connect(node_idx);
-            if self.rng.one_in(TICK_INTERVAL) {
+            self.open_missing_lease_stream(node_idx);
+            if self.rng.one_in(LEASE_TICK_INTERVAL_STEPS) {
                 self.tick_leases(node_idx, Vec::new());
             }
             // Randomly skip advancing the delivery attempts, because a real node's tasks run in no
@@ -176,18 +182,18 @@ impl Simulation {
             if !self.rng.one_in(4) {
                 self.advance_attempts(node_idx)?;
             }
-            self.send_settles(node_idx);
+            self.send_due_settle_requests(node_idx);
         }
         Ok(())
     }
 
-    pub fn delivery_now(&self, node_idx: usize) -> Instant {
-        self.delivery_nodes[node_idx].instant(self.origin, self.now)
+    pub fn delivery_node_clock(&self, node_idx: usize) -> Instant {
+        self.delivery_nodes[node_idx].monotonic_time(self.origin, self.now)
     }
 
     /// Ticks the lease state machine and executes its effects, after the given `effects`.
     pub fn tick_leases(&mut self, node_idx: usize, mut effects: Vec<Effect>) {
-        let now = self.delivery_now(node_idx);
+        let now = self.delivery_node_clock(node_idx);
         let node = &mut self.delivery_nodes[node_idx];
         node.leases.tick(&mut node.leased, now, &mut effects);
         for effect in effects {
@@ -197,7 +203,7 @@ impl Simulation {
                 Effect::SettleRecovered(request) => {
                     let request =
                         outcomes::journal_results(&mut self.delivery_nodes[node_idx], request);
-                    self.push_settle(node_idx, request);
+                    self.enqueue_settle_request(node_idx, request);
                 }
                 Effect::Forget(item) => {
                     let node = &mut self.delivery_nodes[node_idx];
@@ -209,7 +215,7 @@ impl Simulation {
                     item,
                     token,
                     session,
-                } => self.push_settle(
+                } => self.enqueue_settle_request(
                     node_idx,
                     outcomes::release_request(shard, item, (token, session)),
                 ),
@@ -223,47 +229,47 @@ impl Simulation {
         if self.delivery_nodes[node_idx].down_until > now {
             return Ok(());
         }
-        if self.rng.chance(self.faults.delivery_death) {
+        if self.rng.one_in_or_never(self.faults.delivery_death) {
             if self.rng.one_in(GRACEFUL_EXIT_ONE_IN)
                 && self.delivery_nodes[node_idx].leaves_at.is_none()
             {
                 self.log_trace(|| format!("delivery node {node_idx} leaves"));
-                self.delivery_nodes[node_idx].leaves_at = Some(now + SHUTDOWN_STEPS);
+                self.delivery_nodes[node_idx].leaves_at = Some(now + GRACEFUL_SHUTDOWN_STEPS);
                 self.shut_down_delivery_node(node_idx)?;
             } else {
                 self.crash_delivery_node(node_idx)?;
             }
         }
-        if self.rng.chance(self.faults.delivery_pause) {
+        if self.rng.one_in_or_never(self.faults.delivery_pause) {
             self.delivery_nodes[node_idx].paused_until = now + self.random_pause_steps();
             self.log_trace(|| format!("delivery node {node_idx} stands still"));
         }
-        if self.rng.chance(self.faults.withhold_settles) {
-            self.delivery_nodes[node_idx].mute_until = now + self.rng.within(50, 900);
+        if self.rng.one_in_or_never(self.faults.withhold_settles) {
+            self.delivery_nodes[node_idx].mute_until = now + self.rng.in_range_inclusive(50, 900);
         }
-        if self.rng.chance(self.faults.switch_queue_node) {
+        if self.rng.one_in_or_never(self.faults.switch_queue_node) {
             let slot = self.rng.below(self.replicas.len() as u64) as usize;
             self.set_known_leader(node_idx, Some(slot));
         }
-        if self.rng.chance(self.faults.stale_settle)
+        if self.rng.one_in_or_never(self.faults.stale_settle)
             && !self.delivery_nodes[node_idx].past_settles.is_empty()
         {
             let of = self.delivery_nodes[node_idx].past_settles.len() as u64;
             let request =
                 self.delivery_nodes[node_idx].past_settles[self.rng.below(of) as usize].clone();
-            self.send_settle(node_idx, 0, &request, "");
+            self.send_settle_request(node_idx, 0, &request, "");
         }
-        if self.rng.chance(self.faults.retry_items) {
+        if self.rng.one_in_or_never(self.faults.retry_items) {
             let node = &self.delivery_nodes[node_idx];
             let items = node
                 .past_settles
                 .iter()
                 .filter_map(|settled| settled.item.clone());
             let retry = v1::RetryItems {
-                shard: SHARD,
+                shard: SIMULATED_SHARD,
                 items: items.collect(),
             };
-            if let Some(leader) = node.leader() {
+            if let Some(leader) = node.known_leader_index() {
                 self.send_to_queue(node_idx, &leader.to_string(), Request::Retry(retry));
             }
         }
@@ -271,7 +277,7 @@ impl Simulation {
     }
 
     /// Sends a random queue node's view of the leader to a client.
-    pub fn send_topology(&mut self, to: Actor) {
+    pub fn send_topology(&mut self, to: SimulatedClient) {
         let replica_idx = self.rng.below(self.replicas.len() as u64) as usize;
         if self.replicas[replica_idx].paused_until > self.now {
             return;
@@ -281,7 +287,7 @@ impl Simulation {
         };
         let leader = group.leader();
         let group = v1::GroupLeader {
-            group: GROUP,
+            group: SIMULATED_RAFT_GROUP,
             term: group.status().term,
             leader_node: leader.unwrap_or(0),
             leader_address: leader
@@ -290,9 +296,12 @@ impl Simulation {
                 .unwrap_or_default(),
         };
         let topology = v1::Topology {
-            shards: SHARD + 1,
+            shards: SIMULATED_SHARD + 1,
             groups: vec![group],
-            state_machine: self.replicas[replica_idx].rows.shard().active_version(),
+            state_machine: self.replicas[replica_idx]
+                .rows
+                .shard_state()
+                .active_version(),
             ..Default::default()
         };
         let packet = Packet::Topology { to, topology };
@@ -300,24 +309,24 @@ impl Simulation {
     }
 
     pub fn handle_topology(&mut self, node_idx: usize, topology: v1::Topology) {
-        let now = self.delivery_now(node_idx);
+        let now = self.delivery_node_clock(node_idx);
         let node = &mut self.delivery_nodes[node_idx];
         if node.is_unavailable(self.now) {
             return;
         }
         node.view.merge(topology, now);
-        let leader = node.leader();
+        let leader = node.known_leader_index();
         self.set_known_leader(node_idx, leader);
     }
 
     fn set_known_leader(&mut self, node_idx: usize, leader: Option<usize>) {
-        let leaders = [(SHARD, leader.map(|slot| slot.to_string()))];
+        let leaders = [(SIMULATED_SHARD, leader.map(|slot| slot.to_string()))];
         let node = &mut self.delivery_nodes[node_idx];
         node.wanted_addresses = node.leases.set_topology(&leaders, self.replicas.len());
     }
 
     /// Opens a missing Lease stream, if any.
-    fn connect(&mut self, node_idx: usize) {
+    fn open_missing_lease_stream(&mut self, node_idx: usize) {
         let node = &self.delivery_nodes[node_idx];
         if node.connect_at > self.now {
             return;
@@ -326,8 +335,8 @@ impl Simulation {
         let Some(address) = node.wanted_addresses.iter().find(missing).cloned() else {
             return;
         };
-        if !self.open_stream(node_idx, &address) {
-            self.delivery_nodes[node_idx].connect_at = self.now + RECONNECT_AFTER;
+        if !self.open_lease_stream(node_idx, &address) {
+            self.delivery_nodes[node_idx].connect_at = self.now + RECONNECT_DELAY_STEPS;
         }
     }
 
@@ -337,13 +346,14 @@ impl Simulation {
     fn crash_delivery_node(&mut self, node_idx: usize) -> Result<(), String> {
         let power = self.rng.one_in(4);
         let until = self.now + 5 + self.rng.below(200);
-        self.trace.fold_all(&[node_idx as u64, until, power.into()]);
+        self.trace
+            .hash_words(&[node_idx as u64, until, power.into()]);
         self.log_trace(|| {
             let what = if power { "loses power" } else { "dies" };
             format!("delivery node {node_idx} {what} until {until}")
         });
         self.break_delivery_node_streams(node_idx);
-        let cut = self.cut_connections(node_idx)?;
+        let cut = self.drop_next_hop_connections(node_idx)?;
         let count = self.replicas.len();
         let node = &mut self.delivery_nodes[node_idx];
         let left = if power {
@@ -365,7 +375,7 @@ impl Simulation {
             }
         }
         for (item, attempt) in cut.iter().filter(|_| power) {
-            let Some((token, results)) = attempt.decided_results() else {
+            let Some((token, results)) = attempt.token_and_final_results() else {
                 continue;
             };
             // The item may have been leased again under a new token, so record the loss for both
@@ -378,7 +388,7 @@ impl Simulation {
         let node = &mut self.delivery_nodes[node_idx];
         let (leased, leases) = (&mut node.leased, &mut node.leases);
         for request in outcomes::restore_journal(leased, leases, replay.results, replay.past_dot) {
-            self.push_settle(node_idx, request);
+            self.enqueue_settle_request(node_idx, request);
         }
         Ok(())
     }

@@ -5,10 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use wal::{EntryKind, HardState, Location, RecoveredEntry, RecoveredGroup, WriteTask};
+use wal::{EntryKind, HardState, RecordLocation, RecoveredEntry, RecoveredGroup, WriteTask};
 
-use crate::real_log::RealLog;
-use crate::replica::LiveEntry;
+use crate::real_log::ProductionWal;
+use crate::replica::LiveBodyLocation;
 use crate::rng::Rng;
 
 #[derive(Clone, PartialEq, Debug)]
@@ -35,10 +35,10 @@ pub enum DiskError {
 const SNAPSHOT_BODY_FLAG: u64 = 1 << 63;
 
 /// A completed write: its number and the locations of its entries.
-pub type CompletedWrite = (u64, Vec<(u64, Location)>);
+pub type CompletedWrite = (u64, Vec<(u64, RecordLocation)>);
 
 #[derive(Default)]
-pub struct Disk {
+pub struct SimulatedDisk {
     /// Entries by index - 1. `None` if a faulty disk lost the entry.
     entries: Vec<Option<StoredEntry>>,
     hard_state: HardState,
@@ -50,12 +50,12 @@ pub struct Disk {
     /// Writes that are submitted but not durable.
     pub queue: VecDeque<WriteTask>,
     /// The production write-ahead log that runs alongside the model, if enabled.
-    pub real_log: Option<RealLog>,
+    pub real_log: Option<ProductionWal>,
     /// The first write in `queue` is blocked for lack of space.
     pub out_of_space: bool,
 }
 
-impl Disk {
+impl SimulatedDisk {
     /// Makes up to `max_writes` of the oldest writes durable. With `lie`, simulates a faulty disk
     /// that reports them as durable but loses them.
     pub fn flush(
@@ -117,7 +117,7 @@ impl Disk {
 
     fn completion_for(&self, task: &WriteTask) -> CompletedWrite {
         let place = |entry: &wal::Entry| {
-            let at = Location {
+            let at = RecordLocation {
                 segment: entry.term,
                 offset: entry.index as u32,
                 context_len: entry.context.len() as u32,
@@ -136,12 +136,12 @@ impl Disk {
 
     /// Completes a snapshot installation that a crash interrupted, by resetting the log to the
     /// installed snapshot.
-    pub fn finish_install(
+    pub fn finish_snapshot_install(
         &mut self,
         begin: (u64, u64),
         found: &mut RecoveredGroup,
     ) -> Result<(), DiskError> {
-        if found.term_of(begin.0) == Some(begin.1) {
+        if found.term_at_index(begin.0) == Some(begin.1) {
             return Ok(());
         }
         if let Some(real) = &mut self.real_log {
@@ -155,7 +155,8 @@ impl Disk {
         Ok(())
     }
 
-    /// Removes the node's replica. A real log keeps the data as garbage.
+    /// Removes the node's replica. If the production write-ahead log is in use, the replica's data
+    /// stays on disk until garbage collection.
     pub fn remove_replica(&mut self) {
         if let Some(real) = &mut self.real_log {
             real.remove_replica();
@@ -168,9 +169,9 @@ impl Disk {
         if let Some(real) = &mut real {
             real.assign_replica(group);
         }
-        *self = Disk {
+        *self = SimulatedDisk {
             real_log: real,
-            ..Disk::default()
+            ..SimulatedDisk::default()
         };
     }
 
@@ -180,7 +181,7 @@ impl Disk {
     }
 
     /// Returns whether `index` is covered by the snapshot at the start of the log.
-    pub fn covers(&self, index: u64) -> bool {
+    pub fn is_covered_by_snapshot(&self, index: u64) -> bool {
         index <= self.truncated.0 && self.get(index).is_none()
     }
 
@@ -189,18 +190,25 @@ impl Disk {
         &mut self,
         snapshot: u64,
         bodies: &[(u64, Bytes)],
-    ) -> Result<Vec<Location>, DiskError> {
+    ) -> Result<Vec<RecordLocation>, DiskError> {
         match &mut self.real_log {
             Some(real) => real.store_snapshot_bodies(snapshot, bodies),
             None => Ok(bodies
                 .iter()
-                .map(|(index, data)| self.keep_copy(snapshot, *index, data.clone()))
+                .map(|(index, data)| {
+                    self.store_snapshot_body_in_model(snapshot, *index, data.clone())
+                })
                 .collect()),
         }
     }
 
-    fn keep_copy(&mut self, snapshot: u64, index: u64, data: Bytes) -> Location {
-        let at = Location {
+    fn store_snapshot_body_in_model(
+        &mut self,
+        snapshot: u64,
+        index: u64,
+        data: Bytes,
+    ) -> RecordLocation {
+        let at = RecordLocation {
             segment: SNAPSHOT_BODY_FLAG | snapshot >> 1,
             offset: index as u32,
             context_len: 0,
@@ -222,7 +230,7 @@ impl Disk {
     }
 
     /// Reads the entry at a location, unless the location is stale.
-    pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
+    pub fn read(&self, index: u64, at: RecordLocation) -> Option<StoredEntry> {
         match &self.real_log {
             Some(real) => real.read(index, at),
             None if at.segment & SNAPSHOT_BODY_FLAG != 0 => {
@@ -230,12 +238,12 @@ impl Disk {
             }
             None => {
                 let stored = self.get(index)?;
-                (location(index, stored) == at).then(|| stored.clone())
+                (synthetic_location(index, stored) == at).then(|| stored.clone())
             }
         }
     }
 
-    pub fn truncate(&mut self, first: u64) {
+    pub fn truncate_before(&mut self, first: u64) {
         let before = first - 1;
         let term = self
             .get(before)
@@ -269,13 +277,13 @@ impl Disk {
     pub fn recover(
         &mut self,
         rng: &mut Rng,
-        live: &BTreeMap<u64, LiveEntry>,
+        live: &BTreeMap<u64, LiveBodyLocation>,
     ) -> Result<RecoveredGroup, DiskError> {
         let Some(real) = &mut self.real_log else {
             return Ok(self.recover_from_model());
         };
         let (found, in_flight) = real.open(rng, live)?;
-        self.reconcile(&found, &in_flight)
+        self.check_and_adopt_recovered_log(&found, &in_flight)
             .map_err(DiskError::InvariantViolated)?;
         Ok(found)
     }
@@ -289,7 +297,7 @@ impl Disk {
                 index,
                 term: stored.term,
                 kind: stored.kind,
-                location: location(index, stored),
+                location: synthetic_location(index, stored),
             });
         RecoveredGroup {
             hard_state: self.hard_state,
@@ -300,7 +308,11 @@ impl Disk {
 
     /// Checks the recovered log. It must contain all durable writes, may contain in-flight writes,
     /// and nothing else.
-    fn reconcile(&mut self, found: &RecoveredGroup, in_flight: &[WriteTask]) -> Result<(), String> {
+    fn check_and_adopt_recovered_log(
+        &mut self,
+        found: &RecoveredGroup,
+        in_flight: &[WriteTask],
+    ) -> Result<(), String> {
         let (old, new) = (self.hard_state, found.hard_state);
         let written = |state: HardState| {
             in_flight
@@ -366,8 +378,8 @@ impl Disk {
 }
 
 /// Encodes term and index in the location, so that stale locations are detected.
-fn location(index: u64, stored: &StoredEntry) -> Location {
-    Location {
+fn synthetic_location(index: u64, stored: &StoredEntry) -> RecordLocation {
+    RecordLocation {
         segment: stored.term,
         offset: index as u32,
         context_len: stored.context.len() as u32,

@@ -19,7 +19,7 @@ pub enum DuplicateCause {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Acceptance {
+struct RemoteAcceptance {
     session: LeaseSessionId,
     token: LeaseToken,
     duplicate_cause: Option<DuplicateCause>,
@@ -39,21 +39,22 @@ pub struct AcceptanceSummary {
 
 /// All recipients that remote servers accepted with 250.
 #[derive(Default)]
-pub struct Deliveries {
-    acceptances: BTreeMap<RecipientId, Vec<Acceptance>>,
+pub struct DeliveryTracker {
+    acceptances: BTreeMap<RecipientId, Vec<RemoteAcceptance>>,
     /// Ended lease sessions, and whether each one expired.
     ended_sessions: BTreeMap<LeaseSessionId, bool>,
-    /// Lease grants revoked by another node's late success.
+    /// Leases (queue item and lease session) that the queue revoked because an earlier lease holder
+    /// reported a successful delivery late.
     revoked: BTreeSet<(ItemId, LeaseSessionId)>,
     /// Number of duplicate deliveries by cause.
     pub duplicates: BTreeMap<DuplicateCause, u64>,
 }
 
-impl Deliveries {
+impl DeliveryTracker {
     /// Returns a recipient's acceptance summary, or `None` if no remote server accepted it.
     pub fn acceptance_summary(&self, recipient: RecipientId) -> Option<AcceptanceSummary> {
         let taken = self.acceptances.get(&recipient)?;
-        let late = |it: &Acceptance| self.ended_sessions.get(&it.session) == Some(&true);
+        let late = |it: &RemoteAcceptance| self.ended_sessions.get(&it.session) == Some(&true);
         Some(AcceptanceSummary {
             in_doubt: taken.len() > 1
                 || taken
@@ -87,7 +88,7 @@ impl Deliveries {
             };
             *self.duplicates.entry(window).or_default() += 1;
         }
-        taken.push(Acceptance {
+        taken.push(RemoteAcceptance {
             session,
             token,
             duplicate_cause,
@@ -98,7 +99,7 @@ impl Deliveries {
     }
 
     /// Records that a power failure erased a node's journal entries for this lease grant.
-    pub fn journal_lost(&mut self, item: ItemId, token: LeaseToken) {
+    pub fn record_journal_lost(&mut self, item: ItemId, token: LeaseToken) {
         self.for_each_acceptance(item, token, |taken| {
             if !taken.settled {
                 taken.duplicate_cause = Some(DuplicateCause::LostJournal);
@@ -106,8 +107,8 @@ impl Deliveries {
         });
     }
 
-    /// Records that a settle of this lease grant is committed. Later duplicates are errors, unless
-    /// the session had already expired.
+    /// Records that the queue committed a delivery result for `item` under lease `token`. A later
+    /// duplicate delivery is then an error, unless the lease session had already expired.
     pub fn record_settle(&mut self, item: ItemId, token: LeaseToken) {
         let ended = &self.ended_sessions;
         for taken in item_acceptances(&mut self.acceptances, item) {
@@ -122,17 +123,18 @@ impl Deliveries {
         }
     }
 
-    /// Records that a late success revoked another node's lease grant. That node may not know yet.
+    /// Records that the queue revoked the lease of `session` on `item`, because an earlier lease
+    /// holder reported a successful delivery late. The node that owns `session` may not know yet.
     pub fn revoked(&mut self, item: ItemId, session: LeaseSessionId) {
         self.revoked.insert((item, session));
     }
 
-    pub fn was_revoked(&self, item: ItemId, session: LeaseSessionId) -> bool {
+    pub fn was_lease_revoked(&self, item: ItemId, session: LeaseSessionId) -> bool {
         self.revoked.contains(&(item, session))
     }
 
     /// Records that a restarted node kept an item under a new lease session and token.
-    pub fn transfer_grant(
+    pub fn transfer_lease_grant(
         &mut self,
         item: ItemId,
         old: LeaseToken,
@@ -144,7 +146,7 @@ impl Deliveries {
         });
     }
 
-    pub fn session_ended(&mut self, session: LeaseSessionId, expired: bool) {
+    pub fn record_session_ended(&mut self, session: LeaseSessionId, expired: bool) {
         self.ended_sessions.insert(session, expired);
     }
 
@@ -152,7 +154,7 @@ impl Deliveries {
         &mut self,
         item: ItemId,
         token: LeaseToken,
-        change: impl FnMut(&mut Acceptance),
+        change: impl FnMut(&mut RemoteAcceptance),
     ) {
         item_acceptances(&mut self.acceptances, item)
             .filter(|taken| taken.token == token)
@@ -162,9 +164,9 @@ impl Deliveries {
 
 /// Iterates over the acceptances of all of an item's recipients.
 fn item_acceptances(
-    taken: &mut BTreeMap<RecipientId, Vec<Acceptance>>,
+    taken: &mut BTreeMap<RecipientId, Vec<RemoteAcceptance>>,
     item: ItemId,
-) -> impl Iterator<Item = &mut Acceptance> {
+) -> impl Iterator<Item = &mut RemoteAcceptance> {
     let all = [0, u32::MAX].map(|number| RecipientId { item, number });
     taken
         .range_mut(all[0]..=all[1])

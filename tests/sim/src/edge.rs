@@ -6,19 +6,20 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use edge::append_core::{
-    AppendOutcome, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+    AppendOutcome, MessagePlacement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection,
+    outcome_from_append_result,
 };
-use leader::AppendKind;
+use leader::AppendOperation;
 use message::Ulid;
 use proto::v1;
 use proto::v1::append_request::What;
 use rpc::TopologyView;
-use rpc::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, Reply};
+use rpc::client::{APPEND_DEADLINE, AppendResult, AppendRetryState, AttemptResponse};
 
-use crate::message::Draft;
-use crate::net::{Actor, Call, ClientRequest, Packet};
-use crate::serve::SHARD;
-use crate::world::{EPOCH_MS, STEP_MS, Simulation};
+use crate::message::GeneratedMessage;
+use crate::net::{ClientCallId, ClientRequest, Packet, SimulatedClient};
+use crate::serve::SIMULATED_SHARD;
+use crate::world::{START_TIME_UNIX_MS, STEP_MS, Simulation};
 
 /// Simulation steps without a response after which an edge treats its stream to the queue as
 /// broken.
@@ -26,19 +27,19 @@ const RESPONSE_TIMEOUT_STEPS: u64 = 60;
 /// Maximum in-flight messages per edge.
 const IN_FLIGHT_MAX: usize = 4;
 /// Maximum chunks of a large message.
-const CHUNKS_MAX: u64 = 6;
+const CHUNKS_PER_MESSAGE_MAX: u64 = 6;
 /// Maximum delay, in simulation steps, after which an acknowledged request is replayed as a
 /// duplicate.
 const REPLAY_DELAY_MAX: u64 = 700;
 /// Average number of simulation steps between topology updates.
-const TOPOLOGY_INTERVAL: u64 = 20;
+const TOPOLOGY_UPDATE_INTERVAL_STEPS: u64 = 20;
 
 /// A message that an edge is appending.
 struct PendingAppend {
-    place: Placement,
-    draft: Draft,
+    place: MessagePlacement,
+    draft: GeneratedMessage,
     /// The pending request.
-    call: Call,
+    call: ClientCallId,
     request: What,
     retry_state: AppendRetryState,
     /// Whether an attempt is waiting for its response.
@@ -49,15 +50,15 @@ struct PendingAppend {
 }
 
 #[derive(Default)]
-pub struct Edge {
+pub struct SimulatedEdge {
     pending: BTreeMap<Ulid, PendingAppend>,
     /// Acknowledged requests to replay as delayed duplicates, each with its due step.
-    delayed_replays: Vec<(u64, Call, What)>,
+    delayed_replays: Vec<(u64, ClientCallId, What)>,
     /// The edge's view of shard leadership.
     view: TopologyView,
 }
 
-impl Edge {
+impl SimulatedEdge {
     pub fn is_idle(&self) -> bool {
         self.pending.is_empty() && self.delayed_replays.is_empty()
     }
@@ -66,14 +67,14 @@ impl Edge {
 impl Simulation {
     pub fn step_edges(&mut self) {
         for edge_idx in 0..self.edges.len() {
-            if !self.faults_stopped && self.rng.chance(self.faults.edge_death) {
+            if !self.faults_stopped && self.rng.one_in_or_never(self.faults.edge_death) {
                 self.edges[edge_idx].pending.clear();
             }
-            if self.rng.one_in(TOPOLOGY_INTERVAL) {
-                self.send_topology(Actor::Edge(edge_idx));
+            if self.rng.one_in(TOPOLOGY_UPDATE_INTERVAL_STEPS) {
+                self.send_topology(SimulatedClient::Edge(edge_idx));
             }
             let edge = &self.edges[edge_idx];
-            let free = edge.pending.len() < IN_FLIGHT_MAX && edge.view.shards() > 0;
+            let free = edge.pending.len() < IN_FLIGHT_MAX && edge.view.shard_count() > 0;
             if !self.no_new_mail && free && self.rng.one_in(8) {
                 self.begin_append(edge_idx);
             }
@@ -98,54 +99,57 @@ impl Simulation {
     }
 
     pub fn handle_edge_topology(&mut self, edge_idx: usize, topology: v1::Topology) {
-        let now = self.edge_now();
+        let now = self.edge_clock();
         self.edges[edge_idx].view.merge(topology, now);
     }
 
-    fn edge_now(&self) -> Instant {
+    fn edge_clock(&self) -> Instant {
         self.origin + Duration::from_millis((self.now + self.skipped_steps) * STEP_MS)
     }
 
     /// Starts appending a new client message.
     fn begin_append(&mut self, edge_idx: usize) {
-        let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
+        let true_ms = START_TIME_UNIX_MS + (self.now + self.skipped_steps) * STEP_MS;
         let wall = true_ms.saturating_add_signed(self.wall_shift);
         let view = &self.edges[edge_idx].view;
         self.attempted += 1;
         let number = self.attempted;
         let random = u128::from(number) << 32 | u128::from(self.rng.below(1 << 32));
-        let id = view.choose_id(wall, random);
-        let place = Placement { id, shard: SHARD };
+        let id = view.generate_message_id(wall, random);
+        let place = MessagePlacement {
+            id,
+            shard: SIMULATED_SHARD,
+        };
         let split_parts = view.state_machine() >= SPLIT_MESSAGES_MIN_VERSION;
-        let big = !self.faults_stopped && self.rng.chance(self.faults.upload);
+        let big = !self.faults_stopped && self.rng.one_in_or_never(self.faults.upload);
         let chunks = if big {
-            self.rng.within(1, CHUNKS_MAX) as usize
+            self.rng.in_range_inclusive(1, CHUNKS_PER_MESSAGE_MAX) as usize
         } else {
             0
         };
         let abandoned = chunks > 0 && self.rng.one_in(2);
         let abandoned_at = abandoned.then(|| 1 + self.rng.below(chunks as u64) as usize);
-        let mut draft = Draft::new(number, chunks, split_parts, wall, &mut self.rng);
+        let mut draft = GeneratedMessage::new(number, chunks, split_parts, wall, &mut self.rng);
         draft.assign_id(place);
-        self.send_next(edge_idx, place, draft, abandoned_at);
+        self.schedule_next_append_request(edge_idx, place, draft, abandoned_at);
     }
 
     /// Schedules the next request of a message.
-    fn send_next(
+    fn schedule_next_append_request(
         &mut self,
         edge_idx: usize,
-        place: Placement,
-        mut draft: Draft,
+        place: MessagePlacement,
+        mut draft: GeneratedMessage,
         abandoned_at: Option<usize>,
     ) {
         let id = place.id;
-        let what = draft.next(place);
-        self.model.recipients.record_request(id, &what);
+        let what = draft.next_request(place);
+        self.model.recipients.record_append_request(id, &what);
         let call = match &what {
-            What::Chunk(chunk) => Call::Chunk { id, seq: chunk.seq },
-            _ => Call::Append { id },
+            What::Chunk(chunk) => ClientCallId::Chunk { id, seq: chunk.seq },
+            _ => ClientCallId::Append { id },
         };
-        let deadline = self.edge_now() + APPEND_DEADLINE;
+        let deadline = self.edge_clock() + APPEND_DEADLINE;
         let sending = PendingAppend {
             place,
             draft,
@@ -162,13 +166,17 @@ impl Simulation {
     fn send_or_retry_append(&mut self, edge_idx: usize, mut sending: PendingAppend) {
         if std::mem::take(&mut sending.awaiting_response) {
             // No response arrived, so treat the stream as broken.
-            let ended = sending.retry_state.handle_reply(Reply::Unknown);
-            sending.retry_state.retry_state.next_retry();
+            let ended = sending.retry_state.handle_reply(AttemptResponse::Unknown);
+            sending.retry_state.retry_state.record_failed_attempt();
             if let Some(result) = ended {
                 return self.handle_append_result(edge_idx, sending, result);
             }
         }
-        if sending.retry_state.retry_state.is_expired(self.edge_now()) {
+        if sending
+            .retry_state
+            .retry_state
+            .is_expired(self.edge_clock())
+        {
             let result = sending.retry_state.timeout_result();
             return self.handle_append_result(edge_idx, sending, result);
         }
@@ -176,7 +184,7 @@ impl Simulation {
         let target = sending
             .retry_state
             .retry_state
-            .target(view, &self.addresses);
+            .next_node_address(view, &self.addresses);
         self.send_append(edge_idx, sending.call, sending.request.clone(), &target);
         (sending.awaiting_response, sending.retry_at) = (true, self.now + RESPONSE_TIMEOUT_STEPS);
         self.edges[edge_idx]
@@ -185,8 +193,8 @@ impl Simulation {
     }
 
     /// Sends an append request to `target`, or to a random queue node if `target` is empty.
-    fn send_append(&mut self, edge_idx: usize, call: Call, what: What, target: &str) {
-        let what = match AppendKind::from_wire(Some(what)) {
+    fn send_append(&mut self, edge_idx: usize, call: ClientCallId, what: What, target: &str) {
+        let what = match AppendOperation::from_wire(Some(what)) {
             Ok(what) => what,
             Err(error) => {
                 return self.failure = Some(format!("an edge sends what nobody takes: {error}"));
@@ -194,7 +202,7 @@ impl Simulation {
         };
         let someone = self.rng.below(self.replicas.len() as u64) as usize;
         let packet = Packet::Request {
-            from: Actor::Edge(edge_idx),
+            from: SimulatedClient::Edge(edge_idx),
             to: target.parse().unwrap_or(someone),
             call,
             ask: ClientRequest::Append(what),
@@ -206,10 +214,10 @@ impl Simulation {
     pub fn handle_append_response(
         &mut self,
         edge_idx: usize,
-        call: Call,
+        call: ClientCallId,
         answer: v1::AppendAnswer,
     ) {
-        let (Call::Append { id } | Call::Chunk { id, .. }) = call else {
+        let (ClientCallId::Append { id } | ClientCallId::Chunk { id, .. }) = call else {
             return;
         };
         let Some(mut sending) = self.edges[edge_idx].pending.remove(&id) else {
@@ -218,13 +226,16 @@ impl Simulation {
         // Ignore responses to abandoned attempts.
         if sending.call == call && sending.awaiting_response {
             sending.awaiting_response = false;
-            if let Some(result) = sending.retry_state.handle_reply(Reply::Answer(answer)) {
+            if let Some(result) = sending
+                .retry_state
+                .handle_reply(AttemptResponse::Answer(answer))
+            {
                 return self.handle_append_result(edge_idx, sending, result);
             }
             let wait = sending
                 .retry_state
                 .retry_state
-                .next_retry()
+                .record_failed_attempt()
                 .wait
                 .as_millis() as u64
                 / STEP_MS;
@@ -241,18 +252,23 @@ impl Simulation {
         result: AppendResult,
     ) {
         let PendingAppend { place, draft, .. } = sending;
-        if let Call::Chunk { .. } = sending.call {
+        if let ClientCallId::Chunk { .. } = sending.call {
             let refused = chunk_rejection(result).is_some();
             if !refused && sending.abandoned_at != Some(draft.pieces.len()) {
-                return self.send_next(edge_idx, place, draft, sending.abandoned_at);
+                return self.schedule_next_append_request(
+                    edge_idx,
+                    place,
+                    draft,
+                    sending.abandoned_at,
+                );
             }
-            return self.abandon(edge_idx, &draft);
+            return self.abandon_upload(edge_idx, &draft);
         }
-        match outcome(place.id, result) {
+        match outcome_from_append_result(place.id, result) {
             AppendOutcome::Queued(id) => {
                 // The edge now replies 250, so the queue has the only copy and must not lose it.
                 self.model.acked.insert(id);
-                if !self.no_new_mail && self.rng.chance(self.faults.late_retry) {
+                if !self.no_new_mail && self.rng.one_in_or_never(self.faults.late_retry) {
                     let at = self.now + self.rng.below(REPLAY_DELAY_MAX);
                     self.edges[edge_idx]
                         .delayed_replays
@@ -260,15 +276,15 @@ impl Simulation {
                 }
             }
             AppendOutcome::Refused(..) | AppendOutcome::Unknown(_) => {
-                self.abandon(edge_idx, &draft)
+                self.abandon_upload(edge_idx, &draft)
             }
         }
     }
 
     /// Tells the queue to discard a partial upload, without retries.
-    fn abandon(&mut self, edge_idx: usize, draft: &Draft) {
+    fn abandon_upload(&mut self, edge_idx: usize, draft: &GeneratedMessage) {
         if let Some((place, what)) = draft.outgoing.abandon_request() {
-            self.send_append(edge_idx, Call::Abandon { id: place.id }, what, "");
+            self.send_append(edge_idx, ClientCallId::Abandon { id: place.id }, what, "");
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Injects faults at each simulation step.
 
 use queue::Rows;
-use replica::node::Input;
+use replica::node::GroupInput;
 
 use crate::churn::replica_index_of;
-use crate::net::{Actor, Packet};
+use crate::net::{Packet, SimulatedClient};
 use crate::world::Simulation;
 
 /// One hour in milliseconds.
@@ -20,37 +20,37 @@ impl Simulation {
     pub fn inject_faults(&mut self) {
         let faults = self.faults.clone();
         let count = self.replicas.len();
-        if self.rng.chance(faults.cut) {
-            self.net.repartition(&mut self.rng, count);
+        if self.rng.one_in_or_never(faults.cut) {
+            self.net.randomly_repartition(&mut self.rng, count);
         }
-        if self.rng.chance(faults.slow_link) {
-            self.net.slow_down(&mut self.rng, count);
+        if self.rng.one_in_or_never(faults.slow_link) {
+            self.net.randomly_slow_link(&mut self.rng, count);
         }
-        if self.rng.chance(faults.isolate) {
+        if self.rng.one_in_or_never(faults.isolate) {
             let client = match self.rng.below(3) {
-                0 => Actor::Edge(self.random_index(self.edges.len())),
-                _ => Actor::Delivery(self.random_index(self.delivery_nodes.len())),
+                0 => SimulatedClient::Edge(self.random_index(self.edges.len())),
+                _ => SimulatedClient::Delivery(self.random_index(self.delivery_nodes.len())),
             };
             // Pick an isolation time that may be shorter or longer than the lease session TTL.
-            let until = self.now + self.rng.within(30, 900);
+            let until = self.now + self.rng.in_range_inclusive(30, 900);
             self.net.isolate(client, until);
             self.log_trace(|| format!("{client:?} is cut off until {until}"));
         }
-        if self.rng.chance(faults.crash) {
-            let all = self.rng.chance(faults.crash_all);
+        if self.rng.one_in_or_never(faults.crash) {
+            let all = self.rng.one_in_or_never(faults.crash_all);
             let power = self.rng.one_in(2);
             let victim = self.random_index(count);
             for replica_idx in (0..count).filter(|&replica_idx| all || replica_idx == victim) {
                 let until = self.now + 1 + self.rng.below(60);
-                let in_write = self.rng.chance(faults.crash_in_write);
-                self.kill(replica_idx, until, power, in_write);
+                let in_write = self.rng.one_in_or_never(faults.crash_in_write);
+                self.crash_replica(replica_idx, until, power, in_write);
             }
         }
-        if self.rng.chance(faults.transfer) {
+        if self.rng.one_in_or_never(faults.transfer) {
             let (replica_idx, to) = (self.random_index(count), self.random_index(count));
             let to = self.replicas[to].peer;
             if let Some(group) = self.replicas[replica_idx].group.as_mut() {
-                group.handle(Input::TransferLeader { to: Some(to) });
+                group.handle(GroupInput::TransferLeader { to: Some(to) });
             }
         }
         self.inject_disk_faults(count);
@@ -59,20 +59,22 @@ impl Simulation {
 
     fn inject_disk_faults(&mut self, count: usize) {
         let faults = self.faults.clone();
-        if self.rng.chance(faults.slow_disk) {
+        if self.rng.one_in_or_never(faults.slow_disk) {
             let replica_idx = self.random_index(count);
             let replica = &mut self.replicas[replica_idx];
             replica.slow_until = self.now + 20 + self.rng.below(120);
             replica.slow_flush_interval = if self.rng.one_in(4) { 300 } else { 30 };
         }
-        if self.rng.chance(faults.hang_disk) {
+        if self.rng.one_in_or_never(faults.hang_disk) {
             let replica_idx = self.random_index(count);
             // Hang for up to a minute, which may be shorter or longer than the replica's hung-disk
             // timeout.
-            self.replicas[replica_idx].hung_until = self.now + self.rng.within(30, 3500);
+            self.replicas[replica_idx].hung_until =
+                self.now + self.rng.in_range_inclusive(30, 3500);
             self.log_trace(|| format!("the disk of replica {} hangs", replica_idx + 1));
         }
-        if self.rng.chance(faults.disk_error) && self.failing_disks.len() < (count - 1) / 2 {
+        if self.rng.one_in_or_never(faults.disk_error) && self.failing_disks.len() < (count - 1) / 2
+        {
             let replica_idx = self.random_index(count);
             if let Some(real) = &mut self.replicas[replica_idx].disk.real_log {
                 real.inject_io_error(&mut self.rng);
@@ -82,12 +84,13 @@ impl Simulation {
                 });
             }
         }
-        if self.rng.chance(faults.full_disk) {
+        if self.rng.one_in_or_never(faults.full_disk) {
             let replica_idx = self.random_index(count);
-            let percent = self.rng.within(40, 100);
+            let percent = self.rng.in_range_inclusive(40, 100);
             if let Some(real) = &mut self.replicas[replica_idx].disk.real_log {
-                real.fill(Some(percent));
-                self.replicas[replica_idx].full_until = self.now + self.rng.within(20, 600);
+                real.fill_disk(Some(percent));
+                self.replicas[replica_idx].full_until =
+                    self.now + self.rng.in_range_inclusive(20, 600);
                 self.log_trace(|| {
                     format!(
                         "{percent} % of the disk of replica {} are taken",
@@ -104,7 +107,7 @@ impl Simulation {
     }
 
     fn inject_clock_faults(&mut self, count: usize) {
-        if self.rng.chance(self.faults.pause) {
+        if self.rng.one_in_or_never(self.faults.pause) {
             let replica_idx = self.random_index(count);
             let until = self.now + self.random_pause_steps();
             self.replicas[replica_idx].paused_until = until;
@@ -112,7 +115,9 @@ impl Simulation {
         }
         // Shift all wall clocks only once the shard has a cluster time. Before that, it has no
         // earlier time from which to detect a jump.
-        if self.rng.chance(self.faults.all_walls_jump) && self.model.rows.shard().time.0 > 0 {
+        if self.rng.one_in_or_never(self.faults.all_walls_jump)
+            && self.model.rows.shard_state().time.0 > 0
+        {
             let shift = [0, MONTH_MS, MONTH_MS, -MONTH_MS][self.random_index(4)];
             self.shift_wall_clocks(shift);
         }
@@ -122,15 +127,15 @@ impl Simulation {
             .replicas
             .iter()
             .all(|replica| replica.peer_wall_clocks.len() + 1 >= count);
-        if known && self.rng.chance(self.faults.wall_jump) {
+        if known && self.rng.one_in_or_never(self.faults.wall_jump) {
             let last = self.skewed_replica.take();
             if let Some(last) = last {
                 self.replicas[last].wall_offset = self.wall_shift + self.rng.below(3000) as i64;
                 // Update the peers' readings too, so that a stale one does not act as a second
                 // skewed clock.
-                let (peer, wall) = (last as u64 + 1, self.replicas[last].wall(self.now));
+                let (peer, wall) = (last as u64 + 1, self.replicas[last].wall_clock_ms(self.now));
                 for replica in &mut self.replicas {
-                    let clock = replica.clock(self.now);
+                    let clock = replica.monotonic_steps(self.now);
                     replica.peer_wall_clocks.insert(peer, (wall, clock));
                 }
             }
@@ -161,24 +166,24 @@ impl Simulation {
     /// lease session TTLs.
     pub fn random_pause_steps(&mut self) -> u64 {
         let most = if self.rng.one_in(3) { 900 } else { 200 };
-        self.rng.within(20, most)
+        self.rng.in_range_inclusive(20, most)
     }
 
-    /// Frees the injected space usage on a replica's disk.
+    /// Removes the unrelated data with which a disk-full fault filled a replica's disk.
     pub fn free_disk_space(&mut self, replica_idx: usize) {
         if self.replicas[replica_idx].full_until == 0 {
             return;
         }
         self.replicas[replica_idx].full_until = 0;
         if let Some(real) = &mut self.replicas[replica_idx].disk.real_log {
-            real.fill(None);
+            real.fill_disk(None);
         }
     }
 
     /// Crashes a replica's process, or with `power` its machine.
-    pub fn kill(&mut self, replica_idx: usize, until: u64, power: bool, in_write: bool) {
+    pub fn crash_replica(&mut self, replica_idx: usize, until: u64, power: bool, in_write: bool) {
         self.trace
-            .fold_all(&[replica_idx as u64, until, power.into()]);
+            .hash_words(&[replica_idx as u64, until, power.into()]);
         self.log_trace(|| {
             let what = if power { "loses power" } else { "crashes" };
             format!("replica {} {what} until {until}", replica_idx + 1)
@@ -199,7 +204,7 @@ impl Simulation {
         let since = *replica.out_of_space_since.get_or_insert(self.now);
         if self.now - since > DISK_FULL_TIMEOUT_STEPS {
             let until = self.now + 1;
-            self.kill(replica_idx, until, false, false);
+            self.crash_replica(replica_idx, until, false, false);
         }
     }
 
@@ -221,7 +226,7 @@ impl Simulation {
             Packet::Report { .. } => 0,
             Packet::Full { to, .. } | Packet::Request { to, .. } => self.replicas[*to].paused_until,
             Packet::Response {
-                to: Actor::Delivery(d),
+                to: SimulatedClient::Delivery(d),
                 ..
             } => self.delivery_nodes[*d].paused_until,
             Packet::Frame { id, up } | Packet::Broken { id, up } => {

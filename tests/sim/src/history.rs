@@ -1,20 +1,20 @@
 //! Checks that every replica derives the same history events from each log entry, even when it
 //! applies the entry again, and that the events account for all queued mail.
 
-use events::{Event, Ledger};
+use events::{Event, ReplayedQueueState};
 use queue::{ItemId, MemoryRows, Rows};
 
 #[derive(Default)]
-pub struct History {
+pub struct EventHistoryModel {
     /// The events of each entry, by index - 1.
     entries: Vec<Vec<Event>>,
-    ledger: Ledger,
+    ledger: ReplayedQueueState,
 }
 
-impl History {
+impl EventHistoryModel {
     /// Checks the events that a replica derived from log entry `index`. `rows` is the reference
     /// model's queue state, with that entry already applied.
-    pub fn check(
+    pub fn check_entry_events(
         &mut self,
         index: u64,
         events: Vec<Event>,
@@ -31,7 +31,7 @@ impl History {
         }
         for event in &events {
             self.ledger
-                .apply(event)
+                .apply_event(event)
                 .map_err(|error| error.to_string())?;
         }
         for event in &events {
@@ -51,7 +51,7 @@ impl History {
                 ));
             }
         }
-        let shard = rows.shard();
+        let shard = rows.shard_state();
         let by_rows = (shard.waiting + shard.leased + shard.held, shard.held);
         let by_events = (
             self.ledger.pending_recipients.len() as u64,

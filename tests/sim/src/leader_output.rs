@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leader::{Answer, LeaderOutput, Outgoing, item_id};
+use leader::{LeaderOutput, LeaderResponse, OutgoingLeaseMessage, item_id_from_wire};
 use proto::v1::lease_event::What;
 use proto::v1::{AppendOutcome, SettleOutcome};
 use queue::{
     Effect, ItemId, ItemState, LeaseSessionId, LeaseToken, Rows, SettleOutcome as Settled,
 };
 
-use crate::model::Model;
-use crate::net::Call;
+use crate::model::ReferenceModel;
+use crate::net::ClientCallId;
 use crate::world::Simulation;
 
-/// Committed facts that a leader may report.
+/// The lease grants, delivery results and keepalives that are committed to the Raft log. A leader
+/// may confirm only these to its clients.
 #[derive(Default)]
 pub struct CommittedFacts {
     granted: BTreeSet<(ItemId, LeaseSessionId, LeaseToken)>,
@@ -24,7 +25,7 @@ pub struct CommittedFacts {
 
 impl CommittedFacts {
     /// Returns whether a delivery result (settle) for this item and lease token is committed.
-    pub fn is_settled(&self, item: ItemId, token: LeaseToken) -> bool {
+    pub fn has_committed_result(&self, item: ItemId, token: LeaseToken) -> bool {
         self.settled.contains(&(item, token))
     }
 
@@ -68,7 +69,7 @@ impl Simulation {
         let replica = &self.replicas[replica_idx];
         if let Some(leader) = &replica.serving.leader
             && !out.proposals.is_empty()
-            && self.model.term_of(replica.applied) != leader.term
+            && self.model.term_of_entry(replica.applied) != leader.term
         {
             return Err(format!(
                 "replica {} leads in term {}, and decides before it has applied an entry of it",
@@ -77,50 +78,54 @@ impl Simulation {
             ));
         }
         for (request, answer) in &out.answers {
-            if let Some(call) = self.replicas[replica_idx].serving.call(*request) {
-                self.model.check_answer(call, answer)?;
+            if let Some(call) = self.replicas[replica_idx].serving.pending_call(*request) {
+                self.model.check_leader_response(call, answer)?;
             }
         }
         for (_, outgoing) in &out.events {
-            let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
+            let (OutgoingLeaseMessage::Event(event) | OutgoingLeaseMessage::Read { event, .. }) =
+                outgoing;
             if let Some(what) = &event.what {
-                self.model.check_event(what)?;
+                self.model.check_lease_event(what)?;
             }
         }
         Ok(())
     }
 }
 
-impl Model {
-    fn check_answer(&mut self, call: Call, answer: &Answer) -> Result<(), String> {
+impl ReferenceModel {
+    fn check_leader_response(
+        &mut self,
+        call: ClientCallId,
+        answer: &LeaderResponse,
+    ) -> Result<(), String> {
         use AppendOutcome::{AlreadyQueued, Created};
         match (call, answer) {
-            (Call::Append { id }, Answer::Append(Created | AlreadyQueued, _))
-                if !self.exists(id) =>
+            (ClientCallId::Append { id }, LeaderResponse::Append(Created | AlreadyQueued, _))
+                if !self.was_message_created(id) =>
             {
                 Err(format!(
                     "{id} is answered {answer:?}, and never began to exist"
                 ))
             }
-            (Call::Settle { item, token, .. }, Answer::Settle(SettleOutcome::Applied, _))
-                if !self.committed_facts.settled.contains(&(item, token)) =>
-            {
-                Err(format!(
-                    "{item:?} is said to be settled under {token:?}, and is not"
-                ))
-            }
-            (_, Answer::Records(response))
+            (
+                ClientCallId::Settle { item, token, .. },
+                LeaderResponse::Settle(SettleOutcome::Applied, _),
+            ) if !self.committed_facts.settled.contains(&(item, token)) => Err(format!(
+                "{item:?} is said to be settled under {token:?}, and is not"
+            )),
+            (_, LeaderResponse::Records(response))
                 if response.revision != 0 && !self.records.applied.contains(&response.revision) =>
             {
                 Err(format!(
                     "{response:?} confirms a write that was not applied"
                 ))
             }
-            // Results under an earlier lease grant may add nothing new even though the item still
-            // exists.
+            // `AlreadyTerminal` is valid for an item that still exists if the result came under an
+            // earlier lease token. It is wrong only if the item is still leased under this token.
             (
-                Call::Settle { item, token, .. },
-                Answer::Settle(SettleOutcome::AlreadyTerminal, _),
+                ClientCallId::Settle { item, token, .. },
+                LeaderResponse::Settle(SettleOutcome::AlreadyTerminal, _),
             ) => match self.rows.items().get(&item).map(|row| row.state.clone()) {
                 Some(state @ ItemState::Leased { token: now, .. }) if now == token => {
                     Err(format!("{item:?} is said to be over, and is {state:?}"))
@@ -131,7 +136,7 @@ impl Model {
         }
     }
 
-    fn check_event(&mut self, what: &What) -> Result<(), String> {
+    fn check_lease_event(&mut self, what: &What) -> Result<(), String> {
         match what {
             What::KeptAlive(kept) => {
                 let session = LeaseSessionId(kept.session);
@@ -143,7 +148,7 @@ impl Model {
             }
             What::Handout(handout) => {
                 let (session, token) = (LeaseSessionId(handout.session), LeaseToken(handout.token));
-                let item = handout.item.as_ref().and_then(item_id);
+                let item = handout.item.as_ref().and_then(item_id_from_wire);
                 let item = item.ok_or_else(|| format!("a handout names no item: {handout:?}"))?;
                 if self
                     .committed_facts

@@ -44,9 +44,9 @@ mod trace;
 mod versions;
 mod world;
 
-pub use planted::{Bug, Planted, Search, simulator_bugs};
-pub use profile::Profile;
-pub use run::{SeedResults, env_number, find_failing_seed, run, run_all};
+pub use planted::{Bug, BugSearchStrategy, Planted, simulator_bugs};
+pub use profile::FaultProfile;
+pub use run::{SeedResults, find_failing_seed, number_from_env, run_seed, run_seeds_in_parallel};
 #[cfg(feature = "planted-bugs")]
 pub use shipped_bugs::all_bugs;
-pub use world::Outcome;
+pub use world::RunStatistics;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use replica::node::Membership;
 
-use crate::churn::{Churn, replica_index_of};
+use crate::churn::{NodeChurnState, replica_index_of};
 use crate::world::Simulation;
 
 /// Maximum number of log entries that a Raft learner may lack when its promotion to voter is
@@ -14,7 +14,7 @@ const PROMOTION_LAG_MAX: u64 = 150;
 impl Simulation {
     /// Checks a membership change: the voters must not drop below the replication factor, and new
     /// voters must be caught up.
-    pub fn members_changed(
+    pub fn check_membership_change(
         &mut self,
         replica_idx: usize,
         index: u64,
@@ -23,15 +23,15 @@ impl Simulation {
         let replica = &mut self.replicas[replica_idx];
         replica.pending_memberships.insert(index, members.clone());
         replica.latest_members = Some(members.clone());
-        let Some(fewest) = self.churn.as_ref().map(Churn::min_voters) else {
+        let Some(fewest) = self.churn.as_ref().map(NodeChurnState::min_voters) else {
             return Ok(());
         };
         let before = self.model.latest_voters();
-        if !self.model.record_members(index, members)? {
+        if !self.model.record_membership(index, members)? {
             return Ok(());
         }
-        self.trace.fold(index);
-        self.trace.fold_all(&members.voters);
+        self.trace.hash_word(index);
+        self.trace.hash_words(&members.voters);
         self.log_trace(|| format!("the members are {members:?} with entry {index}"));
         if members.voters.len() < fewest {
             return Err(format!("fewer voters than copies: {members:?}"));
@@ -55,12 +55,12 @@ impl Simulation {
 
 /// The committed membership configurations, by log index.
 #[derive(Default)]
-pub struct Configurations(BTreeMap<u64, Membership>);
+pub struct MembershipHistory(BTreeMap<u64, Membership>);
 
-impl Configurations {
+impl MembershipHistory {
     /// Records a configuration seen by a replica. Returns `true` if it is new.
     pub fn add(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
-        let sorted = sorted(members);
+        let sorted = with_sorted_peers(members);
         match self.0.get(&index) {
             None => {
                 self.0.insert(index, sorted);
@@ -75,14 +75,14 @@ impl Configurations {
 
     /// Returns all current voters, from both halves of a joint configuration.
     pub fn latest_voters(&self) -> BTreeSet<u64> {
-        let first = Churn::initial_members();
+        let first = NodeChurnState::initial_members();
         let latest = self.0.values().next_back().unwrap_or(&first);
         let all = latest.voters.iter().chain(&latest.voters_outgoing);
         all.copied().collect()
     }
 }
 
-fn sorted(members: &Membership) -> Membership {
+fn with_sorted_peers(members: &Membership) -> Membership {
     let sorted = |peers: &[u64]| {
         let mut peers = peers.to_vec();
         peers.sort_unstable();

@@ -45,7 +45,7 @@ impl JournalStorage for MemoryFile {
         self.bytes.truncate(length as usize);
     }
 
-    fn replace(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn replace_contents(&mut self, bytes: &[u8]) -> io::Result<()> {
         (self.bytes, self.synced) = (bytes.to_vec(), bytes.len());
         Ok(())
     }

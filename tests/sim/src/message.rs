@@ -4,19 +4,21 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use edge::append_core::{OutgoingMessage, Placement, RequiredExtensions, message};
-use message::trace::{Protocol, Received};
-use message::{Envelope, Mailbox, Notify, RecipientDsn, ReversePath};
-use policy::Admission;
+use edge::append_core::{
+    MessagePlacement, OutgoingMessage, RequiredExtensions, build_message_metadata,
+};
+use message::trace::{ReceivedField, ReceivedProtocol};
+use message::{DsnNotifyFlags, Envelope, Mailbox, RecipientDsnParams, ReversePath};
+use policy::RecipientAdmission;
 use proto::v1::append_request::What;
-use queue::{RecipientResult, Verdict};
+use queue::{DeliveryVerdict, RecipientResult};
 
 use crate::rng::Rng;
 
 /// Chunk sizes of a large message, in bytes: within one disk sector, or across several.
-const CHUNK_SIZES: [usize; 2] = [700, 5000];
+const CHUNK_SIZES_BYTES: [usize; 2] = [700, 5000];
 /// Maximum recipients per message.
-const RECIPIENTS_MAX: u64 = 5;
+const RECIPIENTS_PER_MESSAGE_MAX: u64 = 5;
 /// One in this many recipients has a NOTIFY parameter.
 const NOTIFY_ONE_IN: u64 = 3;
 /// One in this many messages has a null return path.
@@ -26,7 +28,7 @@ const HELD_ONE_IN: u64 = 8;
 
 /// Recipient domains with their tenant, class and authorized principal. Mail to the last one is
 /// held.
-const DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
+const RECIPIENT_DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
     ("one.example", "one", "default", None),
     ("two.example", "two", "default", Some("shop")),
     ("three.example", "two", "bulk", Some("shop")),
@@ -34,22 +36,24 @@ const DOMAINS: [(&str, &str, &str, Option<&str>); 4] = [
 ];
 
 /// Returns the tenant, class and principal under which mail to `address` is accepted.
-pub fn admission(address: &str) -> Option<Admission> {
+pub fn admission_for_address(address: &str) -> Option<RecipientAdmission> {
     let (_, domain) = address.rsplit_once('@')?;
-    let found = DOMAINS.iter().position(|known| known.0 == domain)?;
-    let (_, tenant, class, principal) = DOMAINS[found];
-    Some(Admission {
+    let found = RECIPIENT_DOMAINS
+        .iter()
+        .position(|known| known.0 == domain)?;
+    let (_, tenant, class, principal) = RECIPIENT_DOMAINS[found];
+    Some(RecipientAdmission {
         tenant: tenant.into(),
         class: class.into(),
         principal: principal.map(Into::into),
-        hold: (found == DOMAINS.len() - 1).then(|| "to be looked at".into()),
+        hold: (found == RECIPIENT_DOMAINS.len() - 1).then(|| "to be looked at".into()),
     })
 }
 
 /// A generated message that a simulated edge is sending to the queue.
-pub struct Draft {
+pub struct GeneratedMessage {
     envelope: Envelope,
-    admissions: Vec<Admission>,
+    admissions: Vec<RecipientAdmission>,
     trace: [u64; 3],
     header_bytes: usize,
     pub outgoing: OutgoingMessage,
@@ -57,7 +61,7 @@ pub struct Draft {
     pub pieces: VecDeque<Bytes>,
 }
 
-impl Draft {
+impl GeneratedMessage {
     /// Creates message `number`, split into `chunks` chunks (0 for none). `split_parts` means that
     /// the queue stores message parts separately.
     pub fn new(
@@ -66,16 +70,17 @@ impl Draft {
         split_parts: bool,
         unix_millis: u64,
         rng: &mut Rng,
-    ) -> Draft {
+    ) -> GeneratedMessage {
         let envelope = envelope(split_parts, rng);
         let admissions = envelope.recipients.iter();
-        let admissions = admissions.filter_map(|recipient| admission(&recipient.to_string()));
-        let trace = Received {
+        let admissions =
+            admissions.filter_map(|recipient| admission_for_address(&recipient.to_string()));
+        let trace = ReceivedField {
             helo: "client.example",
             client: [192, 0, 2, 1].into(),
             client_name: None,
             by: "edge.example",
-            protocol: Protocol::default(),
+            protocol: ReceivedProtocol::default(),
             tls: None,
             id: "",
             recipients: &envelope.recipients,
@@ -86,7 +91,7 @@ impl Draft {
         first.extend_from_slice(header.as_bytes());
         let size = match chunks {
             0 => 16 + rng.below(256) as usize,
-            _ => CHUNK_SIZES[rng.below(2) as usize],
+            _ => CHUNK_SIZES_BYTES[rng.below(2) as usize],
         };
         let mut bytes = (number..).map(|byte| byte as u8);
         first.extend(bytes.by_ref().take(size));
@@ -95,7 +100,7 @@ impl Draft {
         if chunks > 0 {
             pieces.push_back(Bytes::new());
         }
-        Draft {
+        GeneratedMessage {
             admissions: admissions.collect(),
             envelope,
             trace: [rng.next(), rng.next(), rng.next()],
@@ -106,7 +111,7 @@ impl Draft {
     }
 
     /// Assigns the message's ID and shard.
-    pub fn assign_id(&mut self, place: Placement) {
+    pub fn assign_id(&mut self, place: MessagePlacement) {
         if let Some(first) = self.pieces.front_mut() {
             let mut bytes = first.to_vec();
             self.outgoing.assign_id(place, &mut bytes);
@@ -115,13 +120,13 @@ impl Draft {
     }
 
     /// Returns the next request: a chunk, or the append itself for the last piece.
-    pub fn next(&mut self, place: Placement) -> What {
+    pub fn next_request(&mut self, place: MessagePlacement) -> What {
         let piece = self.pieces.pop_front().unwrap_or_default();
         if !self.pieces.is_empty() {
             return self.outgoing.chunk_request(place, piece);
         }
         let (envelope, admissions) = (&self.envelope, &self.admissions);
-        let mut facts = message(
+        let mut facts = build_message_metadata(
             place.id,
             envelope,
             RequiredExtensions::default(),
@@ -129,7 +134,7 @@ impl Draft {
             self.trace,
         );
         facts.header_size = (self.outgoing.trace_bytes() + self.header_bytes) as u32;
-        self.outgoing.finish(facts, piece)
+        self.outgoing.final_request(facts, piece)
     }
 }
 
@@ -137,21 +142,21 @@ fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
     let return_path = if rng.one_in(NULL_PATH_ONE_IN) {
         ReversePath::Null
     } else {
-        ReversePath::Mailbox(mailbox("sender@example.org".into()))
+        ReversePath::Mailbox(parse_mailbox("sender@example.org".into()))
     };
     let mut envelope = Envelope::new(return_path);
     // State machine versions that do not store message parts separately allow only one tenant per
     // message and no DSN parameters.
     let domains = if split_parts && rng.one_in(HELD_ONE_IN) {
-        DOMAINS.len() as u64
+        RECIPIENT_DOMAINS.len() as u64
     } else {
-        DOMAINS.len() as u64 - 1
+        RECIPIENT_DOMAINS.len() as u64 - 1
     };
     let only = rng.below(domains) as usize;
     let count = if rng.one_in(2) {
         1
     } else {
-        rng.within(1, RECIPIENTS_MAX)
+        rng.in_range_inclusive(1, RECIPIENTS_PER_MESSAGE_MAX)
     };
     for number in 0..count {
         let at = if split_parts {
@@ -159,11 +164,11 @@ fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
         } else {
             only
         };
-        let address = format!("user{number}@{}", DOMAINS[at].0);
-        envelope.recipients.push(mailbox(address));
+        let address = format!("user{number}@{}", RECIPIENT_DOMAINS[at].0);
+        envelope.recipients.push(parse_mailbox(address));
         if split_parts && rng.one_in(NOTIFY_ONE_IN) {
-            let dsn = RecipientDsn {
-                notify: Notify::from_bits(rng.below(8) as u8),
+            let dsn = RecipientDsnParams {
+                notify: DsnNotifyFlags::from_bits(rng.below(8) as u8),
                 original: String::new(),
             };
             envelope.recipient_dsn.insert(number as usize, dsn);
@@ -172,19 +177,19 @@ fn envelope(split_parts: bool, rng: &mut Rng) -> Envelope {
     envelope
 }
 
-fn mailbox(address: String) -> Mailbox {
+fn parse_mailbox(address: String) -> Mailbox {
     Mailbox::parse(&address, false).expect("an address of our own")
 }
 
 /// Returns a next hop's result for a recipient.
-pub fn result(recipient: u32, verdict: Verdict) -> RecipientResult {
+pub fn sample_recipient_result(recipient: u32, verdict: DeliveryVerdict) -> RecipientResult {
     RecipientResult {
         recipient,
         verdict,
         code: match verdict {
-            Verdict::Delivered => 250,
-            Verdict::Deferred => 451,
-            Verdict::Failed => 550,
+            DeliveryVerdict::Delivered => 250,
+            DeliveryVerdict::Deferred => 451,
+            DeliveryVerdict::Failed => 550,
         },
         enhanced: "".into(),
         text: "".into(),

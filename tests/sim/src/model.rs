@@ -11,22 +11,22 @@ use queue::{
 
 use replica::node::Membership;
 
-use crate::duplicates::Deliveries;
-use crate::history::History;
+use crate::duplicates::DeliveryTracker;
+use crate::history::EventHistoryModel;
 use crate::leader_output::CommittedFacts;
-use crate::members::Configurations;
-use crate::recipients::Recipients;
-use crate::records::Records;
+use crate::members::MembershipHistory;
+use crate::recipients::RecipientTracker;
+use crate::records::KeyValueRecordsModel;
 
 /// The committed log, the state derived from it, and what clients and remote servers have seen.
 #[derive(Default)]
-pub struct Model {
+pub struct ReferenceModel {
     /// Term and command of each committed entry, by index - 1.
     committed_entries: Vec<(u64, Bytes)>,
     /// The effects of each applied log entry, by index - 1.
     effects: Vec<Vec<Effect>>,
     pub rows: MemoryRows,
-    pub history: History,
+    pub history: EventHistoryModel,
     leaders: BTreeMap<u64, u64>,
     /// The candidate that each `(peer, term)` voted for.
     votes: BTreeMap<(u64, u64), u64>,
@@ -36,29 +36,30 @@ pub struct Model {
     /// Messages that have left the queue.
     finished: BTreeSet<Ulid>,
     /// Each recipient's expected mail, and the DSNs that senders received.
-    pub recipients: Recipients,
+    pub recipients: RecipientTracker,
     /// The replicated key-value records that the queue must contain.
-    pub records: Records,
+    pub records: KeyValueRecordsModel,
     /// Items on hold.
     pub(crate) held: BTreeSet<ItemId>,
     /// The recipients that remote servers accepted with 250.
-    pub deliveries: Deliveries,
+    pub deliveries: DeliveryTracker,
     pub(crate) tokens: BTreeMap<ItemId, LeaseToken>,
     /// Upper bound on any replica's wall clock so far, including monotonic drift, in ms.
     pub latest_clock: u64,
     pub grants: u64,
     pub expired: u64,
-    /// Committed facts against which a leader's responses to clients are checked.
-    configurations: Configurations,
-    /// Committed facts that a leader may report.
+    /// The committed Raft membership configurations, by log index.
+    configurations: MembershipHistory,
+    /// The committed lease grants, delivery results and keepalives, against which a leader's
+    /// responses to clients are checked.
     pub committed_facts: CommittedFacts,
     /// State digests, by the index of the entry that requested them.
     pub digests: BTreeMap<u64, message::Digest>,
 }
 
-impl Model {
+impl ReferenceModel {
     /// Records the membership that a replica saw at `index`. Returns `true` if it is new.
-    pub fn record_members(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
+    pub fn record_membership(&mut self, index: u64, members: &Membership) -> Result<bool, String> {
         self.configurations.add(index, members)
     }
 
@@ -68,18 +69,18 @@ impl Model {
     }
 
     /// Returns the term of a committed entry, or 0 if there is none.
-    pub fn term_of(&self, index: u64) -> u64 {
+    pub fn term_of_entry(&self, index: u64) -> u64 {
         let chosen = index
             .checked_sub(1)
             .and_then(|at| self.committed_entries.get(at as usize));
         chosen.map_or(0, |chosen| chosen.0)
     }
 
-    pub fn committed(&self) -> u64 {
+    pub fn committed_index(&self) -> u64 {
         self.committed_entries.len() as u64
     }
 
-    pub fn applied(&self) -> u64 {
+    pub fn applied_index(&self) -> u64 {
         self.effects.len() as u64
     }
 
@@ -106,12 +107,12 @@ impl Model {
     /// committed entries.
     pub fn check_leader_completeness(&self, peer: u64, term: u64, last: u64) -> Result<(), String> {
         let chosen = self.committed_entries.last().map_or(0, |chosen| chosen.0);
-        if term < chosen || last >= self.committed() {
+        if term < chosen || last >= self.committed_index() {
             Ok(())
         } else {
             Err(format!(
                 "peer {peer} leads in term {term} with entries to {last}, and {} are committed",
-                self.committed()
+                self.committed_index()
             ))
         }
     }
@@ -123,7 +124,7 @@ impl Model {
         term: u64,
         context: &Bytes,
     ) -> Result<(), String> {
-        if index == self.committed() + 1 {
+        if index == self.committed_index() + 1 {
             self.committed_entries.push((term, context.clone()));
             return Ok(());
         }
@@ -135,19 +136,19 @@ impl Model {
             )),
             None => Err(format!(
                 "entry {index} is handed out before {}",
-                self.committed() + 1
+                self.committed_index() + 1
             )),
         }
     }
 
     /// Checks a replica's effects for an entry against those of the first replica that applied it.
-    pub fn apply(
+    pub fn apply_and_check_entry(
         &mut self,
         index: u64,
         entry: Option<&LogEntry>,
         effects: &[Effect],
     ) -> Result<(), String> {
-        if index <= self.applied() {
+        if index <= self.applied_index() {
             return if self.effects[index as usize - 1] == effects {
                 Ok(())
             } else {
@@ -158,17 +159,18 @@ impl Model {
             };
         }
         if let Some(entry) = entry {
-            let before = self.capture_before(entry)?;
+            let before = self.capture_pre_apply_state(entry)?;
             let ours = queue::apply(&mut self.rows, index, entry);
             if ours != effects {
                 return Err(format!(
                     "entry {index} has effects {effects:?}, and in the model {ours:?}"
                 ));
             }
-            self.check_entry(index, entry, effects, &before)?;
+            self.check_applied_entry(index, entry, effects, &before)?;
             self.track_effects(entry, effects)?;
             if let Command::Records(batch) = &entry.command {
-                self.records.check(index, batch, effects, &mut self.rows)?;
+                self.records
+                    .check_batch(index, batch, effects, &mut self.rows)?;
             }
             self.committed_facts.record_effects(effects);
         }
@@ -177,11 +179,11 @@ impl Model {
     }
 
     fn track_effects(&mut self, entry: &LogEntry, effects: &[Effect]) -> Result<(), String> {
-        self.count_expired(entry, effects);
+        self.count_expired_items(entry, effects);
         // Handle creations first: a message may finish in the entry that creates its DSN.
         for effect in effects {
             if let Effect::Created { message } = effect {
-                self.recipients.record_created(*message)?;
+                self.recipients.record_message_created(*message)?;
             }
         }
         for effect in effects {
@@ -192,7 +194,8 @@ impl Model {
                 }
                 Effect::Finished { message } => {
                     self.finished.insert(*message);
-                    self.recipients.check_finished(*message, &self.deliveries)?;
+                    self.recipients
+                        .check_finished_message(*message, &self.deliveries)?;
                 }
                 Effect::SessionOpened { session, kept, .. } => {
                     for kept in kept {
@@ -200,7 +203,7 @@ impl Model {
                         match old {
                             Some(old) if old < kept.token => {
                                 self.deliveries
-                                    .transfer_grant(kept.item, old, *session, kept.token);
+                                    .transfer_lease_grant(kept.item, old, *session, kept.token);
                             }
                             _ => return Err(format!("{:?} is kept after {old:?}", kept.item)),
                         }
@@ -208,7 +211,7 @@ impl Model {
                 }
                 Effect::SessionEnded { session, .. } => {
                     let expired = matches!(entry.command, Command::ExpireSession { .. });
-                    self.deliveries.session_ended(*session, expired);
+                    self.deliveries.record_session_ended(*session, expired);
                 }
                 Effect::Revoke { item, session } => self.deliveries.revoked(*item, *session),
                 Effect::Settled { item, token, .. } => self.deliveries.record_settle(*item, *token),
@@ -219,7 +222,7 @@ impl Model {
     }
 
     /// Counts items that failed because they expired.
-    fn count_expired(&mut self, entry: &LogEntry, effects: &[Effect]) {
+    fn count_expired_items(&mut self, entry: &LogEntry, effects: &[Effect]) {
         let settled = effects.iter().filter_map(|effect| match effect {
             Effect::Settled { outcome, .. } => Some(*outcome),
             _ => None,
@@ -231,7 +234,7 @@ impl Model {
                 let given_up = outcomes.filter(|(item, outcome)| item.give_up && applied(*outcome));
                 given_up.count()
             }
-            Command::ItemTimer(timer) if timer.expire => {
+            Command::ItemTimerCommand(timer) if timer.expire => {
                 let row = self.item(timer.item);
                 let ended = row.is_none_or(|row| row.state == ItemState::Settled);
                 usize::from(ended)
@@ -242,7 +245,7 @@ impl Model {
     }
 
     /// Returns whether a message was ever created.
-    pub fn exists(&self, id: Ulid) -> bool {
+    pub fn was_message_created(&self, id: Ulid) -> bool {
         self.created.contains(&id)
     }
 
@@ -250,8 +253,9 @@ impl Model {
         self.rows.items().get(&id)
     }
 
-    /// Checks that a node sending the final dot holds the current lease grant, or one just revoked
-    /// by another node's late success.
+    /// Checks that a delivery node that sends an item's final SMTP dot holds the item's current
+    /// lease, or a lease that was just revoked because an earlier holder reported a successful
+    /// delivery late.
     pub fn check_final_dot(
         &mut self,
         item: ItemId,
@@ -261,7 +265,7 @@ impl Model {
         let held = self.item(item).is_some_and(|row| {
             matches!(row.state, ItemState::Leased { session: s, token: t, .. } if s == session && t == token)
         });
-        if held || self.deliveries.was_revoked(item, session) {
+        if held || self.deliveries.was_lease_revoked(item, session) {
             Ok(())
         } else {
             Err(format!(
@@ -285,12 +289,12 @@ impl Model {
 
     /// Describes any leaked state: remembered IDs, uploads, timers, expiring records, item counts
     /// or dead lease sessions.
-    pub fn find_leak(&mut self, sessions: usize) -> Option<String> {
-        let state = self.rows.shard();
+    pub fn describe_leaked_state(&mut self, sessions: usize) -> Option<String> {
+        let state = self.rows.shard_state();
         let counts = [
             (
                 "remembered ids",
-                self.rows.finished().range(None, 9).len(),
+                self.rows.dedupe_records().range(None, 9).len(),
                 0,
             ),
             (
@@ -319,9 +323,9 @@ impl Model {
     }
 
     /// Describes one undelivered item, for failure messages.
-    pub fn first_undelivered(&mut self) -> String {
-        let waits = self.rows.due().range(None, 1).pop();
-        let leased = self.rows.inflight().range(None, 1).pop();
+    pub fn describe_first_undelivered(&mut self) -> String {
+        let waits = self.rows.due_index().range(None, 1).pop();
+        let leased = self.rows.leased_index().range(None, 1).pop();
         let any = self.rows.items().range(None, 1).pop();
         format!("waits: {waits:?}; leased: {leased:?}; first: {any:?}")
     }

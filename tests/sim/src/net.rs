@@ -4,19 +4,19 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use leader::{Answer, AppendKind, StreamId};
+use leader::{AppendOperation, LeaderResponse, LeaseStreamId};
 use message::Ulid;
-use queue::{ItemId, LeaseToken, SettleItem};
+use queue::{ItemDeliveryReport, ItemId, LeaseToken};
 use replica::node::Message;
 
 use crate::churn::{PlacementOrder, replica_index_of};
-use crate::profile::Faults;
+use crate::profile::FaultRates;
 use crate::rng::Rng;
 use crate::snapshots::SnapshotTransfer;
 
 /// A client of the replicas.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Actor {
+pub enum SimulatedClient {
     Edge(usize),
     Delivery(usize),
     /// An administrator who manages held items.
@@ -25,7 +25,7 @@ pub enum Actor {
 
 /// Identifies a request, so that the client can match its response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Call {
+pub enum ClientCallId {
     Append {
         id: Ulid,
     },
@@ -41,7 +41,8 @@ pub enum Call {
     Settle {
         item: ItemId,
         token: LeaseToken,
-        /// The delivery node's request number. 0 for a replay of a completed settle.
+        /// The delivery node's request number, or 0 when an already answered delivery result is
+        /// replayed.
         number: u64,
     },
 }
@@ -49,44 +50,46 @@ pub enum Call {
 /// A client request on an Append or Settle stream. See [`crate::streams`] for Lease streams.
 #[derive(Clone, Debug)]
 pub enum ClientRequest {
-    Append(AppendKind),
-    Settle(Box<SettleItem>),
+    Append(AppendOperation),
+    Settle(Box<ItemDeliveryReport>),
 }
 
 pub enum Packet {
     Raft(Message),
     Request {
-        from: Actor,
+        from: SimulatedClient,
         to: usize,
-        call: Call,
+        call: ClientCallId,
         ask: ClientRequest,
     },
     Response {
-        to: Actor,
-        call: Call,
-        answer: Answer,
+        to: SimulatedClient,
+        call: ClientCallId,
+        answer: LeaderResponse,
     },
     /// A topology update from a queue node to a client.
     Topology {
-        to: Actor,
+        to: SimulatedClient,
         topology: proto::v1::Topology,
     },
     /// The next frame of a Lease stream arrives, at the queue node (`up`) or at the delivery node.
     Frame {
-        id: StreamId,
+        id: LeaseStreamId,
         up: bool,
     },
     /// One end of a Lease stream detects that the stream is broken.
     Broken {
-        id: StreamId,
+        id: LeaseStreamId,
         up: bool,
     },
-    /// A placement order from the control group's leader to a node.
+    /// A placement order, in which the control group's leader tells a queue node which replicas to
+    /// host.
     Order {
         to: usize,
         order: PlacementOrder,
     },
-    /// A node's response to a placement order.
+    /// A queue node's replica status report, sent to the control group's leader in response to a
+    /// placement order.
     Report {
         node: u64,
         term: u64,
@@ -118,7 +121,7 @@ const FRAMES_PER_DROP: u64 = 4;
 const SLOW_LINK_MAX: u64 = 120;
 
 #[derive(Default)]
-pub struct Net {
+pub struct SimulatedNetwork {
     queue: BinaryHeap<Reverse<(u64, u64)>>,
     packets: BTreeMap<u64, Packet>,
     next: u64,
@@ -127,17 +130,17 @@ pub struct Net {
     /// Extra delay in steps for each slow `(from, to)` link.
     slow: BTreeMap<(usize, usize), u64>,
     /// Isolated clients, with the step at which each isolation ends.
-    isolated: BTreeMap<Actor, u64>,
+    isolated: BTreeMap<SimulatedClient, u64>,
     /// Whether fault injection has stopped.
     faults_stopped: bool,
-    faults: Faults,
+    faults: FaultRates,
 }
 
-impl Net {
-    pub fn new(faults: Faults) -> Net {
-        Net {
+impl SimulatedNetwork {
+    pub fn new(faults: FaultRates) -> SimulatedNetwork {
+        SimulatedNetwork {
             faults,
-            ..Net::default()
+            ..SimulatedNetwork::default()
         }
     }
 
@@ -150,12 +153,12 @@ impl Net {
     }
 
     /// Partitions a client from all replicas until step `until`.
-    pub fn isolate(&mut self, client: Actor, until: u64) {
+    pub fn isolate(&mut self, client: SimulatedClient, until: u64) {
         self.isolated.insert(client, until);
     }
 
     pub fn send(&mut self, now: u64, rng: &mut Rng, packet: Packet) {
-        if !self.faults_stopped && rng.chance(self.faults.drop) {
+        if !self.faults_stopped && rng.one_in_or_never(self.faults.drop) {
             return;
         }
         let link = match &packet {
@@ -183,7 +186,9 @@ impl Net {
             return;
         }
         let copy = match &packet {
-            Packet::Raft(message) if !self.faults_stopped && rng.chance(self.faults.duplicate) => {
+            Packet::Raft(message)
+                if !self.faults_stopped && rng.one_in_or_never(self.faults.duplicate) =>
+            {
                 Some(Packet::Raft(message.clone()))
             }
             _ => None,
@@ -195,18 +200,19 @@ impl Net {
             self.faults.delay
         };
         for packet in [Some(packet), copy].into_iter().flatten() {
-            let at = now + rng.within(1, max_delay) + longer.unwrap_or(0);
+            let at = now + rng.in_range_inclusive(1, max_delay) + longer.unwrap_or(0);
             self.schedule(at, packet);
         }
     }
 
-    fn is_isolated(&self, now: u64, client: &Actor) -> bool {
+    fn is_isolated(&self, now: u64, client: &SimulatedClient) -> bool {
         self.isolated.get(client).is_some_and(|until| *until > now)
     }
 
     /// Returns whether the Lease stream of `client` breaks when its next frame is sent.
-    pub fn should_break_stream(&self, now: u64, rng: &mut Rng, client: Actor) -> bool {
-        let broken = !self.faults_stopped && rng.chance(self.faults.drop * FRAMES_PER_DROP);
+    pub fn should_break_stream(&self, now: u64, rng: &mut Rng, client: SimulatedClient) -> bool {
+        let broken =
+            !self.faults_stopped && rng.one_in_or_never(self.faults.drop * FRAMES_PER_DROP);
         broken || self.is_isolated(now, &client)
     }
 
@@ -217,7 +223,7 @@ impl Net {
         } else {
             self.faults.delay
         };
-        let at = now + rng.within(1, max_delay);
+        let at = now + rng.in_range_inclusive(1, max_delay);
         self.schedule(at, packet);
     }
 
@@ -239,7 +245,7 @@ impl Net {
     }
 
     /// Creates a random partition, or heals all links.
-    pub fn repartition(&mut self, rng: &mut Rng, replicas: usize) {
+    pub fn randomly_repartition(&mut self, rng: &mut Rng, replicas: usize) {
         let healed = self.cut_links.is_empty();
         self.cut_links.clear();
         if !healed && rng.one_in(2) {
@@ -267,12 +273,13 @@ impl Net {
     }
 
     /// Slows one link in one direction, or restores all slow links.
-    pub fn slow_down(&mut self, rng: &mut Rng, replicas: usize) {
+    pub fn randomly_slow_link(&mut self, rng: &mut Rng, replicas: usize) {
         if rng.one_in(3) {
             return self.slow.clear();
         }
         let from = rng.below(replicas as u64) as usize;
         let to = rng.below(replicas as u64) as usize;
-        self.slow.insert((from, to), rng.within(20, SLOW_LINK_MAX));
+        self.slow
+            .insert((from, to), rng.in_range_inclusive(20, SLOW_LINK_MAX));
     }
 }

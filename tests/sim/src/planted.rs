@@ -2,7 +2,7 @@
 //! Raft driver, log, leader, delivery node and state machine need the feature `planted-bugs`. Bugs
 //! in the simulated parts (state store, placement) are injected here.
 
-use crate::profile::Profile;
+use crate::profile::FaultProfile;
 
 /// The bugs injected into a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -15,13 +15,13 @@ pub struct Planted {
     pub leader: Option<leader::Mutation>,
     /// A bug in the delivery node's lease rules.
     #[cfg(feature = "planted-bugs")]
-    pub lease: Option<lease::Mutation>,
+    pub lease: Option<lease::DeliveryBug>,
     /// A bug in the state machine.
     #[cfg(feature = "planted-bugs")]
     pub rows: Option<queue::Mutation>,
     /// A bug in the write-ahead log.
     #[cfg(feature = "planted-bugs")]
-    pub log: Option<wal::Mutation>,
+    pub log: Option<wal::InjectedBug>,
     /// The disk loses a write that it reported as durable.
     pub lose_flushed_write: bool,
     /// The state store persists the applied index without the matching state.
@@ -51,37 +51,38 @@ pub struct Planted {
 
 impl Planted {
     /// Enables the bugs in other crates for the current thread.
-    pub fn plant(&self) {
+    pub fn enable(&self) {
         #[cfg(feature = "planted-bugs")]
         {
             queue::plant(self.rows);
-            wal::plant(self.log);
+            wal::inject_bug(self.log);
             leader::plant(self.leader);
-            lease::plant(self.lease);
+            lease::set_planted_bug(self.lease);
         }
     }
 
     /// Disables all injected bugs for the current thread.
     pub fn clear(&self) {
-        Planted::default().plant();
+        Planted::default().enable();
     }
 }
 
 /// How to search for an injected bug.
 #[derive(Clone, Copy)]
-pub enum Search {
-    /// In the random runs of a profile.
-    Seeds(Profile),
-    /// In a directed scenario, which passes without the bug and panics with it.
+pub enum BugSearchStrategy {
+    /// Search for the bug in the random simulation runs of a fault profile.
+    Seeds(FaultProfile),
+    /// Search for the bug with a scripted scenario, which passes without the bug and panics with
+    /// it.
     Scenario(fn()),
 }
 
-impl Search {
+impl BugSearchStrategy {
     /// Returns the name of this search strategy, as the `mutants` binary prints it.
     pub fn name(self) -> String {
         match self {
-            Search::Seeds(profile) => profile.name(),
-            Search::Scenario(_) => "scenario".to_owned(),
+            BugSearchStrategy::Seeds(profile) => profile.name(),
+            BugSearchStrategy::Scenario(_) => "scenario".to_owned(),
         }
     }
 }
@@ -93,7 +94,7 @@ pub struct Bug {
     /// A short description.
     pub description: &'static str,
     /// The profile or scenario that must detect the bug.
-    pub search: Search,
+    pub search: BugSearchStrategy,
     /// The switches that inject the bug.
     pub planted: Planted,
 }
@@ -104,14 +105,14 @@ pub fn simulator_bugs() -> Vec<Bug> {
     let bug = |name, what, profile, planted| Bug {
         name,
         description: what,
-        search: Search::Seeds(profile),
+        search: BugSearchStrategy::Seeds(profile),
         planted,
     };
     vec![
         bug(
             "LoseFlushedWrite",
             "the disk loses what it reported",
-            Profile::Mixed,
+            FaultProfile::Mixed,
             Planted {
                 lose_flushed_write: true,
                 ..none
@@ -120,7 +121,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "AppliedApart",
             "the applied index is not in the batch of the rows",
-            Profile::Crashes,
+            FaultProfile::Crashes,
             Planted {
                 applied_index_not_atomic: true,
                 ..none
@@ -129,7 +130,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "MoveBlindly",
             "a body that died while the collector copied it rises again",
-            Profile::Collect,
+            FaultProfile::Collect,
             Planted {
                 move_dead_body: true,
                 ..none
@@ -138,7 +139,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "DestroyEarly",
             "a replica is destroyed before the members are settled without it",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 destroy_early: true,
                 ..none
@@ -147,7 +148,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "ReusePeers",
             "a replica that comes back to a node is the peer that it was",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 reuse_peers: true,
                 ..none
@@ -156,7 +157,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "MembersApart",
             "the members are not in the batch of the rows",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 members_not_atomic: true,
                 ..none
@@ -165,7 +166,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "RowsMerged",
             "a snapshot's rows are merged into those that are there",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 rows_merged: true,
                 ..none
@@ -174,7 +175,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "ReportLost",
             "what became of a snapshot is not always reported",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 report_lost: true,
                 ..none
@@ -183,7 +184,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "PlacesOfSender",
             "a snapshot's rows name the places where its bodies lay at the sender",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 keep_sender_locations: true,
                 ..none
@@ -192,7 +193,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "HalfInstalled",
             "a crash between a snapshot's rows and the log is not made good at the next start",
-            Profile::Churn,
+            FaultProfile::Churn,
             Planted {
                 half_installed: true,
                 ..none
@@ -201,7 +202,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "ReleaseLiving",
             "a segment is recycled though a body in it lives",
-            Profile::Disk,
+            FaultProfile::Disk,
             Planted {
                 release_live_segment: true,
                 ..none
@@ -210,7 +211,7 @@ pub fn simulator_bugs() -> Vec<Bug> {
         bug(
             "Drift",
             "a replica's rows drift from the others'",
-            Profile::Versions,
+            FaultProfile::Versions,
             Planted {
                 drift: true,
                 ..none

@@ -5,7 +5,7 @@ use crate::rng::Rng;
 
 /// A class of faults. Its name is also the test name and the value of `PROFILE`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Profile {
+pub enum FaultProfile {
     /// Crashes, partitions, slow disks, leadership transfers and client crashes together, on a
     /// modelled disk.
     Mixed,
@@ -33,19 +33,19 @@ pub enum Profile {
     Churn,
 }
 
-impl Profile {
+impl FaultProfile {
     /// All profiles.
-    pub const ALL: [Profile; 10] = [
-        Profile::Mixed,
-        Profile::Calm,
-        Profile::Crashes,
-        Profile::Network,
-        Profile::Disk,
-        Profile::Clocks,
-        Profile::Collect,
-        Profile::Clients,
-        Profile::Versions,
-        Profile::Churn,
+    pub const ALL: [FaultProfile; 10] = [
+        FaultProfile::Mixed,
+        FaultProfile::Calm,
+        FaultProfile::Crashes,
+        FaultProfile::Network,
+        FaultProfile::Disk,
+        FaultProfile::Clocks,
+        FaultProfile::Collect,
+        FaultProfile::Clients,
+        FaultProfile::Versions,
+        FaultProfile::Churn,
     ];
 
     /// Returns the lowercase name, as in `PROFILE=disk`.
@@ -54,13 +54,13 @@ impl Profile {
     }
 
     /// Returns the number of steps with fault injection. Healing and draining follow them.
-    pub fn chaos_steps(self) -> u64 {
+    pub fn fault_injection_steps(self) -> u64 {
         match self {
-            Profile::Mixed => 1500,
-            Profile::Churn => 3000,
+            FaultProfile::Mixed => 1500,
+            FaultProfile::Churn => 3000,
             // Long enough for lease sessions to expire.
-            Profile::Clients => 1500,
-            Profile::Calm => 300,
+            FaultProfile::Clients => 1500,
+            FaultProfile::Calm => 300,
             _ => 900,
         }
     }
@@ -69,75 +69,84 @@ impl Profile {
 /// Fault rates for a simulation run. A value of N means one in N simulation steps or events; 0
 /// means never.
 #[derive(Clone, Debug, Default)]
-pub struct Faults {
-    /// Per step: some links are cut, or all are healed.
+pub struct FaultRates {
+    /// One-in-N chance per simulation step that some network links are cut, or all are healed. 0
+    /// means never.
     pub cut: u64,
-    /// Per step: a delivery node or edge is temporarily isolated from all replicas.
+    /// One-in-N chance per simulation step that a delivery node or edge is temporarily isolated
+    /// from all replicas.
     pub isolate: u64,
-    /// Per step: a link becomes slow.
+    /// One-in-N chance per simulation step that a network link becomes slow.
     pub slow_link: u64,
-    /// Per packet: the packet is dropped.
+    /// One-in-N chance that a packet is dropped.
     pub drop: u64,
-    /// Per Raft message: the message is duplicated.
+    /// One-in-N chance that a Raft message is duplicated.
     pub duplicate: u64,
     /// Maximum packet delay in steps.
     pub delay: u64,
-    /// Per step: a replica crashes.
+    /// One-in-N chance per simulation step that a replica crashes.
     pub crash: u64,
-    /// Per crash: all replicas crash at once.
+    /// One-in-N chance that a crash hits all replicas at once.
     pub crash_all: u64,
-    /// Per crash: the crash interrupts a write (real log only).
+    /// One-in-N chance that a crash interrupts a write. Applies only with the production
+    /// write-ahead log.
     pub crash_in_write: u64,
-    /// Per step: a disk is temporarily slow.
+    /// One-in-N chance per simulation step that a disk becomes temporarily slow.
     pub slow_disk: u64,
-    /// Per step: a disk hangs for up to a minute.
+    /// One-in-N chance per simulation step that a disk hangs for up to a minute.
     pub hang_disk: u64,
-    /// Per step: a write or flush fails with EIO. Affects at most a minority of replicas per run.
+    /// One-in-N chance per simulation step that a write or flush fails with EIO. Affects at most a
+    /// minority of replicas per run.
     pub disk_error: u64,
-    /// Per step: unrelated data temporarily fills a disk.
+    /// One-in-N chance per simulation step that unrelated data temporarily fills a disk.
     pub full_disk: u64,
-    /// Per step: a leadership transfer is requested.
+    /// One-in-N chance per simulation step that a Raft leadership transfer is requested.
     pub transfer: u64,
-    /// Per step: a replica is paused, as by SIGSTOP, and later resumed.
+    /// One-in-N chance per simulation step that a replica is paused, as by SIGSTOP, and later
+    /// resumed.
     pub pause: u64,
-    /// Per step: one replica's wall clock jumps by up to an hour.
+    /// One-in-N chance per simulation step that one replica's wall clock jumps by up to an hour.
     pub wall_jump: u64,
-    /// Per step: all wall clocks jump by a month, or are corrected. The last jump persists after
-    /// faults stop.
+    /// One-in-N chance per simulation step that all wall clocks jump by a month, or are corrected.
+    /// The last jump persists after faults stop.
     pub all_walls_jump: u64,
     /// Maximum monotonic clock drift, in parts per thousand.
     pub drift: u64,
-    /// Per log fetch for a follower: the fetch fails.
+    /// One-in-N chance that reading log entries to send to a follower fails.
     pub fetch_fails: u64,
-    /// Per body or header read by a leader: the read fails.
+    /// One-in-N chance that a leader's read of a message body or header fails.
     pub unreadable: u64,
-    /// Per step and delivery node: the node exits.
+    /// One-in-N chance per simulation step that each delivery node exits.
     pub delivery_death: u64,
-    /// Per step and delivery node: the node switches to a random queue node, as after a stale
-    /// topology update.
+    /// One-in-N chance per simulation step that each delivery node switches to a random queue node,
+    /// as after a stale topology update.
     pub switch_queue_node: u64,
-    /// Per step and delivery node: the node is paused and later resumed.
+    /// One-in-N chance per simulation step that each delivery node is paused and later resumed.
     pub delivery_pause: u64,
-    /// Per step and delivery node: the node temporarily stops reporting delivery results but keeps
-    /// its lease session.
+    /// One-in-N chance per simulation step that each delivery node temporarily stops reporting
+    /// delivery results but keeps its lease session.
     pub withhold_settles: u64,
-    /// Per next hop reply or connection: the next hop takes up to a minute to respond.
+    /// One-in-N chance that a next hop takes up to a minute to accept a connection or to reply.
     pub slow_host: u64,
-    /// Per response to a settle (delivery result) request: the response is lost.
+    /// One-in-N chance that the queue's response to a reported delivery result is lost.
     pub lost_settle_response: u64,
-    /// Per settle (delivery result) request: the request is sent twice.
+    /// One-in-N chance that a request that reports a delivery result is sent twice.
     pub settle_twice: u64,
-    /// Per step and delivery node: an old settle (delivery result) request is replayed.
+    /// One-in-N chance per simulation step that each delivery node reports an old delivery result
+    /// again.
     pub stale_settle: u64,
-    /// Per step and delivery node: the node requests an immediate retry of deferred items.
+    /// One-in-N chance per simulation step that each delivery node requests an immediate retry of
+    /// deferred items.
     pub retry_items: u64,
-    /// Per flow-control credit message: the delivery node claims far more credit than it has.
+    /// One-in-N chance that a delivery node's flow-control message claims far more capacity than
+    /// the node has.
     pub inflated_credit: u64,
-    /// Per step and edge: the edge crashes and forgets its in-flight messages.
+    /// One-in-N chance per simulation step that each edge crashes and forgets its in-flight
+    /// messages.
     pub edge_death: u64,
-    /// Per acknowledged message: the append is replayed later.
+    /// One-in-N chance that the append request of an acknowledged message is replayed later.
     pub late_retry: u64,
-    /// Per message: the message is uploaded in chunks. Half of these uploads are abandoned.
+    /// One-in-N chance that a message is uploaded in chunks. Half of these uploads are abandoned.
     pub upload: u64,
     /// Whether the replicas keep their logs with the real code, over a simulated disk.
     pub real_log: bool,
@@ -145,17 +154,19 @@ pub struct Faults {
     pub versions: bool,
     /// Whether the real logs run garbage collection.
     pub collect: bool,
-    /// Per step: a node is added, removed, lost or asked not to lead.
+    /// One-in-N chance per simulation step that a queue node is added, removed, lost or asked not
+    /// to lead.
     pub churn: u64,
-    /// Per transaction: all recipients are deferred, so that mail stays queued.
+    /// One-in-N chance that the next hop defers all recipients of an SMTP transaction, so that mail
+    /// stays queued.
     pub defer: u64,
 }
 
-impl Faults {
+impl FaultRates {
     /// Returns the fault rates of a profile.
-    pub fn for_profile(profile: Profile, rng: &mut Rng) -> Faults {
+    pub fn for_profile(profile: FaultProfile, rng: &mut Rng) -> FaultRates {
         // Background faults of an ordinary network.
-        let baseline = Faults {
+        let baseline = FaultRates {
             drop: 20,
             duplicate: 50,
             delay: 6,
@@ -165,11 +176,11 @@ impl Faults {
             switch_queue_node: 300,
             slow_host: 10,
             lost_settle_response: 6,
-            ..Faults::default()
+            ..FaultRates::default()
         };
-        let real = profile == Profile::Churn && rng.one_in(4);
+        let real = profile == FaultProfile::Churn && rng.one_in(4);
         match profile {
-            Profile::Mixed => Faults {
+            FaultProfile::Mixed => FaultRates {
                 cut: 150,
                 crash: 120,
                 crash_all: 8,
@@ -179,13 +190,13 @@ impl Faults {
                 retry_items: 200,
                 ..baseline
             },
-            Profile::Calm => Faults {
+            FaultProfile::Calm => FaultRates {
                 delay: 2,
                 drift: 1,
                 switch_queue_node: 300,
-                ..Faults::default()
+                ..FaultRates::default()
             },
-            Profile::Crashes => Faults {
+            FaultProfile::Crashes => FaultRates {
                 crash: 50,
                 crash_all: 5,
                 crash_in_write: 2,
@@ -194,14 +205,14 @@ impl Faults {
                 real_log: rng.one_in(4),
                 ..baseline
             },
-            Profile::Versions => Faults {
+            FaultProfile::Versions => FaultRates {
                 crash: 60,
                 crash_all: 6,
                 transfer: 200,
                 versions: true,
                 ..baseline
             },
-            Profile::Churn => Faults {
+            FaultProfile::Churn => FaultRates {
                 cut: 250,
                 crash: 150,
                 crash_all: 10,
@@ -218,7 +229,7 @@ impl Faults {
                 collect: real && rng.one_in(2),
                 ..baseline
             },
-            Profile::Network => Faults {
+            FaultProfile::Network => FaultRates {
                 cut: 60,
                 isolate: 150,
                 slow_link: 80,
@@ -230,7 +241,7 @@ impl Faults {
                 unreadable: 3,
                 ..baseline
             },
-            Profile::Disk => Faults {
+            FaultProfile::Disk => FaultRates {
                 crash: 100,
                 crash_all: 4,
                 crash_in_write: 1,
@@ -243,7 +254,7 @@ impl Faults {
                 collect: rng.one_in(3),
                 ..baseline
             },
-            Profile::Clocks => Faults {
+            FaultProfile::Clocks => FaultRates {
                 pause: 120,
                 wall_jump: 60,
                 all_walls_jump: 500,
@@ -253,7 +264,7 @@ impl Faults {
                 delivery_pause: 150,
                 ..baseline
             },
-            Profile::Collect => Faults {
+            FaultProfile::Collect => FaultRates {
                 crash: 100,
                 crash_all: 4,
                 crash_in_write: 2,
@@ -266,7 +277,7 @@ impl Faults {
                 collect: true,
                 ..baseline
             },
-            Profile::Clients => Faults {
+            FaultProfile::Clients => FaultRates {
                 transfer: 300,
                 isolate: 150,
                 crash: 600,

@@ -10,32 +10,32 @@ use bytes::Bytes;
 use queue::ClusterId;
 use replica::collect::BodyMove;
 use wal::{
-    Location, Log, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RecoveredGroup,
-    SimDisk, WriteError, WriteTask,
+    Log, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA_TRUNCATION_POINT,
+    RecordLocation, RecoveredGroup, SimDisk, WriteError, WriteTask,
 };
 
-use crate::collector::CollectorDriver;
+use crate::collector::GarbageCollectorDriver;
 use crate::disk::{CompletedWrite, DiskError, StoredEntry};
-use crate::replica::LiveEntry;
+use crate::replica::LiveBodyLocation;
 use crate::rng::Rng;
 
 const DIR: &str = "/log";
 /// Size of a simulated disk in bytes: a few dozen segments.
-const CAPACITY_BYTES: u64 = 6 << 20;
+const DISK_CAPACITY_BYTES: u64 = 6 << 20;
 /// Maximum entry size in bytes. Segments are the smallest that this allows, about 160 KiB.
 pub const ENTRY_BYTES_MAX: u32 = 32 << 10;
 /// Batch size in bytes. A burst of writes needs several batches.
-const BATCH_BYTES: usize = 8 << 10;
+const WRITE_BATCH_BYTES: usize = 8 << 10;
 
-pub struct RealLog {
+pub struct ProductionWal {
     disk: SimDisk,
     /// The log's ID for the node's replica.
     group: u32,
     /// Whether garbage collection is enabled.
     gc_enabled: bool,
-    collector: Option<CollectorDriver>,
+    collector: Option<GarbageCollectorDriver>,
     /// Bytes copied by the collector in earlier processes.
-    copied: u64,
+    gc_copied_bytes: u64,
     open: Option<(LogWriter, LogReader)>,
     /// Writes in flight at the last crash, which may have reached the disk.
     in_flight: Vec<WriteTask>,
@@ -45,15 +45,15 @@ pub struct RealLog {
     pub recycled: u64,
 }
 
-impl RealLog {
+impl ProductionWal {
     /// Creates an empty log. `group` is the log's ID for the node's replica.
-    pub fn new(seed: u64, group: u32, collects: bool) -> RealLog {
-        RealLog {
-            disk: SimDisk::new(CAPACITY_BYTES, seed),
+    pub fn new(seed: u64, group: u32, collects: bool) -> ProductionWal {
+        ProductionWal {
+            disk: SimDisk::new(DISK_CAPACITY_BYTES, seed),
             group,
             gc_enabled: collects,
             collector: None,
-            copied: 0,
+            gc_copied_bytes: 0,
             open: None,
             in_flight: Vec::new(),
             crash_in_start: false,
@@ -66,7 +66,7 @@ impl RealLog {
             replicas: Some([self.group].into()),
             segment_bytes: 0,
             max_entry_bytes: ENTRY_BYTES_MAX,
-            batch_bytes: BATCH_BYTES,
+            batch_bytes: WRITE_BATCH_BYTES,
             background: false,
             ..LogConfig::new(ClusterId([7; 16]), 7)
         }
@@ -77,22 +77,22 @@ impl RealLog {
     pub fn open(
         &mut self,
         rng: &mut Rng,
-        live: &BTreeMap<u64, LiveEntry>,
+        live: &BTreeMap<u64, LiveBodyLocation>,
     ) -> Result<(RecoveredGroup, Vec<WriteTask>), DiskError> {
         if std::mem::take(&mut self.crash_in_start) {
             self.disk.crash_after(rng.below(12));
         }
         let disk = Arc::new(self.disk.clone());
-        let opened = Log::open_on(disk.clone(), Path::new(DIR), self.config());
+        let opened = Log::open_on_disk(disk.clone(), Path::new(DIR), self.config());
         let opened = match opened {
-            Err(_) if self.disk.is_down() => {
+            Err(_) if self.disk.has_lost_power() => {
                 self.disk.restart();
-                Log::open_on(disk, Path::new(DIR), self.config())
+                Log::open_on_disk(disk, Path::new(DIR), self.config())
             }
-            other if self.disk.is_down() => {
+            other if self.disk.has_lost_power() => {
                 drop(other);
                 self.disk.restart();
-                Log::open_on(disk, Path::new(DIR), self.config())
+                Log::open_on_disk(disk, Path::new(DIR), self.config())
             }
             other => other,
         };
@@ -103,7 +103,7 @@ impl RealLog {
         self.disk.crash_after(u64::MAX);
         self.collector = self
             .gc_enabled
-            .then(|| CollectorDriver::new(self.group, &writer, reader.clone(), live));
+            .then(|| GarbageCollectorDriver::new(self.group, &writer, reader.clone(), live));
         self.open = Some((writer, reader));
         if let Some(damaged) = found.damaged.first() {
             return Err(DiskError::InvariantViolated(format!(
@@ -128,7 +128,7 @@ impl RealLog {
         let (written, left) = match writer.write(tasks) {
             Ok(written) => (written, Vec::new()),
             Err(WriteError::NoSpace { written, unwritten }) => (written, unwritten),
-            Err(WriteError::Fatal(_)) if self.disk.is_down() => {
+            Err(WriteError::Fatal(_)) if self.disk.has_lost_power() => {
                 self.in_flight = tasks.to_vec();
                 return Err(DiskError::PowerLoss);
             }
@@ -140,7 +140,7 @@ impl RealLog {
         Ok((durable.collect(), left))
     }
 
-    pub fn read(&self, index: u64, at: Location) -> Option<StoredEntry> {
+    pub fn read(&self, index: u64, at: RecordLocation) -> Option<StoredEntry> {
         let (_, reader) = self.open.as_ref()?;
         let entry = reader.read_entry(at, self.group, index).ok()?;
         Some(StoredEntry {
@@ -154,7 +154,7 @@ impl RealLog {
     /// Marks the replica as removed, which makes its log data garbage.
     pub fn remove_replica(&mut self) {
         if let Some((writer, _)) = &mut self.open {
-            writer.set_truncation_point(self.group, REMOVED_REPLICA);
+            writer.set_truncation_point(self.group, REMOVED_REPLICA_TRUNCATION_POINT);
         }
     }
 
@@ -183,21 +183,21 @@ impl RealLog {
         }
     }
 
-    /// Writes a snapshot's bodies. They stay pinned until [`RealLog::on_snapshot_installed`].
+    /// Writes a snapshot's bodies. They stay pinned until [`ProductionWal::on_snapshot_installed`].
     pub fn store_snapshot_bodies(
         &mut self,
         snapshot: u64,
         bodies: &[(u64, Bytes)],
-    ) -> Result<Vec<Location>, DiskError> {
+    ) -> Result<Vec<RecordLocation>, DiskError> {
         let Some((writer, _)) = &mut self.open else {
             return Err(DiskError::InvariantViolated(
                 "a snapshot comes to a closed log".into(),
             ));
         };
-        let kept = writer.write_bodies(self.group, bodies);
+        let kept = writer.write_snapshot_bodies(self.group, bodies);
         let locations = kept.map_err(|error| match error {
             WriteError::NoSpace { .. } => DiskError::NoSpace,
-            WriteError::Fatal(_) if self.disk.is_down() => DiskError::PowerLoss,
+            WriteError::Fatal(_) if self.disk.has_lost_power() => DiskError::PowerLoss,
             WriteError::Fatal(error) => DiskError::Failed(error.to_string()),
         })?;
         let segments = locations.iter().map(|location| location.segment);
@@ -209,10 +209,10 @@ impl RealLog {
     pub fn on_snapshot_installed(
         &mut self,
         snapshot: u64,
-        live: &BTreeMap<u64, LiveEntry>,
+        live: &BTreeMap<u64, LiveBodyLocation>,
         now_ms: u64,
     ) {
-        self.on_flush(live, now_ms);
+        self.on_state_flushed(live, now_ms);
         if let Some((writer, _)) = &mut self.open {
             writer.segments().unpin(snapshot);
         }
@@ -231,51 +231,56 @@ impl RealLog {
             return Ok(());
         };
         let segments = writer.segments();
-        for segment in segments.truncatable() {
+        for segment in segments.fully_truncated_segment_ids() {
             if !live.contains(&segment) {
                 segments.release(segment);
                 self.recycled += 1;
             }
         }
-        segments.maintain();
-        match writer.mark_durable() {
+        segments.recycle_and_create_spares();
+        match writer.write_durability_marker() {
             Ok(()) | Err(WriteError::NoSpace { .. }) => Ok(()),
-            Err(WriteError::Fatal(_)) if self.disk.is_down() => Err(DiskError::PowerLoss),
+            Err(WriteError::Fatal(_)) if self.disk.has_lost_power() => Err(DiskError::PowerLoss),
             Err(WriteError::Fatal(error)) => Err(DiskError::Failed(error.to_string())),
         }
     }
 
     /// Runs one garbage collector step. Returns `true` if it made progress.
-    pub fn collect(&mut self, now_ms: u64) -> Result<bool, DiskError> {
+    pub fn step_garbage_collector(&mut self, now_ms: u64) -> Result<bool, DiskError> {
         let Some(collecting) = &mut self.collector else {
             return Ok(false);
         };
         match collecting.step(now_ms) {
-            Err(DiskError::Failed(_)) if self.disk.is_down() => Err(DiskError::PowerLoss),
+            Err(DiskError::Failed(_)) if self.disk.has_lost_power() => Err(DiskError::PowerLoss),
             other => other,
         }
     }
 
-    /// Takes the body moves that must be applied to the state.
-    pub fn take_moves(&mut self) -> Vec<BodyMove> {
+    /// Takes the new locations of the message bodies that the garbage collector has copied. They
+    /// must be applied to the replica's state.
+    pub fn take_body_moves(&mut self) -> Vec<BodyMove> {
         let collecting = self.collector.as_mut();
-        collecting.map_or_else(Vec::new, CollectorDriver::take_moves)
+        collecting.map_or_else(Vec::new, GarbageCollectorDriver::take_body_moves)
     }
 
     /// Tells the collector that the state was flushed.
-    pub fn on_flush(&mut self, live: &BTreeMap<u64, LiveEntry>, now_ms: u64) {
+    pub fn on_state_flushed(&mut self, live: &BTreeMap<u64, LiveBodyLocation>, now_ms: u64) {
         if let Some(collecting) = &mut self.collector {
-            collecting.on_flush(live, now_ms);
+            collecting.on_state_flushed(live, now_ms);
         }
     }
 
     /// Returns the total bytes copied by the collector.
-    pub fn copied(&self) -> u64 {
-        self.copied + self.collector.as_ref().map_or(0, CollectorDriver::copied)
+    pub fn gc_copied_bytes(&self) -> u64 {
+        self.gc_copied_bytes
+            + self
+                .collector
+                .as_ref()
+                .map_or(0, GarbageCollectorDriver::copied_bytes)
     }
 
     /// Returns whether the disk is too full to accept mail.
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         let open = self.open.as_ref();
         open.is_some_and(|(writer, _)| writer.segments().disk_usage().full)
     }
@@ -293,7 +298,7 @@ impl RealLog {
         // Tasks left by a crash in `write` come first.
         self.in_flight.extend(waiting);
         self.open = None;
-        self.copied += self.collector.take().map_or(0, |it| it.copied());
+        self.gc_copied_bytes += self.collector.take().map_or(0, |it| it.copied_bytes());
         if power {
             self.disk.restart();
             self.crash_in_start = rng.one_in(4);
@@ -312,8 +317,8 @@ impl RealLog {
     }
 
     /// Fills `fill_percent` percent of the disk with unrelated data. `None` removes it.
-    pub fn fill(&mut self, fill_percent: Option<u64>) {
-        let taken = fill_percent.map_or(0, |percent| CAPACITY_BYTES * percent / 100);
+    pub fn fill_disk(&mut self, fill_percent: Option<u64>) {
+        let taken = fill_percent.map_or(0, |percent| DISK_CAPACITY_BYTES * percent / 100);
         self.disk.set_foreign_bytes(taken);
     }
 }

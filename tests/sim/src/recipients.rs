@@ -1,15 +1,15 @@
-//! Tracks every recipient of every message: its owner, and the DSNs that the sender may receive.
-//! DSNs are parsed as a sender would parse them.
+//! Tracks every recipient of every message: the tenant that it belongs to, and the DSNs that the
+//! sender may receive. DSNs are parsed as a sender would parse them.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use message::{Notify, Ulid};
+use message::{DsnNotifyFlags, Ulid};
 use proto::v1::{self, append_request::What};
 use queue::{Command, ItemId, LogEntry, QueuedDsn, RecipientId};
 
-use crate::duplicates::Deliveries;
-use crate::message::admission;
+use crate::duplicates::DeliveryTracker;
+use crate::message::admission_for_address;
 
 /// A message that an edge sent completely.
 struct SentMessage {
@@ -22,7 +22,7 @@ struct SentMessage {
 
 struct ExpectedRecipient {
     address: String,
-    notify: Option<Notify>,
+    notify: Option<DsnNotifyFlags>,
 }
 
 /// Number of DSNs that a sender received for a recipient, by action.
@@ -35,25 +35,25 @@ struct DsnCounts {
 
 /// A parsed DSN: the original message's ID, and each recipient's address and action.
 #[derive(Clone)]
-struct ParsedReport {
+struct ParsedDsn {
     original_id: Ulid,
     actions: Vec<(String, String)>,
 }
 
 /// Expected recipients and observed DSNs of all messages.
 #[derive(Default)]
-pub struct Recipients {
+pub struct RecipientTracker {
     sent: BTreeMap<Ulid, SentMessage>,
     /// Chunks of uploads in progress, which may be abandoned.
     chunks: BTreeMap<Ulid, Vec<u8>>,
     /// DSNs that a leader composed, whether or not they were committed.
-    composed: BTreeMap<Ulid, ParsedReport>,
+    composed: BTreeMap<Ulid, ParsedDsn>,
     dsn_counts: BTreeMap<(Ulid, String), DsnCounts>,
 }
 
-impl Recipients {
+impl RecipientTracker {
     /// Records a request that an edge is about to send.
-    pub fn record_request(&mut self, id: Ulid, what: &What) {
+    pub fn record_append_request(&mut self, id: Ulid, what: &What) {
         match what {
             What::Chunk(chunk) => {
                 let chunks = self.chunks.entry(id).or_default();
@@ -79,8 +79,9 @@ impl Recipients {
         self.sent.get(&id).map(|sent| &sent.body)
     }
 
-    /// Checks that a leased item has the correct owner, recipients and content.
-    pub fn check_handout(&self, handout: &v1::Handout) -> Result<(), String> {
+    /// Checks that a queue item leased to a delivery node has the tenant, class, recipients and
+    /// content with which the edge sent it.
+    pub fn check_leased_item(&self, handout: &v1::Handout) -> Result<(), String> {
         let item = lease::ItemId::from_wire(handout.item.as_ref());
         let (Some(item), Some(message)) = (item, &handout.message) else {
             return Err(format!("a handout names nothing: {handout:?}"));
@@ -97,10 +98,10 @@ impl Recipients {
         }
         for recipient in &handout.recipients {
             let number = recipient.recipient;
-            let id = recipient_id(crate::attempts::id(item), number);
+            let id = recipient_id(crate::attempts::to_queue_item_id(item), number);
             let known = sent.recipients.get(&id);
-            let owner = admission(&recipient.address);
-            let owner_matches = |owner: &policy::Admission| {
+            let owner = admission_for_address(&recipient.address);
+            let owner_matches = |owner: &policy::RecipientAdmission| {
                 let principal = owner.principal.is_some();
                 (&*owner.tenant, &*owner.class, principal)
                     == (
@@ -125,7 +126,7 @@ impl Recipients {
     pub fn record_composed_dsns(&mut self, facts: &LogEntry, data: &Bytes) {
         let reports: Vec<&QueuedDsn> = match &facts.command {
             Command::Settle(items) => items.iter().flat_map(|item| &item.reports).collect(),
-            Command::ItemTimer(timer) => timer.reports.iter().collect(),
+            Command::ItemTimerCommand(timer) => timer.reports.iter().collect(),
             Command::Report(report) => report.reports.iter().collect(),
             _ => return,
         };
@@ -140,7 +141,7 @@ impl Recipients {
     }
 
     /// Records a message's creation. A DSN counts as received by its sender from this point.
-    pub fn record_created(&mut self, id: Ulid) -> Result<(), String> {
+    pub fn record_message_created(&mut self, id: Ulid) -> Result<(), String> {
         let Some(parsed) = self.composed.get(&id).cloned() else {
             return Ok(());
         };
@@ -168,7 +169,11 @@ impl Recipients {
 
     /// Checks that each recipient of a finished message was delivered to, or reported in a DSN if
     /// requested.
-    pub fn check_finished(&self, id: Ulid, deliveries: &Deliveries) -> Result<(), String> {
+    pub fn check_finished_message(
+        &self,
+        id: Ulid,
+        deliveries: &DeliveryTracker,
+    ) -> Result<(), String> {
         let Some(sent) = self.sent.get(&id) else {
             return Ok(());
         };
@@ -216,7 +221,10 @@ fn expected_recipients(
             number,
         };
         for (recipient, number) in item.recipients.iter().zip(0..) {
-            let dsn = recipient.dsn.as_ref().map(message::RecipientDsn::from);
+            let dsn = recipient
+                .dsn
+                .as_ref()
+                .map(message::RecipientDsnParams::from);
             let wanted = ExpectedRecipient {
                 address: recipient.address.clone(),
                 notify: dsn.and_then(|dsn| dsn.notify),
@@ -232,15 +240,15 @@ pub fn recipient_id(item: ItemId, number: u32) -> RecipientId {
 }
 
 /// Parses the machine-readable part of a DSN (RFC 3464).
-fn parse_dsn(text: &str) -> Option<ParsedReport> {
+fn parse_dsn(text: &str) -> Option<ParsedDsn> {
     let value =
         |line: &str, field: &str| line.strip_prefix(field).map(|rest| rest.trim().to_owned());
-    let mut parsed: Option<ParsedReport> = None;
+    let mut parsed: Option<ParsedDsn> = None;
     let mut address = None;
     for line in text.lines() {
         if let Some(id) = value(line, "X-Queue-ID:") {
             let original_id = Ulid::from_string(&id).ok()?;
-            parsed = Some(ParsedReport {
+            parsed = Some(ParsedDsn {
                 original_id,
                 actions: Vec::new(),
             });

@@ -4,22 +4,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use queue::{Effect, MemoryRows, Record, RecordBatch, RecordWrite, RecordsOutcome, Rows};
+use queue::{Effect, MemoryRows, Record, RecordBatch, RecordWrite, RecordWriteOutcome, Rows};
 
-use crate::net::{Actor, Call};
+use crate::net::{ClientCallId, SimulatedClient};
 use crate::world::Simulation;
 
 /// Average number of simulation steps between record batches.
-const WRITE_INTERVAL: u64 = 40;
+const RECORD_WRITE_INTERVAL_STEPS: u64 = 40;
 /// Number of distinct keys. Small, so that writes conflict and one entry can remove all expired
 /// records.
-const KEYS: u64 = 8;
+const DISTINCT_KEY_COUNT: u64 = 8;
 
 impl Simulation {
     /// Randomly writes a batch of records without checking the active state machine version. The
     /// leader must reject writes until that version supports records.
-    pub fn write_records(&mut self) {
-        if !self.faults.versions || self.no_new_mail || !self.rng.one_in(WRITE_INTERVAL) {
+    pub fn maybe_write_random_records(&mut self) {
+        if !self.faults.versions
+            || self.no_new_mail
+            || !self.rng.one_in(RECORD_WRITE_INTERVAL_STEPS)
+        {
             return;
         }
         let Some(replica_idx) =
@@ -29,27 +32,35 @@ impl Simulation {
         };
         let count = 1 + self.rng.below(3);
         let batch = RecordBatch {
-            writes: (0..count).map(|_| self.random_write()).collect(),
+            writes: (0..count).map(|_| self.random_record_write()).collect(),
             events: Vec::new(),
         };
         self.log_trace(|| format!("a client asks {}: {batch:?}", replica_idx + 1));
-        let full = self.majority_full();
+        let full = self.is_majority_disk_full();
         let request = self.replicas[replica_idx]
             .serving
-            .register_request(Actor::Admin, Call::Act);
+            .register_request(SimulatedClient::Admin, ClientCallId::Act);
         self.with_leader(replica_idx, |leader, cx| {
             leader.write_records(batch, request, full, cx)
         });
     }
 
-    fn random_write(&mut self) -> RecordWrite {
-        let key = Bytes::from(format!("space/tenant/{}", self.rng.below(KEYS)));
+    fn random_record_write(&mut self) -> RecordWrite {
+        let key = Bytes::from(format!(
+            "space/tenant/{}",
+            self.rng.below(DISTINCT_KEY_COUNT)
+        ));
         let expected = match self.rng.below(6) {
             0 => Some(0),
             1 | 2 => Some(self.model.records.revision(&key)),
             _ => None,
         };
-        let expires = self.model.rows.shard().time.plus(self.rng.below(30_000));
+        let expires = self
+            .model
+            .rows
+            .shard_state()
+            .time
+            .plus_ms(self.rng.below(30_000));
         RecordWrite {
             key,
             value: (!self.rng.one_in(4)).then(|| self.now.to_string().into()),
@@ -61,7 +72,7 @@ impl Simulation {
 
 /// The reference model of the queue's key-value records, kept as a plain map.
 #[derive(Default)]
-pub struct Records {
+pub struct KeyValueRecordsModel {
     live: BTreeMap<Bytes, Record>,
     /// The set of keys that a watcher would derive from the change notifications.
     watched: BTreeSet<Bytes>,
@@ -69,20 +80,20 @@ pub struct Records {
     pub applied: BTreeSet<u64>,
 }
 
-impl Records {
+impl KeyValueRecordsModel {
     fn revision(&self, key: &Bytes) -> u64 {
         self.live.get(key).map_or(0, |record| record.revision)
     }
 
     /// Checks the effects of a record batch, and the stored records after it, against the model.
-    pub fn check(
+    pub fn check_batch(
         &mut self,
         index: u64,
         batch: &RecordBatch,
         effects: &[Effect],
         rows: &mut MemoryRows,
     ) -> Result<(), String> {
-        let state = rows.shard();
+        let state = rows.shard_state();
         self.live.retain(|_, record| record.is_live(state.time));
         let wanted = self.write(index, &batch.writes);
         self.live.retain(|_, record| record.is_live(state.time));
@@ -113,14 +124,14 @@ impl Records {
         }
     }
 
-    fn write(&mut self, revision: u64, writes: &[RecordWrite]) -> RecordsOutcome {
+    fn write(&mut self, revision: u64, writes: &[RecordWrite]) -> RecordWriteOutcome {
         let differs = |write: &RecordWrite| {
             write
                 .expected
                 .is_some_and(|expected| expected != self.revision(&write.key))
         };
         if writes.iter().any(differs) {
-            return RecordsOutcome::Conflict;
+            return RecordWriteOutcome::Conflict;
         }
         for write in writes {
             self.live.remove(&write.key);
@@ -134,6 +145,6 @@ impl Records {
             }
         }
         self.applied.insert(revision);
-        RecordsOutcome::Applied(revision)
+        RecordWriteOutcome::Applied(revision)
     }
 }

@@ -1,6 +1,6 @@
 //! The seeded random number generator behind all randomness in a run.
 
-/// splitmix64: small, fast, and every seed is as good as any other.
+/// A seeded splitmix64 random number generator. It is small and fast, and has no weak seeds.
 pub struct Rng(u64);
 
 impl Rng {
@@ -26,12 +26,12 @@ impl Rng {
     }
 
     /// Returns `true` with probability 1/`n`, or never if `n` is 0.
-    pub fn chance(&mut self, n: u64) -> bool {
+    pub fn one_in_or_never(&mut self, n: u64) -> bool {
         n != 0 && self.one_in(n)
     }
 
     /// Returns a number in `low..=high`.
-    pub fn within(&mut self, low: u64, high: u64) -> u64 {
+    pub fn in_range_inclusive(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 }

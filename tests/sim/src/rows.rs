@@ -6,31 +6,31 @@ use bytes::Bytes;
 use leader::ShardRows;
 use message::{Destination, Ulid};
 use queue::{
-    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, InFlight, Item, ItemId, LeaseSession,
-    LeaseSessionId, MemoryRows, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,
-    ShardState, Table, TimerKey, Upload,
+    ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey, Item, ItemId,
+    LeaseSession, LeaseSessionId, LeasedItemRow, MemoryRows, Message, Recipient, RecipientId,
+    Record, RecordExpiry, Rows, ShardState, Table, TimerKey,
 };
-use wal::Location;
+use wal::RecordLocation;
 
-use crate::replica::LiveEntry;
+use crate::replica::LiveBodyLocation;
 
 pub struct RowsWithLocations<'a> {
     pub rows: &'a mut MemoryRows,
-    pub live: &'a BTreeMap<u64, LiveEntry>,
+    pub live: &'a BTreeMap<u64, LiveBodyLocation>,
 }
 
 impl ShardRows for RowsWithLocations<'_> {
-    fn locate(&self, index: u64) -> Option<Location> {
+    fn locate_log_entry(&self, index: u64) -> Option<RecordLocation> {
         self.live.get(&index).map(|place| place.at)
     }
 }
 
 impl Rows for RowsWithLocations<'_> {
-    fn shard(&self) -> ShardState {
-        self.rows.shard()
+    fn shard_state(&self) -> ShardState {
+        self.rows.shard_state()
     }
-    fn set_shard(&mut self, state: ShardState) {
-        self.rows.set_shard(state);
+    fn set_shard_state(&mut self, state: ShardState) {
+        self.rows.set_shard_state(state);
     }
     fn messages(&mut self) -> &mut dyn Table<Ulid, Message> {
         self.rows.messages()
@@ -41,25 +41,25 @@ impl Rows for RowsWithLocations<'_> {
     fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient> {
         self.rows.recipients()
     }
-    fn due(&mut self) -> &mut dyn Table<DueKey, ()> {
-        self.rows.due()
+    fn due_index(&mut self) -> &mut dyn Table<DueIndexKey, ()> {
+        self.rows.due_index()
     }
-    fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight> {
-        self.rows.inflight()
+    fn leased_index(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), LeasedItemRow> {
+        self.rows.leased_index()
     }
-    fn held(&mut self) -> &mut dyn Table<ItemId, ()> {
-        self.rows.held()
+    fn held_index(&mut self) -> &mut dyn Table<ItemId, ()> {
+        self.rows.held_index()
     }
-    fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
-        self.rows.destinations()
+    fn destination_counts(&mut self) -> &mut dyn Table<Destination, DestinationItemCounts> {
+        self.rows.destination_counts()
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
-        self.rows.finished()
+    fn dedupe_records(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
+        self.rows.dedupe_records()
     }
     fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
         self.rows.dedupe_expiries()
     }
-    fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
+    fn uploads(&mut self) -> &mut dyn Table<Ulid, ChunkedUpload> {
         self.rows.uploads()
     }
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession> {

@@ -9,24 +9,29 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::planted::{Bug, Planted, Search};
-use crate::profile::Profile;
-use crate::world::{Outcome, Simulation};
+use crate::planted::{Bug, BugSearchStrategy, Planted};
+use crate::profile::FaultProfile;
+use crate::world::{RunStatistics, Simulation};
 
 thread_local! {
-    static QUIET: Cell<bool> = const { Cell::new(false) };
+    static SUPPRESS_PANIC_OUTPUT: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs one seed. A panic, including one in raft-rs, counts as a failure.
-pub fn run(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Result<Outcome, String> {
+pub fn run_seed(
+    seed: u64,
+    profile: FaultProfile,
+    planted: Planted,
+    trace: bool,
+) -> Result<RunStatistics, String> {
     catch_panic(planted, trace, || {
-        Simulation::new(seed, profile, planted, trace).run(profile.chaos_steps())
+        Simulation::new(seed, profile, planted, trace).run(profile.fault_injection_steps())
     })
 }
 
 fn run_scenario(scenario: fn(), planted: Planted, trace: bool) -> Result<(), String> {
     catch_panic(planted, trace, || {
-        planted.plant();
+        planted.enable();
         scenario();
         Ok(())
     })
@@ -38,18 +43,18 @@ fn catch_panic<T>(
     trace: bool,
     work: impl FnOnce() -> Result<T, String>,
 ) -> Result<T, String> {
-    static HOOK: Once = Once::new();
-    HOOK.call_once(|| {
+    static INSTALL_PANIC_HOOK: Once = Once::new();
+    INSTALL_PANIC_HOOK.call_once(|| {
         let usual = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if !QUIET.get() {
+            if !SUPPRESS_PANIC_OUTPUT.get() {
                 usual(info);
             }
         }));
     });
-    QUIET.set(!trace);
+    SUPPRESS_PANIC_OUTPUT.set(!trace);
     let outcome = catch_unwind(AssertUnwindSafe(work));
-    QUIET.set(false);
+    SUPPRESS_PANIC_OUTPUT.set(false);
     planted.clear();
     outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
@@ -59,7 +64,7 @@ fn catch_panic<T>(
 }
 
 /// Reads a number from an environment variable. Panics if the value is not a number.
-pub fn env_number(variable: &str) -> Option<u64> {
+pub fn number_from_env(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(
         text.parse()
@@ -70,18 +75,18 @@ pub fn env_number(variable: &str) -> Option<u64> {
 /// The results of running many seeds of one profile.
 pub struct SeedResults {
     /// The profile that was run.
-    pub profile: Profile,
+    pub profile: FaultProfile,
     /// Number of seeds run.
     pub seeds: u64,
     /// Outcomes of the seeds that passed.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<RunStatistics>,
     /// Error messages of the failed seeds.
     pub failures: BTreeMap<u64, String>,
 }
 
 impl SeedResults {
     /// Sums a counter over all passing seeds.
-    pub fn sum(&self, counter: fn(&Outcome) -> u64) -> u64 {
+    pub fn sum_counter(&self, counter: fn(&RunStatistics) -> u64) -> u64 {
         self.outcomes.iter().map(counter).sum()
     }
 }
@@ -90,7 +95,7 @@ impl fmt::Display for SeedResults {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.profile.name();
         let [died, lost, ran_out] = [0, 1, 2].map(|at| {
-            let of = |outcome: &Outcome| outcome.duplicates[at];
+            let of = |outcome: &RunStatistics| outcome.duplicates[at];
             self.outcomes.iter().map(of).sum::<u64>()
         });
         writeln!(
@@ -100,16 +105,16 @@ impl fmt::Display for SeedResults {
              bodies copied, \
              {} replicas stopped for good, {} placements, {} snapshots",
             self.seeds,
-            self.sum(|outcome| outcome.attempted),
-            self.sum(|outcome| outcome.acked),
-            self.sum(|outcome| outcome.expired),
-            self.sum(|outcome| outcome.committed),
-            self.sum(|outcome| outcome.grants),
-            self.sum(|outcome| outcome.recycled),
-            self.sum(|outcome| outcome.copied),
-            self.sum(|outcome| outcome.dead),
-            self.sum(|outcome| outcome.placement_changes),
-            self.sum(|outcome| outcome.snapshots),
+            self.sum_counter(|outcome| outcome.attempted),
+            self.sum_counter(|outcome| outcome.acked),
+            self.sum_counter(|outcome| outcome.expired),
+            self.sum_counter(|outcome| outcome.committed),
+            self.sum_counter(|outcome| outcome.grants),
+            self.sum_counter(|outcome| outcome.recycled),
+            self.sum_counter(|outcome| outcome.copied),
+            self.sum_counter(|outcome| outcome.dead),
+            self.sum_counter(|outcome| outcome.placement_changes),
+            self.sum_counter(|outcome| outcome.snapshots),
         )?;
         for (seed, error) in self.failures.iter().take(10) {
             writeln!(
@@ -122,7 +127,7 @@ impl fmt::Display for SeedResults {
 }
 
 /// Runs `seeds` seeds from `first` on, on all cores.
-pub fn run_all(profile: Profile, first: u64, seeds: u64) -> SeedResults {
+pub fn run_seeds_in_parallel(profile: FaultProfile, first: u64, seeds: u64) -> SeedResults {
     let next = AtomicU64::new(first);
     let outcomes = Mutex::new(Vec::new());
     let failures = Mutex::new(BTreeMap::new());
@@ -135,7 +140,7 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> SeedResults {
                     if seed >= first + seeds {
                         return;
                     }
-                    match run(seed, profile, Planted::default(), false) {
+                    match run_seed(seed, profile, Planted::default(), false) {
                         Ok(outcome) => {
                             let mut outcomes = outcomes.lock();
                             outcomes.push(outcome);
@@ -161,10 +166,9 @@ pub fn run_all(profile: Profile, first: u64, seeds: u64) -> SeedResults {
 /// seed 0.
 pub fn find_failing_seed(bug: &Bug, seeds: u64) -> Option<(u64, String)> {
     match bug.search {
-        Search::Seeds(profile) => {
-            (1..=seeds).find_map(|seed| Some((seed, run(seed, profile, bug.planted, false).err()?)))
-        }
-        Search::Scenario(scenario) => {
+        BugSearchStrategy::Seeds(profile) => (1..=seeds)
+            .find_map(|seed| Some((seed, run_seed(seed, profile, bug.planted, false).err()?))),
+        BugSearchStrategy::Scenario(scenario) => {
             // A scenario that fails without the bug proves nothing: its panic is printed, and the
             // bug counts as missed.
             run_scenario(scenario, Planted::default(), true).ok()?;

@@ -8,25 +8,28 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use leader::{
-    Answer, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    LeaseStreams, PendingHeaderRead, Policy,
+    BodyCache, Leader, LeaderConfig, LeaderContext, LeaderEnvironment, LeaderOutput,
+    LeaderResponse, LeaseStreams, PendingHeaderRead, RetryAndDsnPolicy,
 };
-use leader::{BodyPiece, ProposalFailure, ReportSettings, RequestId, Ticket, UnreadableBody};
+use leader::{
+    BodyExtentLocation, BodyReadFailure, DsnSettings, ProposalFailure, ProposalId, RequestId,
+};
 use proto::v1::{AppendOutcome, SettleOutcome};
 use queue::retry::RetryPolicy as Retry;
 use queue::version::NEWEST;
 use queue::{LogEntry, Rows};
 use resource::DsnSenderDomains;
 
-use crate::churn::{GROUP, replica_index_of};
-use crate::net::{Actor, Call, ClientRequest, Packet};
+use crate::churn::{SIMULATED_RAFT_GROUP, replica_index_of};
+use crate::net::{ClientCallId, ClientRequest, Packet, SimulatedClient};
 use crate::rows::RowsWithLocations;
 use crate::world::{STEP_MS, Simulation};
 
 /// ID of the only shard in the simulation.
-pub const SHARD: u32 = GROUP - 1;
+pub const SIMULATED_SHARD: u32 = SIMULATED_RAFT_GROUP - 1;
 
-/// The leader runs once in this many steps, batching input as a busy node would.
+/// The shard leader's periodic work runs once in this many simulation steps on average, so that
+/// input is batched as on a busy node.
 const LEADER_RUN_INTERVAL: u64 = 4;
 
 /// Size of the body cache in bytes. Small, so that some bodies are read from the log.
@@ -39,18 +42,19 @@ pub struct ServingState {
     pub streams: LeaseStreams,
     pub bodies: BodyCache,
     /// The client and call ID of each pending request.
-    requests: BTreeMap<RequestId, (Actor, Call)>,
+    requests: BTreeMap<RequestId, (SimulatedClient, ClientCallId)>,
     last_request: RequestId,
-    /// Requests whose proposals are answered at commit.
-    at_commit: BTreeMap<Ticket, RequestId>,
+    /// Client requests that get their response as soon as their Raft proposal commits, by proposal
+    /// ticket.
+    at_commit: BTreeMap<ProposalId, RequestId>,
     /// The command of each pending proposal.
-    pub tickets: BTreeMap<Ticket, Bytes>,
+    pub tickets: BTreeMap<ProposalId, Bytes>,
     /// Proposals that are committed but not applied, by index.
-    pub by_index: BTreeMap<u64, Ticket>,
+    pub by_index: BTreeMap<u64, ProposalId>,
     /// Pending header reads, needed to compose DSNs.
-    pending_header_reads: VecDeque<(PendingHeaderRead, Vec<BodyPiece>)>,
+    pending_header_reads: VecDeque<(PendingHeaderRead, Vec<BodyExtentLocation>)>,
     /// Leased items whose body could not be read.
-    pub(super) unreadable: VecDeque<UnreadableBody>,
+    pub(super) unreadable: VecDeque<BodyReadFailure>,
     ticket_counter: Arc<AtomicU64>,
 }
 
@@ -74,14 +78,14 @@ impl Default for ServingState {
 
 impl ServingState {
     /// Registers a pending request and returns its ID.
-    pub fn register_request(&mut self, from: Actor, call: Call) -> RequestId {
+    pub fn register_request(&mut self, from: SimulatedClient, call: ClientCallId) -> RequestId {
         self.last_request += 1;
         self.requests.insert(self.last_request, (from, call));
         self.last_request
     }
 
     /// Returns the call of a pending request.
-    pub fn call(&self, request: RequestId) -> Option<Call> {
+    pub fn pending_call(&self, request: RequestId) -> Option<ClientCallId> {
         self.requests.get(&request).map(|(_, call)| *call)
     }
 }
@@ -99,23 +103,23 @@ impl Simulation {
         if let Some(former) = serving.leader.take() {
             let mut out = LeaderOutput::default();
             former.step_down(&address, &mut serving.streams, &mut out);
-            serving.streams.leader_changed(SHARD, &mut out);
+            serving.streams.on_leader_change(SIMULATED_SHARD, &mut out);
             serving.by_index.clear();
-            self.dispatch_output(replica_idx, out);
+            self.dispatch_leader_output(replica_idx, out);
         }
         if !is_leader {
             return;
         }
-        let settings = ReportSettings {
-            reports: DsnSenderDomains::named("queue.example"),
-            ..ReportSettings::default()
+        let settings = DsnSettings {
+            reports: DsnSenderDomains::with_fixed_domain("queue.example"),
+            ..DsnSettings::default()
         };
-        let (now, seed) = (self.instant(replica_idx), self.rng.next());
+        let (now, seed) = (self.replica_clock(replica_idx), self.rng.next());
         let replica = &mut self.replicas[replica_idx];
         let config = LeaderConfig {
-            group: GROUP,
+            group: SIMULATED_RAFT_GROUP,
             term,
-            policy: Policy {
+            policy: RetryAndDsnPolicy {
                 retry: self.knobs.retry,
                 reports: Arc::new(settings),
             },
@@ -124,8 +128,11 @@ impl Simulation {
             seed,
             tickets: replica.serving.ticket_counter.clone(),
         };
-        let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
-        let leader = Leader::elected(config, wall, &others, now);
+        let (wall, others) = (
+            replica.wall_clock_ms(self.now),
+            replica.peer_wall_times(self.now),
+        );
+        let leader = Leader::new_elected(config, wall, &others, now);
         replica.serving.leader = Some(leader);
     }
 
@@ -136,8 +143,9 @@ impl Simulation {
     }
 
     /// Returns the current time on a replica's monotonic clock.
-    fn instant(&self, replica_idx: usize) -> Instant {
-        self.origin + Duration::from_millis(self.replicas[replica_idx].clock(self.now) * STEP_MS)
+    fn replica_clock(&self, replica_idx: usize) -> Instant {
+        self.origin
+            + Duration::from_millis(self.replicas[replica_idx].monotonic_steps(self.now) * STEP_MS)
     }
 
     /// Calls `f` with the replica's leader and executes the output. Returns `false` if the replica
@@ -147,7 +155,7 @@ impl Simulation {
         replica_idx: usize,
         f: impl FnOnce(&mut Leader, &mut LeaderContext<'_, RowsWithLocations<'_>>),
     ) -> bool {
-        let now = self.instant(replica_idx);
+        let now = self.replica_clock(replica_idx);
         let replica = &mut self.replicas[replica_idx];
         let Some(leader) = replica.serving.leader.as_mut() else {
             return false;
@@ -165,7 +173,7 @@ impl Simulation {
             out: &mut out,
         };
         f(leader, &mut cx);
-        self.dispatch_output(replica_idx, out);
+        self.dispatch_leader_output(replica_idx, out);
         true
     }
 
@@ -177,7 +185,7 @@ impl Simulation {
                 leader.handle_unreadable_body(what, cx)
             }) {
                 let streams = &mut self.replicas[replica_idx].serving.streams;
-                streams.refund(id.stream, id.bytes);
+                streams.refund_credit(id.stream, id.bytes);
             }
         }
         if self.replicas[replica_idx].serving.leader.is_none()
@@ -190,31 +198,36 @@ impl Simulation {
             .iter()
             .map(|replica| replica.supported_version);
         let min_supported_version = versions.min().unwrap_or(NEWEST);
-        let environment = Environment {
+        let environment = LeaderEnvironment {
             slept_ms: 0,
             voters_supported_version: min_supported_version,
         };
         if self.rng.one_in(2) {
-            self.read_headers(replica_idx);
+            self.serve_pending_header_reads(replica_idx);
         }
         let replica = &self.replicas[replica_idx];
-        let (wall, others) = (replica.wall(self.now), replica.peer_wall_times(self.now));
+        let (wall, others) = (
+            replica.wall_clock_ms(self.now),
+            replica.peer_wall_times(self.now),
+        );
         self.with_leader(replica_idx, |leader, cx| {
-            leader.run(environment, cx);
+            leader.run_pending_work(environment, cx);
             if leader.is_clock_check_due(cx.now) {
-                leader.check_clock(wall, &others, cx.now);
+                leader.compare_wall_clocks(wall, &others, cx.now);
             }
         });
     }
 
-    fn read_headers(&mut self, replica_idx: usize) {
+    fn serve_pending_header_reads(&mut self, replica_idx: usize) {
         while let Some((pending, pieces)) = self.replicas[replica_idx]
             .serving
             .pending_header_reads
             .pop_front()
         {
             // If the header is unreadable, the DSN is sent without it.
-            let header = self.read_pieces(replica_idx, &pieces).unwrap_or_default();
+            let header = self
+                .read_body_pieces(replica_idx, &pieces)
+                .unwrap_or_default();
             let request = match &pending {
                 PendingHeaderRead::Settle(_, request) => Some(*request),
                 PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) => None,
@@ -229,12 +242,12 @@ impl Simulation {
     }
 
     /// Reads body bytes from the log, subject to injected read failures.
-    pub(super) fn read_pieces(
+    pub(super) fn read_body_pieces(
         &mut self,
         replica_idx: usize,
-        pieces: &[BodyPiece],
+        pieces: &[BodyExtentLocation],
     ) -> Option<Bytes> {
-        if !self.faults_stopped && self.rng.chance(self.faults.unreadable) {
+        if !self.faults_stopped && self.rng.one_in_or_never(self.faults.unreadable) {
             return None;
         }
         let mut all = Vec::new();
@@ -249,7 +262,7 @@ impl Simulation {
     }
 
     /// Checks and dispatches a leader's output.
-    fn dispatch_output(&mut self, replica_idx: usize, out: LeaderOutput) {
+    fn dispatch_leader_output(&mut self, replica_idx: usize, out: LeaderOutput) {
         if let Err(error) = self.check_leader_output(replica_idx, &out) {
             self.failure = Some(error);
         }
@@ -285,7 +298,7 @@ impl Simulation {
         }
     }
 
-    fn answer_request(&mut self, replica_idx: usize, request: RequestId, answer: Answer) {
+    fn answer_request(&mut self, replica_idx: usize, request: RequestId, answer: LeaderResponse) {
         match self.replicas[replica_idx].serving.requests.remove(&request) {
             Some((to, call)) => self.send_response(to, call, answer),
             None => {
@@ -296,28 +309,33 @@ impl Simulation {
     }
 
     /// Responds to a request that was waiting for its proposal to commit.
-    pub fn answer_at_commit(&mut self, replica_idx: usize, ticket: Ticket) {
+    pub fn answer_at_commit(&mut self, replica_idx: usize, ticket: ProposalId) {
         if let Some(request) = self.replicas[replica_idx].serving.at_commit.remove(&ticket) {
-            let created = Answer::Append(AppendOutcome::Created, String::new());
+            let created = LeaderResponse::Append(AppendOutcome::Created, String::new());
             self.answer_request(replica_idx, request, created);
         }
     }
 
     /// Handles a proposal that failed or whose outcome is unknown.
-    pub fn fail_proposal(&mut self, replica_idx: usize, ticket: Ticket, reason: ProposalFailure) {
+    pub fn fail_proposal(
+        &mut self,
+        replica_idx: usize,
+        ticket: ProposalId,
+        reason: ProposalFailure,
+    ) {
         let address = self.leader_address(replica_idx);
         let serving = &mut self.replicas[replica_idx].serving;
         serving.tickets.remove(&ticket);
         if let Some(request) = serving.at_commit.remove(&ticket) {
-            let outcome = reason.append_outcome();
-            let answer = Answer::Append(outcome, address.clone());
+            let outcome = reason.to_append_outcome();
+            let answer = LeaderResponse::Append(outcome, address.clone());
             self.answer_request(replica_idx, request, answer);
         }
         let mut out = LeaderOutput::default();
         if let Some(leader) = self.replicas[replica_idx].serving.leader.as_mut() {
             leader.fail_proposal(ticket, reason, &address, &mut out);
         }
-        self.dispatch_output(replica_idx, out);
+        self.dispatch_leader_output(replica_idx, out);
     }
 
     /// Submits the proposals of the current simulation step to the Raft group in one batch.
@@ -326,7 +344,7 @@ impl Simulation {
         if let Some(group) = self.replicas[replica_idx].group.as_mut()
             && !batch.is_empty()
         {
-            group.handle(replica::node::Input::Propose(batch));
+            group.handle(replica::node::GroupInput::Propose(batch));
         }
     }
 
@@ -354,11 +372,11 @@ impl Simulation {
     }
 
     /// Handles a request on an Append or Settle stream.
-    pub fn handle_request(
+    pub fn handle_client_request(
         &mut self,
-        from: Actor,
+        from: SimulatedClient,
         replica_idx: usize,
-        call: Call,
+        call: ClientCallId,
         ask: ClientRequest,
     ) {
         let replica = &self.replicas[replica_idx];
@@ -368,27 +386,31 @@ impl Simulation {
         if replica.serving.leader.is_none() {
             let address = self.leader_address(replica_idx);
             let answer = match ask {
-                ClientRequest::Append(_) => Answer::Append(AppendOutcome::NotLeader, address),
-                ClientRequest::Settle(_) => Answer::Settle(SettleOutcome::NotLeader, address),
+                ClientRequest::Append(_) => {
+                    LeaderResponse::Append(AppendOutcome::NotLeader, address)
+                }
+                ClientRequest::Settle(_) => {
+                    LeaderResponse::Settle(SettleOutcome::NotLeader, address)
+                }
             };
             return self.send_response(from, call, answer);
         }
-        let full = self.majority_full();
+        let full = self.is_majority_disk_full();
         let request = self.replicas[replica_idx]
             .serving
             .register_request(from, call);
         self.with_leader(replica_idx, |leader, cx| match ask {
-            ClientRequest::Append(what) => leader.append(what, request, full, cx),
-            ClientRequest::Settle(item) => leader.decide_settle(*item, request, cx),
+            ClientRequest::Append(what) => leader.handle_append_request(what, request, full, cx),
+            ClientRequest::Settle(item) => leader.handle_delivery_result(*item, request, cx),
         });
     }
 
     /// Sends a response. A successful append is recorded as acknowledged.
-    fn send_response(&mut self, to: Actor, call: Call, answer: Answer) {
-        if let (Call::Append { id }, Answer::Append(outcome, _)) = (call, &answer) {
+    fn send_response(&mut self, to: SimulatedClient, call: ClientCallId, answer: LeaderResponse) {
+        if let (ClientCallId::Append { id }, LeaderResponse::Append(outcome, _)) = (call, &answer) {
             match outcome {
                 AppendOutcome::Created | AppendOutcome::AlreadyQueued => {
-                    self.trace.fold_bytes(&id.to_bytes());
+                    self.trace.hash_bytes(&id.to_bytes());
                     self.model.acked.insert(id);
                 }
                 AppendOutcome::Conflict | AppendOutcome::Invalid => {
@@ -403,7 +425,7 @@ impl Simulation {
 }
 
 /// Returns an entry's command, or `None` for a new leader's empty entry.
-pub fn command_of<'a>(commands: &'a [LogEntry], context: &Bytes) -> Option<&'a LogEntry> {
+pub fn command_for_context<'a>(commands: &'a [LogEntry], context: &Bytes) -> Option<&'a LogEntry> {
     let number = <[u8; 8]>::try_from(&context[..]).ok()?;
     commands.get(u64::from_be_bytes(number) as usize)
 }
@@ -424,6 +446,6 @@ pub fn fast_retry_policy(lifetime_ms: u64, notice_ms: Option<u64>) -> Retry {
 }
 
 /// Returns whether the active state machine version orders requests to open lease sessions.
-pub fn opens_in_order(rows: &impl Rows) -> bool {
-    rows.shard().active_version() > 1
+pub fn orders_session_open_requests(rows: &impl Rows) -> bool {
+    rows.shard_state().active_version() > 1
 }

@@ -3,15 +3,16 @@
 use lease::ItemId;
 use lease::outcomes::{self, SettleFollowUp};
 use proto::v1;
-use queue::{LeaseSessionId, LeaseToken, SettleItem};
+use queue::{ItemDeliveryReport, LeaseSessionId, LeaseToken};
 use rpc::client::RetryState;
 
-use crate::attempts::id;
-use crate::net::{Actor, Call, ClientRequest, Packet};
-use crate::serve::SHARD;
+use crate::attempts::to_queue_item_id;
+use crate::net::{ClientCallId, ClientRequest, Packet, SimulatedClient};
+use crate::serve::SIMULATED_SHARD;
 use crate::world::{STEP_MS, Simulation};
 
-/// Steps after which a settle request times out.
+/// Number of simulation steps after which a request that reports a delivery result times out and is
+/// retried.
 const RESPONSE_TIMEOUT_STEPS: u64 = 60;
 /// One in this many settle (delivery result) requests is sent to a random queue node instead of the
 /// leader.
@@ -19,8 +20,9 @@ const MISROUTE_ONE_IN: u64 = 6;
 /// Number of past settle (delivery result) requests kept for replay as stale duplicates.
 const PAST_SETTLES_MAX: usize = 16;
 
-/// A settle request that is retried until it has an outcome.
-pub struct PendingSettle {
+/// A request that reports a delivery result or releases a lease (a settle). It is retried until the
+/// queue gives a final response.
+pub struct PendingSettleRequest {
     number: u64,
     pub request: v1::SettleRequest,
     tries: RetryState,
@@ -29,24 +31,24 @@ pub struct PendingSettle {
 }
 
 impl Simulation {
-    pub fn push_settle(&mut self, node_idx: usize, request: v1::SettleRequest) {
+    pub fn enqueue_settle_request(&mut self, node_idx: usize, request: v1::SettleRequest) {
         let node = &mut self.delivery_nodes[node_idx];
         if node.past_settles.len() >= PAST_SETTLES_MAX {
             node.past_settles.remove(0);
         }
         node.past_settles.push(request.clone());
         node.last_settle += 1;
-        let settle = PendingSettle {
+        let settle = PendingSettleRequest {
             number: node.last_settle,
             request,
-            tries: RetryState::new(SHARD, None),
+            tries: RetryState::new(SIMULATED_SHARD, None),
             awaiting_response: false,
             retry_at: self.now,
         };
         node.settles.push(settle);
     }
 
-    pub fn send_settles(&mut self, node_idx: usize) {
+    pub fn send_due_settle_requests(&mut self, node_idx: usize) {
         let now = self.now;
         if self.delivery_nodes[node_idx].mute_until > now {
             return;
@@ -58,20 +60,23 @@ impl Simulation {
             }
             settle.retry_at = now + RESPONSE_TIMEOUT_STEPS;
             if std::mem::replace(&mut settle.awaiting_response, true) {
-                settle.tries.next_retry();
+                settle.tries.record_failed_attempt();
             }
             let (number, request) = (settle.number, settle.request.clone());
             let node = &mut self.delivery_nodes[node_idx];
-            let target = node.settles[at].tries.target(&node.view, &self.addresses);
-            let twice = !self.faults_stopped && self.rng.chance(self.faults.settle_twice);
+            let target = node.settles[at]
+                .tries
+                .next_node_address(&node.view, &self.addresses);
+            let twice = !self.faults_stopped && self.rng.one_in_or_never(self.faults.settle_twice);
             for _ in 0..if twice { 2 } else { 1 } {
-                self.send_settle(node_idx, number, &request, &target);
+                self.send_settle_request(node_idx, number, &request, &target);
             }
         }
     }
 
-    /// Sends a settle to `target`, or to a random queue node if `target` is empty.
-    pub fn send_settle(
+    /// Sends a settle request (a delivery result or lease release) to `target`, or to a random
+    /// queue node if `target` is empty.
+    pub fn send_settle_request(
         &mut self,
         node_idx: usize,
         number: u64,
@@ -81,10 +86,10 @@ impl Simulation {
         let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
             return;
         };
-        let (item, token) = (id(item), LeaseToken(request.token));
+        let (item, token) = (to_queue_item_id(item), LeaseToken(request.token));
         let results = request.results.iter().cloned();
         let results = results.map(replica::wire::log::result_from_wire);
-        let settle = SettleItem {
+        let settle = ItemDeliveryReport {
             item,
             token,
             session: LeaseSessionId(request.session),
@@ -99,9 +104,9 @@ impl Simulation {
         let misled = !self.faults_stopped && self.rng.one_in(MISROUTE_ONE_IN);
         let target = target.parse().ok().filter(|_| !misled);
         let packet = Packet::Request {
-            from: Actor::Delivery(node_idx),
+            from: SimulatedClient::Delivery(node_idx),
             to: target.unwrap_or(someone),
-            call: Call::Settle {
+            call: ClientCallId::Settle {
                 item,
                 token,
                 number,
@@ -111,17 +116,18 @@ impl Simulation {
         self.net.send(self.now, &mut self.rng, packet);
     }
 
-    /// Handles a settle response, scheduling a retry if it has no outcome.
+    /// Handles the queue's response to a settle (delivery result) request. Schedules a retry if the
+    /// response is not final.
     pub fn handle_settle_response(
         &mut self,
         node_idx: usize,
-        call: Call,
+        call: ClientCallId,
         answer: &v1::SettleAnswer,
     ) {
-        let Call::Settle { number, .. } = call else {
+        let ClientCallId::Settle { number, .. } = call else {
             return;
         };
-        if !self.faults_stopped && self.rng.chance(self.faults.lost_settle_response) {
+        if !self.faults_stopped && self.rng.one_in_or_never(self.faults.lost_settle_response) {
             return;
         }
         let late = self.rng.below(8);
@@ -131,7 +137,7 @@ impl Simulation {
         };
         let settle = &mut node.settles[at];
         if settle.tries.handle_settle_answer(answer).is_none() {
-            let wait = settle.tries.next_retry().wait.as_millis() as u64 / STEP_MS;
+            let wait = settle.tries.record_failed_attempt().wait.as_millis() as u64 / STEP_MS;
             (settle.retry_at, settle.awaiting_response) = (self.now + 1 + wait + late, false);
             return;
         }
@@ -142,19 +148,19 @@ impl Simulation {
                 let grant = (LeaseSessionId(request.session), LeaseToken(request.token));
                 if let Some(item) = ItemId::from_wire(request.item.as_ref()) {
                     let deliveries = &mut self.model.deliveries;
-                    deliveries.transfer_grant(
-                        id(item),
+                    deliveries.transfer_lease_grant(
+                        to_queue_item_id(item),
                         LeaseToken(original_token),
                         grant.0,
                         grant.1,
                     );
                 }
                 // Use a new request number, so that earlier responses do not match.
-                self.push_settle(node_idx, *request);
+                self.enqueue_settle_request(node_idx, *request);
             }
             SettleFollowUp::Over {
                 was_recovered: true,
-            } => node.leases.recovered_result_settled(SHARD),
+            } => node.leases.recovered_result_settled(SIMULATED_SHARD),
             SettleFollowUp::Over {
                 was_recovered: false,
             } => {}

@@ -1,14 +1,14 @@
 //! The bugs that can be injected into production code, and where the simulator searches for each.
 
 use leader::Mutation as Leader;
-use lease::Mutation as Lease;
+use lease::DeliveryBug as Lease;
 use queue::Mutation as Rows;
 use replica::node::PlantedBug as Group;
-use wal::Mutation as Log;
+use wal::InjectedBug as Log;
 
-use crate::planted::Search::{Scenario, Seeds};
+use crate::planted::BugSearchStrategy::{Scenario, Seeds};
 use crate::planted::{Bug, Planted, simulator_bugs};
-use crate::profile::Profile;
+use crate::profile::FaultProfile;
 use crate::scenarios;
 
 /// Builds the list of injectable bugs for one crate. Fails to compile unless every variant of the
@@ -31,65 +31,66 @@ macro_rules! listed {
 /// Returns all injectable bugs, including those in the simulator's own parts.
 pub fn all_bugs() -> Vec<Bug> {
     let mut bugs = simulator_bugs();
-    // NoGate has its test in tests/sim/tests/gate.rs.
+    // The `NoGate` bug is excluded here, because `tests/sim/tests/gate.rs` has a dedicated test for
+    // it.
     bugs.extend(listed! {
         group: Group except NoGate;
-        FollowerEarly: Seeds(Profile::Mixed),
+        FollowerEarly: Seeds(FaultProfile::Mixed),
             "append responses and votes leave before the fsync";
-        AckLocal: Seeds(Profile::Mixed),
+        AckLocal: Seeds(FaultProfile::Mixed),
             "answered when the leader's own disk has it";
-        AckProposed: Seeds(Profile::Mixed),
+        AckProposed: Seeds(FaultProfile::Mixed),
             "answered when it is proposed, before any commit";
-        Fifo: Seeds(Profile::Mixed),
+        Fifo: Seeds(FaultProfile::Mixed),
             "proposals are answered in their order";
-        EmptyEarly: Seeds(Profile::Mixed),
+        EmptyEarly: Seeds(FaultProfile::Mixed),
             "a Ready without a write overtakes those before it";
-        NoTermCheck: Seeds(Profile::Mixed),
+        NoTermCheck: Seeds(FaultProfile::Mixed),
             "answered by the index alone";
-        TermVoteNotWaited: Seeds(Profile::Crashes),
+        TermVoteNotWaited: Seeds(FaultProfile::Crashes),
             "a Ready with only a term or vote is not waited for";
-        PromoteEarly: Seeds(Profile::Churn),
+        PromoteEarly: Seeds(FaultProfile::Churn),
             "a learner is promoted whatever it lacks";
-        StayJoint: Seeds(Profile::Churn),
+        StayJoint: Seeds(FaultProfile::Churn),
             "only the leader that began a joint configuration ends it";
-        RemoveFirst: Seeds(Profile::Churn),
+        RemoveFirst: Seeds(FaultProfile::Churn),
             "the old replica is demoted before the new one votes";
-        TruncatesPast: Seeds(Profile::Churn),
+        TruncatesPast: Seeds(FaultProfile::Churn),
             "the log does not wait for a snapshot that is on its way";
     });
     bugs.extend(listed! {
         rows: Rows;
-        DedupeExpiresEarly: Seeds(Profile::Clients),
+        DedupeExpiresEarly: Seeds(FaultProfile::Clients),
             "a finished message's id is forgotten within seconds";
-        ExpireEarly: Seeds(Profile::Mixed),
+        ExpireEarly: Seeds(FaultProfile::Mixed),
             "an item expires before its time";
-        GrantEarly: Seeds(Profile::Clients),
+        GrantEarly: Seeds(FaultProfile::Clients),
             "an item is granted before it is due";
-        StaleResultApplied: Seeds(Profile::Clients),
+        StaleResultApplied: Seeds(FaultProfile::Clients),
             "a failure under an old token counts";
-        LateSuccessRefused: Seeds(Profile::Clients),
+        LateSuccessRefused: Seeds(FaultProfile::Clients),
             "a success under an old token does not count";
-        SessionsLeaveItems: Seeds(Profile::Clients),
+        SessionsLeaveItems: Seeds(FaultProfile::Clients),
             "a lease session ends and its items stay leased";
-        NondeterministicApply: Seeds(Profile::Calm),
+        NondeterministicApply: Seeds(FaultProfile::Calm),
             "apply depends on what else its replica did";
-        UploadsNeverExpire: Seeds(Profile::Clients),
+        UploadsNeverExpire: Seeds(FaultProfile::Clients),
             "an upload that nobody ends is kept for ever";
-        ReportForgotten: Seeds(Profile::Calm),
+        ReportForgotten: Seeds(FaultProfile::Calm),
             "nothing says that the report on a failure is due";
-        ReportedTwice: Seeds(Profile::Calm),
+        ReportedTwice: Seeds(FaultProfile::Calm),
             "a report goes out, and its failure is still to be told of";
-        OwnerForgotten: Seeds(Profile::Mixed),
+        OwnerForgotten: Seeds(FaultProfile::Mixed),
             "an item that is tried again has lost its owner";
-        HoldIgnored: Seeds(Profile::Calm),
+        HoldIgnored: Seeds(FaultProfile::Calm),
             "what is to begin held is due at once";
-        ReportWithoutEvent: Seeds(Profile::Calm),
+        ReportWithoutEvent: Seeds(FaultProfile::Calm),
             "a report that the queue wrote gets no event";
-        HoldWithoutEvent: Seeds(Profile::Calm),
+        HoldWithoutEvent: Seeds(FaultProfile::Calm),
             "a hold gets no event";
-        DeferralEventFinal: Seeds(Profile::Mixed),
+        DeferralEventFinal: Seeds(FaultProfile::Mixed),
             "a deferral is recorded as a bounce";
-        NotifyIgnored: Seeds(Profile::Mixed),
+        NotifyIgnored: Seeds(FaultProfile::Mixed),
             "senders hear of failures of which they do not want to hear";
         MachineEarly: Scenario(scenarios::machine_name_is_announced_only_from_version_4),
             "a node's machine is written before version 4 is in force";
@@ -109,7 +110,7 @@ pub fn all_bugs() -> Vec<Bug> {
             "a delay notice is sent again";
         HeadUnchecked: Scenario(scenarios::a_damaged_head_is_not_appended),
             "an append is accepted although its head does not match its digest";
-        RevisionIgnored: Seeds(Profile::Versions),
+        RevisionIgnored: Seeds(FaultProfile::Versions),
             "a record is written although it does not have the expected revision";
         OldExpiryKept: Scenario(scenarios::records_expire_without_writes),
             "a rewritten record expires at its former time";
@@ -120,39 +121,39 @@ pub fn all_bugs() -> Vec<Bug> {
     // are injected only together with matching state machine bugs, at the end of this function.
     bugs.extend(listed! {
         leader: Leader except Hasty, PassesStale;
-        HeadForBody: Seeds(Profile::Clients),
+        HeadForBody: Seeds(FaultProfile::Clients),
             "the head of a message whose content came in chunks is taken for all of it";
-        NamesOne: Seeds(Profile::Mixed),
+        NamesOne: Seeds(FaultProfile::Mixed),
             "of several recipients that failed a report names the first";
-        HandOutEarly: Seeds(Profile::Network),
+        HandOutEarly: Seeds(FaultProfile::Network),
             "a leader, deposed perhaps, hands a grant out before it is committed";
-        SessionsShort: Seeds(Profile::Network),
+        SessionsShort: Seeds(FaultProfile::Network),
             "a leader ends lease sessions before their nodes fence themselves";
-        VersionEarly: Seeds(Profile::Versions),
+        VersionEarly: Seeds(FaultProfile::Versions),
             "a leader raises the version before every program knows it";
-        ReattachSilent: Seeds(Profile::Network),
+        ReattachSilent: Seeds(FaultProfile::Network),
             "a node on a new stream is not given what it does not list";
-        CreditForgotten: Seeds(Profile::Calm),
+        CreditForgotten: Seeds(FaultProfile::Calm),
             "the credit of a grant that was not made is not given back";
-        SettledEarly: Seeds(Profile::Crashes),
+        SettledEarly: Seeds(FaultProfile::Crashes),
             "a settle is answered when it is proposed";
-        AnsweredEarly: Seeds(Profile::Mixed),
+        AnsweredEarly: Seeds(FaultProfile::Mixed),
             "a leader answers a message when it is proposed";
-        KeptAliveEarly: Seeds(Profile::Mixed),
+        KeptAliveEarly: Seeds(FaultProfile::Mixed),
             "a leader answers a keepalive that is not committed";
-        HandedToAll: Seeds(Profile::Mixed),
+        HandedToAll: Seeds(FaultProfile::Mixed),
             "an item is handed out to every node";
-        DecidesEarly: Seeds(Profile::Mixed),
+        DecidesEarly: Seeds(FaultProfile::Mixed),
             "a leader decides before it has applied an entry of its own term";
-        FailsSilently: Seeds(Profile::Mixed),
+        FailsSilently: Seeds(FaultProfile::Mixed),
             "an item fails, and nobody is told";
-        TakesBackBlindly: Seeds(Profile::Collect),
+        TakesBackBlindly: Seeds(FaultProfile::Collect),
             "an item whose body could not be read is taken back, though it was handed out on another stream";
-        TrustsOldRows: Seeds(Profile::Clocks),
+        TrustsOldRows: Seeds(FaultProfile::Clocks),
             "a leader that was replaced says that items which it never heard of are over";
-        FollowsClockJump: Seeds(Profile::Clocks),
+        FollowsClockJump: Seeds(FaultProfile::Clocks),
             "cluster time follows wall clocks that jump a month ahead";
-        StaleByClusterTime: Seeds(Profile::Clocks),
+        StaleByClusterTime: Seeds(FaultProfile::Clocks),
             "no mail is accepted while cluster time differs from the wall clocks";
         AppendsEarly: Scenario(scenarios::version_4_append_is_rejected_until_version_is_active),
             "an append of version 4 is taken before that version is in force";
@@ -195,21 +196,21 @@ pub fn all_bugs() -> Vec<Bug> {
     });
     bugs.extend(listed! {
         lease: Lease;
-        NoFence: Seeds(Profile::Clocks),
+        NoFence: Seeds(FaultProfile::Clocks),
             "a delivery node that nobody answers sends final dots all the same";
-        AcceptsStaleOpenResponse: Seeds(Profile::Network),
+        AcceptsStaleOpenResponse: Seeds(FaultProfile::Network),
             "a delivery node takes the answer to an OpenSession that is not its last";
-        ForgetsGrants: Seeds(Profile::Clocks),
+        ForgetsGrants: Seeds(FaultProfile::Clocks),
             "a delivery node forgets a grant as soon as it is settled";
-        SendsUnderWrongSession: Seeds(Profile::Clocks),
+        SendsUnderWrongSession: Seeds(FaultProfile::Clocks),
             "an item of a former lease session is sent under the one that lives";
-        PastDotItemsNotClaimed: Seeds(Profile::Mixed),
+        PastDotItemsNotClaimed: Seeds(FaultProfile::Mixed),
             "a delivery node does not name what is past its dot when it asks for a new lease session";
-        FinalDotNotJournaled: Seeds(Profile::Calm),
+        FinalDotNotJournaled: Seeds(FaultProfile::Calm),
             "a final dot is sent, and the journal does not know of it";
-        ResultsNotJournaled: Seeds(Profile::Clients),
+        ResultsNotJournaled: Seeds(FaultProfile::Clients),
             "results are on their way to the queue, and not in the journal";
-        ReleasesInDoubtItems: Seeds(Profile::Clients),
+        ReleasesInDoubtItems: Seeds(FaultProfile::Clients),
             "a delivery node that leaves hands back what is past its final dot";
         KeepaliveCountedFromResponse: Scenario(scenarios::a_keepalive_counts_from_when_it_was_sent),
             "a keepalive counts from when its answer came";
@@ -232,11 +233,11 @@ pub fn all_bugs() -> Vec<Bug> {
     });
     bugs.extend(listed! {
         log: Log;
-        NoSync: Seeds(Profile::Disk),
+        NoSync: Seeds(FaultProfile::Disk),
             "a write is reported without its fdatasync";
-        NoDirSync: Seeds(Profile::Disk),
+        NoDirSync: Seeds(FaultProfile::Disk),
             "a new segment's directory entry is not synced";
-        AcceptTornBatch: Seeds(Profile::Disk),
+        AcceptTornBatch: Seeds(FaultProfile::Disk),
             "a last batch whose payloads are torn counts";
     });
     for bug in &mut bugs {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use queue::{MemoryRows, Rows, Table};
-use replica::node::{Input, Membership, Message, SnapshotAction, SnapshotInput, SnapshotMeta};
+use replica::node::{GroupInput, Membership, Message, SnapshotAction, SnapshotInput, SnapshotMeta};
 
 use crate::churn::replica_index_of;
 use crate::net::Packet;
@@ -27,7 +27,7 @@ pub struct SnapshotContent {
 /// A snapshot in transit.
 #[derive(Clone)]
 pub struct SnapshotTransfer {
-    /// Peer ID of the sender. `to` is that of the receiver.
+    /// Raft peer ID of the replica that sends the snapshot.
     from: u64,
     to: u64,
     id: u64,
@@ -44,7 +44,7 @@ impl SnapshotTransfer {
 
 /// A replica's outgoing and incoming snapshots.
 #[derive(Default)]
-pub struct Snapshots {
+pub struct ReplicaSnapshotState {
     made: BTreeMap<u64, Arc<SnapshotContent>>,
     /// Last index of each snapshot whose transfer has no outcome yet, by snapshot ID.
     in_flight: BTreeMap<u64, u64>,
@@ -64,7 +64,7 @@ impl Simulation {
                 let made = self.make_snapshot(replica_idx, to)?;
                 self.send_raft_input(
                     replica_idx,
-                    Input::Snapshot(SnapshotInput::Made { to, snapshot: made }),
+                    GroupInput::Snapshot(SnapshotInput::Made { to, snapshot: made }),
                 )
             }
             SnapshotAction::Send { to, id, message } => {
@@ -122,7 +122,7 @@ impl Simulation {
         let made = SnapshotMeta {
             id,
             index: flushed.applied,
-            term: self.model.term_of(flushed.applied),
+            term: self.model.term_of_entry(flushed.applied),
             members: flushed.members.clone(),
             body_bytes: 0,
         };
@@ -147,10 +147,10 @@ impl Simulation {
             ));
         };
         let from = self.replicas[replica_idx].peer;
-        let at = self.now + self.rng.within(5, TRANSIT_STEPS_MAX);
+        let at = self.now + self.rng.in_range_inclusive(5, TRANSIT_STEPS_MAX);
         let lost = !self.faults_stopped && self.rng.one_in(4);
         if lost {
-            self.report_to_sender(at, sent(from, to, id, false));
+            self.report_to_sender(at, snapshot_outcome_packet(from, to, id, false));
             return Ok(());
         }
         let transfer = SnapshotTransfer {
@@ -183,16 +183,16 @@ impl Simulation {
         if self.replicas[replica_idx].peer != from {
             return Ok(());
         }
-        self.trace.fold_all(&[from, to, id, staged.into()]);
+        self.trace.hash_words(&[from, to, id, staged.into()]);
         self.replicas[replica_idx].snapshots.in_flight.remove(&id);
         let input = SnapshotInput::Sent { to, id, staged };
-        self.send_raft_input(replica_idx, Input::Snapshot(input))
+        self.send_raft_input(replica_idx, GroupInput::Snapshot(input))
     }
 
     /// Truncates the log and checks that the entries after an in-flight snapshot remain. Otherwise
     /// that snapshot, and each later one, would be useless on arrival.
     pub fn truncate_log(&mut self, replica_idx: usize, first: u64) -> Result<(), String> {
-        self.replicas[replica_idx].disk.truncate(first);
+        self.replicas[replica_idx].disk.truncate_before(first);
         let running = self.replicas[replica_idx].snapshots.in_flight.values();
         match running.min() {
             Some(last) if last + 1 < first => Err(format!(
@@ -213,7 +213,7 @@ impl Simulation {
             content,
         } = transfer;
         let replica_idx = replica_index_of(to);
-        self.trace.fold_all(&[from, to, id]);
+        self.trace.hash_words(&[from, to, id]);
         let replica = &mut self.replicas[replica_idx];
         let here = replica.group.is_some() && replica.peer == to;
         let busy = replica.snapshots.install.is_some();
@@ -221,11 +221,14 @@ impl Simulation {
         if staged {
             replica.snapshots.staged.insert(id, content);
             let message = *message;
-            self.send_raft_input(replica_idx, Input::Snapshot(SnapshotInput::Staged(message)))?;
+            self.send_raft_input(
+                replica_idx,
+                GroupInput::Snapshot(SnapshotInput::Staged(message)),
+            )?;
         }
         let lies = !self.faults_stopped && self.rng.one_in(6);
-        let at = self.now + self.rng.within(1, 10);
-        self.report_to_sender(at, sent(from, to, id, staged && !lies));
+        let at = self.now + self.rng.in_range_inclusive(1, 10);
+        self.report_to_sender(at, snapshot_outcome_packet(from, to, id, staged && !lies));
         Ok(())
     }
 
@@ -268,7 +271,7 @@ impl Simulation {
         }
         let replica = &mut self.replicas[replica_idx];
         if self.planted.rows_merged {
-            merge(&mut replica.rows, &mut flushed.rows);
+            merge_old_rows_into_snapshot(&mut replica.rows, &mut flushed.rows);
         }
         flushed.installed = Some((made.index, made.term));
         flushed.members = made.members;
@@ -277,14 +280,14 @@ impl Simulation {
         replica.live_entries = flushed.live.clone();
         replica.members = flushed.members.clone();
         replica.pending_memberships.retain(|of, _| *of > made.index);
-        let now_ms = replica.clock(self.now) * TICK_STEP_MS;
+        let now_ms = replica.monotonic_steps(self.now) * TICK_STEP_MS;
         if let Some(real) = &mut replica.disk.real_log {
             real.on_snapshot_installed(made.id, &flushed.live, now_ms);
         }
         replica.flushed = flushed;
         self.snapshots += 1;
         self.trace
-            .fold_all(&[replica_idx as u64, made.id, made.index]);
+            .hash_words(&[replica_idx as u64, made.id, made.index]);
         self.log_trace(|| {
             format!(
                 "replica {} is at entry {} by a snapshot",
@@ -295,27 +298,27 @@ impl Simulation {
         let index = made.index;
         self.send_raft_input(
             replica_idx,
-            Input::Snapshot(SnapshotInput::Installed { index }),
+            GroupInput::Snapshot(SnapshotInput::Installed { index }),
         )
     }
 }
 
 /// Injected bug: keeps state entries that the snapshot does not contain.
-fn merge(old: &mut MemoryRows, new: &mut MemoryRows) {
-    fn keep<K: Clone, V: Clone>(old: &dyn Table<K, V>, new: &mut dyn Table<K, V>) {
+fn merge_old_rows_into_snapshot(old: &mut MemoryRows, new: &mut MemoryRows) {
+    fn copy_missing_rows<K: Clone, V: Clone>(old: &dyn Table<K, V>, new: &mut dyn Table<K, V>) {
         for (key, row) in old.range(None, usize::MAX) {
             if new.get(&key).is_none() {
                 new.put(key, V::clone(&row));
             }
         }
     }
-    keep(old.messages(), new.messages());
-    keep(old.items(), new.items());
-    keep(old.finished(), new.finished());
-    keep(old.sessions(), new.sessions());
+    copy_missing_rows(old.messages(), new.messages());
+    copy_missing_rows(old.items(), new.items());
+    copy_missing_rows(old.dedupe_records(), new.dedupe_records());
+    copy_missing_rows(old.sessions(), new.sessions());
 }
 
-fn sent(from: u64, to: u64, id: u64, staged: bool) -> Packet {
+fn snapshot_outcome_packet(from: u64, to: u64, id: u64, staged: bool) -> Packet {
     Packet::SnapshotSent {
         from,
         to,

@@ -2,19 +2,19 @@
 
 use std::collections::BTreeSet;
 
-use leader::Answer;
+use leader::LeaderResponse;
 use proto::v1;
 use queue::Rows;
-use replica::node::{CommittedEntry, Input};
+use replica::node::{CommittedEntry, GroupInput};
 
-use crate::actions::entry_command;
+use crate::actions::read_entry_command;
 use crate::bodies::update_live_bodies;
 use crate::churn::replica_index_of;
 use crate::disk::DiskError;
-use crate::net::{Actor, Packet};
-use crate::real_log::{ENTRY_BYTES_MAX, RealLog};
-use crate::replica::LiveEntry;
-use crate::serve::command_of;
+use crate::net::{Packet, SimulatedClient};
+use crate::real_log::{ENTRY_BYTES_MAX, ProductionWal};
+use crate::replica::LiveBodyLocation;
+use crate::serve::command_for_context;
 use crate::world::{Simulation, TICK_STEP_MS};
 
 impl Simulation {
@@ -33,15 +33,15 @@ impl Simulation {
             }
         }
         if self.replicas[replica_idx].next_tick <= self.now {
-            self.replicas[replica_idx].next_tick = self.now + self.rng.within(2, 4);
-            self.send_raft_input(replica_idx, Input::Tick)?;
+            self.replicas[replica_idx].next_tick = self.now + self.rng.in_range_inclusive(2, 4);
+            self.send_raft_input(replica_idx, GroupInput::Tick)?;
         }
         self.flush_log_writes(replica_idx)?;
         self.maintain_log(replica_idx)?;
         self.serve_entry_fetch(replica_idx)?;
-        self.apply(replica_idx)?;
+        self.apply_committed_entries(replica_idx)?;
         self.install_snapshot(replica_idx)?;
-        self.step_collector(replica_idx)?;
+        self.step_garbage_collector(replica_idx)?;
         self.flush_state(replica_idx)?;
         self.run_leader(replica_idx);
         self.flush_proposals(replica_idx);
@@ -54,7 +54,7 @@ impl Simulation {
         if let Err(disk_error) = started {
             return self.handle_disk_error(replica_idx, disk_error);
         }
-        self.maybe_upgrade(replica_idx);
+        self.maybe_upgrade_replica(replica_idx);
         #[cfg(feature = "planted-bugs")]
         if let Some(group) = self.replicas[replica_idx].group.as_mut() {
             group.plant(self.planted.group);
@@ -72,7 +72,7 @@ impl Simulation {
         if !self.rng.one_in(pause) {
             return Ok(());
         }
-        let most = self.rng.within(1, 4) as usize;
+        let most = self.rng.in_range_inclusive(1, 4) as usize;
         let lies = self.planted.lose_flushed_write;
         for _ in 0..if lies { most } else { 1 } {
             let lie = lies && self.rng.one_in(50);
@@ -83,8 +83,8 @@ impl Simulation {
             };
             for (number, locations) in durable {
                 self.trace
-                    .fold_all(&[replica_idx as u64, number, locations.len() as u64]);
-                self.send_raft_input(replica_idx, Input::Persisted { number, locations })?;
+                    .hash_words(&[replica_idx as u64, number, locations.len() as u64]);
+                self.send_raft_input(replica_idx, GroupInput::Persisted { number, locations })?;
             }
         }
         self.restart_if_disk_stays_full(replica_idx);
@@ -102,16 +102,16 @@ impl Simulation {
                 Err(format!("replica {}: {error}", replica_idx + 1))
             }
             DiskError::PowerLoss => {
-                self.kill(replica_idx, self.now + 10, true, false);
+                self.crash_replica(replica_idx, self.now + 10, true, false);
                 Ok(())
             }
             DiskError::NoSpace => {
-                self.kill(replica_idx, self.now + 10, false, false);
+                self.crash_replica(replica_idx, self.now + 10, false, false);
                 Ok(())
             }
             DiskError::Failed(error) if self.failing_disks.contains(&replica_idx) => {
                 self.log_trace(|| format!("replica {} stops for good: {error}", replica_idx + 1));
-                self.kill(replica_idx, u64::MAX, false, false);
+                self.crash_replica(replica_idx, u64::MAX, false, false);
                 self.replicas[replica_idx].dead = true;
                 Ok(())
             }
@@ -136,14 +136,19 @@ impl Simulation {
             }
         }
         let replica = &mut self.replicas[replica_idx];
-        let full = replica.disk.real_log.as_ref().is_some_and(RealLog::is_full);
+        let full = replica
+            .disk
+            .real_log
+            .as_ref()
+            .is_some_and(ProductionWal::is_disk_full);
         let changed = std::mem::replace(&mut replica.reported_full, full) != full;
         if changed {
             self.log_trace(|| format!("the disk of replica {} is full: {full}", replica_idx + 1));
         }
         let peer = self.replicas[replica_idx].peer;
-        self.send_raft_input(replica_idx, Input::PeerFull { peer, full })?;
-        // Repeat the status, because packets can be lost.
+        self.send_raft_input(replica_idx, GroupInput::PeerFull { peer, full })?;
+        // Resend the disk-full status occasionally even if it has not changed, because packets can
+        // be lost.
         if changed || self.rng.one_in(3) {
             for to in (0..self.replicas.len()).filter(|&to| to != replica_idx) {
                 let packet = Packet::Full {
@@ -158,22 +163,22 @@ impl Simulation {
     }
 
     /// Occasionally runs a garbage collector step, and points live bodies at their new copies.
-    fn step_collector(&mut self, replica_idx: usize) -> Result<(), String> {
+    fn step_garbage_collector(&mut self, replica_idx: usize) -> Result<(), String> {
         let replica = &mut self.replicas[replica_idx];
         let hung = replica.hung_until > self.now;
-        let now_ms = replica.clock(self.now) * TICK_STEP_MS;
+        let now_ms = replica.monotonic_steps(self.now) * TICK_STEP_MS;
         let Some(real) = replica.disk.real_log.as_mut().filter(|_| !hung) else {
             return Ok(());
         };
         if self.rng.one_in(6)
-            && let Err(disk_error) = real.collect(now_ms)
+            && let Err(disk_error) = real.step_garbage_collector(now_ms)
         {
             return self.handle_disk_error(replica_idx, disk_error);
         }
         if !self.rng.one_in(4) {
             return Ok(());
         }
-        for it in real.take_moves() {
+        for it in real.take_body_moves() {
             let place = replica.live_entries.get_mut(&it.index);
             match place.filter(|place| place.at == it.from) {
                 Some(place) => place.at = it.to,
@@ -182,7 +187,7 @@ impl Simulation {
                     let bytes = 1;
                     replica.live_entries.insert(
                         it.index,
-                        LiveEntry {
+                        LiveBodyLocation {
                             live_bytes: bytes,
                             at: it.to,
                         },
@@ -195,7 +200,7 @@ impl Simulation {
     }
 
     /// Returns whether too few voters have free disk space to form a majority.
-    pub fn majority_full(&self) -> bool {
+    pub fn is_majority_disk_full(&self) -> bool {
         let hosting = || {
             let replicas = self.replicas.iter();
             replicas.filter(|replica| replica.hosted.is_some() && !replica.dead)
@@ -205,7 +210,7 @@ impl Simulation {
             None => self.replicas.len(),
         };
         let full = hosting().filter(|replica| replica.reported_full).count();
-        replica::majority_full(count, full)
+        replica::lacks_quorum_with_disk_space(count, full)
     }
 
     /// Reads log entries for lagging followers.
@@ -216,33 +221,37 @@ impl Simulation {
         let Some((id, wanted)) = self.replicas[replica_idx].fetching.pop_front() else {
             return Ok(());
         };
-        let fails = !self.faults_stopped && self.rng.chance(self.faults.fetch_fails);
+        let fails = !self.faults_stopped && self.rng.one_in_or_never(self.faults.fetch_fails);
         let disk = &self.replicas[replica_idx].disk;
         let mut entries = Vec::new();
         for read in wanted.iter().take(if fails { 0 } else { usize::MAX }) {
             let stored = disk.read(read.index, read.location);
             entries.extend(stored.map(|stored| (read.index, stored.context, stored.data)));
         }
-        self.send_raft_input(replica_idx, Input::Fetched { id, entries })
+        self.send_raft_input(replica_idx, GroupInput::Fetched { id, entries })
     }
 
-    fn apply(&mut self, replica_idx: usize) -> Result<(), String> {
+    fn apply_committed_entries(&mut self, replica_idx: usize) -> Result<(), String> {
         if self.replicas[replica_idx].to_apply.is_empty()
             || !self.rng.one_in(self.knobs.apply_interval)
         {
             return Ok(());
         }
-        for _ in 0..self.rng.within(1, 24) {
+        for _ in 0..self.rng.in_range_inclusive(1, 24) {
             let Some(entry) = self.replicas[replica_idx].to_apply.pop_front() else {
                 break;
             };
-            self.apply_one(replica_idx, &entry)?;
+            self.apply_committed_entry(replica_idx, &entry)?;
         }
         let index = self.replicas[replica_idx].applied;
-        self.send_raft_input(replica_idx, Input::Applied { index })
+        self.send_raft_input(replica_idx, GroupInput::Applied { index })
     }
 
-    fn apply_one(&mut self, replica_idx: usize, entry: &CommittedEntry) -> Result<(), String> {
+    fn apply_committed_entry(
+        &mut self,
+        replica_idx: usize,
+        entry: &CommittedEntry,
+    ) -> Result<(), String> {
         let replica = &mut self.replicas[replica_idx];
         if entry.index != replica.applied + 1 {
             return Err(format!(
@@ -253,8 +262,8 @@ impl Simulation {
             ));
         }
         replica.applied = entry.index;
-        let context = entry_command(replica, entry)?;
-        let facts = command_of(&self.commands, &context);
+        let context = read_entry_command(replica, entry)?;
+        let facts = command_for_context(&self.commands, &context);
         if let Some(facts) = facts {
             self.check_command_supported(replica_idx, entry.index, facts)?;
         }
@@ -264,9 +273,12 @@ impl Simulation {
             .map(|facts| queue::apply_with_events(rows, 0, entry.index, facts, &mut events))
             .unwrap_or_default();
         update_live_bodies(replica, entry, &effects)?;
-        self.model.apply(entry.index, facts, &effects)?;
+        self.model
+            .apply_and_check_entry(entry.index, facts, &effects)?;
         let model = &mut self.model;
-        model.history.check(entry.index, events, &mut model.rows)?;
+        model
+            .history
+            .check_entry_events(entry.index, events, &mut model.rows)?;
         if let Some(members) = self.replicas[replica_idx]
             .pending_memberships
             .remove(&entry.index)
@@ -274,9 +286,9 @@ impl Simulation {
             self.replicas[replica_idx].members = members;
         }
         self.inject_state_drift(replica_idx, entry.index);
-        let digested = self.verify_digests(replica_idx, entry.index, &effects)?;
+        let digested = self.verify_state_digests(replica_idx, entry.index, &effects)?;
         self.trace
-            .fold_all(&[replica_idx as u64, entry.index, effects.len() as u64]);
+            .hash_words(&[replica_idx as u64, entry.index, effects.len() as u64]);
         let ticket = self.replicas[replica_idx]
             .serving
             .by_index
@@ -306,26 +318,26 @@ impl Simulation {
             replica.flushed.members = replica.members.clone();
         }
         let same = replica.rows == self.model.rows || self.planted.drift;
-        if replica.applied == self.model.applied() && !same {
+        if replica.applied == self.model.applied_index() && !same {
             return Err(format!(
                 "the rows of replica {} differ at {}",
                 replica_idx + 1,
                 replica.applied
             ));
         }
-        let now_ms = replica.clock(self.now) * TICK_STEP_MS;
+        let now_ms = replica.monotonic_steps(self.now) * TICK_STEP_MS;
         if let Some(real) = replica.disk.real_log.as_mut() {
-            real.on_flush(&replica.flushed.live, now_ms);
+            real.on_state_flushed(&replica.flushed.live, now_ms);
         }
-        self.check_bodies(replica_idx, 2)?;
+        self.check_stored_bodies_intact(replica_idx, 2)?;
         self.check_backlog_bound(replica_idx)?;
         let upto = self.replicas[replica_idx].applied;
         let short = self.churn.is_some() && !self.faults_stopped && self.rng.one_in(3);
         let over_budget = self.replicas[replica_idx].reported_full || short;
-        self.send_raft_input(replica_idx, Input::Truncate { upto, over_budget })
+        self.send_raft_input(replica_idx, GroupInput::Truncate { upto, over_budget })
     }
 
-    pub fn send_raft_input(&mut self, replica_idx: usize, input: Input) -> Result<(), String> {
+    pub fn send_raft_input(&mut self, replica_idx: usize, input: GroupInput) -> Result<(), String> {
         let Some(group) = self.replicas[replica_idx].group.as_mut() else {
             return Ok(());
         };
@@ -346,26 +358,26 @@ impl Simulation {
         }
         match packet {
             Packet::Raft(message) => {
-                self.trace.fold_message(&message);
+                self.trace.hash_raft_message(&message);
                 let (from, replica_idx) =
                     (replica_index_of(message.from), replica_index_of(message.to));
                 if self.replicas[replica_idx].peer != message.to {
                     // The node does not host this replica, or no longer does.
                     return Ok(());
                 }
-                let wall = self.replicas[from].wall(self.now);
+                let wall = self.replicas[from].wall_clock_ms(self.now);
                 let replica = &mut self.replicas[replica_idx];
-                let clock = replica.clock(self.now);
+                let clock = replica.monotonic_steps(self.now);
                 replica.peer_wall_clocks.insert(message.from, (wall, clock));
-                self.send_raft_input(replica_idx, Input::Step(message))
+                self.send_raft_input(replica_idx, GroupInput::Step(message))
             }
             Packet::Full { from, to, full } => {
                 let peer = self.replicas[from].peer;
-                self.send_raft_input(to, Input::PeerFull { peer, full })
+                self.send_raft_input(to, GroupInput::PeerFull { peer, full })
             }
-            Packet::Order { to, order } => self.handle_order(to, order),
+            Packet::Order { to, order } => self.handle_placement_order(to, order),
             Packet::Report { node, term, report } => {
-                self.handle_report(node, term, report);
+                self.handle_node_status_report(node, term, report);
                 Ok(())
             }
             Packet::Snapshot(parcel) => self.receive_snapshot(parcel),
@@ -382,15 +394,15 @@ impl Simulation {
                 ask,
             } => {
                 self.log_trace(|| format!("{from:?} asks {}: {call:?}", to + 1));
-                self.trace.fold_call(from, call, to as u64);
-                self.handle_request(from, to, call, ask);
+                self.trace.hash_client_call(from, call, to as u64);
+                self.handle_client_request(from, to, call, ask);
                 Ok(())
             }
             Packet::Response { to, call, answer } => {
                 self.log_trace(|| format!("{to:?} hears {answer:?} to {call:?}"));
-                self.trace.fold_answer(to, call, &answer);
+                self.trace.hash_response(to, call, &answer);
                 match (to, answer) {
-                    (Actor::Edge(e), Answer::Append(outcome, leader_address)) => {
+                    (SimulatedClient::Edge(e), LeaderResponse::Append(outcome, leader_address)) => {
                         let answer = v1::AppendAnswer {
                             outcome: outcome.into(),
                             leader_address,
@@ -398,7 +410,10 @@ impl Simulation {
                         };
                         self.handle_append_response(e, call, answer);
                     }
-                    (Actor::Delivery(d), Answer::Settle(outcome, leader_address)) => {
+                    (
+                        SimulatedClient::Delivery(d),
+                        LeaderResponse::Settle(outcome, leader_address),
+                    ) => {
                         let answer = v1::SettleAnswer {
                             outcome: outcome.into(),
                             leader_address,
@@ -406,16 +421,19 @@ impl Simulation {
                         };
                         self.handle_settle_response(d, call, &answer);
                     }
-                    (Actor::Admin, Answer::Act(_) | Answer::Records(_)) => {}
+                    (
+                        SimulatedClient::Admin,
+                        LeaderResponse::Act(_) | LeaderResponse::Records(_),
+                    ) => {}
                     (to, answer) => return Err(format!("{to:?} is answered {answer:?}")),
                 }
                 Ok(())
             }
             Packet::Topology { to, topology } => {
                 match to {
-                    Actor::Delivery(d) => self.handle_topology(d, topology),
-                    Actor::Edge(e) => self.handle_edge_topology(e, topology),
-                    Actor::Admin => {}
+                    SimulatedClient::Delivery(d) => self.handle_topology(d, topology),
+                    SimulatedClient::Edge(e) => self.handle_edge_topology(e, topology),
+                    SimulatedClient::Admin => {}
                 }
                 Ok(())
             }
@@ -433,7 +451,7 @@ impl Simulation {
             let Some(group) = self.replicas[replica_idx].group.as_mut() else {
                 return Ok(());
             };
-            let actions = group.drain();
+            let actions = group.drain_actions();
             if actions.is_empty() {
                 return Ok(());
             }
@@ -445,12 +463,16 @@ impl Simulation {
 
     /// Checks that the bodies of up to `max_messages` messages are intact at their recorded
     /// locations.
-    pub fn check_bodies(&mut self, replica_idx: usize, max_messages: usize) -> Result<(), String> {
+    pub fn check_stored_bodies_intact(
+        &mut self,
+        replica_idx: usize,
+        max_messages: usize,
+    ) -> Result<(), String> {
         let replica = &mut self.replicas[replica_idx];
         if replica.group.is_none() {
             return Ok(());
         }
-        let state = replica.rows.shard();
+        let state = replica.rows.shard_state();
         let referred: u64 = replica
             .live_entries
             .values()
@@ -514,7 +536,8 @@ impl Simulation {
         if status.applied < replica.replays_to {
             return Ok(());
         }
-        // Entries appended before the limit was reached are still emitted.
+        // Allow extra bytes above the backlog limit, because Raft still emits the entries that were
+        // appended before the limit was reached.
         let most = limits.unapplied_bytes
             + limits.uncommitted_bytes
             + limits.committed_bytes_per_ready

@@ -3,18 +3,20 @@
 
 use std::collections::VecDeque;
 
-use leader::{Outgoing, RouteAction, StreamId, UnreadableBody, item_id};
+use leader::{
+    BodyReadFailure, LeaseRequestRouting, LeaseStreamId, OutgoingLeaseMessage, item_id_from_wire,
+};
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::{LeaseSessionId, LeaseToken};
 
-use crate::net::{Actor, Packet};
-use crate::serve::{SHARD, opens_in_order};
+use crate::net::{Packet, SimulatedClient};
+use crate::serve::{SIMULATED_SHARD, orders_session_open_requests};
 use crate::world::Simulation;
 
 /// A Lease stream, with the frames in flight in both directions.
-pub struct Stream {
+pub struct SimulatedLeaseStream {
     node: usize,
     to: usize,
     up: VecDeque<Request>,
@@ -23,10 +25,10 @@ pub struct Stream {
 }
 
 /// A delivery node's end of a Lease stream.
-pub struct Link {
-    /// The link's ID in the `lease` state machine.
+pub struct DeliveryNodeStreamEnd {
+    /// The ID by which the delivery node's `lease` state machine knows this stream.
     serial: u64,
-    stream: StreamId,
+    stream: LeaseStreamId,
     /// Flow-control credit that was granted but not yet used.
     unused_credit: u64,
 }
@@ -35,17 +37,18 @@ pub struct Link {
 const DETECTION_STEPS_MAX: u64 = 120;
 /// Fault-free steps after which no effects of earlier faults are in flight.
 const FAULT_AFTERMATH_STEPS: u64 = 600;
-/// Factor by which a faulty node overstates its credit.
-const CREDIT_INFLATION: u32 = 10;
+/// Factor by which a faulty delivery node overstates its flow-control credit (the number of items
+/// that it can take).
+const CREDIT_INFLATION_FACTOR: u32 = 10;
 
 impl Simulation {
     /// Opens a delivery node's stream to a queue node. Returns `false` if that node is unreachable.
-    pub fn open_stream(&mut self, node_idx: usize, address: &str) -> bool {
+    pub fn open_lease_stream(&mut self, node_idx: usize, address: &str) -> bool {
         let Ok(to) = address.parse::<usize>() else {
             return false;
         };
-        let client = Actor::Delivery(node_idx);
-        if self.is_down(to)
+        let client = SimulatedClient::Delivery(node_idx);
+        if self.is_queue_node_down(to)
             || self
                 .net
                 .should_break_stream(self.now, &mut self.rng, client)
@@ -54,7 +57,7 @@ impl Simulation {
         }
         let id = self.next_stream;
         self.next_stream += 1;
-        let stream = Stream {
+        let stream = SimulatedLeaseStream {
             node: node_idx,
             to,
             up: VecDeque::new(),
@@ -63,9 +66,9 @@ impl Simulation {
         };
         self.streams.insert(id, stream);
         let node = &mut self.delivery_nodes[node_idx];
-        let hello = node.hello(node_idx);
-        let link = Link {
-            serial: node.leases.link_up(address, &mut node.leased),
+        let hello = node.lease_stream_hello(node_idx);
+        let link = DeliveryNodeStreamEnd {
+            serial: node.leases.handle_stream_opened(address, &mut node.leased),
             stream: id,
             unused_credit: 0,
         };
@@ -75,7 +78,7 @@ impl Simulation {
         true
     }
 
-    fn is_down(&self, replica_idx: usize) -> bool {
+    fn is_queue_node_down(&self, replica_idx: usize) -> bool {
         let replica = &self.replicas[replica_idx];
         replica.group.is_none() && (replica.hosted.is_some() || replica.dead)
     }
@@ -85,7 +88,7 @@ impl Simulation {
     pub fn credit_is_known(&mut self) -> bool {
         let replicas = &mut self.replicas;
         self.delivery_nodes.iter().all(|node| {
-            let known = |(address, link): (&String, &Link)| {
+            let known = |(address, link): (&String, &DeliveryNodeStreamEnd)| {
                 let replica_idx: usize = address.parse().unwrap_or_default();
                 let stream = replicas[replica_idx].serving.streams.get(link.stream);
                 stream.is_some_and(|stream| stream.credit_items >= link.unused_credit)
@@ -112,12 +115,12 @@ impl Simulation {
     }
 
     pub fn send_to_queue(&mut self, node_idx: usize, address: &str, mut request: Request) {
-        let lies = !self.faults_stopped && self.rng.chance(self.faults.inflated_credit);
+        let lies = !self.faults_stopped && self.rng.one_in_or_never(self.faults.inflated_credit);
         let Some(link) = self.delivery_nodes[node_idx].links.get_mut(address) else {
             return;
         };
         if let Request::Credit(credit) = &mut request {
-            credit.items *= if lies { CREDIT_INFLATION } else { 1 };
+            credit.items *= if lies { CREDIT_INFLATION_FACTOR } else { 1 };
             link.unused_credit += u64::from(credit.items);
         }
         let id = link.stream;
@@ -129,23 +132,29 @@ impl Simulation {
 
     /// Sends a leader's event to a delivery node. A leased item whose body cannot be read is not
     /// sent.
-    pub fn send_to_delivery(&mut self, replica_idx: usize, id: StreamId, outgoing: Outgoing) {
+    pub fn send_to_delivery(
+        &mut self,
+        replica_idx: usize,
+        id: LeaseStreamId,
+        outgoing: OutgoingLeaseMessage,
+    ) {
         let event = match outgoing {
-            Outgoing::Event(event) => *event,
-            Outgoing::Read {
+            OutgoingLeaseMessage::Event(event) => *event,
+            OutgoingLeaseMessage::Read {
                 event,
                 pieces,
                 id: handout_id,
             } => {
-                let body = self.read_pieces(replica_idx, &pieces);
+                let body = self.read_body_pieces(replica_idx, &pieces);
                 let Some(Event::Handout(mut handout)) = event.what else {
                     return;
                 };
-                let Some(body) = body.filter(|body| body_matches(&handout, body)) else {
-                    let Some(item) = handout.item.as_ref().and_then(item_id) else {
+                let Some(body) = body.filter(|body| body_matches_handout_digest(&handout, body))
+                else {
+                    let Some(item) = handout.item.as_ref().and_then(item_id_from_wire) else {
                         return;
                     };
-                    let unreadable = UnreadableBody {
+                    let unreadable = BodyReadFailure {
                         shard: event.shard,
                         item,
                         token: LeaseToken(handout.token),
@@ -172,11 +181,11 @@ impl Simulation {
         }
     }
 
-    fn send_frame(&mut self, id: StreamId, up: bool) {
+    fn send_frame(&mut self, id: LeaseStreamId, up: bool) {
         let Some(stream) = self.streams.get(&id).filter(|stream| !stream.broken) else {
             return;
         };
-        let client = Actor::Delivery(stream.node);
+        let client = SimulatedClient::Delivery(stream.node);
         if self
             .net
             .should_break_stream(self.now, &mut self.rng, client)
@@ -188,19 +197,19 @@ impl Simulation {
     }
 
     /// Breaks a stream, dropping its frames in flight.
-    fn break_stream(&mut self, id: StreamId) {
+    fn break_stream(&mut self, id: LeaseStreamId) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return;
         };
         stream.broken = true;
         for up in [true, false] {
-            let at = self.now + self.rng.within(1, DETECTION_STEPS_MAX);
+            let at = self.now + self.rng.in_range_inclusive(1, DETECTION_STEPS_MAX);
             self.net.schedule(at, Packet::Broken { id, up });
         }
     }
 
     /// Returns the step until which a frame waits because its receiver is paused.
-    pub fn frame_waits_until(&self, id: StreamId, up: bool) -> u64 {
+    pub fn frame_waits_until(&self, id: LeaseStreamId, up: bool) -> u64 {
         match self.streams.get(&id) {
             Some(stream) if up => self.replicas[stream.to].paused_until,
             Some(stream) => self.delivery_nodes[stream.node].paused_until,
@@ -208,7 +217,7 @@ impl Simulation {
         }
     }
 
-    pub fn handle_frame(&mut self, id: StreamId, up: bool) -> Result<(), String> {
+    pub fn handle_frame(&mut self, id: LeaseStreamId, up: bool) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.broken) else {
             return Ok(());
         };
@@ -218,17 +227,17 @@ impl Simulation {
                 self.log_trace(|| {
                     format!("node {} hears {request:?} of {node_idx}", replica_idx + 1)
                 });
-                self.trace.fold_request(id, &request);
+                self.trace.hash_lease_request(id, &request);
                 self.handle_lease_request(replica_idx, id, request);
             }
         } else if let Some(event) = stream.down.pop_front() {
-            self.trace.fold_event(id, &event);
+            self.trace.hash_lease_event(id, &event);
             self.handle_lease_event(node_idx, id, event)?;
         }
         Ok(())
     }
 
-    pub fn handle_stream_break(&mut self, id: StreamId, up: bool) {
+    pub fn handle_stream_break(&mut self, id: LeaseStreamId, up: bool) {
         let Some(stream) = self.streams.get(&id) else {
             return;
         };
@@ -238,24 +247,25 @@ impl Simulation {
             let mut links = node.links.iter();
             if let Some((address, link)) = links.find(|(_, link)| link.stream == id) {
                 let (address, serial) = (address.clone(), link.serial);
-                node.leases.link_down(&address, serial);
+                node.leases.handle_stream_closed(&address, serial);
                 node.links.remove(&address);
             }
             return;
         }
-        for (_, session) in self.replicas[replica_idx].serving.streams.disconnected(id) {
-            self.with_leader(replica_idx, |leader, _| leader.detached(session));
+        for (_, session) in self.replicas[replica_idx].serving.streams.remove_stream(id) {
+            self.with_leader(replica_idx, |leader, _| leader.on_session_detached(session));
         }
     }
 
-    fn handle_lease_request(&mut self, replica_idx: usize, id: StreamId, request: Request) {
+    fn handle_lease_request(&mut self, replica_idx: usize, id: LeaseStreamId, request: Request) {
         let replica = &mut self.replicas[replica_idx];
         match &request {
-            Request::Hello(hello) => return replica.serving.streams.connected(id, hello),
-            // Version 1 does not order open requests, so a late one could end a newer lease
-            // session, including one opened under version 1. Drop them.
+            Request::Hello(hello) => return replica.serving.streams.register_stream(id, hello),
+            // State machine version 1 does not order the requests that open lease sessions, so a
+            // late request could end a newer session. Drop such requests while version 1 is active.
             Request::Open(_)
-                if !opens_in_order(&replica.rows) && self.is_ready_leader(replica_idx) =>
+                if !orders_session_open_requests(&replica.rows)
+                    && self.is_ready_leader(replica_idx) =>
             {
                 return;
             }
@@ -264,40 +274,44 @@ impl Simulation {
         let request = match self.replicas[replica_idx]
             .serving
             .streams
-            .route(id, request)
+            .route_request(id, request)
         {
-            RouteAction::Done => return,
-            RouteAction::Request(_, request) => request,
-            RouteAction::FlowControlHint(sessions, hint) => {
+            LeaseRequestRouting::Done => return,
+            LeaseRequestRouting::Request(_, request) => request,
+            LeaseRequestRouting::FlowControlHint(sessions, hint) => {
                 for (_, session) in sessions {
                     self.with_leader(replica_idx, |leader, turn| {
-                        leader.apply_hint(session, &hint, turn.now)
+                        leader.apply_flow_control_hint(session, &hint, turn.now)
                     });
                 }
                 return;
             }
         };
         if !self.with_leader(replica_idx, |leader, turn| {
-            leader.lease_request(id, request, turn)
+            leader.handle_lease_request(id, request, turn)
         }) {
             let not_leader = v1::NotLeader {
                 leader_address: self.leader_address(replica_idx),
             };
             let event = v1::LeaseEvent {
-                shard: SHARD,
+                shard: SIMULATED_SHARD,
                 what: Some(Event::NotLeader(not_leader)),
             };
-            self.send_to_delivery(replica_idx, id, Outgoing::Event(Box::new(event)));
+            self.send_to_delivery(
+                replica_idx,
+                id,
+                OutgoingLeaseMessage::Event(Box::new(event)),
+            );
         }
     }
 
     fn handle_lease_event(
         &mut self,
         node_idx: usize,
-        id: StreamId,
+        id: LeaseStreamId,
         event: v1::LeaseEvent,
     ) -> Result<(), String> {
-        let now = self.delivery_now(node_idx);
+        let now = self.delivery_node_clock(node_idx);
         let long_calm = self
             .healed_at
             .is_some_and(|since| self.now > since + FAULT_AFTERMATH_STEPS);
@@ -310,8 +324,8 @@ impl Simulation {
         match &event.what {
             Some(Event::Handout(handout)) => {
                 link.unused_credit = link.unused_credit.saturating_sub(1);
-                self.model.recipients.check_handout(handout)?;
-                if !body_matches(handout, &handout.body) {
+                self.model.recipients.check_leased_item(handout)?;
+                if !body_matches_handout_digest(handout, &handout.body) {
                     return Err(format!("handed out with another body: {handout:?}"));
                 }
             }
@@ -345,8 +359,9 @@ impl Simulation {
     }
 }
 
-/// Returns whether `body` matches the size and digest in the handout.
-fn body_matches(handout: &v1::Handout, body: &[u8]) -> bool {
+/// Returns whether `body` matches the size and digest in `handout`, the message that leases a queue
+/// item to a delivery node.
+fn body_matches_handout_digest(handout: &v1::Handout, body: &[u8]) -> bool {
     let message = handout.message.as_ref();
     message.is_some_and(|message| {
         let wanted = proto::body_digest(message);

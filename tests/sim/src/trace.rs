@@ -1,6 +1,6 @@
 //! The trace of a run: a hash that must be equal for two runs of a seed, and optional log lines.
 
-use leader::{Answer, StreamId};
+use leader::{LeaderResponse, LeaseStreamId};
 use message::Ulid;
 use prost::Message as _;
 use proto::v1;
@@ -8,49 +8,49 @@ use proto::v1::lease_request::What as Request;
 use queue::{ItemId, LeaseToken};
 use replica::node::Message;
 
-use crate::net::{Actor, Call};
+use crate::net::{ClientCallId, SimulatedClient};
 
 /// A running hash of all significant events, in order.
-pub struct Trace {
+pub struct EventTrace {
     hash: u64,
     print: bool,
 }
 
-impl Trace {
-    pub fn new(seed: u64, print: bool) -> Trace {
-        Trace { hash: seed, print }
+impl EventTrace {
+    pub fn new(seed: u64, print: bool) -> EventTrace {
+        EventTrace { hash: seed, print }
     }
 
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    pub fn fold(&mut self, word: u64) {
+    pub fn hash_word(&mut self, word: u64) {
         self.hash = (self.hash.rotate_left(5) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     }
 
-    pub fn fold_all(&mut self, words: &[u64]) {
-        words.iter().for_each(|word| self.fold(*word));
+    pub fn hash_words(&mut self, words: &[u64]) {
+        words.iter().for_each(|word| self.hash_word(*word));
     }
 
-    pub fn fold_bytes(&mut self, bytes: &[u8]) {
-        self.fold(bytes.len() as u64);
+    pub fn hash_bytes(&mut self, bytes: &[u8]) {
+        self.hash_word(bytes.len() as u64);
         for piece in bytes.chunks(8) {
             let mut word = [0; 8];
             word[..piece.len()].copy_from_slice(piece);
-            self.fold(u64::from_le_bytes(word));
+            self.hash_word(u64::from_le_bytes(word));
         }
     }
 
     /// Prints a line if tracing is enabled.
-    pub fn note(&self, now: u64, text: impl FnOnce() -> String) {
+    pub fn print_if_enabled(&self, now: u64, text: impl FnOnce() -> String) {
         if self.print {
             println!("{now:6} {}", text());
         }
     }
 
-    pub fn fold_message(&mut self, message: &Message) {
-        self.fold_all(&[
+    pub fn hash_raft_message(&mut self, message: &Message) {
+        self.hash_words(&[
             message.from << 40 | message.to << 32 | (message.msg_type as u64) << 24,
             message.term << 32 | message.index,
             message.log_term << 32 | message.commit,
@@ -58,53 +58,58 @@ impl Trace {
         ]);
     }
 
-    pub fn fold_call(&mut self, client: Actor, call: Call, word: u64) {
-        self.fold_actor(client);
-        self.fold(word);
+    pub fn hash_client_call(&mut self, client: SimulatedClient, call: ClientCallId, word: u64) {
+        self.hash_client(client);
+        self.hash_word(word);
         match call {
-            Call::Append { id } => self.fold_id(id, 1),
-            Call::Chunk { id, seq } => self.fold_id(id, 1 << 32 | u64::from(seq)),
-            Call::Abandon { id } => self.fold_id(id, 2),
-            Call::Act => self.fold(3),
-            Call::Settle { item, token, .. } => self.fold_item(item, token),
+            ClientCallId::Append { id } => self.hash_message_id(id, 1),
+            ClientCallId::Chunk { id, seq } => self.hash_message_id(id, 1 << 32 | u64::from(seq)),
+            ClientCallId::Abandon { id } => self.hash_message_id(id, 2),
+            ClientCallId::Act => self.hash_word(3),
+            ClientCallId::Settle { item, token, .. } => self.hash_item_and_token(item, token),
         }
     }
 
-    pub fn fold_answer(&mut self, client: Actor, call: Call, answer: &Answer) {
+    pub fn hash_response(
+        &mut self,
+        client: SimulatedClient,
+        call: ClientCallId,
+        answer: &LeaderResponse,
+    ) {
         let word = match answer {
-            Answer::Append(outcome, _) => *outcome as u64,
-            Answer::Settle(outcome, _) => 100 + *outcome as u64,
-            Answer::Act(_) => 200,
-            Answer::Records(response) => 300 + response.revision,
+            LeaderResponse::Append(outcome, _) => *outcome as u64,
+            LeaderResponse::Settle(outcome, _) => 100 + *outcome as u64,
+            LeaderResponse::Act(_) => 200,
+            LeaderResponse::Records(response) => 300 + response.revision,
         };
-        self.fold_call(client, call, word);
+        self.hash_client_call(client, call, word);
     }
 
-    pub fn fold_request(&mut self, id: StreamId, request: &Request) {
-        self.fold(id);
+    pub fn hash_lease_request(&mut self, id: LeaseStreamId, request: &Request) {
+        self.hash_word(id);
         let what = Some(request.clone());
-        self.fold_bytes(&v1::LeaseRequest { what }.encode_to_vec());
+        self.hash_bytes(&v1::LeaseRequest { what }.encode_to_vec());
     }
 
-    pub fn fold_event(&mut self, id: StreamId, event: &v1::LeaseEvent) {
-        self.fold(id);
-        self.fold_bytes(&event.encode_to_vec());
+    pub fn hash_lease_event(&mut self, id: LeaseStreamId, event: &v1::LeaseEvent) {
+        self.hash_word(id);
+        self.hash_bytes(&event.encode_to_vec());
     }
 
-    fn fold_actor(&mut self, actor: Actor) {
+    fn hash_client(&mut self, actor: SimulatedClient) {
         match actor {
-            Actor::Edge(e) => self.fold(e as u64),
-            Actor::Delivery(d) => self.fold(100 + d as u64),
-            Actor::Admin => self.fold(200),
+            SimulatedClient::Edge(e) => self.hash_word(e as u64),
+            SimulatedClient::Delivery(d) => self.hash_word(100 + d as u64),
+            SimulatedClient::Admin => self.hash_word(200),
         }
     }
 
-    fn fold_id(&mut self, id: Ulid, word: u64) {
-        self.fold(word);
-        self.fold_bytes(&id.to_bytes());
+    fn hash_message_id(&mut self, id: Ulid, word: u64) {
+        self.hash_word(word);
+        self.hash_bytes(&id.to_bytes());
     }
 
-    fn fold_item(&mut self, item: ItemId, token: LeaseToken) {
-        self.fold_id(item.message, u64::from(item.number) << 48 | token.0);
+    fn hash_item_and_token(&mut self, item: ItemId, token: LeaseToken) {
+        self.hash_message_id(item.message, u64::from(item.number) << 48 | token.0);
     }
 }

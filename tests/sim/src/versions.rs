@@ -8,7 +8,7 @@ use crate::world::Simulation;
 
 impl Simulation {
     /// Possibly upgrades a starting replica to the newest version, using a separate random source.
-    pub fn maybe_upgrade(&mut self, replica_idx: usize) {
+    pub fn maybe_upgrade_replica(&mut self, replica_idx: usize) {
         if self.faults_stopped || self.upgrade_rng.one_in(2) {
             self.replicas[replica_idx].supported_version = queue::version::NEWEST;
         }
@@ -36,7 +36,7 @@ impl Simulation {
 
     /// Computes the state digests that an entry requests and compares them across replicas. Returns
     /// the start key of the next digest.
-    pub fn verify_digests(
+    pub fn verify_state_digests(
         &mut self,
         replica_idx: usize,
         index: u64,
@@ -50,7 +50,8 @@ impl Simulation {
             };
             let found = replica::state::digest(&mut replica.rows, from, *rows);
             next = Some(found.next);
-            self.model.digest(index, replica.peer, found.digest)?;
+            self.model
+                .check_state_digest(index, replica.peer, found.digest)?;
         }
         Ok(next)
     }
@@ -64,18 +65,23 @@ impl Simulation {
         let rows = &mut self.replicas[replica_idx].rows;
         if let Some((id, row)) = rows.sessions().range(None, 1).pop() {
             let mut row = queue::LeaseSession::clone(&row);
-            row.opened = row.opened.plus(1);
+            row.opened = row.opened.plus_ms(1);
             rows.sessions().put(id, row);
         }
     }
 }
 
-impl crate::model::Model {
+impl crate::model::ReferenceModel {
     /// Checks that all replicas have the same digest at `index`.
-    fn digest(&mut self, index: u64, peer: u64, digest: Digest) -> Result<(), String> {
-        match self.digests.insert(index, digest) {
-            Some(other) if other != digest => Err(format!(
-                "the digest at entry {index} is {digest:?} on replica {peer} and {other:?} on another"
+    fn check_state_digest(
+        &mut self,
+        index: u64,
+        peer: u64,
+        check_state_digest: Digest,
+    ) -> Result<(), String> {
+        match self.digests.insert(index, check_state_digest) {
+            Some(other) if other != check_state_digest => Err(format!(
+                "the digest at entry {index} is {check_state_digest:?} on replica {peer} and {other:?} on another"
             )),
             _ => Ok(()),
         }

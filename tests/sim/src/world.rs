@@ -3,21 +3,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use leader::StreamId;
+use leader::LeaseStreamId;
 use queue::{LogEntry, Rows};
 use replica::node::Membership;
 
-use crate::churn::{self, Churn};
+use crate::churn::{self, NodeChurnState};
 use crate::delivery::DeliveryNode;
-use crate::edge::Edge;
-use crate::model::Model;
-use crate::net::Net;
+use crate::edge::SimulatedEdge;
+use crate::model::ReferenceModel;
+use crate::net::SimulatedNetwork;
 use crate::planted::Planted;
-use crate::profile::{Faults, Profile};
-use crate::replica::{Knobs, Replica};
+use crate::profile::{FaultProfile, FaultRates};
+use crate::replica::{ReplicaSettings, SimulatedReplica};
 use crate::rng::Rng;
-use crate::streams::Stream;
-use crate::trace::Trace;
+use crate::streams::SimulatedLeaseStream;
+use crate::trace::EventTrace;
 
 #[cfg(test)]
 mod tests;
@@ -29,37 +29,38 @@ pub const STEP_MS: u64 = 100;
 /// three steps, or 50 ms.
 pub const TICK_STEP_MS: u64 = 17;
 /// The simulated start time, in Unix milliseconds.
-pub const EPOCH_MS: u64 = 1_760_000_000_000;
+pub const START_TIME_UNIX_MS: u64 = 1_760_000_000_000;
 
 /// Fault-free steps (200 ticks) within which a leader must exist and acknowledge mail.
-const HEAL_STEPS: u64 = 600;
+const RECOVERY_STEPS_MAX: u64 = 600;
 /// Raft messages of this size carry at most one entry with mail.
 const SMALL_MESSAGE_BYTES: u64 = 400;
 /// Fault-free steps within which an edge finishes or abandons every append: its two-minute timeout
 /// plus slack.
 const APPEND_TIMEOUT_STEPS: u64 = 7500;
 /// Average fault-free steps to replicate one entry when each Raft message carries only one.
-const ENTRY_STEPS: u64 = 12;
+const STEPS_PER_REPLICATED_ENTRY: u64 = 12;
 /// Fault-free steps within which the queue must drain, even with one entry per message and one
 /// message in flight.
-const DRAIN_STEPS: u64 = 16_000;
-/// Fault-free steps that the first due item may wait for a lease. Spans many keepalives, each of
-/// which reports credit.
+const QUEUE_DRAIN_STEPS_MAX: u64 = 16_000;
+/// Maximum number of fault-free simulation steps that the first due queue item may wait for a
+/// lease. Spans many keepalives, each of which tells the leader how many items a delivery node can
+/// take.
 const DUE_ITEM_WAIT_MAX: u64 = 1200;
 /// Time skipped at the end of a run. Exceeds the retention of finished IDs and uploads.
-const TIME_SKIP: Duration = Duration::from_secs(45 * 60);
+const FINAL_FAST_FORWARD_DURATION: Duration = Duration::from_secs(45 * 60);
 /// Fault-free steps after the time skip within which expired state must be removed.
-const CLEANUP_STEPS: u64 = 3000;
-/// Fault-free steps within which delivery nodes must have lease sessions and the leader must know
-/// their credit.
-const CREDIT_STEPS: u64 = 2000;
+const EXPIRED_STATE_CLEANUP_STEPS_MAX: u64 = 3000;
+/// Maximum number of fault-free simulation steps until delivery nodes have lease sessions and the
+/// leader knows their flow-control credit.
+const CREDIT_SYNC_STEPS_MAX: u64 = 2000;
 /// Maximum error of cluster time in ms: the leader's tolerance, a normal wall clock offset, and
 /// monotonic drift.
 const CLOCK_ERROR_MAX_MS: u64 = 60_000 + 3_000 + 30_000;
 
 /// Statistics of a completed run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Outcome {
+pub struct RunStatistics {
     /// Number of messages that an edge started to send.
     pub attempted: u64,
     /// Number of messages that were answered with 250.
@@ -98,11 +99,11 @@ pub struct Outcome {
 pub struct Simulation {
     pub now: u64,
     pub rng: Rng,
-    pub net: Net,
-    pub replicas: Vec<Replica>,
-    pub edges: Vec<Edge>,
+    pub net: SimulatedNetwork,
+    pub replicas: Vec<SimulatedReplica>,
+    pub edges: Vec<SimulatedEdge>,
     pub delivery_nodes: Vec<DeliveryNode>,
-    pub model: Model,
+    pub model: ReferenceModel,
     /// All proposed commands. An entry's context is an index into this list.
     pub commands: Vec<LogEntry>,
     pub proposals: Vec<Vec<replica::node::Proposal>>,
@@ -110,13 +111,13 @@ pub struct Simulation {
     /// The step at which faults stopped.
     pub healed_at: Option<u64>,
     pub no_new_mail: bool,
-    pub faults: Faults,
-    pub knobs: Knobs,
+    pub faults: FaultRates,
+    pub knobs: ReplicaSettings,
     pub planted: Planted,
-    pub trace: Trace,
+    pub trace: EventTrace,
     /// Origin of all monotonic clocks. Only differences matter.
     pub origin: Instant,
-    /// Steps skipped by fast-forwarding.
+    /// Number of simulation steps by which all clocks were fast-forwarded.
     pub skipped_steps: u64,
     /// Replicas whose disk will fail. Always a minority.
     pub failing_disks: BTreeSet<usize>,
@@ -127,29 +128,29 @@ pub struct Simulation {
     /// Random source for upgrades, separate from the rest of the simulation.
     pub upgrade_rng: Rng,
     mixed: u64,
-    pub churn: Option<Churn>,
+    pub churn: Option<NodeChurnState>,
     /// All Lease streams, including broken ones.
-    pub streams: BTreeMap<StreamId, Stream>,
-    pub next_stream: StreamId,
+    pub streams: BTreeMap<LeaseStreamId, SimulatedLeaseStream>,
+    pub next_stream: LeaseStreamId,
     /// Number of snapshots installed so far.
     pub snapshots: u64,
     /// The queue node addresses that clients are configured with.
     pub addresses: Vec<String>,
-    /// The first due item, the step since which it has been first, and the expiry count at that
-    /// step.
+    /// The queue item that is first in line for a lease, the step since which it has been first,
+    /// and the number of expired items at that step.
     first_due_item: Option<(queue::ItemId, u64, u64)>,
     /// An invariant violation, reported at the end of the step.
     pub failure: Option<String>,
 }
 
 impl Simulation {
-    pub fn new(seed: u64, profile: Profile, planted: Planted, trace: bool) -> Simulation {
+    pub fn new(seed: u64, profile: FaultProfile, planted: Planted, trace: bool) -> Simulation {
         let mut rng = Rng::new(seed ^ (profile as u64) << 48);
-        let faults = Faults::for_profile(profile, &mut rng);
+        let faults = FaultRates::for_profile(profile, &mut rng);
         let origin = Instant::now();
-        let churn = (faults.churn > 0).then(|| Churn::new(seed, origin));
+        let churn = (faults.churn > 0).then(|| NodeChurnState::new(seed, origin));
         let members = match &churn {
-            Some(_) => Churn::initial_members(),
+            Some(_) => NodeChurnState::initial_members(),
             None => Membership {
                 voters: (1..=if seed % 4 == 3 { 5 } else { 3 }).collect(),
                 ..Membership::default()
@@ -158,13 +159,13 @@ impl Simulation {
         let mut peers = members.voters.clone();
         if churn.is_some() {
             // Reserve slots for nodes that may be added later.
-            peers.resize(churn::NODES_MAX as usize, 0);
+            peers.resize(churn::NODES_PER_RUN_MAX as usize, 0);
         }
         let count = peers.len();
-        let knobs = Knobs::random(&mut rng, &faults);
+        let knobs = ReplicaSettings::random(&mut rng, &faults);
         let replicas = peers.into_iter();
         let mut replicas: Vec<_> = replicas
-            .map(|peer| Replica::new(peer, &members, &faults, &mut rng))
+            .map(|peer| SimulatedReplica::new(peer, &members, &faults, &mut rng))
             .collect();
         let mut upgrades = Rng::new(seed ^ 0x7665_7273_696F_6E73);
         // In two of three seeds, some replicas start on an older version: 1, 3 (the first release)
@@ -181,18 +182,18 @@ impl Simulation {
                 mixed += 1;
             }
         }
-        let rate = |rng: &mut Rng| rng.within(1000 - faults.drift, 1000 + faults.drift);
+        let rate = |rng: &mut Rng| rng.in_range_inclusive(1000 - faults.drift, 1000 + faults.drift);
         let deliveries = (0..2)
             .map(|_| DeliveryNode::new(rate(&mut rng), count))
             .collect();
-        planted.plant();
+        planted.enable();
         Simulation {
             now: 0,
-            net: Net::new(faults.clone()),
+            net: SimulatedNetwork::new(faults.clone()),
             replicas,
-            edges: (0..2).map(|_| Edge::default()).collect(),
+            edges: (0..2).map(|_| SimulatedEdge::default()).collect(),
             delivery_nodes: deliveries,
-            model: Model::default(),
+            model: ReferenceModel::default(),
             commands: Vec::new(),
             proposals: (0..count).map(|_| Vec::new()).collect(),
             faults_stopped: false,
@@ -205,7 +206,7 @@ impl Simulation {
             snapshots: 0,
             knobs,
             planted,
-            trace: Trace::new(seed, trace),
+            trace: EventTrace::new(seed, trace),
             origin,
             skipped_steps: 0,
             wall_shift: 0,
@@ -224,29 +225,35 @@ impl Simulation {
     }
 
     /// Runs all phases: inject faults, heal, stop new mail, drain, and skip ahead in time.
-    pub fn run(mut self, fault_steps: u64) -> Result<Outcome, String> {
+    pub fn run(mut self, fault_steps: u64) -> Result<RunStatistics, String> {
         let outcome = self.run_phases(fault_steps);
         self.planted.clear();
         match outcome {
-            Ok(()) => Ok(self.outcome()),
+            Ok(()) => Ok(self.run_statistics()),
             Err(error) => Err(format!("step {}: {error}", self.now)),
         }
     }
 
-    fn outcome(&self) -> Outcome {
+    fn run_statistics(&self) -> RunStatistics {
         use crate::duplicates::DuplicateCause::*;
         let of = |window| {
             let duplicates = &self.model.deliveries.duplicates;
             duplicates.get(&window).copied().unwrap_or(0)
         };
-        let recycled =
-            |replica: &Replica| replica.disk.real_log.as_ref().map_or(0, |log| log.recycled);
-        let copied =
-            |replica: &Replica| replica.disk.real_log.as_ref().map_or(0, |log| log.copied());
-        Outcome {
+        let recycled = |replica: &SimulatedReplica| {
+            replica.disk.real_log.as_ref().map_or(0, |log| log.recycled)
+        };
+        let copied = |replica: &SimulatedReplica| {
+            replica
+                .disk
+                .real_log
+                .as_ref()
+                .map_or(0, |log| log.gc_copied_bytes())
+        };
+        RunStatistics {
             attempted: self.attempted,
             acked: self.model.acked.len() as u64,
-            committed: self.model.committed(),
+            committed: self.model.committed_index(),
             grants: self.model.grants,
             expired: self.model.expired,
             duplicates: [of(DiedAfterFinalDot), of(LostJournal), of(SessionExpired)],
@@ -254,7 +261,7 @@ impl Simulation {
             recycled: self.replicas.iter().map(recycled).sum(),
             dead: self.replicas.iter().filter(|replica| replica.dead).count() as u64,
             old_version_replicas: self.mixed,
-            version: self.model.rows.shard().active_version(),
+            version: self.model.rows.shard_state().active_version(),
             digests: self.model.digests.len() as u64,
             record_batches: self.model.records.applied.len() as u64,
             placement_changes: self.churn.as_ref().map_or(0, |churn| churn.moves),
@@ -266,17 +273,17 @@ impl Simulation {
     fn run_phases(&mut self, fault_steps: u64) -> Result<(), String> {
         self.run_steps(fault_steps)?;
         self.log_trace(|| "heal".into());
-        self.heal();
-        let (committed, acked) = (self.model.committed(), self.model.acked.len());
+        self.stop_all_faults();
+        let (committed, acked) = (self.model.committed_index(), self.model.acked.len());
         let behind = self.max_voter_lag();
         let takes_mail = |world: &Simulation| {
-            world.model.committed() > committed && world.model.acked.len() > acked
+            world.model.committed_index() > committed && world.model.acked.len() > acked
         };
-        self.run_steps(HEAL_STEPS)?;
+        self.run_steps(RECOVERY_STEPS_MAX)?;
         // With a small Raft message limit, each message carries only one entry with mail, so allow
         // lagging voters extra time to catch up.
         let is_slow = self.knobs.limits.message_bytes <= SMALL_MESSAGE_BYTES;
-        for _ in 0..u64::from(is_slow) * ENTRY_STEPS * behind / 20 {
+        for _ in 0..u64::from(is_slow) * STEPS_PER_REPLICATED_ENTRY * behind / 20 {
             if !takes_mail(self) {
                 self.run_steps(20)?;
             }
@@ -290,36 +297,44 @@ impl Simulation {
         self.log_trace(|| "quiesce".into());
         self.no_new_mail = true;
         self.run_until(APPEND_TIMEOUT_STEPS, "edges still wait", |world| {
-            world.edges.iter().all(Edge::is_idle)
+            world.edges.iter().all(SimulatedEdge::is_idle)
         })?;
         self.log_trace(|| "settle".into());
-        self.run_until(DRAIN_STEPS, "the queue does not drain", |world| {
+        self.run_until(QUEUE_DRAIN_STEPS_MAX, "the queue does not drain", |world| {
             // An acknowledged append may not be applied yet, in which case its item is not visible.
-            world.model.applied() == world.model.committed() && world.model.undelivered_count() == 0
+            world.model.applied_index() == world.model.committed_index()
+                && world.model.undelivered_count() == 0
         })
-        .map_err(|error| format!("{error}\n    {}", self.model.first_undelivered()))?;
+        .map_err(|error| format!("{error}\n    {}", self.model.describe_first_undelivered()))?;
         // A learner that replicates no faster than mail arrives catches up only after the mail
         // stops.
-        self.converge()?;
+        self.run_until_membership_converges()?;
         self.check_replicas_converge()?;
         self.log_trace(|| "leap".into());
         self.skip_time();
-        self.run_until(CLEANUP_STEPS, "something outlasts its time", |world| {
-            world.model.find_leak(world.delivery_nodes.len()).is_none()
-        })
-        .map_err(|error| format!("{error}: {:?}", self.model.find_leak(2)))?;
+        self.run_until(
+            EXPIRED_STATE_CLEANUP_STEPS_MAX,
+            "something outlasts its time",
+            |world| {
+                world
+                    .model
+                    .describe_leaked_state(world.delivery_nodes.len())
+                    .is_none()
+            },
+        )
+        .map_err(|error| format!("{error}: {:?}", self.model.describe_leaked_state(2)))?;
         self.check_replicas_converge()?;
         self.run_until(
-            CREDIT_STEPS,
+            CREDIT_SYNC_STEPS_MAX,
             "a leader has forgotten credit that a delivery node gave",
             Simulation::credit_is_known,
         )?;
-        self.fold_rows();
+        self.hash_final_state();
         self.model.check_no_message_lost()
     }
 
     /// Stops all faults. Failed disks stay dead.
-    fn heal(&mut self) {
+    fn stop_all_faults(&mut self) {
         self.faults_stopped = true;
         self.healed_at = Some(self.now);
         self.net.heal();
@@ -339,7 +354,7 @@ impl Simulation {
 
     /// Fast-forwards all clocks, as after a long idle period.
     fn skip_time(&mut self) {
-        self.skipped_steps += TIME_SKIP.as_millis() as u64 / STEP_MS;
+        self.skipped_steps += FINAL_FAST_FORWARD_DURATION.as_millis() as u64 / STEP_MS;
         for replica in &mut self.replicas {
             replica.skipped_steps = self.skipped_steps;
         }
@@ -350,8 +365,8 @@ impl Simulation {
 
     /// Checks that all live replicas converge to the same state.
     fn check_replicas_converge(&mut self) -> Result<(), String> {
-        self.run_until(DRAIN_STEPS, "replicas stay behind", |world| {
-            let end = world.model.applied();
+        self.run_until(QUEUE_DRAIN_STEPS_MAX, "replicas stay behind", |world| {
+            let end = world.model.applied_index();
             let replicas = world.replicas.iter();
             let mut alive = replicas.filter(|it| !it.dead && it.hosted.is_some());
             alive.all(|replica| replica.applied == end)
@@ -363,7 +378,7 @@ impl Simulation {
             if self.replicas[replica_idx].rows != self.model.rows && !self.planted.drift {
                 return Err(format!("the rows of replica {} differ", replica_idx + 1));
             }
-            self.check_bodies(replica_idx, usize::MAX)?;
+            self.check_stored_bodies_intact(replica_idx, usize::MAX)?;
         }
         Ok(())
     }
@@ -391,7 +406,7 @@ impl Simulation {
     /// majority has them.
     fn max_voter_lag(&self) -> u64 {
         let voters = self.model.latest_voters();
-        let votes = |it: &&Replica| self.churn.is_none() || voters.contains(&it.peer);
+        let votes = |it: &&SimulatedReplica| self.churn.is_none() || voters.contains(&it.peer);
         let voters = self.replicas.iter().filter(votes);
         let lasts = || {
             voters
@@ -403,9 +418,9 @@ impl Simulation {
     }
 
     /// Returns the extra steps needed for `entries` when each Raft message carries only one entry.
-    pub(super) fn entry_steps(&self, entries: u64) -> u64 {
+    pub(super) fn extra_steps_to_replicate(&self, entries: u64) -> u64 {
         match self.knobs.limits.message_bytes {
-            0 => ENTRY_STEPS * entries,
+            0 => STEPS_PER_REPLICATED_ENTRY * entries,
             _ => 0,
         }
     }
@@ -424,8 +439,8 @@ impl Simulation {
 
     /// Checks that the first due item is leased within a bound once faults have stopped.
     fn check_due_item_progress(&mut self) -> Result<(), String> {
-        let time = self.model.rows.shard().time;
-        let first = self.model.rows.due().range(None, 1).pop();
+        let time = self.model.rows.shard_state().time;
+        let first = self.model.rows.due_index().range(None, 1).pop();
         let first = first.filter(|(key, _)| key.due <= time);
         let Some((key, _)) = first else {
             self.first_due_item = None;
@@ -434,7 +449,8 @@ impl Simulation {
         match self.first_due_item {
             Some((item, since, expired)) if item == key.item => {
                 // Each expiry takes a log entry, and lease sessions and grants queue behind them.
-                let most = DUE_ITEM_WAIT_MAX + self.entry_steps(self.model.expired - expired);
+                let most =
+                    DUE_ITEM_WAIT_MAX + self.extra_steps_to_replicate(self.model.expired - expired);
                 if self.now - since > most {
                     return Err(format!(
                         "{item:?} is due, and not granted for {most} calm steps"
@@ -449,7 +465,7 @@ impl Simulation {
     pub fn run_steps(&mut self, count: u64) -> Result<(), String> {
         for _ in 0..count {
             self.now += 1;
-            let true_ms = EPOCH_MS + (self.now + self.skipped_steps) * STEP_MS;
+            let true_ms = START_TIME_UNIX_MS + (self.now + self.skipped_steps) * STEP_MS;
             self.model.latest_clock =
                 true_ms + CLOCK_ERROR_MAX_MS + self.skipped_steps * STEP_MS / 40;
             if !self.faults_stopped {
@@ -461,7 +477,7 @@ impl Simulation {
             }
             self.step_edges();
             self.hold_or_release_items();
-            self.write_records();
+            self.maybe_write_random_records();
             self.step_delivery_nodes()?;
             while let Some(packet) = self.net.receive(self.now) {
                 self.deliver_packet(packet)?;
@@ -474,19 +490,19 @@ impl Simulation {
     }
 
     pub fn log_trace(&self, text: impl FnOnce() -> String) {
-        self.trace.note(self.now, text);
+        self.trace.print_if_enabled(self.now, text);
     }
 
     /// Adds the final state to the trace hash.
-    fn fold_rows(&mut self) {
-        let state = self.model.rows.shard();
+    fn hash_final_state(&mut self) {
+        let state = self.model.rows.shard_state();
         let words = [
             state.time.0,
             state.messages,
             state.bytes,
             state.held,
-            self.model.committed(),
+            self.model.committed_index(),
         ];
-        self.trace.fold_all(&words);
+        self.trace.hash_words(&words);
     }
 }

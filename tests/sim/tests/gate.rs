@@ -2,11 +2,11 @@
 //! because a candidate's vote is durable before others count. One voter and a learner do, because
 //! the voter wins with its own vote alone.
 
-use replica::node::{Action, Group, GroupConfig, Input, Membership};
+use replica::node::{GroupAction, GroupConfig, GroupInput, Membership, RaftGroup};
 use replica::storage::{CacheBudget, GroupLog};
 use wal::HardState;
 
-fn single_voter() -> Group {
+fn group_with_one_voter_and_learner() -> RaftGroup {
     let members = Membership {
         voters: vec![1],
         learners: vec![2],
@@ -17,19 +17,19 @@ fn single_voter() -> Group {
         ..GroupConfig::new(1, 1, members)
     };
     let log = GroupLog::new(CacheBudget::new(1 << 20));
-    Group::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
+    RaftGroup::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
 }
 
 /// Runs an election. Returns the number of messages sent before and after the first write is
 /// durable.
-fn run_election(group: &mut Group) -> (usize, usize) {
+fn run_election(group: &mut RaftGroup) -> (usize, usize) {
     let mut numbers = Vec::new();
-    let mut count = |actions: Vec<Action>| {
+    let mut count = |actions: Vec<GroupAction>| {
         let mut sent = 0;
         for action in actions {
             match action {
-                Action::Write(task) => numbers.push((task.number, task.entries.len())),
-                Action::Send(messages) => sent += messages.len(),
+                GroupAction::Write(task) => numbers.push((task.number, task.entries.len())),
+                GroupAction::Send(messages) => sent += messages.len(),
                 _ => {}
             }
         }
@@ -37,24 +37,27 @@ fn run_election(group: &mut Group) -> (usize, usize) {
     };
     let mut before = 0;
     for _ in 0..15 {
-        group.handle(Input::Tick);
-        before += count(group.drain());
+        group.handle(GroupInput::Tick);
+        before += count(group.drain_actions());
     }
     let &(number, _) = numbers.last().expect("a new term and vote are written");
-    group.handle(Input::Persisted {
+    group.handle(GroupInput::Persisted {
         number,
         locations: Vec::new(),
     });
-    let after = group.drain().into_iter().map(|action| match action {
-        Action::Send(messages) => messages.len(),
-        _ => 0,
-    });
+    let after = group
+        .drain_actions()
+        .into_iter()
+        .map(|action| match action {
+            GroupAction::Send(messages) => messages.len(),
+            _ => 0,
+        });
     (before, after.sum())
 }
 
 #[test]
 fn leader_sends_nothing_before_its_own_vote_is_durable() {
-    let (before, after) = run_election(&mut single_voter());
+    let (before, after) = run_election(&mut group_with_one_voter_and_learner());
     assert_eq!(
         before, 0,
         "the learner hears of a term that a crash would undo"
@@ -65,7 +68,7 @@ fn leader_sends_nothing_before_its_own_vote_is_durable() {
 #[cfg(feature = "planted-bugs")]
 #[test]
 fn no_gate_bug_sends_term_before_it_is_durable() {
-    let mut group = single_voter();
+    let mut group = group_with_one_voter_and_learner();
     group.plant(Some(replica::node::PlantedBug::NoGate));
     assert!(
         run_election(&mut group).0 > 0,

@@ -4,98 +4,102 @@
 mod gate;
 mod scenarios;
 
-use sim::{Planted, Profile, env_number, run, run_all};
+use sim::{FaultProfile, Planted, number_from_env, run_seed, run_seeds_in_parallel};
 
 /// Default number of seeds. With fewer than a hundred, a missing wait for a durable vote goes
 /// undetected.
-const SEEDS: u64 = 128;
+const DEFAULT_SEEDS_PER_BUG: u64 = 128;
 
 /// Runs a profile. `SEED=n` runs one seed with its trace, `SEEDS=n` and `FROM=n` select a range,
 /// and `PROFILE=name` skips other profiles.
-fn check_profile(profile: Profile) {
+fn assert_profile_passes(profile: FaultProfile) {
     let wanted = std::env::var("PROFILE").ok();
     if wanted.is_some_and(|wanted| wanted != profile.name()) {
         return;
     }
-    if let Some(seed) = env_number("SEED") {
-        let outcome = run(seed, profile, Planted::default(), true);
+    if let Some(seed) = number_from_env("SEED") {
+        let outcome = run_seed(seed, profile, Planted::default(), true);
         println!("{} seed {seed}: {outcome:?}", profile.name());
         outcome.expect("this seed fails");
         return;
     }
-    let seeds = env_number("SEEDS").unwrap_or(SEEDS);
-    let batch = run_all(profile, env_number("FROM").unwrap_or(1), seeds);
+    let seeds = number_from_env("SEEDS").unwrap_or(DEFAULT_SEEDS_PER_BUG);
+    let batch = run_seeds_in_parallel(profile, number_from_env("FROM").unwrap_or(1), seeds);
     println!("{batch}");
     let failed = batch.failures.len();
     assert_eq!(failed, 0, "{failed} of {seeds} seeds fail");
     assert!(
-        batch.sum(|outcome| outcome.acked) > seeds * 20,
+        batch.sum_counter(|outcome| outcome.acked) > seeds * 20,
         "hardly anything was acknowledged: the run proves nothing"
     );
-    if profile == Profile::Calm {
-        let twice = |outcome: &sim::Outcome| outcome.duplicates.iter().sum();
-        assert_eq!(batch.sum(twice), 0, "nothing forces a second delivery here");
+    if profile == FaultProfile::Calm {
+        let twice = |outcome: &sim::RunStatistics| outcome.duplicates.iter().sum();
+        assert_eq!(
+            batch.sum_counter(twice),
+            0,
+            "nothing forces a second delivery here"
+        );
     }
 }
 
 #[test]
 fn mixed() {
-    check_profile(Profile::Mixed);
+    assert_profile_passes(FaultProfile::Mixed);
 }
 
 #[test]
 fn calm() {
-    check_profile(Profile::Calm);
+    assert_profile_passes(FaultProfile::Calm);
 }
 
 #[test]
 fn crashes() {
-    check_profile(Profile::Crashes);
+    assert_profile_passes(FaultProfile::Crashes);
 }
 
 #[test]
 fn network() {
-    check_profile(Profile::Network);
+    assert_profile_passes(FaultProfile::Network);
 }
 
 #[test]
 fn disk() {
-    check_profile(Profile::Disk);
+    assert_profile_passes(FaultProfile::Disk);
 }
 
 #[test]
 fn clocks() {
-    check_profile(Profile::Clocks);
+    assert_profile_passes(FaultProfile::Clocks);
 }
 
 #[test]
 fn collect() {
-    check_profile(Profile::Collect);
+    assert_profile_passes(FaultProfile::Collect);
 }
 
 #[test]
 fn clients() {
-    check_profile(Profile::Clients);
+    assert_profile_passes(FaultProfile::Clients);
 }
 
 #[test]
 fn versions() {
-    check_profile(Profile::Versions);
+    assert_profile_passes(FaultProfile::Versions);
 }
 
 #[test]
 fn churn() {
-    check_profile(Profile::Churn);
+    assert_profile_passes(FaultProfile::Churn);
 }
 
 #[test]
 fn runs_are_deterministic_for_a_seed() {
-    for profile in Profile::ALL {
+    for profile in FaultProfile::ALL {
         for seed in [3, 7, 10] {
-            let once = run(seed, profile, Planted::default(), false);
+            let once = run_seed(seed, profile, Planted::default(), false);
             assert_eq!(
                 once,
-                run(seed, profile, Planted::default(), false),
+                run_seed(seed, profile, Planted::default(), false),
                 "{} seed {seed} differs from itself",
                 profile.name()
             );
@@ -107,7 +111,7 @@ fn runs_are_deterministic_for_a_seed() {
 fn replicas_of_two_versions_raise_the_version_together() {
     let none = Planted::default();
     let runs: Vec<_> = (1..=24)
-        .map(|seed| run(seed, Profile::Versions, none, false).expect("a sound run"))
+        .map(|seed| run_seed(seed, FaultProfile::Versions, none, false).expect("a sound run"))
         .collect();
     let mixed = runs
         .iter()

@@ -16,15 +16,15 @@ use tokio::task::JoinSet;
 const UDP_BYTES_MAX: usize = 512;
 
 /// The response to one query, or `None` to stay silent.
-pub type Response = Option<Answer>;
+pub type ResponseOrSilence = Option<ScriptedDnsAnswer>;
 
 /// A scripted DNS response.
 #[derive(Clone, Debug)]
-pub struct Answer {
+pub struct ScriptedDnsAnswer {
     /// The response code.
-    pub code: ResponseCode,
+    pub response_with_code: ResponseCode,
     /// The answer section.
-    pub records: Vec<Record>,
+    pub response_with_records: Vec<Record>,
     /// Sets the RA (recursion available) bit.
     pub recursive: bool,
     /// Sets the AA (authoritative answer) bit.
@@ -37,7 +37,7 @@ pub struct Answer {
 
 /// Builds a response from `owner TYPE value` lines. MX records get preference 10, and TLSA records
 /// the parameters 3 1 1. An empty list means no records of that type.
-pub fn records(lines: &[&str]) -> Response {
+pub fn records(lines: &[&str]) -> ResponseOrSilence {
     let name = |text: &str| Name::from_ascii(format!("{text}.")).unwrap();
     let record = |line: &&str| {
         let mut words = line.splitn(3, ' ');
@@ -56,19 +56,22 @@ pub fn records(lines: &[&str]) -> Response {
         };
         Record::from_rdata(name(owner), 60, data)
     };
-    respond(ResponseCode::NoError, lines.iter().map(record).collect())
+    recursive_response(ResponseCode::NoError, lines.iter().map(record).collect())
 }
 
 /// Builds a response without records.
-pub fn code(code: ResponseCode) -> Response {
-    respond(code, Vec::new())
+pub fn code(response_with_code: ResponseCode) -> ResponseOrSilence {
+    recursive_response(response_with_code, Vec::new())
 }
 
 /// Builds an immediate, unauthenticated response from a recursive server.
-pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
-    Some(Answer {
-        code,
-        records,
+pub fn recursive_response(
+    response_with_code: ResponseCode,
+    response_with_records: Vec<Record>,
+) -> ResponseOrSilence {
+    Some(ScriptedDnsAnswer {
+        response_with_code,
+        response_with_records,
         recursive: true,
         authoritative: false,
         secure: false,
@@ -76,7 +79,7 @@ pub fn respond(code: ResponseCode, records: Vec<Record>) -> Response {
     })
 }
 
-type Script = Arc<dyn Fn(&str, bool) -> Response + Send + Sync>;
+type QueryHandler = Arc<dyn Fn(&str, bool) -> ResponseOrSilence + Send + Sync>;
 
 /// A running name server. It stops when it is dropped.
 pub struct FakeNameServer {
@@ -90,7 +93,7 @@ impl FakeNameServer {
     /// Starts a server. `script` receives each query, such as `mx.example A`, and whether it used
     /// EDNS.
     pub async fn start(
-        script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
+        script: impl Fn(&str, bool) -> ResponseOrSilence + Send + Sync + 'static,
     ) -> FakeNameServer {
         FakeNameServer::new(0, true, Arc::new(script)).await
     }
@@ -98,19 +101,19 @@ impl FakeNameServer {
     /// Starts a server on the given port.
     pub async fn start_on_port(
         port: u16,
-        script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
+        script: impl Fn(&str, bool) -> ResponseOrSilence + Send + Sync + 'static,
     ) -> FakeNameServer {
         FakeNameServer::new(port, true, Arc::new(script)).await
     }
 
     /// Starts a server that drops TCP connections, as if behind a firewall.
-    pub async fn without_tcp(
-        script: impl Fn(&str, bool) -> Response + Send + Sync + 'static,
+    pub async fn start_without_tcp(
+        script: impl Fn(&str, bool) -> ResponseOrSilence + Send + Sync + 'static,
     ) -> FakeNameServer {
         FakeNameServer::new(0, false, Arc::new(script)).await
     }
 
-    async fn new(port: u16, with_tcp: bool, script: Script) -> FakeNameServer {
+    async fn new(port: u16, with_tcp: bool, script: QueryHandler) -> FakeNameServer {
         let (udp, tcp) = loop {
             let tcp = TcpListener::bind(("127.0.0.1", port)).await.unwrap();
             if let Ok(udp) = UdpSocket::bind(tcp.local_addr().unwrap()).await {
@@ -133,7 +136,8 @@ impl FakeNameServer {
                         .edns
                         .as_ref()
                         .map_or(UDP_BYTES_MAX, |edns| edns.max_payload().into());
-                    if let Some(answer) = answer(&question, &query_log, &script_fn, max_bytes).await
+                    if let Some(answer) =
+                        build_response(&question, &query_log, &script_fn, max_bytes).await
                     {
                         udp.send_to(&answer, from).await.unwrap();
                     }
@@ -145,7 +149,7 @@ impl FakeNameServer {
             loop {
                 let (stream, _) = tcp.accept().await.unwrap();
                 if with_tcp {
-                    tokio::spawn(serve(stream, query_log.clone(), script.clone()));
+                    tokio::spawn(serve_tcp_query(stream, query_log.clone(), script.clone()));
                 }
             }
         });
@@ -158,17 +162,21 @@ impl FakeNameServer {
 
     /// Takes the queries received since the last call, in order, annotated if they used TCP or
     /// EDNS.
-    pub fn queries(&self) -> Vec<String> {
+    pub fn take_queries(&self) -> Vec<String> {
         std::mem::take(&mut self.queries.lock())
     }
 }
 
-async fn serve(mut stream: TcpStream, queries: Arc<Mutex<Vec<String>>>, script: Script) {
+async fn serve_tcp_query(
+    mut stream: TcpStream,
+    queries: Arc<Mutex<Vec<String>>>,
+    script: QueryHandler,
+) {
     let length = stream.read_u16().await.unwrap();
     let mut question = vec![0; length.into()];
     stream.read_exact(&mut question).await.unwrap();
     let question = Message::from_vec(&question).unwrap();
-    if let Some(answer) = answer(&question, &queries, &script, usize::MAX).await {
+    if let Some(answer) = build_response(&question, &queries, &script, usize::MAX).await {
         stream
             .write_u16(answer.len().try_into().unwrap())
             .await
@@ -177,10 +185,10 @@ async fn serve(mut stream: TcpStream, queries: Arc<Mutex<Vec<String>>>, script: 
     }
 }
 
-async fn answer(
+async fn build_response(
     question: &Message,
     queries: &Mutex<Vec<String>>,
-    script: &Script,
+    script: &QueryHandler,
     max_bytes: usize,
 ) -> Option<Vec<u8>> {
     let query = question.queries.first().unwrap();
@@ -200,13 +208,13 @@ async fn answer(
         MessageType::Response,
         question.metadata.op_code,
     );
-    answer.metadata.response_code = response.code;
+    answer.metadata.response_code = response.response_with_code;
     answer.metadata.recursion_available = response.recursive;
     answer.metadata.authoritative = response.authoritative;
     answer.metadata.authentic_data = response.secure && question.metadata.authentic_data;
     answer.add_query(query.clone());
     let mut cut = answer.clone();
-    answer.add_answers(response.records);
+    answer.add_answers(response.response_with_records);
     let bytes = answer.to_vec().unwrap();
     if bytes.len() <= max_bytes {
         return Some(bytes);

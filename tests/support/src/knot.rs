@@ -20,8 +20,8 @@ const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 
 /// Returns a port that is free for UDP and TCP on all addresses, or `None` if Knot is missing and
 /// skipping is allowed.
-pub fn port(addresses: &[IpAddr]) -> Option<u16> {
-    if program().is_none() {
+pub fn free_port_if_installed(addresses: &[IpAddr]) -> Option<u16> {
+    if find_knotd().is_none() {
         assert!(
             std::env::var_os(SKIP_ENV_VAR).is_some(),
             "knotd is missing: apt-get install knot, or set {SKIP_ENV_VAR}=1 to leave this test out"
@@ -32,7 +32,7 @@ pub fn port(addresses: &[IpAddr]) -> Option<u16> {
     Some(free_port_on(addresses).unwrap())
 }
 
-fn program() -> Option<&'static str> {
+fn find_knotd() -> Option<&'static str> {
     KNOTD_PATHS.into_iter().find(|program| {
         let version = Command::new(program)
             .arg("--version")
@@ -58,7 +58,8 @@ impl Knot {
         Knot::start_with_command(address, port, zones, |program| Command::new(program))
     }
 
-    /// Like `start`, but `command` builds the command from the program's path.
+    /// Starts a Knot server with the given zones. `command` builds the command from the path of
+    /// `knotd`, so that it can run in another network namespace.
     pub fn start_with_command(
         address: IpAddr,
         port: u16,
@@ -85,11 +86,11 @@ impl Knot {
             texts.insert((*zone).to_owned(), 1);
             fs::write(
                 folder.join(format!("{zone}.zone")),
-                zone_file(zone, 1, records),
+                zone_file_text(zone, 1, records),
             )
             .expect("written");
         }
-        let program = program().expect("knotd is installed");
+        let program = find_knotd().expect("knotd is installed");
         let process = command(program)
             .arg("--config")
             .arg(folder.join("knot.conf"))
@@ -114,10 +115,10 @@ impl Knot {
         let serial = *serial;
         fs::write(
             self.folder.join(format!("{zone}.zone")),
-            zone_file(zone, serial, records),
+            zone_file_text(zone, serial, records),
         )
         .expect("written");
-        let out = self.control(&["--blocking", "zone-reload", zone]);
+        let out = self.run_knotc(&["--blocking", "zone-reload", zone]);
         assert!(out.status.success(), "{out:?}");
     }
 
@@ -127,8 +128,8 @@ impl Knot {
         drop(self.process.wait());
     }
 
-    fn control(&self, arguments: &[&str]) -> std::process::Output {
-        let program = program()
+    fn run_knotc(&self, arguments: &[&str]) -> std::process::Output {
+        let program = find_knotd()
             .expect("looked for before")
             .replace("knotd", "knotc");
         Command::new(program)
@@ -142,7 +143,7 @@ impl Knot {
     fn wait_until_loaded(&mut self) {
         let start = Instant::now();
         loop {
-            let out = self.control(&["zone-status"]);
+            let out = self.run_knotc(&["zone-status"]);
             // Zones are loaded when they have a serial.
             let loaded = !String::from_utf8_lossy(&out.stdout).contains("serial: -");
             if out.status.success() && loaded {
@@ -165,6 +166,6 @@ impl Drop for Knot {
     }
 }
 
-fn zone_file(zone: &str, serial: u32, records: &str) -> String {
+fn zone_file_text(zone: &str, serial: u32, records: &str) -> String {
     format!("$ORIGIN {zone}.\n$TTL 60\n@ SOA ns1 hostmaster {serial} 3600 600 86400 60\n{records}")
 }

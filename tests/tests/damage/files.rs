@@ -6,20 +6,22 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use harness::process::damage::{
-    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files,
-    deliver_and_verify, fill_and_stop, start, stop, wait_for_healthy_nodes,
+    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
+    deliver_and_verify, file_sizes_recursive, queue_mail_and_stop_node, start_damaged_node,
+    stop_damaged_node, wait_for_healthy_nodes,
 };
 use harness::process::records::flip_bit;
-use harness::process::{Client, Cluster, Load, Sink};
+use harness::process::{Cluster, FakeNextHop, LoadGenerator, MailWorkload};
 use harness::queue;
 use proto::v1::append_request::What;
 use proto::v1::{self, AdminAction, ItemFilter};
 use rpc::client::{AppendResult, QueueClient};
 
-/// Poll interval.
+/// Interval between reads of a file whose content the test is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after startup within which nodes have finished announcing themselves.
-const QUIET_PERIOD: Duration = Duration::from_secs(3);
+/// How long a file must stay unchanged to count as stable. Nodes finish announcing themselves
+/// within this time after startup.
+const FILE_STABLE_PERIOD: Duration = Duration::from_secs(3);
 /// The entries of a queue node's data directory. `LOCK` is empty; only the lock on it matters.
 const DATA_DIR_ENTRIES: [&str; 7] = [
     "IDENTITY",
@@ -39,9 +41,9 @@ const CONCURRENT_APPENDS: usize = 16;
 const ITEMS_PER_MESSAGE: usize = 7;
 const RECIPIENTS_PER_ITEM: usize = 100;
 
-async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
-    let load = Load::new(20, &["d0.test"]);
-    fill_and_stop(sink, "4MiB", load).await.unwrap()
+async fn cluster_with_queued_mail(sink: &FakeNextHop) -> (Cluster, LoadGenerator) {
+    let load = MailWorkload::new(20, &["d0.test"]);
+    queue_mail_and_stop_node(sink, "4MiB", load).await.unwrap()
 }
 
 async fn wait_for_content(file: &Path, wanted: &[u8]) {
@@ -55,7 +57,7 @@ async fn wait_for_content(file: &Path, wanted: &[u8]) {
 /// Returns a file's content once it has stopped changing.
 async fn read_when_stable(file: &Path) -> Vec<u8> {
     let (mut read, mut since) = (std::fs::read(file).unwrap(), Instant::now());
-    while since.elapsed() < QUIET_PERIOD {
+    while since.elapsed() < FILE_STABLE_PERIOD {
         tokio::time::sleep(POLL_INTERVAL).await;
         let now = std::fs::read(file).unwrap();
         if now != read {
@@ -70,7 +72,7 @@ async fn read_when_stable(file: &Path) -> Vec<u8> {
 /// they exist too briefly to corrupt from outside, and startup discards the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     let data = cluster.data_dir(DAMAGED_NODE);
     let names = std::fs::read_dir(&data).unwrap().map(|entry| {
@@ -88,27 +90,39 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     // Corrupt the node list in its checksum, middle and end. Each time, the control group's leader
     // must restore it.
     let nodes = data.join("NODES");
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
     let whole = read_when_stable(&nodes).await;
-    stop(&mut cluster).await.unwrap();
+    stop_damaged_node(&mut cluster).await.unwrap();
     for at in [0, whole.len() / 2, whole.len() - 1] {
         flip_bit(&nodes, at).unwrap();
-        assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+        assert_eq!(
+            start_damaged_node(&mut cluster).await.unwrap(),
+            NodeStartOutcome::Ready
+        );
         wait_for_content(&nodes, &whole).await;
-        stop(&mut cluster).await.unwrap();
+        stop_damaged_node(&mut cluster).await.unwrap();
     }
 
     // Corrupt the event history. The node must still start, because mail does not depend on it. The
     // history crates test the effect on events.
-    for file in all_files(&data.join("history")).unwrap().into_keys() {
+    for file in file_sizes_recursive(&data.join("history"))
+        .unwrap()
+        .into_keys()
+    {
         let bytes = std::fs::metadata(&file).unwrap().len() as usize;
         if bytes > 0 {
             flip_bit(&file, bytes / 2).unwrap();
         }
     }
     flip_bit(&data.join("history-start"), 0).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    stop(&mut cluster).await.unwrap();
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
+    stop_damaged_node(&mut cluster).await.unwrap();
 
     // Files that are never read must not prevent startup: half-written replacements, an uninstalled
     // snapshot and a corrupt spare segment.
@@ -118,22 +132,26 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     let staged = data.join("snap-in/1");
     std::fs::create_dir_all(&staged).unwrap();
     std::fs::write(staged.join("0000000000000001"), "half of one").unwrap();
-    let log = all_files(&data.join("log")).unwrap();
+    let log = file_sizes_recursive(&data.join("log")).unwrap();
     let is_spare = |path: &&PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
         name.starts_with("spare-")
     };
     flip_bit(log.keys().find(is_spare).unwrap(), 5_000).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
     assert!(!staged.exists(), "none outlives a start");
-    stop(&mut cluster).await.unwrap();
+    stop_damaged_node(&mut cluster).await.unwrap();
 
-    // The file's presence quarantines the node, even if the reason in it is corrupt.
+    // A `QUARANTINED` file must keep the node from starting, even if the reason written in it is
+    // corrupt.
     let aside = data.join("QUARANTINED");
     let reason = "this replica's rows differ from those of nodes [1, 3]: start a node with a new node id in its place";
     std::fs::write(&aside, reason).unwrap();
     flip_bit(&aside, 10).unwrap();
-    let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
+    let NodeStartOutcome::Refused(output) = start_damaged_node(&mut cluster).await.unwrap() else {
         panic!("it was put aside");
     };
     let has_advice = ["QUARANTINED says", "was put aside", "new node id"];
@@ -144,14 +162,17 @@ async fn trap_9_corrupt_auxiliary_file_is_repaired_or_blocks_startup() {
     assert!(aside.exists());
     wait_for_healthy_nodes(&mut cluster).await.unwrap();
     std::fs::remove_file(&aside).unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
     deliver_and_verify(&mut cluster, &[&client], &sink)
         .await
         .unwrap();
 }
 
 /// Returns the metadata journals, oldest first. All but the last are sealed.
-fn journals(data: &Path) -> Vec<PathBuf> {
+fn metadata_journal_paths(data: &Path) -> Vec<PathBuf> {
     let number = |path: &PathBuf| -> Option<u64> {
         let digits = path.file_name()?.to_str()?.strip_suffix(".jnl")?;
         digits.parse().ok()
@@ -165,10 +186,10 @@ fn journals(data: &Path) -> Vec<PathBuf> {
 
 /// Appends a message with an envelope of nearly 256 KiB, using maximum-length addresses.
 async fn append_filler_message(client: &QueueClient) {
-    let id = client.new_message_id(queue::wall_ms(), rand::random());
-    let shard = client.view().shard_of(id);
+    let id = client.new_message_id(queue::unix_time_ms(), rand::random());
+    let shard = client.current_topology().shard_of_message(id);
     let body = Bytes::from_static(b"Subject: ballast\r\n\r\n");
-    let mut message = queue::message(id, &format!("r@{FILLER_DOMAIN}"), &body);
+    let mut message = queue::sample_append_message(id, &format!("r@{FILLER_DOMAIN}"), &body);
     let recipient = |number: usize| v1::RecipientFacts {
         address: format!("{number:0>64}@{}.test", "x".repeat(250)),
         ..Default::default()
@@ -192,7 +213,7 @@ async fn append_filler_message(client: &QueueClient) {
 async fn seal_a_journal(client: &QueueClient, data: &Path) {
     let until = Instant::now() + WAIT_TIMEOUT;
     let mut count = 0;
-    while journals(data).len() < 2 {
+    while metadata_journal_paths(data).len() < 2 {
         assert!(Instant::now() < until, "{count} messages fill no journal");
         let appends = (0..CONCURRENT_APPENDS).map(|_| append_filler_message(client));
         futures::future::join_all(appends).await;
@@ -205,51 +226,74 @@ async fn seal_a_journal(client: &QueueClient, data: &Path) {
 /// even in its last batch, is data loss. fjall would skip that batch and all later ones.
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corrupt_sealed_metadata_journal_blocks_startup() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
-    let appender = cluster.appender().unwrap();
-    appender.ready(Duration::from_secs(10)).await.unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    let appender = cluster.edge_role_client().unwrap();
+    appender
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
     let data = cluster.data_dir(DAMAGED_NODE);
     seal_a_journal(&appender, &data).await;
-    tokio::time::sleep(FLUSH_WAIT).await;
-    stop(&mut cluster).await.unwrap();
-    let journals = journals(&data);
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    stop_damaged_node(&mut cluster).await.unwrap();
+    let journals = metadata_journal_paths(&data);
     assert!(journals.len() >= 2, "{journals:?}");
     let sealed = &journals[0];
     let bytes = std::fs::read(sealed).unwrap();
     let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
     // Corrupt the journal's first batch, its middle and its last batch in turn.
     for at in [40, end / 2, end - 20] {
-        let before = all_files(&data).unwrap();
+        let before = file_sizes_recursive(&data).unwrap();
         flip_bit(sealed, at).unwrap();
-        let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
+        let NodeStartOutcome::Refused(output) = start_damaged_node(&mut cluster).await.unwrap()
+        else {
             panic!("octet {at} of {end} is not missed");
         };
         println!("octet {at} of {end}: {output}");
         let name = sealed.file_name().unwrap().to_string_lossy();
-        let has_advice = REFUSAL_PHRASES.iter().all(|text| output.contains(text));
+        let has_advice = STARTUP_REFUSAL_LOG_PHRASES
+            .iter()
+            .all(|text| output.contains(text));
         assert!(has_advice && output.contains(&*name), "{output}");
         assert!(output.contains("is damaged, and was durable"), "{output}");
-        assert_eq!(all_files(&data).unwrap(), before, "nothing is deleted");
+        assert_eq!(
+            file_sizes_recursive(&data).unwrap(),
+            before,
+            "nothing is deleted"
+        );
         flip_bit(sealed, at).unwrap();
         assert!(std::fs::read(sealed).unwrap() == bytes, "nothing changed");
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
         append_filler_message(&appender).await;
     }
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     let ballast = ItemFilter {
         destination: FILLER_DOMAIN.to_owned(),
         ..ItemFilter::default()
     };
-    let (items, more) = admin.admin().list(&ballast, 20_000).await.unwrap();
+    let (items, more) = admin
+        .admin_client()
+        .list_queue_items(&ballast, 20_000)
+        .await
+        .unwrap();
     assert!(!more && items.len() > 1_000, "{} items", items.len());
     let items = items.into_iter().filter_map(|i| i.item).collect();
     let drop = AdminAction::Drop;
     let dropped = admin
-        .admin()
+        .admin_client()
         .apply_action(drop, items, "test", "ballast")
         .await;
     dropped.unwrap();

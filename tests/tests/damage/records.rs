@@ -9,37 +9,40 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use harness::process::damage::{
-    DAMAGED_NODE, FLUSH_WAIT, REFUSAL_PHRASES, StartOutcome, WAIT_TIMEOUT, all_files, copy_all,
-    deliver_and_verify, fill_and_stop, log_tail, start, stop, wait_for_healthy_nodes,
+    DAMAGED_NODE, NodeStartOutcome, STARTUP_REFUSAL_LOG_PHRASES, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
+    copy_dir_recursive, damaged_node_log_tail, deliver_and_verify, file_sizes_recursive,
+    queue_mail_and_stop_node, start_damaged_node, stop_damaged_node, wait_for_healthy_nodes,
     wait_until_repaired,
 };
-use harness::process::records::{HEADER_BYTES, Record, flip_bit, records};
-use harness::process::{Client, Cluster, Load, Sink, Spec, size};
+use harness::process::records::{RECORD_HEADER_BYTES, WalRecord, flip_bit, read_wal_records};
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, pick_by_test_size,
+};
 
-async fn cluster_with_queued_mail(sink: &Sink) -> (Cluster, Client) {
-    let load = Load {
+async fn cluster_with_queued_mail(sink: &FakeNextHop) -> (Cluster, LoadGenerator) {
+    let load = MailWorkload {
         size_range: (3_000, 9_000),
-        ..Load::new(size(320, 2_000), &["d0.test"])
+        ..MailWorkload::new(pick_by_test_size(320, 2_000), &["d0.test"])
     };
     // Use small segments, so that there is a second one, which starts with STATE records.
-    fill_and_stop(sink, "1MiB", load).await.unwrap()
+    queue_mail_and_stop_node(sink, "1MiB", load).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     let data = cluster.data_dir(DAMAGED_NODE);
     // Covers all types except `RELOCATED_BODY`, which an undamaged log lacks. Types 4, 5 and 8 are
     // never written; finding one fails the test.
-    let all = records(&data).unwrap();
-    let first = |what: &str, wanted: &dyn Fn(&Record) -> bool| {
+    let all = read_wal_records(&data).unwrap();
+    let first = |what: &str, wanted: &dyn Fn(&WalRecord) -> bool| {
         let found = all.iter().find(|r| wanted(r));
         found
             .cloned()
             .unwrap_or_else(|| panic!("no {what} in {} records", all.len()))
     };
-    let body = |r: &Record| r.kind == 1 && r.payload_len > 3_000;
+    let body = |r: &WalRecord| r.kind == 1 && r.payload_len > 3_000;
     let (entry, hard_state, state, mark, end) = (
         first("body", &body),
         first("HARDSTATE", &|r| r.kind == 2),
@@ -79,7 +82,7 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
     ];
     // Pick one metadata file of each kind, identified by directory depth and name without digits.
     let mut kinds = BTreeMap::new();
-    for (path, length) in all_files(&data.join("meta"))
+    for (path, length) in file_sizes_recursive(&data.join("meta"))
         .unwrap()
         .into_iter()
         .filter(|(_, l)| *l > 0)
@@ -95,30 +98,32 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
             format!("metadata {kind}: {}", path.display()),
             path,
             at,
-            &REFUSAL_PHRASES,
+            &STARTUP_REFUSAL_LOG_PHRASES,
         ));
     }
     let kept = data.with_extension("kept");
-    copy_all(&data.join("meta"), &kept).unwrap();
+    copy_dir_recursive(&data.join("meta"), &kept).unwrap();
     for (what, file, at, text) in cases {
-        let before = all_files(&data).unwrap();
+        let before = file_sizes_recursive(&data).unwrap();
         flip_bit(&file, at).unwrap();
-        let started = start(&mut cluster).await.unwrap();
+        let started = start_damaged_node(&mut cluster).await.unwrap();
         println!("{what}: {started:?}");
         match started {
-            StartOutcome::Refused(output) => {
-                let always = REFUSAL_PHRASES.iter().filter(|_| what != "IDENTITY");
+            NodeStartOutcome::Refused(output) => {
+                let always = STARTUP_REFUSAL_LOG_PHRASES
+                    .iter()
+                    .filter(|_| what != "IDENTITY");
                 let has_advice = text.iter().chain(always).all(|t| output.contains(t));
                 assert!(has_advice, "{what}: {output}");
             }
             // The node may start despite corrupt metadata, because some metadata bytes are unused
             // or dispensable.
-            StartOutcome::Ready => {
+            NodeStartOutcome::Ready => {
                 assert!(what.starts_with("metadata"), "{what}");
-                stop(&mut cluster).await.unwrap();
+                stop_damaged_node(&mut cluster).await.unwrap();
             }
         }
-        let after = all_files(&data).unwrap();
+        let after = file_sizes_recursive(&data).unwrap();
         // Check that no file was deleted. Exclude the metadata store, which cleans up when it
         // opens; anything that it drops is still in the log or on other replicas.
         let ours = before
@@ -135,36 +140,42 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
         }
         if what.starts_with("metadata") {
             std::fs::remove_dir_all(data.join("meta")).unwrap();
-            copy_all(&kept, &data.join("meta")).unwrap();
+            copy_dir_recursive(&kept, &data.join("meta")).unwrap();
         } else {
             flip_bit(&file, at).unwrap()
         }
         wait_for_healthy_nodes(&mut cluster).await.unwrap();
     }
     // Check that the healthy nodes still accept mail.
-    let more = Load {
+    let more = MailWorkload {
         first_id: 1_000_000,
-        ..Load::new(20, &["d0.test"])
+        ..MailWorkload::new(20, &["d0.test"])
     };
-    let mut meanwhile = Client::start(&cluster.edges, more);
+    let mut meanwhile = LoadGenerator::start(&cluster.edges, more);
     meanwhile.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
     // Padding after a batch is ignored, and corrupt bodies are repaired from another replica.
     let gap = all.iter().zip(all.iter().skip(1)).find(|(a, b)| {
-        a.kind == 9 && a.file == b.file && b.offset > a.offset + HEADER_BYTES + a.payload_len
+        a.kind == 9 && a.file == b.file && b.offset > a.offset + RECORD_HEADER_BYTES + a.payload_len
     });
     flip_bit(&gap.unwrap().0.file, gap.unwrap().1.offset - 1).unwrap();
-    let bodies: Vec<&Record> = all.iter().filter(|r| body(r)).take(5).collect();
+    let bodies: Vec<&WalRecord> = all.iter().filter(|r| body(r)).take(5).collect();
     for body in &bodies {
-        flip_bit(&body.file, body.body_offset()).unwrap();
+        flip_bit(&body.file, body.offset_inside_body()).unwrap();
     }
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    let bodies: BTreeSet<_> = bodies.into_iter().map(Record::entry).collect();
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
+    let bodies: BTreeSet<_> = bodies.into_iter().map(WalRecord::group_and_index).collect();
     wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
     // Once the new locations are durable, the node no longer needs its peers for these bodies.
-    tokio::time::sleep(FLUSH_WAIT).await;
-    stop(&mut cluster).await.unwrap();
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    stop_damaged_node(&mut cluster).await.unwrap();
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
     deliver_and_verify(&mut cluster, &[&client, &meanwhile], &sink)
         .await
         .unwrap();
@@ -175,24 +186,27 @@ async fn trap_9_corruption_in_each_record_and_file_type_loses_no_mail() {
 /// fetches them from other replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn deleted_segment_is_detected_and_no_mail_is_lost() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let (mut cluster, client) = cluster_with_queued_mail(&sink).await;
     // Write more segments, so that later ones record the first as truncated.
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    let more = Load {
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
+    let more = MailWorkload {
         first_id: 1_000_000,
         size_range: (3_000, 9_000),
-        ..Load::new(size(600, 2_000), &["d0.test"])
+        ..MailWorkload::new(pick_by_test_size(600, 2_000), &["d0.test"])
     };
-    let mut second = Client::start(&cluster.edges, more);
+    let mut second = LoadGenerator::start(&cluster.edges, more);
     second.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    tokio::time::sleep(FLUSH_WAIT).await;
-    stop(&mut cluster).await.unwrap();
-    let all = records(&cluster.data_dir(DAMAGED_NODE)).unwrap();
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    stop_damaged_node(&mut cluster).await.unwrap();
+    let all = read_wal_records(&cluster.data_dir(DAMAGED_NODE)).unwrap();
     let oldest = all[0].file.clone();
     let bodies = all.iter().filter(|r| r.file == oldest && r.kind == 1);
     let bodies = bodies.filter(|r| r.payload_len > 3_000);
-    let bodies: BTreeSet<_> = bodies.map(Record::entry).collect();
+    let bodies: BTreeSet<_> = bodies.map(WalRecord::group_and_index).collect();
     assert!(
         bodies.len() > 20,
         "{} in {}",
@@ -200,7 +214,7 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
         oldest.display()
     );
     std::fs::remove_file(&oldest).unwrap();
-    if let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() {
+    if let NodeStartOutcome::Refused(output) = start_damaged_node(&mut cluster).await.unwrap() {
         assert!(
             output.contains("are missing") && output.contains("add a new node id"),
             "{output}"
@@ -212,13 +226,20 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
     let missing = "a segment of the log is missing";
     // Search the full log, because the line may no longer be in the tail.
     let full_log = cluster.full_log(DAMAGED_NODE).unwrap();
-    assert!(full_log.contains(missing), "{}", log_tail(&mut cluster));
+    assert!(
+        full_log.contains(missing),
+        "{}",
+        damaged_node_log_tail(&mut cluster)
+    );
     wait_until_repaired(&mut cluster, 0, &bodies).await.unwrap();
-    tokio::time::sleep(FLUSH_WAIT).await;
-    stop(&mut cluster).await.unwrap();
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    stop_damaged_node(&mut cluster).await.unwrap();
     // After the repair, the node must start without reporting a missing segment.
-    assert_eq!(start(&mut cluster).await.unwrap(), StartOutcome::Ready);
-    assert!(!log_tail(&mut cluster).contains(missing));
+    assert_eq!(
+        start_damaged_node(&mut cluster).await.unwrap(),
+        NodeStartOutcome::Ready
+    );
+    assert!(!damaged_node_log_tail(&mut cluster).contains(missing));
     deliver_and_verify(&mut cluster, &[&client, &second], &sink)
         .await
         .unwrap();
@@ -228,7 +249,7 @@ async fn deleted_segment_is_detected_and_no_mail_is_lost() {
 /// not vote (rabbit#12366, restate#2415).
 #[tokio::test(flavor = "multi_thread")]
 async fn trap_14_node_with_identity_but_no_log_refuses_to_start() {
-    let mut spec = Spec::full(&[("d0.test", 1)]);
+    let mut spec = ClusterSpec::with_default_nodes(&[("d0.test", 1)]);
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     cluster.kill(DAMAGED_NODE).unwrap();
@@ -236,10 +257,12 @@ async fn trap_14_node_with_identity_but_no_log_refuses_to_start() {
     for part in ["log", "meta"] {
         std::fs::remove_dir_all(data.join(part)).unwrap();
     }
-    let StartOutcome::Refused(output) = start(&mut cluster).await.unwrap() else {
+    let NodeStartOutcome::Refused(output) = start_damaged_node(&mut cluster).await.unwrap() else {
         panic!("it took part again");
     };
-    let has_advice = REFUSAL_PHRASES.iter().all(|t| output.contains(t));
+    let has_advice = STARTUP_REFUSAL_LOG_PHRASES
+        .iter()
+        .all(|t| output.contains(t));
     assert!(
         has_advice && output.contains("took part in the cluster"),
         "{output}"

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use harness::process::damage::{FLUSH_WAIT, WAIT_TIMEOUT, all_files};
+use harness::process::damage::{STATE_FLUSH_WAIT, WAIT_TIMEOUT, file_sizes_recursive};
 use harness::process::node::program;
-use harness::process::records::{Record, flip_bit, records};
-use harness::process::{Client, Cluster, Load, Spec};
+use harness::process::records::{WalRecord, flip_bit, read_wal_records};
+use harness::process::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
 
 /// Runs `postroad queue salvage`. Returns its exit code and the files that it wrote, by name.
-fn salvage(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) {
+fn run_salvage_command(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) {
     let ran = std::process::Command::new(program().unwrap())
         .args(["queue", "salvage", "--data"])
         .arg(data)
@@ -30,10 +30,14 @@ fn salvage(data: &Path, out: &Path) -> (Option<i32>, BTreeMap<String, Vec<u8>>) 
 }
 
 /// Counts the client's messages that appear byte for byte among the `.eml` files.
-fn count_intact(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) -> usize {
+fn count_intact_messages(
+    client: &LoadGenerator,
+    count: u64,
+    files: &BTreeMap<String, Vec<u8>>,
+) -> usize {
     let bodies: Vec<_> = files.iter().filter(|(n, _)| n.ends_with(".eml")).collect();
     let of = |id: u64| {
-        let sent = client.load.message(id);
+        let sent = client.load.message_content(id);
         bodies
             .iter()
             .filter(|(_, body)| body.ends_with(&sent))
@@ -51,38 +55,44 @@ fn count_intact(client: &Client, count: u64, files: &BTreeMap<String, Vec<u8>>) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
-    const COUNT: u64 = 50;
-    let mut spec = Spec::full(&[("d0.test", 1)]);
+    const MESSAGE_COUNT: u64 = 50;
+    let mut spec = ClusterSpec::with_default_nodes(&[("d0.test", 1)]);
     (spec.queues, spec.edges, spec.deliveries) = (1, 1, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let load = |first, count| Load {
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let load = |first, count| MailWorkload {
         size_range: (3_000, 9_000),
         first_id: first,
-        ..Load::new(count, &["d0.test"])
+        ..MailWorkload::new(count, &["d0.test"])
     };
-    let mut client = Client::start(&cluster.edges, load(0, COUNT - 10));
+    let mut client = LoadGenerator::start(&cluster.edges, load(0, MESSAGE_COUNT - 10));
     client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
-    tokio::time::sleep(FLUSH_WAIT).await;
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
     // The last messages exist only in the log, not yet in the metadata.
-    let mut last = Client::start(&cluster.edges, load(COUNT - 10, 10));
+    let mut last = LoadGenerator::start(&cluster.edges, load(MESSAGE_COUNT - 10, 10));
     last.wait_until_done(WAIT_TIMEOUT).await.unwrap();
     cluster.kill("queue-1").unwrap();
     let data = cluster.data_dir("queue-1");
-    let all = records(&data).unwrap();
-    let bodies: Vec<&Record> = all
+    let all = read_wal_records(&data).unwrap();
+    let bodies: Vec<&WalRecord> = all
         .iter()
         .filter(|r| r.kind == 1 && r.payload_len > 3_000)
         .collect();
-    assert_eq!(bodies.len() as u64, COUNT);
-    flip_bit(&bodies[3].file, bodies[3].body_offset()).unwrap();
+    assert_eq!(bodies.len() as u64, MESSAGE_COUNT);
+    flip_bit(&bodies[3].file, bodies[3].offset_inside_body()).unwrap();
     flip_bit(&bodies[10].file, bodies[10].offset + 22).unwrap();
-    let before = all_files(&data.join("log")).unwrap();
+    let before = file_sizes_recursive(&data.join("log")).unwrap();
     let out = tempfile::tempdir().unwrap();
 
-    let (code, files) = salvage(&data, &out.path().join("1"));
-    assert_eq!((code, count_intact(&client, COUNT, &files)), (Some(1), 48));
+    let (code, files) = run_salvage_command(&data, &out.path().join("1"));
+    assert_eq!(
+        (code, count_intact_messages(&client, MESSAGE_COUNT, &files)),
+        (Some(1), 48)
+    );
     let report = String::from_utf8_lossy(&files["salvage.json"]).into_owned();
     for lost in [bodies[3], bodies[10]] {
         assert!(
@@ -102,8 +112,11 @@ async fn salvage_exports_readable_messages_and_lists_damaged_ones() {
 
     // Salvage must also work from the log alone.
     std::fs::rename(data.join("meta"), data.join("meta.away")).unwrap();
-    let (code, files) = salvage(&data, &out.path().join("2"));
-    assert_eq!((code, count_intact(&client, COUNT, &files)), (Some(1), 48));
-    let after = all_files(&data.join("log")).unwrap();
+    let (code, files) = run_salvage_command(&data, &out.path().join("2"));
+    assert_eq!(
+        (code, count_intact_messages(&client, MESSAGE_COUNT, &files)),
+        (Some(1), 48)
+    );
+    let after = file_sizes_recursive(&data.join("log")).unwrap();
     assert_eq!(after, before, "the log is as it was");
 }

@@ -5,12 +5,12 @@ use std::process::Command;
 use anyhow::ensure;
 use harness::child::run;
 
-use super::world::{Spec, poll_until};
-use super::{ARRIVAL_TIMEOUT, content, with_test_env};
+use super::world::{TestEnvOptions, poll_until};
+use super::{MAIL_ARRIVAL_TIMEOUT, fragile_message, with_test_env};
 
 /// Python script that sends a file with BDAT: first in 7-byte chunks, which split CRLFs and leading
 /// dots, then in 64 KiB chunks. The last chunk is empty.
-const CLIENT: &str = r#"
+const BDAT_CLIENT_SCRIPT: &str = r#"
 import smtplib, sys
 client = smtplib.SMTP(sys.argv[1], local_hostname="client.test")
 client.ehlo()
@@ -30,19 +30,23 @@ client.quit()
 
 #[test]
 fn bdat_message_is_relayed_unchanged() {
-    with_test_env(Spec::default(), |world| {
-        let mut sent = content("chunks");
+    with_test_env(TestEnvOptions::default(), |world| {
+        let mut sent = fragile_message("chunks");
         sent.extend(b".a line that DATA would stuff\n".repeat(50_000));
         let file = tempfile::NamedTempFile::new()?;
         std::fs::write(&file, &sent)?;
         run(Command::new("python3")
-            .args(["-c", CLIENT, world.edge()])
+            .args(["-c", BDAT_CLIENT_SCRIPT, world.relay_address()])
             .arg(file.path()))?;
-        let got = world.mailbox("alice", 1, ARRIVAL_TIMEOUT)?.remove(0);
+        let got = world
+            .wait_for_messages("alice", 1, MAIL_ARRIVAL_TIMEOUT)?
+            .remove(0);
         ensure!(got.ends_with(&sent), "the content was changed");
         // Postfix logs a session's command counts when the session ends.
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || world.next_hop_log().contains(" bdat=")),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || world
+                .next_hop_log()
+                .contains(" bdat=")),
             "Postfix got no BDAT"
         );
         ensure!(!world.next_hop_log().contains(" data="), "Postfix got DATA");

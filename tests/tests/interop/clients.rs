@@ -5,20 +5,20 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail};
-use harness::clients::{fetch, folder};
+use harness::clients::{clients_dir, fetch_client_libraries};
 use harness::process::node::program;
 use lettre::address::Envelope;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
 use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
 use lettre::{SmtpTransport, Transport};
 
-use super::relay::{ADDRESS, Account, PORTS, RELAY_HOSTNAME, Relay};
+use super::relay::{AccountCredentials, RELAY_HOSTNAME, RELAY_IP, Relay, SUBMISSION_PORTS};
 
 /// The recipient of every client's message.
 pub const RECIPIENT: &str = "bob@example.com";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Client {
+pub enum SmtpClientKind {
     Swaks,
     Curl,
     Msmtp,
@@ -32,59 +32,59 @@ pub enum Client {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Security {
+pub enum TlsMode {
     StartTls,
     Tls,
     /// No TLS.
     Clear,
 }
 
-impl Client {
-    pub const ALL: [Client; 9] = [
-        Client::Swaks,
-        Client::Curl,
-        Client::Msmtp,
-        Client::Postroad,
-        Client::Smtplib,
-        Client::Nodemailer,
-        Client::JakartaMail,
-        Client::Go,
-        Client::Lettre,
+impl SmtpClientKind {
+    pub const ALL: [SmtpClientKind; 9] = [
+        SmtpClientKind::Swaks,
+        SmtpClientKind::Curl,
+        SmtpClientKind::Msmtp,
+        SmtpClientKind::Postroad,
+        SmtpClientKind::Smtplib,
+        SmtpClientKind::Nodemailer,
+        SmtpClientKind::JakartaMail,
+        SmtpClientKind::Go,
+        SmtpClientKind::Lettre,
     ];
 
     /// Returns the SASL mechanisms that both this client and the relay support.
-    pub fn mechanisms(self) -> &'static [&'static str] {
+    pub fn sasl_mechanisms(self) -> &'static [&'static str] {
         match self {
-            Client::Msmtp => &["SCRAM-SHA-256", "PLAIN", "LOGIN"],
-            Client::Postroad => &["SCRAM-SHA-256"],
-            Client::Go => &["PLAIN"],
+            SmtpClientKind::Msmtp => &["SCRAM-SHA-256", "PLAIN", "LOGIN"],
+            SmtpClientKind::Postroad => &["SCRAM-SHA-256"],
+            SmtpClientKind::Go => &["PLAIN"],
             _ => &["PLAIN", "LOGIN"],
         }
     }
 
-    pub fn supports(self, security: Security) -> bool {
+    pub fn supports(self, security: TlsMode) -> bool {
         match self {
-            Client::Postroad => security == Security::StartTls,
+            SmtpClientKind::Postroad => security == TlsMode::StartTls,
             // Go refuses to send a password in cleartext, except to localhost.
-            Client::Go => security != Security::Clear,
+            SmtpClientKind::Go => security != TlsMode::Clear,
             _ => true,
         }
     }
 
     /// Returns the client's directory in `tests/clients`, if its library must be fetched.
-    fn language(self) -> Option<&'static str> {
+    fn library_language(self) -> Option<&'static str> {
         match self {
-            Client::Nodemailer => Some("node"),
-            Client::JakartaMail => Some("java"),
-            Client::Go => Some("go"),
+            SmtpClientKind::Nodemailer => Some("node"),
+            SmtpClientKind::JakartaMail => Some("java"),
+            SmtpClientKind::Go => Some("go"),
             _ => None,
         }
     }
 
     /// Returns `false` if the client's language is skipped.
     pub fn is_available(self) -> Result<bool> {
-        match self.language() {
-            Some(language) => Ok(fetch(language)?.is_some()),
+        match self.library_language() {
+            Some(language) => Ok(fetch_client_libraries(language)?.is_some()),
             None => Ok(true),
         }
     }
@@ -93,14 +93,14 @@ impl Client {
     pub fn send(
         self,
         relay: &Relay,
-        security: Security,
+        security: TlsMode,
         mechanism: &str,
-        account: &Account,
+        account: &AccountCredentials,
     ) -> Result<(bool, String)> {
-        if self == Client::Lettre {
+        if self == SmtpClientKind::Lettre {
             return send_with_lettre(relay, security, mechanism, account);
         }
-        let mut command = self.command(relay, security, mechanism, account)?;
+        let mut command = self.send_command(relay, security, mechanism, account)?;
         let output = command.output();
         let Output {
             status,
@@ -114,26 +114,26 @@ impl Client {
         ))
     }
 
-    fn command(
+    fn send_command(
         self,
         relay: &Relay,
-        security: Security,
+        security: TlsMode,
         mechanism: &str,
-        account: &Account,
+        account: &AccountCredentials,
     ) -> Result<Command> {
-        let Account {
+        let AccountCredentials {
             username,
             password,
             sender,
         } = account;
-        let certificate = relay.certificate();
+        let certificate = relay.certificate_path();
         let certificate = certificate.to_str().context("a name")?;
-        let port = port(security).to_string();
+        let port = port_for_tls_mode(security).to_string();
         let server = format!("{RELAY_HOSTNAME}:{port}");
         let word = match security {
-            Security::StartTls => "starttls",
-            Security::Tls => "tls",
-            Security::Clear => "clear",
+            TlsMode::StartTls => "starttls",
+            TlsMode::Tls => "tls",
+            TlsMode::Clear => "clear",
         };
         // The arguments that every program in `tests/clients` takes.
         let arguments = [
@@ -154,25 +154,25 @@ impl Client {
         let message = || fs::File::open(&file);
         let mut command;
         match self {
-            Client::Swaks => {
-                command = relay.command("swaks");
+            SmtpClientKind::Swaks => {
+                command = relay.command_in_network("swaks");
                 command
                     .args(["--server", &server, "--helo", "client.test"])
                     .args(["--auth", mechanism, "--auth-user", username])
                     .args(["--auth-password", password, "--tls-ca-path", certificate])
                     .args(["--tls-verify", "--from", sender, "--to", RECIPIENT])
                     .args(match security {
-                        Security::StartTls => &["--tls"][..],
-                        Security::Tls => &["--tls-on-connect"],
-                        Security::Clear => &[],
+                        TlsMode::StartTls => &["--tls"][..],
+                        TlsMode::Tls => &["--tls-on-connect"],
+                        TlsMode::Clear => &[],
                     });
             }
-            Client::Curl => {
-                command = relay.command("curl");
+            SmtpClientKind::Curl => {
+                command = relay.command_in_network("curl");
                 let (scheme, required) = match security {
-                    Security::StartTls => ("smtp", &["--ssl-reqd"][..]),
-                    Security::Tls => ("smtps", &[][..]),
-                    Security::Clear => ("smtp", &[][..]),
+                    TlsMode::StartTls => ("smtp", &["--ssl-reqd"][..]),
+                    TlsMode::Tls => ("smtps", &[][..]),
+                    TlsMode::Clear => ("smtp", &[][..]),
                 };
                 command
                     .args(["--silent", "--show-error", "--verbose"])
@@ -185,17 +185,17 @@ impl Client {
                     .args(["--upload-file", "-"])
                     .stdin(message()?);
             }
-            Client::Msmtp => {
-                command = relay.command("msmtp");
+            SmtpClientKind::Msmtp => {
+                command = relay.command_in_network("msmtp");
                 command
                     .args([
                         &format!("--host={RELAY_HOSTNAME}"),
                         &format!("--port={port}"),
                     ])
                     .args(match security {
-                        Security::StartTls => &["--tls=on"][..],
-                        Security::Tls => &["--tls=on", "--tls-starttls=off"],
-                        Security::Clear => &["--tls=off"],
+                        TlsMode::StartTls => &["--tls=on"][..],
+                        TlsMode::Tls => &["--tls=on", "--tls-starttls=off"],
+                        TlsMode::Clear => &["--tls=off"],
                     })
                     .arg(format!("--tls-trust-file={certificate}"))
                     .arg(format!("--auth={}", mechanism.to_lowercase()))
@@ -204,28 +204,30 @@ impl Client {
                     .args([&format!("--from={sender}"), RECIPIENT])
                     .stdin(message()?);
             }
-            Client::Postroad => {
-                command = relay.command(program()?);
+            SmtpClientKind::Postroad => {
+                command = relay.command_in_network(program()?);
                 command
                     .args(["send", "--server", &server, "--user", username])
                     .args(["--tls-ca", certificate])
                     .args(["--from", sender, "--to", RECIPIENT])
                     .env("POSTROAD_PASSWORD", password);
             }
-            Client::Smtplib => {
-                command = relay.command("python3");
-                command.arg(folder().join("python/send.py")).args(arguments);
+            SmtpClientKind::Smtplib => {
+                command = relay.command_in_network("python3");
+                command
+                    .arg(clients_dir().join("python/send.py"))
+                    .args(arguments);
             }
-            Client::Nodemailer => {
-                command = relay.command("node");
+            SmtpClientKind::Nodemailer => {
+                command = relay.command_in_network("node");
                 command
                     .arg(self.library_dir()?.join("send.js"))
                     .args(arguments)
                     .env("NODE_EXTRA_CA_CERTS", certificate);
             }
-            Client::JakartaMail => {
+            SmtpClientKind::JakartaMail => {
                 let here = self.library_dir()?;
-                command = relay.command("java");
+                command = relay.command_in_network("java");
                 command
                     // The JVM runs for only a second, so its optimizations cost more than they
                     // save.
@@ -234,49 +236,49 @@ impl Client {
                     .arg("Send")
                     .args(arguments);
             }
-            Client::Go => {
-                command = relay.command(self.library_dir()?.join("send"));
+            SmtpClientKind::Go => {
+                command = relay.command_in_network(self.library_dir()?.join("send"));
                 command.args(arguments);
             }
-            Client::Lettre => bail!("lettre is a part of this process"),
+            SmtpClientKind::Lettre => bail!("lettre is a part of this process"),
         }
         Ok(command)
     }
 
     fn library_dir(self) -> Result<PathBuf> {
-        let language = self.language().context("it is fetched")?;
-        fetch(language)?.context("its language is left out")
+        let language = self.library_language().context("it is fetched")?;
+        fetch_client_libraries(language)?.context("its language is left out")
     }
 }
 
-fn port(security: Security) -> u16 {
-    let [starttls, tls, clear] = PORTS;
+fn port_for_tls_mode(security: TlsMode) -> u16 {
+    let [starttls, tls, clear] = SUBMISSION_PORTS;
     match security {
-        Security::StartTls => starttls,
-        Security::Tls => tls,
-        Security::Clear => clear,
+        TlsMode::StartTls => starttls,
+        TlsMode::Tls => tls,
+        TlsMode::Clear => clear,
     }
 }
 
 fn send_with_lettre(
     relay: &Relay,
-    security: Security,
+    security: TlsMode,
     mechanism: &str,
-    account: &Account,
+    account: &AccountCredentials,
 ) -> Result<(bool, String)> {
-    let certificate = Certificate::from_pem(&fs::read(relay.certificate())?)?;
+    let certificate = Certificate::from_pem(&fs::read(relay.certificate_path())?)?;
     let tls = TlsParameters::builder(RELAY_HOSTNAME.to_owned())
         .certificate_store(CertificateStore::None)
         .add_root_certificate(certificate)
         .build()?;
     let login = Credentials::new(account.username.clone(), account.password.clone());
     // This process cannot resolve the relay's name, so connect by address.
-    let transport = SmtpTransport::builder_dangerous(ADDRESS)
-        .port(port(security))
+    let transport = SmtpTransport::builder_dangerous(RELAY_IP)
+        .port(port_for_tls_mode(security))
         .tls(match security {
-            Security::StartTls => Tls::Required(tls),
-            Security::Tls => Tls::Wrapper(tls),
-            Security::Clear => Tls::None,
+            TlsMode::StartTls => Tls::Required(tls),
+            TlsMode::Tls => Tls::Wrapper(tls),
+            TlsMode::Clear => Tls::None,
         })
         .authentication(vec![match mechanism {
             "LOGIN" => Mechanism::Login,
@@ -289,7 +291,7 @@ fn send_with_lettre(
         "From: {}\r\nTo: {RECIPIENT}\r\nSubject: login\r\n\r\nHello\r\n",
         account.sender
     );
-    let sent = relay.enter(|| transport.send_raw(&envelope, message.as_bytes()))?;
+    let sent = relay.run_in_network(|| transport.send_raw(&envelope, message.as_bytes()))?;
     Ok(match sent {
         Ok(reply) => (true, format!("{reply:?}")),
         Err(error) => (false, error.to_string()),

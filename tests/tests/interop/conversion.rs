@@ -9,12 +9,12 @@ use anyhow::{Context, Result, bail, ensure};
 use mail_parser::{Message, MessageParser, MimeHeaders, PartType};
 
 use super::forms::{MessageKind, ThirdPartySigners};
-use super::next_hops::{NextHop, Server};
-use super::signatures::{Key, Smime, verified_dkim_domains};
-use super::world::{SIGNED_DOMAIN, Spec, TestEnv};
+use super::next_hops::{MailServerKind, NextHopServer};
+use super::signatures::{DkimTestKey, SmimeSigner, verified_dkim_domains};
+use super::world::{SIGNED_DOMAIN, TestEnv, TestEnvOptions};
 use super::{Dsn, SmtpSession, with_test_env};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conversion.md");
+const CONVERSION_DOC_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/conversion.md");
 /// Environment variable that makes the test write its results to the page.
 const WRITE_TABLE_ENV: &str = "POSTROAD_WRITE_TABLE";
 /// Timeout for all messages to arrive or bounce on a busy machine.
@@ -24,43 +24,43 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One cell of the outcome table: a kind of message sent to one server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Cell {
+struct OutcomeTableCell {
     form: MessageKind,
     /// Whether the relay signs the message.
     is_signed: bool,
-    server: Server,
+    server: MailServerKind,
 }
 
 #[test]
 fn every_message_arrives_readable_or_bounces() {
     check_outcome_table(&[
-        Server::Postfix,
-        Server::PostfixAscii,
-        Server::PostfixSevenBit,
-        Server::Aiosmtpd,
-        Server::AiosmtpdUtf8,
+        MailServerKind::Postfix,
+        MailServerKind::PostfixAscii,
+        MailServerKind::PostfixSevenBit,
+        MailServerKind::Aiosmtpd,
+        MailServerKind::AiosmtpdUtf8,
     ]);
 }
 
 #[test]
 #[ignore = "fetches Exim from Debian's packages"]
 fn every_message_arrives_readable_at_exim_or_bounces() {
-    check_outcome_table(&[Server::Exim, Server::EximSevenBit]);
+    check_outcome_table(&[MailServerKind::Exim, MailServerKind::EximSevenBit]);
 }
 
-fn check_outcome_table(servers: &'static [Server]) {
-    let spec = Spec {
+fn check_outcome_table(servers: &'static [MailServerKind]) {
+    let spec = TestEnvOptions {
         next_hops: servers,
-        ..Spec::default()
+        ..TestEnvOptions::default()
     };
     with_test_env(spec, |world| {
-        let page = fs::read_to_string(PAGE)?;
-        let measured = fill_tables(&page, &collect_outcomes(world, servers)?)?;
+        let page = fs::read_to_string(CONVERSION_DOC_PATH)?;
+        let measured = fill_outcome_tables(&page, &collect_outcomes(world, servers)?)?;
         if std::env::var_os(WRITE_TABLE_ENV).is_some() {
-            fs::write(PAGE, measured)?;
+            fs::write(CONVERSION_DOC_PATH, measured)?;
         } else if page != measured {
             bail!(
-                "{PAGE} says something else; with {WRITE_TABLE_ENV}=1 this test writes:\n{measured}"
+                "{CONVERSION_DOC_PATH} says something else; with {WRITE_TABLE_ENV}=1 this test writes:\n{measured}"
             );
         }
         Ok(())
@@ -68,10 +68,13 @@ fn check_outcome_table(servers: &'static [Server]) {
 }
 
 /// Sends each message to all servers and returns the outcomes.
-fn collect_outcomes(world: &TestEnv, servers: &[Server]) -> Result<BTreeMap<Cell, String>> {
+fn collect_outcomes(
+    world: &TestEnv,
+    servers: &[MailServerKind],
+) -> Result<BTreeMap<OutcomeTableCell, String>> {
     let dir = tempfile::tempdir()?;
-    let smime = Smime::new(dir.path())?;
-    let other = Key::new("other.test")?;
+    let smime = SmimeSigner::new(dir.path())?;
+    let other = DkimTestKey::new("other.test")?;
     let others = ThirdPartySigners {
         dkim: &other,
         smime: &smime,
@@ -79,8 +82,8 @@ fn collect_outcomes(world: &TestEnv, servers: &[Server]) -> Result<BTreeMap<Cell
     let mut sent = Vec::new();
     for form in MessageKind::ALL {
         for is_signed in [false, true] {
-            let content = form.content(author_domain(is_signed), &others)?;
-            send(world, form, is_signed, &content)?;
+            let content = form.build_message(author_domain(is_signed), &others)?;
+            send_to_all_servers(world, form, is_signed, &content)?;
             sent.push((form, is_signed, content));
         }
     }
@@ -88,17 +91,21 @@ fn collect_outcomes(world: &TestEnv, servers: &[Server]) -> Result<BTreeMap<Cell
     let (mut found, mut faults) = (BTreeMap::new(), Vec::new());
     for (form, is_signed, content) in &sent {
         for next_hop in &world.next_hops {
-            let cell = Cell {
+            let cell = OutcomeTableCell {
                 form: *form,
                 is_signed: *is_signed,
                 server: next_hop.server,
             };
             let outcome =
                 wait_for_arrival(world, next_hop, cell, until).and_then(|arrival| match arrival {
-                    Arrival::Message(message) => {
-                        check_delivered(cell, content, &message, [&world.key, &other], &smime)
-                    }
-                    Arrival::Report(status) => Ok(format!("returned, {status}")),
+                    MessageOrBounce::Message(message) => check_delivered_message(
+                        cell,
+                        content,
+                        &message,
+                        [&world.key, &other],
+                        &smime,
+                    ),
+                    MessageOrBounce::Report(status) => Ok(format!("returned, {status}")),
                 });
             match outcome {
                 Ok(outcome) => drop(found.insert(cell, outcome)),
@@ -112,13 +119,18 @@ fn collect_outcomes(world: &TestEnv, servers: &[Server]) -> Result<BTreeMap<Cell
 }
 
 /// Sends one message to all servers, to check that converting it for one does not affect another.
-fn send(world: &TestEnv, form: MessageKind, is_signed: bool, content: &str) -> Result<()> {
+fn send_to_all_servers(
+    world: &TestEnv,
+    form: MessageKind,
+    is_signed: bool,
+    content: &str,
+) -> Result<()> {
     let domain = author_domain(is_signed);
-    let mut client = SmtpSession::open(world.edge())?;
+    let mut client = SmtpSession::open(world.relay_address())?;
     client.expect("EHLO client.test", 250)?;
     client.expect(&format!("MAIL FROM:<sender@{domain}>"), 250)?;
     for next_hop in &world.next_hops {
-        let recipient = recipient(form, is_signed, next_hop.server);
+        let recipient = recipient_address(form, is_signed, next_hop.server);
         client.expect(&format!("RCPT TO:<{recipient}>"), 250)?;
     }
     match form {
@@ -136,22 +148,22 @@ fn author_domain(is_signed: bool) -> &'static str {
     }
 }
 
-fn user(form: MessageKind, is_signed: bool) -> String {
+fn mailbox_name(form: MessageKind, is_signed: bool) -> String {
     let signed = if is_signed { "-signed" } else { "" };
     format!("{form:?}{signed}").to_ascii_lowercase()
 }
 
-fn recipient(form: MessageKind, is_signed: bool, server: Server) -> String {
-    format!("{}@{}", user(form, is_signed), server.domain())
+fn recipient_address(form: MessageKind, is_signed: bool, server: MailServerKind) -> String {
+    format!("{}@{}", mailbox_name(form, is_signed), server.domain())
 }
 
 /// Returns the mailbox names that each server needs: one per message kind, signed and unsigned.
-pub fn users() -> Vec<String> {
-    let both = |form| [user(form, false), user(form, true)];
+pub fn all_mailbox_names() -> Vec<String> {
+    let both = |form| [mailbox_name(form, false), mailbox_name(form, true)];
     MessageKind::ALL.into_iter().flat_map(both).collect()
 }
 
-enum Arrival {
+enum MessageOrBounce {
     Message(Vec<u8>),
     /// A bounce with this status.
     Report(String),
@@ -159,22 +171,22 @@ enum Arrival {
 
 fn wait_for_arrival(
     world: &TestEnv,
-    next_hop: &NextHop,
-    cell: Cell,
+    next_hop: &NextHopServer,
+    cell: OutcomeTableCell,
     until: Instant,
-) -> Result<Arrival> {
-    let user = user(cell.form, cell.is_signed);
-    let recipient = recipient(cell.form, cell.is_signed, cell.server);
+) -> Result<MessageOrBounce> {
+    let user = mailbox_name(cell.form, cell.is_signed);
+    let recipient = recipient_address(cell.form, cell.is_signed, cell.server);
     loop {
-        let message = next_hop.message(&user)?;
+        let message = next_hop.delivered_message(&user)?;
         let mut status = None;
         for report in world.received_dsns()? {
             status = status.or(Dsn::parse(&report)?.failure_status(&recipient)?);
         }
         match (message, status) {
             (Some(_), Some(status)) => bail!("it arrived, and a report says {status}"),
-            (Some(message), None) => return Ok(Arrival::Message(message)),
-            (None, Some(status)) => return Ok(Arrival::Report(status)),
+            (Some(message), None) => return Ok(MessageOrBounce::Message(message)),
+            (None, Some(status)) => return Ok(MessageOrBounce::Report(status)),
             (None, None) if Instant::now() > until => bail!("nobody heard of it"),
             (None, None) => std::thread::sleep(POLL_INTERVAL),
         }
@@ -183,12 +195,12 @@ fn wait_for_arrival(
 
 /// Checks that a message renders as sent and that its signatures verify. Returns whether it was
 /// `unchanged` or `converted`.
-fn check_delivered(
-    cell: Cell,
+fn check_delivered_message(
+    cell: OutcomeTableCell,
     sent: &str,
     arrival: &[u8],
-    keys: [&Key; 2],
-    smime: &Smime<'_>,
+    keys: [&DkimTestKey; 2],
+    smime: &SmimeSigner<'_>,
 ) -> Result<String> {
     let ours = cell.is_signed.then_some(SIGNED_DOMAIN);
     let is_other = matches!(cell.form, MessageKind::Dkim | MessageKind::DkimEightBit);
@@ -259,7 +271,7 @@ fn append_rendered_content(message: &Message<'_>, found: &mut Vec<String>) {
 }
 
 /// Returns the page with these outcomes in its tables. Other servers' columns are kept.
-fn fill_tables(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
+fn fill_outcome_tables(page: &str, found: &BTreeMap<OutcomeTableCell, String>) -> Result<String> {
     let (mut filled, mut columns, mut missing) = (String::new(), None, found.len());
     for line in page.lines() {
         let row = line
@@ -271,7 +283,7 @@ fn fill_tables(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
         let title = cells.first().copied().unwrap_or_default();
         let form = MessageKind::ALL
             .into_iter()
-            .find(|form| form.title() == title);
+            .find(|form| form.table_row_title() == title);
         match (title, &columns, form) {
             ("mail that nobody signs" | "mail that Postroad signs", ..) => {
                 columns = Some((title.ends_with("Postroad signs"), cells));
@@ -280,9 +292,9 @@ fn fill_tables(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
             (_, Some((is_signed, columns)), Some(form)) => {
                 filled.push_str(&format!("| {title} |"));
                 for (column, known) in columns.iter().zip(&cells).skip(1) {
-                    let is_it = |cell: &Cell| {
+                    let is_it = |cell: &OutcomeTableCell| {
                         (cell.form, cell.is_signed) == (form, *is_signed)
-                            && cell.server.title() == *column
+                            && cell.server.display_name() == *column
                     };
                     let new = found.iter().find(|(cell, _)| is_it(cell));
                     missing -= usize::from(new.is_some());
@@ -298,6 +310,9 @@ fn fill_tables(page: &str, found: &BTreeMap<Cell, String>) -> Result<String> {
         }
         filled.push('\n');
     }
-    ensure!(missing == 0, "{PAGE} lacks {missing} cells of its tables");
+    ensure!(
+        missing == 0,
+        "{CONVERSION_DOC_PATH} lacks {missing} cells of its tables"
+    );
     Ok(filled)
 }

@@ -9,22 +9,22 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::process_tree_cpu_time;
-use harness::process::size;
+use harness::process::pick_by_test_size;
 
-use super::ARRIVAL_TIMEOUT;
+use super::MAIL_ARRIVAL_TIMEOUT;
 use super::rspamd::Rspamd;
-use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Envelope, Relay, shop_message};
-use super::world::{domain, poll_until};
+use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Relay, SendOptions, message_from_shop};
+use super::world::{poll_until, relay_domain_yaml};
 
 /// Concurrent clients, so that messages share log syncs as on a busy relay.
-const CLIENTS: usize = 10;
+const CONCURRENT_CLIENTS: usize = 10;
 /// Wait for the allocator to release memory freed during startup, which would hide any growth.
 const ALLOCATOR_SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Returns a 10 KiB message, including the header.
 fn ordinary_message(fields: &str) -> String {
     let line = "The quick brown fox jumps over the lazy dog, and then it rests a while.\r\n";
-    shop_message(fields, &line.repeat(138))
+    message_from_shop(fields, &line.repeat(138))
 }
 
 fn median(mut figures: Vec<f64>) -> f64 {
@@ -35,10 +35,10 @@ fn median(mut figures: Vec<f64>) -> f64 {
 /// One benchmark configuration, with its own relay.
 struct BenchmarkCase<'m> {
     name: &'static str,
-    /// Index of the baseline row, which differs in one setting.
+    /// Index of the benchmark case that this one is compared with. The two differ in one setting.
     baseline_index: usize,
     relay: Relay,
-    envelope: Envelope,
+    envelope: SendOptions,
     message: &'m str,
     /// Results that `Authentication-Results` must contain, to prove that the measured work was
     /// done.
@@ -47,21 +47,23 @@ struct BenchmarkCase<'m> {
 
 impl BenchmarkCase<'_> {
     /// Sends one round and returns the CPU microseconds per message, from connection to delivery.
-    fn measure_round(&self, site: &DnsTestEnv, ids: Range<u64>) -> Result<f64> {
+    fn measure_cpu_micros_per_message(&self, site: &DnsTestEnv, ids: Range<u64>) -> Result<f64> {
         let spent = || process_tree_cpu_time(&[self.relay.process.pid()]).as_secs_f64();
         let before = spent();
         thread::scope(|scope| {
             let client = |first| {
-                let mut own = ids.clone().skip(first).step_by(CLIENTS);
+                let mut own = ids.clone().skip(first).step_by(CONCURRENT_CLIENTS);
                 let send = |id| self.relay.send(self.envelope, id, self.message).map(drop);
                 scope.spawn(move || own.try_for_each(send))
             };
-            let clients: Vec<_> = (0..CLIENTS).map(client).collect();
+            let clients: Vec<_> = (0..CONCURRENT_CLIENTS).map(client).collect();
             clients
                 .into_iter()
                 .try_for_each(|client| client.join().expect("no client panics"))
         })?;
-        let arrived = poll_until(ARRIVAL_TIMEOUT, || site.sink.count() as u64 == ids.end);
+        let arrived = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+            site.sink.distinct_message_count() as u64 == ids.end
+        });
         ensure!(arrived, "not all mail arrived");
         Ok((spent() - before) * 1e6 / (ids.end - ids.start) as f64)
     }
@@ -69,14 +71,14 @@ impl BenchmarkCase<'_> {
 
 #[test]
 #[ignore = "a measurement; needs knot, dkimpy and rspamd"]
-fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
+fn measure_cpu_per_message_with_each_feature() -> Result<()> {
     // CPU time is measured in ticks of 10 ms, so a full-size round sends enough messages to take
     // dozens of ticks.
-    let (turns, messages) = size((1, 20), (5, 800));
+    let (turns, messages) = pick_by_test_size((1, 20), (5, 800));
     let site = DnsTestEnv::start(&[])?;
     let rspamd = Rspamd::start()?;
     let plain = ordinary_message("");
-    let signed = site.sign(&plain, "shop.test", "relaxed", &["rsa"])?;
+    let signed = site.sign_with_dkimpy(&plain, "shop.test", "relaxed", &["rsa"])?;
     let inbound =
         |name, baseline, verification, pool: &str, message, results| -> Result<BenchmarkCase<'_>> {
             Ok(BenchmarkCase {
@@ -89,13 +91,13 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
             })
         };
     let outbound = |name, baseline, mta_sts: &str| -> Result<BenchmarkCase<'_>> {
-        let more = domain(
+        let more = relay_domain_yaml(
             "shop.test",
             &format!("127.0.0.1:{}", site.sink.port),
             "networks: [127.0.0.0/8]",
         ) + "---\napiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: delivery}\n"
             + &format!("spec: {{mtaSts: {mta_sts}}}\n");
-        let envelope = Envelope {
+        let envelope = SendOptions {
             to: "bob@away.test",
             ..DIRECT_ENVELOPE
         };
@@ -143,7 +145,7 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
             &[],
         )?,
         BenchmarkCase {
-            envelope: Envelope {
+            envelope: SendOptions {
                 chunked: true,
                 ..DIRECT_ENVELOPE
             },
@@ -155,8 +157,8 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
     let mut sent = 0;
     let mut turn = |step: &BenchmarkCase<'_>, messages: u64| {
         sent += messages;
-        let figure = step.measure_round(&site, sent - messages..sent);
-        figure.with_context(|| format!("{}:\n{}", step.name, step.relay.log()))
+        let figure = step.measure_cpu_micros_per_message(&site, sent - messages..sent);
+        figure.with_context(|| format!("{}:\n{}", step.name, step.relay.log_tail()))
     };
     // Uncounted warm-up round, which fills caches and opens connections.
     let warm = messages / 4;
@@ -195,13 +197,13 @@ fn cpu_per_message_of_each_step_on_and_off_in_turns() -> Result<()> {
 }
 
 /// Returns a message of nested multiparts with one line of text in the innermost.
-fn nested_message(depth: usize) -> String {
+fn nested_multipart_message(depth: usize) -> String {
     let kind = |n| format!("Content-Type: multipart/mixed; boundary=\"{n}b\"\r\n");
     let open: String = (1..depth)
         .map(|n| format!("--{}b\r\n{}\r\n", n - 1, kind(n)))
         .collect();
     let close: String = (0..depth).rev().map(|n| format!("--{n}b--\r\n")).collect();
-    shop_message(
+    message_from_shop(
         &kind(0),
         &format!("{open}--{}b\r\n\r\nHello.\r\n{close}", depth - 1),
     )
@@ -218,12 +220,13 @@ fn peak_rss_kib(relay: &Relay) -> Result<f64> {
 
 #[test]
 #[ignore = "a measurement; needs knot, dkimpy and rspamd"]
-fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
-    let turns = size(1, 3);
+fn measure_time_and_memory_of_extreme_messages() -> Result<()> {
+    let turns = pick_by_test_size(1, 3);
     let site = DnsTestEnv::start(&[])?;
     let rspamd = Rspamd::start()?;
-    let sign =
-        |message: &str, selectors: &[&str]| site.sign(message, "shop.test", "relaxed", selectors);
+    let sign = |message: &str, selectors: &[&str]| {
+        site.sign_with_dkimpy(message, "shop.test", "relaxed", selectors)
+    };
     let selectors: Vec<String> = (0..100).map(|n| format!("s{n}.many")).collect();
     let selectors: Vec<&str> = selectors.iter().map(String::as_str).collect();
     let fields: String = (0..10_000).map(|n| format!("X-Field-{n}: a\r\n")).collect();
@@ -234,7 +237,10 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
             "10,000 header fields",
             sign(&ordinary_message(&fields), &["rsa"])?,
         ),
-        ("500 nested parts", sign(&nested_message(500), &["rsa"])?),
+        (
+            "500 nested parts",
+            sign(&nested_multipart_message(500), &["rsa"])?,
+        ),
     ];
     println!(
         "medians of {turns} turn(s), each with a new `up`; all messages are signed, verified and delivered"
@@ -256,7 +262,7 @@ fn time_and_memory_of_extreme_messages_beside_an_ordinary_one() -> Result<()> {
                     let took = relay.send(DIRECT_ENVELOPE, id, message)?;
                     let field = site
                         .wait_for_auth_results(id)
-                        .with_context(|| relay.log())?;
+                        .with_context(|| relay.log_tail())?;
                     ensure!(field.contains("dkim=pass"), "{name}: {field}");
                     Ok(took.as_secs_f64() * 1e3)
                 };

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 /// Read timeout.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A minimal SMTP client connection that has received the server's greeting.
 pub struct SmtpSession {
@@ -19,29 +19,29 @@ impl SmtpSession {
     pub fn open(address: &str) -> Result<SmtpSession> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(READ_TIMEOUT))?;
         let mut dialogue = SmtpSession {
             stream: BufReader::new(stream),
         };
-        let greeting = dialogue.reply()?;
+        let greeting = dialogue.read_reply()?;
         ensure!(greeting.starts_with("220 "), "greeted with {greeting}");
         Ok(dialogue)
     }
 
     /// Sends a command and returns the complete reply.
-    pub fn command(&mut self, command: &str) -> Result<String> {
+    pub fn send_command(&mut self, command: &str) -> Result<String> {
         self.stream
             .get_mut()
             .write_all(format!("{command}\r\n").as_bytes())?;
-        self.reply()
+        self.read_reply()
     }
 
     /// Sends a command that must be answered with this code.
     pub fn expect(&mut self, command: &str, code: u16) -> Result<()> {
-        let reply = self.command(command)?;
+        let read_reply = self.send_command(command)?;
         ensure!(
-            reply.starts_with(&code.to_string()),
-            "{command} was answered with {reply}"
+            read_reply.starts_with(&code.to_string()),
+            "{command} was answered with {read_reply}"
         );
         Ok(())
     }
@@ -56,34 +56,34 @@ impl SmtpSession {
             wire.extend(line.strip_suffix(b"\n").unwrap_or(line));
             wire.extend(b"\r\n");
         }
-        self.data(&wire)?;
+        self.send_data_command_and_bytes(&wire)?;
         self.expect(".", 250)
     }
 
     /// Sends DATA and the content verbatim, except for its last line ending.
     pub fn send_raw_content(&mut self, content: &[u8]) -> Result<()> {
-        self.data(content.strip_suffix(b"\n").unwrap_or(content))?;
+        self.send_data_command_and_bytes(content.strip_suffix(b"\n").unwrap_or(content))?;
         self.expect("\r\n.", 250)
     }
 
-    fn data(&mut self, bytes: &[u8]) -> Result<()> {
+    fn send_data_command_and_bytes(&mut self, bytes: &[u8]) -> Result<()> {
         self.expect("DATA", 354)?;
         self.stream.get_mut().write_all(bytes)?;
         Ok(())
     }
 
-    fn reply(&mut self) -> Result<String> {
-        let mut reply = String::new();
+    fn read_reply(&mut self) -> Result<String> {
+        let mut read_reply = String::new();
         loop {
             let mut line = String::new();
             ensure!(
                 self.stream.read_line(&mut line)? > 0,
-                "the connection was closed after {reply:?}"
+                "the connection was closed after {read_reply:?}"
             );
             let last = line.as_bytes().get(3) != Some(&b'-');
-            reply.push_str(&line);
+            read_reply.push_str(&line);
             if last {
-                return Ok(reply);
+                return Ok(read_reply);
             }
         }
     }

@@ -13,15 +13,16 @@ use harness::program;
 use super::next_hops::NOBODY_UID;
 
 /// Exim, and a library that it needs and that is rarely installed.
-const PACKAGES: [&str; 2] = ["exim4-daemon-light", "libidn12"];
+const EXIM_DEBIAN_PACKAGES: [&str; 2] = ["exim4-daemon-light", "libidn12"];
 /// A private `/etc/passwd` with the user that Exim looks up at startup.
-const USERS: &str = "root:x:0:0::/root:/bin/sh\nDebian-exim:x:65534:65534::/:/bin/false\n";
-const GROUPS: &str = "root:x:0:\nDebian-exim:x:65534:\n";
+const PASSWD_FILE_TEXT: &str =
+    "root:x:0:0::/root:/bin/sh\nDebian-exim:x:65534:65534::/:/bin/false\n";
+const GROUP_FILE_TEXT: &str = "root:x:0:\nDebian-exim:x:65534:\n";
 
 /// Starts Exim with mailboxes for `users`. Lines over 998 bytes are rejected, as in Debian's
 /// default config.
 pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Result<Process> {
-    let programs = unpack(dir)?;
+    let programs = download_and_unpack_packages(dir)?;
     for name in ["spool", "log", "mail"] {
         fs::create_dir_all(dir.join(name))?;
         chown(dir.join(name), Some(NOBODY_UID), Some(NOBODY_UID))?;
@@ -30,11 +31,15 @@ pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Re
         .iter()
         .map(|user| format!("{user}: {user}\n"))
         .collect();
-    for (name, text) in [("users", &*list), ("passwd", USERS), ("group", GROUPS)] {
+    for (name, text) in [
+        ("users", &*list),
+        ("passwd", PASSWD_FILE_TEXT),
+        ("group", GROUP_FILE_TEXT),
+    ] {
         fs::write(dir.join(name), text)?;
     }
     let program = programs.join("usr/sbin/exim4");
-    let configuration = configuration(dir, &program, address, eight_bit);
+    let configuration = exim_config_text(dir, &program, address, eight_bit);
     fs::write(dir.join("exim.conf"), configuration)?;
     let script = "mount --bind passwd /etc/passwd && mount --bind group /etc/group && exec \"$0\" -C \"$PWD/exim.conf\" -bdf";
     let mut command = Command::new("unshare");
@@ -43,16 +48,16 @@ pub fn start(dir: &Path, address: &str, eight_bit: bool, users: &[String]) -> Re
         .arg(&program)
         .env("LD_LIBRARY_PATH", programs.join("usr/lib/x86_64-linux-gnu"))
         .current_dir(dir);
-    program::start(dir, "exim", &mut command)
+    program::start_with_log_file(dir, "exim", &mut command)
 }
 
 /// Downloads and unpacks the packages, and returns their directory.
-fn unpack(dir: &Path) -> Result<PathBuf> {
+fn download_and_unpack_packages(dir: &Path) -> Result<PathBuf> {
     let programs = dir.join("programs");
     fs::create_dir_all(&programs)?;
     run(Command::new("apt-get")
         .args(["-qq", "-o", "APT::Sandbox::User=root", "download"])
-        .args(PACKAGES)
+        .args(EXIM_DEBIAN_PACKAGES)
         .current_dir(dir))
     .context("Exim comes from Debian's packages")?;
     for entry in fs::read_dir(dir)? {
@@ -67,7 +72,7 @@ fn unpack(dir: &Path) -> Result<PathBuf> {
     Ok(programs)
 }
 
-fn configuration(dir: &Path, program: &Path, address: &str, eight_bit: bool) -> String {
+fn exim_config_text(dir: &Path, program: &Path, address: &str, eight_bit: bool) -> String {
     let (host, port) = address.rsplit_once(':').unwrap_or(("127.0.0.1", address));
     let (dir, program) = (dir.display(), program.display());
     let utf8_hosts = if eight_bit { "*" } else { "" };

@@ -2,10 +2,10 @@
 
 use anyhow::Result;
 
-use super::signatures::{Key, Smime};
+use super::signatures::{DkimTestKey, SmimeSigner};
 
 /// Size of the largest message in bytes.
-const LARGE_BYTES: usize = 40 << 20;
+const LARGE_MESSAGE_BYTES: usize = 40 << 20;
 
 /// The distinguishing feature of a test message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,10 +25,11 @@ pub enum MessageKind {
     Large,
 }
 
-/// Third-party signers.
+/// The DKIM key and S/MIME certificate with which a third party signs test messages before they
+/// reach the relay.
 pub struct ThirdPartySigners<'d> {
-    pub dkim: &'d Key,
-    pub smime: &'d Smime<'d>,
+    pub dkim: &'d DkimTestKey,
+    pub smime: &'d SmimeSigner<'d>,
 }
 
 impl MessageKind {
@@ -49,7 +50,7 @@ impl MessageKind {
     ];
 
     /// Returns the row title used in the docs.
-    pub fn title(self) -> &'static str {
+    pub fn table_row_title(self) -> &'static str {
         match self {
             MessageKind::Plain => "plain text",
             MessageKind::Header => "umlauts in subject and names",
@@ -74,7 +75,7 @@ impl MessageKind {
     }
 
     /// Returns the message, from an author in `domain`, with LF line endings.
-    pub fn content(self, domain: &str, others: &ThirdPartySigners<'_>) -> Result<String> {
+    pub fn build_message(self, domain: &str, others: &ThirdPartySigners<'_>) -> Result<String> {
         let long = "<td>one</td> ".repeat(5000 / 13 + 1);
         let head = |from: &str, subject: &str| {
             format!(
@@ -142,7 +143,7 @@ impl MessageKind {
                 let parts = "MIME-Version: 1.0\nContent-Type: multipart/mixed; boundary=b\n\n--b\n\nplain\n--b\n\
                      Content-Type: application/zip\nContent-Transfer-Encoding: base64\n\
                      Content-Disposition: attachment; filename=all.zip\n\n";
-                let lines = line.repeat(LARGE_BYTES / line.len());
+                let lines = line.repeat(LARGE_MESSAGE_BYTES / line.len());
                 ascii("large") + parts + &lines + "--b--\n"
             }
         })

@@ -11,8 +11,8 @@ use harness::process::node::program;
 use harness::queue::free_address;
 
 use super::next_hops::mailbox_config;
-use super::world::{domain, poll_until, start_up};
-use super::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::world::{poll_until, relay_domain_yaml, start_postroad_up};
+use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 #[test]
 fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<()> {
@@ -27,15 +27,16 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
     let (edge, back) = (free_address()?, free_address()?);
     let users = "/^alice@example\\.com$/ alice/\n/^sender@origin\\.test$/ sender/\n";
     let mut setup = mailbox_config(&at("back"), &back, "example.com, origin.test", users)?
-        .set("smtpd_reject_unlisted_recipient", "no")
-        .set("relayhost", &format!("[{}", edge.replace(':', "]:")));
+        .with_parameter("smtpd_reject_unlisted_recipient", "no")
+        .with_parameter("relayhost", &format!("[{}", edge.replace(':', "]:")));
     setup.log = true;
     let postfix = Postfix::start(&at("back"), &setup, |name| Command::new(name))?;
     let outbound = "networks: [127.0.0.0/8], returnPath: {domain: bounces.origin.test}";
-    let resources = domain("example.com", &back, "") + &domain("origin.test", &back, outbound);
-    let _up = start_up(&at("up"), &edge, &resources)?;
+    let resources = relay_domain_yaml("example.com", &back, "")
+        + &relay_domain_yaml("origin.test", &back, outbound);
+    let _up = start_postroad_up(&at("up"), &edge, &resources)?;
 
-    let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.log();
+    let logs = || fs::read_to_string(at("up/up.log")).unwrap_or_default() + &postfix.read_log();
     let program = program()?;
     let postroad = |arguments: &str| {
         run(Command::new(program)
@@ -56,18 +57,21 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
             .any(|file| fs::read_to_string(file.path()).is_ok_and(|mail| mail.contains(text)))
     };
     ensure!(
-        poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(&back).is_ok()),
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(&back).is_ok()),
         "{}",
         logs()
     );
     // Keep sending until return paths are signed. A new cluster signs them only after it has
     // upgraded its storage format.
     let signs = || send("alice@example.com").is_ok() && has("alice", "Return-Path: <pr1-");
-    ensure!(poll_until(ARRIVAL_TIMEOUT, signs), "{}", logs());
+    ensure!(poll_until(MAIL_ARRIVAL_TIMEOUT, signs), "{}", logs());
 
     send("gone@example.com")?;
     ensure!(
-        poll_until(ARRIVAL_TIMEOUT, || has("sender", "X-Postfix; unknown user")),
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || has(
+            "sender",
+            "X-Postfix; unknown user"
+        )),
         "{}",
         logs()
     );
@@ -78,7 +82,7 @@ fn a_late_bounce_of_postfix_becomes_an_event_and_reaches_the_sender() -> Result<
         })
     };
     ensure!(
-        poll_until(ARRIVAL_TIMEOUT, is_recorded),
+        poll_until(MAIL_ARRIVAL_TIMEOUT, is_recorded),
         "{:?}\n{}",
         trace(),
         logs()

@@ -8,18 +8,18 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, program_exists};
 use harness::postfix::{Postfix, PostfixConfig};
-use harness::program::start;
+use harness::program::start_with_log_file;
 
 use super::exim;
 
 /// The user that owns the mailboxes.
 pub const NOBODY_UID: u32 = 65534;
 /// Fields that aiosmtpd adds to a message in a mailbox.
-const AIOSMTPD_FIELDS: [&[u8]; 3] = [b"X-Peer:", b"X-MailFrom:", b"X-RcptTo:"];
+const AIOSMTPD_ADDED_HEADER_FIELDS: [&[u8]; 3] = [b"X-Peer:", b"X-MailFrom:", b"X-RcptTo:"];
 
 /// A mail server and its SMTP extensions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Server {
+pub enum MailServerKind {
     /// Postfix with its defaults: 8BITMIME and SMTPUTF8.
     Postfix,
     /// Postfix without SMTPUTF8. Rejects 8-bit bytes in header fields.
@@ -37,23 +37,26 @@ pub enum Server {
     EximSevenBit,
 }
 
-impl Server {
+impl MailServerKind {
     /// Returns the display name.
-    pub fn title(self) -> &'static str {
+    pub fn display_name(self) -> &'static str {
         match self {
-            Server::Postfix => "Postfix",
-            Server::PostfixAscii => "Postfix without SMTPUTF8",
-            Server::PostfixSevenBit => "Postfix without 8BITMIME",
-            Server::Aiosmtpd => "aiosmtpd",
-            Server::AiosmtpdUtf8 => "aiosmtpd with SMTPUTF8",
-            Server::Exim => "Exim",
-            Server::EximSevenBit => "Exim without 8BITMIME",
+            MailServerKind::Postfix => "Postfix",
+            MailServerKind::PostfixAscii => "Postfix without SMTPUTF8",
+            MailServerKind::PostfixSevenBit => "Postfix without 8BITMIME",
+            MailServerKind::Aiosmtpd => "aiosmtpd",
+            MailServerKind::AiosmtpdUtf8 => "aiosmtpd with SMTPUTF8",
+            MailServerKind::Exim => "Exim",
+            MailServerKind::EximSevenBit => "Exim without 8BITMIME",
         }
     }
 
     /// Returns whether the server offers 8BITMIME.
     pub fn supports_8bitmime(self) -> bool {
-        !matches!(self, Server::PostfixSevenBit | Server::EximSevenBit)
+        !matches!(
+            self,
+            MailServerKind::PostfixSevenBit | MailServerKind::EximSevenBit
+        )
     }
 
     /// Returns the domain that the server hosts.
@@ -63,39 +66,46 @@ impl Server {
 }
 
 /// A running next hop server.
-pub struct NextHop {
-    pub server: Server,
+pub struct NextHopServer {
+    pub server: MailServerKind,
     pub address: String,
     mail: PathBuf,
     /// Stops the server on drop.
-    _running: Running,
+    _running: ServerProcess,
 }
 
 #[expect(dead_code, reason = "held until they are stopped")]
-enum Running {
+enum ServerProcess {
     Postfix(Postfix),
     Process(Process),
 }
 
-impl NextHop {
+impl NextHopServer {
     /// Starts the server with mailboxes for `users`, in an existing directory.
-    pub fn start(server: Server, dir: &Path, address: String, users: &[String]) -> Result<NextHop> {
+    pub fn start(
+        server: MailServerKind,
+        dir: &Path,
+        address: String,
+        users: &[String],
+    ) -> Result<NextHopServer> {
         let mail = dir.join("mail");
         fs::create_dir_all(&mail)?;
         let running = match server {
-            Server::Postfix | Server::PostfixAscii | Server::PostfixSevenBit => {
+            MailServerKind::Postfix
+            | MailServerKind::PostfixAscii
+            | MailServerKind::PostfixSevenBit => {
                 let line = |user: &String| format!("/^{user}@/ {user}/\n");
                 let users: String = users.iter().map(line).collect();
                 let mut setup = mailbox_config(dir, &address, &server.domain(), &users)?
-                    .set("message_size_limit", "100000000")
-                    .set("virtual_mailbox_limit", "0");
+                    .with_parameter("message_size_limit", "100000000")
+                    .with_parameter("virtual_mailbox_limit", "0");
                 for (name, value) in postfix_restrictions(server) {
-                    setup = setup.set(name, value);
+                    setup = setup.with_parameter(name, value);
                 }
                 setup.log = true;
-                Running::Postfix(Postfix::start(dir, &setup, |name| Command::new(name))?)
+                ServerProcess::Postfix(Postfix::start(dir, &setup, |name| Command::new(name))?)
             }
-            Server::Aiosmtpd | Server::AiosmtpdUtf8 => {
+            MailServerKind::Aiosmtpd | MailServerKind::AiosmtpdUtf8 => {
                 ensure!(
                     program_exists("aiosmtpd"),
                     "aiosmtpd is missing; install it, on Debian with: apt-get install python3-aiosmtpd"
@@ -104,17 +114,21 @@ impl NextHop {
                 command
                     .args(["--nosetuid", "--listen", &address, "--size", "33554432"])
                     .args(["--class", "aiosmtpd.handlers.Mailbox"]);
-                if server == Server::AiosmtpdUtf8 {
+                if server == MailServerKind::AiosmtpdUtf8 {
                     command.arg("--smtputf8");
                 }
-                Running::Process(start(dir, "aiosmtpd", command.arg(mail.join("all")))?)
+                ServerProcess::Process(start_with_log_file(
+                    dir,
+                    "aiosmtpd",
+                    command.arg(mail.join("all")),
+                )?)
             }
-            Server::Exim | Server::EximSevenBit => {
-                let eight_bit = server == Server::Exim;
-                Running::Process(exim::start(dir, &address, eight_bit, users)?)
+            MailServerKind::Exim | MailServerKind::EximSevenBit => {
+                let eight_bit = server == MailServerKind::Exim;
+                ServerProcess::Process(exim::start(dir, &address, eight_bit, users)?)
             }
         };
-        Ok(NextHop {
+        Ok(NextHopServer {
             server,
             address,
             mail,
@@ -126,7 +140,7 @@ impl NextHop {
     ///
     /// # Errors
     /// Fails if there is more than one.
-    pub fn message(&self, user: &str) -> Result<Option<Vec<u8>>> {
+    pub fn delivered_message(&self, user: &str) -> Result<Option<Vec<u8>>> {
         let shared = self.mail.join("all/new");
         let own = self.mail.join(user).join("new");
         let is_shared = shared.exists();
@@ -140,8 +154,11 @@ impl NextHop {
             if !is_shared {
                 found.push(message);
             } else if lines(&message).any(|line| line.starts_with(to.as_bytes())) {
-                let added =
-                    |line: &&[u8]| AIOSMTPD_FIELDS.iter().any(|name| line.starts_with(name));
+                let added = |line: &&[u8]| {
+                    AIOSMTPD_ADDED_HEADER_FIELDS
+                        .iter()
+                        .any(|name| line.starts_with(name))
+                };
                 let kept = lines(&message).filter(|line| !added(line));
                 found.push(kept.collect::<Vec<_>>().concat());
             }
@@ -151,7 +168,7 @@ impl NextHop {
     }
 
     /// Returns the server's logs, for failure messages.
-    pub fn log(&self) -> String {
+    pub fn read_logs(&self) -> String {
         let dir = self.mail.parent().unwrap_or(&self.mail);
         let logs = ["log/maillog", "aiosmtpd.log", "log/mainlog", "exim.log"];
         let read = |name: &&str| fs::read_to_string(dir.join(name)).ok();
@@ -179,25 +196,25 @@ pub fn mailbox_config(
     fs::write(&table, users)?;
     let nobody = format!("static:{NOBODY_UID}");
     Ok(PostfixConfig::new(listen)
-        .set("virtual_mailbox_domains", domains)
-        .set("virtual_mailbox_base", &mail.display().to_string())
-        .set(
+        .with_parameter("virtual_mailbox_domains", domains)
+        .with_parameter("virtual_mailbox_base", &mail.display().to_string())
+        .with_parameter(
             "virtual_mailbox_maps",
             &format!("regexp:{}", table.display()),
         )
-        .set("virtual_uid_maps", &nobody)
-        .set("virtual_gid_maps", &nobody)
-        .set("smtpd_relay_restrictions", "reject_unauth_destination"))
+        .with_parameter("virtual_uid_maps", &nobody)
+        .with_parameter("virtual_gid_maps", &nobody)
+        .with_parameter("smtpd_relay_restrictions", "reject_unauth_destination"))
 }
 
 /// Returns the settings that disable an extension and enforce its absence.
-fn postfix_restrictions(server: Server) -> &'static [(&'static str, &'static str)] {
+fn postfix_restrictions(server: MailServerKind) -> &'static [(&'static str, &'static str)] {
     match server {
-        Server::PostfixAscii => &[
+        MailServerKind::PostfixAscii => &[
             ("smtpd_discard_ehlo_keywords", "smtputf8"),
             ("strict_7bit_headers", "yes"),
         ],
-        Server::PostfixSevenBit => &[
+        MailServerKind::PostfixSevenBit => &[
             ("smtpd_discard_ehlo_keywords", "8bitmime, smtputf8"),
             ("strict_8bitmime", "yes"),
             ("strict_mime_encoding_domain", "yes"),

@@ -16,16 +16,16 @@ mod situations;
 
 use anyhow::{Context, Result, ensure};
 
-use super::next_hops::Server;
-use internet::Internet;
-use receivers::Receivers;
-use senders::{Sender, Senders};
-use situations::{TlsScenario, Tlsa, Verdict};
+use super::next_hops::MailServerKind;
+use internet::IsolatedTestNetwork;
+use receivers::ReceivingServers;
+use senders::{SendingMta, SendingServers};
+use situations::{TlsDeliveryOutcome, TlsScenario, TlsaRecordSetup};
 
 /// One test case: a TLS policy and certificate setup, at one receiving server.
-struct Case {
+struct TlsTestCase {
     situation: TlsScenario,
-    server: Server,
+    server: MailServerKind,
     /// The case's unique name, built from the server's name and the setup's label.
     name: String,
     domain: String,
@@ -34,14 +34,18 @@ struct Case {
     address: String,
 }
 
-impl Case {
-    fn all(situations: &[TlsScenario]) -> Vec<Case> {
+impl TlsTestCase {
+    fn for_each_server(situations: &[TlsScenario]) -> Vec<TlsTestCase> {
         let mut all = Vec::new();
         for (number, situation) in (1..).zip(situations) {
-            for (network, server) in [(1, Server::Postfix), (2, Server::Exim)] {
-                let name = format!("{}-{}", server.title().to_lowercase(), situation.label);
+            for (network, server) in [(1, MailServerKind::Postfix), (2, MailServerKind::Exim)] {
+                let name = format!(
+                    "{}-{}",
+                    server.display_name().to_lowercase(),
+                    situation.label
+                );
                 let domain = format!("{name}.{}", situation.zone);
-                all.push(Case {
+                all.push(TlsTestCase {
                     situation: *situation,
                     server,
                     name,
@@ -56,29 +60,31 @@ impl Case {
 
     /// Returns the mailbox name for mail from `sender`. Each sender has its own mailbox in each
     /// case.
-    fn user(&self, sender: Sender) -> String {
+    fn mailbox_name(&self, sender: SendingMta) -> String {
         format!("{sender:?}-{}", self.name).to_lowercase()
     }
 }
 
 /// Returns the expected result of `posttls-finger`. It sends no mail, so it cannot show whether
 /// mail would go unverified.
-fn finger_expected(situation: &TlsScenario) -> &'static str {
+fn expected_posttls_finger_result(situation: &TlsScenario) -> &'static str {
     match situation.verdict {
-        Verdict::Verified => "verified",
-        _ if situation.tlsa == Tlsa::Bogus => "lookup error",
+        TlsDeliveryOutcome::Verified => "verified",
+        _ if situation.tlsa == TlsaRecordSetup::Bogus => "lookup error",
         _ if situation.certificate.is_none() => "no TLS",
         _ => "not verified",
     }
 }
 
-fn compare(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
-    let cases = Case::all(situations);
-    let internet = Internet::start(&cases)?;
-    let receivers = Receivers::start(&internet, &cases)?;
-    let senders = Senders::start(&internet)?;
+fn compare_postroad_with_postfix(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
+    let cases = TlsTestCase::for_each_server(situations);
+    let internet = IsolatedTestNetwork::start(&cases)?;
+    let receivers = ReceivingServers::start(&internet, &cases)?;
+    let senders = SendingServers::start(&internet)?;
     let logs = || internet.logs();
-    senders.send(&internet, &cases).with_context(logs)?;
+    senders
+        .submit_test_messages(&internet, &cases)
+        .with_context(logs)?;
     let heading = if with_finger { "posttls-finger" } else { "" };
     let mut table = format!(
         "{:20}{:10}{:11}{:11}{heading:16}our reply\n",
@@ -88,22 +94,24 @@ fn compare(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
     for case in &cases {
         let situation = &case.situation;
         let verdict = |sender| {
-            let attempt = senders.attempt(sender, case).with_context(logs)?;
-            let verdict = receivers.verdict(case, sender, &attempt)?;
+            let attempt = senders
+                .wait_for_first_attempt(sender, case)
+                .with_context(logs)?;
+            let verdict = receivers.delivery_outcome(case, sender, &attempt)?;
             anyhow::Ok((verdict, attempt))
         };
-        let (ours, attempt) = verdict(Sender::Postroad)?;
-        let (theirs, their_attempt) = verdict(Sender::Postfix)?;
+        let (ours, attempt) = verdict(SendingMta::Postroad)?;
+        let (theirs, their_attempt) = verdict(SendingMta::Postfix)?;
         let mut finger = "";
         if with_finger {
-            finger = senders.finger(&internet, case)?;
+            finger = senders.run_posttls_finger(&internet, case)?;
         }
         // A deferral counts only if TLS policy caused it, not a receiver that is down.
         let by_policy = ["4.7.4", "4.7.5"].map(|code| attempt.reply.contains(code));
         if ours != situation.verdict
             || theirs != situation.postfix.unwrap_or(situation.verdict)
-            || (ours == Verdict::Waits && !by_policy.contains(&true))
-            || (with_finger && finger != finger_expected(situation))
+            || (ours == TlsDeliveryOutcome::Waits && !by_policy.contains(&true))
+            || (with_finger && finger != expected_posttls_finger_result(situation))
         {
             let (name, expected) = (&case.name, situation.verdict);
             wrong.push(format!(
@@ -113,7 +121,7 @@ fn compare(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
         table += &format!(
             "{:20}{:10}{:11}{:11}{finger:16}{}\n",
             situation.label,
-            case.server.title(),
+            case.server.display_name(),
             format!("{ours:?}"),
             format!("{theirs:?}"),
             attempt.reply
@@ -127,11 +135,11 @@ fn compare(situations: &[TlsScenario], with_finger: bool) -> Result<()> {
 #[test]
 #[ignore = "needs the packages knot, unbound and postfix-mta-sts-resolver, and fetches Exim from Debian's packages"]
 fn dane_outcomes_match_postfix_and_posttls_finger() -> Result<()> {
-    compare(&situations::dane(), true)
+    compare_postroad_with_postfix(&situations::dane_scenarios(), true)
 }
 
 #[test]
 #[ignore = "needs the packages knot, unbound and postfix-mta-sts-resolver, and fetches Exim from Debian's packages"]
 fn mta_sts_outcomes_match_postfix_with_its_resolver() -> Result<()> {
-    compare(&situations::mta_sts(), false)
+    compare_postroad_with_postfix(&situations::mta_sts_scenarios(), false)
 }

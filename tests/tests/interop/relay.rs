@@ -8,23 +8,23 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
-use harness::netns::Namespace;
+use harness::netns::NetworkNamespace;
 use harness::process::node::program;
-use harness::program::start;
+use harness::program::start_with_log_file;
 use serde_json::Value;
 
 use super::world::poll_until;
-use super::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 pub const RELAY_HOSTNAME: &str = "relay.example";
 /// The relay's address, which its clients share. It is in the network that may log in without TLS.
-pub const ADDRESS: &str = "192.168.7.1";
+pub const RELAY_IP: &str = "192.168.7.1";
 /// The ports for STARTTLS, implicit TLS, and devices without TLS.
-pub const PORTS: [u16; 3] = [587, 465, 2525];
+pub const SUBMISSION_PORTS: [u16; 3] = [587, 465, 2525];
 
 /// The credentials and sender address of an application.
 #[derive(Clone, Debug)]
-pub struct Account {
+pub struct AccountCredentials {
     pub username: String,
     pub password: String,
     pub sender: String,
@@ -33,15 +33,15 @@ pub struct Account {
 pub struct Relay {
     // Fields are dropped in this order.
     up: Option<Process>,
-    network: Namespace,
+    network: NetworkNamespace,
     dir: tempfile::TempDir,
 }
 
 impl Relay {
     /// Sets up the network and resource files without starting the relay.
     pub fn new(resources: &str) -> Result<Relay> {
-        let network = Namespace::new()?;
-        let address = format!("{ADDRESS}/24");
+        let network = NetworkNamespace::new()?;
+        let address = format!("{RELAY_IP}/24");
         run(network
             .command("ip")
             .args(["address", "add", &address, "dev", "lo"]))?;
@@ -51,7 +51,7 @@ impl Relay {
         // Clients look up the name of their own machine, too.
         let system = rustix::system::uname();
         let own = system.nodename().to_string_lossy();
-        let names = format!("127.0.0.1 localhost {own}\n{ADDRESS} {RELAY_HOSTNAME}\n");
+        let names = format!("127.0.0.1 localhost {own}\n{RELAY_IP} {RELAY_HOSTNAME}\n");
         fs::write(dir.path().join("hosts"), names)?;
         Ok(Relay {
             up: None,
@@ -61,31 +61,31 @@ impl Relay {
     }
 
     pub fn start(&mut self) -> Result<()> {
-        let [starttls, tls, clear] = PORTS.map(|port| format!("{ADDRESS}:{port}"));
-        let mut command = self.command(program()?);
+        let [starttls, tls, clear] = SUBMISSION_PORTS.map(|port| format!("{RELAY_IP}:{port}"));
+        let mut command = self.command_in_network(program()?);
         command
             .args(["up", "--listen", &format!("{starttls},{clear}")])
             .args(["--listen-tls", &tls, "--admin-listen", "off"])
             .args(["--hostname", RELAY_HOSTNAME, "--disk-bytes", "4GiB"])
             .arg("-f")
-            .arg(self.files())
+            .arg(self.resources_dir())
             .arg("--data")
-            .arg(self.data());
-        self.up = Some(start(self.dir(), "up", &mut command)?);
+            .arg(self.data_dir());
+        self.up = Some(start_with_log_file(self.dir(), "up", &mut command)?);
         let greets = || {
-            let opened = self.enter(|| SmtpSession::open(&starttls).is_ok());
+            let opened = self.run_in_network(|| SmtpSession::open(&starttls).is_ok());
             opened.unwrap_or(false)
         };
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, greets),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, greets),
             "nobody greets:\n{}",
-            self.log()
+            self.read_log()
         );
         Ok(())
     }
 
     /// Returns a command that runs in the relay's network and can resolve its name.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub fn command_in_network(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = self.network.command("unshare");
         let script = "mount --bind \"$0\" /etc/hosts && exec \"$@\"";
         command
@@ -96,8 +96,8 @@ impl Relay {
     }
 
     /// Runs a closure in the relay's network.
-    pub fn enter<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
-        self.network.enter(run)
+    pub fn run_in_network<T: Send>(&self, run: impl FnOnce() -> T + Send) -> Result<T> {
+        self.network.run_inside(run)
     }
 
     /// Returns the test's temporary directory.
@@ -106,20 +106,20 @@ impl Relay {
     }
 
     /// Returns the directory of resource files.
-    pub fn files(&self) -> PathBuf {
+    pub fn resources_dir(&self) -> PathBuf {
         self.dir().join("files")
     }
 
-    pub fn data(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.dir().join("data")
     }
 
     /// Returns the path of the relay's self-generated certificate.
-    pub fn certificate(&self) -> PathBuf {
-        self.data().join("tls/tls.crt")
+    pub fn certificate_path(&self) -> PathBuf {
+        self.data_dir().join("tls/tls.crt")
     }
 
-    pub fn log(&self) -> String {
+    pub fn read_log(&self) -> String {
         fs::read_to_string(self.dir().join("up.log")).unwrap_or_default()
     }
 
@@ -127,14 +127,14 @@ impl Relay {
     pub fn run_account_command(&self, arguments: &[&str]) -> Result<Value> {
         let mut command = Command::new(program()?);
         command.arg("account").args(arguments).arg("-f");
-        let output = run(command.arg(self.files()))?;
+        let output = run(command.arg(self.resources_dir()))?;
         // Some subcommands print only a confirmation, not JSON.
         Ok(serde_json::from_str(&output).unwrap_or_default())
     }
 
     /// Creates an account that may send as `sender`, an address or domain, and returns its
     /// credentials.
-    pub fn add_account(&self, name: &str, sender: &str) -> Result<Account> {
+    pub fn add_account(&self, name: &str, sender: &str) -> Result<AccountCredentials> {
         let response =
             self.run_account_command(&["add", name, "--sender", sender, "-o", "json"])?;
         let text = |field: &str| {
@@ -148,7 +148,7 @@ impl Relay {
         } else {
             format!("web@{sender}")
         };
-        Ok(Account {
+        Ok(AccountCredentials {
             username: text("username")?,
             password: text("password")?,
             sender,
@@ -156,24 +156,24 @@ impl Relay {
     }
 
     /// Runs `change` and waits until the relay logs that it has reloaded its resources.
-    pub fn apply_change(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
-        let count = || self.log().matches("resources read again").count();
+    pub fn change_resources_and_wait(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let count = || self.read_log().matches("resources read again").count();
         let before = count();
         change()?;
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || count() > before),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || count() > before),
             "the change is not taken:\n{}",
-            self.log()
+            self.read_log()
         );
         Ok(())
     }
 
     /// Returns the number of queued messages for `recipient`.
     pub fn queued_count(&self, recipient: &str) -> Result<usize> {
-        let mut command = self.command(program()?);
+        let mut command = self.command_in_network(program()?);
         command
             .args(["queue", "list", "--limit", "500", "--data"])
-            .arg(self.data());
+            .arg(self.data_dir());
         Ok(run(&mut command)?.matches(recipient).count())
     }
 }

@@ -3,14 +3,14 @@
 use anyhow::{Context, Result, ensure};
 
 /// A field's name and value.
-type Field = (String, String);
+type HeaderField = (String, String);
 
 /// A parsed DSN: three parts, the second being the RFC 3464 delivery status.
 pub struct Dsn {
     /// The return path of the DSN itself.
     pub return_path: String,
     /// Names and values of the delivery-status part, unfolded, in order.
-    fields: Vec<Field>,
+    status_fields: Vec<HeaderField>,
     /// Number of recipients reported.
     pub recipients: usize,
     /// The third part: the original message or its header.
@@ -26,18 +26,21 @@ impl Dsn {
         let text = String::from_utf8(message.to_vec()).context("a report is text")?;
         let (header, body) = text.split_once("\n\n").context("no header")?;
         let header = fields(header);
-        let content_type = find(&header, "Content-Type").context("no Content-Type")?;
+        let content_type = find_field_value(&header, "Content-Type").context("no Content-Type")?;
         let lower = content_type.to_ascii_lowercase();
         ensure!(
             lower.starts_with("multipart/report") && lower.contains("report-type=delivery-status"),
             "Content-Type: {content_type}"
         );
-        ensure!(find(&header, "MIME-Version").is_some(), "no MIME-Version");
+        ensure!(
+            find_field_value(&header, "MIME-Version").is_some(),
+            "no MIME-Version"
+        );
         for needed in ["From", "Date", "Subject", "Message-ID", "To"] {
-            ensure!(find(&header, needed).is_some(), "no {needed}");
+            ensure!(find_field_value(&header, needed).is_some(), "no {needed}");
         }
-        let boundary = boundary(&content_type).context("no boundary")?;
-        let parts = parts(body, &boundary)?;
+        let boundary = parse_mime_boundary(&content_type).context("no boundary")?;
+        let parts = split_multipart(body, &boundary)?;
         ensure!(parts.len() == 3, "{} parts", parts.len());
         let kinds: Vec<String> = parts
             .iter()
@@ -67,8 +70,8 @@ impl Dsn {
             .collect();
         let all = groups.iter().flat_map(|group| fields(group)).collect();
         Ok(Dsn {
-            return_path: find(&header, "Return-Path").context("no Return-Path")?,
-            fields: all,
+            return_path: find_field_value(&header, "Return-Path").context("no Return-Path")?,
+            status_fields: all,
             recipients: groups.len() - 1,
             original: parts[2].1.clone(),
         })
@@ -79,60 +82,63 @@ impl Dsn {
     /// # Errors
     /// Fails if the recipient's action is not "failed" or there is no diagnostic.
     pub fn failure_status(&self, recipient: &str) -> Result<Option<String>> {
-        let is_first = |field: &Field| field.0 == "Final-Recipient";
-        let is_theirs = |field: &Field| is_first(field) && field.1.ends_with(recipient);
-        let Some(first) = self.fields.iter().position(is_theirs) else {
+        let is_first = |field: &HeaderField| field.0 == "Final-Recipient";
+        let is_theirs = |field: &HeaderField| is_first(field) && field.1.ends_with(recipient);
+        let Some(first) = self.status_fields.iter().position(is_theirs) else {
             return Ok(None);
         };
-        let behind = &self.fields[first + 1..];
+        let behind = &self.status_fields[first + 1..];
         let end = behind.iter().position(is_first).unwrap_or(behind.len());
         let group = &behind[..end];
         ensure!(
-            find(group, "Action").as_deref() == Some("failed"),
+            find_field_value(group, "Action").as_deref() == Some("failed"),
             "{group:?}"
         );
-        let reason = find(group, "Diagnostic-Code").context("no reason")?;
+        let reason = find_field_value(group, "Diagnostic-Code").context("no reason")?;
         ensure!(reason.len() > 10, "the reason is {reason:?}");
-        Ok(find(group, "Status"))
+        Ok(find_field_value(group, "Status"))
     }
 
     /// Checks that a delivery-status field starts with `value`, ignoring a space after a semicolon.
     pub fn expect_field(&self, name: &str, value: &str) -> Result<()> {
         let plain = |text: &str| text.replace("; ", ";").to_ascii_lowercase();
-        let actual = find(&self.fields, name);
+        let actual = find_field_value(&self.status_fields, name);
         ensure!(
             actual
                 .as_deref()
                 .is_some_and(|actual| plain(actual).starts_with(&plain(value))),
             "{name} should be {value} and is {actual:?}; all fields: {:?}",
-            self.fields
+            self.status_fields
         );
         Ok(())
     }
 }
 
 /// Parses a header block into field names and unfolded values.
-fn fields(block: &str) -> Vec<Field> {
-    let mut fields: Vec<Field> = Vec::new();
+fn fields(block: &str) -> Vec<HeaderField> {
+    let mut parse_header_fields: Vec<HeaderField> = Vec::new();
     for line in block.lines().filter(|line| !line.is_empty()) {
-        if let (true, Some((_, value))) = (line.starts_with([' ', '\t']), fields.last_mut()) {
+        if let (true, Some((_, value))) = (
+            line.starts_with([' ', '\t']),
+            parse_header_fields.last_mut(),
+        ) {
             value.push(' ');
             value.push_str(line.trim());
         } else if let Some((name, value)) = line.split_once(':') {
-            fields.push((name.to_owned(), value.trim().to_owned()));
+            parse_header_fields.push((name.to_owned(), value.trim().to_owned()));
         }
     }
-    fields
+    parse_header_fields
 }
 
-fn find(fields: &[Field], wanted: &str) -> Option<String> {
-    fields
+fn find_field_value(parse_header_fields: &[HeaderField], wanted: &str) -> Option<String> {
+    parse_header_fields
         .iter()
         .find(|(name, _)| name.eq_ignore_ascii_case(wanted))
         .map(|(_, value)| value.clone())
 }
 
-fn boundary(content_type: &str) -> Option<String> {
+fn parse_mime_boundary(content_type: &str) -> Option<String> {
     let (_, rest) = content_type.split_once("boundary=")?;
     match rest.strip_prefix('"') {
         Some(quoted) => quoted.split('"').next().map(str::to_owned),
@@ -141,7 +147,7 @@ fn boundary(content_type: &str) -> Option<String> {
 }
 
 /// Splits a multipart body into the header fields and content of each part.
-fn parts(body: &str, boundary: &str) -> Result<Vec<(Vec<Field>, String)>> {
+fn split_multipart(body: &str, boundary: &str) -> Result<Vec<(Vec<HeaderField>, String)>> {
     let (parts, _) = body
         .split_once(&format!("\n--{boundary}--"))
         .context("the last boundary is missing")?;
@@ -157,8 +163,8 @@ fn parts(body: &str, boundary: &str) -> Result<Vec<(Vec<Field>, String)>> {
         .collect()
 }
 
-fn content_type_of(header: &[Field]) -> String {
-    let kind = find(header, "Content-Type").unwrap_or_else(|| "text/plain".to_owned());
+fn content_type_of(header: &[HeaderField]) -> String {
+    let kind = find_field_value(header, "Content-Type").unwrap_or_else(|| "text/plain".to_owned());
     let kind = kind.split(';').next().unwrap_or_default();
     kind.trim().to_ascii_lowercase()
 }

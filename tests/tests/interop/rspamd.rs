@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
-use harness::process::client::Outcome;
+use harness::process::client::SubmissionOutcome;
 use harness::process::node::program;
 use harness::process::sink::ReceivedMessage;
-use harness::process::{Client, Load};
-use harness::program::start;
+use harness::process::{LoadGenerator, MailWorkload};
+use harness::program::start_with_log_file;
 use message::Digest;
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
-use super::ARRIVAL_TIMEOUT;
+use super::MAIL_ARRIVAL_TIMEOUT;
 use super::site::DnsTestEnv;
 use super::world::poll_until;
 
@@ -25,7 +25,7 @@ use super::world::poll_until;
 const SPAM_HEADER: &[u8] = b"X-Spam: Yes\r\n";
 /// Attempts in each phase (before, during and after the outage): several for each of the ten
 /// connections.
-const ATTEMPTS: usize = 100;
+const SUBMISSION_ATTEMPTS_PER_PHASE: usize = 100;
 
 /// An rspamd without modules, so it needs no network, and with one rule that marks every message.
 pub struct Rspamd {
@@ -37,7 +37,10 @@ impl Rspamd {
     /// Starts rspamd and waits until it listens.
     pub fn start() -> Result<Rspamd> {
         let dir = tempfile::tempdir()?;
-        let (at, names) = (dir.path().display(), harness::name_server::empty());
+        let (at, names) = (
+            dir.path().display(),
+            harness::name_server::nxdomain_server_address(),
+        );
         let config = format!(
             r#"options {{ filters = ""; disable_hyperscan = true; pidfile = "{at}/pid"; tempdir = "{at}"; url_tld = "{at}/suffixes";
                          hs_cache_dir = "{at}"; dns {{ nameserver = ["{names}"]; }} }}
@@ -56,7 +59,7 @@ impl Rspamd {
             fs::write(dir.path().join(name), text)?;
         }
         let mut rspamd = Rspamd { process: None, dir };
-        rspamd.run()?;
+        rspamd.spawn_and_wait()?;
         Ok(rspamd)
     }
 
@@ -68,20 +71,20 @@ impl Rspamd {
         )
     }
 
-    fn listens(&self) -> bool {
+    fn is_listening(&self) -> bool {
         UnixStream::connect(self.dir.path().join("milter")).is_ok()
     }
 
-    fn run(&mut self) -> Result<()> {
+    fn spawn_and_wait(&mut self) -> Result<()> {
         let dir = self.dir.path();
         let mut command = Command::new("rspamd");
         command
             .args(["--no-fork", "--insecure", "-c"])
             .arg(dir.join("rspamd.conf"));
-        let process = start(dir, "rspamd", &mut command);
+        let process = start_with_log_file(dir, "rspamd", &mut command);
         self.process = Some(process.context("install it, on Debian with: apt-get install rspamd")?);
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || self.listens()),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || self.is_listening()),
             "rspamd does not listen:\n{}",
             fs::read_to_string(dir.join("rspamd.log"))?
         );
@@ -123,7 +126,7 @@ fn has_spam_header(copy: &ReceivedMessage, sent: &[u8]) -> Result<bool> {
 
 /// Message outcomes of one outage test.
 #[derive(Debug, Default)]
-struct Counts {
+struct OutageMessageCounts {
     marked: usize,
     unmarked: usize,
     deferred: usize,
@@ -133,21 +136,21 @@ struct Counts {
 /// Kills and restarts rspamd under load, with `on_failure` as the milter's `onFailure` setting.
 /// Checks that accepted mail arrives once and intact, with rspamd's header field if rspamd was
 /// running.
-fn run_outage(on_failure: &str) -> Result<Counts> {
+fn run_rspamd_outage_test(on_failure: &str) -> Result<OutageMessageCounts> {
     let site = DnsTestEnv::start(&[])?;
     let mut rspamd = Rspamd::start()?;
     let relay = site.start_relay("Report", &rspamd.milter_config(on_failure), "")?;
     let _inside = site.runtime.enter();
-    let mut load = Load::new(u64::MAX, &["home.test"]);
+    let mut load = MailWorkload::new(u64::MAX, &["home.test"]);
     load.pause = Duration::from_millis(20);
-    let mut client = Client::start_at(vec![relay.address.parse()?], load);
+    let mut client = LoadGenerator::start_with_addresses(vec![relay.address.parse()?], load);
     let wait_for_attempts = || {
         let attempts = || client.attempt_log.attempts().values().flatten().count();
-        let enough = attempts() + ATTEMPTS;
+        let enough = attempts() + SUBMISSION_ATTEMPTS_PER_PHASE;
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || attempts() >= enough),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || attempts() >= enough),
             "mail stands still:\n{}",
-            relay.log()
+            relay.log_tail()
         );
         Ok(())
     };
@@ -155,37 +158,37 @@ fn run_outage(on_failure: &str) -> Result<Counts> {
     let killed = Instant::now();
     rspamd.kill();
     ensure!(
-        poll_until(ARRIVAL_TIMEOUT, || !rspamd.listens()),
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || !rspamd.is_listening()),
         "rspamd still listens"
     );
     wait_for_attempts()?;
-    rspamd.run()?;
+    rspamd.spawn_and_wait()?;
     let back = Instant::now();
     wait_for_attempts()?;
     site.runtime.block_on(client.stop());
 
-    let mut counts = Counts::default();
+    let mut counts = OutageMessageCounts::default();
     // The IDs that got 250, each with whether rspamd ran throughout the attempt.
     let mut accepted = Vec::new();
     for (id, attempts) in client.attempt_log.attempts() {
         for attempt in attempts {
             let ran = attempt.ended < killed || attempt.started > back;
             match attempt.outcome {
-                Outcome::Acked => accepted.push((id, ran)),
-                Outcome::Refused(reply) if !ran && reply.starts_with("451 4.3.0") => {
+                SubmissionOutcome::Acked => accepted.push((id, ran)),
+                SubmissionOutcome::Refused(reply) if !ran && reply.starts_with("451 4.3.0") => {
                     counts.deferred += 1
                 }
-                other => anyhow::bail!("message {id}: {other:?}\n{}", relay.log()),
+                other => anyhow::bail!("message {id}: {other:?}\n{}", relay.log_tail()),
             }
         }
     }
     let has_arrived = |id: &u64| site.sink.first_accepted_at(*id).is_some();
     if on_failure == "Hold" {
-        poll_until(ARRIVAL_TIMEOUT, || {
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
             accepted.iter().all(|(id, ran)| !ran || has_arrived(id))
         });
-        for (id, copies) in site.sink.copies() {
-            let marked = has_spam_header(&copies[0], &client.load.message(id))?;
+        for (id, copies) in site.sink.received_by_message_id() {
+            let marked = has_spam_header(&copies[0], &client.load.message_content(id))?;
             ensure!(marked, "message {id} was neither scanned nor held");
         }
         let answer = run(Command::new(program()?)
@@ -196,19 +199,19 @@ fn run_outage(on_failure: &str) -> Result<Counts> {
         let done = serde_json::from_str::<serde_json::Value>(&answer)?["done"].as_u64();
         counts.released = done.context(answer)?.try_into()?;
     }
-    poll_until(ARRIVAL_TIMEOUT, || {
+    poll_until(MAIL_ARRIVAL_TIMEOUT, || {
         accepted.iter().all(|(id, _)| has_arrived(id))
     });
-    let mut arrived = site.sink.copies();
+    let mut arrived = site.sink.received_by_message_id();
     for (id, ran) in &accepted {
         let copies = arrived.remove(id).unwrap_or_default();
         ensure!(
             copies.len() == 1,
             "message {id} arrived {} times:\n{}",
             copies.len(),
-            relay.log()
+            relay.log_tail()
         );
-        if has_spam_header(&copies[0], &client.load.message(*id))? {
+        if has_spam_header(&copies[0], &client.load.message_content(*id))? {
             counts.marked += 1
         } else {
             ensure!(!ran, "message {id} has no mark, though rspamd ran");
@@ -230,7 +233,7 @@ fn run_outage(on_failure: &str) -> Result<Counts> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
-    let counts = run_outage("Defer")?;
+    let counts = run_rspamd_outage_test("Defer")?;
     ensure!(counts.deferred > 0 && counts.unmarked == 0, "{counts:?}");
     Ok(())
 }
@@ -238,7 +241,7 @@ fn under_defer_clients_try_again_and_nothing_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_accept_mail_passes_unscanned() -> Result<()> {
-    let counts = run_outage("Accept")?;
+    let counts = run_rspamd_outage_test("Accept")?;
     ensure!(counts.deferred == 0 && counts.unmarked > 0, "{counts:?}");
     Ok(())
 }
@@ -246,7 +249,7 @@ fn under_accept_mail_passes_unscanned() -> Result<()> {
 #[test]
 #[ignore = "needs rspamd and knot"]
 fn under_hold_unscanned_mail_waits_until_it_is_released() -> Result<()> {
-    let counts = run_outage("Hold")?;
+    let counts = run_rspamd_outage_test("Hold")?;
     let held = counts.unmarked > 0 && counts.released == counts.unmarked;
     ensure!(counts.deferred == 0 && held, "{counts:?}");
     Ok(())

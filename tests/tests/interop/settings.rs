@@ -9,15 +9,15 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::clients::{fetch, folder};
+use harness::clients::{clients_dir, fetch_client_libraries};
 
-use super::clients::{Client, RECIPIENT, Security};
-use super::relay::{Account, Relay, with_relay};
+use super::clients::{RECIPIENT, SmtpClientKind, TlsMode};
+use super::relay::{AccountCredentials, Relay, with_relay};
 
-const PAGE: &str = "docs/send-from-your-application.md";
+const MANUAL_PAGE: &str = "docs/send-from-your-application.md";
 /// Resources that declare the sender domain of the manual's accounts, and the recipient domain
 /// example.com. Its target does not listen, so mail stays queued.
-const RESOURCES: &str = "\
+const RESOURCES_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -36,27 +36,34 @@ const PASSWORD_PLACEHOLDER: &str = "...";
 const DEVICES_HEADING: &str = "Printers, scanners and other old devices";
 
 /// An application covered by the manual page.
-struct Application {
+struct DocumentedApplication {
     heading: &'static str,
     /// Index of the example under the heading, from 0.
-    example: usize,
+    example_index: usize,
     /// The application's directory in `tests/clients/manual`.
     folder: &'static str,
     /// The language in `tests/clients` whose libraries it needs.
     language: Option<&'static str>,
 }
 
-const fn app(heading: &'static str, example: usize, folder: &'static str) -> Application {
-    Application {
+const fn documented_app(
+    heading: &'static str,
+    manual_code_block: usize,
+    folder: &'static str,
+) -> DocumentedApplication {
+    DocumentedApplication {
         heading,
-        example,
+        example_index: manual_code_block,
         folder,
         language: None,
     }
 }
 
-const fn with_libraries(app: Application, language: &'static str) -> Application {
-    Application {
+const fn with_client_libraries(
+    app: DocumentedApplication,
+    language: &'static str,
+) -> DocumentedApplication {
+    DocumentedApplication {
         language: Some(language),
         ..app
     }
@@ -67,8 +74,8 @@ fn example(heading: &str, number: usize) -> Result<String> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .context("the package lies in the workspace")?;
-    let page = fs::read_to_string(root.join(PAGE))?;
-    let missing = || format!("{PAGE} has no example {number} below {heading:?}");
+    let page = fs::read_to_string(root.join(MANUAL_PAGE))?;
+    let missing = || format!("{MANUAL_PAGE} has no example {number} below {heading:?}");
     let (_, section) = page
         .split_once(&format!("# {heading}\n"))
         .with_context(missing)?;
@@ -81,35 +88,39 @@ fn example(heading: &str, number: usize) -> Result<String> {
     Ok(text.trim_end().to_owned())
 }
 
-impl Application {
-    fn settings(&self) -> Result<String> {
-        example(self.heading, self.example)
+impl DocumentedApplication {
+    fn settings_from_manual(&self) -> Result<String> {
+        example(self.heading, self.example_index)
     }
 
     /// Returns the account name used in the settings.
-    fn account(&self) -> Result<String> {
-        let settings = self.settings()?;
-        let before = settings.split_once("@default").map(|(before, _)| before);
+    fn account_name(&self) -> Result<String> {
+        let settings_from_manual = self.settings_from_manual()?;
+        let before = settings_from_manual
+            .split_once("@default")
+            .map(|(before, _)| before);
         let name = before.and_then(|before| before.rsplit(['"', '\'', '=', ' ']).next());
         name.map(str::to_owned)
             .with_context(|| format!("the settings of {} name no account", self.heading))
     }
 
-    fn check_sends(&self, relay: &Relay, password: &str) -> Result<()> {
-        let clients = match self.language.map(fetch).transpose()? {
+    fn check_can_send(&self, relay: &Relay, password: &str) -> Result<()> {
+        let clients = match self.language.map(fetch_client_libraries).transpose()? {
             Some(None) => return Ok(()),
             Some(Some(clients)) => clients,
             None => relay.dir().to_owned(),
         };
-        let settings = self.settings()?.replace(PASSWORD_PLACEHOLDER, password);
+        let settings_from_manual = self
+            .settings_from_manual()?
+            .replace(PASSWORD_PLACEHOLDER, password);
         let dir = relay.dir().join(self.folder);
         fs::create_dir(&dir)?;
-        for entry in fs::read_dir(folder().join("manual").join(self.folder))? {
+        for entry in fs::read_dir(clients_dir().join("manual").join(self.folder))? {
             let entry = entry?;
             let text = fs::read_to_string(entry.path())?;
             fs::write(
                 dir.join(entry.file_name()),
-                text.replace(SETTINGS_PLACEHOLDER, &settings),
+                text.replace(SETTINGS_PLACEHOLDER, &settings_from_manual),
             )?;
         }
         // Run the `prepare` script outside the relay's network namespace, which cannot reach a
@@ -119,35 +130,35 @@ impl Application {
         }
         let before = relay.queued_count(RECIPIENT)?;
         let output = relay
-            .command("sh")
+            .command_in_network("sh")
             .args(["-e", "send"])
             .current_dir(&dir)
             .env("MAIL_PASSWORD", password)
-            .env("CERTIFICATE", relay.certificate())
+            .env("CERTIFICATE", relay.certificate_path())
             .env("CLIENTS", clients)
             .output()?;
         ensure!(
             output.status.success() && relay.queued_count(RECIPIENT)? == before + 1,
-            "{} sends nothing with these settings:\n{settings}\n{}{}\n{}",
+            "{} sends nothing with these settings:\n{settings_from_manual}\n{}{}\n{}",
             self.heading,
             String::from_utf8_lossy(&output.stdout),
             String::from_utf8_lossy(&output.stderr),
-            relay.log()
+            relay.read_log()
         );
         Ok(())
     }
 }
 
 /// Checks that each application can send with its settings, and then a device without TLS.
-fn check_applications_send(applications: &[Application]) {
-    with_relay(RESOURCES, |relay| {
+fn check_applications_send(applications: &[DocumentedApplication]) {
+    with_relay(RESOURCES_YAML, |relay| {
         fs::write(
-            relay.files().join("edge.yaml"),
+            relay.resources_dir().join("edge.yaml"),
             example(DEVICES_HEADING, 0)?,
         )?;
         let mut accounts = BTreeMap::new();
         for application in applications {
-            let name = application.account()?;
+            let name = application.account_name()?;
             if let Entry::Vacant(place) = accounts.entry(name.clone()) {
                 place.insert(relay.add_account(&name, "shop.example")?);
             }
@@ -155,28 +166,33 @@ fn check_applications_send(applications: &[Application]) {
         let device = relay.add_account("printer", "printer@shop.example")?;
         relay.start()?;
         for application in applications {
-            let account: &Account = &accounts[&application.account()?];
-            application.check_sends(relay, &account.password)?;
+            let account: &AccountCredentials = &accounts[&application.account_name()?];
+            application.check_can_send(relay, &account.password)?;
         }
-        let (accepted, output) = Client::Swaks.send(relay, Security::Clear, "LOGIN", &device)?;
-        ensure!(accepted, "a device cannot send:\n{output}\n{}", relay.log());
+        let (accepted, output) =
+            SmtpClientKind::Swaks.send(relay, TlsMode::Clear, "LOGIN", &device)?;
+        ensure!(
+            accepted,
+            "a device cannot send:\n{output}\n{}",
+            relay.read_log()
+        );
         Ok(())
     });
 }
 
 #[test]
-fn settings_of_the_manual_work_as_they_stand() {
+fn manual_settings_work_verbatim() {
     check_applications_send(&[
-        with_libraries(app("Django", 0, "django"), "python"),
-        with_libraries(app("Spring Boot", 0, "spring"), "java"),
-        with_libraries(app("Nodemailer", 0, "nodemailer"), "node"),
-        with_libraries(app("Go", 0, "go"), "go"),
+        with_client_libraries(documented_app("Django", 0, "django"), "python"),
+        with_client_libraries(documented_app("Spring Boot", 0, "spring"), "java"),
+        with_client_libraries(documented_app("Nodemailer", 0, "nodemailer"), "node"),
+        with_client_libraries(documented_app("Go", 0, "go"), "go"),
     ]);
 }
 
 #[test]
 #[ignore = "needs Python 3.12 or later, which the variable PYTHON may name"]
-fn settings_of_the_newest_django() {
+fn manual_settings_work_with_newest_django() {
     let python = std::env::var("PYTHON").unwrap_or_else(|_| "python3".into());
     let check = "import sys; sys.exit(sys.version_info < (3, 12))";
     let status = std::process::Command::new(python)
@@ -186,30 +202,36 @@ fn settings_of_the_newest_django() {
         eprintln!("skipped: needs Python 3.12 or later; name it in PYTHON");
         return;
     }
-    check_applications_send(&[with_libraries(app("Django", 1, "django"), "python")]);
+    check_applications_send(&[with_client_libraries(
+        documented_app("Django", 1, "django"),
+        "python",
+    )]);
 }
 
 #[test]
 #[ignore = "needs the packages php-cli, libphp-phpmailer and php-symfony-mailer"]
-fn settings_of_php() {
+fn manual_settings_work_with_php_apps() {
     check_applications_send(&[
-        app("PHPMailer", 0, "phpmailer"),
-        app("Laravel", 0, "laravel"),
-        app("Nextcloud", 0, "nextcloud"),
+        documented_app("PHPMailer", 0, "phpmailer"),
+        documented_app("Laravel", 0, "laravel"),
+        documented_app("Nextcloud", 0, "nextcloud"),
     ]);
 }
 
 #[test]
 #[ignore = "needs the package ruby-actionmailer"]
-fn settings_of_ruby() {
-    check_applications_send(&[app("Rails", 0, "rails"), app("GitLab", 0, "gitlab")]);
+fn manual_settings_work_with_ruby_apps() {
+    check_applications_send(&[
+        documented_app("Rails", 0, "rails"),
+        documented_app("GitLab", 0, "gitlab"),
+    ]);
 }
 
 #[test]
 #[ignore = "fetches Alertmanager from Debian's packages, and a library of Grafana"]
-fn settings_of_monitoring() {
+fn manual_settings_work_with_monitoring_apps() {
     check_applications_send(&[
-        app("Alertmanager", 0, "alertmanager"),
-        app("Grafana", 0, "grafana"),
+        documented_app("Alertmanager", 0, "alertmanager"),
+        documented_app("Grafana", 0, "grafana"),
     ]);
 }

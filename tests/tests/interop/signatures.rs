@@ -17,7 +17,7 @@ use mail_auth::dkim::DkimSigner;
 const DKIM_FIELD_PREFIX: &[u8] = b"DKIM-Signature:";
 
 /// A domain's Ed25519 DKIM key pair and its DNS record.
-pub struct Key {
+pub struct DkimTestKey {
     domain: &'static str,
     /// The private key, as PKCS#8 DER.
     pub private: Vec<u8>,
@@ -26,14 +26,14 @@ pub struct Key {
     record: DomainKey,
 }
 
-impl Key {
+impl DkimTestKey {
     /// Generates an Ed25519 key for `domain`.
-    pub fn new(domain: &'static str) -> Result<Key> {
+    pub fn new(domain: &'static str) -> Result<DkimTestKey> {
         let private = Ed25519Key::generate_pkcs8()?;
         let public = Ed25519Key::from_pkcs8_maybe_unchecked_der(&private)?.public_key();
         let public = base64::engine::general_purpose::STANDARD.encode(public);
         let record = format!("v=DKIM1; k=ed25519; p={public}");
-        Ok(Key {
+        Ok(DkimTestKey {
             domain,
             private,
             record: DomainKey::parse(record.as_bytes())?,
@@ -58,11 +58,12 @@ impl Key {
 ///
 /// # Errors
 /// Fails if any signature is invalid.
-pub fn verified_dkim_domains(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'static str>> {
+pub fn verified_dkim_domains(message: &[u8], keys: [&DkimTestKey; 2]) -> Result<Vec<&'static str>> {
     let message = with_crlf(message);
     let mut signers = Vec::new();
     let mut at = 0;
-    // A signature covers only the fields after it, so earlier ones can be dropped.
+    // A DKIM signature covers only the header fields after it, so verify each signature with the
+    // preceding fields cut off.
     while let Some(length) = message[at..].iter().position(|byte| *byte == b'\n') {
         let line = &message[at..at + length];
         if line == b"\r" {
@@ -77,7 +78,7 @@ pub fn verified_dkim_domains(message: &[u8], keys: [&Key; 2]) -> Result<Vec<&'st
 }
 
 /// Verifies the first signature and returns its domain.
-fn verify_first_signature(message: &[u8], keys: [&Key; 2]) -> Result<&'static str> {
+fn verify_first_signature(message: &[u8], keys: [&DkimTestKey; 2]) -> Result<&'static str> {
     let message = AuthenticatedMessage::parse(message).context("it cannot be parsed")?;
     let signature = &message.dkim_headers.first().context("a bad field")?.header;
     let mut keys = keys.into_iter();
@@ -119,11 +120,11 @@ fn with_crlf(message: &[u8]) -> Vec<u8> {
 }
 
 /// A test sender's S/MIME certificate and key, stored as files in the given directory.
-pub struct Smime<'d>(&'d Path);
+pub struct SmimeSigner<'d>(&'d Path);
 
-impl<'d> Smime<'d> {
+impl<'d> SmimeSigner<'d> {
     /// Creates a self-signed certificate.
-    pub fn new(dir: &'d Path) -> Result<Smime<'d>> {
+    pub fn new(dir: &'d Path) -> Result<SmimeSigner<'d>> {
         run(Command::new("openssl")
             .args([
                 "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-days", "2",
@@ -132,7 +133,7 @@ impl<'d> Smime<'d> {
             .args(["-addext", "extendedKeyUsage=emailProtection"])
             .args(["-keyout", "key.pem", "-out", "certificate.pem"])
             .current_dir(dir))?;
-        Ok(Smime(dir))
+        Ok(SmimeSigner(dir))
     }
 
     /// Signs a MIME part. Returns the MIME header fields followed by the multipart body.

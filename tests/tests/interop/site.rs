@@ -1,4 +1,4 @@
-//! Runs `postroad up` between a client and an SMTP sink, with Knot as its name server and dkimpy
+//! Runs `postroad up` between a client and a fake next hop, with Knot as its name server and dkimpy
 //! signing its test mail.
 
 use std::fs;
@@ -9,26 +9,26 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
-use harness::process::Sink;
-use harness::program::start;
+use harness::process::FakeNextHop;
+use harness::program::start_with_log_file;
 use harness::queue::free_address;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::verification::auth_results;
-use super::world::{domain, poll_until, up_command};
-use super::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::verification::auth_results_fields;
+use super::world::{poll_until, postroad_up_command, relay_domain_yaml};
+use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 use test_support::knot::{self, Knot};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Debian's Python, which can import modules from Debian packages.
-pub const PYTHON: &str = "/usr/bin/python3";
+pub const DEBIAN_PYTHON_PATH: &str = "/usr/bin/python3";
 /// Maximum bytes per string in a TXT record (RFC 1035 section 3.3).
 const TXT_STRING_BYTES_MAX: usize = 255;
 
 /// Python script that signs a message with dkimpy and prints one DKIM-Signature field for each
 /// selector.
-const SIGN_SCRIPT: &str = r#"
+const DKIM_SIGN_SCRIPT: &str = r#"
 import dkim, os, sys
 key, message, domain, form, *selectors = map(os.fsencode, sys.argv[1:])
 key, message = open(key, "rb").read(), open(message, "rb").read()
@@ -38,11 +38,12 @@ for selector in selectors:
 "#;
 
 /// The DNS and next hop around a relay. `shop.test` and `list.test` send mail, the relay hosts
-/// `home.test`, the sink is the MX of `away.test`, and `block.test` is a working block list.
+/// `home.test`, the fake next hop is the MX of `away.test`, and `block.test` is a working block
+/// list.
 pub struct DnsTestEnv {
     /// The published TXT records, as (name without `.test`, text).
     pub txt_records: Vec<(String, String)>,
-    pub sink: Sink,
+    pub sink: FakeNextHop,
     /// The Tokio runtime on which the fake next hop runs.
     pub runtime: Runtime,
     resolver: String,
@@ -51,7 +52,7 @@ pub struct DnsTestEnv {
 }
 
 impl DnsTestEnv {
-    /// Starts the name server and sink. `more` adds TXT records.
+    /// Starts the name server and the fake next hop. `more` adds TXT records, as (name, text).
     pub fn start(more: &[(&str, &str)]) -> Result<DnsTestEnv> {
         let dir = tempfile::tempdir_in("/var/tmp")?;
         let openssl = |line: &str| {
@@ -83,12 +84,13 @@ impl DnsTestEnv {
             zone += &format!("{name} TXT \"{}\"\n", strings.join("\" \""));
         }
         let reverse = "@ NS ns1.test.\n1.0.0.127.in-addr PTR client.test.\n";
-        let port = knot::port(&[LOOPBACK]).context("knotd is missing: apt-get install knot")?;
+        let port = knot::free_port_if_installed(&[LOOPBACK])
+            .context("knotd is missing: apt-get install knot")?;
         let runtime = Runtime::new()?;
         let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
         Ok(DnsTestEnv {
             txt_records: txt_records.iter().chain(more).map(owned).collect(),
-            sink: runtime.block_on(Sink::start())?,
+            sink: runtime.block_on(FakeNextHop::start())?,
             runtime,
             resolver: format!("127.0.0.1:{port}"),
             _knot: Knot::start(LOOPBACK, port, &[("test", &zone), ("arpa", reverse)]),
@@ -105,15 +107,15 @@ impl DnsTestEnv {
 
     /// Returns `message` with one RSA DKIM signature for each selector. `canonicalization` is the
     /// canonicalization of both header and body.
-    pub fn sign(
+    pub fn sign_with_dkimpy(
         &self,
         message: &str,
         domain: &str,
         canonicalization: &str,
         selectors: &[&str],
     ) -> Result<String> {
-        let fields = run(Command::new(PYTHON)
-            .args(["-c", SIGN_SCRIPT])
+        let fields = run(Command::new(DEBIAN_PYTHON_PATH)
+            .args(["-c", DKIM_SIGN_SCRIPT])
             .arg(self.dir.path().join("key"))
             .arg(self.write("unsigned", message)?)
             .args([domain, canonicalization])
@@ -125,37 +127,38 @@ impl DnsTestEnv {
     /// Starts a relay for `home.test` with the given verification mode. `pool` holds extra EdgePool
     /// spec fields, and `more` holds extra resources.
     pub fn start_relay(&self, verification: &str, pool: &str, more: &str) -> Result<Relay> {
-        let home = domain("home.test", &format!("127.0.0.1:{}", self.sink.port), "").replace(
-            "inbound: {",
-            &format!("inbound: {{verification: \"{verification}\", "),
-        );
+        let home = relay_domain_yaml("home.test", &format!("127.0.0.1:{}", self.sink.port), "")
+            .replace(
+                "inbound: {",
+                &format!("inbound: {{verification: \"{verification}\", "),
+            );
         let resources = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
              spec: {{limits: {{connectionsPerSource: 1000}}, {pool}}}\n{home}{more}"
         );
         let (dir, address) = (tempfile::tempdir_in("/var/tmp")?, free_address()?);
-        let mut command = up_command(&self.resolver, dir.path(), &address, &resources)?;
+        let mut command = postroad_up_command(&self.resolver, dir.path(), &address, &resources)?;
         command.arg(format!("--smtp-port={}", self.sink.port));
         let relay = Relay {
-            process: start(dir.path(), "up", &mut command)?,
+            process: start_with_log_file(dir.path(), "up", &mut command)?,
             address,
             dir,
         };
-        let greets = poll_until(ARRIVAL_TIMEOUT, || {
+        let greets = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
             SmtpSession::open(&relay.address).is_ok()
         });
-        ensure!(greets, "nobody greets:\n{}", relay.log());
+        ensure!(greets, "nobody greets:\n{}", relay.log_tail());
         Ok(relay)
     }
 
     /// Waits for a message and returns its `Authentication-Results`, or an empty string if it has
     /// none.
     pub fn wait_for_auth_results(&self, id: u64) -> Result<String> {
-        let wait_for_auth_results = poll_until(ARRIVAL_TIMEOUT, || {
+        let wait_for_auth_results = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
             self.sink.first_accepted_at(id).is_some()
         });
         ensure!(wait_for_auth_results, "message {id} did not arrive");
-        Ok(auth_results(&self.sink.copies()[&id][0].prefix).concat())
+        Ok(auth_results_fields(&self.sink.received_by_message_id()[&id][0].prefix).concat())
     }
 }
 
@@ -168,7 +171,7 @@ pub struct Relay {
 
 /// The envelope and transfer command of a test message.
 #[derive(Clone, Copy)]
-pub struct Envelope {
+pub struct SendOptions {
     pub from: &'static str,
     pub to: &'static str,
     /// Whether to send the content with BDAT instead of DATA.
@@ -176,7 +179,7 @@ pub struct Envelope {
 }
 
 /// Mail sent directly from `shop.test` to the relay's domain.
-pub const DIRECT_ENVELOPE: Envelope = Envelope {
+pub const DIRECT_ENVELOPE: SendOptions = SendOptions {
     from: "news@shop.test",
     to: "ann@home.test",
     chunked: false,
@@ -185,7 +188,7 @@ pub const DIRECT_ENVELOPE: Envelope = Envelope {
 impl Relay {
     /// Sends a message on a new connection and returns the time from its first byte to the 250. No
     /// line may start with a dot.
-    pub fn send(&self, envelope: Envelope, id: u64, message: &str) -> Result<Duration> {
+    pub fn send(&self, envelope: SendOptions, id: u64, message: &str) -> Result<Duration> {
         let mut dialogue = SmtpSession::open(&self.address)?;
         dialogue.expect("EHLO client.test", 250)?;
         dialogue.expect(&format!("MAIL FROM:<{}> BODY=8BITMIME", envelope.from), 250)?;
@@ -203,7 +206,7 @@ impl Relay {
             content + "."
         };
         let began = Instant::now();
-        let reply = dialogue.command(&wire)?;
+        let reply = dialogue.send_command(&wire)?;
         let took = began.elapsed();
         ensure!(reply.starts_with("250"), "message {id} got {reply}");
         dialogue.expect("QUIT", 221)?;
@@ -211,7 +214,7 @@ impl Relay {
     }
 
     /// Returns the tail of the relay's log, for failure messages.
-    pub fn log(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let log = fs::read_to_string(self.dir.path().join("up.log")).unwrap_or_default();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(20)..].join("\n")
@@ -219,7 +222,7 @@ impl Relay {
 }
 
 /// Returns a message from `shop.test`. `fields` and `body` must use CRLF.
-pub fn shop_message(fields: &str, body: &str) -> String {
+pub fn message_from_shop(fields: &str, body: &str) -> String {
     format!(
         "From: Shop <news@shop.test>\r\nTo: ann@home.test\r\nSubject: Your order\r\nDate: Thu, 01 Jan 2026 00:00:00 +0000\r\n\
          Message-ID: <1@shop.test>\r\nMIME-Version: 1.0\r\n{fields}\r\n{body}"

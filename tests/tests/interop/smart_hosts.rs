@@ -9,41 +9,42 @@ use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
 use harness::postfix::{self, Postfix};
 use harness::process::node::program;
-use harness::program::start;
+use harness::program::start_with_log_file;
 use harness::queue::free_address;
 
 use super::next_hops::mailbox_config;
 use super::world::poll_until;
-use super::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 /// Each SASL mechanism, with the sender domain that uses it.
-const MECHANISMS: [(&str, &str); 3] = [
+const SASL_MECHANISMS_AND_DOMAINS: [(&str, &str); 3] = [
     ("PLAIN", "plain.example"),
     ("LOGIN", "login.example"),
     ("SCRAM-SHA-256", "scram.example"),
 ];
 const USERNAME: &str = "relay";
 /// The SASL realm of the users.
-const REALM: &str = "provider.test";
+const SASL_REALM: &str = "provider.test";
 /// Perl script that writes a password to the Cyrus SASL database, so that no SASL tool is needed.
-const SET_PASSWORD: &str = r#"
+const SET_PASSWORD_SCRIPT: &str = r#"
 use DB_File; use Fcntl;
 my ($file, $user, $realm, $password) = @ARGV;
 tie my %users, "DB_File", $file, O_RDWR | O_CREAT, 0644, $DB_HASH or die "$file: $!";
 $users{"$user\0$realm\0userPassword"} = $password;
 "#;
 
-struct Provider {
+struct PostfixSmartHost {
     postfix: Postfix,
-    /// Listen addresses, in the order of [`MECHANISMS`].
+    /// Listen addresses, in the order of [`SASL_MECHANISMS_AND_DOMAINS`].
     ports: Vec<String>,
-    /// Listen address that authenticates by client certificate.
+    /// The listen address on which the smart host authenticates clients by TLS certificate instead
+    /// of by password.
     connector: String,
     dir: PathBuf,
 }
 
-impl Provider {
-    fn start(dir: &Path, password: &str) -> Result<Provider> {
+impl PostfixSmartHost {
+    fn start(dir: &Path, password: &str) -> Result<PostfixSmartHost> {
         postfix::check_installed()?;
         // Debian's Postfix reads its SASL config from `etc/sasl`, regardless of its settings.
         let sasl = dir.join("etc/sasl");
@@ -53,26 +54,26 @@ impl Provider {
         let path = |name: &str| dir.join(name).display().to_string();
         let users = "/^alice@away\\.test$/ alice/\n";
         let mut setup = mailbox_config(dir, &free_address()?, "away.test", users)?
-            .set("mynetworks", "192.0.2.1/32")
-            .set(
+            .with_parameter("mynetworks", "192.0.2.1/32")
+            .with_parameter(
                 "smtpd_relay_restrictions",
                 "permit_sasl_authenticated, reject",
             )
-            .set(
+            .with_parameter(
                 "smtpd_recipient_restrictions",
                 "permit_sasl_authenticated, reject",
             )
-            .set("smtpd_sasl_auth_enable", "yes")
-            .set("smtpd_sasl_local_domain", REALM)
-            .set("smtpd_sasl_security_options", "noanonymous")
-            .set("smtpd_tls_auth_only", "yes")
-            .set("cyrus_sasl_config_path", &path("etc/sasl"))
-            .set("smtpd_tls_security_level", "may")
-            .set("smtpd_tls_cert_file", &path("tls.crt"))
-            .set("smtpd_tls_key_file", &path("tls.key"));
+            .with_parameter("smtpd_sasl_auth_enable", "yes")
+            .with_parameter("smtpd_sasl_local_domain", SASL_REALM)
+            .with_parameter("smtpd_sasl_security_options", "noanonymous")
+            .with_parameter("smtpd_tls_auth_only", "yes")
+            .with_parameter("cyrus_sasl_config_path", &path("etc/sasl"))
+            .with_parameter("smtpd_tls_security_level", "may")
+            .with_parameter("smtpd_tls_cert_file", &path("tls.crt"))
+            .with_parameter("smtpd_tls_key_file", &path("tls.key"));
         setup.log = true;
         let mut ports = Vec::new();
-        for (mechanism, _) in MECHANISMS {
+        for (mechanism, _) in SASL_MECHANISMS_AND_DOMAINS {
             let (address, service) = (free_address()?, mechanism.to_ascii_lowercase());
             let config = format!(
                 "pwcheck_method: auxprop\nauxprop_plugin: sasldb\nsasldb_path: {}\nmech_list: {mechanism}\n",
@@ -92,7 +93,7 @@ impl Provider {
              -o smtpd_tls_security_level=encrypt -o smtpd_tls_req_ccert=yes",
             path("known/tls.crt")
         ));
-        Ok(Provider {
+        Ok(PostfixSmartHost {
             connector,
             postfix: Postfix::start(dir, &setup, |name| Command::new(name))?,
             ports,
@@ -101,7 +102,7 @@ impl Provider {
     }
 
     /// Returns the number of messages in alice's mailbox.
-    fn count(&self) -> usize {
+    fn delivered_count(&self) -> usize {
         fs::read_dir(self.dir.join("mail/alice/new")).map_or(0, Iterator::count)
     }
 }
@@ -119,8 +120,8 @@ fn write_certificate(dir: &Path) -> Result<()> {
 fn set_password(dir: &Path, password: &str) -> Result<()> {
     let file = dir.join("users.db");
     let mut perl = Command::new("perl");
-    perl.args(["-e", SET_PASSWORD]).arg(&file);
-    run(perl.args([USERNAME, REALM, password]))?;
+    perl.args(["-e", SET_PASSWORD_SCRIPT]).arg(&file);
+    run(perl.args([USERNAME, SASL_REALM, password]))?;
     // Postfix reads the file as its own user.
     fs::set_permissions(&file, fs::Permissions::from_mode(0o644))?;
     chown(&file, Some(0), Some(0)).context("a Postfix of our own needs root")
@@ -128,7 +129,7 @@ fn set_password(dir: &Path, password: &str) -> Result<()> {
 
 /// Returns resources that route each domain's outbound mail to the provider's port for its
 /// mechanism.
-fn resources(provider: &Provider) -> String {
+fn resources_yaml(provider: &PostfixSmartHost) -> String {
     let domain = |domain: &str, address: &str, auth: &str| {
         let port = address.rsplit(':').next().unwrap_or_default();
         let name = domain.replace('.', "-");
@@ -137,7 +138,7 @@ fn resources(provider: &Provider) -> String {
              networks: [127.0.0.0/8]\n    dkim: {{mode: Off}}\n    smartHosts: [{{host: localhost, port: {port}, auth: {{{auth}}}}}]\n"
         )
     };
-    let all = MECHANISMS.iter().zip(&provider.ports);
+    let all = SASL_MECHANISMS_AND_DOMAINS.iter().zip(&provider.ports);
     let all = all.map(|((_, name), address)| domain(name, address, "secretName: provider"));
     let by_certificate = "clientCertificate: {secretName: own}";
     let all = all.chain([domain(
@@ -149,7 +150,7 @@ fn resources(provider: &Provider) -> String {
 }
 
 struct SmartHostEnv {
-    provider: Provider,
+    provider: PostfixSmartHost,
     _up: Process,
     edge: String,
     dir: tempfile::TempDir,
@@ -161,26 +162,29 @@ impl SmartHostEnv {
             .prefix("postroad-provider-")
             .tempdir_in("/var/tmp")?;
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
-        let provider = Provider::start(&dir.path().join("provider"), "first")?;
+        let provider = PostfixSmartHost::start(&dir.path().join("provider"), "first")?;
         let secret = dir.path().join("files/secrets/provider");
         fs::create_dir_all(&secret)?;
         fs::write(secret.join("username"), USERNAME)?;
         fs::write(secret.join("password"), "first\n")?;
         write_certificate(&dir.path().join("files/secrets/own"))?;
-        fs::write(dir.path().join("files/a.yaml"), resources(&provider))?;
+        fs::write(dir.path().join("files/a.yaml"), resources_yaml(&provider))?;
         let edge = free_address()?;
         let mut command = Command::new(program()?);
         command
             .args(["up", "--listen", &edge, "--admin-listen", "off"])
             .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
-            .args(["--resolver", &harness::name_server::empty()])
+            .args([
+                "--resolver",
+                &harness::name_server::nxdomain_server_address(),
+            ])
             .arg("--tls-ca")
             .arg(provider.dir.join("tls.crt"))
             .arg("-f")
             .arg(dir.path().join("files"))
             .arg("--data")
             .arg(dir.path().join("data"));
-        let up = start(dir.path(), "up", &mut command)?;
+        let up = start_with_log_file(dir.path(), "up", &mut command)?;
         let world = SmartHostEnv {
             provider,
             _up: up,
@@ -188,7 +192,8 @@ impl SmartHostEnv {
             dir,
         };
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(&world.edge).is_ok()),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(&world.edge)
+                .is_ok()),
             "nobody greets:\n{}",
             world.logs()
         );
@@ -199,11 +204,11 @@ impl SmartHostEnv {
         let ours = fs::read_to_string(self.dir.path().join("up.log")).unwrap_or_default();
         format!(
             "-- postroad --\n{ours}\n-- provider --\n{}",
-            self.provider.postfix.log()
+            self.provider.postfix.read_log()
         )
     }
 
-    fn send(&self, domain: &str) -> Result<()> {
+    fn send_from_domain(&self, domain: &str) -> Result<()> {
         let from = format!("web@{domain}");
         run(Command::new(program()?)
             .args(["send", "--server", &self.edge, "--from", &from])
@@ -211,7 +216,7 @@ impl SmartHostEnv {
         .map(drop)
     }
 
-    fn queue(&self, arguments: &[&str]) -> Result<String> {
+    fn run_queue_command(&self, arguments: &[&str]) -> Result<String> {
         run(Command::new(program()?)
             .arg("queue")
             .args(arguments)
@@ -219,13 +224,15 @@ impl SmartHostEnv {
             .arg(self.dir.path().join("data")))
     }
 
-    fn expect_delivered(&self, messages: usize) -> Result<()> {
-        let arrived = poll_until(ARRIVAL_TIMEOUT, || self.provider.count() >= messages);
-        let count = self.provider.count();
+    fn expect_delivered_count(&self, messages: usize) -> Result<()> {
+        let arrived = poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+            self.provider.delivered_count() >= messages
+        });
+        let count = self.provider.delivered_count();
         ensure!(
             arrived && count == messages,
             "{count} messages instead of {messages}; {}",
-            self.queue(&["list"])?
+            self.run_queue_command(&["list"])?
         );
         Ok(())
     }
@@ -247,13 +254,13 @@ fn with_smart_host(test: impl FnOnce(&SmartHostEnv) -> Result<()>) {
 #[test]
 fn smart_host_login_works_and_defers_on_wrong_password() {
     with_smart_host(|world| {
-        for (_, domain) in MECHANISMS {
-            world.send(domain)?;
+        for (_, domain) in SASL_MECHANISMS_AND_DOMAINS {
+            world.send_from_domain(domain)?;
         }
-        world.expect_delivered(MECHANISMS.len())?;
-        for (mechanism, _) in MECHANISMS {
+        world.expect_delivered_count(SASL_MECHANISMS_AND_DOMAINS.len())?;
+        for (mechanism, _) in SASL_MECHANISMS_AND_DOMAINS {
             let expected = format!("sasl_method={mechanism}, sasl_username={USERNAME}");
-            let log = world.provider.postfix.log();
+            let log = world.provider.postfix.read_log();
             ensure!(log.contains(&expected), "nobody logged in by {mechanism}");
         }
         // Change the password at the provider only, so that the relay's stored password becomes
@@ -262,49 +269,53 @@ fn smart_host_login_works_and_defers_on_wrong_password() {
         // Wait until the relay's connections close, because an existing login stays valid until
         // then.
         let ended = || {
-            let log = world.provider.postfix.log();
-            log.matches("disconnect from").count() >= MECHANISMS.len()
+            let log = world.provider.postfix.read_log();
+            log.matches("disconnect from").count() >= SASL_MECHANISMS_AND_DOMAINS.len()
         };
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, ended),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, ended),
             "an idle connection stays open"
         );
-        let (_, domain) = MECHANISMS[0];
-        world.send(domain)?;
+        let (_, domain) = SASL_MECHANISMS_AND_DOMAINS[0];
+        world.send_from_domain(domain)?;
         let waits = || {
             world
-                .queue(&["list"])
+                .run_queue_command(&["list"])
                 .is_ok_and(|list| list.contains("535"))
         };
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, waits),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, waits),
             "it does not wait: {}",
-            world.queue(&["list"])?
+            world.run_queue_command(&["list"])?
         );
         let secret = world.dir.path().join("files/secrets/provider/password");
         fs::write(secret, "second\n")?;
         // With the new password in place, the message must be retried and delivered without manual
         // action.
-        world.expect_delivered(MECHANISMS.len() + 1)
+        world.expect_delivered_count(SASL_MECHANISMS_AND_DOMAINS.len() + 1)
     });
 }
 
 #[test]
 fn mail_is_deferred_until_client_certificate_is_trusted() {
     with_smart_host(|world| {
-        world.send("connector.example")?;
-        let list = || world.queue(&["list", "-o", "json"]).unwrap_or_default();
+        world.send_from_domain("connector.example")?;
+        let list = || {
+            world
+                .run_queue_command(&["list", "-o", "json"])
+                .unwrap_or_default()
+        };
         let waits = || list().contains("certificate");
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, waits),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, waits),
             "it does not wait: {}",
             list()
         );
-        world.expect_delivered(0)?;
+        world.expect_delivered_count(0)?;
         for file in ["tls.crt", "tls.key"] {
             let own = world.dir.path().join("files/secrets/own");
             fs::copy(world.provider.dir.join("known").join(file), own.join(file))?;
         }
-        world.expect_delivered(1)
+        world.expect_delivered_count(1)
     });
 }

@@ -11,16 +11,16 @@ use harness::queue::free_address;
 
 use test_support::knot;
 
-use super::next_hops::{NextHop, Server};
-use super::signatures::Key;
-use super::world::{domain, poll_until, start_up_with_resolver};
-use super::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::next_hops::{MailServerKind, NextHopServer};
+use super::signatures::DkimTestKey;
+use super::world::{poll_until, relay_domain_yaml, start_postroad_up_with_resolver};
+use super::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const USERS: [&str; 3] = ["genuine", "marked", "mixed"];
+const MAILBOX_USERS: [&str; 3] = ["genuine", "marked", "mixed"];
 
-fn message(from: &str) -> String {
+fn sample_message_from(from: &str) -> String {
     format!(
         "From: <{from}>\nTo: <someone@strict.test>\nSubject: hello\nDate: Thu, 01 Jan 2026 00:00:00 +0000\n\
          Message-ID: <1@origin.test>\n\nHello.\n"
@@ -29,7 +29,7 @@ fn message(from: &str) -> String {
 
 /// Returns the values of a message's Authentication-Results header fields, each unfolded to one
 /// line.
-pub fn auth_results(message: &[u8]) -> Vec<String> {
+pub fn auth_results_fields(message: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(message)
         .replace("\n\t", " ")
         .replace("\n ", " ");
@@ -44,13 +44,13 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         eprintln!("skipped: POSTROAD_SKIP_INTEROP is set");
         return Ok(());
     }
-    let key = Key::new("origin.test")?;
+    let key = DkimTestKey::new("origin.test")?;
     let zone = format!(
         "@ NS ns1\nns1 A 127.0.0.1\norigin TXT \"v=spf1 ip4:127.0.0.1 -all\"\ns._domainkey.origin TXT \"{}\"\n\
          _dmarc.origin TXT \"v=DMARC1; p=reject\"\nbank TXT \"v=spf1 -all\"\n_dmarc.bank TXT \"v=DMARC1; p=reject\"\n",
         key.txt_record
     );
-    let port = knot::port(&[LOOPBACK]).context("knotd is missing")?;
+    let port = knot::free_port_if_installed(&[LOOPBACK]).context("knotd is missing")?;
     let _knot = Knot::start(
         LOOPBACK,
         port,
@@ -62,29 +62,30 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
     fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755))?;
     let back = dir.path().join("back");
     fs::create_dir(&back)?;
-    let users = USERS.map(str::to_owned);
-    let postfix = NextHop::start(Server::Postfix, &back, free_address()?, &users)?;
-    let strict = NextHop::start(
-        Server::Aiosmtpd,
+    let users = MAILBOX_USERS.map(str::to_owned);
+    let postfix = NextHopServer::start(MailServerKind::Postfix, &back, free_address()?, &users)?;
+    let strict = NextHopServer::start(
+        MailServerKind::Aiosmtpd,
         &dir.path().join("strict"),
         free_address()?,
         &users,
     )?;
-    let enforcing = domain("strict.test", &strict.address, "");
-    let resources = domain("postfix.test", &postfix.address, "")
+    let enforcing = relay_domain_yaml("strict.test", &strict.address, "");
+    let resources = relay_domain_yaml("postfix.test", &postfix.address, "")
         + &enforcing.replace("inbound: {", "inbound: {verification: Enforce, ");
     let edge = free_address()?;
-    let _up = start_up_with_resolver(
+    let _up = start_postroad_up_with_resolver(
         &format!("127.0.0.1:{port}"),
         &dir.path().join("up"),
         &edge,
         &resources,
     )?;
-    let logs =
-        || fs::read_to_string(dir.path().join("up/up.log")).unwrap_or_default() + &postfix.log();
+    let logs = || {
+        fs::read_to_string(dir.path().join("up/up.log")).unwrap_or_default() + &postfix.read_logs()
+    };
     for address in [&edge, &postfix.address, &strict.address] {
         ensure!(
-            poll_until(ARRIVAL_TIMEOUT, || SmtpSession::open(address).is_ok()),
+            poll_until(MAIL_ARRIVAL_TIMEOUT, || SmtpSession::open(address).is_ok()),
             "nobody greets:\n{}",
             logs()
         );
@@ -110,17 +111,18 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
             String::from_utf8_lossy(&output.stdout).into_owned(),
         ))
     };
-    let arrived = |at: &NextHop, user: &str| -> Result<Vec<String>> {
-        poll_until(ARRIVAL_TIMEOUT, || {
-            at.message(user).is_ok_and(|found| found.is_some())
+    let arrived = |at: &NextHopServer, user: &str| -> Result<Vec<String>> {
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+            at.delivered_message(user)
+                .is_ok_and(|found| found.is_some())
         });
         let found = at
-            .message(user)?
+            .delivered_message(user)?
             .with_context(|| format!("nothing for {user}:\n{}", logs()))?;
-        Ok(auth_results(&found))
+        Ok(auth_results_fields(&found))
     };
 
-    let genuine = key.sign(&message("ann@origin.test"))?;
+    let genuine = key.sign(&sample_message_from("ann@origin.test"))?;
     let (accepted, said) = swaks("ann@origin.test", "genuine@strict.test", &genuine)?;
     ensure!(accepted, "{said}");
     let fields = arrived(&strict, "genuine")?;
@@ -136,7 +138,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
 
     // The message carries a forged `Authentication-Results` field in the relay's name.
     let forged = "Authentication-Results: postroad.test; dmarc=pass\n".to_owned()
-        + &message("boss@bank.test");
+        + &sample_message_from("boss@bank.test");
     let (accepted, said) = swaks("boss@bank.test", "refused@strict.test", &forged)?;
     let refusal = said.lines().find(|line| line.starts_with("<** 550 5.7."));
     ensure!(
@@ -157,7 +159,7 @@ fn forgery_is_rejected_only_if_all_recipients_enforce() -> Result<()> {
         );
     }
     ensure!(
-        strict.message("refused")?.is_none(),
+        strict.delivered_message("refused")?.is_none(),
         "refused mail was delivered"
     );
     Ok(())

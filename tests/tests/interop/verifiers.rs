@@ -7,11 +7,13 @@ use anyhow::{Context, Result, ensure};
 use harness::child::run;
 use serde_json::{Map, Value, json};
 
-use super::signatures::Key;
-use super::site::{DIRECT_ENVELOPE, DnsTestEnv, Envelope, PYTHON, shop_message};
+use super::signatures::DkimTestKey;
+use super::site::{
+    DEBIAN_PYTHON_PATH, DIRECT_ENVELOPE, DnsTestEnv, SendOptions, message_from_shop,
+};
 
 /// Node.js script that prints mailauth's SPF, DKIM and DMARC results for each test case.
-const MAILAUTH: &str = r#"
+const MAILAUTH_SCRIPT: &str = r#"
 const {authenticate} = require('mailauth');
 const {texts, cases} = require(process.argv[1]);
 const resolver = async (name, type) => {
@@ -30,7 +32,7 @@ const resolver = async (name, type) => {
 /// Prints dkimpy's DKIM and OpenDMARC's DMARC result for each case. OpenDMARC takes dkimpy's DKIM
 /// and mailauth's SPF results as input. It is given the DMARC record, because it would otherwise
 /// query the system's name servers.
-const DKIMPY_AND_OPENDMARC: &str = r#"
+const DKIMPY_AND_OPENDMARC_SCRIPT: &str = r#"
 import ctypes, dkim, email, email.utils, json, sys
 given = json.load(open(sys.argv[1]))
 text = lambda name, timeout=0: given["texts"][name.decode().rstrip(".")].encode()
@@ -65,13 +67,16 @@ const ORIGINAL_RETURN_PATH: &str = "bounces@far.shop.test";
 const LIST_RETURN_PATH: &str = "owner@list.test";
 
 /// Returns the name, return path and message of each case.
-fn cases(site: &DnsTestEnv, ed25519: &Key) -> Result<Vec<(&'static str, &'static str, String)>> {
-    let plain = shop_message(
+fn forwarding_test_cases(
+    site: &DnsTestEnv,
+    ed25519: &DkimTestKey,
+) -> Result<Vec<(&'static str, &'static str, String)>> {
+    let plain = message_from_shop(
         "Content-Type: text/plain; charset=utf-8\r\nContent-Transfer-Encoding: 8bit\r\n",
         "Dear Ann,\r\n\r\nit is on its way. \r\nGr\u{fc}\u{df}e\r\n",
     );
-    let signed = site.sign(&plain, "shop.test", "relaxed", &["rsa"])?;
-    let simple = site.sign(&plain, "shop.test", "simple", &["rsa"])?;
+    let signed = site.sign_with_dkimpy(&plain, "shop.test", "relaxed", &["rsa"])?;
+    let simple = site.sign_with_dkimpy(&plain, "shop.test", "simple", &["rsa"])?;
     let ed25519 = ed25519
         .sign(&plain.replace('\r', ""))?
         .replace('\n', "\r\n");
@@ -81,7 +86,8 @@ fn cases(site: &DnsTestEnv, ed25519: &Key) -> Result<Vec<(&'static str, &'static
     let tagged = |m: &str| m.replace("Subject: ", "Subject: [list] ");
     let refolded = |m: &str| m.replace("Your order", "Your\r\n\torder");
     let trimmed = |m: &str| m.replace("way. ", "way.");
-    let resigned = |m: &str| site.sign(&footer(&tagged(m)), "list.test", "relaxed", &["rsa"]);
+    let resigned =
+        |m: &str| site.sign_with_dkimpy(&footer(&tagged(m)), "list.test", "relaxed", &["rsa"]);
     let encoded = signed
         .replace(": 8bit", ": quoted-printable")
         .replace("way. ", "way.=20")
@@ -136,8 +142,9 @@ fn cases(site: &DnsTestEnv, ed25519: &Key) -> Result<Vec<(&'static str, &'static
     ])
 }
 
-/// Returns a method's results from the relay's field. For SPF, the first is that of MAIL FROM.
-fn method_results<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
+/// Returns the results of one authentication method, such as `dkim`, from the value of an
+/// `Authentication-Results` header field. For SPF, the first result is that of MAIL FROM.
+fn results_for_auth_method<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
     let results = field
         .split(';')
         .filter_map(|one| one.split_whitespace().next());
@@ -149,12 +156,12 @@ fn method_results<'f>(field: &'f str, method: &str) -> Vec<&'f str> {
 #[test]
 #[ignore = "needs knot, mailauth, dkimpy and libopendmarc"]
 fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
-    let key = Key::new("shop.test")?;
+    let key = DkimTestKey::new("shop.test")?;
     let site = DnsTestEnv::start(&[
         ("s._domainkey.shop", &key.txt_record),
         ("far.shop", "v=spf1 ip4:192.0.2.1 -all"),
     ])?;
-    let cases = cases(&site, &key)?;
+    let cases = forwarding_test_cases(&site, &key)?;
     let texts = site
         .txt_records
         .iter()
@@ -164,11 +171,14 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
         .map(|(_, sender, message)| json!({"sender": sender, "message": message}));
     let given = json!({"texts": Map::from_iter(texts), "cases": Value::from_iter(messages)});
     let given = site.write("given.json", &given.to_string())?;
-    let mailauth = run(Command::new("node").args(["-e", MAILAUTH]).arg(&given)).context(
+    let mailauth = run(Command::new("node")
+        .args(["-e", MAILAUTH_SCRIPT])
+        .arg(&given))
+    .context(
         "this needs Node.js, and NODE_PATH naming the node_modules of: npm install mailauth@4",
     )?;
-    let others = run(Command::new(PYTHON)
-        .args(["-c", DKIMPY_AND_OPENDMARC])
+    let others = run(Command::new(DEBIAN_PYTHON_PATH)
+        .args(["-c", DKIMPY_AND_OPENDMARC_SCRIPT])
         .arg(&given)
         .arg(&mailauth))
     .context("on Debian this needs: apt-get install python3-dkim python3-nacl libopendmarc2")?;
@@ -183,7 +193,7 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
     println!("|---|---|---|---|---|");
     for (id, ((name, from, message), (mailauth, others))) in (0..).zip(cases.iter().zip(verdicts)) {
         relay.send(
-            Envelope {
+            SendOptions {
                 from,
                 ..DIRECT_ENVELOPE
             },
@@ -192,13 +202,13 @@ fn forwarded_and_list_mail_results_match_other_verifiers() -> Result<()> {
         )?;
         let field = site
             .wait_for_auth_results(id)
-            .with_context(|| relay.log())?;
-        let spf = *method_results(&field, "spf")
+            .with_context(|| relay.log_tail())?;
+        let spf = *results_for_auth_method(&field, "spf")
             .first()
             .context(field.clone())?;
         let (dkim, dmarc) = (
-            method_results(&field, "dkim").join("+"),
-            method_results(&field, "dmarc").join("+"),
+            results_for_auth_method(&field, "dkim").join("+"),
+            results_for_auth_method(&field, "dmarc").join("+"),
         );
         let ours = format!("{spf} {dkim} {dmarc}");
         println!(

@@ -11,28 +11,28 @@ use anyhow::{Context, Result, bail, ensure};
 use harness::child::{Process, run};
 use harness::postfix::{self, Postfix, PostfixConfig};
 use harness::process::node::program;
-use harness::program::start;
+use harness::program::start_with_log_file;
 use harness::queue::free_address;
 
-use super::conversion::users;
-use super::next_hops::{NextHop, Server, mailbox_config};
-use super::signatures::Key;
+use super::conversion::all_mailbox_names;
+use super::next_hops::{MailServerKind, NextHopServer, mailbox_config};
+use super::signatures::DkimTestKey;
 
-/// The domain whose mail the relay signs, if [`Spec::next_hops`] is not empty.
+/// The domain whose mail the relay signs, if [`TestEnvOptions::next_hops`] is not empty.
 pub const SIGNED_DOMAIN: &str = "signed.test";
 /// Timeout for all servers to start on a busy machine.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
+const SERVER_STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for the test environment.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Spec {
+pub struct TestEnvOptions {
     /// The edge's message size limit.
     pub edge_size_limit: Option<&'static str>,
     /// The next hop's message size limit in bytes.
     pub next_hop_size_limit: Option<u64>,
     /// Additional next hops, each with its own domain. If any are given, clients may relay and mail
     /// from [`SIGNED_DOMAIN`] is signed.
-    pub next_hops: &'static [Server],
+    pub next_hops: &'static [MailServerKind],
 }
 
 /// All servers of the test environment, on free ports. Removed on drop.
@@ -41,9 +41,9 @@ pub struct TestEnv {
     client_postfix: Postfix,
     _middle: Process,
     back: Postfix,
-    pub next_hops: Vec<NextHop>,
+    pub next_hops: Vec<NextHopServer>,
     /// The DKIM key of [`SIGNED_DOMAIN`].
-    pub key: Key,
+    pub key: DkimTestKey,
     front_address: String,
     edge_address: String,
     dir: tempfile::TempDir,
@@ -54,10 +54,11 @@ impl TestEnv {
     ///
     /// # Errors
     /// Fails if a server does not start, Postfix is missing, or the user is not root.
-    pub fn start(spec: Spec) -> Result<TestEnv> {
+    pub fn start(spec: TestEnvOptions) -> Result<TestEnv> {
         postfix::check_installed()
             .context("POSTROAD_SKIP_INTEROP=1 leaves out the tests with Postfix")?;
-        // Avoid the build directory, which other users often cannot enter.
+        // Use `/var/tmp` instead of the build directory, which Postfix's unprivileged processes
+        // often cannot enter.
         let dir = tempfile::Builder::new()
             .prefix("postroad-interop-")
             .tempdir_in("/var/tmp")?;
@@ -71,24 +72,29 @@ impl TestEnv {
         for server in spec.next_hops {
             let dir = at(&server.domain());
             fs::create_dir(&dir)?;
-            next_hops.push(NextHop::start(*server, &dir, free_address()?, &users())?);
+            next_hops.push(NextHopServer::start(
+                *server,
+                &dir,
+                free_address()?,
+                &all_mailbox_names(),
+            )?);
         }
-        let key = Key::new(SIGNED_DOMAIN)?;
+        let key = DkimTestKey::new(SIGNED_DOMAIN)?;
         let secret = at("up/files/secrets/signed");
         fs::create_dir_all(&secret)?;
         fs::write(secret.join("private.key"), &key.private)?;
-        let resources = resources(&back_address, &next_hops, spec);
-        let middle = start_up(&at("up"), &edge_address, &resources)?;
+        let resources = resources_yaml(&back_address, &next_hops, spec);
+        let middle = start_postroad_up(&at("up"), &edge_address, &resources)?;
         let relayhost = format!(
             "[127.0.0.1]:{}",
             edge_address.rsplit(':').next().unwrap_or_default()
         );
         let mut setup = PostfixConfig::new(&front_address)
-            .set("relayhost", &relayhost)
-            .set("myorigin", "front.test")
-            .set("smtpd_relay_restrictions", "permit_mynetworks, reject")
-            .set("smtp_connection_cache_destinations", &relayhost)
-            .set("default_destination_concurrency_limit", "2");
+            .with_parameter("relayhost", &relayhost)
+            .with_parameter("myorigin", "front.test")
+            .with_parameter("smtpd_relay_restrictions", "permit_mynetworks, reject")
+            .with_parameter("smtp_connection_cache_destinations", &relayhost)
+            .with_parameter("default_destination_concurrency_limit", "2");
         setup.log = true;
         let front = Postfix::start(&at("front"), &setup, |name| Command::new(name))?;
         let world = TestEnv {
@@ -106,7 +112,7 @@ impl TestEnv {
         for address in addresses.into_iter().chain(further) {
             let listens = || super::SmtpSession::open(address).is_ok();
             ensure!(
-                poll_until(START_TIMEOUT, listens),
+                poll_until(SERVER_STARTUP_TIMEOUT, listens),
                 "nobody greets at {address}:\n{}",
                 world.logs()
             );
@@ -120,33 +126,43 @@ impl TestEnv {
     }
 
     /// Returns the relay's SMTP address.
-    pub fn edge(&self) -> &str {
+    pub fn relay_address(&self) -> &str {
         &self.edge_address
     }
 
     /// Returns the log of the client Postfix.
     pub fn client_postfix_log(&self) -> String {
-        self.client_postfix.log()
+        self.client_postfix.read_log()
     }
 
     /// Returns the log of the next hop Postfix.
     pub fn next_hop_log(&self) -> String {
-        self.back.log()
+        self.back.read_log()
     }
 
     /// Returns all logs, for failure messages.
     pub fn logs(&self) -> String {
         let ours = fs::read_to_string(self.dir.path().join("up/up.log")).unwrap_or_default();
-        let further: String = self.next_hops.iter().map(NextHop::log).collect();
+        let further: String = self
+            .next_hops
+            .iter()
+            .map(NextHopServer::read_logs)
+            .collect();
         format!(
             "-- in front --\n{}\n-- postroad --\n{ours}\n-- behind --\n{}{further}",
-            self.client_postfix.log(),
-            self.back.log()
+            self.client_postfix.read_log(),
+            self.back.read_log()
         )
     }
 
     /// Sends one message with swaks.
-    pub fn swaks(&self, server: &str, from: &str, to: &str, content: &[u8]) -> Result<()> {
+    pub fn send_with_swaks(
+        &self,
+        server: &str,
+        from: &str,
+        to: &str,
+        content: &[u8],
+    ) -> Result<()> {
         let file = self.dir.path().join("content");
         // swaks ends the last line itself.
         fs::write(&file, content.strip_suffix(b"\n").unwrap_or(content))?;
@@ -160,7 +176,7 @@ impl TestEnv {
     }
 
     /// Sends many small messages to alice over a few connections.
-    pub fn smtp_source(&self, server: &str, messages: usize) -> Result<()> {
+    pub fn send_with_smtp_source(&self, server: &str, messages: usize) -> Result<()> {
         run(Command::new("smtp-source")
             .args(["-d", "-s", "5", "-l", "1000", "-M", "client.test"])
             .args(["-f", "sender@origin.test", "-t", "alice@example.com"])
@@ -169,7 +185,7 @@ impl TestEnv {
     }
 
     /// Runs `postroad queue` and returns its output.
-    pub fn queue(&self, arguments: &[&str]) -> Result<String> {
+    pub fn run_queue_command(&self, arguments: &[&str]) -> Result<String> {
         run(Command::new(program()?)
             .arg("queue")
             .args(arguments)
@@ -185,7 +201,12 @@ impl TestEnv {
 
     /// Waits until a mailbox has `messages` messages and returns them. More are an error, since
     /// they would be duplicates.
-    pub fn mailbox(&self, mailbox: &str, messages: usize, limit: Duration) -> Result<Vec<Vec<u8>>> {
+    pub fn wait_for_messages(
+        &self,
+        mailbox: &str,
+        messages: usize,
+        limit: Duration,
+    ) -> Result<Vec<Vec<u8>>> {
         poll_until(limit, || self.message_count(mailbox) >= messages);
         let mut found = Vec::new();
         for entry in fs::read_dir(self.mailbox_dir(mailbox).join("new"))
@@ -239,26 +260,26 @@ pub fn poll_until(limit: Duration, condition: impl Fn() -> bool) -> bool {
 }
 
 /// Returns the config of the next hop Postfix, which hosts example.com and the senders' domains.
-fn next_hop_config(dir: &Path, listen: &str, spec: Spec) -> Result<PostfixConfig> {
+fn next_hop_config(dir: &Path, listen: &str, spec: TestEnvOptions) -> Result<PostfixConfig> {
     let grey = dir.join("grey");
     fs::create_dir_all(dir)?;
     fs::write(&grey, "/^grey@/ 450 4.2.0 Greylisted, come again\n")?;
     let users = "/^(alice|grey)@example\\.com$/ alice/\n/^user[0-9]+@example\\.com$/ users/\n\
          /^j\u{f6}rg@example\\.com$/ joerg/\n/^sender@(origin|signed)\\.test$/ sender/\n";
     let mut setup = mailbox_config(dir, listen, "example.com, origin.test, signed.test", users)?
-        .set(
+        .with_parameter(
             "smtpd_recipient_restrictions",
             &format!("check_recipient_access regexp:{}", grey.display()),
         );
     if let Some(bytes) = spec.next_hop_size_limit {
-        setup = setup.set("message_size_limit", &bytes.to_string());
+        setup = setup.with_parameter("message_size_limit", &bytes.to_string());
     }
     setup.log = true;
     Ok(setup)
 }
 
 /// Returns the resources for the edge and the domains of all next hops.
-fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
+fn resources_yaml(back: &str, next_hops: &[NextHopServer], spec: TestEnvOptions) -> String {
     let size = spec
         .edge_size_limit
         .map_or(String::new(), |size| format!(", messageSize: {size}"));
@@ -266,22 +287,22 @@ fn resources(back: &str, next_hops: &[NextHop], spec: Spec) -> String {
         "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
          spec: {{limits: {{connectionsPerSource: 1000{size}}}}}\n"
     );
-    resources += &domain("example.com", back, "");
+    resources += &relay_domain_yaml("example.com", back, "");
     if next_hops.is_empty() {
-        return resources + &domain("origin.test", back, "");
+        return resources + &relay_domain_yaml("origin.test", back, "");
     }
     let networks = "networks: [127.0.0.0/8]";
     let key = "dkim: {mode: Imported, keys: [{selector: s, secretName: signed}]}";
-    resources += &domain("origin.test", back, networks);
-    resources += &domain(SIGNED_DOMAIN, back, &format!("{networks}, {key}"));
+    resources += &relay_domain_yaml("origin.test", back, networks);
+    resources += &relay_domain_yaml(SIGNED_DOMAIN, back, &format!("{networks}, {key}"));
     for next_hop in next_hops {
-        resources += &domain(&next_hop.server.domain(), &next_hop.address, "");
+        resources += &relay_domain_yaml(&next_hop.server.domain(), &next_hop.address, "");
     }
     resources
 }
 
 /// Returns a RelayDomain that routes to `target`. `outbound` holds its outbound settings, if any.
-pub fn domain(name: &str, target: &str, outbound: &str) -> String {
+pub fn relay_domain_yaml(name: &str, target: &str, outbound: &str) -> String {
     let (host, port) = target.split_once(':').unwrap_or_default();
     let outbound = match outbound {
         "" => String::new(),
@@ -295,22 +316,36 @@ pub fn domain(name: &str, target: &str, outbound: &str) -> String {
 }
 
 /// Starts `postroad up` with a resolver that always answers NXDOMAIN.
-pub fn start_up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
-    start_up_with_resolver(&harness::name_server::empty(), dir, edge, resources)
+pub fn start_postroad_up(dir: &Path, edge: &str, resources: &str) -> Result<Process> {
+    start_postroad_up_with_resolver(
+        &harness::name_server::nxdomain_server_address(),
+        dir,
+        edge,
+        resources,
+    )
 }
 
 /// Starts `postroad up` with the given resolver.
-pub fn start_up_with_resolver(
+pub fn start_postroad_up_with_resolver(
     resolver: &str,
     dir: &Path,
     edge: &str,
     resources: &str,
 ) -> Result<Process> {
-    start(dir, "up", &mut up_command(resolver, dir, edge, resources)?)
+    start_with_log_file(
+        dir,
+        "up",
+        &mut postroad_up_command(resolver, dir, edge, resources)?,
+    )
 }
 
 /// Returns the `postroad up` command, so that the caller can add arguments.
-pub fn up_command(resolver: &str, dir: &Path, edge: &str, resources: &str) -> Result<Command> {
+pub fn postroad_up_command(
+    resolver: &str,
+    dir: &Path,
+    edge: &str,
+    resources: &str,
+) -> Result<Command> {
     let files = dir.join("files");
     fs::create_dir_all(&files)?;
     fs::write(files.join("world.yaml"), resources)?;

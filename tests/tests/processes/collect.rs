@@ -6,19 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::sink::FinalDotVerdict;
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 use proto::v1::AdminAction;
 use proto::v1::{DiskStatus, ItemFilter};
 use rpc::client::QueueClient;
 
 /// Timeout for all messages to be accepted and the queue to drain.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(3_600);
+const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// Interval between disk usage checks.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DISK_USAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-async fn disks(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
-    let statuses = admin.admin().statuses().await;
+async fn disk_status_by_node(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
+    let statuses = admin.admin_client().all_node_statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     statuses
         .map(|s| (s.node, s.disk.unwrap_or_default()))
@@ -27,8 +30,8 @@ async fn disks(admin: &QueueClient) -> BTreeMap<u64, DiskStatus> {
 
 /// Returns the sum of the first log indexes of all groups and nodes. It grows as logs are
 /// truncated.
-async fn first_indexes(admin: &QueueClient) -> u64 {
-    let statuses = admin.admin().statuses().await;
+async fn sum_of_first_log_indexes(admin: &QueueClient) -> u64 {
+    let statuses = admin.admin_client().all_node_statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     statuses
         .flat_map(|s| s.groups)
@@ -42,62 +45,75 @@ async fn first_indexes(admin: &QueueClient) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn deferred_mail_does_not_pin_log_segments() {
     // One in this many messages stays queued, so that each log segment holds about one of them.
-    let deferred_one_in = size(25, 10_000);
-    let (disk, segment) = size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
+    let deferred_one_in = pick_by_test_size(25, 10_000);
+    let (disk, segment) = pick_by_test_size(("64MiB", "1MiB"), ("2GiB", "64MiB"));
     // At full size, 50 messages stay queued across 310 segments, which would be 3.2 GB if each
     // pinned its segment.
-    let (count, message_bytes) = size((5_000, 45_000), (500_000, 40_000));
+    let (count, message_bytes) = pick_by_test_size((5_000, 45_000), (500_000, 40_000));
     let open = Arc::new(AtomicBool::new(false));
     let gate = open.clone();
-    let deferring_sink = Sink::start_with_verdicts(
+    let deferring_sink = FakeNextHop::start_with_verdicts(
         Box::new(move |_| {
             if gate.load(Ordering::SeqCst) {
-                Verdict::Accept
+                FinalDotVerdict::Accept
             } else {
-                Verdict::Defer
+                FinalDotVerdict::Defer
             }
         }),
         Duration::ZERO,
     );
-    let (sink, deferring_sink) = (Sink::start().await.unwrap(), deferring_sink.await.unwrap());
-    let mut spec = Spec::full(&[("d0.test", sink.port), ("parked.test", deferring_sink.port)]);
+    let (sink, deferring_sink) = (
+        FakeNextHop::start().await.unwrap(),
+        deferring_sink.await.unwrap(),
+    );
+    let mut spec = ClusterSpec::with_default_nodes(&[
+        ("d0.test", sink.port),
+        ("parked.test", deferring_sink.port),
+    ]);
     for node in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with_args(node, &["--disk-bytes", disk, "--segment-bytes", segment]);
+        spec = spec.with_node_args(node, &["--disk-bytes", disk, "--segment-bytes", segment]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     let mut domains = vec!["d0.test"; deferred_one_in - 1];
     domains.push("parked.test");
-    let load = Load {
+    let load = MailWorkload {
         size_range: (message_bytes - 2_000, message_bytes),
         connections: 20,
-        ..Load::new(count, &domains)
+        ..MailWorkload::new(count, &domains)
     };
     let begun = Instant::now();
-    let mut client = Client::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     let mut most = BTreeMap::<u64, u64>::new();
     let mut limit = 0;
     let mut next_report = Duration::ZERO;
-    while client.attempt_log.acked() < count {
+    while client.attempt_log.acked_count() < count {
         cluster.check_all_running().unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
-        for (node, disk) in disks(&admin).await {
+        assert!(
+            begun.elapsed() < ACCEPT_AND_DRAIN_TIMEOUT,
+            "{:?}",
+            disk_status_by_node(&admin).await
+        );
+        for (node, disk) in disk_status_by_node(&admin).await {
             let used = most.entry(node).or_default();
             *used = disk.used_bytes.max(*used);
             limit = disk.limit_bytes;
             assert!(disk.used_bytes <= limit, "node {node}: {disk:?}");
         }
         if begun.elapsed() > next_report {
-            next_report += size(Duration::from_secs(5), Duration::from_secs(60));
+            next_report += pick_by_test_size(Duration::from_secs(5), Duration::from_secs(60));
             println!(
                 "{:.0?}: {} messages, {:?}",
                 begun.elapsed(),
-                client.attempt_log.acked(),
-                disks(&admin).await.values().next()
+                client.attempt_log.acked_count(),
+                disk_status_by_node(&admin).await.values().next()
             );
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(DISK_USAGE_POLL_INTERVAL).await;
     }
     client.stop().await;
     let passed = count * message_bytes as u64;
@@ -109,29 +125,29 @@ async fn deferred_mail_does_not_pin_log_segments() {
         most.values()
             .map(|used| used / 1_000_000)
             .collect::<Vec<_>>(),
-        client.attempt_log.refusals(),
-        first_indexes(&admin).await,
+        client.attempt_log.rejection_counts(),
+        sum_of_first_log_indexes(&admin).await,
     );
     assert!(passed > 3 * limit, "several times the disk");
     // Check that the logs were truncated. The expected index sum assumes at most 64 messages per
     // log entry, on three nodes.
     assert!(
-        first_indexes(&admin).await > 3 * count / 64 / 2,
+        sum_of_first_log_indexes(&admin).await > 3 * count / 64 / 2,
         "the logs are truncated"
     );
     let parked = count / deferred_one_in as u64;
-    assert!(cluster.queued(&admin).await.unwrap() >= parked);
+    assert!(cluster.queued_message_count(&admin).await.unwrap() >= parked);
 
     // Let the next hop accept the deferred messages, to check that all of them are still intact.
     open.store(true, Ordering::SeqCst);
     let filter = ItemFilter::default();
     let drain = Instant::now();
-    while cluster.queued(&admin).await.unwrap() > 0 {
+    while cluster.queued_message_count(&admin).await.unwrap() > 0 {
         assert!(drain.elapsed() < Duration::from_secs(90));
-        if let Ok((items, _)) = admin.admin().list(&filter, 1_000).await {
+        if let Ok((items, _)) = admin.admin_client().list_queue_items(&filter, 1_000).await {
             let of: Vec<_> = items.iter().filter_map(|i| i.item.clone()).collect();
             let _ = admin
-                .admin()
+                .admin_client()
                 .apply_action(
                     AdminAction::Retry,
                     of,
@@ -145,5 +161,5 @@ async fn deferred_mail_does_not_pin_log_segments() {
     let tally = check_delivery(&client, &[&sink, &deferring_sink], &[]);
     println!("{tally}");
     tally.assert_ok();
-    assert_eq!(deferring_sink.count() as u64, parked);
+    assert_eq!(deferring_sink.distinct_message_count() as u64, parked);
 }

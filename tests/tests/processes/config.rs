@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use harness::process::{Cluster, Sink, Spec};
+use harness::process::{Cluster, ClusterSpec, FakeNextHop};
 use rcgen::{KeyPair, PKCS_ED25519};
 use rpc::Role;
 use serde_json::Value;
@@ -24,29 +24,29 @@ pub(crate) fn describe_output(output: &Output) -> String {
     )
 }
 
-fn json(output: &Output) -> Value {
+fn parse_stdout_json(output: &Output) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", describe_output(output)))
 }
 
-pub(crate) fn write(dir: &Path, resources: &str) {
+pub(crate) fn write_resources_file(dir: &Path, resources: &str) {
     std::fs::write(dir.join("all.yaml"), resources).unwrap();
 }
 
-pub(crate) fn relay_domain(name: &str, spec: &str) -> String {
+pub(crate) fn relay_domain_yaml(name: &str, spec: &str) -> String {
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {spec}\n---\n"
     )
 }
 
-pub(crate) fn inbound(name: &str, domain: &str, port: u16) -> String {
-    relay_domain(
+pub(crate) fn inbound_domain_yaml(name: &str, domain: &str, port: u16) -> String {
+    relay_domain_yaml(
         name,
         &format!("{{domain: {domain}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}"),
     )
 }
 
 /// Sends a message and returns the first rejection, or else the reply to the final dot.
-pub(crate) async fn send(edge: u16, from: &str, to: &str, message: &str) -> String {
+pub(crate) async fn send_message(edge: u16, from: &str, to: &str, message: &str) -> String {
     let stream = TcpStream::connect(("127.0.0.1", edge)).await.unwrap();
     let (read, mut write) = stream.into_split();
     let mut lines = BufReader::new(read).lines();
@@ -74,11 +74,11 @@ pub(crate) async fn send(edge: u16, from: &str, to: &str, message: &str) -> Stri
     last
 }
 
-/// Waits until the sink has a message, and returns its first bytes.
-pub(crate) async fn wait_for_message(sink: &Sink, id: u64) -> String {
+/// Waits until the fake next hop has received message `id`, and returns the message's first bytes.
+pub(crate) async fn wait_for_message(sink: &FakeNextHop, id: u64) -> String {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        if let Some(copies) = sink.copies().get(&id) {
+        if let Some(copies) = sink.received_by_message_id().get(&id) {
             return String::from_utf8_lossy(&copies[0].prefix).into_owned();
         }
         assert!(Instant::now() < until, "message {id} did not arrive");
@@ -90,8 +90,8 @@ pub(crate) async fn wait_for_message(sink: &Sink, id: u64) -> String {
 async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let output = cluster.postroad(&["config", "status", "-o", "json"]).await;
-        let status = json(&output.unwrap());
+        let output = cluster.run_cli(&["config", "status", "-o", "json"]).await;
+        let status = parse_stdout_json(&output.unwrap());
         let nodes = status["nodes"].as_array().unwrap();
         if nodes.len() == count && nodes.iter().all(|node| node["current"] == true) {
             return status;
@@ -101,36 +101,42 @@ async fn wait_for_config_sync(cluster: &Cluster, count: usize) -> Value {
     }
 }
 
-pub(crate) fn message(id: u64, from: &str) -> String {
+pub(crate) fn sample_message(id: u64, from: &str) -> String {
     format!("From: {from}\r\nSubject: {id}\r\nX-Id: {id}\r\n\r\nhello")
 }
 
-fn spec() -> Spec {
-    Spec {
+fn spec_with_config_from_queue() -> ClusterSpec {
+    ClusterSpec {
         config_from_queue: true,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn applied_config_reaches_all_nodes_and_survives_restart() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec()).await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(spec_with_config_from_queue()).await.unwrap();
     let (files, edges) = (cluster.resources_dir(), cluster.edges.clone());
     let dir = files.to_str().unwrap().to_owned();
-    let refused = send(edges[0], "a@b.test", "x@shop.test", "").await;
+    let refused = send_message(edges[0], "a@b.test", "x@shop.test", "").await;
     assert!(refused.starts_with("550 5.7.1"), "{refused}");
     wait_for_config_sync(&cluster, 7).await;
 
-    write(&files, &inbound("shop", "shop.test", sink.port));
+    write_resources_file(&files, &inbound_domain_yaml("shop", "shop.test", sink.port));
     let begun = Instant::now();
-    let applied = cluster.postroad(&["apply", "-f", &dir]).await.unwrap();
+    let applied = cluster.run_cli(&["apply", "-f", &dir]).await.unwrap();
     let took = begun.elapsed();
     assert!(applied.status.success(), "{}", describe_output(&applied));
     // `apply` reported that all nodes have the config, so any edge must accept mail and it must be
     // delivered.
     for (id, edge) in (1..).zip(&edges) {
-        let reply = send(*edge, "a@b.test", "x@shop.test", &message(id, "a@b.test")).await;
+        let reply = send_message(
+            *edge,
+            "a@b.test",
+            "x@shop.test",
+            &sample_message(id, "a@b.test"),
+        )
+        .await;
         assert!(reply.starts_with("250"), "{reply}");
         wait_for_message(&sink, id).await;
     }
@@ -144,11 +150,12 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     // Measure propagation time, from the Put response to the last acknowledgement.
     let mut effective: Vec<u64> = Vec::new();
     for n in 0..5 {
-        let two = inbound("shop", "shop.test", sink.port) + &inbound("more", "more.test", 1000 + n);
-        write(&files, &two);
-        let applied = json(
+        let two = inbound_domain_yaml("shop", "shop.test", sink.port)
+            + &inbound_domain_yaml("more", "more.test", 1000 + n);
+        write_resources_file(&files, &two);
+        let applied = parse_stdout_json(
             &cluster
-                .postroad(&["apply", "-f", &dir, "-o", "json"])
+                .run_cli(&["apply", "-f", &dir, "-o", "json"])
                 .await
                 .unwrap(),
         );
@@ -156,9 +163,10 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     }
     println!("applied to acknowledged by all 7 nodes, ms: {effective:?}");
 
-    // A different writer is rejected with the current owner's name.
+    // Apply the config under a different writer name. This must fail with an error that names the
+    // writer that owns the config.
     let other = cluster
-        .postroad(&["apply", "-f", &dir, "--writer", "intruder"])
+        .run_cli(&["apply", "-f", &dir, "--writer", "intruder"])
         .await
         .unwrap();
     assert_eq!(other.status.code(), Some(1));
@@ -169,26 +177,32 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     );
 
     // The config survives a crash of all queue nodes and reaches restarted nodes.
-    for name in cluster.names("queue-") {
+    for name in cluster.node_names_with_prefix("queue-") {
         cluster.kill(&name).unwrap();
     }
     cluster.kill("edge-1").unwrap();
-    for name in cluster.names("queue-") {
-        cluster.spawn(&name).unwrap();
+    for name in cluster.node_names_with_prefix("queue-") {
+        cluster.spawn_node(&name).unwrap();
     }
-    cluster.spawn("edge-1").unwrap();
+    cluster.spawn_node("edge-1").unwrap();
     cluster.wait_until_ready("edge-1").await.unwrap();
-    let reply = send(edges[0], "a@b.test", "x@shop.test", &message(9, "a@b.test")).await;
+    let reply = send_message(
+        edges[0],
+        "a@b.test",
+        "x@shop.test",
+        &sample_message(9, "a@b.test"),
+    )
+    .await;
     assert!(reply.starts_with("250"), "{reply}");
     wait_for_message(&sink, 9).await;
 
-    let listed = cluster.postroad(&["get", "RelayDomain"]).await.unwrap();
+    let listed = cluster.run_cli(&["get", "RelayDomain"]).await.unwrap();
     assert!(
         describe_output(&listed).contains("RelayDomain/default/shop"),
         "{}",
         describe_output(&listed)
     );
-    let metrics = cluster.metrics("edge-1").await.unwrap();
+    let metrics = cluster.scrape_metrics("edge-1").await.unwrap();
     assert!(
         metrics.contains("postroad_config_revision{role=\"edge\"}"),
         "{metrics}"
@@ -197,27 +211,27 @@ async fn applied_config_reaches_all_nodes_and_survives_restart() {
     // Mail for a pruned domain is rejected again. `apply` waits only for connected nodes, so wait
     // for them first.
     wait_for_config_sync(&cluster, 7).await;
-    write(&files, &inbound("more", "more.test", sink.port));
+    write_resources_file(&files, &inbound_domain_yaml("more", "more.test", sink.port));
     let pruned = cluster
-        .postroad(&["apply", "-f", &dir, "--prune", "complete"])
+        .run_cli(&["apply", "-f", &dir, "--prune", "complete"])
         .await
         .unwrap();
     assert!(pruned.status.success(), "{}", describe_output(&pruned));
     for edge in &edges {
-        let refused = send(*edge, "a@b.test", "x@shop.test", "").await;
+        let refused = send_message(*edge, "a@b.test", "x@shop.test", "").await;
         assert!(refused.starts_with("550 5.7.1"), "{refused}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sealed_dkim_key_reaches_only_delivery_nodes() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let seal = tempfile::tempdir().unwrap();
     std::fs::write(seal.path().join("1"), [7; 32]).unwrap();
     let seal_dir = seal.path().to_str().unwrap().to_owned();
-    let mut spec = spec();
+    let mut spec = spec_with_config_from_queue();
     for delivery in ["delivery-1", "delivery-2"] {
-        spec = spec.with_args(delivery, &["--seal", &seal_dir]);
+        spec = spec.with_node_args(delivery, &["--seal", &seal_dir]);
     }
     let cluster = Cluster::start(spec).await.unwrap();
     let files = cluster.resources_dir();
@@ -227,27 +241,27 @@ async fn sealed_dkim_key_reaches_only_delivery_nodes() {
     let key = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     std::fs::write(secret.join("private.key"), key.serialize_pem()).unwrap();
     let sends = "{domain: from.test, outbound: {networks: [127.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s1, secretName: key}]}}}";
-    write(
+    write_resources_file(
         &files,
-        &(inbound("shop", "shop.test", sink.port) + &relay_domain("from", sends)),
+        &(inbound_domain_yaml("shop", "shop.test", sink.port) + &relay_domain_yaml("from", sends)),
     );
 
-    let without = cluster.postroad(&["apply", "-f", &dir]).await.unwrap();
+    let without = cluster.run_cli(&["apply", "-f", &dir]).await.unwrap();
     assert!(
         describe_output(&without).contains("--seal"),
         "{}",
         describe_output(&without)
     );
     let applied = cluster
-        .postroad(&["apply", "-f", &dir, "--seal", &seal_dir])
+        .run_cli(&["apply", "-f", &dir, "--seal", &seal_dir])
         .await
         .unwrap();
     assert!(applied.status.success(), "{}", describe_output(&applied));
-    let reply = send(
+    let reply = send_message(
         cluster.edges[0],
         "a@from.test",
         "x@shop.test",
-        &message(1, "a@from.test"),
+        &sample_message(1, "a@from.test"),
     )
     .await;
     assert!(reply.starts_with("250"), "{reply}");

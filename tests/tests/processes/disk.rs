@@ -7,60 +7,68 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::child::run;
-use harness::process::disk::{SmallDisk, can_mount};
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::disk::{SmallDisk, should_run_disk_tests};
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 use rpc::client::QueueClient;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-/// Timeout for all waits.
+/// Timeout for each wait in the full-disk tests, such as for a disk to fill or the queue to drain.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
-/// Poll interval.
+/// Interval between polls of the nodes' disk and queue status.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// More messages than these disks hold.
-const UNREACHABLE_COUNT: u64 = 1_000_000;
+/// A number of messages larger than the test disks can hold, so that the client keeps sending until
+/// it is stopped.
+const UNLIMITED_MESSAGE_COUNT: u64 = 1_000_000;
 /// Recipients of a message that is meant to fill the metadata store: about 40 messages fill a
 /// memtable.
-const RECIPIENTS: usize = 400;
+const FILLER_MESSAGE_RECIPIENTS: usize = 400;
 /// Timeout for a filler message's 250. An edge delays the reply while the queue is unavailable.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const FILLER_MESSAGE_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns a spec with queue nodes on disks of these sizes in MiB. The queue may use all but 16 MiB
 /// of each.
-fn on_small_disks(sink: &Sink, mebibytes: [u64; 3]) -> (Spec, [SmallDisk; 3], TempDir) {
+fn spec_with_small_disks(
+    sink: &FakeNextHop,
+    mebibytes: [u64; 3],
+) -> (ClusterSpec, [SmallDisk; 3], TempDir) {
     let dir = tempfile::tempdir().unwrap();
-    let mut spec = Spec::full(&[("d0.test", sink.port), ("d1.test", sink.port)]);
+    let mut spec =
+        ClusterSpec::with_default_nodes(&[("d0.test", sink.port), ("d1.test", sink.port)]);
     let disks = [1, 2, 3].map(|id: usize| {
         let (name, size) = (format!("queue-{id}"), mebibytes[id - 1]);
         let disk = SmallDisk::mount(dir.path(), &name, size).unwrap();
         let allowed = format!("{}MiB", size - 16);
         let args = ["--disk-bytes", &allowed, "--segment-bytes", "2MiB"];
-        spec = spec.clone().with_args(&name, &args);
+        spec = spec.clone().with_node_args(&name, &args);
         spec.data.insert(name, disk.path().join("data"));
         disk
     });
     (spec, disks, dir)
 }
 
-fn load(count: u64) -> Load {
-    Load {
+fn large_message_load(count: u64) -> MailWorkload {
+    MailWorkload {
         size_range: (60_000, 120_000),
-        ..Load::new(count, &["d0.test", "d1.test"])
+        ..MailWorkload::new(count, &["d0.test", "d1.test"])
     }
 }
 
 /// Returns the IDs of the queue nodes that report a full disk.
-async fn full_nodes(admin: &QueueClient) -> Vec<u64> {
-    let statuses = admin.admin().statuses().await;
+async fn nodes_with_full_disk(admin: &QueueClient) -> Vec<u64> {
+    let statuses = admin.admin_client().all_node_statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     let full = statuses.filter(|s| s.disk.as_ref().is_some_and(|d| d.full));
     full.map(|s| s.node).collect()
 }
 
 /// Describes each node's disk usage and limit in MiB.
-async fn disks(admin: &QueueClient) -> BTreeMap<u64, String> {
-    let statuses = admin.admin().statuses().await;
+async fn describe_disk_usage(admin: &QueueClient) -> BTreeMap<u64, String> {
+    let statuses = admin.admin_client().all_node_statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     statuses
         .map(|s| {
@@ -73,62 +81,79 @@ async fn disks(admin: &QueueClient) -> BTreeMap<u64, String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_queue_replies_452_and_recovers_when_drained() {
-    if !can_mount() {
+    if !should_run_disk_tests() {
         return;
     }
-    let sink = Sink::start().await.unwrap();
-    let (spec, _disks, _dir) = on_small_disks(&sink, [144, 144, 80]);
-    let mut cluster = Cluster::start_without(spec, "delivery-").await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
+    let (spec, _disks, _dir) = spec_with_small_disks(&sink, [144, 144, 80]);
+    let mut cluster = Cluster::start_except_prefix(spec, "delivery-")
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     // Send slowly enough to observe the disks filling.
-    let slow = Load {
+    let slow = MailWorkload {
         pause: Duration::from_millis(80),
-        ..load(UNREACHABLE_COUNT)
+        ..large_message_load(UNLIMITED_MESSAGE_COUNT)
     };
-    let mut client = Client::start(&cluster.edges, slow);
+    let mut client = LoadGenerator::start(&cluster.edges, slow);
 
     // With one replica full, mail is still accepted.
     let begun = Instant::now();
-    while full_nodes(&admin).await != [3] {
+    while nodes_with_full_disk(&admin).await != [3] {
         cluster.check_all_running().unwrap();
-        assert_eq!(client.attempt_log.refusals(), BTreeMap::new());
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        assert_eq!(client.attempt_log.rejection_counts(), BTreeMap::new());
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "{:?}",
+            describe_disk_usage(&admin).await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let one_full = client.attempt_log.acked();
+    let one_full = client.attempt_log.acked_count();
     println!(
         "one full after {one_full} messages: {:?}",
-        disks(&admin).await
+        describe_disk_usage(&admin).await
     );
     client
         .wait_for_acks(one_full + 100, WAIT_TIMEOUT)
         .await
         .unwrap();
     assert_eq!(
-        client.attempt_log.refusals(),
+        client.attempt_log.rejection_counts(),
         BTreeMap::new(),
         "one full disk is nobody's trouble"
     );
 
     // With two replicas full, clients get temporary rejections.
-    while client.attempt_log.refusals().is_empty() {
+    while client.attempt_log.rejection_counts().is_empty() {
         cluster.check_all_running().unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "{:?}",
+            describe_disk_usage(&admin).await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     tokio::time::sleep(Duration::from_secs(2)).await;
     client.stop().await;
-    let refusals = client.attempt_log.refusals();
+    let refusals = client.attempt_log.rejection_counts();
     println!(
         "refused after {} messages: {:?}, {refusals:?}",
-        client.attempt_log.acked(),
-        disks(&admin).await
+        client.attempt_log.acked_count(),
+        describe_disk_usage(&admin).await
     );
     // A full node that waits too long for space reopens its store, and reports no status meanwhile.
-    while full_nodes(&admin).await.len() < 2 {
+    while nodes_with_full_disk(&admin).await.len() < 2 {
         cluster.check_all_running().unwrap();
-        assert!(begun.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        assert!(
+            begun.elapsed() < WAIT_TIMEOUT,
+            "{:?}",
+            describe_disk_usage(&admin).await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(
@@ -138,8 +163,8 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
 
     // Start the delivery nodes. Their results must still commit on the full queue and free space.
     let drain = Instant::now();
-    for name in cluster.names("delivery-") {
-        cluster.spawn(&name).unwrap();
+    for name in cluster.node_names_with_prefix("delivery-") {
+        cluster.spawn_node(&name).unwrap();
     }
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
@@ -148,16 +173,16 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     println!(
         "drained in {:.1?}: {:?}",
         drain.elapsed(),
-        disks(&admin).await
+        describe_disk_usage(&admin).await
     );
     let tally = check_delivery(&client, &[&sink], &[]);
     println!("{tally}");
     tally.assert_ok();
-    let mut after = Client::start(
+    let mut after = LoadGenerator::start(
         &cluster.edges,
-        Load {
-            first_id: 2 * UNREACHABLE_COUNT,
-            ..load(200)
+        MailWorkload {
+            first_id: 2 * UNLIMITED_MESSAGE_COUNT,
+            ..large_message_load(200)
         },
     );
     after.wait_until_done(WAIT_TIMEOUT).await.unwrap();
@@ -172,39 +197,46 @@ async fn full_queue_replies_452_and_recovers_when_drained() {
     // Wait until only node 3, which has the smallest disk, is full. It is sent nothing that the
     // other nodes can commit without it, including delivery results, so it stays full until
     // replaced (`docs/operation.md`, Disks).
-    while full_nodes(&admin).await.iter().any(|id| *id != 3) {
+    while nodes_with_full_disk(&admin).await.iter().any(|id| *id != 3) {
         cluster.check_all_running().unwrap();
-        assert!(drain.elapsed() < WAIT_TIMEOUT, "{:?}", disks(&admin).await);
+        assert!(
+            drain.elapsed() < WAIT_TIMEOUT,
+            "{:?}",
+            describe_disk_usage(&admin).await
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     println!(
         "two have room after {:.1?}: {:?}",
         drain.elapsed(),
-        disks(&admin).await
+        describe_disk_usage(&admin).await
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn externally_filled_disks_recover_without_loss() {
-    if !can_mount() {
+    if !should_run_disk_tests() {
         return;
     }
-    let sink = Sink::start().await.unwrap();
-    let (spec, disks, _dir) = on_small_disks(&sink, [144, 144, 144]);
+    let sink = FakeNextHop::start().await.unwrap();
+    let (spec, disks, _dir) = spec_with_small_disks(&sink, [144, 144, 144]);
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let steady = Load {
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let steady = MailWorkload {
         size_range: (2_000, 20_000),
         pause: Duration::from_millis(20),
-        ..load(UNREACHABLE_COUNT)
+        ..large_message_load(UNLIMITED_MESSAGE_COUNT)
     };
-    let mut client = Client::start(&cluster.edges, steady);
+    let mut client = LoadGenerator::start(&cluster.edges, steady);
     // Keep the disks full for longer than a state flush plus the five-second reopen delay. At full
     // size, also longer than the hung-disk timeout.
-    let held = size(Duration::from_secs(8), Duration::from_secs(45));
+    let held = pick_by_test_size(Duration::from_secs(8), Duration::from_secs(45));
     for filled in [&disks[..1], &disks[..]] {
-        let before = client.attempt_log.acked();
+        let before = client.attempt_log.acked_count();
         client
             .wait_for_acks(before + 200, WAIT_TIMEOUT)
             .await
@@ -213,13 +245,13 @@ async fn externally_filled_disks_recover_without_loss() {
         let begun = Instant::now();
         tokio::time::sleep(held).await;
         cluster.check_all_running().unwrap();
-        let meanwhile = client.attempt_log.acked();
+        let meanwhile = client.attempt_log.acked_count();
         for file in others {
             std::fs::remove_file(file).unwrap();
         }
         let back = Instant::now();
         client
-            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!(
@@ -228,7 +260,7 @@ async fn externally_filled_disks_recover_without_loss() {
             filled.len(),
             client.attempt_log.longest_ack_gap(begun, Instant::now()),
             back.elapsed(),
-            client.attempt_log.refusals()
+            client.attempt_log.rejection_counts()
         );
     }
     client.stop().await;
@@ -242,15 +274,16 @@ async fn externally_filled_disks_recover_without_loss() {
     cluster.check_all_running().unwrap();
 }
 
-/// Sends one message to [`RECIPIENTS`] long addresses. Returns whether it was accepted.
-async fn send_to_many(port: u16, domain: &str) -> bool {
+/// Sends one message to [`FILLER_MESSAGE_RECIPIENTS`] long addresses. Returns whether it was
+/// accepted.
+async fn send_to_many_recipients(port: u16, domain: &str) -> bool {
     let recipient = |number: usize| format!("RCPT TO:<{number:064}@{domain}>\r\n");
-    let recipients: String = (0..RECIPIENTS).map(recipient).collect();
+    let recipients: String = (0..FILLER_MESSAGE_RECIPIENTS).map(recipient).collect();
     let dialogue = [
         ("", 1, "220"),
         ("EHLO client.test\r\n", 1, "250"),
         ("MAIL FROM:<sender@client.test>\r\n", 1, "250"),
-        (recipients.as_str(), RECIPIENTS, "250"),
+        (recipients.as_str(), FILLER_MESSAGE_RECIPIENTS, "250"),
         ("DATA\r\n", 1, "354"),
         ("From: sender@client.test\r\n\r\nHello\r\n.\r\n", 1, "250"),
     ];
@@ -270,38 +303,38 @@ async fn send_to_many(port: u16, domain: &str) -> bool {
         }
         Some(())
     };
-    tokio::time::timeout(REPLY_TIMEOUT, session).await == Ok(Some(()))
+    tokio::time::timeout(FILLER_MESSAGE_REPLY_TIMEOUT, session).await == Ok(Some(()))
 }
 
 /// Moves the tables of a node's metadata store to `to`. The journal and log stay, so only fjall's
 /// background threads write there. On a shared disk, any writer could hit the limit first.
-async fn move_tables(cluster: &mut Cluster, node: &str, to: &Path) {
+async fn move_metadata_tables(cluster: &mut Cluster, node: &str, to: &Path) {
     cluster.terminate(node, WAIT_TIMEOUT).await.unwrap();
     let tables = cluster.data_dir(node).join("meta/keyspaces");
     run(Command::new("mv").arg(&tables).arg(to)).unwrap();
     std::os::unix::fs::symlink(to, tables).unwrap();
-    cluster.spawn(node).unwrap();
+    cluster.spawn_node(node).unwrap();
     cluster.wait_until_ready(node).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_failure() {
-    if !can_mount() {
+    if !should_run_disk_tests() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::mount(dir.path(), "tables", 48).unwrap();
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     let (node, domain) = ("queue-1", format!("{0}.{0}.{0}.test", "d".repeat(58)));
-    let spec = Spec {
+    let spec = ClusterSpec {
         queues: 1,
         edges: 1,
         deliveries: 0,
-        ..Spec::full(&[(domain.as_str(), sink.port)])
+        ..ClusterSpec::with_default_nodes(&[(domain.as_str(), sink.port)])
     };
     let mut cluster = Cluster::start(spec).await.unwrap();
     let (edge, tables) = (cluster.edges[0], disk.path().join("keyspaces"));
-    move_tables(&mut cluster, node, &tables).await;
+    move_metadata_tables(&mut cluster, node, &tables).await;
 
     let filler = disk.fill().unwrap();
     let (begun, mut accepted) = (Instant::now(), 0);
@@ -312,20 +345,20 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "the store did not close");
-        accepted += u64::from(send_to_many(edge, &domain).await);
+        accepted += u64::from(send_to_many_recipients(edge, &domain).await);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let log = cluster.full_log(node).unwrap();
     assert!(log.contains("has no space left (Worker #"), "{log}");
     std::fs::remove_file(filler).unwrap();
     cluster.wait_until_ready(node).await.unwrap();
-    let admin = cluster.admin().unwrap();
+    let admin = cluster.admin_client().unwrap();
     let begun = Instant::now();
-    while cluster.queued(&admin).await.unwrap_or(0) < accepted {
+    while cluster.queued_message_count(&admin).await.unwrap_or(0) < accepted {
         assert!(begun.elapsed() < WAIT_TIMEOUT, "accepted mail is missing");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    while !send_to_many(edge, &domain).await {
+    while !send_to_many_recipients(edge, &domain).await {
         cluster.check_all_running().unwrap();
         assert!(begun.elapsed() < WAIT_TIMEOUT, "no mail is accepted");
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -345,11 +378,11 @@ async fn a_poisoned_store_opens_again_after_a_full_disk_but_not_after_another_fa
     ];
     run(Command::new("find").arg(&tables).args(immutable)).unwrap();
     disk.fill().unwrap();
-    let process = cluster.process(node).unwrap();
+    let process = cluster.node_process(node).unwrap();
     let begun = Instant::now();
-    while process.ended().unwrap().is_none() {
+    while process.exit_status().unwrap().is_none() {
         assert!(begun.elapsed() < WAIT_TIMEOUT, "the node did not stop");
-        send_to_many(edge, &domain).await;
+        send_to_many_recipients(edge, &domain).await;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     assert!(!process.wait_for_exit(WAIT_TIMEOUT).await.unwrap().success());

@@ -14,14 +14,14 @@ use test_support::knot;
 use knot::Knot;
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-const ZONES: [&str; 2] = ["example", "arpa"];
-const NS: &str = "@ NS ns1.invalid.\n";
-/// The key and the record of RFC 8463 appendix A.2.
-const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
-const RECORD: &str = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
+const DNS_ZONE_NAMES: [&str; 2] = ["example", "arpa"];
+const NS_RECORD_LINE: &str = "@ NS ns1.invalid.\n";
+/// The example Ed25519 DKIM private key of RFC 8463 appendix A.2.
+const DKIM_PRIVATE_KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
+const DKIM_TXT_RECORD: &str = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
 
 /// Runs `postroad doctor` and returns its exit code, stdout and stderr.
-fn doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
+fn run_doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
     let mut command = Command::new(program().unwrap());
     command.env_clear().arg("doctor").args(words.split(' '));
     if let Some(files) = files {
@@ -37,7 +37,7 @@ fn doctor(words: &str, files: Option<&Path>) -> (i32, String, String) {
 }
 
 /// Returns each check with its verdict, such as `SPF Pass`.
-fn verdicts(json: &str) -> Vec<String> {
+fn parse_check_verdicts(json: &str) -> Vec<String> {
     let all: Value = serde_json::from_str(json).unwrap();
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let line = |one: &Value| format!("{} {}", text(&one["check"]), text(&one["verdict"]));
@@ -46,7 +46,7 @@ fn verdicts(json: &str) -> Vec<String> {
 
 /// Writes resources for a relay that uses `resolver` and sends for bücher.example. `more` is
 /// appended to `outbound`.
-fn resources(resolver: &str, more: &str) -> tempfile::TempDir {
+fn write_resources(resolver: &str, more: &str) -> tempfile::TempDir {
     let files = tempfile::tempdir().unwrap();
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: postroad}}\n\
@@ -57,23 +57,31 @@ fn resources(resolver: &str, more: &str) -> tempfile::TempDir {
     );
     fs::write(files.path().join("all.yaml"), text).unwrap();
     fs::create_dir_all(files.path().join("secrets/books")).unwrap();
-    fs::write(files.path().join("secrets/books/private.key"), KEY).unwrap();
+    fs::write(
+        files.path().join("secrets/books/private.key"),
+        DKIM_PRIVATE_KEY,
+    )
+    .unwrap();
     files
 }
 
 #[test]
 fn the_printed_records_set_up_a_new_domain() {
-    let Some(port) = knot::port(&[LOOPBACK]) else {
+    let Some(port) = knot::free_port_if_installed(&[LOOPBACK]) else {
         return;
     };
-    let mut knot = Knot::start(LOOPBACK, port, &ZONES.map(|zone| (zone, NS)));
+    let mut knot = Knot::start(
+        LOOPBACK,
+        port,
+        &DNS_ZONE_NAMES.map(|zone| (zone, NS_RECORD_LINE)),
+    );
     let resolver = format!("127.0.0.1:{port}");
-    let files = resources(
+    let files = write_resources(
         &resolver,
         "returnPath: {domain: bounces.xn--bcher-kva.example}",
     );
     let words = "BÜCHER.Example. --address 192.0.2.25,[2001:db8::25]";
-    let (code, table, error) = doctor(words, Some(files.path()));
+    let (code, table, error) = run_doctor(words, Some(files.path()));
     assert_eq!(code, 1, "{table}{error}");
     assert!(
         table.starts_with("CHECK ") && error.contains("8 of 9 checks"),
@@ -84,36 +92,36 @@ fn the_printed_records_set_up_a_new_domain() {
         .filter_map(|line| line.strip_prefix("  publish:  "));
     let records: Vec<&str> = records.collect();
     for expected in [
-        &format!("s1._domainkey.xn--bcher-kva.example. IN TXT \"{RECORD}\""),
+        &format!("s1._domainkey.xn--bcher-kva.example. IN TXT \"{DKIM_TXT_RECORD}\""),
         "bounces.xn--bcher-kva.example. IN TXT \"v=spf1 ip4:192.0.2.25 ip6:2001:db8::25 ~all\"",
     ] {
         assert!(records.contains(&expected), "{table}");
     }
-    for zone in ZONES {
+    for zone in DNS_ZONE_NAMES {
         let lines = records
             .iter()
             .filter(|line| line.contains(&format!(".{zone}. IN ")));
         let text: String = lines.map(|line| format!("{line}\n")).collect();
-        knot.replace_zone(zone, &format!("{NS}{text}"));
+        knot.replace_zone(zone, &format!("{NS_RECORD_LINE}{text}"));
     }
 
     // Without `--address`, the doctor takes the addresses from the relay's host name.
-    let (code, json, error) = doctor("bücher.example -o json", Some(files.path()));
+    let (code, json, error) = run_doctor("bücher.example -o json", Some(files.path()));
     let expected = "SPF Pass, DKIM Pass, DMARC Pass, MX Pass, MX Pass, MTA-STS Warn, EHLO Pass, PTR Pass, PTR Pass";
     assert_eq!(
-        (code, verdicts(&json).join(", ")),
+        (code, parse_check_verdicts(&json).join(", ")),
         (0, expected.into()),
         "{json}{error}"
     );
 
     let flags = "--ehlo Mail.Relay.Example --mx mail.relay.example --selector S1._domainkey,s2";
-    let (code, json, _) = doctor(
+    let (code, json, _) = run_doctor(
         &format!("bücher.example -o json --resolver {resolver} {flags}"),
         None,
     );
     let expected = "SPF Fail, DKIM Pass, DKIM Fail, DMARC Pass, MX Pass, MTA-STS Warn, EHLO Pass, PTR Pass, PTR Pass";
     assert_eq!(
-        (code, verdicts(&json).join(", ")),
+        (code, parse_check_verdicts(&json).join(", ")),
         (1, expected.into()),
         "{json}"
     );
@@ -121,14 +129,14 @@ fn the_printed_records_set_up_a_new_domain() {
 
 #[test]
 fn mail_through_a_smart_host_gets_no_records_for_the_relays_addresses() {
-    let files = resources(
-        &name_server::empty(),
+    let files = write_resources(
+        &name_server::nxdomain_server_address(),
         "smartHosts: [{host: smtp.provider.example}]",
     );
-    let (_, table, error) = doctor("bücher.example", Some(files.path()));
+    let (_, table, error) = run_doctor("bücher.example", Some(files.path()));
     assert!(table.contains("the provider who sends"), "{table}{error}");
     assert!(!table.contains("PTR") && !table.contains("EHLO"), "{table}");
-    let (_, _, error) = doctor("typo.example", Some(files.path()));
+    let (_, _, error) = run_doctor("typo.example", Some(files.path()));
     assert!(
         error.contains("has no RelayDomain for typo.example"),
         "{error}"
@@ -137,12 +145,13 @@ fn mail_through_a_smart_host_gets_no_records_for_the_relays_addresses() {
 
 #[test]
 fn dns_failure_and_usage_error_have_distinct_exit_codes() {
-    let resolver = format!("--resolver {}", name_server::failing());
+    let resolver = format!("--resolver {}", name_server::servfail_server_address());
     let inputs = "--address 192.0.2.25 --ehlo mail.shop.example --selector s1";
-    let (code, json, error) = doctor(&format!("shop.example {inputs} {resolver} -o json"), None);
+    let (code, json, error) =
+        run_doctor(&format!("shop.example {inputs} {resolver} -o json"), None);
     assert_eq!(code, 3, "{json}{error}");
     assert_eq!(
-        verdicts(&json)
+        parse_check_verdicts(&json)
             .iter()
             .filter(|one| one.ends_with(" Unknown"))
             .count(),
@@ -155,7 +164,7 @@ fn dns_failure_and_usage_error_have_distinct_exit_codes() {
         "shop.example --ehlo https://mail.shop.example",
         "shop.example --selector s=1",
     ] {
-        let (code, table, error) = doctor(&format!("{wrong} {resolver}"), None);
+        let (code, table, error) = run_doctor(&format!("{wrong} {resolver}"), None);
         assert!(
             code == 2 && table.is_empty() && error.contains("write"),
             "{wrong}: {error}"
@@ -169,19 +178,24 @@ fn a_message_is_checked_and_only_failures_change_the_exit_code() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("order.eml");
     let words = format!("--message {}", path.display());
-    let (code, _, error) = doctor(&words, None);
+    let (code, _, error) = run_doctor(&words, None);
     assert!(code == 1 && error.contains("cannot read"), "{error}");
-    assert_eq!(doctor(&format!("shop.example {words}"), None).0, 2);
+    assert_eq!(run_doctor(&format!("shop.example {words}"), None).0, 2);
 
     fs::write(&path, "From: news@shop.example\n\nHello\n").unwrap();
-    let (code, table, error) = doctor(&words, None);
+    let (code, table, error) = run_doctor(&words, None);
     assert_eq!(code, 0, "{error}");
     assert!(table.contains("\nDate: Write the time"), "{table}");
 
     fs::write(&path, "Subject: Your order\n\nHello\n").unwrap();
-    let (code, json, error) = doctor(&format!("{words} -o json"), None);
+    let (code, json, error) = run_doctor(&format!("{words} -o json"), None);
     assert_eq!(code, 1, "{error}");
     for expected in ["From Fail", "Date Warn", "Unsubscribe Note", "Syntax Pass"] {
-        assert!(verdicts(&json).iter().any(|one| one == expected), "{json}");
+        assert!(
+            parse_check_verdicts(&json)
+                .iter()
+                .any(|one| one == expected),
+            "{json}"
+        );
     }
 }

@@ -3,36 +3,53 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 
-const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
+const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// Timeout for all messages to be accepted and the queue to drain.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Deadline for redelivery: the 30 s lease session TTL, plus time to commit the expiry, grant a new
 /// lease and deliver.
 const REDELIVERY_DEADLINE: Duration = Duration::from_secs(35);
 
-fn spec(sink: &Sink) -> Spec {
-    let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
-    Spec::full(&relays)
+fn cluster_spec_routing_to(sink: &FakeNextHop) -> ClusterSpec {
+    let relays: Vec<(&str, u16)> = RECIPIENT_DOMAINS.iter().map(|d| (*d, sink.port)).collect();
+    ClusterSpec::with_default_nodes(&relays)
 }
 
 /// A delivery node dies while its transactions wait for the reply to DATA. No final dot was sent,
 /// so nothing may be duplicated or delayed beyond the lease session TTL.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
-    let sink = Sink::start_stalling("delivery-1.chaos.test").await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    let sink = FakeNextHop::start_stalling_client_at_data("delivery-1.chaos.test")
+        .await
+        .unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     let count = 60;
-    let mut client = Client::start(&cluster.edges, Load::new(count, &DOMAINS));
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    let mut client =
+        LoadGenerator::start(&cluster.edges, MailWorkload::new(count, &RECIPIENT_DOMAINS));
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let begun = Instant::now();
     // Wait three seconds, until the other delivery node's mail is delivered and that of
     // `delivery-1` is stalled.
     let rest = loop {
-        let (stalled, through) = (sink.stalled(), sink.count());
+        let (stalled, through) = (
+            sink.stalled_transaction_count(),
+            sink.distinct_message_count(),
+        );
         if stalled > 0 && begun.elapsed() > Duration::from_secs(3) {
             break count as usize - through;
         }
@@ -42,11 +59,11 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
     cluster.kill("delivery-1").unwrap();
     let killed = Instant::now();
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
-    let copies = sink.copies();
+    let copies = sink.received_by_message_id();
     let last = copies.values().flatten().map(|copy| copy.at).max();
     let took = last.map(|at| at.saturating_duration_since(killed));
     println!("{tally}; {rest} messages were with the dead node, the last arrived after {took:.1?}");
@@ -66,31 +83,39 @@ async fn the_mail_of_a_killed_delivery_node_goes_to_another_once() {
 /// resumes with a stale term and a clock jump.
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_and_resumed_leader_loses_no_mail() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(1_500, 20_000);
-    let asleep = size(Duration::from_secs(6), Duration::from_secs(60));
-    let load = Load {
-        pause: size(Duration::from_millis(20), Duration::from_millis(10)),
-        ..Load::new(count, &DOMAINS)
-    };
-    let mut client = Client::start(&cluster.edges, load);
-    client
-        .wait_for_acks(count / 10, WAIT_TIMEOUT)
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
         .await
         .unwrap();
-    let victim = cluster.busiest_leader(&admin).await.unwrap();
-    cluster.process(&victim).unwrap().pause().unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let count = pick_by_test_size(1_500, 20_000);
+    let asleep = pick_by_test_size(Duration::from_secs(6), Duration::from_secs(60));
+    let load = MailWorkload {
+        pause: pick_by_test_size(Duration::from_millis(20), Duration::from_millis(10)),
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
+    };
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    client
+        .wait_for_acks(count / 10, ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
+    let victim = cluster.node_leading_most_shards(&admin).await.unwrap();
+    cluster.node_process(&victim).unwrap().pause().unwrap();
     let at = Instant::now();
     tokio::time::sleep(asleep).await;
-    cluster.process(&victim).unwrap().resume().unwrap();
+    cluster.node_process(&victim).unwrap().resume().unwrap();
     let woke = Instant::now();
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     cluster.wait_until_ready(&victim).await.unwrap();
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
@@ -98,7 +123,7 @@ async fn paused_and_resumed_leader_loses_no_mail() {
     println!(
         "{victim} stopped for {asleep:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}; after it went on nobody for {:.2?}",
         client.attempt_log.longest_ack_gap(at, woke),
-        client.attempt_log.longest_wait(at, woke),
+        client.attempt_log.longest_ack_latency(at, woke),
         client
             .attempt_log
             .longest_ack_gap(woke, woke + Duration::from_secs(10)),
@@ -110,35 +135,41 @@ async fn paused_and_resumed_leader_loses_no_mail() {
 /// reach all three. The majority keeps serving, and no acknowledged mail is lost.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_cut_off_with_its_clients_loses_nothing() {
-    let sink = Sink::start().await.unwrap();
-    let spec = Spec {
+    let sink = FakeNextHop::start().await.unwrap();
+    let spec = ClusterSpec {
         partitionable: true,
-        ..spec(&sink)
+        ..cluster_spec_routing_to(&sink)
     };
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(1_500, 20_000);
-    let apart = size(Duration::from_secs(6), Duration::from_secs(60));
-    let load = Load {
-        pause: size(Duration::from_millis(20), Duration::from_millis(10)),
-        ..Load::new(count, &DOMAINS)
-    };
-    let mut client = Client::start(&cluster.edges, load);
-    client
-        .wait_for_acks(count / 10, WAIT_TIMEOUT)
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
         .await
         .unwrap();
-    let victim = cluster.busiest_leader(&admin).await.unwrap();
-    let cut = cluster.partition(&victim).unwrap();
+    let count = pick_by_test_size(1_500, 20_000);
+    let apart = pick_by_test_size(Duration::from_secs(6), Duration::from_secs(60));
+    let load = MailWorkload {
+        pause: pick_by_test_size(Duration::from_millis(20), Duration::from_millis(10)),
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
+    };
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    client
+        .wait_for_acks(count / 10, ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
+    let victim = cluster.node_leading_most_shards(&admin).await.unwrap();
+    let cut = cluster.partition_queue_node(&victim).unwrap();
     let at = Instant::now();
     tokio::time::sleep(apart).await;
     drop(cut);
     let healed = Instant::now();
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     cluster.wait_until_ready(&victim).await.unwrap();
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
@@ -146,7 +177,7 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
     println!(
         "{victim} cut off for {apart:.0?}: nobody got 250 for {:.2?}, the slowest took {:.2?}",
         client.attempt_log.longest_ack_gap(at, healed),
-        client.attempt_log.longest_wait(at, healed),
+        client.attempt_log.longest_ack_latency(at, healed),
     );
     tally.assert_ok();
     let silence = client.attempt_log.longest_ack_gap(at, healed);
@@ -158,34 +189,39 @@ async fn a_leader_cut_off_with_its_clients_loses_nothing() {
 
 /// Simulates repeated power failures by killing all queue processes every few seconds.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_queue_processes_killed_again_and_again_lose_nothing() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let (every, rounds) = (Duration::from_secs(5), size(3, 60));
-    let load = Load {
+async fn repeated_kills_of_all_queue_nodes_lose_no_mail() {
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let (every, rounds) = (Duration::from_secs(5), pick_by_test_size(3, 60));
+    let load = MailWorkload {
         pause: Duration::from_millis(20),
-        ..Load::new(u64::MAX / 2, &DOMAINS)
+        ..MailWorkload::new(u64::MAX / 2, &RECIPIENT_DOMAINS)
     };
-    let mut client = Client::start(&cluster.edges, load);
-    let queues = cluster.names("queue-");
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    let queues = cluster.node_names_with_prefix("queue-");
     for _ in 0..rounds {
         tokio::time::sleep(every).await;
         for name in &queues {
             cluster.kill(name).unwrap();
         }
         for name in &queues {
-            cluster.spawn(name).unwrap();
+            cluster.spawn_node(name).unwrap();
         }
     }
     for name in &queues {
         cluster.wait_until_ready(name).await.unwrap();
     }
-    let acked = client.attempt_log.acked();
+    let acked = client.attempt_log.acked_count();
     client.stop().await;
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);

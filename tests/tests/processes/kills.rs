@@ -4,23 +4,26 @@
 use std::time::{Duration, Instant};
 
 use harness::process::judge::KilledNode;
-use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::sink::FinalDotVerdict;
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 
-const DOMAINS: [&str; 7] = [
+const RECIPIENT_DOMAINS: [&str; 7] = [
     "d0.test", "d1.test", "d2.test", "d3.test", "d4.test", "d5.test", "d6.test",
 ];
 /// Timeout for all messages to be accepted and the queue to drain.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum transactions past the final dot per delivery node: its 20 connections to the one next
 /// hop.
-const IN_DOUBT_MAX: usize = 20;
-/// Observation window after a kill.
-const OBSERVATION_WINDOW: Duration = Duration::from_secs(5);
+const IN_DOUBT_TRANSACTIONS_PER_NODE_MAX: usize = 20;
+/// Period after a node is killed over which the test measures gaps and delays in 250 replies.
+const POST_KILL_LATENCY_WINDOW: Duration = Duration::from_secs(5);
 
-fn spec(sink: &Sink) -> Spec {
-    let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
-    Spec::full(&relays)
+fn cluster_spec_routing_to(sink: &FakeNextHop) -> ClusterSpec {
+    let relays: Vec<(&str, u16)> = RECIPIENT_DOMAINS.iter().map(|d| (*d, sink.port)).collect();
+    ClusterSpec::with_default_nodes(&relays)
 }
 
 /// Kills a node of each kind in turn while mail flows; each is started again before the next.
@@ -28,13 +31,18 @@ fn spec(sink: &Sink) -> Spec {
 async fn acknowledged_mail_survives_kill_of_any_node() {
     // Delay the next hop's 250, so that a delivery node can die while waiting for it.
     let reply_delay = Duration::from_millis(20);
-    let sink = Sink::start_with_verdicts(Box::new(|_| Verdict::Accept), reply_delay)
+    let sink = FakeNextHop::start_with_verdicts(Box::new(|_| FinalDotVerdict::Accept), reply_delay)
         .await
         .unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(3_000, 20_000);
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let count = pick_by_test_size(3_000, 20_000);
     // Kills are triggered by progress, so that mail is always in flight.
     let victims: &[&str] = &[
         "queue",
@@ -47,23 +55,23 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
         "queue",
     ];
     let begun = Instant::now();
-    let load = Load {
-        pause: size(Duration::from_millis(30), Duration::from_millis(3)),
-        ..Load::new(count, &DOMAINS)
+    let load = MailWorkload {
+        pause: pick_by_test_size(Duration::from_millis(30), Duration::from_millis(3)),
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
-    let mut client = Client::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     let (mut killed, mut gaps) = (Vec::new(), Vec::new());
     for (n, victim) in (1u64..).zip(victims) {
         client
-            .wait_for_acks(count * n / 10, WAIT_TIMEOUT)
+            .wait_for_acks(count * n / 10, ACCEPT_AND_DRAIN_TIMEOUT)
             .await
             .unwrap();
         let victim = match *victim {
-            "queue" => cluster.busiest_leader(&admin).await.unwrap(),
+            "queue" => cluster.node_leading_most_shards(&admin).await.unwrap(),
             other => other.to_owned(),
         };
         assert!(
-            client.attempt_log.acked() < count,
+            client.attempt_log.acked_count() < count,
             "there is mail under way"
         );
         cluster.kill(&victim).unwrap();
@@ -74,13 +82,16 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
             killed.push(KilledNode { hostname, at });
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
-        cluster.spawn(&victim).unwrap();
+        cluster.spawn_node(&victim).unwrap();
         cluster.wait_until_ready(&victim).await.unwrap();
     }
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let acked = begun.elapsed();
     let manually_retried = cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &killed);
@@ -95,8 +106,10 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
             "{victim} killed: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
             client
                 .attempt_log
-                .longest_ack_gap(at, at + OBSERVATION_WINDOW),
-            client.attempt_log.longest_wait(at, at + OBSERVATION_WINDOW)
+                .longest_ack_gap(at, at + POST_KILL_LATENCY_WINDOW),
+            client
+                .attempt_log
+                .longest_ack_latency(at, at + POST_KILL_LATENCY_WINDOW)
         );
     }
     tally.assert_ok();
@@ -104,11 +117,11 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
     // Only a killed delivery node's in-flight transactions may need a manual retry. Any more would
     // be mail that waits half an hour without cause.
     assert!(
-        manually_retried <= killed.len() * IN_DOUBT_MAX,
+        manually_retried <= killed.len() * IN_DOUBT_TRANSACTIONS_PER_NODE_MAX,
         "{manually_retried} items"
     );
     assert_eq!(
-        sink.unidentified(),
+        sink.messages_without_id(),
         Vec::<String>::new(),
         "no reports, no strangers"
     );
@@ -117,22 +130,27 @@ async fn acknowledged_mail_survives_kill_of_any_node() {
 /// Simulates repeated power failures of the whole rack.
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(1_500, 20_000);
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let count = pick_by_test_size(1_500, 20_000);
     let begun = Instant::now();
-    let load = Load {
-        pause: size(Duration::from_millis(10), Duration::ZERO),
-        ..Load::new(count, &DOMAINS)
+    let load = MailWorkload {
+        pause: pick_by_test_size(Duration::from_millis(10), Duration::ZERO),
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
-    let mut client = Client::start(&cluster.edges, load);
-    let queues = cluster.names("queue-");
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    let queues = cluster.node_names_with_prefix("queue-");
     let mut gaps = Vec::new();
     for quarter in 1..=3 {
         client
-            .wait_for_acks(count * quarter / 4, WAIT_TIMEOUT)
+            .wait_for_acks(count * quarter / 4, ACCEPT_AND_DRAIN_TIMEOUT)
             .await
             .unwrap();
         let at = Instant::now();
@@ -140,17 +158,20 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
             cluster.kill(name).unwrap();
         }
         for name in &queues {
-            cluster.spawn(name).unwrap();
+            cluster.spawn_node(name).unwrap();
         }
         for name in &queues {
             cluster.wait_until_ready(name).await.unwrap();
         }
         gaps.push((at, at.elapsed()));
     }
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let acked = begun.elapsed();
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
@@ -164,7 +185,7 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
             "all killed: ready again after {ready:.2?}, nobody got 250 for {:.2?}",
             client
                 .attempt_log
-                .longest_ack_gap(at, at + ready + OBSERVATION_WINDOW)
+                .longest_ack_gap(at, at + ready + POST_KILL_LATENCY_WINDOW)
         );
     }
     tally.assert_ok();
@@ -173,15 +194,15 @@ async fn acknowledged_mail_survives_kill_of_all_queue_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn wiped_queue_node_refuses_to_start_with_advice() {
-    let mut spec = Spec::full(&[("d0.test", 1)]);
+    let mut spec = ClusterSpec::with_default_nodes(&[("d0.test", 1)]);
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
     cluster.kill("queue-2").unwrap();
     let data = cluster.data_dir("queue-2");
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::create_dir(&data).unwrap();
-    cluster.spawn("queue-2").unwrap();
-    let process = cluster.process("queue-2").unwrap();
+    cluster.spawn_node("queue-2").unwrap();
+    let process = cluster.node_process("queue-2").unwrap();
     let status = process
         .wait_for_exit(Duration::from_secs(30))
         .await
@@ -194,8 +215,8 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
         "{log}"
     );
     // The node keeps refusing to start, and the others run without it.
-    cluster.spawn("queue-2").unwrap();
-    let process = cluster.process("queue-2").unwrap();
+    cluster.spawn_node("queue-2").unwrap();
+    let process = cluster.node_process("queue-2").unwrap();
     let status = process
         .wait_for_exit(Duration::from_secs(30))
         .await
@@ -209,23 +230,28 @@ async fn wiped_queue_node_refuses_to_start_with_advice() {
 /// A rolling restart of all nodes, as in an upgrade, loses and duplicates nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_restart_loses_and_duplicates_nothing() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(2_000, 20_000);
-    let load = Load {
-        pause: size(Duration::from_millis(30), Duration::from_millis(3)),
-        ..Load::new(count, &DOMAINS)
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let count = pick_by_test_size(2_000, 20_000);
+    let load = MailWorkload {
+        pause: pick_by_test_size(Duration::from_millis(30), Duration::from_millis(3)),
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
-    let mut client = Client::start(&cluster.edges, load);
-    let mut all = cluster.names("queue-");
-    all.extend(cluster.names("edge-"));
-    all.extend(cluster.names("delivery-"));
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    let mut all = cluster.node_names_with_prefix("queue-");
+    all.extend(cluster.node_names_with_prefix("edge-"));
+    all.extend(cluster.node_names_with_prefix("delivery-"));
     let mut gaps = Vec::new();
     for (n, name) in (1u64..).zip(&all) {
         client
-            .wait_for_acks(count * n / 10, WAIT_TIMEOUT)
+            .wait_for_acks(count * n / 10, ACCEPT_AND_DRAIN_TIMEOUT)
             .await
             .unwrap();
         let at = Instant::now();
@@ -234,12 +260,15 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
             .await
             .unwrap();
         gaps.push((name, at, at.elapsed()));
-        cluster.spawn(name).unwrap();
+        cluster.spawn_node(name).unwrap();
         cluster.wait_until_ready(name).await.unwrap();
     }
-    client.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    client
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let manually_retried = cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     let tally = check_delivery(&client, &[&sink], &[]);
@@ -249,8 +278,10 @@ async fn rolling_restart_loses_and_duplicates_nothing() {
             "{name} left in {left:.2?}: nobody got 250 for {:.2?}, the slowest 250 took {:.2?}",
             client
                 .attempt_log
-                .longest_ack_gap(at, at + OBSERVATION_WINDOW),
-            client.attempt_log.longest_wait(at, at + OBSERVATION_WINDOW)
+                .longest_ack_gap(at, at + POST_KILL_LATENCY_WINDOW),
+            client
+                .attempt_log
+                .longest_ack_latency(at, at + POST_KILL_LATENCY_WINDOW)
         );
     }
     tally.assert_ok();

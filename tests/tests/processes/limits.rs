@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec};
+use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn declare(cluster: &Cluster, port: u16, recipients: u32) {
+fn write_daily_limit_config(cluster: &Cluster, port: u16, recipients: u32) {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: all}}\n\
          spec: {{domain: '*', outbound: {{networks: [127.0.0.0/8], dkim: {{mode: 'Off'}}}}}}\n---\n\
@@ -19,14 +19,17 @@ fn declare(cluster: &Cluster, port: u16, recipients: u32) {
 /// Waits until the queue holds exactly `messages` messages and, if there are any, lists the daily
 /// recipient limit as their reason for waiting.
 async fn wait_for_queued(cluster: &Cluster, messages: u64) {
-    let (admin, until) = (cluster.admin().unwrap(), Instant::now() + WAIT_TIMEOUT);
+    let (admin, until) = (
+        cluster.admin_client().unwrap(),
+        Instant::now() + WAIT_TIMEOUT,
+    );
     loop {
         let list = cluster
-            .postroad(&["queue", "list", "-o", "json"])
+            .run_cli(&["queue", "list", "-o", "json"])
             .await
             .unwrap();
         let list = String::from_utf8_lossy(&list.stdout);
-        let queued = cluster.queued(&admin).await.ok();
+        let queued = cluster.queued_message_count(&admin).await.ok();
         if queued == Some(messages) && (messages == 0 || list.contains("recipientsPerDay")) {
             return;
         }
@@ -40,54 +43,54 @@ async fn wait_for_queued(cluster: &Cluster, messages: u64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn daily_limit_holds_across_nodes_and_restarts_until_raised() {
-    let sink = Sink::start().await.unwrap();
-    let spec = Spec {
+    let sink = FakeNextHop::start().await.unwrap();
+    let spec = ClusterSpec {
         queues: 1,
         edges: 1,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     };
-    let mut cluster = Cluster::prepare(spec).unwrap();
-    declare(&cluster, sink.port, 10);
+    let mut cluster = Cluster::new_unstarted(spec).unwrap();
+    write_daily_limit_config(&cluster, sink.port, 10);
     // Six messages are sent. After a full restart, four more are sent and four wait.
     for (first, count, left) in [(0, 6, 0), (6, 8, 4)] {
-        for name in cluster.names("") {
+        for name in cluster.node_names_with_prefix("") {
             if first > 0 {
                 cluster.terminate(&name, WAIT_TIMEOUT).await.unwrap();
             }
-            cluster.spawn(&name).unwrap();
+            cluster.spawn_node(&name).unwrap();
         }
-        for name in cluster.names("") {
+        for name in cluster.node_names_with_prefix("") {
             cluster.wait_until_ready(&name).await.unwrap();
         }
-        let load = Load {
+        let load = MailWorkload {
             first_id: first,
-            ..Load::new(count, &["a.test", "b.test"])
+            ..MailWorkload::new(count, &["a.test", "b.test"])
         };
-        Client::start(&cluster.edges, load)
+        LoadGenerator::start(&cluster.edges, load)
             .wait_until_done(WAIT_TIMEOUT)
             .await
             .unwrap();
         wait_for_queued(&cluster, left).await;
     }
-    assert_eq!(sink.count(), 10);
-    declare(&cluster, sink.port, 20);
+    assert_eq!(sink.distinct_message_count(), 10);
+    write_daily_limit_config(&cluster, sink.port, 20);
     wait_for_queued(&cluster, 0).await;
-    assert_eq!(sink.count(), 14);
+    assert_eq!(sink.distinct_message_count(), 14);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_edges_share_the_hourly_limit_of_a_network() {
-    let spec = Spec {
+    let spec = ClusterSpec {
         queues: 1,
         deliveries: 0,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     };
-    let mut cluster = Cluster::prepare(spec).unwrap();
+    let mut cluster = Cluster::new_unstarted(spec).unwrap();
     let text = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: shop}\n\
                 spec: {domain: shop.test, outbound: {networks: [127.0.0.0/8], limits: {messagesPerHour: 6}}}\n";
     std::fs::write(cluster.resources_dir().join("all.yaml"), text).unwrap();
     for name in ["queue-1", "edge-1", "edge-2"] {
-        cluster.spawn(name).unwrap();
+        cluster.spawn_node(name).unwrap();
         cluster.wait_until_ready(name).await.unwrap();
     }
     // Wait until each edge knows that there are two edges and takes half of the limit. Edges
@@ -105,7 +108,7 @@ async fn two_edges_share_the_hourly_limit_of_a_network() {
             "b@else.test",
         ];
         for accepted in [true, true, true, false] {
-            let output = cluster.postroad(&send).await.unwrap();
+            let output = cluster.run_cli(&send).await.unwrap();
             assert_eq!(output.status.success(), accepted, "{output:?}");
         }
     }

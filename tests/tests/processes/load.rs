@@ -3,48 +3,58 @@
 
 use std::time::{Duration, Instant};
 
-use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::sink::FinalDotVerdict;
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 use proto::v1::ItemFilter;
 
 /// Timeout for all messages to be accepted and the queue to drain.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const ACCEPT_AND_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// Limit on each process's peak memory, in bytes.
-const MEMORY_MAX: u64 = 512 << 20;
+const PROCESS_PEAK_MEMORY_BYTES_MAX: u64 = 512 << 20;
 
-fn mebibytes(bytes: u64) -> f64 {
+fn bytes_to_mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn big_mail_passes_beside_small_in_bounded_memory() {
-    let sink = Sink::start().await.unwrap();
-    let spec = Spec::full(&[("small.test", sink.port), ("big.test", sink.port)]);
+    let sink = FakeNextHop::start().await.unwrap();
+    let spec =
+        ClusterSpec::with_default_nodes(&[("small.test", sink.port), ("big.test", sink.port)]);
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let (count, bytes) = size((1_000, 20 << 20), (10_000, 50 << 20));
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let (count, bytes) = pick_by_test_size((1_000, 20 << 20), (10_000, 50 << 20));
     let begun = Instant::now();
-    let big = Load {
+    let big = MailWorkload {
         first_id: 1_000_000,
         connections: 1,
         // Leave room for the `Received` header field, which counts towards the 50 MiB limit.
         size_range: (bytes - 4096, bytes - 4096),
-        ..Load::new(1, &["big.test"])
+        ..MailWorkload::new(1, &["big.test"])
     };
-    let mut big = Client::start(&cluster.edges, big);
-    let mut small = Client::start(&cluster.edges, Load::new(count, &["small.test"]));
-    small.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    let mut big = LoadGenerator::start(&cluster.edges, big);
+    let mut small = LoadGenerator::start(&cluster.edges, MailWorkload::new(count, &["small.test"]));
+    small
+        .wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let small_acked = begun.elapsed();
-    big.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    big.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT).await.unwrap();
     let big_acked = begun.elapsed();
     cluster
-        .wait_until_drained(&admin, WAIT_TIMEOUT)
+        .wait_until_drained(&admin, ACCEPT_AND_DRAIN_TIMEOUT)
         .await
         .unwrap();
     println!(
         "{count} small acked after {small_acked:.1?}, {:.0} MiB in one after {big_acked:.1?}, all delivered after {:.1?}",
-        mebibytes(bytes as u64),
+        bytes_to_mib(bytes as u64),
         begun.elapsed()
     );
     for client in [&small, &big] {
@@ -53,53 +63,63 @@ async fn big_mail_passes_beside_small_in_bounded_memory() {
         tally.assert_ok();
         assert_eq!(tally.acked as u64, client.load.count);
     }
-    for (name, peak) in cluster.memory_peaks().unwrap() {
-        println!("{name}: VmHWM {:.0} MiB", mebibytes(peak));
-        assert!(peak < MEMORY_MAX, "{name} had {peak} octets at once");
+    for (name, peak) in cluster.peak_memory_bytes_by_node().unwrap() {
+        println!("{name}: VmHWM {:.0} MiB", bytes_to_mib(peak));
+        assert!(
+            peak < PROCESS_PEAK_MEMORY_BYTES_MAX,
+            "{name} had {peak} octets at once"
+        );
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_destination_does_not_hold_up_another() {
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     // One destination refuses connections. The other accepts them but never greets, which ties up
     // the client.
     let nobody = free_port::free_port().unwrap();
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let spec = Spec::full(&[
+    let spec = ClusterSpec::with_default_nodes(&[
         ("dead.test", nobody),
         ("silent.test", silent.local_addr().unwrap().port()),
         ("live.test", sink.port),
     ]);
     let cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let count = size(3_000, 50_000);
-    let dead = Load {
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let count = pick_by_test_size(3_000, 50_000);
+    let dead = MailWorkload {
         size_range: (300, 2_000),
-        connections: size(10, 50),
-        ..Load::new(count, &["dead.test", "silent.test"])
+        connections: pick_by_test_size(10, 50),
+        ..MailWorkload::new(count, &["dead.test", "silent.test"])
     };
-    let mut dead = Client::start(&cluster.edges, dead);
-    let live = Load {
+    let mut dead = LoadGenerator::start(&cluster.edges, dead);
+    let live = MailWorkload {
         first_id: 1_000_000,
         connections: 1,
         pause: Duration::from_millis(100),
-        ..Load::new(40, &["live.test"])
+        ..MailWorkload::new(40, &["live.test"])
     };
-    dead.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    dead.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     // The 250 is sent at commit, but messages are counted only once applied.
     let until = Instant::now() + Duration::from_secs(20);
-    let mut waiting = cluster.queued(&admin).await.unwrap();
+    let mut waiting = cluster.queued_message_count(&admin).await.unwrap();
     while waiting < count && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        waiting = cluster.queued(&admin).await.unwrap();
+        waiting = cluster.queued_message_count(&admin).await.unwrap();
     }
     assert_eq!(waiting, count, "all of them wait");
-    let mut live = Client::start(&cluster.edges, live);
-    live.wait_until_done(WAIT_TIMEOUT).await.unwrap();
+    let mut live = LoadGenerator::start(&cluster.edges, live);
+    live.wait_until_done(ACCEPT_AND_DRAIN_TIMEOUT)
+        .await
+        .unwrap();
     let until = Instant::now() + Duration::from_secs(20);
-    while sink.count() < 40 && Instant::now() < until {
+    while sink.distinct_message_count() < 40 && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let mut times: Vec<Duration> = live
@@ -120,9 +140,12 @@ async fn a_dead_destination_does_not_hold_up_another() {
         times[times.len() / 2],
         times[times.len() - 1]
     );
-    for (name, peak) in cluster.memory_peaks().unwrap() {
-        println!("{name}: VmHWM {:.0} MiB", mebibytes(peak));
-        assert!(peak < MEMORY_MAX, "{name} had {peak} octets at once");
+    for (name, peak) in cluster.peak_memory_bytes_by_node().unwrap() {
+        println!("{name}: VmHWM {:.0} MiB", bytes_to_mib(peak));
+        assert!(
+            peak < PROCESS_PEAK_MEMORY_BYTES_MAX,
+            "{name} had {peak} octets at once"
+        );
     }
     // The target latency is one second per message on an idle machine. The bounds are looser,
     // because other tests may be running.
@@ -136,22 +159,25 @@ async fn a_dead_destination_does_not_hold_up_another() {
 async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
     let seen = parking_lot::Mutex::new(std::collections::BTreeSet::new());
     let once = move |id| match seen.lock().insert(id) {
-        true => Verdict::Defer,
-        false => Verdict::Accept,
+        true => FinalDotVerdict::Defer,
+        false => FinalDotVerdict::Accept,
     };
-    let sink = Sink::start_with_verdicts(Box::new(once), Duration::ZERO)
+    let sink = FakeNextHop::start_with_verdicts(Box::new(once), Duration::ZERO)
         .await
         .unwrap();
-    let mut cluster = Cluster::start(Spec::full(&[("d0.test", sink.port)]))
+    let mut cluster = Cluster::start(ClusterSpec::with_default_nodes(&[("d0.test", sink.port)]))
         .await
         .unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut client = Client::start(
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let mut client = LoadGenerator::start(
         &cluster.edges,
-        Load {
+        MailWorkload {
             connections: 1,
-            ..Load::new(1, &["d0.test"])
+            ..MailWorkload::new(1, &["d0.test"])
         },
     );
     client
@@ -162,7 +188,7 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
     while sink.first_accepted_at(0).is_none() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let deferred = sink.deferred(0);
+    let deferred = sink.deferral_times(0);
     let wait = sink
         .first_accepted_at(0)
         .expect("it is tried again")
@@ -173,12 +199,12 @@ async fn deferred_mail_of_an_idle_cluster_is_tried_again_when_it_is_due() {
     assert!(wait >= Duration::from_secs(27), "too soon: {wait:?}");
     assert!(wait < Duration::from_secs(40), "too late: {wait:?}");
     let until = Instant::now() + Duration::from_secs(10);
-    while cluster.queued(&admin).await.unwrap() > 0 && Instant::now() < until {
+    while cluster.queued_message_count(&admin).await.unwrap() > 0 && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let (left, _) = admin
-        .admin()
-        .list(&ItemFilter::default(), 10)
+        .admin_client()
+        .list_queue_items(&ItemFilter::default(), 10)
         .await
         .unwrap();
     assert!(left.is_empty(), "{left:#?}");

@@ -11,7 +11,7 @@ use harness::process::node::program;
 const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 /// Script prelude for the sandbox, which has loopback networking only, no other processes and a
 /// private `/etc`.
-const PRELUDE: &str = r#"
+const SANDBOX_SCRIPT_PRELUDE: &str = r#"
 set -euo pipefail
 shopt -s expand_aliases
 ip link set lo up
@@ -40,7 +40,7 @@ fn shell_blocks(page: &str, section: &str) -> Vec<String> {
     blocks
 }
 
-fn run(lines: &str) -> String {
+fn run_in_sandbox(lines: &str) -> String {
     if !rustix::process::geteuid().is_root() {
         assert!(
             std::env::var_os(SKIP_ENV_VAR).is_some(),
@@ -85,7 +85,7 @@ fn run(lines: &str) -> String {
             "bash",
             "-c",
         ])
-        .arg(format!("{PRELUDE}{lines}"))
+        .arg(format!("{SANDBOX_SCRIPT_PRELUDE}{lines}"))
         .current_dir(folder.path())
         .env("PATH", path)
         .stdin(Stdio::null())
@@ -103,7 +103,7 @@ fn the_readme_catches_a_message() {
     let [start, send, _] = &shell_blocks("README.md", "Run it")[..] else {
         panic!("dev, send and up");
     };
-    let log = run(&format!(
+    let log = run_in_sandbox(&format!(
         "{} >lines &\nuntil_it_answers grep ^Web lines\n{send}\n\
          until_it_answers grep ^Mail lines\ncat lines\n",
         start.trim_end()
@@ -117,12 +117,13 @@ fn the_readme_runs_a_relay_and_sends_through_it() {
         panic!("dev, send and up");
     };
     let retry = shell_blocks("docs/queue-commands.md", "`retry`").concat();
-    // A delivery that starts before the next hop listens is retried only after a minute.
+    // Start the next hop and wait for it before sending. A delivery that starts before it listens
+    // would be retried only after a minute.
     let send = format!(
         "smtp-sink -u nobody >/dev/null -c 127.0.0.1:2526 10 &\n\
          until_it_answers swaks --server 127.0.0.1:2526 --quit-after EHLO\n{send}"
     );
-    let log = run(&format!(
+    let log = run_in_sandbox(&format!(
         "{} >lines &\nuntil_up_is_ready\n{send}\n{retry}\n\
          drained() {{ postroad queue summary | tee summary | grep '^0 messages'; }}\nuntil_it_answers drained\n",
         start.trim_end()
@@ -159,7 +160,7 @@ fn password_client_relays_through_oauth_only_provider() {
         panic!("three terminals");
     };
     // The provider prints the mail that it accepts.
-    let log = run(&format!(
+    let log = run_in_sandbox(&format!(
         "{} >taken &\nuntil_it_answers test -s provider.crt\n{} >lines &\nuntil_up_is_ready\n{}\n\
          until_it_answers grep bob@example.net taken\ncat taken\n",
         provider.trim_end(),
@@ -176,7 +177,7 @@ fn a_cluster_of_processes_starts_as_the_manual_says() {
         "\npostroad status",
         "\nuntil_it_answers postroad status\npostroad status",
     );
-    let log = run(&processes);
+    let log = run_in_sandbox(&processes);
     for node in ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"] {
         assert!(log.contains(node), "{log}");
     }
@@ -195,7 +196,7 @@ fn the_command_of_the_systemd_unit_starts_a_relay() {
     assert!(start.ends_with("--data data"), "{start}");
     let settings = include_str!("../../../crates/postroad/debian/default");
     let settings = settings.replace("#POSTROAD_", "export POSTROAD_");
-    run(&format!(
+    run_in_sandbox(&format!(
         "cp -r tests/examples/relay/. /etc/postroad\n{service}\n({settings}\n{start}) &\n\
          until_it_answers postroad queue summary --data data\n\
          for port in 25 587; do until_it_answers swaks --server 127.0.0.1:$port --quit-after EHLO; done\n"
@@ -208,14 +209,15 @@ fn keys_accounts_and_certificates_are_made_as_the_manual_says() {
     let keys = shell_blocks(page, "Make one").remove(0);
     let records = shell_blocks(page, "Its DNS record").concat();
     let seal = shell_blocks(page, "How keys travel").concat();
-    let domain = first_block(page, "yaml\n");
-    let account = first_block("docs/send-from-your-application.md", "").replace("DIR", "files");
+    let domain = first_code_block(page, "yaml\n");
+    let account =
+        first_code_block("docs/send-from-your-application.md", "").replace("DIR", "files");
     let trust = shell_blocks("docs/tls.md", "Next hops").concat();
     let trust = trust.trim_end();
     let upgrade = shell_blocks("docs/upgrade.md", "The stored format").concat();
     let release = shell_blocks("docs/uninstall.md", "Mail that expires").concat();
     // The first relay is the next hop whose certificate the second one trusts.
-    run(&format!(
+    run_in_sandbox(&format!(
         r#"{keys}{seal}
 cat >files/shop.yaml <<'YAML'
 {domain}YAML
@@ -235,7 +237,7 @@ until_it_answers sh -c 'postroad upgrade | grep newest'
 }
 
 /// Returns the first code block of a page whose opening fence is followed by `language`.
-fn first_block(page: &str, language: &str) -> String {
+fn first_code_block(page: &str, language: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let text = fs::read_to_string(root.join(page)).unwrap();
     let block = text

@@ -4,24 +4,27 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 use proto::v1::{AddNodeRequest, MembersResponse};
 use rpc::QueueClient;
 
-const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
+const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 /// Timeout for mail to be accepted, the queue to drain, or placement to converge.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Number of further 250 replies that show that mail is flowing.
-const PROGRESS_MESSAGES: u64 = 50;
+const ACKS_PROVING_PROGRESS: u64 = 50;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn spec(sink: &Sink) -> Spec {
-    let relays: Vec<(&str, u16)> = DOMAINS.iter().map(|d| (*d, sink.port)).collect();
-    Spec {
+fn cluster_spec_routing_to(sink: &FakeNextHop) -> ClusterSpec {
+    let relays: Vec<(&str, u16)> = RECIPIENT_DOMAINS.iter().map(|d| (*d, sink.port)).collect();
+    ClusterSpec {
         edges: 1,
         deliveries: 1,
-        shards: size(4, 16),
-        ..Spec::full(&relays)
+        shards: pick_by_test_size(4, 16),
+        ..ClusterSpec::with_default_nodes(&relays)
     }
 }
 
@@ -33,7 +36,7 @@ async fn wait_for_members(
 ) -> MembersResponse {
     let end = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let seen = admin.admin().members().await;
+        let seen = admin.admin_client().list_members().await;
         if let Ok(members) = &seen
             && done(members)
         {
@@ -44,17 +47,22 @@ async fn wait_for_members(
     }
 }
 
-fn nodes(members: &MembersResponse) -> Vec<u64> {
+fn node_ids(members: &MembersResponse) -> Vec<u64> {
     members.nodes.iter().map(|node| node.node).collect()
 }
 
 /// Returns whether every group has a leader and three voters among `on`, with no moves pending.
-fn is_converged(members: &MembersResponse, on: &[u64]) -> bool {
-    is_converged_with(members, on, 3)
+fn is_placement_converged(members: &MembersResponse, on: &[u64]) -> bool {
+    is_placement_converged_with_factor(members, on, 3)
 }
 
-/// Like `is_converged`, with a replication factor of `copies`.
-fn is_converged_with(members: &MembersResponse, on: &[u64], copies: usize) -> bool {
+/// Returns whether every Raft group has a leader and exactly `copies` voters, all on the nodes in
+/// `on`, with no replica moves pending.
+fn is_placement_converged_with_factor(
+    members: &MembersResponse,
+    on: &[u64],
+    copies: usize,
+) -> bool {
     members.moves_left == 0
         && members.groups.iter().all(|group| {
             group.leader_node != 0
@@ -66,9 +74,11 @@ fn is_converged_with(members: &MembersResponse, on: &[u64], copies: usize) -> bo
 }
 
 /// Returns whether replica and leader counts differ by at most one between nodes.
-fn is_balanced(members: &MembersResponse) -> bool {
-    let mut held: BTreeMap<u64, (u32, u32)> =
-        nodes(members).into_iter().map(|id| (id, (0, 0))).collect();
+fn are_replicas_and_leaders_balanced(members: &MembersResponse) -> bool {
+    let mut held: BTreeMap<u64, (u32, u32)> = node_ids(members)
+        .into_iter()
+        .map(|id| (id, (0, 0)))
+        .collect();
     for group in &members.groups {
         for voter in &group.voters {
             held.entry(*voter).or_default().0 += 1;
@@ -90,31 +100,31 @@ fn add_node_request(node: u64, peer: String) -> AddNodeRequest {
     }
 }
 
-async fn load(count: u64, cluster: &Cluster) -> Client {
-    let load = Load {
+async fn start_load(count: u64, cluster: &Cluster) -> LoadGenerator {
+    let load = MailWorkload {
         pause: Duration::from_millis(30),
-        ..Load::new(count, &DOMAINS)
+        ..MailWorkload::new(count, &RECIPIENT_DOMAINS)
     };
-    Client::start(&cluster.edges, load)
+    LoadGenerator::start(&cluster.edges, load)
 }
 
 /// Kills the only delivery node and starts an endless load. The mail stays queued, so every replica
 /// move involves bodies.
-async fn start_undelivered_load(cluster: &mut Cluster) -> Client {
+async fn start_undelivered_load(cluster: &mut Cluster) -> LoadGenerator {
     cluster.kill("delivery-1").unwrap();
-    let client = load(u64::MAX, cluster).await;
+    let client = start_load(u64::MAX, cluster).await;
     client
-        .wait_for_acks(PROGRESS_MESSAGES, WAIT_TIMEOUT)
+        .wait_for_acks(ACKS_PROVING_PROGRESS, WAIT_TIMEOUT)
         .await
         .unwrap();
     client
 }
 
 /// Checks that mail is still accepted, then stops the client and waits for the queue to drain.
-async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut Client) {
-    let acked = client.attempt_log.acked();
+async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &mut LoadGenerator) {
+    let acked = client.attempt_log.acked_count();
     client
-        .wait_for_acks(acked + PROGRESS_MESSAGES, WAIT_TIMEOUT)
+        .wait_for_acks(acked + ACKS_PROVING_PROGRESS, WAIT_TIMEOUT)
         .await
         .unwrap();
     client.stop().await;
@@ -128,24 +138,34 @@ async fn finish_and_drain(cluster: &mut Cluster, admin: &QueueClient, client: &m
 /// whether or not its replicas have arrived.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_joins_and_leaves_under_load_without_loss() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let mut client = load(size(600, 4_000), &cluster).await;
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let mut client = start_load(pick_by_test_size(600, 4_000), &cluster).await;
     let three = [1, 2, 3];
     wait_for_members(&admin, "three nodes, evenly", |m| {
-        is_converged(m, &three) && is_balanced(m)
+        is_placement_converged(m, &three) && are_replicas_and_leaders_balanced(m)
     })
     .await;
 
-    let refused = admin.admin().remove_node(2).await.unwrap_err().to_string();
+    let refused = admin
+        .admin_client()
+        .remove_node(2)
+        .await
+        .unwrap_err()
+        .to_string();
     assert!(
         refused.contains("2 node(s) for the 3 copies of the control group"),
         "{refused}"
     );
     let refused = admin
-        .admin()
+        .admin_client()
         .add_node(add_node_request(0, "127.0.0.1:1".into()))
         .await
         .unwrap_err();
@@ -153,12 +173,12 @@ async fn node_joins_and_leaves_under_load_without_loss() {
 
     let peer = cluster.spawn_joining_node(4).unwrap();
     admin
-        .admin()
+        .admin_client()
         .add_node(add_node_request(4, peer.clone()))
         .await
         .unwrap();
     admin
-        .admin()
+        .admin_client()
         .add_node(add_node_request(4, peer))
         .await
         .unwrap();
@@ -170,29 +190,29 @@ async fn node_joins_and_leaves_under_load_without_loss() {
     })
     .await;
 
-    admin.admin().remove_node(4).await.unwrap();
-    admin.admin().remove_node(4).await.unwrap();
+    admin.admin_client().remove_node(4).await.unwrap();
+    admin.admin_client().remove_node(4).await.unwrap();
     wait_for_members(&admin, "node 4 is gone", |m| {
-        nodes(m) == three && is_converged(m, &three)
+        node_ids(m) == three && is_placement_converged(m, &three)
     })
     .await;
     let status = cluster
-        .process("queue-4")
+        .node_process("queue-4")
         .unwrap()
         .wait_for_exit(Duration::from_secs(30))
         .await
         .unwrap();
     assert!(!status.success());
-    let log = cluster.process("queue-4").unwrap().log_tail();
+    let log = cluster.node_process("queue-4").unwrap().log_tail();
     assert!(log.contains("node 4 was removed from the cluster"), "{log}");
     let refused = admin
-        .admin()
+        .admin_client()
         .add_node(add_node_request(4, "127.0.0.1:1".into()))
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("above 4"), "{refused}");
 
-    admin.admin().move_leaders(1).await.unwrap();
+    admin.admin_client().move_leaders_off_node(1).await.unwrap();
     wait_for_members(&admin, "node 1 leads nothing", |m| {
         m.groups
             .iter()
@@ -211,15 +231,18 @@ async fn node_joins_and_leaves_under_load_without_loss() {
 /// A node that has lost its disk cannot rejoin under its old ID.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wiped_node_is_refused_under_its_old_id() {
-    let sink = Sink::start().await.unwrap();
-    let mut spec = spec(&sink);
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut spec = cluster_spec_routing_to(&sink);
     (spec.edges, spec.deliveries) = (0, 0);
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    wait_for_members(&admin, "three nodes", |m| is_converged(m, &[1, 2, 3])).await;
+    let admin = cluster.admin_client().unwrap();
+    wait_for_members(&admin, "three nodes", |m| {
+        is_placement_converged(m, &[1, 2, 3])
+    })
+    .await;
     cluster.kill("queue-3").unwrap();
     cluster.restart_with_empty_disk(3).unwrap();
-    let process = cluster.process("queue-3").unwrap();
+    let process = cluster.node_process("queue-3").unwrap();
     let status = process
         .wait_for_exit(Duration::from_secs(30))
         .await
@@ -236,50 +259,61 @@ async fn a_wiped_node_is_refused_under_its_old_id() {
 /// leave.
 #[tokio::test(flavor = "multi_thread")]
 async fn queue_scales_out_and_back_in_under_load() {
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = Cluster::start(spec(&sink)).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = Cluster::start(cluster_spec_routing_to(&sink))
+        .await
+        .unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     let mut client = start_undelivered_load(&mut cluster).await;
     let mut now = vec![1, 2, 3];
-    for node in 4..=size(5, 6) {
+    for node in 4..=pick_by_test_size(5, 6) {
         let peer = cluster.spawn_joining_node(node).unwrap();
         admin
-            .admin()
+            .admin_client()
             .add_node(add_node_request(node.into(), peer))
             .await
             .unwrap();
         now.push(node.into());
     }
     wait_for_members(&admin, "more nodes, evenly", |m| {
-        nodes(m) == now && is_converged(m, &now) && is_balanced(m)
+        node_ids(m) == now
+            && is_placement_converged(m, &now)
+            && are_replicas_and_leaders_balanced(m)
     })
     .await;
     // Simulate a lost disk: kill node 2 and replace it with a new node.
     cluster.kill("queue-2").unwrap();
-    let new = size(6, 7);
+    let new = pick_by_test_size(6, 7);
     let peer = cluster.spawn_joining_node(new).unwrap();
     admin
-        .admin()
+        .admin_client()
         .add_node(add_node_request(new.into(), peer))
         .await
         .unwrap();
-    admin.admin().remove_node(2).await.unwrap();
+    admin.admin_client().remove_node(2).await.unwrap();
     now.retain(|node| *node != 2);
     now.push(new.into());
     wait_for_members(&admin, "the lost one is replaced", |m| {
-        nodes(m) == now && is_converged(m, &now) && is_balanced(m)
+        node_ids(m) == now
+            && is_placement_converged(m, &now)
+            && are_replicas_and_leaders_balanced(m)
     })
     .await;
     // The delivery node is configured with the first three nodes, and must discover the others
     // before those leave.
-    cluster.spawn("delivery-1").unwrap();
+    cluster.spawn_node("delivery-1").unwrap();
     cluster.wait_until_ready("delivery-1").await.unwrap();
     while now.len() > 3 {
         let node = now.remove(0);
-        admin.admin().remove_node(node).await.unwrap();
+        admin.admin_client().remove_node(node).await.unwrap();
         wait_for_members(&admin, "one goes", |m| {
-            nodes(m) == now && is_converged(m, &now) && is_balanced(m)
+            node_ids(m) == now
+                && is_placement_converged(m, &now)
+                && are_replicas_and_leaders_balanced(m)
         })
         .await;
         cluster.kill(&format!("queue-{node}")).unwrap();
@@ -292,34 +326,44 @@ async fn queue_scales_out_and_back_in_under_load() {
 /// node.
 #[tokio::test(flavor = "multi_thread")]
 async fn raised_replication_factor_survives_node_loss() {
-    let sink = Sink::start().await.unwrap();
-    let mut spec = spec(&sink);
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut spec = cluster_spec_routing_to(&sink);
     for queue in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with_args(queue, &["--replication-factor", "1"]);
+        spec = spec.with_node_args(queue, &["--replication-factor", "1"]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     let mut client = start_undelivered_load(&mut cluster).await;
     let three = [1, 2, 3];
-    wait_for_members(&admin, "single copies", |m| is_converged_with(m, &three, 1)).await;
-    let refused = admin.admin().set_replication_factor(5).await.unwrap_err();
+    wait_for_members(&admin, "single copies", |m| {
+        is_placement_converged_with_factor(m, &three, 1)
+    })
+    .await;
+    let refused = admin
+        .admin_client()
+        .set_replication_factor(5)
+        .await
+        .unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("need 5 nodes, and 3 can have one"), "{text}");
     // The control group accepts the command once it knows every node's software version.
     let end = Instant::now() + WAIT_TIMEOUT;
-    while let Err(refused) = admin.admin().set_replication_factor(3).await {
+    while let Err(refused) = admin.admin_client().set_replication_factor(3).await {
         let text = refused.to_string();
         assert!(text.contains("older program"), "{text}");
         assert!(Instant::now() < end, "{text}");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     wait_for_members(&admin, "three copies, evenly", |m| {
-        is_converged(m, &three) && is_balanced(m)
+        is_placement_converged(m, &three) && are_replicas_and_leaders_balanced(m)
     })
     .await;
     cluster.kill("queue-2").unwrap();
-    cluster.spawn("delivery-1").unwrap();
+    cluster.spawn_node("delivery-1").unwrap();
     finish_and_drain(&mut cluster, &admin, &mut client).await;
     check_delivery(&client, &[&sink], &[]).assert_ok();
 }

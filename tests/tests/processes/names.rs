@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use harness::process::node::{Process, program};
-use harness::process::{Client, Load, Sink};
+use harness::process::{FakeNextHop, LoadGenerator, MailWorkload};
 use hickory_resolver::proto::op::ResponseCode;
 
 use test_support::fake_dns::{FakeNameServer, code, records};
@@ -20,10 +20,10 @@ const INSIDE_ENV_VAR: &str = "POSTROAD_TEST_INSIDE";
 /// Environment variable that skips tests whose requirements this machine lacks.
 const SKIP_ENV_VAR: &str = "POSTROAD_SKIP_INTEROP";
 /// Script that brings up loopback, mounts `resolv.conf` and reruns the test.
-const ENTER_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
+const NAMESPACE_SETUP_SCRIPT: &str = r#"ip link set lo up && mount --bind "$1/resolv.conf" /etc/resolv.conf && exec "$2" --exact "$3" --nocapture"#;
 /// The `resolv.conf` of a pod in the namespace `mail`.
-const RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
-/// Timeout for all waits.
+const POD_RESOLV_CONF: &str = "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver 127.0.0.1\noptions ndots:5\n";
+/// Timeout for mail to arrive at the fake next hop.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reruns `test` in new mount and network namespaces.
@@ -46,11 +46,11 @@ fn rerun_in_namespaces(test: &str) {
         return;
     }
     let folder = tempfile::tempdir().unwrap();
-    std::fs::write(folder.path().join("resolv.conf"), RESOLV_CONF).unwrap();
+    std::fs::write(folder.path().join("resolv.conf"), POD_RESOLV_CONF).unwrap();
     let mut again = Command::new("unshare");
     namespaces(&mut again);
     let status = again
-        .args(["sh", "-c", ENTER_SCRIPT, "sh"])
+        .args(["sh", "-c", NAMESPACE_SETUP_SCRIPT, "sh"])
         .arg(folder.path())
         .arg(std::env::current_exe().unwrap())
         .arg(test)
@@ -62,7 +62,7 @@ fn rerun_in_namespaces(test: &str) {
 }
 
 /// Starts `postroad up` with the system resolver and one domain per target host, all on `port`.
-fn relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
+fn start_relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
     let files = folder.join("files");
     std::fs::create_dir(&files).unwrap();
     let domain = |(number, host): (usize, &&str)| {
@@ -87,7 +87,7 @@ fn relay(folder: &Path, hosts: &[&str], port: u16) -> Process {
         "--admin-listen",
         "127.0.0.1:9090",
         "--disk-bytes",
-        harness::program::DISK_BYTES,
+        harness::program::DISK_BYTES_FLAG_VALUE,
     ];
     let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
     Process::start(
@@ -112,7 +112,7 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
         _ => code(ResponseCode::NXDomain),
     })
     .await;
-    let sink = Sink::start().await.unwrap();
+    let sink = FakeNextHop::start().await.unwrap();
     // Every name by which a pod can reach the Service `mx`. A `serviceRef` expands to the second
     // one.
     let hosts = [
@@ -122,19 +122,19 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
         "mx",
         "mx.mail.svc.cluster.local.",
     ];
-    let mut relay = relay(Path::new(&folder), &hosts, sink.port);
+    let mut relay = start_relay(Path::new(&folder), &hosts, sink.port);
     let domains: Vec<String> = (0..hosts.len())
         .map(|number| format!("d{number}.example"))
         .collect();
     let domains: Vec<&str> = domains.iter().map(String::as_str).collect();
     let edge: SocketAddr = "127.0.0.1:2525".parse().unwrap();
-    let mut load = Load::new(hosts.len() as u64, &domains);
+    let mut load = MailWorkload::new(hosts.len() as u64, &domains);
     load.connections = 1;
-    let _client = Client::start_at(vec![edge], load);
+    let _client = LoadGenerator::start_with_addresses(vec![edge], load);
     let until = Instant::now() + WAIT_TIMEOUT;
-    while sink.count() < hosts.len() {
+    while sink.distinct_message_count() < hosts.len() {
         relay.check_running().unwrap();
-        let came = sink.copies();
+        let came = sink.received_by_message_id();
         let missing: Vec<&str> = (0..)
             .zip(hosts)
             .filter(|(id, _)| !came.contains_key(id))
@@ -143,7 +143,7 @@ async fn a_service_gets_its_mail_by_every_name_that_a_pod_knows_it_by() {
         assert!(
             Instant::now() < until,
             "nothing came to {missing:?}; asked: {:?}\n{}",
-            names.queries(),
+            names.take_queries(),
             relay.log_tail()
         );
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -8,30 +8,32 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use harness::child::run;
 use harness::process::node::program;
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery};
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+};
 
-const DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
+const RECIPIENT_DOMAINS: [&str; 3] = ["d0.test", "d1.test", "d2.test"];
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Messages that each mix of versions must accept before the next node is replaced.
 const MESSAGES_BETWEEN_STEPS: u64 = 100;
 
 /// Returns RelayDomain manifests that put each test domain in its own tenant namespace and route it
 /// to `port`.
-fn tenant_domains(port: u16) -> String {
+fn tenant_domains_yaml(port: u16) -> String {
     let domain = |(n, domain)| {
         format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d, namespace: team-{n}}}\n\
              spec: {{domain: {domain}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n"
         )
     };
-    DOMAINS.iter().enumerate().map(domain).collect()
+    RECIPIENT_DOMAINS.iter().enumerate().map(domain).collect()
 }
 
-/// Repeats a `postroad` command until it succeeds and its output contains `words`.
+/// Repeats a `run_cli` command until it succeeds and its output contains `words`.
 async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Result<()> {
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let output = cluster.postroad(command).await?;
+        let output = cluster.run_cli(command).await?;
         if output.status.success() && String::from_utf8_lossy(&output.stdout).contains(words) {
             return Ok(());
         }
@@ -45,18 +47,21 @@ async fn wait_for_output(cluster: &Cluster, command: &[&str], words: &str) -> Re
 
 async fn rolling_restart(
     cluster: &mut Cluster,
-    client: &Client,
+    client: &LoadGenerator,
     roles: [&str; 3],
     program: &Path,
 ) -> Result<()> {
-    for name in roles.map(|role| cluster.names(role)).concat() {
+    for name in roles
+        .map(|role| cluster.node_names_with_prefix(role))
+        .concat()
+    {
         cluster.terminate(&name, WAIT_TIMEOUT).await?;
-        cluster.spawn_program(&name, program)?;
+        cluster.spawn_node_with_binary(&name, program)?;
         cluster.wait_until_ready(&name).await?;
         wait_for_output(cluster, &["status"], "").await?;
         client
             .wait_for_acks(
-                client.attempt_log.acked() + MESSAGES_BETWEEN_STEPS,
+                client.attempt_log.acked_count() + MESSAGES_BETWEEN_STEPS,
                 WAIT_TIMEOUT,
             )
             .await?;
@@ -71,33 +76,33 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("first-release");
     let old = PathBuf::from(run(&mut Command::new(script)).unwrap().trim());
     let new = program().unwrap();
-    let sink = Sink::start().await.unwrap();
-    let spec = Spec {
+    let sink = FakeNextHop::start().await.unwrap();
+    let spec = ClusterSpec {
         config_from_queue: true,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     };
-    let mut cluster = Cluster::prepare(spec).unwrap();
+    let mut cluster = Cluster::new_unstarted(spec).unwrap();
     std::fs::write(
         cluster.resources_dir().join("all.yaml"),
-        tenant_domains(sink.port),
+        tenant_domains_yaml(sink.port),
     )
     .unwrap();
-    for name in cluster.names("") {
-        cluster.spawn_program(&name, &old).unwrap();
+    for name in cluster.node_names_with_prefix("") {
+        cluster.spawn_node_with_binary(&name, &old).unwrap();
     }
     let files = cluster.resources_dir();
     wait_for_output(&cluster, &["apply", "-f", files.to_str().unwrap()], "")
         .await
         .unwrap();
-    for name in cluster.names("") {
+    for name in cluster.node_names_with_prefix("") {
         cluster.wait_until_ready(&name).await.unwrap();
     }
     let begun = Instant::now();
-    let load = Load {
+    let load = MailWorkload {
         pause: Duration::from_millis(50),
-        ..Load::new(200_000, &DOMAINS)
+        ..MailWorkload::new(200_000, &RECIPIENT_DOMAINS)
     };
-    let mut client = Client::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     client.wait_for_acks(1, WAIT_TIMEOUT).await.unwrap();
     let mut attempts = client.attempt_log.attempts().into_values().flatten();
     let id = attempts.find_map(|attempt| attempt.queued_as).unwrap();
@@ -127,14 +132,14 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
         .unwrap();
     client
         .wait_for_acks(
-            client.attempt_log.acked() + 10 * MESSAGES_BETWEEN_STEPS,
+            client.attempt_log.acked_count() + 10 * MESSAGES_BETWEEN_STEPS,
             WAIT_TIMEOUT,
         )
         .await
         .unwrap();
 
     client.stop().await;
-    let admin = cluster.admin().unwrap();
+    let admin = cluster.admin_client().unwrap();
     cluster
         .wait_until_drained(&admin, WAIT_TIMEOUT)
         .await
@@ -145,7 +150,7 @@ async fn first_release_upgrades_and_rolls_back_under_load() {
     println!("{tally}; longest time without a 250: {silence:.2?}");
     tally.assert_ok();
     assert_eq!(
-        sink.unidentified(),
+        sink.messages_without_id(),
         Vec::<String>::new(),
         "no mail is returned"
     );

@@ -6,16 +6,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use harness::process::client::Outcome;
-use harness::process::records::{Record, flip_bit, records};
-use harness::process::sink::Verdict;
-use harness::process::{Client, Cluster, Load, Sink, Spec, check_delivery, size};
+use harness::process::client::SubmissionOutcome;
+use harness::process::records::{WalRecord, flip_bit, read_wal_records};
+use harness::process::sink::FinalDotVerdict;
+use harness::process::{
+    Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery,
+    pick_by_test_size,
+};
 use proto::v1::{AdminAction, ItemFilter};
 use rpc::client::QueueClient;
 
-/// Timeout for all waits.
+/// Timeout for each wait in the snapshot test, such as for mail to be accepted or a replica to
+/// catch up.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Poll interval.
+/// Interval between polls of the lagging node's replication progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// First ID of the messages that stay queued throughout.
 const FIRST_DEFERRED_ID: u64 = 10_000_000;
@@ -24,13 +28,13 @@ const DEFERRED_ONE_IN: usize = 200;
 /// With small log segments, one in this many messages stays queued, so that every segment has some.
 const DEFERRED_ONE_IN_SMALL: usize = 12;
 /// Number of bodies to corrupt on each snapshot sender, taken from the first queued messages.
-const CORRUPTED_BODIES: usize = 6;
-/// A message count that no test reaches.
-const UNREACHABLE_COUNT: u64 = 1_000_000;
+const BODIES_TO_CORRUPT_PER_NODE: usize = 6;
+/// A number of messages so large that the load generator keeps sending until the test stops it.
+const UNLIMITED_MESSAGE_COUNT: u64 = 1_000_000;
 
 /// Returns node 3's progress as seen by the leaders: group, state and number of entries behind.
 async fn node_3_progress(admin: &QueueClient) -> Vec<(u32, String, u64)> {
-    let statuses = admin.admin().statuses().await;
+    let statuses = admin.admin_client().all_node_statuses().await;
     let statuses = statuses.into_iter().filter_map(|(_, status)| status.ok());
     let of =
         |status: proto::v1::NodeStatus| status.groups.into_iter().map(move |g| (status.node, g));
@@ -67,12 +71,12 @@ async fn wait_for_node_3(admin: &QueueClient, what: &str, holds: impl Fn(&str, u
 
 /// Formats the median, p99 and worst time from final dot to 250, for messages acknowledged in the
 /// interval.
-fn latency_summary(client: &Client, from: Instant, to: Instant) -> String {
+fn latency_summary(client: &LoadGenerator, from: Instant, to: Instant) -> String {
     let attempts = client.attempt_log.attempts();
     let acked = attempts
         .values()
         .flatten()
-        .filter(|a| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to);
+        .filter(|a| a.outcome == SubmissionOutcome::Acked && a.ended >= from && a.ended <= to);
     let mut times: Vec<Duration> = acked.map(|a| a.ended - a.started).collect();
     times.sort();
     let at = |percent: usize| times.get(times.len() * percent / 100).copied();
@@ -90,12 +94,12 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     let seen = open.clone();
     let parked = move |id| {
         if id < FIRST_DEFERRED_ID || seen.load(Ordering::SeqCst) {
-            Verdict::Accept
+            FinalDotVerdict::Accept
         } else {
-            Verdict::Defer
+            FinalDotVerdict::Defer
         }
     };
-    let sink = Sink::start_with_verdicts(Box::new(parked), Duration::ZERO)
+    let sink = FakeNextHop::start_with_verdicts(Box::new(parked), Duration::ZERO)
         .await
         .unwrap();
     // Keep some of the mail sent during the outage queued too, so that no log segment becomes
@@ -103,35 +107,38 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     let seen = open.clone();
     let later = move |_| {
         if seen.load(Ordering::SeqCst) {
-            Verdict::Accept
+            FinalDotVerdict::Accept
         } else {
-            Verdict::Defer
+            FinalDotVerdict::Defer
         }
     };
-    let slow = Sink::start_with_verdicts(Box::new(later), Duration::ZERO)
+    let slow = FakeNextHop::start_with_verdicts(Box::new(later), Duration::ZERO)
         .await
         .unwrap();
-    let mut spec = Spec::full(&[
+    let mut spec = ClusterSpec::with_default_nodes(&[
         ("live.test", sink.port),
         ("parked.test", sink.port),
         ("slow.test", slow.port),
     ]);
     for id in 1..=3 {
-        let keep = size("2MiB", "64MiB");
-        let segment = size("1MiB", "16MiB");
+        let keep = pick_by_test_size("2MiB", "64MiB");
+        let segment = pick_by_test_size("1MiB", "16MiB");
         let args = ["--retain-log-bytes", keep, "--segment-bytes", segment];
-        spec = spec.with_args(&format!("queue-{id}"), &args);
-        spec = spec.with_args(&format!("queue-{id}"), &["--retain-log-seconds", "1"]);
+        spec = spec.with_node_args(&format!("queue-{id}"), &args);
+        spec = spec.with_node_args(&format!("queue-{id}"), &["--retain-log-seconds", "1"]);
     }
     let mut cluster = Cluster::start(spec).await.unwrap();
-    let admin = cluster.admin().unwrap();
-    admin.ready(Duration::from_secs(10)).await.unwrap();
-    let waiting = Load {
+    let admin = cluster.admin_client().unwrap();
+    admin
+        .wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
+    let waiting = MailWorkload {
         first_id: FIRST_DEFERRED_ID,
         size_range: (5_000, 60_000),
-        ..Load::new(size(300, 10_000), &["parked.test"])
+        ..MailWorkload::new(pick_by_test_size(300, 10_000), &["parked.test"])
     };
-    let mut waiting = Client::start(&cluster.edges, waiting);
+    let mut waiting = LoadGenerator::start(&cluster.edges, waiting);
     waiting.wait_until_done(WAIT_TIMEOUT).await.unwrap();
 
     // Stop node 3 while more mail passes than the log retains for it.
@@ -139,16 +146,20 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         .terminate("queue-3", Duration::from_secs(20))
         .await
         .unwrap();
-    let mut domains = vec!["live.test"; size(DEFERRED_ONE_IN_SMALL, DEFERRED_ONE_IN) - 1];
+    let mut domains =
+        vec!["live.test"; pick_by_test_size(DEFERRED_ONE_IN_SMALL, DEFERRED_ONE_IN) - 1];
     domains.push("slow.test");
-    let load = Load {
+    let load = MailWorkload {
         size_range: (10_000, 40_000),
-        ..Load::new(UNREACHABLE_COUNT, &domains)
+        ..MailWorkload::new(UNLIMITED_MESSAGE_COUNT, &domains)
     };
-    let mut client = Client::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     let away = Instant::now();
     client
-        .wait_for_acks(size(800, 80_000), size(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT))
+        .wait_for_acks(
+            pick_by_test_size(800, 80_000),
+            pick_by_test_size(WAIT_TIMEOUT, 10 * WAIT_TIMEOUT),
+        )
         .await
         .unwrap();
     wait_for_node_3(&admin, "its entries are gone", |state, _| {
@@ -164,27 +175,27 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
     // the other.
     let mut corrupted = BTreeSet::new();
     for name in ["queue-1", "queue-2"] {
-        let all = records(&cluster.data_dir(name)).unwrap();
-        let body = |r: &&Record| r.kind == 1 && r.payload_len > 5_000;
-        let fresh: Vec<&Record> = all
+        let all = read_wal_records(&cluster.data_dir(name)).unwrap();
+        let body = |r: &&WalRecord| r.kind == 1 && r.payload_len > 5_000;
+        let fresh: Vec<&WalRecord> = all
             .iter()
             .filter(body)
-            .filter(|r| !corrupted.contains(&r.entry()))
-            .filter(|r| match flip_bit(&r.file, r.body_offset()) {
+            .filter(|r| !corrupted.contains(&r.group_and_index()))
+            .filter(|r| match flip_bit(&r.file, r.offset_inside_body()) {
                 Ok(()) => true,
                 // The node is running, so its garbage collector may have deleted the segment.
                 Err(_) if !r.file.exists() => false,
                 Err(error) => panic!("{error:#}"),
             })
-            .take(CORRUPTED_BODIES)
+            .take(BODIES_TO_CORRUPT_PER_NODE)
             .collect();
-        corrupted.extend(fresh.iter().map(|r| r.entry()));
+        corrupted.extend(fresh.iter().map(|r| r.group_and_index()));
     }
-    assert_eq!(corrupted.len(), 2 * CORRUPTED_BODIES);
+    assert_eq!(corrupted.len(), 2 * BODIES_TO_CORRUPT_PER_NODE);
 
     // Restart node 3 under load.
     let back = Instant::now();
-    cluster.spawn("queue-3").unwrap();
+    cluster.spawn_node("queue-3").unwrap();
     wait_for_node_3(&admin, "it has caught up", |state, behind| {
         state == "leads" || state == "replicate" && behind < 100
     })
@@ -194,7 +205,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         back.elapsed(),
         latency_summary(&client, back, Instant::now())
     );
-    let metrics = cluster.metrics("queue-3").await.unwrap();
+    let metrics = cluster.scrape_metrics("queue-3").await.unwrap();
     let installed = metrics
         .lines()
         .filter(|line| line.starts_with("postroad_snapshot") && !line.ends_with(" 0"))
@@ -207,7 +218,7 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
 
     let mut fetched = 0.0;
     for name in ["queue-1", "queue-2"] {
-        let metrics = cluster.metrics(name).await.unwrap();
+        let metrics = cluster.scrape_metrics(name).await.unwrap();
         let counts = metrics
             .lines()
             .filter_map(|line| line.strip_prefix("postroad_bodies_fetched_total "));
@@ -221,15 +232,15 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         let dead = Instant::now();
         cluster.kill(name).unwrap();
         client
-            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
         println!("200 more {:.1?} after {name} died", dead.elapsed());
-        cluster.spawn(name).unwrap();
+        cluster.spawn_node(name).unwrap();
         cluster.wait_until_ready(name).await.unwrap();
         wait_for_node_3(&admin, "every shard has a leader", |_, _| true).await;
         client
-            .wait_for_acks(client.attempt_log.acked() + 200, WAIT_TIMEOUT)
+            .wait_for_acks(client.attempt_log.acked_count() + 200, WAIT_TIMEOUT)
             .await
             .unwrap();
     }
@@ -242,13 +253,13 @@ async fn replica_restored_by_snapshot_survives_loss_of_either_peer() {
         ..ItemFilter::default()
     };
     let begun = Instant::now();
-    while cluster.queued(&admin).await.unwrap_or(1) > 0 {
+    while cluster.queued_message_count(&admin).await.unwrap_or(1) > 0 {
         assert!(begun.elapsed() < WAIT_TIMEOUT, "the queue is not empty");
-        if let Ok((items, _)) = admin.admin().list(&filter, 1_000).await {
+        if let Ok((items, _)) = admin.admin_client().list_queue_items(&filter, 1_000).await {
             let items = items.into_iter().filter_map(|i| i.item).collect();
             let retry = AdminAction::Retry;
             let _ = admin
-                .admin()
+                .admin_client()
                 .apply_action(retry, items, "test", "it goes on")
                 .await;
         }

@@ -12,22 +12,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use events::Filter;
+use events::EventFilter;
 use free_port::free_port;
-use harness::clients::fetch;
-use harness::process::{Client, Load, size};
+use harness::clients::fetch_client_libraries;
+use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use receiver::{Inbox, Request, certificate, listen};
-use relay::{DOMAIN, Relay, WAIT_TIMEOUT, code_block, eventually, page};
+use receiver::{
+    ReceivedWebhookRequests, WebhookRequest, generate_tls_certificate, start_webhook_receiver,
+};
+use relay::{
+    RECIPIENT_DOMAIN, WAIT_TIMEOUT, WebhookTestRelay, read_webhooks_doc, wait_until,
+    webhooks_doc_code_block,
+};
 
 /// Checks a webhook request's signature with the manual's Python and Node.js code. Both libraries
 /// must accept it if `valid` is true, and reject it otherwise.
-fn assert_verifies(secret: &str, request: &Request, valid: bool) {
-    let python = code_block("Verify requests", "python")
+fn assert_signature_validity(secret: &str, request: &WebhookRequest, valid: bool) {
+    let python = webhooks_doc_code_block("Verify requests", "python")
         + "import json, sys\nprint(json.dumps(verified_events(*json.loads(sys.argv[1]))))";
-    let node = code_block("Verify requests", "js")
+    let node = webhooks_doc_code_block("Verify requests", "js")
         + "console.log(JSON.stringify(verifiedEvents(...JSON.parse(process.argv[1]))))";
     let interpreter = std::env::var("PYTHON").unwrap_or_else(|_| "python3".into());
     let arguments = json!([secret.trim(), request.body, request.headers]).to_string();
@@ -35,7 +40,7 @@ fn assert_verifies(secret: &str, request: &Request, valid: bool) {
         ("python", interpreter.as_str(), "-c", python),
         ("node", "node", "-e", node),
     ] {
-        let Some(libraries) = fetch(language).unwrap() else {
+        let Some(libraries) = fetch_client_libraries(language).unwrap() else {
             continue;
         };
         let output = Command::new(program)
@@ -54,74 +59,78 @@ fn assert_verifies(secret: &str, request: &Request, valid: bool) {
     }
 }
 
-fn assert_documented(value: &Value, page: &str) {
+fn assert_all_fields_documented(value: &Value, page: &str) {
     for (field, inner) in value.as_object().into_iter().flatten() {
         assert!(
             page.contains(&format!("`{field}`")),
             "the schema lacks {field}"
         );
-        assert_documented(inner, page);
+        assert_all_fields_documented(inner, page);
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn webhook_needs_allowed_network_and_tls_and_is_signed() {
-    let relay = Relay::start(1, 1, 1).await;
-    let (port, inbox, (pem, tls)) = (free_port().unwrap(), Inbox::default(), certificate());
+    let relay = WebhookTestRelay::start(1, 1, 1).await;
+    let (port, inbox, (pem, tls)) = (
+        free_port().unwrap(),
+        ReceivedWebhookRequests::default(),
+        generate_tls_certificate(),
+    );
     let kept = inbox.clone();
-    listen(port, Some(tls), move |request| kept.accept(request));
+    start_webhook_receiver(port, Some(tls), move |request| kept.accept(request));
     relay
         .declare_webhook(&format!("https://127.0.0.1:{port}"), "")
         .await;
     let test = "postroad sink test orders";
-    let error = relay.run(test).await.unwrap_err();
+    let error = relay.run_cli(test).await.unwrap_err();
     assert!(error.contains("access.sinkNetworks"), "{error}");
-    relay.allow_loopback();
-    eventually("a TLS error", async || {
-        relay.run(test).await.unwrap_err().contains("ca.crt")
+    relay.allow_webhooks_to_loopback();
+    wait_until("a TLS error", async || {
+        relay.run_cli(test).await.unwrap_err().contains("ca.crt")
     })
     .await;
-    assert!(inbox.take().is_empty());
+    assert!(inbox.take_requests().is_empty());
 
     let next = format!("whsec_{}", "next".repeat(8));
-    fs::write(relay.secret("next"), &next).unwrap();
-    fs::write(relay.secret("ca.crt"), pem).unwrap();
-    eventually("a test event", async || relay.run(test).await.is_ok()).await;
-    let current = fs::read_to_string(relay.secret("current")).unwrap();
-    assert_verifies(&current, &inbox.take()[0], true);
+    fs::write(relay.secret_file_path("next"), &next).unwrap();
+    fs::write(relay.secret_file_path("ca.crt"), pem).unwrap();
+    wait_until("a test event", async || relay.run_cli(test).await.is_ok()).await;
+    let current = fs::read_to_string(relay.secret_file_path("current")).unwrap();
+    assert_signature_validity(&current, &inbox.take_requests()[0], true);
 
-    relay.send(3).await;
-    eventually("the events", async || inbox.events().len() == 6).await;
-    for event in inbox.events() {
-        assert_documented(&event, &page());
+    relay.send_and_await_delivery(3).await;
+    wait_until("the events", async || inbox.unique_events().len() == 6).await;
+    for event in inbox.unique_events() {
+        assert_all_fields_documented(&event, &read_webhooks_doc());
     }
-    let mut request = inbox.take().remove(0);
-    assert_verifies(&current, &request, true);
-    assert_verifies(&next, &request, true);
+    let mut request = inbox.take_requests().remove(0);
+    assert_signature_validity(&current, &request, true);
+    assert_signature_validity(&next, &request, true);
     request.body.push(' ');
-    assert_verifies(&current, &request, false);
+    assert_signature_validity(&current, &request, false);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
-    let commands = code_block("Commands", "sh");
+    let commands = webhooks_doc_code_block("Commands", "sh");
     let [list, test, letters, redeliver, replay] = commands.lines().collect::<Vec<_>>()[..] else {
         panic!("the page has other commands");
     };
-    let relay = Relay::start(1, 1, 1).await;
-    let (port, inbox) = (free_port().unwrap(), Inbox::default());
+    let relay = WebhookTestRelay::start(1, 1, 1).await;
+    let (port, inbox) = (free_port().unwrap(), ReceivedWebhookRequests::default());
     let repaired = Arc::new(AtomicBool::new(false));
     let (kept, takes_all) = (inbox.clone(), repaired.clone());
-    listen(port, None, move |request| {
+    start_webhook_receiver(port, None, move |request| {
         if request.body.contains("\"r2@") && !takes_all.load(Ordering::SeqCst) {
             422
         } else {
             kept.accept(request)
         }
     });
-    relay.allow_loopback();
+    relay.allow_webhooks_to_loopback();
     // Send two messages before the webhook exists. Only a replay may deliver their events.
-    relay.send(2).await;
+    relay.send_and_await_delivery(2).await;
     sleep(Duration::from_secs(5)).await;
     // Another tenant's webhook shares the receiver. A leak would add event kinds that `orders` does
     // not subscribe to.
@@ -131,44 +140,44 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
          spec: {{url: '{url}', secretName: orders-hook}}\n"
     );
     relay.declare_webhook(&url, "events: [accepted]").await;
-    relay.write("other.yaml", &other);
-    assert!(relay.run(test).await.unwrap().contains("200 OK: noted"));
+    relay.write_resource_file("other.yaml", &other);
+    assert!(relay.run_cli(test).await.unwrap().contains("200 OK: noted"));
 
-    relay.send(1).await;
-    relay.send(20).await;
-    eventually("all but the refused event", async || {
-        inbox.events().len() >= 20
+    relay.send_and_await_delivery(1).await;
+    relay.send_and_await_delivery(20).await;
+    wait_until("all but the refused event", async || {
+        inbox.unique_events().len() >= 20
     })
     .await;
-    assert_eq!(relay.status().await["dead_letters"], 1);
-    let shown = relay.run(letters).await.unwrap();
+    assert_eq!(relay.webhook_status().await["dead_letters"], 1);
+    let shown = relay.run_cli(letters).await.unwrap();
     assert!(
         shown.contains("r2@") && shown.contains("answered 422"),
         "{shown}"
     );
-    let metrics = relay.cluster.metrics("delivery-1").await.unwrap();
+    let metrics = relay.cluster.scrape_metrics("delivery-1").await.unwrap();
     assert!(
         metrics.contains("postroad_webhook_dead_letters_total{sink=\"default/orders\"} 1"),
         "{metrics}"
     );
     assert!(
         relay
-            .run(redeliver)
+            .run_cli(redeliver)
             .await
             .unwrap_err()
             .contains("answered 422")
     );
     repaired.store(true, Ordering::SeqCst);
-    assert!(relay.run(redeliver).await.unwrap().contains("1 of 1"));
-    assert_eq!(inbox.events().len(), 21);
-    assert_eq!(relay.status().await["dead_letters"], 0);
+    assert!(relay.run_cli(redeliver).await.unwrap().contains("1 of 1"));
+    assert_eq!(inbox.unique_events().len(), 21);
+    assert_eq!(relay.webhook_status().await["dead_letters"], 0);
 
     // The replay includes events from before the webhook existed, and recreates the dead letter.
-    inbox.take();
+    inbox.take_requests();
     repaired.store(false, Ordering::SeqCst);
-    relay.run(replay).await.unwrap();
-    eventually("the replay", async || inbox.events().len() == 22).await;
-    let shown = relay.run(list).await.unwrap();
+    relay.run_cli(replay).await.unwrap();
+    wait_until("the replay", async || inbox.unique_events().len() == 22).await;
+    let shown = relay.run_cli(list).await.unwrap();
     assert!(
         shown.contains("default/orders") && shown.contains("other/theirs"),
         "{shown}"
@@ -177,23 +186,23 @@ async fn dead_letters_replay_and_deletion_work_as_the_manual_says() {
     for file in ["sink.yaml", "other.yaml"] {
         fs::remove_file(relay.cluster.resources_dir().join(file)).unwrap();
     }
-    let records = relay.cluster.admin().unwrap().records();
-    eventually(
+    let records = relay.cluster.admin_client().unwrap().records_client();
+    wait_until(
         "two cursors and a dead letter that expire, and no lease",
         async || {
             let left = records
-                .list(0, "sink-".into(), "".into(), 100)
+                .list_by_prefix(0, "sink-".into(), "".into(), 100)
                 .await
                 .unwrap();
-            let soon = 1..harness::queue::wall_ms() + 601_000;
+            let soon = 1..harness::queue::unix_time_ms() + 601_000;
             left.len() == 3 && left.iter().all(|record| soon.contains(&record.expires_ms))
         },
     )
     .await;
-    assert!(relay.run(list).await.unwrap().contains("no sinks"));
+    assert!(relay.run_cli(list).await.unwrap().contains("no sinks"));
 }
 
-fn by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
+fn group_events_by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
     let mut messages = BTreeMap::<String, Vec<Value>>::new();
     for event in events {
         let message = event["message"].as_str().expect("there is no gap");
@@ -206,50 +215,57 @@ fn by_message(events: Vec<Value>) -> BTreeMap<String, Vec<Value>> {
 /// killed nodes. With `SIZE=full` the receiver is down for ten minutes.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
-    let mut relay = Relay::start(3, 2, 4).await;
-    let admin = relay.cluster.admin().unwrap();
-    admin.ready(WAIT_TIMEOUT).await.unwrap();
-    let (port, inbox) = (free_port().unwrap(), Inbox::default());
-    relay.allow_loopback();
+    let mut relay = WebhookTestRelay::start(3, 2, 4).await;
+    let admin = relay.cluster.admin_client().unwrap();
+    admin.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
+    let (port, inbox) = (free_port().unwrap(), ReceivedWebhookRequests::default());
+    relay.allow_webhooks_to_loopback();
     relay
         .declare_webhook(&format!("http://127.0.0.1:{port}"), "batch: {events: 20}")
         .await;
-    let load = Load {
+    let load = MailWorkload {
         connections: 2,
-        pause: Duration::from_millis(size(20, 100)),
-        ..Load::new(u64::MAX, &[DOMAIN])
+        pause: Duration::from_millis(pick_by_test_size(20, 100)),
+        ..MailWorkload::new(u64::MAX, &[RECIPIENT_DOMAIN])
     };
-    let mut client = Client::start(&relay.cluster.edges, load);
-    sleep(Duration::from_secs(size(3, 600))).await;
-    eventually("the state failing", async || {
-        relay.status().await["state"] == "failing"
+    let mut client = LoadGenerator::start(&relay.cluster.edges, load);
+    sleep(Duration::from_secs(pick_by_test_size(3, 600))).await;
+    wait_until("the state failing", async || {
+        relay.webhook_status().await["state"] == "failing"
     })
     .await;
-    let status = relay.status().await;
+    let status = relay.webhook_status().await;
     assert!(status["lag_ms"].as_u64().unwrap() > 0, "{status}");
 
     let (kept, back) = (inbox.clone(), Instant::now());
-    listen(port, None, move |request| {
+    start_webhook_receiver(port, None, move |request| {
         match rand::random_range(0..100) {
             0..15 => 500,
             15..30 => 503,
             _ => kept.accept(request),
         }
     });
-    eventually("the first events", async || !inbox.events().is_empty()).await;
+    wait_until("the first events", async || {
+        !inbox.unique_events().is_empty()
+    })
+    .await;
     let owner = status["nodes"][0].as_str().unwrap();
-    let leader = relay.cluster.busiest_leader(&admin).await.unwrap();
+    let leader = relay
+        .cluster
+        .node_leading_most_shards(&admin)
+        .await
+        .unwrap();
     for victim in [owner, leader.as_str()] {
         relay.cluster.kill(victim).unwrap();
     }
     client
-        .wait_for_acks(client.attempt_log.acked() + 100, WAIT_TIMEOUT)
+        .wait_for_acks(client.attempt_log.acked_count() + 100, WAIT_TIMEOUT)
         .await
         .unwrap();
     // Restart both nodes. The new delivery process cannot take over the webhook until the dead
     // process's leases expire.
     for victim in [leader.as_str(), owner] {
-        relay.cluster.spawn(victim).unwrap();
+        relay.cluster.spawn_node(victim).unwrap();
     }
     client.stop().await;
     relay
@@ -260,11 +276,11 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
 
     let mut expected = Vec::new();
     let history = admin.history();
-    for shard in history.shards().await.unwrap() {
-        let mut after = history.seek(shard, 0).await.unwrap();
+    for shard in history.shard_numbers().await.unwrap() {
+        let mut after = history.cursor_at_time(shard, 0).await.unwrap();
         loop {
             let page = history
-                .read(after, &Filter::default(), 1_000, Duration::ZERO)
+                .read_events(after, &EventFilter::default(), 1_000, Duration::ZERO)
                 .await
                 .unwrap();
             expected.extend(page.events.iter().map(events::Event::to_json));
@@ -275,13 +291,13 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         }
     }
     let count = expected.len();
-    eventually("every event", async || inbox.events().len() >= count).await;
+    wait_until("every event", async || inbox.unique_events().len() >= count).await;
     println!(
         "{count} events arrived within {:.0?} of the receiver's return",
         back.elapsed()
     );
-    let arrived = by_message(inbox.events());
-    for (message, events) in by_message(expected) {
+    let arrived = group_events_by_message(inbox.unique_events());
+    for (message, events) in group_events_by_message(expected) {
         assert_eq!(arrived.get(&message), Some(&events));
     }
     let attempts = client.attempt_log.attempts().into_values().flatten();
@@ -289,5 +305,5 @@ async fn every_event_arrives_in_order_through_an_outage_failures_and_kills() {
         assert_eq!(arrived[&message][0]["kind"], "accepted");
         assert_eq!(arrived[&message].last().unwrap()["kind"], "delivered");
     }
-    assert_eq!(relay.status().await["dead_letters"], 0);
+    assert_eq!(relay.webhook_status().await["dead_letters"], 0);
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use harness::queue::{Options, Queue, append, report_settings};
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message, report_settings};
 use queue::retry::RetryPolicy;
 use tokio::sync::watch;
 
@@ -13,14 +13,18 @@ async fn starting_node_waits_for_configured_retry_policy() {
     let dir = tempfile::tempdir().unwrap();
     let (retry_tx, retry) = watch::channel(RetryPolicy::default());
     let (settings_tx, settings_rx) = watch::channel(None);
-    let options = Options {
+    let options = QueueClusterOptions {
         retry,
         report_settings: settings_rx,
-        ..Options::default()
+        ..QueueClusterOptions::default()
     };
-    let queue = Queue::start(dir.path(), options).await.unwrap();
-    let edge = queue.client("edge").unwrap();
-    edge.ready(Duration::from_secs(10)).await.unwrap();
+    let queue = InProcessQueueCluster::start(dir.path(), options)
+        .await
+        .unwrap();
+    let edge = queue.client_for_role("edge").unwrap();
+    edge.wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     tokio::spawn(async move {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let lifetime_ms = 2 * RetryPolicy::default().lifetime_ms;
@@ -33,9 +37,9 @@ async fn starting_node_waits_for_configured_retry_policy() {
         std::future::pending::<()>().await;
         drop((retry_tx, settings_tx));
     });
-    let (message, _) = append(&edge, "r@declared.test", &Bytes::from_static(b"\r\n")).await;
-    let admin = queue.client("admin").unwrap();
-    let shown = admin.admin().show(message).await.unwrap();
+    let (message, _) = append_message(&edge, "r@declared.test", &Bytes::from_static(b"\r\n")).await;
+    let admin = queue.client_for_role("admin").unwrap();
+    let shown = admin.admin_client().message_details(message).await.unwrap();
     let item = &shown.items[0];
     let days = (item.expires_ms - item.arrived_ms) / (24 * 60 * 60 * 1000);
     assert_eq!(days, 10);

@@ -1,5 +1,5 @@
-//! The history on real nodes: equal on all replicas, kept over restarts and moves, and private to
-//! each tenant.
+//! Tests the message event history on real queue nodes: it is equal on all replicas, survives
+//! restarts and replica moves, and is private to each tenant.
 
 use std::fs;
 use std::path::Path;
@@ -7,31 +7,33 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use events::{Dimension, Event, EventId, Filter, Kind, ReportQuery};
-use harness::deliver::deliver_all;
-use harness::queue::{Options, Queue, message, wall_ms};
+use events::{Event, EventFilter, EventId, EventKind, ReportDimension, ReportQuery};
+use harness::deliver::lease_and_settle_all_items;
+use harness::queue::{
+    InProcessQueueCluster, QueueClusterOptions, sample_append_message, unix_time_ms,
+};
 use proto::v1::append_request::What;
 use proto::{Ulid, v1};
-use queue_node::HistorySettings;
+use queue_node::HistoryRetentionSettings;
 use rpc::client::HISTORY_EVENTS_MAX;
 use rpc::grpc::history_client::HistoryClient;
-use rpc::tls::{Connector, endpoint};
+use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{NodeTls, QueueClient, Role, pki};
 use tokio::sync::watch;
 
-const SHARDS: u32 = 2;
+const SHARD_COUNT: u32 = 2;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-async fn start(dir: &Path, replicas: u64) -> Queue {
-    let options = Options {
+async fn write_config_and_start_nodes(dir: &Path, replicas: u64) -> InProcessQueueCluster {
+    let options = QueueClusterOptions {
         replicas,
-        shards: SHARDS,
-        ..Options::default()
+        shards: SHARD_COUNT,
+        ..QueueClusterOptions::default()
     };
-    Queue::start(dir, options).await.unwrap()
+    InProcessQueueCluster::start(dir, options).await.unwrap()
 }
 
-async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
+async fn wait_until(what: &str, holds: impl AsyncFn() -> bool) {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     while !holds().await {
         assert!(Instant::now() < deadline, "timed out waiting until {what}");
@@ -39,14 +41,19 @@ async fn eventually(what: &str, holds: impl AsyncFn() -> bool) {
     }
 }
 
-async fn send(queue: &Queue, shard: u32, tenant: &str, to: &str) -> Ulid {
-    let edge = queue.client("edge").unwrap();
-    edge.ready(WAIT_TIMEOUT).await.unwrap();
+async fn append_tenant_message(
+    queue: &InProcessQueueCluster,
+    shard: u32,
+    tenant: &str,
+    to: &str,
+) -> Ulid {
+    let edge = queue.client_for_role("edge").unwrap();
+    edge.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
     let id = Ulid::from_parts(
-        wall_ms(),
+        unix_time_ms(),
         (u128::from(rand::random::<u64>()) << 8) | u128::from(shard),
     );
-    let mut mail = message(id, to, &Bytes::from_static(b"Subject: x\r\n\r\n"));
+    let mut mail = sample_append_message(id, to, &Bytes::from_static(b"Subject: x\r\n\r\n"));
     mail.facts.as_mut().unwrap().tenant = tenant.into();
     edge.append(shard, What::Append(mail)).await;
     id
@@ -55,26 +62,28 @@ async fn send(queue: &Queue, shard: u32, tenant: &str, to: &str) -> Ulid {
 async fn find_all_events(client: &QueueClient) -> Vec<Event> {
     client
         .history()
-        .find(&Filter::default(), 1_000)
+        .find_events(&EventFilter::default(), 1_000)
         .await
         .unwrap()
 }
 
 /// Delivers ten messages and returns their events. `both.test` gets the most mail overall, but not
 /// within either shard.
-async fn deliver_ten(queue: &Queue) -> Vec<Event> {
+async fn deliver_ten_messages(queue: &InProcessQueueCluster) -> Vec<Event> {
     for (shard, own) in [(0, "r@a.test"), (1, "r@b.test")] {
         for to in [own, own, own, "r@both.test", "r@both.test"] {
-            send(queue, shard, "default", to).await;
+            append_tenant_message(queue, shard, "default", to).await;
         }
     }
-    let client = queue.client("delivery").unwrap();
-    deliver_all(&client, SHARDS, 10).await.unwrap();
-    eventually("all deliveries are recorded", async || {
+    let client = queue.client_for_role("delivery").unwrap();
+    lease_and_settle_all_items(&client, SHARD_COUNT, 10)
+        .await
+        .unwrap();
+    wait_until("all deliveries are recorded", async || {
         find_all_events(&client)
             .await
             .iter()
-            .filter(|event| event.kind == Kind::Delivered)
+            .filter(|event| event.kind == EventKind::Delivered)
             .count()
             == 10
     })
@@ -86,13 +95,13 @@ async fn deliver_ten(queue: &Queue) -> Vec<Event> {
 async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
     let tls = Arc::new(NodeTls::load(&dir.join("admin")).unwrap());
     let node = HistoryClient::new(
-        endpoint(address)
+        grpc_endpoint(address)
             .unwrap()
-            .connect_with_connector_lazy(Connector::new(tls)),
+            .connect_with_connector_lazy(QueueTlsConnector::new(tls)),
     );
-    eventually(&format!("{address} has all events"), async || {
+    wait_until(&format!("{address} has all events"), async || {
         let request = v1::FindEventsRequest {
-            shards: (0..SHARDS).collect(),
+            shards: (0..SHARD_COUNT).collect(),
             filter: None,
             limit: 1_000,
         };
@@ -109,20 +118,24 @@ async fn wait_for_node_events(dir: &Path, address: &str, expected: &[Event]) {
 }
 
 /// Stops a node, changes its data directory, and starts it again.
-async fn restart(queue: &mut Queue, node: u64, change: impl FnOnce(&Path)) {
+async fn restart_with_data_change(
+    queue: &mut InProcessQueueCluster,
+    node: u64,
+    change: impl FnOnce(&Path),
+) {
     queue.stop_node(node).await.unwrap().unwrap();
     change(&queue.data_dir(node));
     queue.start_node(node).unwrap();
     queue.wait_until_ready(node).await.unwrap();
 }
 
-fn lose_history(data: &Path) {
+fn delete_history_dir(data: &Path) {
     fs::remove_dir_all(data.join("history")).unwrap();
 }
 
-async fn read_all(client: &QueueClient, filter: &Filter) -> Vec<Event> {
+async fn read_all_events(client: &QueueClient, filter: &EventFilter) -> Vec<Event> {
     let (history, mut events) = (client.history(), Vec::new());
-    for shard in 0..SHARDS {
+    for shard in 0..SHARD_COUNT {
         let (mut after, mut at_end) = (
             EventId {
                 shard,
@@ -132,7 +145,7 @@ async fn read_all(client: &QueueClient, filter: &Filter) -> Vec<Event> {
         );
         while !at_end {
             let page = history
-                .read(after, filter, 3, Duration::ZERO)
+                .read_events(after, filter, 3, Duration::ZERO)
                 .await
                 .unwrap();
             (after, at_end) = (page.next, page.at_end);
@@ -146,62 +159,71 @@ async fn read_all(client: &QueueClient, filter: &Filter) -> Vec<Event> {
 #[tokio::test(flavor = "multi_thread")]
 async fn replicas_have_the_same_events_and_fill_each_others_gaps() {
     let dir = tempfile::tempdir().unwrap();
-    let mut queue = start(dir.path(), 3).await;
-    let events = deliver_ten(&queue).await;
-    let admin = queue.client("admin").unwrap();
+    let mut queue = write_config_and_start_nodes(dir.path(), 3).await;
+    let events = deliver_ten_messages(&queue).await;
+    let admin = queue.client_for_role("admin").unwrap();
     for address in queue.endpoints() {
         wait_for_node_events(dir.path(), &address, &events).await;
     }
     let query = ReportQuery {
-        group_by: vec![Dimension::Domain],
+        group_by: vec![ReportDimension::Domain],
         top: 1,
         ..ReportQuery::default()
     };
-    let table = admin.history().report(&query).await.unwrap();
+    let table = admin.history().aggregate_events(&query).await.unwrap();
     let rows: Vec<_> = table
         .rows
         .iter()
-        .map(|(key, counts)| (&*key[0], counts.by_kind(Kind::Delivered)))
+        .map(|(key, counts)| (&*key[0], counts.count_for_kind(EventKind::Delivered)))
         .collect();
     assert_eq!(rows, [("both.test", 4)]);
-    assert_eq!(table.total.by_kind(Kind::Accepted), 10);
+    assert_eq!(table.total.count_for_kind(EventKind::Accepted), 10);
 
-    restart(&mut queue, 2, lose_history).await;
+    restart_with_data_change(&mut queue, 2, delete_history_dir).await;
     wait_for_node_events(dir.path(), &queue.endpoints()[1], &events).await;
     // Stop two of the three nodes: reading the history must work without a Raft quorum.
     for node in [1, 3] {
         queue.stop_node(node).await.unwrap().unwrap();
     }
     assert_eq!(find_all_events(&admin).await, events);
-    assert_eq!(read_all(&admin, &Filter::default()).await, events);
+    assert_eq!(
+        read_all_events(&admin, &EventFilter::default()).await,
+        events
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_lost_history_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
-    let mut queue = start(dir.path(), 1).await;
-    let events = deliver_ten(&queue).await;
-    let admin = queue.client("admin").unwrap();
-    let has_gap = |events: Vec<Event>| events.iter().any(|event| event.kind == Kind::Gap);
-    restart(&mut queue, 1, |_| {}).await;
+    let mut queue = write_config_and_start_nodes(dir.path(), 1).await;
+    let events = deliver_ten_messages(&queue).await;
+    let admin = queue.client_for_role("admin").unwrap();
+    let has_gap = |events: Vec<Event>| {
+        events
+            .iter()
+            .any(|event| event.kind == EventKind::HistoryGap)
+    };
+    restart_with_data_change(&mut queue, 1, |_| {}).await;
     assert_eq!(find_all_events(&admin).await, events);
 
-    restart(&mut queue, 1, lose_history).await;
-    eventually("the gap shows", async || {
+    restart_with_data_change(&mut queue, 1, delete_history_dir).await;
+    wait_until("the gap shows", async || {
         has_gap(find_all_events(&admin).await)
     })
     .await;
-    assert!(has_gap(read_all(&admin, &Filter::default()).await));
+    assert!(has_gap(
+        read_all_events(&admin, &EventFilter::default()).await
+    ));
 
-    send(&queue, 0, "default", "r@a.test").await;
+    append_tenant_message(&queue, 0, "default", "r@a.test").await;
     let as_an_older_version = |data: &Path| {
-        lose_history(data);
+        delete_history_dir(data);
         fs::remove_file(data.join("history-start")).unwrap();
     };
-    restart(&mut queue, 1, as_an_older_version).await;
-    restart(&mut queue, 1, |_| {}).await;
-    let id = send(&queue, 0, "default", "r@a.test").await;
-    eventually("new mail is recorded", async || {
+    restart_with_data_change(&mut queue, 1, as_an_older_version).await;
+    restart_with_data_change(&mut queue, 1, |_| {}).await;
+    let id = append_tenant_message(&queue, 0, "default", "r@a.test").await;
+    wait_until("new mail is recorded", async || {
         find_all_events(&admin)
             .await
             .iter()
@@ -209,28 +231,30 @@ async fn only_lost_history_is_reported_as_a_gap() {
     })
     .await;
     assert!(!has_gap(find_all_events(&admin).await));
-    assert!(!has_gap(read_all(&admin, &Filter::default()).await));
+    assert!(!has_gap(
+        read_all_events(&admin, &EventFilter::default()).await
+    ));
 }
 
 /// Doubles the number of nodes, then removes all the original ones.
 async fn replace_all_nodes(count: u64) {
     let dir = tempfile::tempdir().unwrap();
-    let mut queue = start(dir.path(), count).await;
-    let events = deliver_ten(&queue).await;
+    let mut queue = write_config_and_start_nodes(dir.path(), count).await;
+    let events = deliver_ten_messages(&queue).await;
     // After the next flush the log is truncated, so new replicas come by snapshot.
     tokio::time::sleep(Duration::from_secs(3)).await;
     for node in count + 1..=2 * count {
         queue.add_node(node).await.unwrap();
     }
-    let admin = queue.client("admin").unwrap().admin();
+    let admin = queue.client_for_role("admin").unwrap().admin_client();
     for node in 1..=count {
-        eventually("the node may leave", async || {
+        wait_until("the node may leave", async || {
             admin.remove_node(node).await.is_ok()
         })
         .await;
-        eventually("the node has left", async || {
+        wait_until("the node has left", async || {
             admin
-                .members()
+                .list_members()
                 .await
                 .is_ok_and(|members| members.nodes.iter().all(|it| it.node != node))
         })
@@ -257,57 +281,69 @@ async fn scaling_to_six_nodes_and_back_keeps_the_history() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_sees_only_its_own_mail() {
     let dir = tempfile::tempdir().unwrap();
-    let queue = start(dir.path(), 1).await;
-    pki::issue(
+    let queue = write_config_and_start_nodes(dir.path(), 1).await;
+    pki::issue_node_certificate(
         &dir.path().join("ca"),
         Role::Tenant,
         "shop",
         &dir.path().join("shop"),
     )
     .unwrap();
-    let (shop, any) = (queue.client("shop").unwrap(), Filter::default());
+    let (shop, any) = (
+        queue.client_for_role("shop").unwrap(),
+        EventFilter::default(),
+    );
     let history = shop.history();
-    let end = history.seek(0, u64::MAX).await.unwrap();
+    let end = history.cursor_at_time(0, u64::MAX).await.unwrap();
     let sending = async {
         (
-            send(&queue, 0, "bank", "r@a.test").await,
-            send(&queue, 0, "shop", "r@b.test").await,
+            append_tenant_message(&queue, 0, "bank", "r@a.test").await,
+            append_tenant_message(&queue, 0, "shop", "r@b.test").await,
         )
     };
-    let (page, (foreign, own)) = tokio::join!(history.read(end, &any, 10, WAIT_TIMEOUT), sending);
+    let (page, (foreign, own)) =
+        tokio::join!(history.read_events(end, &any, 10, WAIT_TIMEOUT), sending);
     let ids = |events: Vec<Event>| events.iter().map(|event| event.message).collect::<Vec<_>>();
     assert_eq!(ids(page.unwrap().events), [own], "the read waited for it");
     assert_eq!(ids(find_all_events(&shop).await), [own]);
 
     let tenant = Some("bank".to_owned());
-    let filter = Filter {
+    let filter = EventFilter {
         tenant: tenant.clone(),
         message: Some(foreign),
-        ..Filter::default()
+        ..EventFilter::default()
     };
     assert_eq!(
-        ids(read_all(&queue.client("admin").unwrap(), &filter).await),
+        ids(read_all_events(&queue.client_for_role("admin").unwrap(), &filter).await),
         [foreign]
     );
-    assert!(read_all(&shop, &filter).await.is_empty());
-    assert!(history.find(&filter, 10).await.unwrap().is_empty());
+    assert!(read_all_events(&shop, &filter).await.is_empty());
+    assert!(history.find_events(&filter, 10).await.unwrap().is_empty());
     let query = ReportQuery {
         tenant,
         domain: Some("a.test".into()),
         ..ReportQuery::default()
     };
-    assert_eq!(history.report(&query).await.unwrap().total.events(), 0);
+    assert_eq!(
+        history
+            .aggregate_events(&query)
+            .await
+            .unwrap()
+            .total
+            .total_events(),
+        0
+    );
 
     let refused = history
-        .find(&any, HISTORY_EVENTS_MAX + 1)
+        .find_events(&any, HISTORY_EVENTS_MAX + 1)
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("at most"), "{refused}");
     let refused = queue
-        .client("edge")
+        .client_for_role("edge")
         .unwrap()
         .history()
-        .find(&any, 1)
+        .find_events(&any, 1)
         .await
         .unwrap_err();
     assert!(refused.to_string().contains("may not"), "{refused}");
@@ -317,27 +353,32 @@ async fn a_tenant_sees_only_its_own_mail() {
 async fn the_history_follows_its_settings() {
     let dir = tempfile::tempdir().unwrap();
     let keep = |days| {
-        Some(HistorySettings {
+        Some(HistoryRetentionSettings {
             days,
             max_share_percent: 15,
         })
     };
     let settings = watch::Sender::new(keep(0));
-    let mut options = Options::default();
+    let mut options = QueueClusterOptions::default();
     options.history.settings = settings.subscribe();
-    let queue = Queue::start(dir.path(), options).await.unwrap();
-    let (admin, any) = (queue.client("admin").unwrap(), Filter::default());
-    send(&queue, 0, "default", "r@a.test").await;
-    let refused = admin.history().find(&any, 1).await.unwrap_err();
+    let queue = InProcessQueueCluster::start(dir.path(), options)
+        .await
+        .unwrap();
+    let (admin, any) = (
+        queue.client_for_role("admin").unwrap(),
+        EventFilter::default(),
+    );
+    append_tenant_message(&queue, 0, "default", "r@a.test").await;
+    let refused = admin.history().find_events(&any, 1).await.unwrap_err();
     assert!(refused.to_string().contains("events.days"), "{refused}");
 
     settings.send_replace(keep(7));
-    eventually("it is on", async || {
-        admin.history().find(&any, 1).await.is_ok()
+    wait_until("it is on", async || {
+        admin.history().find_events(&any, 1).await.is_ok()
     })
     .await;
-    let id = send(&queue, 0, "default", "r@a.test").await;
-    eventually(
+    let id = append_tenant_message(&queue, 0, "default", "r@a.test").await;
+    wait_until(
         "only the new message shows",
         async || matches!(&find_all_events(&admin).await[..], [event] if event.message == id),
     )

@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use gateway::{QueueDirectory, RelayTarget, Reviewer, Status, User, Verb};
-use harness::queue::{Options, Queue, append, free_address};
+use gateway::{AccessReviewer, QueueLocator, RbacVerb, RelayTarget, Status, User};
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message, free_address};
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter};
-use rpc::client::Gateway;
+use rpc::client::GatewayConnection;
 use rpc::pki::CertificateAndKey;
 use rpc::{AppendResult, CallError, QueueClient};
 
@@ -19,16 +19,19 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct FakeKubernetes {
     /// The verbs that alice is allowed on the relay `mail/postroad`.
-    verbs: Mutex<Vec<Verb>>,
+    verbs: Mutex<Vec<RbacVerb>>,
     nodes: Vec<String>,
     ca: CertificateAndKey,
 }
 
 impl FakeKubernetes {
     /// Creates a fake cluster for a queue that was started in `dir`.
-    pub(super) fn new(dir: &Path, queue: &Queue) -> anyhow::Result<Arc<FakeKubernetes>> {
+    pub(super) fn new(
+        dir: &Path,
+        queue: &InProcessQueueCluster,
+    ) -> anyhow::Result<Arc<FakeKubernetes>> {
         Ok(Arc::new(FakeKubernetes {
-            verbs: Mutex::new(vec![Verb::Get]),
+            verbs: Mutex::new(vec![RbacVerb::Get]),
             nodes: queue.endpoints(),
             ca: CertificateAndKey {
                 certificate: fs::read_to_string(dir.join("ca/ca.crt"))?,
@@ -39,7 +42,7 @@ impl FakeKubernetes {
 }
 
 #[gateway::async_trait]
-impl Reviewer for FakeKubernetes {
+impl AccessReviewer for FakeKubernetes {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         Ok(token.strip_prefix("token-of-").map(|name| User {
             username: Some(name.into()),
@@ -47,7 +50,12 @@ impl Reviewer for FakeKubernetes {
         }))
     }
 
-    async fn allows(&self, user: &User, verb: Verb, relay: &RelayTarget) -> Result<bool, Status> {
+    async fn allows(
+        &self,
+        user: &User,
+        verb: RbacVerb,
+        relay: &RelayTarget,
+    ) -> Result<bool, Status> {
         if relay.tenant.is_some() {
             return Ok(user.username == relay.tenant);
         }
@@ -57,8 +65,8 @@ impl Reviewer for FakeKubernetes {
 }
 
 #[gateway::async_trait]
-impl QueueDirectory for FakeKubernetes {
-    async fn find(&self, _: &RelayTarget) -> Result<gateway::QueueEndpoints, Status> {
+impl QueueLocator for FakeKubernetes {
+    async fn find_queue(&self, _: &RelayTarget) -> Result<gateway::QueueEndpoints, Status> {
         let nodes = self.nodes.clone();
         Ok(gateway::QueueEndpoints {
             service: nodes[0].clone(),
@@ -69,7 +77,7 @@ impl QueueDirectory for FakeKubernetes {
 }
 
 #[track_caller]
-fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, CallError>, reason: &str) {
+fn assert_forbidden<T: std::fmt::Debug>(outcome: Result<T, CallError>, reason: &str) {
     let named = matches!(&outcome, Err(CallError::Forbidden { text }) if text.contains(reason));
     assert!(named, "{outcome:?}");
 }
@@ -77,14 +85,14 @@ fn assert_refused<T: std::fmt::Debug>(outcome: Result<T, CallError>, reason: &st
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     let dir = tempfile::tempdir()?;
-    let options = Options {
+    let options = QueueClusterOptions {
         replicas: 3,
-        ..Options::default()
+        ..QueueClusterOptions::default()
     };
-    let mut queue = Queue::start(dir.path(), options).await?;
-    let edge = queue.client("edge")?;
-    edge.ready(WAIT_TIMEOUT).await?;
-    let (id, outcome) = append(
+    let mut queue = InProcessQueueCluster::start(dir.path(), options).await?;
+    let edge = queue.client_for_role("edge")?;
+    edge.wait_for_topology(WAIT_TIMEOUT).await?;
+    let (id, outcome) = append_message(
         &edge,
         "bob@example.net",
         &Bytes::from_static(b"Subject: a\r\n\r\nb\r\n"),
@@ -104,66 +112,85 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     };
     let port = gateway::serve(0, config).await?;
     let client = |relay: &str, token: &str| {
-        QueueClient::via_gateway(Gateway::new(port, relay, token).unwrap())
+        QueueClient::via_gateway(GatewayConnection::new(port, relay, token).unwrap())
     };
 
     let alice = client("mail/postroad", "token-of-alice");
-    let (admin, all) = (alice.admin(), ItemFilter::default());
+    let (admin, all) = (alice.admin_client(), ItemFilter::default());
     for (node, address) in (1_u64..).zip(&cluster.nodes) {
-        assert_eq!(admin.status(address).await?.node, node);
+        assert_eq!(admin.node_status(address).await?.node, node);
     }
     // Alice's cached authorization must not apply to another token or relay.
     for (relay, token, reason) in [
         ("mail/postroad", "token-of-bob", "\"bob\" cannot get"),
         ("shop/postroad", "token-of-alice", "\"alice\" cannot get"),
     ] {
-        assert_refused(client(relay, token).admin().members().await, reason);
+        assert_forbidden(
+            client(relay, token).admin_client().list_members().await,
+            reason,
+        );
     }
-    let expired = client("mail/postroad", "expired").admin().members().await;
+    let expired = client("mail/postroad", "expired")
+        .admin_client()
+        .list_members()
+        .await;
     assert!(
         matches!(&expired, Err(CallError::Declined { text }) if text.contains("not accept your token")),
         "{expired:?}"
     );
-    assert_refused(admin.status(&free_address()?).await, "not a queue node");
-    alice.config().writers_and_nodes().await?;
-    assert_refused(alice.config().status().await, "does not offer");
-    assert_refused(admin.remove_node(3).await, "cannot update");
+    assert_forbidden(
+        admin.node_status(&free_address()?).await,
+        "not a queue node",
+    );
+    alice.config_client().writers_and_nodes().await?;
+    assert_forbidden(alice.config_client().status().await, "does not offer");
+    assert_forbidden(admin.remove_node(3).await, "cannot update");
 
-    let (items, _) = admin.list(&all, 10).await?;
+    let (items, _) = admin.list_queue_items(&all, 10).await?;
     let items = vec![items[0].item.clone().unwrap()];
     let hold = || admin.apply_action(AdminAction::Hold, items.clone(), "somebody else", "");
-    assert_refused(hold().await, "cannot update");
-    cluster.verbs.lock().push(Verb::Update);
+    assert_forbidden(hold().await, "cannot update");
+    cluster.verbs.lock().push(RbacVerb::Update);
     hold().await?;
-    assert_eq!(admin.list(&all, 10).await?.0[0].reason, "held by alice");
+    assert_eq!(
+        admin.list_queue_items(&all, 10).await?.0[0].reason,
+        "held by alice"
+    );
 
     // Neither `get` nor `update` allows reading the message.
     let read = async || -> Result<Option<Bytes>, CallError> {
-        let reader = alice.read_content(id, String::new()).await?;
-        reader.expect("the message is held").chunk().await
+        let reader = alice.open_message_reader(id, String::new()).await?;
+        reader.expect("the message is held").next_chunk().await
     };
-    assert_refused(read().await, "cannot read-content relayclusters");
-    cluster.verbs.lock().push(Verb::ReadContent);
+    assert_forbidden(read().await, "cannot read-content relayclusters");
+    cluster.verbs.lock().push(RbacVerb::ReadContent);
     assert_eq!(read().await?.unwrap(), &b"Subject: a\r\n\r\nb\r\n"[..]);
 
     // The fake grants each user all rights in the namespace with that user's name. The only queued
     // message belongs to the tenant `default`.
     let as_tenant = |user: &str, tenant: &str| {
-        let mut gateway = Gateway::new(port, "mail/postroad", &format!("token-of-{user}")).unwrap();
-        gateway.set_tenant(tenant).unwrap();
-        QueueClient::via_gateway(gateway).admin()
+        let mut gateway =
+            GatewayConnection::new(port, "mail/postroad", &format!("token-of-{user}")).unwrap();
+        gateway.restrict_to_tenant(tenant).unwrap();
+        QueueClient::via_gateway(gateway).admin_client()
     };
-    assert_eq!(as_tenant("default", "default").summary(0).await?.held, 1);
-    assert_eq!(as_tenant("shop", "shop").summary(0).await?.held, 0);
-    assert_refused(as_tenant("shop", "shop").members().await, "of tenant shop");
-    assert_refused(
-        as_tenant("shop", "default").members().await,
+    assert_eq!(
+        as_tenant("default", "default").queue_summary(0).await?.held,
+        1
+    );
+    assert_eq!(as_tenant("shop", "shop").queue_summary(0).await?.held, 0);
+    assert_forbidden(
+        as_tenant("shop", "shop").list_members().await,
+        "of tenant shop",
+    );
+    assert_forbidden(
+        as_tenant("shop", "default").list_members().await,
         "cannot get relaydomains",
     );
-    assert_refused(
+    assert_forbidden(
         client("mail/postroad", "token-of-shop")
-            .admin()
-            .members()
+            .admin_client()
+            .list_members()
             .await,
         "cannot get relayclusters",
     );
@@ -173,7 +200,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
     cluster.verbs.lock().clear();
     let ended = async {
         while !alice
-            .view()
+            .current_topology()
             .connection_error()
             .is_some_and(|error| error.contains("cannot get"))
         {
@@ -181,7 +208,7 @@ async fn gateway_enforces_roles_and_their_revocation() -> anyhow::Result<()> {
         }
     };
     tokio::time::timeout(WAIT_TIMEOUT, ended).await?;
-    assert_refused(admin.members().await, "cannot get");
+    assert_forbidden(admin.list_members().await, "cannot get");
     for node in 1..=3 {
         queue.stop_node(node).await??;
     }

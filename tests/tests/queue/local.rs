@@ -5,90 +5,103 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use harness::deliver::deliver_all;
-use harness::queue::{Options, Queue, append};
+use harness::deliver::lease_and_settle_all_items;
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
 use parking_lot::Mutex;
 use proto::v1;
 use rpc::Role;
 use rpc::client::{
-    AppendResult, FrameStream, LocalNode, LocalNodes, OpenStreamResult, QueueClient,
+    AppendResult, InProcessNodeRegistry, InProcessQueueNode, OpenStreamResult, QueueClient,
+    RpcMessageStream,
 };
 use tokio::time::timeout;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Forwards streams to the node and records which were opened.
-struct RecordingNode {
-    node: Arc<dyn LocalNode>,
+struct StreamRecordingNode {
+    node: Arc<dyn InProcessQueueNode>,
     opened: Mutex<Vec<&'static str>>,
 }
 
-impl LocalNode for RecordingNode {
-    fn append(
+impl InProcessQueueNode for StreamRecordingNode {
+    fn open_append_stream(
         &self,
         role: Role,
-        to: FrameStream<v1::AppendFrame>,
+        to: RpcMessageStream<v1::AppendFrame>,
     ) -> OpenStreamResult<v1::AppendAnswers> {
         self.opened.lock().push("append");
-        self.node.append(role, to)
+        self.node.open_append_stream(role, to)
     }
 
-    fn lease(
+    fn open_lease_stream(
         &self,
         role: Role,
-        to: FrameStream<v1::LeaseFrame>,
+        to: RpcMessageStream<v1::LeaseFrame>,
     ) -> OpenStreamResult<v1::LeaseEvents> {
         self.opened.lock().push("lease");
-        self.node.lease(role, to)
+        self.node.open_lease_stream(role, to)
     }
 
-    fn settle(
+    fn open_settle_stream(
         &self,
         role: Role,
-        to: FrameStream<v1::SettleFrame>,
+        to: RpcMessageStream<v1::SettleFrame>,
     ) -> OpenStreamResult<v1::SettleAnswers> {
         self.opened.lock().push("settle");
-        self.node.settle(role, to)
+        self.node.open_settle_stream(role, to)
     }
 }
 
-async fn send(edge: &QueueClient) {
-    edge.ready(WAIT_TIMEOUT).await.unwrap();
+async fn append_sample_message(edge: &QueueClient) {
+    edge.wait_for_topology(WAIT_TIMEOUT).await.unwrap();
     let body = Bytes::from_static(b"Subject: local\r\n\r\ntext\r\n");
-    let (_, result) = append(edge, "someone@example.test", &body).await;
+    let (_, result) = append_message(edge, "someone@example.test", &body).await;
     assert_eq!(result, AppendResult::Created);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mail_uses_in_process_streams() {
     let dir = tempfile::tempdir().unwrap();
-    let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let queue = InProcessQueueCluster::start(dir.path(), QueueClusterOptions::default())
+        .await
+        .unwrap();
     let address = &queue.endpoints()[0];
-    let watched = Arc::new(RecordingNode {
+    let watched = Arc::new(StreamRecordingNode {
         node: queue.local.get(address).unwrap(),
         opened: Mutex::default(),
     });
-    let nodes = LocalNodes::default();
+    let nodes = InProcessNodeRegistry::default();
     let _registered = nodes.register(address, watched.clone());
-    send(&queue.in_process_client("edge", &nodes).unwrap()).await;
+    append_sample_message(&queue.in_process_client("edge", &nodes).unwrap()).await;
     let delivery = queue.in_process_client("delivery", &nodes).unwrap();
-    deliver_all(&delivery, 4, 1).await.unwrap();
+    lease_and_settle_all_items(&delivery, 4, 1).await.unwrap();
     let mut opened = watched.opened.lock().clone();
     opened.dedup();
     assert_eq!(opened[..3], ["append", "lease", "settle"]);
-    let summary = queue.client("admin").unwrap().admin().summary(1).await;
+    let summary = queue
+        .client_for_role("admin")
+        .unwrap()
+        .admin_client()
+        .queue_summary(1)
+        .await;
     assert_eq!(summary.unwrap().messages, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn in_process_streams_enforce_role_permissions() {
     let dir = tempfile::tempdir().unwrap();
-    let queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let queue = InProcessQueueCluster::start(dir.path(), QueueClusterOptions::default())
+        .await
+        .unwrap();
     let node = queue.local.get(&queue.endpoints()[0]).unwrap();
     let refusals = [
-        node.append(Role::Delivery, stream::empty().boxed()).err(),
-        node.lease(Role::Edge, stream::empty().boxed()).err(),
-        node.settle(Role::Edge, stream::empty().boxed()).err(),
+        node.open_append_stream(Role::Delivery, stream::empty().boxed())
+            .err(),
+        node.open_lease_stream(Role::Edge, stream::empty().boxed())
+            .err(),
+        node.open_settle_stream(Role::Edge, stream::empty().boxed())
+            .err(),
     ];
     let codes = refusals.map(|refusal| refusal.map(|status| status.code()));
     assert_eq!(codes, [Some(tonic::Code::PermissionDenied); 3]);
@@ -99,13 +112,15 @@ async fn in_process_streams_enforce_role_permissions() {
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_end_with_their_node_and_clients_find_it_again() {
     let dir = tempfile::tempdir().unwrap();
-    let mut queue = Queue::start(dir.path(), Options::default()).await.unwrap();
+    let mut queue = InProcessQueueCluster::start(dir.path(), QueueClusterOptions::default())
+        .await
+        .unwrap();
     let address = queue.endpoints().remove(0);
     let edge = queue.in_process_client("edge", &queue.local).unwrap();
-    send(&edge).await;
+    append_sample_message(&edge).await;
     let node = queue.local.get(&address).unwrap();
     let silent = stream::pending().boxed();
-    let mut answers = node.settle(Role::Delivery, silent).unwrap();
+    let mut answers = node.open_settle_stream(Role::Delivery, silent).unwrap();
     drop(node);
 
     queue.stop_node(1).await.unwrap().unwrap();
@@ -118,5 +133,5 @@ async fn streams_end_with_their_node_and_clients_find_it_again() {
     );
     queue.start_node(1).unwrap();
     queue.wait_until_ready(1).await.unwrap();
-    send(&edge).await;
+    append_sample_message(&edge).await;
 }

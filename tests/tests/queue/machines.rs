@@ -1,14 +1,14 @@
-//! The queue knows on which machine each node runs.
+//! Tests that the queue's member list shows the host machine on which each node runs.
 
 use std::time::Duration;
 
-use harness::queue::{Options, Queue};
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions};
 use rpc::QueueClient;
 
 async fn wait_for_machines(admin: &QueueClient, expected: [&str; 3]) {
     let mut listed: Vec<String> = Vec::new();
     for _ in 0..150 {
-        if let Ok(members) = admin.admin().members().await {
+        if let Ok(members) = admin.admin_client().list_members().await {
             listed = members.nodes.into_iter().map(|node| node.machine).collect();
         }
         if listed == expected {
@@ -22,13 +22,15 @@ async fn wait_for_machines(admin: &QueueClient, expected: [&str; 3]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_restarts_on_another_machine_is_listed_there() {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options {
+    let options = QueueClusterOptions {
         replicas: 3,
         machine: "a".into(),
-        ..Options::default()
+        ..QueueClusterOptions::default()
     };
-    let mut queue = Queue::start(dir.path(), options).await.unwrap();
-    let admin = queue.client("admin").unwrap();
+    let mut queue = InProcessQueueCluster::start(dir.path(), options)
+        .await
+        .unwrap();
+    let admin = queue.client_for_role("admin").unwrap();
     wait_for_machines(&admin, ["a", "a", "a"]).await;
     queue.stop_node(2).await.unwrap().unwrap();
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use gateway::{RelayTarget, Reviewer, Status, User, Verb};
+use gateway::{AccessReviewer, RbacVerb, RelayTarget, Status, User};
 use harness::process::node::program;
-use harness::queue::{Options, Queue, append};
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions, append_message};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
@@ -21,12 +21,12 @@ use tokio::time::{sleep, timeout};
 
 use crate::kubectl::FakeKubernetes;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const CONSOLE_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const RECIPIENT: &str = "bob@example.net";
 
 /// A fake kubectl. Its port-forward announces the port from the file `port`, and exits when that
 /// file changes.
-const KUBECTL: &str = r#"#!/bin/sh
+const FAKE_KUBECTL_SCRIPT: &str = r#"#!/bin/sh
 case "$*" in
 *"config view"*) printf '{"users": [{"user": {"token": "%s"}}]}' "$(cat token)" ;;
 *port-forward*)
@@ -43,10 +43,10 @@ esac
 "#;
 
 /// A fake token reviewer that accepts only the token that it currently holds.
-struct ValidToken(Mutex<&'static str>);
+struct SingleTokenReviewer(Mutex<&'static str>);
 
 #[gateway::async_trait]
-impl Reviewer for ValidToken {
+impl AccessReviewer for SingleTokenReviewer {
     async fn authenticate(&self, token: &str) -> Result<Option<User>, Status> {
         let is_valid = token == *self.0.lock();
         Ok(is_valid.then(|| User {
@@ -55,13 +55,13 @@ impl Reviewer for ValidToken {
         }))
     }
 
-    async fn allows(&self, _: &User, _: Verb, _: &RelayTarget) -> Result<bool, Status> {
+    async fn allows(&self, _: &User, _: RbacVerb, _: &RelayTarget) -> Result<bool, Status> {
         Ok(true)
     }
 }
 
 /// Forwards a free port to `target`. Aborting the task closes its connections.
-async fn forward(target: u16) -> Result<(u16, JoinHandle<()>)> {
+async fn start_port_forward(target: u16) -> Result<(u16, JoinHandle<()>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let port = listener.local_addr()?.port();
     let task = tokio::spawn(async move {
@@ -76,7 +76,7 @@ async fn forward(target: u16) -> Result<(u16, JoinHandle<()>)> {
     Ok((port, task))
 }
 
-async fn get(address: &str, path: &str, cookie: &str) -> Result<String> {
+async fn http_get(address: &str, path: &str, cookie: &str) -> Result<String> {
     let mut socket = TcpStream::connect(address).await?;
     let headers = format!("Host: {address}\r\nCookie: {cookie}\r\nConnection: close");
     let request = format!("GET /{path} HTTP/1.1\r\n{headers}\r\n\r\n");
@@ -87,7 +87,10 @@ async fn get(address: &str, path: &str, cookie: &str) -> Result<String> {
 }
 
 async fn wait_for_mail(address: &str, cookie: &str) -> Result<()> {
-    while !get(address, "queue", cookie).await?.contains(RECIPIENT) {
+    while !http_get(address, "queue", cookie)
+        .await?
+        .contains(RECIPIENT)
+    {
         sleep(Duration::from_millis(100)).await;
     }
     Ok(())
@@ -97,11 +100,12 @@ async fn wait_for_mail(address: &str, cookie: &str) -> Result<()> {
 async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let path = |name: &str| dir.path().join(name);
-    let mut queue = Queue::start(dir.path(), Options::default()).await?;
-    let edge = queue.client("edge")?;
-    edge.ready(TIMEOUT).await?;
-    let _ = append(&edge, RECIPIENT, &Bytes::from_static(b"Subject: a\r\n\r\n")).await;
-    let valid = Arc::new(ValidToken(Mutex::new("first")));
+    let mut queue =
+        InProcessQueueCluster::start(dir.path(), QueueClusterOptions::default()).await?;
+    let edge = queue.client_for_role("edge")?;
+    edge.wait_for_topology(CONSOLE_WAIT_TIMEOUT).await?;
+    let _ = append_message(&edge, RECIPIENT, &Bytes::from_static(b"Subject: a\r\n\r\n")).await;
+    let valid = Arc::new(SingleTokenReviewer(Mutex::new("first")));
     let config = gateway::Config {
         reviewer: valid.clone(),
         directory: FakeKubernetes::new(dir.path(), &queue)?,
@@ -109,12 +113,12 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
         cache_ttl: Duration::from_millis(500),
     };
     let gateway = gateway::serve(0, config).await?;
-    let (first_port, first_forward) = forward(gateway).await?;
-    let (second_port, _second_forward) = forward(gateway).await?;
+    let (first_port, first_forward) = start_port_forward(gateway).await?;
+    let (second_port, _second_forward) = start_port_forward(gateway).await?;
 
     fs::write(path("token"), "first")?;
     fs::write(path("port"), first_port.to_string())?;
-    fs::write(path("kubectl"), KUBECTL)?;
+    fs::write(path("kubectl"), FAKE_KUBECTL_SCRIPT)?;
     fs::set_permissions(path("kubectl"), fs::Permissions::from_mode(0o755))?;
     symlink(fs::canonicalize(program()?)?, path("kubectl-postroad"))?;
     let mut plugin = Command::new(path("kubectl-postroad"))
@@ -126,28 +130,28 @@ async fn the_console_outlives_its_token_and_its_port_forward() -> Result<()> {
         .kill_on_drop(true)
         .spawn()?;
     let mut output = BufReader::new(plugin.stdout.take().context("no output")?).lines();
-    let line = timeout(TIMEOUT, output.next_line()).await??;
+    let line = timeout(CONSOLE_WAIT_TIMEOUT, output.next_line()).await??;
     let link = line
         .as_deref()
         .and_then(|line| line.strip_prefix("Console: http://"));
     let (address, login) = link
         .and_then(|link| link.split_once('/'))
         .context("no link")?;
-    let response = get(address, login, "").await?;
+    let response = http_get(address, login, "").await?;
     let cookie = response
         .lines()
         .find_map(|line| line.strip_prefix("set-cookie: "));
     let (cookie, _) = cookie
         .and_then(|text| text.split_once(';'))
         .context("no cookie")?;
-    timeout(TIMEOUT, wait_for_mail(address, cookie)).await??;
+    timeout(CONSOLE_WAIT_TIMEOUT, wait_for_mail(address, cookie)).await??;
 
     fs::write(path("token"), "second")?;
     *valid.0.lock() = "second";
     fs::write(path("port"), second_port.to_string())?;
     first_forward.abort();
     let _ = first_forward.await;
-    let recovered = timeout(TIMEOUT, wait_for_mail(address, cookie)).await;
+    let recovered = timeout(CONSOLE_WAIT_TIMEOUT, wait_for_mail(address, cookie)).await;
     recovered.context("the console did not recover")??;
     Ok(queue.stop_node(1).await??)
 }

@@ -1,11 +1,14 @@
-//! Disk space on a queue node: filling it, settling while it is full, and reclaiming it.
+//! Tests disk space handling on a queue node: filling the disk, committing delivery results while
+//! it is full, and reclaiming the space.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use harness::deliver::deliver_all;
-use harness::queue::{Options, Queue, append, message, wall_ms};
+use harness::deliver::lease_and_settle_all_items;
+use harness::queue::{
+    InProcessQueueCluster, QueueClusterOptions, append_message, sample_append_message, unix_time_ms,
+};
 use proto::v1::append_request::What;
 use rpc::client::{AppendResult, QueueClient};
 
@@ -14,9 +17,9 @@ const SEGMENT_BYTES: u64 = 2 << 20;
 
 /// Timeout for space to be reclaimed after delivery: a state flush, plus a reopen if the node had
 /// to close.
-const RECLAIM_TIMEOUT: Duration = Duration::from_secs(15);
+const DISK_SPACE_RECLAIM_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn body(size: usize) -> Bytes {
+fn body_of_size(size: usize) -> Bytes {
     Bytes::from(format!("Subject: room\r\n\r\n{}\r\n", "x".repeat(size)))
 }
 
@@ -28,14 +31,17 @@ fn is_accepted(result: &AppendResult) -> bool {
 
 /// Appends from `concurrency` tasks until the queue is full, and returns the number of accepted
 /// messages.
-async fn fill(edge: &QueueClient, concurrency: usize) -> usize {
+async fn append_until_full(edge: &QueueClient, concurrency: usize) -> usize {
     let mut places = tokio::task::JoinSet::new();
     for _ in 0..concurrency {
         let edge = edge.clone();
         places.spawn(async move {
             let mut taken = 0;
             loop {
-                match append(&edge, "r@full.test", &body(200_000)).await.1 {
+                match append_message(&edge, "r@full.test", &body_of_size(200_000))
+                    .await
+                    .1
+                {
                     result if is_accepted(&result) => taken += 1,
                     AppendResult::Full => return taken,
                     other => panic!("only Created or Full: {other:?}"),
@@ -66,35 +72,45 @@ async fn overfilled_disk_does_not_block_settles() {
 
 async fn fill_and_recover(replicas: u64, concurrency: usize, rounds: usize) {
     let dir = tempfile::tempdir().unwrap();
-    let options = Options {
+    let options = QueueClusterOptions {
         replicas,
         disk_bytes: Some(48 << 20),
         segment_bytes: SEGMENT_BYTES,
-        ..Options::default()
+        ..QueueClusterOptions::default()
     };
-    let queue = Queue::start(dir.path(), options).await.unwrap();
-    let edge = queue.client("edge").unwrap();
-    let delivery = queue.client("delivery").unwrap();
-    edge.ready(Duration::from_secs(10)).await.unwrap();
+    let queue = InProcessQueueCluster::start(dir.path(), options)
+        .await
+        .unwrap();
+    let edge = queue.client_for_role("edge").unwrap();
+    let delivery = queue.client_for_role("delivery").unwrap();
+    edge.wait_for_topology(Duration::from_secs(10))
+        .await
+        .unwrap();
     for round in 0..rounds {
-        let taken = fill(&edge, concurrency).await;
+        let taken = append_until_full(&edge, concurrency).await;
         assert!(taken > 0, "round {round}: nothing was taken");
-        deliver_all(&delivery, 4, taken).await.unwrap();
+        lease_and_settle_all_items(&delivery, 4, taken)
+            .await
+            .unwrap();
         let since = Instant::now();
-        while !is_accepted(&append(&edge, "r@back.test", &body(1_000)).await.1) {
+        while !is_accepted(
+            &append_message(&edge, "r@back.test", &body_of_size(1_000))
+                .await
+                .1,
+        ) {
             assert!(
-                since.elapsed() < RECLAIM_TIMEOUT,
+                since.elapsed() < DISK_SPACE_RECLAIM_TIMEOUT,
                 "round {round}: still full, with {} segments",
-                segment_count(&queue.data_dir(1))
+                log_segment_count(&queue.data_dir(1))
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        deliver_all(&delivery, 4, 1).await.unwrap();
+        lease_and_settle_all_items(&delivery, 4, 1).await.unwrap();
     }
 }
 
 /// Returns the number of log segments in use.
-fn segment_count(data: &Path) -> usize {
+fn log_segment_count(data: &Path) -> usize {
     let names = std::fs::read_dir(data.join("log")).unwrap();
     names
         .filter(|name| {
@@ -108,38 +124,46 @@ fn segment_count(data: &Path) -> usize {
 async fn idle_shards_do_not_pin_segments_of_busy_shard() {
     for replicas in [1, 3] {
         let dir = tempfile::tempdir().unwrap();
-        let options = Options {
+        let options = QueueClusterOptions {
             replicas,
             segment_bytes: SEGMENT_BYTES,
-            ..Options::default()
+            ..QueueClusterOptions::default()
         };
-        let queue = Queue::start(dir.path(), options).await.unwrap();
-        let edge = queue.client("edge").unwrap();
-        let delivery = queue.client("delivery").unwrap();
-        edge.ready(Duration::from_secs(10)).await.unwrap();
+        let queue = InProcessQueueCluster::start(dir.path(), options)
+            .await
+            .unwrap();
+        let edge = queue.client_for_role("edge").unwrap();
+        let delivery = queue.client_for_role("delivery").unwrap();
+        edge.wait_for_topology(Duration::from_secs(10))
+            .await
+            .unwrap();
         for _ in 0..15 {
             for _ in 0..10 {
                 let id = loop {
-                    let id = edge.new_message_id(wall_ms(), rand::random());
-                    if edge.view().shard_of(id) == 0 {
+                    let id = edge.new_message_id(unix_time_ms(), rand::random());
+                    if edge.current_topology().shard_of_message(id) == 0 {
                         break id;
                     }
                 };
-                let what = What::Append(message(id, "r@busy.test", &body(200_000)));
+                let what = What::Append(sample_append_message(
+                    id,
+                    "r@busy.test",
+                    &body_of_size(200_000),
+                ));
                 let result = edge.append(0, what).await;
                 assert!(is_accepted(&result), "{result:?}");
             }
-            deliver_all(&delivery, 4, 10).await.unwrap();
+            lease_and_settle_all_items(&delivery, 4, 10).await.unwrap();
         }
         // 30 MB passed through 15 segments. Even without further writes, all but the last one or
         // two must be released.
         let since = Instant::now();
         for node in 1..=replicas {
-            while segment_count(&queue.data_dir(node)) > 3 {
+            while log_segment_count(&queue.data_dir(node)) > 3 {
                 assert!(
-                    since.elapsed() < RECLAIM_TIMEOUT,
+                    since.elapsed() < DISK_SPACE_RECLAIM_TIMEOUT,
                     "{replicas} replicas: node {node} keeps {} segments",
-                    segment_count(&queue.data_dir(node))
+                    log_segment_count(&queue.data_dir(node))
                 );
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }

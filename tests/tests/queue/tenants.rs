@@ -7,14 +7,16 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
-use events::{Filter, Kind, ReportQuery};
-use harness::queue::{Options, Queue, message, wall_ms};
+use events::{EventFilter, EventKind, ReportQuery};
+use harness::queue::{
+    InProcessQueueCluster, QueueClusterOptions, sample_append_message, unix_time_ms,
+};
 use proto::Ulid;
 use proto::v1::{self, AdminAction, ItemFilter, append_request::What};
 use queue::view::LIST_SCAN_ROWS_MAX;
 use rpc::client::SummaryCompleteness;
 use rpc::identity::TENANT_HEADER;
-use rpc::tls::{Connector, endpoint};
+use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{AppendResult, CallError, NodeTls, QueueClient, Role, pki};
 use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
@@ -22,7 +24,7 @@ use tonic_prost::ProstCodec;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The RPCs that tenants may call. A new one must limit its response to the caller's tenant.
-const TENANT_METHODS: [&str; 16] = [
+const RPCS_ALLOWED_FOR_TENANTS: [&str; 16] = [
     "Queue/WatchTopology",
     "Admin/Summary",
     "Admin/List",
@@ -42,19 +44,19 @@ const TENANT_METHODS: [&str; 16] = [
 ];
 
 /// Starts a one-shard queue and issues a certificate for the tenant `shop`.
-async fn start(dir: &Path) -> Result<(Queue, QueueClient)> {
-    let queue = Queue::start(
+async fn start_queue_with_tenant(dir: &Path) -> Result<(InProcessQueueCluster, QueueClient)> {
+    let queue = InProcessQueueCluster::start(
         dir,
-        Options {
+        QueueClusterOptions {
             shards: 1,
-            ..Options::default()
+            ..QueueClusterOptions::default()
         },
     )
     .await?;
-    pki::issue(&dir.join("ca"), Role::Tenant, "shop", &dir.join("shop"))?;
-    let edge = queue.client("edge")?;
+    pki::issue_node_certificate(&dir.join("ca"), Role::Tenant, "shop", &dir.join("shop"))?;
+    let edge = queue.client_for_role("edge")?;
     let newest_format = async {
-        while !edge.records().available() {
+        while !edge.records_client().is_supported() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -63,15 +65,15 @@ async fn start(dir: &Path) -> Result<(Queue, QueueClient)> {
 }
 
 /// Appends a message with one item of `bank` and `shop_items` items of `shop`.
-async fn append(edge: &QueueClient, shop_items: usize) -> Ulid {
-    let id = edge.new_message_id(wall_ms(), rand::random());
+async fn append_two_tenant_message(edge: &QueueClient, shop_items: usize) -> Ulid {
+    let id = edge.new_message_id(unix_time_ms(), rand::random());
     let body = Bytes::from_static(b"Subject: a\r\n\r\n");
-    let mut whole = message(id, "ann@bank.test", &body);
+    let mut whole = sample_append_message(id, "ann@bank.test", &body);
     let facts = whole.facts.as_mut().unwrap();
     facts.tenant = "bank".into();
     facts.origin.as_mut().unwrap().principal = "account web of bank".into();
     for n in 0..shop_items {
-        let mut item = message(id, &format!("bob@shop{n}.test"), &body)
+        let mut item = sample_append_message(id, &format!("bob@shop{n}.test"), &body)
             .facts
             .unwrap()
             .items
@@ -103,17 +105,34 @@ fn assert_only_shop(answer: impl std::fmt::Debug) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut queue, edge) = start(dir.path()).await?;
-    let (foreign, shared) = (append(&edge, 0).await, append(&edge, 1).await);
-    let (shop, everybody) = (queue.client("shop")?, queue.client("admin")?);
-    let (mail, all) = (shop.admin(), ItemFilter::default());
+    let (mut queue, edge) = start_queue_with_tenant(dir.path()).await?;
+    let (foreign, shared) = (
+        append_two_tenant_message(&edge, 0).await,
+        append_two_tenant_message(&edge, 1).await,
+    );
+    let (shop, everybody) = (
+        queue.client_for_role("shop")?,
+        queue.client_for_role("admin")?,
+    );
+    let (mail, all) = (shop.admin_client(), ItemFilter::default());
 
-    assert_only_shop(mail.summary(0).await?);
-    assert_only_shop(mail.list(&all, 10).await?);
-    assert_only_shop(mail.show(shared).await?);
-    assert_eq!(mail.show(foreign).await?, v1::ShowResponse::default());
-    assert!(shop.read_content(shared, "bob".into()).await?.is_some());
-    assert!(shop.read_content(foreign, "bob".into()).await?.is_none());
+    assert_only_shop(mail.queue_summary(0).await?);
+    assert_only_shop(mail.list_queue_items(&all, 10).await?);
+    assert_only_shop(mail.message_details(shared).await?);
+    assert_eq!(
+        mail.message_details(foreign).await?,
+        v1::ShowResponse::default()
+    );
+    assert!(
+        shop.open_message_reader(shared, "bob".into())
+            .await?
+            .is_some()
+    );
+    assert!(
+        shop.open_message_reader(foreign, "bob".into())
+            .await?
+            .is_none()
+    );
     for filter in [
         ItemFilter {
             tenant: "bank".into(),
@@ -124,35 +143,35 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
             ..all.clone()
         },
     ] {
-        assert!(mail.list(&filter, 10).await?.0.is_empty());
+        assert!(mail.list_queue_items(&filter, 10).await?.0.is_empty());
     }
 
-    let (history, any) = (shop.history(), Filter::default());
-    let beginning = history.seek(0, 0).await?;
+    let (history, any) = (shop.history(), EventFilter::default());
+    let beginning = history.cursor_at_time(0, 0).await?;
     assert_only_shop(
         history
-            .read(beginning, &any, 10, WAIT_TIMEOUT)
+            .read_events(beginning, &any, 10, WAIT_TIMEOUT)
             .await?
             .events,
     );
-    assert_only_shop(history.find(&any, 10).await?);
-    let by_id = Filter {
+    assert_only_shop(history.find_events(&any, 10).await?);
+    let by_id = EventFilter {
         message: Some(foreign),
         ..any
     };
-    assert_eq!(everybody.history().find(&by_id, 10).await?.len(), 1);
-    assert!(history.find(&by_id, 10).await?.is_empty());
+    assert_eq!(everybody.history().find_events(&by_id, 10).await?.len(), 1);
+    assert!(history.find_events(&by_id, 10).await?.is_empty());
     assert_eq!(
         history
-            .report(&ReportQuery::default())
+            .aggregate_events(&ReportQuery::default())
             .await?
             .total
-            .by_kind(Kind::Accepted),
+            .count_for_kind(EventKind::Accepted),
         1
     );
 
     let (records, key) = (
-        shop.records(),
+        shop.records_client(),
         Bytes::from_static(b"suppression/bank/a@b.test"),
     );
     let delete = v1::RecordWrite {
@@ -162,7 +181,10 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
     for refusal in [
         records.write(0, vec![delete], Vec::new()).await.err(),
         records.get(0, vec![key.clone()]).await.err(),
-        records.list(0, Bytes::new(), Bytes::new(), 10).await.err(),
+        records
+            .list_by_prefix(0, Bytes::new(), Bytes::new(), 10)
+            .await
+            .err(),
         records.watch_keys(0, key).await.err(),
     ] {
         assert!(
@@ -171,7 +193,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
         );
     }
 
-    let (before, _) = everybody.admin().list(&all, 10).await?;
+    let (before, _) = everybody.admin_client().list_queue_items(&all, 10).await?;
     let items: Vec<_> = before.iter().filter_map(|one| one.item.clone()).collect();
     for action in [
         AdminAction::Retry,
@@ -186,22 +208,29 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
         .into_iter()
         .filter(|one| one.tenant == "bank")
         .collect();
-    assert_eq!(everybody.admin().list(&all, 10).await?.0, of_bank);
+    assert_eq!(
+        everybody.admin_client().list_queue_items(&all, 10).await?.0,
+        of_bank
+    );
 
     // Append enough items that the summary needs two pages, the first of which ends in the middle
     // of a message.
     let messages = LIST_SCAN_ROWS_MAX as u64 / 100;
-    futures::future::join_all((0..messages).map(|_| append(&edge, 100))).await;
-    let summary = mail.summary(0).await?;
+    futures::future::join_all((0..messages).map(|_| append_two_tenant_message(&edge, 100))).await;
+    let summary = mail.queue_summary(0).await?;
     assert_eq!(
         (summary.messages, summary.waiting),
         (messages, messages * 100)
     );
     assert_eq!(summary.destinations[0].waiting, messages);
-    let (part, counted) = mail.summary_within(None, Duration::ZERO).await?;
+    let (part, counted) = mail
+        .queue_summary_with_time_budget(None, Duration::ZERO)
+        .await?;
     assert_eq!(counted, SummaryCompleteness::Part);
     assert!(part.waiting < summary.waiting);
-    let (totals, counted) = mail.summary_within(None, Duration::from_secs(600)).await?;
+    let (totals, counted) = mail
+        .queue_summary_with_time_budget(None, Duration::from_secs(600))
+        .await?;
     assert_eq!(
         (totals.waiting, counted),
         (summary.waiting, SummaryCompleteness::All)
@@ -210,7 +239,7 @@ async fn a_tenant_sees_and_changes_only_its_own_mail() -> Result<()> {
 }
 
 /// Returns every RPC in the `.proto` files, as `Service/Method`.
-fn methods() -> Result<Vec<String>> {
+fn all_rpc_names() -> Result<Vec<String>> {
     let mut all = Vec::new();
     for file in fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/postroad/v1"))? {
         let text = fs::read_to_string(file?.path())?;
@@ -230,9 +259,9 @@ fn methods() -> Result<Vec<String>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_other_method_refuses_a_tenant() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut queue, _edge) = start(dir.path()).await?;
-    let methods = methods()?;
-    assert!(methods.len() > TENANT_METHODS.len());
+    let (mut queue, _edge) = start_queue_with_tenant(dir.path()).await?;
+    let methods = all_rpc_names()?;
+    assert!(methods.len() > RPCS_ALLOWED_FOR_TENANTS.len());
     for (certificate, named) in [
         ("shop", None),
         ("admin", Some("shop")),
@@ -240,9 +269,9 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
     ] {
         let tls = Arc::new(NodeTls::load(&dir.path().join(certificate))?);
         let connect = |address: &str| {
-            endpoint(address)
+            grpc_endpoint(address)
                 .unwrap()
-                .connect_with_connector_lazy(Connector::new(tls.clone()))
+                .connect_with_connector_lazy(QueueTlsConnector::new(tls.clone()))
         };
         let (clients, peers) = (
             connect(&queue.endpoints()[0]),
@@ -251,7 +280,7 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
         for method in &methods {
             // Skip the RPCs that tenants may call, unless the request names another tenant, which
             // must always be denied.
-            if TENANT_METHODS.contains(&method.as_str()) && named != Some("bank") {
+            if RPCS_ALLOWED_FOR_TENANTS.contains(&method.as_str()) && named != Some("bank") {
                 continue;
             }
             let mut request = Request::new(());
@@ -284,16 +313,19 @@ async fn every_other_method_refuses_a_tenant() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn rate_limit_rpcs_require_delivery_or_admin_role() -> Result<()> {
     let dir = tempfile::tempdir()?;
-    let (mut queue, _edge) = start(dir.path()).await?;
+    let (mut queue, _edge) = start_queue_with_tenant(dir.path()).await?;
     let address = queue.endpoints()[0].clone();
     for certificate in ["shop", "edge", "delivery", "admin"] {
-        let client = queue.client(certificate)?;
+        let client = queue.client_for_role(certificate)?;
         let first = v1::ShareReport {
             node: certificate.into(),
             sequence: 1,
             ..Default::default()
         };
-        let refusal = client.open_share_stream(&address, first).await.err();
+        let refusal = client
+            .open_rate_limit_share_stream(&address, first)
+            .await
+            .err();
         assert_eq!(
             refusal.map(|status| status.code()),
             (certificate != "delivery").then_some(Code::PermissionDenied),
@@ -304,7 +336,10 @@ async fn rate_limit_rpcs_require_delivery_or_admin_role() -> Result<()> {
             ..Default::default()
         };
         for refusal in [
-            client.pause(v1::PauseRequest::default()).await.err(),
+            client
+                .manage_delivery_pauses(v1::PauseRequest::default())
+                .await
+                .err(),
             client.explain_delay(why).await.err(),
         ] {
             let as_expected = match certificate {

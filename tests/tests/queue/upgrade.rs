@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use harness::queue::{Options, Queue};
+use harness::queue::{InProcessQueueCluster, QueueClusterOptions};
 use proto::v1::UpgradeAction;
 use rpc::QueueClient;
 
@@ -13,7 +13,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 pub async fn wait_for_upgrade_status(admin: &QueueClient, action: UpgradeAction, words: &str) {
     let mut last = String::new();
     for _ in 0..100 {
-        match admin.admin().upgrade(action).await {
+        match admin.admin_client().control_format_upgrade(action).await {
             Ok(response) if response.contains(words) => return,
             response => last = format!("{response:?}"),
         }
@@ -25,13 +25,15 @@ pub async fn wait_for_upgrade_status(admin: &QueueClient, action: UpgradeAction,
 #[tokio::test(flavor = "multi_thread")]
 async fn format_upgrade_is_delayed_holdable_and_irreversible() {
     let dir = tempfile::tempdir().unwrap();
-    let older = Options {
+    let older = QueueClusterOptions {
         state_machine: 3,
         upgrade_after: HOUR,
-        ..Options::default()
+        ..QueueClusterOptions::default()
     };
-    let mut queue = Queue::start(dir.path(), older).await.unwrap();
-    let admin = queue.client("admin").unwrap();
+    let mut queue = InProcessQueueCluster::start(dir.path(), older)
+        .await
+        .unwrap();
+    let admin = queue.client_for_role("admin").unwrap();
     wait_for_upgrade_status(&admin, UpgradeAction::Unspecified, "newest").await;
 
     // Simulate upgrading the binary.

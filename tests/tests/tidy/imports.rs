@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The direct dependencies of each crate or module.
-pub type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+pub type DependencyGraph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Returns the transitive dependencies of `from`.
-pub fn reachable<'a>(graph: &Graph<'a>, from: &str) -> BTreeSet<&'a str> {
+pub fn reachable_from<'a>(graph: &DependencyGraph<'a>, from: &str) -> BTreeSet<&'a str> {
     let mut found = BTreeSet::new();
     let mut open: Vec<&'a str> = graph.get(from).into_iter().flatten().copied().collect();
     while let Some(next) = open.pop() {
@@ -19,7 +19,7 @@ pub fn reachable<'a>(graph: &Graph<'a>, from: &str) -> BTreeSet<&'a str> {
 }
 
 /// Returns the first segment of each `crate::` path in a file.
-fn imported(text: &str) -> BTreeSet<&str> {
+fn imported_top_level_modules(text: &str) -> BTreeSet<&str> {
     let code = text.split("\nmod tests {").next().unwrap_or_default();
     let mut names = BTreeSet::new();
     for (at, prefix) in code.match_indices("crate::") {
@@ -44,8 +44,8 @@ fn imported(text: &str) -> BTreeSet<&str> {
 
 /// Returns the pairs of directories under `source` that import each other, directly or through
 /// other modules.
-fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
-    let mut graph = Graph::new();
+fn find_directory_import_cycles(files: &[(String, String)], source: &str) -> Vec<String> {
+    let mut graph = DependencyGraph::new();
     let mut folders: BTreeSet<&str> = BTreeSet::new();
     for (name, text) in files {
         let path = name
@@ -59,12 +59,13 @@ fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
         graph
             .entry(folder.unwrap_or(path))
             .or_default()
-            .extend(imported(text));
+            .extend(imported_top_level_modules(text));
     }
     let mut found = Vec::new();
     for &one in &folders {
-        for other in reachable(&graph, one) {
-            if one < other && folders.contains(other) && reachable(&graph, other).contains(one) {
+        for other in reachable_from(&graph, one) {
+            if one < other && folders.contains(other) && reachable_from(&graph, other).contains(one)
+            {
                 found.push(format!("{source}: {one} <-> {other}"));
             }
         }
@@ -74,16 +75,19 @@ fn cycles(files: &[(String, String)], source: &str) -> Vec<String> {
 
 #[test]
 fn no_import_cycle_spans_two_folders() {
-    let files = super::files();
+    let files = super::repo_text_files();
     let mut found = Vec::new();
-    for (name, package) in super::graph::packages() {
+    for (name, package) in super::graph::workspace_packages() {
         // Exempt `delivery`, whose directories are stages of a message, not layers: a connection
         // takes items from its next hop, and the next hop starts connections. Test packages are
         // exempt too.
         if name == "delivery" || package.directory.starts_with("tests") {
             continue;
         }
-        found.extend(cycles(&files, &format!("{}/src/", package.directory)));
+        found.extend(find_directory_import_cycles(
+            &files,
+            &format!("{}/src/", package.directory),
+        ));
     }
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
@@ -96,7 +100,10 @@ fn cycle_through_third_module_is_detected() {
         ("src/between.rs", "fn f() { crate::b::g() }"),
     ];
     let mut files = files.map(|(name, text)| (name.to_owned(), text.to_owned()));
-    assert_eq!(cycles(&files, "src/"), ["src/: a <-> b"]);
+    assert_eq!(
+        find_directory_import_cycles(&files, "src/"),
+        ["src/: a <-> b"]
+    );
     files[2].1.insert_str(0, "// ");
-    assert!(cycles(&files, "src/").is_empty());
+    assert!(find_directory_import_cycles(&files, "src/").is_empty());
 }

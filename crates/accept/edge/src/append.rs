@@ -8,7 +8,7 @@
 //! ```
 //!
 //! The number of chunks per message is bounded, so only the first chunks may be as small as the
-//! timer or memory pressure requires. See [`ChunkSizes`].
+//! timer or memory pressure requires. See [`ChunkSizeTracker`].
 //!
 //! The check results and the trace header are prepended to the content, in that order. Since
 //! version 4 of its state machine, the queue stores them separately, and they are sent at the final
@@ -19,12 +19,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use message::trace::{Protocol, Received};
-use message::{Envelope, Notify, Reply, Ulid};
-use policy::Admission;
+use message::trace::{ReceivedField, ReceivedProtocol};
+use message::{DsnNotifyFlags, Envelope, Reply, Ulid};
+use policy::RecipientAdmission;
 use proto::v1::MessageFacts;
 use rpc::client::{APPEND_DEADLINE, AppendResult, QueueClient};
-use smtp::server::Commit;
+use smtp::server::CommitRequest;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use util::clock::unix_ms;
@@ -32,15 +32,16 @@ use util::clock::unix_ms;
 pub(crate) use crate::append_core::AppendOutcome;
 pub use crate::append_core::CHUNK_BYTES_MAX;
 use crate::append_core::{
-    OutgoingMessage, Placement, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection, outcome,
+    MessagePlacement, OutgoingMessage, SPLIT_MESSAGES_MIN_VERSION, chunk_rejection,
+    outcome_from_append_result,
 };
 use crate::append_request::{self, RequiredExtensions};
 use crate::buffer_budget::BufferBudget;
-use crate::chunk_sizes::ChunkSizes;
+use crate::chunk_sizes::ChunkSizeTracker;
 use crate::header_repair::HeaderRepair;
-use crate::inspect::Inspection;
+use crate::inspect::MessageInspection;
 use crate::memory::{MemoryBudget, MemoryReservation};
-use crate::shard_runs::ShardRuns;
+use crate::shard_runs::StickyShardSelector;
 use crate::tls::NegotiatedTls;
 
 /// Factor by which the flush delay is extended for a chunk below the minimum chunk size. The result
@@ -49,26 +50,27 @@ const SMALL_CHUNK_DELAY_FACTOR: u32 = 4;
 
 /// The shared state that an edge node needs to append messages to the queue.
 #[derive(Clone)]
-pub(crate) struct Appender {
+pub(crate) struct QueueAppender {
     pub queue: QueueClient,
     pub memory: MemoryBudget,
     pub buffer_budget: BufferBudget,
     /// Name of this node.
     pub node: Arc<str>,
     pub flush_delay: Duration,
-    pub runs: ShardRuns,
+    pub runs: StickyShardSelector,
 }
 
 /// The SMTP client that a message comes from.
 #[derive(Clone, Debug)]
-pub(crate) struct Client {
+pub(crate) struct SmtpClientInfo {
     pub address: IpAddr,
     pub helo: String,
-    pub protocol: Protocol,
+    pub protocol: ReceivedProtocol,
     pub listener: Arc<str>,
     /// The negotiated TLS parameters, or `None` for plaintext.
     pub tls: Option<NegotiatedTls>,
-    /// The host name with which this server greeted the client. Also used in the `Received` field.
+    /// The host name with which this server greeted the client. Also used in the `ReceivedField`
+    /// field.
     pub server_name: Arc<str>,
     /// Whether the client may relay. If so, missing header fields are added to its messages and
     /// unwanted ones removed (RFC 6409).
@@ -77,22 +79,22 @@ pub(crate) struct Client {
 
 /// A message that is being received and streamed to the queue.
 pub(crate) struct IncomingMessage {
-    pub(crate) appender: Appender,
+    pub(crate) appender: QueueAppender,
     envelope: Arc<Envelope>,
     /// The policy decision under which each recipient was accepted.
-    admissions: Vec<Admission>,
-    client: Client,
+    admissions: Vec<RecipientAdmission>,
+    client: SmtpClientInfo,
     arrived_ms: u64,
     pub(crate) header: HeaderRepair,
     /// The content inspection, or `None` if the content is not inspected.
-    pub(crate) inspection: Option<Box<Inspection>>,
+    pub(crate) inspection: Option<Box<MessageInspection>>,
     /// Tracks what was sent to the queue, and builds the remaining requests.
     outgoing: OutgoingMessage,
     /// Buffered content not yet sent to the queue.
     buffer: BytesMut,
     reservation: MemoryReservation,
     chunk_started: Instant,
-    chunk_sizes: ChunkSizes,
+    chunk_sizes: ChunkSizeTracker,
     /// The chunk upload in progress. Only one runs at a time, because the queue stores chunks in
     /// sequence.
     in_flight: Option<JoinHandle<AppendResult>>,
@@ -124,25 +126,25 @@ impl Drop for IncomingMessage {
     }
 }
 
-impl Appender {
+impl QueueAppender {
     /// Returns whether the queue supports split messages: recipients of several tenants, separately
     /// stored prepended fields, and DSN parameters.
     pub fn supports_split_messages(&self) -> bool {
-        self.queue.view().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
+        self.queue.current_topology().state_machine() >= SPLIT_MESSAGES_MIN_VERSION
     }
 
     /// Starts receiving the content for `envelope`, of at most `bytes_max` bytes.
-    pub fn begin(
+    pub fn begin_message(
         &self,
         envelope: Arc<Envelope>,
-        admissions: Vec<Admission>,
-        client: Client,
+        admissions: Vec<RecipientAdmission>,
+        client: SmtpClientInfo,
         bytes_max: u64,
     ) -> IncomingMessage {
         let arrived_ms = unix_ms();
         let tls = client.tls.as_ref();
         let tls = tls.map(|tls| format!("{} {}", tls.version, tls.cipher));
-        let trace = Received {
+        let trace = ReceivedField {
             helo: &client.helo,
             client: client.address,
             client_name: None,
@@ -155,11 +157,11 @@ impl Appender {
         };
         let (outgoing, leading) = OutgoingMessage::new(trace, self.supports_split_messages());
         let header = if client.is_submitter {
-            HeaderRepair::submitted(&envelope, &client.server_name, arrived_ms)
+            HeaderRepair::for_submitted_message(&envelope, &client.server_name, arrived_ms)
         } else {
             HeaderRepair::Passthrough
         };
-        let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT);
+        let mut buffer = BytesMut::with_capacity(crate::memory::ALLOCATION_UNIT_BYTES);
         buffer.extend_from_slice(&leading);
         let bytes_max = bytes_max.saturating_add(outgoing.trace_bytes() as u64);
         IncomingMessage {
@@ -174,7 +176,7 @@ impl Appender {
             buffer,
             reservation: self.memory.empty_reservation(),
             chunk_started: Instant::now(),
-            chunk_sizes: ChunkSizes::new(bytes_max),
+            chunk_sizes: ChunkSizeTracker::new(bytes_max),
             in_flight: None,
             queued: false,
             failed: None,
@@ -192,7 +194,7 @@ impl IncomingMessage {
                 continue;
             }
             let mut part = content.len().min(CHUNK_BYTES_MAX - self.buffer.len());
-            let least = self.chunk_sizes.min_size();
+            let least = self.chunk_sizes.min_next_chunk_bytes();
             // Never wait for memory while holding a reservation, to avoid a deadlock.
             if self.buffer.is_empty() {
                 let wanted = part.max(least);
@@ -204,8 +206,8 @@ impl IncomingMessage {
                     // Fill the chunk only up to the minimum size, which was reserved when the chunk
                     // began.
                     part = part.min(least - self.buffer.len());
-                } else if self.buffer.len() > self.outgoing.prefix_len()
-                    || self.outgoing.is_upload()
+                } else if self.buffer.len() > self.outgoing.prepended_content_bytes()
+                    || self.outgoing.has_sent_chunks()
                 {
                     self.send_chunk().await;
                     continue;
@@ -218,14 +220,17 @@ impl IncomingMessage {
         }
     }
 
-    /// Returns whether the queue supported split messages when this message began.
+    /// Returns whether, when this message began, the queue supported split messages: recipients of
+    /// several tenants, separately stored prepended header fields, and DSN parameters.
     pub fn supports_split_messages(&self) -> bool {
-        self.outgoing.has_head()
+        self.outgoing.sends_header_separately()
     }
 
-    /// Inserts header fields above the `Received` field. See [`OutgoingMessage::prepend`].
-    pub fn prepend(&mut self, fields: &[u8]) {
-        self.outgoing.prepend(fields, &mut self.buffer);
+    /// Inserts header fields above the `ReceivedField` field. See
+    /// [`OutgoingMessage::prepend_header_fields`].
+    pub fn prepend_header_fields(&mut self, fields: &[u8]) {
+        self.outgoing
+            .prepend_header_fields(fields, &mut self.buffer);
     }
 
     /// Disables DSNs from this relay and from DSN-aware next hops, because the sender is probably
@@ -236,7 +241,8 @@ impl IncomingMessage {
         }
         let envelope = Arc::make_mut(&mut self.envelope);
         for number in 0..envelope.recipients.len() {
-            envelope.recipient_dsn.entry(number).or_default().notify = Some(Notify::default());
+            envelope.recipient_dsn.entry(number).or_default().notify =
+                Some(DsnNotifyFlags::default());
         }
     }
 
@@ -252,13 +258,13 @@ impl IncomingMessage {
 
     /// Replaces the policy decisions under which the recipients were accepted, one for each
     /// recipient.
-    pub fn set_admissions(&mut self, admissions: Vec<Admission>) {
+    pub fn set_admissions(&mut self, admissions: Vec<RecipientAdmission>) {
         self.admissions = admissions;
     }
 
     /// Marks the message to be queued on hold for all recipients. Requires
     /// [`IncomingMessage::supports_split_messages`].
-    pub fn hold(&mut self, reason: &str) {
+    pub fn mark_for_hold(&mut self, reason: &str) {
         let reason: Arc<str> = reason.into();
         for admission in &mut self.admissions {
             admission.hold = Some(reason.clone());
@@ -269,10 +275,10 @@ impl IncomingMessage {
     /// memory.
     pub fn flush_deadline(&self) -> Option<Instant> {
         if let Some(held) = self.buffered_content() {
-            return Some(held.last_check() + self.appender.flush_delay);
+            return Some(held.last_stall_check() + self.appender.flush_delay);
         }
         let waiting = self.failed.is_none() && !self.buffer.is_empty();
-        let delay = if self.buffer.len() < self.chunk_sizes.min_size() {
+        let delay = if self.buffer.len() < self.chunk_sizes.min_next_chunk_bytes() {
             self.appender.flush_delay * SMALL_CHUNK_DELAY_FACTOR
         } else {
             self.appender.flush_delay
@@ -293,7 +299,7 @@ impl IncomingMessage {
     }
 
     /// Appends the message with `priority` after the final dot, and returns the outcome.
-    pub async fn finish(mut self, commit: &Commit, priority: i8) -> AppendOutcome {
+    pub async fn finish_append(mut self, commit: &CommitRequest, priority: i8) -> AppendOutcome {
         if !self.outgoing.fits_single_request(self.buffer.len()) {
             if !self.buffer.is_empty() {
                 self.send_chunk().await;
@@ -301,16 +307,16 @@ impl IncomingMessage {
             self.await_in_flight_chunk().await;
         }
         if let Some((reply, reason)) = self.failed.take() {
-            return AppendOutcome::Refused(self.upload_id(), reply, reason);
+            return AppendOutcome::Refused(self.id_if_chunks_sent(), reply, reason);
         }
         let Some(placement) = self.assign_id_and_shard(true).await else {
             return AppendOutcome::Refused(None, Reply::queue_unreachable(), "unreachable");
         };
-        let facts = self.message_facts(placement.id, commit, priority);
+        let facts = self.build_message_facts(placement.id, commit, priority);
         let content = std::mem::take(&mut self.buffer).freeze();
-        let append = self.outgoing.finish(facts, content);
+        let append = self.outgoing.final_request(facts, content);
         let result = self.appender.queue.append(placement.shard, append).await;
-        let outcome = outcome(placement.id, result);
+        let outcome = outcome_from_append_result(placement.id, result);
         self.queued = matches!(outcome, AppendOutcome::Queued(_));
         outcome
     }
@@ -321,10 +327,10 @@ impl IncomingMessage {
     }
 
     /// Returns the message ID if chunks have been sent to the queue.
-    fn upload_id(&self) -> Option<Ulid> {
+    fn id_if_chunks_sent(&self) -> Option<Ulid> {
         let placement = self.outgoing.placement();
         placement
-            .filter(|_| self.outgoing.is_upload())
+            .filter(|_| self.outgoing.has_sent_chunks())
             .map(|placement| placement.id)
     }
 
@@ -336,10 +342,10 @@ impl IncomingMessage {
             return;
         }
         let Some(placement) = self.assign_id().await else {
-            return self.fail(Reply::queue_unreachable(), "unreachable");
+            return self.mark_failed(Reply::queue_unreachable(), "unreachable");
         };
         let data = std::mem::take(&mut self.buffer).freeze();
-        self.chunk_sizes.cut(data.len());
+        self.chunk_sizes.record_chunk(data.len());
         let chunk = self.outgoing.chunk_request(placement, data);
         let queue = self.appender.queue.clone();
         let share = std::mem::replace(
@@ -366,12 +372,12 @@ impl IncomingMessage {
             }
         };
         if let Some((reply, reason)) = refused {
-            self.fail(reply, reason);
+            self.mark_failed(reply, reason);
         }
     }
 
     /// Marks the message as failed with `reply`, and frees its buffers.
-    pub(crate) fn fail(&mut self, reply: Reply, reason: &'static str) {
+    pub(crate) fn mark_failed(&mut self, reply: Reply, reason: &'static str) {
         self.failed = Some((reply, reason));
         self.inspection = None;
         if matches!(self.header, HeaderRepair::Collecting(..)) {
@@ -383,47 +389,53 @@ impl IncomingMessage {
 
     /// Assigns the message ID on first use. The ID determines the queue shard, so the number of
     /// shards must be known. Returns `None` if no queue node reported that number in time.
-    pub async fn assign_id(&mut self) -> Option<Placement> {
+    pub async fn assign_id(&mut self) -> Option<MessagePlacement> {
         self.assign_id_and_shard(false).await
     }
 
     /// Assigns the message ID, and with it the queue shard. If `joins_run` is set, the message goes
-    /// to the same shard as other recent messages. Only messages sent in a single request do so,
-    /// because chunked uploads would compete for that shard's upload limit.
-    async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<Placement> {
+    /// to the same shard as other recent messages. That is set only for messages sent in a single
+    /// request, because chunked uploads would compete for that shard's upload limit.
+    async fn assign_id_and_shard(&mut self, joins_run: bool) -> Option<MessagePlacement> {
         if let Some(placement) = self.outgoing.placement() {
             return Some(placement);
         }
         let queue = &self.appender.queue;
-        let mut view = queue.view();
-        if view.shards() == 0 {
-            view = queue.ready(APPEND_DEADLINE).await.ok()?;
+        let mut view = queue.current_topology();
+        if view.shard_count() == 0 {
+            view = queue.wait_for_topology(APPEND_DEADLINE).await.ok()?;
         }
         let mut random = rand::random();
         if joins_run {
             random = self
                 .appender
                 .runs
-                .assign_shard(random, view.shards(), Instant::now());
+                .set_shard_byte(random, view.shard_count(), Instant::now());
         }
         let id = queue.new_message_id(unix_ms(), random);
-        let shard = view.shard_of(id);
-        let placement = Placement { id, shard };
+        let shard = view.shard_of_message(id);
+        let placement = MessagePlacement { id, shard };
         self.outgoing.assign_id(placement, &mut self.buffer);
         Some(placement)
     }
 
-    fn message_facts(&self, id: Ulid, commit: &Commit, priority: i8) -> MessageFacts {
+    fn build_message_facts(&self, id: Ulid, commit: &CommitRequest, priority: i8) -> MessageFacts {
         let header = &commit.header;
         let needs = RequiredExtensions::from_commit(commit, self.outgoing.trace_is_ascii());
         let (envelope, admissions) = (&self.envelope, &self.admissions);
-        let mut facts = append_request::message(id, envelope, needs, admissions, rand::random());
+        let mut facts =
+            append_request::build_message_metadata(id, envelope, needs, admissions, rand::random());
         facts.header_size = (self.outgoing.trace_bytes() + header.size) as u32;
         facts.arrived_ms = self.arrived_ms;
         facts.priority = priority.into();
         let origin = facts.origin.take().unwrap_or_default();
         let node = &self.appender.node;
-        facts.origin = Some(append_request::origin(origin, &self.client, header, node));
+        facts.origin = Some(append_request::origin_with_client_details(
+            origin,
+            &self.client,
+            header,
+            node,
+        ));
         facts
     }
 }

@@ -1,17 +1,17 @@
 //! I/O-free state of a message being appended to the queue: its id, the chunks already sent, and
 //! the SMTP reply for each outcome. Driven by `append.rs` and by the simulation.
 //!
-//! From state machine version 4, the relay's `Received` field is sent separately, at the final dot.
-//! With older versions it is prepended to the content.
+//! From state machine version 4, the relay's `ReceivedField` field is sent separately, at the final
+//! dot. With older versions it is prepended to the content.
 
 use bytes::{Bytes, BytesMut};
-use message::trace::Received;
-use message::{Digest, Digester, Reply, Ulid};
+use message::trace::ReceivedField;
+use message::{Digest, DigestHasher, Reply, Ulid};
 use proto::v1::append_request::What;
 use proto::v1::{AppendAbandon, AppendChunk, AppendMessage, HeadDigest, MessageFacts};
 use rpc::client::AppendResult;
 
-pub use crate::append_request::{RequiredExtensions, message};
+pub use crate::append_request::{RequiredExtensions, build_message_metadata};
 
 /// Maximum size in bytes of a chunk, and of a body sent in one request (`AppendChunk` in
 /// `queue.proto`).
@@ -19,7 +19,7 @@ pub const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// First queue state machine version that stores the parts of a message separately.
 pub const SPLIT_MESSAGES_MIN_VERSION: u32 = 4;
 /// Placeholder that the real message id, which has the same length, later overwrites.
-const ID_PLACEHOLDER: &str = "00000000000000000000000000";
+const MESSAGE_ID_PLACEHOLDER: &str = "00000000000000000000000000";
 
 /// The result of appending a message to the queue.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub enum AppendOutcome {
 
 /// A message id and the shard that it permanently maps to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Placement {
+pub struct MessagePlacement {
     /// The message id.
     pub id: Ulid,
     /// The shard encoded in the id.
@@ -44,36 +44,37 @@ pub struct Placement {
 
 /// A message being sent to the queue, possibly in chunks.
 pub struct OutgoingMessage {
-    /// The `Received` field and other header fields that the relay adds, if they are sent to the
-    /// queue separately from the content.
+    /// The `ReceivedField` field and other header fields that the relay adds, if they are sent to
+    /// the queue separately from the content.
     head: Option<Vec<u8>>,
-    /// Size of the trace field in bytes.
+    /// Size in bytes of the relay's `ReceivedField` field and any header fields prepended to it.
     trace_bytes: usize,
     trace_ascii: bool,
     /// Offset of the message id in the trace field.
     id_offset: usize,
-    placement: Option<Placement>,
+    placement: Option<MessagePlacement>,
     chunks: u32,
     /// Running digest of the chunks. Boxed because it is large and most messages have no chunks.
-    digester: Option<Box<Digester>>,
+    digester: Option<Box<DigestHasher>>,
     /// Total bytes sent in chunks.
     chunked_bytes: u64,
 }
 
 impl OutgoingMessage {
     /// Returns the new message and the bytes to prepend to its content. `trace` is the relay's
-    /// `Received` field, whose id is filled in later. `separate_head` is true if the queue stores
-    /// that field separately.
-    pub fn new(trace: Received<'_>, separate_head: bool) -> (OutgoingMessage, Vec<u8>) {
-        let id = ID_PLACEHOLDER;
-        let trace = Received { id, ..trace }.compose();
-        let marker = format!(" id {ID_PLACEHOLDER}");
-        // Use the first match: earlier values contain no spaces, but a quoted recipient later on
-        // could contain the marker.
+    /// `ReceivedField` field, whose id is filled in later. `separate_head` is true if the queue
+    /// stores that field separately.
+    pub fn new(trace: ReceivedField<'_>, separate_head: bool) -> (OutgoingMessage, Vec<u8>) {
+        let id = MESSAGE_ID_PLACEHOLDER;
+        let trace = ReceivedField { id, ..trace }.compose();
+        let marker = format!(" id {MESSAGE_ID_PLACEHOLDER}");
+        // Use the first occurrence of ` id ` plus the placeholder in the `ReceivedField` field: the
+        // values before it contain no spaces, but a quoted recipient after it could contain the
+        // same text.
         let id_offset = trace
             .windows(marker.len())
             .position(|w| w == marker.as_bytes())
-            .map_or(0, |at| at + marker.len() - ID_PLACEHOLDER.len());
+            .map_or(0, |at| at + marker.len() - MESSAGE_ID_PLACEHOLDER.len());
         let (trace_bytes, trace_ascii) = (trace.len(), trace.is_ascii());
         let (head, leading) = if separate_head {
             (Some(trace), Vec::new())
@@ -95,7 +96,7 @@ impl OutgoingMessage {
 
     /// Inserts `fields` above the relay's trace field (RFC 8601 section 5). If that field is part
     /// of the buffered `content`, no chunk may have been sent yet.
-    pub fn prepend(&mut self, fields: &[u8], content: &mut BytesMut) {
+    pub fn prepend_header_fields(&mut self, fields: &[u8], content: &mut BytesMut) {
         match &mut self.head {
             Some(head) => *head = [fields, head].concat(),
             None if fields.is_empty() => {}
@@ -107,7 +108,7 @@ impl OutgoingMessage {
     }
 
     /// Returns true if the relay's header fields are sent separately from the content.
-    pub fn has_head(&self) -> bool {
+    pub fn sends_header_separately(&self) -> bool {
         self.head.is_some()
     }
 
@@ -122,7 +123,7 @@ impl OutgoingMessage {
     }
 
     /// Returns the number of bytes that the relay prepended to the client's content.
-    pub fn prefix_len(&self) -> usize {
+    pub fn prepended_content_bytes(&self) -> usize {
         match self.head {
             Some(_) => 0,
             None => self.trace_bytes,
@@ -130,39 +131,41 @@ impl OutgoingMessage {
     }
 
     /// Returns the message's id and shard, once assigned.
-    pub fn placement(&self) -> Option<Placement> {
+    pub fn placement(&self) -> Option<MessagePlacement> {
         self.placement
     }
 
     /// Returns true if at least one chunk was sent.
-    pub fn is_upload(&self) -> bool {
+    pub fn has_sent_chunks(&self) -> bool {
         self.chunks > 0
     }
 
     /// Returns true if no chunk was sent and content of the given size fits in one request.
     pub fn fits_single_request(&self, content_len: usize) -> bool {
-        !self.is_upload() && content_len + self.head_bytes() <= CHUNK_BYTES_MAX
+        !self.has_sent_chunks() && content_len + self.separate_header_bytes() <= CHUNK_BYTES_MAX
     }
 
-    fn head_bytes(&self) -> usize {
+    fn separate_header_bytes(&self) -> usize {
         self.head.as_ref().map_or(0, Vec::len)
     }
 
     /// Assigns the message id and writes it into the trace field, which may be in the buffered
     /// `content`. Call once, before sending anything.
-    pub fn assign_id(&mut self, place: Placement, content: &mut [u8]) {
+    pub fn assign_id(&mut self, place: MessagePlacement, content: &mut [u8]) {
         self.placement = Some(place);
         let trace = match &mut self.head {
             Some(head) => &mut head[..],
             None => content,
         };
-        if let Some(room) = trace.get_mut(self.id_offset..self.id_offset + ID_PLACEHOLDER.len()) {
+        if let Some(room) =
+            trace.get_mut(self.id_offset..self.id_offset + MESSAGE_ID_PLACEHOLDER.len())
+        {
             room.copy_from_slice(place.id.to_string().as_bytes());
         }
     }
 
     /// Builds the request for the next chunk. The queue must have stored the previous chunk.
-    pub fn chunk_request(&mut self, place: Placement, data: Bytes) -> What {
+    pub fn chunk_request(&mut self, place: MessagePlacement, data: Bytes) -> What {
         self.digester.get_or_insert_default().update(&data);
         self.chunked_bytes += data.len() as u64;
         let seq = self.chunks;
@@ -173,7 +176,7 @@ impl OutgoingMessage {
 
     /// Builds the final request, which creates the message. `content` is the whole content, or
     /// empty if chunks were sent.
-    pub fn finish(&self, mut facts: MessageFacts, content: Bytes) -> What {
+    pub fn final_request(&self, mut facts: MessageFacts, content: Bytes) -> What {
         let head = self.head.as_deref().unwrap_or_default();
         if !head.is_empty() {
             facts.head = Some(HeadDigest {
@@ -204,15 +207,15 @@ impl OutgoingMessage {
 
     /// Builds the request that aborts a chunked upload, so the queue can drop the chunks before
     /// they expire.
-    pub fn abandon_request(&self) -> Option<(Placement, What)> {
-        let place = self.placement.filter(|_| self.is_upload())?;
+    pub fn abandon_request(&self) -> Option<(MessagePlacement, What)> {
+        let place = self.placement.filter(|_| self.has_sent_chunks())?;
         let message = proto::ulid_bytes(place.id);
         Some((place, What::Abandon(AppendAbandon { message })))
     }
 }
 
 /// Maps the result of the final, idempotent append request to the outcome for the client.
-pub fn outcome(id: Ulid, result: AppendResult) -> AppendOutcome {
+pub fn outcome_from_append_result(id: Ulid, result: AppendResult) -> AppendOutcome {
     match result {
         AppendResult::Created | AppendResult::AlreadyQueued => AppendOutcome::Queued(id),
         AppendResult::TimedOut { unknown: true } => AppendOutcome::Unknown(id),

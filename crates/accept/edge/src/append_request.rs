@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 
 use message::header::HeaderSummary;
-use message::{Envelope, Mailbox, RecipientDsn, ReversePath, Ulid};
-use policy::Admission;
+use message::{Envelope, Mailbox, RecipientDsnParams, ReversePath, Ulid};
+use policy::RecipientAdmission;
 use proto::v1::{ItemFacts, MessageFacts, Origin, Owner, RecipientFacts};
-use smtp::server::Commit;
+use smtp::server::CommitRequest;
 
-use crate::append::Client;
+use crate::append::SmtpClientInfo;
 
 /// Maximum recipients per queue item (one message to one destination). Every next hop must accept
 /// this many in one transaction (RFC 5321 section 4.5.3.1.8).
@@ -20,7 +20,7 @@ const METADATA_BYTES_MAX: usize = 240 << 10;
 /// by RFC 5321 or the schema.
 const METADATA_BYTES_FIXED: usize = 8 << 10;
 /// Encoding overhead in bytes per recipient or item: two tags with lengths of up to three bytes.
-const FRAMING_BYTES: usize = 8;
+const PROTOBUF_FIELD_OVERHEAD_BYTES: usize = 8;
 
 /// Maximum length in bytes of a hold reason that the queue accepts.
 const HOLD_REASON_BYTES_MAX: usize = 200;
@@ -33,28 +33,29 @@ const _: () = assert!(METADATA_BYTES_FIXED < METADATA_BYTES_MAX);
 /// Bytes still available for an SMTP transaction's recipients in the queue log entry that will
 /// store the message.
 #[derive(Debug)]
-pub(crate) struct RecipientBudget(usize);
+pub(crate) struct RecipientMetadataBudget(usize);
 
-impl Default for RecipientBudget {
-    fn default() -> RecipientBudget {
-        RecipientBudget(METADATA_BYTES_MAX - METADATA_BYTES_FIXED)
+impl Default for RecipientMetadataBudget {
+    fn default() -> RecipientMetadataBudget {
+        RecipientMetadataBudget(METADATA_BYTES_MAX - METADATA_BYTES_FIXED)
     }
 }
 
-impl RecipientBudget {
+impl RecipientMetadataBudget {
     /// Reserves space for a recipient, or returns false if it does not fit. Counts each recipient
     /// as a separate queue item, so the estimate is never too small.
     pub fn try_reserve(
         &mut self,
         recipient: &Mailbox,
-        admission: &Admission,
-        dsn: &RecipientDsn,
+        admission: &RecipientAdmission,
+        dsn: &RecipientDsnParams,
     ) -> bool {
         let address = recipient.byte_len();
         let principal = admission.principal.as_ref().map_or(0, |name| name.len());
         let owner = admission.tenant.len() + admission.class.len() + principal;
         let hold = admission.hold.as_ref().map_or(0, |reason| reason.len());
-        let size = 2 * address + owner + hold + dsn.original.len() + 8 * FRAMING_BYTES;
+        let size =
+            2 * address + owner + hold + dsn.original.len() + 8 * PROTOBUF_FIELD_OVERHEAD_BYTES;
         match self.0.checked_sub(size) {
             Some(left) => self.0 = left,
             None => return false,
@@ -85,7 +86,7 @@ pub struct RequiredExtensions {
 impl RequiredExtensions {
     /// Determines the required extensions. `trace_ascii` is true if the relay's trace field is pure
     /// ASCII.
-    pub fn from_commit(commit: &Commit, trace_ascii: bool) -> RequiredExtensions {
+    pub fn from_commit(commit: &CommitRequest, trace_ascii: bool) -> RequiredExtensions {
         RequiredExtensions {
             eight_bit: commit.eight_bit || !trace_ascii,
             // If the client did not declare SMTPUTF8, treat a non-ASCII header as plain 8-bit data.
@@ -94,13 +95,14 @@ impl RequiredExtensions {
     }
 }
 
-/// Builds a message's metadata, except for body size and digest. `admissions` has one entry per
-/// recipient; the first also applies to the message. `trace` is random data for a new trace id.
-pub fn message(
+/// Builds the metadata that the queue stores for a message, except for body size and digest.
+/// `admissions` has the policy decision (tenant, class, hold) for each recipient; the first also
+/// applies to the message as a whole. `trace` is random data for a new trace id.
+pub fn build_message_metadata(
     id: Ulid,
     envelope: &Envelope,
     needs: RequiredExtensions,
-    admissions: &[Admission],
+    admissions: &[RecipientAdmission],
     trace: [u64; 3],
 ) -> MessageFacts {
     let admission = admissions.first().cloned().unwrap_or_default();
@@ -112,21 +114,26 @@ pub fn message(
             ReversePath::Null => String::new(),
             ReversePath::Mailbox(mailbox) => String::from(mailbox),
         },
-        items: items(envelope, admissions),
+        items: group_recipients_into_items(envelope, admissions),
         eight_bit: needs.eight_bit,
         smtputf8: needs.smtputf8,
         origin: Some(Origin {
             principal: admission.principal.as_deref().unwrap_or_default().into(),
             ..Origin::default()
         }),
-        trace_context: trace_context(trace),
+        trace_context: format_traceparent(trace),
         dsn: (!envelope.dsn.is_empty()).then(|| (&envelope.dsn).into()),
         ..MessageFacts::default()
     }
 }
 
 /// Adds the client's details to the partly filled origin `base`.
-pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node: &str) -> Origin {
+pub(crate) fn origin_with_client_details(
+    base: Origin,
+    client: &SmtpClientInfo,
+    header: &HeaderSummary,
+    node: &str,
+) -> Origin {
     let tls = client.tls.as_ref();
     Origin {
         message_id: header.message_id.clone().unwrap_or_default(),
@@ -140,11 +147,16 @@ pub(crate) fn origin(base: Origin, client: &Client, header: &HeaderSummary, node
     }
 }
 
-/// Groups recipients into one queue item per destination and owner, in order of first appearance,
-/// with at most 100 recipients each.
-fn items(envelope: &Envelope, admissions: &[Admission]) -> Vec<ItemFacts> {
+/// Groups recipients into queue items, one per destination and policy decision (tenant, class,
+/// principal and hold). Items are in order of first appearance and have at most 100 recipients
+/// each.
+fn group_recipients_into_items(
+    envelope: &Envelope,
+    admissions: &[RecipientAdmission],
+) -> Vec<ItemFacts> {
     let mut items: Vec<ItemFacts> = Vec::new();
-    let mut open: HashMap<(message::Destination, Option<&Admission>), usize> = HashMap::new();
+    let mut open: HashMap<(message::Destination, Option<&RecipientAdmission>), usize> =
+        HashMap::new();
     for (number, recipient) in envelope.recipients.iter().enumerate() {
         let destination = recipient.destination();
         let own = admissions.get(number).filter(|own| **own != admissions[0]);
@@ -163,7 +175,9 @@ fn items(envelope: &Envelope, admissions: &[Admission]) -> Vec<ItemFacts> {
                 items.push(ItemFacts {
                     destination: place.0.as_str().into(),
                     recipients: vec![fact],
-                    owner: own.map(owner).filter(|own| *own != owner(&admissions[0])),
+                    owner: own
+                        .map(owner_from_admission)
+                        .filter(|own| *own != owner_from_admission(&admissions[0])),
                     hold: hold.into(),
                 });
                 open.insert(place, items.len() - 1);
@@ -173,7 +187,7 @@ fn items(envelope: &Envelope, admissions: &[Admission]) -> Vec<ItemFacts> {
     items
 }
 
-fn owner(admission: &Admission) -> Owner {
+fn owner_from_admission(admission: &RecipientAdmission) -> Owner {
     Owner {
         tenant: admission.tenant.as_ref().into(),
         class: admission.class.as_ref().into(),
@@ -182,7 +196,7 @@ fn owner(admission: &Admission) -> Owner {
 }
 
 /// Formats a W3C `traceparent` for a new, unsampled trace.
-fn trace_context([high, low, span]: [u64; 3]) -> String {
+fn format_traceparent([high, low, span]: [u64; 3]) -> String {
     // The all-zero ids mean "invalid" (Trace Context section 3.2.2).
     format!("00-{high:016x}{:016x}-{:016x}-00", low.max(1), span.max(1))
 }
@@ -191,7 +205,7 @@ fn trace_context([high, low, span]: [u64; 3]) -> String {
 mod tests {
     use super::*;
 
-    fn mailboxes(addresses: impl IntoIterator<Item = String>) -> Vec<Mailbox> {
+    fn parse_mailboxes(addresses: impl IntoIterator<Item = String>) -> Vec<Mailbox> {
         addresses
             .into_iter()
             .map(|text| Mailbox::parse(&text, false).unwrap())
@@ -203,7 +217,7 @@ mod tests {
         let needs = |declared: (bool, bool), content: bool, header: bool, trace_ascii: bool| {
             let mut envelope = Envelope::new(ReversePath::Null);
             (envelope.eight_bit, envelope.smtputf8) = declared;
-            let commit = Commit {
+            let commit = CommitRequest {
                 envelope: envelope.into(),
                 size: 0,
                 eight_bit: content,
@@ -236,9 +250,9 @@ mod tests {
         let addresses =
             (0..150).flat_map(|n| [format!("u{n}@a.example"), format!("u{n}@[192.0.2.1]")]);
         let mut envelope = Envelope::new(ReversePath::Null);
-        envelope.recipients = mailboxes(addresses);
-        let admissions = vec![admission("a"); envelope.recipients.len()];
-        let items = items(&envelope, &admissions);
+        envelope.recipients = parse_mailboxes(addresses);
+        let admissions = vec![admission_for_tenant("a"); envelope.recipients.len()];
+        let items = group_recipients_into_items(&envelope, &admissions);
         let shape: Vec<(&str, usize)> = items
             .iter()
             .map(|i| (i.destination.as_str(), i.recipients.len()))
@@ -256,8 +270,8 @@ mod tests {
         assert!(items.iter().all(|item| item.owner.is_none()));
     }
 
-    fn admission(tenant: &str) -> Admission {
-        Admission {
+    fn admission_for_tenant(tenant: &str) -> RecipientAdmission {
+        RecipientAdmission {
             tenant: tenant.into(),
             class: "c".into(),
             principal: None,
@@ -269,9 +283,9 @@ mod tests {
     fn item_has_owner_only_if_it_differs_from_message() {
         let mut envelope = Envelope::new(ReversePath::Null);
         let addresses = ["a@a.example", "b@b.example", "c@a.example", "d@b.example"];
-        envelope.recipients = mailboxes(addresses.map(String::from));
-        let admissions = ["x", "y", "y", "y"].map(admission);
-        let items = items(&envelope, &admissions);
+        envelope.recipients = parse_mailboxes(addresses.map(String::from));
+        let admissions = ["x", "y", "y", "y"].map(admission_for_tenant);
+        let items = group_recipients_into_items(&envelope, &admissions);
         let tenant = |item: &ItemFacts| item.owner.as_ref().map(|owner| owner.tenant.clone());
         let found: Vec<_> = items
             .iter()
@@ -284,15 +298,15 @@ mod tests {
     #[test]
     fn recipient_estimate_is_at_least_encoded_size() {
         use prost::Message;
-        let mut room = RecipientBudget::default();
+        let mut room = RecipientMetadataBudget::default();
         let long = |n: usize| format!("{n:064}@{}.example", ["x"; 90].join("."));
         let mut taken = Vec::new();
         let mut envelope = Envelope::new(ReversePath::Null);
-        let dsn = RecipientDsn {
-            notify: message::Notify::parse("SUCCESS,FAILURE,DELAY"),
+        let dsn = RecipientDsnParams {
+            notify: message::DsnNotifyFlags::parse("SUCCESS,FAILURE,DELAY"),
             original: format!("rfc822;{}", "x".repeat(480)),
         };
-        let admission = |n: usize| Admission {
+        let admission = |n: usize| RecipientAdmission {
             tenant: format!("{n:063}").into(),
             class: "c".repeat(63).into(),
             principal: Some("p".repeat(255).into()),
@@ -313,8 +327,8 @@ mod tests {
         for admission in &mut admissions {
             admission.hold = Some(room.truncate_hold_reason(&reason, taken.len()).into());
         }
-        envelope.recipients = mailboxes(taken);
-        let facts = message(
+        envelope.recipients = parse_mailboxes(taken);
+        let facts = build_message_metadata(
             Ulid(1),
             &envelope,
             RequiredExtensions::default(),

@@ -3,31 +3,32 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use auth::blocklist::{BlockList, Listing};
+use auth::blocklist::{BlockList, ListingStatus};
 use dns::Resolver;
 use futures::future::join_all;
 use message::Reply;
 use policy::Refusal;
 use resource::{BlockListAction, BlockListSettings};
 
-use crate::outages::Outages;
+use crate::outages::OutageTracker;
 
-/// If a zone has more labels than this, its first label is treated as a customer key. Public lists
-/// have three.
+/// If a DNS block list's zone has more labels than this, its first label is treated as a secret
+/// customer key. The zones of public lists have three.
 const PUBLIC_LABELS_MAX: usize = 3;
-/// A first label longer than this many bytes is also treated as a customer key.
+/// If the first label of a DNS block list's zone is longer than this many bytes, it is treated as a
+/// secret customer key.
 const PUBLIC_LABEL_BYTES_MAX: usize = 15;
 
 /// Queries DNS block lists.
-pub(crate) struct BlockLists {
+pub(crate) struct BlockListChecker {
     resolver: Resolver,
-    outages: Outages,
+    outages: OutageTracker,
 }
 
 /// A block list entry that matches the client.
 #[derive(Debug)]
 pub(crate) struct BlockListHit {
-    /// The list's zone name without any customer key, as returned by [`public_name`].
+    /// The list's zone name without any customer key, as returned by [`zone_without_customer_key`].
     pub name: String,
     action: BlockListAction,
     client: IpAddr,
@@ -36,32 +37,32 @@ pub(crate) struct BlockListHit {
     text: Option<String>,
 }
 
-impl BlockLists {
-    pub fn new(resolver: Resolver) -> BlockLists {
-        let outages = Outages::default();
-        BlockLists { resolver, outages }
+impl BlockListChecker {
+    pub fn new(resolver: Resolver) -> BlockListChecker {
+        let outages = OutageTracker::default();
+        BlockListChecker { resolver, outages }
     }
 
     /// Queries all lists concurrently. A list that does not answer or fails its control queries
     /// counts as no match.
     pub async fn lookup(&self, lists: &[BlockListSettings], client: IpAddr) -> Vec<BlockListHit> {
-        let answers = join_all(lists.iter().map(|list| self.lookup_one(list, client))).await;
+        let answers = join_all(lists.iter().map(|list| self.lookup_in_list(list, client))).await;
         answers.into_iter().flatten().collect()
     }
 
-    async fn lookup_one(
+    async fn lookup_in_list(
         &self,
         declared: &BlockListSettings,
         client: IpAddr,
     ) -> Option<BlockListHit> {
         let zone = &*declared.zone;
-        let list = public_name(zone);
+        let list = zone_without_customer_key(zone);
         let block_list = BlockList::new(zone, &declared.answers);
         let (result_label, found) = match block_list.check(&self.resolver, client).await {
-            Listing::NotListed => ("not_listed", Ok(None)),
-            Listing::Listed { answer, text } => ("listed", Ok(Some((answer, text)))),
-            Listing::Unknown(reason) => ("unanswered", Err(reason)),
-            Listing::Broken(reason) => ("broken", Err(reason)),
+            ListingStatus::NotListed => ("not_listed", Ok(None)),
+            ListingStatus::Listed { answer, text } => ("listed", Ok(Some((answer, text)))),
+            ListingStatus::Unknown(reason) => ("unanswered", Err(reason)),
+            ListingStatus::Broken(reason) => ("broken", Err(reason)),
         };
         metrics::counter!("postroad_block_list_lookups_total", "list" => list.to_owned(), "answer" => result_label)
             .increment(1);
@@ -88,7 +89,7 @@ impl BlockLists {
 
 impl BlockListHit {
     /// Returns the RCPT rejection if the list's action is to reject.
-    pub fn refusal(&self) -> Option<Refusal> {
+    pub fn rcpt_refusal(&self) -> Option<Refusal> {
         (self.action == BlockListAction::Reject).then(|| {
             let mut text = format!("{} is on the block list {}", self.client, self.name);
             if let Some(explanation) = &self.text {
@@ -107,7 +108,7 @@ impl BlockListHit {
 
 /// Returns the list's name for replies, header fields, metrics and logs. Strips the customer key
 /// that starts the zone of a paid list.
-fn public_name(zone: &str) -> &str {
+fn zone_without_customer_key(zone: &str) -> &str {
     let is_long = zone.split('.').count() > PUBLIC_LABELS_MAX;
     match zone.split_once('.') {
         Some((first, rest)) if is_long || first.len() > PUBLIC_LABEL_BYTES_MAX => rest,

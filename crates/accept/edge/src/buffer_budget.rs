@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::append_core::CHUNK_BYTES_MAX;
-use crate::memory::{ALLOCATION_UNIT, MemoryBudget, MemoryReservation};
+use crate::memory::{ALLOCATION_UNIT_BYTES, MemoryBudget, MemoryReservation};
 
 /// Bytes of an incomplete header block that a session may buffer without charging the node's memory
 /// budget. Most header blocks are under 10 KiB.
@@ -27,15 +27,16 @@ pub(crate) const UNCOUNTED_HEADER_BYTES: usize = 16 << 10;
 /// timeout for sending a data block (RFC 5321 section 4.5.3.2.5).
 const MEMORY_WAIT_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// Minimum growth in bytes between two checks for a message to keep its memory under pressure. With
-/// a check every two minutes, this is 9 kB/s.
+/// Minimum number of bytes by which a buffered message must grow between two stall checks. A slower
+/// message is aborted when buffer memory is exhausted. With a check every two minutes, this is 9
+/// kB/s.
 const GROWTH_BYTES_MIN: usize = CHUNK_BYTES_MAX;
 
 /// The part of the node's memory budget available for buffered content.
 #[derive(Clone, Debug)]
 pub(crate) struct BufferBudget {
     memory: MemoryBudget,
-    /// Available memory, in units of `ALLOCATION_UNIT`.
+    /// Available memory, in units of `ALLOCATION_UNIT_BYTES`.
     free: Arc<Semaphore>,
     /// Semaphore with one permit, which lets one message at a time keep buffering beyond the
     /// budget. This prevents deadlock when the budget is exhausted.
@@ -48,15 +49,15 @@ pub(crate) struct BufferBudget {
 pub(crate) struct BufferedContent {
     pub content: Vec<u8>,
     budget: BufferBudget,
-    reservation: Reservation,
+    reservation: BufferReservation,
     /// Size of the last reservation request. The bytes may be stored outside `content`.
     reserved_bytes: usize,
     /// Time of the last progress check, and the size in bytes at that time.
-    last_check: (Instant, usize),
+    last_stall_check: (Instant, usize),
 }
 
 #[derive(Debug)]
-enum Reservation {
+enum BufferReservation {
     Counted(Option<OwnedSemaphorePermit>, MemoryReservation),
     Overdraft { _right: OwnedSemaphorePermit },
 }
@@ -66,7 +67,7 @@ impl BufferBudget {
     pub fn new(memory: &MemoryBudget) -> BufferBudget {
         BufferBudget {
             memory: memory.clone(),
-            free: Arc::new(Semaphore::new(memory.free_units() / 2)),
+            free: Arc::new(Semaphore::new(memory.free_allocation_units() / 2)),
             overdraft: Arc::new(Semaphore::new(1)),
         }
     }
@@ -76,9 +77,9 @@ impl BufferBudget {
         BufferedContent {
             content: Vec::new(),
             budget: self.clone(),
-            reservation: Reservation::Counted(None, self.memory.empty_reservation()),
+            reservation: BufferReservation::Counted(None, self.memory.empty_reservation()),
             reserved_bytes: 0,
-            last_check: (Instant::now(), 0),
+            last_stall_check: (Instant::now(), 0),
         }
     }
 }
@@ -87,28 +88,28 @@ impl BufferedContent {
     /// Grows the reservation to `size` bytes, waiting if necessary. Returns false on timeout.
     pub async fn reserve(&mut self, size: usize) -> bool {
         self.reserved_bytes = size;
-        let Reservation::Counted(permits, share) = &mut self.reservation else {
+        let BufferReservation::Counted(permits, share) = &mut self.reservation else {
             return true;
         };
         let has = permits.as_ref().map_or(0, |has| has.num_permits());
-        let missing = size.div_ceil(ALLOCATION_UNIT).saturating_sub(has) as u32;
+        let missing = size.div_ceil(ALLOCATION_UNIT_BYTES).saturating_sub(has) as u32;
         if missing == 0 {
             return true;
         }
         let more = match self.budget.free.clone().try_acquire_many_owned(missing) {
             Ok(more) => more,
             Err(_) => {
-                let outcome = Box::pin(self.budget.wait(missing)).await;
+                let outcome = Box::pin(self.budget.wait_for_memory(missing)).await;
                 // Restart the stall check, so that time spent waiting for memory does not count
                 // against the client.
-                self.last_check = (Instant::now(), size);
+                self.last_stall_check = (Instant::now(), size);
                 match outcome {
-                    WaitOutcome::Memory(more) => more,
-                    WaitOutcome::Overdraft(_right) => {
-                        self.reservation = Reservation::Overdraft { _right };
+                    MemoryWaitOutcome::Memory(more) => more,
+                    MemoryWaitOutcome::Overdraft(_right) => {
+                        self.reservation = BufferReservation::Overdraft { _right };
                         return true;
                     }
-                    WaitOutcome::Nothing => return false,
+                    MemoryWaitOutcome::Nothing => return false,
                 }
             }
         };
@@ -123,36 +124,36 @@ impl BufferedContent {
     }
 
     /// Returns the time of the last progress check.
-    pub fn last_check(&self) -> Instant {
-        self.last_check.0
+    pub fn last_stall_check(&self) -> Instant {
+        self.last_stall_check.0
     }
 
     /// Checks progress. Returns true if memory is exhausted and the message has barely grown, so it
     /// should be aborted.
     pub fn check_stalled(&mut self, now: Instant) -> bool {
         let size = self.content.len().max(self.reserved_bytes);
-        let (_, before) = std::mem::replace(&mut self.last_check, (now, size));
+        let (_, before) = std::mem::replace(&mut self.last_stall_check, (now, size));
         let is_slow = size.saturating_sub(before) < GROWTH_BYTES_MIN;
         is_slow && size > 0 && self.budget.free.available_permits() == 0
     }
 }
 
 /// The result of waiting for memory.
-enum WaitOutcome {
+enum MemoryWaitOutcome {
     Memory(OwnedSemaphorePermit),
     Overdraft(OwnedSemaphorePermit),
     Nothing,
 }
 
 impl BufferBudget {
-    async fn wait(&self, units: u32) -> WaitOutcome {
+    async fn wait_for_memory(&self, units: u32) -> MemoryWaitOutcome {
         metrics::counter!("postroad_memory_waits_total").increment(1);
         // Neither semaphore is ever closed.
         tokio::select! {
             biased;
-            Ok(more) = self.free.clone().acquire_many_owned(units) => WaitOutcome::Memory(more),
-            Ok(right) = self.overdraft.clone().acquire_owned() => WaitOutcome::Overdraft(right),
-            () = tokio::time::sleep(MEMORY_WAIT_TIMEOUT) => WaitOutcome::Nothing,
+            Ok(more) = self.free.clone().acquire_many_owned(units) => MemoryWaitOutcome::Memory(more),
+            Ok(right) = self.overdraft.clone().acquire_owned() => MemoryWaitOutcome::Overdraft(right),
+            () = tokio::time::sleep(MEMORY_WAIT_TIMEOUT) => MemoryWaitOutcome::Nothing,
         }
     }
 }

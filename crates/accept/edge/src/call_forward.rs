@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use dns::{ResolveHostError, Resolver};
 use message::{AddressDetail, Mailbox, Reply};
-use net::tls::{ClientCache, MissingCa, TlsClients};
+use net::tls::{MissingCaBundle, TlsClientConfigs, TlsConfigCache};
 use parking_lot::Mutex;
 use resource::{Catalog, ForbiddenAddress, Host, Target};
 use tokio::sync::{AcquireError, Semaphore};
@@ -27,32 +27,33 @@ mod answers;
 mod connection;
 mod trust;
 
-use answers::{Answer, AnswerCache, CacheKey, Refused};
+use answers::{AnswerCache, CacheKey, RecipientCheckResult, RecipientRejection};
 use connection::{Connection, SessionError};
 
 /// Maximum concurrent connections to one domain's servers.
-const CONNECTIONS_MAX: usize = 4;
+const CONNECTIONS_PER_POOL_MAX: usize = 4;
 /// How long an idle connection is kept for reuse.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+const IDLE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of cached connection pools (one per set of target servers) at which unused pools are
 /// evicted.
-const SERVERS_MAX: usize = 1_000;
+const SERVER_POOLS_MAX: usize = 1_000;
 
 /// Verifies recipients by querying their domain's mail servers.
-pub(crate) struct CallForward {
+pub(crate) struct RecipientVerifier {
     resolver: Resolver,
-    /// Timeout for a whole recipient check.
+    /// Timeout for asking a domain's mail servers whether one recipient exists, including the time
+    /// to connect.
     check_timeout: Duration,
-    tls: ClientCache,
+    tls: TlsConfigCache,
     answers: Mutex<AnswerCache>,
     /// In-flight checks. Concurrent checks of the same recipient wait for the first one.
     in_flight: Mutex<HashMap<CacheKey, Arc<tokio::sync::Mutex<()>>>>,
-    servers: Mutex<HashMap<Arc<[Target]>, Arc<ServerPool>>>,
+    server_pools: Mutex<HashMap<Arc<[Target]>, Arc<ServerPool>>>,
 }
 
 /// Node settings needed for a recipient check.
 #[derive(Clone, Copy)]
-pub(crate) struct CheckContext<'a> {
+pub(crate) struct RecipientCheckContext<'a> {
     /// Our hostname for EHLO.
     pub hostname: &'a str,
     /// How much of each email address is logged.
@@ -79,22 +80,22 @@ struct IdleConnections {
 impl IdleConnections {
     /// Removes and returns expired connections, and whether any connections remain.
     fn take_expired(&mut self) -> (Vec<Connection>, bool) {
-        let is_old = |one: &mut Connection| one.last_used.elapsed() >= IDLE_TIMEOUT;
+        let is_old = |one: &mut Connection| one.last_used.elapsed() >= IDLE_CONNECTION_TIMEOUT;
         let old = self.connections.extract_if(.., is_old).collect();
         self.has_reaper = !self.connections.is_empty();
         (old, self.has_reaper)
     }
 }
 
-impl CallForward {
-    pub fn new(resolver: Resolver, time: Duration, tls: TlsClients) -> CallForward {
-        CallForward {
+impl RecipientVerifier {
+    pub fn new(resolver: Resolver, time: Duration, tls: TlsClientConfigs) -> RecipientVerifier {
+        RecipientVerifier {
             resolver,
             check_timeout: time,
-            tls: ClientCache::new(tls),
+            tls: TlsConfigCache::new(tls),
             answers: Mutex::default(),
             in_flight: Mutex::default(),
-            servers: Mutex::default(),
+            server_pools: Mutex::default(),
         }
     }
 
@@ -106,14 +107,14 @@ impl CallForward {
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
-        context: CheckContext<'_>,
-    ) -> Result<(), Refused> {
+        context: RecipientCheckContext<'_>,
+    ) -> Result<(), RecipientRejection> {
         // Checking a non-ASCII address would require SMTPUTF8 from the server.
         if !recipient.is_ascii() {
             return Ok(());
         }
         let cache_key = (targets.clone(), Some(recipient.clone()));
-        let answer = match self.cached(&cache_key) {
+        let answer = match self.cached_answer(&cache_key) {
             Some(answer) => answer,
             None => {
                 self.query_deduplicated(&cache_key, recipient, context)
@@ -121,12 +122,12 @@ impl CallForward {
             }
         };
         match answer {
-            Answer::Refused(refused) => Err(refused),
-            Answer::Accepted | Answer::Unanswered => Ok(()),
+            RecipientCheckResult::Refused(refused) => Err(refused),
+            RecipientCheckResult::Accepted | RecipientCheckResult::Unanswered => Ok(()),
         }
     }
 
-    fn cached(&self, cache_key: &CacheKey) -> Option<Answer> {
+    fn cached_answer(&self, cache_key: &CacheKey) -> Option<RecipientCheckResult> {
         let (answers, now) = (self.answers.lock(), Instant::now());
         let servers = (cache_key.0.clone(), None);
         answers
@@ -138,8 +139,8 @@ impl CallForward {
         &self,
         cache_key: &CacheKey,
         recipient: &Mailbox,
-        context: CheckContext<'_>,
-    ) -> Answer {
+        context: RecipientCheckContext<'_>,
+    ) -> RecipientCheckResult {
         let recipient_lock = self
             .in_flight
             .lock()
@@ -147,9 +148,9 @@ impl CallForward {
             .or_default()
             .clone();
         let guard = recipient_lock.lock().await;
-        let answer = match self.cached(cache_key) {
+        let answer = match self.cached_answer(cache_key) {
             Some(answer) => answer,
-            None => self.query(cache_key, recipient, context).await,
+            None => self.query_and_cache(cache_key, recipient, context).await,
         };
         drop(guard);
         let mut in_flight = self.in_flight.lock();
@@ -161,20 +162,20 @@ impl CallForward {
         answer
     }
 
-    async fn query(
+    async fn query_and_cache(
         &self,
         cache_key: &CacheKey,
         recipient: &Mailbox,
-        context: CheckContext<'_>,
-    ) -> Answer {
+        context: RecipientCheckContext<'_>,
+    ) -> RecipientCheckResult {
         let targets = &cache_key.0;
         let result = timeout(
             self.check_timeout,
             self.query_rcpt_reply(targets, recipient, context),
         )
         .await;
-        let result = result.unwrap_or(Err(CheckError::Timeout(self.check_timeout)));
-        let servers = self.servers(targets);
+        let result = result.unwrap_or(Err(RecipientCheckError::Timeout(self.check_timeout)));
+        let servers = self.server_pool_for(targets);
         let was_down = servers.is_down.swap(result.is_err(), Ordering::Relaxed);
         let named = || {
             let all: Vec<String> = targets.iter().map(Target::to_string).collect();
@@ -188,8 +189,8 @@ impl CallForward {
                         "mail servers say again which recipients they have"
                     );
                 }
-                let answer = Answer::from_reply(&reply, &server);
-                if answer == Answer::Unanswered {
+                let answer = RecipientCheckResult::from_reply(&reply, &server);
+                if answer == RecipientCheckResult::Unanswered {
                     let (to, reply) = (recipient.to_string(), reply.to_string());
                     let (to, reply) = (context.detail.redact(&to), context.detail.redact(&reply));
                     tracing::info!(%to, server, %reply, "the target did not confirm or refuse the recipient; accepting it");
@@ -206,13 +207,16 @@ impl CallForward {
                         "mail servers do not say which recipients they have: mail to all is taken until they do"
                     );
                 }
-                ((cache_key.0.clone(), None), Answer::Unanswered)
+                (
+                    (cache_key.0.clone(), None),
+                    RecipientCheckResult::Unanswered,
+                )
             }
         };
         let result_label = match answer {
-            Answer::Accepted => "taken",
-            Answer::Refused(_) => "refused",
-            Answer::Unanswered => "unanswered",
+            RecipientCheckResult::Accepted => "taken",
+            RecipientCheckResult::Refused(_) => "refused",
+            RecipientCheckResult::Unanswered => "unanswered",
         };
         metrics::counter!("postroad_recipients_asked_total", "answer" => result_label).increment(1);
         self.answers
@@ -226,12 +230,12 @@ impl CallForward {
         &self,
         targets: &Arc<[Target]>,
         recipient: &Mailbox,
-        context: CheckContext<'_>,
-    ) -> Result<(Reply, String), CheckError> {
-        let servers = self.servers(targets);
+        context: RecipientCheckContext<'_>,
+    ) -> Result<(Reply, String), RecipientCheckError> {
+        let servers = self.server_pool_for(targets);
         let _place = servers.permits.acquire().await?;
         let idle = servers.idle.lock().connections.pop();
-        let idle = idle.filter(|connection| connection.has_current_trust(context.catalog));
+        let idle = idle.filter(|connection| connection.has_current_ca_bundles(context.catalog));
         let mut result = None;
         if let Some(mut connection) = idle {
             // Ignore an error here and open a new connection below: the server may have closed the
@@ -244,7 +248,8 @@ impl CallForward {
             None => {
                 let mut connection = self.open(targets, context).await?;
                 let reply = connection.check_recipient(recipient).await;
-                let reply = reply.map_err(|error| CheckError::server(&connection.server, error))?;
+                let reply = reply
+                    .map_err(|error| RecipientCheckError::server(&connection.server, error))?;
                 (connection, reply)
             }
         };
@@ -257,14 +262,14 @@ impl CallForward {
     async fn open(
         &self,
         targets: &[Target],
-        context: CheckContext<'_>,
-    ) -> Result<Connection, CheckError> {
-        let mut last_error = CheckError::NoTarget;
+        context: RecipientCheckContext<'_>,
+    ) -> Result<Connection, RecipientCheckError> {
+        let mut last_error = RecipientCheckError::NoTarget;
         for target in targets {
             let bundles = match trust::trusted_ca_bundles(target, context.catalog) {
                 Ok(bundles) => bundles,
                 Err(missing) => {
-                    last_error = CheckError::server(target, missing);
+                    last_error = RecipientCheckError::server(target, missing);
                     continue;
                 }
             };
@@ -275,35 +280,35 @@ impl CallForward {
             let addresses = match found {
                 Ok(addresses) => addresses,
                 Err(error) => {
-                    last_error = CheckError::server(target, error);
+                    last_error = RecipientCheckError::server(target, error);
                     continue;
                 }
             };
             for ip in addresses {
                 if let Err(forbidden) = context.catalog.check_next_hop(ip) {
-                    last_error = CheckError::server(target, forbidden);
+                    last_error = RecipientCheckError::server(target, forbidden);
                     continue;
                 }
                 let address = SocketAddr::new(ip, target.port);
                 match Connection::open(target, address, context.hostname, &self.tls, &bundles).await
                 {
                     Ok(connection) => return Ok(connection),
-                    Err(error) => last_error = CheckError::server(target, error),
+                    Err(error) => last_error = RecipientCheckError::server(target, error),
                 }
             }
         }
         Err(last_error)
     }
 
-    fn servers(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
-        let mut all = self.servers.lock();
-        if all.len() >= SERVERS_MAX {
+    fn server_pool_for(&self, targets: &Arc<[Target]>) -> Arc<ServerPool> {
+        let mut all = self.server_pools.lock();
+        if all.len() >= SERVER_POOLS_MAX {
             all.retain(|_, servers| Arc::strong_count(servers) > 1);
         }
         let new = || {
             Arc::new(ServerPool {
                 is_down: AtomicBool::new(false),
-                permits: Semaphore::new(CONNECTIONS_MAX),
+                permits: Semaphore::new(CONNECTIONS_PER_POOL_MAX),
                 idle: Mutex::default(),
             })
         };
@@ -314,7 +319,10 @@ impl CallForward {
 impl ServerPool {
     /// Returns a connection to the pool and closes connections that stay idle.
     async fn release(self: Arc<ServerPool>, mut connection: Connection) {
-        if !matches!(timeout(IDLE_TIMEOUT, connection.reset()).await, Ok(Ok(()))) {
+        if !matches!(
+            timeout(IDLE_CONNECTION_TIMEOUT, connection.reset()).await,
+            Ok(Ok(()))
+        ) {
             return;
         }
         {
@@ -325,7 +333,7 @@ impl ServerPool {
             }
         }
         loop {
-            tokio::time::sleep(IDLE_TIMEOUT).await;
+            tokio::time::sleep(IDLE_CONNECTION_TIMEOUT).await;
             let (old, has_remaining) = self.idle.lock().take_expired();
             for connection in old {
                 connection.quit().await;
@@ -339,7 +347,7 @@ impl ServerPool {
 
 /// Why no server answered a recipient check.
 #[derive(Debug, thiserror::Error)]
-enum CheckError {
+enum RecipientCheckError {
     #[error("no target is declared")]
     NoTarget,
     #[error("no answer within {0:?}")]
@@ -348,12 +356,15 @@ enum CheckError {
     PoolClosed(#[from] AcquireError),
     /// The last server that was tried failed.
     #[error("{server}: {error}")]
-    Server { server: String, error: ServerError },
+    Server {
+        server: String,
+        error: TargetServerError,
+    },
 }
 
-impl CheckError {
-    fn server(server: &impl ToString, error: impl Into<ServerError>) -> CheckError {
-        CheckError::Server {
+impl RecipientCheckError {
+    fn server(server: &impl ToString, error: impl Into<TargetServerError>) -> RecipientCheckError {
+        RecipientCheckError::Server {
             server: server.to_string(),
             error: error.into(),
         }
@@ -362,9 +373,9 @@ impl CheckError {
 
 /// Why a recipient check could not query a particular server.
 #[derive(Debug, thiserror::Error)]
-enum ServerError {
+enum TargetServerError {
     #[error(transparent)]
-    MissingCa(#[from] MissingCa),
+    MissingCa(#[from] MissingCaBundle),
     #[error(transparent)]
     Resolve(#[from] ResolveHostError),
     #[error(transparent)]

@@ -30,20 +30,21 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_util::sync::CancellationToken;
 
-use self::files::{DirectoryStamps, scan_directory};
+use self::files::{CertificateFileMetadata, scan_directory};
 use self::pair::{CertificatePair, CertificateProblem};
 
 mod files;
 mod pair;
 mod self_signed;
 
-/// Interval between file checks. With one extra poll for a half-written pair, a change takes effect
-/// within five seconds.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of the certificate files for changes. Even with one extra check for a
+/// half-written certificate/key pair, a change takes effect within five seconds.
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum certificate/key pairs per directory: more than a listener's 16 Secrets, yet few enough
 /// to poll every second.
-pub const PAIRS_MAX: usize = 256;
-/// Name of the pair stored at the top level of the directory.
+pub const CERTIFICATE_PAIRS_MAX: usize = 256;
+/// The name under which the certificate/key pair at the top level of the certificate directory is
+/// listed. Other pairs are named after their subdirectory.
 const TOP_LEVEL_NAME: &str = ".";
 
 /// The certificates cannot be used.
@@ -83,7 +84,7 @@ pub enum CertificateError {
 /// A directory of certificates, reloaded by [`Certificates::watch_files`].
 #[derive(Debug)]
 pub struct Certificates {
-    /// Empty if the certificate exists only in memory.
+    /// The certificate directory. The path is empty if the certificate exists only in memory.
     dir: PathBuf,
     default: Option<String>,
     /// The certificate was generated because none was configured.
@@ -92,7 +93,7 @@ pub struct Certificates {
     /// slow, so it happens when the first client needs it.
     generated_rsa: OnceLock<Option<Arc<CertifiedKey>>>,
     /// File metadata from the initial load, used to detect later changes.
-    loaded: DirectoryStamps,
+    loaded: CertificateFileMetadata,
     current: RwLock<Arc<CertificateSet>>,
 }
 
@@ -114,14 +115,14 @@ struct CertificateSet {
 }
 
 /// Load errors by pair name.
-type LoadErrors = BTreeMap<String, String>;
+type LoadErrorsByPairName = BTreeMap<String, String>;
 
 impl Certificates {
     /// Loads the certificates in `dir`. `default` names the pair for clients that request no known
     /// name. Unusable pairs are only logged if at least one is usable.
     pub fn load(dir: &Path, default: Option<&str>) -> Result<Certificates, CertificateError> {
         let (certificates, faults) = Certificates::initial_load(dir, default)?;
-        if !certificates.has_usable() {
+        if !certificates.has_usable_certificate() {
             let mut reason = faults.values().cloned().collect::<Vec<_>>().join("; ");
             if reason.is_empty() {
                 reason = "it holds no tls.crt with a tls.key, and no directory that does".into();
@@ -143,21 +144,21 @@ impl Certificates {
     ) -> Result<Certificates, CertificateError> {
         let (certificates, faults) = Certificates::initial_load(dir, default)?;
         certificates.log_load_errors(&faults);
-        if !certificates.has_usable() {
+        if !certificates.has_usable_certificate() {
             tracing::error!(dir = %dir.display(), "no certificate can be used: no TLS is offered until one can");
         }
         Ok(certificates)
     }
 
     /// Returns true if at least one certificate is usable.
-    pub fn has_usable(&self) -> bool {
+    pub fn has_usable_certificate(&self) -> bool {
         self.current_set().default.is_some()
     }
 
     fn initial_load(
         dir: &Path,
         default: Option<&str>,
-    ) -> Result<(Certificates, LoadErrors), CertificateError> {
+    ) -> Result<(Certificates, LoadErrorsByPairName), CertificateError> {
         let found = scan_directory(dir).map_err(|source| CertificateError::Read {
             dir: dir.into(),
             source,
@@ -170,9 +171,12 @@ impl Certificates {
             loaded: found,
             current: RwLock::default(),
         };
-        let (set, faults) =
-            certificates.read(&certificates.loaded, &CertificateSet::default(), unix_now());
-        certificates.install(set);
+        let (set, faults) = certificates.read_certificate_set(
+            &certificates.loaded,
+            &CertificateSet::default(),
+            unix_now(),
+        );
+        certificates.replace_current_set(set);
         Ok((certificates, faults))
     }
 
@@ -186,13 +190,13 @@ impl Certificates {
         // next poll.
         let mut recheck = false;
         while stop
-            .run_until_cancelled(tokio::time::sleep(POLL_INTERVAL))
+            .run_until_cancelled(tokio::time::sleep(FILE_POLL_INTERVAL))
             .await
             .is_some()
         {
             let certificates = self.clone();
             let before = seen.take();
-            let poll_task = move || certificates.poll(before, recheck, unix_now());
+            let poll_task = move || certificates.reload_if_changed(before, recheck, unix_now());
             let poll_task = tokio::task::spawn_blocking(poll_task);
             // The task panics only on a bug. The next poll starts afresh.
             (seen, recheck) = poll_task.await.unwrap_or((None, false));
@@ -201,12 +205,12 @@ impl Certificates {
 
     /// Checks the directory once and installs new usable certificates. Returns the file metadata
     /// for change detection, and whether the next poll must reload even if the files are unchanged.
-    fn poll(
+    fn reload_if_changed(
         &self,
-        before: Option<DirectoryStamps>,
+        before: Option<CertificateFileMetadata>,
         recheck: bool,
         now: i64,
-    ) -> (Option<DirectoryStamps>, bool) {
+    ) -> (Option<CertificateFileMetadata>, bool) {
         let found = match scan_directory(&self.dir) {
             Ok(found) => found,
             Err(error) => {
@@ -225,8 +229,8 @@ impl Certificates {
         if same && !again && previous_set.next_change.is_none_or(|until| now <= until) {
             return (Some(found), false);
         }
-        let (set, faults) = self.read(&found, &previous_set, now);
-        self.install(set);
+        let (set, faults) = self.read_certificate_set(&found, &previous_set, now);
+        self.replace_current_set(set);
         let recheck = !same && !faults.is_empty();
         if !recheck {
             self.log_load_errors(&faults);
@@ -236,16 +240,16 @@ impl Certificates {
 
     /// Reads all pairs. Keeps the pair from `previous_set` if its replacement is unusable, or is
     /// outside its validity period while the old one is valid.
-    fn read(
+    fn read_certificate_set(
         &self,
-        found: &DirectoryStamps,
+        found: &CertificateFileMetadata,
         previous_set: &CertificateSet,
         now: i64,
-    ) -> (CertificateSet, LoadErrors) {
+    ) -> (CertificateSet, LoadErrorsByPairName) {
         let mut set = CertificateSet::default();
-        let mut faults = LoadErrors::new();
+        let mut faults = LoadErrorsByPairName::new();
         let mut times = Vec::new();
-        for name in found.names() {
+        for name in found.pair_names() {
             let dir = match name {
                 TOP_LEVEL_NAME => self.dir.clone(),
                 name => self.dir.join(name),
@@ -259,7 +263,7 @@ impl Certificates {
             let read = read.and_then(|pair| {
                 times.extend([pair.not_before, pair.not_after]);
                 let better = previous.filter(|previous| previous.is_valid(now));
-                match pair.problem(now) {
+                match pair.find_problem(now) {
                     Some(
                         flaw
                         @ (CertificateProblem::Expired(_) | CertificateProblem::NotYetValid(_)),
@@ -283,7 +287,7 @@ impl Certificates {
         }
         if let Some(count) = found.count_if_over_limit() {
             let fault = format!(
-                "{} holds {count} certificates; the first {PAIRS_MAX} are used",
+                "{} holds {count} certificates; the first {CERTIFICATE_PAIRS_MAX} are used",
                 self.dir.display()
             );
             faults.insert("(number)".into(), fault);
@@ -311,14 +315,14 @@ impl Certificates {
         (set, faults)
     }
 
-    fn log_load_errors(&self, faults: &LoadErrors) {
+    fn log_load_errors(&self, faults: &LoadErrorsByPairName) {
         for (name, fault) in faults {
             tracing::error!(dir = %self.dir.display(), name, fault, "a certificate cannot be used; keeping the previous one of its name, if there is one");
         }
         metrics::gauge!("postroad_certificates_unusable").set(faults.len() as f64);
     }
 
-    fn install(&self, set: CertificateSet) {
+    fn replace_current_set(&self, set: CertificateSet) {
         let previous_set = self.current_set();
         for name in previous_set
             .pairs
@@ -349,13 +353,13 @@ impl Certificates {
     }
 
     /// Selects the certificate for a client's SNI `name` and supported signature schemes.
-    fn key_for(
+    fn select_certified_key(
         &self,
         name: Option<&str>,
         schemes: &[SignatureScheme],
     ) -> Option<Arc<CertifiedKey>> {
         let set = self.current_set();
-        let pair = set.choose(name)?;
+        let pair = set.select_by_server_name(name)?;
         if pair.key.key.choose_scheme(schemes).is_some() {
             return Some(pair.key.clone());
         }
@@ -400,7 +404,7 @@ impl CertificateSet {
         }
         let pairs = self.pairs.iter();
         self.flaws = pairs
-            .filter_map(|(name, pair)| Some((name.clone(), pair.problem(now)?)))
+            .filter_map(|(name, pair)| Some((name.clone(), pair.find_problem(now)?)))
             .collect();
         times.extend(
             self.pairs
@@ -412,9 +416,9 @@ impl CertificateSet {
 
     /// Selects the pair for a name: exact match, then wildcard (RFC 6125 section 6.4.3), then the
     /// default.
-    fn choose(&self, name: Option<&str>) -> Option<&Arc<CertificatePair>> {
+    fn select_by_server_name(&self, name: Option<&str>) -> Option<&Arc<CertificatePair>> {
         let wanted = name.map(str::to_ascii_lowercase);
-        let find_by_name = |name: &str| self.order.iter().find(|pair| pair.has_name(name));
+        let find_by_name = |name: &str| self.order.iter().find(|pair| pair.has_dns_name(name));
         let found = wanted.and_then(|name| {
             let wild = || find_by_name(&format!("*.{}", name.split_once('.')?.1));
             find_by_name(&name).or_else(wild)
@@ -426,7 +430,7 @@ impl CertificateSet {
 impl ResolvesServerCert for Certificates {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         // rustls has removed the schemes that none of the client's cipher suites can use.
-        self.key_for(hello.server_name(), hello.signature_schemes())
+        self.select_certified_key(hello.server_name(), hello.signature_schemes())
     }
 }
 

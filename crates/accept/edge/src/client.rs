@@ -15,24 +15,26 @@ use tokio::time::timeout;
 
 use crate::proxy::{Header, InvalidProxyHeader, Parser};
 
-/// Bytes peeked per call. Most PROXY headers are smaller.
-const PEEK_BYTES: usize = 512;
+/// Number of bytes peeked from the socket at a time while reading a PROXY protocol header. Most
+/// such headers are smaller.
+const PROXY_HEADER_PEEK_BYTES: usize = 512;
 
 /// Where clients' addresses come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AddressSource {
+pub enum ClientAddressSource {
     /// The source of client addresses is explicitly configured.
     Configured(ClientAddress),
-    /// The source is not configured, so network rules permit no client.
+    /// The source of client addresses is not configured, so no client may relay on the basis of its
+    /// network.
     Missing,
-    /// Like [`AddressSource::Missing`], but clients that a network rule would permit get 4xx
+    /// Like [`ClientAddressSource::Missing`], but clients that a network rule would permit get 4xx
     /// instead of 5xx. For relays that previously permitted those clients.
     MissingDefer,
 }
 
 /// How a peer's address was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AddressOrigin {
+pub(crate) enum PeerAddressOrigin {
     /// The socket's peer address, which is not a trusted proxy.
     Connection,
     /// From a trusted proxy's PROXY header.
@@ -47,7 +49,7 @@ pub(crate) enum AddressOrigin {
 #[derive(Clone, Debug)]
 pub(crate) struct PeerInfo {
     pub client: SocketAddr,
-    pub origin: AddressOrigin,
+    pub origin: PeerAddressOrigin,
     /// The listener's address.
     pub listener: Arc<str>,
     /// The listener's port.
@@ -57,51 +59,51 @@ pub(crate) struct PeerInfo {
 impl PeerInfo {
     /// Returns the address if it is the client's own. Network rules and per-source limits match
     /// against it.
-    pub fn client_address(&self, source: AddressSource) -> Option<IpAddr> {
-        let AddressSource::Configured(stated) = source else {
+    pub fn client_address(&self, source: ClientAddressSource) -> Option<IpAddr> {
+        let ClientAddressSource::Configured(stated) = source else {
             return None;
         };
         let own = match stated {
-            ClientAddress::Connection => self.is_client(),
-            ClientAddress::ProxyProtocol => self.origin == AddressOrigin::Header,
+            ClientAddress::Connection => self.has_real_client_address(),
+            ClientAddress::ProxyProtocol => self.origin == PeerAddressOrigin::Header,
             ClientAddress::Unknown => false,
         };
         own.then(|| self.client.ip())
     }
 
     /// Returns true if the address is not a trusted proxy's.
-    fn is_client(&self) -> bool {
+    fn has_real_client_address(&self) -> bool {
         matches!(
             self.origin,
-            AddressOrigin::Connection | AddressOrigin::Header
+            PeerAddressOrigin::Connection | PeerAddressOrigin::Header
         )
     }
 
     /// Returns the address for per-source session limits. An address from a PROXY header always
     /// counts, even if network rules ignore it.
-    pub fn address_for_limits(&self, source: AddressSource) -> Option<IpAddr> {
+    pub fn address_for_limits(&self, source: ClientAddressSource) -> Option<IpAddr> {
         match self.origin {
-            AddressOrigin::Header => Some(self.client.ip()),
-            AddressOrigin::Connection => self.client_address(source),
-            AddressOrigin::Proxy | AddressOrigin::Probe => None,
+            PeerAddressOrigin::Header => Some(self.client.ip()),
+            PeerAddressOrigin::Connection => self.client_address(source),
+            PeerAddressOrigin::Proxy | PeerAddressOrigin::Probe => None,
         }
     }
 
     /// Returns a refusal that names the missing `clientAddress` setting if a network rule would
     /// permit the client once that is configured. Otherwise returns `refusal` unchanged.
-    pub fn explain_refusal(
+    pub fn explain_missing_address_setting(
         &self,
-        source: AddressSource,
+        source: ClientAddressSource,
         catalog: &Catalog,
         sender: Option<&str>,
         refusal: Refusal,
     ) -> Refusal {
         let reply = match source {
-            AddressSource::Configured(_) => return refusal,
-            AddressSource::Missing => Reply::client_address_missing(),
-            AddressSource::MissingDefer => Reply::client_address_deferred(),
+            ClientAddressSource::Configured(_) => return refusal,
+            ClientAddressSource::Missing => Reply::client_address_missing(),
+            ClientAddressSource::MissingDefer => Reply::client_address_deferred(),
         };
-        let permitted = self.is_client()
+        let permitted = self.has_real_client_address()
             && refusal.reply.code == Reply::relay_denied().code
             && catalog
                 .outbound_principal(self.client.ip(), sender)
@@ -136,9 +138,9 @@ pub(crate) async fn read_proxy_header(
 ) -> Result<Header, ProxyHeaderError> {
     let mut began = false;
     let header = async {
-        let (mut parser, mut buf) = (Parser::default(), [0; PEEK_BYTES]);
+        let (mut parser, mut buf) = (Parser::default(), [0; PROXY_HEADER_PEEK_BYTES]);
         loop {
-            // Treat an error as a reset: the peer is gone.
+            // Treat a peek error like a closed connection: the peer is gone.
             let peeked = socket.peek(&mut buf).await.unwrap_or_default();
             if peeked == 0 {
                 return Err(if began {
@@ -189,32 +191,50 @@ pub(crate) async fn peek_first_bytes(
 mod tests {
     use super::*;
 
-    const CONNECTION: AddressSource = AddressSource::Configured(ClientAddress::Connection);
-    const PROXY_PROTOCOL: AddressSource = AddressSource::Configured(ClientAddress::ProxyProtocol);
-    const UNKNOWN: AddressSource = AddressSource::Configured(ClientAddress::Unknown);
+    const SOURCE_CONNECTION: ClientAddressSource =
+        ClientAddressSource::Configured(ClientAddress::Connection);
+    const SOURCE_PROXY_PROTOCOL: ClientAddressSource =
+        ClientAddressSource::Configured(ClientAddress::ProxyProtocol);
+    const SOURCE_UNKNOWN: ClientAddressSource =
+        ClientAddressSource::Configured(ClientAddress::Unknown);
 
     #[test]
     fn network_rules_and_limits_use_only_client_addresses() {
         for (source, origin, own, counted) in [
-            (CONNECTION, AddressOrigin::Connection, true, true),
-            (CONNECTION, AddressOrigin::Header, true, true),
-            (CONNECTION, AddressOrigin::Proxy, false, false),
-            (CONNECTION, AddressOrigin::Probe, false, false),
-            (PROXY_PROTOCOL, AddressOrigin::Connection, false, false),
-            (PROXY_PROTOCOL, AddressOrigin::Header, true, true),
-            (PROXY_PROTOCOL, AddressOrigin::Proxy, false, false),
-            (UNKNOWN, AddressOrigin::Connection, false, false),
-            (UNKNOWN, AddressOrigin::Header, false, true),
+            (SOURCE_CONNECTION, PeerAddressOrigin::Connection, true, true),
+            (SOURCE_CONNECTION, PeerAddressOrigin::Header, true, true),
+            (SOURCE_CONNECTION, PeerAddressOrigin::Proxy, false, false),
+            (SOURCE_CONNECTION, PeerAddressOrigin::Probe, false, false),
             (
-                AddressSource::Missing,
-                AddressOrigin::Connection,
+                SOURCE_PROXY_PROTOCOL,
+                PeerAddressOrigin::Connection,
                 false,
                 false,
             ),
-            (AddressSource::Missing, AddressOrigin::Header, false, true),
+            (SOURCE_PROXY_PROTOCOL, PeerAddressOrigin::Header, true, true),
             (
-                AddressSource::MissingDefer,
-                AddressOrigin::Connection,
+                SOURCE_PROXY_PROTOCOL,
+                PeerAddressOrigin::Proxy,
+                false,
+                false,
+            ),
+            (SOURCE_UNKNOWN, PeerAddressOrigin::Connection, false, false),
+            (SOURCE_UNKNOWN, PeerAddressOrigin::Header, false, true),
+            (
+                ClientAddressSource::Missing,
+                PeerAddressOrigin::Connection,
+                false,
+                false,
+            ),
+            (
+                ClientAddressSource::Missing,
+                PeerAddressOrigin::Header,
+                false,
+                true,
+            ),
+            (
+                ClientAddressSource::MissingDefer,
+                PeerAddressOrigin::Connection,
                 false,
                 false,
             ),

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use resource::{AuthUse, EdgeSettings, ProcessHostnames, ProxyNetworks};
+use resource::{AuthUse, EdgeSettings, ProcessHostnames, TrustedProxyNetworks};
 
 use crate::certificates::Certificates;
-use crate::client::AddressSource;
+use crate::client::ClientAddressSource;
 
 /// Maximum bytes of message content buffered across all SMTP sessions. At the limit, the node stops
 /// reading sockets.
@@ -16,24 +16,25 @@ pub const BODY_BYTES_MAX: usize = 128 << 20;
 
 /// TLS handshake timeout. A normal handshake takes two round trips; this bounds how long a stalled
 /// client holds a connection.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for a trusted proxy's PROXY header. Long enough for a retransmission, but short because
 /// a client waits for the greeting meanwhile if the proxy sends no headers.
 pub const PROXY_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for a call-forward recipient check at RCPT. Long enough for a busy server, and well
-/// below client timeouts.
+/// Timeout for asking a domain's own mail servers, at RCPT, whether a recipient exists
+/// (call-forward). Long enough for a busy server, and well below client timeouts.
 pub const CALL_FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Timeout for verification DNS lookups at the final dot. Pending checks become `temperror`. Allows
-/// for one retransmitted query; most lookups start at RCPT.
-pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a message waits at the end of DATA for the DNS lookups of SPF, DKIM and DMARC. Checks
+/// still pending then become `temperror`. Allows for one retransmitted query; most lookups start
+/// earlier, at RCPT.
+pub const MAIL_AUTH_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// STARTTLS (RFC 3207) policy for plaintext listeners.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum StartTlsPolicy {
-    /// Offered while there is a certificate.
+    /// STARTTLS is offered whenever a usable certificate is loaded.
     #[default]
     WithCertificates,
     /// Required before any mail is accepted. For private networks only (RFC 3207 section 4).
@@ -52,7 +53,7 @@ pub struct Config {
     /// catalog may override it.
     pub hostname: ProcessHostnames,
     /// Addresses of the plaintext listeners. Port 0 picks a free port; see
-    /// [`crate::Edge::addresses`]. STARTTLS is offered if there are certificates.
+    /// [`crate::EdgeHandle::listen_addresses`]. STARTTLS is offered if there are certificates.
     pub listen: Vec<SocketAddr>,
     /// Addresses of the implicit TLS listeners (port 465, RFC 8314 section 3.3). Requires
     /// certificates.
@@ -72,15 +73,15 @@ pub struct Config {
     pub is_pod: bool,
     /// Where client addresses come from. `None` uses the EdgePool's setting or, without one, the
     /// TCP connection's peer address.
-    pub client_address: Option<AddressSource>,
+    pub client_address: Option<ClientAddressSource>,
     /// Networks of trusted proxies that send PROXY protocol headers. `None` uses the EdgePool's
     /// setting.
-    pub proxies: Option<ProxyNetworks>,
+    pub proxies: Option<TrustedProxyNetworks>,
     /// PROXY header timeout. [`PROXY_HEADER_TIMEOUT`] except in tests.
     pub proxy_header_timeout: Duration,
     /// How much of each email address is logged. `None` uses the RelayCluster's setting.
     pub log_addresses: Option<message::AddressDetail>,
-    /// TLS handshake timeout. [`HANDSHAKE_TIMEOUT`] except in tests.
+    /// TLS handshake timeout. [`TLS_HANDSHAKE_TIMEOUT`] except in tests.
     pub handshake_timeout: Duration,
     /// Limits that apply until an EdgePool is declared.
     pub settings: EdgeSettings,
@@ -93,8 +94,8 @@ pub struct Config {
     /// File of CA and server certificates that call-forward recipient checks trust in addition to
     /// the default roots.
     pub tls_ca: Option<PathBuf>,
-    /// Timeout for the SPF, DKIM and DMARC lookups at the final dot. [`VERIFY_TIMEOUT`] except in
-    /// tests.
+    /// Timeout for the SPF, DKIM and DMARC lookups at the final dot. [`MAIL_AUTH_LOOKUP_TIMEOUT`]
+    /// except in tests.
     pub verify_timeout: Duration,
     /// Buffered content is flushed to the queue after this long without a full chunk.
     pub chunk_flush_delay: Duration,
@@ -122,13 +123,13 @@ impl Config {
             proxies: None,
             proxy_header_timeout: PROXY_HEADER_TIMEOUT,
             log_addresses: None,
-            handshake_timeout: HANDSHAKE_TIMEOUT,
+            handshake_timeout: TLS_HANDSHAKE_TIMEOUT,
             settings: EdgeSettings::default(),
             body_memory_bytes: BODY_BYTES_MAX,
-            resolver: dns::Resolver::system(),
+            resolver: dns::Resolver::from_system_config(),
             call_forward_timeout: CALL_FORWARD_TIMEOUT,
             tls_ca: None,
-            verify_timeout: VERIFY_TIMEOUT,
+            verify_timeout: MAIL_AUTH_LOOKUP_TIMEOUT,
             chunk_flush_delay: Duration::from_secs(120),
         }
     }

@@ -1,5 +1,5 @@
-//! Opens and closes the ports that an EdgePool declares, on the addresses where the node was told
-//! to listen. Pods do not need this: the operator gives them every port as a flag.
+//! Opens and closes the ports that an EdgePool declares, on the IP addresses of the node's
+//! command-line listeners. Pods do not need this: the operator passes them every port as a flag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -12,33 +12,34 @@ use tokio::task::JoinHandle;
 use tokio_util::task::TaskTracker;
 
 use crate::listen::{self, Listener};
-use crate::node::Node;
+use crate::node::EdgeNodeState;
 
 /// Interval between attempts to bind a port that could not be opened.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A listen address, and whether the listener uses implicit TLS.
-type Port = (SocketAddr, bool);
+type AddressAndImplicitTls = (SocketAddr, bool);
 
 /// Keeps listeners in sync with the config until the node drains. The command-line addresses in
 /// `fixed` are never changed.
-pub(crate) async fn sync_listeners(
-    node: Arc<Node>,
+pub(crate) async fn reconcile_listeners(
+    node: Arc<EdgeNodeState>,
     fixed: Vec<SocketAddr>,
     accepting: TaskTracker,
     sessions: TaskTracker,
 ) {
     let mut catalog = node.catalog.clone();
-    let mut open: BTreeMap<Port, JoinHandle<()>> = BTreeMap::new();
+    let mut open: BTreeMap<AddressAndImplicitTls, JoinHandle<()>> = BTreeMap::new();
     let mut failed = BTreeSet::new();
     loop {
-        let mut wanted = desired_ports(&node, &fixed);
+        let mut wanted = desired_listen_addresses(&node, &fixed);
         for (port, task) in std::mem::take(&mut open) {
             if wanted.remove(&port) {
                 open.insert(port, task);
                 continue;
             }
-            // The listener's sessions run in their own tasks and continue.
+            // Stop accepting on this port. Its established sessions run in their own tasks and
+            // continue.
             task.abort();
             let _ = task.await;
             tracing::info!(address = %port.0, "closed a listener that is no longer declared");
@@ -48,7 +49,7 @@ pub(crate) async fn sync_listeners(
             match rpc::listen::bind(address).and_then(TcpListener::from_std) {
                 Ok(socket) => {
                     let listener = Listener::new(socket, implicit);
-                    let accept = listen::accept(node.clone(), listener, sessions.clone());
+                    let accept = listen::accept_loop(node.clone(), listener, sessions.clone());
                     open.insert((address, implicit), accepting.spawn(accept));
                     tracing::info!(%address, "opened a listener of the EdgePool");
                 }
@@ -68,7 +69,10 @@ pub(crate) async fn sync_listeners(
     }
 }
 
-fn desired_ports(node: &Node, fixed: &[SocketAddr]) -> BTreeSet<Port> {
+fn desired_listen_addresses(
+    node: &EdgeNodeState,
+    fixed: &[SocketAddr],
+) -> BTreeSet<AddressAndImplicitTls> {
     let mut all = BTreeSet::new();
     for listener in node.settings().listeners {
         let (port, implicit) = (listener.declared_port, listener.tls == TlsMode::Implicit);

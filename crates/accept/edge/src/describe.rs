@@ -2,7 +2,7 @@
 //! every metric the crate uses is listed.
 
 /// A metric's name, labels (with their values, if few) and description.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
@@ -10,7 +10,7 @@ type Metric = (
 
 /// Counter descriptions. Each counter is initialized to 0 for every label value that its
 /// description lists in backticks.
-pub const COUNTERS: &[Metric] = &[
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_accepted_messages_total",
         &[(
@@ -101,7 +101,7 @@ pub const COUNTERS: &[Metric] = &[
 ];
 
 /// Gauge descriptions.
-pub const GAUGES: &[Metric] = &[
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_certificate_expiry_timestamp_seconds",
         &[("certificate", "name in the directory")],
@@ -121,7 +121,7 @@ pub const GAUGES: &[Metric] = &[
 ];
 
 /// Histogram descriptions.
-pub const HISTOGRAMS: &[Metric] = &[
+pub const HISTOGRAMS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_append_seconds",
         &[],

@@ -2,7 +2,7 @@
 //! be ours. No I/O.
 
 use memchr::{memmem, memrchr};
-use message::header::{HeaderScanner, HeaderSummary, fields};
+use message::header::{HeaderScanner, HeaderSummary, split_fields};
 use message::limits::HEADER_BYTES_MAX;
 
 const AUTH_RESULTS_FIELD_NAME: &[u8] = b"authentication-results";
@@ -50,8 +50,8 @@ pub(crate) fn is_continuation_line(text: &[u8]) -> bool {
 pub(crate) fn strip_forged_results(block: &[u8], id: &str) -> Option<(Vec<u8>, u64)> {
     let (mut kept, mut removed) = (Vec::new(), 0);
     let (mut at, mut copied) = (0, 0);
-    for field in fields(block) {
-        if field.is(AUTH_RESULTS_FIELD_NAME) && auth::claims_authserv_id(field.value, id) {
+    for field in split_fields(block) {
+        if field.has_name(AUTH_RESULTS_FIELD_NAME) && auth::claims_authserv_id(field.value, id) {
             kept.extend_from_slice(&block[copied..at]);
             copied = at + field.whole.len();
             removed += 1;
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     /// Returns the header block found when `content` arrives in `piece`-byte pieces.
-    fn block(content: &str, piece: usize) -> Option<String> {
+    fn find_header_block_in_pieces(content: &str, piece: usize) -> Option<String> {
         let mut received = Vec::new();
         content.as_bytes().chunks(piece).find_map(|piece| {
             let searched = received.len();
@@ -97,7 +97,11 @@ mod tests {
             ("A: b\r\n", None),
         ] {
             for piece in 1..=content.len() {
-                assert_eq!(block(content, piece).as_deref(), expected, "{piece}");
+                assert_eq!(
+                    find_header_block_in_pieces(content, piece).as_deref(),
+                    expected,
+                    "{piece}"
+                );
             }
         }
     }
@@ -105,6 +109,9 @@ mod tests {
     #[test]
     fn oversized_header_gets_empty_line_after_last_field() {
         let content = format!("A: b\r\n{}", "some text\r\n".repeat(HEADER_BYTES_MAX / 8));
-        assert_eq!(block(&content, 1000).as_deref(), Some("A: b\r\n\r\n"));
+        assert_eq!(
+            find_header_block_in_pieces(&content, 1000).as_deref(),
+            Some("A: b\r\n\r\n")
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Repairs the header of submitted mail as it arrives (RFC 6409 section 8).
 
-use message::author::{AuthorError, Authors};
+use message::author::{AuthorAddresses, AuthorError};
 use message::header::HeaderSummary;
-use message::submission::{DefaultFields, Submission, SubmittedHeader};
+use message::submission::{DefaultHeaderFields, FixedSubmission, SubmissionHeaderFixer};
 use message::{Envelope, Reply, ReversePath, Ulid};
 
 use crate::append::IncomingMessage;
@@ -14,14 +14,19 @@ pub(crate) enum HeaderRepair {
     /// The header passes through unchanged.
     Passthrough,
     /// The header is being buffered. A long one counts against the node's memory budget.
-    Collecting(Box<SubmittedHeader>, Option<Box<BufferedContent>>),
-    /// The repaired header was passed on. Holds its summary and authors.
-    Repaired(HeaderSummary, Result<Authors, AuthorError>),
+    Collecting(Box<SubmissionHeaderFixer>, Option<Box<BufferedContent>>),
+    /// The repaired header has been forwarded for inspection and queueing. Holds the header's
+    /// summary and its author addresses.
+    Repaired(HeaderSummary, Result<AuthorAddresses, AuthorError>),
 }
 
 impl HeaderRepair {
     /// Creates the state for a submitted message. `host` is the relay's hostname.
-    pub fn submitted(envelope: &Envelope, host: &str, unix_millis: u64) -> HeaderRepair {
+    pub fn for_submitted_message(
+        envelope: &Envelope,
+        host: &str,
+        unix_millis: u64,
+    ) -> HeaderRepair {
         let sender = match &envelope.return_path {
             ReversePath::Mailbox(mailbox) => Some(mailbox).filter(|mailbox| mailbox.is_ascii()),
             ReversePath::Null => None,
@@ -29,9 +34,9 @@ impl HeaderRepair {
         let domain = sender.map(|sender| sender.destination());
         let domain = domain.as_ref().map_or(host, |domain| domain.as_str());
         let id = Ulid::from_parts(unix_millis, rand::random());
-        let header = SubmittedHeader::new(DefaultFields {
+        let header = SubmissionHeaderFixer::new(DefaultHeaderFields {
             from: sender.map(|sender| format!("<{sender}>")),
-            date: message::time::date(unix_millis),
+            date: message::time::format_rfc5322_date(unix_millis),
             message_id: format!("<{id}@{domain}>"),
         });
         HeaderRepair::Collecting(Box::new(header), None)
@@ -45,27 +50,27 @@ impl IncomingMessage {
             return self.inspect_and_forward(content).await;
         };
         if let Some(submission) = header.push(content) {
-            return self.forward_repaired(submission).await;
+            return self.forward_repaired_header(submission).await;
         }
-        if header.bytes() > UNCOUNTED_HEADER_BYTES {
+        if header.buffered_bytes() > UNCOUNTED_HEADER_BYTES {
             let held =
                 held.get_or_insert_with(|| Box::new(self.appender.buffer_budget.new_buffer()));
-            if !held.reserve(header.bytes()).await {
-                self.fail(Reply::no_memory(), "memory");
+            if !held.reserve(header.buffered_bytes()).await {
+                self.mark_failed(Reply::no_memory(), "memory");
             }
         }
     }
 
     /// Finishes header repair after the last content, updates `summary` and returns the authors.
     /// Authors are parsed only for submitted mail.
-    pub async fn end_header(
+    pub async fn finish_header_repair(
         &mut self,
         summary: &mut HeaderSummary,
-    ) -> Result<Authors, AuthorError> {
+    ) -> Result<AuthorAddresses, AuthorError> {
         let mut header = std::mem::replace(&mut self.header, HeaderRepair::Passthrough);
         if let HeaderRepair::Collecting(open, held) = header {
             drop(held);
-            self.forward_repaired(open.finish()).await;
+            self.forward_repaired_header(open.finish()).await;
             header = std::mem::replace(&mut self.header, HeaderRepair::Passthrough);
         }
         let HeaderRepair::Repaired(read, authors) = header else {
@@ -75,9 +80,9 @@ impl IncomingMessage {
         authors
     }
 
-    async fn forward_repaired(&mut self, submission: Submission) {
+    async fn forward_repaired_header(&mut self, submission: FixedSubmission) {
         let block = submission.content.get(..submission.header.size);
-        let authors = Authors::from_header(block.unwrap_or_default());
+        let authors = AuthorAddresses::from_header(block.unwrap_or_default());
         // Replacing the state releases the buffered header's memory. Do that before forwarding,
         // which may wait for memory, to avoid a deadlock.
         self.header = HeaderRepair::Repaired(submission.header, authors);

@@ -23,11 +23,11 @@ pub(crate) struct InspectionPlan {
     pub verification: Option<Box<Verification>>,
     /// Header fields naming the block lists that list the client.
     pub block_list_fields: String,
-    pub milters: Vec<milter::Milter>,
+    pub milters: Vec<milter::MilterConfig>,
 }
 
 /// State of a message under inspection.
-pub(crate) struct Inspection {
+pub(crate) struct MessageInspection {
     pub plan: InspectionPlan,
     /// Content not yet sent to the queue. `None` once content is streaming.
     pub buffered: Option<BufferedContent>,
@@ -37,9 +37,9 @@ pub(crate) struct Inspection {
     buffers_whole_message: bool,
 }
 
-impl Inspection {
+impl MessageInspection {
     /// Buffers content. Returns false if no memory is available.
-    async fn buffer(&mut self, content: &[u8]) -> bool {
+    async fn buffer_and_scan(&mut self, content: &[u8]) -> bool {
         let Some(held) = &mut self.buffered else {
             return true;
         };
@@ -49,7 +49,7 @@ impl Inspection {
         }
         held.content.extend_from_slice(content);
         if self.in_body {
-            self.hash(content);
+            self.hash_body(content);
             return true;
         }
         let received = held.content.len();
@@ -63,7 +63,7 @@ impl Inspection {
         true
     }
 
-    fn hash(&mut self, body: &[u8]) {
+    fn hash_body(&mut self, body: &[u8]) {
         if let Some(verification) = &mut self.plan.verification {
             verification.body(body);
         }
@@ -78,7 +78,7 @@ impl Inspection {
         let (block, body) = held.content.split_at(end);
         // Verify before removing any field, since a signature may cover it.
         if let Some(verification) = &mut self.plan.verification {
-            verification.header(block, util::clock::unix_seconds());
+            verification.process_header(block, util::clock::unix_seconds());
             verification.body(body);
         }
         if self.plan.removes_forged_results
@@ -94,14 +94,14 @@ impl Inspection {
 
 impl IncomingMessage {
     /// Starts inspection. Call before passing any content.
-    pub fn inspect(&mut self, plan: InspectionPlan) {
+    pub fn start_inspection(&mut self, plan: InspectionPlan) {
         let adds_fields = plan.verification.is_some() || !plan.block_list_fields.is_empty();
         // Milters need the whole message. It is also buffered if we add header fields that the
         // queue cannot store separately: they go into the first chunk but are known only at the
         // final dot.
         let buffers_whole_message =
             !plan.milters.is_empty() || adds_fields && !self.supports_split_messages();
-        self.inspection = Some(Box::new(Inspection {
+        self.inspection = Some(Box::new(MessageInspection {
             plan,
             buffered: Some(self.appender.buffer_budget.new_buffer()),
             header: None,
@@ -115,9 +115,9 @@ impl IncomingMessage {
         let mut released = None;
         if let Some(inspection) = &mut self.inspection {
             if inspection.buffered.is_none() {
-                inspection.hash(content);
-            } else if !inspection.buffer(content).await {
-                return self.fail(Reply::no_memory(), "memory");
+                inspection.hash_body(content);
+            } else if !inspection.buffer_and_scan(content).await {
+                return self.mark_failed(Reply::no_memory(), "memory");
             } else if inspection.in_body && !inspection.buffers_whole_message {
                 released = inspection.buffered.take();
             } else {
@@ -143,13 +143,13 @@ impl IncomingMessage {
             _ => self.inspection.as_mut().and_then(|it| it.buffered.as_mut()),
         };
         if held.is_some_and(|held| held.check_stalled(now)) {
-            self.fail(Reply::no_memory(), "memory");
+            self.mark_failed(Reply::no_memory(), "memory");
         }
     }
 
     /// Finishes inspection after the last content. Returns `None` if the message was not inspected
     /// or has already failed.
-    pub fn end_inspection(&mut self) -> Option<Box<Inspection>> {
+    pub fn end_inspection(&mut self) -> Option<Box<MessageInspection>> {
         let mut inspection = self.inspection.take()?;
         if !inspection.in_body {
             // The content ended inside the header, so treat all of it as the header block. The body

@@ -18,7 +18,7 @@
 //!             └─► inspect.rs ──► append.rs ──► rpc::client ──► the shard's leader
 //! ```
 //!
-//! The main types are [`Config`] and [`Edge`].
+//! The main types are [`Config`] and [`EdgeHandle`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -63,24 +63,24 @@ mod shard_runs;
 mod tls;
 
 pub use append::CHUNK_BYTES_MAX;
-pub use certificates::{CertificateError, Certificates, PAIRS_MAX};
-pub use chunk_sizes::CHUNKS_MAX;
-pub use client::AddressSource;
+pub use certificates::{CERTIFICATE_PAIRS_MAX, CertificateError, Certificates};
+pub use chunk_sizes::CHUNKS_PER_MESSAGE_MAX;
+pub use client::ClientAddressSource;
 pub use config::{
-    BODY_BYTES_MAX, CALL_FORWARD_TIMEOUT, Config, HANDSHAKE_TIMEOUT, PROXY_HEADER_TIMEOUT,
-    StartTlsPolicy, VERIFY_TIMEOUT,
+    BODY_BYTES_MAX, CALL_FORWARD_TIMEOUT, Config, MAIL_AUTH_LOOKUP_TIMEOUT, PROXY_HEADER_TIMEOUT,
+    StartTlsPolicy, TLS_HANDSHAKE_TIMEOUT,
 };
 pub use describe::{COUNTERS, describe_metrics};
 pub use ready::Readiness;
 
-use append::Appender;
-use block_lists::BlockLists;
+use append::QueueAppender;
+use block_lists::BlockListChecker;
 use buffer_budget::BufferBudget;
-use call_forward::CallForward;
-use logins::Logins;
+use call_forward::RecipientVerifier;
+use logins::PasswordChecker;
 use memory::MemoryBudget;
-use milters::Milters;
-use node::Node;
+use milters::MilterRunner;
+use node::EdgeNodeState;
 
 /// Why an edge node cannot start.
 #[derive(Debug, thiserror::Error)]
@@ -101,32 +101,32 @@ pub enum EdgeError {
     /// The TLS library rejected its configuration, which is a bug.
     #[error("TLS cannot be set up: {0}")]
     Tls(io::Error),
-    /// The CAs for recipient checks cannot be used.
+    /// The CA certificates used to verify mail servers during recipient checks cannot be loaded.
     #[error(transparent)]
-    Ca(#[from] net::tls::CaError),
+    Ca(#[from] net::tls::TlsSetupError),
     /// No listen address is configured.
     #[error("no listen address is configured; name at least one")]
     NoListener,
 }
 
 /// A running edge node.
-pub struct Edge {
-    addresses: Vec<SocketAddr>,
+pub struct EdgeHandle {
+    listen_addresses: Vec<SocketAddr>,
     readiness: watch::Receiver<Readiness>,
-    node: Arc<Node>,
+    node: Arc<EdgeNodeState>,
     accepting: TaskTracker,
     sessions: TaskTracker,
 }
 
 /// Binds all listeners and starts accepting connections. Must be called inside a tokio runtime.
 /// When `shutdown` is cancelled, the node stops accepting and notifies its SMTP sessions;
-/// [`Edge::drained`] waits for them to end.
+/// [`EdgeHandle::wait_until_drained`] waits for them to end.
 pub fn start(
     config: Config,
     queue: QueueClient,
     catalog: watch::Receiver<Option<Arc<Catalog>>>,
     shutdown: CancellationToken,
-) -> Result<Edge, EdgeError> {
+) -> Result<EdgeHandle, EdgeError> {
     let tls = config.certificates.clone().map(tls::server_config);
     let tls = tls.transpose().map_err(EdgeError::Tls)?;
     let needed = config.starttls == StartTlsPolicy::Required || !config.listen_tls.is_empty();
@@ -152,7 +152,7 @@ pub fn start(
         return Err(EdgeError::NoListener);
     }
     let memory = MemoryBudget::new(config.body_memory_bytes);
-    let appender = Appender {
+    let appender = QueueAppender {
         queue,
         buffer_budget: BufferBudget::new(&memory),
         memory,
@@ -160,18 +160,18 @@ pub fn start(
         flush_delay: config.chunk_flush_delay,
         runs: Default::default(),
     };
-    let clients = net::tls::TlsClients::new(config.tls_ca.as_deref())?;
-    let call_forward = CallForward::new(
+    let clients = net::tls::TlsClientConfigs::new(config.tls_ca.as_deref())?;
+    let call_forward = RecipientVerifier::new(
         config.resolver.clone(),
         config.call_forward_timeout,
         clients,
     );
-    let node = Arc::new(Node {
+    let node = Arc::new(EdgeNodeState {
         call_forward,
-        verifier: Verifier::new(config.resolver.clone()).with_deadline(config.verify_timeout),
-        block_lists: BlockLists::new(config.resolver.clone()),
-        milters: Milters::default(),
-        logins: Logins::new(),
+        verifier: Verifier::new(config.resolver.clone()).with_timeout(config.verify_timeout),
+        block_lists: BlockListChecker::new(config.resolver.clone()),
+        milters: MilterRunner::default(),
+        logins: PasswordChecker::new(),
         hourly_limits: Mutex::default(),
         config,
         tls,
@@ -183,16 +183,20 @@ pub fn start(
     });
     let (readiness_tx, readiness) = watch::channel(Readiness::NotReady("starting".into()));
     let (accepting, sessions) = (TaskTracker::new(), TaskTracker::new());
-    accepting.spawn(ready::watch(node.clone(), readiness_tx));
+    accepting.spawn(ready::publish_readiness(node.clone(), readiness_tx));
     if let Some(certificates) = &node.config.certificates {
         accepting.spawn(certificates.clone().watch_files(node.draining.clone()));
     }
     for (listener, implicit) in listeners {
         let listener = listen::Listener::new(listener, implicit);
-        accepting.spawn(listen::accept(node.clone(), listener, sessions.clone()));
+        accepting.spawn(listen::accept_loop(
+            node.clone(),
+            listener,
+            sessions.clone(),
+        ));
     }
     if !node.config.is_pod {
-        accepting.spawn(declared_ports::sync_listeners(
+        accepting.spawn(declared_ports::reconcile_listeners(
             node.clone(),
             addresses.clone(),
             accepting.clone(),
@@ -200,8 +204,8 @@ pub fn start(
         ));
     }
     tracing::info!(name = %node.config.name, listen = ?addresses, "edge started");
-    Ok(Edge {
-        addresses,
+    Ok(EdgeHandle {
+        listen_addresses: addresses,
         readiness,
         node,
         accepting,
@@ -216,15 +220,17 @@ pub async fn run(
     catalog: watch::Receiver<Option<Arc<Catalog>>>,
     shutdown: CancellationToken,
 ) -> Result<(), EdgeError> {
-    start(config, queue, catalog, shutdown)?.drained().await;
+    start(config, queue, catalog, shutdown)?
+        .wait_until_drained()
+        .await;
     Ok(())
 }
 
-impl Edge {
+impl EdgeHandle {
     /// Returns the bound addresses, in the order of [`Config::listen`] then [`Config::listen_tls`],
     /// with port 0 resolved.
-    pub fn addresses(&self) -> &[SocketAddr] {
-        &self.addresses
+    pub fn listen_addresses(&self) -> &[SocketAddr] {
+        &self.listen_addresses
     }
 
     /// Returns a receiver for the node's readiness.
@@ -235,7 +241,7 @@ impl Edge {
     /// Waits for the shutdown signal and then for all SMTP sessions to end. A message in progress
     /// still gets its reply, and an idle session gets 421 4.3.2. Sessions still open after the
     /// drain timeout are aborted, and their clients retry.
-    pub async fn drained(self) {
+    pub async fn wait_until_drained(self) {
         self.node.draining.cancelled().await;
         self.accepting.close();
         self.accepting.wait().await;

@@ -10,16 +10,16 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::task::TaskTracker;
 use tracing::Instrument;
 
-use crate::client::{self, AddressOrigin, PeerInfo, ProxyHeaderError};
-use crate::node::Node;
-use crate::permit::{ExceededLimit, SessionPermit};
+use crate::client::{self, PeerAddressOrigin, PeerInfo, ProxyHeaderError};
+use crate::node::EdgeNodeState;
+use crate::permit::{ExceededSessionLimit, SessionPermit};
 use crate::proxy::{self, Header};
-use crate::session::SessionDriver;
+use crate::session::SmtpSessionHandler;
 use crate::tls;
 
 /// Pause after a failed accept, most likely from a lack of file descriptors, so that other
 /// connections can close.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(100);
 
 /// How long a starting edge leaves connections in the backlog while it waits for the queue's format
 /// version. Without it, the edge assumes the oldest format: no DSN, and one tenant per transaction.
@@ -51,8 +51,12 @@ impl Listener {
 }
 
 /// Accepts connections until the node shuts down. The listening socket is closed on return.
-pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTracker) {
-    let reached = node.appender.queue.ready(QUEUE_WAIT_TIMEOUT);
+pub(crate) async fn accept_loop(
+    node: Arc<EdgeNodeState>,
+    listener: Listener,
+    sessions: TaskTracker,
+) {
+    let reached = node.appender.queue.wait_for_topology(QUEUE_WAIT_TIMEOUT);
     // Continue even if the queue is unreachable. The node's readiness status reports that.
     let _ = node.draining.run_until_cancelled(reached).await;
     let accept = || node.draining.run_until_cancelled(listener.socket.accept());
@@ -61,25 +65,25 @@ pub(crate) async fn accept(node: Arc<Node>, listener: Listener, sessions: TaskTr
             Ok((socket, client)) => admit_connection(&node, socket, client, &listener, &sessions),
             Err(error) => {
                 tracing::warn!(%error, listener = %listener.name, "cannot accept a connection; if this goes on, raise the limit of open files");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             }
         }
     }
 }
 
 fn admit_connection(
-    node: &Arc<Node>,
+    node: &Arc<EdgeNodeState>,
     socket: TcpStream,
     client: SocketAddr,
     listener: &Listener,
     sessions: &TaskTracker,
 ) {
-    let client = rpc::listen::canonical(client);
+    let client = rpc::listen::unmap_ipv4_address(client);
     let settings = node.settings();
-    let origin = if node.proxies().contains(client.ip()) {
-        AddressOrigin::Proxy
+    let origin = if node.trusted_proxy_networks().contains(client.ip()) {
+        PeerAddressOrigin::Proxy
     } else {
-        AddressOrigin::Connection
+        PeerAddressOrigin::Connection
     };
     let peer = PeerInfo {
         client,
@@ -99,30 +103,31 @@ fn admit_connection(
         tracing::debug!(%error, %client, "the connection ended before it began");
         return;
     }
-    let session = start_session(node.clone(), socket, peer, listener.implicit_tls, permit);
+    let session =
+        identify_client_and_run_session(node.clone(), socket, peer, listener.implicit_tls, permit);
     sessions.spawn(session);
 }
 
 /// Counts the session against the per-source limit if the client's address is known.
 fn count_against_source_limit(
-    node: &Node,
+    node: &EdgeNodeState,
     mut permit: SessionPermit,
     peer: &PeerInfo,
-) -> Result<SessionPermit, ExceededLimit> {
+) -> Result<SessionPermit, ExceededSessionLimit> {
     if let Some(client) = peer.address_for_limits(node.address_source()) {
         permit.count_for_source(client, node.settings().connections_per_source)?;
     }
     Ok(permit)
 }
 
-async fn start_session(
-    node: Arc<Node>,
+async fn identify_client_and_run_session(
+    node: Arc<EdgeNodeState>,
     mut socket: TcpStream,
     mut peer: PeerInfo,
     implicit: bool,
     mut permit: SessionPermit,
 ) {
-    if peer.origin == AddressOrigin::Proxy {
+    if peer.origin == PeerAddressOrigin::Proxy {
         let header = client::read_proxy_header(&mut socket, node.config.proxy_header_timeout);
         let Some(header) = node.draining.run_until_cancelled(header).await else {
             return reply_and_close(socket, &Reply::shutting_down(), implicit);
@@ -131,8 +136,8 @@ async fn start_session(
             Ok(Header::Client(client)) => {
                 peer.client = client;
                 // With chained proxies, the header may name another proxy.
-                if !node.proxies().contains(client.ip()) {
-                    peer.origin = AddressOrigin::Header;
+                if !node.trusted_proxy_networks().contains(client.ip()) {
+                    peer.origin = PeerAddressOrigin::Header;
                 }
                 permit = match count_against_source_limit(&node, permit, &peer) {
                     Ok(permit) => permit,
@@ -140,21 +145,22 @@ async fn start_session(
                 };
             }
             Ok(Header::Nobody) => {}
-            Ok(Header::Local) => peer.origin = AddressOrigin::Probe,
+            Ok(Header::Local) => peer.origin = PeerAddressOrigin::Probe,
             Err(error) => return reject_missing_header(socket, &peer, &error, implicit),
         }
     }
     metrics::counter!("postroad_sessions_total").increment(1);
-    // Debug level is enough: user-facing log lines include the client themselves.
+    // A debug-level span is enough, because the user-facing log lines include the client's address
+    // as a field of their own.
     let span = tracing::debug_span!("accept", client = %peer.client);
     let session = run_session(node.clone(), socket, peer, implicit).instrument(span);
     let _ = node.abort_sessions.run_until_cancelled(session).await;
     drop(permit);
 }
 
-async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implicit: bool) {
+async fn run_session(node: Arc<EdgeNodeState>, socket: TcpStream, peer: PeerInfo, implicit: bool) {
     let Some(config) = node.tls.clone().filter(|_| implicit) else {
-        return SessionDriver::new(node, socket, peer).run().await;
+        return SmtpSessionHandler::new(node, socket, peer).run().await;
     };
     let client = peer.client.ip();
     let handshake = match client::peek_first_bytes(&socket, node.config.handshake_timeout).await {
@@ -164,7 +170,7 @@ async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implici
         Ok(first) if proxy::begins_header(&first) => {
             Err(io::Error::other(proxy::UNTRUSTED_PROXY_MESSAGE))
         }
-        Ok(_) => tls::accept(config, socket, node.config.handshake_timeout).await,
+        Ok(_) => tls::accept_tls(config, socket, node.config.handshake_timeout).await,
         Err(error) => {
             metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
             Err(error)
@@ -172,7 +178,7 @@ async fn run_session(node: Arc<Node>, socket: TcpStream, peer: PeerInfo, implici
     };
     match handshake {
         Ok((stream, facts)) => {
-            let session = SessionDriver::over_tls(node, stream, facts, peer);
+            let session = SmtpSessionHandler::new_implicit_tls(node, stream, facts, peer);
             session.run().await;
         }
         Err(error) => tracing::info!(%client, %error, "the TLS handshake failed"),
@@ -200,7 +206,12 @@ fn reject_missing_header(
     reply_and_close(socket, &Reply::proxy_header_missing(), silent);
 }
 
-fn refuse_session(socket: TcpStream, client: SocketAddr, exceeded: ExceededLimit, silent: bool) {
+fn refuse_session(
+    socket: TcpStream,
+    client: SocketAddr,
+    exceeded: ExceededSessionLimit,
+    silent: bool,
+) {
     metrics::counter!("postroad_refused_sessions_total", "limit" => exceeded.as_str()).increment(1);
     tracing::info!(%client, limit = exceeded.as_str(), "SMTP session refused");
     reply_and_close(socket, &Reply::too_many_sessions(), silent);

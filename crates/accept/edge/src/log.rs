@@ -3,7 +3,7 @@
 use message::{AddressDetail, Envelope, Mailbox, Reply, ReversePath, Ulid};
 use policy::Refusal;
 use sasl::Mechanism;
-use smtp::server::{Commit, Rejection};
+use smtp::server::{CommitRequest, Rejection};
 
 use crate::client::PeerInfo;
 
@@ -12,7 +12,7 @@ const LOGGED_RECIPIENTS_MAX: usize = 10;
 
 /// Check results for a message's log line. Checks that did not run are omitted.
 #[derive(Debug, Default)]
-pub(crate) struct CheckResults {
+pub(crate) struct MessageCheckResults {
     pub spf: Option<&'static str>,
     pub dkim: Option<&'static str>,
     pub dmarc: Option<&'static str>,
@@ -25,28 +25,28 @@ pub(crate) struct CheckResults {
 }
 
 /// Logger for the events of one SMTP session.
-pub(crate) struct SessionLog<'a> {
+pub(crate) struct SessionLogger<'a> {
     pub peer: &'a PeerInfo,
     pub detail: AddressDetail,
 }
 
-impl SessionLog<'_> {
+impl SessionLogger<'_> {
     /// Logs a message that was queued and acknowledged with 250.
-    pub fn accepted(
+    pub fn message_accepted(
         &self,
         id: Ulid,
-        commit: &Commit,
+        commit: &CommitRequest,
         principal: Option<&str>,
         seconds: f64,
-        findings: &CheckResults,
+        findings: &MessageCheckResults,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
             %id,
             client = %self.peer.client.ip(),
             principal = principal.unwrap_or("none"),
-            from = %self.detail.redact(&path(&envelope.return_path)),
-            to = %self.detail.redact(&recipients(envelope)),
+            from = %self.detail.redact(&format_return_path(&envelope.return_path)),
+            to = %self.detail.redact(&format_recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
             message_id = commit.header.message_id.as_deref().unwrap_or_default(),
@@ -62,20 +62,20 @@ impl SessionLog<'_> {
     }
 
     /// Logs a message that was rejected instead of queued.
-    pub fn not_queued(
+    pub fn message_rejected(
         &self,
         id: Option<Ulid>,
-        commit: &Commit,
+        commit: &CommitRequest,
         reply: &Reply,
         reason: &str,
-        findings: &CheckResults,
+        findings: &MessageCheckResults,
     ) {
         let envelope = &commit.envelope;
         tracing::info!(
             id = id.map(|id| id.to_string()),
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&path(&envelope.return_path)),
-            to = %self.detail.redact(&recipients(envelope)),
+            from = %self.detail.redact(&format_return_path(&envelope.return_path)),
+            to = %self.detail.redact(&format_recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
             reply = %self.detail.redact(&reply.to_string()),
@@ -90,13 +90,18 @@ impl SessionLog<'_> {
     }
 
     /// Logs a message that a milter discarded. The client got 250.
-    pub fn discarded(&self, id: Ulid, commit: &Commit, findings: &CheckResults) {
+    pub fn message_discarded(
+        &self,
+        id: Ulid,
+        commit: &CommitRequest,
+        findings: &MessageCheckResults,
+    ) {
         let envelope = &commit.envelope;
         tracing::info!(
             %id,
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&path(&envelope.return_path)),
-            to = %self.detail.redact(&recipients(envelope)),
+            from = %self.detail.redact(&format_return_path(&envelope.return_path)),
+            to = %self.detail.redact(&format_recipients(envelope)),
             recipients = envelope.recipients.len(),
             size = commit.size,
             message_id = commit.header.message_id.as_deref().unwrap_or_default(),
@@ -106,13 +111,13 @@ impl SessionLog<'_> {
     }
 
     /// Logs an append with an unknown outcome. The client got no reply.
-    pub fn append_outcome_unknown(&self, id: Ulid, commit: &Commit) {
+    pub fn append_outcome_unknown(&self, id: Ulid, commit: &CommitRequest) {
         let envelope = &commit.envelope;
         tracing::warn!(
             %id,
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&path(&envelope.return_path)),
-            to = %self.detail.redact(&recipients(envelope)),
+            from = %self.detail.redact(&format_return_path(&envelope.return_path)),
+            to = %self.detail.redact(&format_recipients(envelope)),
             "the queue did not say whether it has the message: the connection is closed without a reply, and the client sends it again"
         );
     }
@@ -132,7 +137,7 @@ impl SessionLog<'_> {
     pub fn sender_refused(&self, from: &ReversePath, refusal: &Refusal) {
         tracing::info!(
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&path(from)),
+            from = %self.detail.redact(&format_return_path(from)),
             code = refusal.reply.code,
             why = %self.detail.redact(&refusal.reason),
             "sender refused"
@@ -143,7 +148,7 @@ impl SessionLog<'_> {
     pub fn recipient_refused(&self, from: Option<&ReversePath>, to: &Mailbox, refusal: &Refusal) {
         tracing::info!(
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            from = %self.detail.redact(&from.map(format_return_path).unwrap_or_default()),
             to = %self.detail.redact(&to.to_string()),
             code = refusal.reply.code,
             why = %self.detail.redact(&refusal.reason),
@@ -155,7 +160,7 @@ impl SessionLog<'_> {
     pub fn command_refused(&self, from: Option<&ReversePath>, refused: &Rejection) {
         tracing::info!(
             client = %self.peer.client.ip(),
-            from = %self.detail.redact(&from.map(path).unwrap_or_default()),
+            from = %self.detail.redact(&from.map(format_return_path).unwrap_or_default()),
             command = %self.detail.redact(&refused.command),
             reply = %self.detail.redact(&refused.reply.to_string()),
             "refused"
@@ -163,13 +168,13 @@ impl SessionLog<'_> {
     }
 }
 
-fn recipients(envelope: &Envelope) -> String {
+fn format_recipients(envelope: &Envelope) -> String {
     let named = envelope.recipients.iter().take(LOGGED_RECIPIENTS_MAX);
     let named: Vec<String> = named.map(String::from).collect();
     named.join(", ")
 }
 
-fn path(path: &ReversePath) -> String {
+fn format_return_path(path: &ReversePath) -> String {
     match path {
         ReversePath::Null => "<>".into(),
         ReversePath::Mailbox(mailbox) => String::from(mailbox),

@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::hmac;
 use parking_lot::Mutex;
-use policy::{FailedLogins, RecentCache};
+use policy::{ExpiringLruCache, FailedLoginTracker};
 use resource::Account;
-use sasl::{Secret, Verifier};
+use sasl::{ScramVerifier, Secret};
 use tokio::sync::Semaphore;
 use tokio::task::JoinError;
 
 /// Maximum password verifiers (salted hashes) per account. An account has two during password
 /// rotation.
-const VERIFIERS_MAX: usize = 2;
+const PASSWORD_HASHES_PER_ACCOUNT_MAX: usize = 2;
 /// How long a correct password is cached. A check costs about three times the CPU of the rest of a
 /// TLS session, and many applications log in for each message.
-const CACHE_TTL: Duration = Duration::from_secs(300);
+const PASSWORD_CACHE_TTL: Duration = Duration::from_secs(300);
 /// Maximum cached passwords, about 50 bytes each.
 const CACHE_ENTRIES_MAX: usize = 20_000;
 
 /// Login state shared by all sessions of a node.
-pub(crate) struct Logins {
+pub(crate) struct PasswordChecker {
     /// Limits concurrent password checks to half the number of CPUs, so that password guessing
     /// cannot stall mail.
     permits: Arc<Semaphore>,
@@ -32,20 +32,20 @@ pub(crate) struct Logins {
     expensive_permits: Arc<Semaphore>,
     /// Cache of correct passwords, keyed by the HMAC of verifier and password. Entries for a
     /// removed verifier never match.
-    verified: Mutex<RecentCache<[u8; 32], ()>>,
+    verified: Mutex<ExpiringLruCache<[u8; 32], ()>>,
     /// Random per-process HMAC key.
     key: hmac::Key,
-    pub failed: Mutex<FailedLogins>,
+    pub failed: Mutex<FailedLoginTracker>,
 }
 
-impl Logins {
-    pub fn new() -> Logins {
+impl PasswordChecker {
+    pub fn new() -> PasswordChecker {
         let cpus = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
         let key: [u8; 32] = rand::random();
-        Logins {
+        PasswordChecker {
             permits: Arc::new(Semaphore::new((cpus / 2).max(1))),
             expensive_permits: Arc::new(Semaphore::new(1)),
-            verified: Mutex::new(RecentCache::new(CACHE_TTL, CACHE_ENTRIES_MAX)),
+            verified: Mutex::new(ExpiringLruCache::new(PASSWORD_CACHE_TTL, CACHE_ENTRIES_MAX)),
             key: hmac::Key::new(hmac::HMAC_SHA256, &key),
             failed: Mutex::default(),
         }
@@ -60,7 +60,7 @@ impl Logins {
         &self,
         account: Option<&Account>,
         password: Secret,
-    ) -> Result<Option<Verifier>, JoinError> {
+    ) -> Result<Option<ScramVerifier>, JoinError> {
         let own = account.map_or(&[][..], |account| account.verifiers.as_slice());
         let tags: Vec<[u8; 32]> = own
             .iter()
@@ -71,14 +71,14 @@ impl Logins {
             return Ok(Some(own[found].clone()));
         }
         let mut verifiers = own.to_vec();
-        verifiers.resize_with(VERIFIERS_MAX.max(own.len()), || {
-            Verifier::decoy("", &[0; 32])
+        verifiers.resize_with(PASSWORD_HASHES_PER_ACCOUNT_MAX.max(own.len()), || {
+            ScramVerifier::decoy_for_unknown_user("", &[0; 32])
         });
-        let place = self.permits_for(own).clone().acquire_owned().await;
+        let place = self.semaphore_for(own).clone().acquire_owned().await;
         let check = tokio::task::spawn_blocking(move || {
             let _place = place;
             let mut verifiers = verifiers.iter();
-            verifiers.position(|one| one.verifies(password.expose()))
+            verifiers.position(|one| one.matches_password(password.expose()))
         });
         let found = check.await.inspect_err(|error| {
             tracing::error!(%error, "a password could not be checked; the client gets a temporary failure");
@@ -92,15 +92,18 @@ impl Logins {
         Ok(Some(own[found].clone()))
     }
 
-    fn permits_for(&self, verifiers: &[Verifier]) -> &Arc<Semaphore> {
-        if verifiers.iter().any(Verifier::is_expensive) {
+    fn semaphore_for(&self, verifiers: &[ScramVerifier]) -> &Arc<Semaphore> {
+        if verifiers
+            .iter()
+            .any(ScramVerifier::exceeds_default_iterations)
+        {
             &self.expensive_permits
         } else {
             &self.permits
         }
     }
 
-    fn cache_key(&self, verifier: &Verifier, password: &Secret) -> [u8; 32] {
+    fn cache_key(&self, verifier: &ScramVerifier, password: &Secret) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.key);
         // No separator is needed between the two inputs, because the text of a verifier has a
         // well-defined end.
@@ -115,16 +118,16 @@ impl Logins {
 /// Returns an account's SCRAM verifiers, or a decoy if it does not exist. Like a real verifier, the
 /// decoy is stable across edges and restarts: it derives from the cluster id, which clients do not
 /// know.
-pub(crate) fn verifiers(
+pub(crate) fn scram_verifiers_or_decoy(
     account: Option<&Account>,
     username: &str,
     cluster_id: &[u8],
-) -> Vec<Verifier> {
+) -> Vec<ScramVerifier> {
     let mut key = [0; 32];
     for (byte, own) in key.iter_mut().zip(cluster_id.iter().cycle()) {
         *byte = *own;
     }
-    let decoy = Verifier::decoy(&username.to_lowercase(), &key);
+    let decoy = ScramVerifier::decoy_for_unknown_user(&username.to_lowercase(), &key);
     account.map_or(vec![decoy], |account| account.verifiers.clone())
 }
 
@@ -134,12 +137,12 @@ mod tests {
 
     #[test]
     fn expensive_verifiers_use_separate_permits() {
-        let logins = Logins::new();
-        let usual = Verifier::decoy("ann", &[0; 32]);
+        let logins = PasswordChecker::new();
+        let usual = ScramVerifier::decoy_for_unknown_user("ann", &[0; 32]);
         let text = usual.to_string().replacen("10000:", "1000000:", 1);
-        let expensive = logins.permits_for(&[usual.clone(), text.parse().unwrap()]);
+        let expensive = logins.semaphore_for(&[usual.clone(), text.parse().unwrap()]);
         let _all = expensive.try_acquire_many(expensive.available_permits() as u32);
         assert_eq!(expensive.available_permits(), 0);
-        assert!(logins.permits_for(&[usual]).try_acquire().is_ok());
+        assert!(logins.semaphore_for(&[usual]).try_acquire().is_ok());
     }
 }

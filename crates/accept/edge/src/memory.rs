@@ -5,12 +5,12 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Allocation unit in bytes, large enough that a small message reserves only once.
-pub(crate) const ALLOCATION_UNIT: usize = 16 << 10;
+pub(crate) const ALLOCATION_UNIT_BYTES: usize = 16 << 10;
 
 /// A node's memory budget for message content.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
-    /// Available memory, in units of `ALLOCATION_UNIT`.
+    /// Available memory, in units of `ALLOCATION_UNIT_BYTES`.
     free: Arc<Semaphore>,
 }
 
@@ -27,12 +27,12 @@ impl MemoryBudget {
     pub fn new(size: usize) -> MemoryBudget {
         let size = size.max(2 * crate::append::CHUNK_BYTES_MAX);
         MemoryBudget {
-            free: Arc::new(Semaphore::new(size / ALLOCATION_UNIT)),
+            free: Arc::new(Semaphore::new(size / ALLOCATION_UNIT_BYTES)),
         }
     }
 
     /// Returns the number of free allocation units.
-    pub fn free_units(&self) -> usize {
+    pub fn free_allocation_units(&self) -> usize {
         self.free.available_permits()
     }
 
@@ -48,12 +48,12 @@ impl MemoryBudget {
 impl MemoryReservation {
     /// Grows the reservation to `size` bytes without waiting. Returns false if too little is free.
     pub fn try_grow(&mut self, size: usize) -> bool {
-        let missing = self.missing_units(size);
+        let missing = self.additional_units_needed(size);
         if missing == 0 {
             return true;
         }
         match self.budget.free.clone().try_acquire_many_owned(missing) {
-            Ok(more) => self.add(more),
+            Ok(more) => self.merge_permit(more),
             Err(_) => return false,
         }
         true
@@ -61,20 +61,20 @@ impl MemoryReservation {
 
     /// Grows the reservation to `size` bytes, waiting for memory if necessary.
     pub async fn grow(&mut self, size: usize) {
-        let missing = self.missing_units(size);
+        let missing = self.additional_units_needed(size);
         metrics::counter!("postroad_memory_waits_total").increment(1);
         // The semaphore is never closed.
         if let Ok(more) = self.budget.free.clone().acquire_many_owned(missing).await {
-            self.add(more);
+            self.merge_permit(more);
         }
     }
 
-    fn missing_units(&self, size: usize) -> u32 {
+    fn additional_units_needed(&self, size: usize) -> u32 {
         let held = self.permit.as_ref().map_or(0, |held| held.num_permits());
-        size.div_ceil(ALLOCATION_UNIT).saturating_sub(held) as u32
+        size.div_ceil(ALLOCATION_UNIT_BYTES).saturating_sub(held) as u32
     }
 
-    fn add(&mut self, more: OwnedSemaphorePermit) {
+    fn merge_permit(&mut self, more: OwnedSemaphorePermit) {
         match &mut self.permit {
             Some(held) => held.merge(more),
             None => self.permit = Some(more),

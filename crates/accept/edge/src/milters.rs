@@ -3,49 +3,54 @@
 
 use bytes::Bytes;
 use memchr::memmem;
-use milter::{Address, ChainResult, Milter, OnFailure, SessionInfo};
+use milter::{Address, ChainResult, FailurePolicy, MilterConfig, SessionInfo};
 use resource::{MilterAddress, MilterFailure, MilterSettings};
 
 use crate::forged_results;
-use crate::outages::Outages;
+use crate::outages::OutageTracker;
 
 /// Runs milters and tracks their outages.
 #[derive(Debug, Default)]
-pub(crate) struct Milters {
-    outages: Outages,
+pub(crate) struct MilterRunner {
+    outages: OutageTracker,
 }
 
 /// Returns the milters that apply to a message, in order. `submitted` is true if the client may
 /// relay.
-pub(crate) fn applicable_milters(declared: &[MilterSettings], submitted: bool) -> Vec<Milter> {
-    let milter = |declared: &MilterSettings| Milter {
+pub(crate) fn applicable_milters(
+    declared: &[MilterSettings],
+    submitted: bool,
+) -> Vec<MilterConfig> {
+    let milter = |declared: &MilterSettings| MilterConfig {
         name: declared.name.to_string(),
         address: match &declared.address {
             MilterAddress::Unix(path) => Address::Unix(path.clone()),
             tcp @ MilterAddress::Tcp { .. } => Address::Tcp(tcp.to_string()),
         },
         on_failure: match declared.on_failure {
-            MilterFailure::Defer => OnFailure::Defer,
-            MilterFailure::Accept => OnFailure::Accept,
-            MilterFailure::Reject => OnFailure::Reject,
-            MilterFailure::Hold => OnFailure::Hold,
+            MilterFailure::Defer => FailurePolicy::Defer,
+            MilterFailure::Accept => FailurePolicy::Accept,
+            MilterFailure::Reject => FailurePolicy::Reject,
+            MilterFailure::Hold => FailurePolicy::Hold,
         },
         timeout: declared.timeout,
     };
-    let covering = declared.iter().filter(|one| one.mail.covers(submitted));
+    let covering = declared
+        .iter()
+        .filter(|one| one.mail.applies_to_mail(submitted));
     covering.map(milter).collect()
 }
 
-impl Milters {
+impl MilterRunner {
     /// Runs the milter chain. `bytes_max` limits the message size if a milter replaces the body.
-    pub async fn filter(
+    pub async fn run_chain(
         &self,
-        chain: &[Milter],
+        chain: &[MilterConfig],
         session: &SessionInfo<'_>,
         content: Bytes,
         bytes_max: u64,
     ) -> ChainResult {
-        let filtered = milter::filter(chain, session, content, bytes_max).await;
+        let filtered = milter::run_milter_chain(chain, session, content, bytes_max).await;
         for run in &filtered.runs {
             let milter = run.name.as_str();
             metrics::counter!("postroad_milter_verdicts_total", "milter" => milter.to_owned(), "verdict" => run.metric_label())

@@ -4,41 +4,43 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use auth::Verifier;
-use message::{AddressDetail, Domain, Host, Mailbox, RelayMark};
+use message::{AddressDetail, Domain, Host, LoopDetectionMarker, Mailbox};
 use parking_lot::Mutex;
-use policy::{HourlyLimits, LoginOffer};
-use resource::{Catalog, ClientAddress, EdgeSettings, ListenerSettings, ProxyNetworks, TlsMode};
+use policy::{HourlyQuotaTracker, SmtpAuthOptions};
+use resource::{
+    Catalog, ClientAddress, EdgeSettings, ListenerSettings, TlsMode, TrustedProxyNetworks,
+};
 use sasl::Mechanism;
-use smtp::server::{AuthOffer, StartTls};
+use smtp::server::{AuthConfig, StartTls};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::append::Appender;
-use crate::block_lists::BlockLists;
-use crate::call_forward::CallForward;
-use crate::client::{AddressSource, PeerInfo};
+use crate::append::QueueAppender;
+use crate::block_lists::BlockListChecker;
+use crate::call_forward::RecipientVerifier;
+use crate::client::{ClientAddressSource, PeerInfo};
 use crate::config::{Config, StartTlsPolicy};
-use crate::logins::Logins;
-use crate::milters::Milters;
+use crate::logins::PasswordChecker;
+use crate::milters::MilterRunner;
 use crate::permit::SessionLimiter;
 
-pub(crate) struct Node {
+pub(crate) struct EdgeNodeState {
     pub config: Config,
     /// TLS config, present if certificates exist or may appear later.
     pub tls: Option<Arc<rustls::ServerConfig>>,
-    pub appender: Appender,
+    pub appender: QueueAppender,
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
     pub session_limiter: Arc<SessionLimiter>,
     /// Checks whether recipients exist by querying their domain's mail servers.
-    pub call_forward: CallForward,
+    pub call_forward: RecipientVerifier,
     /// Checks SPF, DKIM, DMARC and reverse DNS.
     pub verifier: Verifier,
-    pub block_lists: BlockLists,
-    pub milters: Milters,
+    pub block_lists: BlockListChecker,
+    pub milters: MilterRunner,
     /// Checks passwords.
-    pub logins: Logins,
+    pub logins: PasswordChecker,
     /// Usage counted against the hourly sending limits.
-    pub hourly_limits: Mutex<HourlyLimits>,
+    pub hourly_limits: Mutex<HourlyQuotaTracker>,
     /// Cancelled when shutdown starts. No new sessions are accepted, and existing ones end at their
     /// next command.
     pub draining: CancellationToken,
@@ -46,8 +48,9 @@ pub(crate) struct Node {
     pub abort_sessions: CancellationToken,
 }
 
-impl Node {
-    /// Returns the current catalog, or `None` before the first config arrives.
+impl EdgeNodeState {
+    /// Returns the current catalog (the validated domains, accounts and pools), or `None` before
+    /// the first config arrives.
     pub fn catalog(&self) -> Option<Arc<Catalog>> {
         self.catalog.borrow().clone()
     }
@@ -58,21 +61,21 @@ impl Node {
             .catalog
             .borrow()
             .as_ref()
-            .and_then(|catalog| catalog.edge().cloned());
+            .and_then(|catalog| catalog.edge_settings().cloned());
         declared.unwrap_or_else(|| self.config.settings.clone())
     }
 
     /// Returns where client addresses come from: the node's own setting, else the EdgePool's, else
     /// the TCP connection.
-    pub fn address_source(&self) -> AddressSource {
+    pub fn address_source(&self) -> ClientAddressSource {
         self.config.client_address.unwrap_or_else(|| {
             let stated = self.settings().client_address;
-            AddressSource::Configured(stated.unwrap_or(ClientAddress::Connection))
+            ClientAddressSource::Configured(stated.unwrap_or(ClientAddress::Connection))
         })
     }
 
     /// Returns the networks of trusted proxies that send PROXY protocol headers.
-    pub fn proxies(&self) -> ProxyNetworks {
+    pub fn trusted_proxy_networks(&self) -> TrustedProxyNetworks {
         let own = self.config.proxies.clone();
         own.unwrap_or_else(|| self.settings().proxies)
     }
@@ -81,14 +84,14 @@ impl Node {
     pub fn client_address(&self, peer: &PeerInfo) -> Option<IpAddr> {
         let own = peer.client_address(self.address_source());
         // The address may have become a trusted proxy since the session began.
-        own.filter(|own| !self.proxies().contains(*own))
+        own.filter(|own| !self.trusted_proxy_networks().contains(*own))
     }
 
     /// Returns how much of each email address is logged.
-    pub fn log_addresses(&self) -> AddressDetail {
+    pub fn address_log_detail(&self) -> AddressDetail {
         let declared = || {
             let catalog = self.catalog.borrow();
-            catalog.as_ref().map(|catalog| catalog.log_addresses())
+            catalog.as_ref().map(|catalog| catalog.address_log_detail())
         };
         let detail = self.config.log_addresses.or_else(declared);
         detail.unwrap_or_default()
@@ -103,12 +106,12 @@ impl Node {
 
     /// Returns the configured postmaster mailbox if `recipient` is `<Postmaster>` or the postmaster
     /// at our own hostname (RFC 5321 section 4.5.1).
-    pub fn postmaster(&self, recipient: &Mailbox) -> Option<Mailbox> {
+    pub fn resolve_postmaster_alias(&self, recipient: &Mailbox) -> Option<Mailbox> {
         let Host::Domain(domain) = recipient.host() else {
             return None;
         };
         let ours = || *domain == self.hostname() || self.is_relay_domain(domain);
-        if !recipient.local().eq_ignore_ascii_case("postmaster") || !ours() {
+        if !recipient.local_part().eq_ignore_ascii_case("postmaster") || !ours() {
             return None;
         }
         let declared = self.settings().postmaster?;
@@ -130,12 +133,12 @@ impl Node {
         catalog.is_some_and(|catalog| {
             let domain = domain.as_str();
             (catalog.hostname() == Some(domain) || catalog.return_path_tenant(domain).is_some())
-                && catalog.inbound(domain).is_none()
+                && catalog.inbound_settings_for(domain).is_none()
         })
     }
 
     /// Returns the settings of the listener that the client connected to.
-    pub fn listener(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
+    pub fn listener_settings(&self, peer: &PeerInfo) -> Arc<ListenerSettings> {
         let all = self.settings().listeners;
         let found = all.iter().find(|one| {
             if self.config.is_pod {
@@ -156,11 +159,16 @@ impl Node {
         Arc::new(found.cloned().unwrap_or_else(undeclared))
     }
 
-    fn starttls(&self, listener: &ListenerSettings, logins: Option<LoginOffer>) -> StartTls {
+    fn starttls_mode(
+        &self,
+        listener: &ListenerSettings,
+        logins: Option<SmtpAuthOptions>,
+    ) -> StartTls {
         let certificates = self.config.certificates.as_ref();
-        let usable = certificates.filter(|certificates| certificates.has_usable());
+        let usable = certificates.filter(|certificates| certificates.has_usable_certificate());
         match (self.config.starttls, usable) {
-            // Never accept plaintext, even if there is no certificate.
+            // When STARTTLS is required, keep requiring it even without a usable certificate, so
+            // that mail is never accepted in plaintext.
             (StartTlsPolicy::Required, _) => StartTls::Required,
             (StartTlsPolicy::Never, _) | (_, None) => StartTls::Off,
             (_, Some(usable)) => match listener.tls {
@@ -175,24 +183,24 @@ impl Node {
     }
 
     /// Builds the SMTP server config for a new session.
-    pub fn smtp_config(&self, client: &policy::Client) -> Arc<smtp::server::Config> {
+    pub fn smtp_config(&self, client: &policy::ClientContext) -> Arc<smtp::server::Config> {
         let catalog = self.catalog();
-        let any_login = self.config.accept_any_login.then_some(LoginOffer {
+        let any_login = self.config.accept_any_login.then_some(SmtpAuthOptions {
             allows_plaintext: true,
             required: false,
             accepts_tokens: false,
         });
-        let logins = any_login.or_else(|| policy::login_offer(catalog.as_deref()?, client));
+        let logins = any_login.or_else(|| policy::smtp_auth_options(catalog.as_deref()?, client));
         let settings = self.settings();
         let mut config = smtp::server::Config::new(Host::Domain(self.hostname()));
         config.message_bytes_max = settings.message_size;
         config.recipients_max = settings.recipients;
-        config.starttls = self.starttls(&client.listener, logins);
+        config.starttls = self.starttls_mode(&client.listener, logins);
         if let Some(offer) = logins {
             let is_token =
                 |one: &Mechanism| matches!(one, Mechanism::OAuthBearer | Mechanism::XOAuth2);
             let usable = Mechanism::ALL.into_iter();
-            config.auth = AuthOffer {
+            config.auth = AuthConfig {
                 mechanisms: usable
                     .filter(|one| offer.accepts_tokens || !is_token(one))
                     .collect(),
@@ -208,12 +216,14 @@ impl Node {
         config.disabled_extensions = settings
             .disabled_extensions
             .iter()
-            .map(|extension| extension.keyword())
+            .map(|extension| extension.ehlo_keyword())
             .collect();
         if !self.appender.supports_split_messages() {
             config.disabled_extensions.push("DSN");
         }
-        config.mark = Some(RelayMark::new(self.appender.queue.view().cluster_id()));
+        config.mark = Some(LoopDetectionMarker::new(
+            self.appender.queue.current_topology().cluster_id(),
+        ));
         config.refuse_early_talkers = !settings.greeting_pause.is_zero();
         Arc::new(config)
     }

@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 
 /// Names of the currently failing services. They come from the config, so the set stays small.
 #[derive(Debug, Default)]
-pub(crate) struct Outages(Mutex<HashSet<String>>);
+pub(crate) struct OutageTracker(Mutex<HashSet<String>>);
 
-impl Outages {
+impl OutageTracker {
     /// Records a failure. Returns true if this starts an outage.
     pub fn record_failure(&self, name: &str) -> bool {
         self.0.lock().insert(name.to_owned())

@@ -21,17 +21,17 @@ struct SessionCounts {
 
 /// The session limit that was reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExceededLimit {
+pub(crate) enum ExceededSessionLimit {
     Total,
     Source,
 }
 
-impl ExceededLimit {
+impl ExceededSessionLimit {
     /// Returns the label used in metrics and logs.
     pub fn as_str(self) -> &'static str {
         match self {
-            ExceededLimit::Total => "total",
-            ExceededLimit::Source => "source",
+            ExceededSessionLimit::Total => "total",
+            ExceededSessionLimit::Source => "source",
         }
     }
 }
@@ -40,7 +40,8 @@ impl ExceededLimit {
 #[derive(Debug)]
 pub(crate) struct SessionPermit {
     permits: Arc<SessionLimiter>,
-    /// The source that the session is counted against.
+    /// The client's IPv4 address or IPv6 /64 prefix that the session is counted against, once
+    /// known.
     source: Option<IpAddr>,
 }
 
@@ -50,10 +51,10 @@ impl SessionLimiter {
     pub fn try_acquire(
         self: &Arc<SessionLimiter>,
         total: usize,
-    ) -> Result<SessionPermit, ExceededLimit> {
+    ) -> Result<SessionPermit, ExceededSessionLimit> {
         let mut counts = self.counts();
         if counts.total >= total {
-            return Err(ExceededLimit::Total);
+            return Err(ExceededSessionLimit::Total);
         }
         counts.total += 1;
         metrics::gauge!("postroad_open_sessions").set(counts.total as f64);
@@ -75,12 +76,12 @@ impl SessionPermit {
         &mut self,
         client: IpAddr,
         per_source: usize,
-    ) -> Result<(), ExceededLimit> {
+    ) -> Result<(), ExceededSessionLimit> {
         let source = source(client);
         let mut counts = self.permits.counts();
         let own = counts.sources.entry(source).or_default();
         if *own >= per_source {
-            return Err(ExceededLimit::Source);
+            return Err(ExceededSessionLimit::Source);
         }
         *own += 1;
         drop(counts);
@@ -122,26 +123,32 @@ mod tests {
     #[test]
     fn permits_are_counted_per_source_and_released() {
         let permits = Arc::new(SessionLimiter::default());
-        let take = |client: &str| -> Result<SessionPermit, ExceededLimit> {
+        let take = |client: &str| -> Result<SessionPermit, ExceededSessionLimit> {
             let mut permit = permits.try_acquire(3)?;
             permit.count_for_source(client.parse().unwrap(), 2)?;
             Ok(permit)
         };
         let first = take("192.0.2.1").unwrap();
         let _second = take("::ffff:192.0.2.1").unwrap();
-        assert_eq!(take("192.0.2.1").unwrap_err(), ExceededLimit::Source);
+        assert_eq!(take("192.0.2.1").unwrap_err(), ExceededSessionLimit::Source);
         let _third = take("2001:db8::1").unwrap();
-        assert_eq!(take("2001:db8:0:1::1").unwrap_err(), ExceededLimit::Total);
+        assert_eq!(
+            take("2001:db8:0:1::1").unwrap_err(),
+            ExceededSessionLimit::Total
+        );
         drop(first);
         let _fourth = take("2001:db8::2").unwrap();
         drop(_second);
         assert_eq!(
             take("2001:db8::3").unwrap_err(),
-            ExceededLimit::Source,
+            ExceededSessionLimit::Source,
             "the same /64"
         );
         let _fifth = take("192.0.2.1").unwrap();
-        assert_eq!(permits.try_acquire(3).unwrap_err(), ExceededLimit::Total);
+        assert_eq!(
+            permits.try_acquire(3).unwrap_err(),
+            ExceededSessionLimit::Total
+        );
         drop(_fourth);
         assert!(
             permits.try_acquire(3).is_ok(),

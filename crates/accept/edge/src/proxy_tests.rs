@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Builds a version 2 PROXY header with `rest` after its fixed part.
-fn v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
+fn build_v2_header(command: u8, family: u8, rest: &[u8]) -> Vec<u8> {
     let length = u16::try_from(rest.len()).unwrap().to_be_bytes();
     [&V2_SIGNATURE[..], &[command, family], &length, rest].concat()
 }
@@ -18,7 +18,7 @@ fn v2_address_block(from: &str) -> Vec<u8> {
     }
 }
 
-fn client_header(client: &str) -> Header {
+fn parsed_header_for_client(client: &str) -> Header {
     Header::Client(client.parse().unwrap())
 }
 
@@ -32,15 +32,15 @@ fn valid_headers() -> Vec<(Vec<u8>, Header)> {
     vec![
         (
             b"PROXY TCP4 192.0.2.1 10.0.0.1 12345 25\r\n".into(),
-            client_header("192.0.2.1:12345"),
+            parsed_header_for_client("192.0.2.1:12345"),
         ),
         (
             b"PROXY TCP6 2001:db8::1 fd00::1 12345 25\r\n".into(),
-            client_header("[2001:db8::1]:12345"),
+            parsed_header_for_client("[2001:db8::1]:12345"),
         ),
         (
             b"PROXY TCP6 ::ffff:192.0.2.1 ::ffff:10.0.0.1 1 25\r\n".into(),
-            client_header("192.0.2.1:1"),
+            parsed_header_for_client("192.0.2.1:1"),
         ),
         (b"PROXY UNKNOWN\r\n".into(), Header::Nobody),
         (
@@ -48,42 +48,45 @@ fn valid_headers() -> Vec<(Vec<u8>, Header)> {
             Header::Nobody,
         ),
         (
-            v2_header(0x21, 0x11, &v2_address_block("192.0.2.1")),
-            client_header("192.0.2.1:12345"),
+            build_v2_header(0x21, 0x11, &v2_address_block("192.0.2.1")),
+            parsed_header_for_client("192.0.2.1:12345"),
         ),
         (
-            v2_header(0x21, 0x21, &v2_address_block("2001:db8::1")),
-            client_header("[2001:db8::1]:12345"),
+            build_v2_header(0x21, 0x21, &v2_address_block("2001:db8::1")),
+            parsed_header_for_client("[2001:db8::1]:12345"),
         ),
         (
-            v2_header(0x21, 0x21, &mapped),
-            client_header("192.0.2.1:12345"),
+            build_v2_header(0x21, 0x21, &mapped),
+            parsed_header_for_client("192.0.2.1:12345"),
         ),
         (
-            v2_header(0x21, 0x11, &aws),
-            client_header("192.0.2.1:12345"),
+            build_v2_header(0x21, 0x11, &aws),
+            parsed_header_for_client("192.0.2.1:12345"),
         ),
         (
-            v2_header(0x21, 0x21, &long),
-            client_header("[2001:db8::1]:12345"),
+            build_v2_header(0x21, 0x21, &long),
+            parsed_header_for_client("[2001:db8::1]:12345"),
         ),
         // AF_UNSPEC, a Unix socket and UDP carry no usable client address.
-        (v2_header(0x21, 0x00, b""), Header::Nobody),
-        (v2_header(0x21, 0x31, &[b'/'; 216]), Header::Nobody),
+        (build_v2_header(0x21, 0x00, b""), Header::Nobody),
+        (build_v2_header(0x21, 0x31, &[b'/'; 216]), Header::Nobody),
         (
-            v2_header(0x21, 0x12, &v2_address_block("192.0.2.1")),
+            build_v2_header(0x21, 0x12, &v2_address_block("192.0.2.1")),
             Header::Nobody,
         ),
-        (v2_header(0x20, 0x00, b""), Header::Local),
+        (build_v2_header(0x20, 0x00, b""), Header::Local),
         (
-            v2_header(0x20, 0x11, &v2_address_block("192.0.2.1")),
+            build_v2_header(0x20, 0x11, &v2_address_block("192.0.2.1")),
             Header::Local,
         ),
     ]
 }
 
 /// Feeds the input in pieces, cycling through `lengths`. Returns the header and its length.
-fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, InvalidProxyHeader> {
+fn parse_in_pieces(
+    bytes: &[u8],
+    lengths: &[usize],
+) -> Result<Option<(Header, usize)>, InvalidProxyHeader> {
     let (mut parser, mut at) = (Parser::default(), 0);
     for length in lengths.iter().cycle() {
         let piece = &bytes[at..bytes.len().min(at + length)];
@@ -109,15 +112,15 @@ fn feed(bytes: &[u8], lengths: &[usize]) -> Result<Option<(Header, usize)>, Inva
 fn parser_consumes_exactly_the_header() {
     for (bytes, header) in valid_headers() {
         let more = [&bytes[..], b"EHLO client.example\r\n"].concat();
-        let found = feed(&more, &[more.len()]);
+        let found = parse_in_pieces(&more, &[more.len()]);
         assert_eq!(found, Ok(Some((header, bytes.len()))));
-        assert_eq!(feed(&bytes[..bytes.len() - 1], &[7]), Ok(None));
+        assert_eq!(parse_in_pieces(&bytes[..bytes.len() - 1], &[7]), Ok(None));
     }
 }
 
 #[test]
 fn invalid_header_fails_at_first_bad_byte() {
-    let short = v2_header(0x21, 0x21, &v2_address_block("192.0.2.1"));
+    let short = build_v2_header(0x21, 0x21, &v2_address_block("192.0.2.1"));
     let long = [b"PROXY UNKNOWN ".as_slice(), &[b'x'; 100]].concat();
     let cases: [(&[u8], InvalidProxyHeader); 16] = [
         (b"E", InvalidProxyHeader::NoHeader),
@@ -155,18 +158,22 @@ fn invalid_header_fails_at_first_bad_byte() {
         (b"PROXY \xff\r\n", InvalidProxyHeader::Line),
         (&long, InvalidProxyHeader::V1LineTooLong),
         (
-            &v2_header(0x11, 0x11, b""),
+            &build_v2_header(0x11, 0x11, b""),
             InvalidProxyHeader::UnknownCommand(0x11),
         ),
         (
-            &v2_header(0x22, 0x11, b""),
+            &build_v2_header(0x22, 0x11, b""),
             InvalidProxyHeader::UnknownCommand(0x22),
         ),
         (&short, InvalidProxyHeader::Short),
     ];
     for (bytes, error) in cases {
-        assert_eq!(feed(bytes, &[bytes.len()]), Err(error), "{bytes:?}");
-        assert_eq!(feed(bytes, &[1]), Err(error), "{bytes:?}");
+        assert_eq!(
+            parse_in_pieces(bytes, &[bytes.len()]),
+            Err(error),
+            "{bytes:?}"
+        );
+        assert_eq!(parse_in_pieces(bytes, &[1]), Err(error), "{bytes:?}");
     }
 }
 
@@ -186,7 +193,7 @@ proptest! {
     ) {
         let (bytes, header) = valid_headers().swap_remove(which);
         let all = [&bytes[..], &behind].concat();
-        prop_assert_eq!(feed(&all, &lengths), Ok(Some((header, bytes.len()))));
+        prop_assert_eq!(parse_in_pieces(&all, &lengths), Ok(Some((header, bytes.len()))));
     }
 
     #[test]
@@ -197,6 +204,6 @@ proptest! {
     ) {
         let begins: [&[u8]; 4] = [b"", V1_PREFIX, b"PROXY TCP4 ", &V2_SIGNATURE];
         let bytes = [begins[begin], &bytes].concat();
-        prop_assert_eq!(feed(&bytes, &lengths), feed(&bytes, &[bytes.len()]));
+        prop_assert_eq!(parse_in_pieces(&bytes, &lengths), parse_in_pieces(&bytes, &[bytes.len()]));
     }
 }

@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use policy::{Quota, Verdict};
+use policy::{HourlyQuota, PolicyResult};
 
-use crate::node::Node;
+use crate::node::EdgeNodeState;
 
 /// A message's hourly quota reservation. Refunded on drop, when the client left or the queue
 /// rejected the message.
 pub(crate) struct QuotaReservation {
-    node: Arc<Node>,
-    quota: Quota,
+    node: Arc<EdgeNodeState>,
+    quota: HourlyQuota,
     recipients: usize,
 }
 
@@ -20,7 +20,11 @@ impl QuotaReservation {
     ///
     /// # Errors
     /// Fails if the sender has reached its hourly limit.
-    pub fn new(node: Arc<Node>, quota: Quota, recipients: usize) -> Verdict<QuotaReservation> {
+    pub fn new(
+        node: Arc<EdgeNodeState>,
+        quota: HourlyQuota,
+        recipients: usize,
+    ) -> PolicyResult<QuotaReservation> {
         node.hourly_limits
             .lock()
             .charge(&quota, recipients, Instant::now())?;
@@ -39,7 +43,8 @@ impl QuotaReservation {
 
 impl Drop for QuotaReservation {
     fn drop(&mut self) {
-        // Zero means the charge was kept: a message always has a recipient.
+        // A count of zero means that `commit` was called and there is nothing to refund: a message
+        // always has a recipient.
         if self.recipients > 0 {
             self.node
                 .hourly_limits

@@ -7,13 +7,13 @@ use rpc::client::TopologyView;
 use tokio::sync::watch;
 use util::clock::unix_ms;
 
-use crate::node::Node;
+use crate::node::EdgeNodeState;
 
 /// Maximum skew from cluster time. Beyond it, the queue may reject this node's message ids as
 /// stale.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 /// Interval between clock checks when nothing else changes.
-const CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
+const READINESS_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// Whether the node should get connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,14 +34,17 @@ impl Readiness {
 
 /// Publishes the node's readiness until it drains. Losing the queue after first reaching it does
 /// not make the node unready: it replies 451, and another edge would do no better.
-pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness>) {
-    let mut topology = node.appender.queue.topology();
+pub(crate) async fn publish_readiness(
+    node: Arc<EdgeNodeState>,
+    readiness_tx: watch::Sender<Readiness>,
+) {
+    let mut topology = node.appender.queue.subscribe_topology();
     let mut catalog = node.catalog.clone();
     // Before the first ready state, log at debug level only: the process itself reports a slow
     // startup.
     let mut started = false;
     loop {
-        let now = evaluate_readiness(ReadinessInputs::collect(
+        let now = evaluate_readiness(ReadinessInputs::from_node(
             &node,
             &topology.borrow_and_update(),
         ));
@@ -65,8 +68,8 @@ pub(crate) async fn watch(node: Arc<Node>, readiness_tx: watch::Sender<Readiness
         tokio::select! {
             () = node.draining.cancelled() => break,
             _ = topology.changed() => {}
-            changed = catalog.changed() => if changed.is_err() { tokio::time::sleep(CHECK_INTERVAL).await },
-            () = tokio::time::sleep(CHECK_INTERVAL) => {}
+            changed = catalog.changed() => if changed.is_err() { tokio::time::sleep(READINESS_CHECK_INTERVAL).await },
+            () = tokio::time::sleep(READINESS_CHECK_INTERVAL) => {}
         }
     }
     readiness_tx.send_replace(Readiness::NotReady("draining".into()));
@@ -83,10 +86,10 @@ struct ReadinessInputs {
 }
 
 impl ReadinessInputs {
-    fn collect(node: &Node, view: &TopologyView) -> ReadinessInputs {
+    fn from_node(node: &EdgeNodeState, view: &TopologyView) -> ReadinessInputs {
         ReadinessInputs {
             configured: node.catalog().is_some(),
-            queue_reached: view.shards() > 0,
+            queue_reached: view.shard_count() > 0,
             queue_error: view.connection_error().map(str::to_owned),
             cluster_ms: view.cluster_time_ms(Instant::now()),
             unix_ms: unix_ms(),

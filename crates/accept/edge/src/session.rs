@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use auth::Verification;
 use bytes::BytesMut;
 use message::ReversePath;
-use policy::{Admission, Quota, VerificationModes};
+use policy::{HourlyQuota, RecipientAdmission, RecipientDmarcModes};
 use resource::{Account, ListenerSettings};
 use smtp::server::{Answer, Output, Session};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -19,11 +19,11 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
 use crate::append::IncomingMessage;
-use crate::append_request::RecipientBudget;
+use crate::append_request::RecipientMetadataBudget;
 use crate::block_lists::BlockListHit;
-use crate::client::{AddressOrigin, PeerInfo};
-use crate::log::SessionLog;
-use crate::node::Node;
+use crate::client::{PeerAddressOrigin, PeerInfo};
+use crate::log::SessionLogger;
+use crate::node::EdgeNodeState;
 use crate::proxy;
 use crate::quota::QuotaReservation;
 use crate::tls::{self, NegotiatedTls};
@@ -38,14 +38,14 @@ mod null_sender;
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// How long to wait for the client to close after our last reply.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
+const CLIENT_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A plaintext or TLS stream.
 type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// One SMTP session.
-pub(crate) struct SessionDriver {
-    node: Arc<Node>,
+pub(crate) struct SmtpSessionHandler {
+    node: Arc<EdgeNodeState>,
     socket: Transport,
     tls: Option<NegotiatedTls>,
     peer: PeerInfo,
@@ -62,19 +62,19 @@ pub(crate) struct SessionDriver {
     message_bytes_max: u64,
     /// The block lists that list the client. `None` until they are queried.
     block_list_hits: Option<Vec<BlockListHit>>,
-    transaction: Transaction,
+    transaction: MailTransaction,
     input: BytesMut,
     /// Pending replies. Replies to pipelined commands are sent in one write (RFC 2920 section 3.2).
     output: Vec<u8>,
     /// The client has sent data.
     received_input: bool,
-    /// The SMTP session was notified of the shutdown.
+    /// The SMTP state machine has been notified that the node is shutting down.
     shutdown_notified: bool,
 }
 
 /// State and policy decisions of the current mail transaction.
 #[derive(Default)]
-struct Transaction {
+struct MailTransaction {
     return_path: Option<ReversePath>,
     /// The MT-PRIORITY value from MAIL, or 0 if absent.
     priority: i8,
@@ -83,53 +83,53 @@ struct Transaction {
     /// The client may relay with this return path, so it is not forged.
     owns_return_path: bool,
     /// The combined DMARC verification modes (off, report or enforce) of the recipients' domains.
-    verification_modes: VerificationModes,
+    verification_modes: RecipientDmarcModes,
     /// SPF, DKIM and DMARC verification in progress. Moved to the inspection plan when the content
     /// starts.
     verification: Option<Box<Verification>>,
-    /// The sender's hourly limits.
-    quota: Option<Quota>,
+    /// The hourly sending limits that apply to the sender, if any.
+    quota: Option<HourlyQuota>,
     quota_reservation: Option<QuotaReservation>,
     /// The tenant, class and principal under which each accepted recipient is queued, in RCPT
     /// order.
-    admissions: Vec<Admission>,
+    admissions: Vec<RecipientAdmission>,
     /// The only recipient is a feedback (bounce or complaint) address.
     is_feedback: bool,
-    recipient_budget: RecipientBudget,
+    recipient_budget: RecipientMetadataBudget,
     incoming: Option<IncomingMessage>,
 }
 
 /// Why the command loop returned.
-enum LoopExit {
+enum CommandLoopExit {
     /// The session has ended.
     Over,
     /// The TLS handshake comes next.
     StartTls,
 }
 
-impl SessionDriver {
-    pub fn new(node: Arc<Node>, socket: TcpStream, peer: PeerInfo) -> SessionDriver {
-        SessionDriver::from_stream(node, Either::Left(socket), None, peer)
+impl SmtpSessionHandler {
+    pub fn new(node: Arc<EdgeNodeState>, socket: TcpStream, peer: PeerInfo) -> SmtpSessionHandler {
+        SmtpSessionHandler::from_stream(node, Either::Left(socket), None, peer)
     }
 
     /// Creates a session on an implicit TLS connection.
-    pub fn over_tls(
-        node: Arc<Node>,
+    pub fn new_implicit_tls(
+        node: Arc<EdgeNodeState>,
         socket: Box<TlsStream<TcpStream>>,
         tls: NegotiatedTls,
         peer: PeerInfo,
-    ) -> SessionDriver {
-        SessionDriver::from_stream(node, Either::Right(socket), Some(tls), peer)
+    ) -> SmtpSessionHandler {
+        SmtpSessionHandler::from_stream(node, Either::Right(socket), Some(tls), peer)
     }
 
     fn from_stream(
-        node: Arc<Node>,
+        node: Arc<EdgeNodeState>,
         socket: Transport,
         tls: Option<NegotiatedTls>,
         peer: PeerInfo,
-    ) -> SessionDriver {
-        let client = policy::Client {
-            listener: node.listener(&peer),
+    ) -> SmtpSessionHandler {
+        let client = policy::ClientContext {
+            listener: node.listener_settings(&peer),
             address: node.client_address(&peer),
             tls: tls.is_some(),
             account: None,
@@ -141,7 +141,7 @@ impl SessionDriver {
             None => Session::new(config, Instant::now()),
             Some(_) => Session::over_tls(config, Instant::now()),
         };
-        SessionDriver {
+        SmtpSessionHandler {
             node,
             socket,
             tls,
@@ -153,7 +153,7 @@ impl SessionDriver {
             hostname,
             message_bytes_max,
             block_list_hits: None,
-            transaction: Transaction::default(),
+            transaction: MailTransaction::default(),
             input: BytesMut::new(),
             output: Vec::new(),
             received_input: false,
@@ -167,18 +167,18 @@ impl SessionDriver {
         let ended = loop {
             match self.command_loop().await {
                 // Box the handshake future to keep each session's own future small.
-                Ok(LoopExit::StartTls) => match Box::pin(self.upgrade_to_tls()).await {
+                Ok(CommandLoopExit::StartTls) => match Box::pin(self.upgrade_to_tls()).await {
                     Ok(secured) => self = secured,
                     Err(error) => {
                         return tracing::info!(%client, %error, "the TLS handshake failed");
                     }
                 },
-                Ok(LoopExit::Over) => break Ok(()),
+                Ok(CommandLoopExit::Over) => break Ok(()),
                 Err(error) => break Err(error),
             }
         };
         // Health checks from load balancers and Kubernetes may disconnect abruptly.
-        let probe = !self.received_input || self.peer.origin == AddressOrigin::Probe;
+        let probe = !self.received_input || self.peer.origin == PeerAddressOrigin::Probe;
         if let Err(error) = &ended
             && probe
         {
@@ -197,14 +197,14 @@ impl SessionDriver {
 
     /// Performs the handshake after STARTTLS, discarding unprocessed plaintext (RFC 3207 section
     /// 4.2).
-    async fn upgrade_to_tls(mut self) -> io::Result<SessionDriver> {
+    async fn upgrade_to_tls(mut self) -> io::Result<SmtpSessionHandler> {
         self.flush().await?;
         self.input.clear();
         let (Some(config), Either::Left(socket)) = (self.node.tls.clone(), self.socket) else {
             return Err(io::Error::other("STARTTLS twice, or without a certificate"));
         };
         let (stream, facts) =
-            tls::accept(config, socket, self.node.config.handshake_timeout).await?;
+            tls::accept_tls(config, socket, self.node.config.handshake_timeout).await?;
         self.socket = Either::Right(stream);
         self.tls = Some(facts);
         self.smtp.answer(Answer::Secured, Instant::now());
@@ -212,12 +212,13 @@ impl SessionDriver {
     }
 
     /// Returns the client's current state for policy checks.
-    fn client(&self) -> policy::Client {
-        policy::Client {
+    fn policy_client(&self) -> policy::ClientContext {
+        policy::ClientContext {
             listener: self.listener.clone(),
             address: self.node.client_address(&self.peer),
             tls: self.tls.is_some(),
-            // A login can still be aborted after the password check, and STARTTLS resets it.
+            // Use the account only if the SMTP state machine reports a completed login: a login can
+            // still be aborted after the password check, and STARTTLS resets it.
             account: self
                 .account
                 .clone()
@@ -225,14 +226,14 @@ impl SessionDriver {
         }
     }
 
-    fn log(&self) -> SessionLog<'_> {
-        SessionLog {
+    fn logger(&self) -> SessionLogger<'_> {
+        SessionLogger {
             peer: &self.peer,
-            detail: self.node.log_addresses(),
+            detail: self.node.address_log_detail(),
         }
     }
 
-    async fn command_loop(&mut self) -> io::Result<LoopExit> {
+    async fn command_loop(&mut self) -> io::Result<CommandLoopExit> {
         // Reuse one timer: extending its deadline is lock-free, while creating or dropping one is
         // not.
         let mut timer = pin!(sleep_until(Instant::now().into()));
@@ -240,12 +241,12 @@ impl SessionDriver {
             let output = self.smtp.drain();
             for refused in self.smtp.take_rejections() {
                 let from = self.transaction.return_path.as_ref();
-                self.log().command_refused(from, &refused);
+                self.logger().command_refused(from, &refused);
             }
             match output {
                 Output::Write(bytes) => self.output.extend_from_slice(&bytes),
                 Output::Ask(question) => {
-                    let answer = self.decide(question).await?;
+                    let answer = self.answer_policy_question(question).await?;
                     self.smtp.answer(answer, Instant::now());
                 }
                 Output::Body(content) => {
@@ -254,17 +255,17 @@ impl SessionDriver {
                         incoming.push(&content).await;
                     }
                 }
-                Output::Forget => self.transaction = Transaction::default(),
-                Output::StartTls => return Ok(LoopExit::StartTls),
+                Output::Forget => self.transaction = MailTransaction::default(),
+                Output::StartTls => return Ok(CommandLoopExit::StartTls),
                 Output::Close => {
                     self.flush().await?;
                     self.close().await?;
-                    return Ok(LoopExit::Over);
+                    return Ok(CommandLoopExit::Over);
                 }
                 Output::Wait(until) => {
                     self.flush().await?;
-                    if !self.wait(until, timer.as_mut()).await? {
-                        return Ok(LoopExit::Over);
+                    if !self.wait_for_input(until, timer.as_mut()).await? {
+                        return Ok(CommandLoopExit::Over);
                     }
                 }
             }
@@ -273,7 +274,11 @@ impl SessionDriver {
 
     /// Waits for input, the session's deadline or shutdown. Returns false if the client
     /// disconnected.
-    async fn wait(&mut self, until: Instant, mut timer: Pin<&mut Sleep>) -> io::Result<bool> {
+    async fn wait_for_input(
+        &mut self,
+        until: Instant,
+        mut timer: Pin<&mut Sleep>,
+    ) -> io::Result<bool> {
         let due = self
             .transaction
             .incoming
@@ -345,7 +350,7 @@ impl SessionDriver {
         }
         // Time out the write, so that a client that never reads cannot keep the session open longer
         // than an idle client.
-        let written = timeout(smtp::limits::SERVER_TIMEOUT, async {
+        let written = timeout(smtp::limits::SERVER_INPUT_TIMEOUT, async {
             self.socket.write_all(&self.output).await?;
             // TLS may still have buffered data.
             self.socket.flush().await
@@ -371,6 +376,6 @@ impl SessionDriver {
             }
             io::Result::Ok(())
         };
-        timeout(LINGER_TIMEOUT, rest).await.unwrap_or(Ok(()))
+        timeout(CLIENT_CLOSE_TIMEOUT, rest).await.unwrap_or(Ok(()))
     }
 }

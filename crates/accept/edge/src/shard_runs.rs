@@ -19,22 +19,22 @@ const RUN_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// Assigns runs of consecutive messages to the same shard. Clones share the current run.
 #[derive(Clone, Default)]
-pub(crate) struct ShardRuns(Arc<Mutex<Option<Run>>>);
+pub(crate) struct StickyShardSelector(Arc<Mutex<Option<CurrentShardBatch>>>);
 
-struct Run {
+struct CurrentShardBatch {
     shard_byte: u8,
     until: Instant,
     messages: u32,
 }
 
-impl ShardRuns {
-    /// Returns the random bits for a message id, with the last byte, which selects the shard,
-    /// replaced by the current run's.
-    pub fn assign_shard(&self, random: u128, shards: u32, now: Instant) -> u128 {
+impl StickyShardSelector {
+    /// Returns `random`, the random bits for a message id, with its last byte replaced. That byte
+    /// selects the queue shard, and is kept the same for a run of consecutive messages.
+    pub fn set_shard_byte(&self, random: u128, shards: u32, now: Instant) -> u128 {
         let mut run = self.0.lock();
         let max_messages = (LEASED_ITEMS_PER_NEXT_HOP / shards.max(1)).min(RUN_MESSAGES_MAX);
         run.take_if(|run| run.messages >= max_messages || now >= run.until);
-        let run = run.get_or_insert(Run {
+        let run = run.get_or_insert(CurrentShardBatch {
             shard_byte: random as u8,
             until: now + RUN_TIME_MAX,
             messages: 0,
@@ -50,21 +50,24 @@ mod tests {
 
     #[test]
     fn run_ends_by_count_or_time_and_sets_only_last_byte() {
-        let (runs, start) = (ShardRuns::default(), Instant::now());
-        assert_eq!(runs.assign_shard(0xa01, 4, start), 0xa01);
+        let (runs, start) = (StickyShardSelector::default(), Instant::now());
+        assert_eq!(runs.set_shard_byte(0xa01, 4, start), 0xa01);
         for _ in 1..RUN_MESSAGES_MAX {
-            assert_eq!(runs.assign_shard(0xb02, 4, start), 0xb01);
+            assert_eq!(runs.set_shard_byte(0xb02, 4, start), 0xb01);
         }
-        assert_eq!(runs.assign_shard(0xc03, 4, start), 0xc03);
-        assert_eq!(runs.assign_shard(0xd04, 4, start + RUN_TIME_MAX / 2), 0xd03);
-        assert_eq!(runs.assign_shard(0xe05, 4, start + RUN_TIME_MAX), 0xe05);
+        assert_eq!(runs.set_shard_byte(0xc03, 4, start), 0xc03);
+        assert_eq!(
+            runs.set_shard_byte(0xd04, 4, start + RUN_TIME_MAX / 2),
+            0xd03
+        );
+        assert_eq!(runs.set_shard_byte(0xe05, 4, start + RUN_TIME_MAX), 0xe05);
     }
 
     #[test]
     fn run_length_is_limited_by_shard_count() {
         for (shards, expected) in [(1, 32), (16, 10), (256, 1)] {
-            let (runs, now) = (ShardRuns::default(), Instant::now());
-            let in_first = (1..100).filter(|random| runs.assign_shard(*random, shards, now) == 1);
+            let (runs, now) = (StickyShardSelector::default(), Instant::now());
+            let in_first = (1..100).filter(|random| runs.set_shard_byte(*random, shards, now) == 1);
             assert_eq!(in_first.count(), expected, "{shards} shards");
         }
     }

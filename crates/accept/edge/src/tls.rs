@@ -36,7 +36,7 @@ pub(crate) fn server_config(certificates: Arc<Certificates>) -> io::Result<Arc<S
 }
 
 /// Performs the server handshake with a timeout.
-pub(crate) async fn accept(
+pub(crate) async fn accept_tls(
     config: Arc<ServerConfig>,
     socket: TcpStream,
     time_limit: Duration,
@@ -49,12 +49,12 @@ pub(crate) async fn accept(
     let stream = handshake.inspect_err(|_| {
         metrics::counter!("postroad_tls_handshakes_failed_total").increment(1);
     })?;
-    let facts = negotiated(stream.get_ref().1);
+    let facts = negotiated_parameters(stream.get_ref().1);
     metrics::counter!("postroad_tls_sessions_total", "version" => facts.version).increment(1);
     Ok((Box::new(stream), facts))
 }
 
-fn negotiated(connection: &rustls::ServerConnection) -> NegotiatedTls {
+fn negotiated_parameters(connection: &rustls::ServerConnection) -> NegotiatedTls {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
         Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use message::author::{AuthorError, Authors};
+use message::author::{AuthorAddresses, AuthorError};
 use message::{Mailbox, Reply, ReversePath};
 use resource::{Account, AuthUse, Catalog};
 
-use crate::{Client, Refusal, Verdict};
+use crate::{ClientContext, PolicyResult, Refusal};
 
 /// Maximum number of allowed senders listed in a rejection.
 const LISTED_SENDERS_MAX: usize = 3;
 
 /// The AUTH options offered to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LoginOffer {
+pub struct SmtpAuthOptions {
     /// AUTH is allowed without TLS.
     pub allows_plaintext: bool,
     /// AUTH is required before sending mail.
@@ -24,7 +24,7 @@ pub struct LoginOffer {
 
 /// Returns the AUTH options for a client, or `None` if AUTH is off, or is optional and no accounts
 /// exist.
-pub fn login_offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
+pub fn smtp_auth_options(catalog: &Catalog, client: &ClientContext) -> Option<SmtpAuthOptions> {
     let listener = &client.listener;
     let required = match listener.auth {
         AuthUse::Off => return None,
@@ -34,7 +34,7 @@ pub fn login_offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
     };
     let mut networks = listener.cleartext_login_networks.iter();
     let own = client.address;
-    Some(LoginOffer {
+    Some(SmtpAuthOptions {
         allows_plaintext: own.is_some_and(|own| networks.any(|network| network.contains(&own))),
         required,
         accepts_tokens: catalog.token_issuer().is_some(),
@@ -46,7 +46,7 @@ pub fn login_offer(catalog: &Catalog, client: &Client) -> Option<LoginOffer> {
 ///
 /// # Errors
 /// 535 5.7.13 for a suspended account, otherwise 535 5.7.8.
-pub fn check_login(client: &Client, password_ok: bool) -> Verdict {
+pub fn check_login(client: &ClientContext, password_ok: bool) -> PolicyResult {
     let reason = match &client.account {
         None => "no account has this username",
         Some(account) if password_ok => return may_log_in(account, client),
@@ -55,7 +55,7 @@ pub fn check_login(client: &Client, password_ok: bool) -> Verdict {
     Err(Refusal::new(Reply::auth_failed(), reason))
 }
 
-fn may_log_in(account: &Account, client: &Client) -> Verdict {
+fn may_log_in(account: &Account, client: &ClientContext) -> PolicyResult {
     if account.suspended {
         let reason = format!("{} is suspended", account.name);
         return Err(Refusal::new(Reply::account_suspended(), reason));
@@ -78,10 +78,10 @@ fn may_log_in(account: &Account, client: &Client) -> Verdict {
 /// # Errors
 /// 421 4.7.0 if the client could no longer log in or its credential was removed. The client learns
 /// the reason when it reconnects.
-pub(crate) fn current_account<'a>(
+pub(crate) fn revalidate_session_account<'a>(
     catalog: &'a Catalog,
-    client: &Client,
-) -> Verdict<Option<&'a Arc<Account>>> {
+    client: &ClientContext,
+) -> PolicyResult<Option<&'a Arc<Account>>> {
     let Some(at_login) = &client.account else {
         return Ok(None);
     };
@@ -101,14 +101,14 @@ pub(crate) fn current_account<'a>(
     }
 }
 
-/// Checks that a logged-in client's account may use the MAIL FROM address. Implements
-/// [`crate::sender`].
+/// Checks that a logged-in client's account may use the MAIL FROM address. Passes if the client is
+/// not logged in.
 pub(crate) fn check_account_sender(
     catalog: &Catalog,
-    client: &Client,
+    client: &ClientContext,
     sender: &ReversePath,
-) -> Verdict {
-    let Some(account) = current_account(catalog, client)? else {
+) -> PolicyResult {
+    let Some(account) = revalidate_session_account(catalog, client)? else {
         return Ok(());
     };
     match sender {
@@ -124,10 +124,10 @@ pub(crate) fn check_account_sender(
 /// Implements [`crate::check_authors`].
 pub(crate) fn check_account_authors(
     catalog: &Catalog,
-    client: &Client,
-    authors: Result<&Authors, &AuthorError>,
-) -> Verdict {
-    let Some(account) = current_account(catalog, client)? else {
+    client: &ClientContext,
+    authors: Result<&AuthorAddresses, &AuthorError>,
+) -> PolicyResult {
+    let Some(account) = revalidate_session_account(catalog, client)? else {
         return Ok(());
     };
     let authors = authors.map_err(|error| {
@@ -138,11 +138,11 @@ pub(crate) fn check_account_authors(
         .try_for_each(|author| check_address_allowed(account, author, Reply::author_not_owned()))
 }
 
-fn check_address_allowed(account: &Account, address: &Mailbox, reply: Reply) -> Verdict {
+fn check_address_allowed(account: &Account, address: &Mailbox, reply: Reply) -> PolicyResult {
     if account.may_send_as(address) {
         return Ok(());
     }
-    let mut senders = account.senders().map(ToString::to_string);
+    let mut senders = account.sender_patterns().map(ToString::to_string);
     let mut own: Vec<String> = senders.by_ref().take(LISTED_SENDERS_MAX).collect();
     own.extend(senders.next().map(|_| "...".into()));
     let reason = format!(

@@ -4,54 +4,55 @@
 use message::{Mailbox, Reply};
 use resource::{Catalog, Verification};
 
-use crate::{Refusal, Verdict, feedback_admission};
+use crate::{PolicyResult, Refusal, admit_feedback_recipient};
 
 /// The combined DMARC verification modes (off, report or enforce) of a message's recipients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct VerificationModes {
-    /// At least one recipient wants verification.
-    verifies: bool,
+pub struct RecipientDmarcModes {
+    /// At least one recipient's domain has SPF, DKIM and DMARC verification enabled.
+    needs_verification: bool,
     /// Whether all inbound recipients enforce DMARC. `None` if there are none.
-    enforces: Option<bool>,
+    enforces_dmarc: Option<bool>,
 }
 
-impl VerificationModes {
+impl RecipientDmarcModes {
     /// Adds an accepted recipient. Its mode comes from its domain's RelayDomain, or else the
     /// nearest wildcard.
     ///
     /// Recipients outside inbound domains do not affect enforcement, or a forger could bypass it by
     /// adding the postmaster. Neither do feedback addresses, which anyone can invent and which are
     /// verified by the signature in the address.
-    pub fn add(&mut self, catalog: &Catalog, recipient: &Mailbox) {
-        if feedback_admission(catalog, recipient).is_some() {
+    pub fn add_recipient(&mut self, catalog: &Catalog, recipient: &Mailbox) {
+        if admit_feedback_recipient(catalog, recipient).is_some() {
             return;
         }
-        let inbound = catalog.inbound(recipient.destination().as_str());
+        let inbound = catalog.inbound_settings_for(recipient.destination().as_str());
         let mode = inbound.map(|inbound| inbound.verification);
-        self.verifies |= mode != Some(Verification::Off);
+        self.needs_verification |= mode != Some(Verification::Off);
         if let Some(mode) = mode {
-            self.enforces = Some(mode == Verification::Enforce && self.enforces != Some(false));
+            self.enforces_dmarc =
+                Some(mode == Verification::Enforce && self.enforces_dmarc != Some(false));
         }
     }
 
     /// Returns true if the message should be verified.
-    pub fn verifies(self) -> bool {
-        self.verifies
+    pub fn needs_verification(self) -> bool {
+        self.needs_verification
     }
 
     /// Returns true if there is an inbound recipient and all inbound recipients enforce DMARC.
-    pub fn enforces(self) -> bool {
-        self.enforces == Some(true)
+    pub fn enforces_dmarc(self) -> bool {
+        self.enforces_dmarc == Some(true)
     }
 }
 
 /// The DMARC disposition of a message, after applying `sp`, `np`, `t` and `pct` (RFC 9989 section
 /// 5.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Disposition<'a> {
+pub enum DmarcDisposition<'a> {
     /// No action: DMARC passes, there is no usable policy, or the policy is `none`.
     None,
-    /// A name server did not answer.
+    /// DMARC could not be evaluated, because a name server did not answer.
     TempError,
     /// DMARC fails and the message should be treated as suspicious.
     Quarantine,
@@ -70,8 +71,8 @@ pub enum Disposition<'a> {
 ///
 /// # Errors
 /// 550 5.7.1 (RFC 9989 section 7.2).
-pub fn check_dmarc(modes: VerificationModes, disposition: Disposition<'_>) -> Verdict {
-    let (Disposition::Reject { domain }, true) = (disposition, modes.enforces()) else {
+pub fn check_dmarc(modes: RecipientDmarcModes, disposition: DmarcDisposition<'_>) -> PolicyResult {
+    let (DmarcDisposition::Reject { domain }, true) = (disposition, modes.enforces_dmarc()) else {
         return Ok(());
     };
     let text = format!(

@@ -4,17 +4,17 @@ use std::sync::Arc;
 
 use message::Reply;
 use resource::{Account, Catalog};
-use sasl::token::{Requirements, ServiceAccount, TokenError};
+use sasl::token::{ServiceAccount, TokenError, TokenRequirements};
 
-use crate::{Refusal, Verdict};
+use crate::{PolicyResult, Refusal};
 
 /// The required token audience. Accepting a pod's API server token would let us impersonate the
 /// pod.
-const AUDIENCE: &str = "postroad";
+const REQUIRED_TOKEN_AUDIENCE: &str = "postroad";
 
 /// Returns true if `password` looks like a JWT. Clients without OAuth support send their token as
 /// the password.
-pub fn is_token(password: &str) -> bool {
+pub fn looks_like_jwt(password: &str) -> bool {
     // `eyJ` is the base64 start of the JWT's JSON header.
     password.starts_with("eyJ") && password.matches('.').count() == 2
 }
@@ -29,14 +29,14 @@ pub fn authenticate_bearer(
     username: &str,
     token: &str,
     now: u64,
-) -> Verdict<Arc<Account>> {
+) -> PolicyResult<Arc<Account>> {
     let found = account_for_token(catalog, username, token, now);
     found.map_err(|error| Refusal::new(Reply::auth_failed(), error.to_string()))
 }
 
 /// Why a token does not authenticate an account.
 #[derive(Debug, thiserror::Error)]
-enum BearerError {
+enum BearerTokenError {
     #[error("this cluster does not take tokens")]
     NoIssuer,
     #[error("the token cannot be used: {0}")]
@@ -54,25 +54,25 @@ fn account_for_token(
     username: &str,
     token: &str,
     now: u64,
-) -> Result<Arc<Account>, BearerError> {
+) -> Result<Arc<Account>, BearerTokenError> {
     let issuer = catalog.token_issuer();
-    let issuer = issuer.ok_or(BearerError::NoIssuer)?;
-    let wanted = Requirements {
+    let issuer = issuer.ok_or(BearerTokenError::NoIssuer)?;
+    let wanted = TokenRequirements {
         issuer: &issuer.issuer,
-        audience: AUDIENCE,
+        audience: REQUIRED_TOKEN_AUDIENCE,
         now,
         lifetime_max: catalog.token_lifetime_max().as_secs(),
     };
     let subject = sasl::token::verify(token, &issuer.keys, wanted)?;
     let found = ServiceAccount::from_subject(&subject);
-    let found = found.ok_or(BearerError::NotServiceAccount)?;
+    let found = found.ok_or(BearerTokenError::NotServiceAccount)?;
     let account = catalog.account_by_service_account(found.namespace, found.name);
-    let account = account.ok_or_else(|| BearerError::NoAccount {
+    let account = account.ok_or_else(|| BearerTokenError::NoAccount {
         namespace: found.namespace.to_owned(),
         name: found.name.to_owned(),
     })?;
     match catalog.account(username) {
-        Some(named) if named.name != account.name => Err(BearerError::OtherUsername {
+        Some(named) if named.name != account.name => Err(BearerTokenError::OtherUsername {
             account: account.name.to_string(),
         }),
         _ => Ok(account.clone()),

@@ -3,47 +3,49 @@
 //! Only failures are delayed, so an attacker cannot lock out a client that has the password. A
 //! delayed session still counts against the per-source session limit, which therefore bounds
 //! parallel guesses. The edge lets one username occupy at most half of that limit
-//! ([`FailedLogins::delayed_sessions`]), so other accounts can still log in.
+//! ([`FailedLoginTracker::delayed_session_count`]), so other accounts can still log in.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use crate::RecentCache;
+use crate::ExpiringLruCache;
 
-/// Delay after the first failure, too short for a person to notice.
-const INITIAL_DELAY: Duration = Duration::from_millis(250);
-/// Maximum delay. Below the shortest client timeouts, about 30 seconds.
-const DELAY_MAX: Duration = Duration::from_secs(16);
+/// Delay of the reply to the first failed login, too short for a person to notice.
+const FIRST_FAILURE_REPLY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum delay of the reply to a failed login. Below the shortest client timeouts, about 30
+/// seconds.
+const FAILURE_REPLY_DELAY_MAX: Duration = Duration::from_secs(16);
 /// Distinct usernames that a source may fail with before their number adds a delay. Allows for
 /// several applications behind one address.
 const UNDELAYED_USERNAMES_MAX: u32 = 8;
-/// Failures are forgotten after this time without another one.
-const FORGET_AFTER: Duration = Duration::from_secs(600);
-/// Maximum tracked username and source entries, about 10 MiB.
-const ENTRIES_MAX: usize = 50_000;
+/// A count of failed logins is reset after this long without another failure.
+const FAILURE_COUNT_TTL: Duration = Duration::from_secs(600);
+/// Maximum number of (source address, username) entries tracked for failed logins, about 10 MiB in
+/// total.
+const TRACKED_ENTRIES_MAX: usize = 50_000;
 /// Usernames are truncated to this many bytes for tracking.
 const NAME_BYTES_MAX: usize = 64;
 
 /// Counts failed logins.
 #[derive(Debug)]
-pub struct FailedLogins {
+pub struct FailedLoginTracker {
     /// Failure counts by source and username. The entry without a username counts the source's
     /// distinct failed usernames.
-    counts: RecentCache<(Option<IpAddr>, Option<Box<str>>), u32>,
+    counts: ExpiringLruCache<(Option<IpAddr>, Option<Box<str>>), u32>,
     /// Due times of delayed replies, by source and username.
-    due: RecentCache<(Option<IpAddr>, Box<str>), Vec<Instant>>,
+    due: ExpiringLruCache<(Option<IpAddr>, Box<str>), Vec<Instant>>,
 }
 
-impl Default for FailedLogins {
-    fn default() -> FailedLogins {
-        FailedLogins {
-            counts: RecentCache::new(FORGET_AFTER, ENTRIES_MAX),
-            due: RecentCache::new(DELAY_MAX, ENTRIES_MAX),
+impl Default for FailedLoginTracker {
+    fn default() -> FailedLoginTracker {
+        FailedLoginTracker {
+            counts: ExpiringLruCache::new(FAILURE_COUNT_TTL, TRACKED_ENTRIES_MAX),
+            due: ExpiringLruCache::new(FAILURE_REPLY_DELAY_MAX, TRACKED_ENTRIES_MAX),
         }
     }
 }
 
-impl FailedLogins {
+impl FailedLoginTracker {
     /// Records a failed login and returns how long to delay the reply. `source` is the client's
     /// address, if known.
     pub fn record_failure(
@@ -62,7 +64,9 @@ impl FailedLogins {
         if failures == 1 {
             *names = names.saturating_add(1);
         }
-        let wait = delay(failures).max(delay(names.saturating_sub(UNDELAYED_USERNAMES_MAX)));
+        let wait = delay_for_failure_count(failures).max(delay_for_failure_count(
+            names.saturating_sub(UNDELAYED_USERNAMES_MAX),
+        ));
         let due = self.due.get_or_default((source, name), now);
         due.retain(|at| *at > now);
         due.push(now + wait);
@@ -70,7 +74,7 @@ impl FailedLogins {
     }
 
     /// Returns how many sessions from this source are waiting on a delayed reply for this username.
-    pub fn delayed_sessions(
+    pub fn delayed_session_count(
         &mut self,
         username: &str,
         source: Option<IpAddr>,
@@ -87,11 +91,11 @@ fn username_key(username: &str) -> Box<str> {
 }
 
 /// Returns the exponential backoff for a number of failures.
-fn delay(failures: u32) -> Duration {
+fn delay_for_failure_count(failures: u32) -> Duration {
     match failures.checked_sub(1) {
-        Some(further) => INITIAL_DELAY
+        Some(further) => FIRST_FAILURE_REPLY_DELAY
             .saturating_mul(2_u32.saturating_pow(further))
-            .min(DELAY_MAX),
+            .min(FAILURE_REPLY_DELAY_MAX),
         None => Duration::ZERO,
     }
 }
@@ -107,7 +111,7 @@ mod tests {
 
     #[test]
     fn delay_grows_per_username_and_source() {
-        let (mut failed, now) = (FailedLogins::default(), now());
+        let (mut failed, now) = (FailedLoginTracker::default(), now());
         let mut tries = || {
             failed
                 .record_failure("ann@shop", source(1), now)
@@ -115,34 +119,40 @@ mod tests {
         };
         let waits: Vec<u128> = (0..8).map(|_| tries()).collect();
         assert_eq!(waits, [250, 500, 1000, 2000, 4000, 8000, 16000, 16000]);
-        assert_eq!(failed.record_failure("ANN@shop", source(1), now), DELAY_MAX);
+        assert_eq!(
+            failed.record_failure("ANN@shop", source(1), now),
+            FAILURE_REPLY_DELAY_MAX
+        );
         assert_eq!(
             failed.record_failure("ann@shop", source(2), now),
-            INITIAL_DELAY
+            FIRST_FAILURE_REPLY_DELAY
         );
         assert_eq!(
             failed.record_failure("bob@shop", source(1), now),
-            INITIAL_DELAY
+            FIRST_FAILURE_REPLY_DELAY
         );
-        assert_eq!(failed.record_failure("ann@shop", None, now), INITIAL_DELAY);
-        let later = now + 2 * FORGET_AFTER;
+        assert_eq!(
+            failed.record_failure("ann@shop", None, now),
+            FIRST_FAILURE_REPLY_DELAY
+        );
+        let later = now + 2 * FAILURE_COUNT_TTL;
         assert_eq!(
             failed.record_failure("ann@shop", source(1), later),
-            INITIAL_DELAY
+            FIRST_FAILURE_REPLY_DELAY
         );
     }
 
     #[test]
     fn many_usernames_from_one_source_increase_delay() {
-        let (mut failed, now) = (FailedLogins::default(), now());
+        let (mut failed, now) = (FailedLoginTracker::default(), now());
         let mut longest = Duration::ZERO;
         for n in 0..100 {
             longest = failed.record_failure(&format!("user{n}"), source(1), now);
         }
-        assert_eq!(longest, DELAY_MAX);
+        assert_eq!(longest, FAILURE_REPLY_DELAY_MAX);
         assert_eq!(
             failed.record_failure("user1", source(2), now),
-            INITIAL_DELAY
+            FIRST_FAILURE_REPLY_DELAY
         );
     }
 }

@@ -5,24 +5,28 @@ use message::Mailbox;
 use message::feedback::is_feedback_address;
 use resource::Catalog;
 
-use crate::Admission;
+use crate::RecipientAdmission;
 
-/// Mail class that separates feedback from the tenant's own mail in reporting and webhooks.
-const CLASS: &str = "feedback";
+/// Mail class of incoming bounces and complaints. It separates them from the tenant's own mail in
+/// reports and webhooks.
+const FEEDBACK_MAIL_CLASS: &str = "feedback";
 
 /// Returns the tenant and class for mail to a feedback (bounce or complaint) address of a return
 /// path domain, or `None` for any other recipient.
 ///
 /// The admission has no principal (submitting account or network), so the mail is never
 /// DKIM-signed.
-pub fn feedback_admission(catalog: &Catalog, recipient: &Mailbox) -> Option<Admission> {
+pub fn admit_feedback_recipient(
+    catalog: &Catalog,
+    recipient: &Mailbox,
+) -> Option<RecipientAdmission> {
     if !is_feedback_address(recipient) {
         return None;
     }
     let tenant = catalog.return_path_tenant(recipient.destination().as_str())?;
-    Some(Admission {
+    Some(RecipientAdmission {
         tenant: tenant.into(),
-        class: CLASS.into(),
-        ..Admission::default()
+        class: FEEDBACK_MAIL_CLASS.into(),
+        ..RecipientAdmission::default()
     })
 }

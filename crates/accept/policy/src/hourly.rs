@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use message::{Reply, ReversePath};
-use resource::{Catalog, Principal};
+use resource::{Catalog, NetworkPrincipal};
 
-use crate::{Client, Refusal, Verdict, account};
+use crate::{ClientContext, PolicyResult, Refusal, account};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The hourly sending limits of an account or a domain's networks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quota {
+pub struct HourlyQuota {
     /// The quota's owner, such as `account ann@shop of team-a` or `networks of shop.example of
     /// team-a`.
     pub owner: Arc<str>,
@@ -27,27 +27,28 @@ pub struct Quota {
     pub edges: u32,
 }
 
-/// Returns the hourly limits that apply to mail from `sender`, if there are any.
+/// Returns the hourly sending limits that apply to mail from `sender`, if there are any. `edges` is
+/// the number of edge nodes that share the limits.
 ///
 /// For the null sender without a login, the limits depend on the From field: see
 /// [`crate::null_sender_principal`] and [`network_quota`].
 ///
 /// # Errors
-/// Fails like [`crate::sender`] if the account has changed since the login.
-pub fn quota(
+/// 421 4.7.0 if the account has changed since the login.
+pub fn hourly_quota_for_sender(
     catalog: &Catalog,
-    client: &Client,
+    client: &ClientContext,
     sender: &ReversePath,
     edges: u32,
-) -> Verdict<Option<Quota>> {
-    if let Some(account) = account::current_account(catalog, client)? {
-        let quota = Quota {
+) -> PolicyResult<Option<HourlyQuota>> {
+    if let Some(account) = account::revalidate_session_account(catalog, client)? {
+        let quota = HourlyQuota {
             owner: account.name.clone(),
             messages: account.messages_per_hour,
             recipients: account.recipients_per_hour,
             edges,
         };
-        return Ok(quota.if_limited());
+        return Ok(quota.none_if_unlimited());
     }
     let (Some(address), Some(sender)) = (client.address, sender.mailbox()) else {
         return Ok(None);
@@ -58,18 +59,18 @@ pub fn quota(
 
 /// Returns the hourly limits shared by all networks that may send for the principal's domain, if
 /// there are any.
-pub fn network_quota(principal: &Principal, edges: u32) -> Option<Quota> {
-    let quota = Quota {
+pub fn network_quota(principal: &NetworkPrincipal, edges: u32) -> Option<HourlyQuota> {
+    let quota = HourlyQuota {
         owner: format!("networks of {} of {}", principal.domain, principal.tenant).into(),
         messages: principal.messages_per_hour,
         recipients: principal.recipients_per_hour,
         edges,
     };
-    quota.if_limited()
+    quota.none_if_unlimited()
 }
 
-impl Quota {
-    fn if_limited(self) -> Option<Quota> {
+impl HourlyQuota {
+    fn none_if_unlimited(self) -> Option<HourlyQuota> {
         (self.messages.is_some() || self.recipients.is_some()).then_some(self)
     }
 }
@@ -77,49 +78,50 @@ impl Quota {
 /// Tracks this edge's quota usage. Each edge gets an equal share of a limit, so a message is
 /// weighted by the number of edges.
 #[derive(Debug, Default)]
-pub struct HourlyLimits {
-    usage: HashMap<Arc<str>, Usage>,
+pub struct HourlyQuotaTracker {
+    usage: HashMap<Arc<str>, QuotaUsage>,
 }
 
 /// Quota that was used and has not yet refilled.
 #[derive(Clone, Copy, Debug)]
-struct Usage {
+struct QuotaUsage {
     messages: f64,
     recipients: f64,
-    at: Instant,
+    updated_at: Instant,
 }
 
-impl Usage {
-    fn zero(at: Instant) -> Usage {
-        Usage {
+impl QuotaUsage {
+    fn zero(at: Instant) -> QuotaUsage {
+        QuotaUsage {
             messages: 0.0,
             recipients: 0.0,
-            at,
+            updated_at: at,
         }
     }
 
     /// Returns the usage that remains at `now` after refilling.
-    fn at(self, quota: &Quota, now: Instant) -> Usage {
-        let hours = now.saturating_duration_since(self.at).as_secs_f64() / HOUR.as_secs_f64();
+    fn after_refill(self, quota: &HourlyQuota, now: Instant) -> QuotaUsage {
+        let hours =
+            now.saturating_duration_since(self.updated_at).as_secs_f64() / HOUR.as_secs_f64();
         let left = |sent: f64, limit: Option<u32>| match limit {
             Some(limit) => (sent - hours * f64::from(limit)).max(0.0),
             None => 0.0,
         };
-        Usage {
+        QuotaUsage {
             messages: left(self.messages, quota.messages),
             recipients: left(self.recipients, quota.recipients),
-            at: now,
+            updated_at: now,
         }
     }
 }
 
-impl HourlyLimits {
+impl HourlyQuotaTracker {
     /// Checks whether one more message with this many recipients is allowed.
     ///
     /// # Errors
     /// 451 4.7.1 with a text that names the limit.
-    pub fn check(&self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
-        let sent = self.sent(quota, now);
+    pub fn check(&self, quota: &HourlyQuota, recipients: usize, now: Instant) -> PolicyResult {
+        let sent = self.current_usage(quota, now);
         let fits = |sent: f64, more: f64, limit: Option<u32>| {
             // If this edge has used none of its share of the limit, let the message exceed that
             // share. Otherwise a message with more recipients than the share could never be sent.
@@ -147,21 +149,23 @@ impl HourlyLimits {
         Ok(())
     }
 
-    /// Checks the quota and charges the message if it is allowed.
+    /// Checks whether one more message with this many recipients fits the hourly quota, and if so
+    /// counts it against the quota.
     ///
     /// # Errors
-    /// As [`HourlyLimits::check`].
-    pub fn charge(&mut self, quota: &Quota, recipients: usize, now: Instant) -> Verdict {
+    /// 451 4.7.1 with a text that names the limit.
+    pub fn charge(&mut self, quota: &HourlyQuota, recipients: usize, now: Instant) -> PolicyResult {
         self.check(quota, recipients, now)?;
-        let mut sent = self.sent(quota, now);
+        let mut sent = self.current_usage(quota, now);
         let edges = f64::from(quota.edges);
         sent.messages += edges;
         sent.recipients += recipients as f64 * edges;
         if !self.usage.contains_key(&quota.owner) {
             // Evict idle entries. Even usage above this edge's share of the limit has refilled
             // after one hour per edge.
-            let is_recent =
-                |sent: &Usage| now.saturating_duration_since(sent.at) < HOUR * quota.edges;
+            let is_recent = |sent: &QuotaUsage| {
+                now.saturating_duration_since(sent.updated_at) < HOUR * quota.edges
+            };
             self.usage.retain(|_, sent| is_recent(sent));
         }
         self.usage.insert(quota.owner.clone(), sent);
@@ -169,7 +173,7 @@ impl HourlyLimits {
     }
 
     /// Refunds a charged message that was not accepted after all.
-    pub fn refund(&mut self, quota: &Quota, recipients: usize) {
+    pub fn refund(&mut self, quota: &HourlyQuota, recipients: usize) {
         if let Some(sent) = self.usage.get_mut(&quota.owner) {
             let edges = f64::from(quota.edges);
             sent.messages = (sent.messages - edges).max(0.0);
@@ -177,9 +181,9 @@ impl HourlyLimits {
         }
     }
 
-    fn sent(&self, quota: &Quota, now: Instant) -> Usage {
+    fn current_usage(&self, quota: &HourlyQuota, now: Instant) -> QuotaUsage {
         let sent = self.usage.get(&quota.owner).copied();
-        sent.map_or(Usage::zero(now), |sent| sent.at(quota, now))
+        sent.map_or(QuotaUsage::zero(now), |sent| sent.after_refill(quota, now))
     }
 }
 
@@ -188,8 +192,8 @@ mod tests {
     use super::*;
     use crate::tests::now;
 
-    fn quota(owner: &str) -> Quota {
-        Quota {
+    fn quota(owner: &str) -> HourlyQuota {
+        HourlyQuota {
             owner: owner.into(),
             messages: Some(60),
             recipients: Some(100),
@@ -199,8 +203,8 @@ mod tests {
 
     #[test]
     fn limit_is_split_between_edges_and_overdraft_is_repaid() {
-        let (mut limits, start) = (HourlyLimits::default(), now());
-        let ann = Quota {
+        let (mut limits, start) = (HourlyQuotaTracker::default(), now());
+        let ann = HourlyQuota {
             edges: 4,
             ..quota("account ann")
         };
@@ -213,7 +217,7 @@ mod tests {
 
     #[test]
     fn exceeded_limit_is_named_and_refills_evenly() {
-        let (mut limits, start) = (HourlyLimits::default(), now());
+        let (mut limits, start) = (HourlyQuotaTracker::default(), now());
         let (ann, bob) = (quota("account ann"), quota("account bob"));
         for _ in 0..60 {
             assert_eq!(limits.charge(&ann, 1, start), Ok(()));
@@ -237,7 +241,7 @@ mod tests {
 
     #[test]
     fn recipients_are_limited_and_refunded() {
-        let (mut limits, now) = (HourlyLimits::default(), now());
+        let (mut limits, now) = (HourlyQuotaTracker::default(), now());
         let ann = quota("account ann");
         assert!(limits.check(&ann, 101, now).is_err());
         assert_eq!(limits.charge(&ann, 99, now), Ok(()));
@@ -249,7 +253,7 @@ mod tests {
 
     #[test]
     fn idle_entries_are_evicted_after_an_hour() {
-        let (mut limits, now) = (HourlyLimits::default(), now());
+        let (mut limits, now) = (HourlyQuotaTracker::default(), now());
         for n in 0..10 {
             let _ = limits.charge(&quota(&n.to_string()), 1, now);
         }

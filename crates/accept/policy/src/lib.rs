@@ -2,30 +2,30 @@
 //!
 //! * **Connect** ([`check_connection`]): whether the client may connect, and may relay without a
 //!   login.
-//! * **AUTH** ([`login_offer`], [`authenticate_bearer()`], [`check_login`]): whether AUTH is
+//! * **AUTH** ([`smtp_auth_options`], [`authenticate_bearer()`], [`check_login`]): whether AUTH is
 //!   offered, which account a token belongs to, and whether the account may log in.
 //! * **MAIL** ([`check_sender`]): whether the client may use the sender address.
-//! * **RCPT** ([`feedback_admission()`], [`admit_recipient`], [`check_source_routing`],
-//!   [`recipient_exists`]): whether the recipient is accepted, and for which tenant.
+//! * **RCPT** ([`admit_feedback_recipient()`], [`authorize_recipient`], [`check_source_routing`],
+//!   [`check_recipient_or_get_targets`]): whether the recipient is accepted, and for which tenant.
 //! * **End of content** ([`check_authors`], [`check_dmarc()`], [`effective_priority`]): whether the
 //!   client may use the author addresses, DMARC enforcement, and message priority.
 //! * **Between tenants** ([`is_external_to`], [`is_authorized_for_authors`],
 //!   [`null_sender_principal`]): which tenant a client or null-sender mail belongs to.
 //!
 //! Each has the form `fn(&Catalog, &Client, input) -> Verdict<T>`, minus unused arguments.
-//! [`Client`] holds the session state. A verdict accepts (`Ok`, with an [`Admission`] per
-//! recipient), holds (an admission with a hold reason), or defers or rejects (a [`Refusal`] with a
-//! 4xx or 5xx reply).
+//! [`ClientContext`] holds the session state. A verdict accepts (`Ok`, with an
+//! [`RecipientAdmission`] per recipient), holds (an admission with a hold reason), or defers or
+//! rejects (a [`Refusal`] with a 4xx or 5xx reply).
 //!
 //! To add a rule, write a function of this form in its own file and call it with `?` from its
 //! stage's function. Pass in everything it needs: the caller queries DNS and the clock. State that
-//! spans sessions goes in a type whose methods take the time as an argument, like [`HourlyLimits`]
-//! and [`FailedLogins`].
+//! spans sessions goes in a type whose methods take the time as an argument, like
+//! [`HourlyQuotaTracker`] and [`FailedLoginTracker`].
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use message::author::{AuthorError, Authors};
+use message::author::{AuthorAddresses, AuthorError};
 use message::{Reply, ReversePath};
 use resource::{Account, Catalog, ListenerSettings};
 
@@ -43,24 +43,25 @@ mod verdict;
 #[cfg(test)]
 mod tests;
 
-pub use account::{LoginOffer, check_login, login_offer};
-pub use authentication::{Disposition, VerificationModes, check_dmarc};
-pub use bearer::{authenticate_bearer, is_token};
-pub use failed_logins::FailedLogins;
-pub use feedback::feedback_admission;
-pub use hourly::{HourlyLimits, Quota, network_quota, quota};
-pub use recent::RecentCache;
+pub use account::{SmtpAuthOptions, check_login, smtp_auth_options};
+pub use authentication::{DmarcDisposition, RecipientDmarcModes, check_dmarc};
+pub use bearer::{authenticate_bearer, looks_like_jwt};
+pub use failed_logins::FailedLoginTracker;
+pub use feedback::admit_feedback_recipient;
+pub use hourly::{HourlyQuota, HourlyQuotaTracker, hourly_quota_for_sender, network_quota};
+pub use recent::ExpiringLruCache;
 pub use relay::{
-    RecipientRequest, admit_recipient, check_source_routing, may_relay, recipient_exists,
+    RecipientCheckInput, authorize_recipient, check_recipient_or_get_targets, check_source_routing,
+    may_relay,
 };
 pub use tenants::{
-    is_authorized_for_authors, is_external_to, null_sender_principal, reassign_admission,
+    is_authorized_for_authors, is_external_to, null_sender_principal, reassign_to_principal,
 };
-pub use verdict::{Admission, Refusal, Verdict};
+pub use verdict::{PolicyResult, RecipientAdmission, Refusal};
 
 /// The state of an SMTP client that policy decisions depend on.
 #[derive(Clone, Debug)]
-pub struct Client {
+pub struct ClientContext {
     /// Settings of the listener that the client connected to.
     pub listener: Arc<ListenerSettings>,
     /// The client's own address. `None` if a proxy hides it, in which case no network rule matches.
@@ -77,28 +78,32 @@ pub struct Client {
 ///
 /// # Errors
 /// 421 4.3.2 while there is no configuration.
-pub fn check_connection(catalog: Option<&Catalog>, client: &Client) -> Verdict<bool> {
+pub fn check_connection(catalog: Option<&Catalog>, client: &ClientContext) -> PolicyResult<bool> {
     let Some(catalog) = catalog else {
         return Err(Refusal::from_reply(Reply::no_configuration()));
     };
     // Also tolerate syntax errors from clients that are expected to log in, so that old devices can
     // reach AUTH.
-    let logs_in = client.listener.submission && login_offer(catalog, client).is_some();
+    let logs_in = client.listener.submission && smtp_auth_options(catalog, client).is_some();
     Ok(logs_in || is_submitter(catalog, client))
 }
 
 /// Returns true if the client is logged in or may relay from its network. Its mail is then a
 /// submission (RFC 6409) and gets its header repaired.
-pub fn is_submitter(catalog: &Catalog, client: &Client) -> bool {
+pub fn is_submitter(catalog: &Catalog, client: &ClientContext) -> bool {
     let own = client.address;
-    client.account.is_some() || own.is_some_and(|own| catalog.has_principal(own))
+    client.account.is_some() || own.is_some_and(|own| catalog.is_permitted_network(own))
 }
 
 /// Checks the MAIL FROM address.
 ///
 /// # Errors
 /// 553 5.7.1 if the account may not use the address.
-pub fn check_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) -> Verdict {
+pub fn check_sender(
+    catalog: &Catalog,
+    client: &ClientContext,
+    sender: &ReversePath,
+) -> PolicyResult {
     account::check_account_sender(catalog, client, sender)
 }
 
@@ -108,9 +113,9 @@ pub fn check_sender(catalog: &Catalog, client: &Client, sender: &ReversePath) ->
 /// 550 5.7.1 if the account may not use an author address.
 pub fn check_authors(
     catalog: &Catalog,
-    client: &Client,
-    authors: Result<&Authors, &AuthorError>,
-) -> Verdict {
+    client: &ClientContext,
+    authors: Result<&AuthorAddresses, &AuthorError>,
+) -> PolicyResult {
     account::check_account_authors(catalog, client, authors)
 }
 
@@ -120,8 +125,8 @@ pub fn check_authors(
 /// Any client may lower the priority. Only submitters may exceed 0 (RFC 6710 section 4.1), and only
 /// for their own tenant's mail. A message has one priority, so a single recipient without a
 /// principal lowers it for all.
-pub fn effective_priority(requested: i8, admissions: &[Admission]) -> i8 {
-    let is_own = |admission: &Admission| admission.principal.is_some();
+pub fn effective_priority(requested: i8, admissions: &[RecipientAdmission]) -> i8 {
+    let is_own = |admission: &RecipientAdmission| admission.principal.is_some();
     if requested <= 0 || admissions.iter().all(is_own) {
         requested
     } else {

@@ -7,21 +7,23 @@ use std::time::{Duration, Instant};
 /// A map whose entries expire some time after their last use. When it is full, the least recently
 /// used entries are evicted first.
 #[derive(Debug)]
-pub struct RecentCache<K, V> {
-    /// Entries used since the last rotation.
+pub struct ExpiringLruCache<K, V> {
+    /// The current generation: entries used since the cache last moved all of its entries to
+    /// `previous`.
     current: HashMap<K, V>,
-    /// Entries last used in the previous generation.
+    /// The previous generation: entries that have not been used since `rotated_at`. They are
+    /// dropped at the next rotation.
     previous: HashMap<K, V>,
     rotated_at: Option<Instant>,
     ttl: Duration,
     entries_max: usize,
 }
 
-impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
+impl<K: Hash + Eq, V: Default> ExpiringLruCache<K, V> {
     /// Creates a cache that keeps unused entries for between `ttl` and twice `ttl`, and holds fewer
     /// than `entries_max` entries.
-    pub fn new(ttl: Duration, entries_max: usize) -> RecentCache<K, V> {
-        RecentCache {
+    pub fn new(ttl: Duration, entries_max: usize) -> ExpiringLruCache<K, V> {
+        ExpiringLruCache {
             current: HashMap::new(),
             previous: HashMap::new(),
             rotated_at: None,
@@ -32,7 +34,7 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
 
     /// Returns the value for `key`, if cached, and marks it as used.
     pub fn get(&mut self, key: K, now: Instant) -> Option<&mut V> {
-        self.rotate(now);
+        self.rotate_generations_if_due(now);
         if let Some(value) = self.previous.remove(&key) {
             return Some(self.current.entry(key).or_insert(value));
         }
@@ -42,13 +44,13 @@ impl<K: Hash + Eq, V: Default> RecentCache<K, V> {
     /// Returns the value for `key` and marks it as used. Inserts the default value if `key` is
     /// missing.
     pub fn get_or_default(&mut self, key: K, now: Instant) -> &mut V {
-        self.rotate(now);
+        self.rotate_generations_if_due(now);
         let former = self.previous.remove(&key);
         let value = self.current.entry(key);
         value.or_insert_with(|| former.unwrap_or_default())
     }
 
-    fn rotate(&mut self, now: Instant) {
+    fn rotate_generations_if_due(&mut self, now: Instant) {
         let since = now.saturating_duration_since(*self.rotated_at.get_or_insert(now));
         if since >= self.ttl || self.current.len() >= self.entries_max / 2 {
             self.previous = std::mem::take(&mut self.current);
@@ -69,7 +71,7 @@ mod tests {
     #[test]
     fn unused_entries_expire() {
         let minute = Duration::from_secs(60);
-        let mut recent: RecentCache<&str, u32> = RecentCache::new(minute, 100);
+        let mut recent: ExpiringLruCache<&str, u32> = ExpiringLruCache::new(minute, 100);
         let start = now();
         *recent.get_or_default("used", start) = 1;
         *recent.get_or_default("left", start) = 2;
@@ -84,7 +86,8 @@ mod tests {
     #[test]
     fn entry_count_stays_bounded() {
         let now = now();
-        let mut recent: RecentCache<u32, u32> = RecentCache::new(Duration::from_secs(60), 100);
+        let mut recent: ExpiringLruCache<u32, u32> =
+            ExpiringLruCache::new(Duration::from_secs(60), 100);
         for key in 0..10_000 {
             *recent.get_or_default(key, now) = key;
             assert!(recent.current.len() + recent.previous.len() <= 100);

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use message::{Destination, Mailbox, Reply};
-use resource::{Catalog, Recipients, Target};
+use resource::{Catalog, RecipientValidation, Target};
 
-use crate::{Admission, Client, Refusal, Verdict, account};
+use crate::{ClientContext, PolicyResult, RecipientAdmission, Refusal, account};
 
 /// The inputs to the decision on one RCPT command.
 #[derive(Clone, Copy, Debug)]
-pub struct RecipientRequest<'a> {
+pub struct RecipientCheckInput<'a> {
     /// The domain of MAIL FROM, as a lower-case A-label or an address literal with its brackets.
     /// `None` for the null sender.
     pub sender: Option<&'a str>,
@@ -19,11 +19,11 @@ pub struct RecipientRequest<'a> {
     pub postmaster: bool,
     /// The tenant and class assigned to the first recipient. Set only if the queue format allows
     /// just one tenant and class per message.
-    pub first_admission: Option<&'a Admission>,
+    pub first_admission: Option<&'a RecipientAdmission>,
 }
 
 /// The account or permitted network responsible for a client's mail.
-struct Owner<'a> {
+struct ResponsibleSender<'a> {
     tenant: &'a Arc<str>,
     class: &'a Arc<str>,
     name: &'a Arc<str>,
@@ -40,14 +40,14 @@ struct Owner<'a> {
 /// All errors are policy rejections: 550 5.7.1 if relaying is denied. With an older stored format,
 /// 452 4.5.3 for a recipient of another tenant or class (RFC 5321 section 4.5.3.1.10 tells the
 /// client to resend; some do not).
-pub fn admit_recipient(
+pub fn authorize_recipient(
     catalog: &Catalog,
-    client: &Client,
-    recipient: RecipientRequest<'_>,
-) -> Verdict<Admission> {
-    let owner = owner(catalog, client, recipient.sender)?;
-    let admission = match catalog.inbound(recipient.destination.as_str()) {
-        Some(inbound) => Admission {
+    client: &ClientContext,
+    recipient: RecipientCheckInput<'_>,
+) -> PolicyResult<RecipientAdmission> {
+    let owner = find_responsible_sender(catalog, client, recipient.sender)?;
+    let admission = match catalog.inbound_settings_for(recipient.destination.as_str()) {
+        Some(inbound) => RecipientAdmission {
             tenant: inbound.tenant.clone(),
             class: inbound.class.clone(),
             principal: owner
@@ -55,9 +55,9 @@ pub fn admit_recipient(
                 .map(|owner| owner.name.clone()),
             hold: None,
         },
-        None if recipient.postmaster => Admission::default(),
+        None if recipient.postmaster => RecipientAdmission::default(),
         None => match owner {
-            Some(owner) => Admission {
+            Some(owner) => RecipientAdmission {
                 tenant: owner.tenant.clone(),
                 class: owner.class.clone(),
                 principal: Some(owner.name.clone()),
@@ -76,19 +76,20 @@ pub fn admit_recipient(
                 ),
             ))
         }
-        // The first recipient's admission applies to the whole transaction, including in the log.
+        // Reuse the first recipient's tenant, class and principal for the whole transaction,
+        // including in the log.
         Some(first) => Ok(first.clone()),
         None => Ok(admission),
     }
 }
 
-fn owner<'a>(
+fn find_responsible_sender<'a>(
     catalog: &'a Catalog,
-    client: &Client,
+    client: &ClientContext,
     sender: Option<&str>,
-) -> Verdict<Option<Owner<'a>>> {
-    if let Some(account) = account::current_account(catalog, client)? {
-        return Ok(Some(Owner {
+) -> PolicyResult<Option<ResponsibleSender<'a>>> {
+    if let Some(account) = account::revalidate_session_account(catalog, client)? {
+        return Ok(Some(ResponsibleSender {
             tenant: &account.tenant,
             class: &account.class,
             name: &account.name,
@@ -96,7 +97,7 @@ fn owner<'a>(
     }
     let own = client.address;
     let principal = own.and_then(|own| catalog.outbound_principal(own, sender));
-    Ok(principal.map(|principal| Owner {
+    Ok(principal.map(|principal| ResponsibleSender {
         tenant: &principal.tenant,
         class: &principal.class,
         name: &principal.name,
@@ -105,8 +106,8 @@ fn owner<'a>(
 
 /// Returns true if the client may send to any recipient from the domain `sender` (`None` for the
 /// null sender).
-pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bool {
-    owner(catalog, client, sender).is_ok_and(|owner| owner.is_some())
+pub fn may_relay(catalog: &Catalog, client: &ClientContext, sender: Option<&str>) -> bool {
+    find_responsible_sender(catalog, client, sender).is_ok_and(|owner| owner.is_some())
 }
 
 /// Rejects source-routed recipients such as `bob%else.example@ours`, `else.example!bob@ours` and
@@ -115,8 +116,8 @@ pub fn may_relay(catalog: &Catalog, client: &Client, sender: Option<&str>) -> bo
 ///
 /// # Errors
 /// 550 5.7.1.
-pub fn check_source_routing(recipient: &Mailbox, admission: &Admission) -> Verdict {
-    if admission.principal.is_none() && recipient.local().contains(['%', '!', '@']) {
+pub fn check_source_routing(recipient: &Mailbox, admission: &RecipientAdmission) -> PolicyResult {
+    if admission.principal.is_none() && recipient.local_part().contains(['%', '!', '@']) {
         return Err(Refusal::from_reply(Reply::routed_recipient()));
     }
     Ok(())
@@ -127,8 +128,11 @@ pub fn check_source_routing(recipient: &Mailbox, admission: &Admission) -> Verdi
 ///
 /// # Errors
 /// 550 5.1.1.
-pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Option<Arc<[Target]>>> {
-    let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
+pub fn check_recipient_or_get_targets(
+    catalog: &Catalog,
+    recipient: &Mailbox,
+) -> PolicyResult<Option<Arc<[Target]>>> {
+    let Some(inbound) = catalog.inbound_settings_for(recipient.destination().as_str()) else {
         return Ok(None);
     };
     if !inbound.recipients.accepts(recipient) {
@@ -137,13 +141,18 @@ pub fn recipient_exists(catalog: &Catalog, recipient: &Mailbox) -> Verdict<Optio
     }
     // Skip the call-forward check for the postmaster, who must always be reachable (RFC 5321
     // section 4.5.1).
-    let is_postmaster = recipient.local().eq_ignore_ascii_case("postmaster");
-    let uses_call_forward = inbound.recipients == Recipients::CallForward && !is_postmaster;
+    let is_postmaster = recipient.local_part().eq_ignore_ascii_case("postmaster");
+    let uses_call_forward =
+        inbound.recipients == RecipientValidation::CallForward && !is_postmaster;
     Ok(uses_call_forward.then(|| inbound.targets.clone()))
 }
 
 /// Builds the "relaying denied" rejection.
-fn relay_denied_refusal(catalog: &Catalog, client: &Client, sender: Option<&str>) -> Refusal {
+fn relay_denied_refusal(
+    catalog: &Catalog,
+    client: &ClientContext,
+    sender: Option<&str>,
+) -> Refusal {
     let reason = match (client.address, sender) {
         (None, _) => {
             "the client's own address is not known, so no network of a RelayDomain counts".into()
@@ -155,7 +164,7 @@ fn relay_denied_refusal(catalog: &Catalog, client: &Client, sender: Option<&str>
     };
     let own = client.address;
     Refusal {
-        reveal_reason: own.is_some_and(|own| catalog.has_principal(own)),
+        reveal_reason: own.is_some_and(|own| catalog.is_permitted_network(own)),
         ..Refusal::new(Reply::relay_denied(), reason)
     }
 }

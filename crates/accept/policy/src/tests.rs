@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use message::{Destination, Mailbox};
 use resource::{AuthUse, TlsMode};
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
 use super::*;
 
@@ -33,7 +33,7 @@ spec: {domain: bank.example, inbound: {}}
 
 /// Returns a catalog with an account for the first tenant. `more` is appended to its spec.
 fn catalog_with_account(password: &str, more: &str) -> Catalog {
-    let verifier = Verifier::from_password(password, [1; sasl::SALT_BYTES]);
+    let verifier = ScramVerifier::from_password(password, [1; sasl::SALT_BYTES]);
     let text = format!(
         "{TWO_TENANT_CONFIG}---
 apiVersion: postroad.dev/v1alpha1
@@ -42,11 +42,12 @@ metadata: {{name: ann, namespace: team-a}}
 spec: {{senders: [shop.example, ann@news.example], verifiers: ['{verifier}']{more}}}
 "
     );
-    resource::load_dir(vec![("t.yaml".into(), text)]).expect("a good document")
+    resource::compile_files_to_catalog(vec![("t.yaml".into(), text)]).expect("a good document")
 }
 
-fn catalog() -> Catalog {
-    resource::load_dir(vec![("t.yaml".into(), TWO_TENANT_CONFIG.into())]).expect("a good document")
+fn two_tenant_catalog() -> Catalog {
+    resource::compile_files_to_catalog(vec![("t.yaml".into(), TWO_TENANT_CONFIG.into())])
+        .expect("a good document")
 }
 
 #[expect(
@@ -57,7 +58,7 @@ pub fn now() -> Instant {
     Instant::now()
 }
 
-fn listener(auth: AuthUse) -> Arc<ListenerSettings> {
+fn submission_listener(auth: AuthUse) -> Arc<ListenerSettings> {
     Arc::new(ListenerSettings {
         name: "submission".into(),
         port: 587,
@@ -70,9 +71,9 @@ fn listener(auth: AuthUse) -> Arc<ListenerSettings> {
 }
 
 /// Returns a client at `address` that is not logged in.
-fn client_from(address: Option<&str>) -> Client {
-    Client {
-        listener: listener(AuthUse::Optional),
+fn anonymous_client_at(address: Option<&str>) -> ClientContext {
+    ClientContext {
+        listener: submission_listener(AuthUse::Optional),
         address: address.map(|address| address.parse().unwrap()),
         tls: true,
         account: None,
@@ -80,28 +81,33 @@ fn client_from(address: Option<&str>) -> Client {
 }
 
 /// Returns a logged-in client outside all permitted networks.
-fn logged_in_client(catalog: &Catalog) -> Client {
-    let mut client = client_from(Some("192.0.2.1"));
+fn logged_in_client(catalog: &Catalog) -> ClientContext {
+    let mut client = anonymous_client_at(Some("192.0.2.1"));
     client.account = catalog.account("Ann@team-a").cloned();
     assert_eq!(check_login(&client, true), Ok(()));
     client
 }
 
-fn path(text: &str) -> ReversePath {
+fn parse_return_path(text: &str) -> ReversePath {
     ReversePath::parse(text, false).unwrap()
 }
 
-fn reply_text<T: std::fmt::Debug>(verdict: Verdict<T>) -> String {
+fn reply_text_or_yes<T: std::fmt::Debug>(verdict: PolicyResult<T>) -> String {
     verdict.map_or_else(|refusal| refusal.reply().to_string(), |_| "yes".into())
 }
 
 /// Evaluates the first RCPT of a transaction.
-fn rcpt(catalog: &Catalog, client: &Client, sender: Option<&str>, to: &str) -> Verdict<Admission> {
-    let question = RecipientRequest {
+fn evaluate_first_rcpt(
+    catalog: &Catalog,
+    client: &ClientContext,
+    sender: Option<&str>,
+    to: &str,
+) -> PolicyResult<RecipientAdmission> {
+    let question = RecipientCheckInput {
         sender,
         destination: &Destination::from_canonical(to),
         postmaster: false,
         first_admission: None,
     };
-    admit_recipient(catalog, client, question)
+    authorize_recipient(catalog, client, question)
 }

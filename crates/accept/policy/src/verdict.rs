@@ -8,11 +8,11 @@ use message::{Mailbox, Reply};
 const DEFAULT_TENANT_AND_CLASS: &str = "default";
 
 /// The result of a policy check: accept with `T`, or reject or defer.
-pub type Verdict<T = ()> = Result<T, Refusal>;
+pub type PolicyResult<T = ()> = Result<T, Refusal>;
 
 /// The tenant, class and principal under which a recipient is accepted.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Admission {
+pub struct RecipientAdmission {
     /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
     /// The mail class, which delivery pools select by.
@@ -24,9 +24,9 @@ pub struct Admission {
     pub hold: Option<Arc<str>>,
 }
 
-impl Default for Admission {
-    fn default() -> Admission {
-        Admission {
+impl Default for RecipientAdmission {
+    fn default() -> RecipientAdmission {
+        RecipientAdmission {
             tenant: DEFAULT_TENANT_AND_CLASS.into(),
             class: DEFAULT_TENANT_AND_CLASS.into(),
             principal: None,
@@ -86,7 +86,7 @@ impl Refusal {
 
     /// Returns the reply for the client, with the text prefixed by the recipient's address.
     /// Includes the reason if the client may see it.
-    pub fn reply_for(&self, recipient: &Mailbox) -> Reply {
+    pub fn reply_for_recipient(&self, recipient: &Mailbox) -> Reply {
         let reply = self.reply();
         let text = format!("<{recipient}>: {}", reply.text);
         reply.with_text(text)

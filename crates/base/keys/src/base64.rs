@@ -7,7 +7,7 @@ use ::base64::engine::general_purpose::{GeneralPurpose, NO_PAD_INDIFFERENT, STAN
 
 /// Base64 decoder that accepts missing padding and ignores unused trailing bits in the last
 /// character.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_DECODER: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     NO_PAD_INDIFFERENT.with_decode_allow_trailing_bits(true),
 );
@@ -26,7 +26,7 @@ pub fn decode(text: &str) -> Option<Vec<u8>> {
     if text.len() % 4 == 1 && text.last().copied().is_some_and(is_base64_char) {
         text.pop();
     }
-    LENIENT.decode(text).ok()
+    LENIENT_DECODER.decode(text).ok()
 }
 
 /// Encodes bytes as base64 on one line.

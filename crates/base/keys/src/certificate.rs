@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate, X509Name, X509Version};
 
 use crate::KeyError;
-use crate::private::{Content, parse_contents};
+use crate::private::{KeyFileEntry, parse_key_file_entries};
 
 /// An X.509 certificate with the fields that are needed outside a TLS handshake.
 #[derive(Clone, PartialEq, Eq)]
@@ -117,20 +117,21 @@ fn format_general_name(name: &GeneralName<'_>) -> Option<String> {
 ///
 /// # Errors
 /// Fails if the file has no certificate or a damaged one.
-pub fn certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
+pub fn parse_certificates(bytes: &[u8]) -> Result<Vec<Certificate>, KeyError> {
     let mut found = Vec::new();
     let mut other = None;
-    for content in parse_contents(bytes)? {
+    for content in parse_key_file_entries(bytes)? {
         match content {
-            Content::Certificate(der) => {
+            KeyFileEntry::Certificate(der) => {
                 found.push(Certificate::from_der(&der).ok_or(KeyError::Damaged)?)
             }
-            Content::Private(_) | Content::Not(KeyError::Encrypted | KeyError::OpenSsh) => {
-                other = Some(KeyError::KeyForCertificate);
+            KeyFileEntry::Private(_)
+            | KeyFileEntry::Not(KeyError::Encrypted | KeyError::OpenSsh) => {
+                other = Some(KeyError::KeyInsteadOfCertificate);
             }
-            Content::Not(fault @ (KeyError::Damaged | KeyError::Cut)) => return Err(fault),
-            Content::Not(KeyError::PublicKey) => other = other.or(Some(KeyError::Other)),
-            Content::Not(fault) => other = other.or(Some(fault)),
+            KeyFileEntry::Not(fault @ (KeyError::Damaged | KeyError::Cut)) => return Err(fault),
+            KeyFileEntry::Not(KeyError::PublicKey) => other = other.or(Some(KeyError::Other)),
+            KeyFileEntry::Not(fault) => other = other.or(Some(fault)),
         }
     }
     if found.is_empty() {

@@ -1,18 +1,18 @@
 //! Minimal DER (X.690) parser that identifies a PEM block by its structure, because tools write
 //! wrong labels.
 
-/// DER tag of `SEQUENCE`.
-pub(crate) const SEQUENCE: u8 = 0x30;
-/// DER tag of `INTEGER`.
-pub(crate) const INTEGER: u8 = 0x02;
+/// DER tag of `TAG_SEQUENCE`.
+pub(crate) const TAG_SEQUENCE: u8 = 0x30;
+/// DER tag of `TAG_INTEGER`.
+pub(crate) const TAG_INTEGER: u8 = 0x02;
 /// DER tag of `BIT STRING`.
-pub(crate) const BIT_STRING: u8 = 0x03;
+pub(crate) const TAG_BIT_STRING: u8 = 0x03;
 /// DER tag of `OCTET STRING`.
-pub(crate) const OCTET_STRING: u8 = 0x04;
+pub(crate) const TAG_OCTET_STRING: u8 = 0x04;
 /// DER tag of `OBJECT IDENTIFIER`.
-pub(crate) const OID: u8 = 0x06;
+pub(crate) const TAG_OID: u8 = 0x06;
 /// DER tag of the constructed context-specific element `[0]`.
-pub(crate) const CONTEXT_0: u8 = 0xa0;
+pub(crate) const TAG_CONTEXT_0: u8 = 0xa0;
 
 /// A DER element (tag, length, value).
 #[derive(Clone, Copy)]
@@ -33,7 +33,7 @@ pub(crate) enum DerError {
 }
 
 /// Parses the first element and returns it with the remaining input.
-pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError> {
+pub(crate) fn parse_first_element(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError> {
     let [tag, length, rest @ ..] = bytes else {
         return Err(if bytes.is_empty() {
             DerError::Invalid
@@ -65,9 +65,9 @@ pub(crate) fn parse_first(bytes: &[u8]) -> Result<(Element<'_>, &[u8]), DerError
 }
 
 /// Parses the elements of a sequence, stopping at the first malformed one.
-pub(crate) fn parse_all(mut content: &[u8]) -> Vec<Element<'_>> {
+pub(crate) fn parse_elements(mut content: &[u8]) -> Vec<Element<'_>> {
     let mut found = Vec::new();
-    while let Ok((element, rest)) = parse_first(content) {
+    while let Ok((element, rest)) = parse_first_element(content) {
         found.push(element);
         content = rest;
     }

@@ -33,10 +33,10 @@ pub enum KeyError {
     PublicKey,
     /// Found a certificate instead of a private key.
     #[error("holds a certificate and no private key; put its private key there")]
-    CertificateForKey,
+    CertificateInsteadOfKey,
     /// Found a private key instead of a certificate.
     #[error("holds a private key and no certificate; put the certificate there")]
-    KeyForCertificate,
+    KeyInsteadOfCertificate,
     /// Found a certificate signing request (PKCS#10).
     #[error("holds a request for a certificate (CSR); put there what the CA made of it")]
     Request,
@@ -55,7 +55,8 @@ pub enum KeyError {
         "holds certificates as PKCS#7; take them out with: openssl pkcs7 -print_certs -in OLD -out NEW"
     )]
     Pkcs7,
-    /// Other PEM content, such as parameters or a revocation list.
+    /// PEM content that is neither a key nor a certificate, such as curve parameters or a
+    /// revocation list.
     #[error("holds PEM, but neither a private key nor a certificate that can be used")]
     Other,
     /// An X9.62 elliptic curve key; DKIM requires RSA or Ed25519.
@@ -63,11 +64,11 @@ pub enum KeyError {
         "holds an EC key, with which DKIM cannot sign; make an RSA key: openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048"
     )]
     EcForDkim,
-    /// A key of another algorithm; DKIM requires RSA or Ed25519.
+    /// A key whose algorithm is neither RSA, Ed25519 nor EC. DKIM requires RSA or Ed25519.
     #[error(
         "holds a key of an algorithm with which DKIM cannot sign; make an RSA key: openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048"
     )]
-    OtherForDkim,
+    UnsupportedDkimAlgorithm,
     /// An RSA key below 1024 bits, whose signatures receivers ignore (RFC 8301 section 3.2).
     #[error(
         "holds an RSA key of {0} bits, and receivers ignore signatures of keys below 1024 bits (RFC 8301); make one of 2048: \

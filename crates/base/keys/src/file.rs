@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use crate::redact::redacted_path as shown;
-use crate::{Certificate, KeyError, PrivateKey, certificates, private_key, text};
+use crate::{Certificate, KeyError, PrivateKey, parse_certificates, parse_private_key, text};
 
 /// Maximum file size in bytes. A browser CA bundle is 250 KiB, and an 8192-bit RSA key is 6 KiB.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -36,7 +36,7 @@ pub enum FileError {
 /// # Errors
 /// Fails if the file is unreadable or has no usable private key.
 pub fn read_private_key(path: &Path) -> Result<PrivateKey, FileError> {
-    private_key(&read_limited(path)?).map_err(|fault| content_error(path, fault))
+    parse_private_key(&read_with_size_limit(path)?).map_err(|fault| content_error(path, fault))
 }
 
 /// Reads all certificates in a file.
@@ -44,7 +44,7 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKey, FileError> {
 /// # Errors
 /// Fails if the file is unreadable or has no usable certificate.
 pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, FileError> {
-    certificates(&read_limited(path)?).map_err(|fault| content_error(path, fault))
+    parse_certificates(&read_with_size_limit(path)?).map_err(|fault| content_error(path, fault))
 }
 
 /// Reads a key or certificate file as text, without parsing it.
@@ -52,14 +52,14 @@ pub fn read_certificates(path: &Path) -> Result<Vec<Certificate>, FileError> {
 /// # Errors
 /// Fails if the file is unreadable or too large.
 pub fn read_text(path: &Path) -> Result<String, FileError> {
-    read_limited(path).map(|bytes| text::decode(&bytes))
+    read_with_size_limit(path).map(|bytes| text::decode(&bytes))
 }
 
 /// Reads a key or certificate file, which may be a pipe, up to the size limit.
 ///
 /// # Errors
 /// Fails if the file is unreadable or too large.
-pub fn read_limited(path: &Path) -> Result<Vec<u8>, FileError> {
+pub fn read_with_size_limit(path: &Path) -> Result<Vec<u8>, FileError> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))

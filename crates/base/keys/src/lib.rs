@@ -30,13 +30,15 @@ mod sealing;
 mod stamp;
 mod text;
 
-pub use certificate::{Certificate, certificates, order_chain};
+pub use certificate::{Certificate, order_chain, parse_certificates};
 pub use error::KeyError;
-pub use file::{FileError, read_certificates, read_limited, read_private_key, read_text};
-pub use private::{KeyAlgorithm, PrivateKey, private_key, private_keys, private_pem};
+pub use file::{FileError, read_certificates, read_private_key, read_text, read_with_size_limit};
+pub use private::{
+    KeyAlgorithm, PrivateKey, encode_private_key_pem, parse_private_key, parse_private_keys,
+};
 pub use redact::{redact_keys, redacted_path};
 pub use role::{ParseRoleError, Role};
-pub use sealing::sealing_key;
+pub use sealing::parse_sealing_key;
 pub use stamp::FileStamp;
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::ops::Range;
 use crate::{base64, text};
 
 /// A PEM block.
-pub(crate) struct Block {
+pub(crate) struct PemBlock {
     /// Upper-case label, such as `PRIVATE KEY`.
     pub label: String,
     /// Whether the block's headers mark it as encrypted (OpenSSL's format before PKCS#8).
@@ -17,7 +17,7 @@ pub(crate) struct Block {
 
 /// Returns the PEM blocks of `text` in order. If there are none, looks for base64-encoded PEM
 /// instead.
-pub(crate) fn blocks(text: &str) -> Vec<Block> {
+pub(crate) fn extract_pem_blocks(text: &str) -> Vec<PemBlock> {
     let found = parse_blocks(text);
     if found.is_empty() {
         text::decode_embedded_pem(text)
@@ -36,10 +36,10 @@ pub(crate) fn block_ranges(text: &str) -> Vec<Range<usize>> {
         .collect()
 }
 
-fn parse_blocks(text: &str) -> Vec<Block> {
+fn parse_blocks(text: &str) -> Vec<PemBlock> {
     let block = |found: BlockSpan<'_>| {
         let body = &text[found.begin.end..found.body_end];
-        Block {
+        PemBlock {
             label: found.begin.label.into(),
             encrypted: body.contains("ENCRYPTED"),
             bytes: decode_body(body),
@@ -51,7 +51,7 @@ fn parse_blocks(text: &str) -> Vec<Block> {
 
 /// Byte offsets of the parts of a PEM block.
 struct BlockSpan<'a> {
-    begin: Boundary<'a>,
+    begin: BoundaryLine<'a>,
     body_end: usize,
     block_end: usize,
 }
@@ -64,7 +64,7 @@ fn find_blocks(upper: &str) -> impl Iterator<Item = BlockSpan<'_>> {
         let (next, limit) = next.map_or((upper.len(), upper.len()), |next| {
             (next.start, next.keyword_start)
         });
-        // Tolerate a missing END line: the DER length reveals truncated content.
+        // Tolerate a missing PEM END line: truncated content is detected later from the DER length.
         let end = find_boundary(&upper[..limit], begin.end, "END ");
         let (body_end, after) = end.map_or((next, next), |end| (end.start, end.end));
         at = after;
@@ -77,7 +77,7 @@ fn find_blocks(upper: &str) -> impl Iterator<Item = BlockSpan<'_>> {
 }
 
 /// A boundary line such as `-----BEGIN PRIVATE KEY-----`, with its byte offsets.
-struct Boundary<'a> {
+struct BoundaryLine<'a> {
     start: usize,
     keyword_start: usize,
     label: &'a str,
@@ -86,7 +86,7 @@ struct Boundary<'a> {
 
 /// Finds the first boundary line at or after `from`. Accepts any number and kind of dashes, because
 /// editors rewrite hyphens.
-fn find_boundary<'a>(upper: &'a str, from: usize, word: &str) -> Option<Boundary<'a>> {
+fn find_boundary<'a>(upper: &'a str, from: usize, word: &str) -> Option<BoundaryLine<'a>> {
     let is_dash = |c: char| matches!(c, '-' | '\u{2010}'..='\u{2015}' | '\u{2212}');
     let is_label = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == ' ';
     upper[from..].match_indices(word).find_map(|(at, _)| {
@@ -98,8 +98,9 @@ fn find_boundary<'a>(upper: &'a str, from: usize, word: &str) -> Option<Boundary
         let label = &upper[at + word.len()..];
         let (label, after) = label.split_at(label.find(|c| !is_label(c))?);
         let is_line = !label.trim().is_empty() && after.starts_with(is_dash);
-        is_line.then(|| Boundary {
-            // Without line breaks, the dashes of two boundary lines form one run.
+        is_line.then(|| BoundaryLine {
+            // Without line breaks, the dashes of adjacent PEM boundary lines run together. Do not
+            // start before `from`.
             start: before.max(from),
             keyword_start: at,
             label: label.trim(),

@@ -70,9 +70,9 @@ fn key_like_ranges(text: &str) -> Vec<Range<usize>> {
 /// Extends `end` over the next line if that line is only base64. A key's last line may be too short
 /// to detect by itself.
 fn extend_over_last_line(text: &str, end: usize) -> usize {
-    const BREAKS: [&str; 3] = ["\r\n", "\n", "\\n"];
+    const LINE_BREAKS: [&str; 3] = ["\r\n", "\n", "\\n"];
     let rest = &text[end..];
-    let Some(first) = BREAKS.iter().find(|line| rest.starts_with(**line)) else {
+    let Some(first) = LINE_BREAKS.iter().find(|line| rest.starts_with(**line)) else {
         return end;
     };
     let line = rest[first.len()..].trim_start_matches(' ');
@@ -82,7 +82,7 @@ fn extend_over_last_line(text: &str, end: usize) -> usize {
     let behind = &line[length..];
     let is_alone = behind.is_empty()
         || behind.starts_with(['"', '\'', '`'])
-        || BREAKS.iter().any(|line| behind.starts_with(*line));
+        || LINE_BREAKS.iter().any(|line| behind.starts_with(*line));
     if length > 0 && is_alone {
         text.len() - behind.len()
     } else {

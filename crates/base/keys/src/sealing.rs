@@ -6,7 +6,7 @@ use crate::{base64, text};
 const KEY_BYTES: usize = 32;
 
 /// Parses a sealing key from raw bytes, hexadecimal or base64. Returns `None` for anything else.
-pub fn sealing_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
+pub fn parse_sealing_key(bytes: &[u8]) -> Option<[u8; KEY_BYTES]> {
     if let Ok(key) = bytes.try_into() {
         return Some(key);
     }
@@ -34,7 +34,7 @@ mod tests {
             hexadecimal.as_bytes(),
             format!("{base64}\r\n").as_bytes(),
         ] {
-            assert_eq!(sealing_key(bytes), Some(key));
+            assert_eq!(parse_sealing_key(bytes), Some(key));
         }
         for not in [
             &key[..31],
@@ -42,7 +42,7 @@ mod tests {
             b"a passphrase",
             &hexadecimal.as_bytes()[..62],
         ] {
-            assert_eq!(sealing_key(not), None);
+            assert_eq!(parse_sealing_key(not), None);
         }
     }
 }

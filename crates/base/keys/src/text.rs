@@ -1,19 +1,19 @@
 //! Decodes a file's bytes to text.
 
-use util::text::Utf16;
+use util::text::Utf16Text;
 
 use crate::base64;
 
 /// Number of leading bytes (one UTF-16 code unit) examined to decide whether a file without a BOM
 /// is UTF-16.
-const SNIFF_BYTES: usize = 2;
+const UTF16_SNIFF_BYTES: usize = 2;
 /// Base64 prefix of `-----BEGIN`, as found in a saved Secret value or manifest.
 const BASE64_PEM_PREFIX: &str = "LS0tLS1CRUdJT";
 
 /// Decodes UTF-8, or UTF-16 with or without a BOM. Invalid sequences become U+FFFD, which matters
 /// only inside a PEM block.
 pub(crate) fn decode(bytes: &[u8]) -> String {
-    match Utf16::detect(bytes, SNIFF_BYTES) {
+    match Utf16Text::detect(bytes, UTF16_SNIFF_BYTES) {
         Some(text) => text.decode_lossy(),
         None => String::from_utf8_lossy(bytes).into_owned(),
     }

@@ -7,12 +7,12 @@ use std::time::{Duration, UNIX_EPOCH};
 
 /// Returns the milliseconds since the Unix epoch, or 0 if the clock is set before it.
 pub fn unix_ms() -> u64 {
-    since_epoch().as_millis() as u64
+    duration_since_epoch().as_millis() as u64
 }
 
 /// Returns the seconds since the Unix epoch, or 0 if the clock is set before it.
 pub fn unix_seconds() -> u64 {
-    since_epoch().as_secs()
+    duration_since_epoch().as_secs()
 }
 
 /// Formats a duration for messages, such as `90 s` or `3 days`, rounded down to one unit.
@@ -25,6 +25,6 @@ pub fn format_seconds(seconds: u64) -> String {
     }
 }
 
-fn since_epoch() -> Duration {
+fn duration_since_epoch() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }

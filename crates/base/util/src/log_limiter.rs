@@ -32,7 +32,7 @@ impl LogLimiter {
 
     /// Returns the number of lines suppressed since the last one if a line may be logged now, or
     /// else `None`.
-    pub fn try_log(&self, now: Instant) -> Option<u64> {
+    pub fn try_acquire(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock();
         if state
             .last
@@ -54,7 +54,7 @@ mod tests {
     fn allows_one_line_per_interval_and_counts_the_rest() {
         let rare = LogLimiter::new(Duration::from_secs(10));
         let t0 = Instant::now();
-        let at = |seconds| rare.try_log(t0 + Duration::from_secs(seconds));
+        let at = |seconds| rare.try_acquire(t0 + Duration::from_secs(seconds));
         assert_eq!(at(0), Some(0));
         assert_eq!((at(1), at(9)), (None, None));
         assert_eq!(at(10), Some(2));

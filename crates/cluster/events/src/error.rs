@@ -8,10 +8,10 @@ pub enum ParseError {
     /// The text is not an [`EventId`](crate::EventId).
     #[error("{0:?} is not an event id; an id looks like 3-1207-0")]
     EventId(String),
-    /// The text is not the name of a [`Dimension`](crate::Dimension).
+    /// The text is not the name of a [`Dimension`](crate::ReportDimension).
     #[error("a report cannot be grouped by {0:?}; use domain, tenant, class, day or hour")]
     Dimension(String),
-    /// The bytes are not an encoded [`Table`](crate::Table).
+    /// The bytes are not an encoded [`Table`](crate::ReportTable).
     #[error(
         "the report is damaged or has an unknown format; use the same version of postroad as the \
          queue nodes"
@@ -19,9 +19,10 @@ pub enum ParseError {
     Table,
 }
 
-/// An event refers to a recipient that is not queued according to the [`Ledger`](crate::Ledger).
+/// Error from replaying history events: an event refers to a recipient that is not queued according
+/// to the [`Ledger`](crate::ReplayedQueueState).
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("no queued recipient matches {event:?}")]
-pub struct UnmatchedEvent {
+pub struct RecipientNotQueuedError {
     pub(crate) event: Box<Event>,
 }

@@ -18,7 +18,7 @@ pub struct EventId {
 
 /// The kind of an event. The discriminants are part of the storage and wire formats.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default, Debug)]
-pub enum Kind {
+pub enum EventKind {
     /// The queue accepted the message.
     #[default]
     Accepted = 1,
@@ -36,7 +36,7 @@ pub enum Kind {
     Suppressed = 7,
     /// The message is held until an administrator releases it.
     Held = 8,
-    /// A hold ended.
+    /// The message was released from hold and can be delivered again.
     Released = 9,
     /// An administrator deleted the message.
     Dropped = 10,
@@ -45,11 +45,11 @@ pub enum Kind {
     /// The recipient reported the message as unwanted.
     Complained = 12,
     /// A marker for a range of events that are missing from the history.
-    Gap = 13,
+    HistoryGap = 13,
 }
 
-/// A history event for one recipient of a message. A `Gap` event, which marks missing events, has
-/// only id, time, kind and detail.
+/// A history event for one recipient of a message. A `HistoryGap` event, which marks missing
+/// events, has only id, time, kind and detail.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Event {
     /// The event's id.
@@ -57,7 +57,7 @@ pub struct Event {
     /// Cluster time, ms since the Unix epoch.
     pub time_ms: u64,
     /// What happened.
-    pub kind: Kind,
+    pub kind: EventKind,
     /// The message's id in the queue.
     pub message: Ulid,
     /// Number of the queue item (one per destination) within the message.
@@ -78,40 +78,40 @@ pub struct Event {
     /// empty.
     pub node: Arc<str>,
     /// Kind-specific details.
-    pub detail: Detail,
+    pub detail: EventDetail,
 }
 
 /// The part of an event that depends on its kind.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub enum Detail {
+pub enum EventDetail {
     /// The event has no further details.
     #[default]
     None,
     /// Details of an `Accepted` event.
-    Acceptance(Acceptance),
+    AcceptanceDetails(AcceptanceDetails),
     /// The result of a delivery attempt. For `Expired`, the last attempt.
-    Attempt(Attempt),
+    Attempt(DeliveryAttempt),
     /// Details of a `Held`, `Released` or `Dropped` event.
     Action {
-        /// The user who acted, or empty if the relay did.
+        /// The user who held, released or dropped the message, or empty if the relay did so itself.
         actor: Arc<str>,
-        /// The reason that was given.
+        /// The reason given for holding, releasing or dropping the message.
         reason: Arc<str>,
     },
     /// Details of a `LateBounce` or `Complained` event.
-    Feedback(Feedback),
-    /// Details of a `Gap` event.
-    Gap(Gap),
+    Feedback(BounceOrComplaint),
+    /// Details of a `HistoryGap` event.
+    HistoryGap(HistoryGap),
 }
 
 /// Details of how a message was accepted.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Acceptance {
+pub struct AcceptanceDetails {
     /// Message size in bytes.
     pub size: u64,
     /// The client's IP address and port.
     pub client_address: Arc<str>,
-    /// The account, certificate or network that had the right to relay.
+    /// The account, certificate or network that authorized the client to relay.
     pub principal: Arc<str>,
     /// The listener's name.
     pub listener: Arc<str>,
@@ -123,7 +123,7 @@ pub struct Acceptance {
 
 /// One delivery attempt for one recipient.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Attempt {
+pub struct DeliveryAttempt {
     /// The attempt's number, from 1.
     pub number: u32,
     /// Name of the next-hop host that the attempt connected to.
@@ -154,7 +154,7 @@ pub struct Attempt {
 
 /// A late bounce or complaint received by mail.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Feedback {
+pub struct BounceOrComplaint {
     /// The host or provider that sent the bounce or complaint.
     pub reporter: Arc<str>,
     /// The enhanced status code of a bounce, or the feedback type of a complaint.
@@ -168,7 +168,7 @@ pub struct Feedback {
 /// A range of missing history: the events of the log entries from `first_index` to the index in the
 /// gap event's own id.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Gap {
+pub struct HistoryGap {
     /// Raft index of the first log entry whose events are missing.
     pub first_index: u64,
     /// Cluster time of the last event before the gap, in ms since the Unix epoch. 0 if unknown.
@@ -177,10 +177,10 @@ pub struct Gap {
     pub cause: Arc<str>,
 }
 
-impl Kind {
+impl EventKind {
     /// Returns true if this kind ends the queue's responsibility for the recipient.
     pub fn is_final(self) -> bool {
-        use Kind::*;
+        use EventKind::*;
         matches!(
             self,
             Delivered | Relayed | Bounced | Expired | Suppressed | Dropped
@@ -190,16 +190,16 @@ impl Kind {
 
 impl Event {
     /// The recipient's domain, as the sender wrote it; empty if there is none.
-    pub fn domain(&self) -> &str {
+    pub fn recipient_domain(&self) -> &str {
         self.recipient
             .rsplit_once('@')
             .map_or("", |(_, domain)| domain)
     }
 
     /// Returns the delivery attempt that this event records, if any.
-    pub fn attempt(&self) -> Option<&Attempt> {
+    pub fn attempt(&self) -> Option<&DeliveryAttempt> {
         match &self.detail {
-            Detail::Attempt(attempt) => Some(attempt),
+            EventDetail::Attempt(attempt) => Some(attempt),
             _ => None,
         }
     }

@@ -2,11 +2,11 @@
 
 use message::Ulid;
 
-use crate::event::{Detail, Event, Kind};
+use crate::event::{Event, EventDetail, EventKind};
 
 /// Conditions that must all hold. The default matches every event.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Filter {
+pub struct EventFilter {
     /// Matches only events of the message with this queue id.
     pub message: Option<Ulid>,
     /// The `Message-ID` header field.
@@ -15,26 +15,28 @@ pub struct Filter {
     pub recipient: Option<String>,
     /// Matches the sender: an address, `@domain`, or `<>` for the null sender.
     pub sender: Option<String>,
-    /// The tenant. It is compared exactly, because access depends on it.
+    /// Matches only events of this tenant. Unlike the other text fields, the tenant is compared
+    /// exactly, because access control depends on it.
     pub tenant: Option<String>,
     /// Matches events in any of these mail classes. Empty matches all.
     pub classes: Vec<String>,
     /// Matches events of any of these kinds. Empty matches all.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<EventKind>,
     /// Start of the time range, in ms since the Unix epoch.
     pub since_ms: u64,
     /// End of the time range (exclusive), in ms since the Unix epoch. 0 means no end.
     pub until_ms: u64,
 }
 
-impl Filter {
-    /// Returns true if the event matches, ignoring ASCII case and angle brackets. A gap matches
-    /// whenever its time span overlaps, since it may hide any event.
+impl EventFilter {
+    /// Returns true if the event matches, ignoring ASCII case and angle brackets. A `HistoryGap`
+    /// event (a marker for missing history) matches whenever its time span overlaps the filter's,
+    /// since it may hide any event.
     pub fn matches(&self, event: &Event) -> bool {
         let overlaps = |start_ms: u64| {
             event.time_ms >= self.since_ms && (self.until_ms == 0 || start_ms < self.until_ms)
         };
-        if let Detail::Gap(gap) = &event.detail {
+        if let EventDetail::HistoryGap(gap) = &event.detail {
             return overlaps(gap.since_ms);
         }
         overlaps(event.time_ms)
@@ -48,11 +50,11 @@ impl Filter {
                 || self
                     .classes
                     .iter()
-                    .any(|class| eq_normalized(class, &event.class)))
+                    .any(|class| eq_ignoring_case_and_brackets(class, &event.class)))
             && self
                 .message_id
                 .as_deref()
-                .is_none_or(|id| eq_normalized(id, &event.message_id))
+                .is_none_or(|id| eq_ignoring_case_and_brackets(id, &event.message_id))
             && self
                 .recipient
                 .as_deref()
@@ -69,7 +71,7 @@ pub fn trim_angle_brackets(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_ascii_whitespace() || c == '<' || c == '>')
 }
 
-fn eq_normalized(a: &str, b: &str) -> bool {
+fn eq_ignoring_case_and_brackets(a: &str, b: &str) -> bool {
     trim_angle_brackets(a).eq_ignore_ascii_case(trim_angle_brackets(b))
 }
 
@@ -78,15 +80,15 @@ fn matches_address(pattern: &str, address: &str) -> bool {
         trim_angle_brackets(pattern).strip_prefix('@'),
         address.rsplit_once('@'),
     ) {
-        (Some(wanted), Some((_, domain))) => eq_normalized(wanted, domain),
-        _ => eq_normalized(pattern, address),
+        (Some(wanted), Some((_, domain))) => eq_ignoring_case_and_brackets(wanted, domain),
+        _ => eq_ignoring_case_and_brackets(pattern, address),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::Gap;
+    use crate::event::HistoryGap;
 
     #[test]
     fn filter_checks_each_condition_and_gaps_match_by_time() {
@@ -99,15 +101,15 @@ mod tests {
         };
         let gap = Event {
             time_ms: 60,
-            kind: Kind::Gap,
-            detail: Detail::Gap(Gap {
+            kind: EventKind::HistoryGap,
+            detail: EventDetail::HistoryGap(HistoryGap {
                 since_ms: 40,
-                ..Gap::default()
+                ..HistoryGap::default()
             }),
             ..Event::default()
         };
-        let check = |edit: fn(&mut Filter)| {
-            let mut filter = Filter::default();
+        let check = |edit: fn(&mut EventFilter)| {
+            let mut filter = EventFilter::default();
             edit(&mut filter);
             (filter.matches(&event), filter.matches(&gap))
         };
@@ -125,7 +127,7 @@ mod tests {
         assert_eq!(check(|f| f.since_ms = 50), both);
         assert_eq!(check(|f| f.recipient = Some("@example".into())), only_gap);
         assert_eq!(check(|f| f.tenant = Some("Shop".into())), only_gap);
-        assert_eq!(check(|f| f.kinds = vec![Kind::Bounced]), only_gap);
+        assert_eq!(check(|f| f.kinds = vec![EventKind::Bounced]), only_gap);
         assert_eq!(check(|f| f.classes = vec!["bulk".into()]), only_gap);
         assert_eq!(check(|f| f.until_ms = 50), only_gap);
         assert_eq!(check(|f| f.until_ms = 40), (false, false));

@@ -12,32 +12,33 @@ impl Event {
         json!(self)
     }
 
-    /// Appends the events as a JSON array, with direction overrides and line separators escaped.
+    /// Appends the events to `out` as a JSON array. Unicode bidirectional overrides and line
+    /// separators are escaped.
     pub fn write_json_array(events: &[&Event], out: &mut Vec<u8>) {
         let json = serde_json::to_string(events).expect("an event is valid JSON");
-        out.extend_from_slice(message::escape::lines(&json).as_bytes());
+        out.extend_from_slice(message::escape::multi_line(&json).as_bytes());
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::event::{Attempt, Detail, Kind};
+    use crate::event::{DeliveryAttempt, EventDetail, EventKind};
 
     #[test]
     fn the_schema_is_stable() {
-        let attempt = Attempt {
+        let attempt = DeliveryAttempt {
             number: 1,
             code: 250,
             text: "OK id=1a".into(),
             smart_host: true,
-            ..Attempt::default()
+            ..DeliveryAttempt::default()
         };
         let event = Event {
             time_ms: 1_000,
-            kind: Kind::Relayed,
+            kind: EventKind::Relayed,
             recipient: "bob@else.example".into(),
-            detail: Detail::Attempt(attempt),
+            detail: EventDetail::Attempt(attempt),
             ..Event::default()
         };
         let expected = json!({

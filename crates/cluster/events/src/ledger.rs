@@ -5,13 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use message::Ulid;
 
-use crate::error::UnmatchedEvent;
-use crate::event::{Event, Kind};
+use crate::error::RecipientNotQueuedError;
+use crate::event::{Event, EventKind};
 
 /// Queue state rebuilt by replaying each message's events in order. Queue items are keyed by
 /// message id and item number.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Ledger {
+pub struct ReplayedQueueState {
     /// For each queue item (message id and item number), the recipients that were accepted and have
     /// no final event yet.
     pub pending_recipients: BTreeMap<(Ulid, u32), Vec<std::sync::Arc<str>>>,
@@ -19,9 +19,9 @@ pub struct Ledger {
     pub held: BTreeSet<(Ulid, u32)>,
 }
 
-impl Ledger {
+impl ReplayedQueueState {
     /// Applies the next event. Fails if it is inconsistent with earlier events.
-    pub fn apply(&mut self, event: &Event) -> Result<(), UnmatchedEvent> {
+    pub fn apply_event(&mut self, event: &Event) -> Result<(), RecipientNotQueuedError> {
         let item = (event.message, event.item);
         let corrects = event
             .attempt()
@@ -31,17 +31,17 @@ impl Ledger {
             event.kind,
             open.iter().position(|it| *it == event.recipient),
         ) {
-            (Kind::Accepted, _) => open.push(event.recipient.clone()),
-            (Kind::LateBounce | Kind::Complained, _) => {}
-            (Kind::Delivered | Kind::Relayed, _) if corrects => {}
+            (EventKind::Accepted, _) => open.push(event.recipient.clone()),
+            (EventKind::LateBounce | EventKind::Complained, _) => {}
+            (EventKind::Delivered | EventKind::Relayed, _) if corrects => {}
             (_, None) => {
-                return Err(UnmatchedEvent {
+                return Err(RecipientNotQueuedError {
                     event: Box::new(event.clone()),
                 });
             }
             (kind, Some(at)) if kind.is_final() => _ = open.remove(at),
-            (Kind::Held, _) => _ = self.held.insert(item),
-            (Kind::Released, _) => _ = self.held.remove(&item),
+            (EventKind::Held, _) => _ = self.held.insert(item),
+            (EventKind::Released, _) => _ = self.held.remove(&item),
             _ => {}
         }
         if open.is_empty() {

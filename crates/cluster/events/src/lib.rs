@@ -1,7 +1,7 @@
 //! Mail history events, with filters and aggregate reports over them.
 //!
-//! `queue::apply` derives events from committed log entries, so every replica has the same events
-//! with the same ids.
+//! `queue::apply_event` derives events from committed log entries, so every replica has the same
+//! events with the same ids.
 
 mod error;
 mod event;
@@ -15,12 +15,16 @@ mod report;
 mod schema;
 pub mod varint;
 
-pub use error::{ParseError, UnmatchedEvent};
-pub use event::{Acceptance, Attempt, Detail, Event, EventId, Feedback, Gap, Kind};
-pub use filter::{Filter, trim_angle_brackets};
-pub use ledger::Ledger;
+pub use error::{ParseError, RecipientNotQueuedError};
+pub use event::{
+    AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventDetail, EventId, EventKind,
+    HistoryGap,
+};
+pub use filter::{EventFilter, trim_angle_brackets};
+pub use ledger::ReplayedQueueState;
 pub use message::Reason;
 pub use redirect::append_redirect_note;
 pub use report::{
-    Counter, Counts, Dimension, DomainPartition, LatencyHistogram, ReportQuery, Table,
+    CounterId, DomainPartition, EventCounts, LatencyHistogram, ReportDimension, ReportQuery,
+    ReportTable,
 };

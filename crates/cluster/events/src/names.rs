@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use crate::error::ParseError;
-use crate::event::{EventId, Kind};
+use crate::event::{EventId, EventKind};
 
 impl fmt::Display for EventId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -29,7 +29,7 @@ impl FromStr for EventId {
 }
 
 message::named_enum! {
-    Kind, "a kind of event",
+    EventKind, "a kind of event",
     Accepted => "accepted",
     Delivered => "delivered",
     Relayed => "relayed",
@@ -42,7 +42,7 @@ message::named_enum! {
     Dropped => "dropped",
     LateBounce => "late_bounce",
     Complained => "complained",
-    Gap => "gap",
+    HistoryGap => "gap",
 }
 
 #[cfg(test)]
@@ -53,8 +53,8 @@ mod tests {
 
     #[test]
     fn names_and_numbers_round_trip() {
-        for kind in Kind::ALL {
-            assert_eq!(Kind::from_number(kind as u32), Some(kind));
+        for kind in EventKind::ALL {
+            assert_eq!(EventKind::from_number(kind as u32), Some(kind));
             assert_eq!(kind.to_string().parse(), Ok(kind));
             assert_eq!(format!("{kind:?}").parse(), Ok(kind));
         }
@@ -65,7 +65,7 @@ mod tests {
         assert_eq!(Reason::from_number(0), None);
         assert!(
             "sent"
-                .parse::<Kind>()
+                .parse::<EventKind>()
                 .unwrap_err()
                 .to_string()
                 .contains("delivered")

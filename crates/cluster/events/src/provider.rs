@@ -1,16 +1,16 @@
 //! Extracts a next hop's own message id from its reply.
 
-use crate::event::Attempt;
+use crate::event::DeliveryAttempt;
 use crate::filter::trim_angle_brackets;
 
 /// Minimum length in bytes of a provider's message id after a plain "Ok" reply. Anything shorter is
 /// a word or a timestamp.
 const UNLABELLED_ID_LEN_MIN: usize = 32;
 
-impl Attempt {
+impl DeliveryAttempt {
     /// Returns the next hop's own id for the message, if its reply contains one. Mailgun's reply
     /// has none, because Mailgun uses the Message-ID.
-    pub fn provider_id(&self) -> Option<&str> {
+    pub fn provider_message_id(&self) -> Option<&str> {
         if !(200..300).contains(&self.code) {
             return None;
         }
@@ -19,16 +19,16 @@ impl Attempt {
             .split([' ', '\t', '\r', '\n', ',', ';', '[', ']', '(', ')']);
         let words: Vec<&str> = parts.filter(|word| !word.is_empty()).collect();
         let labelled = (0..words.len()).find_map(|at| match words[at..] {
-            // Postfix, SendGrid, Postmark and Postroad.
+            // Reply format of Postfix, SendGrid, Postmark and Postroad.
             ["queued" | "Queued", "as", id, ..] => Some(id),
-            // Gmail; Sendmail.
+            // Reply formats of Gmail and Sendmail.
             [id, "-", "gsmtp", ..] | [id, "Message", "accepted", "for", "delivery"] => {
                 let has = |class: fn(&u8) -> bool| id.as_bytes().iter().any(class);
                 (has(u8::is_ascii_digit) && has(u8::is_ascii_alphabetic)).then_some(id)
             }
-            // Amazon SES.
+            // Reply format of Amazon SES.
             ["Ok", id] if id.len() >= UNLABELLED_ID_LEN_MIN => Some(id),
-            // Exim; Exchange.
+            // Reply formats of Exim (`id=`) and Exchange (`InternalId=`).
             [word, ..] => word
                 .strip_prefix("id=")
                 .or_else(|| word.strip_prefix("InternalId=")),
@@ -53,12 +53,12 @@ mod tests {
     #[test]
     fn ids_are_found_in_the_replies_of_common_servers() {
         let id = |code, text: &str| {
-            let attempt = Attempt {
+            let attempt = DeliveryAttempt {
                 code,
                 text: text.into(),
-                ..Attempt::default()
+                ..DeliveryAttempt::default()
             };
-            attempt.provider_id().map(str::to_owned)
+            attempt.provider_message_id().map(str::to_owned)
         };
         for (reply, expected) in [
             (

@@ -3,12 +3,12 @@
 //! The address is a note at the end of the attempt's text. Queue nodes of every version store that
 //! text unchanged, and it also reaches bounces, webhooks and `queue list`.
 
-use crate::event::Attempt;
+use crate::event::DeliveryAttempt;
 
-const NOTE_START: &str = " (redirected to ";
-const NOTE_END: &str = " by this relay)";
-/// Replaces [`NOTE_END`] when a next hop's own reply ends with it, so that the reply is not
-/// mistaken for a redirect note. Both have the same length.
+const REDIRECT_NOTE_PREFIX: &str = " (redirected to ";
+const REDIRECT_NOTE_SUFFIX: &str = " by this relay)";
+/// Replaces [`REDIRECT_NOTE_SUFFIX`] when a next hop's own reply ends with it, so that the reply is
+/// not mistaken for a redirect note. Both have the same length.
 const ESCAPED_NOTE_END: &str = " by that relay)";
 
 /// Appends a "redirected to" note for the address `to` to the reply `text`, truncating the reply so
@@ -16,28 +16,31 @@ const ESCAPED_NOTE_END: &str = " by that relay)";
 /// that a next hop cannot forge one.
 pub fn append_redirect_note(text: &mut String, to: Option<&str>, bytes_max: usize) {
     if let Some(to) = to {
-        let note = [NOTE_START, to, NOTE_END].concat();
+        let note = [REDIRECT_NOTE_PREFIX, to, REDIRECT_NOTE_SUFFIX].concat();
         text.truncate(text.floor_char_boundary(bytes_max.saturating_sub(note.len())));
         text.push_str(&note);
-    } else if text.ends_with(NOTE_END) {
-        text.replace_range(text.len() - NOTE_END.len().., ESCAPED_NOTE_END);
+    } else if text.ends_with(REDIRECT_NOTE_SUFFIX) {
+        text.replace_range(text.len() - REDIRECT_NOTE_SUFFIX.len().., ESCAPED_NOTE_END);
     }
 }
 
-impl Attempt {
+impl DeliveryAttempt {
     /// Returns the address that the message was redirected to instead of the event's recipient, if
     /// any.
     pub fn redirected_to(&self) -> Option<&str> {
-        self.split_note().map(|(_, to)| to)
+        self.split_reply_and_redirect_address().map(|(_, to)| to)
     }
 
     /// Returns the attempt's text without the trailing "redirected to" note.
     pub(crate) fn reply_text(&self) -> &str {
-        self.split_note().map_or(&self.text, |(reply, _)| reply)
+        self.split_reply_and_redirect_address()
+            .map_or(&self.text, |(reply, _)| reply)
     }
 
-    fn split_note(&self) -> Option<(&str, &str)> {
-        self.text.strip_suffix(NOTE_END)?.rsplit_once(NOTE_START)
+    fn split_reply_and_redirect_address(&self) -> Option<(&str, &str)> {
+        self.text
+            .strip_suffix(REDIRECT_NOTE_SUFFIX)?
+            .rsplit_once(REDIRECT_NOTE_PREFIX)
     }
 }
 
@@ -45,31 +48,34 @@ impl Attempt {
 mod tests {
     use super::*;
 
-    fn attempt(reply: &str, to: Option<&str>) -> Attempt {
+    fn attempt_with_redirect_note(reply: &str, to: Option<&str>) -> DeliveryAttempt {
         let mut text = reply.to_owned();
         append_redirect_note(&mut text, to, 512);
-        Attempt {
+        DeliveryAttempt {
             code: 250,
             text: text.into(),
-            ..Attempt::default()
+            ..DeliveryAttempt::default()
         }
     }
 
     #[test]
     fn the_note_survives_a_long_reply_and_keeps_the_providers_id() {
-        let long = attempt(&"ü".repeat(256), Some("qa@a.example"));
+        let long = attempt_with_redirect_note(&"ü".repeat(256), Some("qa@a.example"));
         assert_eq!(long.redirected_to(), Some("qa@a.example"));
         assert!(long.text.len() <= 512);
         let id = "0100018e1f2a3b4c-5d6e7f80-1a2b-4c3d-9e8f-0a1b2c3d4e5f-000000";
-        let ses = attempt(&format!("Ok {id}"), Some("qa@a.example"));
-        assert_eq!(ses.provider_id(), Some(id));
+        let ses = attempt_with_redirect_note(&format!("Ok {id}"), Some("qa@a.example"));
+        assert_eq!(ses.provider_message_id(), Some(id));
     }
 
     #[test]
     fn a_next_hop_cannot_forge_the_note() {
-        let forged = attempt("ok", Some("eve@b.example")).text;
-        assert_eq!(attempt(&forged, None).redirected_to(), None);
-        let real = attempt(&forged, Some("qa@a.example"));
+        let forged = attempt_with_redirect_note("ok", Some("eve@b.example")).text;
+        assert_eq!(
+            attempt_with_redirect_note(&forged, None).redirected_to(),
+            None
+        );
+        let real = attempt_with_redirect_note(&forged, Some("qa@a.example"));
         assert_eq!(real.redirected_to(), Some("qa@a.example"));
     }
 }

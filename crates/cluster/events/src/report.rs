@@ -1,9 +1,9 @@
 //! Aggregate reports: event counts by domain, tenant, class and time.
 //!
 //! An exact top k across several nodes needs all rows from each node: query each with `top: 0`,
-//! [`Table::merge`] the responses, then call [`Table::keep_top`]. If a node has too many rows for
-//! one response, do that for each half of [`DomainPartition::split`] and merge the results.
-//! Partitions share no rows, so each may be truncated to its own top k.
+//! [`ReportTable::merge`] the responses, then call [`ReportTable::sort_and_keep_top_rows`]. If a
+//! node has too many rows for one response, do that for each half of [`DomainPartition::split`] and
+//! merge the results. Partitions share no rows, so each may be truncated to its own top k.
 
 mod counts;
 mod table;
@@ -13,17 +13,17 @@ use std::str::FromStr;
 
 use crate::error::ParseError;
 
-pub use counts::{Counter, Counts, LatencyHistogram};
-pub use table::Table;
+pub use counts::{CounterId, EventCounts, LatencyHistogram};
+pub use table::ReportTable;
 
 /// What the rows of a report are grouped by.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Dimension {
+pub enum ReportDimension {
     /// The recipient's domain, in lower case.
     Domain,
-    /// The tenant.
+    /// Group by the tenant that owns the mail.
     Tenant,
-    /// The class.
+    /// Group by mail class.
     Class,
     /// The event's day in UTC, as `2026-11-03`.
     Day,
@@ -31,7 +31,7 @@ pub enum Dimension {
     Hour,
 }
 
-impl Dimension {
+impl ReportDimension {
     /// Every dimension.
     pub const ALL: [Self; 5] = [
         Self::Domain,
@@ -53,13 +53,13 @@ impl Dimension {
     }
 }
 
-impl fmt::Display for Dimension {
+impl fmt::Display for ReportDimension {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.as_str())
     }
 }
 
-impl FromStr for Dimension {
+impl FromStr for ReportDimension {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
@@ -75,7 +75,7 @@ impl FromStr for Dimension {
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct ReportQuery {
     /// The dimensions to group by. They form the key of each row.
-    pub group_by: Vec<Dimension>,
+    pub group_by: Vec<ReportDimension>,
     /// If set, counts only this tenant's events.
     pub tenant: Option<String>,
     /// If set, counts only recipients in this domain.
@@ -94,7 +94,7 @@ pub struct ReportQuery {
 /// `depth`. The default covers all domains.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct DomainPartition {
-    /// Number of splits that produced this partition.
+    /// Number of times that the set of all recipient domains was halved to produce this partition.
     pub depth: u32,
     /// Index of the partition at this depth.
     pub index: u32,
@@ -103,7 +103,7 @@ pub struct DomainPartition {
 impl DomainPartition {
     /// Maximum split depth. Querying each partition costs one pass over the pre-aggregated counts,
     /// and 64 partitions hold millions of rows.
-    pub const DEPTH_MAX: u32 = 6;
+    pub const SPLIT_DEPTH_MAX: u32 = 6;
 
     /// Splits the partition in half, or returns `None` at the maximum depth.
     pub fn split(self) -> Option<[Self; 2]> {
@@ -111,11 +111,11 @@ impl DomainPartition {
             depth: self.depth + 1,
             index: self.index | (bit << self.depth),
         };
-        (self.depth < Self::DEPTH_MAX).then(|| [half(0), half(1)])
+        (self.depth < Self::SPLIT_DEPTH_MAX).then(|| [half(0), half(1)])
     }
 
     /// Returns true if the domain with this hash is in the partition.
     pub fn contains(self, hash: u64) -> bool {
-        hash & ((1 << self.depth.min(Self::DEPTH_MAX)) - 1) == u64::from(self.index)
+        hash & ((1 << self.depth.min(Self::SPLIT_DEPTH_MAX)) - 1) == u64::from(self.index)
     }
 }

@@ -6,7 +6,7 @@ use std::fmt::Display;
 use jiff::Timestamp;
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
-use crate::event::{Detail, Event};
+use crate::event::{Event, EventDetail};
 use message::Reason;
 
 impl Serialize for Event {
@@ -14,8 +14,8 @@ impl Serialize for Event {
         let mut map = serializer.serialize_map(None)?;
         map.serialize_entry("id", &DisplayAsString(self.id))?;
         map.serialize_entry("kind", self.kind.as_str())?;
-        map.serialize_entry("time", &time(self.time_ms))?;
-        if !matches!(self.detail, Detail::Gap(_)) {
+        map.serialize_entry("time", &time_from_unix_ms(self.time_ms))?;
+        if !matches!(self.detail, EventDetail::HistoryGap(_)) {
             map.serialize_entry("final", &self.kind.is_final())?;
             map.serialize_entry("message", &DisplayAsString(self.message))?;
             map.serialize_entry("item", &self.item)?;
@@ -24,32 +24,32 @@ impl Serialize for Event {
             map.serialize_entry("sender", &*self.sender)?;
             map.serialize_entry("tenant", &*self.tenant)?;
             map.serialize_entry("class", &*self.class)?;
-            map.serialize_entry("accepted_at", &time(self.accepted_ms))?;
+            map.serialize_entry("accepted_at", &time_from_unix_ms(self.accepted_ms))?;
             map.serialize_entry("node", &non_empty(&self.node))?;
         }
         let name = match self.detail {
-            Detail::None => return map.end(),
-            Detail::Acceptance(_) => "acceptance",
-            Detail::Attempt(_) => "attempt",
-            Detail::Action { .. } => "action",
-            Detail::Feedback(_) => "feedback",
-            Detail::Gap(_) => "gap",
+            EventDetail::None => return map.end(),
+            EventDetail::AcceptanceDetails(_) => "acceptance",
+            EventDetail::Attempt(_) => "attempt",
+            EventDetail::Action { .. } => "action",
+            EventDetail::Feedback(_) => "feedback",
+            EventDetail::HistoryGap(_) => "gap",
         };
         map.serialize_entry(name, &self.detail)?;
         map.end()
     }
 }
 
-impl Serialize for Detail {
+impl Serialize for EventDetail {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
         match self {
-            Detail::None => {}
-            Detail::Action { actor, reason } => {
+            EventDetail::None => {}
+            EventDetail::Action { actor, reason } => {
                 map.serialize_entry("actor", &non_empty(actor))?;
                 map.serialize_entry("reason", &non_empty(reason))?;
             }
-            Detail::Acceptance(it) => {
+            EventDetail::AcceptanceDetails(it) => {
                 map.serialize_entry("size", &it.size)?;
                 map.serialize_entry("client_address", &non_empty(&it.client_address))?;
                 map.serialize_entry("principal", &non_empty(&it.principal))?;
@@ -57,7 +57,7 @@ impl Serialize for Detail {
                 map.serialize_entry("tls", &non_empty(&it.tls))?;
                 map.serialize_entry("is_report", &it.is_dsn)?;
             }
-            Detail::Attempt(it) => {
+            EventDetail::Attempt(it) => {
                 map.serialize_entry("number", &it.number)?;
                 map.serialize_entry("host", &non_empty(&it.host))?;
                 map.serialize_entry("address", &non_empty(&it.address))?;
@@ -67,21 +67,21 @@ impl Serialize for Detail {
                 map.serialize_entry("text", &*it.text)?;
                 map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
                 map.serialize_entry("smart_host", &it.smart_host)?;
-                map.serialize_entry("provider_id", &it.provider_id())?;
+                map.serialize_entry("provider_id", &it.provider_message_id())?;
                 map.serialize_entry("duration_ms", &it.duration_ms)?;
-                map.serialize_entry("retry_at", &time(it.retry_at_ms))?;
+                map.serialize_entry("retry_at", &time_from_unix_ms(it.retry_at_ms))?;
                 map.serialize_entry("ambiguous", &it.ambiguous)?;
                 map.serialize_entry("corrects", &it.supersedes_failure)?;
             }
-            Detail::Feedback(it) => {
+            EventDetail::Feedback(it) => {
                 map.serialize_entry("reporter", &non_empty(&it.reporter))?;
                 map.serialize_entry("status", &non_empty(&it.status))?;
                 map.serialize_entry("text", &*it.text)?;
                 map.serialize_entry("reason", &it.reason.map(Reason::as_str))?;
             }
-            Detail::Gap(it) => {
+            EventDetail::HistoryGap(it) => {
                 map.serialize_entry("first_index", &it.first_index)?;
-                map.serialize_entry("since", &time(it.since_ms))?;
+                map.serialize_entry("since", &time_from_unix_ms(it.since_ms))?;
                 map.serialize_entry("cause", &*it.cause)?;
             }
         }
@@ -97,9 +97,9 @@ impl<T: Display> Serialize for DisplayAsString<T> {
     }
 }
 
-struct Time(Timestamp);
+struct Rfc3339Time(Timestamp);
 
-impl Serialize for Time {
+impl Serialize for Rfc3339Time {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{:.3}", self.0))
     }
@@ -109,7 +109,7 @@ fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
 
-fn time(ms: u64) -> Option<Time> {
+fn time_from_unix_ms(ms: u64) -> Option<Rfc3339Time> {
     let time = Timestamp::from_millisecond(ms.try_into().ok()?).ok()?;
-    (ms != 0).then_some(Time(time))
+    (ms != 0).then_some(Rfc3339Time(time))
 }

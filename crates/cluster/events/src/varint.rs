@@ -12,19 +12,20 @@ pub fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 
 /// Appends a length-prefixed byte string.
 #[inline]
-pub fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+pub fn put_length_prefixed_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.extend_from_slice(bytes);
 }
 
-/// The input that is still unread. Every method returns `None` for truncated or malformed input.
+/// A cursor that decodes varints and length-prefixed strings from a byte slice. Every method
+/// returns `None` for truncated or malformed input.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Reader<'a>(pub &'a [u8]);
+pub struct VarintReader<'a>(pub &'a [u8]);
 
-impl<'a> Reader<'a> {
+impl<'a> VarintReader<'a> {
     /// Reads an LEB128 varint.
     #[inline]
-    pub fn number(&mut self) -> Option<u64> {
+    pub fn read_varint(&mut self) -> Option<u64> {
         let (mut number, mut shift) = (0, 0);
         while shift < u64::BITS {
             let byte = *self.0.split_off_first()?;
@@ -39,31 +40,31 @@ impl<'a> Reader<'a> {
 
     /// Reads a number that must fit into a narrower type.
     #[inline]
-    pub fn number_as<T: TryFrom<u64>>(&mut self) -> Option<T> {
-        self.number()?.try_into().ok()
+    pub fn read_varint_as<T: TryFrom<u64>>(&mut self) -> Option<T> {
+        self.read_varint()?.try_into().ok()
     }
 
     /// Reads a fixed number of bytes.
     #[inline]
-    pub fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    pub fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.0.split_off(..N)?.try_into().ok()
     }
 
-    /// Reads a byte string written by [`put_bytes`].
+    /// Reads a byte string written by [`put_length_prefixed_bytes`].
     #[inline]
-    pub fn bytes(&mut self) -> Option<&'a [u8]> {
-        let length: usize = self.number_as()?;
+    pub fn read_prefixed_bytes(&mut self) -> Option<&'a [u8]> {
+        let length: usize = self.read_varint_as()?;
         self.0.split_off(..length)
     }
 
-    /// Reads a UTF-8 string written by [`put_bytes`].
+    /// Reads a UTF-8 string written by [`put_length_prefixed_bytes`].
     #[inline]
-    pub fn text(&mut self) -> Option<&'a str> {
-        str::from_utf8(self.bytes()?).ok()
+    pub fn read_str(&mut self) -> Option<&'a str> {
+        str::from_utf8(self.read_prefixed_bytes()?).ok()
     }
 
     /// Reads a count, and then that many items.
-    pub fn list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
-        (0..self.number()?).map(|_| item(self)).collect()
+    pub fn read_list<T>(&mut self, mut item: impl FnMut(&mut Self) -> Option<T>) -> Option<Vec<T>> {
+        (0..self.read_varint()?).map(|_| item(self)).collect()
     }
 }

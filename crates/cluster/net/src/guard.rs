@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use resource::{AddressScope, address_scope};
 
-/// Why a token endpoint may not be called. The messages refer to the endpoint as "it".
+/// Why the addresses of an OAuth token endpoint may not be contacted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForbiddenTokenEndpoint {
     /// The list of addresses is empty.
@@ -28,7 +28,7 @@ pub enum ForbiddenTokenEndpoint {
 
 /// Why a webhook receiver may not be called.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ForbiddenWebhook {
+pub enum ForbiddenWebhookAddress {
     /// The address is public and the URL is plain HTTP.
     #[error(
         "the receiver's address {0} is public, and events do not cross public networks in clear; \
@@ -65,19 +65,19 @@ pub fn check_token_endpoint(
 
 /// Checks all addresses of a webhook receiver. A public one requires HTTPS (`secure`), and a
 /// private one must be in `networks`.
-pub fn check_webhook(
+pub fn check_webhook_addresses(
     addresses: &[IpAddr],
     secure: bool,
     networks: &[IpNet],
-) -> Result<(), ForbiddenWebhook> {
+) -> Result<(), ForbiddenWebhookAddress> {
     for ip in addresses.iter().map(IpAddr::to_canonical) {
         let listed = networks.iter().any(|network| network.contains(&ip));
         match address_scope(ip) {
             AddressScope::Public if secure => {}
             AddressScope::Private if listed => {}
-            AddressScope::Public => return Err(ForbiddenWebhook::Cleartext(ip)),
-            AddressScope::Private => return Err(ForbiddenWebhook::Private(ip)),
-            AddressScope::Never => return Err(ForbiddenWebhook::Reserved(ip)),
+            AddressScope::Public => return Err(ForbiddenWebhookAddress::Cleartext(ip)),
+            AddressScope::Private => return Err(ForbiddenWebhookAddress::Private(ip)),
+            AddressScope::Never => return Err(ForbiddenWebhookAddress::Reserved(ip)),
         }
     }
     Ok(())
@@ -94,7 +94,7 @@ pub(crate) fn allows_policy_host(ip: IpAddr) -> bool {
 mod tests {
     use super::*;
 
-    fn allowed(addresses: &[&str], private: bool) -> bool {
+    fn is_token_endpoint_allowed(addresses: &[&str], private: bool) -> bool {
         let parsed: Vec<IpAddr> = addresses.iter().map(|ip| ip.parse().unwrap()).collect();
         check_token_endpoint(&parsed, private).is_ok()
     }
@@ -132,26 +132,43 @@ mod tests {
             ("ff02::1", false, false),
         ];
         for (address, public, private) in table {
-            assert_eq!(allowed(&[address], false), public, "{address}");
-            assert_eq!(allowed(&[address], true), private, "{address}, private");
+            assert_eq!(
+                is_token_endpoint_allowed(&[address], false),
+                public,
+                "{address}"
+            );
+            assert_eq!(
+                is_token_endpoint_allowed(&[address], true),
+                private,
+                "{address}, private"
+            );
         }
     }
 
     #[test]
     fn one_forbidden_address_rejects_the_host() {
-        assert!(allowed(&["203.0.114.1", "203.0.114.2"], false));
-        assert!(!allowed(&["203.0.114.1", "10.0.0.1"], false));
-        assert!(!allowed(&["10.0.0.1", "169.254.169.254"], true));
-        assert!(!allowed(&[], true));
+        assert!(is_token_endpoint_allowed(
+            &["203.0.114.1", "203.0.114.2"],
+            false
+        ));
+        assert!(!is_token_endpoint_allowed(
+            &["203.0.114.1", "10.0.0.1"],
+            false
+        ));
+        assert!(!is_token_endpoint_allowed(
+            &["10.0.0.1", "169.254.169.254"],
+            true
+        ));
+        assert!(!is_token_endpoint_allowed(&[], true));
     }
 
     #[test]
     fn private_addresses_must_be_listed_and_some_are_never_allowed() {
-        const ALL: &str = "0.0.0.0/0 ::/0";
+        const ALL_NETWORKS: &str = "0.0.0.0/0 ::/0";
         // Addresses, listed networks, allowed with HTTPS, allowed with HTTP.
         let table = [
             ("203.0.114.1 2a01:111::1", "", true, false),
-            ("203.0.114.1", ALL, true, false),
+            ("203.0.114.1", ALL_NETWORKS, true, false),
             ("203.0.114.1 10.0.0.1", "", false, false),
             ("10.1.2.3", "10.1.0.0/16", true, true),
             ("10.2.2.3", "10.1.0.0/16", false, false),
@@ -163,15 +180,15 @@ mod tests {
             ("::ffff:10.0.0.1", "10.0.0.0/8", true, true),
             ("::ffff:10.0.0.1", "::/0", false, false),
             ("64:ff9b::a00:1", "", false, false),
-            ("10.0.0.1 169.254.169.254", ALL, false, false),
-            ("::ffff:169.254.169.254", ALL, false, false),
-            ("64:ff9b::a9fe:a9fe", ALL, false, false),
-            ("100.100.100.200", ALL, false, false),
-            ("168.63.129.16", ALL, false, false),
-            ("fd00:ec2::254", ALL, false, false),
-            ("fe80::1", ALL, false, false),
-            ("0.0.0.0", ALL, false, false),
-            ("224.0.0.1", ALL, false, false),
+            ("10.0.0.1 169.254.169.254", ALL_NETWORKS, false, false),
+            ("::ffff:169.254.169.254", ALL_NETWORKS, false, false),
+            ("64:ff9b::a9fe:a9fe", ALL_NETWORKS, false, false),
+            ("100.100.100.200", ALL_NETWORKS, false, false),
+            ("168.63.129.16", ALL_NETWORKS, false, false),
+            ("fd00:ec2::254", ALL_NETWORKS, false, false),
+            ("fe80::1", ALL_NETWORKS, false, false),
+            ("0.0.0.0", ALL_NETWORKS, false, false),
+            ("224.0.0.1", ALL_NETWORKS, false, false),
         ];
         for (addresses, listed, https, http) in table {
             let ips: Vec<IpAddr> = addresses.split(' ').map(|ip| ip.parse().unwrap()).collect();
@@ -179,8 +196,8 @@ mod tests {
                 .split_whitespace()
                 .map(|net| net.parse().unwrap())
                 .collect();
-            let allowed =
-                [true, false].map(|secure| check_webhook(&ips, secure, &networks).is_ok());
+            let allowed = [true, false]
+                .map(|secure| check_webhook_addresses(&ips, secure, &networks).is_ok());
             assert_eq!(allowed, [https, http], "{addresses} with {listed:?}");
         }
     }

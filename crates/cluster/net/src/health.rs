@@ -14,7 +14,7 @@ const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The result of a readiness check. Each entry is one line of the response.
 #[derive(Debug, Default)]
-pub struct Readiness {
+pub struct ReadinessReport {
     /// Why the process is not ready. Empty if it is ready.
     pub problems: Vec<String>,
     /// Remarks that do not affect readiness.
@@ -22,16 +22,16 @@ pub struct Readiness {
 }
 
 /// Source of a process's readiness and metrics for the health endpoints.
-pub trait Health: Send + Sync + 'static {
+pub trait HealthSource: Send + Sync + 'static {
     /// Checks whether the process can do its work.
-    fn readiness(&self) -> Readiness;
+    fn readiness(&self) -> ReadinessReport;
 
     /// Renders the metrics in Prometheus's text format.
     fn metrics(&self) -> String;
 }
 
 /// Serves `/livez`, `/readyz` and `/metrics` in a background task until the process exits.
-pub fn spawn(listener: TcpListener, health: Arc<dyn Health>) {
+pub fn spawn_health_server(listener: TcpListener, health: Arc<dyn HealthSource>) {
     let app = Router::new()
         .route("/livez", get(|| async { "alive\n" }))
         .route("/readyz", get(readiness))
@@ -44,8 +44,8 @@ pub fn spawn(listener: TcpListener, health: Arc<dyn Health>) {
     });
 }
 
-async fn readiness(State(health): State<Arc<dyn Health>>) -> impl IntoResponse {
-    let Readiness { problems, notes } = health.readiness();
+async fn readiness(State(health): State<Arc<dyn HealthSource>>) -> impl IntoResponse {
+    let ReadinessReport { problems, notes } = health.readiness();
     let (status, mut lines) = if problems.is_empty() {
         (StatusCode::OK, vec!["ready".to_owned()])
     } else {
@@ -55,7 +55,7 @@ async fn readiness(State(health): State<Arc<dyn Health>>) -> impl IntoResponse {
     (status, lines.join("\n") + "\n")
 }
 
-async fn metrics(State(health): State<Arc<dyn Health>>) -> impl IntoResponse {
+async fn metrics(State(health): State<Arc<dyn HealthSource>>) -> impl IntoResponse {
     (
         [(header::CONTENT_TYPE, METRICS_CONTENT_TYPE)],
         health.metrics(),

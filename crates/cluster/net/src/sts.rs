@@ -8,25 +8,27 @@ use dns::{AddressAnswer, Resolver};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use hyper::{Method, Response, StatusCode};
-use tls_policy::sts::{POLICY_BYTES_MAX, POLICY_PATH, Policy, PolicyError, policy_host};
+use tls_policy::sts::{POLICY_BYTES_MAX, POLICY_PATH, Policy, PolicyParseError, policy_host};
 
 use crate::guard;
-use crate::http::{BodyError, ConnectError, Connection, Dialer, Options, Proxies, Url, read_body};
-use crate::tls::{Advice, TlsClients};
+use crate::http::{
+    ConnectError, Connection, ConnectionOptions, Dialer, ProxyConfig, ReadBodyError, Url, read_body,
+};
+use crate::tls::{TlsClientConfigs, TlsErrorAdvice};
 
 /// The port of policy hosts.
 pub const HTTPS_PORT: u16 = 443;
 /// Timeout for a whole MTA-STS policy fetch. Short because mail waits for it, but long enough to
 /// try a second address.
-const TIMEOUT: Duration = Duration::from_secs(10);
+const POLICY_FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum response header size. CDNs send a few thousand bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 
-/// Why a policy could not be fetched. The messages refer to the policy host as "it".
+/// Why an MTA-STS policy could not be fetched from a domain's policy host.
 #[derive(Debug, thiserror::Error)]
-pub enum FetchError {
+pub enum PolicyFetchError {
     /// The whole fetch took too long.
-    #[error("no answer within {} seconds", TIMEOUT.as_secs())]
+    #[error("no answer within {} seconds", POLICY_FETCH_TIMEOUT.as_secs())]
     Timeout,
     /// The host's name is not a valid TLS server name.
     #[error("no certificate can have its name")]
@@ -69,10 +71,10 @@ pub enum FetchError {
     Truncated,
     /// The body is not a policy.
     #[error("its policy is not valid: {0}")]
-    InvalidPolicy(PolicyError),
+    InvalidPolicy(PolicyParseError),
 }
 
-impl FetchError {
+impl PolicyFetchError {
     /// Whether the host or its name server did not respond, or asked to retry later. Any other
     /// error persists until the domain's owner fixes it.
     pub fn is_temporary(&self) -> bool {
@@ -89,11 +91,11 @@ impl FetchError {
 
     /// Converts an HTTP client error, discarding its message, which may quote data that the host
     /// sent.
-    fn from_http(error: hyper::Error) -> FetchError {
+    fn from_hyper_error(error: hyper::Error) -> PolicyFetchError {
         if error.is_parse() {
-            FetchError::NotHttp
+            PolicyFetchError::NotHttp
         } else {
-            FetchError::NoResponse
+            PolicyFetchError::NoResponse
         }
     }
 }
@@ -102,14 +104,14 @@ impl FetchError {
 /// outside tests.
 ///
 /// # Errors
-/// See [`FetchError`].
-pub async fn fetch(
+/// See [`PolicyFetchError`].
+pub async fn fetch_policy(
     domain: &str,
     resolver: &Resolver,
-    proxies: &Proxies,
-    tls: &TlsClients,
+    proxies: &ProxyConfig,
+    tls: &TlsClientConfigs,
     port: u16,
-) -> Result<Policy, FetchError> {
+) -> Result<Policy, PolicyFetchError> {
     let host = policy_host(domain);
     let url = Url {
         secure: true,
@@ -118,18 +120,21 @@ pub async fn fetch(
         port,
         path: POLICY_PATH.to_owned(),
     };
-    tokio::time::timeout(TIMEOUT, request_policy(&url, resolver, proxies, tls))
-        .await
-        .map_err(|_| FetchError::Timeout)?
+    tokio::time::timeout(
+        POLICY_FETCH_TIMEOUT,
+        request_policy(&url, resolver, proxies, tls),
+    )
+    .await
+    .map_err(|_| PolicyFetchError::Timeout)?
 }
 
 async fn request_policy(
     url: &Url,
     resolver: &Resolver,
-    proxies: &Proxies,
-    tls: &TlsClients,
-) -> Result<Policy, FetchError> {
-    url.server_name().ok_or(FetchError::InvalidName)?;
+    proxies: &ProxyConfig,
+    tls: &TlsClientConfigs,
+) -> Result<Policy, PolicyFetchError> {
+    url.tls_server_name().ok_or(PolicyFetchError::InvalidName)?;
     let (addresses, proxy_may_resolve) = match resolver.addresses(&url.host).await {
         AddressAnswer::Found(all) => {
             let allowed = allowed_addresses(AddressAnswer::Found(all.clone()))?;
@@ -146,60 +151,62 @@ async fn request_policy(
         proxies,
         proxy_may_resolve,
     };
-    let options = Options {
+    let options = ConnectionOptions {
         tls,
-        advice: Advice::Omit,
+        advice: TlsErrorAdvice::Omit,
         header_bytes_max: Some(HEADER_BYTES_MAX),
     };
     let mut connection = Connection::open(dialer, url, &addresses, options)
         .await
         .map_err(|error| match error {
-            ConnectError::Http(error) => FetchError::from_http(error),
-            other => FetchError::Connect(other),
+            ConnectError::Http(error) => PolicyFetchError::from_hyper_error(error),
+            other => PolicyFetchError::Connect(other),
         })?;
     let request = url
-        .request(Method::GET)
+        .request_builder(Method::GET)
         // Some web application firewalls reject requests without a `User-Agent`.
         .header(USER_AGENT, "Postroad")
         .body(Bytes::new())
-        .map_err(|_| FetchError::InvalidRequest)?;
+        .map_err(|_| PolicyFetchError::InvalidRequest)?;
     let response = connection.send(request).await;
-    parse_response(response.map_err(FetchError::from_http)?).await
+    parse_response(response.map_err(PolicyFetchError::from_hyper_error)?).await
 }
 
 /// Returns the addresses that may be contacted, of which there is at least one.
-fn allowed_addresses(answer: AddressAnswer) -> Result<Vec<IpAddr>, FetchError> {
+fn allowed_addresses(answer: AddressAnswer) -> Result<Vec<IpAddr>, PolicyFetchError> {
     let mut addresses = match answer {
         AddressAnswer::Found(addresses) => addresses,
-        AddressAnswer::TempFail(reason) => return Err(FetchError::Lookup(reason)),
-        AddressAnswer::NoAddress | AddressAnswer::NoDomain => return Err(FetchError::NoAddress),
+        AddressAnswer::TempFail(reason) => return Err(PolicyFetchError::Lookup(reason)),
+        AddressAnswer::NoAddress | AddressAnswer::NoDomain => {
+            return Err(PolicyFetchError::NoAddress);
+        }
     };
     addresses.retain(|ip| guard::allows_policy_host(*ip));
     if addresses.is_empty() {
-        return Err(FetchError::ForbiddenAddresses);
+        return Err(PolicyFetchError::ForbiddenAddresses);
     }
     Ok(addresses)
 }
 
-async fn parse_response(response: Response<Incoming>) -> Result<Policy, FetchError> {
+async fn parse_response(response: Response<Incoming>) -> Result<Policy, PolicyFetchError> {
     match response.status() {
         StatusCode::OK => {}
-        status if status.is_redirection() => return Err(FetchError::Redirect(status)),
-        status => return Err(FetchError::Status(status)),
+        status if status.is_redirection() => return Err(PolicyFetchError::Redirect(status)),
+        status => return Err(PolicyFetchError::Status(status)),
     }
     // Prevents user-uploaded pages on the host from being taken as a policy (RFC 8461 section 3.2).
     let field = response.headers().get(CONTENT_TYPE);
     let media_type = field.and_then(|field| field.to_str().ok()?.split(';').next());
     if !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("text/plain")) {
-        return Err(FetchError::MediaType);
+        return Err(PolicyFetchError::MediaType);
     }
     let body = read_body(response.into_body(), POLICY_BYTES_MAX)
         .await
         .map_err(|error| match error {
-            BodyError::TooLong => FetchError::TooLong,
-            BodyError::Truncated => FetchError::Truncated,
+            ReadBodyError::TooLong => PolicyFetchError::TooLong,
+            ReadBodyError::Truncated => PolicyFetchError::Truncated,
         })?;
-    Policy::parse(&body).map_err(FetchError::InvalidPolicy)
+    Policy::parse(&body).map_err(PolicyFetchError::InvalidPolicy)
 }
 
 #[cfg(test)]
@@ -216,7 +223,7 @@ mod tests {
             ips(&["192.0.2.1", "10.0.0.1"])
         );
         let error = left(&["fe80::1", "0.0.0.0"]).unwrap_err();
-        assert!(matches!(error, FetchError::ForbiddenAddresses));
+        assert!(matches!(error, PolicyFetchError::ForbiddenAddresses));
         assert!(!error.is_temporary());
     }
 }

@@ -5,21 +5,21 @@ use std::collections::VecDeque;
 
 use crate::scheduler::FairScheduler;
 
-/// Every Nth message taken for a tenant is its oldest one of the lowest priority, so that urgent
-/// mail cannot starve the rest. The replicated queue uses the same rule.
-pub(crate) const AGING_INTERVAL: u32 = 8;
+/// Every this many messages, a tenant's queue yields its oldest message of the lowest priority, so
+/// that urgent mail cannot starve the rest. The replicated queue uses the same rule.
+pub(crate) const OLDEST_FIRST_EVERY_N_MESSAGES: u32 = 8;
 
-/// An item's sort key within its tenant.
+/// The sort key of a waiting message among the messages of its tenant: priority, then age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rank {
+pub struct PriorityAndArrival {
     /// Higher goes first (RFC 6710).
     pub priority: i32,
     /// When the message was accepted, in ms since the Unix epoch.
     pub arrived_ms: u64,
 }
 
-impl Rank {
-    fn order(self) -> (i64, u64) {
+impl PriorityAndArrival {
+    fn sort_key(self) -> (i64, u64) {
         (-i64::from(self.priority), self.arrived_ms)
     }
 }
@@ -28,15 +28,15 @@ impl Rank {
 struct TenantQueue<T> {
     tenant: String,
     weight: u32,
-    items: VecDeque<(Rank, T)>,
+    items: VecDeque<(PriorityAndArrival, T)>,
     taken: u32,
 }
 
 impl<T> TenantQueue<T> {
-    fn take(&mut self) -> Option<T> {
+    fn pop_next(&mut self) -> Option<T> {
         self.taken = self.taken.wrapping_add(1);
         let least = self.items.back()?.0.priority;
-        let place = if self.taken.is_multiple_of(AGING_INTERVAL) {
+        let place = if self.taken.is_multiple_of(OLDEST_FIRST_EVERY_N_MESSAGES) {
             self.items.partition_point(|(one, _)| one.priority > least)
         } else {
             0
@@ -67,7 +67,7 @@ impl<T> Default for FairQueue<T> {
 
 impl<T> FairQueue<T> {
     /// Inserts an item after the tenant's items of better or equal rank.
-    pub fn push(&mut self, tenant: &str, weight: u32, rank: Rank, item: T) {
+    pub fn push(&mut self, tenant: &str, weight: u32, rank: PriorityAndArrival, item: T) {
         let known = self.flows.iter().position(|flow| flow.tenant == tenant);
         let place = known.unwrap_or_else(|| {
             self.flows.retain(|flow| !flow.items.is_empty());
@@ -80,7 +80,8 @@ impl<T> FairQueue<T> {
             self.flows.len() - 1
         });
         let flow = &mut self.flows[place];
-        let goes_before = |(other, _): &(Rank, T)| other.order() <= rank.order();
+        let goes_before =
+            |(other, _): &(PriorityAndArrival, T)| other.sort_key() <= rank.sort_key();
         let at = flow.items.partition_point(goes_before);
         flow.items.insert(at, (rank, item));
         flow.weight = weight;
@@ -108,12 +109,17 @@ impl<T> FairQueue<T> {
         let flow = if is_alone {
             ready.next()?
         } else {
-            ready.min_by_key(|flow| (self.scheduler.lead(&flow.tenant), flow.items.len()))?
+            ready.min_by_key(|flow| {
+                (
+                    self.scheduler.virtual_time_ahead(&flow.tenant),
+                    flow.items.len(),
+                )
+            })?
         };
-        let item = flow.take();
+        let item = flow.pop_next();
         self.len -= 1;
         if !is_alone {
-            self.scheduler.charge(&flow.tenant, flow.weight);
+            self.scheduler.charge_one_message(&flow.tenant, flow.weight);
             self.flows.retain(|flow| !flow.items.is_empty());
         }
         item
@@ -121,7 +127,7 @@ impl<T> FairQueue<T> {
 
     /// Removes and returns the items for which `predicate` returns true. Each tenant's items are
     /// visited last to first.
-    pub fn extract(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<T> {
+    pub fn remove_matching(&mut self, mut predicate: impl FnMut(&T) -> bool) -> Vec<T> {
         let mut taken = Vec::new();
         for flow in &mut self.flows {
             for place in (0..flow.items.len()).rev() {
@@ -137,7 +143,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Returns each tenant that has items, with the item count and the rank of its first item.
-    pub fn tenants(&self) -> impl Iterator<Item = (&str, usize, Rank)> {
+    pub fn tenant_backlogs(&self) -> impl Iterator<Item = (&str, usize, PriorityAndArrival)> {
         let flows = self.flows.iter();
         flows.filter_map(|flow| Some((&*flow.tenant, flow.items.len(), flow.items.front()?.0)))
     }
@@ -163,14 +169,14 @@ impl<T> FairQueue<T> {
 mod tests {
     use super::*;
 
-    fn rank(priority: i32, arrived_ms: u64) -> Rank {
-        Rank {
+    fn rank(priority: i32, arrived_ms: u64) -> PriorityAndArrival {
+        PriorityAndArrival {
             priority,
             arrived_ms,
         }
     }
 
-    fn take<T>(queue: &mut FairQueue<T>, count: usize) -> Vec<T> {
+    fn pop_up_to<T>(queue: &mut FairQueue<T>, count: usize) -> Vec<T> {
         (0..count).map_while(|_| queue.pop(|_| true)).collect()
     }
 
@@ -181,7 +187,7 @@ mod tests {
             queue.push("heavy", 3, rank(0, n), "heavy");
             queue.push("light", 1, rank(9, n), "light");
         }
-        let first = take(&mut queue, 200);
+        let first = pop_up_to(&mut queue, 200);
         assert_eq!(first.iter().filter(|one| **one == "light").count(), 50);
     }
 
@@ -189,11 +195,11 @@ mod tests {
     fn idle_tenant_goes_next_but_accrues_no_credit() {
         let mut queue = FairQueue::default();
         (0..100).for_each(|n| queue.push("campaign", 1, rank(0, n), 'c'));
-        take(&mut queue, 50);
+        pop_up_to(&mut queue, 50);
         queue.push("single", 1, rank(0, 900), 's');
-        assert_eq!(take(&mut queue, 3), ['s', 'c', 'c']);
+        assert_eq!(pop_up_to(&mut queue, 3), ['s', 'c', 'c']);
         (0..9).for_each(|n| queue.push("single", 1, rank(0, 901 + n), 's'));
-        let next = take(&mut queue, 8);
+        let next = pop_up_to(&mut queue, 8);
         assert!((4..=5).contains(&next.iter().filter(|one| **one == 's').count()));
     }
 
@@ -204,7 +210,7 @@ mod tests {
         queue.push("a", 1, rank(0, 1), 100);
         (0..10).for_each(|n| queue.push("a", 1, rank(4, 10 + n), n));
         assert_eq!(
-            take(&mut queue, 20),
+            pop_up_to(&mut queue, 20),
             [0, 1, 2, 3, 4, 5, 6, 100, 7, 8, 9, 101]
         );
         assert!(queue.is_empty());
@@ -217,7 +223,7 @@ mod tests {
         assert_eq!(queue.pop(|tenant| tenant != "a"), None);
         queue.push("b", 1, rank(0, 2), 2);
         assert_eq!(queue.pop(|tenant| tenant != "a"), Some(2));
-        assert_eq!(queue.extract(|_| true), [1]);
+        assert_eq!(queue.remove_matching(|_| true), [1]);
         assert_eq!(queue.len(), 0);
     }
 }

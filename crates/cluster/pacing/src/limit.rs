@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::hourly_rate;
 use crate::meter::RateMeter;
 use crate::scheduler::FairScheduler;
+use crate::strictest_hourly_rate;
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// Under a rate limit, connections are capped so that each gets a message within this time. Hosts
@@ -19,7 +19,7 @@ pub(crate) const CONNECTION_IDLE_MAX: Duration = Duration::from_secs(30);
 /// unresponsive host cannot occupy them all.
 const WIDE_LIMIT_SLOTS_MIN: u32 = 8;
 
-pub(crate) type LimitStates = HashMap<Arc<str>, LimitState>;
+pub(crate) type LimitStateByKey = HashMap<Arc<str>, LimitState>;
 
 /// Usage of one limit across all delivery nodes and next hops. Recomputed on every allocator run.
 #[derive(Clone, Copy, Debug, Default)]
@@ -74,7 +74,7 @@ impl LimitState {
     /// Merges in the limit's values as one node reported them for one next hop. `first` is true for
     /// the first report in this allocator run. While a config change propagates, the lowest values
     /// apply.
-    pub(crate) fn merge_limit(&mut self, limit: &v1::SharedLimit, first: bool) {
+    pub(crate) fn merge_reported_limit(&mut self, limit: &v1::SharedLimit, first: bool) {
         if self.limit == *limit {
             return;
         }
@@ -93,15 +93,16 @@ impl LimitState {
     }
 
     /// The time between two messages; zero without a rate.
-    pub(crate) fn interval(&self) -> Duration {
-        hourly_rate(&self.limit).map_or(Duration::ZERO, |rate| HOUR / rate)
+    pub(crate) fn message_interval(&self) -> Duration {
+        strictest_hourly_rate(&self.limit).map_or(Duration::ZERO, |rate| HOUR / rate)
     }
 
     /// Returns how many connections the limit allows: the configured number, capped by how many its
     /// message rate can keep busy.
-    pub(crate) fn connection_slots(&self) -> u32 {
+    pub(crate) fn max_connections(&self) -> u32 {
         let per_hour = (HOUR.as_secs() / CONNECTION_IDLE_MAX.as_secs()) as u32;
-        let useful = hourly_rate(&self.limit).map_or(u32::MAX, |rate| rate.div_ceil(per_hour));
+        let useful =
+            strictest_hourly_rate(&self.limit).map_or(u32::MAX, |rate| rate.div_ceil(per_hour));
         let useful = useful.max(if self.limit.is_wide {
             WIDE_LIMIT_SLOTS_MIN
         } else {
@@ -113,7 +114,7 @@ impl LimitState {
         }
     }
 
-    pub(crate) fn pause_left(&self, now: Instant) -> Duration {
+    pub(crate) fn remaining_pause(&self, now: Instant) -> Duration {
         let until = self.paused_until;
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
@@ -121,20 +122,24 @@ impl LimitState {
     /// Returns when the limit allows the next message to start, or `None` if a node must first
     /// report on an outstanding message permit.
     pub(crate) fn next_message_at(&self, now: Instant) -> Option<Instant> {
-        let spaced = self.meter.spaced_at(self.interval(), now);
+        let spaced = self
+            .meter
+            .next_evenly_spaced_time(self.message_interval(), now);
         if self.is_learned {
-            Some(spaced.max(now + self.pause_left(now)))
+            Some(spaced.max(now + self.remaining_pause(now)))
         } else {
-            let room = self
-                .meter
-                .capacity_at(&self.limit, self.load.outstanding_permits, now);
+            let room = self.meter.next_window_capacity_time(
+                &self.limit,
+                self.load.outstanding_permits,
+                now,
+            );
             Some(spaced.max(room?))
         }
     }
 
-    pub(crate) fn record_used(&mut self, count: u32, now: Instant) {
+    pub(crate) fn record_messages_sent(&mut self, count: u32, now: Instant) {
         if !self.is_learned {
-            self.meter.record_used(&self.limit, count, now);
+            self.meter.record_messages_sent(&self.limit, count, now);
         }
     }
 

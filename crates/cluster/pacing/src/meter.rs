@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-const WINDOWS: [Duration; 3] = [
+const RATE_LIMIT_WINDOWS: [Duration; 3] = [
     Duration::from_secs(1),
     Duration::from_secs(60),
     Duration::from_secs(3600),
@@ -33,7 +33,7 @@ struct SlidingWindow {
 }
 
 impl SlidingWindow {
-    fn add(&mut self, count: u32, span: Duration, now: Instant) {
+    fn record_messages(&mut self, count: u32, span: Duration, now: Instant) {
         while let Some((.., old)) = self.groups.pop_front_if(|(_, last, _)| *last + span <= now) {
             self.total = self.total.saturating_sub(old);
         }
@@ -71,7 +71,7 @@ pub(crate) struct RateMeter {
     uses: [SlidingWindow; 3],
 }
 
-fn rates(limit: &v1::SharedLimit) -> [u32; 3] {
+fn max_messages_per_window(limit: &v1::SharedLimit) -> [u32; 3] {
     [limit.per_second, limit.per_minute, limit.per_hour]
 }
 
@@ -84,21 +84,25 @@ impl RateMeter {
     }
 
     /// Returns when even spacing allows the next permit, or `now` if it already does.
-    pub(crate) fn spaced_at(&self, interval: Duration, now: Instant) -> Instant {
+    pub(crate) fn next_evenly_spaced_time(&self, interval: Duration, now: Instant) -> Instant {
         self.last.map_or(now, |last| now.max(last + interval))
     }
 
     /// Returns when the per-second, per-minute and per-hour windows all have room for a message
     /// beyond the `outstanding` permits. Returns `None` if an outstanding permit must be reported
     /// first.
-    pub(crate) fn capacity_at(
+    pub(crate) fn next_window_capacity_time(
         &self,
         limit: &v1::SharedLimit,
         outstanding: u32,
         now: Instant,
     ) -> Option<Instant> {
         let mut at = now;
-        for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&self.uses) {
+        for ((rate, span), uses) in max_messages_per_window(limit)
+            .into_iter()
+            .zip(RATE_LIMIT_WINDOWS)
+            .zip(&self.uses)
+        {
             if rate > 0 {
                 let threshold = rate
                     .checked_sub(outstanding)
@@ -109,17 +113,26 @@ impl RateMeter {
         Some(at)
     }
 
-    pub(crate) fn record_grant(&mut self, interval: Duration, now: Instant) {
+    pub(crate) fn record_permit_granted(&mut self, interval: Duration, now: Instant) {
         let earliest = now.checked_sub(CATCH_UP_MAX).unwrap_or(now);
         let due = self.last.map_or(now, |last| earliest.max(last + interval));
         self.last = Some(due);
     }
 
     /// Records `count` messages that the host has received by `now`.
-    pub(crate) fn record_used(&mut self, limit: &v1::SharedLimit, count: u32, now: Instant) {
-        for ((rate, span), uses) in rates(limit).into_iter().zip(WINDOWS).zip(&mut self.uses) {
+    pub(crate) fn record_messages_sent(
+        &mut self,
+        limit: &v1::SharedLimit,
+        count: u32,
+        now: Instant,
+    ) {
+        for ((rate, span), uses) in max_messages_per_window(limit)
+            .into_iter()
+            .zip(RATE_LIMIT_WINDOWS)
+            .zip(&mut self.uses)
+        {
             if rate > 0 && count > 0 {
-                uses.add(count, span, now);
+                uses.record_messages(count, span, now);
             }
         }
     }

@@ -3,9 +3,9 @@
 
 use std::collections::HashMap;
 
-/// Virtual time that a message of weight 1 takes. Weights go to 1,000, so rounding costs less than
-/// a thousandth.
-const MESSAGE_COST: u64 = 1 << 20;
+/// Virtual time by which one message advances a tenant of weight 1 in fair queueing. Weights are at
+/// most 1,000, so the rounding error is below 0.1 %.
+const VIRTUAL_TIME_PER_MESSAGE: u64 = 1 << 20;
 /// Minimum number of tracked tenants before those that are not ahead of their fair share are
 /// pruned.
 const PRUNE_THRESHOLD_MIN: usize = 64;
@@ -21,14 +21,14 @@ pub(crate) struct FairScheduler {
 impl FairScheduler {
     /// Returns how far a tenant is ahead of its fair share, in virtual time. The lowest lead goes
     /// first.
-    pub(crate) fn lead(&self, tenant: &str) -> u64 {
+    pub(crate) fn virtual_time_ahead(&self, tenant: &str) -> u64 {
         let end = self.finish_times.get(tenant);
         end.map_or(0, |end| end.saturating_sub(self.virtual_time))
     }
 
     /// Charges the tenant for one message.
-    pub(crate) fn charge(&mut self, tenant: &str, weight: u32) {
-        let length = MESSAGE_COST / u64::from(weight.max(1));
+    pub(crate) fn charge_one_message(&mut self, tenant: &str, weight: u32) {
+        let length = VIRTUAL_TIME_PER_MESSAGE / u64::from(weight.max(1));
         if let Some(end) = self.finish_times.get_mut(tenant) {
             self.virtual_time = self.virtual_time.max(*end);
             *end = self.virtual_time + length;
@@ -37,7 +37,7 @@ impl FairScheduler {
         if self.finish_times.len() >= self.prune_at.max(PRUNE_THRESHOLD_MIN) {
             // Tenants that send only one message never advance virtual time, so advance it past
             // them.
-            self.virtual_time += MESSAGE_COST;
+            self.virtual_time += VIRTUAL_TIME_PER_MESSAGE;
             self.finish_times.retain(|_, end| *end > self.virtual_time);
             self.prune_at = 2 * self.finish_times.len();
         }

@@ -4,24 +4,25 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::SHARE_LIFETIME;
+use crate::LIMIT_SHARE_LIFETIME;
 
 /// A message permit that no connection takes within this time is returned to the allocator.
 /// Accumulated permits would cause a burst.
-const PERMIT_LIFETIME: Duration = Duration::from_millis(500);
+const MESSAGE_PERMIT_LIFETIME: Duration = Duration::from_millis(500);
 
-/// Permission to start one message. Finish it with [`Share::return_unused`], or with
-/// [`Share::mark_used`] followed by [`Share::mark_ended`].
+/// Permission to start one message. Finish it with [`NodeLimitShare::return_unused_permit`], or
+/// with [`NodeLimitShare::mark_permit_used`] followed by
+/// [`NodeLimitShare::mark_transaction_ended`].
 #[derive(Debug)]
 #[must_use = "the allocator counts a permit until it is reported"]
-pub struct Permit {
+pub struct MessagePermit {
     tenant: String,
     stream: u64,
 }
 
 /// The message permits that a delivery node holds for one tenant and next hop, and their usage.
 #[derive(Debug)]
-struct TenantPermits {
+struct TenantMessagePermits {
     tenant: String,
     held: u32,
     received_at: Instant,
@@ -34,7 +35,7 @@ struct TenantPermits {
 
 /// The connection slots and message permits that a delivery node holds for one next hop.
 #[derive(Debug, Default)]
-pub struct Share {
+pub struct NodeLimitShare {
     connections: u32,
     valid_until: Option<Instant>,
     /// Whether the RPC stream to the allocator that granted these slots and permits is still open.
@@ -42,27 +43,27 @@ pub struct Share {
     /// Incremented for each new stream to the allocator. An allocator does not know about permits
     /// from earlier streams.
     stream_generation: u64,
-    tenant_permits: Vec<TenantPermits>,
-    binding_constraint: Option<v1::Constraint>,
+    tenant_permits: Vec<TenantMessagePermits>,
+    bottleneck: Option<v1::Constraint>,
 }
 
-impl Share {
+impl NodeLimitShare {
     /// Applies the allocator's response to the demand report sent at `sent`. Returns true if the
     /// number of connection slots dropped, which the node must acknowledge.
-    pub fn apply(&mut self, share: v1::SiteShare, sent: Instant, now: Instant) -> bool {
+    pub fn apply_allocation(&mut self, share: v1::SiteShare, sent: Instant, now: Instant) -> bool {
         let is_lowered = share.connections < self.connections;
-        (self.connections, self.binding_constraint) = (share.connections, share.binding);
-        (self.valid_until, self.is_attached) = (Some(sent + SHARE_LIFETIME), true);
+        (self.connections, self.bottleneck) = (share.connections, share.binding);
+        (self.valid_until, self.is_attached) = (Some(sent + LIMIT_SHARE_LIFETIME), true);
         for permits in share.permits {
-            let account = self.tenant_entry(&permits.tenant, now);
+            let account = self.tenant_permits_mut(&permits.tenant, now);
             (account.held, account.received_at) = (account.held + permits.count, now);
         }
         is_lowered
     }
 
-    /// Discards all message permits when the stream to the allocator ends. Open connections may
-    /// continue until the share expires.
-    pub fn detach(&mut self) {
+    /// Discards all message permits when the stream to the rate-limit allocator ends. Open
+    /// connections may continue until this node's share of the limits expires.
+    pub fn on_allocator_disconnected(&mut self) {
         self.is_attached = false;
         self.stream_generation += 1;
         for account in &mut self.tenant_permits {
@@ -77,11 +78,11 @@ impl Share {
 
     /// Releases all connection slots and message permits. The node omits this next hop from its
     /// reports from now on.
-    pub fn release(&mut self) {
+    pub fn release_all(&mut self) {
         let stream = self.stream_generation + 1;
-        *self = Share {
+        *self = NodeLimitShare {
             stream_generation: stream,
-            ..Share::default()
+            ..NodeLimitShare::default()
         };
     }
 
@@ -92,7 +93,7 @@ impl Share {
     }
 
     /// Returns true if an allocator has responded for this next hop at least once.
-    pub fn is_answered(&self) -> bool {
+    pub fn has_allocator_responded(&self) -> bool {
         self.valid_until.is_some()
     }
 
@@ -115,51 +116,52 @@ impl Share {
     }
 
     /// Returns the number of unexpired message permits that the tenant holds.
-    pub fn permits(&self, tenant: &str, now: Instant) -> u32 {
+    pub fn available_permits(&self, tenant: &str, now: Instant) -> u32 {
         let account = self.tenant_permits.iter().find(|one| one.tenant == tenant);
-        let account =
-            account.filter(|one| self.is_valid(now) && now < one.received_at + PERMIT_LIFETIME);
+        let account = account
+            .filter(|one| self.is_valid(now) && now < one.received_at + MESSAGE_PERMIT_LIFETIME);
         account.map_or(0, |account| account.held)
     }
 
     /// Takes a permit to send one of the tenant's messages, or returns `None` if the tenant has
     /// none.
-    pub fn take(&mut self, tenant: &str, now: Instant) -> Option<Permit> {
-        self.permits(tenant, now).checked_sub(1)?;
-        let account = self.tenant_entry(tenant, now);
+    pub fn take_permit(&mut self, tenant: &str, now: Instant) -> Option<MessagePermit> {
+        self.available_permits(tenant, now).checked_sub(1)?;
+        let account = self.tenant_permits_mut(tenant, now);
         (account.held, account.in_flight) = (account.held - 1, account.in_flight + 1);
-        Some(Permit {
+        Some(MessagePermit {
             tenant: tenant.to_owned(),
             stream: self.stream_generation,
         })
     }
 
     /// Gives back a message permit that was not used to send anything.
-    pub fn return_unused(&mut self, permit: Permit, now: Instant) {
+    pub fn return_unused_permit(&mut self, permit: MessagePermit, now: Instant) {
         if permit.stream == self.stream_generation {
-            let account = self.tenant_entry(&permit.tenant, now);
+            let account = self.tenant_permits_mut(&permit.tenant, now);
             (account.in_flight, account.returned) = (account.in_flight - 1, account.returned + 1);
         }
     }
 
     /// Marks a permit as used, once the host has responded to its message or never will.
-    pub fn mark_used(&mut self, permit: &Permit, now: Instant) {
+    pub fn mark_permit_used(&mut self, permit: &MessagePermit, now: Instant) {
         let is_current = permit.stream == self.stream_generation;
-        let account = self.tenant_entry(&permit.tenant, now);
+        let account = self.tenant_permits_mut(&permit.tenant, now);
         account.running += 1;
         if is_current {
             (account.in_flight, account.used) = (account.in_flight - 1, account.used + 1);
         }
     }
 
-    /// Records that the transaction of a used permit has ended.
-    pub fn mark_ended(&mut self, permit: Permit, now: Instant) {
-        self.tenant_entry(&permit.tenant, now).running -= 1;
+    /// Records that the SMTP transaction of a message permit, previously passed to
+    /// `mark_permit_used`, has ended.
+    pub fn mark_transaction_ended(&mut self, permit: MessagePermit, now: Instant) {
+        self.tenant_permits_mut(&permit.tenant, now).running -= 1;
     }
 
     /// Adds each tenant's message permit usage to `flows`, the per-tenant demand in the next report
     /// to the allocator. `flow` creates the entry for a tenant with no waiting mail.
-    pub fn report(
+    pub fn add_permit_usage_to_report(
         &mut self,
         flows: &mut Vec<v1::FlowDemand>,
         flow: impl Fn(&str) -> v1::FlowDemand,
@@ -172,7 +174,7 @@ impl Share {
                 flows.len() - 1
             });
             let flow = &mut flows[place];
-            let kept = if now < account.received_at + PERMIT_LIFETIME {
+            let kept = if now < account.received_at + MESSAGE_PERMIT_LIFETIME {
                 account.held.min(flow.waiting)
             } else {
                 0
@@ -188,7 +190,7 @@ impl Share {
     }
 
     /// Returns the number of permits taken by connections but not yet reported as used.
-    pub fn in_flight(&self) -> u32 {
+    pub fn in_flight_permits(&self) -> u32 {
         self.tenant_permits
             .iter()
             .map(|account| account.in_flight)
@@ -201,17 +203,17 @@ impl Share {
     }
 
     /// Returns the limit that is delaying mail, according to the allocator's last answer.
-    pub fn binding_constraint(&self) -> Option<&v1::Constraint> {
-        self.binding_constraint.as_ref()
+    pub fn bottleneck(&self) -> Option<&v1::Constraint> {
+        self.bottleneck.as_ref()
     }
 
-    fn tenant_entry(&mut self, tenant: &str, now: Instant) -> &mut TenantPermits {
+    fn tenant_permits_mut(&mut self, tenant: &str, now: Instant) -> &mut TenantMessagePermits {
         let known = self
             .tenant_permits
             .iter()
             .position(|one| one.tenant == tenant);
         let place = known.unwrap_or_else(|| {
-            self.tenant_permits.push(TenantPermits {
+            self.tenant_permits.push(TenantMessagePermits {
                 tenant: tenant.to_owned(),
                 held: 0,
                 received_at: now,

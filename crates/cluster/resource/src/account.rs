@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use message::Mailbox;
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
 use crate::addresses::AddressPattern;
-use crate::wildcard::Declarations;
+use crate::wildcard::DomainDeclarationIndex;
 
 /// An account that logs in to submit mail.
 #[derive(Clone)]
@@ -24,7 +24,7 @@ pub struct Account {
     /// The mail class assigned to the account's messages.
     pub class: Arc<str>,
     /// Password verifiers: two during rotation, none if no password is set.
-    pub verifiers: Vec<Verifier>,
+    pub verifiers: Vec<ScramVerifier>,
     /// The tenant's ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<Arc<str>>,
     /// Networks allowed to log in. Empty allows all.
@@ -35,16 +35,16 @@ pub struct Account {
     pub recipients_per_hour: Option<u32>,
     /// The account may not log in.
     pub suspended: bool,
-    pub(crate) senders: Arc<[AddressPattern]>,
+    pub(crate) sender_patterns: Arc<[AddressPattern]>,
     /// Domain declarations, for checking which tenant owns a domain.
-    pub(crate) declared: Arc<Declarations>,
+    pub(crate) declared: Arc<DomainDeclarationIndex>,
 }
 
 impl Account {
     /// Returns a copy of the account for an SMTP session, with only the verifier of the password
     /// that the client used, or none after a token login. The session ends when that credential is
     /// removed, even if the account has another.
-    pub fn logged_in_with(&self, password: Option<Verifier>) -> Arc<Account> {
+    pub fn logged_in_with(&self, password: Option<ScramVerifier>) -> Arc<Account> {
         Arc::new(Account {
             verifiers: password.into_iter().collect(),
             ..self.clone()
@@ -58,10 +58,10 @@ impl Account {
         let domain = destination.as_str();
         let owner = self
             .declared
-            .sender(domain)
+            .outbound_declaration_for(domain)
             .map(|declared| &declared.tenant);
-        let mut senders = self.senders.iter();
-        owner == Some(&self.tenant) && senders.any(|sender| sender.covers(address))
+        let mut senders = self.sender_patterns.iter();
+        owner == Some(&self.tenant) && senders.any(|sender| sender.matches_address(address))
     }
 
     /// Returns true if the account may log in from `client`, which is `None` if the address is
@@ -77,8 +77,8 @@ impl Account {
     }
 
     /// Returns the declared sender patterns.
-    pub fn senders(&self) -> impl Iterator<Item = &AddressPattern> {
-        self.senders.iter()
+    pub fn sender_patterns(&self) -> impl Iterator<Item = &AddressPattern> {
+        self.sender_patterns.iter()
     }
 }
 
@@ -90,13 +90,13 @@ impl fmt::Debug for Account {
 
 /// Accounts indexed by username and by ServiceAccount.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Accounts {
+pub(crate) struct AccountIndex {
     pub by_username: HashMap<String, Arc<Account>>,
     /// Accounts keyed by the `namespace/name` of their Kubernetes ServiceAccount.
     pub by_service_account: HashMap<String, Arc<Account>>,
 }
 
-impl Accounts {
+impl AccountIndex {
     /// Adds an account. On a name conflict, the first account wins.
     pub fn add(&mut self, account: Account) {
         let account = Arc::new(account);

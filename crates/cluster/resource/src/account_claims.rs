@@ -5,20 +5,20 @@ use std::collections::HashMap;
 use crate::account::normalize_username;
 use crate::addresses::AddressPattern;
 use crate::kind::{RelayDomainSpec, SubmissionAccountSpec};
-use crate::wildcard::{Declarations, DomainDeclaration, parse_declared};
+use crate::wildcard::{DomainDeclaration, DomainDeclarationIndex, parse_domain_or_wildcard};
 
 /// Maps sender domains to the namespaces that own them.
 #[derive(Clone, Debug, Default)]
-pub struct SenderDomains(Declarations);
+pub struct SenderDomainOwners(DomainDeclarationIndex);
 
-impl SenderDomains {
+impl SenderDomainOwners {
     /// Builds the map from the accepted RelayDomains and their namespaces.
     pub fn new<'a>(
         domains: impl IntoIterator<Item = (&'a str, &'a RelayDomainSpec)>,
-    ) -> SenderDomains {
-        let mut all = Declarations::default();
+    ) -> SenderDomainOwners {
+        let mut all = DomainDeclarationIndex::default();
         for (namespace, spec) in domains {
-            if let Ok(domain) = parse_declared(&spec.domain) {
+            if let Ok(domain) = parse_domain_or_wildcard(&spec.domain) {
                 all.add(DomainDeclaration {
                     domain: domain.into(),
                     tenant: namespace.into(),
@@ -27,19 +27,19 @@ impl SenderDomains {
                 });
             }
         }
-        SenderDomains(all)
+        SenderDomainOwners(all)
     }
 
     /// Returns true if `namespace` owns outbound mail for `domain`. A wildcard is looked up as
     /// written.
     fn is_owned_by(&self, namespace: &str, domain: &str) -> bool {
-        let declared = self.0.sender(domain);
+        let declared = self.0.outbound_declaration_for(domain);
         declared.is_some_and(|declared| *declared.tenant == *namespace)
     }
 
     /// Returns a rejection for each sender whose domain the namespace does not own. Nodes also
     /// check each address, so the account can still use its other senders.
-    pub fn foreign_senders(
+    pub fn refusals_for_unowned_senders(
         &self,
         namespace: &str,
         spec: &SubmissionAccountSpec,
@@ -61,7 +61,7 @@ impl SenderDomains {
 
 /// A SubmissionAccount resource that references this cluster, as input to conflict resolution.
 #[derive(Clone, Copy, Debug)]
-pub struct AccountClaim<'a> {
+pub struct AccountCandidate<'a> {
     /// The account's namespace.
     pub namespace: &'a str,
     /// The account's resource name.
@@ -90,7 +90,7 @@ pub enum AccountRefusal {
     /// Another account uses the same ServiceAccount.
     ServiceAccountConflict {
         /// The ServiceAccount.
-        service_account: String,
+        qualified_service_account_name: String,
         /// `namespace/name` of the account that holds the ServiceAccount.
         holder: String,
     },
@@ -120,7 +120,7 @@ impl AccountRefusal {
     }
 
     /// Returns the path of the offending field.
-    pub fn field(&self) -> String {
+    pub fn field_path(&self) -> String {
         match self {
             AccountRefusal::UsernameConflict { .. } | AccountRefusal::UsernameNotAllowed { .. } => {
                 "spec.username".into()
@@ -141,11 +141,11 @@ impl std::fmt::Display for AccountRefusal {
                 "`{username}` is the name of {holder} already; choose another username"
             ),
             AccountRefusal::ServiceAccountConflict {
-                service_account,
+                qualified_service_account_name,
                 holder,
             } => write!(
                 f,
-                "ServiceAccount {service_account} logs in as {holder} already, which is older; a ServiceAccount has one account"
+                "ServiceAccount {qualified_service_account_name} logs in as {holder} already, which is older; a ServiceAccount has one account"
             ),
             AccountRefusal::UsernameNotAllowed {
                 username,
@@ -167,32 +167,34 @@ impl std::fmt::Display for AccountRefusal {
 /// Validates all accounts of a cluster and returns each one's rejections, in input order. The
 /// outcome does not depend on that order.
 pub fn validate_accounts(
-    domains: &SenderDomains,
-    claims: &[AccountClaim<'_>],
+    domains: &SenderDomainOwners,
+    claims: &[AccountCandidate<'_>],
 ) -> Vec<Vec<AccountRefusal>> {
     // Prevent squatting on usernames in another tenant's namespace or domain.
-    let is_own = |claim: &AccountClaim<'_>| match claim.username.rsplit_once('@') {
+    let is_own = |claim: &AccountCandidate<'_>| match claim.username.rsplit_once('@') {
         None => true,
         Some((_, suffix)) => {
-            let domain = parse_declared(suffix);
+            let domain = parse_domain_or_wildcard(suffix);
             let is_domain =
                 domain.is_ok_and(|domain| domains.is_owned_by(claim.namespace, &domain));
             suffix.eq_ignore_ascii_case(claim.namespace) || is_domain
         }
     };
     // An older account that changes its name must not displace the account that uses the name.
-    let has_name = |claim: &AccountClaim<'_>| {
+    let has_name = |claim: &AccountCandidate<'_>| {
         claim
             .accepted_as
             .is_some_and(|name| normalize_username(name) == normalize_username(claim.username))
     };
-    let names = holders(claims, has_name, |claim| {
+    let names = resolve_name_conflicts(claims, has_name, |claim| {
         is_own(claim).then(|| normalize_username(claim.username))
     });
-    let service_accounts = holders(claims, |_| false, service_account);
-    let refusals_for = |claim: &AccountClaim<'_>| {
-        let is_other = |holder: &&AccountClaim<'_>| seniority_key(holder) != seniority_key(claim);
-        let place = |holder: &AccountClaim<'_>| format!("{}/{}", holder.namespace, holder.name);
+    let service_accounts = resolve_name_conflicts(claims, |_| false, service_account);
+    let refusals_for = |claim: &AccountCandidate<'_>| {
+        let is_other = |holder: &&AccountCandidate<'_>| {
+            oldest_first_sort_key(holder) != oldest_first_sort_key(claim)
+        };
+        let place = |holder: &AccountCandidate<'_>| format!("{}/{}", holder.namespace, holder.name);
         let username = claim.username.to_owned();
         let of_name = match names.get(&normalize_username(claim.username)).copied() {
             _ if !is_own(claim) => Some(AccountRefusal::UsernameNotAllowed {
@@ -208,40 +210,41 @@ pub fn validate_accounts(
         };
         let holder = service_account(claim).and_then(|name| service_accounts.get(&name).copied());
         let of_service_account = holder.filter(is_other).map(|holder| {
-            let service_account = claim.spec.service_account_name.clone();
+            let qualified_service_account_name = claim.spec.service_account_name.clone();
             AccountRefusal::ServiceAccountConflict {
-                service_account: service_account.unwrap_or_default(),
+                qualified_service_account_name: qualified_service_account_name.unwrap_or_default(),
                 holder: place(holder),
             }
         });
-        let senders = domains.foreign_senders(claim.namespace, claim.spec);
+        let senders = domains.refusals_for_unowned_senders(claim.namespace, claim.spec);
         let refusals = of_name.into_iter().chain(of_service_account);
         refusals.chain(senders).collect()
     };
     claims.iter().map(refusals_for).collect()
 }
 
-fn seniority_key<'a>(claim: &AccountClaim<'a>) -> (i64, &'a str, &'a str) {
+fn oldest_first_sort_key<'a>(claim: &AccountCandidate<'a>) -> (i64, &'a str, &'a str) {
     (claim.created, claim.namespace, claim.name)
 }
 
-fn service_account(claim: &AccountClaim<'_>) -> Option<String> {
+fn service_account(claim: &AccountCandidate<'_>) -> Option<String> {
     let name = claim.spec.service_account_name.as_ref()?;
     Some(format!("{}/{name}", claim.namespace))
 }
 
 /// Maps each claimed name to the account that wins it: the one that already holds the name, or else
 /// the oldest.
-fn holders<'c, 'a>(
-    claims: &'c [AccountClaim<'a>],
-    has_name: impl Fn(&AccountClaim<'_>) -> bool,
-    name_of: impl Fn(&AccountClaim<'_>) -> Option<String>,
-) -> HashMap<String, &'c AccountClaim<'a>> {
-    let mut holders: HashMap<String, &AccountClaim<'a>> = HashMap::new();
+fn resolve_name_conflicts<'c, 'a>(
+    claims: &'c [AccountCandidate<'a>],
+    has_name: impl Fn(&AccountCandidate<'_>) -> bool,
+    name_of: impl Fn(&AccountCandidate<'_>) -> Option<String>,
+) -> HashMap<String, &'c AccountCandidate<'a>> {
+    let mut holders: HashMap<String, &AccountCandidate<'a>> = HashMap::new();
     for claim in claims {
         if let Some(name) = name_of(claim) {
             let holder = holders.entry(name).or_insert(claim);
-            if (!has_name(claim), seniority_key(claim)) < (!has_name(holder), seniority_key(holder))
+            if (!has_name(claim), oldest_first_sort_key(claim))
+                < (!has_name(holder), oldest_first_sort_key(holder))
             {
                 *holder = claim;
             }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 /// Cloud metadata services that are not link-local: Azure, Alibaba Cloud, Oracle's older cloud, AWS
 /// and Google.
-const METADATA_ADDRESSES: [IpAddr; 5] = [
+const CLOUD_METADATA_ADDRESSES: [IpAddr; 5] = [
     IpAddr::V4(Ipv4Addr::new(168, 63, 129, 16)),
     IpAddr::V4(Ipv4Addr::new(100, 100, 100, 200)),
     IpAddr::V4(Ipv4Addr::new(192, 0, 0, 192)),
@@ -30,7 +30,7 @@ pub enum AddressScope {
 /// address is also classified by the embedded one.
 pub fn address_scope(ip: IpAddr) -> AddressScope {
     let ip = ip.to_canonical();
-    if METADATA_ADDRESSES.contains(&ip) {
+    if CLOUD_METADATA_ADDRESSES.contains(&ip) {
         return AddressScope::Never;
     }
     match ip {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use message::{Host, Mailbox};
 
 use crate::validate::DomainError;
-use crate::wildcard::{covers, parse_declared};
+use crate::wildcard::{parse_domain_or_wildcard, pattern_covers_domain};
 
 /// A pattern that matches email addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,13 +47,15 @@ impl AddressPattern {
         let local = text.strip_prefix('*').unwrap_or(text);
         let bare = local.strip_prefix('@').unwrap_or(text);
         if !bare.contains('@') {
-            return Ok(AddressPattern::Domain(parse_declared(bare)?.into()));
+            return Ok(AddressPattern::Domain(
+                parse_domain_or_wildcard(bare)?.into(),
+            ));
         }
         let mailbox = Mailbox::parse(bare, true).ok();
         let mailbox = mailbox.filter(|mailbox| matches!(mailbox.host(), Host::Domain(_)));
         let mailbox = mailbox.ok_or_else(|| AddressPatternError::Address(text.into()))?;
         Ok(AddressPattern::Address {
-            local: mailbox.local().to_lowercase().into(),
+            local: mailbox.local_part().to_lowercase().into(),
             domain: mailbox.destination().as_str().into(),
         })
     }
@@ -66,16 +68,16 @@ impl AddressPattern {
     }
 
     /// Returns true if the pattern matches `address`.
-    pub fn covers(&self, address: &Mailbox) -> bool {
+    pub fn matches_address(&self, address: &Mailbox) -> bool {
         let destination = address.destination();
         let domain = destination.as_str();
         match self {
-            AddressPattern::Domain(declared) => covers(declared, domain),
+            AddressPattern::Domain(declared) => pattern_covers_domain(declared, domain),
             AddressPattern::Address {
                 local,
                 domain: own_domain,
             } => {
-                let sent = address.local().to_lowercase();
+                let sent = address.local_part().to_lowercase();
                 // `ann+orders` matches `ann`, as for declared recipients.
                 let base = sent.split_once('+').map(|(base, _)| base);
                 **own_domain == *domain && (**local == *sent || base == Some(&**local))

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use prost::Message;
 
 use crate::document::{
-    Audience, BODY_BYTES_MAX, CaBundleBody, Document, DocumentKey, DocumentKind,
+    BODY_BYTES_MAX, CaBundleBody, Document, DocumentAudience, DocumentKey, DocumentKind,
 };
 use crate::encode::ResourceId;
 
@@ -18,7 +18,7 @@ use crate::encode::ResourceId;
 pub type CaBundle = Arc<[Vec<u8>]>;
 
 /// The key of the Secret, or the file, that holds a bundle.
-pub const CA_FILE: &str = "ca.crt";
+pub const CA_BUNDLE_FILE_NAME: &str = "ca.crt";
 
 /// Why a Secret does not yield a CA bundle. The message is worded to follow the Secret's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,15 +39,15 @@ pub enum CaBundleError {
     TooLarge,
 }
 
-/// Parses the content of a Secret's [`CA_FILE`]. Private keys in the file are ignored, so they are
-/// never distributed.
+/// Parses the content of a Secret's [`CA_BUNDLE_FILE_NAME`]. Private keys in the file are ignored,
+/// so they are never distributed.
 ///
 /// # Errors
 /// Fails if the file is missing, has no certificate or an invalid one, or is too large for a config
 /// document.
 pub fn read_ca_bundle(file: Option<&[u8]>) -> Result<CaBundle, CaBundleError> {
     let file = file.ok_or(CaBundleError::Missing)?;
-    let certificates = keys::certificates(file).map_err(CaBundleError::Content)?;
+    let certificates = keys::parse_certificates(file).map_err(CaBundleError::Content)?;
     let largest = CaBundleBody {
         certificates: certificates.into_iter().map(|one| one.der).collect(),
         of_pool: true,
@@ -60,7 +60,11 @@ pub fn read_ca_bundle(file: Option<&[u8]>) -> Result<CaBundle, CaBundleError> {
 
 /// Encodes a CA bundle as a config document. `resource_id` identifies the bundle's Secret.
 /// `of_pool` is true if a DeliveryPool references it ([`CaBundleBody::of_pool`]).
-pub fn ca_bundle(resource_id: ResourceId<'_>, bundle: &CaBundle, of_pool: bool) -> Document {
+pub fn encode_ca_bundle_document(
+    resource_id: ResourceId<'_>,
+    bundle: &CaBundle,
+    of_pool: bool,
+) -> Document {
     let body = CaBundleBody {
         certificates: bundle.to_vec(),
         of_pool,
@@ -70,5 +74,5 @@ pub fn ca_bundle(resource_id: ResourceId<'_>, bundle: &CaBundle, of_pool: bool) 
         resource_id.namespace,
         resource_id.name,
     );
-    Document::encode(key, resource_id.generation, Audience::All, &body)
+    Document::encode(key, resource_id.generation, DocumentAudience::All, &body)
 }

@@ -8,24 +8,24 @@ use std::time::Duration;
 use ipnet::IpNet;
 use message::{AddressDetail, Mailbox};
 
-use crate::account::{Account, Accounts, normalize_username};
+use crate::account::{Account, AccountIndex, normalize_username};
 use crate::address_scope::{ForbiddenAddress, check_next_hop};
 use crate::ca_bundle::CaBundle;
-use crate::delivery_settings::{DEFAULT_POOL, DeliverySettings};
+use crate::delivery_settings::{DEFAULT_POOL_NAME, DeliverySettings};
 use crate::document::DocumentKey;
 use crate::edge_settings::EdgeSettings;
 use crate::kind::{EventSettings, RetrySpec, SuppressionSettings, Verification};
-use crate::pacing::{Pacing, SharedLimits};
+use crate::pacing::{PacingConfig, SharedLimits};
 use crate::recipient_restrictions::{RecipientDisposition, RecipientRestrictions};
-use crate::recipients::Recipients;
+use crate::recipients::RecipientValidation;
 use crate::retired::RETIREMENT_GRACE_MS;
-use crate::return_path::ReturnPaths;
-use crate::route::{RetiredRoute, RetiredSender, SmartHost};
-use crate::sink::{Sink, SinkSecrets};
+use crate::return_path::ReturnPathDomains;
+use crate::route::{RemovedDomainRoute, RemovedSenderDomain, SmartHost};
+use crate::sink::{WebhookSecrets, WebhookSettings};
 use crate::target::Target;
-use crate::tenancy::{AcceptanceInfo, RemovedDeclarations};
+use crate::tenancy::{MessageAcceptance, RemovedDomainTimes};
 use crate::token_issuer::TokenIssuer;
-use crate::wildcard::{Declarations, covers, owning_declarations};
+use crate::wildcard::{DomainDeclarationIndex, owner_candidate_names, pattern_covers_domain};
 
 /// Default maximum lifetime of a login token. Kubernetes renews a pod's token at least once a day,
 /// so no pod needs a longer one.
@@ -33,7 +33,7 @@ const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(86_400);
 
 /// Settings of a domain that accepts inbound mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Inbound {
+pub struct InboundDomainSettings {
     /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
     /// Class of the mail.
@@ -41,14 +41,14 @@ pub struct Inbound {
     /// Servers to deliver to. Empty means MX lookup.
     pub targets: Arc<[Target]>,
     /// Which of the domain's addresses exist.
-    pub recipients: Recipients,
+    pub recipients: RecipientValidation,
     /// Whether external mail is verified, and whether failures are rejected.
     pub verification: Verification,
 }
 
 /// The identity under which a permitted network sends mail.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Principal {
+pub struct NetworkPrincipal {
     /// The tenant responsible for the mail.
     pub tenant: Arc<str>,
     /// Class of the mail.
@@ -113,64 +113,64 @@ impl From<&RetrySpec> for RetrySchedule {
 
 /// A network whose clients may send from a domain.
 #[derive(Clone, Debug)]
-pub(crate) struct AllowedSender {
+pub(crate) struct AllowedSenderNetwork {
     pub network: IpNet,
-    pub principal: Principal,
+    pub principal: NetworkPrincipal,
 }
 
 /// The declared configuration, compiled for lookups by nodes. The default relays nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
     /// Why a newer configuration could not be applied, if any.
-    pub(crate) outdated: Option<Arc<str>>,
+    pub(crate) outdated_reason: Option<Arc<str>>,
     /// Maps a domain to the RelayDomain declaration that covers it. The catalog's per-domain maps
     /// are keyed by that declared name, which may be a wildcard.
-    pub(crate) declarations: Arc<Declarations>,
-    pub(crate) removed: RemovedDeclarations,
+    pub(crate) declarations: Arc<DomainDeclarationIndex>,
+    pub(crate) removed: RemovedDomainTimes,
     /// The private networks in which next hops are allowed. `None` allows all.
     pub(crate) next_hop_networks: Option<Vec<IpNet>>,
     /// Maximum lifetime of a login token. `None` uses the default.
     pub(crate) token_lifetime_max: Option<Duration>,
     /// Submission accounts.
-    pub(crate) accounts: Accounts,
+    pub(crate) accounts: AccountIndex,
     pub(crate) token_issuer: Option<TokenIssuer>,
-    pub(crate) inbound: HashMap<Arc<str>, Inbound>,
+    pub(crate) inbound_by_domain: HashMap<Arc<str>, InboundDomainSettings>,
     /// Routes of removed domains. No new mail is accepted for them.
-    pub(crate) retired_routes: HashMap<Arc<str>, RetiredRoute>,
+    pub(crate) retired_routes: HashMap<Arc<str>, RemovedDomainRoute>,
     /// Networks that may send mail, sorted by most specific network, then by tenant and domain.
     /// Null-sender mail is attributed to the first match.
-    pub(crate) allowed_senders: Vec<AllowedSender>,
+    pub(crate) allowed_senders: Vec<AllowedSenderNetwork>,
     /// Indices into `allowed_senders`, by declared domain.
-    pub(crate) senders: HashMap<Arc<str>, Vec<usize>>,
+    pub(crate) permitted_sender_networks: HashMap<Arc<str>, Vec<usize>>,
     /// The pool's smart hosts, in order.
     pub(crate) smart_hosts: Arc<[SmartHost]>,
     /// Smart hosts by declared sender domain.
     pub(crate) smart_hosts_by_domain: HashMap<Arc<str>, Arc<[SmartHost]>>,
     /// Smart hosts of removed domains, for mail still in the queue.
-    pub(crate) former_senders: Vec<RetiredSender>,
+    pub(crate) former_senders: Vec<RemovedSenderDomain>,
     /// Token endpoints may be at private addresses.
     pub(crate) private_token_endpoints: bool,
     /// Restrictions on which recipients may receive mail.
     pub(crate) recipient_restrictions: RecipientRestrictions,
-    pub(crate) resolvers: Vec<SocketAddr>,
-    pub(crate) retry: RetrySchedule,
-    pub(crate) log_addresses: AddressDetail,
-    pub(crate) dkim: Vec<DkimSettings>,
-    pub(crate) edge: Option<EdgeSettings>,
+    pub(crate) dns_servers: Vec<SocketAddr>,
+    pub(crate) retry_schedule: RetrySchedule,
+    pub(crate) address_log_detail: AddressDetail,
+    pub(crate) dkim_settings: Vec<DkimSettings>,
+    pub(crate) edge_settings: Option<EdgeSettings>,
     /// The relay's hostname.
     pub(crate) hostname: Option<Arc<str>>,
     /// The edge nodes' hostname, if their pool sets one.
     pub(crate) edge_hostname: Option<Arc<str>>,
     /// The delivery nodes' hostname, if their pool sets one.
     pub(crate) delivery_hostname: Option<Arc<str>>,
-    pub(crate) delivery: Option<DeliverySettings>,
-    pub(crate) pacing: Arc<Pacing>,
-    pub(crate) events: EventSettings,
-    pub(crate) suppression: SuppressionSettings,
-    pub(crate) sink_networks: Vec<IpNet>,
+    pub(crate) delivery_settings: Option<DeliverySettings>,
+    pub(crate) rate_limit_settings: Arc<PacingConfig>,
+    pub(crate) event_history_settings: EventSettings,
+    pub(crate) suppression_settings: SuppressionSettings,
+    pub(crate) webhook_networks: Vec<IpNet>,
     pub(crate) cluster_namespace: Option<String>,
-    pub(crate) sinks: Vec<Arc<Sink>>,
-    pub(crate) return_paths: ReturnPaths,
+    pub(crate) event_sinks: Vec<Arc<WebhookSettings>>,
+    pub(crate) return_path_domains: ReturnPathDomains,
     /// CA bundles by `namespace/secret`. A value is `None` if a config directory references the
     /// Secret but does not contain it.
     pub(crate) ca_bundles: HashMap<Arc<str>, Option<CaBundle>>,
@@ -182,34 +182,39 @@ impl Catalog {
     /// Returns a copy that records why a newer configuration could not be applied. `None` marks it
     /// as current.
     #[must_use]
-    pub fn with_outdated(&self, reason: Option<&str>) -> Catalog {
+    pub fn with_outdated_reason(&self, reason: Option<&str>) -> Catalog {
         Catalog {
-            outdated: reason.map(Into::into),
+            outdated_reason: reason.map(Into::into),
             ..self.clone()
         }
     }
 
     /// Returns why a newer configuration could not be applied, if any.
-    pub fn outdated(&self) -> Option<&str> {
-        self.outdated.as_deref()
+    pub fn outdated_reason(&self) -> Option<&str> {
+        self.outdated_reason.as_deref()
     }
 
     /// Returns the inbound settings for `domain` (lowercase A-labels), or `None` if it is not an
     /// inbound domain.
-    pub fn inbound(&self, domain: &str) -> Option<&Inbound> {
-        self.inbound.get(self.declarations.inbound(domain)?)
+    pub fn inbound_settings_for(&self, domain: &str) -> Option<&InboundDomainSettings> {
+        self.inbound_by_domain
+            .get(self.declarations.inbound_pattern_for(domain)?)
     }
 
     /// Returns the principal of a client at `address` that sends from `domain`. For the null sender
     /// (`None`), uses the most specific matching network. The caller must ensure that the address
     /// is the client's own ([`EdgeSettings::client_address`]).
-    pub fn outbound_principal(&self, address: IpAddr, domain: Option<&str>) -> Option<&Principal> {
+    pub fn outbound_principal(
+        &self,
+        address: IpAddr,
+        domain: Option<&str>,
+    ) -> Option<&NetworkPrincipal> {
         let address = address.to_canonical();
         let found = match domain {
             Some(domain) => {
-                let declared = self.declarations.outbound(domain)?;
+                let declared = self.declarations.outbound_pattern_for(domain)?;
                 let mut own = self
-                    .senders
+                    .permitted_sender_networks
                     .get(declared)?
                     .iter()
                     .map(|&n| &self.allowed_senders[n]);
@@ -223,8 +228,9 @@ impl Catalog {
         found.map(|allowed| &allowed.principal)
     }
 
-    /// Returns true if `address` is in a network that may send from some domain.
-    pub fn has_principal(&self, address: IpAddr) -> bool {
+    /// Returns true if `address` is in a network that some RelayDomain permits to send without a
+    /// login.
+    pub fn is_permitted_network(&self, address: IpAddr) -> bool {
         self.outbound_principal(address, None).is_some()
     }
 
@@ -259,7 +265,7 @@ impl Catalog {
     /// Returns the CA bundles that DeliveryPools reference in `egress.caSecretName`. Edge nodes
     /// trust them for recipient checks.
     pub fn pool_ca_bundles(&self) -> Vec<CaBundle> {
-        let own = self.delivery.iter().flat_map(|pool| &pool.ca);
+        let own = self.delivery_settings.iter().flat_map(|pool| &pool.ca);
         let names = own.chain(&self.pool_ca_names);
         names
             .filter_map(|name| self.ca_bundle(name).cloned())
@@ -284,11 +290,12 @@ impl Catalog {
         }
     }
 
-    /// Keeps signing for a removed domain, unless the same tenant has DKIM settings for it.
-    pub(crate) fn keep_signing(&mut self, former: DkimSettings) {
-        let mut all = self.dkim.iter();
+    /// Keeps the DKIM settings of a removed domain, so that its queued mail is still signed. Does
+    /// nothing if the same tenant already has DKIM settings for that domain.
+    pub(crate) fn retain_dkim_for_removed_domain(&mut self, former: DkimSettings) {
+        let mut all = self.dkim_settings.iter();
         if !all.any(|one| (&one.tenant, &one.domain) == (&former.tenant, &former.domain)) {
-            self.dkim.push(former);
+            self.dkim_settings.push(former);
         }
     }
 
@@ -300,62 +307,64 @@ impl Catalog {
         for (domain, former) in &before.retired_routes {
             self.add_retired_route(domain, former.clone());
         }
-        for (domain, inbound) in &before.inbound {
-            if !self.inbound.contains_key(domain) {
+        for (domain, inbound) in &before.inbound_by_domain {
+            if !self.inbound_by_domain.contains_key(domain) {
                 let targets = inbound.targets.clone();
-                self.add_retired_route(domain, RetiredRoute::since(now_ms, targets));
+                self.add_retired_route(domain, RemovedDomainRoute::removed_at(now_ms, targets));
             }
         }
         self.carry_over_senders(before);
         self.carry_over_ca_bundles(before);
         self.removed = before.removed.clone();
-        for former in before.declarations.all() {
+        for former in before.declarations.iter() {
             let live = self.declarations.by_name(&former.domain);
             if live.is_none_or(|live| live.tenant != former.tenant) {
-                self.removed.add(&former.domain, &former.tenant, now_ms);
+                self.removed
+                    .record_removal(&former.domain, &former.tenant, now_ms);
             }
         }
         let is_declared = |domain: &str| self.declarations.by_name(domain).is_some();
-        let signed = before.dkim.iter();
+        let signed = before.dkim_settings.iter();
         let gone: Vec<DkimSettings> = signed
             .filter(|dkim| !is_declared(&dkim.domain))
             .cloned()
             .collect();
-        gone.into_iter().for_each(|dkim| self.keep_signing(dkim));
+        gone.into_iter()
+            .for_each(|dkim| self.retain_dkim_for_removed_domain(dkim));
         self
     }
 
     /// Returns the DKIM settings of each domain whose mail is signed.
-    pub fn dkim(&self) -> &[DkimSettings] {
-        &self.dkim
+    pub fn dkim_settings(&self) -> &[DkimSettings] {
+        &self.dkim_settings
     }
 
     /// Returns the declared name (the domain itself or a wildcard) of the RelayDomain that controls
     /// who may send from `domain`.
-    pub fn outbound_declaration(&self, domain: &str) -> Option<&str> {
+    pub fn declared_outbound_domain(&self, domain: &str) -> Option<&str> {
         self.declarations
-            .outbound(domain)
+            .outbound_pattern_for(domain)
             .map(|declared| &**declared)
     }
 
     /// Returns the retry schedule for deferred mail.
-    pub fn retry(&self) -> &RetrySchedule {
-        &self.retry
+    pub fn retry_schedule(&self) -> &RetrySchedule {
+        &self.retry_schedule
     }
 
     /// Returns how much of each email address is logged.
-    pub fn log_addresses(&self) -> AddressDetail {
-        self.log_addresses
+    pub fn address_log_detail(&self) -> AddressDetail {
+        self.address_log_detail
     }
 
     /// Returns the DNS servers to use. Empty means the system's `resolv.conf`.
-    pub fn resolvers(&self) -> &[SocketAddr] {
-        &self.resolvers
+    pub fn dns_servers(&self) -> &[SocketAddr] {
+        &self.dns_servers
     }
 
     /// Returns the edge settings, if an EdgePool is declared.
-    pub fn edge(&self) -> Option<&EdgeSettings> {
-        self.edge.as_ref()
+    pub fn edge_settings(&self) -> Option<&EdgeSettings> {
+        self.edge_settings.as_ref()
     }
 
     /// Returns the RelayCluster's hostname, if set. See [`crate::ProcessHostnames`] for a node's
@@ -376,28 +385,28 @@ impl Catalog {
 
     /// Returns the declared hostnames of the relay's edge nodes. An MX record that names one is a
     /// loop.
-    pub fn own_names(&self) -> impl Iterator<Item = &str> {
+    pub fn own_edge_hostnames(&self) -> impl Iterator<Item = &str> {
         let names = [&self.edge_hostname, &self.hostname];
         names.into_iter().filter_map(|name| name.as_deref())
     }
 
     /// Settings of a delivery node: of the DeliveryPool that was declared, else the defaults.
-    pub fn delivery(&self) -> DeliverySettings {
-        self.delivery.clone().unwrap_or_default()
+    pub fn delivery_settings(&self) -> DeliverySettings {
+        self.delivery_settings.clone().unwrap_or_default()
     }
 
     /// Returns the delivery rate settings (provider limits, tenant weights and reply rules): the
     /// built-in ones with the RelayCluster's overrides.
-    pub fn pacing(&self) -> &Arc<Pacing> {
-        &self.pacing
+    pub fn rate_limit_settings(&self) -> &Arc<PacingConfig> {
+        &self.rate_limit_settings
     }
 
     /// Returns the name of the node's DeliveryPool (`default` if none is declared) and the limits
     /// shared by all its nodes.
-    pub fn pool_limits(&self) -> (&str, SharedLimits) {
-        match &self.delivery {
+    pub fn pool_name_and_limits(&self) -> (&str, SharedLimits) {
+        match &self.delivery_settings {
             Some(settings) => (&*settings.pool, settings.pool_limits),
-            None => (DEFAULT_POOL, SharedLimits::default()),
+            None => (DEFAULT_POOL_NAME, SharedLimits::default()),
         }
     }
 
@@ -407,13 +416,13 @@ impl Catalog {
     }
 
     /// Returns the retention settings for event history on queue nodes.
-    pub fn events(&self) -> EventSettings {
-        self.events
+    pub fn event_history_settings(&self) -> EventSettings {
+        self.event_history_settings
     }
 
     /// Returns the settings for automatically adding recipients to the suppression list.
-    pub fn suppression(&self) -> SuppressionSettings {
-        self.suppression
+    pub fn suppression_settings(&self) -> SuppressionSettings {
+        self.suppression_settings
     }
 
     /// The RelayCluster's namespace, whose resources are the administrator's own.
@@ -423,23 +432,23 @@ impl Catalog {
     }
 
     /// Private networks in which webhook receivers may be.
-    pub fn sink_networks(&self) -> &[IpNet] {
-        &self.sink_networks
+    pub fn webhook_networks(&self) -> &[IpNet] {
+        &self.webhook_networks
     }
 
     /// Returns true if there are no inbound domains, permitted networks or accounts.
     pub fn relays_nothing(&self) -> bool {
-        self.inbound.is_empty() && self.allowed_senders.is_empty() && !self.has_accounts()
+        self.inbound_by_domain.is_empty() && self.allowed_senders.is_empty() && !self.has_accounts()
     }
 
     /// Returns the numbers of inbound domains and permitted networks.
     pub fn domain_and_network_counts(&self) -> (usize, usize) {
-        (self.inbound.len(), self.allowed_senders.len())
+        (self.inbound_by_domain.len(), self.allowed_senders.len())
     }
 
     /// Returns the inbound domains by declared name, sorted.
-    pub fn inbound_domains(&self) -> impl Iterator<Item = (&str, &Inbound)> {
-        let mut all: Vec<_> = self.inbound.iter().collect();
+    pub fn inbound_domains(&self) -> impl Iterator<Item = (&str, &InboundDomainSettings)> {
+        let mut all: Vec<_> = self.inbound_by_domain.iter().collect();
         all.sort_by_key(|(domain, _)| *domain);
         all.into_iter()
             .map(|(domain, inbound)| (&**domain, inbound))
@@ -447,7 +456,9 @@ impl Catalog {
 
     /// Returns each (sender domain, permitted network, principal) combination, for the `check` and
     /// `status` commands.
-    pub fn senders(&self) -> impl Iterator<Item = (&str, IpNet, &Principal)> {
+    pub fn permitted_sender_networks(
+        &self,
+    ) -> impl Iterator<Item = (&str, IpNet, &NetworkPrincipal)> {
         self.allowed_senders.iter().map(|allowed| {
             (
                 &*allowed.principal.domain,
@@ -496,41 +507,49 @@ impl Catalog {
 
     /// Returns the tenant that declares `domain` or its nearest parent domain. A `*` declaration
     /// confers no ownership.
-    pub fn owner_of(&self, domain: &str) -> Option<&str> {
-        self.declarations.owner(domain).map(|owner| &*owner.tenant)
+    pub fn tenant_owning_domain(&self, domain: &str) -> Option<&str> {
+        self.declarations
+            .owning_declaration(domain)
+            .map(|owner| &*owner.tenant)
     }
 
     /// Returns true if the DKIM keys of the declared domain `declared` may sign a message with the
     /// From domain `author`. The tenant's declaration must have been in force when the message was
     /// accepted, and no other tenant may have had a more specific one.
-    pub fn may_sign(&self, declared: &str, author: &str, accepted: AcceptanceInfo<'_>) -> bool {
+    pub fn may_dkim_sign(
+        &self,
+        declared: &str,
+        author: &str,
+        accepted: MessageAcceptance<'_>,
+    ) -> bool {
         let is_other = |tenant: &str| tenant != accepted.tenant;
         let is_taken = |nearer: String| {
             let live = self.declarations.by_name(&nearer);
-            let mut removed = self.removed.removals(&nearer);
+            let mut removed = self.removed.removal_times_by_tenant(&nearer);
             live.is_some_and(|live| is_other(&live.tenant))
                 || removed.any(|(tenant, at_ms)| is_other(tenant) && accepted.at_ms <= at_ms)
         };
-        let mut nearer = owning_declarations(author).take_while(|nearer| nearer != declared);
+        let mut nearer = owner_candidate_names(author).take_while(|nearer| nearer != declared);
         self.was_in_force(declared, accepted) && !nearer.any(is_taken)
     }
 
-    fn was_in_force(&self, declared: &str, accepted: AcceptanceInfo<'_>) -> bool {
+    fn was_in_force(&self, declared: &str, accepted: MessageAcceptance<'_>) -> bool {
         let live = self.declarations.by_name(declared);
         if live.is_some_and(|live| live.outbound && *live.tenant == *accepted.tenant) {
             return true;
         }
-        // Edges learn of a removal with a delay. If only this declaration permitted the sender, the
-        // accepting edge had stale config.
+        // Edge nodes learn of a domain's removal with a delay. If only the removed declaration
+        // permitted the sender, the edge that accepted the message must have had stale config, so
+        // allow a grace period.
         let sender = accepted.sender_domain;
-        let edge_was_behind =
-            covers(declared, sender) && self.outbound_declaration(sender).is_none();
+        let edge_was_behind = pattern_covers_domain(declared, sender)
+            && self.declared_outbound_domain(sender).is_none();
         let grace_ms = if edge_was_behind {
             RETIREMENT_GRACE_MS
         } else {
             0
         };
-        let mut removed = self.removed.removals(declared);
+        let mut removed = self.removed.removal_times_by_tenant(declared);
         !removed.any(|(tenant, at_ms)| {
             tenant == accepted.tenant && accepted.at_ms > at_ms.saturating_add(grace_ms)
         })
@@ -544,11 +563,11 @@ impl Catalog {
         sender: &Arc<str>,
         domain: &Arc<str>,
     ) {
-        if self.owner_of(domain) == Some(tenant) {
-            self.return_paths
+        if self.tenant_owning_domain(domain) == Some(tenant) {
+            self.return_path_domains
                 .by_sender
                 .insert(sender.clone(), domain.clone());
-            self.return_paths
+            self.return_path_domains
                 .tenants
                 .insert(domain.clone(), tenant.clone());
         }
@@ -557,14 +576,14 @@ impl Catalog {
     /// The return path domain for a tenant's mail from a domain (lower-case A-label), if it has
     /// one.
     pub fn return_path_domain(&self, tenant: &str, sender_domain: &str) -> Option<&str> {
-        let declared = self.declarations.sender(sender_domain)?;
-        let domain = self.return_paths.by_sender.get(&declared.domain)?;
+        let declared = self.declarations.outbound_declaration_for(sender_domain)?;
+        let domain = self.return_path_domains.by_sender.get(&declared.domain)?;
         (*declared.tenant == *tenant).then_some(&**domain)
     }
 
     /// Returns the (sender domain, return path domain) pairs, sorted by sender domain.
-    pub fn return_paths(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.return_paths
+    pub fn return_path_domains(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.return_path_domains
             .by_sender
             .iter()
             .map(|(sender, domain)| (&**sender, &**domain))
@@ -572,7 +591,7 @@ impl Catalog {
 
     /// The tenant that uses a domain (lower-case A-label) for return paths.
     pub fn return_path_tenant(&self, domain: &str) -> Option<&str> {
-        self.return_paths
+        self.return_path_domains
             .tenants
             .get(domain)
             .map(|tenant| &**tenant)
@@ -580,7 +599,7 @@ impl Catalog {
 
     /// Returns the test inbox server that `delivery.catch` names, which receives caught mail
     /// instead of the real recipients.
-    pub fn inbox(&self) -> Option<&Target> {
+    pub fn catch_inbox_server(&self) -> Option<&Target> {
         self.recipient_restrictions.catch.as_ref()
     }
 
@@ -591,7 +610,7 @@ impl Catalog {
             redirect_to,
             catch,
         } = &self.recipient_restrictions;
-        let is_named = only_to.iter().any(|one| one.covers(recipient));
+        let is_named = only_to.iter().any(|one| one.matches_address(recipient));
         match redirect_to {
             _ if is_named => RecipientDisposition::Open,
             _ if catch.is_some() => RecipientDisposition::Caught,
@@ -603,14 +622,14 @@ impl Catalog {
     }
 
     /// The EventSinks, ordered by namespace and name.
-    pub fn sinks(&self) -> impl Iterator<Item = &Arc<Sink>> {
-        self.sinks.iter()
+    pub fn event_sinks(&self) -> impl Iterator<Item = &Arc<WebhookSettings>> {
+        self.event_sinks.iter()
     }
 
-    /// Sets each webhook's secrets by calling `find` with its [`SinkSecrets::key`].
-    pub fn set_sink_secrets(&mut self, find: impl Fn(&DocumentKey) -> Option<SinkSecrets>) {
-        for sink in &mut self.sinks {
-            let secrets = find(&SinkSecrets::key(&sink.namespace, &sink.name));
+    /// Sets each webhook's secrets by calling `find` with its [`WebhookSecrets::document_key`].
+    pub fn set_sink_secrets(&mut self, find: impl Fn(&DocumentKey) -> Option<WebhookSecrets>) {
+        for sink in &mut self.event_sinks {
+            let secrets = find(&WebhookSecrets::document_key(&sink.namespace, &sink.name));
             Arc::make_mut(sink).secrets = secrets;
         }
     }

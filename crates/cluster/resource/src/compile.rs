@@ -5,34 +5,36 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
 use crate::account::normalize_username;
-use crate::account_claims::SenderDomains;
+use crate::account_claims::SenderDomainOwners;
 use crate::addresses::AddressPattern;
 use crate::ca_bundle::CaBundle;
 use crate::catalog::Catalog;
 use crate::delivery_settings::DeliverySettings;
 use crate::document::{Document, DocumentKey, DocumentKind};
-use crate::document_store::Documents;
+use crate::document_store::ConfigDocumentStore;
 use crate::edge_settings::EdgeSettings;
 use crate::encode::{self, AccountSecret, FieldError, ResourceSource};
-use crate::error::{InvalidResources, Problem};
+use crate::error::{ConfigDiagnostic, InvalidResourcesError};
 use crate::hostname::parse_hostname;
 use crate::kind::{
     DEFAULT_NAMESPACE, DkimMode, DomainOwnership, PacingSpec, RelayClusterSpec, RelayDomainSpec,
     SmartHostSpec, SubmissionAccountSpec,
 };
 use crate::ownership::{
-    ClaimRejection, Cluster, NAMESPACE_NAME_LABEL, disallowed_networks, foreign_sender,
-    is_namespace_allowed,
+    Cluster, DomainClaimRejection, NAMESPACE_NAME_LABEL, disallowed_networks,
+    find_other_tenants_sender, is_namespace_allowed,
 };
-use crate::parse::{self, Resource, SourceLocation, parse_file};
+use crate::parse::{self, ResourceSpec, SourceLocation, parse_file};
 use crate::route::SmartHost;
-use crate::sink::SinkSecrets;
-use crate::target::qualified_name;
-use crate::validate::parse_network;
-use crate::wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};
+use crate::sink::WebhookSecrets;
+use crate::target::namespaced_secret_name;
+use crate::validate::parse_trusted_network;
+use crate::wildcard::{
+    MATCH_ALL_WILDCARD, parse_domain_or_wildcard, strip_wildcard_prefix, wildcards_of,
+};
 use crate::{applied_pool, return_path};
 
 /// The compiled resources of a directory.
@@ -42,16 +44,16 @@ pub struct CompiledResources {
     /// added later by the process that has the sealing key.
     pub documents: Vec<Document>,
     /// Imported DKIM keys whose files must be read.
-    pub keys: Vec<KeyFile>,
+    pub keys: Vec<DkimKeyFile>,
     /// Smart host credentials whose files must be read, deduplicated.
-    pub credentials: Vec<CredentialFile>,
+    pub credentials: Vec<SmartHostCredentialFile>,
     /// CA bundles whose files must be read, deduplicated.
-    pub ca_files: Vec<CaFile>,
+    pub ca_files: Vec<CaBundleFile>,
     /// Accounts whose passwords are in files. They cannot log in until
-    /// [`encode::submission_account`] re-encodes their documents with password verifiers.
-    pub accounts: Vec<AccountFile>,
+    /// [`encode::encode_submission_account`] re-encodes their documents with password verifiers.
+    pub accounts: Vec<AccountPasswordFile>,
     /// EventSinks, whose secrets are in files.
-    pub sinks: Vec<SinkFile>,
+    pub sinks: Vec<WebhookSecretsFile>,
     /// The EdgePool's settings, if there is one.
     pub edge: Option<EdgeSettings>,
     /// The hostname set by the EdgePool.
@@ -64,15 +66,16 @@ pub struct CompiledResources {
     pub smart_hosts: Vec<SmartHost>,
     /// `Kind namespace/name` of all pools.
     pub pools: Vec<String>,
-    /// The EdgePool and the DeliveryPool, for nodes that get them from the queue.
+    /// The EdgePool and the DeliveryPool encoded as config documents, for nodes that get their pool
+    /// settings from the queue instead of from this directory.
     pub pool_documents: Vec<Document>,
     /// Settings that are valid but probably mistakes.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<ConfigDiagnostic>,
 }
 
 /// A DKIM key in a file: `secrets/<secret_name>/private.key` of the directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyFile {
+pub struct DkimKeyFile {
     /// Namespace of the RelayDomain.
     pub namespace: String,
     /// The key's name: `<relaydomain>-<selector>`.
@@ -90,7 +93,7 @@ pub struct KeyFile {
 /// An account whose password is in files of the directory: `secrets/<secret_name>/password`, and
 /// `previousPassword` and `username` when they are there.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccountFile {
+pub struct AccountPasswordFile {
     /// Namespace of the SubmissionAccount.
     pub namespace: String,
     /// Name of the SubmissionAccount.
@@ -103,7 +106,7 @@ pub struct AccountFile {
 
 /// The login of a smart host, in the files of the directory `secrets/<secret_name>`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CredentialFile {
+pub struct SmartHostCredentialFile {
     /// Namespace of the resource that references the credential.
     pub namespace: String,
     /// The directory under `secrets/` that holds the credential.
@@ -112,7 +115,7 @@ pub struct CredentialFile {
 
 /// A CA bundle in the file `secrets/<secret_name>/ca.crt`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct CaFile {
+pub struct CaBundleFile {
     /// Namespace of the resource that references the bundle.
     pub namespace: String,
     /// The directory under `secrets/` that holds the bundle.
@@ -121,23 +124,23 @@ pub struct CaFile {
     pub bundle: Option<CaBundle>,
 }
 
-impl CaFile {
+impl CaBundleFile {
     /// Returns the bundle's name and content as a catalog entry.
-    pub(super) fn entry(&self) -> (Arc<str>, Option<CaBundle>) {
-        let name = qualified_name(&self.namespace, &self.secret_name);
+    pub(super) fn to_catalog_entry(&self) -> (Arc<str>, Option<CaBundle>) {
+        let name = namespaced_secret_name(&self.namespace, &self.secret_name);
         (name, self.bundle.clone())
     }
 }
 
 /// An EventSink whose secrets are in the directory `secrets/<secret_name>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SinkFile {
-    /// The document key for the EventSink's secrets ([`SinkSecrets::key`]).
+pub struct WebhookSecretsFile {
+    /// The document key for the EventSink's secrets ([`WebhookSecrets::document_key`]).
     pub key: DocumentKey,
     /// The directory under `secrets/` that holds the secrets.
     pub secret_name: String,
     /// The webhook's secrets. The caller fills this in, because the compiler reads no files.
-    pub secrets: Option<SinkSecrets>,
+    pub secrets: Option<WebhookSecrets>,
 }
 
 impl CompiledResources {
@@ -148,45 +151,49 @@ impl CompiledResources {
 
     /// How many RelayDomains were declared.
     pub fn domain_count(&self) -> usize {
-        self.count(DocumentKind::RelayDomain)
+        self.count_documents_of_kind(DocumentKind::RelayDomain)
     }
 
     /// Returns true if a RelayCluster was declared.
-    pub fn has_cluster(&self) -> bool {
-        self.count(DocumentKind::RelayCluster) > 0
+    pub fn has_relay_cluster(&self) -> bool {
+        self.count_documents_of_kind(DocumentKind::RelayCluster) > 0
     }
 
-    fn count(&self, kind: DocumentKind) -> usize {
+    fn count_documents_of_kind(&self, kind: DocumentKind) -> usize {
         let kinds = self.documents.iter().map(|document| document.key.kind);
         kinds.filter(|one| *one == kind).count()
     }
 
     /// Builds the catalog for a node that reads the directory itself.
-    pub fn catalog(&self) -> Catalog {
-        let mut documents = Documents::default();
+    pub fn to_catalog(&self) -> Catalog {
+        let mut documents = ConfigDocumentStore::default();
         let all = self
             .documents
             .iter()
             .map(|one| (one.key.clone(), one.body.clone()));
         let rejected = documents.apply_changes(all, []);
-        // This program compiled the documents, so they are valid. Only usernames may also come from
-        // external files.
+        // This program compiled the documents, so none should be rejected. The exception is
+        // accounts, whose usernames may come from external files.
         let is_account =
             |(key, _): &(DocumentKey, String)| key.kind == DocumentKind::SubmissionAccount;
         debug_assert!(rejected.iter().all(is_account), "{rejected:?}");
-        let mut catalog = documents.catalog(&Catalog {
-            edge: self.edge.clone(),
+        let mut catalog = documents.build_catalog(&Catalog {
+            edge_settings: self.edge.clone(),
             edge_hostname: self.edge_hostname.as_deref().map(Into::into),
             delivery_hostname: self.delivery_hostname.as_deref().map(Into::into),
-            delivery: self.delivery.clone(),
+            delivery_settings: self.delivery.clone(),
             smart_hosts: self.smart_hosts.as_slice().into(),
-            ca_bundles: self.ca_files.iter().map(CaFile::entry).collect(),
+            ca_bundles: self
+                .ca_files
+                .iter()
+                .map(CaBundleFile::to_catalog_entry)
+                .collect(),
             ..Catalog::default()
         });
         let sinks: BTreeMap<_, _> = self.sinks.iter().map(|sink| (&sink.key, sink)).collect();
         catalog.set_sink_secrets(|key| sinks.get(key)?.secrets.clone());
         let signed = catalog
-            .dkim
+            .dkim_settings
             .iter_mut()
             .map(|settings| (settings.domain.clone(), settings));
         let mut signed: HashMap<_, _> = signed.collect();
@@ -204,8 +211,10 @@ impl CompiledResources {
 
 /// Compiles a directory's resources, given as (file name, text), to a catalog. Fails with all
 /// errors together.
-pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResources> {
-    Ok(compile_dir(files)?.catalog())
+pub fn compile_files_to_catalog(
+    files: Vec<(String, String)>,
+) -> Result<Catalog, InvalidResourcesError> {
+    Ok(compile_dir(files)?.to_catalog())
 }
 
 /// Compiles the resources of a directory, given as (file name, text), to config documents.
@@ -214,7 +223,7 @@ pub fn load_dir(files: Vec<(String, String)>) -> Result<Catalog, InvalidResource
 /// Returns all validation errors together.
 pub fn compile_dir(
     mut files: Vec<(String, String)>,
-) -> Result<CompiledResources, InvalidResources> {
+) -> Result<CompiledResources, InvalidResourcesError> {
     // Directory order is arbitrary, but errors must have a stable order.
     files.sort();
     let mut problems = Vec::new();
@@ -222,7 +231,7 @@ pub fn compile_dir(
     for (file, text) in &files {
         documents.extend(parse_file(file, text, &mut problems));
     }
-    let compiler = Compiler {
+    let compiler = ResourceCompiler {
         problems,
         compiled: CompiledResources::default(),
         cluster: None,
@@ -234,8 +243,8 @@ pub fn compile_dir(
     compiler.compile(&documents)
 }
 
-struct Compiler<'a> {
-    problems: Vec<Problem>,
+struct ResourceCompiler<'a> {
+    problems: Vec<ConfigDiagnostic>,
     compiled: CompiledResources,
     /// The RelayCluster and its namespace, if declared. Its restrictions apply as on Kubernetes.
     cluster: Option<(&'a str, &'a RelayClusterSpec)>,
@@ -250,11 +259,11 @@ struct Compiler<'a> {
     credential_namespaces: HashMap<String, String>,
 }
 
-impl<'a> Compiler<'a> {
+impl<'a> ResourceCompiler<'a> {
     fn compile(
         mut self,
-        documents: &'a [parse::Document],
-    ) -> Result<CompiledResources, InvalidResources> {
+        documents: &'a [parse::ParsedResource],
+    ) -> Result<CompiledResources, InvalidResourcesError> {
         self.reject_duplicates(documents);
         // Compile the cluster first, since it restricts the domains.
         for document in documents {
@@ -264,12 +273,12 @@ impl<'a> Compiler<'a> {
         self.collect_account_senders(documents);
         let mut claims: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
-            if let Resource::RelayDomain(spec) = &document.resource {
+            if let ResourceSpec::RelayDomain(spec) = &document.resource {
                 self.compile_domain(document, spec, &mut claims);
             }
         }
         self.compile_accounts(documents);
-        self.compile_sinks(documents);
+        self.compile_event_sinks(documents);
         self.check_referenced_domains(documents);
         self.warn_of_unused_pacing(documents);
         self.compiled.credentials.sort();
@@ -280,18 +289,18 @@ impl<'a> Compiler<'a> {
         if self.problems.is_empty() {
             Ok(self.compiled)
         } else {
-            Err(InvalidResources {
+            Err(InvalidResourcesError {
                 problems: self.problems,
             })
         }
     }
 
-    fn collect_signed_domains(&mut self, documents: &'a [parse::Document]) {
+    fn collect_signed_domains(&mut self, documents: &'a [parse::ParsedResource]) {
         for document in documents {
-            if let Resource::RelayDomain(spec) = &document.resource
+            if let ResourceSpec::RelayDomain(spec) = &document.resource
                 && let Some(outbound) = &spec.outbound
                 && outbound.dkim.mode == DkimMode::Imported
-                && let Ok(domain) = parse_declared(&spec.domain)
+                && let Ok(domain) = parse_domain_or_wildcard(&spec.domain)
             {
                 self.signed_domains.insert((&document.tenant, domain));
             }
@@ -300,7 +309,7 @@ impl<'a> Compiler<'a> {
 
     /// Rejects duplicate resource names, and a second cluster or pool of the same kind, since a
     /// process belongs to only one.
-    fn reject_duplicates(&mut self, documents: &[parse::Document]) {
+    fn reject_duplicates(&mut self, documents: &[parse::ParsedResource]) {
         let mut seen: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
             let (key, text) = match document.resource.kind() {
@@ -313,7 +322,8 @@ impl<'a> Compiler<'a> {
             match seen.get(&key) {
                 Some(first) => {
                     let text = format!("{text} in {}; keep one of them", first.file_and_line());
-                    self.problems.push(document.location.problem("", text));
+                    self.problems
+                        .push(document.location.problem_at_field("", text));
                 }
                 None => {
                     seen.insert(key, &document.location);
@@ -322,50 +332,52 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    fn compile_cluster_or_pool(&mut self, document: &'a parse::Document) {
+    fn compile_cluster_or_pool(&mut self, document: &'a parse::ParsedResource) {
         let location = &document.location;
         match &document.resource {
-            Resource::RelayCluster(spec) => {
+            ResourceSpec::RelayCluster(spec) => {
                 self.cluster = Some((&document.tenant, spec));
-                self.restricts_networks = location.is_present(&["spec", "access", "networks"]);
-                if spec.access.ownership() == DomainOwnership::DNS {
+                self.restricts_networks = location.has_field(&["spec", "access", "networks"]);
+                if spec.access.effective_domain_ownership() == DomainOwnership::DNS {
                     let text = "only the operator asks the DNS who owns a domain; write `domainOwnership: Trust`";
                     self.problems
-                        .push(location.problem("spec.access.domainOwnership", text));
+                        .push(location.problem_at_field("spec.access.domainOwnership", text));
                 }
                 let compiled = self.value_or_record_errors(
                     location,
-                    encode::relay_cluster(document.resource_id(), spec),
+                    encode::encode_relay_cluster(document.resource_id(), spec),
                 );
                 self.compiled.documents.extend(compiled);
             }
-            Resource::EdgePool(spec) => {
+            ResourceSpec::EdgePool(spec) => {
                 let pool = applied_pool::encode_pool_document(
                     DocumentKind::EdgePool,
                     document.resource_id(),
                     spec,
                 );
                 self.compiled.pool_documents.push(pool);
-                self.compiled.edge = self.value_or_record_errors(location, encode::edge_pool(spec));
-                self.compiled.edge_hostname = pool_hostname(spec.hostname.as_deref());
+                self.compiled.edge =
+                    self.value_or_record_errors(location, encode::validate_edge_pool(spec));
+                self.compiled.edge_hostname = parse_pool_hostname(spec.hostname.as_deref());
             }
-            Resource::DeliveryPool(spec) => {
+            ResourceSpec::DeliveryPool(spec) => {
                 let pool = applied_pool::encode_pool_document(
                     DocumentKind::DeliveryPool,
                     document.resource_id(),
                     spec,
                 );
                 self.compiled.pool_documents.push(pool);
-                self.compiled.delivery_hostname = pool_hostname(spec.egress.hostname.as_deref());
+                self.compiled.delivery_hostname =
+                    parse_pool_hostname(spec.egress.hostname.as_deref());
                 if spec.egress.proxy.is_some() {
                     let text = "only the operator applies this field; remove it, and set \
                                 HTTPS_PROXY, HTTP_PROXY and NO_PROXY for the delivery nodes";
                     self.problems
-                        .push(location.problem("spec.egress.proxy", text));
+                        .push(location.problem_at_field("spec.egress.proxy", text));
                 }
                 self.collect_credentials(document, spec.smart_hosts());
-                self.collect_ca_files(document, spec.ca_secrets());
-                let compiled = encode::delivery_pool(&document.tenant, spec);
+                self.collect_ca_files(document, spec.ca_secret_names());
+                let compiled = encode::validate_delivery_pool(&document.tenant, spec);
                 if let Some((settings, smart_hosts)) =
                     self.value_or_record_errors(location, compiled)
                 {
@@ -373,31 +385,33 @@ impl<'a> Compiler<'a> {
                     self.compiled.smart_hosts = smart_hosts;
                 }
             }
-            Resource::QueuePool(spec) => {
-                self.value_or_record_errors(location, encode::queue_pool(spec));
+            ResourceSpec::QueuePool(spec) => {
+                self.value_or_record_errors(location, encode::validate_queue_pool(spec));
             }
-            Resource::RelayDomain(_) | Resource::SubmissionAccount(_) | Resource::EventSink(_) => {
+            ResourceSpec::RelayDomain(_)
+            | ResourceSpec::SubmissionAccount(_)
+            | ResourceSpec::EventSink(_) => {
                 return;
             }
         }
-        if !matches!(document.resource, Resource::RelayCluster(_)) {
+        if !matches!(document.resource, ResourceSpec::RelayCluster(_)) {
             self.compiled.pools.extend(location.resource.clone());
         }
     }
 
     fn compile_domain(
         &mut self,
-        document: &'a parse::Document,
+        document: &'a parse::ParsedResource,
         spec: &RelayDomainSpec,
         claims: &mut HashMap<String, &'a SourceLocation>,
     ) {
         let location = &document.location;
-        let domain = match parse_declared(&spec.domain) {
+        let domain = match parse_domain_or_wildcard(&spec.domain) {
             Ok(domain) => domain,
             Err(error) => {
                 return self
                     .problems
-                    .push(location.problem("spec.domain", error.to_string()));
+                    .push(location.problem_at_field("spec.domain", error.to_string()));
             }
         };
         if let Some(first) = claims.get(&domain) {
@@ -406,30 +420,33 @@ impl<'a> Compiler<'a> {
                 "{domain} is declared by {resource} in {} too; keep one of them",
                 first.file_and_line()
             );
-            return self.problems.push(location.problem("spec.domain", text));
+            return self
+                .problems
+                .push(location.problem_at_field("spec.domain", text));
         }
         claims.insert(domain.clone(), location);
         self.warn_about_domain(document, spec, &domain);
-        let compiled = encode::relay_domain(document.resource_id(), spec, ResourceSource::Files);
+        let compiled =
+            encode::encode_relay_domain(document.resource_id(), spec, ResourceSource::Files);
         self.compiled
             .documents
             .extend(record_field_errors(&mut self.problems, location, compiled));
         for refusal in self.access_violations(document, spec) {
             self.problems
-                .push(location.problem(refusal.field(), refusal.to_string()));
+                .push(location.problem_at_field(refusal.field_path(), refusal.to_string()));
         }
         let outbound = spec.outbound.iter();
         self.collect_credentials(
             document,
             outbound.flat_map(|outbound| &outbound.smart_hosts),
         );
-        self.collect_ca_files(document, spec.ca_secrets());
+        self.collect_ca_files(document, spec.ca_secret_names());
         let has_smart_hosts =
             (spec.outbound.iter()).any(|outbound| !outbound.smart_hosts.is_empty());
         let dkim = spec.outbound.as_ref().map(|outbound| &outbound.dkim);
         let imported = dkim.filter(|dkim| dkim.mode == DkimMode::Imported);
         let keys = imported.into_iter().flat_map(|dkim| &dkim.keys);
-        self.compiled.keys.extend(keys.map(|key| KeyFile {
+        self.compiled.keys.extend(keys.map(|key| DkimKeyFile {
             namespace: document.tenant.clone(),
             name: format!("{}-{}", document.name, key.selector),
             domain: domain.clone(),
@@ -442,17 +459,22 @@ impl<'a> Compiler<'a> {
     /// Warns about settings that are valid but probably mistakes.
     fn warn_about_domain(
         &mut self,
-        document: &parse::Document,
+        document: &parse::ParsedResource,
         spec: &RelayDomainSpec,
         domain: &str,
     ) {
         let location = &document.location;
         // A wildcard without its own keys uses its parent domain's.
-        let above = (document.tenant.as_str(), apex(domain).to_owned());
+        let above = (
+            document.tenant.as_str(),
+            strip_wildcard_prefix(domain).to_owned(),
+        );
         let is_signed = self.signed_domains.contains(&above);
-        let has_account = self.has_account(&document.tenant, domain);
+        let has_account = self.has_account_sending_from(&document.tenant, domain);
         let mut warn = |field: &str, text: String| {
-            self.compiled.warnings.push(location.problem(field, text));
+            self.compiled
+                .warnings
+                .push(location.problem_at_field(field, text));
         };
         for field in ["inbound", "outbound"] {
             if location.is_left_empty(&["spec", field]) {
@@ -481,7 +503,7 @@ impl<'a> Compiler<'a> {
                 );
             }
         }
-        if outbound.dkim.mode == DkimMode::Managed && domain != EVERY_DOMAIN && !is_signed {
+        if outbound.dkim.mode == DkimMode::Managed && domain != MATCH_ALL_WILDCARD && !is_signed {
             let text = format!(
                 "mail from {domain} goes unsigned: only on Kubernetes are keys made. Name your own (dkim: {{mode: Imported, \
                  keys: [...]}}), or say that none signs (dkim: {{mode: Off}})"
@@ -493,9 +515,9 @@ impl<'a> Compiler<'a> {
     /// Returns the domain's violations of the RelayCluster's access rules.
     fn access_violations(
         &self,
-        document: &parse::Document,
+        document: &parse::ParsedResource,
         spec: &RelayDomainSpec,
-    ) -> Vec<ClaimRejection> {
+    ) -> Vec<DomainClaimRejection> {
         let Some((namespace, cluster)) = self.cluster else {
             return Vec::new();
         };
@@ -507,11 +529,11 @@ impl<'a> Compiler<'a> {
             &BTreeMap::from(own),
         ) {
             let namespace = document.tenant.clone();
-            return vec![ClaimRejection::NamespaceNotAllowed { namespace }];
+            return vec![DomainClaimRejection::NamespaceNotAllowed { namespace }];
         }
-        if spec.domain == EVERY_DOMAIN && document.tenant != namespace {
+        if spec.domain == MATCH_ALL_WILDCARD && document.tenant != namespace {
             let namespace = document.tenant.clone();
-            return vec![ClaimRejection::EveryDomain { namespace }];
+            return vec![DomainClaimRejection::EveryDomain { namespace }];
         }
         if !self.restricts_networks && document.tenant == namespace {
             return Vec::new();
@@ -519,7 +541,7 @@ impl<'a> Compiler<'a> {
         let bound: Vec<IpNet> = access
             .networks
             .iter()
-            .filter_map(|text| parse_network(text).ok())
+            .filter_map(|text| parse_trusted_network(text).ok())
             .collect();
         disallowed_networks(spec, &bound)
     }
@@ -532,9 +554,9 @@ impl<'a> Compiler<'a> {
         record_field_errors(&mut self.problems, location, result)
     }
 
-    fn collect_account_senders(&mut self, documents: &'a [parse::Document]) {
+    fn collect_account_senders(&mut self, documents: &'a [parse::ParsedResource]) {
         for document in documents {
-            if let Resource::SubmissionAccount(spec) = &document.resource {
+            if let ResourceSpec::SubmissionAccount(spec) = &document.resource {
                 let senders = spec
                     .senders
                     .iter()
@@ -555,24 +577,24 @@ impl<'a> Compiler<'a> {
 
     /// Returns true if one of the tenant's accounts sends from the declared domain, or from one
     /// that it covers.
-    fn has_account(&self, tenant: &str, declared: &str) -> bool {
+    fn has_account_sending_from(&self, tenant: &str, declared: &str) -> bool {
         let find = |domain: String| self.account_sender_domains.get(&(tenant, domain)).copied();
         find(declared.into()).is_some()
             || covering_wildcards(declared).any(|it| find(it) == Some(true))
     }
 
     /// Compiles accounts. Runs after the domains, because it checks domain ownership.
-    fn compile_accounts(&mut self, documents: &'a [parse::Document]) {
+    fn compile_accounts(&mut self, documents: &'a [parse::ParsedResource]) {
         let domains = documents
             .iter()
             .filter_map(|document| match &document.resource {
-                Resource::RelayDomain(spec) => Some((document.tenant.as_str(), spec)),
+                ResourceSpec::RelayDomain(spec) => Some((document.tenant.as_str(), spec)),
                 _ => None,
             });
-        let domains = SenderDomains::new(domains);
+        let domains = SenderDomainOwners::new(domains);
         let mut names: HashMap<String, &SourceLocation> = HashMap::new();
         for document in documents {
-            let Resource::SubmissionAccount(spec) = &document.resource else {
+            let ResourceSpec::SubmissionAccount(spec) = &document.resource else {
                 continue;
             };
             let (location, named) = (&document.location, document.resource_id());
@@ -584,35 +606,36 @@ impl<'a> Compiler<'a> {
                     "`{username}` is the name of {resource} in {} too; write another username here or there",
                     first.file_and_line()
                 );
-                self.problems.push(location.problem("spec.username", text));
+                self.problems
+                    .push(location.problem_at_field("spec.username", text));
             } else {
                 names.insert(normalize_username(&username), location);
             }
-            let compiled = encode::submission_account(named, spec, &secret);
+            let compiled = encode::encode_submission_account(named, spec, &secret);
             let compiled = self.value_or_record_errors(location, compiled);
             self.compiled.documents.extend(compiled);
             if !verifiers_share_salt(&spec.verifiers) {
                 let text = "it is hashed with another salt or other iterations than the first, so clients that log in by SCRAM are refused \
                             with this password; `postroad account password` makes two that go together";
-                let problem = location.problem("spec.verifiers[1]", text);
+                let problem = location.problem_at_field("spec.verifiers[1]", text);
                 self.compiled.warnings.push(problem);
             }
             if spec.service_account_name.is_some() {
                 let text = "there are ServiceAccounts on Kubernetes only; write verifiers, as `postroad account` makes them";
                 self.problems
-                    .push(location.problem("spec.serviceAccountName", text));
+                    .push(location.problem_at_field("spec.serviceAccountName", text));
             }
             if let Some(secret_name) = &spec.secret_name {
-                self.compiled.accounts.push(AccountFile {
+                self.compiled.accounts.push(AccountPasswordFile {
                     namespace: document.tenant.clone(),
                     name: document.name.clone(),
                     secret_name: secret_name.clone(),
                     spec: spec.clone(),
                 });
             }
-            for refusal in domains.foreign_senders(&document.tenant, spec) {
+            for refusal in domains.refusals_for_unowned_senders(&document.tenant, spec) {
                 self.problems
-                    .push(location.problem(refusal.field(), refusal.to_string()));
+                    .push(location.problem_at_field(refusal.field_path(), refusal.to_string()));
             }
         }
     }
@@ -620,27 +643,29 @@ impl<'a> Compiler<'a> {
     /// Records the CA bundles that a resource references.
     fn collect_ca_files<'s>(
         &mut self,
-        document: &parse::Document,
+        document: &parse::ParsedResource,
         names: impl Iterator<Item = &'s str>,
     ) {
-        self.compiled.ca_files.extend(names.map(|name| CaFile {
-            namespace: document.tenant.clone(),
-            secret_name: name.to_owned(),
-            bundle: None,
-        }));
+        self.compiled
+            .ca_files
+            .extend(names.map(|name| CaBundleFile {
+                namespace: document.tenant.clone(),
+                secret_name: name.to_owned(),
+                bundle: None,
+            }));
     }
 
     /// Records the smart host credentials whose files must be read.
     fn collect_credentials<'s>(
         &mut self,
-        document: &parse::Document,
+        document: &parse::ParsedResource,
         smart_hosts: impl Iterator<Item = &'s SmartHostSpec>,
     ) {
         let logins = smart_hosts.filter_map(|host| host.auth.as_ref());
         let logins = logins.filter(|auth| !auth.uses_workload_identity());
-        let files = logins.map(|auth| CredentialFile {
+        let files = logins.map(|auth| SmartHostCredentialFile {
             namespace: document.tenant.clone(),
-            secret_name: auth.secret().to_owned(),
+            secret_name: auth.credential_secret_name().to_owned(),
         });
         for file in files {
             let first = self.credential_namespaces.entry(file.secret_name.clone());
@@ -652,17 +677,17 @@ impl<'a> Compiler<'a> {
                 );
                 self.compiled
                     .warnings
-                    .push(document.location.problem("spec", text));
+                    .push(document.location.problem_at_field("spec", text));
             }
             self.compiled.credentials.extend([file]);
         }
     }
 
-    fn compile_sinks(&mut self, documents: &[parse::Document]) {
+    fn compile_event_sinks(&mut self, documents: &[parse::ParsedResource]) {
         let home = self.cluster.map_or(DEFAULT_NAMESPACE, |(home, _)| home);
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for document in documents {
-            let Resource::EventSink(spec) = &document.resource else {
+            let ResourceSpec::EventSink(spec) = &document.resource else {
                 continue;
             };
             let (location, tenant) = (&document.location, &document.tenant);
@@ -680,11 +705,13 @@ impl<'a> Compiler<'a> {
                         "the RelayCluster does not admit namespace {tenant}; see its access.allowedNamespaces"
                     );
                     self.problems
-                        .push(location.problem("metadata.namespace", text));
+                        .push(location.problem_at_field("metadata.namespace", text));
                 }
                 if cluster.events.days == 0 {
                     let text = "the sink gets no events, because history is off; set the RelayCluster's events.days";
-                    self.compiled.warnings.push(location.problem("", text));
+                    self.compiled
+                        .warnings
+                        .push(location.problem_at_field("", text));
                 }
             }
             let count = counts.entry(tenant).or_default();
@@ -692,11 +719,11 @@ impl<'a> Compiler<'a> {
             *count += 1;
             let compiled = self.value_or_record_errors(
                 location,
-                encode::event_sink(document.resource_id(), spec, home, earlier),
+                encode::encode_event_sink(document.resource_id(), spec, home, earlier),
             );
             self.compiled.documents.extend(compiled);
-            self.compiled.sinks.push(SinkFile {
-                key: SinkSecrets::key(tenant, &document.name),
+            self.compiled.sinks.push(WebhookSecretsFile {
+                key: WebhookSecrets::document_key(tenant, &document.name),
                 secret_name: spec.secret_name.clone(),
                 secrets: None,
             });
@@ -705,47 +732,53 @@ impl<'a> Compiler<'a> {
 
     /// Validates the RelayDomain fields that reference other domains: return paths and smart hosts'
     /// sender addresses.
-    fn check_referenced_domains(&mut self, documents: &[parse::Document]) {
+    fn check_referenced_domains(&mut self, documents: &[parse::ParsedResource]) {
         let domains = documents
             .iter()
             .filter_map(|document| match &document.resource {
-                Resource::RelayDomain(spec) => Some((document, spec)),
+                ResourceSpec::RelayDomain(spec) => Some((document, spec)),
                 _ => None,
             });
         let holders: HashMap<String, &str> = domains
             .clone()
             .filter_map(|(document, spec)| {
-                Some((parse_declared(&spec.domain).ok()?, document.tenant.as_str()))
+                Some((
+                    parse_domain_or_wildcard(&spec.domain).ok()?,
+                    document.tenant.as_str(),
+                ))
             })
             .collect();
         for (document, spec) in domains {
             let is_foreign = |declared: &str| Some(*holders.get(declared)? != document.tenant);
-            if let Some((field, text)) = foreign_sender(spec, is_foreign) {
-                self.problems.push(document.location.problem(field, text));
+            if let Some((field, text)) = find_other_tenants_sender(spec, is_foreign) {
+                self.problems
+                    .push(document.location.problem_at_field(field, text));
             }
             let holds = |declared: &str| is_foreign(declared) == Some(false);
-            if let Err(error) = return_path::check(spec, holds) {
+            if let Err(error) = return_path::check_return_path_ownership(spec, holds) {
                 self.problems.push(
                     document
                         .location
-                        .problem(return_path::RETURN_PATH_FIELD, error.to_string()),
+                        .problem_at_field(return_path::RETURN_PATH_FIELD, error.to_string()),
                 );
             }
         }
     }
 
-    fn warn_of_unused_pacing(&mut self, documents: &[parse::Document]) {
+    fn warn_of_unused_pacing(&mut self, documents: &[parse::ParsedResource]) {
         // A catalog can only be built from valid documents.
         if !self.problems.is_empty() {
             return;
         }
         for document in documents {
-            if let Resource::RelayCluster(spec) = &document.resource
+            if let ResourceSpec::RelayCluster(spec) = &document.resource
                 && spec.pacing != PacingSpec::default()
             {
-                for (field, text) in unused_pacing(&spec.pacing, &self.compiled.catalog()) {
+                for (field, text) in
+                    unused_pacing_warnings(&spec.pacing, &self.compiled.to_catalog())
+                {
                     let field = format!("spec.pacing.{field}");
-                    let warning = document.location.problem(field, text);
+                    let warning = document.location.problem_at_field(field, text);
                     self.compiled.warnings.push(warning);
                 }
             }
@@ -754,13 +787,13 @@ impl<'a> Compiler<'a> {
 }
 
 /// Parses a pool's hostname. Errors are ignored here, since pool validation reports them.
-fn pool_hostname(hostname: Option<&str>) -> Option<String> {
+fn parse_pool_hostname(hostname: Option<&str>) -> Option<String> {
     parse_hostname(hostname?).ok().flatten()
 }
 
 /// Returns the value, or appends the field errors to `problems` and returns `None`.
 fn record_field_errors<T>(
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<ConfigDiagnostic>,
     location: &SourceLocation,
     result: Result<T, Vec<FieldError>>,
 ) -> Option<T> {
@@ -770,7 +803,7 @@ fn record_field_errors<T>(
             problems.extend(
                 faults
                     .into_iter()
-                    .map(|fault| location.problem(fault.field, fault.text)),
+                    .map(|fault| location.problem_at_field(fault.field, fault.text)),
             );
             None
         }
@@ -779,22 +812,22 @@ fn record_field_errors<T>(
 
 /// Returns the wildcard names that match `domain`, including `*`.
 fn covering_wildcards(domain: &str) -> impl Iterator<Item = String> {
-    wildcards_of(domain).chain([EVERY_DOMAIN.to_owned()])
+    wildcards_of(domain).chain([MATCH_ALL_WILDCARD.to_owned()])
 }
 
 /// Returns true if all verifiers share a salt. SCRAM sends the salt before it is known which
 /// password the client has.
 fn verifiers_share_salt(verifiers: &[String]) -> bool {
-    let verifiers = verifiers.iter().map(|text| text.parse::<Verifier>());
-    let verifiers: Vec<Verifier> = verifiers.flatten().collect();
+    let verifiers = verifiers.iter().map(|text| text.parse::<ScramVerifier>());
+    let verifiers: Vec<ScramVerifier> = verifiers.flatten().collect();
     verifiers.windows(2).all(|two| two[0].shares_salt(&two[1]))
 }
 
 /// Returns the field path and a warning for each entry of `spec.pacing` that can never match any
 /// mail.
-fn unused_pacing(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> {
+fn unused_pacing_warnings(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    let tenants = catalog.known_names().tenants;
+    let tenants = catalog.declared_names().tenants;
     for (n, tenant) in spec.tenants.iter().enumerate() {
         // Skip the check if the directory has no RelayDomains, because they may be applied from
         // another directory.
@@ -825,9 +858,9 @@ fn unused_pacing(spec: &PacingSpec, catalog: &Catalog) -> Vec<(String, String)> 
             }
         }
     }
-    let rules = catalog.pacing().rules();
+    let rules = catalog.rate_limit_settings().reply_rules();
     for (n, rule) in rules.iter().enumerate().take(spec.replies.len()) {
-        if let Some(earlier) = rules[..n].iter().find(|earlier| earlier.covers(rule)) {
+        if let Some(earlier) = rules[..n].iter().find(|earlier| earlier.subsumes(rule)) {
             let text = format!(
                 "the rule {} comes first and matches every reply that this one would; move this \
                  rule before it",

@@ -7,42 +7,42 @@ use std::time::Duration;
 use ipnet::IpNet;
 use message::{AddressDetail, Mailbox};
 use prost::Message;
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
 use crate::addresses::{AddressPattern, AddressPatternError};
-use crate::catalog::{Inbound, RetrySchedule};
+use crate::catalog::{InboundDomainSettings, RetrySchedule};
 use crate::document::{
-    AccountBody, ClusterBody, CredentialBody, DocumentKey, DomainBody, KeyBody, LimitsBody,
-    OutboundBody, RetryBody,
+    AccountBody, ClusterBody, CredentialBody, DkimKeyBody, DocumentKey, DomainBody,
+    HourlyLimitsBody, OutboundBody, RetryScheduleBody,
 };
 use crate::encode::FieldErrors;
 use crate::hostname::{HostnameError, parse_hostname};
 use crate::kind::{DkimAlgorithm, EventSettings, RetrySpec, SuppressionSettings, Verification};
-use crate::pacing::Pacing;
+use crate::pacing::PacingConfig;
 use crate::recipient_restrictions::RecipientRestrictions;
-use crate::recipients::Recipients;
-use crate::reply_rule::PatternError;
+use crate::recipients::RecipientValidation;
+use crate::reply_rule::ReplyPatternError;
 use crate::route::SmartHost;
-use crate::seal::Sealed;
+use crate::seal::SealedSecret;
 use crate::sink::UnknownEventKind;
-use crate::smart_host::{self, LoginError};
+use crate::smart_host::{self, SmartHostLoginError};
 use crate::target::decode_target;
 use crate::validate::{
-    DomainError, HostError, InvalidLabel, NetworkError, parse_label, parse_network,
+    DomainError, HostError, InvalidDnsLabel, NetworkError, parse_dns_label, parse_trusted_network,
 };
-use crate::wildcard::parse_declared;
+use crate::wildcard::parse_domain_or_wildcard;
 
 /// A document's body is not the protobuf message that its kind requires.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("its octets are no such document: {0}")]
-pub struct MalformedBody(#[from] prost::DecodeError);
+pub struct MalformedDocumentBody(#[from] prost::DecodeError);
 
 /// Why a node rejects a document.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DecodeError {
     /// The protobuf encoding is invalid.
     #[error(transparent)]
-    Body(#[from] MalformedBody),
+    Body(#[from] MalformedDocumentBody),
     /// A pool's spec fails validation.
     #[error(transparent)]
     PoolFields(#[from] FieldErrors),
@@ -57,7 +57,7 @@ pub(crate) enum DecodeError {
     Host(#[from] HostError),
     /// A tenant or class name is invalid.
     #[error(transparent)]
-    Label(#[from] InvalidLabel),
+    Label(#[from] InvalidDnsLabel),
     /// A network is invalid.
     #[error(transparent)]
     Network(#[from] NetworkError),
@@ -66,13 +66,13 @@ pub(crate) enum DecodeError {
     AddressPattern(#[from] AddressPatternError),
     /// A password verifier is invalid.
     #[error(transparent)]
-    Verifier(#[from] sasl::VerifierError),
+    Verifier(#[from] sasl::VerifierParseError),
     /// A smart host's login is unusable.
     #[error(transparent)]
-    Login(#[from] LoginError),
+    Login(#[from] SmartHostLoginError),
     /// The token issuer's key set is invalid.
     #[error(transparent)]
-    Jwks(#[from] sasl::token::KeysError),
+    Jwks(#[from] sasl::token::JwksParseError),
     /// An EventSink lists an unknown event kind, probably written by a newer version.
     #[error(transparent)]
     EventKind(#[from] UnknownEventKind),
@@ -96,7 +96,10 @@ pub(crate) enum DecodeError {
     },
     /// A reply rule has an invalid code.
     #[error("reply rule {name}: {error}")]
-    ReplyRule { name: String, error: PatternError },
+    ReplyRule {
+        name: String,
+        error: ReplyPatternError,
+    },
     /// A port does not fit in 16 bits.
     #[error("port {0} is not valid: ports are 1 to 65535")]
     Port(u32),
@@ -122,7 +125,7 @@ pub(crate) struct Cluster {
     pub events: EventSettings,
     pub suppression: SuppressionSettings,
     pub sink_networks: Vec<IpNet>,
-    pub pacing: Arc<Pacing>,
+    pub pacing: Arc<PacingConfig>,
     pub next_hop_networks: Option<Vec<IpNet>>,
     pub token_lifetime_max: Option<Duration>,
 }
@@ -131,26 +134,26 @@ pub(crate) struct Cluster {
 pub(crate) struct Domain {
     pub domain: Arc<str>,
     pub tenant: Arc<str>,
-    pub inbound: Option<Inbound>,
-    pub outbound: Option<Outbound>,
+    pub inbound: Option<InboundDomainSettings>,
+    pub outbound: Option<DecodedOutboundSettings>,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Outbound {
+pub(crate) struct DecodedOutboundSettings {
     pub networks: Vec<IpNet>,
     pub tenant: Arc<str>,
     pub class: Arc<str>,
     /// `Some` if mail should be signed. `Some(true)` defers mail while no key can sign.
     pub sign: Option<bool>,
     pub sign_headers: Arc<[Arc<str>]>,
-    pub limits: Limits,
+    pub limits: HourlySendingLimits,
     pub smart_hosts: Arc<[SmartHost]>,
     pub return_path: Option<Arc<str>>,
 }
 
 /// A DKIM key whose private part is still encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct EncryptedDkimKey {
     /// The signing domain, as lower-case A-labels.
     pub domain: String,
     /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
@@ -160,19 +163,19 @@ pub struct Key {
     /// The key is used for signing. Otherwise it was only distributed in advance.
     pub active: bool,
     /// The encrypted private key.
-    pub sealed: Sealed,
+    pub sealed: SealedSecret,
 }
 
 /// A decoded account, before its domains are resolved.
 #[derive(Clone, Debug)]
 pub(crate) struct DecodedAccount {
     pub username: Arc<str>,
-    pub verifiers: Vec<Verifier>,
+    pub verifiers: Vec<ScramVerifier>,
     pub senders: Arc<[AddressPattern]>,
     /// Mail class. `None` uses the class of the first sender's domain.
     pub class: Option<Arc<str>>,
     pub networks: Vec<IpNet>,
-    pub limits: Limits,
+    pub limits: HourlySendingLimits,
     pub suspended: bool,
     /// The ServiceAccount whose tokens authenticate as this account.
     pub service_account: Option<String>,
@@ -180,21 +183,23 @@ pub(crate) struct DecodedAccount {
 
 /// Hourly sending limits. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Limits {
+pub(crate) struct HourlySendingLimits {
     pub messages: Option<u32>,
     pub recipients: Option<u32>,
 }
 
-pub(crate) fn read<M: Message + Default>(body: &[u8]) -> Result<M, MalformedBody> {
-    M::decode(body).map_err(MalformedBody)
+pub(crate) fn decode_protobuf_body<M: Message + Default>(
+    body: &[u8],
+) -> Result<M, MalformedDocumentBody> {
+    M::decode(body).map_err(MalformedDocumentBody)
 }
 
-pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
+pub(crate) fn decode_cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
     let resolver = |text: &String| {
         text.parse()
             .map_err(|_| DecodeError::Resolver(text.clone()))
     };
-    let reachable = reachable(&body)?;
+    let reachable = decode_recipient_restrictions(&body)?;
     Ok(Cluster {
         resolvers: body
             .resolvers
@@ -226,10 +231,10 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
         sink_networks: body
             .sink_networks
             .iter()
-            .map(|text| parse_network(text))
+            .map(|text| parse_trusted_network(text))
             .collect::<Result<_, _>>()?,
         pacing: match &body.pacing {
-            Some(pacing) => Arc::new(Pacing::from_body(pacing)?),
+            Some(pacing) => Arc::new(PacingConfig::from_body(pacing)?),
             None => Arc::default(),
         },
         next_hop_networks: body
@@ -237,7 +242,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
             .map(|list| {
                 list.networks
                     .iter()
-                    .map(|text| parse_network(text))
+                    .map(|text| parse_trusted_network(text))
                     .collect()
             })
             .transpose()?,
@@ -247,7 +252,7 @@ pub(crate) fn cluster(body: ClusterBody) -> Result<Cluster, DecodeError> {
     })
 }
 
-fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, DecodeError> {
+fn decode_recipient_restrictions(body: &ClusterBody) -> Result<RecipientRestrictions, DecodeError> {
     let only_to = body
         .declared_only_to()
         .iter()
@@ -268,7 +273,7 @@ fn reachable(body: &ClusterBody) -> Result<RecipientRestrictions, DecodeError> {
     })
 }
 
-fn retry(body: RetryBody) -> RetrySchedule {
+fn retry(body: RetryScheduleBody) -> RetrySchedule {
     RetrySchedule::from(&RetrySpec {
         first_seconds: body.first_seconds,
         max_seconds: body.max_seconds,
@@ -278,33 +283,33 @@ fn retry(body: RetryBody) -> RetrySchedule {
 }
 
 pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
-    let tenant: Arc<str> = parse_label(&body.tenant)?.into();
+    let tenant: Arc<str> = parse_dns_label(&body.tenant)?.into();
     let inbound = match body.inbound {
         None => None,
-        Some(inbound) => Some(Inbound {
+        Some(inbound) => Some(InboundDomainSettings {
             tenant: tenant.clone(),
-            class: parse_label(&inbound.class)?.into(),
+            class: parse_dns_label(&inbound.class)?.into(),
             targets: inbound
                 .targets
                 .iter()
                 .map(|target| decode_target(target, &tenant))
                 .collect::<Result<_, _>>()?,
-            recipients: Recipients::from_body(inbound.recipients),
-            verification: Verification::from_number(inbound.verification),
+            recipients: RecipientValidation::from_body(inbound.recipients),
+            verification: Verification::from_wire_number(inbound.verification),
         }),
     };
     let signing = body.outbound.as_ref().map(OutboundBody::signing);
     let signing = signing.filter(|signing| signing.sign);
     let outbound = match body.outbound {
         None => None,
-        Some(outbound) => Some(Outbound {
+        Some(outbound) => Some(DecodedOutboundSettings {
             networks: outbound
                 .networks
                 .iter()
-                .map(|text| parse_network(text))
+                .map(|text| parse_trusted_network(text))
                 .collect::<Result<_, _>>()?,
             tenant: tenant.clone(),
-            class: parse_label(&outbound.class)?.into(),
+            class: parse_dns_label(&outbound.class)?.into(),
             sign: signing.map(|signing| signing.defer_unsigned),
             sign_headers: outbound.sign_headers.into_iter().map(Arc::from).collect(),
             limits: limits(outbound.limits),
@@ -313,21 +318,21 @@ pub(crate) fn domain(body: DomainBody) -> Result<Domain, DecodeError> {
             smart_hosts: outbound
                 .smart_hosts
                 .into_iter()
-                .map(|body| smart_host::from_body(body, &tenant))
+                .map(|body| smart_host::decode_smart_host(body, &tenant))
                 .collect::<Result<_, _>>()?,
         }),
     };
     Ok(Domain {
-        domain: parse_declared(&body.domain)?.into(),
+        domain: parse_domain_or_wildcard(&body.domain)?.into(),
         tenant,
         inbound,
         outbound,
     })
 }
 
-pub(crate) fn signing_key(body: KeyBody) -> Result<Key, DecodeError> {
-    Ok(Key {
-        domain: parse_declared(body.signed_domain())?,
+pub(crate) fn decode_dkim_key(body: DkimKeyBody) -> Result<EncryptedDkimKey, DecodeError> {
+    Ok(EncryptedDkimKey {
+        domain: parse_domain_or_wildcard(body.signed_domain())?,
         selector: body.selector,
         algorithm: match body.algorithm {
             1 => DkimAlgorithm::RSA2048,
@@ -335,7 +340,7 @@ pub(crate) fn signing_key(body: KeyBody) -> Result<Key, DecodeError> {
             other => return Err(DecodeError::UnknownAlgorithm(other)),
         },
         active: body.active,
-        sealed: Sealed {
+        sealed: SealedSecret {
             key_id: body.seal,
             nonce: body.nonce,
             sealed: body.sealed,
@@ -344,8 +349,11 @@ pub(crate) fn signing_key(body: KeyBody) -> Result<Key, DecodeError> {
 }
 
 pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, DecodeError> {
-    let verifiers = body.verifiers.iter().map(|text| text.parse::<Verifier>());
-    let networks = body.networks.iter().map(|text| parse_network(text));
+    let verifiers = body
+        .verifiers
+        .iter()
+        .map(|text| text.parse::<ScramVerifier>());
+    let networks = body.networks.iter().map(|text| parse_trusted_network(text));
     let senders = body.senders.iter().map(|text| AddressPattern::parse(text));
     Ok(DecodedAccount {
         username: body.username.into(),
@@ -353,7 +361,7 @@ pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, Decode
         senders: senders.collect::<Result<_, _>>()?,
         class: match body.class.as_str() {
             "" => None,
-            class => Some(parse_label(class)?.into()),
+            class => Some(parse_dns_label(class)?.into()),
         },
         networks: networks.collect::<Result<_, _>>()?,
         limits: limits(body.limits),
@@ -362,17 +370,17 @@ pub(crate) fn decode_account(body: AccountBody) -> Result<DecodedAccount, Decode
     })
 }
 
-fn limits(body: Option<LimitsBody>) -> Limits {
+fn limits(body: Option<HourlyLimitsBody>) -> HourlySendingLimits {
     let body = body.unwrap_or_default();
     let some = |number: u32| (number > 0).then_some(number);
-    Limits {
+    HourlySendingLimits {
         messages: some(body.messages_per_hour),
         recipients: some(body.recipients_per_hour),
     }
 }
 
-pub(crate) fn credential(body: CredentialBody) -> Sealed {
-    Sealed {
+pub(crate) fn decode_credential(body: CredentialBody) -> SealedSecret {
+    SealedSecret {
         key_id: body.seal,
         nonce: body.nonce,
         sealed: body.sealed,

@@ -7,7 +7,7 @@ use crate::kind::{Dane, DeliveryPoolSpec, IpFamily, MtaSts};
 use crate::shared_limits::{self, SharedLimits};
 
 /// Pool name used by delivery nodes for which no DeliveryPool is declared.
-pub(crate) const DEFAULT_POOL: &str = "default";
+pub(crate) const DEFAULT_POOL_NAME: &str = "default";
 
 /// Settings of one delivery node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct DeliverySettings {
 
 impl DeliverySettings {
     /// Builds the settings from the fields of `pool` that need no parsing.
-    /// [`crate::encode::delivery_pool`] fills in the remaining fields.
+    /// [`crate::encode::validate_delivery_pool`] fills in the remaining fields.
     pub(crate) fn new(pool: &DeliveryPoolSpec) -> DeliverySettings {
         let (limits, timeouts) = (&pool.limits, &pool.timeouts);
         DeliverySettings {
@@ -62,7 +62,7 @@ impl DeliverySettings {
             mta_sts_exceptions: Arc::default(),
             dane: pool.dane,
             ca: None,
-            pool: DEFAULT_POOL.into(),
+            pool: DEFAULT_POOL_NAME.into(),
             pool_limits: SharedLimits::default()
                 .with_overrides(shared_limits::encode_limits(&pool.pool_limits)),
         }

@@ -42,7 +42,7 @@ impl PublicKey {
     /// Fails if the key cannot be used for DKIM.
     pub fn from_private(key: &PrivateKey) -> Result<PublicKey, KeyError> {
         key.check_for_dkim()?;
-        if key.kind() == KeyAlgorithm::Ed25519 {
+        if key.algorithm() == KeyAlgorithm::Ed25519 {
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(key.pkcs8());
             return Ok(PublicKey {
                 algorithm: DkimAlgorithm::Ed25519,
@@ -65,8 +65,8 @@ impl PublicKey {
     }
 
     /// Parses a record. Returns `None` if it is invalid or revoked.
-    pub fn from_record(text: &str) -> Option<PublicKey> {
-        let tags = tags(text)?;
+    pub fn from_txt_record(text: &str) -> Option<PublicKey> {
+        let tags = parse_record_tags(text)?;
         let algorithm = match tags.get("k").map_or("rsa", String::as_str) {
             "rsa" => DkimAlgorithm::RSA2048,
             "ed25519" => DkimAlgorithm::Ed25519,
@@ -77,7 +77,7 @@ impl PublicKey {
     }
 
     /// Formats the key as the text of its DNS TXT record.
-    pub fn record(&self) -> String {
+    pub fn to_txt_record(&self) -> String {
         let kind = match self.algorithm {
             DkimAlgorithm::RSA2048 => "rsa",
             DkimAlgorithm::Ed25519 => "ed25519",
@@ -86,8 +86,8 @@ impl PublicKey {
     }
 
     /// Compares this key with the text of a TXT record found in DNS.
-    pub fn compare(&self, found: &str) -> RecordComparison {
-        let Some(tags) = tags(found) else {
+    pub fn compare_with_record(&self, found: &str) -> RecordComparison {
+        let Some(tags) = parse_record_tags(found) else {
             return RecordComparison::Other;
         };
         // RFC 6376 section 3.6.1: `v` may be absent.
@@ -95,7 +95,8 @@ impl PublicKey {
         match tags.get("p") {
             Some(bytes) if bytes.is_empty() && version == "DKIM1" => RecordComparison::Revoked,
             Some(_)
-                if version == "DKIM1" && PublicKey::from_record(found).as_ref() == Some(self) =>
+                if version == "DKIM1"
+                    && PublicKey::from_txt_record(found).as_ref() == Some(self) =>
             {
                 RecordComparison::Same
             }
@@ -107,41 +108,45 @@ impl PublicKey {
 /// The system's random source is broken.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot generate a DKIM key: the system's random source failed")]
-pub struct GenerateError;
+pub struct KeyGenerationError;
 
 /// Generates a private key.
 ///
 /// # Errors
-/// See [`GenerateError`].
-pub fn generate(algorithm: DkimAlgorithm) -> Result<PrivateKey, GenerateError> {
+/// See [`KeyGenerationError`].
+pub fn generate_private_key(algorithm: DkimAlgorithm) -> Result<PrivateKey, KeyGenerationError> {
     let der: Vec<u8> = match algorithm {
         DkimAlgorithm::RSA2048 => {
-            let pair = rsa::KeyPair::generate(rsa::KeySize::Rsa2048).map_err(|_| GenerateError)?;
-            let der: Pkcs8V1Der<'_> = pair.as_der().map_err(|_| GenerateError)?;
+            let pair =
+                rsa::KeyPair::generate(rsa::KeySize::Rsa2048).map_err(|_| KeyGenerationError)?;
+            let der: Pkcs8V1Der<'_> = pair.as_der().map_err(|_| KeyGenerationError)?;
             der.as_ref().into()
         }
         DkimAlgorithm::Ed25519 => {
-            let pair = Ed25519KeyPair::generate().map_err(|_| GenerateError)?;
+            let pair = Ed25519KeyPair::generate().map_err(|_| KeyGenerationError)?;
             // Encode as PKCS#8 version 1, the only version that OpenSSL reads.
-            let der = pair.to_pkcs8v1().map_err(|_| GenerateError)?;
+            let der = pair.to_pkcs8v1().map_err(|_| KeyGenerationError)?;
             der.as_ref().into()
         }
     };
-    keys::private_key(&der).map_err(|_| GenerateError)
+    keys::parse_private_key(&der).map_err(|_| KeyGenerationError)
 }
 
 /// The record of a revoked key.
-pub const REVOKED_RECORD: &str = "v=DKIM1; p=";
+pub const REVOKED_KEY_TXT_RECORD: &str = "v=DKIM1; p=";
 
 /// Returns the DNS name of a key's record. A wildcard's keys are published at its parent domain.
-pub fn record_name(selector: &str, domain: &str) -> String {
-    format!("{selector}.{DOMAINKEY_LABEL}.{}", crate::apex(domain))
+pub fn dns_record_name(unused_selector: &str, domain: &str) -> String {
+    format!(
+        "{unused_selector}.{DOMAINKEY_LABEL}.{}",
+        crate::strip_wildcard_prefix(domain)
+    )
 }
 
 /// Parses a record's tags (RFC 6376 section 3.2), removing whitespace from values. Returns `None`
 /// for bad syntax, a duplicate tag, or a `v` tag that is not first, which verifiers reject (section
 /// 3.6.1).
-fn tags(record: &str) -> Option<BTreeMap<String, String>> {
+fn parse_record_tags(record: &str) -> Option<BTreeMap<String, String>> {
     let mut tags = BTreeMap::new();
     for part in record.split(';') {
         if part.trim().is_empty() {
@@ -197,7 +202,7 @@ pub fn selector(
     let others = (2u32..).map(|number| format!("{first}-{number}"));
     std::iter::once(first.clone())
         .chain(others)
-        .find(|selector| !taken(selector))
+        .find(|unused_selector| !taken(unused_selector))
         .unwrap_or(first)
 }
 
@@ -219,13 +224,13 @@ mod tests {
         // From RFC 8463 appendices A.1 and A.2: the Ed25519 seed (wrapped in PKCS#8) and its DNS
         // record.
         let private = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g\n-----END PRIVATE KEY-----\n";
-        let private = keys::private_key(private.as_bytes()).expect("a key");
+        let private = keys::parse_private_key(private.as_bytes()).expect("a key");
         let made = PublicKey::from_private(&private).expect("its public half");
         let record = "v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
-        assert_eq!(made.record(), record);
-        assert_eq!(made.compare(record), RecordComparison::Same);
+        assert_eq!(made.to_txt_record(), record);
+        assert_eq!(made.compare_with_record(record), RecordComparison::Same);
         assert_eq!(
-            made.compare(
+            made.compare_with_record(
                 "v=DKIM1;\n p=11qYAYKxCrfVS/7TyWQHOg7h\n cvPapiMlrwIaaPcHURo= ; k=ed25519;"
             ),
             RecordComparison::Same
@@ -235,7 +240,7 @@ mod tests {
     #[test]
     fn other_and_revoked_records_are_detected() {
         let rsa = key(DkimAlgorithm::RSA2048, b"abc");
-        assert_eq!(rsa.compare("p=YWJj"), RecordComparison::Same);
+        assert_eq!(rsa.compare_with_record("p=YWJj"), RecordComparison::Same);
         for other in [
             "v=DKIM1; k=ed25519; p=YWJj",
             "k=rsa; v=DKIM1; p=YWJj",
@@ -246,11 +251,18 @@ mod tests {
             "v=spf1 -all",
             "",
         ] {
-            assert_eq!(rsa.compare(other), RecordComparison::Other, "{other}");
+            assert_eq!(
+                rsa.compare_with_record(other),
+                RecordComparison::Other,
+                "{other}"
+            );
         }
-        assert_eq!(rsa.compare(REVOKED_RECORD), RecordComparison::Revoked);
         assert_eq!(
-            rsa.compare("v=DKIM1; k=rsa; p= "),
+            rsa.compare_with_record(REVOKED_KEY_TXT_RECORD),
+            RecordComparison::Revoked
+        );
+        assert_eq!(
+            rsa.compare_with_record("v=DKIM1; k=rsa; p= "),
             RecordComparison::Revoked
         );
     }
@@ -274,9 +286,9 @@ mod tests {
             prop_assume!(!a.is_empty() && !b.is_empty());
             for algorithm in [DkimAlgorithm::RSA2048, DkimAlgorithm::Ed25519] {
                 let (a, b) = (key(algorithm, &a), key(algorithm, &b));
-                prop_assert_eq!(a.compare(&a.record()), RecordComparison::Same);
-                prop_assert_eq!(PublicKey::from_record(&a.record()), Some(a.clone()));
-                prop_assert_eq!(a.compare(&b.record()) == RecordComparison::Same, a == b);
+                prop_assert_eq!(a.compare_with_record(&a.to_txt_record()), RecordComparison::Same);
+                prop_assert_eq!(PublicKey::from_txt_record(&a.to_txt_record()), Some(a.clone()));
+                prop_assert_eq!(a.compare_with_record(&b.to_txt_record()) == RecordComparison::Same, a == b);
             }
         }
 

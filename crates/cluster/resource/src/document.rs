@@ -25,7 +25,7 @@ pub const BODY_BYTES_MAX: usize = 32 << 10;
 
 /// Which nodes get a document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Audience {
+pub enum DocumentAudience {
     /// Every role.
     All,
     /// Edge nodes.
@@ -43,7 +43,7 @@ pub enum DocumentKind {
     RelayCluster,
     /// The body is a [`DomainBody`].
     RelayDomain,
-    /// The body is a [`KeyBody`].
+    /// The body is a [`DkimKeyBody`].
     DkimKey,
     /// The body is an [`AccountBody`].
     SubmissionAccount,
@@ -55,9 +55,9 @@ pub enum DocumentKind {
     EdgePool,
     /// The body is the pool's spec as JSON, for delivery nodes without their own pool.
     DeliveryPool,
-    /// The body is a [`SinkBody`].
+    /// The body is a [`EventSinkBody`].
     EventSink,
-    /// A [`CredentialBody`] with the [`crate::SinkSecrets`] of the EventSink of the same name.
+    /// A [`CredentialBody`] with the [`crate::WebhookSecrets`] of the EventSink of the same name.
     SinkSecret,
     /// The body is a [`CaBundleBody`].
     CaBundle,
@@ -157,7 +157,7 @@ pub struct Document {
     /// from a file.
     pub generation: u64,
     /// Which nodes receive the document.
-    pub audience: Audience,
+    pub audience: DocumentAudience,
     /// The encoded body, whose format depends on the key's kind.
     pub body: Bytes,
 }
@@ -166,7 +166,7 @@ impl Document {
     pub(crate) fn encode(
         key: DocumentKey,
         generation: u64,
-        audience: Audience,
+        audience: DocumentAudience,
         body: &impl prost::Message,
     ) -> Document {
         Document {
@@ -178,24 +178,27 @@ impl Document {
     }
 
     /// SHA-256 of the body.
-    pub fn sha256(&self) -> [u8; 32] {
+    pub fn body_sha256(&self) -> [u8; 32] {
         sha256(&self.body)
     }
 }
 
-/// Key of the administrator's setting for stored format upgrades. Only the control group's leader
-/// reads it.
-pub const UPGRADE_KEY: &str = "Upgrade/postroad/state-machine";
+/// Key of the config document that holds the administrator's setting for upgrades of the queue's
+/// stored format. Only the control group's leader reads it.
+pub const FORMAT_UPGRADE_DOCUMENT_KEY: &str = "Upgrade/postroad/state-machine";
 
-/// Key of the manual delivery pauses. Only the control group's leader reads it.
-pub const PAUSES_KEY: &str = "Pauses/postroad/manual";
+/// Key of the config document that holds the manual delivery pauses. Only the control group's
+/// leader reads it.
+pub const MANUAL_PAUSES_DOCUMENT_KEY: &str = "Pauses/postroad/manual";
 
 /// Key prefix of the queue's counters for smart hosts with a daily limit.
 pub const RESERVED_RECIPIENTS_PREFIX: &str = "ReservedRecipients/";
 
 /// Returns true for a document that is internal to queue nodes. Config watchers ignore these.
 pub fn is_queue_internal(key: &str) -> bool {
-    key == UPGRADE_KEY || key == PAUSES_KEY || key.starts_with(RESERVED_RECIPIENTS_PREFIX)
+    key == FORMAT_UPGRADE_DOCUMENT_KEY
+        || key == MANUAL_PAUSES_DOCUMENT_KEY
+        || key.starts_with(RESERVED_RECIPIENTS_PREFIX)
 }
 
 /// Returns the SHA-256 digest of the input.

@@ -7,34 +7,34 @@ use bytes::Bytes;
 
 use crate::account::{Account, normalize_username};
 use crate::addresses::AddressPattern;
-use crate::applied_pool::AppliedPool;
+use crate::applied_pool::DecodedNodePool;
 use crate::ca_bundle::CaBundle;
-use crate::catalog::{AllowedSender, Catalog, DkimSettings, Principal};
-pub use crate::decode::Key;
-use crate::decode::{self, Cluster, DecodeError, DecodedAccount, Domain, read};
+use crate::catalog::{AllowedSenderNetwork, Catalog, DkimSettings, NetworkPrincipal};
+pub use crate::decode::EncryptedDkimKey;
+use crate::decode::{self, Cluster, DecodeError, DecodedAccount, Domain, decode_protobuf_body};
 use crate::document::{CaBundleBody, DocumentKey, DocumentKind, DomainBody};
-use crate::kind::DEFAULT_CLASS;
-use crate::route::{RetiredRoute, RetiredSender};
-use crate::seal::Sealed;
-use crate::sink::Sink;
-use crate::target::qualified_name;
+use crate::kind::DEFAULT_MAIL_CLASS;
+use crate::route::{RemovedDomainRoute, RemovedSenderDomain};
+use crate::seal::SealedSecret;
+use crate::sink::WebhookSettings;
+use crate::target::namespaced_secret_name;
 use crate::token_issuer::{self, TokenIssuer};
-use crate::wildcard::{Declarations, DomainDeclaration, EVERY_DOMAIN};
+use crate::wildcard::{DomainDeclaration, DomainDeclarationIndex, MATCH_ALL_WILDCARD};
 
 /// A node's decoded documents. An unusable update is rejected and the previous version is kept.
 #[derive(Clone, Debug, Default)]
-pub struct Documents {
+pub struct ConfigDocumentStore {
     clusters: BTreeMap<DocumentKey, Cluster>,
     domains: BTreeMap<DocumentKey, Domain>,
     /// Removed domains kept for queued mail, with their retirement time in Unix milliseconds.
     retired: BTreeMap<DocumentKey, (Domain, u64)>,
-    keys: BTreeMap<DocumentKey, Key>,
+    keys: BTreeMap<DocumentKey, EncryptedDkimKey>,
     accounts: BTreeMap<DocumentKey, DecodedAccount>,
-    credentials: BTreeMap<DocumentKey, Sealed>,
+    credentials: BTreeMap<DocumentKey, SealedSecret>,
     issuers: BTreeMap<DocumentKey, TokenIssuer>,
-    pools: BTreeMap<DocumentKey, AppliedPool>,
-    sinks: BTreeMap<DocumentKey, Arc<Sink>>,
-    sink_secrets: BTreeMap<DocumentKey, Sealed>,
+    pools: BTreeMap<DocumentKey, DecodedNodePool>,
+    sinks: BTreeMap<DocumentKey, Arc<WebhookSettings>>,
+    sink_secrets: BTreeMap<DocumentKey, SealedSecret>,
     /// CA bundles, each with a flag for whether a DeliveryPool references it
     /// ([`CaBundleBody::of_pool`]).
     ca_bundles: BTreeMap<DocumentKey, (CaBundle, bool)>,
@@ -42,12 +42,12 @@ pub struct Documents {
 
 /// Previous versions of the changed domains and accounts, for rollback on a name conflict.
 #[derive(Default)]
-struct PreviousVersions {
+struct RollbackVersions {
     domains: BTreeMap<DocumentKey, Option<Domain>>,
     accounts: BTreeMap<DocumentKey, Option<DecodedAccount>>,
 }
 
-impl Documents {
+impl ConfigDocumentStore {
     /// Applies upserts and deletes. Returns the rejected documents with reasons; their previous
     /// versions are kept.
     pub fn apply_changes(
@@ -59,16 +59,16 @@ impl Documents {
             self.remove(&key);
         }
         let mut rejected = Vec::new();
-        let mut changed = PreviousVersions::default();
+        let mut changed = RollbackVersions::default();
         for (key, body) in upserts {
             if let Err(error) = self.upsert(&key, &body, &mut changed) {
                 rejected.push((key, error.to_string()));
             }
         }
-        let domains = reject_duplicates(&mut self.domains, changed.domains, |domain| {
+        let domains = roll_back_duplicate_names(&mut self.domains, changed.domains, |domain| {
             domain.domain.to_string()
         });
-        let accounts = reject_duplicates(&mut self.accounts, changed.accounts, |login| {
+        let accounts = roll_back_duplicate_names(&mut self.accounts, changed.accounts, |login| {
             normalize_username(&login.username)
         });
         rejected.extend(domains.into_iter().chain(accounts));
@@ -79,24 +79,24 @@ impl Documents {
         &mut self,
         key: &DocumentKey,
         body: &[u8],
-        changed: &mut PreviousVersions,
+        changed: &mut RollbackVersions,
     ) -> Result<(), DecodeError> {
         match key.kind {
             DocumentKind::RelayCluster => {
-                let cluster = decode::cluster(read(body)?)?;
+                let cluster = decode::decode_cluster(decode_protobuf_body(body)?)?;
                 self.clusters.insert(key.clone(), cluster);
             }
             DocumentKind::DkimKey => {
-                let signing_key = decode::signing_key(read(body)?)?;
+                let signing_key = decode::decode_dkim_key(decode_protobuf_body(body)?)?;
                 self.keys.insert(key.clone(), signing_key);
             }
             DocumentKind::Credential => {
-                let credential = decode::credential(read(body)?);
+                let credential = decode::decode_credential(decode_protobuf_body(body)?);
                 self.credentials.insert(key.clone(), credential);
             }
             DocumentKind::EdgePool | DocumentKind::DeliveryPool => {
                 self.pools
-                    .insert(key.clone(), AppliedPool::read(key, body)?);
+                    .insert(key.clone(), DecodedNodePool::decode(key, body)?);
                 // Every node uses the first pool by name, regardless of arrival order.
                 let mut same = self.pools.keys().filter(|other| other.kind == key.kind);
                 if let (Some(first), Some(second)) = (same.next(), same.next()) {
@@ -107,29 +107,29 @@ impl Documents {
                 }
             }
             DocumentKind::EventSink => {
-                let sink = Sink::from_body(key, read(body)?)?;
+                let sink = WebhookSettings::from_body(key, decode_protobuf_body(body)?)?;
                 self.sinks.insert(key.clone(), Arc::new(sink));
             }
             DocumentKind::SinkSecret => {
-                let sealed = decode::credential(read(body)?);
+                let sealed = decode::decode_credential(decode_protobuf_body(body)?);
                 self.sink_secrets.insert(key.clone(), sealed);
             }
             DocumentKind::CaBundle => {
-                let body: CaBundleBody = read(body)?;
+                let body: CaBundleBody = decode_protobuf_body(body)?;
                 let bundle = (body.certificates.into(), body.of_pool);
                 self.ca_bundles.insert(key.clone(), bundle);
             }
             DocumentKind::TokenIssuer => {
-                let issuer = token_issuer::from_body(read(body)?)?;
+                let issuer = token_issuer::decode_token_issuer(decode_protobuf_body(body)?)?;
                 self.issuers.insert(key.clone(), issuer);
             }
             DocumentKind::SubmissionAccount => {
-                let login = decode::decode_account(read(body)?)?;
+                let login = decode::decode_account(decode_protobuf_body(body)?)?;
                 let former = self.accounts.insert(key.clone(), login);
                 changed.accounts.entry(key.clone()).or_insert(former);
             }
             DocumentKind::RelayDomain => {
-                let mut body: DomainBody = read(body)?;
+                let mut body: DomainBody = decode_protobuf_body(body)?;
                 if let Some(retired) = body.retired.take() {
                     body.domain = retired.domain;
                     (body.inbound, body.outbound) = (retired.inbound, retired.outbound);
@@ -183,59 +183,60 @@ impl Documents {
     }
 
     /// Returns the DKIM signing keys, still encrypted.
-    pub fn signing_keys(&self) -> impl Iterator<Item = (&DocumentKey, &Key)> {
+    pub fn encrypted_dkim_keys(&self) -> impl Iterator<Item = (&DocumentKey, &EncryptedDkimKey)> {
         self.keys.iter()
     }
 
-    /// Returns the sealed smart host credentials ([`crate::seal::SealContext::credential`]).
-    pub fn credentials(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
+    /// Returns the smart host credentials, still encrypted
+    /// ([`crate::seal::SealContext::for_smart_host_credential`]).
+    pub fn credentials(&self) -> impl Iterator<Item = (&DocumentKey, &SealedSecret)> {
         self.credentials.iter()
     }
 
     /// Returns the webhooks' secrets, still encrypted.
-    pub fn sink_secrets(&self) -> impl Iterator<Item = (&DocumentKey, &Sealed)> {
+    pub fn sink_secrets(&self) -> impl Iterator<Item = (&DocumentKey, &SealedSecret)> {
         self.sink_secrets.iter()
     }
 
     /// Builds the catalog. `base` provides the settings of the node's own pool.
-    pub fn catalog(&self, base: &Catalog) -> Catalog {
+    pub fn build_catalog(&self, base: &Catalog) -> Catalog {
         let mut catalog = Catalog {
-            outdated: base.outdated.clone(),
-            edge: base.edge.clone(),
+            outdated_reason: base.outdated_reason.clone(),
+            edge_settings: base.edge_settings.clone(),
             edge_hostname: base.edge_hostname.clone(),
             delivery_hostname: base.delivery_hostname.clone(),
-            delivery: base.delivery.clone(),
+            delivery_settings: base.delivery_settings.clone(),
             smart_hosts: base.smart_hosts.clone(),
             ca_bundles: base.ca_bundles.clone(),
-            sinks: self.sinks.values().cloned().collect(),
+            event_sinks: self.sinks.values().cloned().collect(),
             ..Catalog::default()
         };
         self.pools
             .values()
-            .for_each(|pool| pool.apply_to(&mut catalog));
+            .for_each(|pool| pool.apply_to_catalog(&mut catalog));
         for (key, (bundle, of_pool)) in &self.ca_bundles {
-            let name = qualified_name(&key.namespace, &key.name);
+            let name = namespaced_secret_name(&key.namespace, &key.name);
             catalog.pool_ca_names.extend(of_pool.then(|| name.clone()));
             catalog.ca_bundles.insert(name, Some(bundle.clone()));
         }
         catalog.cluster_namespace = self.clusters.keys().next().map(|key| key.namespace.clone());
         // There should be one cluster document. With two, every node uses the first by name.
         if let Some(cluster) = self.clusters.values().next() {
-            catalog.resolvers = cluster.resolvers.clone();
-            catalog.retry = cluster.retry.clone().unwrap_or_default();
-            catalog.log_addresses = cluster.log_addresses;
+            catalog.dns_servers = cluster.resolvers.clone();
+            catalog.retry_schedule = cluster.retry.clone().unwrap_or_default();
+            catalog.address_log_detail = cluster.log_addresses;
             catalog.hostname = cluster.hostname.clone();
             catalog.private_token_endpoints = cluster.private_token_endpoints;
             catalog.recipient_restrictions = cluster.recipient_restrictions.clone();
-            catalog.events = cluster.events;
-            catalog.suppression = cluster.suppression;
-            catalog.sink_networks = cluster.sink_networks.clone();
-            catalog.pacing = cluster.pacing.clone();
+            catalog.event_history_settings = cluster.events;
+            catalog.suppression_settings = cluster.suppression;
+            catalog.webhook_networks = cluster.sink_networks.clone();
+            catalog.rate_limit_settings = cluster.pacing.clone();
             catalog.next_hop_networks = cluster.next_hop_networks.clone();
             catalog.token_lifetime_max = cluster.token_lifetime_max;
         }
         catalog.token_issuer = self.issuers.values().next().cloned();
-        let mut declared = Declarations::default();
+        let mut declared = DomainDeclarationIndex::default();
         for domain in self.domains.values() {
             declared.add(DomainDeclaration {
                 domain: domain.domain.clone(),
@@ -245,14 +246,14 @@ impl Documents {
             });
             if let Some(inbound) = &domain.inbound {
                 catalog
-                    .inbound
+                    .inbound_by_domain
                     .insert(domain.domain.clone(), inbound.clone());
             }
             let Some(outbound) = &domain.outbound else {
                 continue;
             };
             catalog
-                .dkim
+                .dkim_settings
                 .extend(outbound.sign.map(|defer_without| DkimSettings {
                     tenant: outbound.tenant.clone(),
                     domain: domain.domain.clone(),
@@ -260,17 +261,20 @@ impl Documents {
                     defer_without_key: defer_without,
                     sign_headers: outbound.sign_headers.clone(),
                 }));
-            let allowed_senders = outbound.networks.iter().map(|network| AllowedSender {
-                network: *network,
-                principal: Principal {
-                    tenant: outbound.tenant.clone(),
-                    class: outbound.class.clone(),
-                    name: format!("network {network} of {}", domain.domain).into(),
-                    domain: domain.domain.clone(),
-                    messages_per_hour: outbound.limits.messages,
-                    recipients_per_hour: outbound.limits.recipients,
-                },
-            });
+            let allowed_senders = outbound
+                .networks
+                .iter()
+                .map(|network| AllowedSenderNetwork {
+                    network: *network,
+                    principal: NetworkPrincipal {
+                        tenant: outbound.tenant.clone(),
+                        class: outbound.class.clone(),
+                        name: format!("network {network} of {}", domain.domain).into(),
+                        domain: domain.domain.clone(),
+                        messages_per_hour: outbound.limits.messages,
+                        recipients_per_hour: outbound.limits.recipients,
+                    },
+                });
             catalog.allowed_senders.extend(allowed_senders);
             if !outbound.smart_hosts.is_empty() {
                 let hosts = outbound.smart_hosts.clone();
@@ -287,7 +291,7 @@ impl Documents {
                 catalog.add_return_path(&domain.tenant, &domain.domain, path);
             }
         }
-        self.add_accounts(&mut catalog);
+        self.add_accounts_to_catalog(&mut catalog);
         for (former, since_ms) in self.retired.values() {
             self.add_retired_domain(&mut catalog, former, *since_ms);
         }
@@ -295,7 +299,7 @@ impl Documents {
         catalog
     }
 
-    fn add_accounts(&self, catalog: &mut Catalog) {
+    fn add_accounts_to_catalog(&self, catalog: &mut Catalog) {
         if self.accounts.is_empty() {
             return;
         }
@@ -307,7 +311,7 @@ impl Documents {
             self.domains.values().filter_map(outbound).collect();
         for (key, login) in &self.accounts {
             let class_of = |sender: &AddressPattern| {
-                let declared = catalog.declarations.outbound(sender.domain())?;
+                let declared = catalog.declarations.outbound_pattern_for(sender.domain())?;
                 classes.get(declared).cloned()
             };
             let class = login.class.clone();
@@ -316,14 +320,14 @@ impl Documents {
                 name: format!("account {} of {}", login.username, key.namespace).into(),
                 username: login.username.clone(),
                 tenant: key.namespace.as_str().into(),
-                class: class.unwrap_or_else(|| DEFAULT_CLASS.into()),
+                class: class.unwrap_or_else(|| DEFAULT_MAIL_CLASS.into()),
                 verifiers: login.verifiers.clone(),
                 service_account: login.service_account.as_deref().map(Into::into),
                 networks: login.networks.clone(),
                 messages_per_hour: login.limits.messages,
                 recipients_per_hour: login.limits.recipients,
                 suspended: login.suspended,
-                senders: login.senders.clone(),
+                sender_patterns: login.senders.clone(),
                 declared: catalog.declarations.clone(),
             };
             catalog.accounts.add(account);
@@ -333,15 +337,17 @@ impl Documents {
     /// Adds to the catalog the settings that a removed domain's queued mail still needs.
     fn add_retired_domain(&self, catalog: &mut Catalog, former: &Domain, since_ms: u64) {
         let name = &former.domain;
-        catalog.removed.add(name, &former.tenant, since_ms);
+        catalog
+            .removed
+            .record_removal(name, &former.tenant, since_ms);
         if let Some(inbound) = &former.inbound {
             let targets = inbound.targets.clone();
-            catalog.add_retired_route(name, RetiredRoute::since(since_ms, targets));
+            catalog.add_retired_route(name, RemovedDomainRoute::removed_at(since_ms, targets));
         }
         let Some(outbound) = &former.outbound else {
             return;
         };
-        catalog.add_retired_sender(RetiredSender {
+        catalog.add_retired_sender(RemovedSenderDomain {
             tenant: outbound.tenant.clone(),
             domain: name.clone(),
             smart_hosts: outbound.smart_hosts.clone(),
@@ -354,7 +360,7 @@ impl Documents {
         if let Some(defer_without) = outbound.sign
             && !self.domains.values().any(again)
         {
-            catalog.keep_signing(DkimSettings {
+            catalog.retain_dkim_for_removed_domain(DkimSettings {
                 tenant: outbound.tenant.clone(),
                 domain: name.clone(),
                 keys: Vec::new(),
@@ -367,7 +373,7 @@ impl Documents {
 
 /// Rejects each changed document whose name is already taken, restoring its previous version. Runs
 /// after all upserts, since one change may move a name between documents.
-fn reject_duplicates<V>(
+fn roll_back_duplicate_names<V>(
     all: &mut BTreeMap<DocumentKey, V>,
     changed: BTreeMap<DocumentKey, Option<V>>,
     name_of: impl Fn(&V) -> String,
@@ -399,7 +405,7 @@ fn index_allowed_senders(catalog: &mut Catalog) {
     catalog.allowed_senders.sort_by(|a, b| {
         let specific = b.network.prefix_len().cmp(&a.network.prefix_len());
         // `*` sorts last, because a client's own domains are more specific.
-        let wide = |grant: &AllowedSender| &*grant.principal.domain == EVERY_DOMAIN;
+        let wide = |grant: &AllowedSenderNetwork| &*grant.principal.domain == MATCH_ALL_WILDCARD;
         let specific = specific.then_with(|| wide(a).cmp(&wide(b)));
         specific.then_with(|| {
             let (of_a, of_b) = (&a.principal, &b.principal);
@@ -413,7 +419,7 @@ fn index_allowed_senders(catalog: &mut Catalog) {
             .or_default()
             .push(n);
     }
-    catalog.senders = senders;
+    catalog.permitted_sender_networks = senders;
 }
 
 #[cfg(test)]
@@ -430,7 +436,7 @@ mod tests {
         let domain = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: d}\nspec: {domain: d.test, inbound: \
                       {targets: [{host: a.test, tls: Encrypted}, {host: b.test, tls: Required}]}}\n";
         let compiled = compile_dir(vec![("d.yaml".into(), domain.into())]).unwrap();
-        let Route::Targets(targets) = compiled.catalog().route("d.test") else {
+        let Route::Targets(targets) = compiled.to_catalog().route("d.test") else {
             panic!("it has targets");
         };
         let policies: Vec<TlsPolicy> = targets.iter().map(|target| target.tls).collect();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::catalog::Catalog;
-use crate::hostname::Hostname;
+use crate::hostname::EffectiveHostname;
 
 /// The candidate sender domains for DSNs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -29,13 +29,16 @@ pub struct DsnSenderDomain<'a> {
 
 impl DsnSenderDomains {
     /// Builds the candidates for a queue node with this hostname.
-    pub fn new(hostname: Hostname<'_>, catalog: &Catalog) -> DsnSenderDomains {
+    pub fn new(hostname: EffectiveHostname<'_>, catalog: &Catalog) -> DsnSenderDomains {
         let mut tenants: BTreeMap<Arc<str>, BTreeMap<Arc<str>, bool>> = BTreeMap::new();
         if !hostname.qualified {
             let declared = catalog.declarations.non_wildcard();
             let declared = declared.filter(|one| one.inbound || one.outbound);
             let declared = declared.map(|one| (&one.tenant, &one.domain, false));
-            let signed = catalog.dkim.iter().map(|of| (&of.tenant, &of.domain, true));
+            let signed = catalog
+                .dkim_settings
+                .iter()
+                .map(|of| (&of.tenant, &of.domain, true));
             for (tenant, domain, signed) in declared.chain(signed) {
                 // A wildcard cannot be a sender domain.
                 if !domain.contains('*') {
@@ -52,7 +55,7 @@ impl DsnSenderDomains {
     }
 
     /// Creates a value that always uses `name`.
-    pub fn named(name: &str) -> DsnSenderDomains {
+    pub fn with_fixed_domain(name: &str) -> DsnSenderDomains {
         DsnSenderDomains {
             name: name.into(),
             qualified: true,
@@ -65,7 +68,7 @@ impl DsnSenderDomains {
     /// `message_domains`, the message's own domains. `accepted_domain` is the domain that the
     /// message was accepted for. It is the fallback if the queue node lacks the config, as when
     /// other nodes read their own directories.
-    pub fn choose<'a>(
+    pub fn choose_sender_domain<'a>(
         &'a self,
         tenant: &str,
         message_domains: &[&str],
@@ -92,7 +95,7 @@ impl DsnSenderDomains {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::load_dir;
+    use crate::compile_files_to_catalog;
 
     fn domain(namespace: &str, domain: &str, spec: &str) -> String {
         let name = domain.replace('.', "-");
@@ -116,10 +119,10 @@ mod tests {
             // A domain without networks is still a candidate, because accounts may send from it.
             domain("d", "d2.example", "outbound: {dkim: {mode: 'Off'}}"),
         ];
-        let catalog = load_dir(vec![("a.yaml".into(), text.concat())]).unwrap();
+        let catalog = compile_files_to_catalog(vec![("a.yaml".into(), text.concat())]).unwrap();
         let choose_domain = |name, qualified, tenant: &str, near: &[&str]| {
-            let domains = DsnSenderDomains::new(Hostname { name, qualified }, &catalog);
-            let found = domains.choose(tenant, near, near[0]);
+            let domains = DsnSenderDomains::new(EffectiveHostname { name, qualified }, &catalog);
+            let found = domains.choose_sender_domain(tenant, near, near[0]);
             (found.domain.to_owned(), found.is_fallback)
         };
         let fallback_to = |domain: &str| (domain.to_owned(), true);

@@ -33,7 +33,7 @@ pub struct EdgeSettings {
     /// Where client addresses come from, or `None` if that is not configured.
     pub client_address: Option<ClientAddress>,
     /// Networks of trusted proxies that send PROXY protocol headers.
-    pub proxies: ProxyNetworks,
+    pub proxies: TrustedProxyNetworks,
     /// Per-port settings, if any are declared.
     pub listeners: Vec<ListenerSettings>,
     /// The authserv-id (RFC 8601 section 2.5), lower-case A-labels; `None`: the node's host name.
@@ -65,7 +65,7 @@ pub struct ListenerSettings {
 
 impl SmtpExtension {
     /// Returns the extension's EHLO keyword.
-    pub fn keyword(self) -> &'static str {
+    pub fn ehlo_keyword(self) -> &'static str {
         match self {
             SmtpExtension::Pipelining => "PIPELINING",
             SmtpExtension::Size => "SIZE",
@@ -81,9 +81,9 @@ impl SmtpExtension {
 
 /// Networks of trusted proxies, which send PROXY protocol headers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ProxyNetworks(Arc<[IpNet]>);
+pub struct TrustedProxyNetworks(Arc<[IpNet]>);
 
-impl ProxyNetworks {
+impl TrustedProxyNetworks {
     /// Returns true if `address` belongs to a trusted proxy.
     pub fn contains(&self, address: IpAddr) -> bool {
         let address = address.to_canonical();
@@ -101,17 +101,17 @@ impl ProxyNetworks {
     }
 }
 
-impl FromIterator<IpNet> for ProxyNetworks {
-    fn from_iter<I: IntoIterator<Item = IpNet>>(networks: I) -> ProxyNetworks {
-        ProxyNetworks(networks.into_iter().collect())
+impl FromIterator<IpNet> for TrustedProxyNetworks {
+    fn from_iter<I: IntoIterator<Item = IpNet>>(networks: I) -> TrustedProxyNetworks {
+        TrustedProxyNetworks(networks.into_iter().collect())
     }
 }
 
 /// Parses a list of networks separated by commas or whitespace.
-impl FromStr for ProxyNetworks {
+impl FromStr for TrustedProxyNetworks {
     type Err = NetworkError;
 
-    fn from_str(text: &str) -> Result<ProxyNetworks, NetworkError> {
+    fn from_str(text: &str) -> Result<TrustedProxyNetworks, NetworkError> {
         let words = text.split([',', ' ', '\t', '\n']);
         let words = words.filter(|word| !word.is_empty());
         words.map(parse_proxy_network).collect()
@@ -130,7 +130,7 @@ impl EdgeSettings {
             greeting_pause: Duration::ZERO,
             disabled_extensions: Vec::new(),
             client_address: None,
-            proxies: ProxyNetworks::default(),
+            proxies: TrustedProxyNetworks::default(),
             listeners: Vec::new(),
             authentication_id: None,
             milters: Arc::default(),
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn proxy_networks_parse_from_list() {
-        let proxies: ProxyNetworks = "10.0.0.0/8, 2001:db8::/32".parse().unwrap();
+        let proxies: TrustedProxyNetworks = "10.0.0.0/8, 2001:db8::/32".parse().unwrap();
         for (address, trusted) in [
             ("10.1.2.3", true),
             ("::ffff:10.1.2.3", true),
@@ -163,15 +163,15 @@ mod tests {
         ] {
             assert_eq!(proxies.contains(address.parse().unwrap()), trusted);
         }
-        assert!("".parse::<ProxyNetworks>().unwrap().is_empty());
-        let everybody = "10.0.0.0/8,0.0.0.0/0".parse::<ProxyNetworks>();
+        assert!("".parse::<TrustedProxyNetworks>().unwrap().is_empty());
+        let everybody = "10.0.0.0/8,0.0.0.0/0".parse::<TrustedProxyNetworks>();
         assert!(
             everybody
                 .unwrap_err()
                 .to_string()
                 .contains("any address in a header")
         );
-        let address = "10.0.0.7".parse::<ProxyNetworks>();
+        let address = "10.0.0.7".parse::<TrustedProxyNetworks>();
         assert!(
             address
                 .unwrap_err()

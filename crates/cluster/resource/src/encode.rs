@@ -5,21 +5,21 @@ use std::fmt::Display;
 use std::iter::Enumerate;
 use std::slice::Iter;
 
-pub use crate::kind::delivery_pool::encode::delivery_pool;
-pub use crate::kind::dkim_key::encode::{DkimKeyInfo, dkim_key};
-pub use crate::kind::edge_pool::encode::edge_pool;
-pub use crate::kind::event_sink::encode::event_sink;
-pub use crate::kind::queue_pool::encode::queue_pool;
-pub use crate::kind::relay_cluster::encode::relay_cluster;
-pub use crate::kind::relay_domain::encode::{placeholder_domain, relay_domain};
+pub use crate::kind::delivery_pool::encode::validate_delivery_pool;
+pub use crate::kind::dkim_key::encode::{DkimKeyInfo, encode_dkim_key_document};
+pub use crate::kind::edge_pool::encode::validate_edge_pool;
+pub use crate::kind::event_sink::encode::encode_event_sink;
+pub use crate::kind::queue_pool::encode::validate_queue_pool;
+pub use crate::kind::relay_cluster::encode::encode_relay_cluster;
+pub use crate::kind::relay_domain::encode::{encode_placeholder_domain, encode_relay_domain};
 pub use crate::kind::submission_account::encode::{
-    AccountSecret, account_username, submission_account,
+    AccountSecret, account_username, encode_submission_account,
 };
 
-pub use crate::ca_bundle::ca_bundle;
+pub use crate::ca_bundle::encode_ca_bundle_document;
 use crate::document::{BODY_BYTES_MAX, Document};
-pub use crate::smart_host::credential;
-pub use crate::token_issuer::token_issuer;
+pub use crate::smart_host::encode_credential_document;
+pub use crate::token_issuer::encode_token_issuer_document;
 
 /// A validation error in one field.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,11 +63,11 @@ pub struct ResourceId<'a> {
 
 /// Collects validation errors.
 #[derive(Default)]
-pub(crate) struct Validator {
+pub(crate) struct FieldErrorCollector {
     pub errors: Vec<FieldError>,
 }
 
-impl Validator {
+impl FieldErrorCollector {
     pub fn add_error(&mut self, field: impl Into<String>, text: impl Into<String>) {
         self.errors.push(FieldError {
             field: field.into(),
@@ -83,7 +83,7 @@ impl Validator {
     }
 
     /// Enumerates a list, recording an error if it has more than `max` entries.
-    pub fn enumerate_bounded<'a, I>(
+    pub fn enumerate_with_max_len<'a, I>(
         &mut self,
         field: &str,
         max: usize,
@@ -103,7 +103,7 @@ impl Validator {
         list: &[I],
         parse: impl Fn(&I) -> Result<T, E>,
     ) -> Vec<T> {
-        self.enumerate_bounded(field, max, list)
+        self.enumerate_with_max_len(field, max, list)
             .filter_map(|(n, one)| self.ok_or_record(&format!("{field}[{n}]"), parse(one)))
             .collect()
     }
@@ -121,10 +121,10 @@ impl Validator {
             );
             self.add_error("spec", text);
         }
-        self.finish(document)
+        self.into_result(document)
     }
 
-    pub fn finish<T>(self, value: Option<T>) -> Result<T, Vec<FieldError>> {
+    pub fn into_result<T>(self, value: Option<T>) -> Result<T, Vec<FieldError>> {
         match value {
             Some(value) if self.errors.is_empty() => Ok(value),
             _ => Err(self.errors),

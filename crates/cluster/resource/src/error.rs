@@ -4,7 +4,7 @@ use std::fmt;
 
 /// One error or warning, with its location.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigDiagnostic {
     /// Name of the file as it was given.
     pub file: String,
     /// Number of the YAML document in that file, from 1.
@@ -19,7 +19,7 @@ pub struct Problem {
     pub text: String,
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigDiagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.line {
             0 => write!(f, "{}, document {}", self.file, self.document)?,
@@ -37,12 +37,12 @@ impl fmt::Display for Problem {
 
 /// All errors found in a set of resources, displayed one per line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub struct InvalidResources {
+pub struct InvalidResourcesError {
     /// The errors. Never empty.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ConfigDiagnostic>,
 }
 
-impl fmt::Display for InvalidResources {
+impl fmt::Display for InvalidResourcesError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (n, problem) in self.problems.iter().enumerate() {
             if n > 0 {

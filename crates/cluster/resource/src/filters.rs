@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::encode::Validator;
+use crate::encode::FieldErrorCollector;
 use crate::kind::edge_pool::filters::{
     ANSWERS_MAX, BLOCK_LISTS_MAX, MILTER_SECONDS_MAX, MILTERS_MAX, ZONE_OCTETS_MAX,
 };
 use crate::kind::{BlockListAction, BlockListSpec, MilterFailure, MilterMail, MilterSpec};
-use crate::validate::{DomainError, check_bounds, parse_domain, parse_host, parse_label};
+use crate::validate::{DomainError, check_bounds, parse_dns_label, parse_domain, parse_host};
 
 /// Maximum Unix socket path length: Linux's `sun_path` without the terminating NUL.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
@@ -97,7 +97,7 @@ impl fmt::Display for MilterAddress {
 impl MilterMail {
     /// Returns true if the milter applies to a message. `submitted` is true if the client may
     /// relay.
-    pub fn covers(self, submitted: bool) -> bool {
+    pub fn applies_to_mail(self, submitted: bool) -> bool {
         match self {
             MilterMail::All => true,
             MilterMail::Inbound => !submitted,
@@ -113,7 +113,8 @@ pub struct BlockListSettings {
     pub zone: Arc<str>,
     /// The action for mail from a listed client.
     pub action: BlockListAction,
-    /// Answers that mean "listed". Empty uses the defaults: see [`BlockListSettings::is_listing`].
+    /// Answers that mean "listed". Empty uses the defaults: see
+    /// [`BlockListSettings::answer_means_listed`].
     pub answers: Vec<Ipv4Addr>,
 }
 
@@ -123,7 +124,7 @@ impl BlockListSettings {
     /// Entries are in 127.0.0.0/8 (RFC 5782 section 2.3). Other answers come from resolvers that
     /// rewrite NXDOMAIN, or zones that changed owner. Lists answer 127.0.0.1 or 127.255.255.x to
     /// resolvers that they do not serve.
-    pub fn is_listing(&self, answer: Ipv4Addr) -> bool {
+    pub fn answer_means_listed(&self, answer: Ipv4Addr) -> bool {
         if !self.answers.is_empty() {
             return self.answers.contains(&answer);
         }
@@ -132,15 +133,18 @@ impl BlockListSettings {
 }
 
 /// Returns the valid entries of `spec.milters` and records errors for the rest.
-pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[MilterSettings]> {
-    let numbered = check.enumerate_bounded("spec.milters", MILTERS_MAX, specs);
+pub(crate) fn parse_milters(
+    check: &mut FieldErrorCollector,
+    specs: &[MilterSpec],
+) -> Arc<[MilterSettings]> {
+    let numbered = check.enumerate_with_max_len("spec.milters", MILTERS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.milters[{n}].{name}");
         if specs[..n].iter().any(|other| other.name == spec.name) {
             let text = format!("two milters are called `{}`; rename one", spec.name);
             check.add_error(field("name"), text);
         }
-        let name = check.ok_or_record(&field("name"), parse_label(&spec.name));
+        let name = check.ok_or_record(&field("name"), parse_dns_label(&spec.name));
         let address = check.ok_or_record(&field("address"), MilterAddress::parse(&spec.address));
         let seconds = check_bounds(spec.timeout_seconds, 1, MILTER_SECONDS_MAX);
         let seconds = check.ok_or_record(&field("timeoutSeconds"), seconds);
@@ -157,16 +161,16 @@ pub(crate) fn milters(check: &mut Validator, specs: &[MilterSpec]) -> Arc<[Milte
 
 /// Returns the valid entries of `spec.blockLists` and records errors for the rest. A zone may
 /// appear twice, to reject on some answers and mark on others.
-pub(crate) fn block_lists(
-    check: &mut Validator,
+pub(crate) fn parse_block_lists(
+    check: &mut FieldErrorCollector,
     specs: &[BlockListSpec],
 ) -> Arc<[BlockListSettings]> {
-    let numbered = check.enumerate_bounded("spec.blockLists", BLOCK_LISTS_MAX, specs);
+    let numbered = check.enumerate_with_max_len("spec.blockLists", BLOCK_LISTS_MAX, specs);
     let good = numbered.filter_map(|(n, spec)| {
         let field = |name: &str| format!("spec.blockLists[{n}].{name}");
-        let zone = check.ok_or_record(&field("zone"), parse_zone(&spec.zone));
+        let zone = check.ok_or_record(&field("zone"), parse_block_list_zone(&spec.zone));
         let answers = check.parse_each(&field("answers"), ANSWERS_MAX, &spec.answers, |text| {
-            parse_answer(text)
+            parse_block_list_answer(text)
         });
         Some(BlockListSettings {
             zone: zone?.into(),
@@ -194,7 +198,7 @@ enum BlockListError {
     Answer(String),
 }
 
-fn parse_zone(text: &str) -> Result<String, BlockListError> {
+fn parse_block_list_zone(text: &str) -> Result<String, BlockListError> {
     let zone = parse_domain(text)?;
     match zone.len() {
         ..=ZONE_OCTETS_MAX => Ok(zone),
@@ -202,7 +206,7 @@ fn parse_zone(text: &str) -> Result<String, BlockListError> {
     }
 }
 
-fn parse_answer(text: &str) -> Result<Ipv4Addr, BlockListError> {
+fn parse_block_list_answer(text: &str) -> Result<Ipv4Addr, BlockListError> {
     let answer = text.parse().ok().filter(Ipv4Addr::is_loopback);
     answer.ok_or_else(|| BlockListError::Answer(text.into()))
 }

@@ -7,10 +7,11 @@ use crate::catalog::Catalog;
 use crate::validate::{DomainError, parse_domain};
 
 /// Suffixes of names that resolve only on one machine or in one Kubernetes cluster.
-const LOCAL_SUFFIXES: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
+const LOCAL_HOSTNAME_SUFFIXES: [&str; 4] = ["localhost", "localdomain", "svc", "cluster.local"];
 /// Suffixes used in private networks. Such a name counts as qualified if configured explicitly, but
 /// not as a machine's own name.
-const PRIVATE_SUFFIXES: [&str; 6] = ["local", "internal", "lan", "home", "home.arpa", "intranet"];
+const PRIVATE_NETWORK_SUFFIXES: [&str; 6] =
+    ["local", "internal", "lan", "home", "home.arpa", "intranet"];
 
 /// A node's candidate hostnames in order of precedence, normalized by [`parse_hostname`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +28,7 @@ pub struct HostnameCandidates<'a> {
 
 /// A node's effective hostname.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Hostname<'a> {
+pub struct EffectiveHostname<'a> {
     /// The hostname, as lower-case A-labels.
     pub name: &'a str,
     /// The name is fully qualified, so it can be used in EHLO and as a sender domain.
@@ -36,26 +37,27 @@ pub struct Hostname<'a> {
 
 impl<'a> HostnameCandidates<'a> {
     /// Returns the first qualified name, or else the first name.
-    pub fn select(self) -> Hostname<'a> {
+    pub fn select_preferred(self) -> EffectiveHostname<'a> {
         let HostnameCandidates {
             pool,
             process,
             cluster,
             machine,
         } = self;
-        // An internal pool may have a cluster-local name on purpose. If a pool has no name, the
-        // operator passes its Service's name as a flag.
+        // A pool's hostname counts as qualified even with a cluster-local suffix, which an internal
+        // pool may use on purpose. If a pool has no hostname, the operator passes its Service's
+        // name as a flag.
         let pool = pool.map(|name| {
             (
                 name,
-                name.contains('.') && !has_suffix(name, &LOCAL_SUFFIXES[..2]),
+                name.contains('.') && !has_suffix(name, &LOCAL_HOSTNAME_SUFFIXES[..2]),
             )
         });
-        let configured = |name| (name, is_qualified(name));
+        let configured = |name| (name, is_fully_qualified(name));
         let found = |name| {
             (
                 name,
-                is_qualified(name) && !has_suffix(name, &PRIVATE_SUFFIXES),
+                is_fully_qualified(name) && !has_suffix(name, &PRIVATE_NETWORK_SUFFIXES),
             )
         };
         let all = [
@@ -67,13 +69,13 @@ impl<'a> HostnameCandidates<'a> {
         let mut given = all.into_iter().flatten();
         let first = given.clone().next().unwrap_or(("localhost", false));
         let (name, qualified) = given.find(|(_, qualified)| *qualified).unwrap_or(first);
-        Hostname { name, qualified }
+        EffectiveHostname { name, qualified }
     }
 }
 
 /// Returns true if the name has a dot and no local-only suffix.
-fn is_qualified(name: &str) -> bool {
-    name.contains('.') && !has_suffix(name, &LOCAL_SUFFIXES)
+fn is_fully_qualified(name: &str) -> bool {
+    name.contains('.') && !has_suffix(name, &LOCAL_HOSTNAME_SUFFIXES)
 }
 
 fn has_suffix(name: &str, endings: &[&str]) -> bool {
@@ -95,7 +97,7 @@ pub struct ProcessHostnames {
 
 impl ProcessHostnames {
     /// Creates a value with an explicitly given name.
-    pub fn explicit(name: &str) -> ProcessHostnames {
+    pub fn from_explicit_name(name: &str) -> ProcessHostnames {
         ProcessHostnames {
             given: Some(name.into()),
             machine: None,
@@ -103,28 +105,32 @@ impl ProcessHostnames {
     }
 
     /// Returns the effective hostname of an edge node.
-    pub fn for_edge<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.resolve(catalog, catalog.and_then(Catalog::edge_hostname))
+    pub fn for_edge<'a>(&'a self, catalog: Option<&'a Catalog>) -> EffectiveHostname<'a> {
+        self.effective_hostname(catalog, catalog.and_then(Catalog::edge_hostname))
     }
 
     /// Returns the effective hostname of a delivery node.
-    pub fn for_delivery<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.resolve(catalog, catalog.and_then(Catalog::delivery_hostname))
+    pub fn for_delivery<'a>(&'a self, catalog: Option<&'a Catalog>) -> EffectiveHostname<'a> {
+        self.effective_hostname(catalog, catalog.and_then(Catalog::delivery_hostname))
     }
 
     /// Returns the effective hostname of a queue node. Queue pools have no hostname setting.
-    pub fn for_queue<'a>(&'a self, catalog: Option<&'a Catalog>) -> Hostname<'a> {
-        self.resolve(catalog, None)
+    pub fn for_queue<'a>(&'a self, catalog: Option<&'a Catalog>) -> EffectiveHostname<'a> {
+        self.effective_hostname(catalog, None)
     }
 
-    fn resolve<'a>(&'a self, catalog: Option<&'a Catalog>, pool: Option<&'a str>) -> Hostname<'a> {
+    fn effective_hostname<'a>(
+        &'a self,
+        catalog: Option<&'a Catalog>,
+        pool: Option<&'a str>,
+    ) -> EffectiveHostname<'a> {
         let names = HostnameCandidates {
             pool,
             process: self.given.as_deref(),
             cluster: catalog.and_then(Catalog::hostname),
             machine: self.machine.as_deref(),
         };
-        names.select()
+        names.select_preferred()
     }
 }
 
@@ -187,7 +193,7 @@ pub fn parse_hostname(text: &str) -> Result<Option<String>, HostnameError> {
 mod tests {
     use super::*;
 
-    fn decide(names: [Option<&str>; 4]) -> (String, bool) {
+    fn select_hostname(names: [Option<&str>; 4]) -> (String, bool) {
         let [pool, process, cluster, machine] = names;
         let names = HostnameCandidates {
             pool,
@@ -195,7 +201,7 @@ mod tests {
             cluster,
             machine,
         };
-        let found = names.select();
+        let found = names.select_preferred();
         (found.name.to_owned(), found.qualified)
     }
 
@@ -210,10 +216,10 @@ mod tests {
         for (n, expected) in all.iter().enumerate() {
             let mut names = all;
             names[..n].fill(None);
-            assert_eq!(decide(names), (expected.unwrap().to_owned(), true));
+            assert_eq!(select_hostname(names), (expected.unwrap().to_owned(), true));
             // Unqualified names are skipped.
             names[..n].fill(Some("15b0717dc4c2"));
-            assert_eq!(decide(names), (expected.unwrap().to_owned(), true));
+            assert_eq!(select_hostname(names), (expected.unwrap().to_owned(), true));
         }
     }
 
@@ -227,16 +233,23 @@ mod tests {
             "relay-edge.mail.svc",
             "relay-queue-0.relay-queue.mail.svc.cluster.local",
         ] {
-            assert_eq!(decide([None, Some(name), None, None]), (name.into(), false));
-            assert_eq!(decide([None, None, None, Some(name)]), (name.into(), false));
+            assert_eq!(
+                select_hostname([None, Some(name), None, None]),
+                (name.into(), false)
+            );
+            assert_eq!(
+                select_hostname([None, None, None, Some(name)]),
+                (name.into(), false)
+            );
         }
-        assert_eq!(decide([None; 4]), ("localhost".into(), false));
+        assert_eq!(select_hostname([None; 4]), ("localhost".into(), false));
         // A private suffix is qualified only if configured explicitly.
         let private = Some("mail.corp.internal");
-        assert!(!decide([None, None, None, private]).1);
-        assert!(decide([None, private, None, None]).1);
+        assert!(!select_hostname([None, None, None, private]).1);
+        assert!(select_hostname([None, private, None, None]).1);
         assert!(
-            decide([Some("smtp.mail.svc"), None, Some("mx.example"), None]).0 == "smtp.mail.svc"
+            select_hostname([Some("smtp.mail.svc"), None, Some("mx.example"), None]).0
+                == "smtp.mail.svc"
         );
     }
 

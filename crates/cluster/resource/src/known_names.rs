@@ -8,9 +8,9 @@ use crate::route::SmartHost;
 use crate::target::Target;
 
 /// The tenants, mail classes and next hops that a configuration declares. Returned by
-/// [`Catalog::known_names`].
+/// [`Catalog::declared_names`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct KnownNames {
+pub struct DeclaredNames {
     /// Tenants that have a RelayDomain.
     pub tenants: BTreeSet<String>,
     /// Mail classes used by the declared domains, networks and accounts.
@@ -21,7 +21,7 @@ pub struct KnownNames {
     pub standby_hosts: BTreeSet<String>,
 }
 
-impl KnownNames {
+impl DeclaredNames {
     fn add_host(&mut self, target: &Target, is_first: bool) {
         let name = target.host.to_string().to_ascii_lowercase();
         let name = name.trim_end_matches('.').to_owned();
@@ -39,18 +39,18 @@ fn takes_any_domain(host: &SmartHost) -> bool {
 
 impl Catalog {
     /// The tenants, classes and next hops that are declared.
-    pub fn known_names(&self) -> KnownNames {
-        let inbound = self.inbound.values().map(|one| &one.class);
+    pub fn declared_names(&self) -> DeclaredNames {
+        let inbound = self.inbound_by_domain.values().map(|one| &one.class);
         let networks = self.allowed_senders.iter().map(|one| &one.principal.class);
         let accounts = self.accounts().map(|one| &one.class);
         let classes = inbound.chain(networks).chain(accounts);
-        let tenants = self.declarations.all().map(|one| one.tenant.to_string());
-        let mut names = KnownNames {
+        let tenants = self.declarations.iter().map(|one| one.tenant.to_string());
+        let mut names = DeclaredNames {
             tenants: tenants.collect(),
             classes: classes.map(ToString::to_string).collect(),
-            ..KnownNames::default()
+            ..DeclaredNames::default()
         };
-        for inbound in self.inbound.values() {
+        for inbound in self.inbound_by_domain.values() {
             for (n, target) in inbound.targets.iter().enumerate() {
                 names.add_host(target, n == 0);
             }
@@ -74,7 +74,7 @@ impl Catalog {
         if self.smart_hosts.iter().any(takes_any_domain) {
             return false;
         }
-        let senders = self.declarations.all().filter(|one| one.outbound);
+        let senders = self.declarations.iter().filter(|one| one.outbound);
         let mut senders = senders
             .filter(|one| tenant.is_none_or(|tenant| *one.tenant == *tenant))
             .peekable();

@@ -1,10 +1,10 @@
 //! Resource types, their validation, and the configuration that nodes derive from them.
 //!
 //! Users write resources ([`RelayDomainSpec`], [`RelayClusterSpec`], [`EdgePoolSpec`], …) in YAML.
-//! [`load_dir`] parses, defaults and validates them, encodes them as [`Document`]s, and builds the
-//! [`Catalog`] that edge and delivery nodes query. The operator and `postroad apply` produce the
-//! same documents and distribute them through the queue. A catalog is always valid. Every error
-//! names the file, document and field, and suggests a fix.
+//! [`compile_files_to_catalog`] parses, defaults and validates them, encodes them as [`Document`]s,
+//! and builds the [`Catalog`] that edge and delivery nodes query. The operator and `postroad apply`
+//! produce the same documents and distribute them through the queue. A catalog is always valid.
+//! Every error names the file, document and field, and suggests a fix.
 //!
 //! This crate is pure: it reads no files and no clock. The caller passes file names and contents.
 //!
@@ -37,13 +37,11 @@ mod edge_settings;
 pub mod encode;
 mod error;
 mod filters;
-mod hint;
 mod hostname;
 mod kind;
 mod known_names;
-mod lenient;
+mod lenient_yaml;
 mod names;
-mod node;
 mod ownership;
 pub mod pacing;
 mod parse;
@@ -68,50 +66,63 @@ mod text;
 mod token_issuer;
 mod validate;
 mod wildcard;
+mod yaml_hint;
+mod yaml_tree;
 
 pub use account::Account;
-pub use account_claims::{AccountClaim, AccountRefusal, SenderDomains, validate_accounts};
+pub use account_claims::{AccountCandidate, AccountRefusal, SenderDomainOwners, validate_accounts};
 pub use address_scope::{AddressScope, ForbiddenAddress, address_scope, check_next_hop};
 pub use addresses::{AddressPattern, AddressPatternError};
-pub use ca_bundle::{CA_FILE, CaBundle, CaBundleError, read_ca_bundle};
-pub use catalog::{Catalog, DkimSettings, Inbound, Principal, RetrySchedule};
+pub use ca_bundle::{CA_BUNDLE_FILE_NAME, CaBundle, CaBundleError, read_ca_bundle};
+pub use catalog::{Catalog, DkimSettings, InboundDomainSettings, NetworkPrincipal, RetrySchedule};
 pub use compile::{
-    AccountFile, CaFile, CompiledResources, CredentialFile, KeyFile, SinkFile, compile_dir,
-    load_dir,
+    AccountPasswordFile, CaBundleFile, CompiledResources, DkimKeyFile, SmartHostCredentialFile,
+    WebhookSecretsFile, compile_dir, compile_files_to_catalog,
 };
-pub use decode::MalformedBody;
+pub use decode::MalformedDocumentBody;
 pub use delivery_settings::DeliverySettings;
-pub use document::{Audience, Document, DocumentKey, DocumentKeyError, DocumentKind, Requirement};
-pub use document_store::{Documents, Key};
+pub use document::{
+    Document, DocumentAudience, DocumentKey, DocumentKeyError, DocumentKind,
+    FeatureLevelRequirement,
+};
+pub use document_store::{ConfigDocumentStore, EncryptedDkimKey};
 pub use dsn_domains::{DsnSenderDomain, DsnSenderDomains};
-pub use edge_settings::{EdgeSettings, ListenerSettings, ProxyNetworks};
-pub use error::{InvalidResources, Problem};
+pub use edge_settings::{EdgeSettings, ListenerSettings, TrustedProxyNetworks};
+pub use error::{ConfigDiagnostic, InvalidResourcesError};
 pub use filters::{BlockListSettings, MilterAddress, MilterSettings};
-pub use hostname::{Hostname, HostnameCandidates, HostnameError, ProcessHostnames, parse_hostname};
+pub use hostname::{
+    EffectiveHostname, HostnameCandidates, HostnameError, ProcessHostnames, parse_hostname,
+};
 pub use kind::*;
-pub use known_names::KnownNames;
-pub use names::{KINDS, KindNames, kind_named};
+pub use known_names::DeclaredNames;
+pub use names::{RESOURCE_KINDS, ResourceKindNames, find_kind_by_name};
 pub use ownership::{
-    CHALLENGE_LABEL, ClaimRejection, Cluster, DomainClaim, NAMESPACE_NAME_LABEL,
-    challenge_txt_value, is_namespace_allowed, resolve_domain_claims,
+    Cluster, DomainClaim, DomainClaimRejection, NAMESPACE_NAME_LABEL,
+    OWNERSHIP_CHALLENGE_DNS_LABEL, challenge_txt_value, is_namespace_allowed,
+    resolve_domain_claims,
 };
 pub use parse::{Metadata, declares_account, declares_nothing};
 pub use recipient_restrictions::{CAUGHT_TENANT_PREFIX, RecipientDisposition};
-pub use recipients::Recipients;
+pub use recipients::RecipientValidation;
 pub use requirement::pool_for_older_nodes;
-pub use retired::{RETIREMENT_GRACE_MS, RetireError, RetiredDomain, domain_of_key, retire};
+pub use retired::{
+    RETIREMENT_GRACE_MS, RetireDomainError, RetiredDomain, domain_of_key, retire_domain_document,
+};
 pub use route::{OAuthClient, Route, SmartHost, SmartHostLimits, SmartHostLogin};
 #[cfg(feature = "kube")]
 pub use schema::{crds, strip_nulls};
 pub use sink::{
-    OpenSinkSecretsError, Sink, SinkSecretError, SinkSecrets, UnknownEventKind, WebhookKeyError,
+    OpenSinkSecretsError, SinkSecretError, UnknownEventKind, WebhookKeyError, WebhookSecrets,
+    WebhookSettings,
 };
 pub use target::{Host, Target, TlsPolicy};
-pub use tenancy::AcceptanceInfo;
+pub use tenancy::MessageAcceptance;
 pub use text::{decode_text, file_bytes_max};
 pub use token_issuer::TokenIssuer;
 pub use validate::{
-    DOMAIN_BYTES_MAX, DomainError, InvalidLabel, NetworkError, OutOfBounds, QuantityError,
-    ResolverError, parse_domain, parse_label, parse_quantity, parse_resolver,
+    DOMAIN_BYTES_MAX, DomainError, InvalidDnsLabel, NetworkError, OutOfBounds, QuantityError,
+    ResolverAddressError, parse_dns_label, parse_domain, parse_quantity, parse_resolver_address,
 };
-pub use wildcard::{EVERY_DOMAIN, apex, parse_declared, wildcards_of};
+pub use wildcard::{
+    MATCH_ALL_WILDCARD, parse_domain_or_wildcard, strip_wildcard_prefix, wildcards_of,
+};

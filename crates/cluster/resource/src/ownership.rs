@@ -14,11 +14,13 @@ use message::Mailbox;
 use crate::document::sha256;
 use crate::kind::{Access, DomainOwnership, NamespacesFrom, RelayDomainSpec};
 use crate::return_path;
-use crate::validate::{parse_address, parse_network};
-use crate::wildcard::{EVERY_DOMAIN, apex, owning_declarations, parse_declared};
+use crate::validate::{parse_mail_address, parse_trusted_network};
+use crate::wildcard::{
+    MATCH_ALL_WILDCARD, owner_candidate_names, parse_domain_or_wildcard, strip_wildcard_prefix,
+};
 
 /// The DNS label of the TXT record that proves domain ownership.
-pub const CHALLENGE_LABEL: &str = "_postroad-challenge";
+pub const OWNERSHIP_CHALLENGE_DNS_LABEL: &str = "_postroad-challenge";
 /// The label that Kubernetes sets to each namespace's name.
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
@@ -51,7 +53,7 @@ pub struct DomainClaim<'a> {
 
 /// Why a claim is rejected. Provides the reason and message of the `Accepted` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClaimRejection {
+pub enum DomainClaimRejection {
     /// The claim's namespace is not allowed.
     NamespaceNotAllowed {
         /// The claim's namespace.
@@ -88,17 +90,16 @@ pub enum ClaimRejection {
     },
 }
 
-impl ClaimRejection {
-    /// Returns the `reason` for the RelayDomain's Accepted status condition.
-    pub fn reason(&self) -> &'static str {
+impl DomainClaimRejection {
+    /// Returns the `condition_reason` for the RelayDomain's Accepted status condition.
+    pub fn condition_reason(&self) -> &'static str {
         match self {
-            ClaimRejection::NamespaceNotAllowed { .. } | ClaimRejection::EveryDomain { .. } => {
-                "NamespaceNotAllowed"
-            }
-            ClaimRejection::OwnershipNotVerified { .. } => "OwnershipNotVerified",
-            ClaimRejection::DomainConflict { .. } => "DomainConflict",
-            ClaimRejection::NetworkNotAllowed { .. } => "NetworkNotAllowed",
-            ClaimRejection::Invalid { .. } => "Invalid",
+            DomainClaimRejection::NamespaceNotAllowed { .. }
+            | DomainClaimRejection::EveryDomain { .. } => "NamespaceNotAllowed",
+            DomainClaimRejection::OwnershipNotVerified { .. } => "OwnershipNotVerified",
+            DomainClaimRejection::DomainConflict { .. } => "DomainConflict",
+            DomainClaimRejection::NetworkNotAllowed { .. } => "NetworkNotAllowed",
+            DomainClaimRejection::Invalid { .. } => "Invalid",
         }
     }
 
@@ -107,57 +108,57 @@ impl ClaimRejection {
     pub fn reserves_domain(&self) -> bool {
         matches!(
             self,
-            ClaimRejection::NetworkNotAllowed { .. } | ClaimRejection::Invalid { .. }
+            DomainClaimRejection::NetworkNotAllowed { .. } | DomainClaimRejection::Invalid { .. }
         )
     }
 
     /// Returns the path of the offending field.
-    pub fn field(&self) -> String {
+    pub fn field_path(&self) -> String {
         match self {
-            ClaimRejection::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
-            ClaimRejection::OwnershipNotVerified { .. }
-            | ClaimRejection::DomainConflict { .. }
-            | ClaimRejection::EveryDomain { .. }
-            | ClaimRejection::Invalid { .. } => "spec.domain".into(),
-            ClaimRejection::NetworkNotAllowed { position, .. } => {
+            DomainClaimRejection::NamespaceNotAllowed { .. } => "metadata.namespace".into(),
+            DomainClaimRejection::OwnershipNotVerified { .. }
+            | DomainClaimRejection::DomainConflict { .. }
+            | DomainClaimRejection::EveryDomain { .. }
+            | DomainClaimRejection::Invalid { .. } => "spec.domain".into(),
+            DomainClaimRejection::NetworkNotAllowed { position, .. } => {
                 format!("spec.outbound.networks[{position}]")
             }
         }
     }
 }
 
-impl std::fmt::Display for ClaimRejection {
+impl std::fmt::Display for DomainClaimRejection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            ClaimRejection::NamespaceNotAllowed { namespace } => write!(
+            DomainClaimRejection::NamespaceNotAllowed { namespace } => write!(
                 f,
                 "namespace {namespace} may not declare domains of this RelayCluster; ask who runs the cluster to admit it in access.allowedNamespaces"
             ),
-            ClaimRejection::OwnershipNotVerified { domain } => write!(
+            DomainClaimRejection::OwnershipNotVerified { domain } => write!(
                 f,
-                "the TXT record at {CHALLENGE_LABEL}.{} was not seen; publish the one in status.ownershipRecord",
-                apex(domain)
+                "the TXT record at {OWNERSHIP_CHALLENGE_DNS_LABEL}.{} was not seen; publish the one in status.ownershipRecord",
+                strip_wildcard_prefix(domain)
             ),
-            ClaimRejection::EveryDomain { namespace } => write!(
+            DomainClaimRejection::EveryDomain { namespace } => write!(
                 f,
                 "`*` counts only in the RelayCluster's own namespace, not in {namespace}; name your domains"
             ),
-            ClaimRejection::DomainConflict { domain, holder } if domain.starts_with("*.") => {
+            DomainClaimRejection::DomainConflict { domain, holder } if domain.starts_with("*.") => {
                 write!(
                     f,
                     "{domain} is {holder}'s, which declares it or {} and is older; declare single domains below it",
-                    apex(domain)
+                    strip_wildcard_prefix(domain)
                 )
             }
-            ClaimRejection::DomainConflict { domain, holder } => write!(
+            DomainClaimRejection::DomainConflict { domain, holder } => write!(
                 f,
                 "{domain} is declared by {holder} already, which is older; a domain has one RelayDomain in a cluster"
             ),
-            ClaimRejection::NetworkNotAllowed { network, .. } => write!(
+            DomainClaimRejection::NetworkNotAllowed { network, .. } => write!(
                 f,
                 "`{network}` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster"
             ),
-            ClaimRejection::Invalid { text } => f.write_str(text),
+            DomainClaimRejection::Invalid { text } => f.write_str(text),
         }
     }
 }
@@ -167,7 +168,7 @@ impl std::fmt::Display for ClaimRejection {
 pub fn challenge_txt_value(cluster_id: &[u8; 16], namespace: &str, domain: &str) -> String {
     let mut bytes = cluster_id.to_vec();
     // NUL is an unambiguous separator, because neither namespaces nor domains can contain it.
-    bytes.extend_from_slice(format!("{namespace}\0{}", apex(domain)).as_bytes());
+    bytes.extend_from_slice(format!("{namespace}\0{}", strip_wildcard_prefix(domain)).as_bytes());
     let hash = sha256(&bytes);
     // 128 bits suffice, since guessing the value gains nothing.
     let hex = data_encoding::HEXLOWER.encode(&hash[..16]);
@@ -197,11 +198,11 @@ pub fn is_namespace_allowed(
 pub fn resolve_domain_claims(
     cluster: Cluster<'_>,
     claims: &[DomainClaim<'_>],
-) -> Vec<Result<(), ClaimRejection>> {
-    let proof_required = cluster.access.ownership() == DomainOwnership::DNS;
-    let eligible: Vec<Result<String, ClaimRejection>> = claims
+) -> Vec<Result<(), DomainClaimRejection>> {
+    let proof_required = cluster.access.effective_domain_ownership() == DomainOwnership::DNS;
+    let eligible: Vec<Result<String, DomainClaimRejection>> = claims
         .iter()
-        .map(|claim| check_eligibility(cluster, claim, proof_required))
+        .map(|claim| check_claim_eligibility(cluster, claim, proof_required))
         .collect();
     let age = |n: usize| (claims[n].created, claims[n].namespace, claims[n].name);
     let mut holders: HashMap<&str, usize> = HashMap::new();
@@ -217,9 +218,14 @@ pub fn resolve_domain_claims(
             }
             // A wildcard belongs to its parent domain's holder, unless another namespace claimed it
             // first.
-            let above = holders.get(apex(domain)).copied().filter(|&other| {
-                wildcards && claims[other].namespace != claims[n].namespace && age(other) < age(n)
-            });
+            let above = holders
+                .get(strip_wildcard_prefix(domain))
+                .copied()
+                .filter(|&other| {
+                    wildcards
+                        && claims[other].namespace != claims[n].namespace
+                        && age(other) < age(n)
+                });
             if let Some(other) = above {
                 overruled.insert(n, other);
                 continue;
@@ -234,12 +240,12 @@ pub fn resolve_domain_claims(
         .access
         .networks
         .iter()
-        .filter_map(|text| parse_network(text).ok())
+        .filter_map(|text| parse_trusted_network(text).ok())
         .collect();
-    let answer = |(n, domain): (usize, &Result<String, ClaimRejection>)| {
+    let answer = |(n, domain): (usize, &Result<String, DomainClaimRejection>)| {
         let domain = domain.as_ref().map_err(Clone::clone)?;
         match overruled.get(&n).or_else(|| holders.get(domain.as_str())) {
-            Some(&holder) if holder != n => Err(ClaimRejection::DomainConflict {
+            Some(&holder) if holder != n => Err(DomainClaimRejection::DomainConflict {
                 domain: domain.clone(),
                 holder: format!("{}/{}", claims[holder].namespace, claims[holder].name),
             }),
@@ -255,17 +261,19 @@ pub fn resolve_domain_claims(
             let holder = *holders.get(declared)?;
             Some(claims[holder].namespace != claims[n].namespace && age(holder) < age(n))
         };
-        if let Some((field, text)) = foreign_sender(claims[n].spec, is_foreign) {
+        if let Some((field, text)) = find_other_tenants_sender(claims[n].spec, is_foreign) {
             let text = format!("{field}: {text}");
-            return Err(ClaimRejection::Invalid { text });
+            return Err(DomainClaimRejection::Invalid { text });
         }
         let holds = |declared: &str| {
             holders
                 .get(declared)
                 .is_some_and(|&holder| claims[holder].namespace == claims[n].namespace)
         };
-        return_path::check(claims[n].spec, holds).map_err(|text| ClaimRejection::Invalid {
-            text: format!("{}: {text}", return_path::RETURN_PATH_FIELD),
+        return_path::check_return_path_ownership(claims[n].spec, holds).map_err(|text| {
+            DomainClaimRejection::Invalid {
+                text: format!("{}: {text}", return_path::RETURN_PATH_FIELD),
+            }
         })
     };
     eligible.iter().enumerate().map(answer).collect()
@@ -274,15 +282,15 @@ pub fn resolve_domain_claims(
 /// Returns the field and error for a smart host whose `sender` is in another tenant's domain.
 /// `is_foreign` tells whether a declared domain is another tenant's, or returns `None` if it is
 /// undeclared.
-pub(crate) fn foreign_sender(
+pub(crate) fn find_other_tenants_sender(
     spec: &RelayDomainSpec,
     is_foreign: impl Fn(&str) -> Option<bool>,
 ) -> Option<(String, String)> {
     let mut hosts = spec.outbound.as_ref()?.smart_hosts.iter().enumerate();
     hosts.find_map(|(n, host)| {
-        let sender = parse_address(host.sender.as_deref()?).ok()?;
+        let sender = parse_mail_address(host.sender.as_deref()?).ok()?;
         let domain = Mailbox::parse(&sender, true).ok()?.destination();
-        let nearest = owning_declarations(domain.as_str()).find_map(|one| is_foreign(&one));
+        let nearest = owner_candidate_names(domain.as_str()).find_map(|one| is_foreign(&one));
         nearest?.then(|| {
             let text =
                 format!("{sender} is in a domain of another namespace; use an address of your own");
@@ -292,26 +300,28 @@ pub(crate) fn foreign_sender(
 }
 
 /// Returns the claim's domain if the claim is eligible to compete for it.
-fn check_eligibility(
+fn check_claim_eligibility(
     cluster: Cluster<'_>,
     claim: &DomainClaim<'_>,
     proof_required: bool,
-) -> Result<String, ClaimRejection> {
+) -> Result<String, DomainClaimRejection> {
     if !is_namespace_allowed(cluster, claim.namespace, claim.labels) {
         let namespace = claim.namespace.into();
-        return Err(ClaimRejection::NamespaceNotAllowed { namespace });
+        return Err(DomainClaimRejection::NamespaceNotAllowed { namespace });
     }
-    let domain = parse_declared(&claim.spec.domain).map_err(|error| ClaimRejection::Invalid {
-        text: error.to_string(),
+    let domain = parse_domain_or_wildcard(&claim.spec.domain).map_err(|error| {
+        DomainClaimRejection::Invalid {
+            text: error.to_string(),
+        }
     })?;
-    let every = domain == EVERY_DOMAIN;
+    let every = domain == MATCH_ALL_WILDCARD;
     if every && claim.namespace != cluster.namespace {
         let namespace = claim.namespace.into();
-        return Err(ClaimRejection::EveryDomain { namespace });
+        return Err(DomainClaimRejection::EveryDomain { namespace });
     }
     // `*` has no owner, and only the cluster's administrator can declare it.
     if proof_required && !claim.ownership_verified && !every {
-        Err(ClaimRejection::OwnershipNotVerified { domain })
+        Err(DomainClaimRejection::OwnershipNotVerified { domain })
     } else {
         Ok(domain)
     }
@@ -322,10 +332,10 @@ fn check_eligibility(
 pub(crate) fn disallowed_networks(
     spec: &RelayDomainSpec,
     allowed_networks: &[IpNet],
-) -> Vec<ClaimRejection> {
+) -> Vec<DomainClaimRejection> {
     let networks = spec.outbound.iter().flat_map(|outbound| &outbound.networks);
     let out = |text: &str| {
-        parse_network(text).is_ok_and(|network| {
+        parse_trusted_network(text).is_ok_and(|network| {
             !allowed_networks
                 .iter()
                 .any(|outer| outer.contains(&network))
@@ -334,7 +344,7 @@ pub(crate) fn disallowed_networks(
     networks
         .enumerate()
         .filter(|(_, text)| out(text))
-        .map(|(position, text)| ClaimRejection::NetworkNotAllowed {
+        .map(|(position, text)| DomainClaimRejection::NetworkNotAllowed {
             network: text.clone(),
             position,
         })

@@ -9,19 +9,19 @@ use std::sync::{Arc, LazyLock};
 use message::EnhancedCode;
 
 use crate::decode::DecodeError;
-use crate::document::{PacingBody, ProviderBody};
-use crate::encode::{FieldErrors, Validator};
+use crate::document::{MailboxProviderBody, PacingBody};
+use crate::encode::{FieldErrorCollector, FieldErrors};
 use crate::kind::PacingSpec;
 pub use crate::kind::ReplyAction;
 use crate::kind::relay_cluster::pacing::default_weight;
-use crate::kind::relay_cluster::pacing::encode::pacing_body;
-use crate::lenient;
-use crate::node::Node;
+use crate::kind::relay_cluster::pacing::encode::encode_pacing;
+use crate::lenient_yaml;
 pub use crate::reply_rule::ReplyRule;
-use crate::reply_text::{ReplyText, echo_forms};
+use crate::reply_text::{NormalizedReplyText, spellings_echoed_in_replies};
 pub use crate::shared_limits::SharedLimits;
+use crate::yaml_tree::YamlNode;
 
-static BUILT_IN: LazyLock<Pacing> =
+static BUILT_IN_PACING: LazyLock<PacingConfig> =
     LazyLock::new(|| read_built_in(include_str!("pacing/providers.yaml")));
 
 /// A receiver that hosts the mail of many domains.
@@ -35,15 +35,15 @@ pub struct MailboxProvider {
     pub limits: SharedLimits,
     /// Maximum messages per connection. `None` uses the DeliveryPool's setting.
     pub messages_per_connection: Option<u32>,
-    /// The RelayCluster sets at least one of `limits`, even if to 0.
+    /// Whether the RelayCluster sets at least one of this provider's `limits`, even if to 0.
     pub limits_declared: bool,
 }
 
 impl MailboxProvider {
     /// Returns true if `host` (lowercase, no trailing dot) ends in one of the provider's suffixes.
-    /// Another provider may have a longer match: see [`Pacing::provider_for_host`].
-    pub fn has_host(&self, host: &str) -> bool {
-        suffixes_of(host).any(|suffix| self.mx.iter().any(|own| **own == *suffix))
+    /// Another provider may have a longer match: see [`PacingConfig::provider_for_host`].
+    pub fn matches_mx_host(&self, host: &str) -> bool {
+        host_and_parent_domains(host).any(|suffix| self.mx.iter().any(|own| **own == *suffix))
     }
 }
 
@@ -68,29 +68,29 @@ impl Default for TenantPacing {
 /// Addresses and host names of one SMTP transaction that would trigger a reply rule if the server
 /// echoed them in its reply. Usually empty.
 #[derive(Clone, Debug, Default)]
-pub struct EchoedNames(Vec<String>);
+pub struct NamesIgnoredInReplies(Vec<String>);
 
 /// The providers, tenants and reply rules in force. The default has the built-in ones. It is cheap
 /// to clone.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pacing {
+pub struct PacingConfig {
     providers: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
     by_suffix: Arc<BTreeMap<Arc<str>, Arc<MailboxProvider>>>,
     tenants: Arc<BTreeMap<Arc<str>, TenantPacing>>,
-    rules: Arc<[ReplyRule]>,
+    reply_rules: Arc<[ReplyRule]>,
 }
 
-impl Default for Pacing {
-    fn default() -> Pacing {
-        Pacing::clone(&BUILT_IN)
+impl Default for PacingConfig {
+    fn default() -> PacingConfig {
+        PacingConfig::clone(&BUILT_IN_PACING)
     }
 }
 
-impl Pacing {
+impl PacingConfig {
     /// The provider of an MX host (lower case, no final dot): the one with the longest suffix that
     /// matches.
     pub fn provider_for_host(&self, host: &str) -> Option<&Arc<MailboxProvider>> {
-        suffixes_of(host).find_map(|suffix| self.by_suffix.get(suffix))
+        host_and_parent_domains(host).find_map(|suffix| self.by_suffix.get(suffix))
     }
 
     /// The provider of this name.
@@ -104,7 +104,7 @@ impl Pacing {
     }
 
     /// A tenant's weight and limits: as declared, else the defaults.
-    pub fn tenant(&self, name: &str) -> TenantPacing {
+    pub fn settings_for_tenant(&self, name: &str) -> TenantPacing {
         self.tenants.get(name).copied().unwrap_or_default()
     }
 
@@ -116,33 +116,45 @@ impl Pacing {
     /// Returns the first rule that matches a 4xx or 5xx reply. `provider` is the next hop's
     /// provider, if known. Searches the first 4 KiB of `text`, excluding addresses, host names and
     /// URLs.
-    pub fn matching_rule(
+    pub fn matching_reply_rule(
         &self,
         provider: Option<&str>,
         code: u16,
         enhanced: Option<EnhancedCode>,
         text: &str,
     ) -> Option<&ReplyRule> {
-        self.matching_rule_ignoring(&EchoedNames::default(), provider, code, enhanced, text)
+        self.matching_rule_ignoring(
+            &NamesIgnoredInReplies::default(),
+            provider,
+            code,
+            enhanced,
+            text,
+        )
     }
 
     /// Selects those of a transaction's addresses and host names that contain a reply rule's
-    /// phrase, so that [`Pacing::matching_rule_ignoring`] can ignore them.
-    pub fn echoed_names<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> EchoedNames {
-        let mut forms: Vec<String> = names.into_iter().flat_map(echo_forms).collect();
+    /// phrase, so that [`PacingConfig::matching_rule_ignoring`] can ignore them.
+    pub fn names_to_ignore_in_replies<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> NamesIgnoredInReplies {
+        let mut forms: Vec<String> = names
+            .into_iter()
+            .flat_map(spellings_echoed_in_replies)
+            .collect();
         // Longest first, so that a short name cannot break up one that contains it.
         forms.sort_unstable_by(|a, b| (b.len(), a).cmp(&(a.len(), b)));
         forms.dedup();
-        forms.retain(|form| self.rules.iter().any(|rule| rule.has_phrase_in(form)));
-        EchoedNames(forms)
+        forms.retain(|form| self.reply_rules.iter().any(|rule| rule.has_phrase_in(form)));
+        NamesIgnoredInReplies(forms)
     }
 
-    /// Returns the first rule that matches a reply, like [`Pacing::matching_rule`], but also
-    /// ignores the transaction's own `names` where they look like ordinary words, such as the local
-    /// part `throttle` in `450 mailbox throttle is locked`.
+    /// Returns the first rule that matches a reply, like [`PacingConfig::matching_reply_rule`], but
+    /// also ignores the transaction's own `names` where they look like ordinary words, such as the
+    /// local part `throttle` in `450 mailbox throttle is locked`.
     pub fn matching_rule_ignoring(
         &self,
-        names: &EchoedNames,
+        names: &NamesIgnoredInReplies,
         provider: Option<&str>,
         code: u16,
         enhanced: Option<EnhancedCode>,
@@ -152,8 +164,8 @@ impl Pacing {
             return None;
         }
         let find = |names: &[String]| {
-            let text = ReplyText::new(text, names);
-            let mut rules = self.rules.iter();
+            let text = NormalizedReplyText::new(text, names);
+            let mut rules = self.reply_rules.iter();
             rules.find(|one| one.matches_codes(provider, code, enhanced) && one.matches_text(&text))
         };
         let found = find(&[])?;
@@ -171,25 +183,29 @@ impl Pacing {
     }
 
     /// All rules, in the order in which they are tried.
-    pub fn rules(&self) -> &[ReplyRule] {
-        &self.rules
+    pub fn reply_rules(&self) -> &[ReplyRule] {
+        &self.reply_rules
     }
 
     /// Applies a RelayCluster's overrides to the built-in providers and rules.
     ///
     /// # Errors
     /// Fails if a rule is invalid.
-    pub(crate) fn from_body(body: &PacingBody) -> Result<Pacing, DecodeError> {
-        BUILT_IN.with_overrides(body, false)
+    pub(crate) fn from_body(body: &PacingBody) -> Result<PacingConfig, DecodeError> {
+        BUILT_IN_PACING.with_overrides(body, false)
     }
 
     /// Applies the overrides in `body`. It may have been written by a version with different
     /// built-in providers, so an unknown provider just matches no host, and an MX suffix that is
     /// already taken moves to the new provider.
-    fn with_overrides(&self, body: &PacingBody, built_in: bool) -> Result<Pacing, DecodeError> {
+    fn with_overrides(
+        &self,
+        body: &PacingBody,
+        built_in: bool,
+    ) -> Result<PacingConfig, DecodeError> {
         let mut providers = BTreeMap::clone(&self.providers);
         for one in &body.providers {
-            let provider = merge_provider(self.provider(&one.name), one, built_in);
+            let provider = apply_provider_overrides(self.provider(&one.name), one, built_in);
             providers.insert(provider.name.clone(), Arc::new(provider));
         }
         let with_own_mx = body.providers.iter().filter(|one| !one.mx.is_empty());
@@ -218,21 +234,21 @@ impl Pacing {
         }
         if !body.without_built_in_replies {
             let stays = |rule: &&ReplyRule| body.replies.iter().all(|one| *one.name != *rule.name);
-            rules.extend(self.rules.iter().filter(stays).cloned());
+            rules.extend(self.reply_rules.iter().filter(stays).cloned());
         }
-        Ok(Pacing {
+        Ok(PacingConfig {
             providers: Arc::new(providers),
             by_suffix: Arc::new(by_suffix),
             tenants: Arc::new(tenants),
-            rules: rules.into(),
+            reply_rules: rules.into(),
         })
     }
 }
 
 /// Returns `known` with the fields set in `body` overridden.
-fn merge_provider(
+fn apply_provider_overrides(
     known: Option<&Arc<MailboxProvider>>,
-    body: &ProviderBody,
+    body: &MailboxProviderBody,
     built_in: bool,
 ) -> MailboxProvider {
     let limits = known.map(|known| known.limits).unwrap_or_default();
@@ -252,33 +268,37 @@ fn merge_provider(
 }
 
 /// Returns a host name followed by each of its parent domains.
-fn suffixes_of(host: &str) -> impl Iterator<Item = &str> {
+fn host_and_parent_domains(host: &str) -> impl Iterator<Item = &str> {
     let above = host.match_indices('.').map(move |(at, _)| &host[at + 1..]);
     std::iter::once(host).chain(above)
 }
 
 /// Parses the built-in providers and reply rules, validating them like a RelayCluster's
 /// `spec.pacing`. Panics if they are invalid.
-fn read_built_in(text: &str) -> Pacing {
-    const INVALID: &str = "the built-in providers.yaml is not valid";
-    let node = Node::parse(text, 0)
-        .unwrap_or_else(|(line, error)| panic!("{INVALID}: line {line}: {error}"));
-    let spec: PacingSpec = lenient::read(&node)
-        .unwrap_or_else(|wrong| panic!("{INVALID}: {}: {}", wrong.field, wrong.text));
-    let empty = Pacing {
+fn read_built_in(text: &str) -> PacingConfig {
+    const INVALID_BUILT_IN_MESSAGE: &str = "the built-in providers.yaml is not valid";
+    let node = YamlNode::parse(text, 0)
+        .unwrap_or_else(|(line, error)| panic!("{INVALID_BUILT_IN_MESSAGE}: line {line}: {error}"));
+    let spec: PacingSpec = lenient_yaml::deserialize_lenient(&node).unwrap_or_else(|wrong| {
+        panic!(
+            "{INVALID_BUILT_IN_MESSAGE}: {}: {}",
+            wrong.field, wrong.text
+        )
+    });
+    let empty = PacingConfig {
         providers: Arc::default(),
         by_suffix: Arc::default(),
         tenants: Arc::default(),
-        rules: Vec::new().into(),
+        reply_rules: Vec::new().into(),
     };
-    let mut check = Validator::default();
-    let body = pacing_body(&mut check, &spec, &empty);
+    let mut check = FieldErrorCollector::default();
+    let body = encode_pacing(&mut check, &spec, &empty);
     assert!(
         check.errors.is_empty(),
-        "{INVALID}: {}",
+        "{INVALID_BUILT_IN_MESSAGE}: {}",
         FieldErrors(check.errors)
     );
     empty
         .with_overrides(&body, true)
-        .unwrap_or_else(|error| panic!("{INVALID}: {error}"))
+        .unwrap_or_else(|error| panic!("{INVALID_BUILT_IN_MESSAGE}: {error}"))
 }

@@ -7,16 +7,16 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::encode::ResourceId;
-use crate::error::Problem;
-use crate::hint;
+use crate::error::ConfigDiagnostic;
 use crate::kind::{
     API_VERSION, DEFAULT_NAMESPACE, DeliveryPoolSpec, EdgePoolSpec, EventSinkSpec, QueuePoolSpec,
     RelayClusterSpec, RelayDomainSpec, SubmissionAccountSpec,
 };
-use crate::lenient::{Wrong, read, resolve_field};
-use crate::names::kind_named;
-use crate::node::{Node, Value, is_same_word, normalized_chars};
-use crate::validate::parse_label;
+use crate::lenient_yaml::{Wrong, deserialize_lenient, resolve_field_name};
+use crate::names::find_kind_by_name;
+use crate::validate::parse_dns_label;
+use crate::yaml_hint;
+use crate::yaml_tree::{Value, YamlNode, is_same_word, normalized_chars};
 
 /// Maximum file size in bytes: far above hand-written files, and far below what would strain a
 /// node.
@@ -24,14 +24,14 @@ pub(crate) const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// A parsed resource and its source location.
 #[derive(Debug)]
-pub(crate) struct Document {
+pub(crate) struct ParsedResource {
     pub location: SourceLocation,
     pub tenant: String,
     pub name: String,
-    pub resource: Resource,
+    pub resource: ResourceSpec,
 }
 
-impl Document {
+impl ParsedResource {
     /// Returns the resource's namespace and name.
     pub fn resource_id(&self) -> ResourceId<'_> {
         ResourceId {
@@ -52,16 +52,20 @@ pub(crate) struct SourceLocation {
     /// The resource as `Kind namespace/name`, once that has been parsed.
     pub resource: Option<String>,
     /// The resource's YAML tree.
-    pub node: Option<Arc<Node>>,
+    pub node: Option<Arc<YamlNode>>,
 }
 
 impl SourceLocation {
-    pub fn problem(&self, field: impl Into<String>, text: impl Into<String>) -> Problem {
+    pub fn problem_at_field(
+        &self,
+        field: impl Into<String>,
+        text: impl Into<String>,
+    ) -> ConfigDiagnostic {
         // Errors quote invalid input, which may be a misplaced private key.
         let hidden = |text: String| keys::redact_keys(&text).into_owned();
         let field = field.into();
-        let line = self.node.as_ref().map(|node| node.line_of(&field));
-        Problem {
+        let line = self.node.as_ref().map(|node| node.line_of_field(&field));
+        ConfigDiagnostic {
             file: self.file.clone(),
             document: self.document,
             line: line.unwrap_or(self.line),
@@ -86,7 +90,7 @@ impl SourceLocation {
     }
 
     /// Returns true if the field is present, with any value.
-    pub fn is_present(&self, path: &[&str]) -> bool {
+    pub fn has_field(&self, path: &[&str]) -> bool {
         let mut parts = path.iter();
         let root = self.node.as_deref();
         root.is_some_and(|root| parts.try_fold(root, |at, part| at.field(part)).is_some())
@@ -94,7 +98,7 @@ impl SourceLocation {
 }
 
 #[derive(Debug)]
-pub(crate) enum Resource {
+pub(crate) enum ResourceSpec {
     RelayDomain(RelayDomainSpec),
     RelayCluster(RelayClusterSpec),
     EdgePool(EdgePoolSpec),
@@ -104,17 +108,17 @@ pub(crate) enum Resource {
     EventSink(EventSinkSpec),
 }
 
-impl Resource {
+impl ResourceSpec {
     /// Returns the kind's name.
     pub fn kind(&self) -> &'static str {
         match self {
-            Resource::RelayDomain(_) => "RelayDomain",
-            Resource::RelayCluster(_) => "RelayCluster",
-            Resource::EdgePool(_) => "EdgePool",
-            Resource::QueuePool(_) => "QueuePool",
-            Resource::DeliveryPool(_) => "DeliveryPool",
-            Resource::SubmissionAccount(_) => "SubmissionAccount",
-            Resource::EventSink(_) => "EventSink",
+            ResourceSpec::RelayDomain(_) => "RelayDomain",
+            ResourceSpec::RelayCluster(_) => "RelayCluster",
+            ResourceSpec::EdgePool(_) => "EdgePool",
+            ResourceSpec::QueuePool(_) => "QueuePool",
+            ResourceSpec::DeliveryPool(_) => "DeliveryPool",
+            ResourceSpec::SubmissionAccount(_) => "SubmissionAccount",
+            ResourceSpec::EventSink(_) => "EventSink",
         }
     }
 }
@@ -134,7 +138,11 @@ pub struct Metadata {
 const TOP_LEVEL_FIELDS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
 /// Parses all resources in a file. Errors go to `problems` and do not stop the other documents.
-pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) -> Vec<Document> {
+pub(crate) fn parse_file(
+    file: &str,
+    text: &str,
+    problems: &mut Vec<ConfigDiagnostic>,
+) -> Vec<ParsedResource> {
     let place = |document, line, node| SourceLocation {
         file: file.into(),
         document,
@@ -145,32 +153,33 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
     if text.len() > FILE_BYTES_MAX {
         let size = text.len();
         let text = format!("the file has {size} octets; split it, at most {FILE_BYTES_MAX} a file");
-        problems.push(place(1, 0, None).problem("", text));
+        problems.push(place(1, 0, None).problem_at_field("", text));
         return Vec::new();
     }
     let mut found = Vec::new();
     for (n, part) in split_documents(text).into_iter().enumerate() {
-        let root = match Node::parse(part.text, part.line_offset) {
+        let root = match YamlNode::parse(part.text, part.line_offset) {
             Ok(root) => root,
             Err((line, error)) => {
                 let text = format!(
                     "not YAML: {error}{}",
-                    hint::for_parse_error(part.text, part.line_offset)
+                    yaml_hint::for_parse_error(part.text, part.line_offset)
                 );
-                problems.push(place(n + 1, line, None).problem("", text));
+                problems.push(place(n + 1, line, None).problem_at_field("", text));
                 continue;
             }
         };
         // Computed once, since it scans the whole document, which may list many invalid resources.
-        let lookalike = LazyCell::new(|| hint::lookalike_hint(part.text, part.line_offset));
-        for node in flatten_list(root) {
+        let lookalike =
+            LazyCell::new(|| yaml_hint::unicode_lookalike_hint(part.text, part.line_offset));
+        for node in expand_list_resource(root) {
             if matches!(node.value, Value::Null) {
                 continue;
             }
             let node = Arc::new(node);
             let mut place = place(n + 1, node.line, Some(node.clone()));
             match parse_document(&mut place, &node) {
-                Ok((tenant, name, resource)) => found.push(Document {
+                Ok((tenant, name, resource)) => found.push(ParsedResource {
                     location: place,
                     tenant,
                     name,
@@ -178,7 +187,7 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
                 }),
                 Err((field, mut text)) => {
                     text.push_str(&lookalike);
-                    problems.push(place.problem(field, text));
+                    problems.push(place.problem_at_field(field, text));
                 }
             }
         }
@@ -188,10 +197,10 @@ pub(crate) fn parse_file(file: &str, text: &str, problems: &mut Vec<Problem>) ->
 
 /// Returns true if a file contains only whitespace, comments, document markers and empty lists.
 pub fn declares_nothing(text: &str) -> bool {
-    let is_null = |node: &Node| matches!(node.value, Value::Null);
+    let is_null = |node: &YamlNode| matches!(node.value, Value::Null);
     let is_empty = |part: &YamlDocument<'_>| {
-        Node::parse(part.text, part.line_offset)
-            .is_ok_and(|root| flatten_list(root).iter().all(is_null))
+        YamlNode::parse(part.text, part.line_offset)
+            .is_ok_and(|root| expand_list_resource(root).iter().all(is_null))
     };
     text.len() <= FILE_BYTES_MAX && split_documents(text).iter().all(is_empty)
 }
@@ -199,14 +208,14 @@ pub fn declares_nothing(text: &str) -> bool {
 /// Whether a text declares the SubmissionAccount of this namespace and name.
 pub fn declares_account(text: &str, namespace: &str, name: &str) -> bool {
     parse_file("", text, &mut Vec::new()).iter().any(|one| {
-        matches!(one.resource, Resource::SubmissionAccount(_))
+        matches!(one.resource, ResourceSpec::SubmissionAccount(_))
             && one.tenant == namespace
             && one.name == name
     })
 }
 
 /// Returns the items of a `kind: List`, as kubectl writes it, or else the document itself.
-fn flatten_list(mut root: Node) -> Vec<Node> {
+fn expand_list_resource(mut root: YamlNode) -> Vec<YamlNode> {
     let kind = match root.field("kind").map(|kind| &kind.value) {
         Some(Value::Text(kind)) => normalized_chars(kind).collect::<String>(),
         _ => return vec![root],
@@ -248,12 +257,12 @@ fn split_documents(text: &str) -> Vec<YamlDocument<'_>> {
     }
     let text = &text[begin..];
     parts.push(YamlDocument { text, line_offset });
-    parts.retain(|part| !is_blank(part.text));
+    parts.retain(|part| !is_blank_yaml(part.text));
     parts
 }
 
 /// Returns true if the text has only whitespace, comments and directives such as `%YAML 1.2`.
-fn is_blank(part: &str) -> bool {
+fn is_blank_yaml(part: &str) -> bool {
     let is_blank_line = |line: &str| {
         let text = line.trim();
         text.is_empty() || text.starts_with('#') || line.starts_with('%')
@@ -261,59 +270,60 @@ fn is_blank(part: &str) -> bool {
     part.lines().all(is_blank_line)
 }
 
-type FieldProblem = (String, String);
+type FieldPathAndError = (String, String);
 
 fn parse_document(
     place: &mut SourceLocation,
-    node: &Node,
-) -> Result<(String, String, Resource), FieldProblem> {
+    node: &YamlNode,
+) -> Result<(String, String, ResourceSpec), FieldPathAndError> {
     let Value::Map(fields) = &node.value else {
         let text = format!(
             "{} stands here; a resource has the fields {}",
-            node.describe(),
+            node.describe_for_error(),
             TOP_LEVEL_FIELDS[..4].join(", ")
         );
         return Err((String::new(), text));
     };
-    let version: String = required(node, "apiVersion", API_VERSION)?;
+    let version: String = required_string_field(node, "apiVersion", API_VERSION)?;
     if !version.eq_ignore_ascii_case(API_VERSION) {
         let text = format!("`{version}` is not known; write {API_VERSION}");
         return Err(("apiVersion".into(), text));
     }
     let mut seen = Vec::new();
     for (name, _) in fields {
-        let known = resolve_field(name, &TOP_LEVEL_FIELDS).and_then(|known| {
+        let known = resolve_field_name(name, &TOP_LEVEL_FIELDS).and_then(|known| {
             if seen.contains(&known) {
-                Err(Wrong::duplicate(known))
+                Err(Wrong::for_duplicate_field(known))
             } else {
                 Ok(known)
             }
         });
         seen.push(known.map_err(|wrong| (wrong.field, wrong.text))?);
     }
-    let written: String = required(node, "kind", "RelayDomain")?;
-    let kind = kind_named(&written).unwrap_or(&written);
-    let none = Node::empty(node.line);
+    let written: String = required_string_field(node, "kind", "RelayDomain")?;
+    let kind = find_kind_by_name(&written).unwrap_or(&written);
+    let none = YamlNode::empty_map(node.line);
     let metadata = node.field("metadata").unwrap_or(&none);
-    let under = |(field, text): FieldProblem| (format!("metadata.{field}"), text);
-    let name = required(metadata, "name", "a name like example-org").map_err(under)?;
-    let name = parse_label(&name).map_err(|error| ("metadata.name".into(), error.to_string()))?;
+    let under = |(field, text): FieldPathAndError| (format!("metadata.{field}"), text);
+    let name = required_string_field(metadata, "name", "a name like example-org").map_err(under)?;
+    let name =
+        parse_dns_label(&name).map_err(|error| ("metadata.name".into(), error.to_string()))?;
     let tenant = match non_null_field(metadata, "namespace") {
         None => DEFAULT_NAMESPACE.into(),
-        Some(namespace) => read::<String>(namespace)
+        Some(namespace) => deserialize_lenient::<String>(namespace)
             .map_err(|wrong| wrong.text)
-            .and_then(|namespace| parse_label(&namespace).map_err(|error| error.to_string()))
+            .and_then(|namespace| parse_dns_label(&namespace).map_err(|error| error.to_string()))
             .map_err(|text| ("metadata.namespace".into(), text))?,
     };
     place.resource = Some(format!("{kind} {tenant}/{name}"));
     let resource = match kind {
-        "RelayDomain" => Resource::RelayDomain(spec(node)?),
-        "RelayCluster" => Resource::RelayCluster(spec(node)?),
-        "EdgePool" => Resource::EdgePool(spec(node)?),
-        "QueuePool" => Resource::QueuePool(spec(node)?),
-        "DeliveryPool" => Resource::DeliveryPool(spec(node)?),
-        "SubmissionAccount" => Resource::SubmissionAccount(spec(node)?),
-        "EventSink" => Resource::EventSink(spec(node)?),
+        "RelayDomain" => ResourceSpec::RelayDomain(parse_spec(node)?),
+        "RelayCluster" => ResourceSpec::RelayCluster(parse_spec(node)?),
+        "EdgePool" => ResourceSpec::EdgePool(parse_spec(node)?),
+        "QueuePool" => ResourceSpec::QueuePool(parse_spec(node)?),
+        "DeliveryPool" => ResourceSpec::DeliveryPool(parse_spec(node)?),
+        "SubmissionAccount" => ResourceSpec::SubmissionAccount(parse_spec(node)?),
+        "EventSink" => ResourceSpec::EventSink(parse_spec(node)?),
         "DkimKey" => {
             let text = "a DkimKey is made by the operator; name keys of your own in a RelayDomain's outbound.dkim.keys";
             return Err(("kind".into(), text.into()));
@@ -329,23 +339,27 @@ fn parse_document(
 }
 
 /// Returns a field if it is present and not null.
-fn non_null_field<'n>(node: &'n Node, field: &str) -> Option<&'n Node> {
+fn non_null_field<'n>(node: &'n YamlNode, field: &str) -> Option<&'n YamlNode> {
     node.field(field)
         .filter(|found| !matches!(found.value, Value::Null))
 }
 
-fn required(node: &Node, field: &str, example: &str) -> Result<String, FieldProblem> {
+fn required_string_field(
+    node: &YamlNode,
+    field: &str,
+    example: &str,
+) -> Result<String, FieldPathAndError> {
     match non_null_field(node, field) {
-        Some(found) => read(found).map_err(|error| (field.to_owned(), error.text)),
+        Some(found) => deserialize_lenient(found).map_err(|error| (field.to_owned(), error.text)),
         None => Err((field.into(), format!("missing; write {example}"))),
     }
 }
 
 /// Deserializes the spec. Unknown fields are errors, being misspelled or unsupported. An empty
 /// `spec:` gives the defaults.
-fn spec<T: DeserializeOwned>(node: &Node) -> Result<T, FieldProblem> {
-    let none = Node::empty(node.line);
-    read(non_null_field(node, "spec").unwrap_or(&none)).map_err(|error| {
+fn parse_spec<T: DeserializeOwned>(node: &YamlNode) -> Result<T, FieldPathAndError> {
+    let none = YamlNode::empty_map(node.line);
+    deserialize_lenient(non_null_field(node, "spec").unwrap_or(&none)).map_err(|error| {
         let field = match error.field.as_str() {
             "" => "spec".to_owned(),
             field => format!("spec.{field}"),

@@ -6,7 +6,7 @@ use crate::kind::SmartHostProvider;
 
 /// The known limits and quirks of a smart host provider.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProviderPreset {
+pub(crate) struct SmartHostPreset {
     /// Maximum open connections per account.
     pub(crate) connections: Option<u32>,
     /// Maximum messages per minute per account.
@@ -22,7 +22,7 @@ pub(crate) struct ProviderPreset {
 }
 
 /// A provider with no known limits.
-const EMPTY_PRESET: ProviderPreset = ProviderPreset {
+const EMPTY_PRESET: SmartHostPreset = SmartHostPreset {
     connections: None,
     messages_per_minute: None,
     recipients_per_day: None,
@@ -31,12 +31,13 @@ const EMPTY_PRESET: ProviderPreset = ProviderPreset {
     rewrites: &[],
 };
 
-impl ProviderPreset {
+impl SmartHostPreset {
     /// Returns the preset for a provider.
-    pub(crate) fn for_provider(provider: SmartHostProvider) -> ProviderPreset {
+    pub(crate) fn for_provider(provider: SmartHostProvider) -> SmartHostPreset {
         match provider {
-            // https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements
-            SmartHostProvider::ExchangeOnline => ProviderPreset {
+            // Source of the Exchange Online limits:
+            // `https://learn.microsoft.com/exchange/troubleshoot/send-emails/smtp-submission-improvements`.
+            SmartHostProvider::ExchangeOnline => SmartHostPreset {
                 connections: Some(3),
                 messages_per_minute: Some(30),
                 recipients_per_day: Some(10_000),
@@ -47,27 +48,27 @@ impl ProviderPreset {
             },
             // `https://developers.google.com/workspace/gmail/imap/imap-smtp` limits messages. Each
             // has at least one recipient, so the same limit on recipients is safe.
-            SmartHostProvider::Gmail => ProviderPreset {
+            SmartHostProvider::Gmail => SmartHostPreset {
                 recipients_per_day: Some(500),
                 recipients_per_message: Some(100),
                 ..EMPTY_PRESET
             },
             // `https://support.google.com/a/answer/166852`: the message limit of a paid account.
-            SmartHostProvider::GoogleWorkspace => ProviderPreset {
+            SmartHostProvider::GoogleWorkspace => SmartHostPreset {
                 recipients_per_day: Some(2_000),
                 recipients_per_message: Some(100),
                 ..EMPTY_PRESET
             },
             // `https://support.google.com/a/answer/2956491`: messages and distinct recipients per
             // user.
-            SmartHostProvider::GoogleWorkspaceRelay => ProviderPreset {
+            SmartHostProvider::GoogleWorkspaceRelay => SmartHostPreset {
                 recipients_per_day: Some(10_000),
                 recipients_per_message: Some(100),
                 ..EMPTY_PRESET
             },
             // Source: `https://docs.aws.amazon.com/ses/latest/dg/quotas.html`. Sending rates differ
             // per account, so none is preset.
-            SmartHostProvider::AmazonSES => ProviderPreset {
+            SmartHostProvider::AmazonSES => SmartHostPreset {
                 recipients_per_message: Some(50),
                 // Users report "554 Transaction failed: Duplicate header 'DKIM-Signature'".
                 single_signature: true,
@@ -84,19 +85,20 @@ impl ProviderPreset {
             },
             // `https://www.twilio.com/docs/sendgrid/for-developers/sending-email/integrating-with-the-smtp-api`.
             // The daily limit depends on the plan.
-            SmartHostProvider::SendGrid => ProviderPreset {
+            SmartHostProvider::SendGrid => SmartHostPreset {
                 connections: Some(10_000),
                 // This is the limit of SendGrid's HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
                 ..EMPTY_PRESET
             },
-            SmartHostProvider::Mailgun => ProviderPreset {
+            SmartHostProvider::Mailgun => SmartHostPreset {
                 // This is the limit of Mailgun's HTTP API; none is documented for SMTP.
                 recipients_per_message: Some(1_000),
                 ..EMPTY_PRESET
             },
-            // https://postmarkapp.com/developer/user-guide/send-email-with-smtp
-            SmartHostProvider::Postmark => ProviderPreset {
+            // Source of the Postmark limits:
+            // `https://postmarkapp.com/developer/user-guide/send-email-with-smtp`.
+            SmartHostProvider::Postmark => SmartHostPreset {
                 recipients_per_message: Some(50),
                 // Postmark replaces the Message-ID unless the message has `X-PM-KeepID: true`.
                 rewrites: &["Message-ID"],

@@ -18,7 +18,7 @@ pub enum RecipientDisposition {
     Open,
     /// The mail is redirected to this address.
     Redirected(Arc<str>),
-    /// The mail is diverted to the test inbox server ([`crate::Catalog::inbox`]).
+    /// The mail is diverted to the test inbox server ([`crate::Catalog::catch_inbox_server`]).
     Caught,
     /// The mail is bounced.
     Bounce,

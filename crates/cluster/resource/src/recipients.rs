@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use message::Mailbox;
 
-use crate::document::{RecipientsBody, sha256};
+use crate::document::{RecipientCheckBody, sha256};
 use crate::wildcard::wildcards_of;
 
 /// Which addresses of a domain exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Recipients {
+pub enum RecipientValidation {
     /// Every address is accepted.
     #[default]
     Any,
@@ -20,26 +20,26 @@ pub enum Recipients {
     CallForward,
 }
 
-impl Recipients {
+impl RecipientValidation {
     /// Decodes the settings. Unknown modes from newer versions accept every address.
-    pub(crate) fn from_body(body: Option<RecipientsBody>) -> Recipients {
+    pub(crate) fn from_body(body: Option<RecipientCheckBody>) -> RecipientValidation {
         match body {
-            Some(RecipientsBody { mode: 1, mut list }) => {
+            Some(RecipientCheckBody { mode: 1, mut list }) => {
                 list.sort_unstable();
-                Recipients::List(list.into())
+                RecipientValidation::List(list.into())
             }
-            Some(RecipientsBody { mode: 2, .. }) => Recipients::CallForward,
-            _ => Recipients::Any,
+            Some(RecipientCheckBody { mode: 2, .. }) => RecipientValidation::CallForward,
+            _ => RecipientValidation::Any,
         }
     }
 
     /// Returns true unless the recipient list excludes `mailbox`. Postmaster is always accepted
     /// (RFC 5321 section 4.5.1).
     pub fn accepts(&self, mailbox: &Mailbox) -> bool {
-        let Recipients::List(list) = self else {
+        let RecipientValidation::List(list) = self else {
             return true;
         };
-        let local = mailbox.local().to_lowercase();
+        let local = mailbox.local_part().to_lowercase();
         let domain = mailbox.destination();
         let is_listed = |local: &str| {
             let address = format!("{local}@{}", domain.as_str());
@@ -83,11 +83,11 @@ pub(crate) fn hash_list_entry(entry: &str, declared: &str) -> Result<u32, ListEn
         }
         return Ok(hash(&format!(
             "{}@{domain}",
-            mailbox.local().to_lowercase()
+            mailbox.local_part().to_lowercase()
         )));
     }
     let mailbox = Mailbox::parse(&format!("{entry}@local.invalid"), true).map_err(|_| wrong())?;
-    Ok(hash(&mailbox.local().to_lowercase()))
+    Ok(hash(&mailbox.local_part().to_lowercase()))
 }
 
 fn hash(entry: &str) -> u32 {

@@ -7,14 +7,15 @@ use message::EnhancedCode;
 
 use crate::document::ReplyRuleBody;
 use crate::kind::ReplyAction;
-use crate::reply_text::{ReplyText, contains_name, normalize_text};
+use crate::reply_text::{NormalizedReplyText, contains_host_name_or_url, normalize_text};
 
 /// Maximum characters in a rule's phrase: a long sentence.
 const PHRASE_CHARACTERS_MAX: usize = 200;
 /// Default duration of the `PauseProvider` and `PauseSender` actions. Equals the default retry
 /// delay after a first deferral.
-const DEFAULT_PAUSE: Duration = Duration::from_secs(300);
-/// Default pause before slowing down, so that in-flight transactions can finish.
+const DEFAULT_DELIVERY_PAUSE: Duration = Duration::from_secs(300);
+/// Default length of the pause that the `SlowDown` action makes before lowering the rate, so that
+/// in-flight transactions can finish.
 const SLOW_DOWN_PAUSE: Duration = Duration::from_secs(2);
 
 /// A rule that maps matching SMTP replies to an action.
@@ -29,13 +30,13 @@ pub struct ReplyRule {
     /// The rule is built in rather than declared by the RelayCluster.
     pub built_in: bool,
     provider: Option<Arc<str>>,
-    codes: Arc<[CodePattern]>,
-    enhanced: Arc<[CodePattern]>,
-    phrases: Arc<[Phrase]>,
+    codes: Arc<[StatusCodePattern]>,
+    enhanced: Arc<[StatusCodePattern]>,
+    phrases: Arc<[ReplyPhrase]>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Phrase {
+struct ReplyPhrase {
     text: String,
     /// The phrase contains a host name or URL, like `spamhaus.org`, so names in the reply are
     /// searched too.
@@ -44,7 +45,7 @@ struct Phrase {
 
 /// An invalid code or phrase in a reply rule.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum PatternError {
+pub(crate) enum ReplyPatternError {
     /// The input is not a pattern for 4xx or 5xx reply codes.
     #[error(
         "`{0}` is no reply code of a failure; write three digits that begin with 4 or 5, with x \
@@ -76,15 +77,15 @@ impl ReplyRule {
     pub(crate) fn from_body(
         body: &ReplyRuleBody,
         built_in: bool,
-    ) -> Result<ReplyRule, PatternError> {
-        let action = ReplyAction::from_number(body.action);
+    ) -> Result<ReplyRule, ReplyPatternError> {
+        let action = ReplyAction::from_wire_number(body.action);
         let codes = body.codes.iter().map(String::as_str);
-        let codes = codes.map(CodePattern::parse_reply_code);
+        let codes = codes.map(StatusCodePattern::parse_reply_code);
         let enhanced = body.enhanced.iter().map(String::as_str);
-        let enhanced = enhanced.map(CodePattern::parse_enhanced_code);
-        let phrases = body.text.iter().map(|text| Phrase {
+        let enhanced = enhanced.map(StatusCodePattern::parse_enhanced_code);
+        let phrases = body.text.iter().map(|text| ReplyPhrase {
             text: text.clone(),
-            has_name: contains_name(text),
+            has_name: contains_host_name_or_url(text),
         });
         Ok(ReplyRule {
             name: body.name.as_str().into(),
@@ -109,7 +110,7 @@ impl ReplyRule {
         code: u16,
         enhanced: Option<EnhancedCode>,
     ) -> bool {
-        let is_in = |patterns: &[CodePattern], parts: Option<[u16; 3]>| {
+        let is_in = |patterns: &[StatusCodePattern], parts: Option<[u16; 3]>| {
             patterns.is_empty()
                 || parts.is_some_and(|parts| patterns.iter().any(|one| one.matches(parts)))
         };
@@ -120,23 +121,23 @@ impl ReplyRule {
     }
 
     /// Returns true if the text contains one of the rule's phrases, or the rule has none.
-    pub(crate) fn matches_text(&self, text: &ReplyText) -> bool {
-        let is_found = |one: &Phrase| text.searchable(one.has_name).contains(&one.text);
+    pub(crate) fn matches_text(&self, text: &NormalizedReplyText) -> bool {
+        let is_found = |one: &ReplyPhrase| text.searchable_text(one.has_name).contains(&one.text);
         self.phrases.is_empty() || self.phrases.iter().any(is_found)
     }
 
     /// Returns true if every reply that matches `other` also matches this rule.
-    pub(crate) fn covers(&self, other: &ReplyRule) -> bool {
+    pub(crate) fn subsumes(&self, other: &ReplyRule) -> bool {
         fn covers<T>(wide: &[T], narrow: &[T], includes: impl Fn(&T, &T) -> bool) -> bool {
             let is_included = |one| wide.iter().any(|wide| includes(wide, one));
             wide.is_empty() || !narrow.is_empty() && narrow.iter().all(is_included)
         }
-        let finds = |short: &Phrase, long: &Phrase| {
+        let finds = |short: &ReplyPhrase, long: &ReplyPhrase| {
             short.has_name == long.has_name && long.text.contains(&short.text)
         };
         (self.provider.is_none() || self.provider == other.provider)
-            && covers(&self.codes, &other.codes, CodePattern::includes)
-            && covers(&self.enhanced, &other.enhanced, CodePattern::includes)
+            && covers(&self.codes, &other.codes, StatusCodePattern::subsumes)
+            && covers(&self.enhanced, &other.enhanced, StatusCodePattern::subsumes)
             && covers(&self.phrases, &other.phrases, finds)
     }
 
@@ -151,7 +152,7 @@ impl ReplyAction {
     pub(crate) fn default_pause(self) -> Option<Duration> {
         match self {
             ReplyAction::SlowDown => Some(SLOW_DOWN_PAUSE),
-            ReplyAction::PauseProvider | ReplyAction::PauseSender => Some(DEFAULT_PAUSE),
+            ReplyAction::PauseProvider | ReplyAction::PauseSender => Some(DEFAULT_DELIVERY_PAUSE),
             ReplyAction::FewerConnections
             | ReplyAction::RetryLater
             | ReplyAction::Return
@@ -160,7 +161,7 @@ impl ReplyAction {
     }
 
     /// Returns the action's number in documents.
-    pub(crate) fn number(self) -> u32 {
+    pub(crate) fn to_wire_number(self) -> u32 {
         match self {
             ReplyAction::SlowDown => 1,
             ReplyAction::FewerConnections => 2,
@@ -174,7 +175,7 @@ impl ReplyAction {
 
     /// Decodes an action from its number. Unknown actions from newer versions defer the message,
     /// which loses nothing.
-    pub fn from_number(number: u32) -> ReplyAction {
+    pub fn from_wire_number(number: u32) -> ReplyAction {
         match number {
             1 => ReplyAction::SlowDown,
             2 => ReplyAction::FewerConnections,
@@ -190,23 +191,24 @@ impl ReplyAction {
 /// The three digits of a reply code, or the three numbers of an enhanced status code. `None`
 /// matches any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CodePattern([Option<u16>; 3]);
+pub(crate) struct StatusCodePattern([Option<u16>; 3]);
 
-impl CodePattern {
+impl StatusCodePattern {
     /// Parses a pattern such as `421`, `45x` or `4xx`.
-    pub(crate) fn parse_reply_code(text: &str) -> Result<CodePattern, PatternError> {
+    pub(crate) fn parse_reply_code(text: &str) -> Result<StatusCodePattern, ReplyPatternError> {
         let digits = text.split_inclusive(|_: char| true);
-        let pattern = CodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
-        pattern.ok_or_else(|| PatternError::ReplyCode(text.into()))
+        let pattern =
+            StatusCodePattern::from_parts(digits).filter(|pattern| pattern.0[0].is_some());
+        pattern.ok_or_else(|| ReplyPatternError::ReplyCode(text.into()))
     }
 
     /// Parses a pattern such as `4.7.28`, `4.7.*` or `*.7.1`.
-    pub(crate) fn parse_enhanced_code(text: &str) -> Result<CodePattern, PatternError> {
-        CodePattern::from_parts(text.split('.'))
-            .ok_or_else(|| PatternError::EnhancedCode(text.into()))
+    pub(crate) fn parse_enhanced_code(text: &str) -> Result<StatusCodePattern, ReplyPatternError> {
+        StatusCodePattern::from_parts(text.split('.'))
+            .ok_or_else(|| ReplyPatternError::EnhancedCode(text.into()))
     }
 
-    fn from_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<CodePattern> {
+    fn from_parts<'a>(mut parts: impl Iterator<Item = &'a str>) -> Option<StatusCodePattern> {
         let mut numbers: [Option<u16>; 3] = [None; 3];
         for number in &mut numbers {
             *number = match parts.next()? {
@@ -219,15 +221,15 @@ impl CodePattern {
             };
         }
         let is_failure = matches!(numbers[0], None | Some(4 | 5));
-        (is_failure && parts.next().is_none()).then_some(CodePattern(numbers))
+        (is_failure && parts.next().is_none()).then_some(StatusCodePattern(numbers))
     }
 
     /// Returns true if both patterns can match the same status class.
-    pub(crate) fn shares_class_with(&self, other: &CodePattern) -> bool {
+    pub(crate) fn shares_class_with(&self, other: &StatusCodePattern) -> bool {
         self.0[0].zip(other.0[0]).is_none_or(|(a, b)| a == b)
     }
 
-    fn includes(&self, other: &CodePattern) -> bool {
+    fn subsumes(&self, other: &StatusCodePattern) -> bool {
         let mut pairs = self.0.into_iter().zip(other.0);
         pairs.all(|(wide, narrow)| wide.is_none() || wide == narrow)
     }
@@ -239,13 +241,13 @@ impl CodePattern {
 }
 
 /// Validates a rule's phrase and normalizes it for searching.
-pub(crate) fn parse_phrase(text: &str) -> Result<String, PatternError> {
+pub(crate) fn parse_phrase(text: &str) -> Result<String, ReplyPatternError> {
     let phrase = normalize_text(text);
     if phrase.is_empty() || text.chars().count() > PHRASE_CHARACTERS_MAX {
-        return Err(PatternError::PhraseLength);
+        return Err(ReplyPatternError::PhraseLength);
     }
     if phrase.contains('@') {
-        Err(PatternError::PhraseWithAddress(text.into()))
+        Err(ReplyPatternError::PhraseWithAddress(text.into()))
     } else {
         Ok(phrase)
     }

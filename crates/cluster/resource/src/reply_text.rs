@@ -9,18 +9,18 @@
 const SEARCH_BYTES_MAX: usize = 4 << 10;
 /// Replaces a sender-chosen name that a reply echoes. A letter, so that an address or host name
 /// around it is still recognized, and upper case, so that no rule's lower-case phrase can match it.
-const PLACEHOLDER: char = 'X';
+const ECHOED_NAME_PLACEHOLDER: char = 'X';
 
 /// A reply's text in lower case, with single spaces.
-pub(crate) struct ReplyText {
+pub(crate) struct NormalizedReplyText {
     without_addresses: String,
     without_names: String,
 }
 
-impl ReplyText {
+impl NormalizedReplyText {
     /// Normalizes a reply's text and removes addresses and names from it. `echoed` lists additional
     /// names to remove, in the form that [`normalize_text`] returns.
-    pub(crate) fn new(text: &str, echoed: &[String]) -> ReplyText {
+    pub(crate) fn new(text: &str, echoed: &[String]) -> NormalizedReplyText {
         let mut head = &text[..text.floor_char_boundary(SEARCH_BYTES_MAX)];
         if head.len() < text.len() {
             // Drop the last word if the text was truncated, since it may be the start of an
@@ -29,17 +29,17 @@ impl ReplyText {
         }
         let mut text = normalize_text(head);
         for name in echoed {
-            text = without_word(&text, name);
+            text = mask_word(&text, name);
         }
         let without_addresses = without_addresses(&text);
-        ReplyText {
+        NormalizedReplyText {
             without_names: without_names(&without_addresses),
             without_addresses,
         }
     }
 
     /// The text without addresses, and without host names and URLs unless `with_names` is set.
-    pub(crate) fn searchable(&self, with_names: bool) -> &str {
+    pub(crate) fn searchable_text(&self, with_names: bool) -> &str {
         if with_names {
             &self.without_addresses
         } else {
@@ -49,13 +49,13 @@ impl ReplyText {
 }
 
 /// Returns true if the text contains a host name, a URL or something in angle brackets.
-pub(crate) fn contains_name(text: &str) -> bool {
+pub(crate) fn contains_host_name_or_url(text: &str) -> bool {
     without_names(text) != text
 }
 
 /// Returns the forms in which a server may echo an address or host name: the domain, and the local
 /// part as written, unquoted, and split at the `+` of a subaddress.
-pub(crate) fn echo_forms(name: &str) -> Vec<String> {
+pub(crate) fn spellings_echoed_in_replies(name: &str) -> Vec<String> {
     let (local, domain) = name.rsplit_once('@').unwrap_or(("", name));
     let unquoted = local.replace(['"', '\\'], "");
     let (user, detail) = unquoted.split_once('+').unwrap_or_default();
@@ -63,8 +63,8 @@ pub(crate) fn echo_forms(name: &str) -> Vec<String> {
     forms.into_iter().filter(|form| !form.is_empty()).collect()
 }
 
-/// Replaces `word` by [`PLACEHOLDER`] wherever it is not part of a longer word.
-fn without_word(text: &str, word: &str) -> String {
+/// Replaces `word` by [`ECHOED_NAME_PLACEHOLDER`] wherever it is not part of a longer word.
+fn mask_word(text: &str, word: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut copied = 0;
     for (at, _) in text.match_indices(word) {
@@ -73,7 +73,7 @@ fn without_word(text: &str, word: &str) -> String {
             || text[end..].starts_with(char::is_alphanumeric);
         if !is_inside {
             out.push_str(&text[copied..at]);
-            out.push(PLACEHOLDER);
+            out.push(ECHOED_NAME_PLACEHOLDER);
             copied = end;
         }
     }
@@ -96,14 +96,14 @@ fn without_addresses(text: &str) -> String {
 fn without_names(text: &str) -> String {
     // Turn `example[.]com`, which spam filters write to disable links, back into a recognizable
     // host name.
-    let text = without_brackets(text).replace("[.]", ".");
+    let text = mask_angle_bracket_spans(text).replace("[.]", ".");
     let words: Vec<String> = text.split(' ').map(word_without_names).collect();
     words.join(" ")
 }
 
 /// Replaces each `<...>` span with `@`. Servers put local parts, client names and message ids in
 /// angle brackets.
-fn without_brackets(text: &str) -> String {
+fn mask_angle_bracket_spans(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for part in text.split_inclusive('>') {
         match part.rfind('<').filter(|_| part.ends_with('>')) {

@@ -5,7 +5,7 @@
 
 use prost::Message;
 
-use crate::document::{ClusterBody, Document, DocumentKind, DomainBody, Requirement};
+use crate::document::{ClusterBody, Document, DocumentKind, DomainBody, FeatureLevelRequirement};
 use crate::kind::{DeliveryPoolSpec, OAuthCredential, RelayDomainSpec, SmartHostSpec};
 
 /// The feature level from which nodes enforce `access.nextHopNetworks` and
@@ -19,33 +19,39 @@ const CATCH_FEATURE_LEVEL: u32 = 3;
 /// A name that no Secret can have, since Kubernetes forbids underscores.
 const NO_SUCH_SECRET: &str = "needs_a_newer_node";
 
-impl Requirement {
-    fn new(field: &str, feature_level: u32) -> Requirement {
-        Requirement {
+impl FeatureLevelRequirement {
+    fn new(field: &str, feature_level: u32) -> FeatureLevelRequirement {
+        FeatureLevelRequirement {
             field: field.into(),
             feature_level,
         }
     }
 
     /// Returns the feature level that a document needs, or `None` if any version works.
-    pub fn for_document(document: &Document) -> Option<Requirement> {
+    pub fn for_document(document: &Document) -> Option<FeatureLevelRequirement> {
         let body = &document.body[..];
         match document.key.kind {
             DocumentKind::RelayCluster => {
                 let body = ClusterBody::decode(body).ok()?;
                 if body.catch.is_some() {
-                    return Some(Requirement::new("delivery.catch", CATCH_FEATURE_LEVEL));
+                    return Some(FeatureLevelRequirement::new(
+                        "delivery.catch",
+                        CATCH_FEATURE_LEVEL,
+                    ));
                 }
                 let networks = body.next_hop_networks.map(|_| "access.nextHopNetworks");
                 let lifetime = body.max_token_lifetime_seconds;
                 let field = networks.or(lifetime.map(|_| "access.maxTokenLifetimeSeconds"))?;
-                Some(Requirement::new(field, ACCESS_LIMITS_FEATURE_LEVEL))
+                Some(FeatureLevelRequirement::new(
+                    field,
+                    ACCESS_LIMITS_FEATURE_LEVEL,
+                ))
             }
             DocumentKind::RelayDomain => DomainBody::decode(body).ok()?.requirement,
-            DocumentKind::DeliveryPool => {
-                Requirement::for_pool(&serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?)
-            }
-            DocumentKind::CaBundle => Some(Requirement::new(
+            DocumentKind::DeliveryPool => FeatureLevelRequirement::for_pool(
+                &serde_json::from_slice::<DeliveryPoolSpec>(body).ok()?,
+            ),
+            DocumentKind::CaBundle => Some(FeatureLevelRequirement::new(
                 "caSecretName",
                 NEXT_HOP_SETTINGS_FEATURE_LEVEL,
             )),
@@ -54,27 +60,30 @@ impl Requirement {
     }
 
     /// Returns the feature level that a pool needs, or `None` if any version works.
-    pub fn for_pool(spec: &DeliveryPoolSpec) -> Option<Requirement> {
-        let ca = spec.ca_secrets().next().map(|_| "caSecretName");
+    pub fn for_pool(spec: &DeliveryPoolSpec) -> Option<FeatureLevelRequirement> {
+        let ca = spec.ca_secret_names().next().map(|_| "caSecretName");
         let exceptions = spec.mta_sts_exceptions.first().map(|_| "mtaStsExceptions");
-        let of_hosts = spec.smart_hosts().find_map(newer_setting);
-        Some(Requirement::new(
+        let of_hosts = spec.smart_hosts().find_map(setting_unknown_to_older_nodes);
+        Some(FeatureLevelRequirement::new(
             ca.or(exceptions).or(of_hosts)?,
             NEXT_HOP_SETTINGS_FEATURE_LEVEL,
         ))
     }
 
-    pub(crate) fn for_domain(spec: &RelayDomainSpec) -> Option<Requirement> {
-        let ca = spec.ca_secrets().next().map(|_| "caSecretName");
+    pub(crate) fn for_domain(spec: &RelayDomainSpec) -> Option<FeatureLevelRequirement> {
+        let ca = spec.ca_secret_names().next().map(|_| "caSecretName");
         let outbound = spec.outbound.as_ref().and_then(|outbound| {
             let headers = outbound
                 .dkim
                 .sign_headers
                 .first()
                 .map(|_| "dkim.signHeaders");
-            headers.or(outbound.smart_hosts.iter().find_map(newer_setting))
+            headers.or(outbound
+                .smart_hosts
+                .iter()
+                .find_map(setting_unknown_to_older_nodes))
         });
-        Some(Requirement::new(
+        Some(FeatureLevelRequirement::new(
             ca.or(outbound)?,
             NEXT_HOP_SETTINGS_FEATURE_LEVEL,
         ))
@@ -83,7 +92,7 @@ impl Requirement {
 
 /// Returns the field name of the first smart host setting, other than its CA, that older nodes do
 /// not support.
-fn newer_setting(host: &SmartHostSpec) -> Option<&'static str> {
+fn setting_unknown_to_older_nodes(host: &SmartHostSpec) -> Option<&'static str> {
     let auth = host.auth.as_ref();
     let oauth = auth.and_then(|auth| auth.oauth.as_ref());
     if host.limits.recipients_per_message.is_some() {
@@ -98,7 +107,7 @@ fn newer_setting(host: &SmartHostSpec) -> Option<&'static str> {
 }
 
 /// Returns a copy of the pool spec without newer settings, for nodes that do not meet
-/// [`Requirement::for_pool`] and would fail to start with the full spec.
+/// [`FeatureLevelRequirement::for_pool`] and would fail to start with the full spec.
 ///
 /// Those nodes trust fewer CAs and enforce MTA-STS for more domains than configured. They defer
 /// mail that needs a newer OAuth credential type, instead of sending it with the wrong credential

@@ -8,7 +8,8 @@
 use prost::Message;
 
 use crate::document::{
-    Audience, Document, DocumentKey, DocumentKind, DomainBody, InboundBody, RetiredBody, sha256,
+    Document, DocumentAudience, DocumentKey, DocumentKind, DomainBody, InboundBody,
+    RemovedDomainBody, sha256,
 };
 
 /// Milliseconds after retirement during which an edge with stale config may still accept mail for
@@ -17,7 +18,7 @@ pub const RETIREMENT_GRACE_MS: u64 = 120_000;
 
 /// Parent of the placeholder domains in retired documents. The `invalid` TLD is reserved, so they
 /// match no real domain.
-const PLACEHOLDER_SUFFIX: &str = "retired.invalid";
+const RETIRED_DOMAIN_SUFFIX: &str = "retired.invalid";
 
 /// A retired domain's document, with the details needed to tell when it can be deleted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +42,7 @@ pub struct RetiredDomain {
 /// The document of a domain to retire cannot be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key}: {error}")]
-pub struct RetireError {
+pub struct RetireDomainError {
     key: DocumentKey,
     error: prost::DecodeError,
 }
@@ -50,18 +51,18 @@ pub struct RetireError {
 ///
 /// # Errors
 /// Fails if the body cannot be decoded.
-pub fn retire(
+pub fn retire_domain_document(
     key: DocumentKey,
     generation: u64,
     body: &[u8],
     now_ms: u64,
-) -> Result<RetiredDomain, RetireError> {
-    let body = DomainBody::decode(body).map_err(|error| RetireError {
+) -> Result<RetiredDomain, RetireDomainError> {
+    let body = DomainBody::decode(body).map_err(|error| RetireDomainError {
         key: key.clone(),
         error,
     })?;
     let was_live = body.retired.is_none();
-    let retired = body.retired.unwrap_or(RetiredBody {
+    let retired = body.retired.unwrap_or(RemovedDomainBody {
         domain: body.domain,
         // Recipient and verification settings matter only while mail is accepted.
         inbound: body.inbound.map(|inbound| InboundBody {
@@ -89,7 +90,7 @@ pub fn retire(
     let logins = secrets.map(|host| credential(&host.secret));
     let credentials = logins.chain(bundles).collect();
     let body = DomainBody {
-        domain: placeholder_name(&key),
+        domain: placeholder_domain_name(&key),
         tenant: body.tenant.clone(),
         inbound: None,
         outbound: None,
@@ -98,7 +99,7 @@ pub fn retire(
     };
     Ok(RetiredDomain {
         tenant: body.tenant.clone(),
-        document: Document::encode(key, generation, Audience::All, &body),
+        document: Document::encode(key, generation, DocumentAudience::All, &body),
         domain,
         signs,
         credentials,
@@ -109,10 +110,10 @@ pub fn retire(
 
 /// Returns a unique placeholder domain. The real domain may be declared again elsewhere, and nodes
 /// use only one document per domain.
-fn placeholder_name(key: &DocumentKey) -> String {
+fn placeholder_domain_name(key: &DocumentKey) -> String {
     let hash = sha256(key.to_string().as_bytes());
     let hex = data_encoding::HEXLOWER.encode(&hash[..8]);
-    format!("{hex}.{PLACEHOLDER_SUFFIX}")
+    format!("{hex}.{RETIRED_DOMAIN_SUFFIX}")
 }
 
 /// Returns the RelayDomain that a signing key belongs to. Keys are named `<domain

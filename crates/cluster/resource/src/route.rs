@@ -9,7 +9,7 @@ use crate::catalog::Catalog;
 use crate::kind::OAuthCredential;
 use crate::retired::RETIREMENT_GRACE_MS;
 use crate::target::Target;
-use crate::wildcard::{covers, wildcards_of};
+use crate::wildcard::{pattern_covers_domain, wildcards_of};
 
 /// A relay that takes our outbound mail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,7 +37,7 @@ impl SmartHost {
     /// Returns the tenant to include in the key under which this host's limits are counted, so that
     /// tenants never share limits. Returns `None` for a pool's host, and for a host with a login,
     /// whose credential name already includes a namespace.
-    pub fn limits_scope(&self) -> Option<&str> {
+    pub fn tenant_for_limit_key(&self) -> Option<&str> {
         self.owner.as_deref().filter(|_| self.login.is_none())
     }
 }
@@ -101,23 +101,23 @@ pub enum Route {
 
 /// The route of a removed domain, kept for mail still in the queue.
 #[derive(Clone, Debug)]
-pub(crate) struct RetiredRoute {
+pub(crate) struct RemovedDomainRoute {
     pub targets: Arc<[Target]>,
     /// The route applies only to mail accepted up to this time, in Unix milliseconds.
     pub until_ms: u64,
 }
 
-impl RetiredRoute {
+impl RemovedDomainRoute {
     /// Creates the route of a domain retired at `since_ms`.
-    pub(crate) fn since(since_ms: u64, targets: Arc<[Target]>) -> RetiredRoute {
+    pub(crate) fn removed_at(since_ms: u64, targets: Arc<[Target]>) -> RemovedDomainRoute {
         let until_ms = since_ms.saturating_add(RETIREMENT_GRACE_MS);
-        RetiredRoute { targets, until_ms }
+        RemovedDomainRoute { targets, until_ms }
     }
 }
 
 /// The smart hosts of a removed sender domain, kept for mail still in the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RetiredSender {
+pub(crate) struct RemovedSenderDomain {
     pub tenant: Arc<str>,
     /// The domain or wildcard, as it was declared.
     pub domain: Arc<str>,
@@ -130,7 +130,7 @@ fn smart_hosts_for(hosts: &Arc<[SmartHost]>, destination: &str) -> Option<Arc<[S
     let is_general = |host: &SmartHost| host.recipient_domains.is_empty();
     let names_it = |host: &SmartHost| {
         let mut domains = host.recipient_domains.iter();
-        domains.any(|domain| covers(domain, destination))
+        domains.any(|domain| pattern_covers_domain(domain, destination))
     };
     let chosen: Arc<[SmartHost]> = if hosts.iter().all(is_general) {
         hosts.clone()
@@ -154,19 +154,19 @@ impl Catalog {
     /// Returns the route for `destination` (lowercase A-labels, or a bracketed address literal),
     /// ignoring the sender.
     pub fn route(&self, destination: &str) -> Route {
-        self.route_at(destination, u64::MAX)
+        self.route_for_arrival_time(destination, u64::MAX)
     }
 
     /// Returns the route for mail accepted at `arrived_ms` (Unix milliseconds). A domain removed
     /// since then keeps its old route, because its MX records may loop back to the relay.
-    pub fn route_at(&self, destination: &str, arrived_ms: u64) -> Route {
+    pub fn route_for_arrival_time(&self, destination: &str, arrived_ms: u64) -> Route {
         self.route_with_smart_hosts(destination, arrived_ms, None)
     }
 
     /// Returns the route for mail to `destination` that was accepted at `arrived_ms` (Unix
     /// milliseconds). Smart hosts that `tenant` declared for `sender_domain` (lowercase A-labels)
     /// take precedence over the pool's.
-    pub fn route_from(
+    pub fn route_for_sender(
         &self,
         destination: &str,
         arrived_ms: u64,
@@ -183,7 +183,7 @@ impl Catalog {
         arrived_ms: u64,
         own: Option<&Arc<[SmartHost]>>,
     ) -> Route {
-        let declared = self.inbound(destination);
+        let declared = self.inbound_settings_for(destination);
         let former = self.retired_route(destination);
         let former = former.filter(|former| arrived_ms <= former.until_ms);
         let targets = declared.map(|inbound| &inbound.targets);
@@ -203,12 +203,13 @@ impl Catalog {
 
     /// Returns the smart hosts that `tenant` declared for mail from `domain`.
     fn smart_hosts_from(&self, tenant: &str, domain: &str) -> Option<&Arc<[SmartHost]>> {
-        let declared = self.declarations.sender(domain);
+        let declared = self.declarations.outbound_declaration_for(domain);
         if let Some(declared) = declared.filter(|declared| *declared.tenant == *tenant) {
             return self.smart_hosts_by_domain.get(&declared.domain);
         }
         let mut former = self.former_senders.iter();
-        let found = former.find(|one| *one.tenant == *tenant && covers(&one.domain, domain));
+        let found =
+            former.find(|one| *one.tenant == *tenant && pattern_covers_domain(&one.domain, domain));
         found.map(|one| &one.smart_hosts)
     }
 
@@ -246,7 +247,7 @@ impl Catalog {
 
     /// Returns the names (`<namespace>/<secret>`) of all credentials that smart hosts need, sorted
     /// and deduplicated.
-    pub fn credentials(&self) -> impl Iterator<Item = &str> {
+    pub fn smart_host_credential_names(&self) -> impl Iterator<Item = &str> {
         let own = self.smart_hosts_by_domain.values();
         let former = self.former_senders.iter().map(|one| &one.smart_hosts);
         let all = std::iter::once(&self.smart_hosts).chain(own).chain(former);
@@ -257,7 +258,7 @@ impl Catalog {
     }
 
     /// Returns the retired route of a domain, or of a wildcard that covers it.
-    fn retired_route(&self, domain: &str) -> Option<&RetiredRoute> {
+    fn retired_route(&self, domain: &str) -> Option<&RemovedDomainRoute> {
         if self.retired_routes.is_empty() {
             return None;
         }
@@ -266,7 +267,7 @@ impl Catalog {
     }
 
     /// Records the route of a removed domain. The latest removal wins.
-    pub(crate) fn add_retired_route(&mut self, domain: &Arc<str>, former: RetiredRoute) {
+    pub(crate) fn add_retired_route(&mut self, domain: &Arc<str>, former: RemovedDomainRoute) {
         let kept = self.retired_routes.entry(domain.clone());
         let kept = kept.or_insert_with(|| former.clone());
         if kept.until_ms < former.until_ms {
@@ -276,11 +277,12 @@ impl Catalog {
 
     /// Records the smart hosts of a removed sender domain, unless the same tenant has declared it
     /// again.
-    pub(crate) fn add_retired_sender(&mut self, former: RetiredSender) {
+    pub(crate) fn add_retired_sender(&mut self, former: RemovedSenderDomain) {
         let again = self.declarations.by_name(&former.domain);
         let again = again.is_some_and(|live| live.outbound && live.tenant == former.tenant);
-        let known =
-            |one: &RetiredSender| (&one.tenant, &one.domain) == (&former.tenant, &former.domain);
+        let known = |one: &RemovedSenderDomain| {
+            (&one.tenant, &one.domain) == (&former.tenant, &former.domain)
+        };
         if !again && !former.smart_hosts.is_empty() && !self.former_senders.iter().any(known) {
             self.former_senders.push(former);
         }
@@ -290,7 +292,7 @@ impl Catalog {
     pub(crate) fn carry_over_senders(&mut self, before: &Catalog) {
         for (domain, smart_hosts) in &before.smart_hosts_by_domain {
             if let Some(declared) = before.declarations.by_name(domain) {
-                self.add_retired_sender(RetiredSender {
+                self.add_retired_sender(RemovedSenderDomain {
                     tenant: declared.tenant.clone(),
                     domain: domain.clone(),
                     smart_hosts: smart_hosts.clone(),

@@ -192,7 +192,7 @@ pub(crate) fn networks<const MAX: usize>(_: &mut SchemaGenerator) -> Schema {
         "type": "array",
         "maxItems": MAX,
         "items": {"type": "string", "maxLength": 49},
-        "x-kubernetes-validations": [crate::kind::rules::CANONICAL_NETWORKS]
+        "x-kubernetes-validations": [crate::kind::rules::NETWORKS_ARE_CANONICAL_CIDR]
     })
 }
 
@@ -210,7 +210,7 @@ pub(crate) fn milter_address(_: &mut SchemaGenerator) -> Schema {
 
 /// Schema of a list of event kind names.
 pub(crate) fn event_kinds(_: &mut SchemaGenerator) -> Schema {
-    let names = events::Kind::ALL.map(events::Kind::as_str);
+    let names = events::EventKind::ALL.map(events::EventKind::as_str);
     json_schema!({"type": "array", "maxItems": names.len(), "items": {"type": "string", "enum": names}})
 }
 

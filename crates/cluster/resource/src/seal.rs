@@ -34,7 +34,11 @@ enum SecretId<'a> {
 
 impl<'a> SealContext<'a> {
     /// Creates the context for a DKIM key from the cluster's UUID, the domain and the selector.
-    pub fn key(cluster_id: &'a [u8; 16], domain: &'a str, selector: &'a str) -> SealContext<'a> {
+    pub fn for_dkim_key(
+        cluster_id: &'a [u8; 16],
+        domain: &'a str,
+        selector: &'a str,
+    ) -> SealContext<'a> {
         let place = SecretId::Key([domain, selector]);
         SealContext {
             cluster_id,
@@ -44,7 +48,7 @@ impl<'a> SealContext<'a> {
 
     /// Creates the context for a smart host credential from the cluster's UUID and the Secret's
     /// namespace and name.
-    pub fn credential(
+    pub fn for_smart_host_credential(
         cluster_id: &'a [u8; 16],
         namespace: &'a str,
         secret: &'a str,
@@ -58,7 +62,7 @@ impl<'a> SealContext<'a> {
 
     /// Creates the context for an EventSink's secrets from the cluster's UUID and its namespace and
     /// name.
-    pub(crate) fn sink(
+    pub(crate) fn for_webhook_secrets(
         cluster_id: &'a [u8; 16],
         namespace: &'a str,
         name: &'a str,
@@ -88,7 +92,7 @@ impl<'a> SealContext<'a> {
 
 /// A secret encrypted with a sealing key (AES-256-GCM).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedSecret {
     /// Id of the sealing key.
     pub key_id: String,
     /// The 12-byte nonce.
@@ -100,7 +104,7 @@ pub struct Sealed {
 /// The plaintext of a sealed smart host credential.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[prost(skip_debug)]
-pub struct SecretBody {
+pub struct SmartHostSecretBody {
     /// Login name, or empty if the smart host's settings give it.
     #[prost(string, tag = "1")]
     pub username: String,
@@ -130,36 +134,37 @@ pub struct CertificateBody {
     pub key: Vec<u8>,
 }
 
-/// An unusable client certificate. The message is worded to follow the Secret's name.
+/// Why the client certificate in a Secret is unusable. The error text is displayed after the
+/// Secret's name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientCertificateError {
     /// The Secret has only the key.
     #[error(
         "has a `{}` and no `{}`",
-        CertificateBody::KEY,
-        CertificateBody::CERTIFICATE
+        CertificateBody::KEY_FILE_NAME,
+        CertificateBody::CERTIFICATE_FILE_NAME
     )]
     MissingCertificate,
     /// The Secret has only the certificate.
     #[error(
         "has a `{}` and no `{}`",
-        CertificateBody::CERTIFICATE,
-        CertificateBody::KEY
+        CertificateBody::CERTIFICATE_FILE_NAME,
+        CertificateBody::KEY_FILE_NAME
     )]
     MissingKey,
     /// The certificate cannot be parsed.
-    #[error("has a `{file}` that {0}", file = CertificateBody::CERTIFICATE)]
+    #[error("has a `{file}` that {0}", file = CertificateBody::CERTIFICATE_FILE_NAME)]
     Certificate(keys::KeyError),
     /// The key cannot be parsed.
-    #[error("has a `{file}` that {0}", file = CertificateBody::KEY)]
+    #[error("has a `{file}` that {0}", file = CertificateBody::KEY_FILE_NAME)]
     Key(keys::KeyError),
 }
 
 impl CertificateBody {
     /// Name of the certificate in a `kubernetes.io/tls` Secret or directory.
-    pub const CERTIFICATE: &str = "tls.crt";
+    pub const CERTIFICATE_FILE_NAME: &str = "tls.crt";
     /// Name of the private key in a `kubernetes.io/tls` Secret or directory.
-    pub const KEY: &str = "tls.key";
+    pub const KEY_FILE_NAME: &str = "tls.key";
 
     /// Parses a Secret's certificate and key. Returns `None` if it has neither.
     ///
@@ -175,8 +180,9 @@ impl CertificateBody {
             (None, Some(_)) => return Err(ClientCertificateError::MissingCertificate),
             (Some(_), None) => return Err(ClientCertificateError::MissingKey),
         };
-        let chain = keys::certificates(certificate).map_err(ClientCertificateError::Certificate)?;
-        let key = keys::private_key(key).map_err(ClientCertificateError::Key)?;
+        let chain =
+            keys::parse_certificates(certificate).map_err(ClientCertificateError::Certificate)?;
+        let key = keys::parse_private_key(key).map_err(ClientCertificateError::Key)?;
         Ok(Some(CertificateBody {
             chain: chain.into_iter().map(|one| one.der).collect(),
             key: key.pkcs8().to_vec(),
@@ -190,7 +196,7 @@ impl std::fmt::Debug for CertificateBody {
     }
 }
 
-impl std::fmt::Debug for SecretBody {
+impl std::fmt::Debug for SmartHostSecretBody {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("SecretBody")
     }
@@ -198,7 +204,7 @@ impl std::fmt::Debug for SecretBody {
 
 /// Why a sealed secret cannot be decrypted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
+pub enum DecryptError {
     /// The secret was sealed with a key that this node does not have.
     #[error(
         "it is sealed with key `{0}`, which this node does not have; give the node the cluster's sealing keys (--seal)"
@@ -235,7 +241,7 @@ impl KeyType for HkdfLen32 {
     }
 }
 
-fn derive(secret: &[u8; SEALING_KEY_BYTES], purpose: &[u8]) -> [u8; 32] {
+fn derive_subkey(secret: &[u8; SEALING_KEY_BYTES], purpose: &[u8]) -> [u8; 32] {
     let pseudorandom = Salt::new(HKDF_SHA256, b"postroad seal v1").extract(secret);
     let mut out = [0; 32];
     pseudorandom
@@ -250,8 +256,8 @@ impl SealingKey {
     pub fn new(id: impl Into<String>, secret: &[u8; SEALING_KEY_BYTES]) -> SealingKey {
         SealingKey {
             id: id.into(),
-            cipher: derive(secret, b"cipher"),
-            nonce: hmac::Key::new(hmac::HMAC_SHA256, &derive(secret, b"nonce")),
+            cipher: derive_subkey(secret, b"cipher"),
+            nonce: hmac::Key::new(hmac::HMAC_SHA256, &derive_subkey(secret, b"nonce")),
         }
     }
 
@@ -263,7 +269,7 @@ impl SealingKey {
     /// Returns the salt for an account's password verifiers. It is deterministic, so an unchanged
     /// password gives an unchanged document, and two passwords of one account can be checked
     /// together.
-    pub fn salt(&self, namespace: &str, account: &str) -> [u8; sasl::SALT_BYTES] {
+    pub fn password_salt(&self, namespace: &str, account: &str) -> [u8; sasl::SALT_BYTES] {
         let tag = hmac::sign(
             &self.nonce,
             format!("salt\0{namespace}\0{account}").as_bytes(),
@@ -273,13 +279,13 @@ impl SealingKey {
         salt
     }
 
-    fn aead(&self) -> LessSafeKey {
+    fn aead_key(&self) -> LessSafeKey {
         let key = UnboundKey::new(&AES_256_GCM, &self.cipher).expect("the key has 32 octets");
         LessSafeKey::new(key)
     }
 
     /// Encrypts `secret` so that it can be decrypted only with this key and the same context.
-    pub fn seal(&self, context: SealContext<'_>, secret: &[u8]) -> Sealed {
+    pub fn seal(&self, context: SealContext<'_>, secret: &[u8]) -> SealedSecret {
         let aad = context.associated_data();
         let mut mac = hmac::Context::with_key(&self.nonce);
         mac.update(&aad);
@@ -288,25 +294,25 @@ impl SealingKey {
         let mut nonce = [0; NONCE_BYTES];
         nonce.copy_from_slice(&tag.as_ref()[..NONCE_BYTES]);
         let mut buffer = secret.to_vec();
-        self.aead()
+        self.aead_key()
             .seal_in_place_append_tag(
                 Nonce::assume_unique_for_key(nonce),
                 Aad::from(aad),
                 &mut buffer,
             )
             .expect("a secret is shorter than 64 GiB");
-        Sealed {
+        SealedSecret {
             key_id: self.id.clone(),
             nonce: Bytes::copy_from_slice(&nonce),
             sealed: buffer.into(),
         }
     }
 
-    fn open(&self, context: SealContext<'_>, sealed: &Sealed) -> Option<Vec<u8>> {
+    fn open(&self, context: SealContext<'_>, sealed: &SealedSecret) -> Option<Vec<u8>> {
         let nonce = Nonce::try_assume_unique_for_key(&sealed.nonce).ok()?;
         let mut buffer = sealed.sealed.to_vec();
         let plain = self
-            .aead()
+            .aead_key()
             .open_in_place(nonce, Aad::from(context.associated_data()), &mut buffer)
             .ok()?;
         Some(plain.to_vec())
@@ -335,12 +341,16 @@ impl SealingKeys {
     /// Decrypts a sealed secret.
     ///
     /// # Errors
-    /// Returns [`OpenError`] if the key is missing or wrong, or the context differs.
-    pub fn open(&self, context: SealContext<'_>, sealed: &Sealed) -> Result<Vec<u8>, OpenError> {
+    /// Returns [`DecryptError`] if the key is missing or wrong, or the context differs.
+    pub fn open(
+        &self,
+        context: SealContext<'_>,
+        sealed: &SealedSecret,
+    ) -> Result<Vec<u8>, DecryptError> {
         let key = self.keys.iter().find(|key| key.id == sealed.key_id);
-        let key = key.ok_or_else(|| OpenError::UnknownKey(sealed.key_id.clone()))?;
+        let key = key.ok_or_else(|| DecryptError::UnknownKey(sealed.key_id.clone()))?;
         key.open(context, sealed)
-            .ok_or_else(|| OpenError::Refused(sealed.key_id.clone()))
+            .ok_or_else(|| DecryptError::Refused(sealed.key_id.clone()))
     }
 }
 
@@ -349,23 +359,38 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    const CLUSTER: [u8; 16] = [7; 16];
+    const CLUSTER_ID: [u8; 16] = [7; 16];
 
-    fn bound<'a>(domain: &'a str, selector: &'a str) -> SealContext<'a> {
-        SealContext::key(&CLUSTER, domain, selector)
+    fn dkim_key_context<'a>(domain: &'a str, selector: &'a str) -> SealContext<'a> {
+        SealContext::for_dkim_key(&CLUSTER_ID, domain, selector)
     }
 
     #[test]
     fn credential_opens_only_in_its_own_context() {
         let key = SealingKey::new("1", &[1; 32]);
-        let sealed = key.seal(SealContext::credential(&CLUSTER, "a", "smtp"), b"secret");
+        let sealed = key.seal(
+            SealContext::for_smart_host_credential(&CLUSTER_ID, "a", "smtp"),
+            b"secret",
+        );
         for (bound, opens) in [
-            (SealContext::credential(&CLUSTER, "a", "smtp"), true),
-            (SealContext::credential(&CLUSTER, "b", "smtp"), false),
-            (SealContext::credential(&CLUSTER, "as", "mtp"), false),
-            (SealContext::credential(&[8; 16], "a", "smtp"), false),
-            (bound("a", "smtp"), false),
-            (bound("credential", "a"), false),
+            (
+                SealContext::for_smart_host_credential(&CLUSTER_ID, "a", "smtp"),
+                true,
+            ),
+            (
+                SealContext::for_smart_host_credential(&CLUSTER_ID, "b", "smtp"),
+                false,
+            ),
+            (
+                SealContext::for_smart_host_credential(&CLUSTER_ID, "as", "mtp"),
+                false,
+            ),
+            (
+                SealContext::for_smart_host_credential(&[8; 16], "a", "smtp"),
+                false,
+            ),
+            (dkim_key_context("a", "smtp"), false),
+            (dkim_key_context("credential", "a"), false),
         ] {
             assert_eq!(key.open(bound, &sealed).is_some(), opens, "{bound:?}");
         }
@@ -373,7 +398,7 @@ mod tests {
 
     #[test]
     fn debug_output_hides_secrets() {
-        let secret = SecretBody {
+        let secret = SmartHostSecretBody {
             username: "ann".into(),
             password: "hunter2".into(),
             client_secret: "hunter3".into(),
@@ -391,20 +416,26 @@ mod tests {
     #[test]
     fn salt_is_stable_and_unique_per_account() {
         let key = SealingKey::new("1", &[1; 32]);
-        assert_eq!(key.salt("a", "shop"), key.salt("a", "shop"));
-        assert_ne!(key.salt("a", "shop"), key.salt("b", "shop"));
+        assert_eq!(
+            key.password_salt("a", "shop"),
+            key.password_salt("a", "shop")
+        );
         assert_ne!(
-            key.salt("a", "shop"),
-            SealingKey::new("1", &[2; 32]).salt("a", "shop")
+            key.password_salt("a", "shop"),
+            key.password_salt("b", "shop")
+        );
+        assert_ne!(
+            key.password_salt("a", "shop"),
+            SealingKey::new("1", &[2; 32]).password_salt("a", "shop")
         );
     }
 
     #[test]
     fn context_parts_are_not_ambiguous() {
         let key = SealingKey::new("1", &[1; 32]);
-        let sealed = key.seal(bound("ab", "c"), b"secret");
-        assert!(key.open(bound("a", "bc"), &sealed).is_none());
-        assert!(key.open(bound("ab", "c"), &sealed).is_some());
+        let sealed = key.seal(dkim_key_context("ab", "c"), b"secret");
+        assert!(key.open(dkim_key_context("a", "bc"), &sealed).is_none());
+        assert!(key.open(dkim_key_context("ab", "c"), &sealed).is_some());
     }
 
     #[test]
@@ -412,7 +443,8 @@ mod tests {
         // Pins the output format; the nonce was cross-checked with an independent implementation. A
         // change would make every node fetch every key again, and older nodes would lose their
         // keys.
-        let sealed = SealingKey::new("1", &[1; 32]).seal(bound("a.example", "s"), b"secret");
+        let sealed =
+            SealingKey::new("1", &[1; 32]).seal(dkim_key_context("a.example", "s"), b"secret");
         let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
         assert_eq!(
             (hex(&sealed.nonce).as_str(), hex(&sealed.sealed).as_str()),
@@ -430,31 +462,31 @@ mod tests {
             wrong in "[A-Z]{1,9}", bit in 0usize..128,
         ) {
             let key = SealingKey::new("1", &secret);
-            let sealed = key.seal(bound(&domain, &selector), &content);
-            prop_assert_eq!(&sealed, &SealingKey::new("1", &secret).seal(bound(&domain, &selector), &content));
+            let sealed = key.seal(dkim_key_context(&domain, &selector), &content);
+            prop_assert_eq!(&sealed, &SealingKey::new("1", &secret).seal(dkim_key_context(&domain, &selector), &content));
             let keys = SealingKeys::new(vec![SealingKey::new("0", &other), key.clone()]);
-            prop_assert_eq!(keys.open(bound(&domain, &selector), &sealed), Ok(content.clone()));
+            prop_assert_eq!(keys.open(dkim_key_context(&domain, &selector), &sealed), Ok(content.clone()));
             prop_assert_eq!(keys.newest().map(SealingKey::id), Some("1"));
 
-            let refused = Err(OpenError::Refused("1".into()));
-            prop_assert_eq!(&keys.open(bound(&wrong, &selector), &sealed), &refused);
-            prop_assert_eq!(&keys.open(bound(&domain, &wrong), &sealed), &refused);
-            let elsewhere = SealContext::key(&[8; 16], &domain, &selector);
+            let refused = Err(DecryptError::Refused("1".into()));
+            prop_assert_eq!(&keys.open(dkim_key_context(&wrong, &selector), &sealed), &refused);
+            prop_assert_eq!(&keys.open(dkim_key_context(&domain, &wrong), &sealed), &refused);
+            let elsewhere = SealContext::for_dkim_key(&[8; 16], &domain, &selector);
             prop_assert_eq!(&keys.open(elsewhere, &sealed), &refused);
             let mut changed = sealed.sealed.to_vec();
             changed[bit / 8 % sealed.sealed.len()] ^= 1 << (bit % 8);
-            let changed = Sealed { sealed: changed.into(), ..sealed.clone() };
-            prop_assert_eq!(&keys.open(bound(&domain, &selector), &changed), &refused);
+            let changed = SealedSecret { sealed: changed.into(), ..sealed.clone() };
+            prop_assert_eq!(&keys.open(dkim_key_context(&domain, &selector), &changed), &refused);
             if other != secret {
                 let strangers = SealingKeys::new(vec![SealingKey::new("1", &other)]);
-                prop_assert_eq!(&strangers.open(bound(&domain, &selector), &sealed), &refused);
+                prop_assert_eq!(&strangers.open(dkim_key_context(&domain, &selector), &sealed), &refused);
             }
             let nobody = SealingKeys::default();
-            prop_assert_eq!(nobody.open(bound(&domain, &selector), &sealed), Err(OpenError::UnknownKey("1".into())));
+            prop_assert_eq!(nobody.open(dkim_key_context(&domain, &selector), &sealed), Err(DecryptError::UnknownKey("1".into())));
 
             let mut more = content.clone();
             more.push(0);
-            prop_assert_ne!(key.seal(bound(&domain, &selector), &more).nonce, sealed.nonce.clone());
+            prop_assert_ne!(key.seal(dkim_key_context(&domain, &selector), &more).nonce, sealed.nonce.clone());
         }
     }
 }

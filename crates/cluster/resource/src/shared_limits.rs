@@ -3,12 +3,12 @@
 use std::fmt;
 
 use crate::document::SharedLimitsBody;
-use crate::encode::Validator;
+use crate::encode::FieldErrorCollector;
 use crate::kind::SharedLimitsSpec;
 use crate::validate::check_bounds;
 
 /// Maximum shared connection limit: a hundred nodes, each at its own maximum.
-const CONNECTIONS_MAX: u32 = 1_000_000;
+const SHARED_CONNECTIONS_MAX: u32 = 1_000_000;
 /// Maximum messages per second: far above real throughput, and an hour's worth still fits in 32
 /// bits.
 pub(crate) const PER_SECOND_MAX: u32 = 1_000_000;
@@ -74,13 +74,13 @@ pub(crate) fn encode_limits(spec: &SharedLimitsSpec) -> Option<SharedLimitsBody>
 }
 
 /// Validates and encodes the limits, recording errors in `check`.
-pub(crate) fn validate(
-    check: &mut Validator,
+pub(crate) fn validate_and_encode_limits(
+    check: &mut FieldErrorCollector,
     field: &str,
     spec: &SharedLimitsSpec,
 ) -> Option<SharedLimitsBody> {
     for (name, value, max) in [
-        ("connections", spec.connections, CONNECTIONS_MAX),
+        ("connections", spec.connections, SHARED_CONNECTIONS_MAX),
         (
             "messagesPerSecond",
             spec.messages_per_second,

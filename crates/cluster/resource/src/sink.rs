@@ -2,12 +2,14 @@
 
 use std::fmt;
 
-use events::Kind;
+use events::EventKind;
 use prost::Message;
 
-use crate::decode::MalformedBody;
-use crate::document::{Audience, CredentialBody, Document, DocumentKey, DocumentKind, SinkBody};
-use crate::seal::{OpenError, SealContext, Sealed, SealingKey, SealingKeys};
+use crate::decode::MalformedDocumentBody;
+use crate::document::{
+    CredentialBody, Document, DocumentAudience, DocumentKey, DocumentKind, EventSinkBody,
+};
+use crate::seal::{DecryptError, SealContext, SealedSecret, SealingKey, SealingKeys};
 use crate::text::decode_text;
 
 /// Prefix of a webhook signing secret whose remainder is base64.
@@ -21,7 +23,7 @@ const CA_BYTES_MAX: usize = 24 << 10;
 
 /// The settings of one webhook, decoded from an EventSink resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Sink {
+pub struct WebhookSettings {
     /// The EventSink's namespace, which is its tenant.
     pub namespace: String,
     /// The EventSink's name.
@@ -31,7 +33,7 @@ pub struct Sink {
     /// The webhook receives the events of every tenant.
     pub all_tenants: bool,
     /// Event kinds to send. Empty means all.
-    pub kinds: Vec<Kind>,
+    pub kinds: Vec<EventKind>,
     /// Mail classes whose events are sent. Empty means all.
     pub classes: Vec<String>,
     /// Maximum events per request.
@@ -42,7 +44,7 @@ pub struct Sink {
     /// resume there.
     pub suspended: bool,
     /// `None` while this node has no usable Secret for the webhook. Nothing may be sent then.
-    pub secrets: Option<SinkSecrets>,
+    pub secrets: Option<WebhookSecrets>,
 }
 
 /// A webhook subscribes to an event kind that only a newer version supports.
@@ -50,14 +52,17 @@ pub struct Sink {
 #[error("this program does not know event kind {0}; upgrade it")]
 pub struct UnknownEventKind(u32);
 
-impl Sink {
+impl WebhookSettings {
     /// Decodes an EventSink's document.
     ///
     /// # Errors
     /// Fails on an event kind unknown to this version.
-    pub fn from_body(key: &DocumentKey, body: SinkBody) -> Result<Sink, UnknownEventKind> {
-        let kind = |number: u32| Kind::from_number(number).ok_or(UnknownEventKind(number));
-        Ok(Sink {
+    pub fn from_body(
+        key: &DocumentKey,
+        body: EventSinkBody,
+    ) -> Result<WebhookSettings, UnknownEventKind> {
+        let kind = |number: u32| EventKind::from_number(number).ok_or(UnknownEventKind(number));
+        Ok(WebhookSettings {
             namespace: key.namespace.clone(),
             name: key.name.clone(),
             url: body.url,
@@ -75,7 +80,7 @@ impl Sink {
 /// The contents of an EventSink's Secret.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 #[prost(skip_debug)]
-pub struct SinkSecrets {
+pub struct WebhookSecrets {
     /// HMAC keys, already decoded: `current`, then `next` if there is one.
     #[prost(bytes = "vec", repeated, tag = "1")]
     pub keys: Vec<Vec<u8>>,
@@ -84,7 +89,7 @@ pub struct SinkSecrets {
     pub ca: Vec<Vec<u8>>,
 }
 
-impl fmt::Debug for SinkSecrets {
+impl fmt::Debug for WebhookSecrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("SinkSecrets")
     }
@@ -135,26 +140,28 @@ pub enum WebhookKeyError {
 pub enum OpenSinkSecretsError {
     /// Decryption failed.
     #[error(transparent)]
-    Decrypt(#[from] OpenError),
+    Decrypt(#[from] DecryptError),
     /// The plaintext cannot be decoded.
     #[error(transparent)]
-    Malformed(#[from] MalformedBody),
+    Malformed(#[from] MalformedDocumentBody),
 }
 
-impl SinkSecrets {
+impl WebhookSecrets {
     /// Names of the entries in a webhook's Secret, or of the files in its directory.
-    pub const FILES: [&str; 3] = ["current", "next", "ca.crt"];
+    pub const SECRET_FILE_NAMES: [&str; 3] = ["current", "next", "ca.crt"];
 
-    /// Parses the contents of [`SinkSecrets::FILES`].
+    /// Parses the contents of [`WebhookSecrets::SECRET_FILE_NAMES`].
     ///
     /// # Errors
     /// Fails if `current` is missing, or if a key or the CA certificates are invalid.
-    pub fn read([current, next, ca]: [Option<&[u8]>; 3]) -> Result<SinkSecrets, SinkSecretError> {
+    pub fn read(
+        [current, next, ca]: [Option<&[u8]>; 3],
+    ) -> Result<WebhookSecrets, SinkSecretError> {
         let current = current.ok_or(SinkSecretError::MissingCurrent)?;
         let key = |name: &'static str, bytes: &[u8]| {
-            signing_key(bytes).map_err(|error| SinkSecretError::Key { name, error })
+            parse_signing_key(bytes).map_err(|error| SinkSecretError::Key { name, error })
         };
-        let mut secrets = SinkSecrets {
+        let mut secrets = WebhookSecrets {
             keys: vec![key("current", current)?],
             ca: Vec::new(),
         };
@@ -163,7 +170,7 @@ impl SinkSecrets {
             secrets.keys.push(key("next", next)?);
         }
         if let Some(ca) = ca.filter(|ca| !ca.trim_ascii().is_empty()) {
-            let all = keys::certificates(ca).map_err(SinkSecretError::Ca)?;
+            let all = keys::parse_certificates(ca).map_err(SinkSecretError::Ca)?;
             secrets.ca = all.into_iter().map(|one| one.der).collect();
         }
         if secrets.ca.iter().map(Vec::len).sum::<usize>() > CA_BYTES_MAX {
@@ -173,7 +180,7 @@ impl SinkSecrets {
     }
 
     /// Returns the key of the config document that holds a webhook's secrets.
-    pub fn key(namespace: &str, sink: &str) -> DocumentKey {
+    pub fn document_key(namespace: &str, sink: &str) -> DocumentKey {
         DocumentKey::new(DocumentKind::SinkSecret, namespace, sink)
     }
 
@@ -185,7 +192,7 @@ impl SinkSecrets {
         key: DocumentKey,
     ) -> Document {
         let sealed = sealing_key.seal(
-            SealContext::sink(cluster_id, &key.namespace, &key.name),
+            SealContext::for_webhook_secrets(cluster_id, &key.namespace, &key.name),
             &self.encode_to_vec(),
         );
         let body = CredentialBody {
@@ -193,10 +200,10 @@ impl SinkSecrets {
             nonce: sealed.nonce,
             sealed: sealed.sealed,
         };
-        Document::encode(key, 0, Audience::Delivery, &body)
+        Document::encode(key, 0, DocumentAudience::Delivery, &body)
     }
 
-    /// Decrypts and decodes secrets that [`SinkSecrets::seal`] encrypted.
+    /// Decrypts and decodes secrets that [`WebhookSecrets::seal`] encrypted.
     ///
     /// # Errors
     /// Fails if the sealing key is missing, or if the document belongs to another webhook or
@@ -205,17 +212,17 @@ impl SinkSecrets {
         sealing_key: &SealingKeys,
         cluster_id: &[u8; 16],
         key: &DocumentKey,
-        sealed: &Sealed,
-    ) -> Result<SinkSecrets, OpenSinkSecretsError> {
+        sealed: &SealedSecret,
+    ) -> Result<WebhookSecrets, OpenSinkSecretsError> {
         let opened = sealing_key.open(
-            SealContext::sink(cluster_id, &key.namespace, &key.name),
+            SealContext::for_webhook_secrets(cluster_id, &key.namespace, &key.name),
             sealed,
         );
-        Ok(crate::decode::read(&opened?)?)
+        Ok(crate::decode::decode_protobuf_body(&opened?)?)
     }
 }
 
-fn signing_key(bytes: &[u8]) -> Result<Vec<u8>, WebhookKeyError> {
+fn parse_signing_key(bytes: &[u8]) -> Result<Vec<u8>, WebhookKeyError> {
     let text = decode_text(bytes).map_err(|_| WebhookKeyError::NotText)?;
     let text = text.trim();
     let key = match text.strip_prefix(BASE64_SECRET_PREFIX) {

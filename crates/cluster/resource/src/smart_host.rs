@@ -6,21 +6,22 @@ use sasl::Mechanism;
 
 use crate::decode::DecodeError;
 use crate::document::{
-    Audience, CredentialBody, Document, DocumentKey, DocumentKind, OAuthBody, SmartHostBody,
+    CredentialBody, Document, DocumentAudience, DocumentKey, DocumentKind, OAuthBody, SmartHostBody,
 };
-use crate::encode::{ResourceId, Validator};
+use crate::encode::{FieldErrorCollector, ResourceId};
 use crate::kind::{
     AuthMechanism, OAuthCredential, OAuthSpec, SmartHostAuth, SmartHostSpec, SmartHostTls,
 };
-use crate::provider::ProviderPreset;
+use crate::provider::SmartHostPreset;
 use crate::route::{OAuthClient, SmartHost, SmartHostLimits, SmartHostLogin};
-use crate::seal::Sealed;
+use crate::seal::SealedSecret;
 use crate::shared_limits::PER_SECOND_MAX;
 use crate::target::{
-    Target, TlsPolicy, decode_target, parse_ca, parse_next_hop, qualified_name, target_body,
+    Target, TlsPolicy, decode_target, encode_target, namespaced_secret_name, parse_ca_secret_name,
+    parse_next_hop,
 };
-use crate::validate::{check_bounds, parse_address, parse_secret_name};
-use crate::wildcard::parse_declared;
+use crate::validate::{check_bounds, parse_mail_address, parse_secret_name};
+use crate::wildcard::parse_domain_or_wildcard;
 
 /// Maximum smart hosts per pool or domain: enough for two providers and spares.
 const SMART_HOSTS_MAX: usize = 4;
@@ -28,7 +29,7 @@ const SMART_HOSTS_MAX: usize = 4;
 /// is compared with all of them.
 const RECIPIENT_DOMAINS_MAX: usize = 64;
 /// Maximum shared connection limit for a smart host, equal to one node's maximum.
-const CONNECTIONS_MAX: u32 = 10_000;
+const SMART_HOST_CONNECTIONS_MAX: u32 = 10_000;
 /// Maximum username length in bytes, which is that of an email address.
 const USERNAME_BYTES_MAX: usize = 254;
 /// Maximum token URL length in bytes that browsers and proxies accept.
@@ -39,8 +40,8 @@ const CLIENT_ID_BYTES_MAX: usize = 256;
 const SCOPE_BYTES_MAX: usize = 1024;
 
 /// Parses a list of smart hosts, recording errors in `check`.
-pub(crate) fn parse_all(
-    check: &mut Validator,
+pub(crate) fn parse_smart_hosts(
+    check: &mut FieldErrorCollector,
     field: &str,
     namespace: &str,
     all: &[SmartHostSpec],
@@ -57,7 +58,7 @@ pub(crate) fn parse_all(
 
 /// Parses one smart host, recording errors in `check`.
 pub(crate) fn parse(
-    check: &mut Validator,
+    check: &mut FieldErrorCollector,
     field: &str,
     namespace: &str,
     spec: &SmartHostSpec,
@@ -71,7 +72,7 @@ pub(crate) fn parse(
         SmartHostTls::Required => TlsPolicy::Required,
         SmartHostTls::Implicit => TlsPolicy::Implicit,
     };
-    let ca = parse_ca(check, field, namespace, spec.ca_secret_name.as_deref(), tls);
+    let ca = parse_ca_secret_name(check, field, namespace, spec.ca_secret_name.as_deref(), tls);
     let login = match &spec.auth {
         None => None,
         Some(auth) => {
@@ -88,27 +89,31 @@ pub(crate) fn parse(
             )?)
         }
     };
-    let sender = spec.sender.as_deref().map(parse_address).transpose();
+    let sender = spec.sender.as_deref().map(parse_mail_address).transpose();
     let sender = check.ok_or_record(&format!("{field}.sender"), sender);
     let domains = format!("{field}.recipientDomains");
     let domains = check.parse_each(
         &domains,
         RECIPIENT_DOMAINS_MAX,
         &spec.recipient_domains,
-        |text| parse_declared(text).map(Arc::<str>::from),
+        |text| parse_domain_or_wildcard(text).map(Arc::<str>::from),
     );
     let known = spec
         .provider
-        .map(ProviderPreset::for_provider)
+        .map(SmartHostPreset::for_provider)
         .unwrap_or_default();
     let own = &spec.limits;
-    let connections = check_bounds(own.connections.unwrap_or_default(), 0, CONNECTIONS_MAX);
+    let connections = check_bounds(
+        own.connections.unwrap_or_default(),
+        0,
+        SMART_HOST_CONNECTIONS_MAX,
+    );
     check.ok_or_record(&format!("{field}.limits.connections"), connections);
     let per_second = own.messages_per_second.unwrap_or_default();
     let per_second = check_bounds(per_second, 0, PER_SECOND_MAX);
     check.ok_or_record(&format!("{field}.limits.messagesPerSecond"), per_second);
     // An explicit limit overrides the preset, even if it is 0 (no limit).
-    let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, nonzero);
+    let limit = |own: Option<u32>, known: Option<u32>| own.map_or(known, zero_as_none);
     let target = Target {
         host: host?,
         port: spec.port,
@@ -122,9 +127,9 @@ pub(crate) fn parse(
         sender: sender?,
         limits: SmartHostLimits {
             connections: limit(own.connections, known.connections),
-            messages_per_second: own.messages_per_second.and_then(nonzero),
+            messages_per_second: own.messages_per_second.and_then(zero_as_none),
             messages_per_minute: limit(own.messages_per_minute, known.messages_per_minute),
-            messages_per_hour: own.messages_per_hour.and_then(nonzero),
+            messages_per_hour: own.messages_per_hour.and_then(zero_as_none),
             recipients_per_day: limit(own.recipients_per_day, known.recipients_per_day),
             recipients_per_message: limit(own.recipients_per_message, known.recipients_per_message),
         },
@@ -136,12 +141,12 @@ pub(crate) fn parse(
 }
 
 /// Converts a limit of 0 to `None`.
-fn nonzero(limit: u32) -> Option<u32> {
+fn zero_as_none(limit: u32) -> Option<u32> {
     (limit > 0).then_some(limit)
 }
 
 fn parse_auth(
-    check: &mut Validator,
+    check: &mut FieldErrorCollector,
     field: &str,
     namespace: &str,
     auth: &SmartHostAuth,
@@ -168,11 +173,12 @@ fn parse_auth(
         }
         Ok(String::new())
     } else {
-        parse_secret_name(auth.secret())
+        parse_secret_name(auth.credential_secret_name())
     };
     let secret = check.ok_or_record(&format!("{field}.{written}"), secret);
     let username = auth.username.as_deref();
-    let username = username.map(|name| parse_word("a name", name, 1, USERNAME_BYTES_MAX));
+    let username =
+        username.map(|name| parse_without_whitespace("a name", name, 1, USERNAME_BYTES_MAX));
     let username = check.ok_or_record(&format!("{field}.username"), username.transpose());
     let mechanism = parse_mechanism(check, &format!("{field}.mechanism"), auth);
     let oauth = match &auth.oauth {
@@ -180,7 +186,7 @@ fn parse_auth(
         Some(oauth) => Some(parse_oauth(check, &format!("{field}.oauth"), oauth)?),
     };
     Some(SmartHostLogin {
-        credential: qualified_name(namespace, &secret?),
+        credential: namespaced_secret_name(namespace, &secret?),
         username: username?,
         oauth: oauth.map(Arc::new),
         mechanism,
@@ -189,7 +195,11 @@ fn parse_auth(
 }
 
 /// Returns the configured SASL mechanism, recording an error if it does not suit the credential.
-fn parse_mechanism(check: &mut Validator, field: &str, auth: &SmartHostAuth) -> Option<Mechanism> {
+fn parse_mechanism(
+    check: &mut FieldErrorCollector,
+    field: &str,
+    auth: &SmartHostAuth,
+) -> Option<Mechanism> {
     let (mechanism, sends_token) = match auth.mechanism? {
         AuthMechanism::Plain => (Mechanism::Plain, false),
         AuthMechanism::Login => (Mechanism::Login, false),
@@ -239,9 +249,16 @@ enum AuthFieldError {
     MalformedUrl,
 }
 
-fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<OAuthClient> {
-    let id = parse_word("an id", &oauth.client_id, 1, CLIENT_ID_BYTES_MAX);
-    let url = check.ok_or_record(&format!("{field}.tokenURL"), parse_url(&oauth.token_url));
+fn parse_oauth(
+    check: &mut FieldErrorCollector,
+    field: &str,
+    oauth: &OAuthSpec,
+) -> Option<OAuthClient> {
+    let id = parse_without_whitespace("an id", &oauth.client_id, 1, CLIENT_ID_BYTES_MAX);
+    let url = check.ok_or_record(
+        &format!("{field}.tokenURL"),
+        parse_token_url(&oauth.token_url),
+    );
     let id = check.ok_or_record(&format!("{field}.clientId"), id);
     // Allow spaces, because an OAuth scope is a space-separated list.
     let scope = if oauth.scope.len() > SCOPE_BYTES_MAX || oauth.scope.contains(char::is_control) {
@@ -259,7 +276,7 @@ fn parse_oauth(check: &mut Validator, field: &str, oauth: &OAuthSpec) -> Option<
 }
 
 /// Parses a value without whitespace. Errors do not quote it, since it may be a misplaced secret.
-fn parse_word(
+fn parse_without_whitespace(
     what: &'static str,
     text: &str,
     min: usize,
@@ -275,7 +292,7 @@ fn parse_word(
 
 /// Validates a token URL's syntax. Its address is checked when connecting. Errors do not quote the
 /// URL, which may contain a password.
-fn parse_url(text: &str) -> Result<Arc<str>, AuthFieldError> {
+fn parse_token_url(text: &str) -> Result<Arc<str>, AuthFieldError> {
     let rest = text
         .get(..8)
         .filter(|scheme| scheme.eq_ignore_ascii_case("https://"));
@@ -296,7 +313,7 @@ fn parse_url(text: &str) -> Result<Arc<str>, AuthFieldError> {
 
 /// Builds the document for a sealed smart host credential, named after its Secret. Only delivery
 /// nodes receive it and can open it.
-pub fn credential(resource_id: ResourceId<'_>, sealed: Sealed) -> Document {
+pub fn encode_credential_document(resource_id: ResourceId<'_>, sealed: SealedSecret) -> Document {
     let body = CredentialBody {
         seal: sealed.key_id,
         nonce: sealed.nonce,
@@ -307,17 +324,22 @@ pub fn credential(resource_id: ResourceId<'_>, sealed: Sealed) -> Document {
         resource_id.namespace,
         resource_id.name,
     );
-    Document::encode(name, resource_id.generation, Audience::Delivery, &body)
+    Document::encode(
+        name,
+        resource_id.generation,
+        DocumentAudience::Delivery,
+        &body,
+    )
 }
 
 /// Encodes a smart host. Its credential must be in the document's own namespace.
-pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
+pub(crate) fn encode_smart_host(host: &SmartHost) -> SmartHostBody {
     let login = host.login.as_ref();
     let secret = login.and_then(|login| login.credential.split_once('/'));
     let username = login.and_then(|login| login.username.as_deref());
     let mechanism = login.and_then(|login| login.mechanism);
     SmartHostBody {
-        target: Some(target_body(&host.target)),
+        target: Some(encode_target(&host.target)),
         secret: secret.map_or_else(String::new, |(_, name)| name.into()),
         username: username.unwrap_or_default().into(),
         oauth: login
@@ -356,15 +378,18 @@ pub(crate) fn body(host: &SmartHost) -> SmartHostBody {
 ///
 /// # Errors
 /// Returns the reason the smart host is unusable.
-pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHost, DecodeError> {
+pub(crate) fn decode_smart_host(
+    body: SmartHostBody,
+    namespace: &str,
+) -> Result<SmartHost, DecodeError> {
     let target = body.target.unwrap_or_default();
     let oauth = body.oauth.map(decode_oauth).transpose()?;
     let mechanism = Mechanism::parse(&body.mechanism);
     if mechanism.is_none() && !body.mechanism.is_empty() {
-        return Err(LoginError::UnknownMechanism(body.mechanism).into());
+        return Err(SmartHostLoginError::UnknownMechanism(body.mechanism).into());
     }
     let login = (!body.secret.is_empty()).then(|| SmartHostLogin {
-        credential: qualified_name(namespace, &body.secret),
+        credential: namespaced_secret_name(namespace, &body.secret),
         username: (!body.username.is_empty()).then(|| body.username.into()),
         oauth: oauth.map(Arc::new),
         mechanism,
@@ -375,12 +400,12 @@ pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHos
         login,
         sender: (!body.sender.is_empty()).then(|| body.sender.into()),
         limits: SmartHostLimits {
-            connections: nonzero(body.connections),
-            messages_per_second: nonzero(body.messages_per_second),
-            messages_per_minute: nonzero(body.messages_per_minute),
-            messages_per_hour: nonzero(body.messages_per_hour),
-            recipients_per_day: nonzero(body.recipients_per_day),
-            recipients_per_message: nonzero(body.recipients_per_message),
+            connections: zero_as_none(body.connections),
+            messages_per_second: zero_as_none(body.messages_per_second),
+            messages_per_minute: zero_as_none(body.messages_per_minute),
+            messages_per_hour: zero_as_none(body.messages_per_hour),
+            recipients_per_day: zero_as_none(body.recipients_per_day),
+            recipients_per_message: zero_as_none(body.recipients_per_message),
         },
         recipient_domains: body.recipient_domains.into_iter().map(Arc::from).collect(),
         rewrites: body.rewrites.into_iter().map(Arc::from).collect(),
@@ -391,7 +416,7 @@ pub(crate) fn from_body(body: SmartHostBody, namespace: &str) -> Result<SmartHos
 
 /// Why a node cannot use the login of a RelayDomain's smart host.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoginError {
+pub(crate) enum SmartHostLoginError {
     /// A RelayDomain's smart host uses workload identity. This is forbidden because the tenant
     /// chooses the token URL and could collect the node's own token.
     #[error(
@@ -407,13 +432,13 @@ pub(crate) enum LoginError {
     UnknownMechanism(String),
 }
 
-fn decode_oauth(body: OAuthBody) -> Result<OAuthClient, LoginError> {
+fn decode_oauth(body: OAuthBody) -> Result<OAuthClient, SmartHostLoginError> {
     let credential = match body.credential {
         0 => OAuthCredential::ClientSecret,
         1 => OAuthCredential::RefreshToken,
         2 => OAuthCredential::Certificate,
-        3 => return Err(LoginError::WorkloadIdentity),
-        other => return Err(LoginError::UnknownCredential(other)),
+        3 => return Err(SmartHostLoginError::WorkloadIdentity),
+        other => return Err(SmartHostLoginError::UnknownCredential(other)),
     };
     Ok(OAuthClient {
         token_url: body.token_url.into(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use crate::address_scope::check_next_hop;
 use crate::decode::DecodeError;
-use crate::document::TargetBody;
-use crate::encode::Validator;
+use crate::document::MailServerBody;
+use crate::encode::FieldErrorCollector;
 use crate::validate::{HostError, parse_host, parse_secret_name};
 
 /// A host name (lower-case A-label) or an address.
@@ -81,13 +81,13 @@ pub(crate) fn parse_next_hop(text: &str) -> Result<Host, HostError> {
 }
 
 /// Returns `namespace/secret`, the name of a credential or CA bundle on nodes.
-pub(crate) fn qualified_name(namespace: &str, secret: &str) -> Arc<str> {
+pub(crate) fn namespaced_secret_name(namespace: &str, secret: &str) -> Arc<str> {
     format!("{namespace}/{secret}").into()
 }
 
 /// Validates the `caSecretName` of the server at `field` and returns the bundle's name.
-pub(crate) fn parse_ca(
-    check: &mut Validator,
+pub(crate) fn parse_ca_secret_name(
+    check: &mut FieldErrorCollector,
     field: &str,
     namespace: &str,
     secret: Option<&str>,
@@ -99,14 +99,14 @@ pub(crate) fn parse_ca(
         let text = "the server's certificate would not be checked; write `tls: Required`";
         check.add_error(field, text);
     }
-    Some(qualified_name(namespace, &secret))
+    Some(namespaced_secret_name(namespace, &secret))
 }
 
 /// Encodes a server for a document.
-pub(crate) fn target_body(target: &Target) -> TargetBody {
+pub(crate) fn encode_target(target: &Target) -> MailServerBody {
     let port = target.port.into();
     let ca = target.ca.as_deref().and_then(|name| name.split_once('/'));
-    TargetBody {
+    MailServerBody {
         host: target.host.to_string(),
         port: if target.lmtp { 0 } else { port },
         lmtp_port: if target.lmtp { port } else { 0 },
@@ -125,7 +125,7 @@ pub(crate) fn target_body(target: &Target) -> TargetBody {
 ///
 /// # Errors
 /// Returns the reason the server is unusable.
-pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target, DecodeError> {
+pub(crate) fn decode_target(body: &MailServerBody, namespace: &str) -> Result<Target, DecodeError> {
     let lmtp = body.lmtp_port > 0;
     let port = if lmtp { body.lmtp_port } else { body.port };
     let port = u16::try_from(port).map_err(|_| DecodeError::Port(port))?;
@@ -142,6 +142,7 @@ pub(crate) fn decode_target(body: &TargetBody, namespace: &str) -> Result<Target
         port,
         tls,
         lmtp,
-        ca: (!body.ca_secret.is_empty()).then(|| qualified_name(namespace, &body.ca_secret)),
+        ca: (!body.ca_secret.is_empty())
+            .then(|| namespaced_secret_name(namespace, &body.ca_secret)),
     })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 /// Details of a message's acceptance that decide which keys may sign it.
 #[derive(Clone, Copy, Debug)]
-pub struct AcceptanceInfo<'a> {
+pub struct MessageAcceptance<'a> {
     /// The tenant responsible for the message.
     pub tenant: &'a str,
     /// Acceptance time in Unix milliseconds.
@@ -17,18 +17,18 @@ pub struct AcceptanceInfo<'a> {
 /// When each tenant's declaration of a domain (its RelayDomain) was removed, in Unix milliseconds.
 /// Keyed by domain, then by tenant.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct RemovedDeclarations(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
+pub(crate) struct RemovedDomainTimes(HashMap<Arc<str>, HashMap<Arc<str>, u64>>);
 
-impl RemovedDeclarations {
+impl RemovedDomainTimes {
     /// Records that `tenant` stopped declaring `domain` at `at_ms` (Unix milliseconds). Keeps the
     /// latest time.
-    pub fn add(&mut self, domain: &Arc<str>, tenant: &Arc<str>, at_ms: u64) {
+    pub fn record_removal(&mut self, domain: &Arc<str>, tenant: &Arc<str>, at_ms: u64) {
         let of_domain = self.0.entry(domain.clone()).or_default();
         let known = of_domain.entry(tenant.clone()).or_default();
         *known = at_ms.max(*known);
     }
 
-    pub fn removals(&self, domain: &str) -> impl Iterator<Item = (&str, u64)> {
+    pub fn removal_times_by_tenant(&self, domain: &str) -> impl Iterator<Item = (&str, u64)> {
         let all = self.0.get(domain).into_iter().flatten();
         all.map(|(tenant, at_ms)| (&**tenant, *at_ms))
     }

@@ -1,10 +1,10 @@
 //! Decodes a file's bytes to text, in any Unicode encoding that editors use.
 
-use util::text::Utf16;
+use util::text::Utf16Text;
 
 /// Number of leading bytes inspected to detect UTF-16 without a byte-order mark. This works because
 /// YAML files start with ASCII characters.
-const SNIFF_BYTES: usize = 4;
+const ENCODING_DETECTION_BYTES: usize = 4;
 /// The byte-order mark in UTF-8.
 const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// The DOS end-of-file character.
@@ -15,7 +15,7 @@ const END_OF_TEXT: char = '\u{1a}';
 pub fn file_bytes_max(start: &[u8]) -> u64 {
     let bytes_per_unit = match start {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => 4,
-        _ if Utf16::detect(start, SNIFF_BYTES).is_some() => 2,
+        _ if Utf16Text::detect(start, ENCODING_DETECTION_BYTES).is_some() => 2,
         _ => 1,
     };
     crate::parse::FILE_BYTES_MAX as u64 * bytes_per_unit
@@ -30,7 +30,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes)?,
         [0, 0, 0xfe, 0xff, rest @ ..] => decode_utf32(rest, u32::from_be_bytes)?,
-        _ => match Utf16::detect(bytes, SNIFF_BYTES) {
+        _ => match Utf16Text::detect(bytes, ENCODING_DETECTION_BYTES) {
             Some(text) => text
                 .decode()
                 .ok_or_else(|| invalid_encoding_message("UTF-16"))?,
@@ -40,7 +40,7 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
     if let Some(at) = text.find('\0') {
         return Err(format!(
             "line {} holds a NUL octet, so this is no text; write the file again",
-            line_number(&text.as_bytes()[..at])
+            line_number_at_end(&text.as_bytes()[..at])
         ));
     }
     Ok(normalize_whitespace(text.trim_end_matches(END_OF_TEXT)))
@@ -80,7 +80,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
         format!(
             "line {} holds the octet 0x{:02X}, which is not UTF-8: the file was saved in an older encoding (such as \
              Windows-1252); save it as UTF-8",
-            line_number(&bytes[..at]),
+            line_number_at_end(&bytes[..at]),
             bytes.get(at).copied().unwrap_or_default()
         )
     })
@@ -101,7 +101,7 @@ fn invalid_encoding_message(encoding: &str) -> String {
 }
 
 /// Returns the line number at the end of `before`.
-fn line_number(before: &[u8]) -> usize {
+fn line_number_at_end(before: &[u8]) -> usize {
     1 + before.iter().filter(|byte| **byte == b'\n').count()
 }
 
@@ -109,31 +109,31 @@ fn line_number(before: &[u8]) -> usize {
 mod tests {
     use super::*;
 
-    const TEXT: &str = "kind: X # für Köln\na: 1\n";
+    const SAMPLE_YAML: &str = "kind: X # für Köln\na: 1\n";
 
     fn encode_sample_text<const N: usize>(mark: &[u8], each: impl Fn(char) -> [u8; N]) -> Vec<u8> {
         let mut bytes = mark.to_vec();
-        bytes.extend(TEXT.chars().flat_map(each));
+        bytes.extend(SAMPLE_YAML.chars().flat_map(each));
         bytes
     }
 
     #[test]
     fn every_encoding_of_yaml_gives_the_same_text() {
         for bytes in [
-            TEXT.as_bytes().to_vec(),
-            [UTF8_BOM, TEXT.as_bytes()].concat(),
+            SAMPLE_YAML.as_bytes().to_vec(),
+            [UTF8_BOM, SAMPLE_YAML.as_bytes()].concat(),
             encode_sample_text(b"\xff\xfe", |c| (c as u16).to_le_bytes()),
             encode_sample_text(b"\xfe\xff", |c| (c as u16).to_be_bytes()),
             encode_sample_text(b"", |c| (c as u16).to_le_bytes()),
             encode_sample_text(b"", |c| (c as u16).to_be_bytes()),
             encode_sample_text(b"\xff\xfe\0\0", |c| (c as u32).to_le_bytes()),
             encode_sample_text(b"\0\0\xfe\xff", |c| (c as u32).to_be_bytes()),
-            TEXT.replace('\n', "\r\n").into_bytes(),
-            TEXT.replace('\n', "\r").into_bytes(),
-            TEXT.replace(' ', "\u{a0}").into_bytes(),
-            format!("\u{202a}{TEXT}\u{1a}").into_bytes(),
+            SAMPLE_YAML.replace('\n', "\r\n").into_bytes(),
+            SAMPLE_YAML.replace('\n', "\r").into_bytes(),
+            SAMPLE_YAML.replace(' ', "\u{a0}").into_bytes(),
+            format!("\u{202a}{SAMPLE_YAML}\u{1a}").into_bytes(),
         ] {
-            assert_eq!(decode_text(&bytes).as_deref(), Ok(TEXT), "{bytes:?}");
+            assert_eq!(decode_text(&bytes).as_deref(), Ok(SAMPLE_YAML), "{bytes:?}");
         }
     }
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use sasl::token::Keys;
+use sasl::token::IssuerKeySet;
 
 use crate::decode::DecodeError;
-use crate::document::{Audience, Document, DocumentKey, DocumentKind, TokenIssuerBody};
+use crate::document::{Document, DocumentAudience, DocumentKey, DocumentKind, TokenIssuerBody};
 use crate::encode::{FieldError, ResourceId};
 
 /// A token issuer and its signing keys.
@@ -14,7 +14,7 @@ pub struct TokenIssuer {
     /// The issuer's name, as it appears in tokens.
     pub issuer: Arc<str>,
     /// The issuer's public keys.
-    pub keys: Keys,
+    pub keys: IssuerKeySet,
 }
 
 /// Builds the config document that distributes a token issuer to edge nodes. `jwks` is the issuer's
@@ -22,7 +22,7 @@ pub struct TokenIssuer {
 ///
 /// # Errors
 /// Fails if the issuer has no name or no usable key.
-pub fn token_issuer(
+pub fn encode_token_issuer_document(
     resource_id: ResourceId<'_>,
     issuer: &str,
     jwks: &str,
@@ -35,7 +35,7 @@ pub fn token_issuer(
         let (field, text) = ("jwks".into(), error.to_string());
         vec![FieldError { field, text }]
     };
-    from_body(body.clone()).map_err(fault)?;
+    decode_token_issuer(body.clone()).map_err(fault)?;
     let key = DocumentKey::new(
         DocumentKind::TokenIssuer,
         resource_id.namespace,
@@ -44,7 +44,7 @@ pub fn token_issuer(
     Ok(Document::encode(
         key,
         resource_id.generation,
-        Audience::Edge,
+        DocumentAudience::Edge,
         &body,
     ))
 }
@@ -53,8 +53,8 @@ pub fn token_issuer(
 ///
 /// # Errors
 /// Fails if it has no name or no usable key.
-pub(crate) fn from_body(body: TokenIssuerBody) -> Result<TokenIssuer, DecodeError> {
-    let keys = Keys::parse(&body.jwks)?;
+pub(crate) fn decode_token_issuer(body: TokenIssuerBody) -> Result<TokenIssuer, DecodeError> {
+    let keys = IssuerKeySet::parse(&body.jwks)?;
     if keys.is_empty() || body.issuer.is_empty() {
         Err(DecodeError::UnusableIssuer)
     } else {

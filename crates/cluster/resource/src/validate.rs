@@ -35,18 +35,18 @@ pub enum DomainError {
     /// The name is empty or too long.
     #[error("`{text}` has {bytes} octets; a domain name has 1 to {DOMAIN_BYTES_MAX}")]
     Length {
-        /// The input.
+        /// The text that failed to parse as a domain name.
         text: String,
         /// The length of the name in bytes, after conversion to A-labels (punycode).
         bytes: usize,
     },
-    /// One of the labels is invalid.
+    /// One of the domain name's dot-separated labels is invalid.
     #[error(
         "`{text}` is no domain name: `{label}` is no label (1 to {LABEL_BYTES_MAX} letters, \
          digits and inner hyphens)"
     )]
     Label {
-        /// The input.
+        /// The text that failed to parse as a domain name.
         text: String,
         /// The first invalid label.
         label: String,
@@ -90,7 +90,7 @@ pub(crate) fn parse_any_domain(text: &str) -> Result<String, DomainError> {
         });
     }
     // Treat an underscore as a letter.
-    let is_label = |label: &str| is_label(&label.replace('_', "x"));
+    let is_label = |label: &str| is_dns_label(&label.replace('_', "x"));
     if let Some(label) = ascii.split('.').find(|label| !is_label(label)) {
         return Err(DomainError::Label {
             text: text.into(),
@@ -120,7 +120,7 @@ pub(crate) enum MailAddressError {
 }
 
 /// Parses a mail address with an unquoted local part, converting the domain to A-labels.
-pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, MailAddressError> {
+pub(crate) fn parse_mail_address(text: &str) -> Result<Arc<str>, MailAddressError> {
     let wrong = || MailAddressError::Malformed(text.into());
     let (local, domain) = text.rsplit_once('@').ok_or_else(wrong)?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "._+-".contains(c);
@@ -138,14 +138,14 @@ pub(crate) fn parse_address(text: &str) -> Result<Arc<str>, MailAddressError> {
 /// An invalid or forbidden host.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum HostError {
-    /// The port belongs in a separate field.
+    /// The host includes a `:port` suffix, but the port belongs in a separate field.
     #[error("`{text}` is a host and a port; write host: {host} and port: {port}")]
     HasPort {
         text: String,
         host: String,
         port: String,
     },
-    /// The input is neither a name nor an address.
+    /// The input is neither a host name nor an IP address.
     #[error("`{0}` is neither a host name nor an IP address")]
     Malformed(String),
     /// The relay never connects to this address.
@@ -177,7 +177,7 @@ pub(crate) fn parse_host(text: &str) -> Result<Host, HostError> {
         })
 }
 
-/// An invalid or unsafe network. Each variant holds the input.
+/// An invalid or unsafe IP network in CIDR notation. Each variant holds the input text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkError {
     /// The input is not in CIDR notation.
@@ -186,32 +186,32 @@ pub enum NetworkError {
     /// The input is an address without a prefix length.
     #[error("`{text}` is an address; write the network {network}")]
     MissingPrefix {
-        /// The input.
+        /// The IP address as written, without a prefix length.
         text: String,
-        /// The network of only that address.
+        /// The suggested network (/32 or /128), which contains only the given address.
         network: IpNet,
     },
-    /// Bits after the prefix are set.
+    /// The network has host bits set after its prefix, as in `10.0.0.1/8`.
     #[error("`{text}` has bits set behind its prefix; write {network}")]
     HostBits {
-        /// The input.
+        /// The network as written, with host bits set.
         text: String,
-        /// The network with those bits cleared.
+        /// The suggested network, with the host bits cleared.
         network: IpNet,
     },
     /// The network overlaps the IPv4-mapped IPv6 range.
     #[error("`{0}` covers IPv4 in IPv6 form; write IPv4 networks as IPv4")]
     Ipv4Mapped(String),
-    /// A /0 would allow every client.
+    /// The network has prefix length 0, which would let every client relay mail.
     #[error("`{0}` is everybody: that is an open relay; name the networks of your clients")]
     OpenRelay(String),
-    /// A /0 would trust every peer as a proxy.
+    /// The network has prefix length 0, which would trust every peer as a proxy.
     #[error(
         "`{0}` is everybody, and everybody could write any address in a header; name the networks \
          of your proxies"
     )]
     AnyProxy(String),
-    /// A /0 would allow webhooks to every address.
+    /// The network has prefix length 0, which would allow webhooks to every address.
     #[error("`{0}` covers every address; name the networks of your receivers")]
     AnyReceiver(String),
     /// Cleartext logins require a private network.
@@ -224,7 +224,7 @@ pub enum NetworkError {
 }
 
 /// Parses a trusted network, which must be canonical and not /0.
-pub(crate) fn parse_network(text: &str) -> Result<IpNet, NetworkError> {
+pub(crate) fn parse_trusted_network(text: &str) -> Result<IpNet, NetworkError> {
     let Ok(net) = text.parse::<IpNet>() else {
         return Err(match text.parse::<IpAddr>() {
             Ok(ip) => NetworkError::MissingPrefix {
@@ -266,7 +266,7 @@ pub(crate) const PRIVATE_NETWORKS: [&str; 6] = [
 
 /// Parses a network that must be private, as required for cleartext logins.
 pub(crate) fn parse_private_network(text: &str) -> Result<IpNet, NetworkError> {
-    let network = parse_network(text)?;
+    let network = parse_trusted_network(text)?;
     let mut outer = PRIVATE_NETWORKS.iter().filter_map(|one| one.parse().ok());
     if outer.any(|outer: IpNet| outer.contains(&network)) {
         Ok(network)
@@ -281,25 +281,25 @@ pub(crate) fn parse_proxy_network(text: &str) -> Result<IpNet, NetworkError> {
     if network.is_ok_and(|network| network.prefix_len() == 0) {
         return Err(NetworkError::AnyProxy(text.into()));
     }
-    parse_network(text)
+    parse_trusted_network(text)
 }
 
 /// An invalid DNS server address. Each variant holds the input.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ResolverError {
+pub enum ResolverAddressError {
     /// The input is a host name, which would itself need a resolver.
-    #[error("`{0}` is a name, and names are found by asking resolvers; {RESOLVER_ADVICE}")]
+    #[error("`{0}` is a name, and names are found by asking resolvers; {RESOLVER_FORMAT_HINT}")]
     HostName(String),
     /// The input is not an IP address with an optional port.
-    #[error("`{0}` is no resolver; {RESOLVER_ADVICE}")]
+    #[error("`{0}` is no resolver; {RESOLVER_FORMAT_HINT}")]
     Malformed(String),
 }
 
-const RESOLVER_ADVICE: &str =
+const RESOLVER_FORMAT_HINT: &str =
     "write its IP address, or address and port like 192.0.2.1:53 or [2001:db8::1]:53";
 
 /// Parses a DNS server as `ip` or `ip:port`. Brackets around a bare IPv6 address are optional.
-pub fn parse_resolver(text: &str) -> Result<SocketAddr, ResolverError> {
+pub fn parse_resolver_address(text: &str) -> Result<SocketAddr, ResolverAddressError> {
     let text = text.trim();
     let bare = text
         .strip_prefix('[')
@@ -314,14 +314,14 @@ pub fn parse_resolver(text: &str) -> Result<SocketAddr, ResolverError> {
     address.ok_or_else(|| {
         let is_name = text.contains(|c: char| c.is_ascii_alphabetic()) && !text.contains("::");
         if is_name {
-            ResolverError::HostName(text.into())
+            ResolverAddressError::HostName(text.into())
         } else {
-            ResolverError::Malformed(text.into())
+            ResolverAddressError::Malformed(text.into())
         }
     })
 }
 
-/// An invalid size.
+/// An invalid byte size, written as a Kubernetes quantity such as `50Mi`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum QuantityError {
     /// The input is not a Kubernetes quantity.
@@ -386,16 +386,16 @@ pub(crate) fn parse_bounded_quantity(text: &str, min: u64, max: u64) -> Result<u
     "`{input}` is no DNS label; write 1 to {LABEL_BYTES_MAX} lower-case letters, digits and inner \
      hyphens"
 )]
-pub struct InvalidLabel {
+pub struct InvalidDnsLabel {
     input: String,
 }
 
 /// Validates a DNS label, as used for resource names, namespaces and classes.
-pub fn parse_label(text: &str) -> Result<String, InvalidLabel> {
-    if is_label(text) && !text.bytes().any(|b| b.is_ascii_uppercase()) {
+pub fn parse_dns_label(text: &str) -> Result<String, InvalidDnsLabel> {
+    if is_dns_label(text) && !text.bytes().any(|b| b.is_ascii_uppercase()) {
         return Ok(text.into());
     }
-    Err(InvalidLabel { input: text.into() })
+    Err(InvalidDnsLabel { input: text.into() })
 }
 
 /// The input is not a valid name for a Secret.
@@ -406,8 +406,9 @@ pub fn parse_label(text: &str) -> Result<String, InvalidLabel> {
 )]
 pub(crate) struct InvalidSecretName;
 
-/// Validates a Secret's name, which also names its document or directory. Errors do not quote the
-/// input, which may be the secret itself.
+/// Validates the name of a Kubernetes Secret. The name is also used in config document keys and
+/// directory names. Errors do not quote the input, because a user may have written the password
+/// there by mistake.
 pub(crate) fn parse_secret_name(text: &str) -> Result<String, InvalidSecretName> {
     let is_name = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     let begins = text.starts_with(|c: char| c.is_ascii_alphanumeric());
@@ -435,7 +436,7 @@ pub(crate) fn check_bounds<T: PartialOrd>(value: T, min: T, max: T) -> Result<T,
     Ok(value)
 }
 
-fn is_label(label: &str) -> bool {
+fn is_dns_label(label: &str) -> bool {
     (1..=LABEL_BYTES_MAX).contains(&label.len())
         && label
             .bytes()
@@ -475,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn resolvers_are_addresses() {
+    fn resolver_must_be_an_ip_address_with_optional_port() {
         for (text, expected) in [
             ("192.0.2.1", "192.0.2.1:53"),
             ("192.0.2.1:5353 ", "192.0.2.1:5353"),
@@ -483,7 +484,7 @@ mod tests {
             ("[2001:db8::1]", "[2001:db8::1]:53"),
             ("[2001:db8::1]:5353", "[2001:db8::1]:5353"),
         ] {
-            let server = parse_resolver(text).map(|server| server.to_string());
+            let server = parse_resolver_address(text).map(|server| server.to_string());
             assert_eq!(server.as_deref(), Ok(expected), "{text}");
         }
         for (text, cause) in [
@@ -491,7 +492,7 @@ mod tests {
             ("192.0.2.1:0", "no resolver"),
             ("", "no resolver"),
         ] {
-            let error = parse_resolver(text).expect_err(text).to_string();
+            let error = parse_resolver_address(text).expect_err(text).to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }
@@ -524,11 +525,11 @@ mod tests {
     #[test]
     fn network_errors_suggest_correct_form() {
         assert_eq!(
-            parse_network("10.0.0.1/8").map_err(|error| error.to_string()),
+            parse_trusted_network("10.0.0.1/8").map_err(|error| error.to_string()),
             Err("`10.0.0.1/8` has bits set behind its prefix; write 10.0.0.0/8".into())
         );
         assert_eq!(
-            parse_network("192.0.2.1").map_err(|error| error.to_string()),
+            parse_trusted_network("192.0.2.1").map_err(|error| error.to_string()),
             Err("`192.0.2.1` is an address; write the network 192.0.2.1/32".into())
         );
         for everybody in [
@@ -538,9 +539,12 @@ mod tests {
             "::ffff:0:0/97",
             "::/1",
         ] {
-            assert!(parse_network(everybody).is_err(), "{everybody} was taken");
+            assert!(
+                parse_trusted_network(everybody).is_err(),
+                "{everybody} was taken"
+            );
         }
-        assert!(parse_network("2001:db8::/32").is_ok());
+        assert!(parse_trusted_network("2001:db8::/32").is_ok());
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! Declarations for more than one domain: `*.shop.example` is every domain below shop.example, `*`
-//! is every domain.
+//! Wildcard domain declarations: `*.shop.example` matches every subdomain of shop.example, and `*`
+//! matches every domain.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use crate::validate::{DomainError, parse_any_domain};
 
 /// The wildcard that matches every domain, allowing any sender.
-pub const EVERY_DOMAIN: &str = "*";
+pub const MATCH_ALL_WILDCARD: &str = "*";
 
 /// Parses `spec.domain` (`shop.example`, `*.shop.example` or `*`) to lowercase A-labels.
-pub fn parse_declared(text: &str) -> Result<String, DomainError> {
+pub fn parse_domain_or_wildcard(text: &str) -> Result<String, DomainError> {
     match text.strip_prefix("*.") {
-        _ if text == EVERY_DOMAIN => Ok(text.into()),
+        _ if text == MATCH_ALL_WILDCARD => Ok(text.into()),
         Some(above) => {
             let declared = format!("*.{}", parse_any_domain(above)?);
             if declared.len() > crate::validate::DOMAIN_BYTES_MAX {
@@ -26,11 +26,12 @@ pub fn parse_declared(text: &str) -> Result<String, DomainError> {
 }
 
 /// Strips a leading `*.`, giving the domain where DKIM keys and the ownership record are published.
-pub fn apex(declared: &str) -> &str {
+pub fn strip_wildcard_prefix(declared: &str) -> &str {
     declared.strip_prefix("*.").unwrap_or(declared)
 }
 
-/// Returns the wildcards that cover a domain, most specific first, excluding [`EVERY_DOMAIN`].
+/// Returns the wildcards that cover a domain, most specific first, excluding
+/// [`MATCH_ALL_WILDCARD`].
 pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
     let mut rest = domain;
     std::iter::from_fn(move || {
@@ -41,22 +42,22 @@ pub fn wildcards_of(domain: &str) -> impl Iterator<Item = String> {
 
 /// Returns the declared names that could give a tenant ownership of a domain, nearest first,
 /// excluding `*`.
-pub(crate) fn owning_declarations(domain: &str) -> impl Iterator<Item = String> {
+pub(crate) fn owner_candidate_names(domain: &str) -> impl Iterator<Item = String> {
     let above = wildcards_of(domain).flat_map(|wildcard| {
-        let parent = apex(&wildcard).to_owned();
+        let parent = strip_wildcard_prefix(&wildcard).to_owned();
         [wildcard, parent]
     });
     std::iter::once(domain.to_owned()).chain(above)
 }
 
 /// Returns true if `declared` is `domain` or a wildcard that covers it.
-pub(crate) fn covers(declared: &str, domain: &str) -> bool {
+pub(crate) fn pattern_covers_domain(declared: &str, domain: &str) -> bool {
     let below = declared.strip_prefix("*.");
     let is_below = |above: &str| {
         let rest = domain.strip_suffix(above);
         rest.is_some_and(|rest| rest.len() > 1 && rest.ends_with('.'))
     };
-    declared == domain || declared == EVERY_DOMAIN || below.is_some_and(is_below)
+    declared == domain || declared == MATCH_ALL_WILDCARD || below.is_some_and(is_below)
 }
 
 /// The fields of a tenant's RelayDomain that decide which declaration applies to a mail domain.
@@ -65,9 +66,9 @@ pub(crate) struct DomainDeclaration {
     /// `shop.example`, `*.shop.example` or `*`.
     pub domain: Arc<str>,
     pub tenant: Arc<str>,
-    /// The declaration has inbound settings.
+    /// True if the RelayDomain has inbound settings, so mail to the domain is accepted.
     pub inbound: bool,
-    /// The declaration has outbound settings.
+    /// True if the RelayDomain has outbound settings, so mail may be sent from the domain.
     pub outbound: bool,
 }
 
@@ -75,17 +76,17 @@ pub(crate) struct DomainDeclaration {
 /// domain. Lookup time is linear in the domain's labels, regardless of how many domains are
 /// declared.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Declarations {
+pub(crate) struct DomainDeclarationIndex {
     /// Non-wildcard declarations, by domain.
     exact: HashMap<Arc<str>, DomainDeclaration>,
     /// Wildcard declarations, by parent domain. `*` has the empty key.
     wildcards: HashMap<Arc<str>, DomainDeclaration>,
 }
 
-impl Declarations {
+impl DomainDeclarationIndex {
     pub fn add(&mut self, declared: DomainDeclaration) {
         let above = match &*declared.domain {
-            EVERY_DOMAIN => Some(""),
+            MATCH_ALL_WILDCARD => Some(""),
             domain => domain.strip_prefix("*."),
         };
         match above {
@@ -94,24 +95,27 @@ impl Declarations {
         };
     }
 
-    /// Returns the declared name that governs mail to `domain`.
-    pub fn inbound(&self, domain: &str) -> Option<&Arc<str>> {
-        let found = self.nearest(domain, |declared| declared.inbound);
+    /// Returns the declared domain or wildcard whose inbound settings apply to mail addressed to
+    /// `domain`.
+    pub fn inbound_pattern_for(&self, domain: &str) -> Option<&Arc<str>> {
+        let found = self.most_specific_match(domain, |declared| declared.inbound);
         found.map(|declared| &declared.domain)
     }
 
-    /// Returns the declared name that governs mail from `domain`.
-    pub fn outbound(&self, domain: &str) -> Option<&Arc<str>> {
-        self.sender(domain).map(|declared| &declared.domain)
+    /// Returns the declared domain or wildcard whose outbound settings apply to mail sent from
+    /// `domain`.
+    pub fn outbound_pattern_for(&self, domain: &str) -> Option<&Arc<str>> {
+        self.outbound_declaration_for(domain)
+            .map(|declared| &declared.domain)
     }
 
     /// Returns the declaration that governs mail from `domain`.
-    pub fn sender(&self, domain: &str) -> Option<&DomainDeclaration> {
-        self.nearest(domain, |declared| declared.outbound)
+    pub fn outbound_declaration_for(&self, domain: &str) -> Option<&DomainDeclaration> {
+        self.most_specific_match(domain, |declared| declared.outbound)
     }
 
     /// Returns all declarations, in arbitrary order.
-    pub fn all(&self) -> impl Iterator<Item = &DomainDeclaration> {
+    pub fn iter(&self) -> impl Iterator<Item = &DomainDeclaration> {
         self.exact.values().chain(self.wildcards.values())
     }
 
@@ -121,15 +125,15 @@ impl Declarations {
     }
 
     /// Returns the declaration that decides which tenant owns `domain`: the most specific existing
-    /// one among [`owning_declarations`].
-    pub fn owner(&self, domain: &str) -> Option<&DomainDeclaration> {
-        owning_declarations(domain).find_map(|declared| self.by_name(&declared))
+    /// one among [`owner_candidate_names`].
+    pub fn owning_declaration(&self, domain: &str) -> Option<&DomainDeclaration> {
+        owner_candidate_names(domain).find_map(|declared| self.by_name(&declared))
     }
 
     /// Returns the declaration with exactly this name.
     pub fn by_name(&self, declared: &str) -> Option<&DomainDeclaration> {
         match declared.strip_prefix("*.") {
-            _ if declared == EVERY_DOMAIN => self.wildcards.get(""),
+            _ if declared == MATCH_ALL_WILDCARD => self.wildcards.get(""),
             Some(above) => self.wildcards.get(above),
             None => self.exact.get(declared),
         }
@@ -137,7 +141,7 @@ impl Declarations {
 
     /// Returns the exact declaration or nearest wildcard that satisfies `direction`. A wildcard
     /// never matches a domain, or a subdomain of a domain, that another tenant declares.
-    fn nearest(
+    fn most_specific_match(
         &self,
         domain: &str,
         direction: fn(&DomainDeclaration) -> bool,
@@ -173,10 +177,10 @@ impl Declarations {
 mod tests {
     use super::*;
 
-    /// Builds `Declarations` from (domain, tenant, directions) tuples. Directions contains `i` for
-    /// inbound and `o` for outbound.
-    fn declared(all: &[(&str, &str, &str)]) -> Declarations {
-        let mut declarations = Declarations::default();
+    /// Builds `DomainDeclarationIndex` from (domain, tenant, directions) tuples. Directions
+    /// contains `i` for inbound and `o` for outbound.
+    fn declared(all: &[(&str, &str, &str)]) -> DomainDeclarationIndex {
+        let mut declarations = DomainDeclarationIndex::default();
         for (domain, tenant, direction) in all {
             declarations.add(DomainDeclaration {
                 domain: (*domain).into(),
@@ -218,10 +222,10 @@ mod tests {
             ("alone.example", Some("alone.example")),
             ("x.alone.example", None),
         ] {
-            let found = all.outbound(domain).map(|found| &**found);
+            let found = all.outbound_pattern_for(domain).map(|found| &**found);
             assert_eq!(found, holds, "{domain}");
         }
-        let inbound = |domain: &str| all.inbound(domain).map(|found| &**found);
+        let inbound = |domain: &str| all.inbound_pattern_for(domain).map(|found| &**found);
         assert_eq!(inbound("in.shop.example"), Some("in.shop.example"));
         assert_eq!(inbound("pay.shop.example"), Some("pay.shop.example"));
         assert_eq!(inbound("a.shop.example"), Some("*.shop.example"));
@@ -231,14 +235,14 @@ mod tests {
     #[test]
     fn wildcard_must_be_the_whole_first_label() {
         assert_eq!(
-            parse_declared("*.Bücher.example").as_deref(),
+            parse_domain_or_wildcard("*.Bücher.example").as_deref(),
             Ok("*.xn--bcher-kva.example")
         );
-        assert_eq!(parse_declared("*").as_deref(), Ok("*"));
+        assert_eq!(parse_domain_or_wildcard("*").as_deref(), Ok("*"));
         for bad in ["*.", "**", "*shop.example", "a.*.example", "*.*.example"] {
-            assert!(parse_declared(bad).is_err(), "{bad} was taken");
+            assert!(parse_domain_or_wildcard(bad).is_err(), "{bad} was taken");
         }
-        assert_eq!(apex("*.shop.example"), "shop.example");
+        assert_eq!(strip_wildcard_prefix("*.shop.example"), "shop.example");
         let above: Vec<String> = wildcards_of("a.shop.example").collect();
         assert_eq!(above, ["*.shop.example", "*.example"]);
     }

@@ -2,21 +2,21 @@
 //! `docs/reference/metrics.md`. A test checks that every metric the crate uses is listed here.
 
 /// A metric's name, its labels (with their values, if few) and its description.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
 /// Counters. Each is initialized to 0 for every label value given in backticks.
-pub const COUNTERS: &[Metric] = &[(
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[(
     "postroad_connections_refused_total",
     &[("why", "`refused`, `slow`")],
     "Connections from other nodes that failed: the TLS handshake was refused, or took too long.",
 )];
 
-/// Gauges.
-pub const GAUGES: &[Metric] = &[
+/// Name, labels and description of each gauge for inter-node certificates.
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_node_certificate_expiry_timestamp_seconds",
         &[("certificate", "`node`, `ca`")],

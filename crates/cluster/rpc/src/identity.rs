@@ -1,7 +1,7 @@
 //! Node identity and role-based authorization.
 //!
 //! A certificate carries the URI `spiffe://<cluster>/<role>/<name>`. On Kubernetes the cluster is
-//! `<cluster>.<namespace>`. Every RPC checks the caller's identity through [`require`].
+//! `<cluster>.<namespace>`. Every RPC checks the caller's identity through [`require_permission`].
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -12,7 +12,7 @@ pub use keys::Role;
 
 /// A permission that an RPC requires of its caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Permission {
+pub enum RpcPermission {
     /// Add messages to the queue.
     Append,
     /// Open lease sessions and lease queue items for delivery.
@@ -27,16 +27,16 @@ pub enum Permission {
     WatchTopology,
     /// See and change the nodes of the cluster.
     Admin,
-    /// List, show and act on queued mail, within the [`tenant_scope`].
+    /// List, show and act on queued mail, within the [`request_tenant_scope`].
     QueuedMail,
-    /// Read the header and body of queued mail, within the [`tenant_scope`].
+    /// Read the header and body of queued mail, within the [`request_tenant_scope`].
     ReadContent,
-    /// Read events and reports, within the [`tenant_scope`].
+    /// Read events and reports, within the [`request_tenant_scope`].
     History,
     /// Read and write key-value records, such as suppressions and webhook cursors, within the
-    /// [`tenant_scope`].
+    /// [`request_tenant_scope`].
     Records,
-    /// List the resources of the [`tenant_scope`], without secrets.
+    /// List the resources of the [`request_tenant_scope`], without secrets.
     TenantResources,
     /// Write config documents and see which nodes have applied them.
     PutConfig,
@@ -47,24 +47,28 @@ pub enum Permission {
 }
 
 /// Whether `role` has the permission. Each role has only the permissions its work needs.
-pub fn role_has_permission(role: Role, permission: Permission) -> bool {
+pub fn role_has_permission(role: Role, permission: RpcPermission) -> bool {
     match permission {
-        Permission::WatchTopology => true,
-        Permission::WatchConfig => role != Role::Tenant,
-        Permission::QueuedMail | Permission::TenantResources => {
+        RpcPermission::WatchTopology => true,
+        RpcPermission::WatchConfig => role != Role::Tenant,
+        RpcPermission::QueuedMail | RpcPermission::TenantResources => {
             matches!(role, Role::Operator | Role::Admin | Role::Tenant)
         }
-        Permission::ReadContent => matches!(role, Role::Admin | Role::Tenant),
-        Permission::History | Permission::Records => role != Role::Edge,
-        Permission::Append => role == Role::Edge,
-        Permission::Lease | Permission::Settle | Permission::Fetch => role == Role::Delivery,
-        Permission::Peer => role == Role::Queue,
-        Permission::Admin | Permission::PutConfig => matches!(role, Role::Operator | Role::Admin),
-        Permission::AckConfig => matches!(role, Role::Edge | Role::Delivery | Role::Queue),
+        RpcPermission::ReadContent => matches!(role, Role::Admin | Role::Tenant),
+        RpcPermission::History | RpcPermission::Records => role != Role::Edge,
+        RpcPermission::Append => role == Role::Edge,
+        RpcPermission::Lease | RpcPermission::Settle | RpcPermission::Fetch => {
+            role == Role::Delivery
+        }
+        RpcPermission::Peer => role == Role::Queue,
+        RpcPermission::Admin | RpcPermission::PutConfig => {
+            matches!(role, Role::Operator | Role::Admin)
+        }
+        RpcPermission::AckConfig => matches!(role, Role::Edge | Role::Delivery | Role::Queue),
     }
 }
 
-/// The identity proven by a certificate.
+/// A node's or user's identity, as proven by the SPIFFE URI in its certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Identity {
     /// The cluster name.
@@ -109,8 +113,8 @@ impl Identity {
     /// Validates the parts and builds an identity. The error names the invalid part and what is
     /// allowed.
     pub fn new(cluster: &str, role: Role, name: &str) -> Result<Identity, IdentityError> {
-        check_name("cluster name", cluster)?;
-        check_name("node name", name)?;
+        validate_identity_name("cluster name", cluster)?;
+        validate_identity_name("node name", name)?;
         Ok(Identity {
             cluster: cluster.into(),
             role,
@@ -119,7 +123,7 @@ impl Identity {
     }
 
     /// Returns the SPIFFE URI used in the certificate.
-    pub fn uri(&self) -> String {
+    pub fn spiffe_uri(&self) -> String {
         format!("spiffe://{}/{}/{}", self.cluster, self.role, self.name)
     }
 
@@ -147,7 +151,7 @@ impl fmt::Display for Identity {
 
 /// Validates a name. Allows the characters of a SPIFFE trust domain, plus uppercase letters for
 /// host names.
-pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), IdentityError> {
+pub(crate) fn validate_identity_name(what: &'static str, name: &str) -> Result<(), IdentityError> {
     let good = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_');
     if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.bytes().all(good) {
         return Err(IdentityError::Name {
@@ -161,7 +165,7 @@ pub(crate) fn check_name(what: &'static str, name: &str) -> Result<(), IdentityE
 /// The remote end of a connection. Stored in the extensions of each request received over mutual
 /// TLS.
 #[derive(Clone, Debug)]
-pub struct Peer {
+pub struct AuthenticatedPeer {
     /// The identity proven by the peer's certificate.
     pub identity: Identity,
     /// The peer's socket address.
@@ -171,10 +175,10 @@ pub struct Peer {
 /// Request metadata that limits a call to one tenant. It never widens what a certificate allows.
 pub const TENANT_HEADER: &str = "postroad-tenant";
 
-/// Returns the tenant a request is limited to, or `None` if it is unrestricted. Call [`require`]
-/// first, which rejects malformed metadata.
-pub fn tenant_scope<T>(request: &Request<T>) -> Option<String> {
-    match request.extensions().get::<Peer>() {
+/// Returns the tenant a request is limited to, or `None` if it is unrestricted. Call
+/// [`require_permission`] first, which rejects malformed metadata.
+pub fn request_tenant_scope<T>(request: &Request<T>) -> Option<String> {
+    match request.extensions().get::<AuthenticatedPeer>() {
         Some(peer) if peer.identity.role == Role::Tenant => Some(peer.identity.name.clone()),
         _ => {
             let named = request.metadata().get(TENANT_HEADER)?;
@@ -185,11 +189,12 @@ pub fn tenant_scope<T>(request: &Request<T>) -> Option<String> {
 
 /// Checks that a request limited to one tenant names a single valid tenant and needs no more
 /// permission than that tenant's certificate has.
-fn check_tenant_scope<T>(request: &Request<T>, permission: Permission) -> Result<(), Status> {
-    let Some(tenant) = tenant_scope(request) else {
+fn check_tenant_scope<T>(request: &Request<T>, permission: RpcPermission) -> Result<(), Status> {
+    let Some(tenant) = request_tenant_scope(request) else {
         return Ok(());
     };
-    check_name("tenant", &tenant).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    validate_identity_name("tenant", &tenant)
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let named = request.metadata().get_all(TENANT_HEADER);
     let same = named
         .iter()
@@ -204,9 +209,13 @@ fn check_tenant_scope<T>(request: &Request<T>, permission: Permission) -> Result
 }
 
 /// Returns the caller's identity if its role has the permission, or else the error status to send.
-pub fn require<T>(request: &Request<T>, permission: Permission) -> Result<Identity, Status> {
-    let Some(peer) = request.extensions().get::<Peer>() else {
-        // Reached only if the server was built without `tls::incoming`.
+pub fn require_permission<T>(
+    request: &Request<T>,
+    permission: RpcPermission,
+) -> Result<Identity, Status> {
+    let Some(peer) = request.extensions().get::<AuthenticatedPeer>() else {
+        // The request has no peer identity, which happens only if the server was built without
+        // `tls::accept_tls_connections`.
         return Err(Status::unauthenticated(
             "this connection carries no certificate; nodes speak mutual TLS with a certificate of the cluster",
         ));
@@ -238,8 +247,8 @@ mod tests {
     #[test]
     fn identity_round_trips_through_uri() {
         let id = Identity::new("mail.prod", Role::Queue, "3").unwrap();
-        assert_eq!(id.uri(), "spiffe://mail.prod/queue/3");
-        assert_eq!(Identity::parse(&id.uri()), Ok(id));
+        assert_eq!(id.spiffe_uri(), "spiffe://mail.prod/queue/3");
+        assert_eq!(Identity::parse(&id.spiffe_uri()), Ok(id));
     }
 
     #[test]
@@ -262,7 +271,7 @@ mod tests {
 
     #[test]
     fn role_permissions_match_the_architecture() {
-        use Permission::*;
+        use RpcPermission::*;
         let node = [WatchTopology, WatchConfig, AckConfig];
         let person = [
             WatchTopology,
@@ -326,7 +335,7 @@ mod tests {
     fn tenant_metadata_never_widens_access() {
         let scope = |role, named: &[&str], permission| {
             let mut request = Request::new(());
-            request.extensions_mut().insert(Peer {
+            request.extensions_mut().insert(AuthenticatedPeer {
                 identity: Identity::new("mail", role, "shop").unwrap(),
                 address: ([127, 0, 0, 1], 1).into(),
             });
@@ -335,30 +344,34 @@ mod tests {
                     .metadata_mut()
                     .append(TENANT_HEADER, name.parse().unwrap());
             }
-            require(&request, permission)
+            require_permission(&request, permission)
                 .ok()
-                .map(|_| tenant_scope(&request))
+                .map(|_| request_tenant_scope(&request))
         };
-        assert_eq!(scope(Role::Admin, &[], Permission::History), Some(None));
+        assert_eq!(scope(Role::Admin, &[], RpcPermission::History), Some(None));
         assert_eq!(
-            scope(Role::Admin, &["bank"], Permission::History),
+            scope(Role::Admin, &["bank"], RpcPermission::History),
             Some(Some("bank".into()))
         );
         assert_eq!(
-            scope(Role::Tenant, &[], Permission::History),
+            scope(Role::Tenant, &[], RpcPermission::History),
             Some(Some("shop".into()))
         );
-        assert_eq!(scope(Role::Tenant, &["bank"], Permission::History), None);
-        assert_eq!(scope(Role::Edge, &["bank"], Permission::History), None);
-        assert_eq!(scope(Role::Admin, &["bank"], Permission::WatchConfig), None);
+        assert_eq!(scope(Role::Tenant, &["bank"], RpcPermission::History), None);
+        assert_eq!(scope(Role::Edge, &["bank"], RpcPermission::History), None);
+        assert_eq!(
+            scope(Role::Admin, &["bank"], RpcPermission::WatchConfig),
+            None
+        );
         for malformed in [&[""][..], &["a/b"], &["shop", "bank"]] {
-            assert_eq!(scope(Role::Admin, malformed, Permission::Records), None);
+            assert_eq!(scope(Role::Admin, malformed, RpcPermission::Records), None);
         }
     }
 
     #[test]
     fn request_without_certificate_is_rejected() {
-        let error = require(&Request::new(()), Permission::WatchTopology).unwrap_err();
+        let error =
+            require_permission(&Request::new(()), RpcPermission::WatchTopology).unwrap_err();
         assert_eq!(error.code(), tonic::Code::Unauthenticated);
     }
 }

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use socket2::{Domain, Protocol, Socket, Type};
 
 /// Listen backlog, large enough for a burst of connections.
-const BACKLOG: i32 = 1024;
+const LISTEN_BACKLOG: i32 = 1024;
 
 /// The errors returned when the kernel has no IPv6 support or a sandbox forbids it.
 const IPV6_UNAVAILABLE_ERRNOS: [Errno; 5] = [
@@ -22,16 +22,16 @@ const IPV6_UNAVAILABLE_ERRNOS: [Errno; 5] = [
 ///
 /// `[::]` accepts IPv4 and IPv6 whatever `net.ipv6.bindv6only` says, and becomes `0.0.0.0` on a
 /// host without IPv6. IPv4 peers of such a listener have IPv4-mapped addresses: pass them through
-/// [`canonical`].
+/// [`unmap_ipv4_address`].
 ///
 /// # Errors
 /// The address is in use, is not local, or needs a privilege.
 pub fn bind(address: SocketAddr) -> io::Result<TcpListener> {
-    bind_with_ipv4_fallback(address, bind_exactly)
+    bind_with_ipv4_fallback(address, bind_without_fallback)
 }
 
 /// Turns an IPv4-mapped address into IPv4 and leaves any other unchanged.
-pub fn canonical(mut address: SocketAddr) -> SocketAddr {
+pub fn unmap_ipv4_address(mut address: SocketAddr) -> SocketAddr {
     address.set_ip(address.ip().to_canonical());
     address
 }
@@ -49,7 +49,9 @@ fn bind_with_ipv4_fallback(
     bind: impl Fn(SocketAddr) -> io::Result<TcpListener>,
 ) -> io::Result<TcpListener> {
     match bind(address) {
-        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6(&error) => {
+        Err(error)
+            if address.ip() == Ipv6Addr::UNSPECIFIED && is_ipv6_unavailable_error(&error) =>
+        {
             let listener = bind((Ipv4Addr::UNSPECIFIED, address.port()).into())?;
             tracing::info!(%address, %error, "IPv6 is not available: this listener accepts IPv4 only");
             Ok(listener)
@@ -58,11 +60,11 @@ fn bind_with_ipv4_fallback(
     }
 }
 
-fn lacks_ipv6(error: &io::Error) -> bool {
+fn is_ipv6_unavailable_error(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| IPV6_UNAVAILABLE_ERRNOS.contains(&errno))
 }
 
-fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_without_fallback(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),
         Type::STREAM,
@@ -74,7 +76,7 @@ fn bind_exactly(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
-    socket.listen(BACKLOG)?;
+    socket.listen(LISTEN_BACKLOG)?;
     Ok(socket.into())
 }
 
@@ -99,9 +101,9 @@ mod tests {
         let port = listener.local_addr().unwrap().port();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).unwrap();
         let (_, peer) = listener.accept().unwrap();
-        assert_eq!(canonical(peer), client.local_addr().unwrap());
+        assert_eq!(unmap_ipv4_address(peer), client.local_addr().unwrap());
         assert_eq!(
-            canonical(socket_addr("[fe80::1%2]:25")),
+            unmap_ipv4_address(socket_addr("[fe80::1%2]:25")),
             socket_addr("[fe80::1%2]:25")
         );
     }
@@ -112,7 +114,7 @@ mod tests {
     fn only_the_wildcard_falls_back_and_only_without_ipv6() {
         let ipv6_fails = |text: &str, errno: Errno| {
             bind_with_ipv4_fallback(socket_addr(text), |address| match address {
-                SocketAddr::V4(_) => bind_exactly(address),
+                SocketAddr::V4(_) => bind_without_fallback(address),
                 SocketAddr::V6(_) => Err(errno.into()),
             })
         };

@@ -7,7 +7,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// Tracks how long a peer has been unreachable.
 #[derive(Debug)]
-pub struct Outage {
+pub struct OutageTracker {
     /// Shorter outages, such as a node restart or leader change, are not logged.
     log_after: Duration,
     state: Mutex<OutageState>,
@@ -24,10 +24,10 @@ enum OutageState {
     Logged(Instant),
 }
 
-impl Outage {
+impl OutageTracker {
     /// Creates a tracker that reports outages lasting at least `log_after`.
-    pub fn new(log_after: Duration) -> Outage {
-        Outage {
+    pub fn new(log_after: Duration) -> OutageTracker {
+        OutageTracker {
             log_after,
             state: Mutex::default(),
         }
@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn outage_is_logged_once_at_start_and_once_at_end() {
-        let (outage, start) = (Outage::new(Duration::from_secs(2)), Instant::now());
+        let (outage, start) = (OutageTracker::new(Duration::from_secs(2)), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let mut logged = Vec::new();
         for ms in (0..10_000).step_by(300) {
@@ -84,7 +84,7 @@ mod tests {
 
     #[test]
     fn short_outage_is_not_logged() {
-        let (outage, start) = (Outage::new(Duration::from_secs(2)), Instant::now());
+        let (outage, start) = (OutageTracker::new(Duration::from_secs(2)), Instant::now());
         assert!(!outage.record_failure(start));
         assert!(!outage.record_failure(start + Duration::from_secs(1)));
         assert_eq!(outage.record_success(start + Duration::from_secs(1)), None);

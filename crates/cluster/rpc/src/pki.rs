@@ -1,7 +1,8 @@
-//! Certificates without Kubernetes: one CA for the cluster, one certificate for each node.
+//! Issues inter-node certificates without Kubernetes: one CA for the cluster, one certificate for
+//! each node.
 //!
-//! `init` writes `ca.crt` and `ca.key`; `issue` writes `ca.crt`, `tls.crt` and `tls.key`, which is
-//! what [`crate::tls::NodeTls::load`] reads. Nothing is ever overwritten.
+//! `init_ca` writes `ca.crt` and `ca.key`; `issue_node_certificate` writes `ca.crt`, `tls.crt` and
+//! `tls.key`, which is what [`crate::tls::NodeTls::load`] reads. Nothing is ever overwritten.
 
 use std::fs;
 use std::io::{self, Write};
@@ -16,26 +17,26 @@ use rcgen::{
 };
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{Identity, IdentityError, Role, check_name};
+use crate::identity::{Identity, IdentityError, Role, validate_identity_name};
 
 /// File name of the CA bundle, the only certificates a node trusts.
-pub const CA_CERTIFICATE: &str = "ca.crt";
-/// File name of the CA's private key, which stays where `init` wrote it.
-pub const CA_KEY: &str = "ca.key";
+pub const CA_CERTIFICATE_FILE: &str = "ca.crt";
+/// File name of the CA's private key, which stays where `init_ca` wrote it.
+pub const CA_KEY_FILE: &str = "ca.key";
 /// File name of a node's certificate.
-pub const NODE_CERTIFICATE: &str = "tls.crt";
+pub const NODE_CERTIFICATE_FILE: &str = "tls.crt";
 /// File name of a node's private key.
-pub const NODE_KEY: &str = "tls.key";
+pub const NODE_KEY_FILE: &str = "tls.key";
 /// Prefix of the first line of `ca.crt` for an external CA, whose certificate names no cluster. The
 /// cluster name follows. PEM parsers skip this line (RFC 7468 section 5.2).
-pub const CLUSTER_LINE: &str = "# spiffe://";
+pub const CLUSTER_NAME_COMMENT_PREFIX: &str = "# spiffe://";
 
 /// Validity period of the CA certificate: ten years. The CA should last as long as the cluster,
 /// because replacing it requires a migration.
 const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// Validity period of a node certificate: one year. Short enough that rotation is exercised
 /// regularly, long enough for a machine without the Kubernetes operator.
-const NODE_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+const NODE_CERT_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Certificates are backdated by this much to allow for clock skew.
 const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(60 * 60);
 
@@ -72,7 +73,7 @@ pub enum PkiError {
     /// The CA's files are invalid.
     #[error("{path}: {problem}; a CA is made with: postroad pki init --cluster NAME --out DIR")]
     BadCa {
-        /// The file.
+        /// Path of the invalid CA certificate or key file.
         path: PathBuf,
         /// A description of the problem with the file.
         problem: String,
@@ -106,23 +107,23 @@ pub struct CertificateAndKey {
 }
 
 /// Makes a CA for the cluster: `ca.crt` and `ca.key` (mode 0600) in `dir`.
-pub fn init(cluster: &str, dir: &Path) -> Result<(), PkiError> {
-    let (cert_path, key_path) = (dir.join(CA_CERTIFICATE), dir.join(CA_KEY));
-    check_name("cluster name", cluster)?;
-    refuse_existing(&[&cert_path, &key_path])?;
-    let ca = make_ca(cluster, SystemTime::now(), CA_VALIDITY)?;
-    create_dir(dir)?;
-    write_new(&key_path, &ca.key, 0o600)?;
-    write_new(&cert_path, &ca.certificate, 0o600)
+pub fn init_ca(cluster: &str, dir: &Path) -> Result<(), PkiError> {
+    let (cert_path, key_path) = (dir.join(CA_CERTIFICATE_FILE), dir.join(CA_KEY_FILE));
+    validate_identity_name("cluster name", cluster)?;
+    ensure_paths_do_not_exist(&[&cert_path, &key_path])?;
+    let ca = generate_ca(cluster, SystemTime::now(), CA_VALIDITY)?;
+    create_private_dir(dir)?;
+    write_new_file(&key_path, &ca.key, 0o600)?;
+    write_new_file(&cert_path, &ca.certificate, 0o600)
 }
 
-/// Generates a cluster CA in memory. [`init`] also writes it to disk.
-pub fn make_ca(
+/// Generates a cluster CA in memory. [`init_ca`] also writes it to disk.
+pub fn generate_ca(
     cluster: &str,
     now: SystemTime,
     validity: Duration,
 ) -> Result<CertificateAndKey, PkiError> {
-    check_name("cluster name", cluster)?;
+    validate_identity_name("cluster name", cluster)?;
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -130,7 +131,8 @@ pub fn make_ca(
     params
         .distinguished_name
         .push(DnType::CommonName, format!("Postroad CA of {cluster}"));
-    // `issue` reads the cluster name from here, so the user need not repeat it.
+    // Store the cluster name in the CA certificate as a URI, so that the user need not repeat it
+    // when issuing node certificates.
     params.subject_alt_names = vec![SanType::URI(cluster_uri(cluster).try_into()?)];
     set_validity(&mut params, validity, now);
     let certificate = params.self_signed(&key)?.pem();
@@ -140,14 +142,14 @@ pub fn make_ca(
 
 /// Returns the expiry of the first certificate in the PEM data, in seconds since the Unix epoch, or
 /// `None` if there is none.
-pub fn not_after(pem: &[u8]) -> Option<i64> {
-    let found = keys::certificates(pem).ok()?;
+pub fn certificate_expiry_unix_secs(pem: &[u8]) -> Option<i64> {
+    let found = keys::parse_certificates(pem).ok()?;
     found.first().map(|first| first.not_after)
 }
 
 /// Returns the first 48 bits of the SHA-256 hash, which a metric value can hold exactly. Nodes use
 /// it to acknowledge their CA bundle and leaf certificate.
-pub fn short_hash(bytes: &[u8]) -> u64 {
+pub fn sha256_first_48_bits(bytes: &[u8]) -> u64 {
     let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     digest.as_ref()[..6]
         .iter()
@@ -156,12 +158,25 @@ pub fn short_hash(bytes: &[u8]) -> u64 {
 
 /// Makes a node's certificate with the CA in `ca_dir`: `ca.crt`, `tls.crt`, `tls.key` (mode 0600)
 /// in `out`. `name` is the pool's or the node's name; for queue nodes the node id.
-pub fn issue(ca_dir: &Path, role: Role, name: &str, out: &Path) -> Result<Identity, PkiError> {
-    issue_until(ca_dir, role, name, out, SystemTime::now(), NODE_VALIDITY)
+pub fn issue_node_certificate(
+    ca_dir: &Path,
+    role: Role,
+    name: &str,
+    out: &Path,
+) -> Result<Identity, PkiError> {
+    issue_with_validity(
+        ca_dir,
+        role,
+        name,
+        out,
+        SystemTime::now(),
+        NODE_CERT_VALIDITY,
+    )
 }
 
-/// Like [`issue`], with an explicit current time and validity period.
-pub(crate) fn issue_until(
+/// Issues a node certificate with the CA in `ca_dir`, valid from `now` for `validity`, and writes
+/// `ca.crt`, `tls.crt` and `tls.key` to `out`.
+pub(crate) fn issue_with_validity(
     ca_dir: &Path,
     role: Role,
     name: &str,
@@ -169,47 +184,50 @@ pub(crate) fn issue_until(
     now: SystemTime,
     validity: Duration,
 ) -> Result<Identity, PkiError> {
-    let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
-    let certificate = read(&ca_path)?;
-    cluster_name_from_ca(&certificate).map_err(|error| bad_ca(&ca_path, error.to_string()))?;
+    let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE_FILE), ca_dir.join(CA_KEY_FILE));
+    let certificate = read_pem_file(&ca_path)?;
+    cluster_name_from_ca(&certificate)
+        .map_err(|error| invalid_ca_error(&ca_path, error.to_string()))?;
     let ca = CertificateAndKey {
         certificate,
-        key: read(&ca_key_path)?,
+        key: read_pem_file(&ca_key_path)?,
     };
     let (trust, cert_path, key_path) = (
-        out.join(CA_CERTIFICATE),
-        out.join(NODE_CERTIFICATE),
-        out.join(NODE_KEY),
+        out.join(CA_CERTIFICATE_FILE),
+        out.join(NODE_CERTIFICATE_FILE),
+        out.join(NODE_KEY_FILE),
     );
-    let (identity, node) = make_leaf_in(&ca, ca_dir, role, name, now, validity)?;
-    refuse_existing(&[&cert_path, &key_path])?;
+    let (identity, node) = generate_leaf_with_identity(&ca, ca_dir, role, name, now, validity)?;
+    ensure_paths_do_not_exist(&[&cert_path, &key_path])?;
     // The output may be the CA's own directory. An identical `ca.crt` is not a conflict.
     let ca_file_matches = fs::read_to_string(&trust).is_ok_and(|found| found == ca.certificate);
     if !ca_file_matches {
-        refuse_existing(&[&trust])?;
+        ensure_paths_do_not_exist(&[&trust])?;
     }
-    create_dir(out)?;
-    write_new(&key_path, &node.key, 0o600)?;
-    write_new(&cert_path, &node.certificate, 0o600)?;
+    create_private_dir(out)?;
+    write_new_file(&key_path, &node.key, 0o600)?;
+    write_new_file(&cert_path, &node.certificate, 0o600)?;
     if !ca_file_matches {
-        write_new(&trust, &ca.certificate, 0o600)?;
+        write_new_file(&trust, &ca.certificate, 0o600)?;
     }
     Ok(identity)
 }
 
-/// Generates a node certificate in memory for the CA's cluster. [`issue`] also writes it to disk.
-pub fn make_leaf(
+/// Generates a node certificate in memory for the CA's cluster. [`issue_node_certificate`] also
+/// writes it to disk.
+pub fn generate_leaf_certificate(
     ca: &CertificateAndKey,
     role: Role,
     name: &str,
     now: SystemTime,
     validity: Duration,
 ) -> Result<CertificateAndKey, PkiError> {
-    make_leaf_in(ca, Path::new(""), role, name, now, validity).map(|(_, leaf)| leaf)
+    generate_leaf_with_identity(ca, Path::new(""), role, name, now, validity).map(|(_, leaf)| leaf)
 }
 
-/// Like [`make_leaf`], but errors name the files in `ca_dir`.
-fn make_leaf_in(
+/// Generates a node certificate and key in memory, signed by `ca`, and returns them with the node's
+/// identity. `ca_dir` is used only to name files in errors.
+fn generate_leaf_with_identity(
     ca: &CertificateAndKey,
     ca_dir: &Path,
     role: Role,
@@ -217,24 +235,24 @@ fn make_leaf_in(
     now: SystemTime,
     validity: Duration,
 ) -> Result<(Identity, CertificateAndKey), PkiError> {
-    let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE), ca_dir.join(CA_KEY));
+    let (ca_path, ca_key_path) = (ca_dir.join(CA_CERTIFICATE_FILE), ca_dir.join(CA_KEY_FILE));
     let cluster = cluster_name_from_ca(&ca.certificate)
-        .map_err(|error| bad_ca(&ca_path, error.to_string()))?;
+        .map_err(|error| invalid_ca_error(&ca_path, error.to_string()))?;
     let identity = Identity::new(&cluster, role, name)?;
     if role == Role::Queue && !name.parse::<u32>().is_ok_and(|node| node > 0) {
         return Err(PkiError::QueueName {
             name: name.to_owned(),
         });
     }
-    let ca_key = keys::private_key(ca.key.as_bytes())
-        .map_err(|fault| bad_ca(&ca_key_path, fault.to_string()))?;
+    let ca_key = keys::parse_private_key(ca.key.as_bytes())
+        .map_err(|fault| invalid_ca_error(&ca_key_path, fault.to_string()))?;
     // Never expose the library's error text about a private key.
-    let ca_key = KeyPair::from_pem(&ca_key.pem())
-        .map_err(|_| bad_ca(&ca_key_path, KeyError::Inconsistent.to_string()))?;
-    let issuer =
-        first_certificate(&ca.certificate).map_err(|fault| bad_ca(&ca_path, fault.to_string()))?;
+    let ca_key = KeyPair::from_pem(&ca_key.to_pem())
+        .map_err(|_| invalid_ca_error(&ca_key_path, KeyError::Inconsistent.to_string()))?;
+    let issuer = first_certificate(&ca.certificate)
+        .map_err(|fault| invalid_ca_error(&ca_path, fault.to_string()))?;
     let issuer = Issuer::from_ca_cert_der(&issuer, ca_key)
-        .map_err(|e| bad_ca(&ca_path, format!("holds no CA certificate ({e})")))?;
+        .map_err(|e| invalid_ca_error(&ca_path, format!("holds no CA certificate ({e})")))?;
 
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let mut params = CertificateParams::default();
@@ -247,7 +265,7 @@ fn make_leaf_in(
     params
         .distinguished_name
         .push(DnType::CommonName, format!("{role} {name}"));
-    params.subject_alt_names = vec![SanType::URI(identity.uri().try_into()?)];
+    params.subject_alt_names = vec![SanType::URI(identity.spiffe_uri().try_into()?)];
     params.use_authority_key_identifier_extension = true;
     set_validity(&mut params, validity, now);
     let certificate = params.signed_by(&key, &issuer)?.pem();
@@ -255,7 +273,7 @@ fn make_leaf_in(
     Ok((identity, CertificateAndKey { certificate, key }))
 }
 
-fn bad_ca(path: &Path, problem: String) -> PkiError {
+fn invalid_ca_error(path: &Path, problem: String) -> PkiError {
     PkiError::BadCa {
         path: path.into(),
         problem,
@@ -266,11 +284,11 @@ fn cluster_uri(cluster: &str) -> String {
     format!("spiffe://{cluster}")
 }
 
-/// Returns the cluster name from the PEM file's [`CLUSTER_LINE`] comment, or else from the CA
-/// certificate's SPIFFE URI.
+/// Returns the cluster name from the PEM file's [`CLUSTER_NAME_COMMENT_PREFIX`] comment, or else
+/// from the CA certificate's SPIFFE URI.
 pub fn cluster_name_from_ca(ca_pem: &str) -> Result<String, ClusterNameError> {
     let der = first_certificate(ca_pem)?;
-    if let Some(rest) = ca_pem.strip_prefix(CLUSTER_LINE) {
+    if let Some(rest) = ca_pem.strip_prefix(CLUSTER_NAME_COMMENT_PREFIX) {
         return Ok(rest.lines().next().unwrap_or_default().trim().to_owned());
     }
     let cert = webpki::EndEntityCert::try_from(&der).map_err(ClusterNameError::Unreadable)?;
@@ -281,7 +299,7 @@ pub fn cluster_name_from_ca(ca_pem: &str) -> Result<String, ClusterNameError> {
 }
 
 fn first_certificate(pem: &str) -> Result<CertificateDer<'static>, KeyError> {
-    let mut found = keys::certificates(pem.as_bytes())?;
+    let mut found = keys::parse_certificates(pem.as_bytes())?;
     Ok(CertificateDer::from(found.swap_remove(0).der))
 }
 
@@ -290,25 +308,25 @@ fn set_validity(params: &mut CertificateParams, validity: Duration, now: SystemT
     params.not_after = (now + validity).into();
 }
 
-fn refuse_existing(paths: &[&Path]) -> Result<(), PkiError> {
+fn ensure_paths_do_not_exist(paths: &[&Path]) -> Result<(), PkiError> {
     match paths.iter().find(|path| path.symlink_metadata().is_ok()) {
         Some(path) => Err(PkiError::Exists(path.to_path_buf())),
         None => Ok(()),
     }
 }
 
-fn read(path: &Path) -> Result<String, PkiError> {
+fn read_pem_file(path: &Path) -> Result<String, PkiError> {
     keys::read_text(path).map_err(|error| match error {
         FileError::Read { path, source } => PkiError::File {
             what: "read",
             path,
             source,
         },
-        FileError::Content { path, fault } => bad_ca(&path, fault.to_string()),
+        FileError::Content { path, fault } => invalid_ca_error(&path, fault.to_string()),
     })
 }
 
-fn create_dir(dir: &Path) -> Result<(), PkiError> {
+fn create_private_dir(dir: &Path) -> Result<(), PkiError> {
     // The directory holds private keys, so only its owner gets access.
     let made = fs::DirBuilder::new()
         .recursive(true)
@@ -321,7 +339,7 @@ fn create_dir(dir: &Path) -> Result<(), PkiError> {
     })
 }
 
-fn write_new(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
+fn write_new_file(path: &Path, text: &str, mode: u32) -> Result<(), PkiError> {
     let fail = |source: io::Error| match source.kind() {
         io::ErrorKind::AlreadyExists => PkiError::Exists(path.into()),
         _ => PkiError::File {
@@ -349,33 +367,40 @@ mod tests {
     #[test]
     fn not_after_returns_the_expiry() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000);
-        let ca = make_ca("mail.prod", now, Duration::from_secs(600)).unwrap();
-        assert_eq!(not_after(ca.certificate.as_bytes()), Some(1_800_000_600));
-        assert_eq!(not_after(ca.key.as_bytes()), None);
-        assert_eq!(not_after(b""), None);
+        let ca = generate_ca("mail.prod", now, Duration::from_secs(600)).unwrap();
+        assert_eq!(
+            certificate_expiry_unix_secs(ca.certificate.as_bytes()),
+            Some(1_800_000_600)
+        );
+        assert_eq!(certificate_expiry_unix_secs(ca.key.as_bytes()), None);
+        assert_eq!(certificate_expiry_unix_secs(b""), None);
     }
 
     #[test]
     fn nothing_is_overwritten_and_keys_are_private() {
         let dir = tempfile::tempdir().unwrap();
         let (ca, out) = (dir.path().join("ca"), dir.path().join("node"));
-        init("mail.prod", &ca).unwrap();
-        assert!(matches!(init("mail.prod", &ca), Err(PkiError::Exists(_))));
-        let id = issue(&ca, Role::Queue, "3", &out).unwrap();
-        assert_eq!(id.uri(), "spiffe://mail.prod/queue/3");
+        init_ca("mail.prod", &ca).unwrap();
         assert!(matches!(
-            issue(&ca, Role::Queue, "3", &out),
+            init_ca("mail.prod", &ca),
             Err(PkiError::Exists(_))
         ));
-        for key in [ca.join(CA_KEY), out.join(NODE_KEY)] {
+        let id = issue_node_certificate(&ca, Role::Queue, "3", &out).unwrap();
+        assert_eq!(id.spiffe_uri(), "spiffe://mail.prod/queue/3");
+        assert!(matches!(
+            issue_node_certificate(&ca, Role::Queue, "3", &out),
+            Err(PkiError::Exists(_))
+        ));
+        for key in [ca.join(CA_KEY_FILE), out.join(NODE_KEY_FILE)] {
             assert_eq!(
                 fs::metadata(key).unwrap().permissions().mode() & 0o777,
                 0o600
             );
         }
-        assert!(issue(&ca, Role::Queue, "three", &dir.path().join("x")).is_err());
-        assert!(issue(&ca, Role::Edge, "a/b", &dir.path().join("x")).is_err());
-        let error = issue(dir.path(), Role::Edge, "a", &dir.path().join("x")).unwrap_err();
+        assert!(issue_node_certificate(&ca, Role::Queue, "three", &dir.path().join("x")).is_err());
+        assert!(issue_node_certificate(&ca, Role::Edge, "a/b", &dir.path().join("x")).is_err());
+        let error =
+            issue_node_certificate(dir.path(), Role::Edge, "a", &dir.path().join("x")).unwrap_err();
         assert!(error.to_string().contains("cannot read"), "{error}");
     }
 }

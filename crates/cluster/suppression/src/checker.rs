@@ -1,5 +1,5 @@
-//! Checks whether recipients are suppressed. A local copy of the keys rules out most recipients;
-//! the queue confirms the rest.
+//! Checks whether recipients are on a suppression list. A local cache of the list's keys rules out
+//! most recipients; the rest are looked up in the queue.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -8,66 +8,71 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use rpc::client::{KeyWatch, RECORDS_SINCE, RecordsClient};
+use rpc::client::{RECORDS_MIN_STATE_MACHINE_VERSION, RecordKeyWatch, RecordsClient};
 use rpc::{CallError, QueueClient};
 
-use crate::entry::{Entry, PREFIX, domain_pattern, key, normalize_address};
-use crate::key_cache::{KeyCache, Presence};
+use crate::entry::{
+    RECORD_KEY_PREFIX, SuppressionEntry, normalize_address, record_key, whole_domain_pattern,
+};
+use crate::key_cache::{CachedKeyPresence, SuppressionKeyCache};
 
 /// How long mail waits for the queue to confirm a suppression before it is deferred. Must outlast a
 /// failover: a call to a dead machine takes five seconds to fail, and only then is the new leader
 /// queried.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
+const SUPPRESSION_LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before restarting a watch on the suppression keys, to avoid flooding a leader that ends
 /// each watch immediately.
 const WATCH_RESTART_DELAY: Duration = Duration::from_millis(100);
-/// Delay before retrying a rejected watch. Only an administrator can fix the rejection.
+/// Delay before retrying a watch on the suppression list that the queue rejected. Only an
+/// administrator can fix the rejection.
 const REJECTED_WATCH_DELAY: Duration = Duration::from_secs(30);
 
 /// A possibly suppressed recipient that must be confirmed with the queue.
-pub struct PendingLookup {
+pub struct PendingSuppressionLookup {
     /// The suppression list keys to look up: the recipient's address, its domain, or both.
-    candidates: Vec<Candidate>,
+    candidates: Vec<CandidateSuppressionKey>,
 }
 
 /// A suppression list key that the local cache cannot rule out, so it must be looked up in the
 /// queue.
-struct Candidate {
+struct CandidateSuppressionKey {
     shard: u32,
     key: Bytes,
-    presence: Presence,
+    presence: CachedKeyPresence,
     is_domain: bool,
 }
 
 /// The `(shard, key hash)` of each suppression key that was absent from the local cache. Used to
 /// detect recipients that are suppressed while their message waits to be sent.
 #[derive(Default, Debug)]
-pub struct ScreenedKeys(Vec<(u32, u32)>);
+pub struct UnlistedKeyHashes(Vec<(u32, u32)>);
 
 /// Whether a recipient is suppressed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Status {
+pub enum SuppressionStatus {
     /// The recipient is not suppressed.
     Clear,
     /// The recipient is suppressed by this entry.
-    Suppressed(Entry),
+    Suppressed(SuppressionEntry),
     /// The recipient may be suppressed, but the queue did not respond.
     Unknown,
 }
 
 /// Suppression lookup results by key: the entry, or `None` if there is none. A key is missing if
 /// the queue did not respond.
-type LookupResults = HashMap<Bytes, Option<Entry>>;
+type LookupResults = HashMap<Bytes, Option<SuppressionEntry>>;
 
-impl PendingLookup {
-    fn status(&self, answers: &LookupResults) -> Status {
-        let mut status = Status::Clear;
+impl PendingSuppressionLookup {
+    fn resolve_status(&self, answers: &LookupResults) -> SuppressionStatus {
+        let mut status = SuppressionStatus::Clear;
         for candidate in &self.candidates {
             match answers.get(&candidate.key) {
-                Some(Some(entry)) if !candidate.is_domain || entry.is_domain() => {
-                    return Status::Suppressed(entry.clone());
+                Some(Some(entry)) if !candidate.is_domain || entry.covers_whole_domain() => {
+                    return SuppressionStatus::Suppressed(entry.clone());
                 }
-                None if candidate.presence == Presence::Possible => status = Status::Unknown,
+                None if candidate.presence == CachedKeyPresence::Possible => {
+                    status = SuppressionStatus::Unknown
+                }
                 _ => {}
             }
         }
@@ -76,56 +81,64 @@ impl PendingLookup {
 }
 
 /// A delivery node's view of all tenants' suppression lists.
-pub struct Checker {
+pub struct SuppressionChecker {
     queue: QueueClient,
     records: RecordsClient,
-    /// Randomly keyed, so that an attacker cannot choose colliding addresses.
+    /// Hashes suppression keys for the local cache. Randomly keyed, so that an attacker cannot
+    /// choose colliding addresses.
     hasher: RandomState,
-    mirrors: Mutex<BTreeMap<u32, KeyCache>>,
+    key_caches: Mutex<BTreeMap<u32, SuppressionKeyCache>>,
 }
 
-impl Checker {
-    /// Creates a checker. It queries the queue for every recipient until [`Checker::sync_keys`] has
-    /// loaded the local key cache.
-    pub fn new(queue: QueueClient) -> Checker {
-        Checker {
-            records: queue.records(),
+impl SuppressionChecker {
+    /// Creates a checker. It queries the queue for every recipient until
+    /// [`SuppressionChecker::sync_key_cache`] has loaded the local key cache.
+    pub fn new(queue: QueueClient) -> SuppressionChecker {
+        SuppressionChecker {
+            records: queue.records_client(),
             queue,
             hasher: RandomState::new(),
-            mirrors: Mutex::default(),
+            key_caches: Mutex::default(),
         }
     }
 
-    /// Checks a recipient against the in-memory keys. Returns `None` if it is not suppressed, or
-    /// else a lookup to confirm.
-    pub fn screen(&self, tenant: &str, address: &str) -> Option<PendingLookup> {
-        self.screen_into(tenant, address, &mut ScreenedKeys::default())
-    }
-
-    /// Like [`Checker::screen`], and records the recipient for [`Checker::is_listed_since`].
-    pub fn screen_into(
+    /// Checks a recipient against the local cache of suppression keys. Returns `None` if it is not
+    /// suppressed, or else a lookup to confirm with the queue.
+    pub fn check_local_cache(
         &self,
         tenant: &str,
         address: &str,
-        unlisted: &mut ScreenedKeys,
-    ) -> Option<PendingLookup> {
-        if !self.records.available() {
+    ) -> Option<PendingSuppressionLookup> {
+        self.check_cache_tracking_misses(tenant, address, &mut UnlistedKeyHashes::default())
+    }
+
+    /// Checks a recipient against the local cache of suppression keys, and adds the keys that are
+    /// not cached to `unlisted` for [`SuppressionChecker::is_any_newly_listed`]. Returns `None` if
+    /// the recipient is not suppressed, or else a lookup to confirm with the queue.
+    pub fn check_cache_tracking_misses(
+        &self,
+        tenant: &str,
+        address: &str,
+        unlisted: &mut UnlistedKeyHashes,
+    ) -> Option<PendingSuppressionLookup> {
+        if !self.records.is_supported() {
             return None;
         }
         let address = normalize_address(address).ok()?;
-        let own = (key(tenant, &address), false);
-        let domain_key = domain_pattern(&address).map(|domain| (key(tenant, &domain), true));
+        let own = (record_key(tenant, &address), false);
+        let domain_key =
+            whole_domain_pattern(&address).map(|domain| (record_key(tenant, &domain), true));
         let mut candidates = Vec::new();
         for (key, is_domain) in std::iter::once(own).chain(domain_key) {
             let (shard, hash) = (self.records.known_shard_for(&key), self.hash(&key));
-            let (presence, is_listed) = self.with_mirror(shard, |mirror| {
-                (mirror.presence(hash), mirror.contains(hash))
+            let (presence, is_listed) = self.with_shard_key_cache(shard, |key_cache| {
+                (key_cache.lookup_presence(hash), key_cache.contains(hash))
             });
             if !is_listed {
                 unlisted.0.push((shard, hash));
             }
-            if presence != Presence::Absent {
-                candidates.push(Candidate {
+            if presence != CachedKeyPresence::Absent {
+                candidates.push(CandidateSuppressionKey {
                     shard,
                     key,
                     presence,
@@ -133,19 +146,24 @@ impl Checker {
                 });
             }
         }
-        (!candidates.is_empty()).then_some(PendingLookup { candidates })
+        (!candidates.is_empty()).then_some(PendingSuppressionLookup { candidates })
     }
 
     /// Returns whether any key in `unlisted`, which was absent when first checked, may since have
     /// been added to the suppression list.
-    pub fn is_listed_since(&self, unlisted: &ScreenedKeys) -> bool {
+    pub fn is_any_newly_listed(&self, unlisted: &UnlistedKeyHashes) -> bool {
         let mut keys = unlisted.0.iter();
-        keys.any(|&(shard, hash)| self.with_mirror(shard, |mirror| mirror.contains(hash)))
+        keys.any(|&(shard, hash)| {
+            self.with_shard_key_cache(shard, |key_cache| key_cache.contains(hash))
+        })
     }
 
-    /// Confirms lookups with the queue, using one call per shard. Results are in the order of
-    /// `lookups`.
-    pub async fn confirm(&self, lookups: &[PendingLookup]) -> Vec<Status> {
+    /// Asks the queue whether possibly suppressed recipients are really suppressed, using one call
+    /// per shard. Results are in the order of `lookups`.
+    pub async fn confirm_with_queue(
+        &self,
+        lookups: &[PendingSuppressionLookup],
+    ) -> Vec<SuppressionStatus> {
         let mut by_shard: BTreeMap<u32, BTreeSet<Bytes>> = BTreeMap::new();
         for candidate in lookups.iter().flat_map(|lookup| &lookup.candidates) {
             let keys = by_shard.entry(candidate.shard).or_default();
@@ -154,7 +172,7 @@ impl Checker {
         let mut calls = Vec::new();
         for (shard, keys) in &by_shard {
             calls.push(tokio::time::timeout(
-                CONFIRM_TIMEOUT,
+                SUPPRESSION_LOOKUP_TIMEOUT,
                 self.records.get(*shard, keys.iter().cloned().collect()),
             ));
         }
@@ -163,45 +181,51 @@ impl Checker {
         for (keys, result) in by_shard.into_values().zip(results) {
             let Ok(Ok(found)) = result else { continue };
             for (key, record) in keys.into_iter().zip(found) {
-                answers.insert(key, record.as_ref().map(Entry::from_record));
+                answers.insert(key, record.as_ref().map(SuppressionEntry::from_record));
             }
         }
-        let statuses = lookups.iter().map(|lookup| lookup.status(&answers));
+        let statuses = lookups.iter().map(|lookup| lookup.resolve_status(&answers));
         statuses.collect()
     }
 
-    /// Keeps the local copy of the keys up to date until the future is dropped. Waits until the
-    /// storage format supports records.
-    pub async fn sync_keys(&self) {
-        let mut topology = self.queue.topology();
+    /// Keeps the local cache of suppression keys up to date until the future is dropped. First
+    /// waits until the queue's storage format supports key-value records.
+    pub async fn sync_key_cache(&self) {
+        let mut topology = self.queue.subscribe_topology();
         let shards = topology
-            .wait_for(|view| view.shards() > 0 && view.state_machine() >= RECORDS_SINCE)
+            .wait_for(|view| {
+                view.shard_count() > 0 && view.state_machine() >= RECORDS_MIN_STATE_MACHINE_VERSION
+            })
             .await
-            .map_or(0, |view| view.shards());
-        join_all((0..shards).map(|shard| self.sync_shard(shard))).await;
+            .map_or(0, |view| view.shard_count());
+        join_all((0..shards).map(|shard| self.sync_shard_key_cache(shard))).await;
     }
 
-    async fn sync_shard(&self, shard: u32) {
+    async fn sync_shard_key_cache(&self, shard: u32) {
         loop {
-            let error = match self.records.watch_keys(shard, Bytes::from(PREFIX)).await {
-                Ok(watch) => self.read_watch(shard, watch).await,
+            let error = match self
+                .records
+                .watch_keys(shard, Bytes::from(RECORD_KEY_PREFIX))
+                .await
+            {
+                Ok(watch) => self.apply_watched_changes(shard, watch).await,
                 Err(error @ CallError::TimedOut { .. }) => error,
                 Err(error) => {
                     tracing::warn!(shard, %error, "cannot watch the suppression list; the queue is asked about each recipient");
-                    self.with_mirror(shard, KeyCache::begin_load);
+                    self.with_shard_key_cache(shard, SuppressionKeyCache::begin_reload);
                     tokio::time::sleep(REJECTED_WATCH_DELAY).await;
                     continue;
                 }
             };
-            self.with_mirror(shard, KeyCache::disconnect);
+            self.with_shard_key_cache(shard, SuppressionKeyCache::handle_leader_loss);
             tracing::debug!(shard, %error, "restarting the watch on the suppression list");
             tokio::time::sleep(WATCH_RESTART_DELAY).await;
         }
     }
 
     /// Applies key changes until the watch ends, and returns the error that ended it.
-    async fn read_watch(&self, shard: u32, mut watch: KeyWatch) -> CallError {
-        self.with_mirror(shard, KeyCache::begin_load);
+    async fn apply_watched_changes(&self, shard: u32, mut watch: RecordKeyWatch) -> CallError {
+        self.with_shard_key_cache(shard, SuppressionKeyCache::begin_reload);
         loop {
             let changes = match watch.next().await {
                 Ok(changes) => changes,
@@ -209,8 +233,8 @@ impl Checker {
             };
             let added: Vec<u32> = changes.added.iter().map(|key| self.hash(key)).collect();
             let removed: Vec<u32> = changes.removed.iter().map(|key| self.hash(key)).collect();
-            self.with_mirror(shard, |mirror| {
-                mirror.apply(&added, &removed, changes.synced)
+            self.with_shard_key_cache(shard, |key_cache| {
+                key_cache.apply_key_changes(&added, &removed, changes.synced)
             });
         }
     }
@@ -219,48 +243,58 @@ impl Checker {
         self.hasher.hash_one(key) as u32
     }
 
-    fn with_mirror<T>(&self, shard: u32, action: impl FnOnce(&mut KeyCache) -> T) -> T {
-        let mut mirrors = self.mirrors.lock();
-        action(mirrors.entry(shard).or_default())
+    fn with_shard_key_cache<T>(
+        &self,
+        shard: u32,
+        action: impl FnOnce(&mut SuppressionKeyCache) -> T,
+    ) -> T {
+        let mut key_caches = self.key_caches.lock();
+        action(key_caches.entry(shard).or_default())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::RULE_ACTOR;
+    use crate::entry::AUTOMATIC_ACTOR_NAME;
 
     #[test]
     fn either_entry_suppresses_and_a_missing_answer_defers() {
-        let candidate = |address, is_domain| Candidate {
+        let candidate = |address, is_domain| CandidateSuppressionKey {
             shard: 0,
-            key: key("shop", address),
-            presence: Presence::Possible,
+            key: record_key("shop", address),
+            presence: CachedKeyPresence::Possible,
             is_domain,
         };
         let (own, domain) = ("bob@a.example", "*@a.example");
-        let lookup = PendingLookup {
+        let lookup = PendingSuppressionLookup {
             candidates: vec![candidate(own, false), candidate(domain, true)],
         };
-        let entry = |address: &str, actor: &str| Entry {
+        let entry = |address: &str, actor: &str| SuppressionEntry {
             address: address.into(),
             actor: actor.into(),
-            ..Entry::default()
+            ..SuppressionEntry::default()
         };
         // Each simulated queue response is an address and, if it has a suppression entry, that
         // entry's actor.
         let status = |answers: &[(&str, Option<&str>)]| {
             let answers = answers.iter().map(|&(address, actor)| {
-                (key("shop", address), actor.map(|by| entry(address, by)))
+                (
+                    record_key("shop", address),
+                    actor.map(|by| entry(address, by)),
+                )
             });
-            lookup.status(&answers.collect())
+            lookup.resolve_status(&answers.collect())
         };
-        let suppressed = |address| Status::Suppressed(entry(address, "ann"));
+        let suppressed = |address| SuppressionStatus::Suppressed(entry(address, "ann"));
         assert_eq!(status(&[(own, Some("ann"))]), suppressed(own));
         assert_eq!(status(&[(domain, Some("ann"))]), suppressed(domain));
-        assert_eq!(status(&[(own, None)]), Status::Unknown);
-        assert_eq!(status(&[(own, None), (domain, None)]), Status::Clear);
-        let automatic = [(own, None), (domain, Some(RULE_ACTOR))];
-        assert_eq!(status(&automatic), Status::Clear);
+        assert_eq!(status(&[(own, None)]), SuppressionStatus::Unknown);
+        assert_eq!(
+            status(&[(own, None), (domain, None)]),
+            SuppressionStatus::Clear
+        );
+        let automatic = [(own, None), (domain, Some(AUTOMATIC_ACTOR_NAME))];
+        assert_eq!(status(&automatic), SuppressionStatus::Clear);
     }
 }

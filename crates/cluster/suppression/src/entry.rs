@@ -10,22 +10,22 @@ use unicode_normalization::UnicodeNormalization;
 
 /// Milliseconds in a day.
 pub const DAY_MS: u64 = 86_400_000;
-/// Maximum bytes in a note or actor. Equals the queue's limit for an SMTP reply. Both texts fit in
-/// one record.
+/// Maximum bytes in a suppression entry's note or actor (creator's name). Equals the queue's limit
+/// for an SMTP reply. Both texts fit in one stored record.
 pub const TEXT_BYTES_MAX: usize = 512;
 /// Maximum bytes in a tenant name, the same as the longest Kubernetes name.
 const TENANT_BYTES_MAX: usize = 253;
 /// The prefix of the record keys of all suppression entries.
-pub(crate) const PREFIX: &str = "suppression/";
+pub(crate) const RECORD_KEY_PREFIX: &str = "suppression/";
 /// The `actor` value of suppression entries that were created automatically from bounces and
 /// complaints.
-pub const RULE_ACTOR: &str = "rule";
+pub const AUTOMATIC_ACTOR_NAME: &str = "rule";
 /// An entry whose address starts with this covers every address at the domain that follows.
 const ANY_LOCAL_PART: &str = "*@";
 
 /// Why an address is suppressed. The discriminants are persisted and must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub enum Cause {
+pub enum SuppressionCause {
     /// The address was added manually.
     #[default]
     Manual = 1,
@@ -37,35 +37,35 @@ pub enum Cause {
     Unsubscribe = 4,
 }
 
-impl Cause {
+impl SuppressionCause {
     /// Every cause.
-    pub const ALL: [Cause; 4] = [
-        Cause::Manual,
-        Cause::Bounce,
-        Cause::Complaint,
-        Cause::Unsubscribe,
+    pub const ALL: [SuppressionCause; 4] = [
+        SuppressionCause::Manual,
+        SuppressionCause::Bounce,
+        SuppressionCause::Complaint,
+        SuppressionCause::Unsubscribe,
     ];
 
     /// Returns the name used in files and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
-            Cause::Manual => "manual",
-            Cause::Bounce => "bounce",
-            Cause::Complaint => "complaint",
-            Cause::Unsubscribe => "unsubscribe",
+            SuppressionCause::Manual => "manual",
+            SuppressionCause::Bounce => "bounce",
+            SuppressionCause::Complaint => "complaint",
+            SuppressionCause::Unsubscribe => "unsubscribe",
         }
     }
 }
 
 /// One suppressed address or domain of one tenant.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Entry {
+pub struct SuppressionEntry {
     /// The tenant whose mail is suppressed, normalized by [`normalize_tenant`].
     pub tenant: String,
     /// The recipient or `*@DOMAIN`, as [`normalize_address`] returns it.
     pub address: String,
     /// Why the address is suppressed.
-    pub cause: Cause,
+    pub cause: SuppressionCause,
     /// The bounce or complaint event that created the entry.
     pub event: Option<EventId>,
     /// The person who added the entry, or `rule` for automatic entries.
@@ -94,37 +94,38 @@ struct StoredEntry {
     created_ms: Option<u64>,
 }
 
-impl Entry {
-    /// Whether the entry covers a whole domain. A stored automatic entry for the literal recipient
-    /// `*@DOMAIN` covers only that address.
-    pub fn is_domain(&self) -> bool {
-        self.address.starts_with(ANY_LOCAL_PART) && self.actor != RULE_ACTOR
+impl SuppressionEntry {
+    /// Whether the suppression entry covers a whole domain. An entry created automatically for the
+    /// literal recipient `*@DOMAIN` covers only that address.
+    pub fn covers_whole_domain(&self) -> bool {
+        self.address.starts_with(ANY_LOCAL_PART) && self.actor != AUTOMATIC_ACTOR_NAME
     }
 
     /// Whether the entry suppresses the given normalized address.
-    pub fn covers(&self, address: &str) -> bool {
+    pub fn suppresses_address(&self, address: &str) -> bool {
         self.address == address
-            || self.is_domain() && domain_pattern(address).is_some_and(|it| it == self.address)
+            || self.covers_whole_domain()
+                && whole_domain_pattern(address).is_some_and(|it| it == self.address)
     }
 
     /// Returns the explanation shown to the sender in the bounce. The note and actor are internal
     /// and omitted.
-    pub fn explanation(&self) -> String {
+    pub fn bounce_explanation(&self) -> String {
         let cause = match self.cause {
-            Cause::Manual => "an administrator added it",
-            Cause::Bounce => "earlier mail to it bounced",
-            Cause::Complaint => "the recipient complained about earlier mail",
-            Cause::Unsubscribe => "the recipient unsubscribed",
+            SuppressionCause::Manual => "an administrator added it",
+            SuppressionCause::Bounce => "earlier mail to it bounced",
+            SuppressionCause::Complaint => "the recipient complained about earlier mail",
+            SuppressionCause::Unsubscribe => "the recipient unsubscribed",
         };
         let event = self
             .event
             .map(|id| format!(" (event {id})"))
             .unwrap_or_default();
         let end = match self.expires_ms {
-            Some(ms) => format!("The entry ends at {}.", format_time(ms)),
+            Some(ms) => format!("The entry ends at {}.", format_rfc3339(ms)),
             None => "The relay's administrator can remove the entry.".to_owned(),
         };
-        let subject = if self.is_domain() {
+        let subject = if self.covers_whole_domain() {
             "the recipient's domain"
         } else {
             "this address"
@@ -135,15 +136,15 @@ impl Entry {
     }
 
     /// Whether this entry expires later than `other`.
-    pub(crate) fn outlasts(&self, other: &Entry) -> bool {
+    pub(crate) fn expires_later_than(&self, other: &SuppressionEntry) -> bool {
         self.expires_ms.unwrap_or(u64::MAX) > other.expires_ms.unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn key(&self) -> Bytes {
-        key(&self.tenant, &self.address)
+    pub(crate) fn record_key(&self) -> Bytes {
+        record_key(&self.tenant, &self.address)
     }
 
-    pub(crate) fn to_write(&self, expected: Option<u64>) -> v1::RecordWrite {
+    pub(crate) fn to_record_write(&self, expected: Option<u64>) -> v1::RecordWrite {
         let stored = StoredEntry {
             cause: self.cause as u32,
             event: self.event.map(|id| id.to_string()),
@@ -152,7 +153,7 @@ impl Entry {
             created_ms: self.created_ms,
         };
         v1::RecordWrite {
-            key: self.key(),
+            key: self.record_key(),
             value: Some(Bytes::from(stored.encode_to_vec())),
             expected,
             expires_ms: self.expires_ms.unwrap_or(0),
@@ -161,14 +162,19 @@ impl Entry {
 
     /// Decodes a record. The key alone suppresses the address, so an undecodable value yields a
     /// manual entry.
-    pub(crate) fn from_record(record: &v1::Record) -> Entry {
-        let name = String::from_utf8_lossy(record.key.get(PREFIX.len()..).unwrap_or_default());
+    pub(crate) fn from_record(record: &v1::Record) -> SuppressionEntry {
+        let name = String::from_utf8_lossy(
+            record
+                .key
+                .get(RECORD_KEY_PREFIX.len()..)
+                .unwrap_or_default(),
+        );
         let (tenant, address) = name.split_once('/').unwrap_or_default();
         let stored = StoredEntry::decode(&record.value[..]).unwrap_or_default();
-        let cause = Cause::ALL
+        let cause = SuppressionCause::ALL
             .into_iter()
             .find(|cause| *cause as u32 == stored.cause);
-        Entry {
+        SuppressionEntry {
             tenant: tenant.to_owned(),
             address: address.to_owned(),
             cause: cause.unwrap_or_default(),
@@ -183,15 +189,15 @@ impl Entry {
 
 /// Returns the record key for a normalized address, or the tenant's key prefix if `address` is
 /// empty.
-pub(crate) fn key(tenant: &str, address: &str) -> Bytes {
-    let mut key = [PREFIX, tenant, "/", address].concat();
+pub(crate) fn record_key(tenant: &str, address: &str) -> Bytes {
+    let mut key = [RECORD_KEY_PREFIX, tenant, "/", address].concat();
     key.make_ascii_lowercase();
     key.into()
 }
 
 /// Returns the whole-domain pattern `*@DOMAIN` for a normalized address, or `None` if the address
 /// already has that form.
-pub(crate) fn domain_pattern(address: &str) -> Option<String> {
+pub(crate) fn whole_domain_pattern(address: &str) -> Option<String> {
     let (_, domain) = address.rsplit_once('@')?;
     (!address.starts_with(ANY_LOCAL_PART)).then(|| [ANY_LOCAL_PART, domain].concat())
 }
@@ -199,7 +205,7 @@ pub(crate) fn domain_pattern(address: &str) -> Option<String> {
 /// Returns the normalized address under which a recipient may be suppressed automatically. Returns
 /// `None` for an invalid address and for the literal recipient `*@DOMAIN`, because one bounce or
 /// complaint must not suppress a whole domain.
-pub fn automatic_address(recipient: &str) -> Option<String> {
+pub fn auto_suppressible_address(recipient: &str) -> Option<String> {
     let address = normalize_address(recipient).ok()?;
     (!address.starts_with(ANY_LOCAL_PART)).then_some(address)
 }
@@ -210,9 +216,9 @@ pub enum EntryError {
     /// The text is not exactly one valid address.
     #[error("{text:?} is not a mail address: {error}")]
     Address {
-        /// The input, cleaned by [`clean_text`].
+        /// The input, cleaned by [`sanitize_single_line`].
         text: String,
-        /// Why it cannot be parsed.
+        /// Why the text cannot be parsed as a mail address.
         error: AddressError,
     },
     /// The text is not a valid tenant name.
@@ -237,7 +243,7 @@ pub fn normalize_address(text: &str) -> Result<String, EntryError> {
     };
     let bare = bare.strip_prefix("mailto:").unwrap_or(bare);
     let mailbox = Mailbox::parse(bare, true).map_err(|error| EntryError::Address {
-        text: clean_text(text),
+        text: sanitize_single_line(text),
         error,
     })?;
     let address = mailbox.to_string().to_lowercase();
@@ -256,13 +262,13 @@ pub fn normalize_tenant(text: &str) -> Result<String, EntryError> {
     let name = text.trim();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
     if name.is_empty() || name.len() > TENANT_BYTES_MAX || !name.chars().all(is_allowed) {
-        return Err(EntryError::Tenant(clean_text(name)));
+        return Err(EntryError::Tenant(sanitize_single_line(name)));
     }
     Ok(name.to_ascii_lowercase())
 }
 
 /// Converts text to one line without control characters, truncated to [`TEXT_BYTES_MAX`] bytes.
-pub fn clean_text(text: &str) -> String {
+pub fn sanitize_single_line(text: &str) -> String {
     let blank = |c: char| {
         if c.is_control() || c.is_whitespace() {
             ' '
@@ -277,7 +283,7 @@ pub fn clean_text(text: &str) -> String {
 }
 
 /// Formats a time as RFC 3339 in UTC, to the second.
-pub fn format_time(ms: u64) -> String {
+pub fn format_rfc3339(ms: u64) -> String {
     let time = Timestamp::from_second((ms / 1000) as i64).unwrap_or(Timestamp::MAX);
     format!("{time:.0}")
 }
@@ -313,31 +319,34 @@ mod tests {
             revision: 1,
             expires_ms: DAY_MS,
         };
-        let entry = Entry::from_record(&record);
+        let entry = SuppressionEntry::from_record(&record);
         assert_eq!(
             (&*entry.tenant, &*entry.address),
             ("shop", "a/b@else.example")
         );
-        let text = entry.explanation();
+        let text = entry.bounce_explanation();
         assert!(text.ends_with("complained about earlier mail (event 1-2-3). The entry ends at 1970-01-02T00:00:00Z."), "{text}");
         assert!(!text.contains("secret"));
-        assert_eq!(entry.to_write(None).value.unwrap(), record.value);
+        assert_eq!(entry.to_record_write(None).value.unwrap(), record.value);
         record.value = Bytes::from_static(b"\xff");
-        assert_eq!(Entry::from_record(&record).cause, Cause::Manual);
+        assert_eq!(
+            SuppressionEntry::from_record(&record).cause,
+            SuppressionCause::Manual
+        );
     }
 
     #[test]
     fn only_manual_entries_cover_a_domain() {
-        let entry = |address: &str, actor: &str| Entry {
+        let entry = |address: &str, actor: &str| SuppressionEntry {
             address: normalize_address(address).unwrap(),
             actor: actor.into(),
-            ..Entry::default()
+            ..SuppressionEntry::default()
         };
-        assert!(entry("*@Bücher.example", "ann").is_domain());
-        assert!(!entry("*@a.example", RULE_ACTOR).is_domain());
-        assert!(!entry("b*@a.example", "ann").is_domain());
-        assert!(!entry("\"*@b\"@a.example", "ann").is_domain());
-        let quoted = domain_pattern("\"a@b\"@c.example");
+        assert!(entry("*@Bücher.example", "ann").covers_whole_domain());
+        assert!(!entry("*@a.example", AUTOMATIC_ACTOR_NAME).covers_whole_domain());
+        assert!(!entry("b*@a.example", "ann").covers_whole_domain());
+        assert!(!entry("\"*@b\"@a.example", "ann").covers_whole_domain());
+        let quoted = whole_domain_pattern("\"a@b\"@c.example");
         assert_eq!(quoted.as_deref(), Some("*@c.example"));
     }
 }

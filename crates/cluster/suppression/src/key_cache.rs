@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 
-/// A multiset: when two keys share a hash, removing one must leave the other.
+/// A multiset of key hashes. When two keys share a hash, removing one must leave the other.
 #[derive(Default)]
 struct HashMultiset {
     distinct: HashSet<u32>,
@@ -29,43 +29,43 @@ impl HashMultiset {
     }
 }
 
-/// The result of looking up a key in the local copy.
+/// The result of looking up a suppression key in a delivery node's local cache.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Presence {
+pub(crate) enum CachedKeyPresence {
     /// The key has no suppression entry.
     Absent,
     /// The key was absent from the last complete local copy, but a newer copy is still loading. The
     /// leader is queried; if it does not respond, the mail is sent.
     WasAbsent,
-    /// The key may have an entry. The leader is queried; if it does not respond, the mail is
-    /// deferred.
+    /// The key may have a suppression entry. The shard's leader is queried; if it does not respond,
+    /// the mail is deferred.
     Possible,
 }
 
 #[derive(Default)]
-pub(crate) struct KeyCache {
+pub(crate) struct SuppressionKeyCache {
     complete: Option<HashMultiset>,
     /// The replacement copy of the shard's key hashes, while it is being loaded from the leader.
     loading: Option<HashMultiset>,
 }
 
-impl KeyCache {
-    /// Starts loading a new copy from the shard's leader, which may have entries that this copy
-    /// lacks.
-    pub(crate) fn begin_load(&mut self) {
+impl SuppressionKeyCache {
+    /// Starts reloading the cached suppression keys from the shard's leader, which may have entries
+    /// that the cache lacks.
+    pub(crate) fn begin_reload(&mut self) {
         self.loading = Some(HashMultiset::default());
     }
 
-    /// Handles loss of the leader. No entries can be added until there is a new one, so the last
-    /// complete copy plus the keys received since remain valid. That copy is later replaced, never
-    /// updated.
-    pub(crate) fn disconnect(&mut self) {
+    /// Handles loss of the connection to the shard's leader. No suppression entries can be added
+    /// until there is a new leader, so the last complete copy of the keys plus the keys received
+    /// since remain valid. That copy is later replaced, never updated.
+    pub(crate) fn handle_leader_loss(&mut self) {
         if let (Some(partial), Some(complete)) = (self.loading.take(), &mut self.complete) {
             complete.distinct.extend(partial.distinct);
         }
     }
 
-    pub(crate) fn apply(&mut self, added: &[u32], removed: &[u32], synced: bool) {
+    pub(crate) fn apply_key_changes(&mut self, added: &[u32], removed: &[u32], synced: bool) {
         if let Some(hashes) = self.loading.as_mut().or(self.complete.as_mut()) {
             added.iter().for_each(|hash| hashes.insert(*hash));
             removed.iter().for_each(|hash| hashes.remove(*hash));
@@ -75,57 +75,58 @@ impl KeyCache {
         }
     }
 
-    /// Whether the hash is in the complete copy or in the one being loaded.
+    /// Whether the key hash is in the last complete copy of the suppression keys or in the copy
+    /// being loaded.
     pub(crate) fn contains(&self, hash: u32) -> bool {
         let mut copies = self.complete.iter().chain(&self.loading);
         copies.any(|hashes| hashes.distinct.contains(&hash))
     }
 
-    pub(crate) fn presence(&self, hash: u32) -> Presence {
+    pub(crate) fn lookup_presence(&self, hash: u32) -> CachedKeyPresence {
         let lacks = |hashes: &HashMultiset| !hashes.distinct.contains(&hash);
         match (&self.complete, &self.loading) {
-            (Some(complete), None) if lacks(complete) => Presence::Absent,
+            (Some(complete), None) if lacks(complete) => CachedKeyPresence::Absent,
             (Some(complete), Some(partial)) if lacks(complete) && lacks(partial) => {
-                Presence::WasAbsent
+                CachedKeyPresence::WasAbsent
             }
-            _ => Presence::Possible,
+            _ => CachedKeyPresence::Possible,
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Presence::{Absent, Possible, WasAbsent};
+    use super::CachedKeyPresence::{Absent, Possible, WasAbsent};
     use super::*;
 
     #[test]
     fn only_a_complete_copy_rules_keys_out() {
-        let seen = |mirror: &KeyCache| [1, 2, 3].map(|hash| mirror.presence(hash));
-        let mut mirror = KeyCache::default();
-        mirror.begin_load();
-        mirror.apply(&[1], &[], false);
-        assert_eq!(seen(&mirror), [Possible; 3]);
-        mirror.apply(&[], &[], true);
-        mirror.disconnect();
-        assert_eq!(seen(&mirror), [Possible, Absent, Absent]);
-        mirror.begin_load();
-        mirror.apply(&[2], &[], false);
-        assert_eq!(seen(&mirror), [Possible, Possible, WasAbsent]);
-        mirror.disconnect();
-        assert_eq!(seen(&mirror), [Possible, Possible, Absent]);
-        mirror.begin_load();
-        mirror.apply(&[3], &[], true);
-        assert_eq!(seen(&mirror), [Absent, Absent, Possible]);
+        let seen = |cache: &SuppressionKeyCache| [1, 2, 3].map(|hash| cache.lookup_presence(hash));
+        let mut cache = SuppressionKeyCache::default();
+        cache.begin_reload();
+        cache.apply_key_changes(&[1], &[], false);
+        assert_eq!(seen(&cache), [Possible; 3]);
+        cache.apply_key_changes(&[], &[], true);
+        cache.handle_leader_loss();
+        assert_eq!(seen(&cache), [Possible, Absent, Absent]);
+        cache.begin_reload();
+        cache.apply_key_changes(&[2], &[], false);
+        assert_eq!(seen(&cache), [Possible, Possible, WasAbsent]);
+        cache.handle_leader_loss();
+        assert_eq!(seen(&cache), [Possible, Possible, Absent]);
+        cache.begin_reload();
+        cache.apply_key_changes(&[3], &[], true);
+        assert_eq!(seen(&cache), [Absent, Absent, Possible]);
     }
 
     #[test]
     fn removing_a_key_keeps_another_with_the_same_hash() {
-        let mut mirror = KeyCache::default();
-        mirror.begin_load();
-        mirror.apply(&[7, 7], &[], true);
+        let mut cache = SuppressionKeyCache::default();
+        cache.begin_reload();
+        cache.apply_key_changes(&[7, 7], &[], true);
         for expected in [Possible, Absent] {
-            mirror.apply(&[], &[7], true);
-            assert_eq!(mirror.presence(7), expected);
+            cache.apply_key_changes(&[], &[7], true);
+            assert_eq!(cache.lookup_presence(7), expected);
         }
     }
 }

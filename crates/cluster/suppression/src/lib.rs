@@ -17,10 +17,13 @@ mod key_cache;
 mod rule;
 mod table;
 
-pub use checker::{Checker, PendingLookup, ScreenedKeys, Status};
+pub use checker::{
+    PendingSuppressionLookup, SuppressionChecker, SuppressionStatus, UnlistedKeyHashes,
+};
 pub use entry::{
-    Cause, DAY_MS, Entry, EntryError, RULE_ACTOR, TEXT_BYTES_MAX, automatic_address, clean_text,
-    format_time, normalize_address, normalize_tenant,
+    AUTOMATIC_ACTOR_NAME, DAY_MS, EntryError, SuppressionCause, SuppressionEntry, TEXT_BYTES_MAX,
+    auto_suppressible_address, format_rfc3339, normalize_address, normalize_tenant,
+    sanitize_single_line,
 };
 pub use rule::may_auto_suppress;
-pub use table::{SuppressionTable, record_feedback};
+pub use table::{SuppressionTable, apply_bounce_or_complaint};

@@ -1,11 +1,12 @@
 //! Decides which bounces and complaints create a suppression entry. Does no I/O.
 
-use events::{Detail, Event, Kind, Reason};
+use events::{Event, EventDetail, EventKind, Reason};
 use message::Mailbox;
 use resource::{Catalog, RecipientDisposition, SuppressionSettings};
 
 use crate::entry::{
-    Cause, DAY_MS, Entry, RULE_ACTOR, automatic_address, clean_text, normalize_tenant,
+    AUTOMATIC_ACTOR_NAME, DAY_MS, SuppressionCause, SuppressionEntry, auto_suppressible_address,
+    normalize_tenant, sanitize_single_line,
 };
 
 /// Minimum time between two rejections for them to count as separate days, in ms. Longer than a
@@ -36,7 +37,7 @@ impl FirstRejection {
 
 /// How a bounce or complaint event changes the suppression list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Decision {
+pub(crate) enum SuppressionDecision {
     Ignore,
     RecordRejection,
     Suppress,
@@ -47,48 +48,57 @@ pub(crate) enum Decision {
 /// exists. Redirected recipients are excluded because the rejection concerns another address.
 pub fn may_auto_suppress(catalog: &Catalog, recipient: &str) -> bool {
     Mailbox::parse(recipient, true).is_ok_and(|mailbox| {
-        catalog.inbound(mailbox.destination().as_str()).is_none()
+        catalog
+            .inbound_settings_for(mailbox.destination().as_str())
+            .is_none()
             && catalog.recipient_disposition(&mailbox) == RecipientDisposition::Open
     })
 }
 
 /// Returns the suppression entry that a bounce or complaint event would create, or `None` if the
 /// event does not qualify.
-pub(crate) fn candidate_entry(event: &Event, settings: SuppressionSettings) -> Option<Entry> {
+pub(crate) fn candidate_entry_for_event(
+    event: &Event,
+    settings: SuppressionSettings,
+) -> Option<SuppressionEntry> {
     if !settings.automatic {
         return None;
     }
     let unknown = Some(Reason::UnknownRecipient);
     let (cause, note) = match (event.kind, &event.detail) {
         // Mail with a null sender is a DSN, and its recipient may be forged.
-        (Kind::Bounced, Detail::Attempt(attempt))
+        (EventKind::Bounced, EventDetail::Attempt(attempt))
             if attempt.reason == unknown && !attempt.smart_host && !event.sender.is_empty() =>
         {
             (
-                Cause::Bounce,
+                SuppressionCause::Bounce,
                 format!("{} {} {}", attempt.host, attempt.code, attempt.text),
             )
         }
-        (Kind::LateBounce, Detail::Feedback(report)) if report.reason == unknown => (
-            Cause::Bounce,
+        (EventKind::LateBounce, EventDetail::Feedback(report)) if report.reason == unknown => (
+            SuppressionCause::Bounce,
             format!("{} {}", report.reporter, report.text),
         ),
-        (Kind::Complained, Detail::Feedback(report)) if is_complaint_type(&report.status) => (
-            Cause::Complaint,
-            format!("{} {}", report.reporter, report.status),
-        ),
+        (EventKind::Complained, EventDetail::Feedback(report))
+            if is_complaint_type(&report.status) =>
+        {
+            (
+                SuppressionCause::Complaint,
+                format!("{} {}", report.reporter, report.status),
+            )
+        }
         _ => return None,
     };
     let end = event.time_ms + u64::from(settings.days) * DAY_MS;
-    Some(Entry {
+    Some(SuppressionEntry {
         tenant: normalize_tenant(&event.tenant).ok()?,
-        address: automatic_address(&event.recipient)?,
+        address: auto_suppressible_address(&event.recipient)?,
         cause,
         event: Some(event.id),
-        actor: RULE_ACTOR.to_owned(),
-        note: clean_text(&note),
+        actor: AUTOMATIC_ACTOR_NAME.to_owned(),
+        note: sanitize_single_line(&note),
         created_ms: Some(event.time_ms),
-        expires_ms: (cause == Cause::Bounce).then_some(end),
+        expires_ms: (cause == SuppressionCause::Bounce).then_some(end),
     })
 }
 
@@ -100,94 +110,102 @@ fn is_complaint_type(feedback_type: &str) -> bool {
 
 /// Decides what to do with the `candidate` entry for `event`, given the address's existing entry
 /// and first rejection.
-pub(crate) fn decide(
+pub(crate) fn decide_suppression(
     event: &Event,
-    candidate: &Entry,
-    existing: Option<&Entry>,
+    candidate: &SuppressionEntry,
+    existing: Option<&SuppressionEntry>,
     first: Option<&FirstRejection>,
-) -> Decision {
-    if existing.is_some_and(|existing| !candidate.outlasts(existing)) {
-        return Decision::Ignore;
+) -> SuppressionDecision {
+    if existing.is_some_and(|existing| !candidate.expires_later_than(existing)) {
+        return SuppressionDecision::Ignore;
     }
-    if candidate.cause == Cause::Complaint {
-        return Decision::Suppress;
+    if candidate.cause == SuppressionCause::Complaint {
+        return SuppressionDecision::Suppress;
     }
-    // Mail already in flight must not count against an address that someone then removes from the
-    // list.
-    if existing.is_some_and(|existing| existing.cause == Cause::Bounce) {
-        return Decision::Ignore;
+    // Ignore bounces while the address is already suppressed for bouncing. They come from mail that
+    // was in flight, and must not count against the address if an administrator then removes it
+    // from the list.
+    if existing.is_some_and(|existing| existing.cause == SuppressionCause::Bounce) {
+        return SuppressionDecision::Ignore;
     }
     let Some(first) = first.filter(|first| event.time_ms < first.time_ms + REJECTION_TTL_MS) else {
-        return Decision::RecordRejection;
+        return SuppressionDecision::RecordRejection;
     };
     let is_other_day = event.time_ms / DAY_MS != first.time_ms / DAY_MS
         && event.time_ms.abs_diff(first.time_ms) >= REJECTION_GAP_MIN_MS;
     // Require a different message, because the DSN for the same message may arrive again a day
     // later.
     if is_other_day && FirstRejection::from_event(event).message != first.message {
-        Decision::Suppress
+        SuppressionDecision::Suppress
     } else {
-        Decision::Ignore
+        SuppressionDecision::Ignore
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use events::{Attempt, Feedback};
+    use events::{BounceOrComplaint, DeliveryAttempt};
 
-    use super::Decision::{Ignore, RecordRejection, Suppress};
+    use super::SuppressionDecision::{Ignore, RecordRejection, Suppress};
     use super::*;
 
-    const AUTOMATIC_SUPPRESSION: SuppressionSettings = SuppressionSettings {
+    const AUTO_SUPPRESSION_SETTINGS: SuppressionSettings = SuppressionSettings {
         automatic: true,
         days: 30,
     };
 
-    fn attempt(reason: Reason, smart_host: bool) -> Detail {
-        Detail::Attempt(Attempt {
+    fn attempt_detail(reason: Reason, smart_host: bool) -> EventDetail {
+        EventDetail::Attempt(DeliveryAttempt {
             reason: Some(reason),
             smart_host,
-            ..Attempt::default()
+            ..DeliveryAttempt::default()
         })
     }
 
-    fn bounce(hour: u64) -> Event {
+    fn bounce_event_at_hour(hour: u64) -> Event {
         Event {
             time_ms: hour * 3_600_000,
-            kind: Kind::Bounced,
+            kind: EventKind::Bounced,
             message: u128::from(hour).into(),
             recipient: "Bob@else.example".into(),
             sender: "app@shop.example".into(),
             tenant: "shop".into(),
-            detail: attempt(Reason::UnknownRecipient, false),
+            detail: attempt_detail(Reason::UnknownRecipient, false),
             ..Event::default()
         }
     }
 
-    fn feedback_event(kind: Kind, status: &str) -> Event {
+    fn feedback_event(kind: EventKind, status: &str) -> Event {
         let reason = (status == "5.1.1").then_some(Reason::UnknownRecipient);
-        let detail = Detail::Feedback(Feedback {
+        let detail = EventDetail::Feedback(BounceOrComplaint {
             status: status.into(),
             reason,
-            ..Feedback::default()
+            ..BounceOrComplaint::default()
         });
         Event {
             kind,
             detail,
-            ..bounce(48)
+            ..bounce_event_at_hour(48)
         }
     }
 
-    fn outcome(event: &Event, existing: Option<&Entry>, first_hour: Option<u64>) -> Decision {
-        let first = first_hour.map(|hour| FirstRejection::from_event(&bounce(hour)));
-        candidate_entry(event, AUTOMATIC_SUPPRESSION).map_or(Ignore, |entry| {
-            decide(event, &entry, existing, first.as_ref())
+    fn decision_for_event(
+        event: &Event,
+        existing: Option<&SuppressionEntry>,
+        first_hour: Option<u64>,
+    ) -> SuppressionDecision {
+        let first = first_hour.map(|hour| FirstRejection::from_event(&bounce_event_at_hour(hour)));
+        candidate_entry_for_event(event, AUTO_SUPPRESSION_SETTINGS).map_or(Ignore, |entry| {
+            decide_suppression(event, &entry, existing, first.as_ref())
         })
     }
 
     #[test]
     fn suppression_requires_rejections_on_two_days() {
-        assert_eq!(outcome(&bounce(9), None, None), RecordRejection);
+        assert_eq!(
+            decision_for_event(&bounce_event_at_hour(9), None, None),
+            RecordRejection
+        );
         for (first, second, expected) in [
             (9, 9, Ignore),
             (23, 24, Ignore),
@@ -198,13 +216,13 @@ mod tests {
             (0, 35 * 24, RecordRejection),
         ] {
             assert_eq!(
-                outcome(&bounce(second), None, Some(first)),
+                decision_for_event(&bounce_event_at_hour(second), None, Some(first)),
                 expected,
                 "{first} {second}"
             );
         }
         assert_eq!(
-            candidate_entry(&bounce(24), AUTOMATIC_SUPPRESSION)
+            candidate_entry_for_event(&bounce_event_at_hour(24), AUTO_SUPPRESSION_SETTINGS)
                 .unwrap()
                 .expires_ms,
             Some(31 * DAY_MS)
@@ -213,46 +231,46 @@ mod tests {
 
     #[test]
     fn a_late_bounce_counts_once_for_each_message() {
-        let mut late = feedback_event(Kind::LateBounce, "5.1.1");
-        assert_eq!(outcome(&late, None, Some(1)), Suppress);
-        late.message = bounce(1).message;
-        assert_eq!(outcome(&late, None, Some(1)), Ignore);
+        let mut late = feedback_event(EventKind::LateBounce, "5.1.1");
+        assert_eq!(decision_for_event(&late, None, Some(1)), Suppress);
+        late.message = bounce_event_at_hour(1).message;
+        assert_eq!(decision_for_event(&late, None, Some(1)), Ignore);
     }
 
     #[test]
     fn other_events_do_not_count() {
         for event in [
             Event {
-                detail: attempt(Reason::UnknownRecipient, true),
-                ..bounce(48)
+                detail: attempt_detail(Reason::UnknownRecipient, true),
+                ..bounce_event_at_hour(48)
             },
             Event {
-                detail: attempt(Reason::Mailbox, false),
-                ..bounce(48)
+                detail: attempt_detail(Reason::Mailbox, false),
+                ..bounce_event_at_hour(48)
             },
             Event {
                 sender: "".into(),
-                ..bounce(48)
+                ..bounce_event_at_hour(48)
             },
             Event {
-                kind: Kind::Deferred,
-                ..bounce(48)
+                kind: EventKind::Deferred,
+                ..bounce_event_at_hour(48)
             },
-            feedback_event(Kind::LateBounce, "5.2.2"),
-            feedback_event(Kind::Complained, "not-spam"),
+            feedback_event(EventKind::LateBounce, "5.2.2"),
+            feedback_event(EventKind::Complained, "not-spam"),
         ] {
             assert_eq!(
-                candidate_entry(&event, AUTOMATIC_SUPPRESSION),
+                candidate_entry_for_event(&event, AUTO_SUPPRESSION_SETTINGS),
                 None,
                 "{event:?}"
             );
         }
         assert_eq!(
-            candidate_entry(
-                &bounce(1),
+            candidate_entry_for_event(
+                &bounce_event_at_hour(1),
                 SuppressionSettings {
                     automatic: false,
-                    ..AUTOMATIC_SUPPRESSION
+                    ..AUTO_SUPPRESSION_SETTINGS
                 }
             ),
             None
@@ -261,19 +279,25 @@ mod tests {
 
     #[test]
     fn a_complaint_suppresses_at_once_and_no_entry_is_shortened() {
-        let complaint = feedback_event(Kind::Complained, "abuse");
-        assert_eq!(outcome(&complaint, None, None), Suppress);
-        assert_eq!(outcome(&complaint, Some(&Entry::default()), None), Ignore);
+        let complaint = feedback_event(EventKind::Complained, "abuse");
+        assert_eq!(decision_for_event(&complaint, None, None), Suppress);
+        assert_eq!(
+            decision_for_event(&complaint, Some(&SuppressionEntry::default()), None),
+            Ignore
+        );
         for (expires_ms, expected) in [
             (None, Ignore),
             (Some(99 * DAY_MS), Ignore),
             (Some(3 * DAY_MS), Suppress),
         ] {
-            let manual = Entry {
+            let manual = SuppressionEntry {
                 expires_ms,
-                ..Entry::default()
+                ..SuppressionEntry::default()
             };
-            assert_eq!(outcome(&bounce(48), Some(&manual), Some(1)), expected);
+            assert_eq!(
+                decision_for_event(&bounce_event_at_hour(48), Some(&manual), Some(1)),
+                expected
+            );
         }
     }
 
@@ -282,9 +306,9 @@ mod tests {
         for recipient in ["*@else.example", "\"*\"@else.example"] {
             let complaint = Event {
                 recipient: recipient.into(),
-                ..feedback_event(Kind::Complained, "abuse")
+                ..feedback_event(EventKind::Complained, "abuse")
             };
-            assert_eq!(outcome(&complaint, None, None), Ignore);
+            assert_eq!(decision_for_event(&complaint, None, None), Ignore);
         }
     }
 }

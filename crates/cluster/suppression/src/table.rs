@@ -8,19 +8,19 @@ use futures::future::try_join_all;
 use prost::Message;
 use proto::v1;
 use resource::SuppressionSettings;
-use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordsClient, WriteOutcome};
+use rpc::client::{RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RecordWriteOutcome, RecordsClient};
 use rpc::{CallError, QueueClient};
 
-use crate::entry::{Entry, PREFIX, domain_pattern, key};
-use crate::rule::{self, Decision, FirstRejection, REJECTION_TTL_MS};
+use crate::entry::{RECORD_KEY_PREFIX, SuppressionEntry, record_key, whole_domain_pattern};
+use crate::rule::{self, FirstRejection, REJECTION_TTL_MS, SuppressionDecision};
 
 /// Maximum attempts of a conditional write. Each conflict means another writer succeeded, so few
 /// are needed.
-const WRITE_TRIES: usize = 8;
-/// Records per list call, a few hundred KiB.
-const PAGE_RECORDS: u32 = 2_000;
+const CONDITIONAL_WRITE_ATTEMPTS_MAX: usize = 8;
+/// Number of suppression records fetched per list call, a few hundred KiB in total.
+const RECORDS_PER_PAGE: u32 = 2_000;
 /// Number of shards an import writes to concurrently. Mail waits behind the batches in flight.
-const SHARD_CONCURRENCY: usize = 4;
+const CONCURRENT_SHARD_WRITES_MAX: usize = 4;
 
 /// The suppression lists of all tenants. Tenants and addresses must be normalized.
 pub struct SuppressionTable {
@@ -31,46 +31,70 @@ pub struct SuppressionTable {
 impl SuppressionTable {
     /// Opens the table, waiting until the queue's shards are known.
     pub async fn open(queue: &QueueClient) -> Result<SuppressionTable, CallError> {
-        let records = queue.records();
-        let shards = records.shards().await?;
+        let records = queue.records_client();
+        let shards = records.shard_numbers().await?;
         Ok(SuppressionTable { records, shards })
     }
 
     /// Returns the entry that suppresses an address: its own, or else its domain's.
-    pub async fn get(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
-        Ok(self.covering(tenant, address).await?.into_iter().next())
+    pub async fn get(
+        &self,
+        tenant: &str,
+        address: &str,
+    ) -> Result<Option<SuppressionEntry>, CallError> {
+        Ok(self
+            .entries_covering_address(tenant, address)
+            .await?
+            .into_iter()
+            .next())
     }
 
     /// Returns all entries that suppress an address: its own, then its domain's.
-    pub async fn covering(&self, tenant: &str, address: &str) -> Result<Vec<Entry>, CallError> {
+    pub async fn entries_covering_address(
+        &self,
+        tenant: &str,
+        address: &str,
+    ) -> Result<Vec<SuppressionEntry>, CallError> {
         let mut entries = Vec::from_iter(self.get_exact(tenant, address).await?);
-        if let Some(domain) = domain_pattern(address) {
+        if let Some(domain) = whole_domain_pattern(address) {
             let entry = self.get_exact(tenant, &domain).await?;
-            entries.extend(entry.filter(Entry::is_domain));
+            entries.extend(entry.filter(SuppressionEntry::covers_whole_domain));
         }
         Ok(entries)
     }
 
-    async fn get_exact(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
-        let key = key(tenant, address);
+    async fn get_exact(
+        &self,
+        tenant: &str,
+        address: &str,
+    ) -> Result<Option<SuppressionEntry>, CallError> {
+        let key = record_key(tenant, address);
         let found = self
             .records
             .get(self.records.known_shard_for(&key), vec![key])
             .await?;
-        Ok(found.iter().flatten().next().map(Entry::from_record))
+        Ok(found
+            .iter()
+            .flatten()
+            .next()
+            .map(SuppressionEntry::from_record))
     }
 
     /// Adds an entry, replacing any existing entry for the address.
-    pub async fn put(&self, entry: &Entry) -> Result<(), CallError> {
-        self.write_one(entry.to_write(None)).await
+    pub async fn put(&self, entry: &SuppressionEntry) -> Result<(), CallError> {
+        self.write_one(entry.to_record_write(None)).await
     }
 
     /// Removes the entry of one address, and returns it.
-    pub async fn remove(&self, tenant: &str, address: &str) -> Result<Option<Entry>, CallError> {
+    pub async fn remove(
+        &self,
+        tenant: &str,
+        address: &str,
+    ) -> Result<Option<SuppressionEntry>, CallError> {
         let found = self.get_exact(tenant, address).await?;
         if found.is_some() {
             self.write_one(v1::RecordWrite {
-                key: key(tenant, address),
+                key: record_key(tenant, address),
                 ..Default::default()
             })
             .await?;
@@ -88,46 +112,58 @@ impl SuppressionTable {
     pub async fn list(
         &self,
         tenant: Option<&str>,
-        wanted: impl Fn(&Entry) -> bool,
+        wanted: impl Fn(&SuppressionEntry) -> bool,
         limit: usize,
-    ) -> Result<Vec<Entry>, CallError> {
-        let prefix = tenant.map_or(Bytes::from(PREFIX), |tenant| key(tenant, ""));
+    ) -> Result<Vec<SuppressionEntry>, CallError> {
+        let prefix = tenant.map_or(Bytes::from(RECORD_KEY_PREFIX), |tenant| {
+            record_key(tenant, "")
+        });
         let mut entries = Vec::new();
         for &shard in &self.shards {
             let (start, mut after) = (entries.len(), Bytes::new());
             while entries.len() - start < limit {
                 let page = self
                     .records
-                    .list(shard, prefix.clone(), after, PAGE_RECORDS)
+                    .list_by_prefix(shard, prefix.clone(), after, RECORDS_PER_PAGE)
                     .await?;
-                entries.extend(page.iter().map(Entry::from_record).filter(&wanted));
-                match page.get(PAGE_RECORDS as usize - 1) {
+                entries.extend(
+                    page.iter()
+                        .map(SuppressionEntry::from_record)
+                        .filter(&wanted),
+                );
+                match page.get(RECORDS_PER_PAGE as usize - 1) {
                     Some(last) => after = last.key.clone(),
                     None => break,
                 }
             }
         }
-        entries.sort_by_cached_key(Entry::key);
+        entries.sort_by_cached_key(SuppressionEntry::record_key);
         entries.truncate(limit);
         Ok(entries)
     }
 
     /// Returns the entries following the tenant and address in `after`, in key order, and whether
     /// more may follow. Reads at most `per_shard` records from each shard.
-    pub async fn page(
+    pub async fn list_page(
         &self,
         tenant: Option<&str>,
         after: Option<(&str, &str)>,
         per_shard: u32,
-    ) -> Result<(Vec<Entry>, bool), CallError> {
-        let prefix = tenant.map_or(Bytes::from(PREFIX), |tenant| key(tenant, ""));
-        let after = after.map_or(Bytes::new(), |(tenant, address)| key(tenant, address));
+    ) -> Result<(Vec<SuppressionEntry>, bool), CallError> {
+        let prefix = tenant.map_or(Bytes::from(RECORD_KEY_PREFIX), |tenant| {
+            record_key(tenant, "")
+        });
+        let after = after.map_or(Bytes::new(), |(tenant, address)| {
+            record_key(tenant, address)
+        });
         let mut reads = Vec::new();
         for &shard in &self.shards {
-            reads.push(
-                self.records
-                    .list(shard, prefix.clone(), after.clone(), per_shard),
-            );
+            reads.push(self.records.list_by_prefix(
+                shard,
+                prefix.clone(),
+                after.clone(),
+                per_shard,
+            ));
         }
         Ok(merge_pages(try_join_all(reads).await?, per_shard as usize))
     }
@@ -135,51 +171,60 @@ impl SuppressionTable {
     /// Writes the entries that are new or expire later than the existing ones, and returns their
     /// count. Keys must be unique. After an error some entries may have been written; the call is
     /// safe to retry.
-    pub async fn merge(&self, entries: &[Entry]) -> Result<usize, CallError> {
-        let mut by_shard: BTreeMap<u32, Vec<&Entry>> = BTreeMap::new();
+    pub async fn merge_entries(&self, entries: &[SuppressionEntry]) -> Result<usize, CallError> {
+        let mut by_shard: BTreeMap<u32, Vec<&SuppressionEntry>> = BTreeMap::new();
         for entry in entries {
             by_shard
-                .entry(self.records.known_shard_for(&entry.key()))
+                .entry(self.records.known_shard_for(&entry.record_key()))
                 .or_default()
                 .push(entry);
         }
         let by_shard: Vec<_> = by_shard.into_iter().collect();
         let mut written = 0;
-        for shards in by_shard.chunks(SHARD_CONCURRENCY) {
+        for shards in by_shard.chunks(CONCURRENT_SHARD_WRITES_MAX) {
             let each = shards
                 .iter()
-                .map(|(shard, entries)| self.merge_shard(*shard, entries));
+                .map(|(shard, entries)| self.merge_entries_into_shard(*shard, entries));
             written += try_join_all(each).await?.iter().sum::<usize>();
         }
         Ok(written)
     }
 
-    async fn merge_shard(&self, shard: u32, mut entries: &[&Entry]) -> Result<usize, CallError> {
+    async fn merge_entries_into_shard(
+        &self,
+        shard: u32,
+        mut entries: &[&SuppressionEntry],
+    ) -> Result<usize, CallError> {
         let mut written = 0;
         while !entries.is_empty() {
-            let (batch, rest) = entries.split_at(batch_length(entries));
+            let (batch, rest) = entries.split_at(count_fitting_one_write(entries));
             written += self.merge_batch(shard, batch).await?;
             entries = rest;
         }
         Ok(written)
     }
 
-    async fn merge_batch(&self, shard: u32, batch: &[&Entry]) -> Result<usize, CallError> {
-        for _ in 0..WRITE_TRIES {
-            let keys = batch.iter().map(|entry| entry.key()).collect();
+    async fn merge_batch(
+        &self,
+        shard: u32,
+        batch: &[&SuppressionEntry],
+    ) -> Result<usize, CallError> {
+        for _ in 0..CONDITIONAL_WRITE_ATTEMPTS_MAX {
+            let keys = batch.iter().map(|entry| entry.record_key()).collect();
             let found = self.records.get(shard, keys).await?;
             let mut writes = Vec::new();
             for (entry, old) in batch.iter().zip(&found) {
                 if old
                     .as_ref()
-                    .is_none_or(|old| entry.outlasts(&Entry::from_record(old)))
+                    .is_none_or(|old| entry.expires_later_than(&SuppressionEntry::from_record(old)))
                 {
-                    writes.push(entry.to_write(Some(revision(old.as_ref()))));
+                    writes.push(entry.to_record_write(Some(revision_or_zero(old.as_ref()))));
                 }
             }
             let count = writes.len();
             if count == 0
-                || self.records.write(shard, writes, Vec::new()).await? != WriteOutcome::Conflict
+                || self.records.write(shard, writes, Vec::new()).await?
+                    != RecordWriteOutcome::Conflict
             {
                 return Ok(count);
             }
@@ -190,21 +235,21 @@ impl SuppressionTable {
 
 /// Merges one page of each shard. The result ends where the first full page ends, because that
 /// shard may have unread keys from there on.
-fn merge_pages(pages: Vec<Vec<v1::Record>>, per_shard: usize) -> (Vec<Entry>, bool) {
+fn merge_pages(pages: Vec<Vec<v1::Record>>, per_shard: usize) -> (Vec<SuppressionEntry>, bool) {
     let full = pages.iter().filter(|page| page.len() >= per_shard);
     let end = full.filter_map(|page| Some(page.last()?.key.clone())).min();
     let mut records: Vec<v1::Record> = pages.into_iter().flatten().collect();
     records.retain(|record| end.as_ref().is_none_or(|end| record.key <= *end));
     records.sort_by(|a, b| a.key.cmp(&b.key));
-    let entries = records.iter().map(Entry::from_record).collect();
+    let entries = records.iter().map(SuppressionEntry::from_record).collect();
     (entries, end.is_some())
 }
 
 /// Returns how many leading entries fit in one write, at least one.
-fn batch_length(entries: &[&Entry]) -> usize {
+fn count_fitting_one_write(entries: &[&SuppressionEntry]) -> usize {
     let mut bytes = 0;
     let fitting = entries.iter().take(RECORD_WRITES_MAX).take_while(|entry| {
-        bytes += entry.to_write(None).encoded_len();
+        bytes += entry.to_record_write(None).encoded_len();
         bytes <= RECORD_WRITE_BYTES_MAX
     });
     fitting.count().max(1)
@@ -213,53 +258,58 @@ fn batch_length(entries: &[&Entry]) -> usize {
 /// Applies the automatic suppression rule to a bounce, late bounce or complaint. The event must
 /// have its ID and time set. Idempotent. For a bounce, check
 /// [`may_auto_suppress`](crate::may_auto_suppress) first.
-pub async fn record_feedback(
+pub async fn apply_bounce_or_complaint(
     queue: &QueueClient,
     event: &Event,
     settings: SuppressionSettings,
 ) -> Result<(), CallError> {
-    let Some(entry) = rule::candidate_entry(event, settings) else {
+    let Some(entry) = rule::candidate_entry_for_event(event, settings) else {
         return Ok(());
     };
-    let records = queue.records();
-    let shard = records.shard_for(&entry.key()).await?;
-    if !records.available() {
+    let records = queue.records_client();
+    let shard = records.shard_for_key(&entry.record_key()).await?;
+    if !records.is_supported() {
         return Ok(());
     }
-    // The rejection record is in the entry's shard, so both change in one write. Its key is outside
-    // the prefix that delivery nodes watch.
+    // The key of the record of the address's first rejection. It is stored in the same shard as the
+    // suppression entry, so both change in one write, but outside the key prefix that delivery
+    // nodes watch.
     let refusal_key = Bytes::from(format!("refusal/{}/{}", entry.tenant, entry.address));
-    for _ in 0..WRITE_TRIES {
+    for _ in 0..CONDITIONAL_WRITE_ATTEMPTS_MAX {
         let found = records
-            .get(shard, vec![entry.key(), refusal_key.clone()])
+            .get(shard, vec![entry.record_key(), refusal_key.clone()])
             .await?;
         let (old_entry, old_refusal) = (found[0].as_ref(), found[1].as_ref());
-        let existing = old_entry.map(Entry::from_record);
+        let existing = old_entry.map(SuppressionEntry::from_record);
         let first = old_refusal.and_then(|record| FirstRejection::decode(&record.value[..]).ok());
         let delete_refusal = v1::RecordWrite {
             key: refusal_key.clone(),
-            expected: Some(revision(old_refusal)),
+            expected: Some(revision_or_zero(old_refusal)),
             ..Default::default()
         };
-        let writes = match rule::decide(event, &entry, existing.as_ref(), first.as_ref()) {
-            Decision::Ignore => return Ok(()),
-            Decision::RecordRejection => vec![v1::RecordWrite {
-                value: Some(Bytes::from(
-                    FirstRejection::from_event(event).encode_to_vec(),
-                )),
-                expires_ms: event.time_ms + REJECTION_TTL_MS,
-                ..delete_refusal
-            }],
-            Decision::Suppress => vec![entry.to_write(Some(revision(old_entry))), delete_refusal],
-        };
-        if records.write(shard, writes, Vec::new()).await? != WriteOutcome::Conflict {
+        let writes =
+            match rule::decide_suppression(event, &entry, existing.as_ref(), first.as_ref()) {
+                SuppressionDecision::Ignore => return Ok(()),
+                SuppressionDecision::RecordRejection => vec![v1::RecordWrite {
+                    value: Some(Bytes::from(
+                        FirstRejection::from_event(event).encode_to_vec(),
+                    )),
+                    expires_ms: event.time_ms + REJECTION_TTL_MS,
+                    ..delete_refusal
+                }],
+                SuppressionDecision::Suppress => vec![
+                    entry.to_record_write(Some(revision_or_zero(old_entry))),
+                    delete_refusal,
+                ],
+            };
+        if records.write(shard, writes, Vec::new()).await? != RecordWriteOutcome::Conflict {
             return Ok(());
         }
     }
     Err(contention_error())
 }
 
-fn revision(record: Option<&v1::Record>) -> u64 {
+fn revision_or_zero(record: Option<&v1::Record>) -> u64 {
     record.map_or(0, |record| record.revision)
 }
 
@@ -278,7 +328,7 @@ mod tests {
     fn a_page_skips_no_entry_of_any_shard() {
         let page = |addresses: &str| -> Vec<v1::Record> {
             let record = |address| v1::Record {
-                key: key("shop", address),
+                key: record_key("shop", address),
                 ..Default::default()
             };
             addresses.split(' ').map(record).collect()
@@ -296,9 +346,11 @@ mod tests {
 
     #[test]
     fn batch_respects_count_and_size_limits() {
-        let mut entry = Entry::default();
-        assert_eq!(batch_length(&[&entry; 1500]), RECORD_WRITES_MAX);
+        let mut entry = SuppressionEntry::default();
+        assert_eq!(count_fitting_one_write(&[&entry; 1500]), RECORD_WRITES_MAX);
         entry.note = "x".repeat(512);
-        assert!((300..RECORD_WRITE_BYTES_MAX / 512).contains(&batch_length(&[&entry; 1500])));
+        assert!(
+            (300..RECORD_WRITE_BYTES_MAX / 512).contains(&count_fitting_one_write(&[&entry; 1500]))
+        );
     }
 }

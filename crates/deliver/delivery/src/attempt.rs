@@ -10,17 +10,20 @@ use lease::transaction::{is_local_rejection, is_retryable_on_next_host};
 use message::code::report;
 use message::{AddressError, Envelope, Mailbox, Reply, ReversePath};
 use proto::v1;
-use smtp::client::{Failure, FailureScope, Outcome, RecipientOutcome, Stage, Transaction, Verdict};
+use smtp::client::{
+    DeliveryVerdict, FailureScope, RecipientOutcome, SessionFailure, Stage, Transaction,
+    TransactionOutcome,
+};
 
 use crate::connect::batch;
 use crate::connect::tls;
-use crate::content::signature::Signature;
-use crate::intake::restrictions::{self, Redirect};
+use crate::content::signature::MessageSignatures;
+use crate::intake::restrictions::{self, RecipientRedirect};
 use crate::outcome::reason;
 use crate::route::{Hop, RouteError};
 
 /// Maximum bytes of reply text sent to the queue (`log.proto`).
-pub(crate) const TEXT_BYTES_MAX: usize = 512;
+pub(crate) const REPLY_TEXT_BYTES_MAX: usize = 512;
 
 /// A leased queue item being delivered.
 #[derive(Debug)]
@@ -39,21 +42,21 @@ pub(crate) struct DeliveryItem {
     /// recipient. They share its result and get no RCPT command of their own.
     pub(crate) merged_recipients: Vec<u32>,
     /// Set if this attempt goes to `delivery.redirectTo`.
-    pub(crate) redirect: Option<Redirect>,
+    pub(crate) redirect: Option<RecipientRedirect>,
     /// Suppression list keys that were already checked for this item. Used to detect a recipient
     /// that becomes suppressed while the item waits on this node.
-    pub(crate) screened_keys: suppression::ScreenedKeys,
+    pub(crate) screened_keys: suppression::UnlistedKeyHashes,
     /// Number of connections lost while delivering this item.
     pub(crate) lost_connections: u32,
     /// The smart host that rejected the item's null sender in this attempt.
     pub(crate) null_sender_refused_by: Option<String>,
     /// The message's DKIM signature, shared with its other items.
-    pub(crate) signature: Arc<Signature>,
+    pub(crate) signature: Arc<MessageSignatures>,
 }
 
 /// Why an item from the queue cannot become an SMTP transaction.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HandoutError {
+pub(crate) enum InvalidLeasedItemError {
     #[error("the queue handed out an item without its message")]
     NoMessage,
     #[error("the queue handed out an item without recipients")]
@@ -98,20 +101,21 @@ impl DeliveryItem {
     }
 
     /// Returns the message's traffic class.
-    pub(crate) fn class(&self) -> &str {
+    pub(crate) fn traffic_class(&self) -> &str {
         let message = self.handout.message.as_ref();
         message.map_or("", |message| &message.class)
     }
 
     /// The address of a recipient, by its number.
-    pub(crate) fn address_of(&self, recipient: u32) -> &str {
+    pub(crate) fn recipient_address(&self, recipient: u32) -> &str {
         let mut all = self.handout.recipients.iter().chain(&self.final_recipients);
         let found = all.find(|one| one.recipient == recipient);
         found.map_or("", |one| &one.address)
     }
 
-    /// Returns the result of the first pending recipient. Results of excluded recipients say
-    /// nothing about the host.
+    /// Returns the result for the first recipient that is still pending. Recipients that were
+    /// excluded from the attempt are skipped, because their results carry no information about the
+    /// remote host.
     pub(crate) fn first_pending_result<'a>(
         &self,
         results: &'a [v1::RecipientResult],
@@ -127,32 +131,35 @@ impl DeliveryItem {
     }
 
     /// Returns the pending recipients for the next transaction with this host.
-    pub(crate) fn batch(&self, hop: &Hop) -> &[v1::HandoutRecipient] {
+    pub(crate) fn next_recipient_batch(&self, hop: &Hop) -> &[v1::HandoutRecipient] {
         let open = &self.handout.recipients;
         let max = hop.recipients_per_message.filter(|max| *max > 0);
         &open[..max.map_or(open.len(), |max| open.len().min(max as usize))]
     }
 
     /// Builds the next SMTP transaction.
-    pub(crate) fn transaction(&self, hop: &Hop) -> Result<Transaction, HandoutError> {
+    pub(crate) fn build_transaction(
+        &self,
+        hop: &Hop,
+    ) -> Result<Transaction, InvalidLeasedItemError> {
         let message = self
             .handout
             .message
             .as_ref()
-            .ok_or(HandoutError::NoMessage)?;
+            .ok_or(InvalidLeasedItemError::NoMessage)?;
         let return_path = ReversePath::parse(&message.return_path, true).map_err(|error| {
-            HandoutError::ReturnPath {
+            InvalidLeasedItemError::ReturnPath {
                 path: message.return_path.to_string(),
                 error,
             }
         })?;
         let mut envelope = Envelope::new(return_path);
-        for (number, recipient) in self.batch(hop).iter().enumerate() {
+        for (number, recipient) in self.next_recipient_batch(hop).iter().enumerate() {
             if let Some(dsn) = &recipient.dsn {
                 envelope.recipient_dsn.insert(number, dsn.into());
             }
             let mailbox = Mailbox::parse(&recipient.address, true).map_err(|error| {
-                HandoutError::Recipient {
+                InvalidLeasedItemError::Recipient {
                     address: recipient.address.to_string(),
                     error,
                 }
@@ -160,7 +167,7 @@ impl DeliveryItem {
             envelope.recipients.push(mailbox);
         }
         if envelope.recipients.is_empty() {
-            return Err(HandoutError::NoRecipients);
+            return Err(InvalidLeasedItemError::NoRecipients);
         }
         envelope.dsn = message.dsn.as_ref().map(Into::into).unwrap_or_default();
         envelope.eight_bit = message.eight_bit;
@@ -177,18 +184,20 @@ impl DeliveryItem {
     }
 
     /// The results of a transaction. Recipients beyond its batch are deferred.
-    pub(crate) fn results(
+    pub(crate) fn results_from_outcome(
         &self,
-        outcome: &Outcome,
+        outcome: &TransactionOutcome,
         attempt: &AttemptInfo,
     ) -> Vec<v1::RecipientResult> {
         let has_dsn_options = |n: usize| self.handout.recipients[n].dsn.is_some();
         let session_rejection = batch::session_wide_rejection(outcome);
         self.build_results(|n| match outcome.recipients.get(n).or(session_rejection) {
             Some(one) => v1::RecipientResult {
-                dsn_passed: attempt.dsn && has_dsn_options(n) && one.verdict == Verdict::Delivered,
-                reason: reason::classify_outcome(one, outcome.recipients.len()),
-                ..attempt.result(one)
+                dsn_passed: attempt.dsn
+                    && has_dsn_options(n)
+                    && one.verdict == DeliveryVerdict::Delivered,
+                reason: reason::failure_reason_code(one, outcome.recipients.len()),
+                ..attempt.result_from_outcome(one)
             },
             None => attempt.not_attempted_result(),
         })
@@ -201,7 +210,7 @@ impl DeliveryItem {
         hop: &Hop,
         attempt: &AttemptInfo,
     ) -> Vec<v1::RecipientResult> {
-        let offered = self.batch(hop).len();
+        let offered = self.next_recipient_batch(hop).len();
         self.build_results(|n| {
             if n < offered {
                 attempt.result_if_crashed()
@@ -258,11 +267,16 @@ impl DeliveryItem {
         // host can be tried for them too.
         self.handout.recipients.append(&mut self.final_recipients);
         self.handout.recipients.sort_by_key(|one| one.recipient);
-        self.retain_pending(&open, results);
+        self.keep_recipients_pending(&open, results);
     }
 
-    /// Keeps the `open` recipients pending and finalizes the other results.
-    pub(crate) fn retain_pending(&mut self, open: &HashSet<u32>, results: &[v1::RecipientResult]) {
+    /// Keeps the recipients whose numbers are in `open` pending, and records `results` as final for
+    /// all other recipients.
+    pub(crate) fn keep_recipients_pending(
+        &mut self,
+        open: &HashSet<u32>,
+        results: &[v1::RecipientResult],
+    ) {
         let recipients = std::mem::take(&mut self.handout.recipients);
         let (open_still, decided): (Vec<_>, Vec<_>) = recipients
             .into_iter()
@@ -279,7 +293,8 @@ impl DeliveryItem {
         lease::any_delivered(&self.final_results)
     }
 
-    /// Builds the settle request for these results under the given lease token and session.
+    /// Builds the request that reports `results` to the queue, under the given lease token and
+    /// lease session ID.
     pub(crate) fn settle_request(
         &self,
         token: u64,
@@ -293,9 +308,9 @@ impl DeliveryItem {
             token,
             session,
             release: false,
-            results: restrictions::annotate_redirected(
+            results: restrictions::add_redirect_notes(
                 self.redirect.as_ref(),
-                reason::classify_remaining(results),
+                reason::fill_missing_failure_reasons(results),
             ),
         }
     }
@@ -347,11 +362,11 @@ impl AttemptInfo {
     }
 
     /// Builds a locally generated deferral.
-    pub(crate) fn deferred(&self, enhanced: &str, text: &str) -> v1::RecipientResult {
+    pub(crate) fn local_deferral_result(&self, enhanced: &str, text: &str) -> v1::RecipientResult {
         let mut result = self.base_result();
         result.set_verdict(v1::Verdict::Deferred);
         result.enhanced = enhanced.to_string();
-        result.text = truncate_text(text);
+        result.text = truncate_reply_text(text);
         result
     }
 
@@ -359,7 +374,7 @@ impl AttemptInfo {
     /// recipients.
     fn not_attempted_result(&self) -> v1::RecipientResult {
         let text = "the attempt ended before this recipient's turn (limits.recipientsPerMessage)";
-        self.deferred("4.5.3", text)
+        self.local_deferral_result("4.5.3", text)
     }
 
     /// Builds the result that is journaled while the reply to the final dot is pending.
@@ -368,18 +383,19 @@ impl AttemptInfo {
         let text = "this node ended after the final dot and before the reply: the message may have been delivered";
         v1::RecipientResult {
             ambiguous: true,
-            ..self.deferred("4.4.2", text)
+            ..self.local_deferral_result("4.4.2", text)
         }
     }
 
-    fn result(&self, outcome: &RecipientOutcome) -> v1::RecipientResult {
+    fn result_from_outcome(&self, outcome: &RecipientOutcome) -> v1::RecipientResult {
         let mut result = self.base_result();
-        result.set_verdict(verdict(outcome.verdict));
+        result.set_verdict(verdict_to_proto(outcome.verdict));
         result.code = outcome.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = outcome.enhanced.to_string();
-        result.text = truncate_text(&with_enhanced_code(outcome.reply.as_ref(), &outcome.text));
-        if outcome.verdict == Verdict::Delivered && !self.plaintext_reason.is_empty() {
-            result.text = truncate_text(&format!(
+        result.text =
+            truncate_reply_text(&with_enhanced_code(outcome.reply.as_ref(), &outcome.text));
+        if outcome.verdict == DeliveryVerdict::Delivered && !self.plaintext_reason.is_empty() {
+            result.text = truncate_reply_text(&format!(
                 "{} (sent in clear: {})",
                 result.text, self.plaintext_reason
             ));
@@ -406,17 +422,18 @@ impl AttemptInfo {
             "{}; in clear it takes no mail: {reply_text}",
             self.tls_failure
         );
-        self.deferred(&report::TLS_FAILED.to_string(), &text)
+        self.local_deferral_result(&report::TLS_FAILED.to_string(), &text)
     }
 
     /// Builds the result for a session that ended before a transaction: the greeting was a
     /// rejection, or the connection was lost.
-    pub(crate) fn session_failure(&self, failure: &Failure) -> v1::RecipientResult {
+    pub(crate) fn session_failure_result(&self, failure: &SessionFailure) -> v1::RecipientResult {
         let mut result = self.base_result();
-        result.set_verdict(verdict(failure.verdict));
+        result.set_verdict(verdict_to_proto(failure.verdict));
         result.code = failure.reply.as_ref().map_or(0, |reply| reply.code.into());
         result.enhanced = failure.enhanced.to_string();
-        result.text = truncate_text(&with_enhanced_code(failure.reply.as_ref(), &failure.text));
+        result.text =
+            truncate_reply_text(&with_enhanced_code(failure.reply.as_ref(), &failure.text));
         self.attribute_to_tls_failure(failure.scope, result)
     }
 }
@@ -433,7 +450,7 @@ pub(crate) fn describe_session_failure(result: &v1::RecipientResult) -> String {
 }
 
 /// Builds the result for a destination without a route.
-pub(crate) fn unroutable(no_route: &RouteError) -> v1::RecipientResult {
+pub(crate) fn unroutable_result(no_route: &RouteError) -> v1::RecipientResult {
     let mut result = v1::RecipientResult {
         never_reached: true,
         ..Default::default()
@@ -444,27 +461,27 @@ pub(crate) fn unroutable(no_route: &RouteError) -> v1::RecipientResult {
         v1::Verdict::Deferred
     });
     result.enhanced = no_route.enhanced.to_string();
-    result.text = truncate_text(&no_route.text);
+    result.text = truncate_reply_text(&no_route.text);
     result
 }
 
 /// Returns whether the connection was lost before the message could have been accepted, so that it
 /// may be retried immediately on another connection or host (RFC 5321 section 5.1).
-pub(crate) fn is_retryable_connection_loss(outcome: &Outcome) -> bool {
+pub(crate) fn is_retryable_connection_loss(outcome: &TransactionOutcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         let of_session = recipient.reply.is_some() && recipient.scope == FailureScope::Session;
         let closed = of_session && recipient.stage <= Stage::Mail;
         let silent = recipient.reply.is_none() && recipient.stage < Stage::FinalDot;
-        recipient.verdict == Verdict::Deferred && !recipient.ambiguous && (closed || silent)
+        recipient.verdict == DeliveryVerdict::Deferred && !recipient.ambiguous && (closed || silent)
     })
 }
 
 /// Returns whether the host demands authentication in an already authenticated session, after token
 /// expiry or a password change. A new connection authenticates again.
-pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
+pub(crate) fn needs_reauthentication(outcome: &TransactionOutcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         let code = recipient.reply.as_ref().map(|reply| reply.code);
-        recipient.verdict == Verdict::Deferred
+        recipient.verdict == DeliveryVerdict::Deferred
             && recipient.scope == FailureScope::Setup
             && matches!(code, Some(530 | 535))
     })
@@ -473,23 +490,23 @@ pub(crate) fn needs_reauthentication(outcome: &Outcome) -> bool {
 /// Returns whether MAIL was permanently rejected. On a reused connection this may only mean that
 /// the host allows one message per connection ("503 nested MAIL command"), which a new connection
 /// will reveal.
-pub(crate) fn may_need_new_connection(outcome: &Outcome) -> bool {
+pub(crate) fn may_need_new_connection(outcome: &TransactionOutcome) -> bool {
     outcome.recipients.iter().all(|recipient| {
         recipient.stage == Stage::Mail
-            && recipient.verdict == Verdict::Failed
+            && recipient.verdict == DeliveryVerdict::Failed
             && recipient.reply.is_some()
     })
 }
 
 /// Returns whether the host accepted the message for any recipient.
-pub(crate) fn any_accepted(outcome: &Outcome) -> bool {
+pub(crate) fn any_recipient_accepted(outcome: &TransactionOutcome) -> bool {
     let mut all = outcome.recipients.iter();
-    all.any(|recipient| recipient.verdict == Verdict::Delivered)
+    all.any(|recipient| recipient.verdict == DeliveryVerdict::Delivered)
 }
 
 /// Returns whether any recipient was deferred by a reply from the host. Such a deferral applies to
 /// all of the host's IP addresses.
-pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
+pub(crate) fn any_deferred_by_host_reply(results: &[v1::RecipientResult]) -> bool {
     let has_reply = |result: &v1::RecipientResult| result.code > 0;
     let is_deferred = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
     results
@@ -497,10 +514,10 @@ pub(crate) fn host_deferred(results: &[v1::RecipientResult]) -> bool {
         .any(|result| has_reply(result) && is_deferred(result))
 }
 
-/// Merges two hosts' results for the same recipients. The later result wins, unless it is a local
-/// rejection and the earlier one is a deferral. `now` is `None` if the later host produced no
-/// results.
-pub(crate) fn merge(
+/// Merges the results of two hosts for the same recipients. The later result (`now`) wins, unless
+/// it is a rejection generated by this relay and the earlier one is a deferral. `now` is `None` if
+/// the later host produced no results.
+pub(crate) fn merge_host_results(
     before: Vec<v1::RecipientResult>,
     now: Option<Vec<v1::RecipientResult>>,
 ) -> Vec<v1::RecipientResult> {
@@ -514,40 +531,40 @@ pub(crate) fn merge(
 
 /// Returns the outcome with all results turned into deferrals, for a permanent rejection that is
 /// not yet trusted.
-pub(crate) fn as_deferred(outcome: &Outcome) -> Outcome {
+pub(crate) fn with_all_recipients_deferred(outcome: &TransactionOutcome) -> TransactionOutcome {
     let mut outcome = outcome.clone();
     for recipient in &mut outcome.recipients {
-        recipient.verdict = Verdict::Deferred;
+        recipient.verdict = DeliveryVerdict::Deferred;
         recipient.enhanced.class = 4;
     }
     outcome
 }
 
 /// Turns a locally generated result into a deferral.
-pub(crate) fn make_deferred(result: &mut v1::RecipientResult) {
+pub(crate) fn convert_to_deferral(result: &mut v1::RecipientResult) {
     result.set_verdict(v1::Verdict::Deferred);
     if result.enhanced.starts_with('5') {
         result.enhanced.replace_range(..1, "4");
     }
 }
 
-/// Turns local rejections into deferrals, because an unreachable or untried host may support what
-/// the others lack.
+/// Turns rejections generated by this relay (because a host lacks a required feature) into
+/// deferrals, since an unreachable or untried host may support that feature.
 pub(crate) fn defer_local_rejections(results: &mut [v1::RecipientResult]) {
     for result in results
         .iter_mut()
         .filter(|result| is_local_rejection(result))
     {
-        make_deferred(result);
-        result.text = truncate_text(&format!("{}; another host was not asked", result.text));
+        convert_to_deferral(result);
+        result.text = truncate_reply_text(&format!("{}; another host was not asked", result.text));
     }
 }
 
-fn verdict(verdict: Verdict) -> v1::Verdict {
+fn verdict_to_proto(verdict: DeliveryVerdict) -> v1::Verdict {
     match verdict {
-        Verdict::Delivered => v1::Verdict::Delivered,
-        Verdict::Deferred => v1::Verdict::Deferred,
-        Verdict::Failed => v1::Verdict::Failed,
+        DeliveryVerdict::Delivered => v1::Verdict::Delivered,
+        DeliveryVerdict::Deferred => v1::Verdict::Deferred,
+        DeliveryVerdict::Failed => v1::Verdict::Failed,
     }
 }
 
@@ -560,6 +577,6 @@ pub(crate) fn with_enhanced_code(reply: Option<&Reply>, text: &str) -> String {
     }
 }
 
-pub(crate) fn truncate_text(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_BYTES_MAX)].replace('\n', " ")
+pub(crate) fn truncate_reply_text(text: &str) -> String {
+    text[..text.floor_char_boundary(REPLY_TEXT_BYTES_MAX)].replace('\n', " ")
 }

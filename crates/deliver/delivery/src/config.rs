@@ -1,4 +1,5 @@
-//! The settings that must be known before a delivery node starts; the rest comes with the catalog.
+//! Startup settings of a delivery node. All other settings arrive at runtime in the resource
+//! catalog.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -6,13 +7,13 @@ use std::time::Duration;
 
 use resource::{DeliverySettings, ProcessHostnames, SmartHost, TlsPolicy};
 
-use lease::FENCE_TIMEOUT;
 use lease::KEEPALIVE_INTERVAL;
-use net::http::Proxies;
+use lease::LEASE_CONFIRMATION_TIMEOUT;
+use net::http::ProxyConfig;
 
 /// Startup config of a delivery node.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct DeliveryNodeConfig {
     /// The node's name, shown to the queue and to operators.
     pub name: String,
     /// The process's EHLO name, which the resource catalog may override. An MX record with this
@@ -41,7 +42,7 @@ pub struct Config {
     /// The file with the token that the pool's smart hosts use for workload identity federation.
     pub federated_token_file: Option<PathBuf>,
     /// The proxies for token requests, MTA-STS policies and webhooks.
-    pub proxies: Proxies,
+    pub proxies: ProxyConfig,
     /// How long an idle connection stays open for the next message.
     pub idle_timeout: Duration,
     /// Keepalive interval for lease sessions.
@@ -67,14 +68,14 @@ pub const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Port of the SMTP relay service (RFC 5321 section 4.5.4.2).
 pub const SMTP_PORT: u16 = 25;
 
-impl Config {
+impl DeliveryNodeConfig {
     /// Creates a config with the defaults for an internet-facing relay.
     pub fn new(
         name: impl Into<String>,
         hostname: ProcessHostnames,
         data_dir: impl Into<PathBuf>,
-    ) -> Config {
-        Config {
+    ) -> DeliveryNodeConfig {
+        DeliveryNodeConfig {
             name: name.into(),
             hostname,
             data_dir: data_dir.into(),
@@ -87,10 +88,10 @@ impl Config {
             smart_host_any_certificate: false,
             tls_ca: None,
             federated_token_file: None,
-            proxies: Proxies::default(),
+            proxies: ProxyConfig::default(),
             idle_timeout: DEFAULT_IDLE_TIMEOUT,
             keepalive_interval: KEEPALIVE_INTERVAL,
-            fence_after: FENCE_TIMEOUT,
+            fence_after: LEASE_CONFIRMATION_TIMEOUT,
             log_addresses: None,
             settings: None,
             test_domain: None,
@@ -98,7 +99,7 @@ impl Config {
     }
     /// Returns a smart host with its effective TLS policy. A password is only ever sent to a
     /// verified host, regardless of the declared policy.
-    pub(crate) fn smart_host(&self, mut host: SmartHost) -> SmartHost {
+    pub(crate) fn apply_smart_host_tls_policy(&self, mut host: SmartHost) -> SmartHost {
         let tls = &mut host.target.tls;
         match (*tls, &host.login) {
             (TlsPolicy::Implicit, _) => {}
@@ -122,8 +123,8 @@ mod tests {
     /// file, because older versions do not support `Encrypted`.
     #[test]
     fn smart_host_with_any_certificate_still_requires_tls() {
-        let mut config = Config::new("n", ProcessHostnames::default(), "d");
-        let smart_host = |config: &Config, tls, login| {
+        let mut config = DeliveryNodeConfig::new("n", ProcessHostnames::default(), "d");
+        let smart_host = |config: &DeliveryNodeConfig, tls, login| {
             let target = Target {
                 host: Host::Name("mx.test".into()),
                 port: 25,
@@ -141,9 +142,9 @@ mod tests {
                 recipient_domains: Default::default(),
                 owner: None,
             };
-            config.smart_host(host).target.tls
+            config.apply_smart_host_tls_policy(host).target.tls
         };
-        let tls = |config: &Config, tls| smart_host(config, tls, None);
+        let tls = |config: &DeliveryNodeConfig, tls| smart_host(config, tls, None);
         assert_eq!(tls(&config, TlsPolicy::Required), TlsPolicy::Required);
         config.smart_host_any_certificate = true;
         assert_eq!(tls(&config, TlsPolicy::Required), TlsPolicy::Encrypted);

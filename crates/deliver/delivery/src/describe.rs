@@ -2,18 +2,18 @@
 //! test checks that every metric the crate uses is listed here.
 
 /// A metric's name, labels (with their values, if few) and description.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
-const PROVIDER: (&str, &str) = ("provider", "a known provider, or a smart host");
+const PROVIDER_LABEL: (&str, &str) = ("provider", "a known provider, or a smart host");
 
-const TLS_POLICY: (&str, &str) = ("policy", "`dane`, `mta_sts`, `mta_sts_testing`");
+const TLS_POLICY_LABEL: (&str, &str) = ("policy", "`dane`, `mta_sts`, `mta_sts_testing`");
 
 /// Counters. Each is initialized to 0 for every label value given in backticks.
-pub const COUNTERS: &[Metric] = &[
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_feedback_events_total",
         &[("kind", "`late_bounce`, `complained`")],
@@ -168,18 +168,18 @@ pub const COUNTERS: &[Metric] = &[
     ),
     (
         "postroad_tls_policy_failed_total",
-        &[TLS_POLICY],
+        &[TLS_POLICY_LABEL],
         "Times that an MX host did not meet its domain's TLS policy. Except in the mode testing it got no mail: docs/outbound-tls.md says what to do.",
     ),
     (
         "postroad_tls_policy_passed_total",
-        &[TLS_POLICY],
+        &[TLS_POLICY_LABEL],
         "Connections to MX hosts that met their domain's TLS policy.",
     ),
 ];
 
 /// Gauges of a delivery node.
-pub const GAUGES: &[Metric] = &[
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_delivery_open_connections",
         &[],
@@ -192,13 +192,13 @@ pub const GAUGES: &[Metric] = &[
     ),
     (
         "postroad_provider_connections",
-        &[PROVIDER],
+        &[PROVIDER_LABEL],
         "This node's connections to a provider.",
     ),
     (
         "postroad_provider_constraint",
         &[
-            PROVIDER,
+            PROVIDER_LABEL,
             (
                 "kind",
                 "`paused`, `provider_pause`, `hosts_down`, `no_allocator`, `slowed_down`, `rate`, `connections`",
@@ -208,22 +208,25 @@ pub const GAUGES: &[Metric] = &[
     ),
     (
         "postroad_provider_constraint_source",
-        &[PROVIDER, ("set_by", "a field, a reply rule or a command")],
+        &[
+            PROVIDER_LABEL,
+            ("set_by", "a field, a reply rule or a command"),
+        ],
         "1 for what has set that constraint.",
     ),
     (
         "postroad_provider_constraint_remaining_seconds",
-        &[PROVIDER],
+        &[PROVIDER_LABEL],
         "Time until that constraint ends by itself; 0 if it does not.",
     ),
     (
         "postroad_provider_drain_seconds",
-        &[PROVIDER],
+        &[PROVIDER_LABEL],
         "Estimated time until no mail waits for a provider; +Inf while no rate is known. Take the maximum over the nodes.",
     ),
     (
         "postroad_provider_waiting_items",
-        &[PROVIDER],
+        &[PROVIDER_LABEL],
         "Items that wait for a provider in the whole queue, as this node last heard: an estimate that lags by up to ten minutes during a pause. Take the maximum over the nodes.",
     ),
     (
@@ -234,7 +237,7 @@ pub const GAUGES: &[Metric] = &[
 ];
 
 /// Histograms of a delivery node.
-pub const HISTOGRAMS: &[Metric] = &[(
+pub const HISTOGRAMS: &[MetricNameLabelsHelp] = &[(
     "postroad_attempt_seconds",
     &[],
     "Time of a delivery attempt, from its start to its last result.",

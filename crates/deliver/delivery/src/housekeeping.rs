@@ -3,45 +3,45 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::limits::Limits;
+use crate::limits::ClusterLimitState;
 use crate::limits::connections::ConnectionLimiter;
-use crate::outcome::Outcomes;
-use crate::route::next_hops::NextHops;
-use crate::route::site::SiteCache;
-use crate::route::sts::StsPolicies;
+use crate::outcome::DeliveryResultReporter;
+use crate::route::next_hops::NextHopRegistry;
+use crate::route::site::MxHostSetCache;
+use crate::route::sts::MtaStsPolicyManager;
 
 /// An idle next hop is evicted after this long, along with the connection limit that was learned
 /// for it.
-const EVICT_AFTER: Duration = Duration::from_secs(900);
-/// Interval between eviction passes.
-const EVICTION_INTERVAL: Duration = Duration::from_secs(60);
+const NEXT_HOP_IDLE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Interval between passes that evict idle next hops and other unused cached routing state.
+const IDLE_STATE_EVICTION_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Periodic gauge updates and eviction of unused state.
 pub(crate) struct Housekeeping {
     pub(crate) connections: Arc<ConnectionLimiter>,
-    pub(crate) outcomes: Arc<Outcomes>,
-    pub(crate) next_hops: Arc<NextHops>,
-    pub(crate) sites: Arc<SiteCache>,
-    pub(crate) policies: Arc<StsPolicies>,
-    pub(crate) limits: Arc<Limits>,
+    pub(crate) outcomes: Arc<DeliveryResultReporter>,
+    pub(crate) next_hops: Arc<NextHopRegistry>,
+    pub(crate) sites: Arc<MxHostSetCache>,
+    pub(crate) policies: Arc<MtaStsPolicyManager>,
+    pub(crate) limits: Arc<ClusterLimitState>,
     pub(crate) last_eviction: Instant,
 }
 
 impl Housekeeping {
     /// Runs periodic maintenance. Must run on the task that dispatches items, so that a next hop is
     /// not evicted between lookup and enqueue.
-    pub(crate) fn tick(&mut self, now: Instant) {
-        metrics::gauge!("postroad_delivery_open_connections").set(self.connections.count());
+    pub(crate) fn update_gauges_and_evict(&mut self, now: Instant) {
+        metrics::gauge!("postroad_delivery_open_connections").set(self.connections.open_count());
         metrics::gauge!("postroad_delivery_leased_items").set(self.outcomes.leased().len() as f64);
-        if now < self.last_eviction + EVICTION_INTERVAL {
+        if now < self.last_eviction + IDLE_STATE_EVICTION_INTERVAL {
             return;
         }
         self.last_eviction = now;
-        if let Some(since) = now.checked_sub(EVICT_AFTER) {
-            self.next_hops.forget_unused(since);
-            self.sites.forget_unused(since);
-            self.policies.forget_unused();
-            self.limits.forget_unused();
+        if let Some(since) = now.checked_sub(NEXT_HOP_IDLE_TIMEOUT) {
+            self.next_hops.evict_unused(since);
+            self.sites.evict_resolved_before(since);
+            self.policies.evict_unused();
+            self.limits.evict_unused_providers();
         }
     }
 }

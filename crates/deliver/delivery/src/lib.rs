@@ -36,27 +36,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dns::Resolver;
-use net::tls::{CaError, TlsClients};
+use net::tls::{TlsClientConfigs, TlsSetupError};
 use proto::v1;
 use resource::Catalog;
 use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use config::{Config, DEFAULT_IDLE_TIMEOUT, SMTP_PORT};
-pub use connect::credentials::{Credential, Credentials};
+pub use config::{DEFAULT_IDLE_TIMEOUT, DeliveryNodeConfig, SMTP_PORT};
+pub use connect::credentials::{CredentialsBySecretName, SmartHostCredential};
 pub use content::dkim::{Algorithm, MissingKeyPolicy, SigningKey, SigningKeys, watch_keys};
 pub use describe::{COUNTERS, describe_metrics, report_unusable_keys};
-pub use outcome::journal::{Directory, Error as JournalError, Journal, JournalStorage, Replay};
+pub use outcome::journal::{
+    DiskJournalStorage, Error as JournalError, Journal, JournalStorage, RecoveredResults,
+};
 
-use crate::connect::login::Logins;
+use crate::connect::login::LoginManager;
 use crate::connect::tls::{NextHopTls, TrustStore};
 use crate::content::dkim::SignatureCache;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::NodeLifecycle;
 use crate::live_config::LiveConfig;
-use crate::outcome::Outcomes;
-use crate::route::dispatch::Dispatcher;
-use lease::Leases;
+use crate::outcome::DeliveryResultReporter;
+use crate::route::dispatch::NextHopDispatcher;
+use lease::LeaseManager;
 
 /// How long shutdown waits for final releases and settles after the drain timeout.
 const FINAL_SETTLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -77,7 +79,7 @@ pub enum Error {
     Journal(#[from] JournalError),
     /// The CAs for next hops cannot be used.
     #[error(transparent)]
-    Ca(#[from] CaError),
+    Ca(#[from] TlsSetupError),
 }
 
 /// Delivers mail until `shutdown` is cancelled and running attempts finish or the drain timeout
@@ -90,18 +92,19 @@ pub enum Error {
     reason = "each is another source of what it needs, and named at its one call"
 )]
 pub async fn run(
-    config: Config,
+    config: DeliveryNodeConfig,
     queue: QueueClient,
     mut catalog: watch::Receiver<Option<Arc<Catalog>>>,
     resolver: Resolver,
     keys: watch::Receiver<Arc<SigningKeys>>,
-    credentials: watch::Receiver<Arc<Credentials>>,
+    credentials: watch::Receiver<Arc<CredentialsBySecretName>>,
     ready: watch::Sender<bool>,
     shutdown: CancellationToken,
 ) -> Result<(), Error> {
-    let clients = TlsClients::new(config.tls_ca.as_deref())?;
+    let clients = TlsClientConfigs::new(config.tls_ca.as_deref())?;
     let (journal, replay) = Journal::open(&config.data_dir)?;
-    // Wait for the catalog, or mail with a configured route would be sent by MX.
+    // Wait for the first resource catalog. Without it, mail that has a configured route would be
+    // sent to the domain's MX hosts instead.
     let waited = shutdown
         .run_until_cancelled(catalog.wait_for(Option::is_some))
         .await
@@ -111,18 +114,18 @@ pub async fn run(
     }
     let hello = v1::LeaseHello {
         node: config.name.clone(),
-        incarnation: bytes::Bytes::copy_from_slice(&incarnation()),
-        boot_id: instance_id(&config.data_dir),
+        incarnation: bytes::Bytes::copy_from_slice(&new_process_incarnation_id()),
+        boot_id: boot_and_data_dir_id(&config.data_dir),
         state_machine: proto::version::STATE_MACHINE,
     };
-    let mut leases = Leases::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
+    let mut leases = LeaseManager::new(config.keepalive_interval, lease::LEASED_ITEMS_MAX);
     let (suspects, crashed_on) =
         intake::suspects::CrashTracker::open(&config.data_dir, &hello.boot_id);
     if let Some(message) = crashed_on {
-        leases.report_crash(message);
+        leases.report_crash_causing_message(message);
     }
     let configured = Arc::new(LiveConfig { config, catalog });
-    let (lifecycle, stopped) = (Lifecycle::default(), CancellationToken::new());
+    let (lifecycle, stopped) = (NodeLifecycle::default(), CancellationToken::new());
     let inputs = node::NodeDependencies {
         configured: configured.clone(),
         lifecycle: lifecycle.clone(),
@@ -130,7 +133,7 @@ pub async fn run(
         resolver,
         tls: NextHopTls::new(TrustStore::new(clients, configured.clone())),
         signatures: Arc::new(SignatureCache::new(keys)),
-        logins: Arc::new(Logins::new(credentials)),
+        logins: Arc::new(LoginManager::new(credentials)),
         journal,
         suspects: suspects.clone(),
     };
@@ -138,10 +141,10 @@ pub async fn run(
         leasing,
         notices,
         mut pauses_received,
-    } = node::start(inputs, &stopped);
+    } = node::start_node_tasks(inputs, &stopped);
     let (outcomes, dispatcher) = (leasing.outcomes.clone(), leasing.dispatcher.clone());
     restore_from_journal(&outcomes, &mut leases, replay);
-    let leasing = intake::leases::run(
+    let leasing = intake::leases::run_lease_task(
         leasing,
         leases,
         hello,
@@ -157,7 +160,7 @@ pub async fn run(
     tracing::info!(name = configured.config.name, "delivering");
     let _over = stopped.drop_guard();
     shutdown.cancelled().await;
-    suspects.stop();
+    suspects.stop_blaming();
     ready.send_replace(false);
     drain_and_stop(
         configured.settings().drain_timeout,
@@ -171,7 +174,7 @@ pub async fn run(
 
 /// Returns a process ID that exceeds any earlier one in the same boot: kernel uptime, which clock
 /// changes do not affect, followed by random bytes.
-fn incarnation() -> [u8; 16] {
+fn new_process_incarnation_id() -> [u8; 16] {
     #[cfg(target_os = "linux")]
     let clock = rustix::time::ClockId::Boottime;
     // On macOS this clock also counts the time asleep.
@@ -186,7 +189,11 @@ fn incarnation() -> [u8; 16] {
 }
 
 /// Restores the journal entries of a previous process.
-fn restore_from_journal(outcomes: &Outcomes, leases: &mut Leases, replay: Replay) {
+fn restore_from_journal(
+    outcomes: &DeliveryResultReporter,
+    leases: &mut LeaseManager,
+    replay: RecoveredResults,
+) {
     if !(replay.results.is_empty() && replay.past_dot.is_empty()) {
         tracing::info!(
             results = replay.results.len(),
@@ -199,7 +206,7 @@ fn restore_from_journal(outcomes: &Outcomes, leases: &mut Leases, replay: Replay
     let first = lease::outcomes::restore_journal(&mut leased, leases, got, past_dot);
     drop(leased);
     for request in first {
-        outcomes.send_recovered(request);
+        outcomes.send_recovered_results(request);
     }
 }
 
@@ -207,9 +214,9 @@ fn restore_from_journal(outcomes: &Outcomes, leases: &mut Leases, replay: Replay
 /// past its final dot is never released, because another node would resend it immediately.
 async fn drain_and_stop(
     drain: Duration,
-    lifecycle: &Lifecycle,
-    dispatcher: &Dispatcher,
-    outcomes: &Outcomes,
+    lifecycle: &NodeLifecycle,
+    dispatcher: &NextHopDispatcher,
+    outcomes: &DeliveryResultReporter,
 ) {
     tracing::info!(
         in_hand = outcomes.leased().len(),
@@ -217,7 +224,7 @@ async fn drain_and_stop(
         "leaving: no new work; what is in a transaction is finished"
     );
     lifecycle.draining.cancel();
-    dispatcher.release_waiting();
+    dispatcher.release_waiting_items();
     if tokio::time::timeout(drain, wait_until_drained(outcomes))
         .await
         .is_err()
@@ -235,7 +242,7 @@ async fn drain_and_stop(
 }
 
 /// Waits until no items are leased and all releases are acknowledged.
-async fn wait_until_drained(outcomes: &Outcomes) {
+async fn wait_until_drained(outcomes: &DeliveryResultReporter) {
     while !outcomes.leased().is_empty() {
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
@@ -244,7 +251,7 @@ async fn wait_until_drained(outcomes: &Outcomes) {
 /// Returns the boot ID plus the data directory's identity. Only one process can lock the directory,
 /// so a match proves to the queue that an older process is dead. Two nodes with the same name and
 /// machine still differ.
-fn instance_id(data_dir: &std::path::Path) -> String {
+fn boot_and_data_dir_id(data_dir: &std::path::Path) -> String {
     use std::os::unix::fs::MetadataExt;
     let boot = std::fs::read_to_string(BOOT_ID_PATH).unwrap_or_default();
     match std::fs::metadata(data_dir) {
@@ -256,12 +263,18 @@ fn instance_id(data_dir: &std::path::Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::instance_id;
+    use super::boot_and_data_dir_id;
 
     #[test]
     fn instance_id_differs_per_data_directory() {
         let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        assert_eq!(instance_id(one.path()), instance_id(one.path()));
-        assert_ne!(instance_id(one.path()), instance_id(two.path()));
+        assert_eq!(
+            boot_and_data_dir_id(one.path()),
+            boot_and_data_dir_id(one.path())
+        );
+        assert_ne!(
+            boot_and_data_dir_id(one.path()),
+            boot_and_data_dir_id(two.path())
+        );
     }
 }

@@ -5,7 +5,7 @@ use tokio_util::task::TaskTracker;
 
 /// A node's task tracker and shutdown signals.
 #[derive(Clone, Default)]
-pub(crate) struct Lifecycle {
+pub(crate) struct NodeLifecycle {
     /// Cancelled when the node stops taking new work.
     pub(crate) draining: CancellationToken,
     /// Cancelled when connections must close immediately.
@@ -13,7 +13,7 @@ pub(crate) struct Lifecycle {
     pub(crate) tasks: TaskTracker,
 }
 
-impl Lifecycle {
+impl NodeLifecycle {
     /// Spawns a task that shutdown waits for, and that is cancelled by `abort`.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tasks

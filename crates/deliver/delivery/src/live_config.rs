@@ -7,21 +7,21 @@ use message::AddressDetail;
 use resource::{Catalog, DeliverySettings, Route};
 use tokio::sync::watch;
 
-use crate::config::Config;
+use crate::config::DeliveryNodeConfig;
 use crate::connect::hello;
-use crate::route::resolve::{OwnIdentity, RouteKey};
+use crate::route::resolve::{OwnNamesAndAddresses, RouteKey};
 
 /// The startup config combined with the current catalog.
 pub(crate) struct LiveConfig {
-    pub(crate) config: Config,
+    pub(crate) config: DeliveryNodeConfig,
     pub(crate) catalog: watch::Receiver<Option<Arc<Catalog>>>,
 }
 
 impl LiveConfig {
-    pub(crate) fn log_addresses(&self) -> AddressDetail {
+    pub(crate) fn address_log_detail(&self) -> AddressDetail {
         let declared = || {
             let catalog = self.catalog.borrow();
-            catalog.as_ref().map(|catalog| catalog.log_addresses())
+            catalog.as_ref().map(|catalog| catalog.address_log_detail())
         };
         let detail = self.config.log_addresses.or_else(declared);
         detail.unwrap_or_default()
@@ -32,7 +32,7 @@ impl LiveConfig {
             self.catalog
                 .borrow()
                 .as_ref()
-                .map(|catalog| catalog.delivery())
+                .map(|catalog| catalog.delivery_settings())
         };
         self.config
             .settings
@@ -42,7 +42,7 @@ impl LiveConfig {
     }
 
     /// Returns this relay's own names and addresses, for loop detection.
-    pub(crate) fn own_identity(&self) -> OwnIdentity {
+    pub(crate) fn own_identity(&self) -> OwnNamesAndAddresses {
         let config = &self.config;
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_deref();
@@ -55,9 +55,9 @@ impl LiveConfig {
                 .map(|name| name.to_ascii_lowercase()),
         );
         if let Some(catalog) = catalog {
-            names.extend(catalog.own_names().map(str::to_ascii_lowercase));
+            names.extend(catalog.own_edge_hostnames().map(str::to_ascii_lowercase));
         }
-        OwnIdentity {
+        OwnNamesAndAddresses {
             names,
             addresses: config.own_addresses.clone(),
             listen: config.own_listen.clone(),
@@ -66,7 +66,7 @@ impl LiveConfig {
 
     /// Returns the EHLO name.
     pub(crate) fn ehlo_host(&self) -> message::Host {
-        hello::host(&self.config.hostname, self.catalog.borrow().as_deref())
+        hello::ehlo_host_name(&self.config.hostname, self.catalog.borrow().as_deref())
     }
 
     /// Returns whether any route depends on the sender.
@@ -78,18 +78,20 @@ impl LiveConfig {
     /// Whether `delivery.catch` is set.
     pub(crate) fn is_catch_enabled(&self) -> bool {
         let catalog = self.catalog.borrow();
-        catalog.as_ref().is_some_and(|all| all.inbox().is_some())
+        catalog
+            .as_ref()
+            .is_some_and(|all| all.catch_inbox_server().is_some())
     }
 
     /// Returns the route to the inbox server that captures mail, if `delivery.catch` is set.
-    pub(crate) fn inbox_route(&self) -> Option<RouteKey> {
+    pub(crate) fn catch_inbox_route(&self) -> Option<RouteKey> {
         let catalog = self.catalog.borrow();
-        let inbox = catalog.as_ref()?.inbox()?.clone();
+        let inbox = catalog.as_ref()?.catch_inbox_server()?.clone();
         Some(RouteKey::Fixed(vec![inbox]))
     }
 
     /// Returns whether OAuth token endpoints may be on loopback or private networks.
-    pub(crate) fn private_token_endpoints(&self) -> bool {
+    pub(crate) fn allows_private_token_endpoints(&self) -> bool {
         let catalog = self.catalog.borrow();
         let catalog = catalog.as_ref();
         catalog.is_some_and(|all| all.private_token_endpoints())
@@ -108,7 +110,8 @@ impl LiveConfig {
         self.route_in_catalog(catalog.as_deref(), destination, arrived_ms, tenant, domain)
     }
 
-    /// Like `route_for`, but uses the given catalog.
+    /// Returns the route that `catalog` gives to a tenant's message with this destination and
+    /// arrival time. `domain` is the domain it was sent as, if any.
     pub(crate) fn route_in_catalog(
         &self,
         catalog: Option<&Catalog>,
@@ -118,14 +121,14 @@ impl LiveConfig {
         domain: Option<&str>,
     ) -> RouteKey {
         let route = catalog.map_or(Route::Mx, |catalog| {
-            catalog.route_from(destination, arrived_ms, tenant, domain)
+            catalog.route_for_sender(destination, arrived_ms, tenant, domain)
         });
         match route {
             Route::Mx => RouteKey::Mx(destination.to_string()),
             Route::Targets(targets) => RouteKey::Fixed(targets.to_vec()),
             Route::SmartHosts(hosts) => {
                 let hosts = hosts.iter().cloned();
-                let hosts = hosts.map(|host| self.config.smart_host(host));
+                let hosts = hosts.map(|host| self.config.apply_smart_host_tls_policy(host));
                 RouteKey::SmartHosts(hosts.collect())
             }
         }

@@ -7,63 +7,67 @@ use std::sync::atomic::AtomicU32;
 use dns::Resolver;
 use parking_lot::Mutex;
 use rpc::QueueClient;
-use suppression::Checker;
+use suppression::SuppressionChecker;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::now;
 use crate::connect::capabilities::HostCapabilityCache;
-use crate::connect::login::Logins;
+use crate::connect::login::LoginManager;
 use crate::connect::tls::NextHopTls;
 use crate::connect::worker;
 use crate::content::dkim::SignatureCache;
 use crate::housekeeping::Housekeeping;
-use crate::intake::Intake;
+use crate::intake::LeasedItemIntake;
 use crate::intake::feedback_handler::FeedbackHandler;
 use crate::intake::inbound_domains::KnownInboundDomains;
 use crate::intake::leases;
 use crate::intake::suspects::CrashTracker;
-use crate::lifecycle::Lifecycle;
-use crate::limits::Limits;
+use crate::lifecycle::NodeLifecycle;
+use crate::limits::ClusterLimitState;
 use crate::limits::connections::ConnectionLimiter;
 use crate::limits::pacer;
-use crate::limits::parking::Parking;
-use crate::limits::quota::Quotas;
+use crate::limits::parking::LanePauser;
+use crate::limits::quota::QuotaReservations;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, NoticeSender};
-use crate::outcome::Outcomes;
+use crate::notice::{LeaseCommandSender, LeaseTaskCommand};
+use crate::outcome::DeliveryResultReporter;
 use crate::outcome::journal::Journal;
 use crate::outcome::settle;
-use crate::reload::ChangeWatcher;
-use crate::route::dispatch::Dispatcher;
-use crate::route::lookup::SiteResolver;
-use crate::route::next_hops::NextHops;
-use crate::route::site::SiteCache;
-use crate::route::sts::StsPolicies;
+use crate::reload::ConfigChangeWatcher;
+use crate::route::dispatch::NextHopDispatcher;
+use crate::route::lookup::MxSiteResolver;
+use crate::route::next_hops::NextHopRegistry;
+use crate::route::site::MxHostSetCache;
+use crate::route::sts::MtaStsPolicyManager;
 
 /// The external dependencies of a delivery node.
 pub(crate) struct NodeDependencies {
     pub(crate) configured: Arc<LiveConfig>,
-    pub(crate) lifecycle: Lifecycle,
+    pub(crate) lifecycle: NodeLifecycle,
     pub(crate) queue: QueueClient,
     pub(crate) resolver: Resolver,
     pub(crate) tls: NextHopTls,
     pub(crate) signatures: Arc<SignatureCache>,
-    pub(crate) logins: Arc<Logins>,
+    pub(crate) logins: Arc<LoginManager>,
     pub(crate) journal: Journal,
     pub(crate) suspects: Arc<CrashTracker>,
 }
 
-/// The inputs for the lease driver, the only task not yet started.
+/// The inputs for the task that leases items from the queue. The caller starts that task after all
+/// others.
 pub(crate) struct LeaseDriverInputs {
     pub(crate) leasing: leases::LeaseTaskContext,
-    pub(crate) notices: mpsc::UnboundedReceiver<LeaseNotice>,
-    /// Becomes true once the node has received the list of pauses.
+    pub(crate) notices: mpsc::UnboundedReceiver<LeaseTaskCommand>,
+    /// Becomes true once the node has received the cluster's list of delivery pauses.
     pub(crate) pauses_received: watch::Receiver<bool>,
 }
 
 /// Builds the components and spawns their tasks, which run until `shutdown` is cancelled.
-pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> LeaseDriverInputs {
+pub(crate) fn start_node_tasks(
+    inputs: NodeDependencies,
+    shutdown: &CancellationToken,
+) -> LeaseDriverInputs {
     let NodeDependencies {
         configured,
         lifecycle,
@@ -81,21 +85,21 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
     let (settles, to_settle) = mpsc::unbounded_channel();
     let (connect, to_connect) = mpsc::unbounded_channel();
     let (pauses_sender, pauses_received) = watch::channel(false);
-    let notices = NoticeSender(notices);
+    let notices = LeaseCommandSender(notices);
 
-    let limits = Arc::new(Limits::default());
+    let limits = Arc::new(ClusterLimitState::default());
     if let Some(catalog) = &*configured.catalog.borrow() {
         limits.apply_catalog(catalog);
     }
     let leaving = lifecycle.draining.clone();
-    let outcomes = Arc::new(Outcomes::new(
+    let outcomes = Arc::new(DeliveryResultReporter::new(
         journal,
         configured.clone(),
         leaving.clone(),
         notices.clone(),
         settles,
     ));
-    let policies = StsPolicies::new(
+    let policies = MtaStsPolicyManager::new(
         queue.clone(),
         resolver.clone(),
         configured.config.proxies.clone(),
@@ -103,28 +107,28 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
         configured.config.policy_port,
         lifecycle.abort.clone(),
     );
-    let lookup = Arc::new(SiteResolver::new(
+    let lookup = Arc::new(MxSiteResolver::new(
         configured.clone(),
         resolver.clone(),
         policies.clone(),
         limits.clone(),
     ));
-    let next_hops = Arc::new(NextHops::new(
+    let next_hops = Arc::new(NextHopRegistry::new(
         configured.clone(),
         limits.clone(),
         notices.clone(),
     ));
-    let parking = Arc::new(Parking::new(
+    let parking = Arc::new(LanePauser::new(
         limits.clone(),
         outcomes.clone(),
         notices.clone(),
     ));
     let connections = Arc::new(ConnectionLimiter::new(configured.clone(), connect));
     let returned = Arc::new(FeedbackHandler::new(configured.clone(), queue.clone()));
-    let suppressions = Arc::new(Checker::new(queue.clone()));
-    let sites = Arc::new(SiteCache::default());
+    let suppressions = Arc::new(SuppressionChecker::new(queue.clone()));
+    let sites = Arc::new(MxHostSetCache::default());
     let declared = Arc::new(KnownInboundDomains::default());
-    let dispatcher = Arc::new(Dispatcher {
+    let dispatcher = Arc::new(NextHopDispatcher {
         configured: configured.clone(),
         lifecycle: lifecycle.clone(),
         notices: notices.clone(),
@@ -137,7 +141,7 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
         pending_lookups: Mutex::default(),
         shards: AtomicU32::new(1),
     });
-    let intake = Arc::new(Intake {
+    let intake = Arc::new(LeasedItemIntake {
         configured: configured.clone(),
         lifecycle: lifecycle.clone(),
         queue: queue.clone(),
@@ -149,7 +153,7 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
         parking: parking.clone(),
         dispatcher: dispatcher.clone(),
     });
-    let changes = Arc::new(ChangeWatcher {
+    let changes = Arc::new(ConfigChangeWatcher {
         configured: configured.clone(),
         notices: notices.clone(),
         limits: limits.clone(),
@@ -190,7 +194,7 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
         host_capabilities: HostCapabilityCache::default(),
         logins,
         queue: queue.clone(),
-        quotas: Quotas::default(),
+        quotas: QuotaReservations::default(),
         suspects,
         signatures: signatures.clone(),
         feedback: returned,
@@ -200,15 +204,15 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
         notices,
     });
 
-    spawn(
+    spawn_until_shutdown(
         shutdown,
-        settle::run(queue.clone(), outcomes.clone(), to_settle),
+        settle::run_settle_task(queue.clone(), outcomes.clone(), to_settle),
     );
-    spawn(shutdown, worker::spawn_workers(workers, to_connect));
-    spawn(shutdown, pacer::run(pacing, pauses_sender));
-    spawn(shutdown, changes.clone().watch_credentials());
-    spawn(shutdown, changes.clone().watch_routes());
-    spawn(shutdown, async move { suppressions.sync_keys().await });
+    spawn_until_shutdown(shutdown, worker::spawn_workers(workers, to_connect));
+    spawn_until_shutdown(shutdown, pacer::run_pacer(pacing, pauses_sender));
+    spawn_until_shutdown(shutdown, changes.clone().watch_credentials());
+    spawn_until_shutdown(shutdown, changes.clone().watch_routes());
+    spawn_until_shutdown(shutdown, async move { suppressions.sync_key_cache().await });
     LeaseDriverInputs {
         leasing: leases::LeaseTaskContext {
             queue,
@@ -226,6 +230,9 @@ pub(crate) fn start(inputs: NodeDependencies, shutdown: &CancellationToken) -> L
     }
 }
 
-fn spawn(shutdown: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
+fn spawn_until_shutdown(
+    shutdown: &CancellationToken,
+    task: impl Future<Output = ()> + Send + 'static,
+) {
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(task));
 }

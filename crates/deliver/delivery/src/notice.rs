@@ -1,47 +1,47 @@
-//! Notices from the other parts of a node to the task that drives its leases.
+//! Commands from the other parts of a delivery node to the task that leases items from the queue.
 
-use lease::{ItemId, Lane, Pause};
+use lease::{ItemId, Lane, LeasePause};
 use tokio::sync::mpsc;
 
-/// A message to the lease driver.
+/// A command for the task that leases items from the queue.
 #[derive(Debug)]
-pub(crate) enum LeaseNotice {
+pub(crate) enum LeaseTaskCommand {
     /// Sets the maximum number of unsettled items that this node wants from each shard for a
     /// destination.
-    Window(String, u32),
+    SetItemWindow(String, u32),
     /// Starts a backoff from a destination.
-    Busy(String, Pause),
+    Busy(String, LeasePause),
     /// Ends a destination's backoff.
     Free(String),
     /// Asks the queue to stop leasing a lane's items to this node, or to resume if the pause is
     /// `None`.
-    Park(Lane, Option<Pause>),
+    SetLanePause(Lane, Option<LeasePause>),
     /// Retries these deferred items now.
     Retry(Vec<(u32, ItemId)>),
-    /// A result recovered from the journal has been settled. This shard's lease session was waiting
-    /// for it.
+    /// A delivery result recovered from the crash journal was acknowledged by the queue. Holds the
+    /// shard, whose lease session was waiting for that.
     RecoveredResultSettled(u32),
 }
 
-/// Sends notices to the task that manages this node's leases.
+/// Sends commands to the task that manages this node's leases.
 #[derive(Clone)]
-pub(crate) struct NoticeSender(pub(crate) mpsc::UnboundedSender<LeaseNotice>);
+pub(crate) struct LeaseCommandSender(pub(crate) mpsc::UnboundedSender<LeaseTaskCommand>);
 
-impl NoticeSender {
-    pub(crate) fn send(&self, notice: LeaseNotice) {
-        // The receiver lives as long as the node.
+impl LeaseCommandSender {
+    pub(crate) fn send(&self, notice: LeaseTaskCommand) {
+        // Ignore the send error. It can only occur when the node is shutting down.
         let _ = self.0.send(notice);
     }
 
     /// Ends a destination's backoff.
     pub(crate) fn end_backoff(&self, destination: &str) {
-        self.send(LeaseNotice::Free(destination.to_owned()));
+        self.send(LeaseTaskCommand::Free(destination.to_owned()));
     }
 
     /// Requests an immediate retry of these items.
-    pub(crate) fn retry(&self, items: Vec<(u32, ItemId)>) {
+    pub(crate) fn retry_items_now(&self, items: Vec<(u32, ItemId)>) {
         if !items.is_empty() {
-            self.send(LeaseNotice::Retry(items));
+            self.send(LeaseTaskCommand::Retry(items));
         }
     }
 }

@@ -4,15 +4,19 @@
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::hmac;
 use data_encoding::BASE32_NOPAD;
-use message::feedback::{PREFIX, TOKEN_CHARS, token};
+use message::feedback::{
+    RETURN_PATH_TOKEN_CHARS, SIGNED_RETURN_PATH_PREFIX, signed_return_path_token,
+};
 use message::{Mailbox, Ulid};
 
 /// Length of the HMAC in bytes. Each guess costs an SMTP transaction and gets no feedback, so 80
 /// bits are enough.
-const MAC_BYTES: usize = 10;
-/// Length of the sender tag in bytes, limited by the space left in the address.
-const TAG_BYTES: usize = 7;
-const _: () = assert!((16 + 2 + TAG_BYTES + MAC_BYTES) * 8 == TOKEN_CHARS * 5);
+const RETURN_PATH_MAC_BYTES: usize = 10;
+/// Length in bytes of the keyed hash of the original sender in a signed return path. Limited by the
+/// space left in the address.
+const SENDER_TAG_BYTES: usize = 7;
+const _: () =
+    assert!((16 + 2 + SENDER_TAG_BYTES + RETURN_PATH_MAC_BYTES) * 8 == RETURN_PATH_TOKEN_CHARS * 5);
 
 /// Milliseconds in a day.
 pub(crate) const DAY_MS: u64 = 86_400_000;
@@ -28,7 +32,7 @@ pub(crate) struct ReturnPathKey(hmac::Key);
 pub(crate) struct ReturnPathPayload {
     pub(crate) message: Ulid,
     pub(crate) item: u32,
-    sender_tag: [u8; TAG_BYTES],
+    sender_tag: [u8; SENDER_TAG_BYTES],
 }
 
 impl ReturnPathKey {
@@ -51,14 +55,18 @@ impl ReturnPathKey {
         let mac = self.address_mac(tenant, domain, &bytes);
         bytes.extend(mac);
         let token = BASE32_NOPAD.encode(&bytes).to_ascii_lowercase();
-        Mailbox::parse(&format!("{PREFIX}{token}@{domain}"), false).ok()
+        Mailbox::parse(
+            &format!("{SIGNED_RETURN_PATH_PREFIX}{token}@{domain}"),
+            false,
+        )
+        .ok()
     }
 
     /// Decodes the address. Returns `None` unless this key signed it for this tenant.
     pub(crate) fn verify(&self, tenant: &str, address: &Mailbox) -> Option<ReturnPathPayload> {
-        let token = token(address)?.to_ascii_uppercase();
+        let token = signed_return_path_token(address)?.to_ascii_uppercase();
         let bytes = BASE32_NOPAD.decode(token.as_bytes()).ok()?;
-        let (signed, mac) = bytes.split_last_chunk::<MAC_BYTES>()?;
+        let (signed, mac) = bytes.split_last_chunk::<RETURN_PATH_MAC_BYTES>()?;
         let expected = self.address_mac(tenant, address.destination().as_str(), signed);
         verify_slices_are_equal(mac, &expected).ok()?;
         let (message, rest) = signed.split_first_chunk::<16>()?;
@@ -71,21 +79,30 @@ impl ReturnPathKey {
     }
 
     /// Returns whether `candidate` is the original sender that the signed return path replaced.
-    pub(crate) fn is_sender(&self, reference: ReturnPathPayload, candidate: &Mailbox) -> bool {
+    pub(crate) fn is_original_sender(
+        &self,
+        reference: ReturnPathPayload,
+        candidate: &Mailbox,
+    ) -> bool {
         let tag = self.sender_tag(reference.message, candidate);
         verify_slices_are_equal(&tag, &reference.sender_tag).is_ok()
     }
 
-    fn sender_tag(&self, message: Ulid, sender: &Mailbox) -> [u8; TAG_BYTES] {
+    fn sender_tag(&self, message: Ulid, sender: &Mailbox) -> [u8; SENDER_TAG_BYTES] {
         let sender = sender.to_string().to_ascii_lowercase();
-        self.mac(&[b"sender", &message.0.to_be_bytes(), sender.as_bytes()])
+        self.truncated_hmac(&[b"sender", &message.0.to_be_bytes(), sender.as_bytes()])
     }
 
-    fn address_mac(&self, tenant: &str, domain: &str, signed: &[u8]) -> [u8; MAC_BYTES] {
-        self.mac(&[b"address", tenant.as_bytes(), domain.as_bytes(), signed])
+    fn address_mac(
+        &self,
+        tenant: &str,
+        domain: &str,
+        signed: &[u8],
+    ) -> [u8; RETURN_PATH_MAC_BYTES] {
+        self.truncated_hmac(&[b"address", tenant.as_bytes(), domain.as_bytes(), signed])
     }
 
-    fn mac<const N: usize>(&self, parts: &[&[u8]]) -> [u8; N] {
+    fn truncated_hmac<const N: usize>(&self, parts: &[&[u8]]) -> [u8; N] {
         let mut context = hmac::Context::with_key(&self.0);
         for part in parts {
             context.update(&(part.len() as u32).to_be_bytes());
@@ -103,7 +120,7 @@ mod tests {
 
     /// A signed return path computed independently with Python's `hmac` and `base64`. The format
     /// must not change, because addresses in mail already sent must stay valid.
-    const SIGNED_ADDRESS: &str =
+    const KNOWN_SIGNED_RETURN_PATH: &str =
         "pr1-aaaaaaaaaaaaaaaaaaaaaaaajuaah5faonvtphjscspaia62qbqkq3w5@b.example";
 
     fn mailbox(text: &str) -> Mailbox {
@@ -114,29 +131,29 @@ mod tests {
     fn the_format_is_stable_and_ignores_letter_case() {
         let (key, sender) = (ReturnPathKey::new(b"key"), mailbox("Ann@shop.example"));
         let signed = key.sign("shop", "b.example", (Ulid(77), 3), &sender);
-        assert_eq!(signed, Some(mailbox(SIGNED_ADDRESS)));
+        assert_eq!(signed, Some(mailbox(KNOWN_SIGNED_RETURN_PATH)));
         let found = key
-            .verify("shop", &mailbox(&SIGNED_ADDRESS.to_uppercase()))
+            .verify("shop", &mailbox(&KNOWN_SIGNED_RETURN_PATH.to_uppercase()))
             .unwrap();
         assert_eq!((found.message, found.item), (Ulid(77), 3));
-        assert!(key.is_sender(found, &mailbox("ann@shop.example")));
-        assert!(!key.is_sender(found, &mailbox("eve@shop.example")));
+        assert!(key.is_original_sender(found, &mailbox("ann@shop.example")));
+        assert!(!key.is_original_sender(found, &mailbox("eve@shop.example")));
     }
 
     #[test]
     fn verify_rejects_changed_address_tenant_or_key() {
         let key = ReturnPathKey::new(b"key");
-        for (at, old) in SIGNED_ADDRESS
+        for (at, old) in KNOWN_SIGNED_RETURN_PATH
             .char_indices()
             .filter(|(_, c)| c.is_alphanumeric())
         {
-            let mut changed = SIGNED_ADDRESS.to_owned();
+            let mut changed = KNOWN_SIGNED_RETURN_PATH.to_owned();
             changed.replace_range(at..=at, if old == 'a' { "b" } else { "a" });
             assert_eq!(key.verify("shop", &mailbox(&changed)), None, "{changed}");
         }
-        assert_eq!(key.verify("bank", &mailbox(SIGNED_ADDRESS)), None);
+        assert_eq!(key.verify("bank", &mailbox(KNOWN_SIGNED_RETURN_PATH)), None);
         assert_eq!(
-            ReturnPathKey::new(b"other").verify("shop", &mailbox(SIGNED_ADDRESS)),
+            ReturnPathKey::new(b"other").verify("shop", &mailbox(KNOWN_SIGNED_RETURN_PATH)),
             None
         );
     }

@@ -5,16 +5,16 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use events::{Kind, Reason};
+use events::{EventKind, Reason};
 use serde_json::Value;
 
-use crate::matching_tests::{events, reason};
+use crate::matching_tests::{bounce_reason, events_for_report};
 
 /// Minimum percentage of corpus messages that must produce exactly the expected events.
 const CORRECT_PERCENT_MIN: usize = 92;
 
 /// The expected parse result for one bounce or complaint in the corpus.
-struct Expected {
+struct ExpectedParseResult {
     /// The recipients of the original message.
     recipients: Vec<String>,
     events: BTreeSet<(&'static str, String)>,
@@ -22,8 +22,8 @@ struct Expected {
     unknown: BTreeSet<String>,
 }
 
-impl Expected {
-    fn new(reference: &Value, label: &[&str]) -> Expected {
+impl ExpectedParseResult {
+    fn new(reference: &Value, label: &[&str]) -> ExpectedParseResult {
         let listed = reference["recipients"].as_array().unwrap().iter();
         let field = |one: &Value, name: &str| one[name].as_str().unwrap().to_lowercase();
         let mut listed: Vec<_> = listed
@@ -41,14 +41,14 @@ impl Expected {
                 .for_each(|one| one.1 = verdict.to_string());
         }
         let kind = |reason: &str| match reason {
-            "feedback" => Some(Kind::Complained.as_str()),
+            "feedback" => Some(EventKind::Complained.as_str()),
             "none" | "vacation" | "delivered" => None,
-            _ => Some(Kind::LateBounce.as_str()),
+            _ => Some(EventKind::LateBounce.as_str()),
         };
         let unknown = listed
             .iter()
             .filter(|one| matches!(&*one.1, "userunknown" | "hasmoved"));
-        Expected {
+        ExpectedParseResult {
             recipients: listed.iter().map(|one| one.0.clone()).collect(),
             events: listed
                 .iter()
@@ -61,7 +61,7 @@ impl Expected {
 
 #[test]
 fn corpus_yields_expected_events_and_no_false_suppression() {
-    let Some(archive) = public_suites::path("bounces/bounces.tar.xz") else {
+    let Some(archive) = public_suites::suite_path("bounces/bounces.tar.xz") else {
         return;
     };
     let references = public_suites::read("bounces/sisimai.jsonl").unwrap();
@@ -79,7 +79,7 @@ fn corpus_yields_expected_events_and_no_false_suppression() {
             .lines()
             .find_map(|line| line.strip_prefix(file));
         let label: Vec<&str> = label.unwrap_or_default().split_whitespace().collect();
-        let mut expected = Expected::new(&reference, &label);
+        let mut expected = ExpectedParseResult::new(&reference, &label);
         let report = std::fs::read(directory.path().join("bounces").join(file)).unwrap();
         total += 1;
         unknown += expected.unknown.len();
@@ -87,7 +87,7 @@ fn corpus_yields_expected_events_and_no_false_suppression() {
             if has_bystander {
                 expected.recipients.push("bystander@example.org".into());
             }
-            let found = events(&report, &expected.recipients);
+            let found = events_for_report(&report, &expected.recipients);
             let pairs = found
                 .iter()
                 .map(|event| (event.kind.as_str(), event.recipient.to_string()));
@@ -102,7 +102,7 @@ fn corpus_yields_expected_events_and_no_false_suppression() {
             }
             for event in found
                 .iter()
-                .filter(|event| reason(event) == Some(Reason::UnknownRecipient))
+                .filter(|event| bounce_reason(event) == Some(Reason::UnknownRecipient))
             {
                 if !expected.unknown.contains(&*event.recipient) {
                     wrongly_suppressed.push(file.to_owned());

@@ -1,8 +1,8 @@
 //! Handles late bounces and complaints that arrive by mail at a signed return path.
 //!
-//! A delivery node calls [`ReturnPaths::sign`] for the envelope sender of outgoing mail, and passes
-//! returned mail to [`ReturnPaths::receive`]. `address`, `report`, `redaction` and `original` are
-//! pure; the other modules call the queue.
+//! A delivery node calls [`ReturnPathService::sign`] for the envelope sender of outgoing mail, and
+//! passes returned mail to [`ReturnPathService::process_returned_mail`]. `address`, `report`,
+//! `redaction` and `original` are pure; the other modules call the queue.
 
 mod address;
 #[cfg(test)]
@@ -16,6 +16,6 @@ mod redaction;
 mod report;
 mod return_paths;
 
-pub use receive::{Disposition, FeedbackMessage, ReceiveError};
+pub use receive::{FeedbackDisposition, FeedbackMessage, ReceiveError};
 pub use report::REPORT_BYTES_MAX;
-pub use return_paths::{KeyError, ReturnPaths};
+pub use return_paths::{KeyLoadError, ReturnPathService};

@@ -1,47 +1,47 @@
 //! Tests the events produced by bounces and complaints that do not follow RFC 3464 or RFC 5965.
 
-use events::{Detail, Event, Kind, Reason};
+use events::{Event, EventDetail, EventKind, Reason};
 use message::Mailbox;
 use message::feedback::return_path_field;
 
-use crate::original::OriginalItem;
+use crate::original::OriginalEnvelope;
 use crate::report::Report;
 
 const MAILER_DAEMON_HEADER: &str =
     "From: MAILER-DAEMON@gate.else.example\nSubject: Returned mail\n";
 
 /// Returns the events that the bounce or complaint `report` produces for a message to `recipients`.
-pub(crate) fn events(report: &[u8], recipients: &[String]) -> Vec<Event> {
+pub(crate) fn events_for_report(report: &[u8], recipients: &[String]) -> Vec<Event> {
     let accepted = recipients.iter().map(|recipient| Event {
-        kind: Kind::Accepted,
+        kind: EventKind::Accepted,
         recipient: recipient.as_str().into(),
         ..Event::default()
     });
-    OriginalItem::new(accepted.collect(), 0).events(&Report::parse(report))
+    OriginalEnvelope::new(accepted.collect(), 0).events_for_report(&Report::parse(report))
 }
 
-pub(crate) fn reason(event: &Event) -> Option<Reason> {
+pub(crate) fn bounce_reason(event: &Event) -> Option<Reason> {
     match &event.detail {
-        Detail::Feedback(detail) => detail.reason,
+        EventDetail::Feedback(detail) => detail.reason,
         _ => None,
     }
 }
 
 /// Formats the events that `report` produces, such as `bob=mailbox carol=complained`, for a message
 /// to these users of `else.example`.
-fn outcome(report: &str, users: &[&str]) -> String {
+fn summarize_events(report: &str, users: &[&str]) -> String {
     let recipients: Vec<String> = users
         .iter()
         .map(|user| format!("{user}@else.example"))
         .collect();
     let show = |event: &Event| {
-        let class = reason(event).map_or(event.kind.as_str(), Reason::as_str);
+        let class = bounce_reason(event).map_or(event.kind.as_str(), Reason::as_str);
         event
             .recipient
             .replace("@else.example", &format!("={class}"))
     };
     let report = report.replace('\n', "\r\n");
-    let shown: Vec<String> = events(report.as_bytes(), &recipients)
+    let shown: Vec<String> = events_for_report(report.as_bytes(), &recipients)
         .iter()
         .map(show)
         .collect();
@@ -50,7 +50,7 @@ fn outcome(report: &str, users: &[&str]) -> String {
 
 fn assert_outcomes(header: &str, table: &[(&str, &str)]) {
     for (body, expected) in table {
-        let found = outcome(&format!("{header}\n{body}"), &["bob", "carol", "dave"]);
+        let found = summarize_events(&format!("{header}\n{body}"), &["bob", "carol", "dave"]);
         assert_eq!(found, *expected, "{body}");
     }
 }
@@ -105,7 +105,7 @@ fn diagnostic_takes_precedence_over_status() {
              Action: failed\nStatus: {status}\nDiagnostic-Code: smtp; {diagnostic}\n"
         );
         assert_eq!(
-            outcome(&report, &["bob"]),
+            summarize_events(&report, &["bob"]),
             format!("bob={expected}"),
             "{diagnostic}"
         );
@@ -236,10 +236,10 @@ fn free_text_that_may_be_about_a_valid_address_does_not_suppress() {
 fn bounce_without_address_matches_only_sole_recipient() {
     let report =
         format!("{MAILER_DAEMON_HEADER}\nYour message could not be delivered: user unknown.\n");
-    assert_eq!(outcome(&report, &["bob"]), "bob=other");
-    assert_eq!(outcome(&report, &["bob", "carol"]), "");
+    assert_eq!(summarize_events(&report, &["bob"]), "bob=other");
+    assert_eq!(summarize_events(&report, &["bob", "carol"]), "");
     assert_eq!(
-        outcome(&format!("{report}eve@else.example\n"), &["bob"]),
+        summarize_events(&format!("{report}eve@else.example\n"), &["bob"]),
         ""
     );
 }
@@ -261,7 +261,7 @@ fn automatic_replies_and_delays_make_no_event() {
          bob@else.example: we will keep trying for two days before giving up.",
         "From: postmaster@else.example\nSubject: Relayed\n\nSent to bob@else.example.\n\nReceived: by a",
     ] {
-        assert_eq!(outcome(report, &["bob"]), "", "{report}");
+        assert_eq!(summarize_events(report, &["bob"]), "", "{report}");
     }
 }
 
@@ -286,8 +286,11 @@ fn both_outlook_complaint_formats_identify_the_message() {
             panic!("not a complaint: {report}")
         };
         assert_eq!(complaint.return_paths[0], signed);
-        assert_eq!(outcome(report, &["bob"]), "bob=complained");
+        assert_eq!(summarize_events(report, &["bob"]), "bob=complained");
     }
-    assert_eq!(outcome(&older, &["bob", "carol"]), "bob=complained");
-    assert_eq!(outcome(&message("", ""), &["bob"]), "");
+    assert_eq!(
+        summarize_events(&older, &["bob", "carol"]),
+        "bob=complained"
+    );
+    assert_eq!(summarize_events(&message("", ""), &["bob"]), "");
 }

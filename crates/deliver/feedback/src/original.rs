@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use events::{Detail, Event, Feedback, Kind};
+use events::{BounceOrComplaint, Event, EventDetail, EventKind};
 use message::Mailbox;
 
 use crate::redaction::may_be_redaction_of;
@@ -10,17 +10,17 @@ use crate::report::{Bounce, Complaint, Failure, Report, exempt_from_suppression}
 
 /// Event kinds that show which recipients got a message. Includes `Accepted` because a bounce can
 /// arrive before the attempt's result is recorded.
-pub(crate) const RECIPIENT_EVENT_KINDS: [Kind; 5] = [
-    Kind::Accepted,
-    Kind::Delivered,
-    Kind::Relayed,
-    Kind::Bounced,
-    Kind::Suppressed,
+pub(crate) const RECIPIENT_EVENT_KINDS: [EventKind; 5] = [
+    EventKind::Accepted,
+    EventKind::Delivered,
+    EventKind::Relayed,
+    EventKind::Bounced,
+    EventKind::Suppressed,
 ];
 
 /// The sender and recipients of a queue item, according to the event history.
 #[derive(Default)]
-pub(crate) struct OriginalItem {
+pub(crate) struct OriginalEnvelope {
     /// The envelope sender; `None` if the history does not have the item.
     pub(crate) sender: Option<Mailbox>,
     /// The last event of each recipient who may have got the message, by lower-case address.
@@ -29,19 +29,19 @@ pub(crate) struct OriginalItem {
     has_all_recipients: bool,
 }
 
-impl OriginalItem {
+impl OriginalEnvelope {
     /// Builds the view of `item` from the message's events in `history`, oldest first.
-    pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalItem {
-        let mut original = OriginalItem::default();
+    pub(crate) fn new(history: Vec<Event>, item: u32) -> OriginalEnvelope {
+        let mut original = OriginalEnvelope::default();
         for event in history {
             if event.item != item || !RECIPIENT_EVENT_KINDS.contains(&event.kind) {
                 continue;
             }
             original.sender = Mailbox::parse(&event.sender, true).ok();
-            original.has_all_recipients |= event.kind == Kind::Accepted;
+            original.has_all_recipients |= event.kind == EventKind::Accepted;
             let address = event.recipient.to_lowercase();
             match event.kind {
-                Kind::Bounced | Kind::Suppressed => original.recipients.remove(&address),
+                EventKind::Bounced | EventKind::Suppressed => original.recipients.remove(&address),
                 _ => original.recipients.insert(address, event),
             };
         }
@@ -50,13 +50,15 @@ impl OriginalItem {
 
     /// Returns at most one event per recipient that the bounce or complaint concerns. The caller
     /// sets the ID, time and node.
-    pub(crate) fn events(&self, report: &Report) -> Vec<Event> {
+    pub(crate) fn events_for_report(&self, report: &Report) -> Vec<Event> {
         let mut events: Vec<Event> = match report {
-            Report::Bounce(bounce) => self.bounces(bounce),
+            Report::Bounce(bounce) => self.late_bounce_events(bounce),
             Report::Complaint(complaint) => self
-                .complainants(complaint)
+                .match_complaining_recipients(complaint)
                 .into_iter()
-                .map(|last| feedback_event(last, Kind::Complained, complaint.detail.clone()))
+                .map(|last| {
+                    build_feedback_event(last, EventKind::Complained, complaint.detail.clone())
+                })
                 .collect(),
             Report::Other => Vec::new(),
         };
@@ -65,7 +67,7 @@ impl OriginalItem {
         events
     }
 
-    fn complainants(&self, complaint: &Complaint) -> Vec<&Event> {
+    fn match_complaining_recipients(&self, complaint: &Complaint) -> Vec<&Event> {
         let named = || complaint.recipients.iter();
         let matching: Vec<&Event> = named().filter_map(|one| self.recipients.get(one)).collect();
         if !matching.is_empty() || !self.has_sole_recipient() {
@@ -80,8 +82,11 @@ impl OriginalItem {
 
     /// Returns the late bounce events. Falls back to the free text only if the status fields name
     /// none of the recipients.
-    fn bounces(&self, bounce: &Bounce) -> Vec<Event> {
-        let listed = bounce.failures.iter().filter_map(|one| self.bounce(one));
+    fn late_bounce_events(&self, bounce: &Bounce) -> Vec<Event> {
+        let listed = bounce
+            .failures
+            .iter()
+            .filter_map(|one| self.event_for_failure(one));
         let listed: Vec<Event> = listed.collect();
         if !listed.is_empty() {
             return listed;
@@ -93,9 +98,9 @@ impl OriginalItem {
             .filter(|_| self.has_sole_recipient());
         let found = bounce.failures_in_text(&recipients.collect(), sole);
         let event = |(address, detail)| {
-            Some(feedback_event(
+            Some(build_feedback_event(
                 self.recipients.get::<String>(&address)?,
-                Kind::LateBounce,
+                EventKind::LateBounce,
                 detail,
             ))
         };
@@ -106,26 +111,30 @@ impl OriginalItem {
         self.has_all_recipients && self.recipients.len() == 1
     }
 
-    fn bounce(&self, failure: &Failure) -> Option<Event> {
+    fn event_for_failure(&self, failure: &Failure) -> Option<Event> {
         let mut detail = failure.detail.clone();
-        if let Some(last) = failure.recipient.as_ref().and_then(|one| self.find(one)) {
-            return Some(feedback_event(last, Kind::LateBounce, detail));
+        if let Some(last) = failure
+            .recipient
+            .as_ref()
+            .and_then(|one| self.last_event_for(one))
+        {
+            return Some(build_feedback_event(last, EventKind::LateBounce, detail));
         }
-        let last = self.find(failure.original.as_ref()?)?;
+        let last = self.last_event_for(failure.original.as_ref()?)?;
         // An alias must not be suppressed because one of its members is unknown.
         exempt_from_suppression(&mut detail);
-        Some(feedback_event(last, Kind::LateBounce, detail))
+        Some(build_feedback_event(last, EventKind::LateBounce, detail))
     }
 
-    fn find(&self, address: &Mailbox) -> Option<&Event> {
+    fn last_event_for(&self, address: &Mailbox) -> Option<&Event> {
         self.recipients.get(&address.to_string().to_lowercase())
     }
 }
 
-fn feedback_event(last: &Event, kind: Kind, detail: Feedback) -> Event {
+fn build_feedback_event(last: &Event, kind: EventKind, detail: BounceOrComplaint) -> Event {
     Event {
         kind,
-        detail: Detail::Feedback(detail),
+        detail: EventDetail::Feedback(detail),
         ..last.clone()
     }
 }
@@ -140,14 +149,14 @@ mod tests {
         Mailbox::parse(&format!("{name}@else.example"), false).ok()
     }
 
-    fn matched(item: u32, report: &Report) -> Vec<String> {
+    fn matched_recipients(item: u32, report: &Report) -> Vec<String> {
         let history = [
-            (0, "bob", Kind::Accepted),
-            (0, "carol", Kind::Accepted),
-            (1, "dave", Kind::Accepted),
-            (1, "refused", Kind::Accepted),
-            (1, "refused", Kind::Bounced),
-            (2, "erin", Kind::Delivered),
+            (0, "bob", EventKind::Accepted),
+            (0, "carol", EventKind::Accepted),
+            (1, "dave", EventKind::Accepted),
+            (1, "refused", EventKind::Accepted),
+            (1, "refused", EventKind::Bounced),
+            (2, "erin", EventKind::Delivered),
         ];
         let history = history.map(|(item, name, kind)| Event {
             item,
@@ -156,15 +165,15 @@ mod tests {
             ..Event::default()
         });
         let show = |event: Event| {
-            let Detail::Feedback(detail) = event.detail else {
+            let EventDetail::Feedback(detail) = event.detail else {
                 panic!("it has no feedback")
             };
             event
                 .recipient
                 .replace("else.example", detail.reason.map_or("", Reason::as_str))
         };
-        OriginalItem::new(history.into(), item)
-            .events(report)
+        OriginalEnvelope::new(history.into(), item)
+            .events_for_report(report)
             .into_iter()
             .map(show)
             .collect()
@@ -182,22 +191,22 @@ mod tests {
         let failures = named.map(|(recipient, original)| Failure {
             recipient: mailbox(recipient),
             original: mailbox(original),
-            detail: Feedback {
+            detail: BounceOrComplaint {
                 reason: Some(Reason::UnknownRecipient),
-                ..Feedback::default()
+                ..BounceOrComplaint::default()
             },
         });
         let mut bounce = Bounce::default();
         bounce.failures = failures.into();
         let report = Report::Bounce(bounce);
         assert_eq!(
-            matched(0, &report),
+            matched_recipients(0, &report),
             ["bob@unknown_recipient", "carol@other"]
         );
-        assert!(matched(1, &report).is_empty());
+        assert!(matched_recipients(1, &report).is_empty());
     }
 
-    fn complaint(named: &[&str]) -> Report {
+    fn complaint_naming(named: &[&str]) -> Report {
         let fields: String = named
             .iter()
             .flat_map(|one| ["Original-Rcpt-To: ", one, "\n"])
@@ -210,13 +219,13 @@ mod tests {
     #[test]
     fn a_redacted_complaint_counts_only_for_a_sole_recipient() {
         assert_eq!(
-            matched(0, &complaint(&["<Carol@else.example>"])),
+            matched_recipients(0, &complaint_naming(&["<Carol@else.example>"])),
             ["carol@"]
         );
         for named in [&[][..], &["redacted"], &["<Redacted@else.example>"]] {
-            assert_eq!(matched(1, &complaint(named)), ["dave@"]);
-            assert!(matched(0, &complaint(named)).is_empty());
-            assert!(matched(2, &complaint(named)).is_empty());
+            assert_eq!(matched_recipients(1, &complaint_naming(named)), ["dave@"]);
+            assert!(matched_recipients(0, &complaint_naming(named)).is_empty());
+            assert!(matched_recipients(2, &complaint_naming(named)).is_empty());
         }
     }
 
@@ -231,7 +240,10 @@ mod tests {
             &["redacted", "eve@else.example"],
             &["\"dave@else.example\" <eve@else.example>"],
         ] {
-            assert!(matched(1, &complaint(named)).is_empty(), "{named:?}");
+            assert!(
+                matched_recipients(1, &complaint_naming(named)).is_empty(),
+                "{named:?}"
+            );
         }
     }
 }

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use events::{Filter, Kind};
-use message::feedback::token;
+use events::{EventFilter, EventKind};
+use message::feedback::signed_return_path_token;
 use message::{Mailbox, Ulid};
 use resource::{Catalog, RecipientDisposition};
 use rpc::QueueClient;
 use rpc::client::{CallError, HISTORY_EVENTS_MAX};
 
 use crate::address::{ADDRESS_VALIDITY_MS, ReturnPathKey, ReturnPathPayload};
-use crate::original::{OriginalItem, RECIPIENT_EVENT_KINDS};
+use crate::original::{OriginalEnvelope, RECIPIENT_EVENT_KINDS};
 use crate::record;
 use crate::report::{Report, mentioned_addresses};
-use crate::return_paths::{KeyError, ReturnPaths};
+use crate::return_paths::{KeyLoadError, ReturnPathService};
 
 /// Maximum lag of the history, in ms. The history is written in the background, so younger messages
 /// may be missing.
@@ -38,7 +38,7 @@ pub struct FeedbackMessage<'a> {
 
 /// What the delivery node does with a message sent to a feedback address.
 #[derive(PartialEq, Eq, Debug)]
-pub enum Disposition {
+pub enum FeedbackDisposition {
     /// Forward the message to the original sender.
     Forward(Mailbox),
     /// Settle the message with this explanation, without sending it.
@@ -50,7 +50,7 @@ pub enum Disposition {
 pub enum ReceiveError {
     /// The key that verifies return paths is unavailable.
     #[error(transparent)]
-    Key(#[from] KeyError),
+    Key(#[from] KeyLoadError),
     /// The search for the original message failed.
     #[error("the history cannot be searched: {0}")]
     History(CallError),
@@ -65,54 +65,54 @@ pub enum ReceiveError {
 /// The reason for discarding a message: metric label and explanation.
 type DiscardReason = (&'static str, &'static str);
 
-const FORGED: DiscardReason = (
+const DISCARD_FORGED: DiscardReason = (
     "forged",
     "discarded: it has no return path that this relay signed",
 );
-const NO_COMPLAINT: DiscardReason = (
+const DISCARD_NOT_A_COMPLAINT: DiscardReason = (
     "no_complaint",
     "discarded: this address takes only complaints",
 );
-const EXPIRED: DiscardReason = ("expired", "discarded: the signed return path has expired");
-const SENDER_UNKNOWN: DiscardReason = (
+const DISCARD_EXPIRED: DiscardReason = ("expired", "discarded: the signed return path has expired");
+const DISCARD_SENDER_UNKNOWN: DiscardReason = (
     "sender_unknown",
     "discarded: the history does not have the original message, and the report does not quote its sender",
 );
 
-impl ReturnPaths {
+impl ReturnPathService {
     /// Verifies a message and records its late bounces or complaints. Idempotent.
     ///
     /// # Errors
     /// Fails if the queue is temporarily unavailable. The caller must defer the message.
-    pub async fn receive(
+    pub async fn process_returned_mail(
         &self,
         queue: &QueueClient,
         catalog: &Catalog,
         incoming: &FeedbackMessage<'_>,
-    ) -> Result<Disposition, ReceiveError> {
+    ) -> Result<FeedbackDisposition, ReceiveError> {
         let key = self.key(queue).await?;
-        let (reference, report) = match authenticate(key, incoming) {
+        let (reference, report) = match verify_and_parse_report(key, incoming) {
             Ok(found) => found,
-            Err(reason) => return Ok(discard(reason)),
+            Err(reason) => return Ok(count_and_discard(reason)),
         };
-        let original = match catalog.events().days {
-            0 => OriginalItem::default(),
+        let original = match catalog.event_history_settings().days {
+            0 => OriginalEnvelope::default(),
             _ => look_up_original(queue, reference, incoming).await?,
         };
         let mut outcome = match report {
             Report::Other => "other",
             _ => "unmatched",
         };
-        for mut event in original.events(&report) {
+        for mut event in original.events_for_report(&report) {
             event.time_ms = incoming.now_ms;
             event.node = incoming.node.into();
             let kind = event.kind.as_str();
-            let mut settings = catalog.suppression();
+            let mut settings = catalog.suppression_settings();
             settings.automatic &= match event.kind {
-                Kind::Complained => !is_redirected(catalog, &event.recipient),
+                EventKind::Complained => !is_redirected(catalog, &event.recipient),
                 _ => suppression::may_auto_suppress(catalog, &event.recipient),
             };
-            match record::record_once(queue, event, settings).await {
+            match record::record_event_once(queue, event, settings).await {
                 Ok(true) => {
                     metrics::counter!("postroad_feedback_events_total", "kind" => kind)
                         .increment(1);
@@ -134,19 +134,19 @@ impl ReturnPaths {
             (&report, outcome),
             (Report::Complaint(_), "recorded" | "repeated")
         ) {
-            count_outcome(outcome);
-            return Ok(Disposition::Consume("recorded as a complaint"));
+            increment_outcome_metric(outcome);
+            return Ok(FeedbackDisposition::Consume("recorded as a complaint"));
         }
         let quoted = || {
             mentioned_addresses(incoming.content)
                 .into_iter()
-                .find(|one| key.is_sender(reference, one))
+                .find(|one| key.is_original_sender(reference, one))
         };
         let Some(sender) = original.sender.or_else(quoted) else {
-            return Ok(discard(SENDER_UNKNOWN));
+            return Ok(count_and_discard(DISCARD_SENDER_UNKNOWN));
         };
-        count_outcome(outcome);
-        Ok(Disposition::Forward(sender))
+        increment_outcome_metric(outcome);
+        Ok(FeedbackDisposition::Forward(sender))
     }
 }
 
@@ -163,29 +163,29 @@ fn is_redirected(catalog: &Catalog, recipient: &str) -> bool {
 
 /// Verifies the signed return path and parses the bounce or complaint. Mail to a forged return path
 /// is not parsed.
-fn authenticate(
+fn verify_and_parse_report(
     key: &ReturnPathKey,
     incoming: &FeedbackMessage<'_>,
 ) -> Result<(ReturnPathPayload, Report), DiscardReason> {
     let verify = |address: &Mailbox| key.verify(incoming.tenant, address);
-    let (reference, report) = if token(incoming.recipient).is_some() {
+    let (reference, report) = if signed_return_path_token(incoming.recipient).is_some() {
         (
-            verify(incoming.recipient).ok_or(FORGED)?,
+            verify(incoming.recipient).ok_or(DISCARD_FORGED)?,
             Report::parse(incoming.content),
         )
     } else {
         let Report::Complaint(complaint) = Report::parse(incoming.content) else {
-            return Err(NO_COMPLAINT);
+            return Err(DISCARD_NOT_A_COMPLAINT);
         };
         let reference = complaint
             .return_paths
             .iter()
             .find_map(verify)
-            .ok_or(FORGED)?;
+            .ok_or(DISCARD_FORGED)?;
         (reference, Report::Complaint(complaint))
     };
     if incoming.now_ms > reference.message.timestamp_ms() + ADDRESS_VALIDITY_MS {
-        return Err(EXPIRED);
+        return Err(DISCARD_EXPIRED);
     }
     Ok((reference, report))
 }
@@ -194,20 +194,24 @@ async fn look_up_original(
     queue: &QueueClient,
     reference: ReturnPathPayload,
     incoming: &FeedbackMessage<'_>,
-) -> Result<OriginalItem, ReceiveError> {
-    let filter = Filter {
+) -> Result<OriginalEnvelope, ReceiveError> {
+    let filter = EventFilter {
         message: Some(reference.message),
         tenant: Some(incoming.tenant.to_owned()),
         kinds: RECIPIENT_EVENT_KINDS.into(),
-        ..Filter::default()
+        ..EventFilter::default()
     };
     let is_old = incoming.now_ms > reference.message.timestamp_ms() + HISTORY_LAG_MS;
     for pause in LOOKUP_DELAYS_MS {
         tokio::time::sleep(Duration::from_millis(pause)).await;
-        let original = match queue.history().find(&filter, HISTORY_EVENTS_MAX).await {
-            Ok(events) => OriginalItem::new(events, reference.item),
+        let original = match queue
+            .history()
+            .find_events(&filter, HISTORY_EVENTS_MAX)
+            .await
+        {
+            Ok(events) => OriginalEnvelope::new(events, reference.item),
             // The queue nodes keep no event history, so the original message is unknown.
-            Err(CallError::Declined { .. }) => return Ok(OriginalItem::default()),
+            Err(CallError::Declined { .. }) => return Ok(OriginalEnvelope::default()),
             Err(error) => return Err(ReceiveError::History(error)),
         };
         if original.sender.is_some() || is_old {
@@ -217,12 +221,12 @@ async fn look_up_original(
     Err(ReceiveError::NotInHistory(reference.message))
 }
 
-fn discard((outcome, text): DiscardReason) -> Disposition {
-    count_outcome(outcome);
-    Disposition::Consume(text)
+fn count_and_discard((outcome, text): DiscardReason) -> FeedbackDisposition {
+    increment_outcome_metric(outcome);
+    FeedbackDisposition::Consume(text)
 }
 
-fn count_outcome(outcome: &'static str) {
+fn increment_outcome_metric(outcome: &'static str) {
     metrics::counter!("postroad_feedback_messages_total", "outcome" => outcome).increment(1);
 }
 
@@ -244,9 +248,9 @@ mod tests {
                 now_ms,
                 node: "",
             };
-            authenticate(&key, &incoming).err()
+            verify_and_parse_report(&key, &incoming).err()
         };
         assert_eq!(at(1_000 + ADDRESS_VALIDITY_MS), None);
-        assert_eq!(at(1_001 + ADDRESS_VALIDITY_MS), Some(EXPIRED));
+        assert_eq!(at(1_001 + ADDRESS_VALIDITY_MS), Some(DISCARD_EXPIRED));
     }
 }

@@ -11,18 +11,18 @@ use message::Digest;
 use proto::v1;
 use resource::SuppressionSettings;
 use rpc::QueueClient;
-use rpc::client::{CallError, WriteOutcome};
+use rpc::client::{CallError, RecordWriteOutcome};
 
 use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS};
 
 /// Records `event` unless it is already recorded. Returns whether the event is new.
-pub(crate) async fn record_once(
+pub(crate) async fn record_event_once(
     queue: &QueueClient,
     mut event: Event,
     settings: SuppressionSettings,
 ) -> Result<bool, CallError> {
-    let records = queue.records();
-    let shard = queue.view().shard_of(event.message);
+    let records = queue.records_client();
+    let shard = queue.current_topology().shard_of_message(event.message);
     let recipient =
         u128::from_be_bytes(Digest::compute(event.recipient.to_lowercase().as_bytes()).0);
     let key = format!(
@@ -46,7 +46,7 @@ pub(crate) async fn record_once(
         let written = records
             .write(shard, vec![marker.clone()], vec![event.clone()])
             .await?;
-        is_new = written != WriteOutcome::Conflict;
+        is_new = written != RecordWriteOutcome::Conflict;
         found = records
             .get(shard, vec![marker.key.clone()])
             .await?
@@ -62,7 +62,7 @@ pub(crate) async fn record_once(
             number: 0,
         };
         event.time_ms = u64::from_be_bytes(time);
-        suppression::record_feedback(queue, &event, settings).await?;
+        suppression::apply_bounce_or_complaint(queue, &event, settings).await?;
         marker.value = Some(Bytes::new());
         marker.expected = Some(record.revision);
         records.write(shard, vec![marker], Vec::new()).await?;

@@ -1,7 +1,7 @@
 //! Distinguishes a redacted recipient address in a complaint from an unrelated address.
 
 /// Words that stand in for a local part or a domain.
-const PLACEHOLDERS: [&str; 7] = [
+const REDACTION_PLACEHOLDERS: [&str; 7] = [
     "anonymized",
     "anonymous",
     "hidden",
@@ -21,9 +21,12 @@ pub(crate) fn may_be_redaction_of(named: &str, recipient: &str) -> bool {
     };
     let (real_local, real_domain) = recipient.rsplit_once('@').unwrap_or_default();
     let is_same_domain = domain == real_domain
-        || is_masked(domain, real_domain)
+        || is_masked_form_of(domain, real_domain)
         || domain.split('.').next().is_some_and(is_placeholder);
-    is_same_domain && (is_placeholder(local) || is_masked(local, real_local) || is_digest(local))
+    is_same_domain
+        && (is_placeholder(local)
+            || is_masked_form_of(local, real_local)
+            || looks_like_digest(local))
 }
 
 /// Returns whether `text` is a placeholder such as `redacted`, `[removed]` or `xxx`, or only
@@ -31,13 +34,13 @@ pub(crate) fn may_be_redaction_of(named: &str, recipient: &str) -> bool {
 fn is_placeholder(text: &str) -> bool {
     let word = text.trim_matches(|c: char| !c.is_alphanumeric());
     word.is_empty()
-        || PLACEHOLDERS.contains(&word)
+        || REDACTION_PLACEHOLDERS.contains(&word)
         || word.len() >= 3 && word.bytes().all(|b| b == b'x')
 }
 
 /// Returns whether `text` is a masked form of `real`, such as `b***b` for `bob`. The visible prefix
 /// and suffix must match.
-fn is_masked(text: &str, real: &str) -> bool {
+fn is_masked_form_of(text: &str, real: &str) -> bool {
     let (Some((start, _)), Some((_, end))) = (text.split_once('*'), text.rsplit_once('*')) else {
         return false;
     };
@@ -45,7 +48,7 @@ fn is_masked(text: &str, real: &str) -> bool {
 }
 
 /// Returns whether `text` looks like a digest in hexadecimal or padded base64.
-fn is_digest(text: &str) -> bool {
+fn looks_like_digest(text: &str) -> bool {
     let is_base64 = |b: u8| b.is_ascii_alphanumeric() || b"+/-_".contains(&b);
     let unpadded = text.trim_end_matches('=');
     text.len() >= DIGEST_CHARS_MIN

@@ -18,38 +18,38 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::address::{ADDRESS_VALIDITY_MS, DAY_MS, ReturnPathKey};
 
 /// Name of the record that stores the signing key. No tenant may read it.
-const KEY_RECORD: &[u8] = b"return-path/-/key";
+const SIGNING_KEY_RECORD_NAME: &[u8] = b"return-path/-/key";
 /// The shard that stores the key. Shard 0 always exists.
-const KEY_SHARD: u32 = 0;
+const SIGNING_KEY_SHARD: u32 = 0;
 /// How long mail waits for the return path signing key to load, with its SMTP connection open.
-const KEY_TIMEOUT: Duration = Duration::from_secs(10);
+const SIGNING_KEY_LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// After loading the return path signing key fails, how long to wait before trying again. Mail does
 /// not wait for the key in the meantime.
 const KEY_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum age of a message that gets a signed return path, in ms. For older mail the address would
 /// expire while next hops still retry.
-const AGE_MS_MAX: u64 = ADDRESS_VALIDITY_MS - 7 * DAY_MS;
+const SIGNED_MESSAGE_AGE_MS_MAX: u64 = ADDRESS_VALIDITY_MS - 7 * DAY_MS;
 
 /// Why the signing key cannot be loaded.
 #[derive(Clone, Debug, thiserror::Error)]
-pub enum KeyError {
+pub enum KeyLoadError {
     /// Reading or creating the key's record failed.
     #[error("the key for return paths cannot be loaded: {0}")]
     Call(CallError),
     /// The shard that stores the key did not answer in time.
-    #[error("the key for return paths cannot be loaded: shard {KEY_SHARD} does not answer")]
+    #[error("the key for return paths cannot be loaded: shard {SIGNING_KEY_SHARD} does not answer")]
     Timeout,
 }
 
 /// Signs return paths, and processes the mail that comes back to them.
 #[derive(Default)]
-pub struct ReturnPaths {
+pub struct ReturnPathService {
     key: OnceCell<ReturnPathKey>,
     /// Time and cause of the last failure to load the key. The lock is held while loading.
-    failure: Mutex<Option<(Instant, KeyError)>>,
+    failure: Mutex<Option<(Instant, KeyLoadError)>>,
 }
 
-impl ReturnPaths {
+impl ReturnPathService {
     /// Returns the signed return path for a queue item (message id and item number). `None` means
     /// that the item keeps its sender, who receives bounces directly.
     pub async fn sign(
@@ -66,11 +66,11 @@ impl ReturnPaths {
             return None;
         }
         let domain = catalog.return_path_domain(&message.tenant, sender.destination().as_str())?;
-        let signed = if catalog.events().days == 0 {
+        let signed = if catalog.event_history_settings().days == 0 {
             Err("history_off")
-        } else if !queue.records().available() {
+        } else if !queue.records_client().is_supported() {
             Err("old_format")
-        } else if handout.cluster_time_ms > item.0.timestamp_ms() + AGE_MS_MAX {
+        } else if handout.cluster_time_ms > item.0.timestamp_ms() + SIGNED_MESSAGE_AGE_MS_MAX {
             Err("too_old")
         } else {
             match self.key(queue).await {
@@ -85,7 +85,7 @@ impl ReturnPaths {
         signed.ok()
     }
 
-    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&ReturnPathKey, KeyError> {
+    pub(crate) async fn key(&self, queue: &QueueClient) -> Result<&ReturnPathKey, KeyLoadError> {
         if let Some(key) = self.key.get() {
             return Ok(key);
         }
@@ -96,11 +96,11 @@ impl ReturnPaths {
             return Err(error.clone());
         }
         // Box the future, so that it does not increase the size of every connection task.
-        let loading = Box::pin(self.key.get_or_try_init(|| load_key(queue)));
-        let error = match tokio::time::timeout(KEY_TIMEOUT, loading).await {
+        let loading = Box::pin(self.key.get_or_try_init(|| load_or_create_key(queue)));
+        let error = match tokio::time::timeout(SIGNING_KEY_LOAD_TIMEOUT, loading).await {
             Ok(Ok(key)) => return Ok(key),
-            Ok(Err(error)) => KeyError::Call(error),
-            Err(_) => KeyError::Timeout,
+            Ok(Err(error)) => KeyLoadError::Call(error),
+            Err(_) => KeyLoadError::Timeout,
         };
         tracing::warn!("{error}; mail keeps its own return path for a minute");
         *failure = Some((Instant::now(), error.clone()));
@@ -109,11 +109,11 @@ impl ReturnPaths {
 }
 
 /// Reads the key, creating it if missing. If nodes race, one write wins and all read that key.
-async fn load_key(queue: &QueueClient) -> Result<ReturnPathKey, CallError> {
-    let records = queue.records();
+async fn load_or_create_key(queue: &QueueClient) -> Result<ReturnPathKey, CallError> {
+    let records = queue.records_client();
     loop {
-        let key = Bytes::from_static(KEY_RECORD);
-        let mut found = records.get(KEY_SHARD, vec![key.clone()]).await?;
+        let key = Bytes::from_static(SIGNING_KEY_RECORD_NAME);
+        let mut found = records.get(SIGNING_KEY_SHARD, vec![key.clone()]).await?;
         if let Some(record) = found.pop().flatten() {
             return Ok(ReturnPathKey::new(&record.value));
         }
@@ -124,6 +124,8 @@ async fn load_key(queue: &QueueClient) -> Result<ReturnPathKey, CallError> {
             expected: Some(0),
             expires_ms: 0,
         };
-        records.write(KEY_SHARD, vec![write], Vec::new()).await?;
+        records
+            .write(SIGNING_KEY_SHARD, vec![write], Vec::new())
+            .await?;
     }
 }

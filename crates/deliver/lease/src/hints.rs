@@ -10,14 +10,14 @@ use std::time::Duration;
 use crate::Lane;
 
 /// Interval for removing expired backoffs.
-pub(super) const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const BACKOFF_PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A flow-control hint waiting to be sent to a queue node. Its current value is looked up when it
 /// is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Hint {
+pub(super) enum FlowControlHint {
     /// The number of unsettled items that this node wants for the destination changed.
-    Window(String),
+    WindowChanged(String),
     /// A backoff from the destination started.
     Busy(String),
     /// The backoff from the destination ended early.
@@ -29,19 +29,19 @@ pub(super) enum Hint {
 
 /// A deduplicated FIFO queue of the flow-control hints not yet sent on one lease stream.
 #[derive(Debug, Default)]
-pub(super) struct HintQueue {
-    order: VecDeque<Hint>,
-    known: HashSet<Hint>,
+pub(super) struct FlowControlHintQueue {
+    order: VecDeque<FlowControlHint>,
+    known: HashSet<FlowControlHint>,
 }
 
-impl HintQueue {
-    pub(super) fn push(&mut self, hint: Hint) {
+impl FlowControlHintQueue {
+    pub(super) fn push(&mut self, hint: FlowControlHint) {
         if self.known.insert(hint.clone()) {
             self.order.push_back(hint);
         }
     }
 
-    pub(super) fn pop(&mut self) -> Option<Hint> {
+    pub(super) fn pop(&mut self) -> Option<FlowControlHint> {
         let hint = self.order.pop_front()?;
         self.known.remove(&hint);
         Some(hint)

@@ -1,10 +1,10 @@
 //! Tracks the items leased to this node: their tokens, attempt stages and lease sessions. Time is
 //! passed in as an argument.
 //!
-//! Every externally visible step is checked here first: [`LeasedItems::begin`] before DATA,
-//! [`LeasedItems::pass_dot`] before the final dot. Both fail once a shard's leader has not
-//! responded for [`FENCE_TIMEOUT`], so the node stops sending before the leader reassigns its
-//! items.
+//! Every externally visible step is checked here first: [`LeasedItems::begin_transaction`] before
+//! DATA, [`LeasedItems::authorize_final_dot`] before the final dot. Both fail once a shard's leader
+//! has not responded for [`LEASE_CONFIRMATION_TIMEOUT`], so the node stops sending before the
+//! leader reassigns its items.
 
 #[cfg(test)]
 pub mod tests;
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 use proto::v1;
 
 use crate::ItemId;
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{DeliveryBug as Bug, planted};
 
 /// A lease session not confirmed for this long is permanently dead. The leader waits 30 s from a
 /// later point, which leaves ten seconds for clock drift, a slow commit and scheduling delay.
-pub const FENCE_TIMEOUT: Duration = Duration::from_secs(20);
+pub const LEASE_CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Number of finished lease grants remembered by token: about 30 s on a busy node, or 3 MiB. A
 /// stalled leader may resend one when it resumes, though usually on a stream that is already
@@ -31,7 +31,7 @@ const FINISHED_GRANTS_MAX: usize = 32 * 1024;
 const BODY_CREDIT_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Returns the bytes of flow-control credit that a leased item consumes.
-pub fn credit_bytes(handout: &v1::Handout) -> u64 {
+pub fn flow_control_bytes(handout: &v1::Handout) -> u64 {
     handout
         .message
         .as_ref()
@@ -40,7 +40,7 @@ pub fn credit_bytes(handout: &v1::Handout) -> u64 {
 
 /// The progress of an item's delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Stage {
+pub enum AttemptStage {
     /// Waiting for a connection.
     Queued,
     /// In a transaction, before its final dot.
@@ -63,7 +63,7 @@ pub struct LeasedItem {
     /// The lease session that holds the item.
     pub session: u64,
     /// The progress of the delivery attempt.
-    pub stage: Stage,
+    pub stage: AttemptStage,
     /// Bytes of flow-control credit that the item consumes.
     pub bytes: u64,
     /// Serial number of the stream to which the item's credit is returned, or 0 for none.
@@ -82,7 +82,7 @@ pub struct LeasedItem {
 
 /// Why an attempt must stop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopReason {
+pub enum AttemptStopReason {
     /// The lease session is dead or has gone unconfirmed for too long. Release the item.
     Fenced,
     /// The lease was revoked. Forget the item.
@@ -91,7 +91,7 @@ pub enum StopReason {
 
 /// The result of registering an item that the queue has leased to this node.
 #[derive(Debug, PartialEq, Eq)]
-pub enum HandoutOutcome {
+pub enum LeaseGrantOutcome {
     /// A new attempt should start.
     New,
     /// No new attempt is needed: the lease grant is a duplicate, is stale, or only gives the
@@ -121,9 +121,10 @@ pub enum SettleAck {
 }
 
 #[derive(Debug)]
-struct Session {
+struct ShardLeaseSession {
     id: u64,
-    /// Send time of the latest request that the leader answered.
+    /// When this node sent the latest request of this lease session that the shard's leader
+    /// answered.
     confirmed_at: Instant,
 }
 
@@ -133,7 +134,7 @@ pub struct LeasedItems {
     fence_timeout: Duration,
     /// The leased items. An ordered map, so that the same inputs produce the same requests.
     pub(crate) items: BTreeMap<ItemId, LeasedItem>,
-    sessions: HashMap<u32, Session>,
+    sessions: HashMap<u32, ShardLeaseSession>,
     /// Lease tokens of released items that the queue has not acknowledged. A reopened stream may
     /// resend these lease grants.
     released: HashMap<ItemId, u64>,
@@ -164,7 +165,8 @@ impl LeasedItems {
 
     /// Records a shard's new lease session. `confirmed_at` is when it was requested.
     pub fn open_session(&mut self, shard: u32, id: u64, confirmed_at: Instant) {
-        self.sessions.insert(shard, Session { id, confirmed_at });
+        self.sessions
+            .insert(shard, ShardLeaseSession { id, confirmed_at });
     }
 
     /// Extends a lease session after the leader answered a request sent at `sent`.
@@ -192,60 +194,60 @@ impl LeasedItems {
     }
 
     /// Registers an item that the queue has leased to this node on the stream `link`.
-    pub fn accept_handout(
+    pub fn register_lease_grant(
         &mut self,
         item: ItemId,
         shard: u32,
         link: u64,
         handout: &v1::Handout,
-    ) -> HandoutOutcome {
+    ) -> LeaseGrantOutcome {
         let recipients: Vec<u32> = handout
             .recipients
             .iter()
             .map(|recipient| recipient.recipient)
             .collect();
         if self.released.get(&item) == Some(&handout.token) {
-            return HandoutOutcome::Known;
+            return LeaseGrantOutcome::Known;
         }
-        // An item's tokens only increase, so this grant is already settled or released and comes
-        // from a stale leader.
+        // An item's lease tokens only increase, so a grant with an older or equal token was already
+        // settled or released. It comes from a stale leader and is ignored.
         if self
             .finished
             .get(&item)
             .is_some_and(|last_token| *last_token >= handout.token)
         {
-            return HandoutOutcome::Known;
+            return LeaseGrantOutcome::Known;
         }
         // A newer grant during a pending deferral means the queue has applied the deferral. Start
         // the next attempt.
         let next = |held: &LeasedItem| {
-            held.stage == Stage::Settling && !held.delivered && held.token < handout.token
+            held.stage == AttemptStage::Settling && !held.delivered && held.token < handout.token
         };
         if let Some(held) = self.items.get_mut(&item).filter(|held| !next(held)) {
             if held.token > handout.token {
-                return HandoutOutcome::Known; // An older grant, sent again: ours is newer.
+                return LeaseGrantOutcome::Known; // An older grant, sent again: ours is newer.
             }
             if held.recipients != recipients
-                && held.stage < Stage::PastDot
+                && held.stage < AttemptStage::PastDot
                 && held.token != handout.token
             {
                 held.revoked = true;
-                return HandoutOutcome::Refused;
+                return LeaseGrantOutcome::Refused;
             }
             // The item was leased again during the attempt. Continue under the new token, which a
             // revocation of the earlier grant does not affect.
             held.revoked &= held.token == handout.token;
             (held.token, held.session) = (handout.token, handout.session);
-            return HandoutOutcome::Known;
+            return LeaseGrantOutcome::Known;
         }
-        let bytes = credit_bytes(handout);
+        let bytes = flow_control_bytes(handout);
         let (token, session) = (handout.token, handout.session);
         let held = LeasedItem {
             shard,
             token,
             first_token: token,
             session,
-            stage: Stage::Queued,
+            stage: AttemptStage::Queued,
             bytes,
             stream_serial: link,
             recipients,
@@ -253,14 +255,20 @@ impl LeasedItems {
             revoked: false,
             withdrawn: false,
         };
-        // Return the credit of any attempt being replaced.
+        // If this grant replaces an earlier attempt for the item, remove that attempt and free its
+        // flow-control credit.
         self.drop_item(item);
         self.items.insert(item, held);
-        HandoutOutcome::New
+        LeaseGrantOutcome::New
     }
 
     /// Restores an item from the journal, past the final dot or settling. It belongs to no stream.
-    pub fn restore(&mut self, item: ItemId, request: &v1::SettleRequest, stage: Stage) {
+    pub fn restore_from_journal(
+        &mut self,
+        item: ItemId,
+        request: &v1::SettleRequest,
+        stage: AttemptStage,
+    ) {
         let recipients = request
             .results
             .iter()
@@ -280,55 +288,67 @@ impl LeasedItems {
             withdrawn: false,
         };
         self.items.insert(item, held);
-        if stage == Stage::Settling {
+        if stage == AttemptStage::Settling {
             self.recovered.insert(item);
         }
     }
 
     /// Records that an item is settled. Returns `true` if its results came from the journal and
     /// were blocking its shard's lease session.
-    pub fn finish_recovered(&mut self, item: ItemId) -> bool {
+    pub fn mark_recovered_item_settled(&mut self, item: ItemId) -> bool {
         self.recovered.remove(&item)
     }
 
     /// Starts a transaction for an item, if its lease is still valid.
-    pub fn begin(&mut self, item: ItemId, now: Instant) -> Result<(), StopReason> {
+    pub fn begin_transaction(
+        &mut self,
+        item: ItemId,
+        now: Instant,
+    ) -> Result<(), AttemptStopReason> {
         if self.is_withdrawn(item) {
-            return Err(StopReason::Fenced);
+            return Err(AttemptStopReason::Fenced);
         }
-        self.advance(item, Stage::Sending, now).map(drop)
+        self.advance_stage_if_leased(item, AttemptStage::Sending, now)
+            .map(drop)
     }
 
     /// Checks that the final dot, or a further transaction after one, may be sent, and marks the
     /// item as possibly delivered. Returns its token and lease session.
-    pub fn pass_dot(&mut self, item: ItemId, now: Instant) -> Result<(u64, u64), StopReason> {
-        self.advance(item, Stage::PastDot, now)
-    }
-
-    fn advance(
+    pub fn authorize_final_dot(
         &mut self,
         item: ItemId,
-        stage: Stage,
         now: Instant,
-    ) -> Result<(u64, u64), StopReason> {
+    ) -> Result<(u64, u64), AttemptStopReason> {
+        self.advance_stage_if_leased(item, AttemptStage::PastDot, now)
+    }
+
+    fn advance_stage_if_leased(
+        &mut self,
+        item: ItemId,
+        stage: AttemptStage,
+        now: Instant,
+    ) -> Result<(u64, u64), AttemptStopReason> {
         let held = self
             .items
             .get(&item)
             .filter(|held| !held.revoked)
-            .ok_or(StopReason::Revoked)?;
+            .ok_or(AttemptStopReason::Revoked)?;
         let live = self.live_session(held.shard, now);
         if live.is_none_or(|live| live != held.session && !planted(Bug::SendsUnderWrongSession)) {
-            return Err(StopReason::Fenced);
+            return Err(AttemptStopReason::Fenced);
         }
-        let held = self.items.get_mut(&item).ok_or(StopReason::Revoked)?;
+        let held = self
+            .items
+            .get_mut(&item)
+            .ok_or(AttemptStopReason::Revoked)?;
         held.stage = stage;
         Ok((held.token, held.session))
     }
 
     /// Marks an item as waiting for another connection.
-    pub fn requeue(&mut self, item: ItemId) {
+    pub fn mark_waiting_for_connection(&mut self, item: ItemId) {
         if let Some(held) = self.items.get_mut(&item) {
-            held.stage = Stage::Queued;
+            held.stage = AttemptStage::Queued;
         }
     }
 
@@ -336,7 +356,7 @@ impl LeasedItems {
     /// and lease session to settle with, or `None` if the item is not leased.
     pub fn begin_settle(&mut self, item: ItemId, delivered: bool) -> Option<(u64, u64)> {
         let held = self.items.get_mut(&item)?;
-        held.stage = Stage::Settling;
+        held.stage = AttemptStage::Settling;
         held.delivered = delivered;
         Some((held.token, held.session))
     }
@@ -363,7 +383,7 @@ impl LeasedItems {
             return SettleAck::Stale;
         }
         match held.stage {
-            Stage::Settling => SettleAck::Regranted {
+            AttemptStage::Settling => SettleAck::Regranted {
                 token: held.token,
                 session: held.session,
             },
@@ -374,7 +394,7 @@ impl LeasedItems {
     /// Removes an item and frees its flow-control credit.
     pub fn drop_item(&mut self, item: ItemId) -> Option<LeasedItem> {
         let held = self.items.remove(&item)?;
-        self.record_finished(item, held.token);
+        self.remember_finished_grant(item, held.token);
         if held.stream_serial != 0 {
             let (items, bytes) = self.freed.entry(held.stream_serial).or_default();
             *items += 1;
@@ -383,7 +403,7 @@ impl LeasedItems {
         Some(held)
     }
 
-    fn record_finished(&mut self, item: ItemId, token: u64) {
+    fn remember_finished_grant(&mut self, item: ItemId, token: u64) {
         if planted(Bug::ForgetsGrants) {
             return;
         }
@@ -404,7 +424,7 @@ impl LeasedItems {
 
     /// Removes an item in order to return it unattempted. Returns its shard, token and lease
     /// session.
-    pub fn release(&mut self, item: ItemId) -> Option<(u32, u64, u64)> {
+    pub fn remove_for_release(&mut self, item: ItemId) -> Option<(u32, u64, u64)> {
         let held = self.drop_item(item)?;
         self.released.insert(item, held.token);
         Some((held.shard, held.token, held.session))
@@ -412,18 +432,22 @@ impl LeasedItems {
 
     /// Removes an item whose attempt was stopped. Returns the shard, token and lease session of the
     /// grant to release. After a revocation, only a newer grant needs releasing.
-    pub fn give_up(&mut self, item: ItemId, stop: StopReason) -> Option<(u32, u64, u64)> {
-        if stop == StopReason::Revoked && self.items.get(&item)?.revoked {
+    pub fn remove_stopped_item(
+        &mut self,
+        item: ItemId,
+        stop: AttemptStopReason,
+    ) -> Option<(u32, u64, u64)> {
+        if stop == AttemptStopReason::Revoked && self.items.get(&item)?.revoked {
             self.drop_item(item);
             return None;
         }
-        self.release(item)
+        self.remove_for_release(item)
     }
 
-    /// Records the release of a grant that was never accepted. The queue may resend it before it
-    /// sees the release.
+    /// Records that this node is releasing a lease grant that it never accepted. The queue may
+    /// resend the grant before it sees the release, and that copy must be ignored.
     pub fn record_refused_grant(&mut self, item: ItemId, token: u64) {
-        self.record_finished(item, token);
+        self.remember_finished_grant(item, token);
         self.released.insert(item, token);
     }
 
@@ -435,7 +459,12 @@ impl LeasedItems {
     /// Charges the flow-control credit of items from closed streams to the new stream `to`, up to
     /// its credit limit `share` (items, bytes). Otherwise each reconnect would add a full allowance
     /// of credit. Returns the amount charged.
-    pub fn charge_orphans(&mut self, live: &[u64], to: u64, share: (u32, u64)) -> (u32, u64) {
+    pub fn charge_closed_streams_items_to(
+        &mut self,
+        live: &[u64],
+        to: u64,
+        share: (u32, u64),
+    ) -> (u32, u64) {
         let (mut items, mut bytes) = (0, 0);
         for held in self.items.values_mut() {
             if items == share.0 || bytes >= share.1 {
@@ -451,26 +480,26 @@ impl LeasedItems {
     }
 
     /// Takes the freed flow-control credit, by stream.
-    pub fn take_freed(&mut self) -> HashMap<u64, (u32, u64)> {
+    pub fn take_freed_credit(&mut self) -> HashMap<u64, (u32, u64)> {
         std::mem::take(&mut self.freed)
     }
 
     /// Returns the item credit that is freed but not yet returned to the queue.
-    pub fn freed_items(&self) -> u32 {
+    pub fn freed_item_credit(&self) -> u32 {
         self.freed.values().map(|(items, _)| items).sum()
     }
 
     /// Returns the items that have not reached the final dot.
     pub fn items_before_final_dot(&self) -> Vec<ItemId> {
-        self.items_in_stage(|stage| stage < Stage::PastDot)
+        self.items_in_stage(|stage| stage < AttemptStage::PastDot)
     }
 
     /// Returns the items past the final dot whose results are unknown.
     pub fn ambiguous_items(&self) -> Vec<ItemId> {
-        self.items_in_stage(|stage| stage == Stage::PastDot)
+        self.items_in_stage(|stage| stage == AttemptStage::PastDot)
     }
 
-    fn items_in_stage(&self, stage: impl Fn(Stage) -> bool) -> Vec<ItemId> {
+    fn items_in_stage(&self, stage: impl Fn(AttemptStage) -> bool) -> Vec<ItemId> {
         let items = self.items.iter();
         items
             .filter(|(_, held)| stage(held.stage))
@@ -486,7 +515,7 @@ impl LeasedItems {
     }
 
     /// Moves an item whose final dot has been sent to a new lease session and token.
-    pub fn adopt(&mut self, item: ItemId, token: u64, session: u64) {
+    pub fn move_to_session(&mut self, item: ItemId, token: u64, session: u64) {
         if let Some(held) = self.items.get_mut(&item) {
             (held.token, held.session) = (token, session);
         }
@@ -494,22 +523,24 @@ impl LeasedItems {
 
     /// Lists the items held under a shard's lease session, for `Reattach`.
     pub fn items_in_session(&self, shard: u32, session: u64) -> Vec<v1::HeldItem> {
-        self.list(|held| held.shard == shard && held.session == session)
+        self.held_items_matching(|held| held.shard == shard && held.session == session)
     }
 
     /// Lists the items that must stay leased under a new session: those possibly delivered or being
     /// settled.
     pub fn items_past_final_dot(&self, shard: u32) -> Vec<v1::HeldItem> {
         let claims = !planted(Bug::PastDotItemsNotClaimed);
-        self.list(|held| held.shard == shard && held.stage >= Stage::PastDot && claims)
+        self.held_items_matching(|held| {
+            held.shard == shard && held.stage >= AttemptStage::PastDot && claims
+        })
     }
 
-    fn list(&self, which: impl Fn(&LeasedItem) -> bool) -> Vec<v1::HeldItem> {
+    fn held_items_matching(&self, which: impl Fn(&LeasedItem) -> bool) -> Vec<v1::HeldItem> {
         let held = self.items.iter().filter(|(_, held)| which(held));
         held.map(|(item, held)| v1::HeldItem {
             item: Some(item.to_wire()),
             token: held.token,
-            past_dot: held.stage >= Stage::PastDot,
+            past_dot: held.stage >= AttemptStage::PastDot,
         })
         .collect()
     }
@@ -530,16 +561,19 @@ impl LeasedItems {
 /// A withdrawal only sets a flag. The task that has the item releases it, so the item cannot be
 /// leased again while an old copy still waits for a connection.
 impl LeasedItems {
-    /// Returns whether an item was withdrawn before its final dot and must be released.
+    /// Returns whether an operator held or dropped the item before its final dot was sent, so that
+    /// its lease must be released.
     pub fn is_withdrawn(&self, item: ItemId) -> bool {
         let held = self.get(item);
-        held.is_some_and(|held| held.withdrawn && held.stage < Stage::PastDot)
+        held.is_some_and(|held| held.withdrawn && held.stage < AttemptStage::PastDot)
     }
 
-    /// Returns the withdrawn items that are waiting for a connection.
-    pub fn withdrawn(&self) -> BTreeSet<ItemId> {
+    /// Returns the items that an operator held or dropped and that are still waiting for a
+    /// connection.
+    pub fn waiting_withdrawn_items(&self) -> BTreeSet<ItemId> {
         let all = self.items.iter();
-        let withdrawn = all.filter(|(_, held)| held.withdrawn && held.stage == Stage::Queued);
+        let withdrawn =
+            all.filter(|(_, held)| held.withdrawn && held.stage == AttemptStage::Queued);
         withdrawn.map(|(item, _)| *item).collect()
     }
 }

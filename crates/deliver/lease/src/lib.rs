@@ -13,14 +13,14 @@
 
 mod hints;
 mod item;
+mod lane;
 mod leased;
 mod lost;
 pub mod outcomes;
-mod parks;
 mod pause;
 mod planted;
 mod shard;
-pub mod sharing;
+pub mod signature_sharing;
 #[cfg(test)]
 mod tests;
 pub mod transaction;
@@ -32,21 +32,21 @@ use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 
-use hints::{Hint, HintQueue, PRUNE_INTERVAL};
+use hints::{BACKOFF_PRUNE_INTERVAL, FlowControlHint, FlowControlHintQueue};
+use lane::PENDING_PARKS_MAX;
 use lost::{LostSessions, OutageLogged};
-use parks::PENDING_PARKS_MAX;
-use planted::{Mutation as Bug, planted};
-use shard::{OPEN_TIMEOUT, Shard};
+use planted::{DeliveryBug as Bug, planted};
+use shard::{OPEN_SESSION_TIMEOUT, ShardSession};
 
 pub use item::ItemId;
+pub use lane::Lane;
 pub use leased::{
-    FENCE_TIMEOUT, HandoutOutcome, LeasedItem, LeasedItems, SettleAck, Stage, StopReason,
-    credit_bytes,
+    AttemptStage, AttemptStopReason, LEASE_CONFIRMATION_TIMEOUT, LeaseGrantOutcome, LeasedItem,
+    LeasedItems, SettleAck, flow_control_bytes,
 };
-pub use parks::Lane;
-pub use pause::{Pause, PauseCause};
+pub use pause::{LeasePause, LeasePauseCause};
 #[cfg(feature = "planted-bugs")]
-pub use planted::{Mutation, plant};
+pub use planted::{DeliveryBug, set_planted_bug};
 
 /// Keepalive interval for lease sessions. Three keepalives may be lost before the node fences
 /// itself.
@@ -61,17 +61,17 @@ pub const LEASED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Default limit on unsettled items that the queue leases to this node per destination, tenant and
 /// traffic class (`queue.proto`).
-pub const WINDOW_DEFAULT: u32 = 20;
+pub const LEASE_WINDOW_DEFAULT_ITEMS: u32 = 20;
 
 /// Delay before retrying a shard that rejected or ended a lease session.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+const SESSION_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of destinations with a custom window (limit on unsettled leased items). Further
 /// destinations use the default window.
-const WINDOWS_MAX: usize = 10_000;
+const CUSTOM_LEASE_WINDOWS_MAX: usize = 10_000;
 
 /// Maximum destinations in backoff at once. Matches the queue's limit per delivery node.
-const BACKOFFS_MAX: usize = 100_000;
+const DESTINATIONS_IN_BACKOFF_MAX: usize = 100_000;
 
 /// Maximum number of unsent requests to pause (park) or resume (wake) leasing for a lane, per
 /// stream. Dropping a pause only costs one extra leased item, but dropping a resume delays mail
@@ -108,50 +108,50 @@ pub enum Effect {
 #[derive(Debug)]
 struct QueueStream {
     serial: u64,
-    /// Flow-control credit, in queue items, not yet sent to the queue node.
+    /// Flow-control credit, in queue items, not yet granted to the queue node.
     items: u32,
     bytes: u64,
     /// Unsent per-destination hints for the queue node: window sizes, backoffs and lane pauses.
-    hints: HintQueue,
+    hints: FlowControlHintQueue,
     /// The latest pause for each lane (destination, tenant and class) with an unsent entry in
     /// `hints`. `None` resumes leasing for the lane.
-    parks: HashMap<Lane, Option<Pause>>,
+    parks: HashMap<Lane, Option<LeasePause>>,
 }
 
 /// Manages this node's lease sessions, streams and flow-control credit.
 #[derive(Debug)]
-pub struct Leases {
+pub struct LeaseManager {
     keepalive_interval: Duration,
     /// Maximum leased items across all shards.
     items_max: u32,
-    shards: Vec<Shard>,
-    links: BTreeMap<String, QueueStream>,
+    shards: Vec<ShardSession>,
+    streams: BTreeMap<String, QueueStream>,
     last_serial: u64,
     /// Sequence number of the last `OpenSession`, across all shards.
     last_open_sequence: u64,
     nodes: u32,
     windows: HashMap<String, u32>,
-    backoffs: HashMap<String, (Instant, Pause)>,
+    backoffs: HashMap<String, (Instant, LeasePause)>,
     /// When expired entries were last removed from `backoffs`.
     last_pruned_at: Option<Instant>,
     /// Items recovered from the journal, by shard, until the new lease session reports whether it
     /// kept them.
     recovered: HashMap<u32, Vec<(ItemId, v1::SettleRequest)>>,
-    leaving: bool,
+    draining: bool,
     lost_sessions: LostSessions,
     /// The message that the previous process crashed on.
     crashed_on: Option<message::Ulid>,
 }
 
-impl Leases {
+impl LeaseManager {
     /// Creates a manager with no shards until the topology is set. `items_max` limits leased items
     /// and is usually [`LEASED_ITEMS_MAX`].
-    pub fn new(keepalive_interval: Duration, items_max: u32) -> Leases {
-        Leases {
+    pub fn new(keepalive_interval: Duration, items_max: u32) -> LeaseManager {
+        LeaseManager {
             keepalive_interval,
             items_max,
             shards: Vec::new(),
-            links: BTreeMap::new(),
+            streams: BTreeMap::new(),
             last_serial: 0,
             last_open_sequence: 0,
             nodes: 1,
@@ -159,7 +159,7 @@ impl Leases {
             backoffs: HashMap::new(),
             last_pruned_at: None,
             recovered: HashMap::new(),
-            leaving: false,
+            draining: false,
             lost_sessions: LostSessions::default(),
             crashed_on: None,
         }
@@ -168,22 +168,22 @@ impl Leases {
     /// Registers a journal result that must be settled before the shard's first lease session
     /// opens.
     pub fn add_recovered_result(&mut self, shard: u32) {
-        self.shard(shard).recovered_results += 1;
+        self.shard_state_mut(shard).recovered_results += 1;
     }
 
     /// Records that one of a shard's journal results has been settled.
     pub fn recovered_result_settled(&mut self, shard: u32) {
-        let shard = self.shard(shard);
+        let shard = self.shard_state_mut(shard);
         shard.recovered_results = shard.recovered_results.saturating_sub(1);
     }
 
     /// Tells every shard, with its first lease session, which message crashed the previous process.
-    pub fn report_crash(&mut self, message: message::Ulid) {
+    pub fn report_crash_causing_message(&mut self, message: message::Ulid) {
         self.crashed_on = Some(message);
     }
 
-    /// Registers a journal item that is past its final dot. It must already be among the leased
-    /// items.
+    /// Registers an item recovered from the journal whose final dot (end of SMTP DATA) may have
+    /// been sent. The item must already be among the leased items.
     pub fn add_recovered_item(&mut self, shard: u32, item: ItemId, if_lost: v1::SettleRequest) {
         self.recovered
             .entry(shard)
@@ -196,7 +196,7 @@ impl Leases {
     pub fn set_topology(&mut self, leaders: &[(u32, Option<String>)], nodes: usize) -> Vec<String> {
         self.nodes = u32::try_from(nodes).unwrap_or(u32::MAX).max(1);
         for (shard, leader) in leaders {
-            let shard = self.shard(*shard);
+            let shard = self.shard_state_mut(*shard);
             if shard.leader != *leader {
                 shard.leader.clone_from(leader);
                 shard.link = None;
@@ -213,20 +213,20 @@ impl Leases {
         addresses
     }
 
-    /// Registers a new stream to a queue node and returns its serial number. Items from closed
-    /// streams are charged to its credit.
-    pub fn link_up(&mut self, address: &str, leased: &mut LeasedItems) -> u64 {
+    /// Registers a new stream to a queue node and returns its serial number. Items leased over
+    /// streams that have since closed count against the new stream's flow-control credit.
+    pub fn handle_stream_opened(&mut self, address: &str, leased: &mut LeasedItems) -> u64 {
         self.last_serial += 1;
         let share = (
             (self.items_max / self.nodes).max(1),
             (LEASED_BYTES_MAX / u64::from(self.nodes)).max(1),
         );
-        self.links.remove(address);
-        let live: Vec<u64> = self.links.values().map(|link| link.serial).collect();
-        let (items, bytes) = leased.charge_orphans(&live, self.last_serial, share);
-        let mut hints = HintQueue::default();
+        self.streams.remove(address);
+        let live: Vec<u64> = self.streams.values().map(|link| link.serial).collect();
+        let (items, bytes) = leased.charge_closed_streams_items_to(&live, self.last_serial, share);
+        let mut hints = FlowControlHintQueue::default();
         for destination in self.windows.keys() {
-            hints.push(Hint::Window(destination.clone()));
+            hints.push(FlowControlHint::WindowChanged(destination.clone()));
         }
         let link = QueueStream {
             serial: self.last_serial,
@@ -235,18 +235,18 @@ impl Leases {
             hints,
             parks: HashMap::new(),
         };
-        self.links.insert(address.to_string(), link);
+        self.streams.insert(address.to_string(), link);
         self.last_serial
     }
 
     /// Removes the stream with this serial number.
-    pub fn link_down(&mut self, address: &str, serial: u64) {
+    pub fn handle_stream_closed(&mut self, address: &str, serial: u64) {
         if self
-            .links
+            .streams
             .get(address)
             .is_some_and(|link| link.serial == serial)
         {
-            self.links.remove(address);
+            self.streams.remove(address);
         }
         for shard in self
             .shards
@@ -258,42 +258,43 @@ impl Leases {
         }
     }
 
-    /// Starts draining: no more lease sessions are opened and no more credit is granted.
+    /// Starts draining: no more lease sessions are opened and no more flow-control credit is
+    /// granted.
     pub fn start_draining(&mut self) {
-        self.leaving = true;
+        self.draining = true;
     }
 
     /// Returns whether the node is draining.
-    pub fn is_leaving(&self) -> bool {
-        self.leaving
+    pub fn is_draining(&self) -> bool {
+        self.draining
     }
 
     /// Returns freed flow-control credit to a stream.
     fn return_credit(&mut self, serial: u64, items: u32, bytes: u64) {
         let items_max = self.items_max;
-        if let Some(link) = self.links.values_mut().find(|link| link.serial == serial) {
+        if let Some(link) = self.streams.values_mut().find(|link| link.serial == serial) {
             link.items = (link.items + items).min(items_max);
             link.bytes = (link.bytes + bytes).min(LEASED_BYTES_MAX);
         }
     }
 
-    /// Runs timers: fences, opens, reattaches and renews sessions, and grants credit. Call after
-    /// every input and at short intervals.
+    /// Runs the timers: abandons timed-out lease sessions, opens, reattaches and renews sessions,
+    /// and grants flow-control credit. Call after every input and at short intervals.
     pub fn tick(&mut self, leased: &mut LeasedItems, now: Instant, out: &mut Vec<Effect>) {
         for number in 0..self.shards.len() {
-            self.tick_shard(number, leased, now, out);
+            self.tick_shard_session(number, leased, now, out);
         }
-        for (serial, (items, bytes)) in leased.take_freed() {
+        for (serial, (items, bytes)) in leased.take_freed_credit() {
             self.return_credit(serial, items, bytes);
         }
         self.prune_if_due(now);
-        if self.leaving {
+        if self.draining {
             return;
         }
         if self.is_ready() {
             self.lost_sessions.record_recovery(now);
         }
-        for (address, link) in &mut self.links {
+        for (address, link) in &mut self.streams {
             // Send flow-control credit only once a lease session is open, since nothing can be
             // leased before that.
             let open = self
@@ -360,7 +361,7 @@ impl Leases {
                     metrics::counter!("postroad_lease_sessions_ended_total").increment(1);
                     leased.end_session(id);
                     shard.close();
-                    shard.retry_at = Some(now + RETRY_AFTER);
+                    shard.retry_at = Some(now + SESSION_RETRY_DELAY);
                 }
             }
             Some(Event::Revoke(item)) => {
@@ -377,7 +378,7 @@ impl Leases {
                 let shard = &mut self.shards[id as usize];
                 if shard.link == Some(serial) {
                     (shard.link, shard.pending_open) = (None, None);
-                    shard.retry_at = Some(now + RETRY_AFTER);
+                    shard.retry_at = Some(now + SESSION_RETRY_DELAY);
                 }
             }
             Some(Event::NotOpened(refused)) => {
@@ -387,7 +388,7 @@ impl Leases {
                     .is_some_and(|(sequence, _)| sequence == refused.sequence)
                 {
                     (shard.link, shard.pending_open) = (None, None);
-                    shard.retry_at = Some(now + RETRY_AFTER);
+                    shard.retry_at = Some(now + SESSION_RETRY_DELAY);
                 }
             }
             None => {}
@@ -396,7 +397,7 @@ impl Leases {
 
     /// Returns whether every known shard has a lease session.
     pub fn is_ready(&self) -> bool {
-        !self.leaving
+        !self.draining
             && !self.shards.is_empty()
             && self.shards.iter().all(|shard| shard.session.is_some())
     }
@@ -408,17 +409,17 @@ impl Leases {
     }
 
     fn outage_logged(&self) -> OutageLogged {
-        if self.links.is_empty() {
+        if self.streams.is_empty() {
             OutageLogged::Yes
         } else {
             OutageLogged::No
         }
     }
 
-    fn shard(&mut self, number: u32) -> &mut Shard {
+    fn shard_state_mut(&mut self, number: u32) -> &mut ShardSession {
         let number = number as usize;
         if self.shards.len() <= number {
-            self.shards.resize_with(number + 1, Shard::default);
+            self.shards.resize_with(number + 1, ShardSession::default);
         }
         &mut self.shards[number]
     }
@@ -426,7 +427,7 @@ impl Leases {
 
 /// Handles events from a shard leader: newly leased items, opened lease sessions and `StillWorking`
 /// probes.
-impl Leases {
+impl LeaseManager {
     fn handle_handout(
         &mut self,
         serial: u64,
@@ -435,7 +436,7 @@ impl Leases {
         leased: &mut LeasedItems,
         out: &mut Vec<Effect>,
     ) {
-        let bytes = crate::leased::credit_bytes(&handout);
+        let bytes = crate::leased::flow_control_bytes(&handout);
         let shard = &self.shards[id as usize];
         let Some(item) = ItemId::from_wire(handout.item.as_ref()) else {
             return;
@@ -459,10 +460,10 @@ impl Leases {
             });
             return;
         }
-        match leased.accept_handout(item, id, serial, &handout) {
-            HandoutOutcome::New => out.push(Effect::Work(id, Box::new(handout))),
-            HandoutOutcome::Known => self.return_credit(serial, 1, bytes),
-            HandoutOutcome::Refused => {
+        match leased.register_lease_grant(item, id, serial, &handout) {
+            LeaseGrantOutcome::New => out.push(Effect::Work(id, Box::new(handout))),
+            LeaseGrantOutcome::Known => self.return_credit(serial, 1, bytes),
+            LeaseGrantOutcome::Refused => {
                 self.return_credit(serial, 1, bytes);
                 leased.record_refused_grant(item, handout.token);
                 out.push(Effect::Release {
@@ -510,7 +511,7 @@ impl Leases {
             let Some(item) = ItemId::from_wire(kept.item.as_ref()) else {
                 continue;
             };
-            leased.adopt(item, kept.token, opened.session);
+            leased.move_to_session(item, kept.token, opened.session);
             if let Some(at) = recovered.iter().position(|(known, _)| *known == item) {
                 let (_, if_lost) = recovered.swap_remove(at);
                 leased.begin_settle(item, any_delivered(&if_lost.results));
@@ -532,8 +533,8 @@ impl Leases {
             }
         }
         for (item, if_lost) in recovered {
-            // A success counts regardless of who holds the lease now. The queue rejects the other
-            // results as stale.
+            // A successful delivery counts regardless of which node holds the lease now. The queue
+            // rejects any other result as stale.
             if any_delivered(&if_lost.results) {
                 leased.begin_settle(item, true);
                 out.push(Effect::SettleRecovered(if_lost));
@@ -559,7 +560,7 @@ impl Leases {
         };
         match leased.get(item).filter(|held| held.token == probe.token) {
             Some(held) => {
-                let past_dot = held.stage >= crate::leased::Stage::PastDot;
+                let past_dot = held.stage >= crate::leased::AttemptStage::PastDot;
                 let items = vec![v1::HeldItem {
                     item: Some(item.to_wire()),
                     token: probe.token,
@@ -587,57 +588,64 @@ impl Leases {
     }
 }
 
-impl Leases {
+impl LeaseManager {
     /// Sets a destination's window: how many unsettled items each shard may lease to this node per
     /// tenant and traffic class.
-    pub fn set_window(&mut self, destination: &str, items: u32) {
+    pub fn set_lease_window(&mut self, destination: &str, items: u32) {
         let before = self.windows.get(destination).copied();
-        if before.unwrap_or(WINDOW_DEFAULT) == items {
+        if before.unwrap_or(LEASE_WINDOW_DEFAULT_ITEMS) == items {
             return;
         }
-        if items == WINDOW_DEFAULT {
+        if items == LEASE_WINDOW_DEFAULT_ITEMS {
             self.windows.remove(destination);
-        } else if self.windows.len() < WINDOWS_MAX || before.is_some() {
+        } else if self.windows.len() < CUSTOM_LEASE_WINDOWS_MAX || before.is_some() {
             self.windows.insert(destination.to_string(), items);
         } else {
             return;
         }
-        for link in self.links.values_mut() {
-            link.hints.push(Hint::Window(destination.to_string()));
+        for link in self.streams.values_mut() {
+            link.hints
+                .push(FlowControlHint::WindowChanged(destination.to_string()));
         }
     }
 
     /// Asks the queue to lease no items for a destination during a backoff.
-    pub fn start_backoff(&mut self, destination: &str, pause: Pause, now: Instant) {
-        if self.backoffs.len() >= BACKOFFS_MAX && !self.backoffs.contains_key(destination) {
-            self.prune(now);
+    pub fn start_backoff(&mut self, destination: &str, pause: LeasePause, now: Instant) {
+        if self.backoffs.len() >= DESTINATIONS_IN_BACKOFF_MAX
+            && !self.backoffs.contains_key(destination)
+        {
+            self.prune_expired_backoffs(now);
         }
-        if self.backoffs.len() < BACKOFFS_MAX || self.backoffs.contains_key(destination) {
+        if self.backoffs.len() < DESTINATIONS_IN_BACKOFF_MAX
+            || self.backoffs.contains_key(destination)
+        {
             let until = now + pause.duration;
             self.backoffs
                 .insert(destination.to_string(), (until, pause));
-            for link in self.links.values_mut() {
-                link.hints.push(Hint::Busy(destination.to_string()));
+            for link in self.streams.values_mut() {
+                link.hints
+                    .push(FlowControlHint::Busy(destination.to_string()));
             }
         }
     }
 
-    /// Ends a destination's backoff. The hint is always sent, because an earlier backoff hint may
-    /// still be in flight.
+    /// Ends a destination's backoff. The queue is always notified, because an earlier backoff
+    /// request may still be in flight.
     pub fn end_backoff(&mut self, destination: &str) {
         self.backoffs.remove(destination);
-        for link in self.links.values_mut() {
-            link.hints.push(Hint::Free(destination.to_string()));
+        for link in self.streams.values_mut() {
+            link.hints
+                .push(FlowControlHint::Free(destination.to_string()));
         }
     }
 
     /// Resends all backoffs after a lease session attaches to stream `serial`. The queue tracks
     /// backoffs per session, so earlier hints do not apply.
     fn resend_backoffs(&mut self, serial: u64) {
-        let link = self.links.values_mut().find(|link| link.serial == serial);
+        let link = self.streams.values_mut().find(|link| link.serial == serial);
         if let Some(link) = link {
             for destination in self.backoffs.keys() {
-                link.hints.push(Hint::Busy(destination.clone()));
+                link.hints.push(FlowControlHint::Busy(destination.clone()));
             }
         }
     }
@@ -646,33 +654,38 @@ impl Leases {
     fn prune_if_due(&mut self, now: Instant) {
         if self
             .last_pruned_at
-            .is_none_or(|last| now - last >= PRUNE_INTERVAL)
+            .is_none_or(|last| now - last >= BACKOFF_PRUNE_INTERVAL)
         {
-            self.prune(now);
+            self.prune_expired_backoffs(now);
         }
     }
 
-    fn prune(&mut self, now: Instant) {
+    fn prune_expired_backoffs(&mut self, now: Instant) {
         self.last_pruned_at = Some(now);
         self.backoffs.retain(|_, (until, _)| *until > now);
     }
 
     /// Returns up to `capacity` pending hints (window sizes, backoffs and lane pauses) for the
     /// queue node at `address`. The rest stay queued.
-    pub fn take_hints(&mut self, address: &str, capacity: usize, now: Instant) -> Vec<Effect> {
+    pub fn take_flow_control_hints(
+        &mut self,
+        address: &str,
+        capacity: usize,
+        now: Instant,
+    ) -> Vec<Effect> {
         let mut out = Vec::new();
-        let Some(link) = self.links.get_mut(address) else {
+        let Some(link) = self.streams.get_mut(address) else {
             return out;
         };
         while out.len() < capacity {
             let Some(hint) = link.hints.pop() else { break };
             let request = match hint {
-                Hint::Window(destination) => {
+                FlowControlHint::WindowChanged(destination) => {
                     let items = self.windows.get(&destination).copied();
-                    let items = items.unwrap_or(WINDOW_DEFAULT);
+                    let items = items.unwrap_or(LEASE_WINDOW_DEFAULT_ITEMS);
                     Request::Window(v1::DestinationWindow { destination, items })
                 }
-                Hint::Busy(destination) => {
+                FlowControlHint::Busy(destination) => {
                     let Some((until, pause)) = self.backoffs.get(&destination) else {
                         continue;
                     };
@@ -682,7 +695,7 @@ impl Leases {
                     }
                     let for_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
                     Request::Busy(v1::DestinationBusy {
-                        answers: pause.cause != PauseCause::Unreachable,
+                        answers: pause.cause != LeasePauseCause::Unreachable,
                         reason: pause.text.to_string(),
                         destination,
                         for_ms,
@@ -690,12 +703,14 @@ impl Leases {
                     })
                 }
                 // Skip the cancellation if a new backoff started after it was queued.
-                Hint::Free(destination) if self.backoffs.contains_key(&destination) => continue,
-                Hint::Free(destination) => Request::Busy(v1::DestinationBusy {
+                FlowControlHint::Free(destination) if self.backoffs.contains_key(&destination) => {
+                    continue;
+                }
+                FlowControlHint::Free(destination) => Request::Busy(v1::DestinationBusy {
                     destination,
                     ..Default::default()
                 }),
-                Hint::Lane(lane) => match link.parks.remove(&lane) {
+                FlowControlHint::Lane(lane) => match link.parks.remove(&lane) {
                     Some(pause) => Request::Busy(lane.to_busy_hint(pause)),
                     None => continue,
                 },
@@ -706,16 +721,16 @@ impl Leases {
     }
 }
 
-impl Leases {
-    /// Fences, opens, reattaches or renews one shard's lease session as needed.
-    fn tick_shard(
+impl LeaseManager {
+    /// Abandons (after a timeout), opens, reattaches or renews one shard's lease session as needed.
+    fn tick_shard_session(
         &mut self,
         number: usize,
         leased: &mut LeasedItems,
         now: Instant,
         out: &mut Vec<Effect>,
     ) {
-        let (id, leaving, outage_logged) = (number as u32, self.leaving, self.outage_logged());
+        let (id, leaving, outage_logged) = (number as u32, self.draining, self.outage_logged());
         let keepalive_interval = self.keepalive_interval;
         let shard = &mut self.shards[number];
         if let Some(session) = shard
@@ -731,14 +746,14 @@ impl Leases {
         }
         if shard
             .pending_open
-            .is_some_and(|(_, since)| now - since >= OPEN_TIMEOUT)
+            .is_some_and(|(_, since)| now - since >= OPEN_SESSION_TIMEOUT)
         {
             (shard.pending_open, shard.link) = (None, None);
         }
         let Some(link) = shard
             .leader
             .as_ref()
-            .and_then(|leader| self.links.get(leader))
+            .and_then(|leader| self.streams.get(leader))
         else {
             return;
         };
@@ -771,7 +786,10 @@ impl Leases {
                 out.push(Effect::Send(address.clone(), Request::Reattach(reattach)));
                 let serial = link.serial;
                 shard.link = Some(serial);
-                out.push(Effect::Send(address, shard.keepalive(id, session, now)));
+                out.push(Effect::Send(
+                    address,
+                    shard.next_keepalive_request(id, session, now),
+                ));
                 self.resend_backoffs(serial);
             }
             (Some(session), true) => {
@@ -779,21 +797,24 @@ impl Leases {
                     .last_keepalive
                     .is_none_or(|last| now - last >= keepalive_interval)
                 {
-                    out.push(Effect::Send(address, shard.keepalive(id, session, now)));
+                    out.push(Effect::Send(
+                        address,
+                        shard.next_keepalive_request(id, session, now),
+                    ));
                 }
             }
         }
     }
 }
 
-impl Leases {
-    /// Asks the shard's leader to stop leasing a lane's mail for `pause`, counted from when the
-    /// leader receives the request. `None` resumes leasing. The latest call for a lane wins. Does
-    /// nothing without a stream to that leader.
-    pub fn set_lane_pause(&mut self, lane: Lane, pause: Option<Pause>) {
+impl LeaseManager {
+    /// Asks the shard's leader to stop leasing a lane (one tenant's mail of one class for one
+    /// destination) for `pause`, counted from when the leader receives the request. `None` resumes
+    /// leasing. The latest call for a lane wins. Does nothing without a stream to that leader.
+    pub fn set_lane_pause(&mut self, lane: Lane, pause: Option<LeasePause>) {
         let shard = self.shards.get(lane.shard as usize);
         let leader = shard.and_then(|shard| shard.leader.as_ref());
-        let Some(link) = leader.and_then(|leader| self.links.get_mut(leader)) else {
+        let Some(link) = leader.and_then(|leader| self.streams.get_mut(leader)) else {
             return;
         };
         let max = match pause {
@@ -802,12 +823,12 @@ impl Leases {
         };
         if link.parks.len() < max || link.parks.contains_key(&lane) {
             link.parks.insert(lane.clone(), pause);
-            link.hints.push(Hint::Lane(lane));
+            link.hints.push(FlowControlHint::Lane(lane));
         }
     }
 }
 
-impl Leases {
+impl LeaseManager {
     fn handle_withdraw(
         &self,
         shard: u32,
@@ -820,7 +841,7 @@ impl Leases {
         };
         let (token, session) = (request.token, self.shards[shard as usize].session);
         match (leased.items.get_mut(&item), session) {
-            (Some(held), _) if held.token >= token || held.stage < Stage::Settling => {
+            (Some(held), _) if held.token >= token || held.stage < AttemptStage::Settling => {
                 held.withdrawn = true;
             }
             // The withdrawal may arrive before the leased item itself, whose body is still being

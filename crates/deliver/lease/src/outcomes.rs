@@ -10,11 +10,14 @@ use std::time::Instant;
 
 use proto::v1;
 
-use crate::planted::{Mutation as Bug, planted};
-use crate::transaction::{NextStep, TransactionEnd, next_step};
-use crate::{ItemId, LeasedItems, Leases, SettleAck, Stage, StopReason, any_delivered};
+use crate::planted::{DeliveryBug as Bug, planted};
+use crate::transaction::{StepAfterTransaction, TransactionEnd, next_step};
+use crate::{
+    AttemptStage, AttemptStopReason, ItemId, LeaseManager, LeasedItems, SettleAck, any_delivered,
+};
 
-/// A delivery node's persistent record of items past their final dot.
+/// A delivery node's persistent record of queue items whose final dot (end of SMTP DATA) may have
+/// been sent.
 pub trait Journal {
     /// The error type for failed writes.
     type Error: Display;
@@ -47,7 +50,7 @@ pub trait Journal {
 
 /// Access to a node's leased items and journal. Each is borrowed for one change at a time, so that
 /// readers of the leased items never wait for the disk.
-pub trait Stores {
+pub trait LeaseAndJournalAccess {
     /// The journal type.
     type Journal: Journal;
 
@@ -62,7 +65,7 @@ pub trait Stores {
 #[derive(Debug, PartialEq, Eq)]
 pub enum FinalDotError<E> {
     /// The item may not be sent by this node.
-    Stop(StopReason),
+    Stop(AttemptStopReason),
     /// The journal cannot be written.
     Journal(E),
 }
@@ -74,15 +77,15 @@ pub enum SettleFollowUp {
     Resettle(Box<v1::SettleRequest>),
     /// Nothing more to settle.
     Over {
-        /// Whether this was a journal result that blocked its shard's lease session
-        /// ([`Leases::recovered_result_settled`]).
+        /// Whether the settled result was recovered from the journal, and so kept its shard's lease
+        /// session from opening ([`LeaseManager::recovered_result_settled`]).
         was_recovered: bool,
     },
 }
 
-/// Whether a leased item gets an attempt.
+/// Whether a delivery is attempted for a leased item.
 #[derive(Debug, PartialEq)]
-pub enum Admission {
+pub enum AttemptAdmission {
     /// The item may wait for a connection.
     Admitted,
     /// The item is released unattempted, with this request if the node still holds its lease.
@@ -92,11 +95,15 @@ pub enum Admission {
 /// Decides whether a leased item may wait for a connection. A node that is shutting down
 /// (`leaving`) starts no attempt, and releases the item at once so that another node need not wait
 /// for the lease to expire.
-pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
+pub fn admit_attempt(
+    node: &mut impl LeaseAndJournalAccess,
+    item: ItemId,
+    leaving: bool,
+) -> AttemptAdmission {
     if leaving && !planted(Bug::StartsWhileLeaving) {
-        Admission::Released(abandon_attempt(node, item, StopReason::Fenced))
+        AttemptAdmission::Released(abandon_attempt(node, item, AttemptStopReason::Fenced))
     } else {
-        Admission::Admitted
+        AttemptAdmission::Admitted
     }
 }
 
@@ -105,7 +112,7 @@ pub fn admit(node: &mut impl Stores, item: ItemId, leaving: bool) -> Admission {
 ///
 /// # Errors
 /// [`FinalDotError`]: the transaction must end without the dot.
-pub fn prepare_final_dot<S: Stores>(
+pub fn prepare_final_dot<S: LeaseAndJournalAccess>(
     node: &mut S,
     item: ItemId,
     if_lost: v1::SettleRequest,
@@ -113,9 +120,9 @@ pub fn prepare_final_dot<S: Stores>(
 ) -> Result<(u64, u64), FinalDotError<<S::Journal as Journal>::Error>> {
     let grant = node
         .leased()
-        .pass_dot(item, now)
+        .authorize_final_dot(item, now)
         .map_err(FinalDotError::Stop)?;
-    let if_lost = with_grant(grant, if_lost);
+    let if_lost = with_token_and_session(grant, if_lost);
     if !planted(Bug::FinalDotNotJournaled) {
         node.journal()
             .record_final_dot(&if_lost)
@@ -129,27 +136,29 @@ pub fn prepare_final_dot<S: Stores>(
 /// be settled.
 ///
 /// `request` builds the results for the journal, without token or session.
-pub fn after_transaction(
-    node: &mut impl Stores,
+pub fn step_after_transaction(
+    node: &mut impl LeaseAndJournalAccess,
     item: ItemId,
     ended: TransactionEnd,
     results: &[v1::RecipientResult],
     request: impl FnOnce() -> v1::SettleRequest,
     now: Instant,
-) -> NextStep {
+) -> StepAfterTransaction {
     match next_step(ended, results) {
-        NextStep::Reconnect => {
-            node.leased().requeue(item);
-            NextStep::Reconnect
+        StepAfterTransaction::Reconnect => {
+            node.leased().mark_waiting_for_connection(item);
+            StepAfterTransaction::Reconnect
         }
-        NextStep::NextTransaction => match begin_next_transaction(node, item, request(), now) {
-            Ok(()) => NextStep::NextTransaction,
-            Err(FinalDotError::Stop(_)) => NextStep::Settle,
-            Err(FinalDotError::Journal(error)) => {
-                tracing::error!(%item, %error, "cannot write the journal; the remaining recipients are deferred");
-                NextStep::Settle
+        StepAfterTransaction::NextTransaction => {
+            match begin_next_transaction(node, item, request(), now) {
+                Ok(()) => StepAfterTransaction::NextTransaction,
+                Err(FinalDotError::Stop(_)) => StepAfterTransaction::Settle,
+                Err(FinalDotError::Journal(error)) => {
+                    tracing::error!(%item, %error, "cannot write the journal; the remaining recipients are deferred");
+                    StepAfterTransaction::Settle
+                }
             }
-        },
+        }
         other => other,
     }
 }
@@ -165,10 +174,10 @@ pub struct ShutdownRequests {
 
 /// Ends all attempts at shutdown, after connections are closed. An item past its final dot is never
 /// released, because another node would resend it immediately.
-pub fn prepare_shutdown(node: &mut impl Stores) -> ShutdownRequests {
+pub fn prepare_shutdown(node: &mut impl LeaseAndJournalAccess) -> ShutdownRequests {
     let items = node.leased().items_before_final_dot().into_iter();
     let releases = items
-        .filter_map(|item| abandon_attempt(node, item, StopReason::Fenced))
+        .filter_map(|item| abandon_attempt(node, item, AttemptStopReason::Fenced))
         .collect();
     let items = node.leased().ambiguous_items().into_iter();
     let in_doubt = items
@@ -182,7 +191,7 @@ pub fn prepare_shutdown(node: &mut impl Stores) -> ShutdownRequests {
 ///
 /// # Errors
 /// [`FinalDotError`]: settle the results known so far ([`finish_attempt`]).
-fn begin_next_transaction<S: Stores>(
+fn begin_next_transaction<S: LeaseAndJournalAccess>(
     node: &mut S,
     item: ItemId,
     results: v1::SettleRequest,
@@ -190,9 +199,9 @@ fn begin_next_transaction<S: Stores>(
 ) -> Result<(), FinalDotError<<S::Journal as Journal>::Error>> {
     let grant = node
         .leased()
-        .pass_dot(item, now)
+        .authorize_final_dot(item, now)
         .map_err(FinalDotError::Stop)?;
-    let results = with_grant(grant, results);
+    let results = with_token_and_session(grant, results);
     node.journal()
         .record_results(&results)
         .map_err(FinalDotError::Journal)
@@ -202,22 +211,22 @@ fn begin_next_transaction<S: Stores>(
 /// is in doubt, even after a final dot.
 ///
 /// # Errors
-/// [`StopReason`]: no transaction may start ([`abandon_attempt`]).
+/// [`AttemptStopReason`]: no transaction may start ([`abandon_attempt`]).
 pub fn begin_next_host(
-    node: &mut impl Stores,
+    node: &mut impl LeaseAndJournalAccess,
     item: ItemId,
     now: Instant,
-) -> Result<(), StopReason> {
+) -> Result<(), AttemptStopReason> {
     remove_from_journal(node, item);
     let mut leased = node.leased();
-    leased.requeue(item);
-    leased.begin(item, now)
+    leased.mark_waiting_for_connection(item);
+    leased.begin_transaction(item, now)
 }
 
 /// Ends an attempt and returns its settle request. `results` has no token or session yet. Returns
 /// `None` if the item is no longer leased.
 pub fn finish_attempt(
-    node: &mut impl Stores,
+    node: &mut impl LeaseAndJournalAccess,
     item: ItemId,
     results: v1::SettleRequest,
 ) -> Option<v1::SettleRequest> {
@@ -227,11 +236,17 @@ pub fn finish_attempt(
         remove_from_journal(node, item);
         return None;
     };
-    Some(journal_results(node, with_grant(grant, results)))
+    Some(journal_results(
+        node,
+        with_token_and_session(grant, results),
+    ))
 }
 
 /// Journals a settle request before it is sent, if a restart could otherwise resend the message.
-pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1::SettleRequest {
+pub fn journal_results(
+    node: &mut impl LeaseAndJournalAccess,
+    results: v1::SettleRequest,
+) -> v1::SettleRequest {
     if let Some(item) = ItemId::from_wire(results.item.as_ref()) {
         let mut journal = node.journal();
         if journal.contains_item(item)
@@ -247,11 +262,14 @@ pub fn journal_results(node: &mut impl Stores, results: v1::SettleRequest) -> v1
 /// Settles an item whose connection was closed after the final dot, using its journaled results:
 /// possibly delivered, retry later. If its lease expired instead, another node would retry it
 /// immediately.
-pub fn finish_in_doubt_attempt(node: &mut impl Stores, item: ItemId) -> Option<v1::SettleRequest> {
+pub fn finish_in_doubt_attempt(
+    node: &mut impl LeaseAndJournalAccess,
+    item: ItemId,
+) -> Option<v1::SettleRequest> {
     let stored = node.journal().stored_results(item);
     let Some(stored) = stored.filter(|_| !planted(Bug::ReleasesInDoubtItems)) else {
         // A final dot is always journaled first, so none was sent.
-        return abandon_attempt(node, item, StopReason::Fenced);
+        return abandon_attempt(node, item, AttemptStopReason::Fenced);
     };
     let results = finish_attempt(node, item, stored)?;
     tracing::warn!(
@@ -264,21 +282,21 @@ pub fn finish_in_doubt_attempt(node: &mut impl Stores, item: ItemId) -> Option<v
 
 /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
 pub fn abandon_attempt(
-    node: &mut impl Stores,
+    node: &mut impl LeaseAndJournalAccess,
     item: ItemId,
-    stop: StopReason,
+    stop: AttemptStopReason,
 ) -> Option<v1::SettleRequest> {
     remove_from_journal(node, item);
-    if stop == StopReason::Revoked {
+    if stop == AttemptStopReason::Revoked {
         tracing::info!(%item, "the item was taken back by the queue");
     }
-    let (shard, token, session) = node.leased().give_up(item, stop)?;
+    let (shard, token, session) = node.leased().remove_stopped_item(item, stop)?;
     Some(release_request(shard, item, (token, session)))
 }
 
 /// Handles the queue's response to a settle or release request.
 pub fn handle_settle_response(
-    node: &mut impl Stores,
+    node: &mut impl LeaseAndJournalAccess,
     request: v1::SettleRequest,
 ) -> SettleFollowUp {
     let over = SettleFollowUp::Over {
@@ -294,13 +312,13 @@ pub fn handle_settle_response(
     let ack = node.leased().handle_settle_ack(item, request.token);
     match ack {
         SettleAck::Regranted { token, session } => {
-            SettleFollowUp::Resettle(Box::new(with_grant((token, session), request)))
+            SettleFollowUp::Resettle(Box::new(with_token_and_session((token, session), request)))
         }
         // The item's journal entry belongs to the current attempt.
         SettleAck::Stale => over,
         SettleAck::Over => {
             remove_from_journal(node, item);
-            let first = node.leased().finish_recovered(item);
+            let first = node.leased().mark_recovered_item_settled(item);
             SettleFollowUp::Over {
                 was_recovered: first,
             }
@@ -309,7 +327,7 @@ pub fn handle_settle_response(
 }
 
 /// Removes an item from the journal, logging any failure.
-pub fn remove_from_journal(node: &mut impl Stores, item: ItemId) {
+pub fn remove_from_journal(node: &mut impl LeaseAndJournalAccess, item: ItemId) {
     if let Err(error) = node.journal().remove_item(item) {
         tracing::warn!(%item, %error, "the journal keeps a settled item; a restart will settle it once more");
     }
@@ -320,13 +338,13 @@ pub fn remove_from_journal(node: &mut impl Stores, item: ItemId) {
 /// requests to settle before lease sessions open.
 pub fn restore_journal(
     leased: &mut LeasedItems,
-    leases: &mut Leases,
+    leases: &mut LeaseManager,
     unsettled: Vec<v1::SettleRequest>,
     past_dot: Vec<v1::SettleRequest>,
 ) -> Vec<v1::SettleRequest> {
     for request in past_dot {
         if let Some(item) = ItemId::from_wire(request.item.as_ref()) {
-            leased.restore(item, &request, Stage::PastDot);
+            leased.restore_from_journal(item, &request, AttemptStage::PastDot);
             leases.add_recovered_item(request.shard, item, request);
         }
     }
@@ -334,7 +352,7 @@ pub fn restore_journal(
     first.retain(|request| {
         let item = ItemId::from_wire(request.item.as_ref());
         if let Some(item) = item {
-            leased.restore(item, request, Stage::Settling);
+            leased.restore_from_journal(item, request, AttemptStage::Settling);
             leases.add_recovered_result(request.shard);
         }
         item.is_some()
@@ -358,7 +376,10 @@ pub fn release_request(
     }
 }
 
-fn with_grant((token, session): (u64, u64), results: v1::SettleRequest) -> v1::SettleRequest {
+fn with_token_and_session(
+    (token, session): (u64, u64),
+    results: v1::SettleRequest,
+) -> v1::SettleRequest {
     v1::SettleRequest {
         token,
         session,

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 /// A backoff from a next hop.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pause {
+pub struct LeasePause {
     /// The duration, counted from when the backoff is reported.
     pub duration: Duration,
     /// The machine-readable cause.
-    pub cause: PauseCause,
+    pub cause: LeasePauseCause,
     /// The human-readable cause: the hosts' reply or the error.
     pub text: Arc<str>,
 }
@@ -17,7 +17,7 @@ pub struct Pause {
 /// The cause of a backoff. An operator who fixed the cause may end the backoff, unless the next hop
 /// requested it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PauseCause {
+pub enum LeasePauseCause {
     /// No host can be reached.
     Unreachable,
     /// The next hop rejects this relay's setup, or drops connections.

@@ -3,7 +3,7 @@
 
 /// A deliberate bug in a delivery node.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Mutation {
+pub enum DeliveryBug {
     /// Final dots are sent although the leader has stopped responding.
     NoFence,
     /// A keepalive counts from when its response arrived instead of when it was sent.
@@ -28,7 +28,7 @@ pub enum Mutation {
     ReleasesInDoubtItems,
     /// A partially delivered item is released.
     ReleasesPartlyDeliveredItem,
-    /// A delivery node that is leaving starts an attempt.
+    /// A delivery node that is shutting down starts a delivery attempt.
     StartsWhileLeaving,
     /// Two different messages share a DKIM signature.
     SignatureSharedAcrossMessages,
@@ -44,31 +44,31 @@ pub enum Mutation {
 mod cell {
     use std::cell::Cell;
 
-    use super::Mutation;
+    use super::DeliveryBug;
 
     thread_local! {
-        static PLANTED: Cell<Option<Mutation>> = const { Cell::new(None) };
+        static ACTIVE_PLANTED_BUG: Cell<Option<DeliveryBug>> = const { Cell::new(None) };
     }
 
     /// Enables a bug on the current thread, or disables it with `None`.
-    pub fn plant(mutation: Option<Mutation>) {
-        PLANTED.set(mutation);
+    pub fn set_planted_bug(mutation: Option<DeliveryBug>) {
+        ACTIVE_PLANTED_BUG.set(mutation);
     }
 
-    pub(crate) fn planted(mutation: Mutation) -> bool {
-        PLANTED.get() == Some(mutation)
+    pub(crate) fn planted(mutation: DeliveryBug) -> bool {
+        ACTIVE_PLANTED_BUG.get() == Some(mutation)
     }
 }
 
 #[cfg(not(feature = "planted-bugs"))]
 mod cell {
-    use super::Mutation;
+    use super::DeliveryBug;
 
-    pub(crate) const fn planted(_mutation: Mutation) -> bool {
+    pub(crate) const fn planted(_mutation: DeliveryBug) -> bool {
         false
     }
 }
 
-#[cfg(feature = "planted-bugs")]
-pub use cell::plant;
 pub(crate) use cell::planted;
+#[cfg(feature = "planted-bugs")]
+pub use cell::set_planted_bug;

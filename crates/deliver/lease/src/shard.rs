@@ -7,11 +7,11 @@ use proto::v1;
 use proto::v1::lease_request::What as Request;
 
 /// Timeout before an unanswered `OpenSession` is resent. Longer than an election.
-pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const OPEN_SESSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A delivery node's state for one shard.
 #[derive(Debug, Default)]
-pub(super) struct Shard {
+pub(super) struct ShardSession {
     pub(super) leader: Option<String>,
     /// Serial number of the stream that the lease session is attached to.
     pub(super) link: Option<u64>,
@@ -31,8 +31,13 @@ pub(super) struct Shard {
     pub(super) was_open: bool,
 }
 
-impl Shard {
-    pub(super) fn keepalive(&mut self, id: u32, session: u64, now: Instant) -> Request {
+impl ShardSession {
+    pub(super) fn next_keepalive_request(
+        &mut self,
+        id: u32,
+        session: u64,
+        now: Instant,
+    ) -> Request {
         self.sequence += 1;
         self.last_keepalive = Some(now);
         self.pending_keepalives.push_back((self.sequence, now));

@@ -2,9 +2,9 @@
 //! itself.
 
 use super::*;
-use crate::FENCE_TIMEOUT;
-use crate::leased::tests::{handout, item_id, now};
-use crate::{Pause, PauseCause};
+use crate::LEASE_CONFIRMATION_TIMEOUT;
+use crate::leased::tests::{item_id, now, sample_handout};
+use crate::{LeasePause, LeasePauseCause};
 
 mod parks;
 mod release;
@@ -12,17 +12,17 @@ mod release;
 const QUEUE_ADDRESS: &str = "10.0.0.1:7100";
 const OTHER_QUEUE_ADDRESS: &str = "10.0.0.2:7100";
 
-fn pause(time: Duration) -> Pause {
-    Pause {
+fn unreachable_pause(time: Duration) -> LeasePause {
+    LeasePause {
         duration: time,
-        cause: PauseCause::Unreachable,
+        cause: LeasePauseCause::Unreachable,
         text: "".into(),
     }
 }
 
 /// A node with one shard, its stream and the clock.
 struct Harness {
-    leases: Leases,
+    leases: LeaseManager,
     leased: LeasedItems,
     now: Instant,
     link: u64,
@@ -31,8 +31,8 @@ struct Harness {
 impl Harness {
     fn new() -> Harness {
         Harness {
-            leases: Leases::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX),
-            leased: LeasedItems::new(FENCE_TIMEOUT),
+            leases: LeaseManager::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX),
+            leased: LeasedItems::new(LEASE_CONFIRMATION_TIMEOUT),
             now: now(),
             link: 0,
         }
@@ -43,7 +43,10 @@ impl Harness {
         let mut harness = Harness::new();
         harness.set_leader(QUEUE_ADDRESS);
         assert_eq!(harness.link(QUEUE_ADDRESS), ["open []"]);
-        assert_eq!(harness.receive(opened(5, &[])), ["credit"]);
+        assert_eq!(
+            harness.receive(first_session_opened_event(5, &[])),
+            ["credit"]
+        );
         harness
     }
 
@@ -52,12 +55,14 @@ impl Harness {
     }
 
     fn link(&mut self, address: &str) -> Vec<String> {
-        self.link = self.leases.link_up(address, &mut self.leased);
+        self.link = self.leases.handle_stream_opened(address, &mut self.leased);
         self.tick(Vec::new())
     }
 
-    fn hints(&mut self, room: usize) -> Vec<String> {
-        let hints = self.leases.take_hints(QUEUE_ADDRESS, room, self.now);
+    fn take_hint_descriptions(&mut self, room: usize) -> Vec<String> {
+        let hints = self
+            .leases
+            .take_flow_control_hints(QUEUE_ADDRESS, room, self.now);
         hints.iter().map(describe_effect).collect()
     }
 
@@ -72,7 +77,7 @@ impl Harness {
         self.tick(out)
     }
 
-    fn advance(&mut self, time: Duration) -> Vec<String> {
+    fn advance_clock(&mut self, time: Duration) -> Vec<String> {
         self.now += time;
         self.tick(Vec::new())
     }
@@ -136,7 +141,7 @@ fn describe_effect(effect: &Effect) -> String {
 }
 
 /// Builds the response to the first `OpenSession`.
-fn opened(session: u64, kept: &[(u32, u64)]) -> Event {
+fn first_session_opened_event(session: u64, kept: &[(u32, u64)]) -> Event {
     session_opened_event(1, session, kept)
 }
 
@@ -156,10 +161,10 @@ fn session_opened_event(sequence: u64, session: u64, kept: &[(u32, u64)]) -> Eve
 }
 
 fn handout_event(number: u32, token: u64) -> Event {
-    Event::Handout(handout(number, token, 5, &[0]))
+    Event::Handout(sample_handout(number, token, 5, &[0]))
 }
 
-fn kept(sequence: u64) -> Event {
+fn kept_alive_event(sequence: u64) -> Event {
     Event::KeptAlive(v1::KeptAlive {
         session: 5,
         sequence,
@@ -174,23 +179,36 @@ fn fence_timeout_ends_session_permanently() {
     let mut harness = Harness::open();
     assert_eq!(harness.receive(handout_event(1, 7)), ["work 1@7"]);
     assert_eq!(harness.receive(handout_event(2, 7)), ["work 2@7"]);
-    harness.leased.begin(item_id(1), harness.now).expect("live");
     harness
         .leased
-        .pass_dot(item_id(1), harness.now)
+        .begin_transaction(item_id(1), harness.now)
+        .expect("live");
+    harness
+        .leased
+        .authorize_final_dot(item_id(1), harness.now)
         .expect("live");
     for sequence in 1..=3 {
         assert_eq!(
-            harness.advance(5 * SECOND),
+            harness.advance_clock(5 * SECOND),
             [format!("keepalive {sequence}")]
         );
     }
     // Only items past their final dot are claimed when opening a new lease session.
-    assert_eq!(harness.advance(5 * SECOND), ["open [1@7!]"]);
-    assert!(harness.leased.begin(item_id(2), harness.now).is_err());
+    assert_eq!(harness.advance_clock(5 * SECOND), ["open [1@7!]"]);
+    assert!(
+        harness
+            .leased
+            .begin_transaction(item_id(2), harness.now)
+            .is_err()
+    );
     // A response to an old keepalive does not revive the session.
-    assert!(harness.receive(kept(3)).is_empty());
-    assert!(harness.leased.begin(item_id(2), harness.now).is_err());
+    assert!(harness.receive(kept_alive_event(3)).is_empty());
+    assert!(
+        harness
+            .leased
+            .begin_transaction(item_id(2), harness.now)
+            .is_err()
+    );
     assert!(!harness.leases.is_ready());
     assert!(
         harness
@@ -207,10 +225,10 @@ fn fence_timeout_ends_session_permanently() {
 #[test]
 fn keepalive_counts_from_send_time() {
     let mut harness = Harness::open();
-    harness.advance(5 * SECOND);
-    harness.advance(5 * SECOND);
+    harness.advance_clock(5 * SECOND);
+    harness.advance_clock(5 * SECOND);
     // The response to the first keepalive arrives late.
-    harness.receive(kept(1));
+    harness.receive(kept_alive_event(1));
     harness.now += 14 * SECOND;
     assert!(harness.leased.live_session(0, harness.now).is_some());
     harness.now += SECOND;
@@ -226,17 +244,20 @@ fn session_reattaches_to_new_leader_with_leased_items() {
     let mut harness = Harness::open();
     harness.receive(handout_event(1, 7));
     harness.receive(handout_event(2, 8));
-    harness.leased.begin(item_id(2), harness.now).expect("live");
     harness
         .leased
-        .pass_dot(item_id(2), harness.now)
+        .begin_transaction(item_id(2), harness.now)
+        .expect("live");
+    harness
+        .leased
+        .authorize_final_dot(item_id(2), harness.now)
         .expect("live");
     assert_eq!(
         harness.set_leader(OTHER_QUEUE_ADDRESS),
         [OTHER_QUEUE_ADDRESS]
     );
     assert!(
-        harness.advance(SECOND).is_empty(),
+        harness.advance_clock(SECOND).is_empty(),
         "without a stream there is nobody to tell"
     );
     assert_eq!(
@@ -250,7 +271,7 @@ fn session_reattaches_to_new_leader_with_leased_items() {
             .is_empty()
     );
     assert_eq!(
-        harness.advance(RETRY_AFTER),
+        harness.advance_clock(SESSION_RETRY_DELAY),
         ["reattach 5 [1@7 2@8!]", "keepalive 2"]
     );
     // The leader resends a leased item. The node must not start the item twice.
@@ -269,7 +290,7 @@ fn handouts_from_deposed_leader_are_ignored() {
     assert_eq!(harness.receive(handout_event(1, 7)), ["work 1@7"]);
     harness.leased.begin_settle(item_id(1), true);
     harness.leased.handle_settle_ack(item_id(1), 7);
-    assert_eq!(harness.advance(SECOND), ["credit 1"]);
+    assert_eq!(harness.advance_clock(SECOND), ["credit 1"]);
     let new = std::mem::replace(&mut harness.link, old);
     assert!(harness.receive(handout_event(1, 7)).is_empty(), "settled");
     assert!(
@@ -308,8 +329,13 @@ fn session_ended_by_queue_is_reopened() {
         reason: "expired".into(),
     });
     assert!(harness.receive(ended.clone()).is_empty());
-    assert!(harness.leased.begin(item_id(1), harness.now).is_err());
-    assert_eq!(harness.advance(RETRY_AFTER), ["open []"]);
+    assert!(
+        harness
+            .leased
+            .begin_transaction(item_id(1), harness.now)
+            .is_err()
+    );
+    assert_eq!(harness.advance_clock(SESSION_RETRY_DELAY), ["open []"]);
     // An item that was leased under the ended session and arrives late is released.
     assert_eq!(harness.receive(handout_event(2, 8)), ["release 2@8"]);
 }
@@ -319,19 +345,19 @@ fn only_latest_open_session_response_counts() {
     let mut harness = Harness::new();
     harness.set_leader(QUEUE_ADDRESS);
     assert_eq!(harness.link(QUEUE_ADDRESS), ["open []"]);
-    // The request times out and is resent. The first commits late, and its session is ended by the
-    // second.
-    assert_eq!(harness.advance(Duration::from_secs(10)), ["open []"]);
+    // The `OpenSession` request times out and is resent. The first request commits late, and the
+    // second request ends its session.
+    assert_eq!(harness.advance_clock(Duration::from_secs(10)), ["open []"]);
     assert!(harness.receive(session_opened_event(1, 5, &[])).is_empty());
     assert!(!harness.leases.is_ready(), "session 5 is void");
     assert_eq!(
-        harness.receive(Event::Handout(handout(1, 7, 5, &[0]))),
+        harness.receive(Event::Handout(sample_handout(1, 7, 5, &[0]))),
         ["release 1@7"],
         "nothing is sent under it"
     );
     assert_eq!(harness.receive(session_opened_event(2, 6, &[])), ["credit"]);
     assert_eq!(
-        harness.receive(Event::Handout(handout(1, 8, 6, &[0]))),
+        harness.receive(Event::Handout(sample_handout(1, 8, 6, &[0]))),
         ["work 1@8"]
     );
 }
@@ -348,10 +374,10 @@ fn failed_open_session_is_retried() {
         })
     };
     assert!(harness.receive(failed(1)).is_empty());
-    assert_eq!(harness.advance(RETRY_AFTER), ["open []"]);
+    assert_eq!(harness.advance_clock(SESSION_RETRY_DELAY), ["open []"]);
     assert!(harness.receive(failed(1)).is_empty(), "an old refusal");
     assert!(
-        harness.advance(RETRY_AFTER).is_empty(),
+        harness.advance_clock(SESSION_RETRY_DELAY).is_empty(),
         "the second is still open"
     );
     assert_eq!(harness.receive(session_opened_event(2, 6, &[])), ["credit"]);
@@ -374,9 +400,11 @@ fn journal_results_are_settled_before_session_opens() {
         ..if_lost(3)
     };
     for (number, if_lost) in [(1, if_lost(1)), (2, if_lost(2)), (3, partly)] {
-        harness
-            .leased
-            .restore(item_id(number), &if_lost, crate::leased::Stage::PastDot);
+        harness.leased.restore_from_journal(
+            item_id(number),
+            &if_lost,
+            crate::leased::AttemptStage::PastDot,
+        );
         harness
             .leases
             .add_recovered_item(0, item_id(number), if_lost);
@@ -388,11 +416,11 @@ fn journal_results_are_settled_before_session_opens() {
         "the journal's results go first"
     );
     harness.leases.recovered_result_settled(0);
-    assert_eq!(harness.advance(SECOND), ["open [1@3! 2@3! 3@3!]"]);
+    assert_eq!(harness.advance_clock(SECOND), ["open [1@3! 2@3! 3@3!]"]);
     // The new session keeps only item 2; the other leases expired. Item 3's successful delivery is
     // still settled.
     assert_eq!(
-        harness.receive(opened(5, &[(2, 9)])),
+        harness.receive(first_session_opened_event(5, &[(2, 9)])),
         ["recalled @9", "forgotten 1", "recalled @3", "credit"]
     );
 }
@@ -403,13 +431,13 @@ fn items_from_closed_stream_are_charged_to_new_stream() {
     harness.receive(handout_event(1, 7));
     harness.leased.begin_settle(item_id(1), true);
     harness.leased.handle_settle_ack(item_id(1), 7);
-    assert_eq!(harness.advance(SECOND), ["credit 1"]);
+    assert_eq!(harness.advance_clock(SECOND), ["credit 1"]);
     for number in 2..=4 {
         harness.receive(handout_event(number, 8));
     }
     for sequence in 1..=3 {
         let old = harness.link;
-        harness.leases.link_down(QUEUE_ADDRESS, old);
+        harness.leases.handle_stream_closed(QUEUE_ADDRESS, old);
         assert_eq!(
             harness.link(QUEUE_ADDRESS),
             [
@@ -423,7 +451,7 @@ fn items_from_closed_stream_are_charged_to_new_stream() {
     harness.leased.begin_settle(item_id(2), true);
     harness.leased.handle_settle_ack(item_id(2), 8);
     assert_eq!(
-        harness.advance(SECOND),
+        harness.advance_clock(SECOND),
         ["credit 1"],
         "on the stream of now"
     );
@@ -432,13 +460,13 @@ fn items_from_closed_stream_are_charged_to_new_stream() {
 #[test]
 fn hints_are_sent_last_and_within_stream_capacity() {
     let mut harness = Harness::open();
-    harness.leases.set_window("d.example", 64);
-    harness.leases.set_window("d.example", 64);
+    harness.leases.set_lease_window("d.example", 64);
+    harness.leases.set_lease_window("d.example", 64);
     harness
         .leases
-        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
+        .start_backoff("dead.example", unreachable_pause(10 * SECOND), harness.now);
     assert_eq!(
-        harness.hints(9),
+        harness.take_hint_descriptions(9),
         ["window d.example 64", "busy dead.example 10000"]
     );
     harness.now += 4 * SECOND;
@@ -446,16 +474,22 @@ fn hints_are_sent_last_and_within_stream_capacity() {
         harness.link(QUEUE_ADDRESS),
         ["reattach 5 []", "keepalive 1", "credit"]
     );
-    assert_eq!(harness.hints(0), [""; 0]);
-    assert_eq!(harness.hints(1), ["window d.example 64"]);
-    assert_eq!(harness.hints(1), ["busy dead.example 6000"]);
-    assert_eq!(harness.hints(1), [""; 0]);
-    // A window reset to the default is sent once and then forgotten.
-    harness.leases.set_window("d.example", WINDOW_DEFAULT);
-    assert_eq!(harness.hints(9), ["window d.example 20"]);
+    assert_eq!(harness.take_hint_descriptions(0), [""; 0]);
+    assert_eq!(harness.take_hint_descriptions(1), ["window d.example 64"]);
+    assert_eq!(
+        harness.take_hint_descriptions(1),
+        ["busy dead.example 6000"]
+    );
+    assert_eq!(harness.take_hint_descriptions(1), [""; 0]);
+    // When a destination's lease window (limit on unsettled items) is reset to the default, the
+    // queue is notified once, and not again on a new stream.
+    harness
+        .leases
+        .set_lease_window("d.example", LEASE_WINDOW_DEFAULT_ITEMS);
+    assert_eq!(harness.take_hint_descriptions(9), ["window d.example 20"]);
     harness.now += 10 * SECOND;
     harness.link(QUEUE_ADDRESS);
-    assert_eq!(harness.hints(9), [""; 0]);
+    assert_eq!(harness.take_hint_descriptions(9), [""; 0]);
 }
 
 #[test]
@@ -463,22 +497,31 @@ fn backoff_is_resent_to_new_session() {
     let mut harness = Harness::new();
     harness.set_leader(QUEUE_ADDRESS);
     harness.link(QUEUE_ADDRESS);
-    let cause = PauseCause::Asked;
-    let throttled = Pause {
+    let cause = LeasePauseCause::Asked;
+    let throttled = LeasePause {
         cause,
-        ..pause(SECOND)
+        ..unreachable_pause(SECOND)
     };
     harness
         .leases
         .start_backoff("full.example", throttled, harness.now);
-    assert_eq!(harness.hints(9), ["busy full.example 1000 answers"]);
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy full.example 1000 answers"]
+    );
     harness.now += SECOND;
     harness
         .leases
-        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
-    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
-    harness.receive(opened(5, &[]));
-    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
+        .start_backoff("dead.example", unreachable_pause(10 * SECOND), harness.now);
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy dead.example 10000"]
+    );
+    harness.receive(first_session_opened_event(5, &[]));
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy dead.example 10000"]
+    );
 }
 
 #[test]
@@ -486,20 +529,26 @@ fn operator_retry_cancels_backoff() {
     let mut harness = Harness::open();
     harness
         .leases
-        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
+        .start_backoff("dead.example", unreachable_pause(10 * SECOND), harness.now);
     // Send the backoff hint first, so that the cancellation below has to undo it at the queue.
-    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy dead.example 10000"]
+    );
     let destinations = vec!["dead.example".to_owned()];
     let try_now = Event::TryNow(v1::TryNow { destinations });
     assert_eq!(harness.receive(try_now), ["try dead.example now"]);
     harness.leases.end_backoff("dead.example");
-    assert_eq!(harness.hints(9), ["busy dead.example 0"]);
+    assert_eq!(harness.take_hint_descriptions(9), ["busy dead.example 0"]);
     // A new backoff overrides the pending cancellation.
     harness.leases.end_backoff("dead.example");
     harness
         .leases
-        .start_backoff("dead.example", pause(10 * SECOND), harness.now);
-    assert_eq!(harness.hints(9), ["busy dead.example 10000"]);
+        .start_backoff("dead.example", unreachable_pause(10 * SECOND), harness.now);
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy dead.example 10000"]
+    );
 }
 
 #[test]
@@ -509,9 +558,9 @@ fn expired_backoffs_are_pruned() {
         let destination = format!("d{number}.example");
         harness
             .leases
-            .start_backoff(&destination, pause(SECOND), harness.now);
+            .start_backoff(&destination, unreachable_pause(SECOND), harness.now);
     }
-    harness.advance(120 * SECOND);
+    harness.advance_clock(120 * SECOND);
     assert!(harness.leases.backoffs.is_empty());
 }
 
@@ -520,9 +569,9 @@ fn draining_node_renews_sessions_but_opens_none() {
     let mut harness = Harness::open();
     harness.leases.start_draining();
     assert!(!harness.leases.is_ready());
-    assert_eq!(harness.advance(5 * SECOND), ["keepalive 1"]);
+    assert_eq!(harness.advance_clock(5 * SECOND), ["keepalive 1"]);
     assert!(
-        harness.advance(FENCE_TIMEOUT).is_empty(),
+        harness.advance_clock(LEASE_CONFIRMATION_TIMEOUT).is_empty(),
         "no new lease session"
     );
 }

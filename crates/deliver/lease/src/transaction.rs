@@ -5,14 +5,14 @@
 
 use proto::v1;
 
-use crate::planted::{Mutation as Bug, planted};
-use crate::{StopReason, any_delivered};
+use crate::planted::{DeliveryBug as Bug, planted};
+use crate::{AttemptStopReason, any_delivered};
 
-/// How a transaction ended for its item.
+/// How an SMTP transaction for a queue item ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionEnd {
     /// Stopped before the final dot, because this node may no longer send the item.
-    Stopped(StopReason),
+    Stopped(AttemptStopReason),
     /// Aborted before the final dot by a local error.
     Aborted,
     /// The connection was lost before the message was processed. Another connection may retry the
@@ -27,15 +27,15 @@ pub enum TransactionEnd {
 
 /// The step that follows a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextStep {
+pub enum StepAfterTransaction {
     /// Release the item to the queue as if it had never been tried.
-    Release(StopReason),
+    Release(AttemptStopReason),
     /// Wait for another connection.
     Reconnect,
     /// Start another transaction on the same connection, for recipients without a final result (see
-    /// [`crate::outcomes::after_transaction`]).
+    /// [`crate::outcomes::step_after_transaction`]).
     NextTransaction,
-    /// Try the next host for the recipients that it might accept.
+    /// Try the next host, for the recipients that another host might accept.
     TryNextHost,
     /// Send the results to the queue.
     Settle,
@@ -43,25 +43,25 @@ pub enum NextStep {
 
 /// Decides the next step. `results` covers every recipient of the attempt, including earlier
 /// transactions.
-pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> NextStep {
+pub fn next_step(ended: TransactionEnd, results: &[v1::RecipientResult]) -> StepAfterTransaction {
     let untouched = !any_possibly_delivered(results) || planted(Bug::ReleasesPartlyDeliveredItem);
     match ended {
-        TransactionEnd::Stopped(stop) if untouched => NextStep::Release(stop),
-        // A success counts regardless of who holds the lease now. The queue rejects the other
-        // results if they are stale.
-        TransactionEnd::Stopped(_) | TransactionEnd::Aborted => NextStep::Settle,
-        TransactionEnd::Lost if untouched => NextStep::Reconnect,
+        TransactionEnd::Stopped(stop) if untouched => StepAfterTransaction::Release(stop),
+        // A successful delivery counts regardless of which node holds the lease now. The queue
+        // rejects any other result if it is stale.
+        TransactionEnd::Stopped(_) | TransactionEnd::Aborted => StepAfterTransaction::Settle,
+        TransactionEnd::Lost if untouched => StepAfterTransaction::Reconnect,
         TransactionEnd::Answered {
             has_more_recipients: true,
-        } => NextStep::NextTransaction,
+        } => StepAfterTransaction::NextTransaction,
         TransactionEnd::Lost
         | TransactionEnd::Answered {
             has_more_recipients: false,
         } => {
             if should_try_next_host(results) {
-                NextStep::TryNextHost
+                StepAfterTransaction::TryNextHost
             } else {
-                NextStep::Settle
+                StepAfterTransaction::Settle
             }
         }
     }
@@ -96,7 +96,7 @@ fn any_possibly_delivered(results: &[v1::RecipientResult]) -> bool {
 mod tests {
     use super::*;
 
-    fn result(verdict: v1::Verdict, code: u32) -> v1::RecipientResult {
+    fn recipient_result(verdict: v1::Verdict, code: u32) -> v1::RecipientResult {
         let mut result = v1::RecipientResult {
             code,
             ..Default::default()
@@ -108,25 +108,34 @@ mod tests {
     #[test]
     fn possibly_delivered_item_is_not_released_or_resent() {
         let (later, taken) = (
-            result(v1::Verdict::Deferred, 451),
-            result(v1::Verdict::Delivered, 250),
+            recipient_result(v1::Verdict::Deferred, 451),
+            recipient_result(v1::Verdict::Delivered, 250),
         );
         let in_doubt = v1::RecipientResult {
             ambiguous: true,
-            ..result(v1::Verdict::Deferred, 0)
+            ..recipient_result(v1::Verdict::Deferred, 0)
         };
-        let stopped = TransactionEnd::Stopped(StopReason::Fenced);
+        let stopped = TransactionEnd::Stopped(AttemptStopReason::Fenced);
         let answered = TransactionEnd::Answered {
             has_more_recipients: false,
         };
         let open = [later.clone(), later.clone()];
         assert_eq!(
             next_step(stopped, &open),
-            NextStep::Release(StopReason::Fenced)
+            StepAfterTransaction::Release(AttemptStopReason::Fenced)
         );
-        assert_eq!(next_step(TransactionEnd::Lost, &open), NextStep::Reconnect);
-        assert_eq!(next_step(answered, &open), NextStep::TryNextHost);
-        assert_eq!(next_step(TransactionEnd::Aborted, &open), NextStep::Settle);
+        assert_eq!(
+            next_step(TransactionEnd::Lost, &open),
+            StepAfterTransaction::Reconnect
+        );
+        assert_eq!(
+            next_step(answered, &open),
+            StepAfterTransaction::TryNextHost
+        );
+        assert_eq!(
+            next_step(TransactionEnd::Aborted, &open),
+            StepAfterTransaction::Settle
+        );
         for has_it in [taken, in_doubt] {
             let part = [later.clone(), has_it];
             for ended in [
@@ -135,12 +144,19 @@ mod tests {
                 TransactionEnd::Lost,
                 answered,
             ] {
-                assert_eq!(next_step(ended, &part), NextStep::Settle, "{ended:?}");
+                assert_eq!(
+                    next_step(ended, &part),
+                    StepAfterTransaction::Settle,
+                    "{ended:?}"
+                );
             }
             let more = TransactionEnd::Answered {
                 has_more_recipients: true,
             };
-            assert_eq!(next_step(more, &part), NextStep::NextTransaction);
+            assert_eq!(
+                next_step(more, &part),
+                StepAfterTransaction::NextTransaction
+            );
         }
     }
 
@@ -149,10 +165,13 @@ mod tests {
         let answered = TransactionEnd::Answered {
             has_more_recipients: false,
         };
-        let ours = result(v1::Verdict::Failed, 0);
-        assert_eq!(next_step(answered, &[ours]), NextStep::TryNextHost);
-        let theirs = result(v1::Verdict::Failed, 550);
-        assert_eq!(next_step(answered, &[theirs]), NextStep::Settle);
+        let ours = recipient_result(v1::Verdict::Failed, 0);
+        assert_eq!(
+            next_step(answered, &[ours]),
+            StepAfterTransaction::TryNextHost
+        );
+        let theirs = recipient_result(v1::Verdict::Failed, 550);
+        assert_eq!(next_step(answered, &[theirs]), StepAfterTransaction::Settle);
     }
 
     #[test]

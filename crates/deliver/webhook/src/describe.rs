@@ -1,14 +1,14 @@
 //! Descriptions of the webhook metrics, shown by `/metrics` and in `docs/reference/metrics.md`.
 
 /// A metric's name, its labels with their values, and its help text.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
 /// Webhook counters.
-pub const COUNTERS: &[Metric] = &[
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_webhook_dead_letters_total",
         &[("sink", "")],
@@ -27,7 +27,7 @@ pub const COUNTERS: &[Metric] = &[
 ];
 
 /// Webhook gauges.
-pub const GAUGES: &[Metric] = &[
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_webhook_lag_seconds",
         &[("sink", "")],

@@ -8,39 +8,39 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dns::Resolver;
-use events::{Event, Filter};
+use events::{Event, EventFilter};
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, USER_AGENT};
 use ipnet::IpNet;
 use metrics::{Counter, Gauge, counter, gauge};
-use net::http::{Dialer, Proxies, Request, Url};
-use net::tls::TlsClients;
+use net::http::{Dialer, ProxyConfig, Request, Url};
+use net::tls::TlsClientConfigs;
 use parking_lot::{Mutex, MutexGuard};
-use resource::{CaBundle, Sink};
+use resource::{CaBundle, WebhookSettings};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use util::clock::unix_ms;
 
 use crate::connection::Connection;
 use crate::error::{ConfigError, PostError};
-use crate::response::{Outcome, Verdict};
+use crate::response::{PostOutcome, ResponseClass};
 use crate::signature::Signer;
 
 /// Maximum connections from one node to one receiver. Mail delivery shares the file descriptor
 /// limit.
-const CONNECTIONS_MAX: usize = 8;
+const CONNECTIONS_PER_RECEIVER_MAX: usize = 8;
 /// Minimum backoff after a failed webhook request. A successful request for another shard does not
 /// shorten it.
 const BACKOFF_FLOOR: Duration = Duration::from_secs(1);
 /// Minimum interval between log messages for a failing webhook. Metrics count every failure.
 const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(300);
 /// Bytes to reserve for the JSON of a typical event.
-const EVENT_BYTES: usize = 768;
+const TYPICAL_EVENT_JSON_BYTES: usize = 768;
 
 /// A webhook's configuration. Any change creates a new [`Endpoint`].
 #[derive(PartialEq)]
-pub(crate) struct Settings {
-    pub sink: Arc<Sink>,
+pub(crate) struct EndpointSettings {
+    pub sink: Arc<WebhookSettings>,
     pub networks: Vec<IpNet>,
     /// Whether the EventSink is in the RelayCluster's namespace.
     pub in_cluster_namespace: bool,
@@ -50,14 +50,17 @@ pub(crate) struct Settings {
 }
 
 /// The parsed URL, trusted CAs and signer used for requests.
-struct Target {
+struct RequestTarget {
     url: Url,
-    tls: TlsClients,
+    tls: TlsClientConfigs,
     signer: Signer,
 }
 
-impl Target {
-    fn new(settings: &Settings, tls_ca: Option<&Path>) -> Result<Target, ConfigError> {
+impl RequestTarget {
+    fn new(
+        settings: &EndpointSettings,
+        tls_ca: Option<&Path>,
+    ) -> Result<RequestTarget, ConfigError> {
         let url = Url::parse_allowing_http(&settings.sink.url)?;
         let secret = settings
             .sink
@@ -69,18 +72,18 @@ impl Target {
             .iter()
             .chain(settings.pool_ca.as_deref().unwrap_or_default())
             .filter_map(|der| keys::Certificate::from_der(der));
-        let tls = TlsClients::with_extra_certificates(tls_ca, ca.collect())?;
-        Ok(Target {
+        let tls = TlsClientConfigs::with_extra_certificates(tls_ca, ca.collect())?;
+        Ok(RequestTarget {
             url,
             tls,
             signer: Signer::new(&secret.keys),
         })
     }
 
-    fn request(&self, id: &str, body: Bytes) -> Result<Request, hyper::http::Error> {
+    fn build_signed_request(&self, id: &str, body: Bytes) -> Result<Request, hyper::http::Error> {
         let timestamp = util::clock::unix_seconds();
         self.url
-            .request(Method::POST)
+            .request_builder(Method::POST)
             .header(USER_AGENT, concat!("Postroad/", env!("CARGO_PKG_VERSION")))
             .header(CONTENT_TYPE, "application/json")
             .header("webhook-id", id)
@@ -104,7 +107,7 @@ struct EndpointState {
 pub(crate) struct Endpoint {
     /// The webhook's name, as `NAMESPACE/NAME`.
     pub name: String,
-    pub settings: Settings,
+    pub settings: EndpointSettings,
     /// Unix time in milliseconds from which to send events in shards that have no stored cursor for
     /// this webhook.
     pub start_ms: u64,
@@ -112,24 +115,24 @@ pub(crate) struct Endpoint {
     sent: Counter,
     failures: Counter,
     lag: Gauge,
-    target: Result<Target, Arc<ConfigError>>,
+    target: Result<RequestTarget, Arc<ConfigError>>,
     resolver: Resolver,
-    proxies: Proxies,
+    proxies: ProxyConfig,
     connection_permits: Semaphore,
     succeeded: Notify,
     state: Mutex<EndpointState>,
 }
 
 /// The configured webhook endpoints by name.
-pub(crate) type Endpoints = Arc<BTreeMap<String, Arc<Endpoint>>>;
+pub(crate) type EndpointsByName = Arc<BTreeMap<String, Arc<Endpoint>>>;
 
 impl Endpoint {
     pub fn new(
         name: String,
-        settings: Settings,
+        settings: EndpointSettings,
         start_ms: u64,
         resolver: Resolver,
-        proxies: Proxies,
+        proxies: ProxyConfig,
         tls_ca: Option<&Path>,
     ) -> Endpoint {
         Endpoint {
@@ -137,8 +140,8 @@ impl Endpoint {
             sent: counter!("postroad_webhook_events_total", "sink" => name.clone()),
             failures: counter!("postroad_webhook_failures_total", "sink" => name.clone()),
             lag: gauge!("postroad_webhook_lag_seconds", "sink" => name.clone()),
-            target: Target::new(&settings, tls_ca).map_err(Arc::new),
-            connection_permits: Semaphore::new(CONNECTIONS_MAX),
+            target: RequestTarget::new(&settings, tls_ca).map_err(Arc::new),
+            connection_permits: Semaphore::new(CONNECTIONS_PER_RECEIVER_MAX),
             succeeded: Notify::new(),
             state: Mutex::default(),
             name,
@@ -151,13 +154,13 @@ impl Endpoint {
 
     /// Returns the webhook's event filter, or `None` if the webhook is suspended or the event
     /// history is disabled.
-    pub fn filter(&self) -> Option<Filter> {
+    pub fn event_filter(&self) -> Option<EventFilter> {
         let sink = &self.settings.sink;
-        (self.settings.has_history && !sink.suspended).then(|| Filter {
+        (self.settings.has_history && !sink.suspended).then(|| EventFilter {
             tenant: (!sink.all_tenants).then(|| sink.namespace.clone()),
             kinds: sink.kinds.clone(),
             classes: sink.classes.clone(),
-            ..Filter::default()
+            ..EventFilter::default()
         })
     }
 
@@ -172,29 +175,30 @@ impl Endpoint {
 
     /// Posts a non-empty batch of events. The same events and `replay_id` (a random ID that changes
     /// on replay) give the same `webhook-id` header.
-    pub async fn post_events(&self, events: &[Arc<Event>], replay_id: u32) -> Outcome {
+    pub async fn post_events(&self, events: &[Arc<Event>], replay_id: u32) -> PostOutcome {
         let count = events.len();
         let id = format!(
             "{}_{}_{count}_{replay_id:08x}",
             events[0].id,
             events[count - 1].id
         );
-        let mut body = Vec::with_capacity(count * EVENT_BYTES);
+        let mut body = Vec::with_capacity(count * TYPICAL_EVENT_JSON_BYTES);
         let events: Vec<&Event> = events.iter().map(Arc::as_ref).collect();
         Event::write_json_array(&events, &mut body);
         let outcome = self.post(&id, body.into()).await;
-        if outcome.verdict == Verdict::Accepted {
+        if outcome.verdict == ResponseClass::Accepted {
             self.sent.increment(count as u64);
         }
         outcome
     }
 
     /// Signs and posts a body.
-    pub async fn post(&self, id: &str, body: Bytes) -> Outcome {
-        // Boxed, because the state of a TLS handshake would otherwise be part of every idle stream.
-        let outcome = Box::pin(self.exchange(id, body)).await;
-        let outcome = outcome.unwrap_or_else(|error| Outcome::unavailable(&error.to_string()));
-        if outcome.verdict == Verdict::Accepted {
+    pub async fn post(&self, id: &str, body: Bytes) -> PostOutcome {
+        // Boxed, because the future of every idle sending task would otherwise reserve memory for a
+        // TLS handshake.
+        let outcome = Box::pin(self.post_on_pooled_or_new_connection(id, body)).await;
+        let outcome = outcome.unwrap_or_else(|error| PostOutcome::unavailable(&error.to_string()));
+        if outcome.verdict == ResponseClass::Accepted {
             self.succeeded.notify_waiters();
             return outcome;
         }
@@ -215,7 +219,11 @@ impl Endpoint {
         outcome
     }
 
-    async fn exchange(&self, id: &str, body: Bytes) -> Result<Outcome, PostError> {
+    async fn post_on_pooled_or_new_connection(
+        &self,
+        id: &str,
+        body: Bytes,
+    ) -> Result<PostOutcome, PostError> {
         let target = self
             .target
             .as_ref()
@@ -223,9 +231,9 @@ impl Endpoint {
         let _permit = self.connection_permits.acquire().await;
         let pooled = self.state().idle.pop().filter(Connection::is_reusable);
         if let Some(connection) = pooled {
-            let request = target.request(id, body.clone())?;
+            let request = target.build_signed_request(id, body.clone())?;
             // Ignore errors and reconnect: the receiver may have just closed the idle connection.
-            if let Ok(outcome) = self.send(connection, request).await {
+            if let Ok(outcome) = self.send_and_pool_connection(connection, request).await {
                 return Ok(outcome);
             }
         }
@@ -236,14 +244,15 @@ impl Endpoint {
         };
         let networks = &self.settings.networks;
         let connection = Connection::open(&target.url, &target.tls, dialer, networks).await?;
-        self.send(connection, target.request(id, body)?).await
+        self.send_and_pool_connection(connection, target.build_signed_request(id, body)?)
+            .await
     }
 
-    async fn send(
+    async fn send_and_pool_connection(
         &self,
         mut connection: Connection,
         request: Request,
-    ) -> Result<Outcome, PostError> {
+    ) -> Result<PostOutcome, PostError> {
         let outcome = connection.send(request).await?;
         if connection.is_reusable() {
             self.state().idle.push(connection);
@@ -263,8 +272,8 @@ impl Endpoint {
         }
     }
 
-    /// Waits for 50 to 100 % of `delay`. Another shard's success ends a long wait, because it shows
-    /// that an outage is over.
+    /// Waits for 50 to 100 % of `delay`. A successful request to this webhook for another shard
+    /// ends a long wait early, because it shows that the outage is over.
     pub async fn back_off(&self, delay: Duration) {
         if delay.is_zero() {
             return;

@@ -3,9 +3,9 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
-use net::guard::ForbiddenWebhook;
+use net::guard::ForbiddenWebhookAddress;
 use net::http::{ConnectError, DialError, InvalidUrl};
-use net::tls::CaError;
+use net::tls::TlsSetupError;
 
 use crate::connection::CONNECT_TIMEOUT;
 
@@ -20,7 +20,7 @@ pub(crate) enum ConfigError {
     )]
     NoSecret,
     #[error(transparent)]
-    Ca(#[from] CaError),
+    Ca(#[from] TlsSetupError),
     #[error("the history is off; set `events.days` of the RelayCluster")]
     HistoryOff,
 }
@@ -35,12 +35,12 @@ pub(crate) enum PostError {
     #[error(transparent)]
     Lookup(#[from] DialError),
     #[error(transparent)]
-    Forbidden(#[from] ForbiddenWebhook),
+    Forbidden(#[from] ForbiddenWebhookAddress),
     #[error(transparent)]
     Connect(ConnectError),
     #[error("cannot connect within {CONNECT_TIMEOUT:?}")]
     ConnectTimeout,
-    #[error("the request failed: {}", with_cause(.0))]
+    #[error("the request failed: {}", format_error_with_source(.0))]
     Http(#[from] hyper::Error),
 }
 
@@ -53,7 +53,7 @@ impl From<ConnectError> for PostError {
     }
 }
 
-fn with_cause(error: &hyper::Error) -> String {
+fn format_error_with_source(error: &hyper::Error) -> String {
     match error.source() {
         Some(cause) => format!("{error}: {cause}"),
         None => error.to_string(),

@@ -5,30 +5,30 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use events::{Event, EventId, Filter};
+use events::{Event, EventFilter, EventId};
 use rpc::CallError;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::stored::Shard;
+use crate::stored::ShardRecords;
 
 /// Maximum events per read by the reader that a shard's webhooks share.
-const PAGE_EVENTS: usize = 1_000;
-/// Number of recent events kept in memory: two pages, so a webhook can send one while the next
-/// arrives.
-const WINDOW_EVENTS: usize = 2 * PAGE_EVENTS;
+const EVENTS_PER_READ_MAX: usize = 1_000;
+/// Number of recent events cached in memory: two reads' worth, so that a webhook can send one page
+/// of events while the next is read.
+const CACHED_EVENTS_MAX: usize = 2 * EVENTS_PER_READ_MAX;
 /// Delay after a read that reached the end of the event history. Without it, every message would
 /// cost a call to the queue.
-const READ_INTERVAL: Duration = Duration::from_millis(500);
+const HISTORY_READ_INTERVAL: Duration = Duration::from_millis(500);
 /// Long-poll timeout: how long a read waits for new events on an idle shard.
-const LONG_POLL: Duration = Duration::from_secs(20);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before retrying a failed read of the event history.
-pub(crate) const READ_RETRY: Duration = Duration::from_secs(2);
+pub(crate) const READ_RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum concurrent reads by lagging webhooks, so that catching up does not starve mail.
 const BACKLOG_READS_MAX: usize = 2;
 
-/// Cache of all matching events after `start`, up to `end`.
+/// A cache of all matching history events after position `start`, up to position `end`.
 struct EventCache {
     start: EventId,
     end: EventId,
@@ -36,21 +36,21 @@ struct EventCache {
 }
 
 /// A page of events, and the position from which to continue reading.
-type Page = (Vec<Arc<Event>>, EventId);
+type EventPage = (Vec<Arc<Event>>, EventId);
 
 impl EventCache {
     fn extend(&mut self, events: Vec<Event>, next: EventId) {
         self.events.extend(events.into_iter().map(Arc::new));
         self.end = self.end.max(next);
-        let excess = self.events.len().saturating_sub(WINDOW_EVENTS);
+        let excess = self.events.len().saturating_sub(CACHED_EVENTS_MAX);
         if let Some(last) = self.events.drain(..excess).next_back() {
             self.start = last.id;
         }
     }
 
-    /// Returns up to `limit` matching events after `after`, or `None` if `after` precedes the
-    /// window.
-    fn read(&self, after: EventId, filter: &Filter, limit: usize) -> Option<Page> {
+    /// Returns up to `limit` matching events after position `after`, or `None` if `after` precedes
+    /// the cached range.
+    fn read(&self, after: EventId, filter: &EventFilter, limit: usize) -> Option<EventPage> {
         if after < self.start {
             return None;
         }
@@ -67,20 +67,20 @@ impl EventCache {
 }
 
 /// A shard's shared event reader. Runs until dropped.
-pub(crate) struct Feed {
+pub(crate) struct EventFeed {
     /// The union of the filters of all webhooks that use this feed.
-    pub filter: Filter,
-    shard: Shard,
+    pub filter: EventFilter,
+    shard: ShardRecords,
     window: watch::Receiver<Option<EventCache>>,
     backlog_reads: Semaphore,
     _reader: AbortOnDropHandle<()>,
 }
 
-impl Feed {
-    pub fn start(shard: Shard, filter: Filter) -> Feed {
+impl EventFeed {
+    pub fn start(shard: ShardRecords, filter: EventFilter) -> EventFeed {
         let (sender, window) = watch::channel(None);
         let reader = tokio::spawn(tail_history(shard.clone(), filter.clone(), sender));
-        Feed {
+        EventFeed {
             filter,
             shard,
             window,
@@ -90,15 +90,15 @@ impl Feed {
     }
 
     /// Returns whether the shard's event history has been read beyond position `after`.
-    pub fn has_more(&self, after: EventId) -> bool {
+    pub fn has_events_after(&self, after: EventId) -> bool {
         self.window
             .borrow()
             .as_ref()
             .is_some_and(|window| window.end > after)
     }
 
-    /// Waits until [`Feed::has_more`].
-    pub async fn wait(&self, after: EventId) {
+    /// Waits until [`EventFeed::has_events_after`].
+    pub async fn wait_for_events_after(&self, after: EventId) {
         let mut window = self.window.clone();
         let _ = window
             .wait_for(|window| window.as_ref().is_some_and(|window| window.end > after))
@@ -109,9 +109,9 @@ impl Feed {
     pub async fn read(
         &self,
         after: EventId,
-        filter: &Filter,
+        filter: &EventFilter,
         limit: usize,
-    ) -> Result<Page, CallError> {
+    ) -> Result<EventPage, CallError> {
         let recent = self
             .window
             .borrow()
@@ -122,39 +122,45 @@ impl Feed {
         }
         let _permit = self.backlog_reads.acquire().await;
         let history = self.shard.queue.history();
-        let page = history.read(after, filter, limit, Duration::ZERO).await?;
+        let page = history
+            .read_events(after, filter, limit, Duration::ZERO)
+            .await?;
         if page.next <= after {
             // The replica that served this read lags behind the one that filled the cache. Give it
             // time to catch up.
-            sleep(READ_INTERVAL).await;
+            sleep(HISTORY_READ_INTERVAL).await;
         }
         Ok((page.events.into_iter().map(Arc::new).collect(), page.next))
     }
 }
 
-async fn tail_history(shard: Shard, filter: Filter, window: watch::Sender<Option<EventCache>>) {
+async fn tail_history(
+    shard: ShardRecords,
+    filter: EventFilter,
+    window: watch::Sender<Option<EventCache>>,
+) {
     let mut failing = false;
     loop {
-        let result = read_more(&shard, &filter, &window).await;
+        let result = read_into_cache(&shard, &filter, &window).await;
         if let Err(error) = &result {
             if !failing {
                 tracing::warn!(shard = shard.number, %error, "cannot read events for webhooks; retrying");
             }
-            sleep(READ_RETRY).await;
+            sleep(READ_RETRY_DELAY).await;
         }
         failing = result.is_err();
     }
 }
 
-async fn read_more(
-    shard: &Shard,
-    filter: &Filter,
+async fn read_into_cache(
+    shard: &ShardRecords,
+    filter: &EventFilter,
     window: &watch::Sender<Option<EventCache>>,
 ) -> Result<(), CallError> {
     let history = shard.queue.history();
     let end = window.borrow().as_ref().map(|window| window.end);
     let Some(end) = end else {
-        let end = history.seek(shard.number, u64::MAX).await?;
+        let end = history.cursor_at_time(shard.number, u64::MAX).await?;
         window.send_replace(Some(EventCache {
             start: end,
             end,
@@ -162,20 +168,22 @@ async fn read_more(
         }));
         return Ok(());
     };
-    let page = history.read(end, filter, PAGE_EVENTS, LONG_POLL).await?;
+    let page = history
+        .read_events(end, filter, EVENTS_PER_READ_MAX, LONG_POLL_TIMEOUT)
+        .await?;
     window.send_modify(|window| {
         if let Some(window) = window {
             window.extend(page.events, page.next);
         }
     });
     if page.at_end {
-        sleep(READ_INTERVAL).await;
+        sleep(HISTORY_READ_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Returns a filter that matches everything that `a` or `b` matches.
-pub(crate) fn union(a: Filter, b: Filter) -> Filter {
+pub(crate) fn union_of_filters(a: EventFilter, b: EventFilter) -> EventFilter {
     /// Returns the union of two filter lists, where an empty list matches all values.
     fn union_of_lists<T: Ord>(mut a: Vec<T>, b: Vec<T>) -> Vec<T> {
         if a.is_empty() || b.is_empty() {
@@ -186,22 +194,22 @@ pub(crate) fn union(a: Filter, b: Filter) -> Filter {
         a.dedup();
         a
     }
-    Filter {
+    EventFilter {
         tenant: if a.tenant == b.tenant { a.tenant } else { None },
         kinds: union_of_lists(a.kinds, b.kinds),
         classes: union_of_lists(a.classes, b.classes),
-        ..Filter::default()
+        ..EventFilter::default()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use events::Kind::{Bounced, Held};
+    use events::EventKind::{Bounced, Held};
 
     use super::*;
 
     #[test]
-    fn window_serves_only_its_cached_range() {
+    fn event_cache_serves_only_its_range() {
         let id = |index| EventId {
             index,
             ..EventId::default()
@@ -211,14 +219,14 @@ mod tests {
             end: id(0),
             events: VecDeque::new(),
         };
-        let last = WINDOW_EVENTS as u64 + 10;
+        let last = CACHED_EVENTS_MAX as u64 + 10;
         let events = (1..=last).map(|index| Event {
             id: id(index),
             ..Event::default()
         });
         window.extend(events.collect(), id(last + 5));
         let read = |after| {
-            let (events, next) = window.read(id(after), &Filter::default(), 3)?;
+            let (events, next) = window.read(id(after), &EventFilter::default(), 3)?;
             Some((events.len(), next.index))
         };
         assert_eq!(read(9), None);
@@ -228,18 +236,18 @@ mod tests {
 
     #[test]
     fn a_union_covers_both_filters() {
-        let filter = |tenant: &str, kinds| Filter {
+        let filter = |tenant: &str, kinds| EventFilter {
             tenant: Some(tenant.into()),
             kinds,
-            ..Filter::default()
+            ..EventFilter::default()
         };
         assert_eq!(
-            union(filter("a", vec![Held]), filter("a", vec![Bounced])),
+            union_of_filters(filter("a", vec![Held]), filter("a", vec![Bounced])),
             filter("a", vec![Bounced, Held])
         );
         assert_eq!(
-            union(filter("a", vec![Held]), filter("b", vec![])),
-            Filter::default()
+            union_of_filters(filter("a", vec![Held]), filter("b", vec![])),
+            EventFilter::default()
         );
     }
 }

@@ -7,19 +7,20 @@
 //! stored.rs      stores leases, cursors, dead letters and requests as records
 //! node.rs        watches the configured EventSinks
 //! lease.rs       acquires a shard's webhook lease
-//! owner.rs       runs the shard's streams and commits their cursors
+//! shard_runner.rs       runs the shard's streams and commits their cursors
 //! feed.rs        reads the shard's events once for all webhooks
 //! stream.rs      drives the outbox of one webhook and shard
 //! endpoint.rs    one webhook's receiver
 //! connection.rs  an HTTP connection to a receiver
 //! error.rs       request errors
-//! requests.rs    test and redelivery requests from `postroad sink`
+//! admin_requests.rs    test and redelivery requests from `postroad sink`
 //! ```
 //!
 //! **Invariant:** a cursor advances past an event only after the receiver has accepted it or it is
 //! stored as a dead letter. The order of first arrivals therefore does not depend on the lease,
 //! which only prevents duplicates.
 
+mod admin_requests;
 mod connection;
 mod describe;
 mod endpoint;
@@ -28,14 +29,13 @@ mod feed;
 mod lease;
 mod node;
 mod outbox;
-mod owner;
 #[cfg(test)]
 mod proxy_tests;
-mod requests;
 mod response;
+mod shard_runner;
 mod signature;
 pub mod stored;
 mod stream;
 
 pub use describe::describe_metrics;
-pub use node::Webhooks;
+pub use node::WebhookService;

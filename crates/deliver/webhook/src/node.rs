@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dns::Resolver;
-use net::http::Proxies;
+use net::http::ProxyConfig;
 use resource::Catalog;
 use rpc::{CallError, QueueClient};
 use tokio::sync::watch;
@@ -15,22 +15,22 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use util::clock::unix_ms;
 
-use crate::endpoint::{Endpoint, Endpoints, Settings};
-use crate::lease::{Lease, LeaseObserver, POLL_INTERVAL};
-use crate::owner::ShardOwner;
-use crate::stored::{OWNER_KEY, Owner, Shard};
+use crate::endpoint::{Endpoint, EndpointSettings, EndpointsByName};
+use crate::lease::{LEASE_POLL_INTERVAL, Lease, LeaseExpiryTracker};
+use crate::shard_runner::ShardWebhookRunner;
+use crate::stored::{LEASE_RECORD_KEY, LeaseRecord, ShardRecords};
 
 /// How often a node checks whether the queue's storage format supports records yet. The check is
 /// local.
-const FORMAT_POLL: Duration = Duration::from_secs(1);
+const STORAGE_FORMAT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a stopping node tries to commit its cursors. Giving up only causes duplicates.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
-/// A new webhook starts this long before this node first saw it, to allow for config propagation
-/// and clock skew.
+/// A new webhook sends events starting this many milliseconds before this node first saw the
+/// webhook, to allow for config propagation and clock skew.
 const START_MARGIN_MS: u64 = 3_000;
 
 /// The dependencies and configuration with which a delivery node sends webhooks.
-pub struct Webhooks {
+pub struct WebhookService {
     /// The node's name.
     pub node: String,
     /// The client of the queue.
@@ -38,14 +38,14 @@ pub struct Webhooks {
     /// Resolves the hosts of receivers.
     pub resolver: Resolver,
     /// The proxies through which receivers are reached.
-    pub proxies: Proxies,
+    pub proxies: ProxyConfig,
     /// A file of CAs to trust in addition to the public ones.
     pub tls_ca: Option<PathBuf>,
     /// The config that declares the webhooks.
     pub catalog: watch::Receiver<Option<Arc<Catalog>>>,
 }
 
-impl Webhooks {
+impl WebhookService {
     /// Sends events until `stop` is cancelled, then releases this node's webhook leases to other
     /// nodes.
     pub async fn run(mut self, stop: CancellationToken) {
@@ -56,20 +56,23 @@ impl Webhooks {
     }
 
     async fn watch_config(&mut self, tasks: &mut JoinSet<()>, stop: &CancellationToken) {
-        let endpoints_watch = watch::Sender::new(Endpoints::default());
+        let endpoints_watch = watch::Sender::new(EndpointsByName::default());
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
-            // Without a catalog, every webhook would look deleted.
+            // Skip the update until the config is loaded, or every webhook would look deleted.
             if let Some(catalog) = catalog {
                 endpoints_watch
                     .send_if_modified(|endpoints| self.update_endpoints(endpoints, &catalog));
-                if tasks.is_empty() && self.queue.records().available() {
-                    for shard in Shard::all(&self.queue).await.unwrap_or_default() {
+                if tasks.is_empty() && self.queue.records_client().is_supported() {
+                    for shard in ShardRecords::for_all_shards(&self.queue)
+                        .await
+                        .unwrap_or_default()
+                    {
                         let candidate = LeaseCandidate {
                             shard,
                             node: self.node.clone(),
                             endpoints_watch: endpoints_watch.subscribe(),
-                            observer: LeaseObserver::default(),
+                            observer: LeaseExpiryTracker::default(),
                         };
                         tasks.spawn(candidate.run(stop.clone()));
                     }
@@ -77,24 +80,24 @@ impl Webhooks {
             }
             tokio::select! {
                 Ok(()) = self.catalog.changed() => {}
-                () = sleep(FORMAT_POLL), if tasks.is_empty() => {}
+                () = sleep(STORAGE_FORMAT_POLL_INTERVAL), if tasks.is_empty() => {}
                 () = stop.cancelled() => return,
             }
         }
     }
 
     /// Replaces the endpoints whose settings differ, and returns whether anything changed.
-    fn update_endpoints(&self, endpoints: &mut Endpoints, catalog: &Catalog) -> bool {
-        let mut changed = catalog.sinks().count() != endpoints.len();
-        let pool_ca = catalog.delivery().ca;
+    fn update_endpoints(&self, endpoints: &mut EndpointsByName, catalog: &Catalog) -> bool {
+        let mut changed = catalog.event_sinks().count() != endpoints.len();
+        let pool_ca = catalog.delivery_settings().ca;
         let pool_ca = pool_ca.and_then(|name| catalog.ca_bundle(&name).cloned());
-        let new = catalog.sinks().map(|sink| {
+        let new = catalog.event_sinks().map(|sink| {
             let name = format!("{}/{}", sink.namespace, sink.name);
-            let settings = Settings {
+            let settings = EndpointSettings {
                 sink: sink.clone(),
-                networks: catalog.sink_networks().to_vec(),
+                networks: catalog.webhook_networks().to_vec(),
                 in_cluster_namespace: sink.namespace == catalog.cluster_namespace(),
-                has_history: catalog.events().days > 0,
+                has_history: catalog.event_history_settings().days > 0,
                 pool_ca: pool_ca.clone(),
             };
             let start_ms = match endpoints.get(&name) {
@@ -120,10 +123,10 @@ impl Webhooks {
 
 /// This node's candidacy for one shard's webhook lease.
 struct LeaseCandidate {
-    shard: Shard,
+    shard: ShardRecords,
     node: String,
-    endpoints_watch: watch::Receiver<Endpoints>,
-    observer: LeaseObserver,
+    endpoints_watch: watch::Receiver<EndpointsByName>,
+    observer: LeaseExpiryTracker,
 }
 
 impl LeaseCandidate {
@@ -144,15 +147,15 @@ impl LeaseCandidate {
                     tracing::debug!(shard = self.shard.number, %error, "cannot claim the webhook lease")
                 }
             }
-            sleep(POLL_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
+            sleep(LEASE_POLL_INTERVAL.mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 
     async fn try_acquire(&mut self) -> Result<Option<Lease>, CallError> {
-        let revision = match self.shard.get::<Owner>(OWNER_KEY).await? {
+        let revision = match self.shard.get::<LeaseRecord>(LEASE_RECORD_KEY).await? {
             Some(held)
                 if held.value.node.is_empty()
-                    || self.observer.expired(held.revision, Instant::now()) =>
+                    || self.observer.has_expired(held.revision, Instant::now()) =>
             {
                 held.revision
             }
@@ -180,8 +183,9 @@ impl LeaseCandidate {
         lease: Lease,
         stop: &CancellationToken,
     ) -> Result<(), CallError> {
-        let lost = lease.lost();
-        let mut owner = ShardOwner::load(self.shard.clone(), self.node.clone(), lease).await?;
+        let lost = lease.wait_until_lost();
+        let mut owner =
+            ShardWebhookRunner::load(self.shard.clone(), self.node.clone(), lease).await?;
         let owned = metrics::gauge!("postroad_webhook_shards");
         owned.increment(1.0);
         tokio::select! {

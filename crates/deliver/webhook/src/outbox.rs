@@ -10,12 +10,12 @@ use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use events::{Event, EventId, Kind};
+use events::{Event, EventId, EventKind};
 
-use crate::response::Verdict;
+use crate::response::ResponseClass;
 
 /// Initial backoff. Short, so that an intermittently failing receiver still catches up.
-const BACKOFF_FIRST: Duration = Duration::from_millis(50);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(50);
 /// Maximum backoff, and therefore the longest delay after an outage ends.
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// Consecutive failures after which a rejection splits the batch. Fewer are usually transient.
@@ -30,35 +30,36 @@ const TRIES_PER_PROBE: u32 = 2;
 const DEAD_LETTER_REJECTIONS: u32 = 16;
 /// Maximum number of other events considered as probes, which test whether the receiver works while
 /// it rejects one event. The receiver may reject some of them too.
-const PROBES_MAX: usize = 100;
+const PROBE_CANDIDATES_MAX: usize = 100;
 /// Maximum events read ahead to find an event of another message to test the receiver with. One
 /// message with many recipients can fill several batches.
 const READ_AHEAD_MAX: usize = 5_000;
 
 /// The next action for the task that sends a webhook's events.
 #[derive(PartialEq, Debug)]
-pub(crate) enum Step {
+pub(crate) enum SendStep {
     /// Wait for more events, at most until this time.
     Wait(Option<Instant>),
     /// Post these events, then call [`Outbox::on_response`].
     Send(Vec<Arc<Event>>),
-    /// Store this dead letter, then call [`Outbox::on_dead_letter_result`].
+    /// Store this event as a dead letter, then call [`Outbox::on_dead_letter_result`].
     SetAside(Arc<Event>),
 }
 
 /// State for deciding whether the first pending event is a dead letter, by alternating it with
 /// probes (events of other messages).
 #[derive(Default)]
-struct ProbeState {
+struct DeadLetterProbeState {
     rejections: u32,
     /// How many more rejections of the suspect event count toward dead-lettering before another
     /// probe event must be accepted.
     tries: u32,
     probe_is_due: bool,
-    /// Index of the probe candidate to use.
+    /// Index of the event to send as the next probe, among the candidate events of other messages.
     choice: usize,
     in_flight: Option<Arc<Event>>,
-    /// The last accepted probe, which is repeated when there is no other.
+    /// The last probe event that the receiver accepted. It is sent again when no other event can
+    /// test the receiver.
     accepted: Option<Arc<Event>>,
 }
 
@@ -79,11 +80,12 @@ pub(crate) struct Outbox {
     /// Number of events at the front of `pending` that the receiver rejected as one batch.
     suspects: usize,
     failures: u32,
-    probing: Option<ProbeState>,
+    probing: Option<DeadLetterProbeState>,
 }
 
 impl Outbox {
-    /// Starts after `cursor`. An event waits at most `linger` for its batch to fill.
+    /// Creates a send buffer that starts after history position `cursor`. An event waits at most
+    /// `linger` for its batch to fill.
     pub fn new(cursor: EventId, batch_events: usize, linger: Duration) -> Outbox {
         let batch_events = batch_events.max(1);
         Outbox {
@@ -106,7 +108,7 @@ impl Outbox {
     }
 
     /// Returns the history position up to which all events are done, which is safe to commit.
-    pub fn cursor(&self) -> EventId {
+    pub fn committable_position(&self) -> EventId {
         if self.pending.is_empty() {
             self.read_position
         } else {
@@ -115,22 +117,22 @@ impl Outbox {
     }
 
     /// Returns the Unix time in milliseconds of the oldest pending event, or 0 if there is none.
-    pub fn oldest_ms(&self) -> u64 {
+    pub fn oldest_pending_unix_ms(&self) -> u64 {
         self.pending.front().map_or(0, |(_, event)| event.time_ms)
     }
 
     /// Whether more events should be read.
-    pub fn has_room(&self) -> bool {
+    pub fn needs_more_events(&self) -> bool {
         let count = self.pending.len();
         count < self.batch_events
             || (self.probing.is_some()
                 && count < READ_AHEAD_MAX
-                && self.probes().count() < PROBES_MAX)
+                && self.probe_candidates().count() < PROBE_CANDIDATES_MAX)
     }
 
     /// Appends the webhook's events up to position `next`.
     pub fn push(&mut self, events: Vec<Arc<Event>>, next: EventId, now: Instant) {
-        self.done_position = self.cursor();
+        self.done_position = self.committable_position();
         self.read_position = self.read_position.max(next);
         let due = now + self.linger;
         self.pending
@@ -138,94 +140,96 @@ impl Outbox {
     }
 
     /// Returns the next action: wait, send a batch, or store a dead letter.
-    pub fn step(&mut self, now: Instant) -> Step {
+    pub fn next_step(&mut self, now: Instant) -> SendStep {
         let Some((due, first)) = self.pending.front().cloned() else {
-            return Step::Wait(None);
+            return SendStep::Wait(None);
         };
-        let probe = self.due_probe();
+        let probe = self.probe_event_if_due();
         if let Some(probing) = &mut self.probing {
             if probing.rejections >= DEAD_LETTER_REJECTIONS {
-                return Step::SetAside(first);
+                return SendStep::SetAside(first);
             }
             probing.in_flight.clone_from(&probe);
-            return Step::Send(vec![probe.unwrap_or(first)]);
+            return SendStep::Send(vec![probe.unwrap_or(first)]);
         }
         if self.batch == 0 {
             self.batch = match self.suspects {
-                0 if self.pending.len() < self.limit && now < due => return Step::Wait(Some(due)),
+                0 if self.pending.len() < self.limit && now < due => {
+                    return SendStep::Wait(Some(due));
+                }
                 0 => self.pending.len().min(self.limit),
                 suspects => suspects.div_ceil(2),
             };
         }
         let batch = self.pending.iter().take(self.batch);
-        Step::Send(batch.map(|(_, event)| event.clone()).collect())
+        SendStep::Send(batch.map(|(_, event)| event.clone()).collect())
     }
 
-    /// Records the result of the last [`Step::Send`] and returns the backoff.
-    pub fn on_response(&mut self, verdict: Verdict) -> Duration {
+    /// Records the result of the last [`SendStep::Send`] and returns the backoff.
+    pub fn on_response(&mut self, verdict: ResponseClass) -> Duration {
         if let Some(probing) = &mut self.probing
             && let Some(probe) = probing.in_flight.take()
         {
             probing.probe_is_due = false;
-            if verdict == Verdict::Accepted {
+            if verdict == ResponseClass::Accepted {
                 self.pending.retain(|(_, event)| event.id != probe.id);
                 probing.accepted = Some(probe);
                 probing.tries = TRIES_PER_PROBE;
                 self.failures = 0;
                 return Duration::ZERO;
             }
-            if verdict != Verdict::Unavailable {
+            if verdict != ResponseClass::Unavailable {
                 probing.rejections = 0;
                 probing.choice += 1;
             }
-            return self.back_off();
+            return self.next_backoff_delay();
         }
         let persistent = self.suspects > 0 || self.failures + 1 >= SPLIT_AFTER_FAILURES;
         match verdict {
-            Verdict::Accepted => {
+            ResponseClass::Accepted => {
                 self.limit = self.batch_events.min(self.limit + 1);
-                self.advance();
+                self.remove_finished_batch();
                 return Duration::ZERO;
             }
-            Verdict::TooLarge if self.batch > 1 => {
+            ResponseClass::TooLarge if self.batch > 1 => {
                 self.limit = self.batch / 2;
                 self.batch = self.limit;
                 return Duration::ZERO;
             }
-            Verdict::Refused if persistent && self.batch > 1 => {
+            ResponseClass::Refused if persistent && self.batch > 1 => {
                 self.suspects = std::mem::take(&mut self.batch);
-                return BACKOFF_FIRST;
+                return BACKOFF_INITIAL;
             }
-            Verdict::Refused | Verdict::TooLarge if persistent => {
+            ResponseClass::Refused | ResponseClass::TooLarge if persistent => {
                 self.suspects = 1;
                 let probing = self.probing.get_or_insert_default();
                 probing.rejections += u32::from(probing.tries > 0);
                 probing.tries = probing.tries.saturating_sub(1);
                 probing.probe_is_due = probing.tries == 0;
             }
-            Verdict::Refused | Verdict::TooLarge | Verdict::Unavailable => {}
+            ResponseClass::Refused | ResponseClass::TooLarge | ResponseClass::Unavailable => {}
         }
-        self.back_off()
+        self.next_backoff_delay()
     }
 
-    /// Records the result of [`Step::SetAside`] and returns the backoff. An event that was not
+    /// Records the result of [`SendStep::SetAside`] and returns the backoff. An event that was not
     /// stored stays at the front.
     pub fn on_dead_letter_result(&mut self, stored: bool) -> Duration {
         if stored {
-            self.advance();
+            self.remove_finished_batch();
             return Duration::ZERO;
         }
-        // The event gets another try before each attempt to store it, because the receiver may have
-        // been repaired.
-        self.probing = Some(ProbeState {
+        // The event is sent once more before each attempt to store it as a dead letter, because the
+        // receiver may have been repaired.
+        self.probing = Some(DeadLetterProbeState {
             rejections: DEAD_LETTER_REJECTIONS - 1,
             tries: 1,
-            ..ProbeState::default()
+            ..DeadLetterProbeState::default()
         });
         BACKOFF_MAX
     }
 
-    fn advance(&mut self) {
+    fn remove_finished_batch(&mut self) {
         let count = std::mem::take(&mut self.batch);
         if let Some((_, last)) = self.pending.drain(..count).next_back() {
             self.done_position = last.id;
@@ -235,31 +239,31 @@ impl Outbox {
         self.probing = None;
     }
 
-    fn back_off(&mut self) -> Duration {
-        let delay = BACKOFF_FIRST * 2u32.saturating_pow(self.failures);
+    fn next_backoff_delay(&mut self) -> Duration {
+        let delay = BACKOFF_INITIAL * 2u32.saturating_pow(self.failures);
         self.failures += 1;
         delay.min(BACKOFF_MAX)
     }
 
     /// Returns the events that may be sent ahead of the first pending event to test the receiver:
     /// the earliest event of each other message.
-    fn probes(&self) -> impl Iterator<Item = &Arc<Event>> {
+    fn probe_candidates(&self) -> impl Iterator<Item = &Arc<Event>> {
         let mut seen = HashSet::new();
         let events = self.pending.iter().map(|(_, event)| event);
         let others = events
             .filter(move |event| seen.insert(event.message))
             .skip(1);
         others
-            .filter(|event| event.kind != Kind::Gap)
-            .take(PROBES_MAX)
+            .filter(|event| event.kind != EventKind::HistoryGap)
+            .take(PROBE_CANDIDATES_MAX)
     }
 
-    fn due_probe(&self) -> Option<Arc<Event>> {
+    fn probe_event_if_due(&self) -> Option<Arc<Event>> {
         let probing = self
             .probing
             .as_ref()
             .filter(|probing| probing.probe_is_due)?;
-        let probes: Vec<_> = self.probes().chain(&probing.accepted).collect();
+        let probes: Vec<_> = self.probe_candidates().chain(&probing.accepted).collect();
         Some(Arc::clone(
             probes[probing.choice.checked_rem(probes.len())?],
         ))

@@ -3,18 +3,22 @@
 
 use std::sync::Arc;
 
-use dns::{Resolver, Scripted};
-use net::http::Proxies;
+use dns::{Resolver, ScriptedDns};
+use net::http::ProxyConfig;
 use parking_lot::Mutex;
-use resource::{Sink, SinkSecrets};
+use resource::{WebhookSecrets, WebhookSettings};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
-use crate::endpoint::{Endpoint, Settings};
-use crate::response::{Outcome, Verdict};
+use crate::endpoint::{Endpoint, EndpointSettings};
+use crate::response::{PostOutcome, ResponseClass};
 
 /// Posts an empty body. Returns the outcome and what the proxy received.
-async fn post(url: &str, in_cluster_namespace: bool, response: &'static str) -> (Outcome, String) {
+async fn post_through_proxy(
+    url: &str,
+    in_cluster_namespace: bool,
+    response: &'static str,
+) -> (PostOutcome, String) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let proxy = format!("http://ann:hunter2@{}", listener.local_addr().unwrap());
     let received = Arc::new(Mutex::new(String::new()));
@@ -26,33 +30,33 @@ async fn post(url: &str, in_cluster_namespace: bool, response: &'static str) -> 
         *seen.lock() = request;
         socket.write_all(response.as_bytes()).await.unwrap();
     });
-    let settings = Settings {
-        sink: Arc::new(Sink {
+    let settings = EndpointSettings {
+        sink: Arc::new(WebhookSettings {
             url: url.into(),
-            secrets: Some(SinkSecrets::default()),
-            ..Sink::default()
+            secrets: Some(WebhookSecrets::default()),
+            ..WebhookSettings::default()
         }),
         networks: Vec::new(),
         in_cluster_namespace,
         has_history: true,
         pool_ca: None,
     };
-    let dns = Scripted::new().with_addresses("private.test", &[[127, 0, 0, 2].into()]);
+    let dns = ScriptedDns::new().with_addresses("private.test", &[[127, 0, 0, 2].into()]);
     let resolver = Resolver::scripted(Arc::new(dns));
-    let proxies = Proxies::from_variables(|name| (name == "ALL_PROXY").then(|| proxy.clone()));
+    let proxies = ProxyConfig::from_variables(|name| (name == "ALL_PROXY").then(|| proxy.clone()));
     let endpoint = Endpoint::new("a/b".into(), settings, 0, resolver, proxies, None);
     let outcome = endpoint.post("id", bytes::Bytes::new()).await;
     let received = received.lock().clone();
     (outcome, received)
 }
 
-const ACCEPTED: &str = "HTTP/1.1 204 No Content\r\n\r\n";
+const NO_CONTENT_RESPONSE: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
 #[tokio::test]
 async fn an_administrators_webhook_goes_through_the_proxy() {
     let url = "http://unknown.test/hook";
-    let (outcome, received) = post(url, true, ACCEPTED).await;
-    assert_eq!(outcome.verdict, Verdict::Accepted, "{}", outcome.text);
+    let (outcome, received) = post_through_proxy(url, true, NO_CONTENT_RESPONSE).await;
+    assert_eq!(outcome.verdict, ResponseClass::Accepted, "{}", outcome.text);
     assert!(received.starts_with(&format!("POST {url} ")), "{received}");
     assert!(
         received.contains("proxy-authorization: Basic "),
@@ -60,8 +64,8 @@ async fn an_administrators_webhook_goes_through_the_proxy() {
     );
 
     let refusal = "HTTP/1.1 407 No\r\nContent-Length: 7\r\n\r\nhunter2";
-    let (Outcome { verdict, text, .. }, _) = post(url, true, refusal).await;
-    assert_eq!(verdict, Verdict::Unavailable);
+    let (PostOutcome { verdict, text, .. }, _) = post_through_proxy(url, true, refusal).await;
+    assert_eq!(verdict, ResponseClass::Unavailable);
     assert!(text.contains("407") && !text.contains("hunter2"), "{text}");
 }
 
@@ -72,7 +76,8 @@ async fn a_proxy_does_not_bypass_the_address_guard() {
         ("https://private.test", false, "sinkNetworks"),
         ("https://private.test", true, "sinkNetworks"),
     ] {
-        let (outcome, received) = post(url, in_cluster_namespace, ACCEPTED).await;
+        let (outcome, received) =
+            post_through_proxy(url, in_cluster_namespace, NO_CONTENT_RESPONSE).await;
         assert!(outcome.text.contains(expected), "{url}: {}", outcome.text);
         assert_eq!(received, "", "{url}");
     }

@@ -8,16 +8,16 @@ use hyper::StatusCode;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
 /// Backoff after a 410. The webhook is not disabled, because a routing mistake would then lose
 /// events.
-const GONE_PAUSE: Duration = Duration::from_secs(600);
+const HTTP_410_BACKOFF: Duration = Duration::from_secs(600);
 /// Backoff after a 429 without `Retry-After`.
-const THROTTLED_PAUSE: Duration = Duration::from_secs(1);
+const HTTP_429_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum characters in the description of a response, which must fit in a dead-letter record
 /// together with the event.
 const TEXT_CHARS_MAX: usize = 300;
 
-/// The result of a request.
+/// The classification of a webhook request's result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Verdict {
+pub(crate) enum ResponseClass {
     Accepted,
     /// Rejected, possibly because of the content.
     Refused,
@@ -29,20 +29,20 @@ pub(crate) enum Verdict {
 
 /// The classified result of a webhook request, with a description and the delay before the next
 /// request.
-pub(crate) struct Outcome {
-    pub verdict: Verdict,
+pub(crate) struct PostOutcome {
+    pub verdict: ResponseClass,
     /// A short, single-line explanation.
     pub text: String,
     /// How long to wait before the next request to this receiver.
     pub pause: Duration,
 }
 
-impl Outcome {
+impl PostOutcome {
     /// Returns the outcome of a request that got no response.
-    pub fn unavailable(reason: &str) -> Outcome {
-        Outcome {
-            verdict: Verdict::Unavailable,
-            text: one_line(reason),
+    pub fn unavailable(reason: &str) -> PostOutcome {
+        PostOutcome {
+            verdict: ResponseClass::Unavailable,
+            text: truncate_to_one_line(reason),
             pause: Duration::ZERO,
         }
     }
@@ -53,18 +53,18 @@ impl Outcome {
         retry_after: Option<&str>,
         body: &[u8],
         now_ms: u64,
-    ) -> Outcome {
+    ) -> PostOutcome {
         let requested_pause = retry_after.and_then(|text| parse_retry_after(text.trim(), now_ms));
         let (verdict, pause) = match (status.as_u16(), requested_pause) {
-            (200..=299, _) => (Verdict::Accepted, Duration::ZERO),
-            (_, Some(pause)) => (Verdict::Unavailable, pause.min(RETRY_AFTER_MAX)),
-            (410, _) => (Verdict::Unavailable, GONE_PAUSE),
-            (429, _) => (Verdict::Unavailable, THROTTLED_PAUSE),
-            (413, _) => (Verdict::TooLarge, Duration::ZERO),
+            (200..=299, _) => (ResponseClass::Accepted, Duration::ZERO),
+            (_, Some(pause)) => (ResponseClass::Unavailable, pause.min(RETRY_AFTER_MAX)),
+            (410, _) => (ResponseClass::Unavailable, HTTP_410_BACKOFF),
+            (429, _) => (ResponseClass::Unavailable, HTTP_429_BACKOFF),
+            (413, _) => (ResponseClass::TooLarge, Duration::ZERO),
             // Firewalls reject content with 403 or 406, and a handler that crashes on an event
             // returns 500.
-            (400 | 403 | 406 | 409 | 422 | 500, _) => (Verdict::Refused, Duration::ZERO),
-            _ => (Verdict::Unavailable, Duration::ZERO),
+            (400 | 403 | 406 | 409 | 422 | 500, _) => (ResponseClass::Refused, Duration::ZERO),
+            _ => (ResponseClass::Unavailable, Duration::ZERO),
         };
         let detail = match String::from_utf8_lossy(body).trim() {
             _ if status.is_redirection() => {
@@ -73,8 +73,8 @@ impl Outcome {
             "" => String::new(),
             body => format!(": {body}"),
         };
-        let text = one_line(&format!("the receiver answered {status}{detail}"));
-        Outcome {
+        let text = truncate_to_one_line(&format!("the receiver answered {status}{detail}"));
+        PostOutcome {
             verdict,
             text,
             pause,
@@ -93,7 +93,7 @@ fn parse_retry_after(text: &str, now_ms: u64) -> Option<Duration> {
 }
 
 /// Truncates `text` and replaces control characters, for storage in a record.
-pub(crate) fn one_line(text: &str) -> String {
+pub(crate) fn truncate_to_one_line(text: &str) -> String {
     let chars = text.chars().take(TEXT_CHARS_MAX);
     chars
         .map(|c| if c.is_control() { ' ' } else { c })
@@ -102,7 +102,7 @@ pub(crate) fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::Verdict::*;
+    use super::ResponseClass::*;
     use super::*;
 
     #[test]
@@ -121,7 +121,7 @@ mod tests {
             (503, Some("Thu, 01 Jan 1970 00:00:01 GMT"), Unavailable, 0),
         ] {
             let status = StatusCode::from_u16(status).unwrap();
-            let outcome = Outcome::from_response(status, header, b"a\nb", 30_000);
+            let outcome = PostOutcome::from_response(status, header, b"a\nb", 30_000);
             let found = (outcome.verdict, outcome.pause.as_secs());
             assert_eq!(found, (verdict, seconds), "{status} {header:?}");
             assert!(!outcome.text.contains('\n'));

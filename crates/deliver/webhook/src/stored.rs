@@ -7,22 +7,23 @@ use prost::Message;
 use proto::v1;
 use rpc::{CallError, QueueClient};
 
-/// Record key of the shard's webhook lease ([`Owner`]).
-pub const OWNER_KEY: &str = "sink-owner/";
+/// Record key of the shard's webhook lease ([`LeaseRecord`]).
+pub const LEASE_RECORD_KEY: &str = "sink-owner/";
 /// Key prefix of each [`Cursor`], followed by the webhook name.
-pub const CURSOR_PREFIX: &str = "sink-cursor/";
+pub const CURSOR_KEY_PREFIX: &str = "sink-cursor/";
 /// Key prefix of each [`DeadLetter`], followed by the webhook name and the event id.
 pub const DEAD_LETTER_PREFIX: &str = "sink-dead/";
-/// Key prefix of each [`Request`], followed by the webhook name and a random number.
-pub const REQUEST_PREFIX: &str = "sink-request/";
+/// Key prefix of each [`AdminRequest`], followed by the webhook name and a random number.
+pub const ADMIN_REQUEST_KEY_PREFIX: &str = "sink-request/";
 
 /// Retention of a dead letter. Long enough to repair a receiver, but finite because events contain
 /// addresses.
 pub(crate) const DEAD_LETTER_TTL_MS: u64 = 30 * 24 * 3600 * 1000;
 
-/// The lease on the shard's cursors. Each renewal gives the record a new revision.
+/// The stored webhook lease of a shard, which names the node that may send its events. Each renewal
+/// gives the record a new revision.
 #[derive(Clone, PartialEq, Message)]
-pub struct Owner {
+pub struct LeaseRecord {
     /// The delivery node that holds the lease. Empty after a release.
     #[prost(string, tag = "1")]
     pub node: String,
@@ -89,7 +90,7 @@ impl Cursor {
     }
 }
 
-/// An event that the receiver rejected while it accepted others.
+/// A webhook event that the receiver kept rejecting while it accepted other events.
 #[derive(Clone, PartialEq, Message)]
 pub struct DeadLetter {
     /// A copy of the event, which remains available after the event history has dropped it.
@@ -110,9 +111,10 @@ impl DeadLetter {
     }
 }
 
-/// A CLI request to the shard's lease owner, which writes the response into the same record.
+/// A CLI request to the node that holds a shard's webhook lease. That node writes the response into
+/// the same record.
 #[derive(Clone, PartialEq, Message)]
-pub struct Request {
+pub struct AdminRequest {
     /// The webhook's name.
     #[prost(string, tag = "1")]
     pub sink: String,
@@ -121,10 +123,10 @@ pub struct Request {
     pub action: Option<Action>,
     /// The response, once the request has been handled.
     #[prost(message, optional, tag = "5")]
-    pub answer: Option<Answer>,
+    pub answer: Option<AdminResponse>,
 }
 
-/// The operation of a [`Request`].
+/// The operation of a [`AdminRequest`].
 #[derive(Clone, Copy, PartialEq, prost::Oneof)]
 pub enum Action {
     /// Send a test event.
@@ -139,9 +141,9 @@ pub enum Action {
     Redeliver(()),
 }
 
-/// The response to a [`Request`].
+/// The response to a [`AdminRequest`].
 #[derive(Clone, PartialEq, Message)]
-pub struct Answer {
+pub struct AdminResponse {
     /// The delivery node that handled the request.
     #[prost(string, tag = "1")]
     pub node: String,
@@ -167,19 +169,19 @@ pub struct StoredRecord<T> {
 
 /// A client for one shard's replicated key-value records.
 #[derive(Clone)]
-pub struct Shard {
+pub struct ShardRecords {
     /// The client of the queue.
     pub queue: QueueClient,
     /// The shard's number.
     pub number: u32,
 }
 
-impl Shard {
+impl ShardRecords {
     /// Returns a handle for every shard of the queue.
-    pub async fn all(queue: &QueueClient) -> Result<Vec<Shard>, CallError> {
-        let numbers = queue.records().shards().await?.into_iter();
+    pub async fn for_all_shards(queue: &QueueClient) -> Result<Vec<ShardRecords>, CallError> {
+        let numbers = queue.records_client().shard_numbers().await?.into_iter();
         Ok(numbers
-            .map(|number| Shard {
+            .map(|number| ShardRecords {
                 queue: queue.clone(),
                 number,
             })
@@ -192,7 +194,7 @@ impl Shard {
         key: &str,
     ) -> Result<Option<StoredRecord<T>>, CallError> {
         let keys = vec![Bytes::from(key.to_owned())];
-        let mut found = self.queue.records().get(self.number, keys).await?;
+        let mut found = self.queue.records_client().get(self.number, keys).await?;
         found.pop().flatten().map(decode).transpose()
     }
 
@@ -201,9 +203,9 @@ impl Shard {
         &self,
         prefix: &str,
     ) -> Result<Vec<StoredRecord<T>>, CallError> {
-        let (records, prefix) = (self.queue.records(), Bytes::from(prefix.to_owned()));
+        let (records, prefix) = (self.queue.records_client(), Bytes::from(prefix.to_owned()));
         let found = records
-            .list(self.number, prefix, Bytes::new(), u32::MAX)
+            .list_by_prefix(self.number, prefix, Bytes::new(), u32::MAX)
             .await?;
         found.into_iter().map(decode).collect()
     }
@@ -219,7 +221,7 @@ impl Shard {
     /// Writes one record. A write whose expected revision does not match is skipped.
     pub async fn write(&self, write: v1::RecordWrite) -> Result<(), CallError> {
         self.queue
-            .records()
+            .records_client()
             .write(self.number, vec![write], Vec::new())
             .await?;
         Ok(())
@@ -227,7 +229,7 @@ impl Shard {
 }
 
 /// Builds an unconditional write. An `expires_ms` of 0 means no expiry.
-pub fn put(key: &str, value: &impl Message, expires_ms: u64) -> v1::RecordWrite {
+pub fn put_record_write(key: &str, value: &impl Message, expires_ms: u64) -> v1::RecordWrite {
     v1::RecordWrite {
         value: Some(value.encode_to_vec().into()),
         expires_ms,

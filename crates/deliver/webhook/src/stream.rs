@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use events::{Detail, Event, EventId, Filter};
+use events::{Event, EventDetail, EventFilter, EventId};
 use prost::Message;
 use proto::limits::RECORD_VALUE_MAX;
 use proto::v1;
@@ -14,34 +14,37 @@ use tokio_util::task::AbortOnDropHandle;
 use util::clock::unix_ms;
 
 use crate::endpoint::Endpoint;
-use crate::feed::{Feed, READ_RETRY};
-use crate::outbox::{Outbox, Step};
-use crate::response::{Outcome, Verdict, one_line};
-use crate::stored::{Cursor, DEAD_LETTER_PREFIX, DEAD_LETTER_TTL_MS, DeadLetter, Shard, put};
+use crate::feed::{EventFeed, READ_RETRY_DELAY};
+use crate::outbox::{Outbox, SendStep};
+use crate::response::{PostOutcome, ResponseClass, truncate_to_one_line};
+use crate::stored::{
+    Cursor, DEAD_LETTER_PREFIX, DEAD_LETTER_TTL_MS, DeadLetter, ShardRecords, put_record_write,
+};
 
-/// Events per read, unless the batch size is larger. A failing stream keeps them in memory.
-const READ_EVENTS: usize = 256;
-/// Maximum dead letters per webhook and shard. At the limit, the stream waits for the receiver to
-/// be repaired.
+/// Number of events per history read, unless the webhook's batch size is larger. The events stay in
+/// memory while the webhook is failing.
+const EVENTS_PER_READ: usize = 256;
+/// Maximum dead letters per webhook and shard. At the limit, sending stalls until the receiver is
+/// repaired.
 const DEAD_LETTERS_MAX: usize = 100;
 
 /// Handle to the sending task of one webhook and shard. The task stops on drop.
-pub(crate) struct Stream {
+pub(crate) struct WebhookStream {
     pub endpoint: Arc<Endpoint>,
     shard: u32,
     cursor: watch::Receiver<Cursor>,
     _task: Option<AbortOnDropHandle<()>>,
 }
 
-impl Stream {
+impl WebhookStream {
     /// Starts the stream. If the webhook currently receives no events, keeps its cursor without
     /// spawning a task.
     pub fn start(
-        shard: &Shard,
+        shard: &ShardRecords,
         endpoint: Arc<Endpoint>,
-        feed: Option<Arc<Feed>>,
+        feed: Option<Arc<EventFeed>>,
         mut cursor: Cursor,
-    ) -> Stream {
+    ) -> WebhookStream {
         cursor.suspended = endpoint.settings.sink.suspended;
         cursor.problem = endpoint
             .config_problem()
@@ -49,8 +52,8 @@ impl Stream {
             .unwrap_or_default();
         cursor.oldest_ms = 0;
         let (progress, cursor) = watch::channel(cursor);
-        let task = feed.zip(endpoint.filter()).map(|(feed, filter)| {
-            let sender = Sender {
+        let task = feed.zip(endpoint.event_filter()).map(|(feed, filter)| {
+            let sender = WebhookSendTask {
                 shard: shard.clone(),
                 endpoint: endpoint.clone(),
                 feed,
@@ -59,7 +62,7 @@ impl Stream {
             };
             AbortOnDropHandle::new(tokio::spawn(sender.run()))
         });
-        Stream {
+        WebhookStream {
             endpoint,
             shard: shard.number,
             cursor,
@@ -73,48 +76,49 @@ impl Stream {
     }
 }
 
-impl Drop for Stream {
+impl Drop for WebhookStream {
     fn drop(&mut self) {
         self.endpoint
             .update_lag_and_prune_connections(self.shard, 0);
     }
 }
 
-struct Sender {
-    shard: Shard,
+struct WebhookSendTask {
+    shard: ShardRecords,
     endpoint: Arc<Endpoint>,
-    feed: Arc<Feed>,
-    filter: Filter,
+    feed: Arc<EventFeed>,
+    filter: EventFilter,
     progress: watch::Sender<Cursor>,
 }
 
-impl Sender {
+impl WebhookSendTask {
     async fn run(self) {
         let start = self.progress.borrow().clone();
         let mut position = start.position(self.shard.number);
         if let Some(time_ms) = start.rewind_ms {
             // Only move the position backward: a replay must not skip events that are still unsent.
-            position = position.min(self.seek(time_ms).await);
+            position = position.min(self.find_position_at_time(time_ms).await);
         }
         let sink = &self.endpoint.settings.sink;
         let batch_events = sink.batch_events as usize;
         let linger = Duration::from_secs(sink.batch_seconds.into());
         let mut outbox = Outbox::new(position, batch_events, linger);
         loop {
-            self.fill(&mut outbox, batch_events.max(READ_EVENTS)).await;
+            self.read_events_into(&mut outbox, batch_events.max(EVENTS_PER_READ))
+                .await;
             let after = outbox.read_position();
-            match outbox.step(Instant::now()) {
-                Step::Wait(None) => self.feed.wait(after).await,
-                Step::Wait(Some(until)) => {
-                    let _ = timeout_at(until.into(), self.feed.wait(after)).await;
+            match outbox.next_step(Instant::now()) {
+                SendStep::Wait(None) => self.feed.wait_for_events_after(after).await,
+                SendStep::Wait(Some(until)) => {
+                    let _ = timeout_at(until.into(), self.feed.wait_for_events_after(after)).await;
                 }
-                Step::Send(batch) => {
+                SendStep::Send(batch) => {
                     let verdict = self.send(&batch, start.pass).await;
                     let delay = outbox.on_response(verdict);
-                    self.publish(&outbox);
+                    self.publish_cursor(&outbox);
                     self.endpoint.back_off(delay).await;
                 }
-                Step::SetAside(event) => {
+                SendStep::SetAside(event) => {
                     let stored = self.store_dead_letter(&event).await;
                     self.record_problem(stored.as_ref().err());
                     sleep(outbox.on_dead_letter_result(stored.is_ok())).await;
@@ -123,40 +127,40 @@ impl Sender {
         }
     }
 
-    async fn seek(&self, time_ms: u64) -> EventId {
+    async fn find_position_at_time(&self, time_ms: u64) -> EventId {
         let history = self.shard.queue.history();
         loop {
-            let found = history.seek(self.shard.number, time_ms).await;
+            let found = history.cursor_at_time(self.shard.number, time_ms).await;
             self.record_problem(found.as_ref().err());
             match found {
                 Ok(position) => return position,
-                Err(_) => sleep(READ_RETRY).await,
+                Err(_) => sleep(READ_RETRY_DELAY).await,
             }
         }
     }
 
-    async fn fill(&self, outbox: &mut Outbox, limit: usize) {
+    async fn read_events_into(&self, outbox: &mut Outbox, limit: usize) {
         let after = outbox.read_position();
-        if outbox.has_room() && self.feed.has_more(after) {
+        if outbox.needs_more_events() && self.feed.has_events_after(after) {
             let page = self.feed.read(after, &self.filter, limit).await;
             // While events are pending, do not overwrite the receiver's last error with the result
             // of this read.
-            if outbox.oldest_ms() == 0 {
+            if outbox.oldest_pending_unix_ms() == 0 {
                 self.record_problem(page.as_ref().err());
             }
             match page {
                 Ok((events, next)) => outbox.push(events, next, Instant::now()),
-                Err(_) => sleep(READ_RETRY).await,
+                Err(_) => sleep(READ_RETRY_DELAY).await,
             }
         }
-        self.publish(outbox);
+        self.publish_cursor(outbox);
     }
 
-    async fn send(&self, batch: &[Arc<Event>], replay_id: u32) -> Verdict {
+    async fn send(&self, batch: &[Arc<Event>], replay_id: u32) -> ResponseClass {
         self.endpoint.wait_until_unpaused().await;
-        let Outcome { verdict, text, .. } = self.endpoint.post_events(batch, replay_id).await;
+        let PostOutcome { verdict, text, .. } = self.endpoint.post_events(batch, replay_id).await;
         self.progress.send_modify(|cursor| {
-            if verdict == Verdict::Accepted {
+            if verdict == ResponseClass::Accepted {
                 cursor.sent += batch.len() as u64;
                 cursor.problem.clear();
             } else {
@@ -191,33 +195,38 @@ impl Sender {
         while letter.encoded_len() > RECORD_VALUE_MAX {
             if letter.response.pop().is_none() {
                 letter.event = Some(v1::Event::from(&Event {
-                    detail: Detail::None,
+                    detail: EventDetail::None,
                     ..event.clone()
                 }));
                 break;
             }
         }
         self.shard
-            .write(put(&key, &letter, letter.time_ms + DEAD_LETTER_TTL_MS))
+            .write(put_record_write(
+                &key,
+                &letter,
+                letter.time_ms + DEAD_LETTER_TTL_MS,
+            ))
             .await?;
         self.endpoint.dead_letters.increment(1);
         tracing::warn!(sink, event = %id, "the receiver refuses an event; see `postroad sink dead-letters`");
         Ok(())
     }
 
-    fn publish(&self, outbox: &Outbox) {
-        let position = outbox.cursor();
+    fn publish_cursor(&self, outbox: &Outbox) {
+        let position = outbox.committable_position();
         self.progress.send_modify(|cursor| {
             (cursor.index, cursor.number) = (position.index, position.number);
             cursor.rewind_ms = None;
-            cursor.oldest_ms = outbox.oldest_ms();
+            cursor.oldest_ms = outbox.oldest_pending_unix_ms();
         });
     }
 
-    /// Records the result of a queue call for `postroad sink list`.
+    /// Stores the error of a queue call in the webhook's cursor, where `postroad sink list` shows
+    /// it. Without an error, stores any config problem instead.
     fn record_problem(&self, error: Option<&CallError>) {
         let problem = error
-            .map(|error| one_line(&error.to_string()))
+            .map(|error| truncate_to_one_line(&error.to_string()))
             .or_else(|| Some(self.endpoint.config_problem()?.to_string()));
         self.progress
             .send_modify(|cursor| cursor.problem = problem.unwrap_or_default());

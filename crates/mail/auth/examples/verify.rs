@@ -1,9 +1,9 @@
-//! Verifies a message in a file against records in another, and prints the field that an edge would
-//! add.
+//! Verifies a message file against the DNS records in a zone file, and prints the
+//! `Authentication-Results` header field that an edge node would add.
 //!
-//! `verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]`. ZONE has a TXT record on each line: its name,
-//! a space, its text. SENDER may be empty. With ROUNDS it also prints the time of each step, which
-//! is CPU time: nothing waits, and there is one thread.
+//! Usage: `verify MESSAGE ZONE CLIENT HELO SENDER [ROUNDS]`. ZONE has one TXT record per line: the
+//! name, a space, the text. SENDER may be empty. With ROUNDS, the time of each step is also
+//! printed. That is CPU time, because nothing waits and there is one thread.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant, SystemTime};
 use std::{env, fs};
 
 use auth::Verifier;
-use dns::{Resolver, Scripted};
+use dns::{Resolver, ScriptedDns};
 use message::Mailbox;
 
 /// Size of each body chunk in bytes, as if read from a socket.
-const CHUNK_BYTES: usize = 16 * 1024;
-const STEPS: [&str; 5] = ["spf+iprev", "header", "body", "finish", "field"];
+const BODY_CHUNK_BYTES: usize = 16 * 1024;
+const TIMED_STEP_NAMES: [&str; 5] = ["spf+iprev", "header", "body", "finish", "field"];
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
 
-    let (mut spent, mut field) = ([Duration::ZERO; STEPS.len()], String::new());
+    let (mut spent, mut field) = ([Duration::ZERO; TIMED_STEP_NAMES.len()], String::new());
     for _ in 0..rounds {
         let mut last = Instant::now();
         let mut done = |step: usize| {
@@ -48,21 +48,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
         // client.
         tokio::task::yield_now().await;
         done(0);
-        verification.header(header, now);
+        verification.process_header(header, now);
         tokio::task::yield_now().await;
         done(1);
-        for piece in body.chunks(CHUNK_BYTES) {
+        for piece in body.chunks(BODY_CHUNK_BYTES) {
             verification.body(piece);
         }
         done(2);
         let results = verification.finish().await;
         done(3);
-        field = results.field("mx.example");
+        field = results.to_header_field("mx.example");
         done(4);
     }
     print!("{field}");
     if rounds > 1 {
-        for (step, spent) in STEPS.iter().zip(spent) {
+        for (step, spent) in TIMED_STEP_NAMES.iter().zip(spent) {
             eprintln!(
                 "{step}: {:.1} µs",
                 spent.as_secs_f64() * 1e6 / f64::from(rounds)
@@ -72,11 +72,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-fn scripted_dns_from_zone(zone: &str) -> Scripted {
+fn scripted_dns_from_zone(zone: &str) -> ScriptedDns {
     let mut names: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (name, text) in zone.lines().filter_map(|line| line.split_once(' ')) {
         names.entry(name).or_default().push(text);
     }
-    let add = |script: Scripted, (name, texts): (&&str, &Vec<&str>)| script.with_txt(name, texts);
-    names.iter().fold(Scripted::new(), add)
+    let add =
+        |script: ScriptedDns, (name, texts): (&&str, &Vec<&str>)| script.with_txt(name, texts);
+    names.iter().fold(ScriptedDns::new(), add)
 }

@@ -1,4 +1,5 @@
-//! Identifier alignment (RFC 9989 section 4.10.2): whether two domains have the same owner.
+//! DMARC identifier alignment (RFC 9989 section 4.10.2): checks whether two domains belong to the
+//! same organization.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,27 +7,27 @@ use std::time::Duration;
 use dns::Resolver;
 use mail_auth::dmarc::Alignment;
 
-use crate::DEADLINE;
-use crate::text::{is_within, shared_labels};
-use crate::tree_walk::{LookupError, Lookups};
+use crate::DNS_CHECK_TIMEOUT;
+use crate::text::{common_suffix_label_count, is_same_or_subdomain};
+use crate::tree_walk::{DmarcTreeWalker, LookupError};
 
 /// Checks DMARC identifier alignment. Does at most one DNS tree walk per domain, and all lookups
 /// share one deadline.
 #[derive(Debug)]
 pub struct AlignmentChecker {
-    lookups: Lookups,
+    lookups: DmarcTreeWalker,
     organizational_domains: HashMap<String, Result<String, LookupError>>,
 }
 
 impl AlignmentChecker {
-    /// Creates a checker whose lookups time out [`DEADLINE`] from now.
+    /// Creates a checker whose lookups time out [`DNS_CHECK_TIMEOUT`] from now.
     pub fn new(resolver: &Resolver) -> AlignmentChecker {
-        AlignmentChecker::with_timeout(resolver, DEADLINE)
+        AlignmentChecker::with_timeout(resolver, DNS_CHECK_TIMEOUT)
     }
 
     pub(crate) fn with_timeout(resolver: &Resolver, limit: Duration) -> AlignmentChecker {
         AlignmentChecker {
-            lookups: Lookups::new(resolver, limit),
+            lookups: DmarcTreeWalker::new(resolver, limit),
             organizational_domains: HashMap::new(),
         }
     }
@@ -59,10 +60,10 @@ impl AlignmentChecker {
         let organization = match self.organizational_domain(author).await {
             Ok(organization) => organization,
             // A top-level domain is almost never an organizational domain.
-            Err(_) if shared_labels(domain, author) < 2 => return Ok(false),
+            Err(_) if common_suffix_label_count(domain, author) < 2 => return Ok(false),
             Err(error) => return Err(error),
         };
-        if !is_within(domain, &organization) {
+        if !is_same_or_subdomain(domain, &organization) {
             return Ok(false);
         }
         Ok(self.organizational_domain(domain).await? == organization)

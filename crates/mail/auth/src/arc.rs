@@ -28,15 +28,15 @@ use mail_auth::{
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::dkim::body_hash::{BodyHashers, BodyHashes};
-use crate::dkim::signature::selector;
-use crate::dkim::tags::Tags;
-use crate::dkim::{self, KEYS_MAX, Key};
+use crate::dkim::signature::normalize_selector;
+use crate::dkim::tags::TagList;
+use crate::dkim::{self, DkimPublicKey, KEYS_PER_SELECTOR_MAX};
 use crate::header::{self, Field};
 use crate::{Outcome, text};
 
 /// Maximum number of distinct keys in an ARC chain. Each costs a DNS lookup, and an intermediary
 /// normally uses one.
-pub const LOOKUPS_MAX: usize = 10;
+pub const KEY_LOOKUPS_MAX: usize = 10;
 /// Maximum total bytes of the ARC fields and the fields that the newest set signs. They stay in
 /// memory until the keys arrive.
 const SIGNED_BYTES_MAX: usize = 64 * 1024;
@@ -44,9 +44,9 @@ const SIGNED_BYTES_MAX: usize = 64 * 1024;
 /// for each name.
 const SIGNED_NAMES_MAX: usize = 256;
 
-const SEAL: &[u8] = b"arc-seal";
-const SIGNATURE: &[u8] = b"arc-message-signature";
-const RESULTS: &[u8] = b"arc-authentication-results";
+const SEAL_FIELD_NAME: &[u8] = b"arc-seal";
+const SIGNATURE_FIELD_NAME: &[u8] = b"arc-message-signature";
+const RESULTS_FIELD_NAME: &[u8] = b"arc-authentication-results";
 
 /// The validation status of a message's ARC chain (RFC 8617 section 4.4).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,14 +140,14 @@ impl ArcVerifier {
         fields: &[Field<'_>],
         body: &mut BodyHashers,
     ) -> ArcVerifier {
-        if !fields.iter().any(is_arc) {
+        if !fields.iter().any(is_arc_field) {
             return ArcVerifier::NoChain;
         }
-        let chain = match Chain::new(fields) {
+        let chain = match ArcChain::new(fields) {
             Ok(chain) => chain,
             Err(failure) => return ArcVerifier::Failed(failure),
         };
-        body.request(chain.signature.cb, None);
+        body.request_hash(chain.signature.cb, None);
         let signature = Box::new(chain.signature.clone());
         let resolver = resolver.clone();
         let header = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -162,7 +162,10 @@ impl ArcVerifier {
             ArcVerifier::NoChain => ArcResult::None,
             ArcVerifier::Failed(failure) => ArcResult::Fail(failure),
             ArcVerifier::Pending { signature, header } => {
-                if body.check(signature.cb, None, &signature.bh).is_none() {
+                if body
+                    .compare_hash(signature.cb, None, &signature.bh)
+                    .is_none()
+                {
                     return ArcResult::Fail(ArcFailure::BodyHashMismatch);
                 }
                 let result = header.await.unwrap_or(Err(ArcFailure::Aborted));
@@ -172,12 +175,14 @@ impl ArcVerifier {
     }
 }
 
-fn is_arc(field: &Field<'_>) -> bool {
-    field.is(SEAL) || field.is(SIGNATURE) || field.is(RESULTS)
+fn is_arc_field(field: &Field<'_>) -> bool {
+    field.has_name(SEAL_FIELD_NAME)
+        || field.has_name(SIGNATURE_FIELD_NAME)
+        || field.has_name(RESULTS_FIELD_NAME)
 }
 
-/// A parsed chain that is within the limits.
-struct Chain {
+/// A parsed ARC chain that is within the limits on size and key lookups.
+struct ArcChain {
     /// The ARC fields and the fields that `signature` names, in their original order.
     header: Vec<u8>,
     /// The newest message signature. Older ones need not be valid any more.
@@ -186,39 +191,51 @@ struct Chain {
     key_names: HashMap<Box<str>, String>,
 }
 
-impl Chain {
-    fn new(fields: &[Field<'_>]) -> Result<Chain, ArcFailure> {
-        // Checked before parsing, which allocates a string for each list item.
-        let arc_fields = fields.iter().filter(|field| is_arc(field));
+impl ArcChain {
+    fn new(fields: &[Field<'_>]) -> Result<ArcChain, ArcFailure> {
+        // Check the size of the ARC fields before parsing, which allocates a string for each list
+        // item.
+        let arc_fields = fields.iter().filter(|field| is_arc_field(field));
         if arc_fields.map(|field| field.whole.len()).sum::<usize>() > SIGNED_BYTES_MAX {
             return Err(ArcFailure::TooLarge);
         }
-        let message = parse(fields)?;
+        let message = parse_arc_fields(fields)?;
         let newest = message.ams_headers.last().ok_or(ArcFailure::Malformed)?;
         let mut signature = newest.header.clone();
-        // The copied fields are only for debugging, and would take many times their size.
+        // Drop the `z=` tag (copied header fields). It is only for debugging, and uses many times
+        // its text size in memory.
         signature.z = Vec::new();
         if signature.l != 0 {
             return Err(ArcFailure::BodyLengthLimit);
         }
-        let mut key_names = HashMap::from([key_name(&signature)?]);
+        let mut key_names = HashMap::from([cache_key_and_dns_name(&signature)?]);
         for seal in &message.as_headers {
-            key_names.extend([key_name(&seal.header)?]);
+            key_names.extend([cache_key_and_dns_name(&seal.header)?]);
         }
-        if key_names.len() > LOOKUPS_MAX || signature.h.len() > SIGNED_NAMES_MAX {
+        if key_names.len() > KEY_LOOKUPS_MAX || signature.h.len() > SIGNED_NAMES_MAX {
             return Err(ArcFailure::TooLarge);
         }
-        // Otherwise a second From field could be added above the signed one.
+        // Require every From field to be signed. Otherwise a second From field could be added above
+        // the signed one.
         let signed_names = signature.h.iter();
         let signed_froms = signed_names.filter(|name| name.eq_ignore_ascii_case("from"));
-        let froms = fields.iter().filter(|field| field.is(b"from")).count();
+        let froms = fields
+            .iter()
+            .filter(|field| field.has_name(b"from"))
+            .count();
         if signed_froms.count() < froms.max(1) {
             return Err(ArcFailure::UnsignedFrom);
         }
         let mut header = Vec::new();
         for field in fields {
-            if is_arc(field) || signature.h.iter().any(|name| field.is(name.as_bytes())) {
-                // The library hashes the trimmed name, so it would miss whitespace before the colon.
+            if is_arc_field(field)
+                || signature
+                    .h
+                    .iter()
+                    .any(|name| field.has_name(name.as_bytes()))
+            {
+                // `mail-auth` hashes the trimmed field name, so it would not detect whitespace
+                // inserted before the colon.
                 let is_padded = field.whole.get(field.name.len()) != Some(&b':');
                 if is_padded && signature.ch == Canonicalization::Simple {
                     return Err(ArcFailure::Malformed);
@@ -229,11 +246,12 @@ impl Chain {
                 header.extend_from_slice(field.whole);
             }
         }
-        // The library ignores form feeds, so inserting one would not break the signature.
+        // `mail-auth` ignores form feeds, so inserting one would not break the signature. Reject
+        // them here.
         if header.contains(&b'\x0c') {
             return Err(ArcFailure::Malformed);
         }
-        Ok(Chain {
+        Ok(ArcChain {
             header,
             signature,
             key_names,
@@ -242,13 +260,14 @@ impl Chain {
 
     /// Validates everything except the body hash.
     fn verify_header(&self, keys: &KeyCache) -> Result<ArcResult, ArcFailure> {
-        let fields = header::fields(&self.header);
-        let mut message = parse(&fields)?;
+        let fields = header::parse_fields(&self.header);
+        let mut message = parse_arc_fields(&fields)?;
         message.headers = fields
             .iter()
             .map(|field| (field.name, field.value))
             .collect();
-        // Give the library the hash that it expects. `ArcVerifier::finish` compares the real one.
+        // Give `mail-auth` the body hash that the signature claims. `ArcVerifier::finish` compares
+        // the real body hash.
         let arc::Signature { cb, a, l, bh, .. } = &self.signature;
         message.body_hashes = vec![(*cb, HashAlgorithm::from(*a), *l, bh.clone())];
 
@@ -259,7 +278,7 @@ impl Chain {
         match output.ok_or(ArcFailure::Aborted)?.result() {
             DkimResult::Pass => {
                 let newest = message.as_headers.last();
-                let sealer = newest.and_then(|seal| text::domain(&seal.header.d));
+                let sealer = newest.and_then(|seal| text::normalize_domain(&seal.header.d));
                 Ok(ArcResult::Pass {
                     sets: message.as_headers.len(),
                     sealer: sealer.ok_or(ArcFailure::Malformed)?,
@@ -274,13 +293,15 @@ impl Chain {
 }
 
 /// Parses the ARC fields and sorts them by instance.
-fn parse<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailure> {
-    fn parsed<'a, T>(
+fn parse_arc_fields<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailure> {
+    fn parse_arc_field<'a, T>(
         field: &Field<'a>,
         parse: fn(&[u8]) -> mail_auth::Result<T>,
     ) -> Result<Header<'a, T>, ArcFailure> {
         // The results field is not a tag list.
-        if !field.is(RESULTS) && !has_valid_tags(&String::from_utf8_lossy(field.value)) {
+        if !field.has_name(RESULTS_FIELD_NAME)
+            && !has_valid_tags(&String::from_utf8_lossy(field.value))
+        {
             return Err(ArcFailure::Malformed);
         }
         Ok(Header {
@@ -292,16 +313,18 @@ fn parse<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailur
 
     let mut message = AuthenticatedMessage::default();
     for field in fields {
-        if field.is(SEAL) {
-            message.as_headers.push(parsed(field, arc::Seal::parse)?);
-        } else if field.is(SIGNATURE) {
+        if field.has_name(SEAL_FIELD_NAME) {
+            message
+                .as_headers
+                .push(parse_arc_field(field, arc::Seal::parse)?);
+        } else if field.has_name(SIGNATURE_FIELD_NAME) {
             message
                 .ams_headers
-                .push(parsed(field, arc::Signature::parse)?);
-        } else if field.is(RESULTS) {
+                .push(parse_arc_field(field, arc::Signature::parse)?);
+        } else if field.has_name(RESULTS_FIELD_NAME) {
             message
                 .aar_headers
-                .push(parsed(field, arc::Results::parse)?);
+                .push(parse_arc_field(field, arc::Results::parse)?);
         }
     }
     message.as_headers.sort_by_key(|field| field.header.i);
@@ -313,7 +336,7 @@ fn parse<'a>(fields: &[Field<'a>]) -> Result<AuthenticatedMessage<'a>, ArcFailur
 /// Rejects tag lists that the library would accept: repeated tags, no `a=`, an instance outside 1
 /// to 50 (RFC 8617 section 4.2.1), and an `l=` or `x=` that is not a number.
 fn has_valid_tags(value: &str) -> bool {
-    let Ok(tags) = Tags::parse(value) else {
+    let Ok(tags) = TagList::parse(value) else {
         return false;
     };
     let is_number = |name| {
@@ -326,11 +349,14 @@ fn has_valid_tags(value: &str) -> bool {
 
 /// Returns the name under which the library asks for a signature's key, and the validated DNS name.
 /// Fails for SHA-1, which the library would accept.
-fn key_name(signature: &impl VerifySignature) -> Result<(Box<str>, String), ArcFailure> {
+fn cache_key_and_dns_name(
+    signature: &impl VerifySignature,
+) -> Result<(Box<str>, String), ArcFailure> {
     if signature.algorithm() == Algorithm::RsaSha1 {
         return Err(ArcFailure::Sha1);
     }
-    let parts = selector(signature.selector()).zip(text::domain(signature.domain()));
+    let parts =
+        normalize_selector(signature.selector()).zip(text::normalize_domain(signature.domain()));
     let (selector, domain) = parts.ok_or(ArcFailure::Malformed)?;
     let cache_key = Box::from(signature.domain_key().to_fqdn());
     Ok((cache_key, format!("{selector}._domainkey.{domain}")))
@@ -361,11 +387,15 @@ impl KeyCache {
                 Answer::NoRecords | Answer::NoDomain => Vec::new(),
                 Answer::TempFail(_) => return Err(ArcFailure::Dns),
             };
-            let key = records.iter().take(KEYS_MAX).find_map(|record| {
-                // The library ignores the record's restrictions on services and hashes.
-                Key::parse(record).ok()?;
-                DomainKey::parse(record).ok()
-            });
+            let key = records
+                .iter()
+                .take(KEYS_PER_SELECTOR_MAX)
+                .find_map(|record| {
+                    // Validate the key with our own parser first, because `mail-auth` ignores the
+                    // record's restrictions on services and hashes.
+                    DkimPublicKey::parse(record).ok()?;
+                    DomainKey::parse(record).ok()
+                });
             let key = Arc::new(key.ok_or(ArcFailure::NoKey)?);
             keys.insert(cache_key.clone(), Txt::DomainKey(key));
         }

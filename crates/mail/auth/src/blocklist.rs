@@ -9,21 +9,21 @@ use std::time::Duration;
 use dns::{Answer, Resolver};
 use tokio::time::{Instant, timeout_at};
 
-use crate::text::printable;
+use crate::text::to_printable_ascii;
 use crate::timeout_reason;
 
 /// Timeout for checking one DNS block list, including the test lookups. An SMTP client is waiting,
 /// and lists answer in milliseconds.
-pub const DEADLINE: Duration = Duration::from_secs(5);
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum bytes kept of a list's TXT explanation: a sentence and a link, on one reply line.
 const TEXT_BYTES_MAX: usize = 200;
 /// The test addresses that every list must and must not contain (RFC 5782 section 5).
-const ALWAYS_LISTED: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
-const NEVER_LISTED: Ipv4Addr = Ipv4Addr::LOCALHOST;
+const ALWAYS_LISTED_TEST_IP: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
+const NEVER_LISTED_TEST_IP: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
 /// The result of checking a client against a block list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Listing {
+pub enum ListingStatus {
     /// The client is not listed, or only with return codes that are ignored.
     NotListed,
     /// The client is listed, and the list passed its test lookups.
@@ -61,53 +61,56 @@ impl BlockList {
         &self.zone
     }
 
-    /// Checks a client against the list, within [`DEADLINE`].
-    pub async fn check(&self, resolver: &Resolver, client: IpAddr) -> Listing {
-        let (client, end) = (client.to_canonical(), Instant::now() + DEADLINE);
+    /// Checks a client against the list, within [`CHECK_TIMEOUT`].
+    pub async fn check(&self, resolver: &Resolver, client: IpAddr) -> ListingStatus {
+        let (client, end) = (client.to_canonical(), Instant::now() + CHECK_TIMEOUT);
         let answer = match timeout_at(end, self.matching_return_code(resolver, client)).await {
             Ok(Ok(Some(answer))) => answer,
-            Ok(Ok(None)) => return Listing::NotListed,
+            Ok(Ok(None)) => return ListingStatus::NotListed,
             Ok(Err(listing)) => return listing,
-            Err(_) => return Listing::Unknown(timeout_reason(&self.zone, DEADLINE)),
+            Err(_) => return ListingStatus::Unknown(timeout_reason(&self.zone, CHECK_TIMEOUT)),
         };
         let text = match timeout_at(end, resolver.txt(&self.query_name(client))).await {
-            Ok(Answer::Found(texts)) => texts.first().map(|text| printable(text, TEXT_BYTES_MAX)),
+            Ok(Answer::Found(texts)) => texts
+                .first()
+                .map(|text| to_printable_ascii(text, TEXT_BYTES_MAX)),
             _ => None,
         };
-        Listing::Listed { answer, text }
+        ListingStatus::Listed { answer, text }
     }
 
     async fn matching_return_code(
         &self,
         resolver: &Resolver,
         client: IpAddr,
-    ) -> Result<Option<Ipv4Addr>, Listing> {
+    ) -> Result<Option<Ipv4Addr>, ListingStatus> {
         let control = |address: Ipv4Addr| match client {
             IpAddr::V4(_) => IpAddr::V4(address),
             IpAddr::V6(_) => IpAddr::V6(address.to_ipv6_mapped()),
         };
         let (always, never, answers) = tokio::try_join!(
-            self.query_return_codes(resolver, control(ALWAYS_LISTED)),
-            self.query_return_codes(resolver, control(NEVER_LISTED)),
+            self.query_return_codes(resolver, control(ALWAYS_LISTED_TEST_IP)),
+            self.query_return_codes(resolver, control(NEVER_LISTED_TEST_IP)),
             self.query_return_codes(resolver, client),
         )?;
         if !never.is_empty() {
-            return Err(
-                self.broken_listing(&format!("lists {NEVER_LISTED}, which no working list does"))
-            );
+            return Err(self.broken_list_status(&format!(
+                "lists {NEVER_LISTED_TEST_IP}, which no working list does"
+            )));
         }
         if always.is_empty() {
             // An IPv4-only list is healthy, but has no information about this client.
             if client.is_ipv6()
                 && !self
-                    .query_return_codes(resolver, ALWAYS_LISTED.into())
+                    .query_return_codes(resolver, ALWAYS_LISTED_TEST_IP.into())
                     .await?
                     .is_empty()
             {
                 return Ok(None);
             }
-            let what = format!("does not list {ALWAYS_LISTED}, which every working list does");
-            return Err(self.broken_listing(&what));
+            let what =
+                format!("does not list {ALWAYS_LISTED_TEST_IP}, which every working list does");
+            return Err(self.broken_list_status(&what));
         }
         let counts = |answer: &Ipv4Addr| self.answers.is_empty() || self.answers.contains(answer);
         Ok(answers.into_iter().filter(counts).min())
@@ -118,28 +121,30 @@ impl BlockList {
         &self,
         resolver: &Resolver,
         address: IpAddr,
-    ) -> Result<Vec<Ipv4Addr>, Listing> {
+    ) -> Result<Vec<Ipv4Addr>, ListingStatus> {
         let answers = match resolver.ipv4(&self.query_name(address)).await {
             Answer::Found(answers) => answers,
             Answer::NoRecords | Answer::NoDomain => Vec::new(),
-            Answer::TempFail(reason) => return Err(Listing::Unknown(reason)),
+            Answer::TempFail(reason) => return Err(ListingStatus::Unknown(reason)),
         };
         let is_error = |answer: &&Ipv4Addr| {
             let is_code = matches!(answer.octets(), [127, 255, 255, _] | [127, 0, 0, 1]);
             (is_code || !answer.is_loopback()) && !self.answers.contains(answer)
         };
         match answers.iter().find(is_error) {
-            Some(code) => Err(self.broken_listing(&format!("answers with the error code {code}"))),
+            Some(code) => {
+                Err(self.broken_list_status(&format!("answers with the error code {code}")))
+            }
             None => Ok(answers),
         }
     }
 
     fn query_name(&self, address: IpAddr) -> String {
-        format!("{}.{}", dns::reversed(address), self.zone)
+        format!("{}.{}", dns::reversed_ip_labels(address), self.zone)
     }
 
-    fn broken_listing(&self, what: &str) -> Listing {
-        Listing::Broken(format!(
+    fn broken_list_status(&self, what: &str) -> ListingStatus {
+        ListingStatus::Broken(format!(
             "the block list {} {what}; check its name, and that it serves your name servers (many lists turn public resolvers away)",
             self.zone
         ))

@@ -7,15 +7,15 @@ use dns::{Answer, Resolver};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
-use crate::{DEADLINE, Outcome, timeout_reason};
+use crate::{DNS_CHECK_TIMEOUT, Outcome, timeout_reason};
 
 /// Maximum PTR names followed per address, as in SPF (RFC 7208 section 4.6.4). Most addresses have
 /// one.
-pub(crate) const NAMES_MAX: usize = 10;
+pub(crate) const PTR_NAMES_MAX: usize = 10;
 
 /// The result of the reverse DNS check for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Iprev {
+pub struct IprevResult {
     /// `Pass`, `Fail` (no name resolves to the address), `PermError` (no PTR record) or
     /// `TempError`.
     pub outcome: Outcome,
@@ -29,9 +29,9 @@ pub struct Iprev {
     pub reason: Option<String>,
 }
 
-impl Iprev {
-    pub(crate) fn without_name(address: IpAddr, outcome: Outcome, reason: String) -> Iprev {
-        Iprev {
+impl IprevResult {
+    pub(crate) fn without_name(address: IpAddr, outcome: Outcome, reason: String) -> IprevResult {
+        IprevResult {
             outcome,
             address,
             name: None,
@@ -41,38 +41,38 @@ impl Iprev {
     }
 }
 
-/// Looks up the names of an address, and their addresses, within [`DEADLINE`].
-pub async fn check(resolver: &Resolver, address: IpAddr) -> Iprev {
-    check_with_timeout(resolver, address.to_canonical(), DEADLINE).await
+/// Looks up the names of an address, and their addresses, within [`DNS_CHECK_TIMEOUT`].
+pub async fn check(resolver: &Resolver, address: IpAddr) -> IprevResult {
+    check_with_timeout(resolver, address.to_canonical(), DNS_CHECK_TIMEOUT).await
 }
 
 pub(crate) async fn check_with_timeout(
     resolver: &Resolver,
     address: IpAddr,
     limit: Duration,
-) -> Iprev {
-    let checked = tokio::time::timeout(limit, confirm(resolver, address)).await;
+) -> IprevResult {
+    let checked = tokio::time::timeout(limit, forward_confirm_ptr(resolver, address)).await;
     checked.unwrap_or_else(|_| {
         let reason = timeout_reason(&format!("reverse name of {address}"), limit);
-        Iprev::without_name(address, Outcome::TempError, reason)
+        IprevResult::without_name(address, Outcome::TempError, reason)
     })
 }
 
-async fn confirm(resolver: &Resolver, address: IpAddr) -> Iprev {
+async fn forward_confirm_ptr(resolver: &Resolver, address: IpAddr) -> IprevResult {
     let mut names = match resolver.ptr(address).await {
         Answer::Found(names) => names,
         Answer::TempFail(reason) => {
-            return Iprev::without_name(address, Outcome::TempError, reason);
+            return IprevResult::without_name(address, Outcome::TempError, reason);
         }
         // A missing PTR record is a permerror (RFC 8601 section 2.7.3).
         Answer::NoRecords | Answer::NoDomain => {
             let reason = "the address has no PTR record".into();
-            return Iprev::without_name(address, Outcome::PermError, reason);
+            return IprevResult::without_name(address, Outcome::PermError, reason);
         }
     };
-    names.truncate(NAMES_MAX);
+    names.truncate(PTR_NAMES_MAX);
     let reason = "no name of the address leads back to it".into();
-    let mut iprev = Iprev::without_name(address, Outcome::Fail, reason);
+    let mut iprev = IprevResult::without_name(address, Outcome::Fail, reason);
     iprev.names.clone_from(&names);
     let mut lookups = FuturesUnordered::new();
     for name in names {
@@ -99,7 +99,7 @@ pub(crate) async fn addresses_in_family(
     name: &str,
     like: IpAddr,
 ) -> Answer<IpAddr> {
-    fn widen<T: Into<IpAddr>>(answer: Answer<T>) -> Answer<IpAddr> {
+    fn into_ip_addr_answer<T: Into<IpAddr>>(answer: Answer<T>) -> Answer<IpAddr> {
         match answer {
             Answer::Found(found) => Answer::Found(found.into_iter().map(Into::into).collect()),
             Answer::NoRecords => Answer::NoRecords,
@@ -108,7 +108,7 @@ pub(crate) async fn addresses_in_family(
         }
     }
     match like {
-        IpAddr::V4(_) => widen(resolver.ipv4(name).await),
-        IpAddr::V6(_) => widen(resolver.ipv6(name).await),
+        IpAddr::V4(_) => into_ip_addr_answer(resolver.ipv4(name).await),
+        IpAddr::V6(_) => into_ip_addr_answer(resolver.ipv6(name).await),
     }
 }

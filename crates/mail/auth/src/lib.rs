@@ -2,9 +2,9 @@
 //! signs outbound mail with DKIM.
 //!
 //! A [`Verifier`] starts a [`Verification`] at MAIL. It consumes the header block and then the body
-//! in chunks, and yields [`Results`], which can be formatted as an `Authentication-Results` field.
-//! Lookups run while the content arrives. DNS failures give [`Outcome::TempError`] and never cause
-//! a rejection.
+//! in chunks, and yields [`AuthResults`], which can be formatted as an `Authentication-Results`
+//! field. Lookups run while the content arrives. DNS failures give [`Outcome::TempError`] and never
+//! cause a rejection.
 //!
 //! The `mail-auth` crate computes DKIM signatures and validates ARC chains. It never queries the
 //! DNS itself. Where a module does not use it, the module's documentation gives the reason.
@@ -27,13 +27,13 @@ use std::fmt;
 use std::time::Duration;
 
 pub use field::{FIELD_BYTES_MAX, claims_authserv_id};
-pub use results::Results;
-pub use text::shared_labels;
+pub use results::AuthResults;
+pub use text::common_suffix_label_count;
 pub use verification::{Verification, Verifier};
 
 /// Timeout for the DNS lookups of one authentication check. The checks run concurrently, so no
 /// message waits longer. RFC 7208 section 4.6.4 asks for at least 20 seconds.
-pub const DEADLINE: Duration = Duration::from_secs(20);
+pub const DNS_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of an authentication check (RFC 8601 section 2.7).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -85,9 +85,9 @@ fn timeout_reason(what: &str, deadline: Duration) -> String {
 }
 
 /// The reason for a lookup whose task ended early.
-const LOOKUP_ABORTED: &str = "the lookup broke off";
+const LOOKUP_ABORTED_REASON: &str = "the lookup broke off";
 /// The reason text reported when SPF and iprev are skipped because the client's address is unknown.
-const UNKNOWN_CLIENT: &str = "client address not known";
+const UNKNOWN_CLIENT_REASON: &str = "client address not known";
 /// The reason text of a DMARC temperror where the DMARC record was found, but an SPF, DKIM or
 /// alignment lookup failed.
-const ALIGNMENT_UNDECIDED: &str = "SPF or DKIM of this domain could not be checked";
+const ALIGNMENT_UNDECIDED_REASON: &str = "SPF or DKIM of this domain could not be checked";

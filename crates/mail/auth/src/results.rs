@@ -4,14 +4,15 @@ use crate::Outcome;
 use crate::arc::ArcResult;
 use crate::dkim::DkimResult;
 use crate::dmarc::{DmarcResult, Policy};
-use crate::iprev::Iprev;
+use crate::iprev::IprevResult;
 use crate::spf::SpfResult;
 
-/// The results of a [`Verification`](crate::Verification).
+/// The reverse DNS, SPF, DKIM, ARC and DMARC results of one message, produced by a
+/// [`Verification`](crate::Verification).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Results {
+pub struct AuthResults {
     /// The reverse DNS check of the client.
-    pub iprev: Iprev,
+    pub iprev: IprevResult,
     /// SPF for the name in HELO or EHLO.
     pub helo: SpfResult,
     /// SPF for MAIL FROM; `None` for the null sender.
@@ -26,15 +27,15 @@ pub struct Results {
     pub dmarc: Vec<DmarcResult>,
 }
 
-impl Results {
+impl AuthResults {
     /// Returns the SPF result that DMARC uses: that of MAIL FROM, or of HELO for the null sender
     /// (RFC 7208 section 2.4).
     pub fn spf(&self) -> &SpfResult {
         self.mail_from.as_ref().unwrap_or(&self.helo)
     }
 
-    /// The best outcome of any signature.
-    pub fn dkim_outcome(&self) -> Outcome {
+    /// Returns the best outcome among the message's DKIM signatures.
+    pub fn best_dkim_outcome(&self) -> Outcome {
         let outcomes = self.dkim.iter().map(|dkim| dkim.outcome);
         let best = outcomes.min_by_key(|outcome| match outcome {
             Outcome::Pass => 0,
@@ -45,7 +46,7 @@ impl Results {
         best.unwrap_or(Outcome::None)
     }
 
-    /// The worst DMARC result.
+    /// Returns the worst DMARC result among the message's From domains.
     pub fn dmarc(&self) -> &DmarcResult {
         &self.dmarc[0]
     }

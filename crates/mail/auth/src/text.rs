@@ -15,25 +15,25 @@ pub(crate) fn is_valid_dns_name(name: &str) -> bool {
 
 /// Normalizes a domain to lower-case A-labels (RFC 8616 section 3). Returns `None` if the domain is
 /// invalid.
-pub(crate) fn domain(text: &str) -> Option<String> {
+pub(crate) fn normalize_domain(text: &str) -> Option<String> {
     let domain = Domain::parse(text).ok()?;
     Some(domain.as_str().to_owned())
 }
 
 /// Returns whether `name` is `parent` or a subdomain of it. Both must be in lower case.
-pub(crate) fn is_within(name: &str, parent: &str) -> bool {
+pub(crate) fn is_same_or_subdomain(name: &str, parent: &str) -> bool {
     let below = name.strip_suffix(parent);
     below.is_some_and(|below| below.is_empty() || below.ends_with('.'))
 }
 
 /// Returns the number of trailing labels that two names share.
-pub fn shared_labels(one: &str, other: &str) -> usize {
+pub fn common_suffix_label_count(one: &str, other: &str) -> usize {
     let pairs = one.rsplit('.').zip(other.rsplit('.'));
     pairs.take_while(|(one, other)| one == other).count()
 }
 
 /// Returns the first `bytes_max` bytes, with `?` for each that is not printable ASCII.
-pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
+pub(crate) fn to_printable_ascii(text: &[u8], bytes_max: usize) -> String {
     let shown = |byte: &u8| match byte {
         b' '..=b'~' => char::from(*byte),
         _ => '?',
@@ -43,7 +43,7 @@ pub(crate) fn printable(text: &[u8], bytes_max: usize) -> String {
 
 /// Returns the first `bytes_max` bytes of `text`, percent-encoding each byte that is not printable
 /// ASCII or is in `reserved`.
-pub(crate) fn escaped(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String {
+pub(crate) fn percent_escape(text: &[u8], bytes_max: usize, reserved: &[u8]) -> String {
     let mut shown = String::new();
     for &byte in text.iter().take(bytes_max) {
         if matches!(byte, b' '..=b'~') && !reserved.contains(&byte) {

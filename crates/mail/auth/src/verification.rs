@@ -12,14 +12,16 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::arc::ArcVerifier;
 use crate::dkim::DkimVerifier;
 use crate::dkim::body_hash::BodyHashers;
-use crate::dmarc::{AlignmentChecker, AuthorDomains, Discovery, DmarcResult};
-use crate::iprev::{self, Iprev};
+use crate::dmarc::{AlignmentChecker, AuthorDomains, DmarcResult, PolicyDiscovery};
+use crate::iprev::{self, IprevResult};
 use crate::spf::{self, SpfError, SpfResult};
-use crate::tree_walk::{LookupError, Lookups};
-use crate::{DEADLINE, LOOKUP_ABORTED, Outcome, Results, UNKNOWN_CLIENT, header};
+use crate::tree_walk::{DmarcTreeWalker, LookupError};
+use crate::{
+    AuthResults, DNS_CHECK_TIMEOUT, LOOKUP_ABORTED_REASON, Outcome, UNKNOWN_CLIENT_REASON, header,
+};
 
 /// The result of the tree walk for an author domain: its policy and its organizational domain.
-type AuthorLookup = (Discovery, Result<String, LookupError>);
+type PolicyAndOrgDomain = (PolicyDiscovery, Result<String, LookupError>);
 
 /// Starts message verifications. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -35,27 +37,27 @@ pub struct Verification {
     /// The identities of HELO and MAIL FROM, not yet checked.
     identities: (SpfResult, Option<SpfResult>),
     /// The task that runs iprev and SPF, or `None` if the client's address is unknown.
-    envelope: Option<AbortOnDropHandle<(Iprev, SpfResult, Option<SpfResult>)>>,
+    envelope: Option<AbortOnDropHandle<(IprevResult, SpfResult, Option<SpfResult>)>>,
     authors: AuthorDomains,
     /// One policy lookup per author domain.
-    policies: Vec<AbortOnDropHandle<AuthorLookup>>,
+    policies: Vec<AbortOnDropHandle<PolicyAndOrgDomain>>,
     signatures: DkimVerifier,
     arc: ArcVerifier,
     body: BodyHashers,
 }
 
 impl Verifier {
-    /// Creates a verifier with the default timeout, [`DEADLINE`].
+    /// Creates a verifier with the default timeout, [`DNS_CHECK_TIMEOUT`].
     pub fn new(resolver: Resolver) -> Verifier {
         Verifier {
             resolver,
-            deadline: DEADLINE,
+            deadline: DNS_CHECK_TIMEOUT,
         }
     }
 
     /// Overrides the lookup timeout.
     #[must_use]
-    pub fn with_deadline(self, deadline: Duration) -> Verifier {
+    pub fn with_timeout(self, deadline: Duration) -> Verifier {
         Verifier { deadline, ..self }
     }
 
@@ -102,16 +104,16 @@ impl Verification {
     /// Processes the header block as received, with or without the blank line, and starts key and
     /// policy lookups. Signature expiry is checked against `now_unix_seconds`. The block is not
     /// retained, apart from the fields that an ARC chain signs.
-    pub fn header(&mut self, block: &[u8], now_unix_seconds: u64) {
+    pub fn process_header(&mut self, block: &[u8], now_unix_seconds: u64) {
         let (resolver, limit) = (&self.verifier.resolver, self.verifier.deadline);
-        let fields = header::fields(block);
+        let fields = header::parse_fields(block);
         self.authors = AuthorDomains::from_fields(&fields);
         let domains = &self.authors.domains;
         let discover = |domain: &String| {
-            let (lookups, domain) = (Lookups::new(resolver, limit), domain.clone());
+            let (lookups, domain) = (DmarcTreeWalker::new(resolver, limit), domain.clone());
             let search = async move {
                 let walk = lookups.walk(&domain).await;
-                let found = Discovery::from_walk(&lookups, &walk).await;
+                let found = PolicyDiscovery::from_walk(&lookups, &walk).await;
                 (found, walk.organizational_domain())
             };
             AbortOnDropHandle::new(tokio::spawn(search))
@@ -129,7 +131,7 @@ impl Verification {
     }
 
     /// Completes the verification after the last chunk. Takes no longer than the deadline.
-    pub async fn finish(self) -> Results {
+    pub async fn finish(self) -> AuthResults {
         // Create the alignment checker first, so that its deadline includes the wait for the other
         // lookups.
         let mut checker =
@@ -138,16 +140,16 @@ impl Verification {
         let dkim = self.signatures.finish(&body).await;
         let arc = self.arc.finish(&body).await;
         let checked = match self.envelope {
-            Some(task) => task.await.map_err(|_| LOOKUP_ABORTED),
-            None => Err(UNKNOWN_CLIENT),
+            Some(task) => task.await.map_err(|_| LOOKUP_ABORTED_REASON),
+            None => Err(UNKNOWN_CLIENT_REASON),
         };
         let (iprev, helo, mail_from) = checked.unwrap_or_else(|reason| {
-            let unanswered = |spf: SpfResult| spf.with_problem(SpfError::Dns(reason.into()));
+            let unanswered = |spf: SpfResult| spf.with_error(SpfError::Dns(reason.into()));
             let (helo, mail_from) = self.identities;
-            let iprev = Iprev::without_name(self.client, Outcome::TempError, reason.into());
+            let iprev = IprevResult::without_name(self.client, Outcome::TempError, reason.into());
             (iprev, unanswered(helo), mail_from.map(unanswered))
         });
-        let mut results = Results {
+        let mut results = AuthResults {
             iprev,
             helo,
             mail_from,
@@ -161,7 +163,7 @@ impl Verification {
                     checker.cache_organizational_domain(&author, organization);
                     found
                 }
-                Err(_) => Discovery::TempFail(LOOKUP_ABORTED.into()),
+                Err(_) => PolicyDiscovery::TempFail(LOOKUP_ABORTED_REASON.into()),
             };
             let judged =
                 DmarcResult::evaluate(author, found, results.spf(), &results.dkim, &mut checker)

@@ -26,7 +26,7 @@ impl fmt::Display for ServerAddress {
 ///
 /// # Errors
 /// Fails for any other form, and for an unknown network interface.
-pub fn parse_server(text: &str) -> Result<SocketAddr, ParseServerError> {
+pub fn parse_name_server_address(text: &str) -> Result<SocketAddr, ParseServerError> {
     let text = text.trim();
     let invalid = || ParseServerError::Invalid(text.to_owned());
     let (host, port) = match text.strip_prefix('[') {
@@ -103,10 +103,11 @@ mod tests {
             ("localhost:5353", "127.0.0.1:5353"),
             ("LocalHost", "127.0.0.1:53"),
         ] {
-            let read = parse_server(text).map(|server| server.to_string());
+            let read = parse_name_server_address(text).map(|server| server.to_string());
             assert_eq!(read.as_deref(), Ok(expected), "{text}");
         }
-        let loopback = parse_server("fe80::1%lo").expect("every machine has a loopback interface");
+        let loopback = parse_name_server_address("fe80::1%lo")
+            .expect("every machine has a loopback interface");
         assert!(
             matches!(loopback, SocketAddr::V6(at) if at.scope_id() > 0),
             "{loopback}"
@@ -124,7 +125,7 @@ mod tests {
             ("192.0.2.1%eth0", "no name server"),
             ("192.0.2.256", "no name server"),
         ] {
-            let error = parse_server(text).expect_err(text).to_string();
+            let error = parse_name_server_address(text).expect_err(text).to_string();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

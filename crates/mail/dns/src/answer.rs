@@ -82,7 +82,7 @@ pub fn order_by_preference(hosts: &mut [MxHost], random: &mut impl rand::Rng) {
 
 /// Alternates IPv4 and IPv6 addresses, IPv4 first, so that an unroutable family does not use up all
 /// attempts.
-pub fn interleave(v4: Vec<IpAddr>, v6: Vec<IpAddr>) -> Vec<IpAddr> {
+pub fn interleave_ip_families(v4: Vec<IpAddr>, v6: Vec<IpAddr>) -> Vec<IpAddr> {
     let mut out = Vec::with_capacity(v4.len() + v6.len());
     let (mut v4, mut v6) = (v4.into_iter(), v6.into_iter());
     loop {
@@ -100,12 +100,12 @@ mod tests {
     use super::*;
     use rand::SeedableRng;
 
-    fn records(list: &[(u16, &str)]) -> MxAnswer {
+    fn mx_answer_from(list: &[(u16, &str)]) -> MxAnswer {
         MxAnswer::from_records(list.iter().map(|(p, h)| (*p, h.to_string())))
     }
 
     #[test]
-    fn records_become_answers() {
+    fn mx_records_convert_to_mx_answers() {
         let host = |preference, host: &str| MxHost {
             preference,
             host: host.into(),
@@ -123,13 +123,13 @@ mod tests {
             ),
         ];
         for (input, expected) in table {
-            assert_eq!(&records(input), expected, "{input:?}");
+            assert_eq!(&mx_answer_from(input), expected, "{input:?}");
         }
     }
 
     #[test]
     fn repeated_host_keeps_only_its_lowest_preference() {
-        let answer = records(&[(30, "A.example."), (20, "b.example"), (10, "a.example")]);
+        let answer = mx_answer_from(&[(30, "A.example."), (20, "b.example"), (10, "a.example")]);
         let MxAnswer::Hosts(hosts) = answer else {
             panic!("{answer:?}");
         };
@@ -142,7 +142,8 @@ mod tests {
         let mut random = rand::rngs::SmallRng::seed_from_u64(1);
         let mut firsts = std::collections::BTreeSet::new();
         for _ in 0..100 {
-            let MxAnswer::Hosts(mut hosts) = records(&[(10, "a"), (10, "b"), (10, "c"), (20, "z")])
+            let MxAnswer::Hosts(mut hosts) =
+                mx_answer_from(&[(10, "a"), (10, "b"), (10, "c"), (20, "z")])
             else {
                 panic!("records give hosts");
             };
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn address_families_are_interleaved() {
         let ip = |text: &str| text.parse::<IpAddr>().expect("an address");
-        let mixed = interleave(
+        let mixed = interleave_ip_families(
             vec![ip("192.0.2.1"), ip("192.0.2.2"), ip("192.0.2.3")],
             vec![ip("2001:db8::1")],
         );

@@ -14,17 +14,17 @@ use crate::address::DNS_PORT;
 use crate::error::LookupError;
 use crate::exchange::Question;
 use crate::lookup::LookupMiss;
-use crate::network::Network;
-use crate::records::Dnssec;
-use crate::{AddressAnswer, Error, name as names, system_settings};
+use crate::network::NetworkResolver;
+use crate::records::DnssecMode;
+use crate::{AddressAnswer, Error, load_system_settings, name as names};
 
 /// Maximum number of authoritative servers queried per zone. The root zone has 13, and no zone
 /// needs more.
-const SERVERS_MAX: usize = 13;
-/// Maximum addresses tried per server.
-const ADDRESSES_MAX: usize = 4;
+const SERVERS_PER_ZONE_MAX: usize = 13;
+/// Maximum number of IP addresses tried for each authoritative name server.
+const ADDRESSES_PER_SERVER_MAX: usize = 4;
 /// Maximum length of a CNAME chain.
-const ALIASES_MAX: u8 = 8;
+const CNAME_CHAIN_MAX: u8 = 8;
 
 /// The result of a TXT lookup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,16 +45,16 @@ pub enum TxtAnswer {
 /// Queries authoritative name servers directly, without caching.
 #[derive(Debug)]
 pub struct AuthoritativeResolver {
-    network: Network,
+    network: NetworkResolver,
     port: u16,
     is_address_allowed: fn(IpAddr) -> bool,
 }
 
 impl AuthoritativeResolver {
     /// Uses the resolvers of `/etc/resolv.conf` to find authoritative servers.
-    pub fn system() -> AuthoritativeResolver {
+    pub fn from_system_config() -> AuthoritativeResolver {
         AuthoritativeResolver {
-            network: Network::from_system(system_settings(), false),
+            network: NetworkResolver::from_system(load_system_settings(), false),
             port: DNS_PORT,
             is_address_allowed: |_| true,
         }
@@ -69,14 +69,19 @@ impl AuthoritativeResolver {
             return Err(Error::NoServer);
         }
         Ok(AuthoritativeResolver {
-            network: Network::with_name_servers(system_settings(), servers, false, None),
+            network: NetworkResolver::with_name_servers(
+                load_system_settings(),
+                servers,
+                false,
+                None,
+            ),
             port: DNS_PORT,
             is_address_allowed: |_| true,
         })
     }
 
     /// Overrides the port of authoritative servers, for tests.
-    pub fn at_port(mut self, port: u16) -> AuthoritativeResolver {
+    pub fn with_server_port(mut self, port: u16) -> AuthoritativeResolver {
         self.port = port;
         self
     }
@@ -84,7 +89,7 @@ impl AuthoritativeResolver {
     /// Restricts queries to authoritative servers to the addresses that `is_address_allowed`
     /// accepts, because a zone's owner chooses those addresses. Queries to the recursive resolvers
     /// are not restricted.
-    pub fn restricted_to(
+    pub fn with_address_filter(
         mut self,
         is_address_allowed: fn(IpAddr) -> bool,
     ) -> AuthoritativeResolver {
@@ -100,9 +105,12 @@ impl AuthoritativeResolver {
 
     /// Returns each authoritative server's name and its TXT answer for `name`. Never empty: if the
     /// servers cannot be determined, that failure is the only entry.
-    pub async fn txt(&self, name: &str) -> Vec<(String, TxtAnswer)> {
+    pub async fn txt_from_each_server(&self, name: &str) -> Vec<(String, TxtAnswer)> {
         match names::parse(name) {
-            Some(name) => self.txt_following_cnames(&name, &mut { ALIASES_MAX }).await,
+            Some(name) => {
+                self.txt_following_cnames(&name, &mut { CNAME_CHAIN_MAX })
+                    .await
+            }
             None => vec![(name.to_owned(), TxtAnswer::Missing)],
         }
     }
@@ -115,13 +123,13 @@ impl AuthoritativeResolver {
         name: &Name,
         aliases: &mut u8,
     ) -> Vec<(String, TxtAnswer)> {
-        let servers = match self.servers(name).await {
+        let servers = match self.find_zone_name_servers(name).await {
             Ok(servers) => servers,
             Err(error) => return vec![(name.to_string(), TxtAnswer::TempFail(error.to_string()))],
         };
         let mut answers = Vec::new();
         let mut targets: Vec<Name> = Vec::new();
-        for (server, response) in self.query_all(servers, name).await {
+        for (server, response) in self.query_all_servers(servers, name).await {
             match response {
                 ServerAnswer::Answer(answer) => answers.push((server, answer)),
                 ServerAnswer::Alias(target) if !targets.contains(&target) => targets.push(target),
@@ -130,7 +138,8 @@ impl AuthoritativeResolver {
         }
         for target in targets {
             if *aliases == 0 {
-                let reason = format!("more than {ALIASES_MAX} aliases would have to be followed");
+                let reason =
+                    format!("more than {CNAME_CHAIN_MAX} aliases would have to be followed");
                 answers.push((target.to_string(), TxtAnswer::TempFail(reason)));
                 continue;
             }
@@ -142,7 +151,7 @@ impl AuthoritativeResolver {
 
     /// Returns the name servers of the zone that contains `name`, from the closest enclosing name
     /// with NS records.
-    async fn servers(&self, name: &Name) -> Result<Vec<Name>, ZoneError> {
+    async fn find_zone_name_servers(&self, name: &Name) -> Result<Vec<Name>, ZoneError> {
         let mut apex = name.clone();
         while !apex.is_root() {
             match self.network.records(&apex, RecordType::NS).await {
@@ -153,7 +162,7 @@ impl AuthoritativeResolver {
                             RData::NS(server) => Some(server.0.clone()),
                             _ => None,
                         })
-                        .take(SERVERS_MAX)
+                        .take(SERVERS_PER_ZONE_MAX)
                         .collect();
                     // A response without NS records for `apex` itself means that `apex` is a CNAME,
                     // so continue with its parent.
@@ -172,7 +181,11 @@ impl AuthoritativeResolver {
     }
 
     /// Queries all servers concurrently.
-    async fn query_all(&self, servers: Vec<Name>, name: &Name) -> Vec<(String, ServerAnswer)> {
+    async fn query_all_servers(
+        &self,
+        servers: Vec<Name>,
+        name: &Name,
+    ) -> Vec<(String, ServerAnswer)> {
         let mut tasks = JoinSet::new();
         let mut responses: Vec<(String, ServerAnswer)> = Vec::new();
         for server in servers {
@@ -198,11 +211,11 @@ impl AuthoritativeResolver {
             let question = Question {
                 query: Query::query(name.clone(), RecordType::TXT),
                 recursive: false,
-                dnssec: Dnssec::Ignored,
+                dnssec: DnssecMode::Ignored,
             };
             tasks.spawn(async move {
                 let mut reason = String::new();
-                for address in addresses.into_iter().take(ADDRESSES_MAX) {
+                for address in addresses.into_iter().take(ADDRESSES_PER_SERVER_MAX) {
                     let server = SocketAddr::new(address, port);
                     match question.query_authoritative(server).await {
                         Ok(message) => match interpret_response(&message, &name) {
@@ -252,7 +265,7 @@ fn interpret_response(message: &Message, name: &Name) -> ServerAnswer {
         return none("it is named as a server of the zone and does not serve it".into());
     }
     let mut owner = name.clone();
-    for _ in 0..ALIASES_MAX {
+    for _ in 0..CNAME_CHAIN_MAX {
         let of_owner = message.answers.iter().filter(|record| record.name == owner);
         let mut texts = Vec::new();
         let mut alias = None;
@@ -285,11 +298,11 @@ mod tests {
 
     use super::*;
 
-    fn name(text: &str) -> Name {
+    fn parse_name(text: &str) -> Name {
         Name::from_ascii(text).expect("a name")
     }
 
-    fn answer(code: ResponseCode, authoritative: bool, records: Vec<Record>) -> Message {
+    fn response_message(code: ResponseCode, authoritative: bool, records: Vec<Record>) -> Message {
         let mut message = Message::new(1, MessageType::Response, OpCode::Query);
         message.metadata.response_code = code;
         message.metadata.authoritative = authoritative;
@@ -299,59 +312,77 @@ mod tests {
 
     fn txt(owner: &str, ttl: u32, parts: &[&str]) -> Record {
         let parts = parts.iter().map(|part| (*part).to_owned()).collect();
-        Record::from_rdata(name(owner), ttl, RData::TXT(TXT::new(parts)))
+        Record::from_rdata(parse_name(owner), ttl, RData::TXT(TXT::new(parts)))
     }
 
-    fn alias(owner: &str, target: &str) -> Record {
-        Record::from_rdata(name(owner), 60, RData::CNAME(CNAME(name(target))))
+    fn cname_record(owner: &str, target: &str) -> Record {
+        Record::from_rdata(
+            parse_name(owner),
+            60,
+            RData::CNAME(CNAME(parse_name(target))),
+        )
     }
 
     #[test]
     fn only_authoritative_response_proves_absence() {
-        let query_name = name("s.test.");
+        let query_name = parse_name("s.test.");
         for (code, authoritative) in [
             (ResponseCode::ServFail, true),
             (ResponseCode::Refused, true),
             (ResponseCode::NoError, false),
             (ResponseCode::NXDomain, false),
         ] {
-            let interpreted =
-                interpret_response(&answer(code, authoritative, Vec::new()), &query_name);
+            let interpreted = interpret_response(
+                &response_message(code, authoritative, Vec::new()),
+                &query_name,
+            );
             assert!(
                 matches!(interpreted, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
                 "{code}, {authoritative}: {interpreted:?}"
             );
         }
         for code in [ResponseCode::NoError, ResponseCode::NXDomain] {
-            let interpreted = interpret_response(&answer(code, true, Vec::new()), &query_name);
+            let interpreted =
+                interpret_response(&response_message(code, true, Vec::new()), &query_name);
             assert_eq!(interpreted, ServerAnswer::Answer(TxtAnswer::Missing));
         }
     }
 
     #[test]
     fn joins_txt_strings_and_follows_cnames() {
-        let query_name = name("s.test.");
+        let query_name = parse_name("s.test.");
         let records = vec![
-            alias("s.test.", "t.test."),
+            cname_record("s.test.", "t.test."),
             txt("t.test.", 300, &["v=DK", "IM1"]),
             txt("t.test.", 60, &["other"]),
             txt("u.test.", 1, &["a stranger's"]),
         ];
         assert_eq!(
-            interpret_response(&answer(ResponseCode::NoError, true, records), &query_name),
+            interpret_response(
+                &response_message(ResponseCode::NoError, true, records),
+                &query_name
+            ),
             ServerAnswer::Answer(TxtAnswer::Found {
                 texts: vec!["v=DKIM1".into(), "other".into()],
                 ttl: 60
             })
         );
-        let records = vec![alias("s.test.", "t.example.")];
+        let records = vec![cname_record("s.test.", "t.example.")];
         assert_eq!(
-            interpret_response(&answer(ResponseCode::NoError, true, records), &query_name),
-            ServerAnswer::Alias(name("t.example."))
+            interpret_response(
+                &response_message(ResponseCode::NoError, true, records),
+                &query_name
+            ),
+            ServerAnswer::Alias(parse_name("t.example."))
         );
-        let circle = vec![alias("s.test.", "t.test."), alias("t.test.", "s.test.")];
-        let interpreted =
-            interpret_response(&answer(ResponseCode::NoError, true, circle), &query_name);
+        let circle = vec![
+            cname_record("s.test.", "t.test."),
+            cname_record("t.test.", "s.test."),
+        ];
+        let interpreted = interpret_response(
+            &response_message(ResponseCode::NoError, true, circle),
+            &query_name,
+        );
         assert!(
             matches!(interpreted, ServerAnswer::Answer(TxtAnswer::TempFail(_))),
             "{interpreted:?}"

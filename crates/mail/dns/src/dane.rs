@@ -5,15 +5,15 @@ use std::net::IpAddr;
 use std::pin::pin;
 
 use crate::lookup::IPV6_EXTRA_WAIT;
-use crate::records::{Dnssec, RecordValue, Type};
+use crate::records::{DnssecMode, QueryType, RecordValue};
 use crate::{
-    AddressAnswer, Answer, MxAnswer, Resolver, Source, Tlsa, Validated, current_network,
-    interleave, name,
+    AddressAnswer, Answer, DnssecAnswer, MxAnswer, Resolver, ResolverBackend, Tlsa,
+    current_network, interleave_ip_families, name,
 };
 
 /// The result of looking up a host's TLSA records.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum HostTlsa {
+pub enum HostTlsaAnswer {
     /// There are TLSA records, and they are validated.
     Secure {
         /// The TLSA base domain, used for SNI and as the primary name to match in the certificate.
@@ -31,14 +31,15 @@ pub enum HostTlsa {
 
 impl Resolver {
     /// Like [`Resolver::mx`], with the DNSSEC status.
-    pub async fn validated_mx(&self, domain: &str) -> Validated<MxAnswer> {
-        let found = self.records(domain, Type::Mx, Dnssec::Asked).await;
+    pub async fn validated_mx(&self, domain: &str) -> DnssecAnswer<MxAnswer> {
+        let found = self.records(domain, QueryType::Mx, DnssecMode::Asked).await;
         if found.answer == Answer::NoDomain {
-            // Some servers return NXDOMAIN for every type except addresses.
-            match self.published_addresses(domain).await.answer {
+            // On NXDOMAIN, also look up the domain's addresses: some name servers return NXDOMAIN
+            // for every record type except A and AAAA.
+            match self.validated_dns_addresses(domain).await.answer {
                 AddressAnswer::Found(_) => return found.map(|_| MxAnswer::NoMx),
                 AddressAnswer::TempFail(reason) => {
-                    return Validated::insecure(MxAnswer::TempFail(reason));
+                    return DnssecAnswer::insecure(MxAnswer::TempFail(reason));
                 }
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {}
             }
@@ -58,35 +59,35 @@ impl Resolver {
 
     /// Like [`Resolver::addresses`], with the DNSSEC status. Entries from the hosts file are never
     /// secure.
-    pub async fn validated_addresses(&self, host: &str) -> Validated<AddressAnswer> {
-        if let Source::Network(network) = &self.source {
-            let settings = current_network(network).system().settings();
+    pub async fn validated_addresses(&self, host: &str) -> DnssecAnswer<AddressAnswer> {
+        if let ResolverBackend::Network(network) = &self.source {
+            let settings = current_network(network).system_settings().settings();
             if name::is_localhost(host) || settings.hosts.addresses(host).is_some() {
-                return Validated::insecure(self.addresses(host).await);
+                return DnssecAnswer::insecure(self.addresses(host).await);
             }
         }
-        self.published_addresses(host).await
+        self.validated_dns_addresses(host).await
     }
 
-    async fn published_addresses(&self, host: &str) -> Validated<AddressAnswer> {
-        let mut v4 = pin!(self.records(host, Type::A, Dnssec::Asked));
-        let mut v6 = pin!(self.records(host, Type::Aaaa, Dnssec::Asked));
+    async fn validated_dns_addresses(&self, host: &str) -> DnssecAnswer<AddressAnswer> {
+        let mut v4 = pin!(self.records(host, QueryType::A, DnssecMode::Asked));
+        let mut v6 = pin!(self.records(host, QueryType::Aaaa, DnssecMode::Asked));
         let (v4, v6) = tokio::select! {
             v4 = &mut v4 => {
                 let v6 = match v4.answer {
                     Answer::Found(_) => tokio::time::timeout(IPV6_EXTRA_WAIT, v6).await.ok(),
                     _ => Some(v6.await),
                 };
-                (v4, v6.unwrap_or(Validated::insecure(Answer::NoRecords)))
+                (v4, v6.unwrap_or(DnssecAnswer::insecure(Answer::NoRecords)))
             }
             v6 = &mut v6 => (v4.await, v6),
         };
-        merge_families(v4, v6)
+        merge_ipv4_and_ipv6(v4, v6)
     }
 
     /// Looks up the TLSA records at a name such as `_25._tcp.mx.example`, with their DNSSEC status.
-    pub async fn tlsa(&self, name: &str) -> Validated<Answer<Tlsa>> {
-        let found = self.records(name, Type::Tlsa, Dnssec::Asked).await;
+    pub async fn tlsa(&self, name: &str) -> DnssecAnswer<Answer<Tlsa>> {
+        let found = self.records(name, QueryType::Tlsa, DnssecMode::Asked).await;
         found.map(|answer| {
             answer.filter_map(|data| match data {
                 RecordValue::Tlsa(record) => Some(record),
@@ -96,22 +97,22 @@ impl Resolver {
     }
 
     /// Looks up the TLSA records for a TCP port of `host`, which may be an alias.
-    pub async fn host_tlsa(&self, host: &str, port: u16) -> HostTlsa {
-        let bases = match self.tlsa_bases(host).await {
+    pub async fn host_tlsa(&self, host: &str, port: u16) -> HostTlsaAnswer {
+        let bases = match self.tlsa_base_domains(host).await {
             Answer::Found(bases) => bases,
-            Answer::NoRecords | Answer::NoDomain => return HostTlsa::Insecure,
-            Answer::TempFail(reason) => return HostTlsa::TempFail(reason),
+            Answer::NoRecords | Answer::NoDomain => return HostTlsaAnswer::Insecure,
+            Answer::TempFail(reason) => return HostTlsaAnswer::TempFail(reason),
         };
-        let mut none = HostTlsa::Insecure;
+        let mut none = HostTlsaAnswer::Insecure;
         // RFC 7672 section 2.2.3: use the first base domain that has DNSSEC-validated TLSA records.
         // A CNAME at the TLSA name does not change the base domain.
         for base in bases {
             let found = self.tlsa(&format!("_{port}._tcp.{base}")).await;
             none = match (found.answer, found.secure) {
-                (Answer::TempFail(reason), _) => return HostTlsa::TempFail(reason),
-                (Answer::Found(records), true) => return HostTlsa::Secure { base, records },
-                (_, true) => HostTlsa::Absent,
-                (_, false) => HostTlsa::Insecure,
+                (Answer::TempFail(reason), _) => return HostTlsaAnswer::TempFail(reason),
+                (Answer::Found(records), true) => return HostTlsaAnswer::Secure { base, records },
+                (_, true) => HostTlsaAnswer::Absent,
+                (_, false) => HostTlsaAnswer::Insecure,
             };
         }
         none
@@ -119,7 +120,7 @@ impl Resolver {
 
     /// Returns the candidate TLSA base domains (RFC 7672 section 2.2.2). Unsigned zones are
     /// skipped, because their servers often fail on TLSA queries.
-    async fn tlsa_bases(&self, host: &str) -> Answer<String> {
+    async fn tlsa_base_domains(&self, host: &str) -> Answer<String> {
         let own = host.trim_end_matches('.').to_ascii_lowercase();
         let addresses = self.validated_addresses(host).await;
         if let AddressAnswer::TempFail(reason) = addresses.answer {
@@ -131,7 +132,9 @@ impl Resolver {
             (Some(expanded), true) => vec![expanded, own],
             // The CNAME itself may be signed even if its target is not.
             (Some(_), false) => {
-                let alias = self.records(host, Type::Cname, Dnssec::Asked).await;
+                let alias = self
+                    .records(host, QueryType::Cname, DnssecMode::Asked)
+                    .await;
                 match (alias.answer, alias.secure) {
                     (Answer::TempFail(reason), _) => return Answer::TempFail(reason),
                     (_, true) => vec![own],
@@ -144,11 +147,11 @@ impl Resolver {
 
 /// Merges the A and AAAA results. One family's failure neither hides the other's addresses nor
 /// makes them insecure.
-fn merge_families(
-    v4: Validated<Answer<RecordValue>>,
-    v6: Validated<Answer<RecordValue>>,
-) -> Validated<AddressAnswer> {
-    let addresses = |family: &Validated<Answer<RecordValue>>| -> Vec<IpAddr> {
+fn merge_ipv4_and_ipv6(
+    v4: DnssecAnswer<Answer<RecordValue>>,
+    v6: DnssecAnswer<Answer<RecordValue>>,
+) -> DnssecAnswer<AddressAnswer> {
+    let addresses = |family: &DnssecAnswer<Answer<RecordValue>>| -> Vec<IpAddr> {
         let Answer::Found(records) = &family.answer else {
             return Vec::new();
         };
@@ -166,7 +169,7 @@ fn merge_families(
     };
     let answer = match (v4.answer, v6.answer) {
         (Answer::Found(_), _) | (_, Answer::Found(_)) => {
-            AddressAnswer::Found(interleave(of_v4, of_v6))
+            AddressAnswer::Found(interleave_ip_families(of_v4, of_v6))
         }
         (Answer::TempFail(reason), _) | (_, Answer::TempFail(reason)) => {
             AddressAnswer::TempFail(reason)
@@ -174,7 +177,7 @@ fn merge_families(
         (Answer::NoDomain, Answer::NoDomain) => AddressAnswer::NoDomain,
         _ => AddressAnswer::NoAddress,
     };
-    Validated {
+    DnssecAnswer {
         answer,
         secure,
         expanded,

@@ -8,7 +8,7 @@ use hickory_resolver::proto::ProtoError;
 use hickory_resolver::proto::op::ResponseCode;
 
 use crate::address::ServerAddress;
-use crate::lookup::ALIASES_MAX;
+use crate::lookup::CNAME_CHAIN_MAX;
 
 /// Error from creating a resolver. Lookup failures are variants of the answer types instead.
 #[derive(Debug, thiserror::Error)]
@@ -18,7 +18,7 @@ pub enum Error {
     NoServer,
 }
 
-/// Error from [`parse_server`](crate::parse_server).
+/// Error from [`parse_name_server_address`](crate::parse_name_server_address).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseServerError {
     /// The text is not an IP address with an optional port.
@@ -35,7 +35,7 @@ pub enum ParseServerError {
     HostName {
         /// The whole input.
         text: String,
-        /// The host name in it.
+        /// The host name part of the input.
         host: String,
     },
     /// The scope of an IPv6 address names an unknown network interface.
@@ -50,7 +50,7 @@ pub enum ResolveHostError {
     #[error(
         "no address of the declared server {host}: nobody knows {}; correct its name, or add it \
          to the DNS",
-        join(.tried, ", ", |(name, servers)| format!("{name} ({servers})"))
+        join_formatted(.tried, ", ", |(name, servers)| format!("{name} ({servers})"))
     )]
     NotFound {
         /// The configured host.
@@ -61,7 +61,7 @@ pub enum ResolveHostError {
     /// No address was found and at least one lookup failed, so the host may exist.
     #[error(
         "no address of the declared server {host}: {}",
-        join(.failures, ", ", |(name, reason)| format!("{name}: {reason}"))
+        join_formatted(.failures, ", ", |(name, reason)| format!("{name}: {reason}"))
     )]
     LookupFailed {
         /// The configured host.
@@ -69,7 +69,7 @@ pub enum ResolveHostError {
         /// Each candidate name whose lookup failed, with the reason.
         failures: Vec<(String, String)>,
     },
-    /// A scripted resolver has no address for this host.
+    /// A scripted (test) resolver has no address for this host.
     #[error("no address of the declared server {0}")]
     NotScripted(String),
     /// A scripted (test) resolver is configured to fail with this reason.
@@ -77,17 +77,17 @@ pub enum ResolveHostError {
     ScriptedFailure(String),
 }
 
-/// Why a lookup was inconclusive. Implies nothing about the name.
+/// Why a DNS lookup failed. A failure does not show whether the name exists.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum LookupError {
     /// No server responded.
     #[error(
         "{}; see that they run, or name other name servers",
-        join(.0, "; ", ServerError::to_string)
+        join_formatted(.0, "; ", ServerError::to_string)
     )]
     Unreachable(Vec<ServerError>),
     /// All servers failed, and at least one of them responded.
-    #[error("{}", join(.0, "; ", ServerError::to_string))]
+    #[error("{}", join_formatted(.0, "; ", ServerError::to_string))]
     Rejected(Vec<ServerError>),
     /// `server` returned NXDOMAIN, but a server listed before it failed.
     #[error(
@@ -100,7 +100,7 @@ pub(crate) enum LookupError {
     },
     /// A CNAME chain loops or is too long. The name is omitted where the caller reports it.
     #[error(
-        "{} is an alias in a circle, or of more than {ALIASES_MAX} others",
+        "{} is an alias in a circle, or of more than {CNAME_CHAIN_MAX} others",
         .name.as_deref().unwrap_or("it")
     )]
     AliasLoop { name: Option<String> },
@@ -141,7 +141,8 @@ pub(crate) enum ServerErrorKind {
     Referral,
 }
 
-/// Why a server's response was not received. Each message follows the server's address.
+/// Why a name server's response was not received. The error messages are written to follow the
+/// server's address.
 ///
 /// Causes are stored as text, because hickory's errors cannot be compared.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -169,18 +170,18 @@ impl TransportError {
             NetError::Proto(ProtoError::Decode(error)) => {
                 TransportError::Malformed(error.to_string())
             }
-            other => TransportError::Io(describe(&other)),
+            other => TransportError::Io(format_net_error(&other)),
         }
     }
 
     /// Wraps the error of the TCP query that followed a truncated response.
     pub(crate) fn from_tcp(error: &NetError) -> TransportError {
-        TransportError::TcpFallback(describe(error))
+        TransportError::TcpFallback(format_net_error(error))
     }
 }
 
 /// Formats an error without hickory's prefix for I/O errors.
-fn describe(error: &NetError) -> String {
+fn format_net_error(error: &NetError) -> String {
     match error {
         NetError::Io(error) => error.to_string(),
         NetError::Timeout => io::ErrorKind::TimedOut.to_string(),
@@ -188,7 +189,7 @@ fn describe(error: &NetError) -> String {
     }
 }
 
-fn join<T>(items: &[T], separator: &str, format: impl Fn(&T) -> String) -> String {
+fn join_formatted<T>(items: &[T], separator: &str, format: impl Fn(&T) -> String) -> String {
     let texts: Vec<String> = items.iter().map(format).collect();
     texts.join(separator)
 }

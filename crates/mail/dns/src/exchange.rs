@@ -15,15 +15,15 @@ use hickory_resolver::proto::op::{DnsRequest, DnsRequestOptions, Message, Query,
 use tokio::time::timeout;
 
 use crate::error::TransportError;
-use crate::records::Dnssec;
+use crate::records::DnssecMode;
 use crate::socket::QueryRuntime;
 
 /// Timeout for a query to an authoritative server.
-const AUTHORITATIVE_TIMEOUT: Duration = Duration::from_secs(3);
+const AUTHORITATIVE_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// UDP retransmission interval. A response to any transmission is accepted.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_millis(1500);
 /// Timeout for TCP, which firewalls may drop silently. The query is then retried with EDNS.
-const TCP_TIMEOUT: Duration = Duration::from_secs(2);
+const TCP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Advertised EDNS payload size in bytes, chosen to avoid fragmentation (DNS flag day 2020).
 const EDNS_PAYLOAD_BYTES: u16 = 1232;
 
@@ -35,7 +35,7 @@ pub(crate) struct Question {
     /// Whether recursion is desired.
     pub(crate) recursive: bool,
     /// Whether to request the DNSSEC validation status.
-    pub(crate) dnssec: Dnssec,
+    pub(crate) dnssec: DnssecMode,
 }
 
 impl Question {
@@ -51,9 +51,9 @@ impl Question {
                 ResponseCode::FormErr | ResponseCode::NotImp | ResponseCode::BADVERS
             )
         };
-        match self.send(server, true, AUTHORITATIVE_TIMEOUT).await {
+        match self.send(server, true, AUTHORITATIVE_QUERY_TIMEOUT).await {
             Ok(response) if !rejects_edns(&response) => Ok(response),
-            _ => self.send(server, false, AUTHORITATIVE_TIMEOUT).await,
+            _ => self.send(server, false, AUTHORITATIVE_QUERY_TIMEOUT).await,
         }
     }
 
@@ -65,28 +65,32 @@ impl Question {
         limit: Duration,
     ) -> Result<Message, TransportError> {
         // Boxed to keep the futures of all lookups small; most of them hit the cache.
-        let response = timeout(limit, Box::pin(self.exchange(server, edns, limit))).await;
+        let response = timeout(
+            limit,
+            Box::pin(self.query_with_tcp_fallback(server, edns, limit)),
+        )
+        .await;
         response.unwrap_or(Err(TransportError::Timeout(limit)))
     }
 
-    async fn exchange(
+    async fn query_with_tcp_fallback(
         &self,
         server: SocketAddr,
         edns: bool,
         limit: Duration,
     ) -> Result<Message, TransportError> {
-        let response = self.over_udp(server, edns, limit).await?;
+        let response = self.query_over_udp(server, edns, limit).await?;
         if !response.metadata.truncation {
             return Ok(response);
         }
-        let response = timeout(TCP_TIMEOUT, self.over_tcp(server, edns)).await;
+        let response = timeout(TCP_QUERY_TIMEOUT, self.query_over_tcp(server, edns)).await;
         let error = match response.unwrap_or(Err(NetError::Timeout)) {
             Ok(response) => return Ok(response),
             Err(error) => TransportError::from_tcp(&error),
         };
         // A firewall may block TCP, and the response may fit in a larger datagram.
         if !edns {
-            let response = self.over_udp(server, true, limit).await?;
+            let response = self.query_over_udp(server, true, limit).await?;
             if !response.metadata.truncation {
                 return Ok(response);
             }
@@ -94,7 +98,7 @@ impl Question {
         Err(error)
     }
 
-    async fn over_udp(
+    async fn query_over_udp(
         &self,
         server: SocketAddr,
         edns: bool,
@@ -108,18 +112,23 @@ impl Question {
             // listener is about to bind.
             .with_os_port_selection(true)
             .build();
-        match client.send_message(self.request(edns)).first_answer().await {
+        match client
+            .send_message(self.build_request(edns))
+            .first_answer()
+            .await
+        {
             Ok(response) => Ok(response.into_message()),
             Err(error) => Err(TransportError::from_udp(error, limit)),
         }
     }
 
-    async fn over_tcp(&self, server: SocketAddr, edns: bool) -> Result<Message, NetError> {
+    async fn query_over_tcp(&self, server: SocketAddr, edns: bool) -> Result<Message, NetError> {
         // The runtime owns the connection's task, so it must outlive the query.
         let runtime = QueryRuntime::new(self.query.clone());
         let client =
-            TcpClientStream::exchange(server, None, TCP_TIMEOUT, None, runtime.clone()).await?;
-        let response = client.send(self.request(edns)).first_answer().await?;
+            TcpClientStream::exchange(server, None, TCP_QUERY_TIMEOUT, None, runtime.clone())
+                .await?;
+        let response = client.send(self.build_request(edns)).first_answer().await?;
         let mut response = response.into_message();
         if response.metadata.truncation {
             return Err("the answer was cut".into());
@@ -134,7 +143,7 @@ impl Question {
         Ok(response)
     }
 
-    fn request(&self, edns: bool) -> DnsRequest {
+    fn build_request(&self, edns: bool) -> DnsRequest {
         let mut options = DnsRequestOptions::default();
         options.recursion_desired = self.recursive;
         options.use_edns = edns;
@@ -143,7 +152,7 @@ impl Question {
         let mut request = DnsRequest::from_query(self.query.clone(), options);
         // RFC 6840 section 5.7: the AD bit requests the validation status without signatures, and
         // needs no EDNS.
-        request.metadata.authentic_data = self.dnssec == Dnssec::Asked;
+        request.metadata.authentic_data = self.dnssec == DnssecMode::Asked;
         request
     }
 }

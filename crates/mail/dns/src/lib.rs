@@ -6,8 +6,8 @@
 //! never "no such domain", because the former defers mail and the latter bounces it.
 //!
 //! Lookups of a single record type return an [`Answer`], with the same distinction. For DANE,
-//! [`Validated`] reports whether the name servers, which must validate DNSSEC themselves, found the
-//! answer secure.
+//! [`DnssecAnswer`] reports whether the name servers, which must validate DNSSEC themselves, found
+//! the answer secure.
 //!
 //! [`AuthoritativeResolver`] queries a zone's authoritative servers directly, to check that a
 //! record is published everywhere.
@@ -15,7 +15,7 @@
 //! hickory provides the UDP and TCP clients, the routing cache and the parsers for `resolv.conf`
 //! and the hosts file. Each module that does more itself says what hickory lacks.
 //!
-//! The main types are [`Resolver`], [`MxAnswer`] and, in tests, [`Scripted`].
+//! The main types are [`Resolver`], [`MxAnswer`] and, in tests, [`ScriptedDns`].
 
 mod address;
 mod answer;
@@ -40,61 +40,65 @@ use std::sync::Arc;
 
 use parking_lot::RwLock;
 
-pub use address::parse_server;
-pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave, order_by_preference};
+pub use address::parse_name_server_address;
+pub use answer::{AddressAnswer, MxAnswer, MxHost, interleave_ip_families, order_by_preference};
 pub use authority::{AuthoritativeResolver, TxtAnswer};
-pub use dane::HostTlsa;
+pub use dane::HostTlsaAnswer;
 pub use error::{Error, ParseServerError, ResolveHostError};
 pub use network::{
     CACHE_ENTRIES_MAX, NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN,
 };
-pub use records::{Answer, Tlsa, Validated, reversed};
-pub use scripted::Scripted;
+pub use records::{Answer, DnssecAnswer, Tlsa, reversed_ip_labels};
+pub use scripted::ScriptedDns;
 
 /// A caching DNS resolver. Cheap to clone; all clones share one cache.
 #[derive(Clone, Debug)]
 pub struct Resolver {
-    source: Source,
+    source: ResolverBackend,
 }
 
 #[derive(Clone, Debug)]
-enum Source {
-    Network(Arc<RwLock<Arc<network::Network>>>),
-    Scripted(Arc<Scripted>),
+enum ResolverBackend {
+    Network(Arc<RwLock<Arc<network::NetworkResolver>>>),
+    Scripted(Arc<ScriptedDns>),
 }
 
-impl Source {
-    fn from_network(network: network::Network) -> Source {
-        Source::Network(Arc::new(RwLock::new(Arc::new(network))))
+impl ResolverBackend {
+    fn from_network(network: network::NetworkResolver) -> ResolverBackend {
+        ResolverBackend::Network(Arc::new(RwLock::new(Arc::new(network))))
     }
 }
 
-fn current_network(network: &RwLock<Arc<network::Network>>) -> Arc<network::Network> {
+fn current_network(
+    network: &RwLock<Arc<network::NetworkResolver>>,
+) -> Arc<network::NetworkResolver> {
     let network = network.read();
     network.clone()
 }
 
 /// Loads this machine's resolver settings.
-fn system_settings() -> Arc<system::SystemSettings> {
+fn load_system_settings() -> Arc<system::SystemSettingsWatcher> {
     let (resolv_conf, hosts) = (Path::new("/etc/resolv.conf"), Path::new("/etc/hosts"));
-    Arc::new(system::SystemSettings::new(resolv_conf, hosts))
+    Arc::new(system::SystemSettingsWatcher::new(resolv_conf, hosts))
 }
 
 impl Resolver {
     /// Creates a resolver that uses the name servers of `/etc/resolv.conf` and follows changes to
     /// that file.
-    pub fn system() -> Resolver {
-        let network = network::Network::from_system(system_settings(), true);
+    pub fn from_system_config() -> Resolver {
+        let network = network::NetworkResolver::from_system(load_system_settings(), true);
         Resolver {
-            source: Source::from_network(network),
+            source: ResolverBackend::from_network(network),
         }
     }
 
     /// Creates a resolver that reads the given files instead of those in `/etc`, for tests.
-    pub fn with_files(resolv_conf: &Path, hosts: &Path) -> Resolver {
-        let system = Arc::new(system::SystemSettings::new(resolv_conf, hosts));
+    pub fn with_config_files(resolv_conf: &Path, hosts: &Path) -> Resolver {
+        let system = Arc::new(system::SystemSettingsWatcher::new(resolv_conf, hosts));
         Resolver {
-            source: Source::from_network(network::Network::from_system(system, true)),
+            source: ResolverBackend::from_network(network::NetworkResolver::from_system(
+                system, true,
+            )),
         }
     }
 
@@ -106,9 +110,14 @@ impl Resolver {
         if servers.is_empty() {
             return Err(Error::NoServer);
         }
-        let network = network::Network::with_name_servers(system_settings(), servers, true, None);
+        let network = network::NetworkResolver::with_name_servers(
+            load_system_settings(),
+            servers,
+            true,
+            None,
+        );
         Ok(Resolver {
-            source: Source::from_network(network),
+            source: ResolverBackend::from_network(network),
         })
     }
 
@@ -116,24 +125,29 @@ impl Resolver {
     /// for configured hosts only. An empty list restores the system's servers. Has no effect on a
     /// scripted resolver.
     pub fn use_name_servers(&self, servers: &[SocketAddr]) {
-        let Source::Network(network) = &self.source else {
+        let ResolverBackend::Network(network) = &self.source else {
             return;
         };
-        let system = current_network(network).system();
-        let local = network::Network::from_system(system.clone(), true);
+        let system = current_network(network).system_settings();
+        let local = network::NetworkResolver::from_system(system.clone(), true);
         let new = if servers.is_empty() {
             local
         } else {
-            network::Network::with_name_servers(system, servers, true, Some(Arc::new(local)))
+            network::NetworkResolver::with_name_servers(
+                system,
+                servers,
+                true,
+                Some(Arc::new(local)),
+            )
         };
         *network.write() = Arc::new(new);
     }
 
     /// Creates a resolver that answers from a script, without network access. Pass an `Arc` to
     /// change the answers later.
-    pub fn scripted(script: impl Into<Arc<Scripted>>) -> Resolver {
+    pub fn scripted(script: impl Into<Arc<ScriptedDns>>) -> Resolver {
         Resolver {
-            source: Source::Scripted(script.into()),
+            source: ResolverBackend::Scripted(script.into()),
         }
     }
 
@@ -141,16 +155,16 @@ impl Resolver {
     /// section 5.1).
     pub async fn mx(&self, domain: &str) -> MxAnswer {
         match &self.source {
-            Source::Network(network) => current_network(network).mx(domain).await,
-            Source::Scripted(script) => script.mx(domain),
+            ResolverBackend::Network(network) => current_network(network).mx(domain).await,
+            ResolverBackend::Scripted(script) => script.mx(domain),
         }
     }
 
     /// Looks up the addresses of the fully qualified `host`, alternating between IPv4 and IPv6.
     pub async fn addresses(&self, host: &str) -> AddressAnswer {
         match &self.source {
-            Source::Network(network) => current_network(network).addresses(host).await,
-            Source::Scripted(script) => script.addresses(host),
+            ResolverBackend::Network(network) => current_network(network).addresses(host).await,
+            ResolverBackend::Scripted(script) => script.addresses(host),
         }
     }
 
@@ -165,10 +179,10 @@ impl Resolver {
         host: &str,
     ) -> Result<Vec<IpAddr>, ResolveHostError> {
         match &self.source {
-            Source::Network(network) => {
+            ResolverBackend::Network(network) => {
                 current_network(network).resolve_configured_host(host).await
             }
-            Source::Scripted(script) => match script.addresses(host) {
+            ResolverBackend::Scripted(script) => match script.addresses(host) {
                 AddressAnswer::Found(found) => Ok(found),
                 AddressAnswer::TempFail(reason) => Err(ResolveHostError::ScriptedFailure(reason)),
                 AddressAnswer::NoAddress | AddressAnswer::NoDomain => {

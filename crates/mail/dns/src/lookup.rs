@@ -16,17 +16,17 @@ use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use parking_lot::Mutex;
 
 use crate::error::LookupError;
-use crate::records::Dnssec;
-use crate::servers::Servers;
-use crate::{interleave, name, record_cache};
+use crate::records::DnssecMode;
+use crate::servers::NameServerList;
+use crate::{interleave_ip_families, name, record_cache};
 
 /// Maximum length of a CNAME chain.
-pub(crate) const ALIASES_MAX: usize = 8;
+pub(crate) const CNAME_CHAIN_MAX: usize = 8;
 /// How long to wait for AAAA records once the A records have arrived. Some zones never answer AAAA
 /// queries.
 pub(crate) const IPV6_EXTRA_WAIT: Duration = Duration::from_millis(300);
 /// How long to skip AAAA queries for a name after one failed or was slow.
-const IPV6_BACKOFF: Duration = Duration::from_secs(300);
+const AAAA_QUERY_BACKOFF: Duration = Duration::from_secs(300);
 /// Maximum number of names for which AAAA queries are skipped after a failure. Lookups of further
 /// names wait for the AAAA response every time.
 const IPV6_BACKOFF_NAMES_MAX: usize = 10_000;
@@ -44,10 +44,10 @@ pub(crate) enum LookupMiss {
 
 /// A set of name servers with their response caches.
 #[derive(Debug)]
-pub(crate) struct Lookup {
-    pub(crate) servers: Servers,
+pub(crate) struct CachingDnsClient {
+    pub(crate) servers: NameServerList,
     cache: Option<ResponseCache>,
-    pub(crate) published: record_cache::Cache,
+    pub(crate) record_cache: record_cache::RecordCache,
     /// Names whose AAAA queries go unanswered, with the end of their backoff.
     ipv6_backoffs: Mutex<HashMap<Name, Instant>>,
 }
@@ -60,12 +60,12 @@ pub(crate) enum ResponseContent {
     Nothing(LookupMiss),
 }
 
-impl Lookup {
-    pub(crate) fn new(servers: Servers, cache: Option<ResponseCache>) -> Lookup {
-        Lookup {
+impl CachingDnsClient {
+    pub(crate) fn new(servers: NameServerList, cache: Option<ResponseCache>) -> CachingDnsClient {
+        CachingDnsClient {
             servers,
             cache,
-            published: record_cache::Cache::default(),
+            record_cache: record_cache::RecordCache::default(),
             ipv6_backoffs: Mutex::default(),
         }
     }
@@ -77,8 +77,8 @@ impl Lookup {
         kind: RecordType,
     ) -> Result<Vec<Record>, LookupMiss> {
         let mut query = Query::query(name.clone(), kind);
-        for _ in 0..ALIASES_MAX {
-            match interpret_response(&self.answer(&query).await?, &query) {
+        for _ in 0..CNAME_CHAIN_MAX {
+            match interpret_response(&self.query_cached(&query).await?, &query) {
                 ResponseContent::Records(records) => return Ok(records),
                 ResponseContent::Alias(target) => query.name = target,
                 ResponseContent::Nothing(missing) => return Err(missing),
@@ -88,7 +88,7 @@ impl Lookup {
         Err(LookupMiss::Failed(LookupError::AliasLoop { name }))
     }
 
-    async fn answer(&self, query: &Query) -> Result<Message, LookupMiss> {
+    async fn query_cached(&self, query: &Query) -> Result<Message, LookupMiss> {
         let known = self
             .cache
             .as_ref()
@@ -96,7 +96,7 @@ impl Lookup {
         let answer = match known {
             Some(known) => known,
             None => {
-                let answer = self.servers.query(query, Dnssec::Ignored).await;
+                let answer = self.servers.query(query, DnssecMode::Ignored).await;
                 let answer = answer.map_err(LookupMiss::Failed)?;
                 let answer = DnsResponse::from_message(answer).map_err(NetError::from);
                 let answer =
@@ -107,7 +107,7 @@ impl Lookup {
                 answer
             }
         };
-        answer.map_err(|error| classify_miss(&error))
+        answer.map_err(|error| classify_lookup_error(&error))
     }
 
     /// Returns the addresses of a fully qualified name, alternating between IPv4 and IPv6. The list
@@ -119,15 +119,15 @@ impl Lookup {
         let Some(name) = name::parse(host) else {
             return Err(LookupMiss::Name);
         };
-        // Use a separate task, so that a late response still reaches the cache.
+        // Run the AAAA lookup in a separate task, so that a late response still reaches the cache.
         let v6 = (!self.is_in_ipv6_backoff(&name)).then(|| {
             let (lookup, name) = (self.clone(), name.clone());
-            tokio::spawn(async move { lookup.ipv6(&name).await })
+            tokio::spawn(async move { lookup.ipv6_addresses(&name).await })
         });
         let v4 = self.addresses_of_type(&name, RecordType::A).await;
         let v6 = match v6 {
             None if v4.is_ok() => Err(LookupMiss::Records),
-            None => self.ipv6(&name).await,
+            None => self.ipv6_addresses(&name).await,
             Some(mut task) => {
                 // Without IPv4 addresses, wait for the AAAA query's own timeout.
                 let limit = if v4.is_ok() {
@@ -145,7 +145,7 @@ impl Lookup {
                 }
             }
         };
-        merge_families(v4, v6)
+        merge_ipv4_and_ipv6(v4, v6)
     }
 
     async fn addresses_of_type(
@@ -162,7 +162,7 @@ impl Lookup {
         Ok(records.iter().filter_map(address).collect())
     }
 
-    async fn ipv6(&self, name: &Name) -> Result<Vec<IpAddr>, LookupMiss> {
+    async fn ipv6_addresses(&self, name: &Name) -> Result<Vec<IpAddr>, LookupMiss> {
         let found = self.addresses_of_type(name, RecordType::AAAA).await;
         match &found {
             Err(LookupMiss::Failed(_)) => self.start_ipv6_backoff(name),
@@ -186,14 +186,14 @@ impl Lookup {
             backoffs.retain(|_, until| *until > now);
         }
         if backoffs.len() < IPV6_BACKOFF_NAMES_MAX {
-            backoffs.insert(name.clone(), now + IPV6_BACKOFF);
+            backoffs.insert(name.clone(), now + AAAA_QUERY_BACKOFF);
         }
     }
 }
 
 /// Classifies an error. Only NXDOMAIN or an empty NOERROR response proves absence; anything else is
 /// a failed lookup.
-fn classify_miss(error: &NetError) -> LookupMiss {
+fn classify_lookup_error(error: &NetError) -> LookupMiss {
     match error {
         NetError::Dns(DnsError::NoRecordsFound(none))
             if none.response_code == ResponseCode::NXDomain =>
@@ -211,7 +211,7 @@ fn classify_miss(error: &NetError) -> LookupMiss {
 
 pub(crate) fn interpret_response(answer: &Message, query: &Query) -> ResponseContent {
     let mut owner = query.name();
-    for _ in 0..ALIASES_MAX {
+    for _ in 0..CNAME_CHAIN_MAX {
         let own = answer.answers.iter().filter(|record| record.name == *owner);
         let wanted = own
             .clone()
@@ -238,12 +238,12 @@ pub(crate) fn interpret_response(answer: &Message, query: &Query) -> ResponseCon
 
 /// Merges the A and AAAA results. One family's failure does not hide the other's addresses. Without
 /// addresses, a failure takes precedence over absence.
-fn merge_families(
+fn merge_ipv4_and_ipv6(
     v4: Result<Vec<IpAddr>, LookupMiss>,
     v6: Result<Vec<IpAddr>, LookupMiss>,
 ) -> Result<Vec<IpAddr>, LookupMiss> {
     match (v4, v6) {
-        (Ok(v4), v6) => Ok(interleave(v4, v6.unwrap_or_default())),
+        (Ok(v4), v6) => Ok(interleave_ip_families(v4, v6.unwrap_or_default())),
         (Err(_), Ok(v6)) => Ok(v6),
         (Err(LookupMiss::Failed(failure)), _) | (_, Err(LookupMiss::Failed(failure))) => {
             Err(LookupMiss::Failed(failure))
@@ -258,19 +258,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_family_is_enough_and_a_failure_outweighs_absence() {
+    fn merge_prefers_addresses_then_failure_then_absence() {
         let ip: IpAddr = "192.0.2.1".parse().expect("an address");
         let broken = || Err(LookupMiss::Failed(LookupError::Aborted));
-        assert_eq!(merge_families(Ok(vec![ip]), broken()), Ok(vec![ip]));
-        assert_eq!(merge_families(broken(), Ok(vec![ip])), Ok(vec![ip]));
-        assert_eq!(merge_families(Err(LookupMiss::Records), broken()), broken());
-        assert_eq!(merge_families(broken(), Err(LookupMiss::Name)), broken());
+        assert_eq!(merge_ipv4_and_ipv6(Ok(vec![ip]), broken()), Ok(vec![ip]));
+        assert_eq!(merge_ipv4_and_ipv6(broken(), Ok(vec![ip])), Ok(vec![ip]));
         assert_eq!(
-            merge_families(Err(LookupMiss::Name), Err(LookupMiss::Name)),
+            merge_ipv4_and_ipv6(Err(LookupMiss::Records), broken()),
+            broken()
+        );
+        assert_eq!(
+            merge_ipv4_and_ipv6(broken(), Err(LookupMiss::Name)),
+            broken()
+        );
+        assert_eq!(
+            merge_ipv4_and_ipv6(Err(LookupMiss::Name), Err(LookupMiss::Name)),
             Err(LookupMiss::Name)
         );
         assert_eq!(
-            merge_families(Err(LookupMiss::Records), Err(LookupMiss::Name)),
+            merge_ipv4_and_ipv6(Err(LookupMiss::Records), Err(LookupMiss::Name)),
             Err(LookupMiss::Records)
         );
     }

@@ -11,9 +11,9 @@ use hickory_resolver::{ResponseCache, TtlConfig};
 use parking_lot::RwLock;
 
 use crate::error::{LookupError, ResolveHostError};
-use crate::lookup::{Lookup, LookupMiss};
-use crate::servers::{ATTEMPTS, Servers, TIMEOUT};
-use crate::system::{Settings, SystemSettings};
+use crate::lookup::{CachingDnsClient, LookupMiss};
+use crate::servers::{DEFAULT_QUERY_ROUNDS, DEFAULT_SERVER_TIMEOUT, NameServerList};
+use crate::system::{ResolverSettings, SystemSettingsWatcher};
 use crate::{AddressAnswer, MxAnswer, TxtAnswer, name};
 
 /// Minimum cache time of a positive answer. Otherwise a zone with TTL 0 would be queried for every
@@ -32,23 +32,23 @@ pub const CACHE_ENTRIES_MAX: u64 = 32 * 1024;
 
 /// A resolver backend that combines name servers with the system's hosts file and search list.
 #[derive(Debug)]
-pub(crate) struct Network {
-    system: Arc<SystemSettings>,
+pub(crate) struct NetworkResolver {
+    system_settings: Arc<SystemSettingsWatcher>,
     /// Whether the name servers come from `resolv.conf` and follow its changes.
     follows_system: bool,
     cached: bool,
-    current: RwLock<(Arc<Settings>, Arc<Lookup>)>,
+    current: RwLock<(Arc<ResolverSettings>, Arc<CachingDnsClient>)>,
     /// The system resolver, used for local names when explicit name servers are configured.
-    local: Option<Arc<Network>>,
+    local: Option<Arc<NetworkResolver>>,
 }
 
-impl Network {
+impl NetworkResolver {
     /// Creates a backend that uses the system's name servers.
-    pub(crate) fn from_system(system: Arc<SystemSettings>, cached: bool) -> Network {
+    pub(crate) fn from_system(system: Arc<SystemSettingsWatcher>, cached: bool) -> NetworkResolver {
         let settings = system.settings();
         let lookup = Arc::new(lookup_from_settings(&settings, cached));
-        Network {
-            system,
+        NetworkResolver {
+            system_settings: system,
             follows_system: true,
             cached,
             current: RwLock::new((settings, lookup)),
@@ -58,15 +58,18 @@ impl Network {
 
     /// Creates a backend that uses `servers`, with `local` as the fallback for configured hosts.
     pub(crate) fn with_name_servers(
-        system: Arc<SystemSettings>,
+        system: Arc<SystemSettingsWatcher>,
         servers: &[SocketAddr],
         cached: bool,
-        local: Option<Arc<Network>>,
-    ) -> Network {
-        let lookup = Lookup::new(Servers::new(servers, TIMEOUT, ATTEMPTS), cached.then(cache));
+        local: Option<Arc<NetworkResolver>>,
+    ) -> NetworkResolver {
+        let lookup = CachingDnsClient::new(
+            NameServerList::new(servers, DEFAULT_SERVER_TIMEOUT, DEFAULT_QUERY_ROUNDS),
+            cached.then(new_response_cache),
+        );
         let settings = system.settings();
-        Network {
-            system,
+        NetworkResolver {
+            system_settings: system,
             follows_system: false,
             cached,
             current: RwLock::new((settings, Arc::new(lookup))),
@@ -74,12 +77,12 @@ impl Network {
         }
     }
 
-    pub(crate) fn system(&self) -> Arc<SystemSettings> {
-        self.system.clone()
+    pub(crate) fn system_settings(&self) -> Arc<SystemSettingsWatcher> {
+        self.system_settings.clone()
     }
 
-    pub(crate) fn lookup(&self) -> Arc<Lookup> {
-        let settings = self.system.settings();
+    pub(crate) fn current_client(&self) -> Arc<CachingDnsClient> {
+        let settings = self.system_settings.settings();
         {
             let now = self.current.read();
             if !self.follows_system || Arc::ptr_eq(&now.0, &settings) {
@@ -94,7 +97,7 @@ impl Network {
     }
 
     pub(crate) async fn mx(&self, domain: &str) -> MxAnswer {
-        match self.records_of(domain, RecordType::MX).await {
+        match self.records_by_text_name(domain, RecordType::MX).await {
             Ok(records) => {
                 MxAnswer::from_records(records.iter().filter_map(|record| match &record.data {
                     RData::MX(mx) => Some((mx.preference, mx.exchange.to_ascii())),
@@ -102,8 +105,9 @@ impl Network {
                 }))
             }
             Err(LookupMiss::Records) => MxAnswer::NoMx,
-            // Some servers return NXDOMAIN for every type except addresses.
-            Err(LookupMiss::Name) => match self.lookup().addresses(domain).await {
+            // On NXDOMAIN, also look up the domain's addresses: some name servers return NXDOMAIN
+            // for every record type except A and AAAA.
+            Err(LookupMiss::Name) => match self.current_client().addresses(domain).await {
                 Ok(_) => MxAnswer::NoMx,
                 Err(LookupMiss::Failed(failure)) => {
                     MxAnswer::TempFail(format!("addresses of {domain}: {failure}"))
@@ -118,10 +122,10 @@ impl Network {
 
     /// Looks up the addresses of a fully qualified name, checking the hosts file first.
     pub(crate) async fn addresses(&self, host: &str) -> AddressAnswer {
-        if let Some(known) = self.system.settings().hosts.addresses(host) {
+        if let Some(known) = self.system_settings.settings().hosts.addresses(host) {
             return AddressAnswer::Found(known);
         }
-        match self.lookup().addresses(host).await {
+        match self.current_client().addresses(host).await {
             Ok(found) => AddressAnswer::Found(found),
             Err(LookupMiss::Records) => AddressAnswer::NoAddress,
             Err(LookupMiss::Name) => AddressAnswer::NoDomain,
@@ -138,12 +142,12 @@ impl Network {
         &self,
         host: &str,
     ) -> Result<Vec<IpAddr>, ResolveHostError> {
-        let settings = self.system.settings();
+        let settings = self.system_settings.settings();
         if let Some(known) = settings.hosts.addresses(host) {
             return Ok(known);
         }
         let (mut tried, mut failures) = (Vec::new(), Vec::new());
-        for candidate in settings.conf.candidates(host) {
+        for candidate in settings.conf.candidate_names(host) {
             // Search domains come from the system, so use its name servers for them.
             let networks = match (&self.local, candidate.from_search_list) {
                 (Some(local), true) => vec![&**local],
@@ -152,7 +156,7 @@ impl Network {
             };
             let mut silent = false;
             for network in networks {
-                let lookup = network.lookup();
+                let lookup = network.current_client();
                 match lookup.addresses(&candidate.name).await {
                     Ok(found) => return Ok(found),
                     Err(LookupMiss::Failed(failure)) => {
@@ -180,7 +184,7 @@ impl Network {
     }
 
     pub(crate) async fn txt(&self, name: &str) -> TxtAnswer {
-        let records = match self.records_of(name, RecordType::TXT).await {
+        let records = match self.records_by_text_name(name, RecordType::TXT).await {
             Ok(records) => records,
             Err(LookupMiss::Records | LookupMiss::Name) => return TxtAnswer::Missing,
             Err(LookupMiss::Failed(failure)) => {
@@ -199,7 +203,11 @@ impl Network {
 
     /// Looks up a fully qualified name without the search list, because `example.com.cluster.local`
     /// is not `example.com`.
-    async fn records_of(&self, text: &str, kind: RecordType) -> Result<Vec<Record>, LookupMiss> {
+    async fn records_by_text_name(
+        &self,
+        text: &str,
+        kind: RecordType,
+    ) -> Result<Vec<Record>, LookupMiss> {
         let name = name::parse(text).ok_or(LookupMiss::Name)?;
         self.records(&name, kind).await
     }
@@ -210,17 +218,17 @@ impl Network {
         name: &Name,
         kind: RecordType,
     ) -> Result<Vec<Record>, LookupMiss> {
-        self.lookup().records(name, kind).await
+        self.current_client().records(name, kind).await
     }
 }
 
-fn lookup_from_settings(settings: &Settings, cached: bool) -> Lookup {
+fn lookup_from_settings(settings: &ResolverSettings, cached: bool) -> CachingDnsClient {
     let conf = &settings.conf;
-    let servers = Servers::new(&conf.servers, conf.timeout, conf.attempts);
-    Lookup::new(servers, cached.then(cache))
+    let servers = NameServerList::new(&conf.servers, conf.timeout, conf.attempts);
+    CachingDnsClient::new(servers, cached.then(new_response_cache))
 }
 
-fn cache() -> ResponseCache {
+fn new_response_cache() -> ResponseCache {
     let mut options = ResolverOpts::default();
     options.positive_min_ttl = Some(POSITIVE_TTL_MIN);
     options.positive_max_ttl = Some(POSITIVE_TTL_MAX);

@@ -12,37 +12,39 @@ use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
 use parking_lot::Mutex;
 
 use crate::error::LookupError;
-use crate::lookup::{ALIASES_MAX, Lookup, LookupMiss, ResponseContent, interpret_response};
+use crate::lookup::{
+    CNAME_CHAIN_MAX, CachingDnsClient, LookupMiss, ResponseContent, interpret_response,
+};
 use crate::network::{NEGATIVE_TTL_MAX, NEGATIVE_TTL_MIN, POSITIVE_TTL_MAX, POSITIVE_TTL_MIN};
-use crate::records::{Dnssec, RecordValue, Type};
-use crate::{Answer, MxHost, Tlsa, Validated, name};
+use crate::records::{DnssecMode, QueryType, RecordValue};
+use crate::{Answer, DnssecAnswer, MxHost, Tlsa, name};
 
 /// Capacity in bytes of each of the two cache generations: enough for the SPF, DKIM and DMARC
 /// records of about five thousand domains.
 const GENERATION_BYTES_MAX: usize = 16 * 1024 * 1024;
 
-type Key = (String, Type, Dnssec);
-type Resolved = Validated<Answer<RecordValue>>;
+type CacheKey = (String, QueryType, DnssecMode);
+type ValidatedRecords = DnssecAnswer<Answer<RecordValue>>;
 
 /// A two-generation TTL cache. When the young generation is full, it replaces the old one.
 #[derive(Debug, Default)]
-pub(crate) struct Cache(Mutex<Generations>);
+pub(crate) struct RecordCache(Mutex<CacheGenerations>);
 
 #[derive(Debug, Default)]
-struct Generations {
-    young: HashMap<Key, (Instant, Resolved)>,
+struct CacheGenerations {
+    young: HashMap<CacheKey, (Instant, ValidatedRecords)>,
     young_bytes: usize,
-    old: HashMap<Key, (Instant, Resolved)>,
+    old: HashMap<CacheKey, (Instant, ValidatedRecords)>,
 }
 
-impl Cache {
-    fn get(&self, key: &Key, now: Instant) -> Option<Resolved> {
+impl RecordCache {
+    fn get(&self, key: &CacheKey, now: Instant) -> Option<ValidatedRecords> {
         let all = self.0.lock();
         let (until, resolved) = all.young.get(key).or_else(|| all.old.get(key))?;
         (now < *until).then(|| resolved.clone())
     }
 
-    fn insert(&self, key: Key, resolved: Resolved, until: Instant) {
+    fn insert(&self, key: CacheKey, resolved: ValidatedRecords, until: Instant) {
         let mut all = self.0.lock();
         if all.young_bytes >= GENERATION_BYTES_MAX {
             all.old = std::mem::take(&mut all.young);
@@ -56,8 +58,8 @@ impl Cache {
     }
 }
 
-/// Estimates the memory used by an entry in a half-full map.
-fn estimated_entry_bytes(resolved: &Resolved) -> usize {
+/// Estimates the memory in bytes that a cache entry uses, assuming that the hash map is half full.
+fn estimated_entry_bytes(resolved: &ValidatedRecords) -> usize {
     let of_record = |data: &RecordValue| match data {
         RecordValue::Text(bytes) | RecordValue::Tlsa(Tlsa { data: bytes, .. }) => bytes.len(),
         RecordValue::Name(name) | RecordValue::Mx(MxHost { host: name, .. }) => name.len(),
@@ -67,51 +69,59 @@ fn estimated_entry_bytes(resolved: &Resolved) -> usize {
         Answer::Found(records) => records.as_slice(),
         _ => &[],
     };
-    2 * size_of::<(Key, Instant, Resolved)>()
+    2 * size_of::<(CacheKey, Instant, ValidatedRecords)>()
         + resolved.expanded.as_ref().map_or(0, String::len)
         + size_of_val(records)
         + records.iter().map(of_record).sum::<usize>()
 }
 
-impl Lookup {
+impl CachingDnsClient {
     /// Looks up the records of a fully qualified name, following CNAMEs.
-    pub(crate) async fn published(&self, text: &str, kind: Type, dnssec: Dnssec) -> Resolved {
+    pub(crate) async fn cached_records(
+        &self,
+        text: &str,
+        kind: QueryType,
+        dnssec: DnssecMode,
+    ) -> ValidatedRecords {
         let key = (text.to_ascii_lowercase(), kind, dnssec);
-        if let Some(known) = self.published.get(&key, Instant::now()) {
+        if let Some(known) = self.record_cache.get(&key, Instant::now()) {
             return known;
         }
         let Some(name) = name::parse(text) else {
-            return Validated::insecure(Answer::NoDomain);
+            return DnssecAnswer::insecure(Answer::NoDomain);
         };
-        let kind = record_type(kind);
+        let kind = to_hickory_record_type(kind);
         // Boxed to keep the future small: most lookups hit the cache, and callers hold several at
         // once.
-        match Box::pin(self.follow(&name, kind, dnssec)).await {
+        match Box::pin(self.query_following_cnames(&name, kind, dnssec)).await {
             Ok((resolved, ttl)) => {
                 let until = Instant::now() + ttl;
-                self.published.insert(key, resolved.clone(), until);
+                self.record_cache.insert(key, resolved.clone(), until);
                 resolved
             }
             Err(reason) => {
-                Validated::insecure(Answer::TempFail(format!("{kind} of {text}: {reason}")))
+                DnssecAnswer::insecure(Answer::TempFail(format!("{kind} of {text}: {reason}")))
             }
         }
     }
 
     /// Queries the name servers, following CNAMEs. Returns the answer and its cache TTL.
-    async fn follow(
+    async fn query_following_cnames(
         &self,
         name: &Name,
         kind: RecordType,
-        dnssec: Dnssec,
-    ) -> Result<(Resolved, Duration), LookupError> {
+        dnssec: DnssecMode,
+    ) -> Result<(ValidatedRecords, Duration), LookupError> {
         let mut query = Query::query(name.clone(), kind);
-        let mut secure = dnssec == Dnssec::Asked;
+        let mut secure = dnssec == DnssecMode::Asked;
         let mut ttl = POSITIVE_TTL_MAX;
-        for _ in 0..ALIASES_MAX {
+        for _ in 0..CNAME_CHAIN_MAX {
             let message = self.servers.query(&query, dnssec).await?;
             secure &= message.metadata.authentic_data;
-            let lives = message.answers.iter().map(|record| seconds(record.ttl));
+            let lives = message
+                .answers
+                .iter()
+                .map(|record| ttl_to_duration(record.ttl));
             ttl = lives.fold(ttl, Duration::min).max(POSITIVE_TTL_MIN);
             let answer = match interpret_response(&message, &query) {
                 ResponseContent::Alias(target) => {
@@ -131,7 +141,7 @@ impl Lookup {
                     }
                 }
             };
-            let resolved = Validated {
+            let resolved = DnssecAnswer {
                 answer,
                 secure,
                 expanded: (query.name != *name).then(|| normalized_name(&query.name)),
@@ -142,7 +152,7 @@ impl Lookup {
     }
 }
 
-fn seconds(ttl: u32) -> Duration {
+fn ttl_to_duration(ttl: u32) -> Duration {
     Duration::from_secs(ttl.into())
 }
 
@@ -154,18 +164,18 @@ fn negative_ttl(message: &Message) -> Duration {
         _ => None,
     };
     let ttl = message.authorities.iter().find_map(of_soa);
-    seconds(ttl.unwrap_or(0)).clamp(NEGATIVE_TTL_MIN, NEGATIVE_TTL_MAX)
+    ttl_to_duration(ttl.unwrap_or(0)).clamp(NEGATIVE_TTL_MIN, NEGATIVE_TTL_MAX)
 }
 
-fn record_type(kind: Type) -> RecordType {
+fn to_hickory_record_type(kind: QueryType) -> RecordType {
     match kind {
-        Type::Txt => RecordType::TXT,
-        Type::A => RecordType::A,
-        Type::Aaaa => RecordType::AAAA,
-        Type::Ptr => RecordType::PTR,
-        Type::Mx => RecordType::MX,
-        Type::Cname => RecordType::CNAME,
-        Type::Tlsa => RecordType::TLSA,
+        QueryType::Txt => RecordType::TXT,
+        QueryType::A => RecordType::A,
+        QueryType::Aaaa => RecordType::AAAA,
+        QueryType::Ptr => RecordType::PTR,
+        QueryType::Mx => RecordType::MX,
+        QueryType::Cname => RecordType::CNAME,
+        QueryType::Tlsa => RecordType::TLSA,
     }
 }
 
@@ -201,10 +211,16 @@ mod tests {
 
     #[test]
     fn cache_is_bounded_in_bytes_and_honors_ttl() {
-        let (cache, now) = (Cache::default(), Instant::now());
+        let (cache, now) = (RecordCache::default(), Instant::now());
         let until = now + POSITIVE_TTL_MIN;
-        let key = |number: usize| (format!("{number}.example"), Type::Txt, Dnssec::Ignored);
-        let large = Validated::insecure(Answer::from_records([RecordValue::Text(vec![
+        let key = |number: usize| {
+            (
+                format!("{number}.example"),
+                QueryType::Txt,
+                DnssecMode::Ignored,
+            )
+        };
+        let large = DnssecAnswer::insecure(Answer::from_records([RecordValue::Text(vec![
             b'x';
             60_000
         ])]));

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::{MxHost, Resolver, Source, current_network};
+use crate::{MxHost, Resolver, ResolverBackend, current_network};
 
 /// The result of looking up one record type, after following CNAMEs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ impl<T> Answer<T> {
 
 /// An answer with its DNSSEC status.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Validated<T> {
+pub struct DnssecAnswer<T> {
     /// The lookup result.
     pub answer: T,
     /// Whether the resolver validated the answer and every CNAME leading to it (the AD bit,
@@ -52,17 +52,17 @@ pub struct Validated<T> {
     pub expanded: Option<String>,
 }
 
-impl<T> Validated<T> {
-    pub(crate) fn insecure(answer: T) -> Validated<T> {
-        Validated {
+impl<T> DnssecAnswer<T> {
+    pub(crate) fn insecure(answer: T) -> DnssecAnswer<T> {
+        DnssecAnswer {
             answer,
             secure: false,
             expanded: None,
         }
     }
 
-    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Validated<U> {
-        Validated {
+    pub(crate) fn map<U>(self, convert: impl FnOnce(T) -> U) -> DnssecAnswer<U> {
+        DnssecAnswer {
             answer: convert(self.answer),
             secure: self.secure,
             expanded: self.expanded,
@@ -86,7 +86,7 @@ pub struct Tlsa {
 
 /// The supported record types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Type {
+pub(crate) enum QueryType {
     Txt,
     A,
     Aaaa,
@@ -108,14 +108,14 @@ pub(crate) enum RecordValue {
 
 /// Whether to request the DNSSEC validation status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Dnssec {
+pub(crate) enum DnssecMode {
     Ignored,
     Asked,
 }
 
 /// Formats an address as reversed DNS labels, without a zone: `1.2.0.192` for IPv4, or 32 nibbles
 /// for IPv6 (RFC 5782 section 2).
-pub fn reversed(address: IpAddr) -> String {
+pub fn reversed_ip_labels(address: IpAddr) -> String {
     match address {
         IpAddr::V4(address) => {
             let [a, b, c, d] = address.octets();
@@ -130,16 +130,16 @@ pub fn reversed(address: IpAddr) -> String {
 }
 
 /// Returns the reverse DNS name of an address.
-pub(crate) fn reverse_name(address: IpAddr) -> String {
+pub(crate) fn reverse_dns_name(address: IpAddr) -> String {
     let address = address.to_canonical();
     let zone = if address.is_ipv4() { "in-addr" } else { "ip6" };
-    format!("{}.{zone}.arpa", reversed(address))
+    format!("{}.{zone}.arpa", reversed_ip_labels(address))
 }
 
 impl Resolver {
     /// Looks up the TXT records of a fully qualified name, concatenating the strings of each.
     pub async fn txt(&self, name: &str) -> Answer<Vec<u8>> {
-        let answer = self.records_without_dnssec(name, Type::Txt).await;
+        let answer = self.records_without_dnssec(name, QueryType::Txt).await;
         answer.filter_map(|data| match data {
             RecordValue::Text(text) => Some(text),
             _ => None,
@@ -148,7 +148,7 @@ impl Resolver {
 
     /// Looks up the A records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv4(&self, name: &str) -> Answer<Ipv4Addr> {
-        let answer = self.records_without_dnssec(name, Type::A).await;
+        let answer = self.records_without_dnssec(name, QueryType::A).await;
         answer.filter_map(|data| match data {
             RecordValue::Address(IpAddr::V4(address)) => Some(address),
             _ => None,
@@ -157,7 +157,7 @@ impl Resolver {
 
     /// Looks up the AAAA records of a fully qualified name, ignoring the hosts file.
     pub async fn ipv6(&self, name: &str) -> Answer<Ipv6Addr> {
-        let answer = self.records_without_dnssec(name, Type::Aaaa).await;
+        let answer = self.records_without_dnssec(name, QueryType::Aaaa).await;
         answer.filter_map(|data| match data {
             RecordValue::Address(IpAddr::V6(address)) => Some(address),
             _ => None,
@@ -167,7 +167,7 @@ impl Resolver {
     /// Looks up the PTR names of an address, in lower case and without a trailing dot.
     pub async fn ptr(&self, address: IpAddr) -> Answer<String> {
         let answer = self
-            .records_without_dnssec(&reverse_name(address), Type::Ptr)
+            .records_without_dnssec(&reverse_dns_name(address), QueryType::Ptr)
             .await;
         answer.filter_map(|data| match data {
             RecordValue::Name(name) => Some(name),
@@ -177,29 +177,29 @@ impl Resolver {
 
     /// Looks up all MX records of a fully qualified name, unordered. A null MX has an empty host.
     pub async fn mx_records(&self, name: &str) -> Answer<MxHost> {
-        let answer = self.records_without_dnssec(name, Type::Mx).await;
+        let answer = self.records_without_dnssec(name, QueryType::Mx).await;
         answer.filter_map(|data| match data {
             RecordValue::Mx(host) => Some(host),
             _ => None,
         })
     }
 
-    async fn records_without_dnssec(&self, name: &str, kind: Type) -> Answer<RecordValue> {
-        self.records(name, kind, Dnssec::Ignored).await.answer
+    async fn records_without_dnssec(&self, name: &str, kind: QueryType) -> Answer<RecordValue> {
+        self.records(name, kind, DnssecMode::Ignored).await.answer
     }
 
     pub(crate) async fn records(
         &self,
         name: &str,
-        kind: Type,
-        dnssec: Dnssec,
-    ) -> Validated<Answer<RecordValue>> {
+        kind: QueryType,
+        dnssec: DnssecMode,
+    ) -> DnssecAnswer<Answer<RecordValue>> {
         match &self.source {
-            Source::Network(network) => {
-                let lookup = current_network(network).lookup();
-                lookup.published(name, kind, dnssec).await
+            ResolverBackend::Network(network) => {
+                let lookup = current_network(network).current_client();
+                lookup.cached_records(name, kind, dnssec).await
             }
-            Source::Scripted(script) => script.records(name, kind),
+            ResolverBackend::Scripted(script) => script.records(name, kind),
         }
     }
 }

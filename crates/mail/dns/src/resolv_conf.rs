@@ -9,13 +9,13 @@ use std::time::Duration;
 use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::RecordType;
 
-use crate::servers::{ATTEMPTS, TIMEOUT};
-use crate::{ParseServerError, interleave, name, parse_server};
+use crate::servers::{DEFAULT_QUERY_ROUNDS, DEFAULT_SERVER_TIMEOUT};
+use crate::{ParseServerError, interleave_ip_families, name, parse_name_server_address};
 
 /// The system resolver's upper limits for the `ndots`, `timeout` (seconds) and `attempts` options.
 const NDOTS_MAX: usize = 15;
-const TIMEOUT_MAX: u64 = 30;
-const ATTEMPTS_MAX: u32 = 5;
+const TIMEOUT_OPTION_SECONDS_MAX: u64 = 30;
+const ATTEMPTS_OPTION_MAX: u32 = 5;
 
 /// The settings from `resolv.conf`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -28,13 +28,13 @@ pub(crate) struct ResolvConf {
     pub(crate) ndots: usize,
     /// Timeout per server.
     pub(crate) timeout: Duration,
-    /// Number of rounds over all servers.
+    /// Number of times that the list of name servers is tried before a query fails.
     pub(crate) attempts: u32,
 }
 
 /// A fully qualified name to try for a host.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Candidate {
+pub(crate) struct CandidateName {
     /// The name, without a trailing dot.
     pub(crate) name: String,
     /// Whether the name was built from the search list.
@@ -49,9 +49,10 @@ impl ResolvConf {
         let text = normalize_lines(text).replace(',', " ");
         let domain = hostname.split_once('.').map_or("", |(_, domain)| domain);
         // Prepend the default search domain and options, so that lines in the file override them.
-        let (timeout, lowercase) = (TIMEOUT.as_secs(), text.to_ascii_lowercase());
-        let input =
-            format!("search {domain}\noptions timeout:{timeout} attempts:{ATTEMPTS}\n{lowercase}");
+        let (timeout, lowercase) = (DEFAULT_SERVER_TIMEOUT.as_secs(), text.to_ascii_lowercase());
+        let input = format!(
+            "search {domain}\noptions timeout:{timeout} attempts:{DEFAULT_QUERY_ROUNDS}\n{lowercase}"
+        );
         // Like the system resolver, ignore unknown directives and options.
         let (parsed, _) = resolv_conf::Config::parse_with_errors(input.as_bytes());
 
@@ -64,7 +65,7 @@ impl ResolvConf {
                 .next()
                 .is_some_and(|word| word.eq_ignore_ascii_case("nameserver"))
             {
-                match parse_server(words.next().unwrap_or_default()) {
+                match parse_name_server_address(words.next().unwrap_or_default()) {
                     Ok(server) => servers.push(server),
                     Err(error) => errors.push(error),
                 }
@@ -78,27 +79,29 @@ impl ResolvConf {
                 .filter(|domain| !domain.is_empty())
                 .collect(),
             ndots: NDOTS_MAX.min(parsed.ndots as usize),
-            timeout: Duration::from_secs(u64::from(parsed.timeout).clamp(1, TIMEOUT_MAX)),
-            attempts: parsed.attempts.clamp(1, ATTEMPTS_MAX),
+            timeout: Duration::from_secs(
+                u64::from(parsed.timeout).clamp(1, TIMEOUT_OPTION_SECONDS_MAX),
+            ),
+            attempts: parsed.attempts.clamp(1, ATTEMPTS_OPTION_MAX),
         };
         (conf, errors)
     }
 
     /// Returns the names to try for `host`, in order. A trailing dot disables the search list.
-    pub(crate) fn candidates(&self, host: &str) -> Vec<Candidate> {
+    pub(crate) fn candidate_names(&self, host: &str) -> Vec<CandidateName> {
         let bare = host.strip_suffix('.').unwrap_or(host);
-        let absolute = Candidate {
+        let absolute = CandidateName {
             name: bare.to_owned(),
             from_search_list: false,
         };
         if bare != host || name::is_localhost(host) {
             return vec![absolute];
         }
-        let searched = self.search.iter().map(|domain| Candidate {
+        let searched = self.search.iter().map(|domain| CandidateName {
             name: format!("{bare}.{domain}"),
             from_search_list: true,
         });
-        let mut all: Vec<Candidate> = searched.collect();
+        let mut all: Vec<CandidateName> = searched.collect();
         if bare.matches('.').count() >= self.ndots {
             all.insert(0, absolute);
         } else {
@@ -110,16 +113,16 @@ impl ResolvConf {
 
 /// The entries of a hosts file.
 #[derive(Debug)]
-pub(crate) struct Hosts(hickory_resolver::Hosts);
+pub(crate) struct HostsFile(hickory_resolver::Hosts);
 
-impl Hosts {
+impl HostsFile {
     /// Parses a hosts file, ignoring lines without an address.
-    pub(crate) fn parse(text: &str) -> Hosts {
+    pub(crate) fn parse(text: &str) -> HostsFile {
         let mut hosts = hickory_resolver::Hosts::default();
         hosts
             .read_hosts_conf(normalize_lines(text).as_bytes())
             .expect("reading UTF-8 from memory cannot fail");
-        Hosts(hosts)
+        HostsFile(hosts)
     }
 
     /// Returns the distinct addresses of `host`, alternating between IPv4 and IPv6.
@@ -137,7 +140,7 @@ impl Hosts {
                 }
             }
         }
-        Some(interleave(v4, v6)).filter(|addresses| !addresses.is_empty())
+        Some(interleave_ip_families(v4, v6)).filter(|addresses| !addresses.is_empty())
     }
 }
 
@@ -156,8 +159,8 @@ mod tests {
         conf
     }
 
-    fn names(conf: &ResolvConf, host: &str) -> Vec<String> {
-        conf.candidates(host)
+    fn candidate_name_strings(conf: &ResolvConf, host: &str) -> Vec<String> {
+        conf.candidate_names(host)
             .into_iter()
             .map(|candidate| candidate.name)
             .collect()
@@ -181,15 +184,15 @@ mod tests {
                 .map(|domain| format!("{host}.{domain}"))
                 .collect();
             expected.push(host.to_owned());
-            assert_eq!(names(&conf, host), expected);
+            assert_eq!(candidate_name_strings(&conf, host), expected);
         }
         assert_eq!(
-            names(&conf, "a.b.c.d.e.f")[0],
+            candidate_name_strings(&conf, "a.b.c.d.e.f")[0],
             "a.b.c.d.e.f",
             "five dots are enough"
         );
-        assert_eq!(names(&conf, "mx.example."), ["mx.example"]);
-        assert_eq!(names(&conf, "localhost"), ["localhost"]);
+        assert_eq!(candidate_name_strings(&conf, "mx.example."), ["mx.example"]);
+        assert_eq!(candidate_name_strings(&conf, "localhost"), ["localhost"]);
     }
 
     #[test]
@@ -213,15 +216,18 @@ mod tests {
 
         let nothing = parse("");
         assert!(nothing.servers.is_empty());
-        assert_eq!((nothing.timeout, nothing.attempts), (TIMEOUT, ATTEMPTS));
-        assert_eq!(names(&nothing, "mx"), ["mx"]);
+        assert_eq!(
+            (nothing.timeout, nothing.attempts),
+            (DEFAULT_SERVER_TIMEOUT, DEFAULT_QUERY_ROUNDS)
+        );
+        assert_eq!(candidate_name_strings(&nothing, "mx"), ["mx"]);
     }
 
     #[test]
     fn hosts_file_parsing_is_lenient() {
         let file = "\u{feff}127.0.0.1 localhost\r\n\t192.0.2.1\t mx.example\u{a0}  MX # the old one\r\n# 192.0.2.9 mx\r\n\
                     2001:db8::1 mx.example.\r\n192.0.2.2 mx.example\r\nnonsense mx.example\r\n192.0.2.1 mx.example\r\n";
-        let hosts = Hosts::parse(file);
+        let hosts = HostsFile::parse(file);
         let found = |host| {
             let known = hosts.addresses(host).unwrap_or_default();
             known.iter().map(ToString::to_string).collect::<Vec<_>>()

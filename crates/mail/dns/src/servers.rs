@@ -18,21 +18,21 @@ use parking_lot::Mutex;
 use crate::address::ServerAddress;
 use crate::error::{LookupError, ServerError, ServerErrorKind};
 use crate::exchange::Question;
-use crate::records::Dnssec;
+use crate::records::DnssecMode;
 
 /// Default timeout per server. A recursive resolver may need a few seconds.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(4);
-/// Default number of rounds over all servers.
-pub(crate) const ATTEMPTS: u32 = 2;
+pub(crate) const DEFAULT_SERVER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Default number of times that the list of name servers is tried before a query fails.
+pub(crate) const DEFAULT_QUERY_ROUNDS: u32 = 2;
 /// Total timeout of a query, over all servers and attempts.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+const TOTAL_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an unresponsive server is queried last, so that not every query waits for it.
-const SERVER_BACKOFF: Duration = Duration::from_secs(30);
+const UNRESPONSIVE_SERVER_BACKOFF: Duration = Duration::from_secs(30);
 /// How long a name server must have been failing before NXDOMAIN from a server listed after it is
 /// trusted. The servers may know different names, and a restart must not bounce mail.
-const DOWN_AFTER: Duration = Duration::from_secs(15 * 60);
-/// Minimum number of failures, in addition to `DOWN_AFTER` having elapsed, before a name server
-/// counts as down. Deferred mail retries five times in its first 15 minutes.
+const SERVER_DOWN_AFTER_FAILING_FOR: Duration = Duration::from_secs(15 * 60);
+/// Minimum number of failures, in addition to `SERVER_DOWN_AFTER_FAILING_FOR` having elapsed,
+/// before a name server counts as down. Deferred mail retries five times in its first 15 minutes.
 const DOWN_AFTER_FAILURES: u32 = 4;
 /// Failures of a name server that are closer together than this interval count as one.
 const FAILURE_MERGE_WINDOW: Duration = Duration::from_secs(30);
@@ -42,14 +42,14 @@ const FAILURE_STREAK_GAP_MAX: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// An ordered list of name servers with failover.
 #[derive(Debug)]
-pub(crate) struct Servers {
-    all: Vec<Server>,
+pub(crate) struct NameServerList {
+    all: Vec<NameServer>,
     timeout: Duration,
     attempts: u32,
 }
 
 #[derive(Debug)]
-struct Server {
+struct NameServer {
     address: ServerAddress,
     health: Mutex<ServerHealth>,
 }
@@ -64,7 +64,7 @@ struct ServerHealth {
     backoff_until: Option<Instant>,
 }
 
-/// A streak of consecutive failures.
+/// A run of consecutive failed queries to one name server.
 #[derive(Clone, Copy, Debug)]
 struct FailureStreak {
     since: Instant,
@@ -74,7 +74,7 @@ struct FailureStreak {
 
 impl FailureStreak {
     /// Returns the streak after another failure at `now`.
-    fn extended(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
+    fn after_failure(before: Option<FailureStreak>, now: Instant) -> FailureStreak {
         let begins = FailureStreak {
             since: now,
             last: now,
@@ -95,12 +95,12 @@ impl FailureStreak {
     /// Returns whether the server has failed for long enough to count as down.
     fn is_down(self, now: Instant) -> bool {
         self.failures >= DOWN_AFTER_FAILURES
-            && now.saturating_duration_since(self.since) >= DOWN_AFTER
+            && now.saturating_duration_since(self.since) >= SERVER_DOWN_AFTER_FAILING_FOR
             && now.saturating_duration_since(self.last) < FAILURE_STREAK_GAP_MAX
     }
 }
 
-impl fmt::Display for Servers {
+impl fmt::Display for NameServerList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (index, server) in self.all.iter().enumerate() {
             let comma = if index > 0 { ", " } else { "" };
@@ -110,13 +110,17 @@ impl fmt::Display for Servers {
     }
 }
 
-impl Servers {
-    pub(crate) fn new(addresses: &[SocketAddr], timeout: Duration, attempts: u32) -> Servers {
-        let server = |address: &SocketAddr| Server {
+impl NameServerList {
+    pub(crate) fn new(
+        addresses: &[SocketAddr],
+        timeout: Duration,
+        attempts: u32,
+    ) -> NameServerList {
+        let server = |address: &SocketAddr| NameServer {
             address: ServerAddress(*address),
             health: Mutex::default(),
         };
-        Servers {
+        NameServerList {
             all: addresses.iter().map(server).collect(),
             timeout,
             attempts,
@@ -127,7 +131,7 @@ impl Servers {
     pub(crate) async fn query(
         &self,
         query: &Query,
-        dnssec: Dnssec,
+        dnssec: DnssecMode,
     ) -> Result<Message, LookupError> {
         let question = Question {
             query: query.clone(),
@@ -136,8 +140,11 @@ impl Servers {
         };
         // The last error of each server, by index.
         let mut failed: Vec<Option<ServerError>> = vec![None; self.all.len()];
-        let asked =
-            tokio::time::timeout(QUERY_TIMEOUT, self.query_in_order(&question, &mut failed)).await;
+        let asked = tokio::time::timeout(
+            TOTAL_QUERY_TIMEOUT,
+            self.query_in_order(&question, &mut failed),
+        )
+        .await;
         if let Ok(Some(answer)) = asked {
             return answer;
         }
@@ -156,12 +163,12 @@ impl Servers {
         failed: &mut [Option<ServerError>],
     ) -> Option<Result<Message, LookupError>> {
         for _ in 0..self.attempts {
-            for index in self.order() {
+            for index in self.indexes_in_query_order() {
                 match self.all[index].query(question, self.timeout).await {
                     Ok(answer) => {
                         let is_absence = answer.metadata.response_code == ResponseCode::NXDomain;
                         let unconfirmed_nxdomain = is_absence
-                            .then(|| self.unconfirmed_nxdomain(index, failed))
+                            .then(|| self.unconfirmed_nxdomain_error(index, failed))
                             .flatten();
                         return Some(unconfirmed_nxdomain.map_or(Ok(answer), Err));
                     }
@@ -173,7 +180,7 @@ impl Servers {
     }
 
     /// Returns server indexes in query order: as configured, with servers in backoff last.
-    fn order(&self) -> Vec<usize> {
+    fn indexes_in_query_order(&self) -> Vec<usize> {
         let now = Instant::now();
         let mut indexes: Vec<usize> = (0..self.all.len()).collect();
         indexes.sort_by_key(|index| {
@@ -184,7 +191,7 @@ impl Servers {
     }
 
     /// Returns an error if NXDOMAIN from the server at `index` cannot be trusted yet.
-    fn unconfirmed_nxdomain(
+    fn unconfirmed_nxdomain_error(
         &self,
         index: usize,
         failed: &[Option<ServerError>],
@@ -206,7 +213,7 @@ impl Servers {
     }
 }
 
-impl Server {
+impl NameServer {
     async fn query(&self, question: &Question, limit: Duration) -> Result<Message, ServerError> {
         let start = Instant::now();
         let result = question.send(self.address.0, false, limit).await;
@@ -215,9 +222,9 @@ impl Server {
             health.last_response = Some(Instant::now());
             health.backoff_until = None;
         }
-        let result = result
-            .map_err(ServerErrorKind::from)
-            .and_then(|response| check_response(response, question.query.query_type()));
+        let result = result.map_err(ServerErrorKind::from).and_then(|response| {
+            require_conclusive_response(response, question.query.query_type())
+        });
         let error = match result {
             Ok(response) => {
                 health.failing = None;
@@ -230,18 +237,21 @@ impl Server {
         };
         // Back off only if the server has not responded to any other query meanwhile.
         if health.last_response.is_none_or(|last| last < start) {
-            health.backoff_until = Some(Instant::now() + SERVER_BACKOFF);
+            health.backoff_until = Some(Instant::now() + UNRESPONSIVE_SERVER_BACKOFF);
         }
         if health.failing.is_none() {
             tracing::debug!(text = error.to_string(), "a name server fails");
         }
-        health.failing = Some(FailureStreak::extended(health.failing, start));
+        health.failing = Some(FailureStreak::after_failure(health.failing, start));
         Err(error)
     }
 }
 
 /// Returns the response if it is conclusive about the name.
-fn check_response(response: Message, kind: RecordType) -> Result<Message, ServerErrorKind> {
+fn require_conclusive_response(
+    response: Message,
+    kind: RecordType,
+) -> Result<Message, ServerErrorKind> {
     let metadata = &response.metadata;
     match metadata.response_code {
         ResponseCode::NXDomain => return Ok(response),
@@ -273,7 +283,9 @@ mod tests {
         let begun = Instant::now();
         let at = |minute: &u64| begun + Duration::from_secs(minute * 60);
         let failures = minutes.iter().map(at);
-        let failing = failures.fold(None, |before, at| Some(FailureStreak::extended(before, at)));
+        let failing = failures.fold(None, |before, at| {
+            Some(FailureStreak::after_failure(before, at))
+        });
         let last = minutes.last().map(at);
         failing.zip(last).is_some_and(|(f, now)| f.is_down(now))
     }

@@ -87,8 +87,8 @@ pub(crate) struct QuerySocket {
 
 impl QuerySocket {
     /// Copies `packet` to `buffer`, repaired if necessary, and returns its length.
-    fn copy_repaired(&self, packet: &[u8], buffer: &mut [u8]) -> usize {
-        let repaired = repair(packet, &self.query, buffer.len());
+    fn copy_repaired_packet(&self, packet: &[u8], buffer: &mut [u8]) -> usize {
+        let repaired = repair_response_packet(packet, &self.query, buffer.len());
         let packet = repaired.as_deref().unwrap_or(packet);
         let length = packet.len().min(buffer.len());
         buffer[..length].copy_from_slice(&packet[..length]);
@@ -108,7 +108,10 @@ impl DnsUdpSocket for QuerySocket {
         let mut packet = [0; MAX_RECEIVE_BUFFER_SIZE];
         let mut packet = ReadBuf::new(&mut packet);
         let source = ready!(self.socket.poll_recv_from(cx, &mut packet))?;
-        Poll::Ready(Ok((self.copy_repaired(packet.filled(), buffer), source)))
+        Poll::Ready(Ok((
+            self.copy_repaired_packet(packet.filled(), buffer),
+            source,
+        )))
     }
 
     // Override the default `recv_from`, because Tokio's `poll_recv_from` is not woken by ICMP
@@ -116,7 +119,7 @@ impl DnsUdpSocket for QuerySocket {
     async fn recv_from(&self, buffer: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
         let mut packet = vec![0; MAX_RECEIVE_BUFFER_SIZE];
         let (length, source) = self.socket.recv_from(&mut packet).await?;
-        Ok((self.copy_repaired(&packet[..length], buffer), source))
+        Ok((self.copy_repaired_packet(&packet[..length], buffer), source))
     }
 
     fn poll_send_to(
@@ -131,7 +134,7 @@ impl DnsUdpSocket for QuerySocket {
 
 /// Rewrites a response that hickory would not accept, or returns `None` to leave it unchanged. The
 /// ID is preserved, and hickory still checks it.
-fn repair(packet: &[u8], query: &Query, capacity: usize) -> Option<Vec<u8>> {
+fn repair_response_packet(packet: &[u8], query: &Query, capacity: usize) -> Option<Vec<u8>> {
     let Header { metadata, counts } = Header::from_bytes(packet).ok()?;
     if !metadata.truncation && packet.len() <= capacity {
         if counts.queries > 0 {

@@ -12,48 +12,48 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 use crate::address::DNS_PORT;
-use crate::resolv_conf::{Hosts, ResolvConf};
+use crate::resolv_conf::{HostsFile, ResolvConf};
 
 /// Interval between checks for changed files.
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The file from which Linux provides the host name.
-const HOSTNAME: &str = "/proc/sys/kernel/hostname";
+const HOSTNAME_FILE_PATH: &str = "/proc/sys/kernel/hostname";
 
 /// A snapshot of `resolv.conf` and the hosts file.
 #[derive(Debug)]
-pub(crate) struct Settings {
+pub(crate) struct ResolverSettings {
     pub(crate) conf: ResolvConf,
-    pub(crate) hosts: Hosts,
+    pub(crate) hosts: HostsFile,
 }
 
 /// Watches `resolv.conf` and the hosts file for changes.
 #[derive(Debug)]
-pub(crate) struct SystemSettings {
+pub(crate) struct SystemSettingsWatcher {
     resolv_conf: PathBuf,
     hosts: PathBuf,
-    state: Mutex<WatchState>,
+    state: Mutex<FileWatchState>,
 }
 
 #[derive(Debug)]
-struct WatchState {
+struct FileWatchState {
     last_check: Instant,
-    stamps: [Stamp; 2],
-    settings: Arc<Settings>,
+    stamps: [FileFingerprint; 2],
+    settings: Arc<ResolverSettings>,
 }
 
 /// A file's device, inode, size and modification time, or `None` if it does not exist.
-type Stamp = Option<(u64, u64, u64, i64, i64)>;
+type FileFingerprint = Option<(u64, u64, u64, i64, i64)>;
 
-impl SystemSettings {
+impl SystemSettingsWatcher {
     /// Reads the files. As in the system resolver, a missing or unreadable file counts as empty.
     /// Read errors are logged.
-    pub(crate) fn new(resolv_conf: &Path, hosts: &Path) -> SystemSettings {
-        let state = WatchState {
+    pub(crate) fn new(resolv_conf: &Path, hosts: &Path) -> SystemSettingsWatcher {
+        let state = FileWatchState {
             last_check: Instant::now(),
-            stamps: [resolv_conf, hosts].map(stamp),
+            stamps: [resolv_conf, hosts].map(file_fingerprint),
             settings: Arc::new(read_settings(resolv_conf, hosts, &default_servers())),
         };
-        SystemSettings {
+        SystemSettingsWatcher {
             resolv_conf: resolv_conf.to_owned(),
             hosts: hosts.to_owned(),
             state: Mutex::new(state),
@@ -61,11 +61,11 @@ impl SystemSettings {
     }
 
     /// Returns the current settings. The `Arc` stays the same until the files change.
-    pub(crate) fn settings(&self) -> Arc<Settings> {
+    pub(crate) fn settings(&self) -> Arc<ResolverSettings> {
         let mut state = self.state.lock();
         if state.last_check.elapsed() >= RELOAD_CHECK_INTERVAL {
             state.last_check = Instant::now();
-            let stamps = [self.resolv_conf.as_path(), &self.hosts].map(stamp);
+            let stamps = [self.resolv_conf.as_path(), &self.hosts].map(file_fingerprint);
             if stamps != state.stamps {
                 state.stamps = stamps;
                 // The file may be half-written, so keep the previous servers if it lists none.
@@ -77,7 +77,7 @@ impl SystemSettings {
     }
 }
 
-fn stamp(path: &Path) -> Stamp {
+fn file_fingerprint(path: &Path) -> FileFingerprint {
     let file = fs::metadata(path).ok()?;
     Some((
         file.dev(),
@@ -94,21 +94,25 @@ fn default_servers() -> [SocketAddr; 1] {
 }
 
 /// Reads both files. `fallback_servers` is used if `resolv.conf` lists no server.
-fn read_settings(resolv_conf: &Path, hosts: &Path, fallback_servers: &[SocketAddr]) -> Settings {
-    let hostname = read_lossy(Path::new(HOSTNAME));
-    let (mut conf, errors) = ResolvConf::parse(&read_lossy(resolv_conf), hostname.trim());
+fn read_settings(
+    resolv_conf: &Path,
+    hosts: &Path,
+    fallback_servers: &[SocketAddr],
+) -> ResolverSettings {
+    let hostname = read_file_lossy(Path::new(HOSTNAME_FILE_PATH));
+    let (mut conf, errors) = ResolvConf::parse(&read_file_lossy(resolv_conf), hostname.trim());
     for error in errors {
         tracing::warn!(file = %resolv_conf.display(), "a line is passed over: {error}");
     }
     if conf.servers.is_empty() {
         conf.servers = fallback_servers.to_vec();
     }
-    let hosts = Hosts::parse(&read_lossy(hosts));
-    Settings { conf, hosts }
+    let hosts = HostsFile::parse(&read_file_lossy(hosts));
+    ResolverSettings { conf, hosts }
 }
 
 /// Reads a file as lossy UTF-8, because comments may use any encoding.
-fn read_lossy(path: &Path) -> String {
+fn read_file_lossy(path: &Path) -> String {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) => {
@@ -129,7 +133,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let (resolv_conf, hosts) = (dir.path().join("resolv.conf"), dir.path().join("hosts"));
         fs::write(&resolv_conf, "nameserver 192.0.2.1\n").expect("written");
-        let system = SystemSettings::new(&resolv_conf, &hosts);
+        let system = SystemSettingsWatcher::new(&resolv_conf, &hosts);
         let reload = || {
             let long_ago = Instant::now()
                 .checked_sub(RELOAD_CHECK_INTERVAL)

@@ -7,7 +7,7 @@ use dns::{AuthoritativeResolver, TxtAnswer};
 
 use test_support::knot;
 
-const SERVERS: [IpAddr; 2] = [
+const NAME_SERVER_IPS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 1)),
     IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2)),
 ];
@@ -32,7 +32,7 @@ fn format_answers(answers: &[(String, TxtAnswer)]) -> Vec<String> {
 
 #[tokio::test]
 async fn queries_every_authoritative_server_and_follows_cnames() {
-    let Some(port) = knot::port(&SERVERS) else {
+    let Some(port) = knot::free_port_if_installed(&NAME_SERVER_IPS) else {
         return;
     };
     let long = "x".repeat(250);
@@ -53,11 +53,12 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
     ];
     let late = own.replace("here 300 TXT \"one\"\n", "");
     let second = [("example.test", late.as_str()), ("other.test", other)];
-    let _first = knot::Knot::start(SERVERS[0], port, &first);
-    let _second = knot::Knot::start(SERVERS[1], port, &second);
-    let authorities = AuthoritativeResolver::with_name_servers(&[(SERVERS[0], port).into()])
-        .expect("one resolver")
-        .at_port(port);
+    let _first = knot::Knot::start(NAME_SERVER_IPS[0], port, &first);
+    let _second = knot::Knot::start(NAME_SERVER_IPS[1], port, &second);
+    let authorities =
+        AuthoritativeResolver::with_name_servers(&[(NAME_SERVER_IPS[0], port).into()])
+            .expect("one resolver")
+            .with_server_port(port);
     for (name, expected) in [
         (
             "here.example.test",
@@ -76,11 +77,11 @@ async fn queries_every_authoritative_server_and_follows_cnames() {
             &["ns1.example.test silent", "ns2.example.test silent"],
         ),
     ] {
-        let answers = format_answers(&authorities.txt(name).await);
+        let answers = format_answers(&authorities.txt_from_each_server(name).await);
         assert_eq!(&answers[..expected.len()], expected, "{name}: {answers:?}");
     }
     // A 5,000-byte record needs TCP.
-    for (_, answers) in authorities.txt("long.example.test").await {
+    for (_, answers) in authorities.txt_from_each_server("long.example.test").await {
         let TxtAnswer::Found { texts, .. } = answers else {
             panic!("{answers:?}");
         };

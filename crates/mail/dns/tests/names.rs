@@ -9,7 +9,9 @@ use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::MX;
 use hickory_resolver::proto::rr::{Name, RData, Record};
 
-use test_support::fake_dns::{FakeNameServer, Response, code, records, respond};
+use test_support::fake_dns::{
+    FakeNameServer, ResponseOrSilence, code, records, recursive_response,
+};
 
 /// A resolver with its own temporary `resolv.conf` and hosts file.
 struct TestResolver {
@@ -24,7 +26,7 @@ impl TestResolver {
         std::fs::write(at("resolv.conf"), resolv_conf).unwrap();
         std::fs::write(at("hosts"), hosts).unwrap();
         TestResolver {
-            resolver: Resolver::with_files(&at("resolv.conf"), &at("hosts")),
+            resolver: Resolver::with_config_files(&at("resolv.conf"), &at("hosts")),
             _files: files,
         }
     }
@@ -54,12 +56,12 @@ fn mx_hosts(answer: &MxAnswer) -> Vec<&str> {
     }
 }
 
-fn ips(texts: &[&str]) -> Vec<std::net::IpAddr> {
+fn parse_ips(texts: &[&str]) -> Vec<std::net::IpAddr> {
     texts.iter().map(|text| text.parse().unwrap()).collect()
 }
 
 /// Simulates the DNS of a cluster with one Service.
-fn cluster_dns(question: &str, _: bool) -> Response {
+fn respond_as_cluster_dns(question: &str, _: bool) -> ResponseOrSilence {
     match question {
         "mx.mail.svc.cluster.local A" => records(&["mx.mail.svc.cluster.local A 192.0.2.25"]),
         "mx.mail.svc.cluster.local AAAA" => records(&[]),
@@ -69,7 +71,7 @@ fn cluster_dns(question: &str, _: bool) -> Response {
 
 #[tokio::test]
 async fn search_list_applies_only_to_configured_hosts() {
-    let names = FakeNameServer::start(cluster_dns).await;
+    let names = FakeNameServer::start(respond_as_cluster_dns).await;
     let resolv_conf = format!(
         "search mail.svc.cluster.local svc.cluster.local cluster.local\nnameserver {}\noptions ndots:5\n",
         names.address
@@ -84,19 +86,19 @@ async fn search_list_applies_only_to_configured_hosts() {
     ] {
         assert_eq!(
             resolver.resolve_configured_host(host).await,
-            Ok(ips(&["192.0.2.25"])),
+            Ok(parse_ips(&["192.0.2.25"])),
             "{host}"
         );
     }
     assert_eq!(
         resolver.resolve_configured_host("Old_MX").await,
-        Ok(ips(&["192.0.2.7"]))
+        Ok(parse_ips(&["192.0.2.7"]))
     );
     assert_eq!(
         resolver.resolve_configured_host("localhost").await,
-        Ok(ips(&["127.0.0.1", "::1"]))
+        Ok(parse_ips(&["127.0.0.1", "::1"]))
     );
-    names.queries();
+    names.take_queries();
     let error = resolver
         .resolve_configured_host("mx.mail.svc.")
         .await
@@ -105,7 +107,7 @@ async fn search_list_applies_only_to_configured_hosts() {
     assert!(error.contains("mx.mail.svc (127.0.0.1:"), "{error}");
     assert_eq!(resolver.mx("mail").await, MxAnswer::NoDomain);
     assert_eq!(resolver.addresses("mx.mail").await, AddressAnswer::NoDomain);
-    let queries = names.queries();
+    let queries = names.take_queries();
     assert!(
         !queries.is_empty() && queries.iter().all(|question| !question.contains("cluster")),
         "{queries:?}"
@@ -114,7 +116,7 @@ async fn search_list_applies_only_to_configured_hosts() {
 
 #[tokio::test]
 async fn custom_name_servers_keep_cluster_services_resolvable() {
-    let names = FakeNameServer::start(cluster_dns).await;
+    let names = FakeNameServer::start(respond_as_cluster_dns).await;
     let world = FakeNameServer::start(|question, _| match question {
         "mx.example A" => records(&["mx.example A 192.0.2.1"]),
         _ => code(ResponseCode::NXDomain),
@@ -128,22 +130,22 @@ async fn custom_name_servers_keep_cluster_services_resolvable() {
     resolver.use_name_servers(&[world.address]);
     assert_eq!(
         resolver.resolve_configured_host("mx.mail.svc").await,
-        Ok(ips(&["192.0.2.25"]))
+        Ok(parse_ips(&["192.0.2.25"]))
     );
     assert_eq!(
         resolver
             .resolve_configured_host("mx.mail.svc.cluster.local.")
             .await,
-        Ok(ips(&["192.0.2.25"]))
+        Ok(parse_ips(&["192.0.2.25"]))
     );
     assert_eq!(
         resolver.resolve_configured_host("mx.example").await,
-        Ok(ips(&["192.0.2.1"]))
+        Ok(parse_ips(&["192.0.2.1"]))
     );
-    names.queries();
+    names.take_queries();
     assert_eq!(resolver.mx("shop.example").await, MxAnswer::NoDomain);
     assert!(
-        names.queries().is_empty(),
+        names.take_queries().is_empty(),
         "only the world's servers know mail domains"
     );
 }
@@ -157,7 +159,7 @@ async fn failures_fail_over_and_never_become_nxdomain() {
         response.recursive = false;
         Some(response)
     };
-    let faults: [fn() -> Response; 5] = [
+    let faults: [fn() -> ResponseOrSilence; 5] = [
         || code(ResponseCode::ServFail),
         || code(ResponseCode::Refused),
         || code(ResponseCode::NotImp),
@@ -175,7 +177,11 @@ async fn failures_fail_over_and_never_become_nxdomain() {
             ["mx.shop.example"],
             "{number}: {answer:?}"
         );
-        assert_eq!(first.queries().len(), 1, "{number}: it was asked first");
+        assert_eq!(
+            first.take_queries().len(),
+            1,
+            "{number}: it was asked first"
+        );
         for servers in [&[first.address][..], &[first.address, gone.address]] {
             let answer = resolver_with_servers(servers).mx("shop.example").await;
             let MxAnswer::TempFail(text) = answer else {
@@ -193,7 +199,7 @@ async fn failures_fail_over_and_never_become_nxdomain() {
                 .await,
             MxAnswer::NoDomain
         );
-        assert!(good.queries().len() == 1, "{number}");
+        assert!(good.take_queries().len() == 1, "{number}");
     }
 }
 
@@ -210,7 +216,7 @@ async fn servers_are_queried_sequentially() {
         .mx("shop.example")
         .await;
     assert_eq!(mx_hosts(&answer), ["mx.shop.example"]);
-    assert!(quick.queries().is_empty());
+    assert!(quick.take_queries().is_empty());
 }
 
 #[tokio::test]
@@ -226,7 +232,7 @@ async fn unresponsive_server_is_queried_last_after_timeout() {
         let answer = resolver.mx(&format!("d{number}.example")).await;
         assert_eq!(mx_hosts(&answer), ["mx.example"]);
     }
-    assert_eq!(silent.queries(), ["d0.example MX"]);
+    assert_eq!(silent.take_queries(), ["d0.example MX"]);
 }
 
 #[tokio::test]
@@ -244,11 +250,11 @@ async fn nonstandard_records_are_followed() {
         odd(&[]),
     ];
     let names = FakeNameServer::start(move |question, _| match question {
-        "odd.example MX" => respond(ResponseCode::NoError, hosts.clone()),
+        "odd.example MX" => recursive_response(ResponseCode::NoError, hosts.clone()),
         "alias.example MX" => records(&["alias.example CNAME there.example"]),
         "there.example MX" => records(&["there.example MX mx.example"]),
         "mx.example A" => records(&["mx.example CNAME a.example", "a.example A 192.0.2.3"]),
-        // A load balancer that answers only address queries.
+        // Simulate a load balancer that answers address queries and returns NXDOMAIN for MX.
         "balanced.example A" => records(&["balanced.example A 192.0.2.4"]),
         "balanced.example MX" => code(ResponseCode::NXDomain),
         _ => records(&[]),
@@ -261,10 +267,10 @@ async fn nonstandard_records_are_followed() {
         4,
         "the null MX beside them says nothing: {answer:?}"
     );
-    names.queries();
+    names.take_queries();
     for host in mx_hosts(&answer) {
         resolver.addresses(host).await;
-        let queries = names.queries();
+        let queries = names.take_queries();
         assert!(
             queries.contains(&format!("{host} A")),
             "{host}: {queries:?}"
@@ -276,7 +282,7 @@ async fn nonstandard_records_are_followed() {
     );
     assert_eq!(
         resolver.addresses("mx.example").await,
-        AddressAnswer::Found(ips(&["192.0.2.3"]))
+        AddressAnswer::Found(parse_ips(&["192.0.2.3"]))
     );
     assert_eq!(resolver.mx("balanced.example").await, MxAnswer::NoMx);
 }
@@ -301,10 +307,10 @@ async fn truncation_falls_back_to_tcp_then_edns() {
         30
     );
     assert_eq!(
-        open.queries(),
+        open.take_queries(),
         ["many.example MX", "many.example MX over TCP"]
     );
-    let barred = FakeNameServer::without_tcp(many).await;
+    let barred = FakeNameServer::start_without_tcp(many).await;
     assert_eq!(
         mx_hosts(
             &resolver_with_servers(&[barred.address])
@@ -315,7 +321,7 @@ async fn truncation_falls_back_to_tcp_then_edns() {
         30
     );
     assert_eq!(
-        barred.queries(),
+        barred.take_queries(),
         ["many.example MX", "many.example MX with EDNS"]
     );
 }
@@ -341,8 +347,8 @@ async fn authoritative_query_falls_back_without_edns() {
         .await;
         let authorities = AuthoritativeResolver::with_name_servers(&[names.address])
             .unwrap()
-            .at_port(names.address.port());
-        let response = authorities.txt("zone.example").await;
+            .with_server_port(names.address.port());
+        let response = authorities.txt_from_each_server("zone.example").await;
         let [(_, TxtAnswer::Found { texts, .. })] = &response[..] else {
             panic!("{to_edns:?}: {response:?}");
         };
@@ -361,10 +367,10 @@ async fn unanswered_aaaa_query_is_not_repeated() {
     for _ in 0..3 {
         assert_eq!(
             resolver.addresses("mx.example").await,
-            AddressAnswer::Found(ips(&["192.0.2.1"]))
+            AddressAnswer::Found(parse_ips(&["192.0.2.1"]))
         );
     }
-    let mut queries = names.queries();
+    let mut queries = names.take_queries();
     queries.sort();
     assert_eq!(queries, ["mx.example A", "mx.example AAAA"]);
 }
@@ -374,36 +380,36 @@ async fn unanswered_aaaa_query_is_not_repeated() {
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn lookup_latency() {
-    const DOMAINS: u32 = 100;
-    fn plain(question: &str) -> Response {
+    const DOMAIN_COUNT: u32 = 100;
+    fn respond_normally(question: &str) -> ResponseOrSilence {
         match question.split_once(' ').unwrap() {
             (name, "MX") => records(&[&format!("{name} MX mx.{name}")]),
             (name, "A") => records(&[&format!("{name} A 192.0.2.1")]),
             _ => records(&[]),
         }
     }
-    type Script = fn(&str, bool) -> Response;
-    let cases: [(&str, Script); 5] = [
-        ("all is well", |question, _| plain(question)),
+    type QueryHandler = fn(&str, bool) -> ResponseOrSilence;
+    let cases: [(&str, QueryHandler); 5] = [
+        ("all is well", |question, _| respond_normally(question)),
         ("FORMERR to EDNS", |question, with_edns| {
             if with_edns {
                 code(ResponseCode::FormErr)
             } else {
-                plain(question)
+                respond_normally(question)
             }
         }),
         ("silence to EDNS", |question, with_edns| {
-            plain(question).filter(|_| !with_edns)
+            respond_normally(question).filter(|_| !with_edns)
         }),
         ("SERVFAIL to AAAA", |question, _| {
             if question.ends_with("AAAA") {
                 code(ResponseCode::ServFail)
             } else {
-                plain(question)
+                respond_normally(question)
             }
         }),
         ("silence to AAAA", |question, _| {
-            plain(question).filter(|_| !question.ends_with("AAAA"))
+            respond_normally(question).filter(|_| !question.ends_with("AAAA"))
         }),
     ];
     println!("server             first, ms  again, ms  questions");
@@ -411,7 +417,7 @@ async fn lookup_latency() {
         let names = FakeNameServer::start(script).await;
         let resolver = Resolver::with_name_servers(&[names.address]).unwrap();
         let (mut first, mut again) = (Duration::ZERO, Duration::ZERO);
-        for number in 0..DOMAINS {
+        for number in 0..DOMAIN_COUNT {
             let domain = format!("d{number}.example");
             for total in [&mut first, &mut again] {
                 let start = Instant::now();
@@ -421,8 +427,8 @@ async fn lookup_latency() {
                 *total += start.elapsed();
             }
         }
-        let each = |total: Duration| total.as_secs_f64() * 1000.0 / f64::from(DOMAINS);
-        let questions = names.queries().len() as f64 / f64::from(DOMAINS);
+        let each = |total: Duration| total.as_secs_f64() * 1000.0 / f64::from(DOMAIN_COUNT);
+        let questions = names.take_queries().len() as f64 / f64::from(DOMAIN_COUNT);
         let (first, again) = (each(first), each(again));
         println!("{name:<18} {first:>9.2}  {again:>9.3}  {questions:>9.1}");
     }

@@ -3,21 +3,21 @@
 
 use std::net::IpAddr;
 
-use dns::{AddressAnswer, Answer, HostTlsa, MxAnswer, Resolver, Scripted, Tlsa};
+use dns::{AddressAnswer, Answer, HostTlsaAnswer, MxAnswer, Resolver, ScriptedDns, Tlsa};
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::rdata::TXT;
 use hickory_resolver::proto::rr::{Name, RData, Record};
 
 use test_support::fake_dns;
 
-use fake_dns::{FakeNameServer, Response, code, records, respond};
+use fake_dns::{FakeNameServer, ResponseOrSilence, code, records, recursive_response};
 
-fn ip(text: &str) -> IpAddr {
+fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-fn secure(response: Response) -> Response {
-    response.map(|answer| fake_dns::Answer {
+fn with_ad_bit(response: ResponseOrSilence) -> ResponseOrSilence {
+    response.map(|answer| fake_dns::ScriptedDnsAnswer {
         secure: true,
         ..answer
     })
@@ -30,7 +30,7 @@ async fn answers_are_distinguished_and_cached_except_failures() {
             let strings = TXT::from_bytes(vec![b"v=spf1 ", b"\x96all"]);
             let name = Name::from_ascii("text.example.").unwrap();
             let record = Record::from_rdata(name, 60, RData::TXT(strings));
-            respond(ResponseCode::NoError, vec![record])
+            recursive_response(ResponseCode::NoError, vec![record])
         }
         "text.example A" => records(&[]),
         "text.example AAAA" => records(&["text.example AAAA 2001:db8::1"]),
@@ -53,43 +53,46 @@ async fn answers_are_distinguished_and_cached_except_failures() {
         assert_eq!(resolver.txt("none.example").await, Answer::NoDomain);
         assert_eq!(resolver.txt("no..name").await, Answer::NoDomain);
         let names = Answer::Found(vec!["host.example".to_owned()]);
-        assert_eq!(resolver.ptr(ip("::ffff:192.0.2.1")).await, names);
-        assert_eq!(server.queries().len(), questions);
+        assert_eq!(resolver.ptr(parse_ip("::ffff:192.0.2.1")).await, names);
+        assert_eq!(server.take_queries().len(), questions);
     }
     for _ in 0..2 {
         let answer = resolver.txt("broken.example").await;
         assert!(matches!(answer, Answer::TempFail(reason) if reason.contains("SERVFAIL")));
-        assert!(!server.queries().is_empty());
+        assert!(!server.take_queries().is_empty());
     }
 }
 
 #[test]
 fn addresses_are_reversed() {
-    assert_eq!(dns::reversed(ip("192.0.2.99")), "99.2.0.192");
+    assert_eq!(
+        dns::reversed_ip_labels(parse_ip("192.0.2.99")),
+        "99.2.0.192"
+    );
     // The IPv6 example from RFC 5782 section 2.4.
     assert_eq!(
-        dns::reversed(ip("2001:db8:1:2:3:4:567:89ab")),
+        dns::reversed_ip_labels(parse_ip("2001:db8:1:2:3:4:567:89ab")),
         "b.a.9.8.7.6.5.0.4.0.0.0.3.0.0.0.2.0.0.0.1.0.0.0.8.b.d.0.1.0.0.2"
     );
 }
 
 /// CNAME records of the test zones, as (name, target). Names under `signed` are DNSSEC-signed, and
 /// names under `plain` are not.
-const ALIASES: [(&str, &str); 5] = [
+const TEST_ZONE_CNAMES: [(&str, &str); 5] = [
     ("to-dane.signed", "dane.signed"),
     ("to-bare.signed", "bare.signed"),
     ("to-plain.signed", "mx.plain"),
     ("to-dane.plain", "dane.signed"),
     ("_25._tcp.shared.signed", "_25._tcp.mx.plain"),
 ];
-const HOSTS: [&str; 5] = [
+const HOSTS_WITH_ADDRESS: [&str; 5] = [
     "dane.signed",
     "bare.signed",
     "bogus.signed",
     "shared.signed",
     "mx.plain",
 ];
-const WITH_TLSA: [&str; 6] = [
+const HOSTS_WITH_TLSA: [&str; 6] = [
     "dane.signed",
     "to-dane.signed",
     "to-bare.signed",
@@ -98,7 +101,7 @@ const WITH_TLSA: [&str; 6] = [
     "mx.plain",
 ];
 
-fn tlsa(base: &str) -> Tlsa {
+fn sample_tlsa_record(base: &str) -> Tlsa {
     Tlsa {
         usage: 3,
         selector: 1,
@@ -107,37 +110,39 @@ fn tlsa(base: &str) -> Tlsa {
     }
 }
 
-fn respond_from_test_zones(question: &str, _: bool) -> Response {
+fn respond_from_test_zones(question: &str, _: bool) -> ResponseOrSilence {
     let (name, kind) = question.split_once(' ').unwrap();
-    let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
+    let alias = TEST_ZONE_CNAMES.iter().find(|(alias, _)| *alias == name);
     let base = name.strip_prefix("_25._tcp.").unwrap_or_default();
     let response = match (alias, kind) {
         (Some((_, target)), _) => records(&[&format!("{name} CNAME {target}")]),
-        (_, "A") if HOSTS.contains(&name) => records(&[&format!("{name} A 192.0.2.25")]),
-        _ if HOSTS.contains(&name) => records(&[]),
+        (_, "A") if HOSTS_WITH_ADDRESS.contains(&name) => {
+            records(&[&format!("{name} A 192.0.2.25")])
+        }
+        _ if HOSTS_WITH_ADDRESS.contains(&name) => records(&[]),
         _ if base == "bogus.signed" => code(ResponseCode::ServFail),
-        _ if WITH_TLSA.contains(&base) => records(&[&format!("{name} TLSA {base}")]),
+        _ if HOSTS_WITH_TLSA.contains(&base) => records(&[&format!("{name} TLSA {base}")]),
         _ => code(ResponseCode::NXDomain),
     };
     if name.ends_with(".signed") {
-        secure(response)
+        with_ad_bit(response)
     } else {
         response
     }
 }
 
-fn scripted_test_zones() -> Scripted {
-    let mut script = Scripted::new().with_secure("signed");
-    for (name, target) in ALIASES {
-        script = script.with_alias(name, target);
+fn scripted_test_zones() -> ScriptedDns {
+    let mut script = ScriptedDns::new().with_dnssec_zone("signed");
+    for (name, target) in TEST_ZONE_CNAMES {
+        script = script.with_cname(name, target);
     }
-    for host in HOSTS {
-        script = script.with_addresses(host, &[ip("192.0.2.25")]);
+    for host in HOSTS_WITH_ADDRESS {
+        script = script.with_addresses(host, &[parse_ip("192.0.2.25")]);
     }
-    for base in WITH_TLSA {
-        script = script.with_tlsa(&format!("_25._tcp.{base}"), &[tlsa(base)]);
+    for base in HOSTS_WITH_TLSA {
+        script = script.with_tlsa(&format!("_25._tcp.{base}"), &[sample_tlsa_record(base)]);
     }
-    script.set_failing("_25._tcp.bogus.signed", true);
+    script.set_lookups_failing("_25._tcp.bogus.signed", true);
     script
 }
 
@@ -145,9 +150,9 @@ fn scripted_test_zones() -> Scripted {
 async fn tlsa_records_require_a_secure_chain() {
     let server = FakeNameServer::start(respond_from_test_zones).await;
     let network = Resolver::with_name_servers(&[server.address]).unwrap();
-    let at = |base: &str| HostTlsa::Secure {
+    let at = |base: &str| HostTlsaAnswer::Secure {
         base: base.into(),
-        records: vec![tlsa(base)],
+        records: vec![sample_tlsa_record(base)],
     };
     // Run against the network resolver twice, the second time from its cache, and then against the
     // scripted resolver.
@@ -158,18 +163,18 @@ async fn tlsa_records_require_a_secure_chain() {
     ] {
         for (host, expected) in [
             ("dane.signed", at("dane.signed")),
-            ("bare.signed", HostTlsa::Absent),
-            ("mx.plain", HostTlsa::Insecure),
-            ("shared.signed", HostTlsa::Insecure),
+            ("bare.signed", HostTlsaAnswer::Absent),
+            ("mx.plain", HostTlsaAnswer::Insecure),
+            ("shared.signed", HostTlsaAnswer::Insecure),
             ("to-dane.signed", at("dane.signed")),
             ("to-bare.signed", at("to-bare.signed")),
             ("to-plain.signed", at("to-plain.signed")),
-            ("to-dane.plain", HostTlsa::Insecure),
+            ("to-dane.plain", HostTlsaAnswer::Insecure),
         ] {
             assert_eq!(resolver.host_tlsa(host, 25).await, expected, "{host}");
         }
         let bogus = resolver.host_tlsa("bogus.signed", 25).await;
-        assert!(matches!(bogus, HostTlsa::TempFail(_)), "{bogus:?}");
+        assert!(matches!(bogus, HostTlsaAnswer::TempFail(_)), "{bogus:?}");
         for (domain, answer, secure) in [
             ("bare.signed", MxAnswer::NoMx, true),
             ("none.signed", MxAnswer::NoDomain, true),
@@ -179,7 +184,10 @@ async fn tlsa_records_require_a_secure_chain() {
             assert_eq!((found.answer, found.secure), (answer, secure), "{domain}");
         }
         let found = resolver.validated_addresses("to-dane.signed").await;
-        assert_eq!(found.answer, AddressAnswer::Found(vec![ip("192.0.2.25")]));
+        assert_eq!(
+            found.answer,
+            AddressAnswer::Found(vec![parse_ip("192.0.2.25")])
+        );
         assert_eq!(found.expanded.as_deref(), Some("dane.signed"));
     }
 }
@@ -198,5 +206,5 @@ async fn aaaa_timeout_keeps_host_secure() {
     .await;
     let resolver = Resolver::with_name_servers(&[server.address]).unwrap();
     let found = resolver.host_tlsa("dane.signed", 25).await;
-    assert!(matches!(found, HostTlsa::Secure { .. }), "{found:?}");
+    assert!(matches!(found, HostTlsaAnswer::Secure { .. }), "{found:?}");
 }

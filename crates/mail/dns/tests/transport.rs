@@ -17,16 +17,18 @@ use hickory_resolver::{NameServerPool, PoolContext, TlsConfig};
 use test_support::fake_dns::{FakeNameServer, code, records};
 use tokio::net::UdpSocket;
 
-const HEADER_BYTES: usize = 12;
+const DNS_HEADER_BYTES: usize = 12;
 
 /// Starts a UDP server that responds to each query with the packets that `respond` returns.
-async fn raw_server(respond: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) -> SocketAddr {
+async fn start_raw_udp_server(
+    respond: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static,
+) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     // Hold the TCP port too, and close every connection.
     let listener = tokio::net::TcpListener::bind(address).await;
     let Ok(listener) = listener else {
-        return Box::pin(raw_server(respond)).await;
+        return Box::pin(start_raw_udp_server(respond)).await;
     };
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });
     tokio::spawn(async move {
@@ -41,9 +43,9 @@ async fn raw_server(respond: impl Fn(&[u8]) -> Vec<Vec<u8>> + Send + 'static) ->
 }
 
 /// Builds a response to `query` that consists of only a header.
-fn header_only(query: &[u8], code: ResponseCode) -> Vec<u8> {
+fn header_only_response(query: &[u8], code: ResponseCode) -> Vec<u8> {
     let mut header = vec![query[0], query[1], 0x80, code.low()];
-    header.resize(HEADER_BYTES, 0);
+    header.resize(DNS_HEADER_BYTES, 0);
     header
 }
 
@@ -81,7 +83,8 @@ async fn header_only_response_counts_as_its_error() {
         (ResponseCode::ServFail, "answers SERVFAIL"),
         (ResponseCode::FormErr, "answers \"Form Error\""),
     ] {
-        let server = raw_server(move |query| vec![header_only(query, code)]).await;
+        let server =
+            start_raw_udp_server(move |query| vec![header_only_response(query, code)]).await;
         let reason = mx_failure_reason(server).await;
         assert!(reason.contains(expected), "{reason}");
     }
@@ -89,10 +92,13 @@ async fn header_only_response_counts_as_its_error() {
 
 #[tokio::test]
 async fn header_only_response_with_another_id_is_ignored() {
-    let server = raw_server(|query| {
-        let mut unrelated = header_only(query, ResponseCode::NXDomain);
+    let server = start_raw_udp_server(|query| {
+        let mut unrelated = header_only_response(query, ResponseCode::NXDomain);
         unrelated[0] ^= 1;
-        vec![unrelated, header_only(query, ResponseCode::Refused)]
+        vec![
+            unrelated,
+            header_only_response(query, ResponseCode::Refused),
+        ]
     })
     .await;
     let reason = mx_failure_reason(server).await;
@@ -102,7 +108,7 @@ async fn header_only_response_with_another_id_is_ignored() {
 #[tokio::test]
 async fn only_truncated_responses_may_end_inside_a_record() {
     for (flags, expected) in [(0x82, "too long for UDP"), (0x80, "cannot be read")] {
-        let server = raw_server(move |query| {
+        let server = start_raw_udp_server(move |query| {
             // Announce one answer and send only the first byte of its name.
             let mut response = query.to_vec();
             (response[2], response[7]) = (flags, 1);
@@ -154,15 +160,19 @@ async fn closed_port_is_reported_instead_of_a_timeout() {
     assert!(reason.contains("refuses the connection"), "{reason}");
 }
 
-/// If this fails, `src/socket.rs` may no longer need to add the question section.
+/// Checks that hickory ignores a response that has only a header. If this test fails,
+/// `src/socket.rs` may no longer need to add the question section to such responses.
 #[tokio::test]
 async fn hickory_ignores_header_only_responses() {
-    let server = raw_server(|query| vec![header_only(query, ResponseCode::Refused)]).await;
+    let server =
+        start_raw_udp_server(|query| vec![header_only_response(query, ResponseCode::Refused)])
+            .await;
     let result = query_with_hickory(&[server]).await;
     assert!(matches!(result, Err(NetError::Timeout)), "{result:?}");
 }
 
-/// If this fails, hickory may be able to replace part of `src/servers.rs`.
+/// Checks that hickory does not try the next name server after SERVFAIL. If this test fails,
+/// hickory may be able to replace part of `src/servers.rs`.
 #[tokio::test]
 async fn hickory_does_not_fail_over_after_servfail() {
     let failing = FakeNameServer::start(|_, _| code(ResponseCode::ServFail)).await;

@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use message::mime::{Analyzer, ContentScan, NextHopSupport, Rewriter};
+use message::mime::{ContentScan, ConversionAnalyzer, MimeRewriter, NextHopSupport};
 
 /// Duration of each measurement.
 const MEASUREMENT_TIME: Duration = Duration::from_secs(1);
@@ -27,19 +27,19 @@ fn main() {
         let look = megabytes_per_second(message, || {
             let mut look = ContentScan::default();
             look.push(black_box(message));
-            black_box(look.is_acceptable(false));
+            black_box(look.can_send_unconverted(false));
         });
         let survey = || {
-            let mut survey = Analyzer::new(NextHopSupport::default());
+            let mut survey = ConversionAnalyzer::new(NextHopSupport::default());
             survey.push(black_box(message));
             survey.finish()
         };
         let plan = Arc::new(survey());
         let surveyed = megabytes_per_second(message, || drop(black_box(survey())));
         print!("{name}: look {look:.0}, survey {surveyed:.0}");
-        if plan.is_needed() {
+        if plan.changes_message() {
             let written = megabytes_per_second(message, || {
-                let mut rewriter = Rewriter::new(plan.clone());
+                let mut rewriter = MimeRewriter::new(plan.clone());
                 black_box(rewriter.push(black_box(message)));
                 black_box(rewriter.finish());
             });

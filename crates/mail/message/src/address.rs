@@ -39,7 +39,7 @@ pub enum AddressError {
 /// An email address: a canonical local part (without unnecessary quotes) and a host.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Mailbox {
-    local: Arc<str>,
+    local_part: Arc<str>,
     host: Host,
 }
 
@@ -64,7 +64,7 @@ impl Mailbox {
             return Err(AddressError::NoLocalPart);
         }
         let mailbox = Mailbox {
-            local: canonical_local(local)?,
+            local_part: canonicalize_local_part(local)?,
             host: Host::parse(host)?,
         };
         // Check the length again, because U-labels grow when they are converted to A-labels.
@@ -84,7 +84,7 @@ impl Mailbox {
     ) -> Result<Mailbox, AddressError> {
         if text.eq_ignore_ascii_case("postmaster") {
             Ok(Mailbox {
-                local: "postmaster".into(),
+                local_part: "postmaster".into(),
                 host: local_host.clone(),
             })
         } else {
@@ -93,8 +93,8 @@ impl Mailbox {
     }
 
     /// Returns the local part as written in an SMTP command.
-    pub fn local(&self) -> &str {
-        &self.local
+    pub fn local_part(&self) -> &str {
+        &self.local_part
     }
 
     /// Returns the part after the `@`.
@@ -108,7 +108,7 @@ impl Mailbox {
             Host::Domain(domain) => domain.as_str().len(),
             Host::Literal(_) => self.host.to_string().len(),
         };
-        self.local.len() + 1 + host
+        self.local_part.len() + 1 + host
     }
 
     /// Returns the delivery destination of this address.
@@ -118,13 +118,13 @@ impl Mailbox {
 
     /// Returns whether the address can be used without SMTPUTF8.
     pub fn is_ascii(&self) -> bool {
-        self.local.is_ascii()
+        self.local_part.is_ascii()
     }
 }
 
 impl fmt::Display for Mailbox {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}@{}", self.local, self.host)
+        write!(f, "{}@{}", self.local_part, self.host)
     }
 }
 
@@ -132,7 +132,7 @@ impl fmt::Display for Mailbox {
 impl From<&Mailbox> for String {
     fn from(mailbox: &Mailbox) -> String {
         match &mailbox.host {
-            Host::Domain(domain) => [&*mailbox.local, "@", domain.as_str()].concat(),
+            Host::Domain(domain) => [&*mailbox.local_part, "@", domain.as_str()].concat(),
             Host::Literal(_) => mailbox.to_string(),
         }
     }
@@ -204,7 +204,7 @@ fn end_of_local(text: &str) -> Result<usize, AddressError> {
     Err(AddressError::BadLocalPart)
 }
 
-fn canonical_local(text: &str) -> Result<Arc<str>, AddressError> {
+fn canonicalize_local_part(text: &str) -> Result<Arc<str>, AddressError> {
     if !text.starts_with('"') {
         // Leading, trailing or repeated dots are not a valid dot-string, but such addresses exist
         // (`a..b`, `a.`) and their servers expect them unquoted.
@@ -214,17 +214,17 @@ fn canonical_local(text: &str) -> Result<Arc<str>, AddressError> {
             Err(AddressError::BadLocalPart)
         };
     }
-    let plain = unquote(&text[1..text.len() - 1])?;
+    let plain = unescape_local_part(&text[1..text.len() - 1])?;
     if is_dot_string(&plain) {
         Ok(plain.into())
     } else {
-        Ok(quote(&plain).into())
+        Ok(quote_local_part(&plain).into())
     }
 }
 
 /// Removes the backslash escapes from the content of a quoted local part. Any printable character
 /// is allowed (`QcontentSMTP`, RFC 5321 4.1.2).
-fn unquote(text: &str) -> Result<String, AddressError> {
+fn unescape_local_part(text: &str) -> Result<String, AddressError> {
     let mut plain = String::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(mut char) = chars.next() {
@@ -244,7 +244,7 @@ fn unquote(text: &str) -> Result<String, AddressError> {
     Ok(plain)
 }
 
-fn quote(plain: &str) -> String {
+fn quote_local_part(plain: &str) -> String {
     let mut text = String::with_capacity(plain.len() + 2);
     text.push('"');
     for char in plain.chars() {
@@ -405,8 +405,8 @@ mod tests {
     #[test]
     fn length_limits_are_exact() {
         let local = |n: usize| format!("{}@example.org", "a".repeat(n));
-        // Return paths that embed the recipient exceed the 64 bytes that RFC 5321 4.5.3.1.1
-        // requires servers to accept.
+        // Local parts longer than the 64 bytes of RFC 5321 4.5.3.1.1 are accepted, because return
+        // paths that embed the recipient need them. Only the total length is limited.
         assert!(Mailbox::parse(&local(254 - 12), false).is_ok());
         assert_eq!(
             Mailbox::parse(&local(254 - 11), false),

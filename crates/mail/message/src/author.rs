@@ -1,36 +1,40 @@
 //! Lenient parsing of the author addresses in the From and Sender header fields.
 
-mod claimed;
+mod strict;
 
-pub use claimed::{AUTHORS_MAX, AuthorError, Authors};
+pub use strict::{AUTHOR_ADDRESSES_MAX, AuthorAddresses, AuthorError};
 
-use crate::header::{Field, fields};
+use crate::header::{Field, split_fields};
 use crate::{Domain, Mailbox};
 
 /// Start of the Unicode private-use range into which quoted special characters are mapped, so that
 /// they lose their syntactic meaning.
-const MASK_BASE: u32 = 0xF_0000;
+const MASKED_CHAR_RANGE_START: u32 = 0xF_0000;
 
 /// Returns the addresses in all From fields of a header block. `None` represents an invalid address
 /// or a field without one.
 ///
 /// Mail clients parse malformed fields differently, so every address that a client might display is
 /// included.
-pub fn from_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
+pub fn parse_from_field_addresses(block: &[u8]) -> Vec<Option<Mailbox>> {
     // The colon must be on the field's first line.
     let is_from = |field: &Field| {
-        field.is(b"from") && !field.whole[..field.whole.len() - field.value.len()].contains(&b'\n')
+        field.has_name(b"from")
+            && !field.whole[..field.whole.len() - field.value.len()].contains(&b'\n')
     };
     let of_field = |field: Field| match parse_address_list(field.value) {
         none if none.is_empty() => vec![None],
         found => found,
     };
-    fields(block).filter(is_from).flat_map(of_field).collect()
+    split_fields(block)
+        .filter(is_from)
+        .flat_map(of_field)
+        .collect()
 }
 
 /// Parses an address list. `None` represents an invalid address.
 fn parse_address_list(value: &[u8]) -> Vec<Option<Mailbox>> {
-    let text = normalize(value);
+    let text = normalize_field_value(value);
     let mut found = Vec::new();
     for mailbox in split_address_list(&text) {
         let mut all = bracketed_addresses(mailbox).peekable();
@@ -68,15 +72,17 @@ fn has_encoded_word(text: &str) -> bool {
     behind.is_some_and(|behind| behind.contains("?="))
 }
 
-/// Restores the masked characters of a local part, and quotes it if there were any.
+/// Restores the quoted special characters of a local part that `mask_quoted_specials` mapped to
+/// private-use code points, and quotes the local part if there were any.
 fn unmask_local_part(local: &str) -> String {
-    let is_hidden = |c: char| (MASK_BASE..MASK_BASE + 0x80).contains(&u32::from(c));
+    let is_hidden =
+        |c: char| (MASKED_CHAR_RANGE_START..MASKED_CHAR_RANGE_START + 0x80).contains(&u32::from(c));
     if !local.contains(is_hidden) {
         return local.into();
     }
     let mut text = String::from("\"");
     for c in local.chars() {
-        match char::from_u32(u32::from(c).wrapping_sub(MASK_BASE)) {
+        match char::from_u32(u32::from(c).wrapping_sub(MASKED_CHAR_RANGE_START)) {
             Some(quoted) if is_hidden(c) => text.extend(['\\', quoted]),
             _ => text.push(c),
         }
@@ -90,16 +96,16 @@ fn unmask_local_part(local: &str) -> String {
 ///
 /// Other text counts as a display name: `Shop, Inc. <a@shop.example>` has one address, although the
 /// comma should be quoted.
-pub fn domains(value: &[u8]) -> Vec<Option<String>> {
-    let text = normalize(value);
+pub fn address_list_domains(value: &[u8]) -> Vec<Option<String>> {
+    let text = normalize_field_value(value);
     split_address_list(&text)
         .into_iter()
-        .filter_map(domain)
+        .filter_map(mailbox_domain)
         .collect()
 }
 
 /// Unfolds a field value, removes comments and masks quoted special characters.
-fn normalize(value: &[u8]) -> String {
+fn normalize_field_value(value: &[u8]) -> String {
     strip_comments_and_mask_quotes(&String::from_utf8_lossy(value).replace(['\r', '\n'], ""))
 }
 
@@ -125,7 +131,7 @@ fn strip_comments_and_mask_quotes(text: &str) -> String {
         };
         match (first, end) {
             ('(', Some(_)) => out.push(' '),
-            (_, Some(end)) => mask_quoted(&rest[1..end - 1], &mut out),
+            (_, Some(end)) => mask_quoted_specials(&rest[1..end - 1], &mut out),
             (first, None) => out.push(first),
         }
         rest = &rest[end.unwrap_or(first.len_utf8())..];
@@ -133,8 +139,9 @@ fn strip_comments_and_mask_quotes(text: &str) -> String {
     out
 }
 
-/// Appends the content of a quoted string to `out`, with its special characters masked.
-fn mask_quoted(quoted: &str, out: &mut String) {
+/// Appends the content of a quoted string to `out`, with its special characters mapped to
+/// private-use code points so that they are not parsed as syntax.
+fn mask_quoted_specials(quoted: &str, out: &mut String) {
     let mut escaped = false;
     for c in quoted.chars() {
         if !escaped && c == '\\' {
@@ -142,7 +149,8 @@ fn mask_quoted(quoted: &str, out: &mut String) {
             continue;
         }
         escaped = false;
-        let hidden = char::from_u32(MASK_BASE + u32::from(c)).filter(|_| c.is_ascii());
+        let hidden =
+            char::from_u32(MASKED_CHAR_RANGE_START + u32::from(c)).filter(|_| c.is_ascii());
         out.push(hidden.filter(|_| !c.is_ascii_alphanumeric()).unwrap_or(c));
     }
 }
@@ -191,7 +199,7 @@ fn split_address_list(text: &str) -> Vec<&str> {
 
 /// Returns the domain of the bracketed address, or else of the last address. The outer `None` means
 /// there is no address.
-fn domain(mailbox: &str) -> Option<Option<String>> {
+fn mailbox_domain(mailbox: &str) -> Option<Option<String>> {
     let address = bracketed_addresses(mailbox).last();
     let (_, behind) = address.unwrap_or(mailbox).rsplit_once('@')?;
     let word = behind.split_whitespace().next().unwrap_or_default();
@@ -212,8 +220,8 @@ mod tests {
 
     use super::*;
 
-    fn found(value: &str) -> Vec<Option<String>> {
-        domains(value.as_bytes())
+    fn domains_in(value: &str) -> Vec<Option<String>> {
+        address_list_domains(value.as_bytes())
     }
 
     #[test]
@@ -247,19 +255,19 @@ mod tests {
             "M\u{fc}ller & S\u{f6}hne, Wien <a@shop.example>",
             "<> a@shop.example",
         ] {
-            assert_eq!(found(value), [Some("shop.example".into())], "{value}");
-            let author = from_addresses(format!("From: {value}\r\n").as_bytes());
+            assert_eq!(domains_in(value), [Some("shop.example".into())], "{value}");
+            let author = parse_from_field_addresses(format!("From: {value}\r\n").as_bytes());
             let [Some(author)] = &author[..] else {
                 panic!("{value}: {author:?}");
             };
             assert_eq!(author.destination().as_str(), "shop.example", "{value}");
             let local = ["a", "\"a b\""];
-            assert!(local.contains(&author.local()), "{value}: {author}");
+            assert!(local.contains(&author.local_part()), "{value}: {author}");
         }
-        let umlaut = found("a@b\u{fc}cher.example");
+        let umlaut = domains_in("a@b\u{fc}cher.example");
         assert_eq!(umlaut, [Some("xn--bcher-kva.example".into())]);
         // A display name in a legacy character set must not hide the domain.
-        let latin = domains(b"M\xfcller <a@shop.example>");
+        let latin = address_list_domains(b"M\xfcller <a@shop.example>");
         assert_eq!(latin, [Some("shop.example".into())]);
     }
 
@@ -272,17 +280,17 @@ mod tests {
             "Group: x@a.example, \"Two\" <y@b.example>;",
             "One <x@a.example, Two <y@b.example>",
         ] {
-            assert_eq!(found(value), two, "{value}");
+            assert_eq!(domains_in(value), two, "{value}");
         }
-        assert_eq!(found("undisclosed-recipients:;"), []);
-        assert_eq!(found("nobody"), []);
-        assert_eq!(found("root@[192.0.2.1]"), [None]);
+        assert_eq!(domains_in("undisclosed-recipients:;"), []);
+        assert_eq!(domains_in("nobody"), []);
+        assert_eq!(domains_in("root@[192.0.2.1]"), [None]);
     }
 
     #[test]
     fn every_displayable_address_is_an_author() {
         let authors = |header: &str| -> Vec<String> {
-            let found = from_addresses(header.replace('|', "\r\n").as_bytes());
+            let found = parse_from_field_addresses(header.replace('|', "\r\n").as_bytes());
             let texts = found.into_iter().map(|one| one.map(|one| one.to_string()));
             texts.map(|one| one.unwrap_or("?".into())).collect()
         };
@@ -335,9 +343,9 @@ mod tests {
         for sign in ["(", "\"", "<", "\\(", "(\\", "<@", "a@,", "(\"", "()("] {
             let value = sign.repeat(250_000 / sign.len());
             let start = std::time::Instant::now();
-            found(&value);
-            from_addresses(format!("From: {value}").as_bytes());
-            let _ = Authors::from_header(format!("From: {value}").as_bytes());
+            domains_in(&value);
+            parse_from_field_addresses(format!("From: {value}").as_bytes());
+            let _ = AuthorAddresses::from_header(format!("From: {value}").as_bytes());
             let took = start.elapsed();
             assert!(took < std::time::Duration::from_secs(2), "{sign}: {took:?}");
         }
@@ -346,12 +354,12 @@ mod tests {
     proptest! {
         #[test]
         fn parsers_agree_and_never_panic(value in "[a@<>()\"\\\\,:;. \u{fc}]{0,60}") {
-            found(&value);
-            from_addresses(format!("From: {value}").as_bytes());
+            domains_in(&value);
+            parse_from_field_addresses(format!("From: {value}").as_bytes());
             // If the strict parser accepts the field, its authors must include every domain that
             // the lenient parser (used for DKIM signing) finds.
-            if let Ok(authors) = Authors::from_header(format!("From: {value}").as_bytes()) {
-                for domain in found(&value).into_iter().flatten() {
+            if let Ok(authors) = AuthorAddresses::from_header(format!("From: {value}").as_bytes()) {
+                for domain in domains_in(&value).into_iter().flatten() {
                     prop_assert!(authors.all().any(|one| one.destination().as_str() == domain));
                 }
             }

@@ -157,8 +157,8 @@ table! {
     client_address_missing = 550 (5, 7, 1) "relaying denied: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, so `networks` permit no client.",
         "Set it: [client addresses](../client-addresses.md).";
-    /// Temporary form of `client_address_missing`, for pools that predate the `clientAddress`
-    /// field.
+    /// Temporary (4xx) form of `client_address_missing`: the EdgePool's `clientAddress` field is
+    /// not set, and the pool was created before that field existed.
     client_address_deferred = 451 (4, 7, 1) "try again later: networks permit nobody until EdgePool.spec.clientAddress is stated",
         "`clientAddress` of the EdgePool is not set, at a pool that is older than the field.",
         "Set it: [client addresses](../client-addresses.md). Clients come again meanwhile.";
@@ -345,26 +345,26 @@ pub mod report {
     /// The next hop does not offer SMTPUTF8 (RFC 6531 3.5).
     pub const SMTPUTF8_NOT_OFFERED: EnhancedCode = EnhancedCode::new(5, 6, 7);
     /// The message exceeds the next hop's SIZE limit (RFC 1870 section 5).
-    pub const TOO_LARGE: EnhancedCode = EnhancedCode::new(5, 3, 4);
+    pub const MESSAGE_TOO_LARGE: EnhancedCode = EnhancedCode::new(5, 3, 4);
     /// The delivery time expired (RFC 3463 3.5).
-    pub const EXPIRED: EnhancedCode = EnhancedCode::new(4, 4, 7);
+    pub const DELIVERY_TIME_EXPIRED: EnhancedCode = EnhancedCode::new(4, 4, 7);
     /// No answer from the host (RFC 3463 3.5).
-    pub const NO_ANSWER: EnhancedCode = EnhancedCode::new(4, 4, 1);
+    pub const NO_ANSWER_FROM_HOST: EnhancedCode = EnhancedCode::new(4, 4, 1);
     /// The connection broke (RFC 3463 3.5).
     pub const BAD_CONNECTION: EnhancedCode = EnhancedCode::new(4, 4, 2);
     /// The DNS lookup failed temporarily (RFC 3463 3.5).
-    pub const DIRECTORY_FAILED: EnhancedCode = EnhancedCode::new(4, 4, 3);
+    pub const DNS_LOOKUP_FAILED: EnhancedCode = EnhancedCode::new(4, 4, 3);
     /// TLS is required and the next hop does not offer it (RFC 3463 3.8, X.7.4).
-    pub const NO_TLS: EnhancedCode = EnhancedCode::new(4, 7, 4);
+    pub const TLS_NOT_OFFERED: EnhancedCode = EnhancedCode::new(4, 7, 4);
     /// The TLS handshake failed, or the certificate does not match the next hop (RFC 3463 3.8,
     /// X.7.5).
     pub const TLS_FAILED: EnhancedCode = EnhancedCode::new(4, 7, 5);
     /// Authentication with the next hop failed (RFC 4954 section 6, X.7.8).
-    pub const NO_LOGIN: EnhancedCode = EnhancedCode::new(4, 7, 8);
+    pub const NEXT_HOP_AUTH_FAILED: EnhancedCode = EnhancedCode::new(4, 7, 8);
     /// The host is not accepting mail (RFC 3463 3.4).
-    pub const NOT_ACCEPTING: EnhancedCode = EnhancedCode::new(4, 3, 2);
+    pub const HOST_NOT_ACCEPTING_MAIL: EnhancedCode = EnhancedCode::new(4, 3, 2);
     /// The response was not valid SMTP (RFC 3463 3.6).
-    pub const PROTOCOL: EnhancedCode = EnhancedCode::new(4, 5, 0);
+    pub const SMTP_PROTOCOL_ERROR: EnhancedCode = EnhancedCode::new(4, 5, 0);
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The digest of a body: computed at the edge, checked by the queue and before delivery.
+//! Message body digests. An edge node computes the digest on receipt; the queue checks it, and it
+//! is checked again before delivery.
 
 use std::fmt;
 
@@ -21,9 +22,9 @@ impl Digest {
 
 /// Computes a [`Digest`] incrementally.
 #[derive(Clone, Default)]
-pub struct Digester(xxhash_rust::xxh3::Xxh3);
+pub struct DigestHasher(xxhash_rust::xxh3::Xxh3);
 
-impl Digester {
+impl DigestHasher {
     /// Hashes the next bytes of the body.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
@@ -38,7 +39,7 @@ impl Digester {
 /// Size and digest of the header fields that the relay prepends to a message. The fields are known
 /// only at the end of DATA, after the content is stored, so they have a separate digest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HeadDigest {
+pub struct PrependedHeaderDigest {
     /// Size in bytes.
     pub size: u32,
     /// Digest of the prepended fields.
@@ -51,7 +52,7 @@ pub struct HeadDigest {
 pub struct BodyDigest {
     /// The size and digest of the header fields that the relay prepended, or `None` if `content`
     /// covers the whole message.
-    pub head: Option<HeadDigest>,
+    pub head: Option<PrependedHeaderDigest>,
     /// Digest of the content that follows the prepended header fields.
     pub content: Digest,
 }
@@ -81,7 +82,7 @@ pub struct BodyVerifier {
     /// Number of bytes of the prepended header fields that have not been hashed yet.
     head_left: usize,
     damaged: bool,
-    digester: Digester,
+    digester: DigestHasher,
 }
 
 impl BodyVerifier {
@@ -91,7 +92,7 @@ impl BodyVerifier {
             expected,
             head_left: expected.head.map_or(0, |head| head.size as usize),
             damaged: false,
-            digester: Digester::default(),
+            digester: DigestHasher::default(),
         }
     }
 
@@ -133,7 +134,7 @@ mod tests {
         let (head, content) = (b"Received: by mx\r\n", b"Subject: x\r\n\r\nbody\r\n");
         let whole = [&head[..], content].concat();
         let apart = BodyDigest {
-            head: Some(HeadDigest {
+            head: Some(PrependedHeaderDigest {
                 size: head.len() as u32,
                 digest: Digest::compute(head),
             }),

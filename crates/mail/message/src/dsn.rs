@@ -12,8 +12,8 @@ use std::fmt::Write;
 
 use crate::limits::{DIAGNOSTIC_BYTES_MAX, RETURNED_HEADER_BYTES_MAX};
 use crate::reply::{EnhancedCode, truncate_utf8};
-use crate::time::date;
-use original_fields::OriginalFields;
+use crate::time::format_rfc5322_date;
+use original_fields::OriginalMessageFields;
 
 /// The outcome that a DSN reports for all its recipients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -99,10 +99,10 @@ impl Dsn<'_> {
     pub fn compose(&self) -> ComposedDsn {
         let boundary = format!("=_{}", self.id);
         let message_id = format!("<{}@{}>", self.id, self.reporting_mta);
-        let mut text = self.header(&boundary, &message_id);
+        let mut text = self.compose_header(&boundary, &message_id);
         let header_size = text.len();
         let explained = self.human_readable_part();
-        write_part(
+        write_mime_part(
             &mut text,
             &boundary,
             "Notification",
@@ -110,13 +110,13 @@ impl Dsn<'_> {
             explained.as_bytes(),
         );
         self.write_status_part(&mut text, &boundary);
-        let header = self.returned_header();
+        let header = self.truncated_original_header();
         let content = self.original_content.unwrap_or_default();
         let whole = [&header, &b"\r\n"[..], content].concat();
         if self.original_content.is_some() && seven_bit::is_seven_bit_clean(&whole) {
-            write_part(&mut text, &boundary, "Message", MESSAGE_PART_TYPE, &whole)
+            write_mime_part(&mut text, &boundary, "Message", MESSAGE_PART_TYPE, &whole)
         } else {
-            write_part(
+            write_mime_part(
                 &mut text,
                 &boundary,
                 "Message header",
@@ -133,20 +133,20 @@ impl Dsn<'_> {
         }
     }
 
-    fn header(&self, boundary: &str, message_id: &str) -> String {
+    fn compose_header(&self, boundary: &str, message_id: &str) -> String {
         let subject = match self.action {
             DsnAction::Failed => "Undelivered mail",
             DsnAction::Delayed => "Mail is delayed (nothing is to be done yet)",
             DsnAction::Relayed => "Mail was passed on",
         };
-        let about = OriginalFields::from_header(self.original_header);
+        let about = OriginalMessageFields::from_header(self.original_header);
         let mut subject_field = String::new();
         let colon = if about.subject.is_some() { ":" } else { "" };
         let subject = format!("{subject}{colon}");
         let words = subject
             .split(' ')
             .chain(about.subject.iter().flat_map(|of| of.split(' ')));
-        seven_bit::write_field(&mut subject_field, "Subject", words);
+        seven_bit::write_folded_field(&mut subject_field, "Subject", words);
         let answers = about.message_id.map_or_else(String::new, |id| {
             format!("In-Reply-To: {id}\r\nReferences: {id}\r\n")
         });
@@ -157,8 +157,8 @@ impl Dsn<'_> {
              Message-ID: {message_id}\r\n{answers}Auto-Submitted: auto-replied\r\nMIME-Version: 1.0\r\n\
              Content-Type: multipart/report; report-type=delivery-status;\r\n\tboundary=\"{boundary}\"\r\n\r\n",
             mta = self.reporting_mta,
-            to = one_line(self.return_path, usize::MAX),
-            date = date(self.now_millis),
+            to = truncate_to_single_line(self.return_path, usize::MAX),
+            date = format_rfc5322_date(self.now_millis),
         );
         text
     }
@@ -180,11 +180,11 @@ impl Dsn<'_> {
             text,
             "It was queued here as {} on\r\n{}, {} ago.\r\n",
             self.queue_id,
-            date(self.arrival_millis),
+            format_rfc5322_date(self.arrival_millis),
             format_duration(self.now_millis.saturating_sub(self.arrival_millis))
         );
         for recipient in self.recipients {
-            let address = crate::escape::line(recipient.address);
+            let address = crate::escape::single_line(recipient.address);
             let _ = write!(text, "\r\n<{address}>:\r\n");
             let detail = match recipient.reply {
                 Some((code, detail)) => format!("{code} {detail}"),
@@ -192,11 +192,15 @@ impl Dsn<'_> {
             };
             // Name the remote host only if it replied.
             if let (Some(host), Some(_)) = (recipient.remote_host, recipient.reply) {
-                let _ = write!(text, "    {} said:\r\n", sanitize(host));
+                let _ = write!(text, "    {} said:\r\n", sanitize_diagnostic(host));
             }
-            wrap(&mut text, &sanitize(&detail));
+            append_wrapped_text(&mut text, &sanitize_diagnostic(&detail));
             if let Some(until) = recipient.will_retry_until_millis {
-                let _ = write!(text, "    It is tried until {}.\r\n", date(until));
+                let _ = write!(
+                    text,
+                    "    It is tried until {}.\r\n",
+                    format_rfc5322_date(until)
+                );
             }
         }
         let _ = write!(
@@ -216,11 +220,11 @@ impl Dsn<'_> {
              Arrival-Date: {arrival}\r\n",
             mta = self.reporting_mta,
             id = self.queue_id,
-            arrival = date(self.arrival_millis),
+            arrival = format_rfc5322_date(self.arrival_millis),
         );
         if !self.envelope_id.is_empty() {
-            let id = seven_bit::escape_non_ascii(&sanitize(self.envelope_id));
-            seven_bit::write_field(text, "Original-Envelope-Id", id.split_whitespace());
+            let id = seven_bit::escape_non_ascii(&sanitize_diagnostic(self.envelope_id));
+            seven_bit::write_folded_field(text, "Original-Envelope-Id", id.split_whitespace());
         }
         for recipient in self.recipients {
             self.write_recipient_status(text, recipient);
@@ -230,12 +234,12 @@ impl Dsn<'_> {
 
     /// Appends the per-recipient fields of the delivery status part (RFC 3464 section 2.3).
     fn write_recipient_status(&self, text: &mut String, recipient: &ReportedRecipient<'_>) {
-        let address = one_line(recipient.address, usize::MAX);
+        let address = truncate_to_single_line(recipient.address, usize::MAX);
         // RFC 6533 section 3: non-ASCII addresses use the address type `utf-8`.
         let (kind, address) = if address.is_ascii() {
             ("rfc822;", address)
         } else {
-            ("utf-8;", seven_bit::encode_address(&address))
+            ("utf-8;", seven_bit::encode_utf8_addr_xtext(&address))
         };
         let (action, class) = match self.action {
             DsnAction::Failed => ("failed", recipient.status.class),
@@ -248,34 +252,36 @@ impl Dsn<'_> {
         };
         text.push_str("\r\n");
         if !recipient.original.is_empty() {
-            let original =
-                seven_bit::escape_non_ascii(&one_line(recipient.original, DIAGNOSTIC_BYTES_MAX));
-            seven_bit::write_field(text, "Original-Recipient", original.split_whitespace());
+            let original = seven_bit::escape_non_ascii(&truncate_to_single_line(
+                recipient.original,
+                DIAGNOSTIC_BYTES_MAX,
+            ));
+            seven_bit::write_folded_field(text, "Original-Recipient", original.split_whitespace());
         }
-        seven_bit::write_field(text, "Final-Recipient", [kind, &address]);
+        seven_bit::write_folded_field(text, "Final-Recipient", [kind, &address]);
         let _ = write!(text, "Action: {action}\r\nStatus: {status}\r\n");
         if let Some(host) = recipient.remote_host {
-            let host = seven_bit::escape_non_ascii(&sanitize(host));
-            seven_bit::write_field(text, "Remote-MTA", ["dns;", &host]);
+            let host = seven_bit::escape_non_ascii(&sanitize_diagnostic(host));
+            seven_bit::write_folded_field(text, "Remote-MTA", ["dns;", &host]);
         }
         // The `smtp` type is only for actual replies from a next hop (RFC 3464 2.3.6).
         let diagnostic = match recipient.reply {
-            Some((code, detail)) => format!("smtp; {code} {}", sanitize(detail)),
-            None => format!("X-Postroad; {}", sanitize(recipient.reason)),
+            Some((code, detail)) => format!("smtp; {code} {}", sanitize_diagnostic(detail)),
+            None => format!("X-Postroad; {}", sanitize_diagnostic(recipient.reason)),
         };
         let diagnostic = seven_bit::escape_non_ascii(&diagnostic);
-        seven_bit::write_field(text, "Diagnostic-Code", diagnostic.split_whitespace());
+        seven_bit::write_folded_field(text, "Diagnostic-Code", diagnostic.split_whitespace());
         if let Some(at) = recipient.last_attempt_millis {
-            let _ = write!(text, "Last-Attempt-Date: {}\r\n", date(at));
+            let _ = write!(text, "Last-Attempt-Date: {}\r\n", format_rfc5322_date(at));
         }
         if let (Some(until), DsnAction::Delayed) = (recipient.will_retry_until_millis, self.action)
         {
-            let _ = write!(text, "Will-Retry-Until: {}\r\n", date(until));
+            let _ = write!(text, "Will-Retry-Until: {}\r\n", format_rfc5322_date(until));
         }
     }
 
     /// Returns the original header block, truncated to whole lines and without the blank line.
-    fn returned_header(&self) -> Vec<u8> {
+    fn truncated_original_header(&self) -> Vec<u8> {
         let mut header = self.original_header;
         if header.len() > RETURNED_HEADER_BYTES_MAX {
             header = &header[..RETURNED_HEADER_BYTES_MAX];
@@ -311,7 +317,7 @@ const HEADERS_PART_TYPE: (&str, &str) = ("text/rfc822-headers", "");
 
 /// Writes a MIME part, verbatim if 7-bit clean and otherwise as quoted-printable. The boundary
 /// cannot occur in the content, which predates the DSN's ID.
-fn write_part(
+fn write_mime_part(
     text: &mut String,
     boundary: &str,
     description: &str,
@@ -341,7 +347,7 @@ fn write_part(
 
 /// Truncates `text` to `max` bytes and replaces control characters, which could start a new line or
 /// field.
-fn one_line(text: &str, max: usize) -> String {
+fn truncate_to_single_line(text: &str, max: usize) -> String {
     truncate_utf8(text, max)
         .chars()
         .map(|c| if c.is_control() { ' ' } else { c })
@@ -349,12 +355,13 @@ fn one_line(text: &str, max: usize) -> String {
 }
 
 /// Sanitizes untrusted text into one bounded line that cannot reorder the surrounding text.
-fn sanitize(text: &str) -> String {
-    one_line(text, DIAGNOSTIC_BYTES_MAX).replace(crate::escape::is_unsafe, " ")
+fn sanitize_diagnostic(text: &str) -> String {
+    truncate_to_single_line(text, DIAGNOSTIC_BYTES_MAX)
+        .replace(crate::escape::is_unsafe_to_display, " ")
 }
 
 /// Appends text as indented lines of about 70 columns.
-fn wrap(text: &mut String, detail: &str) {
+fn append_wrapped_text(text: &mut String, detail: &str) {
     let mut column = 0;
     for word in detail.split_whitespace() {
         if column == 0 || column + word.len() > 70 {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::address::{Mailbox, ReversePath};
-use crate::notify::{MessageDsn, RecipientDsn};
+use crate::notify::{MessageDsnParams, RecipientDsnParams};
 
 /// The sender and recipients of a message, and the SMTP extensions that it requires.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -11,7 +11,7 @@ pub struct Envelope {
     /// The address to which bounces are sent.
     pub return_path: ReversePath,
     /// The recipients in the order of their RCPT commands, at most
-    /// [`crate::limits::RECIPIENTS_MAX`].
+    /// [`crate::limits::RECIPIENTS_PER_MESSAGE_MAX`].
     pub recipients: Vec<Mailbox>,
     /// When receiving, whether the client declared BODY=8BITMIME (RFC 6152). When delivering,
     /// whether the content has non-ASCII bytes.
@@ -20,9 +20,9 @@ pub struct Envelope {
     /// the header block requires SMTPUTF8; addresses are checked separately.
     pub smtputf8: bool,
     /// Message-level DSN parameters.
-    pub dsn: MessageDsn,
+    pub dsn: MessageDsnParams,
     /// DSN parameters of the recipients that have any, keyed by index into `recipients`.
-    pub recipient_dsn: BTreeMap<usize, RecipientDsn>,
+    pub recipient_dsn: BTreeMap<usize, RecipientDsnParams>,
 }
 
 impl Envelope {
@@ -33,7 +33,7 @@ impl Envelope {
             recipients: Vec::new(),
             eight_bit: false,
             smtputf8: false,
-            dsn: MessageDsn::default(),
+            dsn: MessageDsnParams::default(),
             recipient_dsn: BTreeMap::new(),
         }
     }

@@ -10,7 +10,7 @@ use std::io;
 /// Whether a character controls a terminal, breaks a line, reorders text or is invisible.
 ///
 /// The joiners U+200C and U+200D are safe: Persian, Indic scripts and emoji need them.
-pub fn is_unsafe(c: char) -> bool {
+pub fn is_unsafe_to_display(c: char) -> bool {
     c.is_control()
         || matches!(
             c,
@@ -24,17 +24,21 @@ pub fn is_unsafe(c: char) -> bool {
         )
 }
 
-/// Escapes a value that must stay on one line.
-pub fn line(text: &str) -> Cow<'_, str> {
-    escape(text, is_unsafe)
+/// Escapes control and invisible characters, including line feeds, so that the text stays on one
+/// line.
+pub fn single_line(text: &str) -> Cow<'_, str> {
+    escape_matching_chars(text, is_unsafe_to_display)
 }
 
-/// Escapes a text of several lines, such as a table or JSON. Line feeds and tabs stay.
-pub fn lines(text: &str) -> Cow<'_, str> {
-    escape(text, |c| is_unsafe(c) && !matches!(c, '\n' | '\t'))
+/// Escapes control and invisible characters in multi-line text, such as a table or JSON. Line feeds
+/// and tabs are kept.
+pub fn multi_line(text: &str) -> Cow<'_, str> {
+    escape_matching_chars(text, |c| {
+        is_unsafe_to_display(c) && !matches!(c, '\n' | '\t')
+    })
 }
 
-fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escape_matching_chars(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return Cow::Borrowed(text);
     }
@@ -53,14 +57,15 @@ fn escape(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     Cow::Owned(escaped)
 }
 
-/// Applies [`lines`] to everything that is written. Each write must consist of whole characters.
+/// A writer that escapes control and invisible characters with [`multi_line`]. Each write must
+/// consist of whole characters.
 #[derive(Debug)]
-pub struct Writer<W>(pub W);
+pub struct EscapingWriter<W>(pub W);
 
-impl<W: io::Write> io::Write for Writer<W> {
+impl<W: io::Write> io::Write for EscapingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(bytes);
-        self.0.write_all(lines(&text).as_bytes())?;
+        self.0.write_all(multi_line(&text).as_bytes())?;
         Ok(bytes.len())
     }
 
@@ -74,12 +79,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn misleading_characters_are_escaped_and_scripts_stay() {
+    fn escapes_misleading_chars_but_not_non_latin_text() {
         let hostile = "a\u{202e}\u{2028}\u{2067}\u{200f}\u{85}\x1b\r\u{e0041}\n";
         let escaped = r"a\u202e\u2028\u2067\u200f\u0085\u001b\u000d\udb40\udc41";
-        assert_eq!(line(hostile), format!("{escaped}\\n"));
-        assert_eq!(lines(hostile), format!("{escaped}\n"));
+        assert_eq!(single_line(hostile), format!("{escaped}\\n"));
+        assert_eq!(multi_line(hostile), format!("{escaped}\n"));
         let plain = "j\u{fc}rgen \u{5e9}\u{5dc}\u{5d5}\u{5dd} \u{645}\u{6cc}\u{200c}\u{631} \\ \"";
-        assert_eq!(line(plain), plain);
+        assert_eq!(single_line(plain), plain);
     }
 }

@@ -1,6 +1,6 @@
 //! Header blocks, without MIME parsing.
 //!
-//! [`fields`] splits a block that is in memory. [`HeaderScanner`] reads one as a stream, and
+//! [`split_fields`] splits a block that is in memory. [`HeaderScanner`] reads one as a stream, and
 //! extracts its size, the `Received` count and a few field values.
 
 use memchr::{memchr, memchr_iter};
@@ -81,7 +81,8 @@ impl HeaderScanner {
         while !self.done && !piece.is_empty() {
             let end = memchr(b'\n', piece).map(|at| at + 1);
             let part = &piece[..end.unwrap_or(piece.len())];
-            // Check before truncating, so that discarded bytes count too.
+            // Check for 8-bit bytes before the line is truncated, so that the discarded bytes are
+            // checked too.
             self.line_eight_bit |= !part.is_ascii();
             if end.is_some() && self.line_bytes == 0 {
                 self.line_bytes = part.len();
@@ -105,7 +106,7 @@ impl HeaderScanner {
     }
 
     /// Returns the number of `Received` fields so far.
-    pub fn received(&self) -> u32 {
+    pub fn received_field_count(&self) -> u32 {
         self.summary.received
     }
 
@@ -140,10 +141,12 @@ impl HeaderScanner {
     /// non-field line ends the block and must not count toward its size, or the result would depend
     /// on packet boundaries.
     fn line_is_in_header(&self) -> bool {
-        self.line_bytes == 0 || self.is_folded(&self.line) || field_name(&self.line).is_some()
+        self.line_bytes == 0
+            || self.is_continuation_line(&self.line)
+            || field_name(&self.line).is_some()
     }
 
-    fn is_folded(&self, line: &[u8]) -> bool {
+    fn is_continuation_line(&self, line: &[u8]) -> bool {
         matches!(line.first(), Some(b' ' | b'\t')) && self.summary.size > 0
     }
 
@@ -153,7 +156,7 @@ impl HeaderScanner {
         let eight_bit = std::mem::take(&mut self.line_eight_bit);
         let text = line.trim_ascii_end();
         let blank = text.is_empty() && bytes <= 2;
-        let folded = self.is_folded(line);
+        let folded = self.is_continuation_line(line);
         let name = field_name(text);
         if !blank && !folded && name.is_none() {
             // The line is not a header field, so the body starts here without a blank line.
@@ -164,13 +167,13 @@ impl HeaderScanner {
         self.summary.eight_bit |= eight_bit;
         self.done = blank;
         if folded {
-            self.fold(text);
+            self.append_continuation_line(text);
         } else if let Some(name) = name {
-            self.begin(name, &text[name.len()..]);
+            self.begin_field(name, &text[name.len()..]);
         }
     }
 
-    fn begin(&mut self, name: &[u8], rest: &[u8]) {
+    fn begin_field(&mut self, name: &[u8], rest: &[u8]) {
         self.open = None;
         let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
         if is("received") {
@@ -188,7 +191,7 @@ impl HeaderScanner {
 
     /// Starts recording a field's value, unless the field occurred before.
     fn open(&mut self, field: SummaryField, rest: &[u8]) {
-        let value = self.value(field);
+        let value = self.summary_value_mut(field);
         if value.is_none() {
             let text = String::from_utf8_lossy(rest);
             let text = text.trim_start();
@@ -197,9 +200,9 @@ impl HeaderScanner {
         }
     }
 
-    fn fold(&mut self, text: &[u8]) {
+    fn append_continuation_line(&mut self, text: &[u8]) {
         let Some(field) = self.open else { return };
-        if let Some(value) = self.value(field)
+        if let Some(value) = self.summary_value_mut(field)
             && value.len() < FIELD_BYTES_MAX
         {
             value.push(' ');
@@ -207,7 +210,7 @@ impl HeaderScanner {
         }
     }
 
-    fn value(&mut self, field: SummaryField) -> &mut Option<String> {
+    fn summary_value_mut(&mut self, field: SummaryField) -> &mut Option<String> {
         match field {
             SummaryField::MessageId => &mut self.summary.message_id,
             SummaryField::From => &mut self.summary.from,
@@ -230,7 +233,7 @@ pub struct Field<'a> {
 
 impl Field<'_> {
     /// Returns whether the field has this name, ignoring case.
-    pub fn is(&self, name: &[u8]) -> bool {
+    pub fn has_name(&self, name: &[u8]) -> bool {
         self.name.eq_ignore_ascii_case(name)
     }
 }
@@ -240,7 +243,7 @@ impl Field<'_> {
 /// Every byte of `block` is in exactly one [`Field::whole`]. A line without a colon, such as the
 /// blank line, yields an empty name and value and does not end the iteration.
 #[inline]
-pub fn fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
+pub fn split_fields(block: &[u8]) -> impl Iterator<Item = Field<'_>> {
     let mut rest = block;
     std::iter::from_fn(move || {
         if rest.is_empty() {
@@ -269,7 +272,7 @@ pub fn field_name(line: &[u8]) -> Option<&[u8]> {
 mod tests {
     use super::*;
 
-    fn scan(text: &str) -> HeaderSummary {
+    fn scan_header(text: &str) -> HeaderSummary {
         let mut scanner = HeaderScanner::default();
         scanner.push(text.as_bytes()).unwrap();
         let whole = scanner.finish();
@@ -280,10 +283,10 @@ mod tests {
     }
 
     #[test]
-    fn values_are_unfolded_and_the_first_of_a_name_counts() {
+    fn values_are_unfolded_and_first_occurrence_wins() {
         let header = "RECEIVED: a\r\nreceived : b\r\n c\r\nMessage-ID:\r\n <1@x>\r\nmessage-id: <2@x>\r\n more\r\n\
                       From: A\r\n\t<a@b>\r\nDate: now\r\nSubject: hi\r\n\r\n";
-        let summary = scan(&format!("{header}Received: no\r\n"));
+        let summary = scan_header(&format!("{header}Received: no\r\n"));
         assert_eq!(
             (summary.size, summary.received, summary.has_date),
             (header.len(), 2, true)
@@ -297,7 +300,7 @@ mod tests {
     /// attempt.
     #[test]
     fn values_hold_no_control_characters() {
-        let summary = scan("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
+        let summary = scan_header("Message-ID: <a\0b\x1b[2J@x>\r\nFrom: A\t<a@b>\r\n\r\n");
         assert_eq!(summary.message_id.as_deref(), Some("<a?b?[2J@x>"));
         assert_eq!(summary.from.as_deref(), Some("A\t<a@b>"));
     }
@@ -305,7 +308,9 @@ mod tests {
     #[test]
     fn fields_keep_folds_and_cover_every_byte() {
         let block = b"A : b\r\n\tc:d\r\nno colon\nE:\r\n\r\nF: g";
-        let split: Vec<_> = fields(block).map(|one| (one.name, one.value)).collect();
+        let split: Vec<_> = split_fields(block)
+            .map(|one| (one.name, one.value))
+            .collect();
         let expected = [
             ("A", " b\r\n\tc:d\r\n"),
             ("", ""),
@@ -317,25 +322,30 @@ mod tests {
             split,
             expected.map(|(name, value)| (name.as_bytes(), value.as_bytes()))
         );
-        let whole: Vec<_> = fields(block).map(|one| one.whole).collect();
+        let whole: Vec<_> = split_fields(block).map(|one| one.whole).collect();
         assert_eq!(whole.concat(), block);
     }
 
     #[test]
     fn header_ends_at_first_non_field_line() {
-        assert_eq!(scan("a: b\r\nno field\r\nc: d\r\n").size, 6);
-        assert_eq!(scan("\r\nbody: x\r\n").size, 2);
-        assert_eq!(scan("").size, 0);
-        assert_eq!(scan(" folded: first\r\n").size, 0, "nothing to continue");
-        assert_eq!(scan("a: b\r\n").size, 6);
+        assert_eq!(scan_header("a: b\r\nno field\r\nc: d\r\n").size, 6);
+        assert_eq!(scan_header("\r\nbody: x\r\n").size, 2);
+        assert_eq!(scan_header("").size, 0);
         assert_eq!(
-            scan("a: b\r\n \r\nc: d\r\n\r\n").size,
+            scan_header(" folded: first\r\n").size,
+            0,
+            "nothing to continue"
+        );
+        assert_eq!(scan_header("a: b\r\n").size, 6);
+        assert_eq!(
+            scan_header("a: b\r\n \r\nc: d\r\n\r\n").size,
             17,
             "a line of white space is a fold"
         );
     }
 
-    /// The result must not depend on packet boundaries.
+    /// A long line that is not a header field ends the header, and must not count toward the header
+    /// size limit however the input is split into chunks.
     #[test]
     fn long_non_field_line_never_counts_toward_header_size() {
         let field = format!("x: {}\r\n", "y".repeat(995));
@@ -356,14 +366,17 @@ mod tests {
 
     #[test]
     fn long_values_are_cut_and_long_blocks_refused() {
-        let summary = scan(&format!("Message-ID: <{}>\r\n\r\n", "é".repeat(2000)));
+        let summary = scan_header(&format!("Message-ID: <{}>\r\n\r\n", "é".repeat(2000)));
         let id = summary.message_id.unwrap();
         assert!(id.len() <= MESSAGE_ID_BYTES_MAX && id.starts_with("<é"));
         let mut scanner = HeaderScanner::default();
         let line = [b"x: ".as_slice(), &[b'y'; 1000]].concat();
         let late = format!("To: {}é\r\n\r\nx\r\n", "y".repeat(FIELD_BYTES_MAX));
-        assert!(scan(&late).eight_bit, "behind where the line is cut");
-        assert!(!scan("To: y\r\n\r\né\r\n").eight_bit, "in the content");
+        assert!(scan_header(&late).eight_bit, "behind where the line is cut");
+        assert!(
+            !scan_header("To: y\r\n\r\né\r\n").eight_bit,
+            "in the content"
+        );
         let refused = (0..HEADER_BYTES_MAX / 1000 + 1).find(|_| scanner.push(&line).is_err());
         assert!(refused.is_some() && scanner.line.len() <= FIELD_BYTES_MAX);
     }

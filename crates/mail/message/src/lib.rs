@@ -33,18 +33,18 @@ pub mod time;
 pub mod trace;
 
 pub use address::{AddressError, Mailbox, ReversePath};
-pub use digest::{BodyDigest, BodyVerifier, Digest, Digester, HeadDigest};
+pub use digest::{BodyDigest, BodyVerifier, Digest, DigestHasher, PrependedHeaderDigest};
 pub use domain::{Destination, Domain, Host};
 pub use envelope::Envelope;
 pub use mbox::is_mbox_line;
-pub use notify::{MessageDsn, Notify, RecipientDsn, ReturnContent};
+pub use notify::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnContent};
 pub use redact::{AddressDetail, ParseAddressDetailError};
-pub use relay_mark::RelayMark;
-pub use reply::{EnhancedCode, Reply, ReplyError, ReplyLine, ReplyParser};
+pub use relay_mark::LoopDetectionMarker;
+pub use reply::{EnhancedCode, Reply, ReplyLine, ReplyParseError, ReplyParser};
 
 /// Returns the queue shard that stores a message: the low byte of its ID modulo `shards`, which is
 /// a power of two of at most 256.
-pub fn shard(message: Ulid, shards: u32) -> u32 {
+pub fn shard_of_message(message: Ulid, shards: u32) -> u32 {
     (message.0 & 0xff) as u32 % shards.max(1)
 }
 

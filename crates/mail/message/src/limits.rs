@@ -13,11 +13,11 @@ pub const MAILBOX_BYTES_MAX: usize = 254;
 
 /// Maximum recipients per message. RFC 5321 4.5.3.1.8 requires at least 100. Further recipients get
 /// a 452 and are retried.
-pub const RECIPIENTS_MAX: usize = 1000;
+pub const RECIPIENTS_PER_MESSAGE_MAX: usize = 1000;
 
 /// Maximum `Received` fields before a message counts as looping (RFC 5321 6.3 asks for at least
 /// 100).
-pub const RECEIVED_MAX: u32 = 100;
+pub const RECEIVED_FIELDS_MAX: u32 = 100;
 
 /// Maximum size of a header block in bytes. Real blocks are a few KiB, and parsers hold the block
 /// in memory.

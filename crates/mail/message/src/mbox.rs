@@ -3,7 +3,7 @@
 use crate::header::field_name;
 
 /// Weekday names as written in an mbox separator line.
-const DAYS: [&[u8]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"];
+const WEEKDAY_NAMES: [&[u8]; 7] = [b"Mon", b"Tue", b"Wed", b"Thu", b"Fri", b"Sat", b"Sun"];
 /// Maximum words in a separator line: `From`, the sender, and a date with time zone.
 const MBOX_WORDS_MAX: usize = 9;
 
@@ -11,12 +11,12 @@ const MBOX_WORDS_MAX: usize = 9;
 /// field `From :`. Only the following lines can show whether it is an mbox separator or body text.
 pub(crate) fn starts_like_mbox_line(line: &[u8]) -> bool {
     matches!(
-        unquoted(line).strip_prefix(b"From"),
+        strip_quote_markers(line).strip_prefix(b"From"),
         Some([b' ' | b'\t', ..])
     ) && field_name(line).is_none()
 }
 
-fn unquoted(line: &[u8]) -> &[u8] {
+fn strip_quote_markers(line: &[u8]) -> &[u8] {
     &line[line.iter().take_while(|byte| **byte == b'>').count()..]
 }
 
@@ -38,14 +38,14 @@ pub fn is_mbox_line(line: &[u8]) -> bool {
     if !starts_like_mbox_line(line) {
         return false;
     }
-    let words = unquoted(line)
+    let words = strip_quote_markers(line)
         .split(u8::is_ascii_whitespace)
         .filter(|word| !word.is_empty());
     let words: Vec<&[u8]> = words.take(MBOX_WORDS_MAX + 1).collect();
     match &words[..] {
         [b"From", _sender, day, date @ .., last] if words.len() <= MBOX_WORDS_MAX => {
             let day = day.strip_suffix(b",").unwrap_or(day);
-            DAYS.contains(&day) && date.iter().any(is_time) && is_year_or_zone(last)
+            WEEKDAY_NAMES.contains(&day) && date.iter().any(is_time) && is_year_or_zone(last)
         }
         _ => false,
     }

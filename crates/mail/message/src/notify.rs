@@ -11,7 +11,7 @@ pub const ORCPT_BYTES_MAX: usize = 500;
 /// The NOTIFY parameter: which delivery outcomes trigger a DSN. If it is absent, failures and
 /// delays do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Notify {
+pub struct DsnNotifyFlags {
     /// Notify on delivery, or on relay to a server without DSN support.
     pub success: bool,
     /// Notify on permanent failure.
@@ -20,22 +20,22 @@ pub struct Notify {
     pub delay: bool,
 }
 
-const WORDS: [&str; 3] = ["SUCCESS", "FAILURE", "DELAY"];
+const NOTIFY_KEYWORDS: [&str; 3] = ["SUCCESS", "FAILURE", "DELAY"];
 
-impl Notify {
+impl DsnNotifyFlags {
     /// Parses `NEVER`, or a comma-separated list of `SUCCESS`, `FAILURE` and `DELAY`.
-    pub fn parse(text: &str) -> Option<Notify> {
+    pub fn parse(text: &str) -> Option<DsnNotifyFlags> {
         if text.eq_ignore_ascii_case("NEVER") {
-            return Some(Notify::default());
+            return Some(DsnNotifyFlags::default());
         }
         let mut flags = [false; 3];
         for word in text.split(',') {
-            let known = WORDS
+            let known = NOTIFY_KEYWORDS
                 .iter()
                 .position(|known| word.eq_ignore_ascii_case(known));
             flags[known?] = true;
         }
-        Some(Notify::from(flags))
+        Some(DsnNotifyFlags::from(flags))
     }
 
     /// Encodes the flags as a bit set for storage. 0 means NEVER.
@@ -45,14 +45,14 @@ impl Notify {
     }
 
     /// Decodes a stored bit set. Returns `None` if unknown bits are set.
-    pub fn from_bits(bits: u8) -> Option<Notify> {
-        (bits < 8).then(|| Notify::from([0, 1, 2].map(|n| bits >> n & 1 == 1)))
+    pub fn from_bits(bits: u8) -> Option<DsnNotifyFlags> {
+        (bits < 8).then(|| DsnNotifyFlags::from([0, 1, 2].map(|n| bits >> n & 1 == 1)))
     }
 }
 
-impl From<[bool; 3]> for Notify {
-    fn from([success, failure, delay]: [bool; 3]) -> Notify {
-        Notify {
+impl From<[bool; 3]> for DsnNotifyFlags {
+    fn from([success, failure, delay]: [bool; 3]) -> DsnNotifyFlags {
+        DsnNotifyFlags {
             success,
             failure,
             delay,
@@ -60,10 +60,13 @@ impl From<[bool; 3]> for Notify {
     }
 }
 
-impl fmt::Display for Notify {
+impl fmt::Display for DsnNotifyFlags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let flags = [self.success, self.failure, self.delay];
-        let flags = WORDS.iter().zip(flags).filter(|(_, flags)| *flags);
+        let flags = NOTIFY_KEYWORDS
+            .iter()
+            .zip(flags)
+            .filter(|(_, flags)| *flags);
         let words: Vec<&str> = flags.map(|(word, _)| *word).collect();
         if words.is_empty() {
             f.write_str("NEVER")
@@ -75,14 +78,14 @@ impl fmt::Display for Notify {
 
 /// The DSN parameters of a RCPT command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct RecipientDsn {
+pub struct RecipientDsnParams {
     /// The NOTIFY parameter, if given.
-    pub notify: Option<Notify>,
+    pub notify: Option<DsnNotifyFlags>,
     /// ORCPT: the recipient address before any rewriting, or empty if not given.
     pub original: String,
 }
 
-impl RecipientDsn {
+impl RecipientDsnParams {
     /// Returns whether the RCPT command had neither NOTIFY nor ORCPT.
     pub fn is_empty(&self) -> bool {
         self.notify.is_none() && self.original.is_empty()
@@ -90,16 +93,16 @@ impl RecipientDsn {
 
     /// Adds the notifications requested by another RCPT for the same address. ORCPT is
     /// single-valued and stays unchanged.
-    pub fn merge(&mut self, other: &RecipientDsn) {
-        const IMPLIED: Notify = Notify {
+    pub fn merge(&mut self, other: &RecipientDsnParams) {
+        const DEFAULT_NOTIFY_FLAGS: DsnNotifyFlags = DsnNotifyFlags {
             success: false,
             failure: true,
             delay: true,
         };
-        let bits = |dsn: &RecipientDsn| dsn.notify.unwrap_or(IMPLIED).bits();
+        let bits = |dsn: &RecipientDsnParams| dsn.notify.unwrap_or(DEFAULT_NOTIFY_FLAGS).bits();
         let union = bits(self) | bits(other);
         if union != bits(self) {
-            self.notify = Notify::from_bits(union);
+            self.notify = DsnNotifyFlags::from_bits(union);
         }
     }
 
@@ -111,7 +114,7 @@ impl RecipientDsn {
     pub fn parse_orcpt(text: &str) -> Option<String> {
         let (kind, _) = text.split_once(';')?;
         if text.is_ascii() || !kind.eq_ignore_ascii_case("utf-8") {
-            return RecipientDsn::is_valid_orcpt(text).then(|| text.to_owned());
+            return RecipientDsnParams::is_valid_orcpt(text).then(|| text.to_owned());
         }
         let escape = |c: char| {
             if c.is_ascii() {
@@ -149,14 +152,14 @@ pub enum ReturnContent {
 
 /// The DSN parameters of a MAIL command.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct MessageDsn {
+pub struct MessageDsnParams {
     /// The RET parameter, if given.
     pub returned: Option<ReturnContent>,
     /// ENVID: the sender's identifier for the message, or empty if not given.
     pub envid: String,
 }
 
-impl MessageDsn {
+impl MessageDsnParams {
     /// Returns whether the MAIL command had neither RET nor ENVID.
     pub fn is_empty(&self) -> bool {
         self.returned.is_none() && self.envid.is_empty()
@@ -175,12 +178,12 @@ fn is_xtext(text: &str) -> bool {
 }
 
 /// Decodes xtext, in which `+HH` is one byte. Invalid escapes are left unchanged.
-pub fn from_xtext(text: &str) -> String {
+pub fn decode_xtext(text: &str) -> String {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, tail @ ..] = rest {
         let pair = match tail {
-            [high, low, ..] if *first == b'+' => hex(*high).zip(hex(*low)),
+            [high, low, ..] if *first == b'+' => hex_digit_value(*high).zip(hex_digit_value(*low)),
             _ => None,
         };
         out.push(pair.map_or(*first, |(high, low)| high << 4 | low));
@@ -189,7 +192,7 @@ pub fn from_xtext(text: &str) -> String {
     String::from_utf8_lossy(&out).into_owned()
 }
 
-fn hex(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|value| value as u8)
 }
 
@@ -205,20 +208,20 @@ mod tests {
             ("DELAY", "DELAY"),
             ("SUCCESS,FAILURE,DELAY", "SUCCESS,FAILURE,DELAY"),
         ] {
-            let notify = Notify::parse(text).unwrap();
+            let notify = DsnNotifyFlags::parse(text).unwrap();
             assert_eq!(notify.to_string(), written);
-            assert_eq!(Notify::from_bits(notify.bits()), Some(notify));
+            assert_eq!(DsnNotifyFlags::from_bits(notify.bits()), Some(notify));
         }
         for wrong in ["", "NEVER,DELAY", "SUCCESS,", "ALWAYS"] {
-            assert_eq!(Notify::parse(wrong), None, "{wrong}");
+            assert_eq!(DsnNotifyFlags::parse(wrong), None, "{wrong}");
         }
-        assert_eq!(Notify::from_bits(8), None);
+        assert_eq!(DsnNotifyFlags::from_bits(8), None);
     }
 
     #[test]
     fn merge_keeps_all_requested_notifications() {
-        let dsn = |notify: &str| RecipientDsn {
-            notify: Notify::parse(notify),
+        let dsn = |notify: &str| RecipientDsnParams {
+            notify: DsnNotifyFlags::parse(notify),
             original: String::new(),
         };
         for (first, second, expected) in [
@@ -250,14 +253,17 @@ mod tests {
             ("+C3+BC", "\u{fc}"),
             ("+\u{fc}", "+\u{fc}"),
         ] {
-            assert_eq!(from_xtext(text), meant);
+            assert_eq!(decode_xtext(text), meant);
         }
-        assert!(RecipientDsn::is_valid_orcpt("rfc822;bob@shop.example"));
+        assert!(RecipientDsnParams::is_valid_orcpt(
+            "rfc822;bob@shop.example"
+        ));
         for wrong in ["bob@shop.example", "rfc822;", ";bob", "rfc822;a b"] {
-            assert!(!RecipientDsn::is_valid_orcpt(wrong), "{wrong}");
+            assert!(!RecipientDsnParams::is_valid_orcpt(wrong), "{wrong}");
         }
         assert!(
-            MessageDsn::is_valid_envid("QQ314159") && !MessageDsn::is_valid_envid(&"x".repeat(101))
+            MessageDsnParams::is_valid_envid("QQ314159")
+                && !MessageDsnParams::is_valid_envid(&"x".repeat(101))
         );
     }
 }

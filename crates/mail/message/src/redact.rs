@@ -18,7 +18,7 @@ pub enum AddressDetail {
 }
 
 /// The configuration keyword of each `AddressDetail` level.
-const WORDS: [(&str, AddressDetail); 3] = [
+const DETAIL_LEVEL_KEYWORDS: [(&str, AddressDetail); 3] = [
     ("full", AddressDetail::Full),
     ("domain", AddressDetail::Domain),
     ("none", AddressDetail::None),
@@ -35,7 +35,7 @@ impl AddressDetail {
         while let Some(at) = rest.find('@') {
             let (before, domain) = (&rest[..at], &rest[at + 1..]);
             let local = local_part_start(before);
-            let length = domain_length(domain);
+            let length = leading_domain_len(domain);
             redacted.push_str(&before[..local]);
             // A bare `@example.org` names a domain, not a person.
             if local < at || self == AddressDetail::None {
@@ -108,7 +108,7 @@ fn local_part_start(text: &str) -> usize {
 }
 
 /// Returns the length in bytes of the domain at the start of `text`.
-fn domain_length(text: &str) -> usize {
+fn leading_domain_len(text: &str) -> usize {
     if let Some(literal) = text.strip_prefix('[') {
         let belongs = |c: char| c.is_ascii_alphanumeric() || c == ':' || c == '.';
         let end = literal.find(|c| !belongs(c)).unwrap_or(literal.len());
@@ -126,7 +126,9 @@ fn domain_length(text: &str) -> usize {
 
 impl fmt::Display for AddressDetail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = WORDS.iter().find(|(_, detail)| detail == self);
+        let word = DETAIL_LEVEL_KEYWORDS
+            .iter()
+            .find(|(_, detail)| detail == self);
         f.write_str(word.map_or("full", |(word, _)| word))
     }
 }
@@ -142,7 +144,7 @@ impl FromStr for AddressDetail {
     type Err = ParseAddressDetailError;
 
     fn from_str(text: &str) -> Result<AddressDetail, Self::Err> {
-        WORDS
+        DETAIL_LEVEL_KEYWORDS
             .iter()
             .find(|(word, _)| word.eq_ignore_ascii_case(text.trim()))
             .map(|(_, detail)| *detail)
@@ -219,7 +221,7 @@ mod tests {
 
     #[test]
     fn level_names_round_trip() {
-        for (word, detail) in WORDS {
+        for (word, detail) in DETAIL_LEVEL_KEYWORDS {
             assert_eq!(detail.to_string(), word);
             assert_eq!(word.to_uppercase().parse(), Ok(detail));
         }

@@ -10,26 +10,27 @@ use std::fmt::Write;
 use crate::{Digest, Reply};
 
 /// Number of digest bytes in the marker; enough to avoid collisions between relays.
-const MARK_BYTES: usize = 8;
+const MARKER_DIGEST_BYTES: usize = 8;
 /// Marker of an edge that has not reached its queue yet, and so could belong to any relay.
-const UNKNOWN: &str = "(relay starting)";
+const UNKNOWN_CLUSTER_MARKER: &str = "(relay starting)";
 
-/// Identifies a relay in its reply to EHLO or HELO.
+/// A marker that an edge node appends to its EHLO or HELO reply, so that delivery nodes of the same
+/// relay can detect a mail loop.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RelayMark(String);
+pub struct LoopDetectionMarker(String);
 
-impl RelayMark {
+impl LoopDetectionMarker {
     /// Creates the marker for a cluster. `cluster_id` is empty while it is unknown.
-    pub fn new(cluster_id: &[u8]) -> RelayMark {
+    pub fn new(cluster_id: &[u8]) -> LoopDetectionMarker {
         if cluster_id.is_empty() {
-            return RelayMark(UNKNOWN.into());
+            return LoopDetectionMarker(UNKNOWN_CLUSTER_MARKER.into());
         }
         let digest = Digest::compute(&[b"relay mark ", cluster_id].concat());
         let mut text = String::from("(relay ");
-        for byte in &digest.0[..MARK_BYTES] {
+        for byte in &digest.0[..MARKER_DIGEST_BYTES] {
             let _ = write!(text, "{byte:02x}");
         }
-        RelayMark(text + ")")
+        LoopDetectionMarker(text + ")")
     }
 
     /// Returns the text to append to the EHLO or HELO reply.
@@ -40,6 +41,6 @@ impl RelayMark {
     /// Whether this reply to EHLO or HELO may come from the same relay.
     pub fn matches_reply(&self, reply: &Reply) -> bool {
         let first = reply.lines().next().unwrap_or_default();
-        first.ends_with(&self.0) || first.ends_with(UNKNOWN)
+        first.ends_with(&self.0) || first.ends_with(UNKNOWN_CLUSTER_MARKER)
     }
 }

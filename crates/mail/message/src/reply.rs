@@ -218,7 +218,7 @@ pub struct ReplyParser {
 
 /// Error from [`ReplyParser::push`]: the line is not valid SMTP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum ReplyError {
+pub enum ReplyParseError {
     /// The line looks like a reply, but its code is invalid.
     #[error("a reply has a code that SMTP does not know")]
     Malformed,
@@ -230,13 +230,13 @@ pub enum ReplyError {
 impl ReplyParser {
     /// Parses a line without its line ending, and returns the reply after its last line. Control
     /// characters become spaces. An error leaves the parser unchanged.
-    pub fn push(&mut self, line: &[u8]) -> Result<Option<Reply>, ReplyError> {
+    pub fn push(&mut self, line: &[u8]) -> Result<Option<Reply>, ReplyParseError> {
         let Some(parsed) = ReplyLine::parse(line) else {
             let code = line.len() >= 3 && line[..3].iter().all(u8::is_ascii_digit);
             return Err(if code && matches!(line.get(3), None | Some(b' ' | b'-')) {
-                ReplyError::Malformed
+                ReplyParseError::Malformed
             } else {
-                ReplyError::NotAReply
+                ReplyParseError::NotAReply
             });
         };
         let text = String::from_utf8_lossy(parsed.text);
@@ -268,7 +268,7 @@ impl ReplyParser {
 mod tests {
     use super::*;
 
-    fn parse(lines: &[&str]) -> Result<Option<Reply>, ReplyError> {
+    fn parse(lines: &[&str]) -> Result<Option<Reply>, ReplyParseError> {
         let mut parser = ReplyParser::default();
         let (last, first) = lines.split_last().unwrap();
         for line in first {
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn codes_of_the_wrong_class_are_text() {
+    fn enhanced_code_of_wrong_class_is_kept_as_text() {
         let reply = parse(&["550 2.1.5 odd"]).unwrap().unwrap();
         assert_eq!((reply.enhanced, &*reply.text), (None, "2.1.5 odd"));
         assert_eq!(EnhancedCode::parse("5.1.1234"), None);
@@ -304,10 +304,10 @@ mod tests {
     #[test]
     fn rejects_invalid_reply_lines() {
         for line in ["650 hi", "150 hi", "000"] {
-            assert_eq!(parse(&[line]), Err(ReplyError::Malformed), "{line}");
+            assert_eq!(parse(&[line]), Err(ReplyParseError::Malformed), "{line}");
         }
         for line in ["", "25", "25x hi", "250_hi", "hello"] {
-            assert_eq!(parse(&[line]), Err(ReplyError::NotAReply), "{line}");
+            assert_eq!(parse(&[line]), Err(ReplyParseError::NotAReply), "{line}");
         }
         assert_eq!(parse(&["250"]).unwrap().unwrap().to_string(), "250 ");
     }

@@ -17,7 +17,7 @@ const REMOVED_FIELDS: [&str; 3] = ["bcc", "resent-bcc", "return-path"];
 const REQUIRED_FIELDS: [&str; 3] = ["from", "date", "message-id"];
 /// Signature fields. The fields that they list must not be changed or added (RFC 6376 section 3.5,
 /// RFC 8617 section 4.1.2).
-const SIGNATURES: [&str; 2] = ["dkim-signature", "arc-message-signature"];
+const SIGNATURE_FIELDS: [&str; 2] = ["dkim-signature", "arc-message-signature"];
 /// Common fields, used to tell a real header from body text that looks like one.
 const COMMON_FIELDS: [&str; 11] = [
     "return-path",
@@ -37,7 +37,7 @@ const COMMON_FIELD_PREFIXES: [&str; 5] = ["x-", "content-", "resent-", "received
 
 /// Default values for required header fields that a message lacks.
 #[derive(Clone, Debug)]
-pub struct DefaultFields {
+pub struct DefaultHeaderFields {
     /// The author's address. `None` for the null path or a non-ASCII address.
     pub from: Option<String>,
     /// The Date value; see [`crate::time::date`].
@@ -48,8 +48,8 @@ pub struct DefaultFields {
 
 /// Buffers the header block of a submitted message and fixes it once it is complete.
 #[derive(Debug)]
-pub struct SubmittedHeader {
-    defaults: DefaultFields,
+pub struct SubmissionHeaderFixer {
+    defaults: DefaultHeaderFields,
     buffer: Vec<u8>,
     /// Offset just after any leading lines that start like mbox separators. The header fields begin
     /// here.
@@ -62,17 +62,17 @@ pub struct SubmittedHeader {
 
 /// A submitted message's header after fix-ups.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Submission {
+pub struct FixedSubmission {
     /// The fixed header block, followed by the body bytes received so far.
     pub content: Vec<u8>,
     /// Summary of the fixed header.
     pub header: HeaderSummary,
 }
 
-impl SubmittedHeader {
+impl SubmissionHeaderFixer {
     /// Creates a buffer for the start of a message.
-    pub fn new(defaults: DefaultFields) -> SubmittedHeader {
-        SubmittedHeader {
+    pub fn new(defaults: DefaultHeaderFields) -> SubmissionHeaderFixer {
+        SubmissionHeaderFixer {
             defaults,
             buffer: Vec::new(),
             mbox_end: 0,
@@ -83,7 +83,7 @@ impl SubmittedHeader {
 
     /// Buffers `content`. Once the header has ended, returns everything received so far and must
     /// not be called again.
-    pub fn push(&mut self, content: &[u8]) -> Option<Submission> {
+    pub fn push(&mut self, content: &[u8]) -> Option<FixedSubmission> {
         self.buffer.extend_from_slice(content);
         while let Some(length) = memchr(b'\n', &self.buffer[self.searched..]) {
             let next = self.searched + length + 1;
@@ -91,7 +91,7 @@ impl SubmittedHeader {
             let line = self.buffer[self.end..next].trim_ascii_end();
             let folded = matches!(self.buffer[self.end], b' ' | b'\t') && self.end > self.mbox_end;
             if line.is_empty() && !folded {
-                return Some(self.compose(next));
+                return Some(self.build_fixed_header(next));
             }
             let mbox =
                 self.end == self.mbox_end && starts_like_mbox_line(&self.buffer[self.end..next]);
@@ -100,7 +100,7 @@ impl SubmittedHeader {
             let begin = &line[..line.len().min(FIELD_BYTES_MAX)];
             if !folded && !mbox && field_name(begin).is_none() {
                 // The body starts without a blank line.
-                return Some(self.compose(self.end));
+                return Some(self.build_fixed_header(self.end));
             }
             if mbox {
                 self.mbox_end = next;
@@ -110,16 +110,16 @@ impl SubmittedHeader {
         self.searched = self.buffer.len();
         // If the buffer is this large, the unterminated line must be body text, because a header of
         // this size would already have been rejected.
-        (self.buffer.len() > 2 * HEADER_BYTES_MAX).then(|| self.compose(self.end))
+        (self.buffer.len() > 2 * HEADER_BYTES_MAX).then(|| self.build_fixed_header(self.end))
     }
 
     /// Completes a message that ended within its header or its first body line.
-    pub fn finish(mut self) -> Submission {
-        self.compose(self.end)
+    pub fn finish(mut self) -> FixedSubmission {
+        self.build_fixed_header(self.end)
     }
 
     /// Returns the number of buffered bytes.
-    pub fn bytes(&self) -> usize {
+    pub fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 
@@ -127,9 +127,9 @@ impl SubmittedHeader {
     ///
     /// The list is not maintained while the header arrives, because for short fields it is many
     /// times larger than the fields.
-    fn field_starts(&self) -> Vec<(String, usize)> {
+    fn field_names_and_offsets(&self) -> Vec<(String, usize)> {
         let (mut starts, mut at) = (Vec::new(), self.mbox_end);
-        for field in crate::header::fields(&self.buffer[at..self.end]) {
+        for field in crate::header::split_fields(&self.buffer[at..self.end]) {
             starts.push((String::from_utf8_lossy(field.name).to_ascii_lowercase(), at));
             at += field.whole.len();
         }
@@ -137,8 +137,8 @@ impl SubmittedHeader {
     }
 
     /// Builds the fixed header. `text` is the offset at which the body starts.
-    fn compose(&mut self, mut text: usize) -> Submission {
-        let mut starts = self.field_starts();
+    fn build_fixed_header(&mut self, mut text: usize) -> FixedSubmission {
+        let mut starts = self.field_names_and_offsets();
         // `ERROR: the disk is full` looks like a field, and `From now on` like an mbox line. Treat
         // them as body text if no common field is present. Only complete mbox lines are removed.
         if !starts.iter().any(|(name, _)| is_common_field(name)) {
@@ -185,7 +185,7 @@ impl SubmittedHeader {
         let _ = scanner.push(&content);
         content.extend_from_slice(&self.buffer[text..]);
         self.buffer = Vec::new();
-        Submission {
+        FixedSubmission {
             content,
             header: scanner.finish(),
         }
@@ -195,7 +195,8 @@ impl SubmittedHeader {
 /// Returns whether the field is a signature that covers `name`, including its absence.
 fn signature_covers((field, text): (&str, &[u8]), name: &str) -> bool {
     let mut words = text.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
-    SIGNATURES.contains(&field) && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
+    SIGNATURE_FIELDS.contains(&field)
+        && words.any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
 /// Returns whether the field has an empty value.
@@ -219,14 +220,14 @@ mod tests {
 
     use super::*;
 
-    fn submit(text: &str) -> String {
-        let defaults = || DefaultFields {
+    fn fix_submitted_message(text: &str) -> String {
+        let defaults = || DefaultHeaderFields {
             from: Some("<a@b.example>".into()),
             date: "DATE".into(),
             message_id: "<ID>".into(),
         };
         let all = |size: usize| {
-            let (mut header, mut out) = (Some(SubmittedHeader::new(defaults())), Vec::new());
+            let (mut header, mut out) = (Some(SubmissionHeaderFixer::new(defaults())), Vec::new());
             let mut size_of_header = 0;
             for piece in text.as_bytes().chunks(size) {
                 let Some(open) = &mut header else {
@@ -314,7 +315,7 @@ mod tests {
             ("", "From: <a@b.example>|Date: DATE|Message-ID: <ID>||"),
             ("||", "From: <a@b.example>|Date: DATE|Message-ID: <ID>|||"),
         ] {
-            assert_eq!(submit(&given.replace('|', "\r\n")), taken);
+            assert_eq!(fix_submitted_message(&given.replace('|', "\r\n")), taken);
         }
     }
 
@@ -333,7 +334,7 @@ mod tests {
             "From a@b.example|Return-Path: <a@b.example>|",
         ] {
             assert_eq!(
-                submit(&format!("{before}{mail}").replace('|', "\r\n")),
+                fix_submitted_message(&format!("{before}{mail}").replace('|', "\r\n")),
                 mail
             );
         }
@@ -349,7 +350,7 @@ mod tests {
             ("Return-Path: <a@b.example>||text|", "text|"),
         ] {
             assert_eq!(
-                submit(&given.replace('|', "\r\n")),
+                fix_submitted_message(&given.replace('|', "\r\n")),
                 format!("{added}{text}")
             );
         }
@@ -360,7 +361,7 @@ mod tests {
         let spaces = " ".repeat(FIELD_BYTES_MAX);
         for name in ["X".repeat(FIELD_BYTES_MAX), format!("From{spaces}")] {
             let line = format!("{name}: b");
-            let taken = submit(&format!("From: a\r\n{line}\r\nFrom: c\r\n\r\n"));
+            let taken = fix_submitted_message(&format!("From: a\r\n{line}\r\nFrom: c\r\n\r\n"));
             let header = "From: a|Date: DATE|Message-ID: <ID>|";
             assert_eq!(taken, format!("{header}|{line}|From: c||"));
         }
@@ -371,7 +372,7 @@ mod tests {
     fn a_line_without_end_takes_time_by_its_length() {
         let start = std::time::Instant::now();
         let line = "x".repeat(2 * HEADER_BYTES_MAX);
-        assert!(submit(&line).ends_with(&format!("||{line}")));
+        assert!(fix_submitted_message(&line).ends_with(&format!("||{line}")));
         let took = start.elapsed();
         assert!(took < std::time::Duration::from_secs(2), "{took:?}");
     }
@@ -380,12 +381,12 @@ mod tests {
     fn summary_describes_the_fixed_header() {
         let text =
             "From a@b.example Thu Dec 17 10:00:00 2026|Subject: \u{fc}|Message-ID: <1@x>||text|";
-        let defaults = DefaultFields {
+        let defaults = DefaultHeaderFields {
             from: Some("<a@b.example>".into()),
             date: "DATE".into(),
             message_id: "<ID>".into(),
         };
-        let mut header = SubmittedHeader::new(defaults);
+        let mut header = SubmissionHeaderFixer::new(defaults);
         let header = header
             .push(text.replace('|', "\r\n").as_bytes())
             .unwrap()
@@ -407,7 +408,7 @@ mod tests {
                 "DKIM-Signature: h=from:date; b=x|From: x|Date: d|Message-ID: <ID>||text|",
             ),
         ] {
-            assert_eq!(submit(&given.replace('|', "\r\n")), taken);
+            assert_eq!(fix_submitted_message(&given.replace('|', "\r\n")), taken);
         }
     }
 
@@ -420,7 +421,7 @@ mod tests {
         })]
 
         #[test]
-        fn no_line_is_lost(begins in proptest::collection::vec(
+        fn header_fixup_preserves_every_input_line(begins in proptest::collection::vec(
             prop_oneof![
                 Just("ERROR: "), Just("Subject: "), Just("To: "), Just("X-Y : "), Just("text "), Just(" folded "), Just("\t"), Just("From "),
                 Just("From 10:00 "), Just(">From "), Just("http://x/"), Just("\u{fc}: "), Just("\r\n"), Just(": "), Just("DKIM-Signature: h=date; "),
@@ -428,7 +429,7 @@ mod tests {
         )) {
             let lines = begins.iter().enumerate().map(|(number, begin)| format!("{begin}{number}\r\n"));
             let lines: Vec<String> = lines.collect();
-            let taken = submit(&lines.concat());
+            let taken = fix_submitted_message(&lines.concat());
             let mut rest = &taken[..];
             // If the message has a real header, leading `From ` lines are mbox separators and are
             // expected to be removed.

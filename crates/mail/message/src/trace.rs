@@ -1,15 +1,15 @@
-//! The `Received` trace field that each hop prepends to a message (RFC 5321 section 4.4).
+//! The `ReceivedField` trace field that each hop prepends to a message (RFC 5321 section 4.4).
 
 use std::fmt::Write;
 use std::net::IpAddr;
 
 use crate::address::Mailbox;
-use crate::time::date;
+use crate::time::format_rfc5322_date;
 
-/// The protocol named in the `with` clause of a `Received` field (RFC 3848, RFC 6531 4.3, RFC 5321
-/// 4.4).
+/// The protocol named in the `with` clause of a `ReceivedField` field (RFC 3848, RFC 6531 4.3,
+/// RFC 5321 4.4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Protocol {
+pub struct ReceivedProtocol {
     /// Whether the client greeted with EHLO rather than HELO.
     pub extended: bool,
     /// Whether the session used TLS.
@@ -20,7 +20,7 @@ pub struct Protocol {
     pub utf8: bool,
 }
 
-impl Protocol {
+impl ReceivedProtocol {
     /// Returns the registered protocol keyword, such as `ESMTPSA`.
     pub fn as_str(self) -> &'static str {
         match (self.extended, self.utf8, self.tls, self.authenticated) {
@@ -37,9 +37,9 @@ impl Protocol {
     }
 }
 
-/// The contents of a `Received` field.
+/// The contents of a `ReceivedField` field.
 #[derive(Clone, Debug)]
-pub struct Received<'a> {
+pub struct ReceivedField<'a> {
     /// The client's HELO name. Already validated, so it has no whitespace or parentheses.
     pub helo: &'a str,
     /// The client's IP address.
@@ -49,7 +49,7 @@ pub struct Received<'a> {
     /// This server's host name.
     pub by: &'a str,
     /// The protocol over which the message arrived.
-    pub protocol: Protocol,
+    pub protocol: ReceivedProtocol,
     /// Human-readable TLS version and cipher suite: `TLSv1.3 TLS_AES_256_GCM_SHA384`.
     pub tls: Option<&'a str>,
     /// The message's id.
@@ -61,9 +61,9 @@ pub struct Received<'a> {
     pub unix_millis: u64,
 }
 
-impl Received<'_> {
-    /// Formats the `Received` field with its final CRLF, folded so that each group of clauses has
-    /// its own line.
+impl ReceivedField<'_> {
+    /// Formats the `ReceivedField` field with its final CRLF, folded so that each group of clauses
+    /// has its own line.
     pub fn compose(&self) -> Vec<u8> {
         let mut text = String::with_capacity(256);
         let address = match self.client {
@@ -95,7 +95,7 @@ impl Received<'_> {
                 let _ = write!(text, "\r\n\tfor <{recipient}>");
             }
         }
-        let _ = write!(text, ";\r\n\t{}\r\n", date(self.unix_millis));
+        let _ = write!(text, ";\r\n\t{}\r\n", format_rfc5322_date(self.unix_millis));
         text.into_bytes()
     }
 }
@@ -111,14 +111,14 @@ mod tests {
             one[0].clone(),
             Mailbox::parse("b@example.org", false).unwrap(),
         ];
-        let mut received = Received {
+        let mut received = ReceivedField {
             helo: "client.example",
             client: "192.0.2.7".parse().unwrap(),
             client_name: None,
             by: "mx.example.org",
-            protocol: Protocol {
+            protocol: ReceivedProtocol {
                 extended: true,
-                ..Protocol::default()
+                ..ReceivedProtocol::default()
             },
             tls: None,
             id: "01ARZ3NDEKTSV4RRFFQ69G5FAV",

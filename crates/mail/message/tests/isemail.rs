@@ -5,7 +5,7 @@ use message::Mailbox;
 
 /// Returns the text of the XML element `name` in one test case, or an empty string if there is
 /// none.
-fn element<'a>(case: &'a str, name: &str) -> &'a str {
+fn xml_element_text<'a>(case: &'a str, name: &str) -> &'a str {
     let (open, close) = (format!("<{name}>"), format!("</{name}>"));
     case.split_once(&open)
         .and_then(|(_, rest)| rest.split_once(&close))
@@ -14,7 +14,7 @@ fn element<'a>(case: &'a str, name: &str) -> &'a str {
 
 /// Decodes XML entities, and control characters, which the suite writes as U+2400 and above because
 /// XML forbids them.
-fn decode_xml_text(xml: &str) -> String {
+fn any_text_part(xml: &str) -> String {
     let mut out = String::new();
     let mut rest = xml;
     while let Some((before, entity)) = rest.split_once('&') {
@@ -44,7 +44,8 @@ fn decode_xml_text(xml: &str) -> String {
 }
 
 /// Nonstandard addresses that are accepted because they occur in practice.
-const ACCEPTED_NONSTANDARD: [&str; 3] = [".test@iana.org", "test.@iana.org", "test@iana.org."];
+const ACCEPTED_NONSTANDARD_ADDRESSES: [&str; 3] =
+    [".test@iana.org", "test.@iana.org", "test@iana.org."];
 
 #[test]
 fn paths_follow_the_smtp_grammar() {
@@ -76,18 +77,23 @@ fn isemail_suite_passes() {
     };
     let (mut taken, mut refused, mut wrong) = (0, 0, Vec::new());
     for case in suite.split("<test id=").skip(1) {
-        let (category, diagnosis) = (element(case, "category"), element(case, "diagnosis"));
+        let (category, diagnosis) = (
+            xml_element_text(case, "category"),
+            xml_element_text(case, "diagnosis"),
+        );
         let expected = match category {
             // Local parts longer than 64 bytes are accepted, because that is only the minimum that
             // RFC 5321 requires. See `limits::MAILBOX_BYTES_MAX`.
             _ if diagnosis == "ISEMAIL_RFC5322_LOCAL_TOOLONG" => true,
-            _ if ACCEPTED_NONSTANDARD.contains(&element(case, "address")) => true,
+            _ if ACCEPTED_NONSTANDARD_ADDRESSES.contains(&xml_element_text(case, "address")) => {
+                true
+            }
             "ISEMAIL_VALID_CATEGORY" | "ISEMAIL_RFC5321" | "ISEMAIL_DNSWARN" => true,
             "ISEMAIL_ERR" | "ISEMAIL_RFC5322" => false,
             // Skip cases about comments and folding, which do not apply to SMTP.
             _ => continue,
         };
-        let address = decode_xml_text(element(case, "address"));
+        let address = any_text_part(xml_element_text(case, "address"));
         let result = Mailbox::parse(&address, true);
         if expected {
             taken += 1

@@ -3,16 +3,16 @@
 
 use std::sync::Arc;
 
-use message::mime::{Analyzer, NextHopSupport, Rewriter};
+use message::mime::{ConversionAnalyzer, MimeRewriter, NextHopSupport};
 use proptest::prelude::*;
 use proptest::sample::select;
 
 /// Size in bytes of each of the two repeated runs in a test message. Together they fill the largest
 /// header that an edge node accepts.
-const RUN_BYTES: usize = 120_000;
+const REPEATED_RUN_BYTES: usize = 120_000;
 /// Allowed peak allocation, in bytes per byte of the message. The measurement includes spare
 /// capacity, and both buffers while a vector grows, so it is about three times the memory in use.
-const MEMORY_FACTOR: u64 = 48;
+const PEAK_BYTES_PER_MESSAGE_BYTE: u64 = 48;
 
 /// A template for a test message, with five pieces: a start, a repeated unit, a middle, a second
 /// repeated unit and an end.
@@ -20,7 +20,7 @@ const MEMORY_FACTOR: u64 = 48;
 struct MessageTemplate([&'static [u8]; 5]);
 
 impl MessageTemplate {
-    fn message(self, run_bytes: usize) -> Vec<u8> {
+    fn build_message(self, run_bytes: usize) -> Vec<u8> {
         let MessageTemplate([start, first, middle, second, end]) = self;
         let run = |unit: &[u8]| unit.repeat(run_bytes / unit.len());
         [start, &run(first)[..], middle, &run(second)[..], end].concat()
@@ -37,17 +37,17 @@ impl std::fmt::Debug for MessageTemplate {
     }
 }
 
-const BODY: &[u8] = b"\r\n\r\n\x80\r\n";
-const TYPE: &[u8] = b"Content-Type: text/plain; ";
-const MIXED: &[u8] = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n";
-const DIGEST: &[u8] = b"Content-Type: multipart/digest; boundary=b\r\n\r\n";
-const NESTED: &[u8] = b"Content-Type: message/rfc822\r\n\r\n";
+const EIGHT_BIT_BODY: &[u8] = b"\r\n\r\n\x80\r\n";
+const TEXT_CONTENT_TYPE_PREFIX: &[u8] = b"Content-Type: text/plain; ";
+const MULTIPART_MIXED_HEADER: &[u8] = b"Content-Type: multipart/mixed; boundary=b\r\n\r\n";
+const MULTIPART_DIGEST_HEADER: &[u8] = b"Content-Type: multipart/digest; boundary=b\r\n\r\n";
+const NESTED_MESSAGE_HEADER: &[u8] = b"Content-Type: message/rfc822\r\n\r\n";
 
-const STARTS: &[&[u8]] = &[
-    TYPE,
-    MIXED,
-    DIGEST,
-    NESTED,
+const MESSAGE_PREFIXES: &[&[u8]] = &[
+    TEXT_CONTENT_TYPE_PREFIX,
+    MULTIPART_MIXED_HEADER,
+    MULTIPART_DIGEST_HEADER,
+    NESTED_MESSAGE_HEADER,
     b"Content-Type:",
     b"Content-Disposition: inline; ",
     b"Content-Disposition: inline; filename=\"",
@@ -61,7 +61,7 @@ const STARTS: &[&[u8]] = &[
     b"References: ",
     b"X",
 ];
-const UNITS: &[&[u8]] = &[
+const REPEATED_PATTERNS: &[&[u8]] = &[
     b"n",
     b" ",
     b",",
@@ -85,22 +85,31 @@ const UNITS: &[&[u8]] = &[
     b"\r\n--",
     b"\r\n--b\r\n\x80",
     b"\r\n--b\r\nTo:\x80\r\n\r\n\x80",
-    NESTED,
+    NESTED_MESSAGE_HEADER,
 ];
-const SEPARATORS: &[&[u8]] = &[b"", b"=", b"=\"", b"*0=", b":", b"?=", b"\r\n", BODY];
+const PATTERN_SEPARATORS: &[&[u8]] = &[
+    b"",
+    b"=",
+    b"=\"",
+    b"*0=",
+    b":",
+    b"?=",
+    b"\r\n",
+    EIGHT_BIT_BODY,
+];
 
-fn assert_linear(shape: MessageTemplate, support: NextHopSupport) {
+fn assert_linear_output_and_memory(shape: MessageTemplate, support: NextHopSupport) {
     // Try a small message first, so that a quadratic conversion fails the test before the large
     // message exhausts memory.
-    for run_bytes in [RUN_BYTES / 16, RUN_BYTES] {
-        let message = shape.message(run_bytes);
+    for run_bytes in [REPEATED_RUN_BYTES / 16, REPEATED_RUN_BYTES] {
+        let message = shape.build_message(run_bytes);
         let mut output_bytes = message.len();
         let allocations = allocation_counter::measure(|| {
-            let mut analyzer = Analyzer::for_next_hop(support);
+            let mut analyzer = ConversionAnalyzer::for_next_hop(support);
             analyzer.push(&message);
             let plan = analyzer.finish();
-            if plan.is_needed() {
-                let mut rewriter = Rewriter::new(Arc::new(plan));
+            if plan.changes_message() {
+                let mut rewriter = MimeRewriter::new(Arc::new(plan));
                 output_bytes = rewriter.push(&message).len() + rewriter.finish().len();
             }
         });
@@ -110,7 +119,7 @@ fn assert_linear(shape: MessageTemplate, support: NextHopSupport) {
             "{shape:?}: {bytes} bytes became {output_bytes}"
         );
         assert!(
-            peak_bytes <= MEMORY_FACTOR * bytes + 256 * 1024,
+            peak_bytes <= PEAK_BYTES_PER_MESSAGE_BYTE * bytes + 256 * 1024,
             "{shape:?}: {bytes} bytes took {peak_bytes} of memory"
         );
     }
@@ -119,17 +128,37 @@ fn assert_linear(shape: MessageTemplate, support: NextHopSupport) {
 #[test]
 fn the_most_expensive_known_messages_are_linear() {
     const LONGEST_REPEATED_NAME: &[u8] = &[b'n'; 100];
-    let named = [TYPE, LONGEST_REPEATED_NAME, b"="].concat().leak();
+    let named = [TEXT_CONTENT_TYPE_PREFIX, LONGEST_REPEATED_NAME, b"="]
+        .concat()
+        .leak();
     let shapes: [[&[u8]; 5]; 10] = [
-        [TYPE, b"n", b"=", b"\xfc", BODY],
-        [TYPE, b"n", b"*0=", b"\xfc", BODY],
-        [named, b"\x80", b"", b"\x80", BODY],
-        [TYPE, b";=", b"", b";=", BODY],
-        [b"Content-Type:", b" ", b"", b"\r\nContent-Type:", BODY],
-        [b"To: \x80", b",", b"", b",", BODY],
-        [b"To: ", b"\x81(", b"", b"\x81(", BODY],
-        [b"Subject: ", b"a ", b"", b"a ", BODY],
-        [DIGEST, b"--b\n\x80\n", b"", b"\n", b""],
+        [
+            TEXT_CONTENT_TYPE_PREFIX,
+            b"n",
+            b"=",
+            b"\xfc",
+            EIGHT_BIT_BODY,
+        ],
+        [
+            TEXT_CONTENT_TYPE_PREFIX,
+            b"n",
+            b"*0=",
+            b"\xfc",
+            EIGHT_BIT_BODY,
+        ],
+        [named, b"\x80", b"", b"\x80", EIGHT_BIT_BODY],
+        [TEXT_CONTENT_TYPE_PREFIX, b";=", b"", b";=", EIGHT_BIT_BODY],
+        [
+            b"Content-Type:",
+            b" ",
+            b"",
+            b"\r\nContent-Type:",
+            EIGHT_BIT_BODY,
+        ],
+        [b"To: \x80", b",", b"", b",", EIGHT_BIT_BODY],
+        [b"To: ", b"\x81(", b"", b"\x81(", EIGHT_BIT_BODY],
+        [b"Subject: ", b"a ", b"", b"a ", EIGHT_BIT_BODY],
+        [MULTIPART_DIGEST_HEADER, b"--b\n\x80\n", b"", b"\n", b""],
         [
             b"Content-Type: message/x\r\n\r\n",
             b"\x80",
@@ -139,7 +168,7 @@ fn the_most_expensive_known_messages_are_linear() {
         ],
     ];
     for shape in shapes {
-        assert_linear(MessageTemplate(shape), NextHopSupport::default());
+        assert_linear_output_and_memory(MessageTemplate(shape), NextHopSupport::default());
     }
 }
 
@@ -153,14 +182,14 @@ proptest! {
 
     #[test]
     fn any_repetition_is_linear(
-        start in select(STARTS),
-        first in select(UNITS),
-        middle in select(SEPARATORS),
-        second in select(UNITS),
-        end in select(SEPARATORS),
+        start in select(MESSAGE_PREFIXES),
+        first in select(REPEATED_PATTERNS),
+        middle in select(PATTERN_SEPARATORS),
+        second in select(REPEATED_PATTERNS),
+        end in select(PATTERN_SEPARATORS),
         eight_bit: bool,
         utf8_header: bool,
     ) {
-        assert_linear(MessageTemplate([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
+        assert_linear_output_and_memory(MessageTemplate([start, first, middle, second, end]), NextHopSupport { eight_bit, utf8_header });
     }
 }

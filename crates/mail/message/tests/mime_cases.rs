@@ -6,30 +6,31 @@ use std::time::{Duration, Instant};
 
 use mail_parser::MessageParser;
 use message::mime::{
-    Analyzer, BOUNDARY_BYTES_MAX, ConversionPlan, DEPTH_MAX, NextHopSupport, Rewriter,
+    BOUNDARY_BYTES_MAX, ConversionAnalyzer, ConversionPlan, MimeRewriter, NESTING_DEPTH_MAX,
+    NextHopSupport,
 };
 
-const EIGHT_BIT: NextHopSupport = NextHopSupport {
+const SUPPORTS_8BITMIME: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: false,
 };
-const EIGHT_BIT_AND_UTF8: NextHopSupport = NextHopSupport {
+const SUPPORTS_8BITMIME_AND_UTF8: NextHopSupport = NextHopSupport {
     eight_bit: true,
     utf8_header: true,
 };
 
-fn plan(message: &[u8], support: NextHopSupport) -> ConversionPlan {
-    let mut analyzer = Analyzer::new(support);
+fn build_conversion_plan(message: &[u8], support: NextHopSupport) -> ConversionPlan {
+    let mut analyzer = ConversionAnalyzer::new(support);
     analyzer.push(message);
     analyzer.finish()
 }
 
-fn sent(message: impl AsRef<[u8]>, support: NextHopSupport) -> String {
+fn convert_for_next_hop(message: impl AsRef<[u8]>, support: NextHopSupport) -> String {
     let message = message.as_ref();
-    let plan = plan(message, support);
+    let plan = build_conversion_plan(message, support);
     let mut out = message.to_vec();
-    if plan.is_needed() {
-        let mut rewriter = Rewriter::new(Arc::new(plan));
+    if plan.changes_message() {
+        let mut rewriter = MimeRewriter::new(Arc::new(plan));
         out = rewriter.push(message);
         out.extend(rewriter.finish());
     }
@@ -41,24 +42,27 @@ fn text_is_encoded_once_and_labelled() {
     let text = "Subject: Gr\u{fc}\u{df}e\r\n\r\nWir w\u{fc}nschen allen ein gutes neues Jahr.\r\n";
     let after = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nMIME-Version: 1.0\r\nContent-Type: text/plain; charset=utf-8\r\n\
                  Content-Transfer-Encoding: quoted-printable\r\n\r\nWir w=C3=BCnschen allen ein gutes neues Jahr.\r\n";
-    assert_eq!(sent(text, NextHopSupport::default()), after);
-    assert_eq!(sent(after, NextHopSupport::default()), after);
+    assert_eq!(convert_for_next_hop(text, NextHopSupport::default()), after);
+    assert_eq!(
+        convert_for_next_hop(after, NextHopSupport::default()),
+        after
+    );
     // The message is unchanged for a next hop that accepts UTF-8.
-    assert_eq!(sent(text, EIGHT_BIT_AND_UTF8), text);
-    let latin = sent(
+    assert_eq!(convert_for_next_hop(text, SUPPORTS_8BITMIME_AND_UTF8), text);
+    let latin = convert_for_next_hop(
         b"Subject: Gr\xfc\xdfe\r\nX: \xc3\xbc\r\n\r\nx\r\n",
-        EIGHT_BIT_AND_UTF8,
+        SUPPORTS_8BITMIME_AND_UTF8,
     );
     assert_eq!(
         latin,
         "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\nX: \u{fc}\r\n\r\nx\r\n"
     );
     let half = "Subject: =?utf-8?q?Gr=C3=BC=C3=9Fe?=\r\n\r\nWir w\u{fc}nschen allen ein gutes neues Jahr.\r\n";
-    assert_eq!(sent(text, EIGHT_BIT), half);
+    assert_eq!(convert_for_next_hop(text, SUPPORTS_8BITMIME), half);
 
     let labelled = "MIME-Version: 1.0\r\ncontent-transfer-encoding: 8BIT\r\nContent-Type: text/plain; charset=\"UTF-8\"\r\n\r\nEin gro\u{df}es Haus\r\n";
     assert_eq!(
-        sent(labelled, NextHopSupport::default()),
+        convert_for_next_hop(labelled, NextHopSupport::default()),
         "MIME-Version: 1.0\r\nContent-Transfer-Encoding: quoted-printable\r\nContent-Type: text/plain; charset=\"UTF-8\"\r\n\r\nEin gro=C3=9Fes Haus\r\n"
     );
 }
@@ -66,7 +70,7 @@ fn text_is_encoded_once_and_labelled() {
 #[test]
 fn missing_charset_is_detected_and_declared() {
     let declared = |message: &[u8]| {
-        let after = sent(message, NextHopSupport::default());
+        let after = convert_for_next_hop(message, NextHopSupport::default());
         let at = after.find("charset=").map(|at| at + 8);
         at.map(|at| {
             after[at..]
@@ -95,7 +99,7 @@ fn missing_charset_is_detected_and_declared() {
     // No charset is added if the HTML body declares its own.
     let html = b"Content-Type: text/html\r\n\r\n<meta Charset=koi8-r>\xfc\r\n";
     assert!(
-        sent(html, NextHopSupport::default())
+        convert_for_next_hop(html, NextHopSupport::default())
             .starts_with("Content-Type: text/html\r\nMIME-Version")
     );
 }
@@ -107,7 +111,7 @@ fn shorter_encoding_is_chosen_per_part() {
         "Content-Type: multipart/mixed; boundary=b\r\nContent-Transfer-Encoding: 8bit\r\n\r\nf\u{fc}r alte Programme\r\n--b\r\n\r\nEin gro\u{df}es Haus am See\r\n\
          --b\r\nContent-Type: text/plain; charset=utf-8\r\n\r\n{chinese}\r\n--b\r\nContent-Transfer-Encoding: 8bit\r\n\r\nplain\r\n--b--\r\n"
     );
-    let after = sent(&text, NextHopSupport::default());
+    let after = convert_for_next_hop(&text, NextHopSupport::default());
     let parts: Vec<&str> = after.split("--b").collect();
     assert!(
         parts[0].ends_with(
@@ -141,7 +145,7 @@ fn epilogue_is_found_despite_unclosed_multipart() {
         open("y"),
         open("z")
     );
-    let after = sent(text, NextHopSupport::default());
+    let after = convert_for_next_hop(text, NextHopSupport::default());
     assert!(after.ends_with("\r\n--z--\r\n??\r\n--x--\r\n"), "{after}");
 }
 
@@ -154,15 +158,15 @@ fn multipart_without_any_delimiter_becomes_text() {
             "Subject: \u{fc}\r\nContent-Type: multipart/mixed; boundary={boundary}\r\n\r\n\u{fc}\r\n--b\r\n\r\n\u{fc}\r\n--b--\r\n\u{fc}\r\n"
         )
     };
-    let after = sent(text("other"), NextHopSupport::default());
+    let after = convert_for_next_hop(text("other"), NextHopSupport::default());
     assert!(
         after.ends_with("\r\n\r\n=C3=BC\r\n--b\r\n\r\n=C3=BC\r\n--b--\r\n=C3=BC\r\n"),
         "{after}"
     );
     let only_last = text("b").replace("--b\r\n\r\n", "");
-    let after = sent(&only_last, NextHopSupport::default());
+    let after = convert_for_next_hop(&only_last, NextHopSupport::default());
     assert!(after.contains("\r\n\r\n=C3=BC\r\n"), "{after}");
-    let after = sent(text("b"), NextHopSupport::default());
+    let after = convert_for_next_hop(text("b"), NextHopSupport::default());
     assert!(
         after.is_ascii() && after.ends_with("\r\n--b--\r\n??\r\n"),
         "{after}"
@@ -173,8 +177,12 @@ fn multipart_without_any_delimiter_becomes_text() {
 fn long_lines_are_encoded_for_every_next_hop() {
     let html = "<b>\u{fc}</b> ".repeat(1000);
     let text = format!("Content-Type: text/html; charset=utf-8\r\n\r\n{html}\r\n");
-    for support in [NextHopSupport::default(), EIGHT_BIT, EIGHT_BIT_AND_UTF8] {
-        let after = sent(&text, support);
+    for support in [
+        NextHopSupport::default(),
+        SUPPORTS_8BITMIME,
+        SUPPORTS_8BITMIME_AND_UTF8,
+    ] {
+        let after = convert_for_next_hop(&text, support);
         assert!(after.split("\r\n").all(|line| line.len() <= 76));
         let message = MessageParser::default().parse(&after).unwrap();
         assert_eq!(message.body_html(0).unwrap(), format!("{html}\r\n"));
@@ -184,7 +192,7 @@ fn long_lines_are_encoded_for_every_next_hop() {
     let text = format!(
         "Content-Type: application/pdf\r\nContent-Transfer-Encoding: base64\r\n\r\n{line}\r\n"
     );
-    let after = sent(&text, EIGHT_BIT_AND_UTF8);
+    let after = convert_for_next_hop(&text, SUPPORTS_8BITMIME_AND_UTF8);
     assert!(after.split("\r\n").all(|line| line.len() <= 76));
     let message = MessageParser::default().parse(&after).unwrap();
     assert_eq!(message.parts[0].contents(), "ABC".repeat(1000).as_bytes());
@@ -200,7 +208,10 @@ fn signed_or_encrypted_content_is_unchanged() {
         "Content-Type: application/pkcs7-mime\r\n",
     ] {
         let sealed = format!("{head}\r\n--s\r\n\r\n{long}\r\n--s--");
-        assert_eq!(sent(&sealed, NextHopSupport::default()), sealed);
+        assert_eq!(
+            convert_for_next_hop(&sealed, NextHopSupport::default()),
+            sealed
+        );
         // The signed or encrypted content also stays unchanged when nested in a message that is
         // converted.
         let is_message = head.starts_with("DKIM");
@@ -212,7 +223,7 @@ fn signed_or_encrypted_content_is_unchanged() {
         let text = format!(
             "Content-Type: multipart/mixed; boundary=b\r\nContent-Transfer-Encoding: 8bit\r\n\r\n--b\r\n\r\n\u{fc}\r\n--b\r\n{outer}{sealed}\r\n--b--\r\n"
         );
-        let after = sent(&text, NextHopSupport::default());
+        let after = convert_for_next_hop(&text, NextHopSupport::default());
         assert!(
             after.contains(&format!("--b\r\n{outer}{sealed}\r\n--b--\r\n")),
             "{after}"
@@ -229,15 +240,18 @@ fn signed_or_encrypted_content_is_unchanged() {
 #[test]
 fn uuencode_is_masked_and_nul_is_encoded() {
     let text = "Content-Transfer-Encoding: x-uuencode\r\nContent-Disposition: attachment; filename=\u{fc}\r\n\r\nbegin 600 \u{fc}\r\n";
-    let after = sent(text, NextHopSupport::default());
+    let after = convert_for_next_hop(text, NextHopSupport::default());
     assert!(
         after.contains("filename*=utf-8''%C3%BC\r\n\r\nbegin 600 ??\r\n"),
         "{after}"
     );
-    assert_eq!(sent(&after, NextHopSupport::default()), after);
-    let after = sent(
+    assert_eq!(
+        convert_for_next_hop(&after, NextHopSupport::default()),
+        after
+    );
+    let after = convert_for_next_hop(
         "X: y\r\n\r\nNUL \0 in a text that nobody else needs to take\r\n",
-        EIGHT_BIT_AND_UTF8,
+        SUPPORTS_8BITMIME_AND_UTF8,
     );
     assert!(after.contains("NUL =00 in"), "{after}");
 }
@@ -245,7 +259,7 @@ fn uuencode_is_masked_and_nul_is_encoded() {
 #[test]
 fn a_message_within_a_message_is_converted_inside() {
     let text = "Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 8bit\r\n\r\nSubject: \u{fc}\r\n\r\n\u{fc}\r\n";
-    let after = sent(text, NextHopSupport::default());
+    let after = convert_for_next_hop(text, NextHopSupport::default());
     assert!(after.starts_with("Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 7bit\r\n\r\nSubject: =?utf-8?q?=C3=BC?=\r\n"), "{after}");
     assert!(
         after.ends_with("Content-Transfer-Encoding: quoted-printable\r\n\r\n=C3=BC\r\n"),
@@ -263,7 +277,7 @@ fn no_line_becomes_a_delimiter() {
             let text = format!(
                 "Content-Type: multipart/mixed; boundary=b\r\n\r\n--b\r\nContent-Transfer-Encoding: {encoding}\r\n\r\n{body}\r\n--b--\r\n"
             );
-            let after = sent(&text, NextHopSupport::default());
+            let after = convert_for_next_hop(&text, NextHopSupport::default());
             assert!(after.is_ascii());
             assert_eq!(after.matches("\n--b").count(), 2, "{after}");
         }
@@ -278,7 +292,7 @@ fn mbox_message_keeps_its_header() {
     let text = format!(
         "Content-Type: message/rfc822\r\n\r\n{line}Content-Type: text/plain; charset=utf-8\r\n\r\n\u{fc}\r\n"
     );
-    let after = sent(text, NextHopSupport::default());
+    let after = convert_for_next_hop(text, NextHopSupport::default());
     assert!(
         after.ends_with(&format!("\r\n\r\n{line}Content-Type: text/plain; charset=utf-8\r\nMIME-Version: 1.0\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n=C3=BC\r\n")),
         "{after}"
@@ -327,16 +341,19 @@ fn ambiguous_or_over_limit_messages_are_unchanged() {
         )
     };
     for (text, changes) in [
-        (nested(DEPTH_MAX), true),
-        (nested(DEPTH_MAX + 1), false),
+        (nested(NESTING_DEPTH_MAX), true),
+        (nested(NESTING_DEPTH_MAX + 1), false),
         (bounded(BOUNDARY_BYTES_MAX), true),
         (bounded(BOUNDARY_BYTES_MAX + 1), false),
         (parts(1000), true),
-        (parts(message::mime::PARTS_MAX as usize), false),
+        (parts(message::mime::PARTS_PER_MESSAGE_MAX as usize), false),
         (fields(message::mime::HEADER_BYTES_MAX - 100), true),
         (fields(message::mime::HEADER_BYTES_MAX + 100), false),
-        (parameters(message::mime::PARAMETERS_MAX), true),
-        (parameters(message::mime::PARAMETERS_MAX + 1), false),
+        (parameters(message::mime::PARAMETERS_PER_FIELD_MAX), true),
+        (
+            parameters(message::mime::PARAMETERS_PER_FIELD_MAX + 1),
+            false,
+        ),
         (tiny_parts(300), true),
         (tiny_parts(1000), false),
         (twice("8bit"), true),
@@ -346,12 +363,13 @@ fn ambiguous_or_over_limit_messages_are_unchanged() {
         (behind("c"), false),
         (behind("--"), true),
         (behind("--\r\n--b--"), true),
-        // Some programs end every part with a closing delimiter.
+        // A part that follows the closing delimiter makes the message ambiguous, so it is not
+        // converted. Some programs end every part with a closing delimiter.
         (behind("--\r\n--b"), false),
     ] {
         let head = &text[..text.len().min(100)];
         assert_eq!(
-            plan(text.as_bytes(), NextHopSupport::default()).is_needed(),
+            build_conversion_plan(text.as_bytes(), NextHopSupport::default()).changes_message(),
             changes,
             "{head}"
         );
@@ -360,7 +378,7 @@ fn ambiguous_or_over_limit_messages_are_unchanged() {
 
 #[test]
 fn missing_blank_line_before_body_is_added() {
-    let after = sent(
+    let after = convert_for_next_hop(
         "Received: by x\r\nSch\u{f6}n\r\nX: y\r\n",
         NextHopSupport::default(),
     );
@@ -369,13 +387,16 @@ fn missing_blank_line_before_body_is_added() {
         "{after}"
     );
     // The blank line is also added for a nested message whose only line is unterminated.
-    let after = sent(
+    let after = convert_for_next_hop(
         "Content-Type: message/rfc822\r\n\u{fc}X: ",
         NextHopSupport::default(),
     );
-    assert_eq!(sent(&after, NextHopSupport::default()), after);
+    assert_eq!(
+        convert_for_next_hop(&after, NextHopSupport::default()),
+        after
+    );
     assert!(after.starts_with("Content-Type: message/rfc822\r\n\r\nMIME-Version: 1.0\r\n"));
-    let after = sent(
+    let after = convert_for_next_hop(
         format!("{}\r\n", "\u{fc}".repeat(3000)),
         NextHopSupport::default(),
     );
@@ -404,7 +425,7 @@ fn time_is_linear_in_the_size() {
     ] {
         let text = format!("{tree}{}", one.repeat(INPUT_BYTES / one.len()));
         let start = Instant::now();
-        sent(&text, NextHopSupport::default());
+        convert_for_next_hop(&text, NextHopSupport::default());
         let took = start.elapsed();
         assert!(took < Duration::from_secs(2), "{one:?}: {took:?}");
     }
@@ -413,7 +434,7 @@ fn time_is_linear_in_the_size() {
         for head in [head, &head[..head.len() - 4]] {
             let text = format!("{head}{}", one.repeat(INPUT_BYTES / one.len()));
             let start = Instant::now();
-            sent(&text, NextHopSupport::default());
+            convert_for_next_hop(&text, NextHopSupport::default());
             let took = start.elapsed();
             assert!(took < Duration::from_secs(2), "header {one:?}: {took:?}");
         }
@@ -427,7 +448,7 @@ fn time_is_linear_in_the_size() {
                 one.repeat(50_000 / one.len())
             );
             let start = Instant::now();
-            sent(&text, NextHopSupport::default());
+            convert_for_next_hop(&text, NextHopSupport::default());
             let took = start.elapsed();
             assert!(took < Duration::from_secs(2), "{name} {one:?}: {took:?}");
         }
@@ -437,7 +458,7 @@ fn time_is_linear_in_the_size() {
     let repeated = "Content-Type:\r\n".repeat(16_000);
     let text = format!("Content-Type:{padding}\r\n{repeated}\r\n\u{fc}\r\n");
     let start = Instant::now();
-    sent(&text, NextHopSupport::default());
+    convert_for_next_hop(&text, NextHopSupport::default());
     let took = start.elapsed();
     assert!(took < Duration::from_secs(2), "repeated field: {took:?}");
 }

@@ -3,21 +3,21 @@
 use std::sync::Arc;
 
 use mail_parser::MessageParser;
-use message::mime::{Analyzer, DEPTH_MAX, NextHopSupport, Rewriter};
+use message::mime::{ConversionAnalyzer, MimeRewriter, NESTING_DEPTH_MAX, NextHopSupport};
 use proptest::prelude::*;
 use proptest::sample::select;
 
-const MIXED: &str = "Content-Type: multipart/mixed; boundary=b|";
+const MULTIPART_MIXED_HEADER: &str = "Content-Type: multipart/mixed; boundary=b|";
 const SIGNED_PART: &str = "--s|Content-Description: ü||signed ü |--s-inner|--s|";
 
-fn convert(message: &[u8], piece: usize) -> Vec<u8> {
-    let mut analyzer = Analyzer::for_next_hop(NextHopSupport::default());
+fn convert_in_chunks(message: &[u8], piece: usize) -> Vec<u8> {
+    let mut analyzer = ConversionAnalyzer::for_next_hop(NextHopSupport::default());
     message.chunks(piece).for_each(|one| analyzer.push(one));
     let plan = analyzer.finish();
-    if !plan.is_needed() {
+    if !plan.changes_message() {
         return message.to_vec();
     }
-    let mut rewriter = Rewriter::new(Arc::new(plan));
+    let mut rewriter = MimeRewriter::new(Arc::new(plan));
     let mut out: Vec<u8> = message
         .chunks(piece)
         .flat_map(|one| rewriter.push(one))
@@ -28,10 +28,10 @@ fn convert(message: &[u8], piece: usize) -> Vec<u8> {
 
 /// Converts `text` for a 7-bit next hop and checks that the result is independent of chunk size. In
 /// the input and output, `|` stands for CRLF.
-fn sent(text: &str) -> String {
+fn convert_for_next_hop(text: &str) -> String {
     let message = text.replace('|', "\r\n").into_bytes();
-    let whole = convert(&message, usize::MAX);
-    assert_eq!(convert(&message, 1), whole, "{text}");
+    let whole = convert_in_chunks(&message, usize::MAX);
+    assert_eq!(convert_in_chunks(&message, 1), whole, "{text}");
     String::from_utf8(whole).unwrap().replace("\r\n", "|")
 }
 
@@ -49,13 +49,14 @@ fn text_stays_readable_whatever_its_header_claims() {
         "Content-Type: multipart/mixed; boundary=b; boundary=c||--b||".to_owned(),
         "Content-Type: (mixed) multipart/mixed; boundary=b||--b||".to_owned(),
         "Content-Type: message/partial; id=1; number=1||".to_owned(),
-        format!("{MIXED}|"),
-        format!("{MIXED}Content-Transfer-Encoding: quoted-printable||--b||"),
-        format!("{MIXED}|--b||--bc|"),
-        format!("{MIXED}|--b||x|--b--|--b||"),
-        (0..=DEPTH_MAX).map(nested).collect::<String>() + "|",
+        format!("{MULTIPART_MIXED_HEADER}|"),
+        format!("{MULTIPART_MIXED_HEADER}Content-Transfer-Encoding: quoted-printable||--b||"),
+        format!("{MULTIPART_MIXED_HEADER}|--b||--bc|"),
+        format!("{MULTIPART_MIXED_HEADER}|--b||x|--b--|--b||"),
+        (0..=NESTING_DEPTH_MAX).map(nested).collect::<String>() + "|",
     ] {
-        let after = sent(&format!("Subject: ü|{before}Ein großes Haus am See|--b--|"));
+        let after =
+            convert_for_next_hop(&format!("Subject: ü|{before}Ein großes Haus am See|--b--|"));
         assert!(after.is_ascii(), "{after}");
         let message = after.replace('|', "\r\n");
         let message = MessageParser::default().parse(&message).unwrap();
@@ -70,13 +71,13 @@ fn text_stays_readable_whatever_its_header_claims() {
 #[test]
 fn header_lines_without_an_encoding_become_ascii() {
     assert_eq!(
-        sent("To: ü <ü@bücher.example>, \"ü\"@b.example||x|").replace("| ", " "),
+        convert_for_next_hop("To: ü <ü@bücher.example>, \"ü\"@b.example||x|").replace("| ", " "),
         "To: =?utf-8?q?=C3=BC?= <%C3%BC@xn--bcher-kva.example>, \"%C3%BC\"@b.example||x|"
     );
     let mbox = |local| {
         format!("Content-Type: message/rfc822||From {local}@b Thu Dec 17 10:00:00 2026|To: a@b||x|")
     };
-    assert_eq!(sent(&mbox("ü")), mbox("??"));
+    assert_eq!(convert_for_next_hop(&mbox("ü")), mbox("??"));
 }
 
 #[test]
@@ -84,13 +85,16 @@ fn only_the_signed_part_of_a_signed_multipart_keeps_its_bytes() {
     let signed = format!(
         "Subject: ü|Content-Type: multipart/signed; boundary=s||ü|{SIGNED_PART}Content-Description: ü||ü|--s--|ü|"
     );
-    for text in [format!("{MIXED}|--b||ü|--b|{signed}--b--|"), signed] {
-        let after = sent(&text);
+    for text in [
+        format!("{MULTIPART_MIXED_HEADER}|--b||ü|--b|{signed}--b--|"),
+        signed,
+    ] {
+        let after = convert_for_next_hop(&text);
         assert!(after.contains(SIGNED_PART), "{after}");
         assert!(after.replace(SIGNED_PART, "").is_ascii(), "{after}");
     }
     assert_eq!(
-        sent("Subject: ü|Content-Type: application/pkcs7-mime||ü|"),
+        convert_for_next_hop("Subject: ü|Content-Type: application/pkcs7-mime||ü|"),
         "Subject: =?utf-8?q?=C3=BC?=|Content-Type: application/pkcs7-mime||ü|"
     );
 }
@@ -98,16 +102,16 @@ fn only_the_signed_part_of_a_signed_multipart_keeps_its_bytes() {
 #[test]
 fn a_broken_multipart_with_a_signed_part_is_not_turned_into_text() {
     let text = format!(
-        "{MIXED}|--b||--bc|--b|Content-Type: Multipart/Signed; boundary=s||{SIGNED_PART}|x|--s--|--b--|"
+        "{MULTIPART_MIXED_HEADER}|--b||--bc|--b|Content-Type: Multipart/Signed; boundary=s||{SIGNED_PART}|x|--s--|--b--|"
     );
-    assert_eq!(sent(&text), text);
+    assert_eq!(convert_for_next_hop(&text), text);
     let text = format!(
         "Content-Type: (x) multipart/signed; boundary=s||{SIGNED_PART}Content-Type: application/pgp-signature||x|--s--|"
     );
-    assert_eq!(sent(&text), text);
+    assert_eq!(convert_for_next_hop(&text), text);
 }
 
-const PIECES: &[&[u8]] = &[
+const MESSAGE_FRAGMENTS: &[&[u8]] = &[
     b"\r\n",
     b"\r\n\r\n",
     b"\r\n--b\r\n",
@@ -139,10 +143,10 @@ proptest! {
 
     #[test]
     fn any_unsigned_message_becomes_ascii(
-        pieces in proptest::collection::vec(select(PIECES), 0..30),
+        pieces in proptest::collection::vec(select(MESSAGE_FRAGMENTS), 0..30),
         piece in 1..100_usize,
     ) {
-        let after = convert(&pieces.concat(), piece);
+        let after = convert_in_chunks(&pieces.concat(), piece);
         prop_assert!(after.is_ascii(), "{}", after.escape_ascii());
     }
 }

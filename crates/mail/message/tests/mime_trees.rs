@@ -4,21 +4,23 @@
 use std::sync::Arc;
 
 use mail_parser::{Addr, HeaderValue, MessageParser, MimeHeaders, PartType};
-use message::mime::{Analyzer, ConversionPlan, LINE_BYTES_MAX, NextHopSupport, Rewriter};
+use message::mime::{
+    ConversionAnalyzer, ConversionPlan, LINE_BYTES_MAX, MimeRewriter, NextHopSupport,
+};
 use proptest::prelude::*;
 
-fn plan(message: &[u8], support: NextHopSupport, piece: usize) -> ConversionPlan {
-    let mut analyzer = Analyzer::new(support);
+fn build_conversion_plan(message: &[u8], support: NextHopSupport, piece: usize) -> ConversionPlan {
+    let mut analyzer = ConversionAnalyzer::new(support);
     message.chunks(piece).for_each(|one| analyzer.push(one));
     analyzer.finish()
 }
 
-fn converted(message: &[u8], support: NextHopSupport, piece: usize) -> Vec<u8> {
-    let plan = plan(message, support, piece);
-    if !plan.is_needed() {
+fn convert_in_chunks(message: &[u8], support: NextHopSupport, piece: usize) -> Vec<u8> {
+    let plan = build_conversion_plan(message, support, piece);
+    if !plan.changes_message() {
         return message.to_vec();
     }
-    let mut rewriter = Rewriter::new(Arc::new(plan));
+    let mut rewriter = MimeRewriter::new(Arc::new(plan));
     let mut out: Vec<u8> = message
         .chunks(piece)
         .flat_map(|one| rewriter.push(one))
@@ -29,7 +31,7 @@ fn converted(message: &[u8], support: NextHopSupport, piece: usize) -> Vec<u8> {
 
 /// Converts for a next hop without 8BITMIME or SMTPUTF8.
 fn to_seven_bit(message: &[u8]) -> Vec<u8> {
-    converted(message, NextHopSupport::default(), usize::MAX)
+    convert_in_chunks(message, NextHopSupport::default(), usize::MAX)
 }
 
 fn collapse_whitespace(text: &str) -> String {
@@ -38,7 +40,7 @@ fn collapse_whitespace(text: &str) -> String {
 
 /// Collects everything that a mail client displays of an entity. Multiparts are split here, because
 /// mail-parser misparses some valid trees.
-fn collect_displayed(entity: &[u8], found: &mut Vec<String>) {
+fn collect_displayed_content(entity: &[u8], found: &mut Vec<String>) {
     // Prepend a field, because mail-parser fails on a part without any.
     let entity = &[b"X-Part: x\r\n", entity].concat()[..];
     let message = MessageParser::default()
@@ -76,11 +78,11 @@ fn collect_displayed(entity: &[u8], found: &mut Vec<String>) {
             }
             let end = memchr::memmem::find(rest, delimiter.as_bytes()).expect("it is closed");
             found.push("part".into());
-            collect_displayed(&rest[2..end], found);
+            collect_displayed_content(&rest[2..end], found);
         }
         found.push("end".into());
     } else if kind.is_some_and(|kind| kind.ctype() == "message") {
-        collect_displayed(&body[2..], found);
+        collect_displayed_content(&body[2..], found);
     } else {
         let message = MessageParser::default().parse(entity).expect("a part");
         found.push(match &message.parts[0].body {
@@ -92,27 +94,27 @@ fn collect_displayed(entity: &[u8], found: &mut Vec<String>) {
 
 fn displayed_content(message: &[u8]) -> Vec<String> {
     let mut found = Vec::new();
-    collect_displayed(message, &mut found);
+    collect_displayed_content(message, &mut found);
     found
 }
 
 #[derive(Clone, Debug)]
-enum Tree {
+enum MimeTree {
     Leaf { head: String, body: Vec<u8> },
-    Parts(Vec<Tree>),
-    Message(Box<Tree>),
+    Parts(Vec<MimeTree>),
+    Message(Box<MimeTree>),
 }
 
-impl Tree {
+impl MimeTree {
     /// Serializes the tree. Boundaries are numbered so that none contains another.
     fn write(&self, number: &mut u32, out: &mut Vec<u8>) {
         match self {
-            Tree::Leaf { head, body } => {
+            MimeTree::Leaf { head, body } => {
                 out.extend_from_slice(head.as_bytes());
                 out.extend_from_slice(b"\r\n");
                 out.extend_from_slice(body);
             }
-            Tree::Parts(parts) => {
+            MimeTree::Parts(parts) => {
                 *number += 1;
                 let boundary = format!("=_{number}_");
                 out.extend_from_slice(
@@ -125,7 +127,7 @@ impl Tree {
                 }
                 out.extend_from_slice(format!("\r\n--{boundary}--\r\n").as_bytes());
             }
-            Tree::Message(inner) => {
+            MimeTree::Message(inner) => {
                 out.extend_from_slice(
                     b"Content-Type: message/rfc822\r\nContent-Transfer-Encoding: 8bit\r\n\r\n",
                 );
@@ -137,7 +139,7 @@ impl Tree {
 }
 
 /// Generates a text part's header and body, with or without a charset.
-fn decode_xml_text() -> impl Strategy<Value = (String, Vec<u8>)> {
+fn any_text_part() -> impl Strategy<Value = (String, Vec<u8>)> {
     let words = prop_oneof![
         Just("\r\n".to_owned()),
         Just("--".to_owned()),
@@ -171,22 +173,22 @@ fn decode_xml_text() -> impl Strategy<Value = (String, Vec<u8>)> {
     })
 }
 
-fn leaf() -> impl Strategy<Value = Tree> {
+fn any_leaf_part() -> impl Strategy<Value = MimeTree> {
     let binary = proptest::collection::vec(1..=255_u8, 0..300);
     let binary = binary.prop_map(|bytes| {
         let bytes = bytes.into_iter().filter(|b| !matches!(b, b'\r' | b'\n' | b'-'));
         let head = "Content-Type: application/pdf\r\nContent-Disposition: attachment; filename=\"\u{dc}bersicht 1.pdf\"\r\n";
         (head.to_owned(), bytes.collect())
     });
-    prop_oneof![3 => decode_xml_text(), 1 => binary]
-        .prop_map(|(head, body)| Tree::Leaf { head, body })
+    prop_oneof![3 => any_text_part(), 1 => binary]
+        .prop_map(|(head, body)| MimeTree::Leaf { head, body })
 }
 
-fn tree() -> impl Strategy<Value = Tree> {
-    leaf().prop_recursive(4, 16, 4, |inner| {
+fn any_mime_tree() -> impl Strategy<Value = MimeTree> {
+    any_leaf_part().prop_recursive(4, 16, 4, |inner| {
         prop_oneof![
-            proptest::collection::vec(inner.clone(), 1..4).prop_map(Tree::Parts),
-            inner.prop_map(|one| Tree::Message(Box::new(one))),
+            proptest::collection::vec(inner.clone(), 1..4).prop_map(MimeTree::Parts),
+            inner.prop_map(|one| MimeTree::Message(Box::new(one))),
         ]
     })
 }
@@ -206,7 +208,7 @@ proptest! {
 
     #[test]
     fn conversion_preserves_displayed_content(
-        tree in tree(),
+        tree in any_mime_tree(),
         subject in "[a-z =?_.,\u{e4}\u{20ac}\u{4f60}]{1,90}",
         name in "[a-z\u{e4}\u{4f60}]{1,20}( [a-z\u{e4}.]{1,9}){0,3}",
         piece in 1..3000_usize,
@@ -222,7 +224,7 @@ proptest! {
         }
         prop_assert_eq!(displayed_content(&after), displayed_content(&message), "{}", String::from_utf8_lossy(&after));
         prop_assert!(to_seven_bit(&after) == after, "converting twice gives something else");
-        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after, "pieces of {piece} octets give something else");
+        prop_assert!(convert_in_chunks(&message, NextHopSupport::default(), piece) == after, "pieces of {piece} octets give something else");
     }
 
     #[test]
@@ -237,7 +239,7 @@ proptest! {
     ) {
         let message = pieces.concat();
         let after = to_seven_bit(&message);
-        prop_assert!(converted(&message, NextHopSupport::default(), piece) == after);
+        prop_assert!(convert_in_chunks(&message, NextHopSupport::default(), piece) == after);
         prop_assert!(to_seven_bit(&after) == after);
     }
 }

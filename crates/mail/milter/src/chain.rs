@@ -8,23 +8,23 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout_at};
 
-use crate::conversation::{Conversation, Decision, Next};
+use crate::conversation::{MilterConversation, MilterDecision, NextIoAction};
 use crate::limits::CHAIN_TIME_MAX;
 use crate::message::Message;
 use crate::types::{
-    Address, ChainResult, Error, Milter, MilterRun, OnFailure, SessionInfo, Verdict,
+    Address, ChainResult, Error, FailurePolicy, MilterConfig, MilterRun, SessionInfo, Verdict,
 };
 
 /// Read buffer size in bytes, enough for all changes to a typical header.
-const READ_BYTES: usize = 16 * 1024;
+const READ_BUFFER_BYTES: usize = 16 * 1024;
 
 /// Replays the SMTP session to each milter in turn; each sees the changes of the earlier ones. A
 /// rejection or discard ends the chain, but a hold does not. Takes at most [`CHAIN_TIME_MAX`].
 ///
 /// `content` must use CRLF and omit this relay's `Received` field, which filters do not expect.
 /// `bytes_max` limits the size of a replacement body.
-pub async fn filter(
-    chain: &[Milter],
+pub async fn run_milter_chain(
+    chain: &[MilterConfig],
     session: &SessionInfo<'_>,
     content: Bytes,
     bytes_max: u64,
@@ -38,8 +38,8 @@ pub async fn filter(
     };
     for milter in chain {
         let began = Instant::now();
-        let conversation = Conversation::new(session, &filtered.message, bytes_max);
-        let decision = run_milter(milter, conversation, Deadline::new(milter, end)).await;
+        let conversation = MilterConversation::new(session, &filtered.message, bytes_max);
+        let decision = run_milter(milter, conversation, MilterDeadline::new(milter, end)).await;
         let result = decision.and_then(|decision| filtered.apply_decision(decision, bytes_max));
         let verdict = effective_verdict(milter, &result);
         filtered.runs.push(MilterRun {
@@ -60,11 +60,15 @@ pub async fn filter(
 }
 
 impl ChainResult {
-    fn apply_decision(&mut self, decision: Decision, bytes_max: u64) -> Result<Verdict, Error> {
+    fn apply_decision(
+        &mut self,
+        decision: MilterDecision,
+        bytes_max: u64,
+    ) -> Result<Verdict, Error> {
         if decision.changes.is_empty() {
             return Ok(decision.verdict);
         }
-        let message = self.message.apply(&decision.changes)?;
+        let message = self.message.apply_changes(&decision.changes)?;
         // Normalizing line endings can make the body longer than the milter sent it.
         let body_bytes = message.body().len();
         if body_bytes as u64 > bytes_max && body_bytes > self.message.body().len() {
@@ -76,33 +80,34 @@ impl ChainResult {
 }
 
 /// Maps one milter's result to a verdict, applying its failure policy.
-fn effective_verdict(milter: &Milter, result: &Result<Verdict, Error>) -> Verdict {
+fn effective_verdict(milter: &MilterConfig, result: &Result<Verdict, Error>) -> Verdict {
     let name = &milter.name;
     match (result, milter.on_failure) {
         (Ok(Verdict::Hold(reason)), _) => {
             Verdict::Hold(format!("quarantined by milter {name}: {reason}"))
         }
         (Ok(verdict), _) => verdict.clone(),
-        (Err(_), OnFailure::Defer) => Verdict::Refuse(Reply::filter_unavailable()),
-        (Err(_), OnFailure::Reject) => Verdict::Refuse(Reply::filter_failed()),
-        (Err(_), OnFailure::Accept) => Verdict::Accept,
-        (Err(_), OnFailure::Hold) => Verdict::Hold(format!("milter {name} failed")),
+        (Err(_), FailurePolicy::Defer) => Verdict::Refuse(Reply::filter_unavailable()),
+        (Err(_), FailurePolicy::Reject) => Verdict::Refuse(Reply::filter_failed()),
+        (Err(_), FailurePolicy::Accept) => Verdict::Accept,
+        (Err(_), FailurePolicy::Hold) => Verdict::Hold(format!("milter {name} failed")),
     }
 }
 
-/// The deadline of one milter.
-struct Deadline<'a> {
-    milter: &'a Milter,
+/// The time by which one milter must respond. A progress packet from the milter restarts the
+/// timeout, up to the deadline of the whole milter chain.
+struct MilterDeadline<'a> {
+    milter: &'a MilterConfig,
     began: Instant,
     due: Instant,
     /// The deadline of the whole chain.
     chain_deadline: Instant,
 }
 
-impl Deadline<'_> {
-    fn new(milter: &Milter, end: Instant) -> Deadline<'_> {
+impl MilterDeadline<'_> {
+    fn new(milter: &MilterConfig, end: Instant) -> MilterDeadline<'_> {
         let began = Instant::now();
-        let mut deadline = Deadline {
+        let mut deadline = MilterDeadline {
             milter,
             began,
             due: began,
@@ -117,10 +122,10 @@ impl Deadline<'_> {
         self.due = self.chain_deadline.min(Instant::now() + timeout);
     }
 
-    async fn within<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+    async fn run_with_timeout<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
         let late = || Error::TimedOut(self.began.elapsed());
-        // `timeout_at` never interrupts work that is immediately ready, such as reading from a
-        // milter that sends without pause.
+        // Check the deadline first, because `timeout_at` never interrupts work that is immediately
+        // ready, such as reading from a milter that sends without pause.
         if Instant::now() >= self.due {
             return Err(late());
         }
@@ -129,22 +134,25 @@ impl Deadline<'_> {
 }
 
 async fn run_milter(
-    milter: &Milter,
-    conversation: Conversation<'_>,
-    deadline: Deadline<'_>,
-) -> Result<Decision, Error> {
+    milter: &MilterConfig,
+    conversation: MilterConversation<'_>,
+    deadline: MilterDeadline<'_>,
+) -> Result<MilterDecision, Error> {
     let unreached = |error| Error::Connect(milter.address.clone(), error);
     match &milter.address {
         Address::Tcp(address) => {
-            let socket = deadline.within(TcpStream::connect(address.as_str())).await;
+            let socket = deadline
+                .run_with_timeout(TcpStream::connect(address.as_str()))
+                .await;
             let socket = socket.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
             let socket = socket.map_err(unreached)?;
-            // Writes are already batched. Ignore a failure, which only costs speed.
+            // Disable Nagle's algorithm, because writes are already batched. Ignore a failure,
+            // which only costs speed.
             let _ = socket.set_nodelay(true);
             drive_conversation(socket, conversation, deadline).await
         }
         Address::Unix(path) => {
-            let socket = deadline.within(UnixStream::connect(path)).await?;
+            let socket = deadline.run_with_timeout(UnixStream::connect(path)).await?;
             drive_conversation(socket.map_err(unreached)?, conversation, deadline).await
         }
     }
@@ -152,28 +160,32 @@ async fn run_milter(
 
 async fn drive_conversation(
     mut socket: impl AsyncRead + AsyncWrite + Unpin,
-    mut conversation: Conversation<'_>,
-    mut deadline: Deadline<'_>,
-) -> Result<Decision, Error> {
-    let mut buffer = Vec::with_capacity(READ_BYTES);
+    mut conversation: MilterConversation<'_>,
+    mut deadline: MilterDeadline<'_>,
+) -> Result<MilterDecision, Error> {
+    let mut buffer = Vec::with_capacity(READ_BUFFER_BYTES);
     loop {
-        match conversation.drain()? {
-            Next::Write(bytes) => {
-                let written = deadline.within(socket.write_all(&bytes)).await?;
+        match conversation.next_action()? {
+            NextIoAction::Write(bytes) => {
+                let written = deadline.run_with_timeout(socket.write_all(&bytes)).await?;
                 written.map_err(Error::Broken)?;
             }
-            Next::Read => {
+            NextIoAction::Read => {
                 buffer.clear();
-                let read = deadline.within(socket.read_buf(&mut buffer)).await?;
+                let read = deadline
+                    .run_with_timeout(socket.read_buf(&mut buffer))
+                    .await?;
                 if read.map_err(Error::Broken)? == 0 {
-                    return Err(conversation.closed_error());
+                    return Err(conversation.error_for_closed_connection());
                 }
                 conversation.feed(&buffer);
             }
-            Next::Progress => deadline.restart(),
-            Next::Done(decision) => {
+            NextIoAction::Progress => deadline.restart(),
+            NextIoAction::Done(decision) => {
                 // The verdict stands even if sending QUIT fails.
-                let _ = deadline.within(socket.write_all(Conversation::QUIT)).await;
+                let _ = deadline
+                    .run_with_timeout(socket.write_all(MilterConversation::QUIT_PACKET))
+                    .await;
                 return Ok(decision);
             }
         }

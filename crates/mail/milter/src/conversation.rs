@@ -5,76 +5,76 @@ use bytes::{Bytes, BytesMut};
 use message::Reply;
 
 use crate::limits::{BODY_PACKET_BYTES_MAX, FIELD_BYTES_MAX, HEADER_CHANGES_BYTES_MAX};
-use crate::message::{Change, Message};
+use crate::message::{Message, MessageChange};
 use crate::packet::{self, Response, option};
-use crate::refusal;
+use crate::sanitize;
 use crate::types::{Error, SessionInfo, Verdict};
 
 mod steps;
 
-use steps::Step;
+use steps::ProtocolStep;
 
 /// The range of supported protocol versions.
-const VERSION_MIN: u32 = 2;
-const VERSION_MAX: u32 = 6;
+const PROTOCOL_VERSION_MIN: u32 = 2;
+const PROTOCOL_VERSION_MAX: u32 = 6;
 
-/// A conversation with a milter. Call [`Conversation::drain`] until it gives [`Next::Done`] or an
-/// error.
+/// A conversation with a milter. Call [`MilterConversation::next_action`] until it gives
+/// [`NextIoAction::Done`] or an error.
 #[derive(Debug)]
-pub struct Conversation<'a> {
+pub struct MilterConversation<'a> {
     session: &'a SessionInfo<'a>,
     message: &'a Message,
     body_bytes_max: u64,
     /// The step that is sent next, or whose reply is awaited.
-    step: Step,
+    step: ProtocolStep,
     awaits_reply: bool,
     version: u32,
     options: u32,
     /// The macro lists that the milter requested, by stage number.
     macros: Vec<(u32, Bytes)>,
     input: BytesMut,
-    changes: Vec<Change>,
+    changes: Vec<MessageChange>,
     /// Total bytes of the header change packets received.
     changes_bytes: usize,
     body: Option<Vec<u8>>,
     quarantine: Option<String>,
 }
 
-/// The next I/O action that the caller of a `Conversation` must perform.
+/// The next I/O action that the caller of a `MilterConversation` must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Next {
+pub enum NextIoAction {
     /// Write these bytes to the milter.
     Write(Vec<u8>),
-    /// Wait for input, and give it to [`Conversation::feed`].
+    /// Wait for input, and give it to [`MilterConversation::feed`].
     Read,
     /// The milter reported progress, which restarts its timeout.
     Progress,
-    /// Write [`Conversation::QUIT`] and close.
-    Done(Decision),
+    /// Write [`MilterConversation::QUIT_PACKET`] and close.
+    Done(MilterDecision),
 }
 
 /// A milter's verdict and its changes to the message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Decision {
+pub struct MilterDecision {
     /// The milter's verdict.
     pub verdict: Verdict,
-    /// Changes for [`Message::apply`]. Empty if the message is rejected or discarded.
-    pub changes: Vec<Change>,
+    /// Changes for [`Message::apply_changes`]. Empty if the message is rejected or discarded.
+    pub changes: Vec<MessageChange>,
 }
 
-impl<'a> Conversation<'a> {
+impl<'a> MilterConversation<'a> {
     /// The packet that ends a conversation.
-    pub const QUIT: &'static [u8] = b"\0\0\0\x01Q";
+    pub const QUIT_PACKET: &'static [u8] = b"\0\0\0\x01Q";
 
     /// Starts a conversation. `body_bytes_max` limits the size of a replacement body.
     pub fn new(session: &'a SessionInfo<'a>, message: &'a Message, body_bytes_max: u64) -> Self {
-        Conversation {
+        MilterConversation {
             session,
             message,
             body_bytes_max,
-            step: Step::Negotiate,
+            step: ProtocolStep::Negotiate,
             awaits_reply: false,
-            version: VERSION_MAX,
+            version: PROTOCOL_VERSION_MAX,
             options: 0,
             macros: Vec::new(),
             input: BytesMut::new(),
@@ -91,9 +91,9 @@ impl<'a> Conversation<'a> {
     }
 
     /// Returns the error to report if the milter closes the connection now.
-    pub fn closed_error(&self) -> Error {
+    pub fn error_for_closed_connection(&self) -> Error {
         match self.step {
-            Step::Negotiate => Error::NotNegotiated,
+            ProtocolStep::Negotiate => Error::NotNegotiated,
             _ => Error::Closed,
         }
     }
@@ -102,11 +102,11 @@ impl<'a> Conversation<'a> {
     ///
     /// # Errors
     /// Fails if the milter violates the protocol or a limit, which ends the conversation.
-    pub fn drain(&mut self) -> Result<Next, Error> {
+    pub fn next_action(&mut self) -> Result<NextIoAction, Error> {
         while self.awaits_reply {
             let Some((response, size)) = packet::read_packet(&mut self.input, self.body_bytes_max)?
             else {
-                return Ok(Next::Read);
+                return Ok(NextIoAction::Read);
             };
             if let Some(next) = self.handle_response(response, size)? {
                 return Ok(next);
@@ -119,73 +119,88 @@ impl<'a> Conversation<'a> {
                 let text = format!("a header field has more than {FIELD_BYTES_MAX} octets");
                 let verdict = Verdict::Refuse(Reply::header_too_large().with_text(text));
                 let changes = Vec::new();
-                return Ok(Next::Done(Decision { verdict, changes }));
+                return Ok(NextIoAction::Done(MilterDecision { verdict, changes }));
             }
             self.awaits_reply = self.write_step(&mut out);
             if !self.awaits_reply {
                 self.step = self.next_step();
             }
         }
-        Ok(Next::Write(out))
+        Ok(NextIoAction::Write(out))
     }
 
-    fn handle_response(&mut self, response: Response, size: usize) -> Result<Option<Next>, Error> {
-        let at_end = self.step == Step::End;
+    fn handle_response(
+        &mut self,
+        response: Response,
+        size: usize,
+    ) -> Result<Option<NextIoAction>, Error> {
+        let at_end = self.step == ProtocolStep::End;
         let verdict = match response {
-            Response::Progress => return Ok(Some(Next::Progress)),
+            Response::Progress => return Ok(Some(NextIoAction::Progress)),
             Response::Negotiated {
                 version,
                 options,
                 macros,
-            } if self.step == Step::Negotiate => {
-                if !(VERSION_MIN..=VERSION_MAX).contains(&version) {
+            } if self.step == ProtocolStep::Negotiate => {
+                if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION_MAX).contains(&version) {
                     return Err(Error::Version(version));
                 }
                 (self.version, self.options, self.macros) = (version, options, macros);
-                return Ok(self.go_to(Step::Connect));
+                return Ok(self.advance_to_step(ProtocolStep::Connect));
             }
-            _ if self.step == Step::Negotiate => {
+            _ if self.step == ProtocolStep::Negotiate => {
                 return Err(Error::Protocol("no answer to the negotiation"));
             }
             Response::Negotiated { .. } => return Err(Error::Protocol("a second negotiation")),
-            Response::Continue if !at_end => return Ok(self.go_to(self.next_step())),
-            Response::Skip if !at_end => return Ok(self.go_to(self.next_step_kind())),
+            Response::Continue if !at_end => return Ok(self.advance_to_step(self.next_step())),
+            Response::Skip if !at_end => return Ok(self.advance_to_step(self.next_step_kind())),
             Response::Quarantine(reason) => {
-                self.quarantine = Some(refusal::sanitize_reason(&reason));
+                self.quarantine = Some(sanitize::sanitize_reason(&reason));
                 return Ok(None);
             }
             Response::Header(_) | Response::Body(_) if !at_end => {
                 return Err(Error::Protocol("a change before the end of the message"));
             }
-            Response::Header(change) => return self.change_header(change, size).map(|()| None),
-            Response::Body(part) => return self.change_body(&part).map(|()| None),
+            Response::Header(change) => {
+                return self.record_header_change(change, size).map(|()| None);
+            }
+            Response::Body(part) => return self.append_replacement_body(&part).map(|()| None),
             Response::Continue | Response::Skip | Response::Accept => {
-                return Ok(Some(Next::Done(self.accepting_decision())));
+                return Ok(Some(NextIoAction::Done(self.take_accept_decision())));
             }
             Response::Discard => Verdict::Discard,
-            Response::Reject => self.rejection(Reply::filter_rejected()),
-            Response::Defer => self.rejection(Reply::filter_deferred()),
-            Response::Reply(text) => self.rejection(refusal::parse_reply(&text)?),
+            Response::Reject => self.rejection_verdict(Reply::filter_rejected()),
+            Response::Defer => self.rejection_verdict(Reply::filter_deferred()),
+            Response::Reply(text) => {
+                self.rejection_verdict(sanitize::parse_rejection_reply(&text)?)
+            }
         };
         let changes = Vec::new();
-        Ok(Some(Next::Done(Decision { verdict, changes })))
+        Ok(Some(NextIoAction::Done(MilterDecision {
+            verdict,
+            changes,
+        })))
     }
 
-    fn go_to(&mut self, step: Step) -> Option<Next> {
+    fn advance_to_step(&mut self, step: ProtocolStep) -> Option<NextIoAction> {
         (self.step, self.awaits_reply) = (step, false);
         None
     }
 
-    fn change_header(&mut self, mut change: Change, size: usize) -> Result<(), Error> {
+    fn record_header_change(
+        &mut self,
+        mut change: MessageChange,
+        size: usize,
+    ) -> Result<(), Error> {
         self.changes_bytes += size;
         if self.changes_bytes > HEADER_CHANGES_BYTES_MAX {
             let max = HEADER_CHANGES_BYTES_MAX as u64;
             return Err(Error::TooLarge("changes to the header", max));
         }
-        if let Change::Add { value, .. }
-        | Change::Insert { value, .. }
-        | Change::Replace { value, .. } = &mut change
-            && self.options & option::LEADING_SPACE == 0
+        if let MessageChange::Add { value, .. }
+        | MessageChange::Insert { value, .. }
+        | MessageChange::Replace { value, .. } = &mut change
+            && self.options & option::KEEP_HEADER_LEADING_SPACE == 0
         {
             *value = [b" ", &value[..]].concat().into();
         }
@@ -193,7 +208,7 @@ impl<'a> Conversation<'a> {
         Ok(())
     }
 
-    fn change_body(&mut self, part: &[u8]) -> Result<(), Error> {
+    fn append_replacement_body(&mut self, part: &[u8]) -> Result<(), Error> {
         let body = self.body.get_or_insert_default();
         if (body.len() + part.len()) as u64 > self.body_bytes_max {
             return Err(Error::TooLarge("a body", self.body_bytes_max));
@@ -202,11 +217,15 @@ impl<'a> Conversation<'a> {
         Ok(())
     }
 
-    fn accepting_decision(&mut self) -> Decision {
+    fn take_accept_decision(&mut self) -> MilterDecision {
         let mut changes = std::mem::take(&mut self.changes);
-        changes.extend(self.body.take().map(|body| Change::Body(body.into())));
+        changes.extend(
+            self.body
+                .take()
+                .map(|body| MessageChange::Body(body.into())),
+        );
         let held = self.quarantine.take();
-        Decision {
+        MilterDecision {
             verdict: held.map_or(Verdict::Accept, Verdict::Hold),
             changes,
         }
@@ -214,11 +233,12 @@ impl<'a> Conversation<'a> {
 
     /// Builds a rejection verdict. The one SMTP reply after the content applies to all recipients
     /// (RFC 5321 section 4.2.5), so the text names the recipient that the milter rejected.
-    fn rejection(&self, reply: Reply) -> Verdict {
+    fn rejection_verdict(&self, reply: Reply) -> Verdict {
         let recipients = &self.session.envelope.recipients;
         Verdict::Refuse(match self.step {
-            Step::Rcpt(number) if recipients.len() > 1 => {
-                let recipient = refusal::printable(recipients[number].to_string().as_bytes());
+            ProtocolStep::Rcpt(number) if recipients.len() > 1 => {
+                let recipient =
+                    sanitize::to_printable_ascii(recipients[number].to_string().as_bytes());
                 let text = format!(
                     "no recipient gets this message, because of <{recipient}>: {}",
                     reply.text

@@ -7,7 +7,7 @@ use crate::types::SessionInfo;
 
 /// The steps that have macros, numbered as in a milter's macro requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Stage {
+pub(crate) enum MacroStage {
     Connect = 0,
     Helo = 1,
     Mail = 2,
@@ -17,17 +17,17 @@ pub(crate) enum Stage {
     EndOfHeader = 6,
 }
 
-impl Stage {
+impl MacroStage {
     /// Returns the macros sent to a milter that requests none.
     pub fn default_macros(self) -> &'static str {
         match self {
-            Stage::Connect => {
+            MacroStage::Connect => {
                 "j v _ {daemon_name} {client_addr} {client_port} {client_name} {client_ptr} {client_resolve}"
             }
-            Stage::Helo => "{tls_version} {cipher}",
-            Stage::Mail => "i {auth_authen} {auth_type} {mail_addr} {mail_host} {mail_mailer}",
-            Stage::Rcpt => "i {rcpt_addr} {rcpt_host} {rcpt_mailer}",
-            Stage::Data | Stage::EndOfHeader | Stage::End => "i",
+            MacroStage::Helo => "{tls_version} {cipher}",
+            MacroStage::Mail => "i {auth_authen} {auth_type} {mail_addr} {mail_host} {mail_mailer}",
+            MacroStage::Rcpt => "i {rcpt_addr} {rcpt_host} {rcpt_mailer}",
+            MacroStage::Data | MacroStage::EndOfHeader | MacroStage::End => "i",
         }
     }
 }
@@ -45,7 +45,7 @@ pub(crate) fn write(
     for name in names.split([' ', ',', '\t']) {
         let bare = name.strip_prefix('{').and_then(|n| n.strip_suffix('}'));
         if known.iter().all(|(other, _)| *other != name)
-            && let Some(value) = value(bare.unwrap_or(name), session, recipient)
+            && let Some(value) = macro_value(bare.unwrap_or(name), session, recipient)
         {
             known.push((name, value));
         }
@@ -56,13 +56,17 @@ pub(crate) fn write(
     packet::write(out, b'D', |out| {
         out.push(letter);
         for (name, value) in known {
-            packet::string(out, name);
-            packet::string(out, value);
+            packet::write_nul_terminated(out, name);
+            packet::write_nul_terminated(out, value);
         }
     });
 }
 
-fn value(name: &str, session: &SessionInfo<'_>, recipient: Option<&Mailbox>) -> Option<String> {
+fn macro_value(
+    name: &str,
+    session: &SessionInfo<'_>,
+    recipient: Option<&Mailbox>,
+) -> Option<String> {
     let sender = session.envelope.return_path.mailbox();
     let client_name = session.client_name.unwrap_or("unknown");
     Some(match name {

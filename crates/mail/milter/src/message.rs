@@ -21,7 +21,7 @@ pub struct Message {
 /// One change to a message. A value is all that follows the colon, with its leading space. Names
 /// are compared without regard to case.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Change {
+pub enum MessageChange {
     /// Appends a header field.
     Add {
         /// The field name.
@@ -49,7 +49,7 @@ pub enum Change {
     },
     /// Deletes a header field, if it exists.
     Delete {
-        /// The 1-based index among fields of this name, as for [`Change::Replace`].
+        /// The 1-based index among fields of this name, as for [`MessageChange::Replace`].
         occurrence: u32,
         /// The field name.
         name: Bytes,
@@ -63,7 +63,7 @@ impl Message {
     /// 2.1).
     pub fn new(mut content: Bytes) -> Message {
         let mut end = 0;
-        while let Some(length) = field_length(&content[end..]) {
+        while let Some(length) = first_field_len(&content[end..]) {
             end += length;
         }
         if content[end..].starts_with(b"\r\n") {
@@ -86,13 +86,13 @@ impl Message {
     }
 
     /// Returns the total size in bytes.
-    pub fn size(&self) -> u64 {
+    pub fn size_bytes(&self) -> u64 {
         (self.header.len() + self.body.len()) as u64
     }
 
     /// Returns the field that starts at byte offset `at` of the header.
     pub(crate) fn field_at(&self, at: usize) -> Option<Bytes> {
-        let length = field_length(&self.header[at..])?;
+        let length = first_field_len(&self.header[at..])?;
         Some(self.header.slice(at..at + length))
     }
 
@@ -102,7 +102,7 @@ impl Message {
     /// # Errors
     /// Fails if a field name is invalid, or the header grows by more than
     /// [`HEADER_GROWTH_BYTES_MAX`].
-    pub fn apply(&self, changes: &[Change]) -> Result<Message, Error> {
+    pub fn apply_changes(&self, changes: &[MessageChange]) -> Result<Message, Error> {
         if changes.is_empty() {
             return Ok(self.clone());
         }
@@ -110,17 +110,17 @@ impl Message {
         let mut body = self.body.clone();
         for change in changes {
             match change {
-                Change::Add { name, value } => fields.insert(usize::MAX, name, value)?,
-                Change::Insert { index, name, value } => {
+                MessageChange::Add { name, value } => fields.insert(usize::MAX, name, value)?,
+                MessageChange::Insert { index, name, value } => {
                     fields.insert(*index as usize, name, value)?;
                 }
-                Change::Replace {
+                MessageChange::Replace {
                     occurrence,
                     name,
                     value,
                 } => fields.replace(*occurrence, name, value)?,
-                Change::Delete { occurrence, name } => fields.delete(*occurrence, name),
-                Change::Body(new) => body = normalize_line_endings(new),
+                MessageChange::Delete { occurrence, name } => fields.delete(*occurrence, name),
+                MessageChange::Body(new) => body = normalize_line_endings(new),
             }
         }
         let header = fields.into_header();
@@ -134,15 +134,15 @@ impl Message {
 
 /// Returns the length in bytes of the field at the start of `text`, including continuation lines
 /// (RFC 5322 section 2.2.3).
-fn field_length(text: &[u8]) -> Option<usize> {
-    let field = message::header::fields(text).next()?.whole;
+fn first_field_len(text: &[u8]) -> Option<usize> {
+    let field = message::header::split_fields(text).next()?.whole;
     field_name(&field[..memchr(b'\n', field)?])?;
     // An unterminated last line is not part of the field.
     Some(memrchr(b'\n', field)? + 1)
 }
 
 /// Splits `text` into lines without their line endings.
-fn lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_lines(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split_inclusive(|byte| *byte == b'\n').map(|line| {
         let last = line.iter().rposition(|b| !matches!(b, b'\r' | b'\n'));
         &line[..last.map_or(0, |last| last + 1)]
@@ -158,6 +158,6 @@ fn write_line(line: &[u8], out: &mut Vec<u8>) {
 
 fn normalize_line_endings(body: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(body.len() + 2);
-    lines(body).for_each(|line| write_line(line, &mut out));
+    split_lines(body).for_each(|line| write_line(line, &mut out));
     out.into()
 }

@@ -5,7 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use memchr::memchr;
 
 use crate::limits::PACKET_BYTES_MAX;
-use crate::message::Change;
+use crate::message::MessageChange;
 use crate::types::Error;
 
 /// Action flags: the changes that a milter may make.
@@ -16,20 +16,21 @@ pub(crate) mod action {
     const QUARANTINE: u32 = 0x20;
     const SET_MACROS: u32 = 0x100;
     /// The actions offered to a milter: all that do not change the envelope.
-    pub const OFFERED: u32 = ADD_HEADERS | CHANGE_BODY | CHANGE_HEADERS | QUARANTINE | SET_MACROS;
+    pub const OFFERED_FLAGS: u32 =
+        ADD_HEADERS | CHANGE_BODY | CHANGE_HEADERS | QUARANTINE | SET_MACROS;
 }
 
 /// Protocol flags, with which a milter opts out of steps and replies.
 pub(crate) mod option {
-    pub const NO_CONNECT: u32 = 0x01;
-    pub const NO_HELO: u32 = 0x02;
-    pub const NO_MAIL: u32 = 0x04;
-    pub const NO_RCPT: u32 = 0x08;
-    pub const NO_BODY: u32 = 0x10;
-    pub const NO_HEADERS: u32 = 0x20;
-    pub const NO_END_OF_HEADER: u32 = 0x40;
+    pub const SKIP_CONNECT: u32 = 0x01;
+    pub const SKIP_HELO: u32 = 0x02;
+    pub const SKIP_MAIL: u32 = 0x04;
+    pub const SKIP_RCPT: u32 = 0x08;
+    pub const SKIP_BODY: u32 = 0x10;
+    pub const SKIP_HEADERS: u32 = 0x20;
+    pub const SKIP_END_OF_HEADER: u32 = 0x40;
     pub const NO_REPLY_TO_HEADERS: u32 = 0x80;
-    pub const NO_DATA: u32 = 0x200;
+    pub const SKIP_DATA: u32 = 0x200;
     pub const NO_REPLY_TO_CONNECT: u32 = 0x1000;
     pub const NO_REPLY_TO_HELO: u32 = 0x2000;
     pub const NO_REPLY_TO_MAIL: u32 = 0x4000;
@@ -38,7 +39,7 @@ pub(crate) mod option {
     pub const NO_REPLY_TO_END_OF_HEADER: u32 = 0x4_0000;
     pub const NO_REPLY_TO_BODY: u32 = 0x8_0000;
     /// Header values keep the space after the colon, in both directions.
-    pub const LEADING_SPACE: u32 = 0x10_0000;
+    pub const KEEP_HEADER_LEADING_SPACE: u32 = 0x10_0000;
     /// The protocol flags offered to a milter: all flags of version 6. They include flags without a
     /// constant here, for the "skip" reply and for unknown commands and rejected recipients,
     /// neither of which is ever sent.
@@ -46,21 +47,21 @@ pub(crate) mod option {
 }
 
 /// Size of the length prefix in bytes.
-const LENGTH_BYTES: usize = 4;
+const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// Writes one packet. `fill` appends its data.
 pub(crate) fn write(out: &mut Vec<u8>, letter: u8, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; LENGTH_BYTES]);
+    out.extend_from_slice(&[0; LENGTH_PREFIX_BYTES]);
     out.push(letter);
     fill(out);
-    let length = u32::try_from(out.len() - start - LENGTH_BYTES).unwrap_or(u32::MAX);
-    out[start..start + LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
+    let length = u32::try_from(out.len() - start - LENGTH_PREFIX_BYTES).unwrap_or(u32::MAX);
+    out[start..start + LENGTH_PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
 }
 
 /// Writes a NUL-terminated string. Embedded NULs become spaces, so that they cannot hide text from
 /// the milter.
-pub(crate) fn string(out: &mut Vec<u8>, text: impl AsRef<[u8]>) {
+pub(crate) fn write_nul_terminated(out: &mut Vec<u8>, text: impl AsRef<[u8]>) {
     let bytes = text.as_ref().iter();
     out.extend(bytes.map(|byte| if *byte == 0 { b' ' } else { *byte }));
     out.push(0);
@@ -76,7 +77,8 @@ pub(crate) enum Response {
         macros: Vec<(u32, Bytes)>,
     },
     Continue,
-    /// Skip the remaining steps of this kind.
+    /// The milter asks to skip the remaining steps of the current kind, such as the remaining body
+    /// chunks.
     Skip,
     Progress,
     Accept,
@@ -88,7 +90,7 @@ pub(crate) enum Response {
     Quarantine(Bytes),
     /// A header change, with the value as sent. The options determine whether a leading space is
     /// added.
-    Header(Change),
+    Header(MessageChange),
     /// A chunk of the replacement body.
     Body(Bytes),
 }
@@ -99,7 +101,7 @@ pub(crate) fn read_packet(
     input: &mut BytesMut,
     body_bytes_max: u64,
 ) -> Result<Option<(Response, usize)>, Error> {
-    let Some((length, rest)) = input.split_first_chunk::<LENGTH_BYTES>() else {
+    let Some((length, rest)) = input.split_first_chunk::<LENGTH_PREFIX_BYTES>() else {
         return Ok(None);
     };
     let Some(size) = (u32::from_be_bytes(*length) as usize).checked_sub(1) else {
@@ -119,20 +121,21 @@ pub(crate) fn read_packet(
     if data.len() < size {
         return Ok(None);
     }
-    input.advance(LENGTH_BYTES + 1);
-    let response = parse(letter, PacketData(input.split_to(size).freeze()))?;
-    Ok(Some((response, LENGTH_BYTES + 1 + size)))
+    input.advance(LENGTH_PREFIX_BYTES + 1);
+    let response = parse(letter, PacketReader(input.split_to(size).freeze()))?;
+    Ok(Some((response, LENGTH_PREFIX_BYTES + 1 + size)))
 }
 
-fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
+fn parse(letter: u8, mut data: PacketReader) -> Result<Response, Error> {
     Ok(match letter {
         b'O' => {
             // Ignore the requested actions: rspamd requests all of them, but uses only those it is
             // configured for.
-            let (version, _actions, options) = (data.number()?, data.number()?, data.number()?);
+            let (version, _actions, options) =
+                (data.read_u32()?, data.read_u32()?, data.read_u32()?);
             let mut macros = Vec::new();
             while !data.0.is_empty() {
-                macros.push((data.number()?, data.string()?));
+                macros.push((data.read_u32()?, data.read_string()?));
             }
             Response::Negotiated {
                 version,
@@ -148,23 +151,24 @@ fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
         b'r' => Response::Reject,
         // Tempfail, "shut down the SMTP connection" and "fail the connection" all defer.
         b't' | b'4' | b'f' => Response::Defer,
-        b'y' => Response::Reply(data.text()),
-        b'q' => Response::Quarantine(data.text()),
-        b'h' => Response::Header(Change::Add {
-            name: data.string()?,
-            value: data.string()?,
+        b'y' => Response::Reply(data.read_final_string()),
+        b'q' => Response::Quarantine(data.read_final_string()),
+        b'h' => Response::Header(MessageChange::Add {
+            name: data.read_string()?,
+            value: data.read_string()?,
         }),
-        b'i' => Response::Header(Change::Insert {
-            index: data.number()?,
-            name: data.string()?,
-            value: data.string()?,
+        b'i' => Response::Header(MessageChange::Insert {
+            index: data.read_u32()?,
+            name: data.read_string()?,
+            value: data.read_string()?,
         }),
         b'm' => {
-            let (occurrence, name, value) = (data.number()?, data.string()?, data.string()?);
+            let (occurrence, name, value) =
+                (data.read_u32()?, data.read_string()?, data.read_string()?);
             Response::Header(if value.is_empty() {
-                Change::Delete { occurrence, name }
+                MessageChange::Delete { occurrence, name }
             } else {
-                Change::Replace {
+                MessageChange::Replace {
                     occurrence,
                     name,
                     value,
@@ -180,23 +184,24 @@ fn parse(letter: u8, mut data: PacketData) -> Result<Response, Error> {
 }
 
 /// A cursor over a packet's remaining data.
-struct PacketData(Bytes);
+struct PacketReader(Bytes);
 
-impl PacketData {
-    fn number(&mut self) -> Result<u32, Error> {
+impl PacketReader {
+    fn read_u32(&mut self) -> Result<u32, Error> {
         let number = self.0.try_get_u32();
         number.map_err(|_| Error::Protocol("a packet that is cut short"))
     }
 
-    fn string(&mut self) -> Result<Bytes, Error> {
+    fn read_string(&mut self) -> Result<Bytes, Error> {
         let end = memchr(0, &self.0).ok_or(Error::Protocol("a string without an end"))?;
         let string = self.0.split_to(end);
         self.0.advance(1);
         Ok(string)
     }
 
-    /// Reads a string whose NUL may be missing, so that the verdict still applies.
-    fn text(mut self) -> Bytes {
-        self.string().unwrap_or(self.0)
+    /// Reads the packet's last string. Tolerates a missing NUL terminator, so that the milter's
+    /// verdict still applies.
+    fn read_final_string(mut self) -> Bytes {
+        self.read_string().unwrap_or(self.0)
     }
 }

@@ -40,7 +40,7 @@ impl fmt::Display for Address {
 
 /// How to handle a message when a milter fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum OnFailure {
+pub enum FailurePolicy {
     /// Reject the message temporarily, so that the client retries later.
     #[default]
     Defer,
@@ -54,13 +54,13 @@ pub enum OnFailure {
 
 /// One milter of a chain.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Milter {
+pub struct MilterConfig {
     /// A human-readable name.
     pub name: String,
     /// The milter's address.
     pub address: Address,
     /// What to do if the milter gives no verdict.
-    pub on_failure: OnFailure,
+    pub on_failure: FailurePolicy,
     /// Timeout for the whole conversation, including connecting. Each progress packet restarts it.
     pub timeout: Duration,
 }

@@ -5,12 +5,12 @@ use std::num::NonZeroU32;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use crate::verifier::{hmac_sha256, salted};
+use crate::verifier::{hmac_sha256, salted_password};
 use crate::{Mechanism, Secret, scram};
 
 /// Maximum number of SCRAM iterations that a server may request. That many take about 20 ms on a
 /// thread that also delivers other tenants' mail. RFC 7677 section 4 recommends at least 4,096.
-const ITERATIONS_MAX: u32 = 100_000;
+const SCRAM_ITERATIONS_MAX: u32 = 100_000;
 
 /// The credentials that a client logs in with.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -42,7 +42,7 @@ pub enum ExchangeError {
     ServerNotVerified,
     /// The server requested too many SCRAM iterations.
     #[error(
-        "the server asks for {0} SCRAM iterations (limit: {ITERATIONS_MAX}); lower the count on the server"
+        "the server asks for {0} SCRAM iterations (limit: {SCRAM_ITERATIONS_MAX}); lower the count on the server"
     )]
     TooManyIterations(u32),
 }
@@ -62,7 +62,11 @@ pub enum MechanismSelection {
 impl Credentials {
     /// The mechanisms that can use these credentials, in the order in which to try them.
     /// `offered` lists the server's mechanisms, separated by spaces.
-    pub fn candidates(&self, offered: &str, selection: MechanismSelection) -> Vec<Mechanism> {
+    pub fn candidate_mechanisms(
+        &self,
+        offered: &str,
+        selection: MechanismSelection,
+    ) -> Vec<Mechanism> {
         let mut usable = match self {
             Credentials::Password { .. } => {
                 vec![Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login]
@@ -138,12 +142,12 @@ impl Exchange {
                 (ClientState::Sent, Some(response))
             }
             Mechanism::OAuthBearer => {
-                let username = scram::escape(username);
+                let username = scram::escape_username(username);
                 let response = format!("n,a={username},\x01auth=Bearer {text}\x01\x01");
                 (ClientState::BearerSent, Some(response))
             }
             Mechanism::ScramSha256 => {
-                let username = scram::escape(&crate::saslprep_or_raw(username));
+                let username = scram::escape_username(&crate::saslprep_or_raw(username));
                 let bare = format!("n={username},r={nonce}");
                 let first = format!("n,,{bare}");
                 let state = ClientState::AwaitServerFirst {
@@ -161,7 +165,7 @@ impl Exchange {
     ///
     /// # Errors
     /// Fails if the challenge is invalid or the server's proof is wrong.
-    pub fn challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, ExchangeError> {
+    pub fn respond_to_challenge(&mut self, bytes: &[u8]) -> Result<Vec<u8>, ExchangeError> {
         match std::mem::replace(&mut self.state, ClientState::Sent) {
             // Ignore the prompt text, which varies between servers.
             ClientState::SendUsername(username, password) => {
@@ -175,7 +179,7 @@ impl Exchange {
                 nonce,
             } => {
                 let text = std::str::from_utf8(bytes).map_err(|_| ExchangeError::Malformed)?;
-                self.prove(text, &password, &bare, &nonce)
+                self.build_scram_client_final(text, &password, &bare, &nonce)
             }
             ClientState::AwaitServerFinal(signature) => {
                 if bytes != format!("v={signature}").as_bytes() {
@@ -202,7 +206,7 @@ impl Exchange {
         }
     }
 
-    fn prove(
+    fn build_scram_client_final(
         &mut self,
         first: &str,
         password: &Secret,
@@ -211,7 +215,7 @@ impl Exchange {
     ) -> Result<Vec<u8>, ExchangeError> {
         let mut parts = first.split(',');
         let mut attribute =
-            |name| scram::attribute(parts.next(), name).ok_or(ExchangeError::Malformed);
+            |name| scram::attribute_value(parts.next(), name).ok_or(ExchangeError::Malformed);
         let (nonce, salt, iterations) = (attribute("r")?, attribute("s")?, attribute("i")?);
         let salt = BASE64_STANDARD
             .decode(salt)
@@ -220,16 +224,18 @@ impl Exchange {
         if !nonce.starts_with(client_nonce) || nonce.len() == client_nonce.len() {
             return Err(ExchangeError::Malformed);
         }
-        if iterations.get() > ITERATIONS_MAX {
+        if iterations.get() > SCRAM_ITERATIONS_MAX {
             return Err(ExchangeError::TooManyIterations(iterations.get()));
         }
-        let salted = salted(password.expose(), &salt, iterations);
+        let salted = salted_password(password.expose(), &salt, iterations);
         let without = format!("c=biws,r={nonce}");
         let auth_message = format!("{bare},{first},{without}");
-        let proof = BASE64_STANDARD.encode(scram::proof(&salted, auth_message.as_bytes()));
+        let proof = BASE64_STANDARD.encode(scram::client_proof(&salted, auth_message.as_bytes()));
         let server_key = hmac_sha256(&salted, b"Server Key");
-        self.state =
-            ClientState::AwaitServerFinal(scram::signature(&server_key, auth_message.as_bytes()));
+        self.state = ClientState::AwaitServerFinal(scram::server_signature(
+            &server_key,
+            auth_message.as_bytes(),
+        ));
         Ok(format!("{without},p={proof}").into_bytes())
     }
 }
@@ -237,8 +243,8 @@ impl Exchange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::{Login, Step};
-    use crate::{SALT_BYTES, Verifier, server};
+    use crate::server::{CredentialCheck, ExchangeStep};
+    use crate::{SALT_BYTES, ScramVerifier, server};
 
     fn password_credentials(password: &str) -> Credentials {
         Credentials::Password {
@@ -248,51 +254,63 @@ mod tests {
     }
 
     /// Runs an exchange, and returns whether both sides consider it successful.
-    fn log_in(mechanism: Mechanism, credentials: &Credentials, verifiers: &[Verifier]) -> bool {
+    fn login_succeeds(
+        mechanism: Mechanism,
+        credentials: &Credentials,
+        verifiers: &[ScramVerifier],
+    ) -> bool {
         let (mut client, initial) = Exchange::new(mechanism, credentials, "c1ient");
         let mut server = server::Exchange::new(mechanism);
         let response = match initial {
             Some(initial) => initial,
-            None => client.challenge(&server.initial_challenge()).unwrap(),
+            None => client
+                .respond_to_challenge(&server.initial_challenge())
+                .unwrap(),
         };
-        let mut step = server.response(&response).unwrap();
+        let mut step = server.handle_response(&response).unwrap();
         loop {
             step = match step {
-                Step::Challenge(bytes) => match client.challenge(&bytes) {
-                    Ok(response) => server.response(&response).unwrap(),
+                ExchangeStep::Challenge(bytes) => match client.respond_to_challenge(&bytes) {
+                    Ok(response) => server.handle_response(&response).unwrap(),
                     Err(_) => return false,
                 },
-                Step::Ask(Login::Verifiers { .. }) => server.verifiers(verifiers.into(), "s3rver"),
-                Step::Ask(login) => {
+                ExchangeStep::Ask(CredentialCheck::Verifiers { .. }) => {
+                    server.provide_verifiers(verifiers.into(), "s3rver")
+                }
+                ExchangeStep::Ask(login) => {
                     assert_eq!(login.username(), "ann,=");
                     let good = match &login {
-                        Login::Password { password, .. } => {
-                            verifiers.iter().any(|one| one.verifies(password.expose()))
-                        }
-                        Login::Proven { proven, .. } => proven.is_some(),
-                        Login::Token { token, .. } => token.expose() == "t0k",
-                        Login::Verifiers { .. } => false,
+                        CredentialCheck::Password {
+                            expect_password_check: password,
+                            ..
+                        } => verifiers
+                            .iter()
+                            .any(|one| one.matches_password(password.expose())),
+                        CredentialCheck::Proven { proven, .. } => proven.is_some(),
+                        CredentialCheck::Token { token, .. } => token.expose() == "t0k",
+                        CredentialCheck::Verifiers { .. } => false,
                     };
                     if good {
-                        server.accepted()
+                        server.accept_login()
                     } else {
-                        server.refused()
+                        server.reject_login()
                     }
                 }
-                Step::Accepted => return client.finish().is_ok(),
-                Step::Refused => return false,
+                ExchangeStep::Accepted => return client.finish().is_ok(),
+                ExchangeStep::Refused => return false,
             };
         }
     }
 
     #[test]
     fn client_and_server_interoperate() {
-        let verifier_for = |password| Verifier::from_password(password, [9; SALT_BYTES]);
-        // Both passwords are valid during a rotation.
+        let verifier_for = |password| ScramVerifier::from_password(password, [9; SALT_BYTES]);
+        // Store verifiers for both the new and the old password, as during a password rotation.
         let verifiers = [verifier_for("new"), verifier_for("old")];
         for mechanism in [Mechanism::ScramSha256, Mechanism::Plain, Mechanism::Login] {
             for (password, good) in [("new", true), ("old", true), ("older", false)] {
-                let accepted = log_in(mechanism, &password_credentials(password), &verifiers);
+                let accepted =
+                    login_succeeds(mechanism, &password_credentials(password), &verifiers);
                 assert_eq!(accepted, good, "{mechanism} {password}");
             }
         }
@@ -303,7 +321,7 @@ mod tests {
                     token: token.into(),
                 };
                 assert_eq!(
-                    log_in(mechanism, &credentials, &[]),
+                    login_succeeds(mechanism, &credentials, &[]),
                     good,
                     "{mechanism} {token}"
                 );
@@ -318,14 +336,16 @@ mod tests {
             &password_credentials("pencil"),
             "abc",
         );
-        client.challenge(b"r=abcdef,s=AAAA,i=4096").unwrap();
+        client
+            .respond_to_challenge(b"r=abcdef,s=AAAA,i=4096")
+            .unwrap();
         assert_eq!(
             client.finish(),
             Err(ExchangeError::ServerNotVerified),
             "it accepted too soon"
         );
         assert_eq!(
-            client.challenge(b"v=AAAA"),
+            client.respond_to_challenge(b"v=AAAA"),
             Err(ExchangeError::ServerNotVerified)
         );
         let (mut client, _) = Exchange::new(
@@ -333,7 +353,7 @@ mod tests {
             &password_credentials("pencil"),
             "abc",
         );
-        let other = client.challenge(b"r=xyzdef,s=AAAA,i=4096");
+        let other = client.respond_to_challenge(b"r=xyzdef,s=AAAA,i=4096");
         assert_eq!(other, Err(ExchangeError::Malformed), "not our nonce");
     }
 
@@ -344,7 +364,7 @@ mod tests {
             &password_credentials("pencil"),
             "abc",
         );
-        let response = client.challenge(b"r=abcdef,s=AAAA,i=100001");
+        let response = client.respond_to_challenge(b"r=abcdef,s=AAAA,i=100001");
         assert_eq!(response, Err(ExchangeError::TooManyIterations(100_001)));
     }
 
@@ -378,8 +398,9 @@ mod tests {
             ),
             (&token, "PLAIN", None),
         ] {
-            let candidates = credentials.candidates(offered, MechanismSelection::Any);
-            assert_eq!(candidates.first().copied(), chosen, "{offered}");
+            let candidate_mechanisms =
+                credentials.candidate_mechanisms(offered, MechanismSelection::Any);
+            assert_eq!(candidate_mechanisms.first().copied(), chosen, "{offered}");
         }
     }
 
@@ -403,8 +424,9 @@ mod tests {
             ("PLAIN", MechanismSelection::Only(ScramSha256), vec![]),
             (all, MechanismSelection::Only(XOAuth2), vec![]),
         ] {
-            let candidates = password_credentials("p").candidates(offered, selection);
-            assert_eq!(candidates, expected, "{offered}, {selection:?}");
+            let candidate_mechanisms =
+                password_credentials("p").candidate_mechanisms(offered, selection);
+            assert_eq!(candidate_mechanisms, expected, "{offered}, {selection:?}");
         }
     }
 }

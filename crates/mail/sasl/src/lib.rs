@@ -22,7 +22,7 @@ pub mod token;
 mod verifier;
 
 pub use secret::Secret;
-pub use verifier::{ITERATIONS, SALT_BYTES, Verifier, VerifierError};
+pub use verifier::{DEFAULT_PBKDF2_ITERATIONS, SALT_BYTES, ScramVerifier, VerifierParseError};
 
 /// A SASL mechanism.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]

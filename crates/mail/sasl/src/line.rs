@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::Secret;
 
 /// Tolerates missing padding and non-zero trailing bits, which some devices send.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
@@ -24,7 +24,10 @@ pub fn encode(bytes: &[u8]) -> Secret {
 
 /// Decodes a line. Returns `None` if it is invalid base64.
 pub fn decode(text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    LENIENT.decode(text.trim_ascii()).ok().map(Zeroizing::new)
+    LENIENT_BASE64
+        .decode(text.trim_ascii())
+        .ok()
+        .map(Zeroizing::new)
 }
 
 #[cfg(test)]

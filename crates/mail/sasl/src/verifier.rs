@@ -15,18 +15,18 @@ use crate::saslprep_or_raw;
 pub const SALT_BYTES: usize = 16;
 /// PBKDF2 iterations for new verifiers: one or two milliseconds of CPU per login or offline guess.
 /// RFC 7677 section 4 asks for at least 4,096.
-pub const ITERATIONS: u32 = 10_000;
+pub const DEFAULT_PBKDF2_ITERATIONS: u32 = 10_000;
 /// Maximum iterations of an imported verifier: about 0.2 s of CPU per login.
-const ITERATIONS_MAX: u32 = 1_000_000;
+const PBKDF2_ITERATIONS_MAX: u32 = 1_000_000;
 /// Maximum salt length of an imported verifier, in bytes.
 const SALT_BYTES_MAX: usize = 64;
 /// The prefix of a verifier's text form (RFC 5803).
-const SCHEME: &str = "SCRAM-SHA-256";
+const VERIFIER_SCHEME_NAME: &str = "SCRAM-SHA-256";
 
 /// A stored SCRAM password verifier (RFC 5802 section 2.2). Its text form follows RFC 5803, as in
 /// PostgreSQL.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Verifier {
+pub struct ScramVerifier {
     pub(crate) iterations: NonZeroU32,
     pub(crate) salt: Vec<u8>,
     pub(crate) stored_key: [u8; 32],
@@ -35,21 +35,23 @@ pub struct Verifier {
 
 /// Error from parsing a verifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum VerifierError {
+pub enum VerifierParseError {
     /// The text is not a verifier; it may be a plain password.
     #[error("it is no SCRAM-SHA-256 verifier; `postroad account` makes one")]
     Malformed,
     /// The iteration count is so high that checking a password would take too much CPU.
-    #[error("it has more than {ITERATIONS_MAX} iterations; make it again with `postroad account`")]
+    #[error(
+        "it has more than {PBKDF2_ITERATIONS_MAX} iterations; make it again with `postroad account`"
+    )]
     TooManyIterations,
 }
 
-impl Verifier {
+impl ScramVerifier {
     /// Derives a verifier from a password and a random salt.
-    pub fn from_password(password: &str, salt: [u8; SALT_BYTES]) -> Verifier {
-        let iterations = NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN);
-        let salted = salted(password, &salt, iterations);
-        Verifier {
+    pub fn from_password(password: &str, salt: [u8; SALT_BYTES]) -> ScramVerifier {
+        let iterations = NonZeroU32::new(DEFAULT_PBKDF2_ITERATIONS).unwrap_or(NonZeroU32::MIN);
+        let salted = salted_password(password, &salt, iterations);
+        ScramVerifier {
             iterations,
             salt: salt.into(),
             stored_key: stored_key(&salted),
@@ -58,8 +60,8 @@ impl Verifier {
     }
 
     /// Returns whether `password` matches this verifier.
-    pub fn verifies(&self, password: &str) -> bool {
-        let salted = salted(password, &self.salt, self.iterations);
+    pub fn matches_password(&self, password: &str) -> bool {
+        let salted = salted_password(password, &self.salt, self.iterations);
         constant_time::verify_slices_are_equal(&stored_key(&salted), &self.stored_key).is_ok()
     }
 
@@ -69,10 +71,10 @@ impl Verifier {
     ///
     /// Pass the name in the form by which accounts are looked up. If two spellings shared a decoy
     /// but not an account, comparing their salts would show whether the account exists.
-    pub fn decoy(username: &str, key: &[u8; 32]) -> Verifier {
+    pub fn decoy_for_unknown_user(username: &str, key: &[u8; 32]) -> ScramVerifier {
         let own = hmac_sha256(key, username.as_bytes());
-        Verifier {
-            iterations: NonZeroU32::new(ITERATIONS).unwrap_or(NonZeroU32::MIN),
+        ScramVerifier {
+            iterations: NonZeroU32::new(DEFAULT_PBKDF2_ITERATIONS).unwrap_or(NonZeroU32::MIN),
             salt: own[..SALT_BYTES].into(),
             stored_key: hmac_sha256(key, &own),
             server_key: own,
@@ -80,13 +82,13 @@ impl Verifier {
     }
 
     /// Whether checking a password takes longer than with the verifiers that we generate.
-    pub fn is_expensive(&self) -> bool {
-        self.iterations.get() > ITERATIONS
+    pub fn exceeds_default_iterations(&self) -> bool {
+        self.iterations.get() > DEFAULT_PBKDF2_ITERATIONS
     }
 
     /// Returns whether both verifiers have the same salt and iteration count, so that one SCRAM
     /// exchange can check both.
-    pub fn shares_salt(&self, other: &Verifier) -> bool {
+    pub fn shares_salt(&self, other: &ScramVerifier) -> bool {
         (&self.salt, self.iterations) == (&other.salt, other.iterations)
     }
 
@@ -98,7 +100,7 @@ impl Verifier {
 
 /// Computes the SCRAM `SaltedPassword` with the function `Hi` of RFC 5802 section 3, which is
 /// PBKDF2.
-pub(crate) fn salted(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8; 32] {
+pub(crate) fn salted_password(password: &str, salt: &[u8], iterations: NonZeroU32) -> [u8; 32] {
     let mut out = [0; 32];
     let password = saslprep_or_raw(password);
     pbkdf2::derive(
@@ -134,12 +136,12 @@ fn to_array(bytes: &[u8]) -> [u8; 32] {
     out
 }
 
-impl fmt::Display for Verifier {
+impl fmt::Display for ScramVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |bytes: &[u8]| BASE64_STANDARD.encode(bytes);
         write!(
             f,
-            "{SCHEME}${}:{}${}:{}",
+            "{VERIFIER_SCHEME_NAME}${}:{}${}:{}",
             self.iterations,
             text(&self.salt),
             text(&self.stored_key),
@@ -149,46 +151,48 @@ impl fmt::Display for Verifier {
 }
 
 /// Omits the contents, because a verifier allows offline guessing.
-impl fmt::Debug for Verifier {
+impl fmt::Debug for ScramVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Verifier")
     }
 }
 
-impl FromStr for Verifier {
-    type Err = VerifierError;
+impl FromStr for ScramVerifier {
+    type Err = VerifierParseError;
 
-    fn from_str(text: &str) -> Result<Verifier, VerifierError> {
+    fn from_str(text: &str) -> Result<ScramVerifier, VerifierParseError> {
         let mut parts = text.trim().split('$');
         let (scheme, salting, stored) = (parts.next(), parts.next(), parts.next());
         let (Some(scheme), Some(salting), Some(stored), None) =
             (scheme, salting, stored, parts.next())
         else {
-            return Err(VerifierError::Malformed);
+            return Err(VerifierParseError::Malformed);
         };
         let pair = |text: &str| {
-            let (first, second) = text.split_once(':').ok_or(VerifierError::Malformed)?;
+            let (first, second) = text.split_once(':').ok_or(VerifierParseError::Malformed)?;
             Ok((first.to_owned(), second.to_owned()))
         };
         let bytes = |text: &str| {
             let bytes = BASE64_STANDARD.decode(text);
-            bytes.map_err(|_| VerifierError::Malformed)
+            bytes.map_err(|_| VerifierParseError::Malformed)
         };
         let key = |text: &str| {
             let key: Result<[u8; 32], _> = bytes(text)?.try_into();
-            key.map_err(|_| VerifierError::Malformed)
+            key.map_err(|_| VerifierParseError::Malformed)
         };
         let (iterations, salt) = pair(salting)?;
         let (stored_key, server_key) = pair(stored)?;
-        let iterations: NonZeroU32 = iterations.parse().map_err(|_| VerifierError::Malformed)?;
-        if iterations.get() > ITERATIONS_MAX {
-            return Err(VerifierError::TooManyIterations);
+        let iterations: NonZeroU32 = iterations
+            .parse()
+            .map_err(|_| VerifierParseError::Malformed)?;
+        if iterations.get() > PBKDF2_ITERATIONS_MAX {
+            return Err(VerifierParseError::TooManyIterations);
         }
         let salt = bytes(&salt)?;
-        if scheme != SCHEME || salt.is_empty() || salt.len() > SALT_BYTES_MAX {
-            return Err(VerifierError::Malformed);
+        if scheme != VERIFIER_SCHEME_NAME || salt.is_empty() || salt.len() > SALT_BYTES_MAX {
+            return Err(VerifierParseError::Malformed);
         }
-        Ok(Verifier {
+        Ok(ScramVerifier {
             iterations,
             salt,
             stored_key: key(&stored_key)?,
@@ -203,11 +207,12 @@ mod tests {
 
     #[test]
     fn verifier_matches_only_its_password() {
-        let verifier = Verifier::from_password("pässword", [7; SALT_BYTES]);
-        assert!(verifier.verifies("pässword"));
-        // The same password typed with a combining mark.
-        assert!(verifier.verifies("pa\u{308}ssword"));
-        assert!(!verifier.verifies("Pässword") && !verifier.verifies(""));
+        let verifier = ScramVerifier::from_password("pässword", [7; SALT_BYTES]);
+        assert!(verifier.matches_password("pässword"));
+        // The same password matches when typed with a combining mark, because SASLprep normalizes
+        // it.
+        assert!(verifier.matches_password("pa\u{308}ssword"));
+        assert!(!verifier.matches_password("Pässword") && !verifier.matches_password(""));
         let text = verifier.to_string();
         assert!(text.starts_with("SCRAM-SHA-256$10000:BwcHBwcHBwcHBwcHBwcHBw==$"));
         assert_eq!(text.parse(), Ok(verifier));
@@ -218,7 +223,7 @@ mod tests {
     #[test]
     fn parses_postgresql_verifiers() {
         let salt = "W22ZaJ0SNY7soEsUEjb6gQ==";
-        let salted = salted(
+        let salted = salted_password(
             "pencil",
             &BASE64_STANDARD.decode(salt).unwrap(),
             NonZeroU32::new(4096).unwrap(),
@@ -228,8 +233,8 @@ mod tests {
             BASE64_STANDARD.encode(stored_key(&salted)),
             BASE64_STANDARD.encode(hmac_sha256(&salted, b"Server Key"))
         );
-        let verifier: Verifier = text.parse().unwrap();
-        assert!(verifier.verifies("pencil"));
+        let verifier: ScramVerifier = text.parse().unwrap();
+        assert!(verifier.matches_password("pencil"));
         for bad in [
             "",
             "pencil",
@@ -237,27 +242,36 @@ mod tests {
             "SCRAM-SHA-1$1:AA==$AA==:AA==",
         ] {
             assert_eq!(
-                bad.parse::<Verifier>(),
-                Err(VerifierError::Malformed),
+                bad.parse::<ScramVerifier>(),
+                Err(VerifierParseError::Malformed),
                 "{bad}"
             );
         }
         let slow = text.replace("$4096:", "$4000000000:");
         assert_eq!(
-            slow.parse::<Verifier>(),
-            Err(VerifierError::TooManyIterations)
+            slow.parse::<ScramVerifier>(),
+            Err(VerifierParseError::TooManyIterations)
         );
     }
 
     #[test]
     fn decoy_resembles_a_real_verifier() {
-        let decoy = |name| Verifier::decoy(name, &[3; 32]);
-        assert_eq!(decoy("ann"), decoy("ann"));
-        assert_ne!(decoy("ann").salt, decoy("bob").salt);
+        let decoy_for_unknown_user = |name| ScramVerifier::decoy_for_unknown_user(name, &[3; 32]);
+        assert_eq!(decoy_for_unknown_user("ann"), decoy_for_unknown_user("ann"));
+        assert_ne!(
+            decoy_for_unknown_user("ann").salt,
+            decoy_for_unknown_user("bob").salt
+        );
         // Names that differ only by a soft hyphen must get different decoys. SASLprep drops soft
         // hyphens, but account lookup does not.
-        assert_ne!(decoy("ann").salt, decoy("an\u{ad}n").salt);
-        assert_eq!(decoy("ann").iterations.get(), ITERATIONS);
-        assert!(!decoy("ann").verifies(""));
+        assert_ne!(
+            decoy_for_unknown_user("ann").salt,
+            decoy_for_unknown_user("an\u{ad}n").salt
+        );
+        assert_eq!(
+            decoy_for_unknown_user("ann").iterations.get(),
+            DEFAULT_PBKDF2_ITERATIONS
+        );
+        assert!(!decoy_for_unknown_user("ann").matches_password(""));
     }
 }

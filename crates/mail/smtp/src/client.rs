@@ -33,7 +33,7 @@
 //!
 //! # Diagnostics
 //!
-//! A peer's protocol error results in an [`Outcome`] or a [`Failure`]. A peer's input can end only
+//! A peer's protocol error results in an [`TransactionOutcome`] or a [`SessionFailure`]. A peer's input can end only
 //! its own session.
 
 use std::collections::VecDeque;
@@ -43,7 +43,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use message::code::report;
-use message::{EnhancedCode, Reply, ReplyError, ReplyParser};
+use message::{EnhancedCode, Reply, ReplyParseError, ReplyParser};
 
 use crate::extension::Extensions;
 use crate::limits;
@@ -57,18 +57,18 @@ mod replies;
 mod transaction;
 mod types;
 
-use auth::Login;
-pub use classify::{FailureScope, NextHop, reason, reason_from_reply};
+use auth::LoginState;
+pub use classify::{FailureScope, NextHopKind, classify_rejection, reason_from_reply};
 use transaction::ActiveTransaction;
 pub use types::{
-    Answer, Config, Failure, Outcome, Output, Question, RecipientOutcome, Stage, Timeouts, Tls,
-    Transaction, Verdict,
+    Answer, Config, DeliveryVerdict, Output, Question, RecipientOutcome, SessionFailure, Stage,
+    StartTlsPolicy, Timeouts, Transaction, TransactionOutcome,
 };
 
 /// One SMTP session with a next hop.
 pub struct Session {
     config: Arc<Config>,
-    state: ClientState,
+    state: ClientSessionState,
     /// The latest time passed in by the caller.
     now: Instant,
     deadline: Instant,
@@ -78,15 +78,15 @@ pub struct Session {
     /// The first non-reply line since the last complete reply.
     non_reply_line: Option<String>,
     /// Commands that are still to be sent.
-    commands: VecDeque<Step>,
+    commands: VecDeque<CommandStep>,
     /// Steps that await a reply, in order.
-    expected: VecDeque<Step>,
+    expected: VecDeque<CommandStep>,
     output: Vec<u8>,
     pending: VecDeque<Output>,
     extensions: Extensions,
     /// The connection is secured by TLS.
     tls: bool,
-    login: Option<Login>,
+    login: Option<LoginState>,
     current: Option<ActiveTransaction>,
     /// Whether the next hop still has an abandoned transaction, which needs RSET.
     needs_reset: bool,
@@ -107,7 +107,7 @@ impl fmt::Debug for Session {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum ClientState {
+enum ClientSessionState {
     /// Waiting for a reply.
     AwaitingReply,
     /// Waiting for the answer to [`Question::Next`].
@@ -126,7 +126,7 @@ enum ClientState {
 /// A protocol step that expects a reply. RCPT and LMTP's end of content carry the recipient's
 /// index.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Step {
+enum CommandStep {
     Greeting,
     Ehlo,
     Helo,
@@ -150,7 +150,7 @@ impl Session {
     /// Creates a session for a new connection, waiting for the greeting.
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
-            state: ClientState::AwaitingReply,
+            state: ClientSessionState::AwaitingReply,
             now,
             deadline: now + config.timeouts.greeting,
             config,
@@ -159,7 +159,7 @@ impl Session {
             reply_lines: 0,
             non_reply_line: None,
             commands: VecDeque::new(),
-            expected: VecDeque::from([Step::Greeting]),
+            expected: VecDeque::from([CommandStep::Greeting]),
             output: Vec::new(),
             pending: VecDeque::new(),
             extensions: Extensions::default(),
@@ -173,7 +173,7 @@ impl Session {
 
     /// Creates a session for a connection with implicit TLS (RFC 8314 section 3), after its
     /// handshake.
-    pub fn over_tls(config: Arc<Config>, now: Instant) -> Session {
+    pub fn with_implicit_tls(config: Arc<Config>, now: Instant) -> Session {
         Session {
             tls: true,
             ..Session::new(config, now)
@@ -181,17 +181,20 @@ impl Session {
     }
 
     /// Feeds received bytes to the session. The caller may keep feeding while it is blocked on a
-    /// write and cannot call `drain`, because buffering is bounded.
+    /// write and cannot call `next_output`, because buffering is bounded.
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
-        if matches!(self.state, ClientState::Closed | ClientState::TlsHandshake) {
+        if matches!(
+            self.state,
+            ClientSessionState::Closed | ClientSessionState::TlsHandshake
+        ) {
             return;
         }
         self.input.extend_from_slice(&bytes);
         // Parse now to bound the buffer. Expected replies are consumed, and an unsolicited one ends
         // the session.
         if self.input.len() > limits::REPLY_INPUT_BYTES_MAX {
-            while self.step() {}
+            while self.process_input_line() {}
         }
     }
 
@@ -199,34 +202,41 @@ impl Session {
     /// was already fed is processed first.
     pub fn connection_lost(&mut self, reason: &str, now: Instant) {
         self.now = now;
-        while self.step() {}
+        while self.process_input_line() {}
         self.fail_without_reply(
             report::BAD_CONNECTION,
-            format!("connection lost {}: {reason}", self.stage().describe()),
+            format!("connection lost {}: {reason}", self.stage().error_phrase()),
         );
     }
 
     /// Passes in the caller's answer to the pending `Question`. The answer is ignored if it matches
     /// no pending question.
-    pub fn answer(&mut self, answer: Answer, now: Instant) {
+    pub fn handle_answer(&mut self, answer: Answer, now: Instant) {
         self.now = now;
         // Process buffered replies first: a rejection during content ends the transfer.
         while matches!(
             self.state,
-            ClientState::Content | ClientState::AwaitingDotConfirmation
-        ) && self.step()
+            ClientSessionState::Content | ClientSessionState::AwaitingDotConfirmation
+        ) && self.process_input_line()
         {}
         match (self.state, answer) {
-            (ClientState::Idle, Answer::Send(transaction)) => self.begin(*transaction),
-            (ClientState::Idle, Answer::Quit) => {
-                self.commands.push_back(Step::Quit);
-                self.state = ClientState::AwaitingReply;
+            (ClientSessionState::Idle, Answer::Send(transaction)) => {
+                self.begin_transaction(*transaction)
+            }
+            (ClientSessionState::Idle, Answer::Quit) => {
+                self.commands.push_back(CommandStep::Quit);
+                self.state = ClientSessionState::AwaitingReply;
                 self.send_commands();
             }
-            (ClientState::Content, Answer::Body { bytes, last }) => self.content(bytes, last),
-            (ClientState::AwaitingDotConfirmation, Answer::Proceed) => self.send_final_dot(),
-            (ClientState::TlsHandshake, Answer::Secured) => self.tls_established(),
-            (ClientState::Content | ClientState::AwaitingDotConfirmation, Answer::Abort) => {
+            (ClientSessionState::Content, Answer::Body { bytes, last }) => {
+                self.send_content(bytes, last)
+            }
+            (ClientSessionState::AwaitingDotConfirmation, Answer::Proceed) => self.send_final_dot(),
+            (ClientSessionState::TlsHandshake, Answer::Secured) => self.on_tls_established(),
+            (
+                ClientSessionState::Content | ClientSessionState::AwaitingDotConfirmation,
+                Answer::Abort,
+            ) => {
                 self.output.clear();
                 self.fail_without_reply(
                     report::BAD_CONNECTION,
@@ -238,9 +248,14 @@ impl Session {
     }
 
     /// Advances the clock, and ends the session if its deadline has passed.
-    pub fn tick(&mut self, now: Instant) {
+    pub fn check_timeout(&mut self, now: Instant) {
         self.now = now;
-        if now >= self.deadline && !matches!(self.state, ClientState::Idle | ClientState::Closed) {
+        if now >= self.deadline
+            && !matches!(
+                self.state,
+                ClientSessionState::Idle | ClientSessionState::Closed
+            )
+        {
             self.output.clear();
             // A timeout on the first command or during content indicates a slow server, not broken
             // pipelining.
@@ -248,29 +263,29 @@ impl Session {
             self.pipelining_failed = self.awaits_multiple_replies() && !is_slow;
             self.fail_without_reply(
                 report::BAD_CONNECTION,
-                format!("timed out {}", self.stage().describe()),
+                format!("timed out {}", self.stage().error_phrase()),
             );
         }
     }
 
     /// Returns the next action that the caller must perform, such as writing bytes or answering a
     /// question.
-    pub fn drain(&mut self) -> Output {
+    pub fn next_output(&mut self) -> Output {
         loop {
             if let Some(output) = self.pending.pop_front() {
                 return output;
             }
-            if !self.step() {
+            if !self.process_input_line() {
                 break;
             }
         }
-        if self.state != ClientState::AwaitingDotConfirmation {
+        if self.state != ClientSessionState::AwaitingDotConfirmation {
             self.flush();
         }
         match (self.pending.pop_front(), self.state) {
             (Some(output), _) => output,
-            (None, ClientState::Closed) => Output::Close,
-            (None, ClientState::Idle) => Output::Wait(self.now + IDLE_WAIT),
+            (None, ClientSessionState::Closed) => Output::Close,
+            (None, ClientSessionState::Idle) => Output::Wait(self.now + IDLE_POLL_INTERVAL),
             (None, _) => Output::Wait(self.deadline),
         }
     }
@@ -281,7 +296,7 @@ impl Session {
     }
 
     /// Whether the connection is secured by TLS.
-    pub fn is_secured(&self) -> bool {
+    pub fn is_tls_active(&self) -> bool {
         self.tls
     }
 
@@ -293,25 +308,25 @@ impl Session {
 
     /// Whether the session waits for a transaction.
     pub fn is_idle(&self) -> bool {
-        self.state == ClientState::Idle
+        self.state == ClientSessionState::Idle
     }
 
     /// Returns whether the session has ended. Nothing more is read, and pending writes no longer
     /// matter.
     pub fn is_closed(&self) -> bool {
-        self.state == ClientState::Closed
+        self.state == ClientSessionState::Closed
     }
 
     /// Processes one line of input. Returns false if there is none.
-    fn step(&mut self) -> bool {
-        if self.state == ClientState::Closed {
+    fn process_input_line(&mut self) -> bool {
+        if self.state == ClientSessionState::Closed {
             return false;
         }
         let max = match self.expected.front() {
-            Some(Step::Auth) => limits::AUTH_LINE_BYTES_MAX,
+            Some(CommandStep::Auth) => limits::AUTH_LINE_BYTES_MAX,
             _ => limits::REPLY_LINE_BYTES_MAX,
         };
-        let line = match line::take_lenient(&mut self.input, max) {
+        let line = match line::take_reply_line(&mut self.input, max) {
             Ok(None) => return false,
             Ok(Some(line)) => line,
             Err(_) => {
@@ -329,11 +344,11 @@ impl Session {
             Ok(Some(reply)) => {
                 self.reply_lines = 0;
                 self.non_reply_line = None;
-                self.reply(reply);
+                self.handle_reply(reply);
             }
             // With at most one reply outstanding, replies cannot be mismatched, so non-reply lines
             // are skipped.
-            Err(ReplyError::NotAReply)
+            Err(ReplyParseError::NotAReply)
                 if !self.awaits_multiple_replies() || line.trim_ascii().is_empty() =>
             {
                 self.record_non_reply_line(line.trim_ascii());
@@ -371,8 +386,8 @@ impl Session {
     fn fail_malformed_reply(&mut self, what: &str) {
         self.pipelining_failed = self.awaits_multiple_replies();
         self.fail_without_reply(
-            report::PROTOCOL,
-            format!("{what}, {}", self.stage().describe()),
+            report::SMTP_PROTOCOL_ERROR,
+            format!("{what}, {}", self.stage().error_phrase()),
         );
     }
 
@@ -390,30 +405,36 @@ impl Session {
                 .drain(..at_once.min(self.commands.len()))
                 .collect::<Vec<_>>()
             {
-                self.command(step).write_to(&mut self.output);
+                self.command_for_step(step).write_to(&mut self.output);
                 self.expected.push_back(step);
             }
-            self.await_reply();
+            self.start_reply_timeout();
         }
     }
 
     /// Starts the timeout for the next expected reply.
-    fn await_reply(&mut self) {
+    fn start_reply_timeout(&mut self) {
         let timeouts = &self.config.timeouts;
         let time = match self.expected.front() {
             None => return,
-            Some(Step::Greeting) => timeouts.greeting,
-            Some(Step::Ehlo | Step::Helo | Step::StartTls | Step::Auth | Step::Reset) => {
-                timeouts.hello
-            }
-            Some(Step::Mail) => timeouts.mail,
-            Some(Step::Rcpt(_)) => timeouts.rcpt,
-            Some(Step::Data) => timeouts.data,
+            Some(CommandStep::Greeting) => timeouts.greeting,
+            Some(
+                CommandStep::Ehlo
+                | CommandStep::Helo
+                | CommandStep::StartTls
+                | CommandStep::Auth
+                | CommandStep::Reset,
+            ) => timeouts.hello,
+            Some(CommandStep::Mail) => timeouts.mail,
+            Some(CommandStep::Rcpt(_)) => timeouts.rcpt,
+            Some(CommandStep::Data) => timeouts.data,
             // Include the write timeout, because the chunk may not have been written to the socket
             // yet.
-            Some(Step::Chunk) => timeouts.block + timeouts.data,
-            Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot) => timeouts.final_dot,
-            Some(Step::Quit) => timeouts.quit,
+            Some(CommandStep::Chunk) => timeouts.block + timeouts.data,
+            Some(CommandStep::FinalDot | CommandStep::FinalDotFor(_) | CommandStep::LoneDot) => {
+                timeouts.final_dot
+            }
+            Some(CommandStep::Quit) => timeouts.quit,
         };
         self.deadline = self.now + time;
     }
@@ -421,35 +442,42 @@ impl Session {
     /// Returns the current stage of the session.
     fn stage(&self) -> Stage {
         match (self.expected.front(), self.state) {
-            (Some(Step::Greeting), _) => Stage::Greeting,
-            (Some(Step::Ehlo | Step::Helo), _) => Stage::Hello,
-            (Some(Step::StartTls), _) | (None, ClientState::TlsHandshake) => Stage::StartTls,
-            (Some(Step::Auth), _) => Stage::Auth,
-            (Some(Step::Reset | Step::Mail), _) => Stage::Mail,
-            (Some(Step::Rcpt(_)), _) => Stage::Rcpt,
-            (Some(Step::Data), _) => Stage::Data,
-            (Some(Step::Chunk), _) => Stage::Body,
-            (Some(Step::FinalDot | Step::FinalDotFor(_) | Step::LoneDot), _) => Stage::FinalDot,
-            (Some(Step::Quit), _) => Stage::Quit,
-            (None, ClientState::Content | ClientState::AwaitingDotConfirmation) => Stage::Body,
+            (Some(CommandStep::Greeting), _) => Stage::Greeting,
+            (Some(CommandStep::Ehlo | CommandStep::Helo), _) => Stage::Hello,
+            (Some(CommandStep::StartTls), _) | (None, ClientSessionState::TlsHandshake) => {
+                Stage::StartTls
+            }
+            (Some(CommandStep::Auth), _) => Stage::Auth,
+            (Some(CommandStep::Reset | CommandStep::Mail), _) => Stage::Mail,
+            (Some(CommandStep::Rcpt(_)), _) => Stage::Rcpt,
+            (Some(CommandStep::Data), _) => Stage::Data,
+            (Some(CommandStep::Chunk), _) => Stage::Body,
+            (
+                Some(CommandStep::FinalDot | CommandStep::FinalDotFor(_) | CommandStep::LoneDot),
+                _,
+            ) => Stage::FinalDot,
+            (Some(CommandStep::Quit), _) => Stage::Quit,
+            (None, ClientSessionState::Content | ClientSessionState::AwaitingDotConfirmation) => {
+                Stage::Body
+            }
             (None, _) => Stage::Idle,
         }
     }
 
     /// Ends the session with a failure that has no reply from the next hop.
     fn fail_without_reply(&mut self, enhanced: EnhancedCode, mut text: String) {
-        if self.state == ClientState::Closed {
+        if self.state == ClientSessionState::Closed {
             return;
         }
         let stage = self.stage();
-        // Do not quote the line: tenants see this text, and may have pointed the relay at any
-        // service.
+        // Do not quote the non-SMTP line: tenants see this failure text, and may have pointed the
+        // relay at any service.
         if self.non_reply_line.is_some() {
             text += "; it sent a line that is not SMTP";
         }
-        self.end(Failure {
+        self.end_with_failure(SessionFailure {
             stage,
-            verdict: Verdict::Deferred,
+            verdict: DeliveryVerdict::Deferred,
             scope: FailureScope::Session,
             reply: None,
             enhanced,
@@ -458,13 +486,13 @@ impl Session {
     }
 
     /// Builds a failure from the next hop's reply.
-    fn failure_from_reply(&self, reply: Reply, stage: Stage) -> Failure {
-        Failure::from_reply(reply, stage, self.config.next_hop)
+    fn failure_from_reply(&self, reply: Reply, stage: Stage) -> SessionFailure {
+        SessionFailure::from_reply(reply, stage, self.config.next_hop)
     }
 
     /// Ends the session, reporting `failure` for the current transaction or, without one, for the
     /// session.
-    fn end(&mut self, failure: Failure) {
+    fn end_with_failure(&mut self, failure: SessionFailure) {
         let failure = self.take_login_refusal().unwrap_or(failure);
         if let Some(current) = self.current.take() {
             self.pending
@@ -479,11 +507,11 @@ impl Session {
         self.commands.clear();
         self.expected.clear();
         self.input.clear();
-        // Drop pending questions. Otherwise the caller would answer one and wait for an outcome
-        // that never comes.
+        // Drop the questions (`Output::Ask`) not yet passed to the caller. Otherwise the caller
+        // would answer one and wait for an outcome that never comes.
         self.pending
             .retain(|output| !matches!(output, Output::Ask(_)));
-        self.state = ClientState::Closed;
+        self.state = ClientSessionState::Closed;
     }
 
     fn flush(&mut self) {
@@ -497,6 +525,6 @@ impl Session {
 /// Maximum bytes of a non-reply line that are logged.
 const LOGGED_LINE_BYTES_MAX: usize = 80;
 
-/// The wait that `drain` reports while the session is idle. The session never times out then,
+/// The wait that `next_output` reports while the session is idle. The session never times out then,
 /// because the caller decides how long to keep the connection.
-const IDLE_WAIT: Duration = Duration::from_secs(300);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(300);

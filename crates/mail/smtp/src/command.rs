@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use message::{AddressError, Host, Mailbox, RecipientDsn, Reply, ReversePath};
+use message::{AddressError, Host, Mailbox, RecipientDsnParams, Reply, ReversePath};
 use sasl::Secret;
 
 mod name_addr;
@@ -12,9 +12,9 @@ mod parameters;
 pub use parameters::MailParameters;
 
 /// The name of a client that gave none in HELO or EHLO.
-pub(crate) const UNKNOWN_CLIENT: &str = "unknown";
+pub(crate) const UNKNOWN_HELO_NAME: &str = "unknown";
 
-/// One command.
+/// An SMTP command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Command {
     /// HELO with the client's name.
@@ -26,7 +26,7 @@ pub enum Command {
     /// MAIL.
     Mail(ReversePath, MailParameters),
     /// RCPT; its parameters are those of RFC 3461.
-    Rcpt(Mailbox, RecipientDsn),
+    Rcpt(Mailbox, RecipientDsnParams),
     /// DATA.
     Data,
     /// RSET.
@@ -98,20 +98,22 @@ impl CommandError {
 
 /// How strictly commands are parsed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Grammar {
+enum ParseStrictness {
     Strict,
-    /// The lenient syntax for a client that is about to log in. See [`Command::parse_submitted`].
+    /// The lenient syntax for a client that is about to log in. See
+    /// [`Command::parse_for_submission_client`].
     Submitted,
-    /// The most lenient syntax, for a client that may relay. See [`Command::parse_relayed`].
+    /// The most lenient syntax, for a client that may relay. See
+    /// [`Command::parse_for_relay_client`].
     Relayed,
 }
 
-impl Grammar {
+impl ParseStrictness {
     /// Returns whether `address` may contain UTF-8 without SMTPUTF8. A client that may relay can
     /// use UTF-8 in the domain, which is converted to A-labels.
-    fn allows_utf8(self, address: &str) -> bool {
+    fn allows_utf8_without_smtputf8(self, address: &str) -> bool {
         let local = address.rsplit_once('@').map(|(local, _)| local);
-        self == Grammar::Relayed && local.is_some_and(str::is_ascii)
+        self == ParseStrictness::Relayed && local.is_some_and(str::is_ascii)
     }
 }
 
@@ -120,34 +122,35 @@ impl Command {
     /// `smtputf8` is whether the transaction declared SMTPUTF8.
     pub fn parse(line: &[u8], local_host: &Host, smtputf8: bool) -> Result<Command, CommandError> {
         let line = std::str::from_utf8(line).map_err(|_| CommandError::BadArguments)?;
-        Command::parse_text(line, local_host, smtputf8, Grammar::Strict)
+        Command::parse_text(line, local_host, smtputf8, ParseStrictness::Strict)
     }
 
     /// Like [`Command::parse`], for a client that is about to log in. Accepts paths without
     /// brackets, and any name in HELO.
-    pub fn parse_submitted(
+    pub fn parse_for_submission_client(
         line: &[u8],
         local_host: &Host,
         smtputf8: bool,
     ) -> Result<Command, CommandError> {
-        Command::parse_lossy(line, local_host, smtputf8, Grammar::Submitted)
+        Command::parse_lossy_utf8(line, local_host, smtputf8, ParseStrictness::Submitted)
     }
 
-    /// Like [`Command::parse_submitted`], for a client that may relay. Also accepts display names
-    /// and extra brackets in a path, and an internationalised domain without SMTPUTF8.
-    pub fn parse_relayed(
+    /// Like [`Command::parse_for_submission_client`], for a client that may relay. Also accepts
+    /// display names and extra brackets in a path, and an internationalised domain without
+    /// SMTPUTF8.
+    pub fn parse_for_relay_client(
         line: &[u8],
         local_host: &Host,
         smtputf8: bool,
     ) -> Result<Command, CommandError> {
-        Command::parse_lossy(line, local_host, smtputf8, Grammar::Relayed)
+        Command::parse_lossy_utf8(line, local_host, smtputf8, ParseStrictness::Relayed)
     }
 
-    fn parse_lossy(
+    fn parse_lossy_utf8(
         line: &[u8],
         local_host: &Host,
         smtputf8: bool,
-        grammar: Grammar,
+        grammar: ParseStrictness,
     ) -> Result<Command, CommandError> {
         let command = Command::parse_text(
             &String::from_utf8_lossy(line),
@@ -161,7 +164,8 @@ impl Command {
             _ => None,
         };
         // Invalid UTF-8 is harmless in a display name, but would change an address.
-        let is_changed = |mailbox: &Mailbox| mailbox.local().contains(char::REPLACEMENT_CHARACTER);
+        let is_changed =
+            |mailbox: &Mailbox| mailbox.local_part().contains(char::REPLACEMENT_CHARACTER);
         if mailbox.is_some_and(is_changed) && std::str::from_utf8(line).is_err() {
             return Err(CommandError::BadArguments);
         }
@@ -172,9 +176,9 @@ impl Command {
         line: &str,
         local_host: &Host,
         smtputf8: bool,
-        grammar: Grammar,
+        grammar: ParseStrictness,
     ) -> Result<Command, CommandError> {
-        let submitted = grammar != Grammar::Strict;
+        let submitted = grammar != ParseStrictness::Strict;
         let line = line.trim_ascii_end();
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         let mut upper = [0; 8];
@@ -209,9 +213,9 @@ impl Command {
     pub fn write_to(&self, out: &mut Vec<u8>) {
         use std::io::Write;
         /// Typical total size of MAIL, RCPT and DATA in bytes, reserved to avoid reallocations.
-        const COMMON_BYTES: usize = 256;
+        const TYPICAL_COMMANDS_BYTES: usize = 256;
         if out.is_empty() {
-            out.reserve(COMMON_BYTES);
+            out.reserve(TYPICAL_COMMANDS_BYTES);
         }
         // Writing to a `Vec` cannot fail.
         let _ = write!(out, "{self}\r\n");
@@ -279,7 +283,7 @@ fn parse_helo(rest: &str, submitted: bool) -> Result<String, CommandError> {
             .collect();
         return Ok(Some(name)
             .filter(|name| !name.is_empty())
-            .unwrap_or_else(|| UNKNOWN_CLIENT.into()));
+            .unwrap_or_else(|| UNKNOWN_HELO_NAME.into()));
     }
     if !name.is_empty() && name.len() <= message::limits::DOMAIN_BYTES_MAX && name.bytes().all(fit)
     {
@@ -289,10 +293,10 @@ fn parse_helo(rest: &str, submitted: bool) -> Result<String, CommandError> {
     }
 }
 
-fn parse_mail(rest: &str, grammar: Grammar) -> Result<Command, CommandError> {
+fn parse_mail(rest: &str, grammar: ParseStrictness) -> Result<Command, CommandError> {
     let (path, rest) = parse_path(rest, "FROM:", grammar)?;
     let parameters = MailParameters::parse(rest)?;
-    let utf8 = parameters.smtputf8 || grammar.allows_utf8(&path);
+    let utf8 = parameters.smtputf8 || grammar.allows_utf8_without_smtputf8(&path);
     let path = ReversePath::parse(&path, utf8).map_err(CommandError::BadSender)?;
     Ok(Command::Mail(path, parameters))
 }
@@ -301,10 +305,10 @@ fn parse_rcpt(
     rest: &str,
     local_host: &Host,
     smtputf8: bool,
-    grammar: Grammar,
+    grammar: ParseStrictness,
 ) -> Result<Command, CommandError> {
     let (path, rest) = parse_path(rest, "TO:", grammar)?;
-    let utf8 = smtputf8 || grammar.allows_utf8(&path);
+    let utf8 = smtputf8 || grammar.allows_utf8_without_smtputf8(&path);
     let mailbox =
         Mailbox::parse_recipient(&path, utf8, local_host).map_err(CommandError::BadRecipient)?;
     parameters::parse_rcpt_parameters(rest).map(|dsn| Command::Rcpt(mailbox, dsn))
@@ -315,19 +319,20 @@ fn parse_rcpt(
 fn parse_path<'a>(
     rest: &'a str,
     keyword: &str,
-    grammar: Grammar,
+    grammar: ParseStrictness,
 ) -> Result<(Cow<'a, str>, &'a str), CommandError> {
     let head = rest
         .get(..keyword.len())
         .filter(|head| head.eq_ignore_ascii_case(keyword));
     let rest = &rest[head.ok_or(CommandError::BadArguments)?.len()..];
     let path = rest.trim_ascii_start();
-    if grammar == Grammar::Relayed {
-        let (path, rest) = name_addr::split(path).ok_or(CommandError::BadArguments)?;
-        return Ok((Cow::Owned(without_route(&path)?.to_owned()), rest));
+    if grammar == ParseStrictness::Relayed {
+        let (path, rest) =
+            name_addr::split_address_and_parameters(path).ok_or(CommandError::BadArguments)?;
+        return Ok((Cow::Owned(strip_source_route(&path)?.to_owned()), rest));
     }
     let Some(rest) = path.strip_prefix('<') else {
-        if grammar == Grammar::Strict || path.is_empty() {
+        if grammar == ParseStrictness::Strict || path.is_empty() {
             return Err(CommandError::BadArguments);
         }
         let (path, rest) = path.split_at(path.find(' ').unwrap_or(path.len()));
@@ -338,10 +343,10 @@ fn parse_path<'a>(
     if !rest.is_empty() && !rest.starts_with(' ') {
         return Err(CommandError::BadArguments);
     }
-    Ok((Cow::Borrowed(without_route(path)?), rest))
+    Ok((Cow::Borrowed(strip_source_route(path)?), rest))
 }
 
-fn without_route(path: &str) -> Result<&str, CommandError> {
+fn strip_source_route(path: &str) -> Result<&str, CommandError> {
     match path.strip_prefix('@') {
         Some(route) => Ok(route.split_once(':').ok_or(CommandError::BadArguments)?.1),
         None => Ok(path),
@@ -432,12 +437,16 @@ mod tests {
             (b"EHLO Anna's PC", "EHLO Anna-s-PC"),
             (b"EHLO K\xfcche", "EHLO K-che"),
         ] {
-            let command = Command::parse_submitted(line, &local_host, false);
+            let command = Command::parse_for_submission_client(line, &local_host, false);
             assert_eq!(command.map(|c| c.to_string()).as_deref(), Ok(printed));
         }
-        let nobody = Command::parse_submitted(b"MAIL FROM: ", &local_host, false);
+        let nobody = Command::parse_for_submission_client(b"MAIL FROM: ", &local_host, false);
         assert_eq!(nobody, Err(CommandError::BadArguments));
-        let latin = Command::parse_submitted(b"RCPT TO:<j\xfcrgen@b.example>", &local_host, true);
+        let latin = Command::parse_for_submission_client(
+            b"RCPT TO:<j\xfcrgen@b.example>",
+            &local_host,
+            true,
+        );
         assert_eq!(latin, Err(CommandError::BadArguments));
     }
 

@@ -11,7 +11,7 @@ use crate::line::LineError;
 /// Decoder state carried over from the end of the previous chunk. Bytes that may belong to the
 /// terminator are withheld and never need to be emitted, because a leading dot is always dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Tail {
+enum PreviousChunkEnd {
     #[default]
     LineStart,
     /// A dot at the start of a line.
@@ -25,27 +25,27 @@ enum Tail {
 
 /// Decodes received message content: removes dot-stuffing and checks line endings.
 #[derive(Clone, Debug, Default)]
-pub struct Decoder {
-    tail: Tail,
+pub struct DotUnstuffer {
+    tail: PreviousChunkEnd,
     line_bytes: usize,
-    longest_line: usize,
+    longest_line_bytes: usize,
     /// Whether dots are ordinary content, as with BDAT.
     for_bdat: bool,
 }
 
-impl Decoder {
+impl DotUnstuffer {
     /// Creates a decoder for BDAT content (RFC 3030 section 2). It checks line endings, but treats
     /// dots as ordinary content.
-    pub fn for_bdat() -> Decoder {
-        Decoder {
+    pub fn for_bdat() -> DotUnstuffer {
+        DotUnstuffer {
             for_bdat: true,
-            ..Decoder::default()
+            ..DotUnstuffer::default()
         }
     }
 
     /// Consumes `input` and passes content slices to `sink`. Returns true once the terminator is
     /// consumed. After an error the remaining input is unusable.
-    pub fn run(
+    pub fn decode_chunk(
         &mut self,
         input: &mut Bytes,
         mut sink: impl FnMut(Bytes),
@@ -56,29 +56,29 @@ impl Decoder {
         // The first byte resolves the state left by the previous chunk.
         let mut crs_before = 0;
         match (self.tail, input[0]) {
-            (Tail::DotCr, b'\n') => {
+            (PreviousChunkEnd::DotCr, b'\n') => {
                 input.advance(1);
                 return Ok(true);
             }
-            (Tail::DotCr, _) => return Err(LineError::BareCr),
-            (Tail::Cr, b'\n') => crs_before = 1,
-            (Tail::Cr, _) => return Err(LineError::BareCr),
-            (Tail::Dot, b'\r') => return self.dot_cr(input),
-            (Tail::Dot, b'\n') => return Err(LineError::BareLf),
+            (PreviousChunkEnd::DotCr, _) => return Err(LineError::BareCr),
+            (PreviousChunkEnd::Cr, b'\n') => crs_before = 1,
+            (PreviousChunkEnd::Cr, _) => return Err(LineError::BareCr),
+            (PreviousChunkEnd::Dot, b'\r') => return self.handle_cr_after_dot(input),
+            (PreviousChunkEnd::Dot, b'\n') => return Err(LineError::BareLf),
             _ => {}
         }
-        self.scan(input, crs_before, &mut sink)
+        self.scan_lines(input, crs_before, &mut sink)
     }
 
     /// Returns the length in bytes of the longest line so far, excluding CRLF and a stuffed dot
     /// (RFC 5321 section 4.5.3.1.6).
-    pub fn longest_line(&self) -> usize {
-        self.longest_line
+    pub fn longest_line_bytes(&self) -> usize {
+        self.longest_line_bytes
     }
 
     /// Handles a CR at the start of this chunk after a leading dot that ended the previous one.
-    fn dot_cr(&mut self, input: &mut Bytes) -> Result<bool, LineError> {
-        self.tail = Tail::DotCr;
+    fn handle_cr_after_dot(&mut self, input: &mut Bytes) -> Result<bool, LineError> {
+        self.tail = PreviousChunkEnd::DotCr;
         input.advance(1);
         match input.first() {
             None => Ok(false),
@@ -90,7 +90,7 @@ impl Decoder {
         }
     }
 
-    fn scan(
+    fn scan_lines(
         &mut self,
         input: &mut Bytes,
         crs_before: usize,
@@ -99,7 +99,7 @@ impl Decoder {
         let bytes = &input[..];
         // Start of the next output slice, search position, and number of CRLF pairs seen.
         let (mut start, mut at, mut pairs) = (0, 0, 0);
-        let mut line_start = self.tail == Tail::LineStart;
+        let mut line_start = self.tail == PreviousChunkEnd::LineStart;
         let mut slices = |from: usize, to: usize| {
             if from < to {
                 sink(input.slice(from..to));
@@ -110,17 +110,17 @@ impl Decoder {
                 slices(start, at);
                 match (bytes.get(at + 1), bytes.get(at + 2)) {
                     (None, _) => {
-                        self.tail = Tail::Dot;
-                        return Self::check_crs(bytes, pairs, crs_before)
+                        self.tail = PreviousChunkEnd::Dot;
+                        return Self::check_no_bare_cr(bytes, pairs, crs_before)
                             .map(|()| self.consume_all(input));
                     }
                     (Some(b'\r'), None) => {
-                        self.tail = Tail::DotCr;
-                        return Self::check_crs(bytes, pairs + 1, crs_before)
+                        self.tail = PreviousChunkEnd::DotCr;
+                        return Self::check_no_bare_cr(bytes, pairs + 1, crs_before)
                             .map(|()| self.consume_all(input));
                     }
                     (Some(b'\r'), Some(b'\n')) => {
-                        Self::check_crs(&bytes[..at], pairs, crs_before)?;
+                        Self::check_no_bare_cr(&bytes[..at], pairs, crs_before)?;
                         input.advance(at + 3);
                         return Ok(true);
                     }
@@ -141,8 +141,8 @@ impl Decoder {
                 return Err(LineError::BareLf);
             }
             pairs += 1;
-            self.longest_line = self
-                .longest_line
+            self.longest_line_bytes = self
+                .longest_line_bytes
                 .max((self.line_bytes + lf - at).saturating_sub(1));
             self.line_bytes = 0;
             line_start = true;
@@ -150,18 +150,20 @@ impl Decoder {
         }
         slices(start, bytes.len());
         self.line_bytes += bytes.len() - at;
-        self.longest_line = self.longest_line.max(self.line_bytes.saturating_sub(1));
+        self.longest_line_bytes = self
+            .longest_line_bytes
+            .max(self.line_bytes.saturating_sub(1));
         let open_cr = usize::from(bytes.last() == Some(&b'\r'));
         self.tail = match (open_cr, at == bytes.len()) {
-            (1, _) => Tail::Cr,
-            (_, true) => Tail::LineStart,
-            (_, false) => Tail::Text,
+            (1, _) => PreviousChunkEnd::Cr,
+            (_, true) => PreviousChunkEnd::LineStart,
+            (_, false) => PreviousChunkEnd::Text,
         };
-        Self::check_crs(bytes, pairs + open_cr, crs_before).map(|()| self.consume_all(input))
+        Self::check_no_bare_cr(bytes, pairs + open_cr, crs_before).map(|()| self.consume_all(input))
     }
 
     /// Checks that every CR is part of a CRLF or is the last byte of the chunk.
-    fn check_crs(bytes: &[u8], expected: usize, crs_before: usize) -> Result<(), LineError> {
+    fn check_no_bare_cr(bytes: &[u8], expected: usize, crs_before: usize) -> Result<(), LineError> {
         if memchr_iter(b'\r', bytes).count() + crs_before == expected {
             Ok(())
         } else {
@@ -177,21 +179,21 @@ impl Decoder {
 
 /// Dot-stuffs outgoing message content.
 #[derive(Clone, Debug)]
-pub struct Encoder {
+pub struct DotStuffer {
     line_start: bool,
     after_cr: bool,
 }
 
-impl Default for Encoder {
-    fn default() -> Encoder {
-        Encoder {
+impl Default for DotStuffer {
+    fn default() -> DotStuffer {
+        DotStuffer {
             line_start: true,
             after_cr: false,
         }
     }
 }
 
-impl Encoder {
+impl DotStuffer {
     /// Returns whether the next chunk needs no dot-stuffing.
     pub fn needs_no_stuffing(&self, piece: &[u8]) -> bool {
         !(self.line_start && piece.first() == Some(&b'.'))
@@ -199,7 +201,7 @@ impl Encoder {
     }
 
     /// Updates the state for a chunk that was sent unchanged.
-    pub fn advance(&mut self, piece: &[u8]) {
+    pub fn track_unchanged_chunk(&mut self, piece: &[u8]) {
         if let Some(last) = piece.last() {
             self.line_start = *last == b'\n';
             self.after_cr = *last == b'\r';
@@ -220,14 +222,14 @@ impl Encoder {
             from = at + 1;
         }
         out.extend_from_slice(&piece[from..]);
-        self.advance(piece);
+        self.track_unchanged_chunk(piece);
     }
 
     /// Ends the last line if the content did not; the final dot is not written here.
-    pub fn finish_line(&mut self, out: &mut Vec<u8>) {
+    pub fn terminate_last_line(&mut self, out: &mut Vec<u8>) {
         if !self.line_start {
             out.extend_from_slice(if self.after_cr { b"\n" } else { b"\r\n" });
-            *self = Encoder::default();
+            *self = DotStuffer::default();
         }
     }
 }
@@ -241,11 +243,12 @@ mod tests {
     /// Decodes `wire` in chunks of `piece` bytes. Returns the content, whether it ended, and the
     /// number of unread bytes.
     fn decode(wire: &[u8], piece: usize) -> Result<(Vec<u8>, bool, usize), LineError> {
-        let mut decoder = Decoder::default();
+        let mut decoder = DotUnstuffer::default();
         let (mut content, mut rest) = (Vec::new(), wire.len());
         for chunk in wire.chunks(piece) {
             let mut input = Bytes::copy_from_slice(chunk);
-            let ended = decoder.run(&mut input, |slice| content.extend_from_slice(&slice))?;
+            let ended =
+                decoder.decode_chunk(&mut input, |slice| content.extend_from_slice(&slice))?;
             rest -= chunk.len() - input.len();
             if ended {
                 return Ok((content, true, rest));
@@ -314,14 +317,15 @@ mod tests {
     #[test]
     fn tracks_longest_line() {
         for piece in 1..20 {
-            let mut decoder = Decoder::default();
-            // Stuffed dots do not count.
+            let mut decoder = DotUnstuffer::default();
+            // The longest line has 7 bytes, because a dot added by dot-stuffing does not count
+            // toward the length.
             for chunk in b"abc\r\n.abcdef\r\n..bcdefg\r\nab\r\n.".chunks(piece) {
                 decoder
-                    .run(&mut Bytes::copy_from_slice(chunk), |_| ())
+                    .decode_chunk(&mut Bytes::copy_from_slice(chunk), |_| ())
                     .unwrap();
             }
-            assert_eq!(decoder.longest_line(), 7, "in pieces of {piece}");
+            assert_eq!(decoder.longest_line_bytes(), 7, "in pieces of {piece}");
         }
     }
 
@@ -329,11 +333,11 @@ mod tests {
         #[test]
         fn content_round_trips_at_any_chunk_size(words in proptest::collection::vec("[.a]{0,3}(\r\n)?", 0..40), out in 1..9usize, back in 1..9usize) {
             let content = words.concat().into_bytes();
-            let (mut encoder, mut wire) = (Encoder::default(), Vec::new());
+            let (mut encoder, mut wire) = (DotStuffer::default(), Vec::new());
             for piece in content.chunks(out) {
                 encoder.write(piece, &mut wire);
             }
-            encoder.finish_line(&mut wire);
+            encoder.terminate_last_line(&mut wire);
             let mut expected = content.clone();
             if !content.is_empty() && !content.ends_with(b"\r\n") {
                 expected.extend_from_slice(b"\r\n");

@@ -6,10 +6,10 @@ use message::{Host, Reply};
 use sasl::Mechanism;
 
 /// The keyword in the reply to EHLO, and the parameter of MAIL (RFC 6710 section 3).
-pub(crate) const MT_PRIORITY: &str = "MT-PRIORITY";
+pub(crate) const MT_PRIORITY_KEYWORD: &str = "MT-PRIORITY";
 
 /// The keyword in the reply to EHLO that offers BDAT (RFC 3030 section 2).
-pub const CHUNKING: &str = "CHUNKING";
+pub const CHUNKING_KEYWORD: &str = "CHUNKING";
 
 /// Builds the reply to EHLO, omitting the extensions in `withheld`. The reply has no enhanced
 /// status codes (RFC 2034 section 4).
@@ -33,7 +33,7 @@ pub(crate) fn build_ehlo_reply(
         "SMTPUTF8",
         "ENHANCEDSTATUSCODES",
         "DSN",
-        CHUNKING,
+        CHUNKING_KEYWORD,
     ];
     // RFC 6531 section 3.1: a server that offers SMTPUTF8 must also offer 8BITMIME.
     let is_withheld = |line: &str| {
@@ -41,7 +41,7 @@ pub(crate) fn build_ehlo_reply(
         withheld.contains(&keyword) || keyword == "SMTPUTF8" && withheld.contains(&"8BITMIME")
     };
     let mut text = format!("{host} greets {helo}\n");
-    let priority = (submitter || !mechanisms.is_empty()).then_some(MT_PRIORITY);
+    let priority = (submitter || !mechanisms.is_empty()).then_some(MT_PRIORITY_KEYWORD);
     let lines = all.into_iter().chain(priority);
     for line in lines.filter(|line| !is_withheld(line)) {
         text.push_str(line);

@@ -42,23 +42,23 @@ pub const MESSAGE_BYTES_MAX: u64 = 50 * 1024 * 1024;
 pub const DISCARDED_BYTES_MAX: u64 = 64 * 1024 * 1024;
 
 /// Maximum errors before a session is closed (RFC 5321 7.8 allows this).
-pub const ERRORS_MAX: u32 = 20;
+pub const ERRORS_PER_SESSION_MAX: u32 = 20;
 
 /// Maximum non-mail commands (NOOP, RSET, VRFY, HELP, ...) between messages before they count as
 /// errors.
 pub const IDLE_COMMANDS_MAX: u32 = 100;
 
 /// Maximum transactions per session. Far above what a load generator sends over one connection.
-pub const TRANSACTIONS_MAX: u64 = 1_000_000;
+pub const TRANSACTIONS_PER_SESSION_MAX: u64 = 1_000_000;
 
 /// How long the server waits for a command, or for the next piece of content (RFC 5321 4.5.3.2.7).
-pub const SERVER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const SERVER_INPUT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Grace period before the minimum content rate is enforced.
-pub const CONTENT_GRACE: Duration = Duration::from_secs(5 * 60);
+pub const CONTENT_RATE_GRACE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
-/// Minimum average content rate in bytes per second, after [`CONTENT_GRACE`]. A slower client is
-/// holding the connection open rather than on a slow link.
+/// Minimum average content rate in bytes per second, after [`CONTENT_RATE_GRACE_PERIOD`]. A slower
+/// client is holding the connection open rather than on a slow link.
 pub const CONTENT_RATE_MIN: u64 = 512;
 
 /// Maximum bytes of a received reply line. RFC 5321 4.5.3.1.5 specifies 512, but real servers send
@@ -88,20 +88,20 @@ pub const GREETING_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// be waiting for input.
 pub const NON_SMTP_GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Client timeout for the reply to EHLO, HELO and RSET. The RFC specifies none, so it matches MAIL.
-pub const HELLO_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const EHLO_REPLY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Client timeout for the reply to MAIL (RFC 5321 4.5.3.2.2).
-pub const MAIL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const MAIL_REPLY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Client timeout for the reply to RCPT (RFC 5321 4.5.3.2.3).
-pub const RCPT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+pub const RCPT_REPLY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Client timeout for the reply to DATA (RFC 5321 4.5.3.2.4).
-pub const DATA_TIMEOUT: Duration = Duration::from_secs(2 * 60);
+pub const DATA_REPLY_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 /// Client timeout for sending each block of content (RFC 5321 4.5.3.2.5).
-pub const BLOCK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
+pub const CONTENT_BLOCK_SEND_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 /// Client timeout for the reply to the final dot. RFC 5321 4.5.3.2.6 asks for at least 10 minutes,
 /// to avoid duplicate delivery.
 pub const FINAL_DOT_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Client timeout for the reply to QUIT, which affects no outcome.
-pub const QUIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub const QUIT_REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(COMMAND_LINE_BYTES_MAX <= AUTH_LINE_BYTES_MAX);
 const _: () = assert!(AUTH_LINE_BYTES_MAX <= INPUT_BYTES_MAX);

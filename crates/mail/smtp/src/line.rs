@@ -19,7 +19,7 @@ pub enum LineError {
 
 /// Removes the next line from `input` and returns it without CRLF, or `None` if it is incomplete.
 /// `max` is in bytes, including CRLF.
-pub fn take(input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
+pub fn take_crlf_line(input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
     let window = &input[..input.len().min(max)];
     let Some(lf) = memchr(b'\n', window) else {
         return if input.len() < max {
@@ -41,7 +41,7 @@ pub fn take(input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
 
 /// Removes the next reply line from `input`. Accepts a bare LF, because some servers send it and
 /// replies cannot smuggle mail. The reply parser turns stray CRs into spaces.
-pub fn take_lenient(input: &mut BytesMut, max: usize) -> Result<Option<BytesMut>, LineError> {
+pub fn take_reply_line(input: &mut BytesMut, max: usize) -> Result<Option<BytesMut>, LineError> {
     let window = &input[..input.len().min(max)];
     let Some(lf) = memchr(b'\n', window) else {
         return if input.len() < max {
@@ -75,23 +75,23 @@ impl LineSkipper {
     }
 
     /// Discards input through the next line ending. Returns true once it is found.
-    pub fn run(&mut self, input: &mut Bytes) -> bool {
+    pub fn skip_to_line_end(&mut self, input: &mut Bytes) -> bool {
         while let Some(lf) = memchr(b'\n', input) {
             let ends = if lf == 0 {
                 self.after_cr
             } else {
                 input[lf - 1] == b'\r'
             };
-            self.advance(input, lf + 1);
+            self.discard_bytes(input, lf + 1);
             if ends || self.lenient {
                 return true;
             }
         }
-        self.advance(input, input.len());
+        self.discard_bytes(input, input.len());
         false
     }
 
-    fn advance(&mut self, input: &mut Bytes, count: usize) {
+    fn discard_bytes(&mut self, input: &mut Bytes, count: usize) {
         if count > 0 {
             self.after_cr = input[count - 1] == b'\r';
             self.bytes += count;
@@ -101,7 +101,7 @@ impl LineSkipper {
 }
 
 /// Appends `more` to `input`.
-pub(crate) fn append(input: &mut Bytes, more: Bytes) {
+pub(crate) fn append_input(input: &mut Bytes, more: Bytes) {
     if input.is_empty() {
         *input = more;
     } else if !more.is_empty() {
@@ -116,29 +116,32 @@ mod tests {
     #[test]
     fn only_crlf_ends_a_line() {
         let mut input = Bytes::from_static(b"NOOP\r\nQUIT");
-        assert_eq!(take(&mut input, 100), Ok(Some(Bytes::from_static(b"NOOP"))));
         assert_eq!(
-            (take(&mut input, 100), &input[..]),
+            take_crlf_line(&mut input, 100),
+            Ok(Some(Bytes::from_static(b"NOOP")))
+        );
+        assert_eq!(
+            (take_crlf_line(&mut input, 100), &input[..]),
             (Ok(None), b"QUIT".as_slice())
         );
         assert_eq!(
-            take(&mut Bytes::from_static(b"a\n"), 100),
+            take_crlf_line(&mut Bytes::from_static(b"a\n"), 100),
             Err(LineError::BareLf)
         );
         assert_eq!(
-            take(&mut Bytes::from_static(b"a\rb\r\n"), 100),
+            take_crlf_line(&mut Bytes::from_static(b"a\rb\r\n"), 100),
             Err(LineError::BareCr)
         );
         assert_eq!(
-            take(&mut Bytes::from_static(b"a\r\r\n"), 100),
+            take_crlf_line(&mut Bytes::from_static(b"a\r\r\n"), 100),
             Err(LineError::BareCr)
         );
         assert_eq!(
-            take(&mut Bytes::from_static(b"abc\r\n"), 5),
+            take_crlf_line(&mut Bytes::from_static(b"abc\r\n"), 5),
             Ok(Some(Bytes::from_static(b"abc")))
         );
         assert_eq!(
-            take(&mut Bytes::from_static(b"abcd\r\n"), 5),
+            take_crlf_line(&mut Bytes::from_static(b"abcd\r\n"), 5),
             Err(LineError::TooLong)
         );
     }
@@ -151,7 +154,7 @@ mod tests {
                 .iter()
                 .map(|p| Bytes::from_static(p.as_bytes()))
                 .any(|mut p| {
-                    let done = skip.run(&mut p);
+                    let done = skip.skip_to_line_end(&mut p);
                     assert_eq!(done, p == "NOOP");
                     done
                 });

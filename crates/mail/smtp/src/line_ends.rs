@@ -14,7 +14,7 @@ use crate::line::{self, LineError};
 
 /// The content of the current line so far.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Line {
+enum CurrentLineContent {
     #[default]
     Empty,
     /// One dot.
@@ -25,7 +25,7 @@ enum Line {
 /// Streaming normalizer that converts line endings to CRLF.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LineEndingNormalizer {
-    line: Line,
+    line: CurrentLineContent,
     /// Whether the previous line ended with a bare LF.
     after_lf: bool,
     /// Number of CRs held back from the end of the previous chunk, capped at two.
@@ -43,11 +43,14 @@ impl LineEndingNormalizer {
         }
     }
 
-    /// Like [`line::take`], but normalizes the line. Later input is left unchanged.
+    /// Like [`line::take_crlf_line`], but normalizes the line. Later input is left unchanged.
     pub fn take_line(&mut self, input: &mut Bytes, max: usize) -> Result<Option<Bytes>, LineError> {
         match memchr(b'\n', &input[..input.len().min(max)]) {
-            Some(lf) => line::take(&mut self.run(input.split_to(lf + 1)), usize::MAX),
-            None => line::take(input, max),
+            Some(lf) => line::take_crlf_line(
+                &mut self.normalize_chunk(input.split_to(lf + 1)),
+                usize::MAX,
+            ),
+            None => line::take_crlf_line(input, max),
         }
     }
 
@@ -63,50 +66,51 @@ impl LineEndingNormalizer {
 
     /// Returns whether the current line is unterminated.
     pub fn is_within_line(&self) -> bool {
-        self.line != Line::Empty || self.pending_crs > 0
+        self.line != CurrentLineContent::Empty || self.pending_crs > 0
     }
 
     /// Normalizes the next chunk, so that every line ends with CRLF and has no other CR.
-    pub fn run(&mut self, piece: Bytes) -> Bytes {
-        let harmless = !self.after_lf || self.line == Line::Text;
-        if piece.is_empty() || self.pending_crs == 0 && harmless && is_canonical(&piece) {
-            return self.pass(piece);
+    pub fn normalize_chunk(&mut self, piece: Bytes) -> Bytes {
+        let harmless = !self.after_lf || self.line == CurrentLineContent::Text;
+        if piece.is_empty() || self.pending_crs == 0 && harmless && has_only_crlf_endings(&piece) {
+            return self.pass_through_unchanged(piece);
         }
         let whole = match std::mem::take(&mut self.pending_crs) {
             0 => piece,
             crs => [&b"\r\r"[..crs], &piece[..]].concat().into(),
         };
-        self.repair(&whole).into()
+        self.repair_line_endings(&whole).into()
     }
 
-    fn pass(&mut self, mut piece: Bytes) -> Bytes {
+    fn pass_through_unchanged(&mut self, mut piece: Bytes) -> Bytes {
         if piece.last() == Some(&b'\r') {
             self.pending_crs = 1;
             piece.truncate(piece.len() - 1);
         }
         let last = memchr::memrchr(b'\n', &piece);
         if last.is_some() {
-            (self.line, self.after_lf) = (Line::Empty, false);
+            (self.line, self.after_lf) = (CurrentLineContent::Empty, false);
         }
         self.extend_line(&piece[last.map_or(0, |lf| lf + 1)..]);
         piece
     }
 
-    fn repair(&mut self, mut rest: &[u8]) -> Vec<u8> {
+    fn repair_line_endings(&mut self, mut rest: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(rest.len() + rest.len() / 16 + 2);
         while let Some(lf) = memchr(b'\n', rest) {
             let line = &rest[..lf];
-            let text = &line[..line.len() - trailing_crs(line)];
+            let text = &line[..line.len() - count_trailing_crs(line)];
             self.extend_line(text);
             let crlf = line.len() == text.len() + 1;
-            let refused = self.line == Line::Dot && (self.after_lf || !crlf) && !self.for_bdat;
+            let refused =
+                self.line == CurrentLineContent::Dot && (self.after_lf || !crlf) && !self.for_bdat;
             append_replacing_crs(text, &mut out);
             out.extend_from_slice(if refused { b"\n" } else { b"\r\n" });
-            (self.line, self.after_lf) = (Line::Empty, line.len() == text.len());
+            (self.line, self.after_lf) = (CurrentLineContent::Empty, line.len() == text.len());
             rest = &rest[lf + 1..];
         }
-        let text = &rest[..rest.len() - trailing_crs(rest)];
-        self.pending_crs = trailing_crs(rest).min(2);
+        let text = &rest[..rest.len() - count_trailing_crs(rest)];
+        self.pending_crs = count_trailing_crs(rest).min(2);
         self.extend_line(text);
         append_replacing_crs(text, &mut out);
         out
@@ -116,13 +120,13 @@ impl LineEndingNormalizer {
     fn extend_line(&mut self, text: &[u8]) {
         self.line = match (self.line, text) {
             (line, []) => line,
-            (Line::Empty, b".") => Line::Dot,
-            _ => Line::Text,
+            (CurrentLineContent::Empty, b".") => CurrentLineContent::Dot,
+            _ => CurrentLineContent::Text,
         };
     }
 }
 
-fn trailing_crs(line: &[u8]) -> usize {
+fn count_trailing_crs(line: &[u8]) -> usize {
     line.iter().rev().take_while(|b| **b == b'\r').count()
 }
 
@@ -143,7 +147,7 @@ fn append_replacing_crs(text: &[u8], out: &mut Vec<u8>) {
 }
 
 /// Returns whether every CR and LF is part of a CRLF. A trailing CR is allowed.
-fn is_canonical(piece: &[u8]) -> bool {
+fn has_only_crlf_endings(piece: &[u8]) -> bool {
     let mut pairs = 0;
     for lf in memchr_iter(b'\n', piece) {
         if lf == 0 || piece[lf - 1] != b'\r' {
@@ -160,13 +164,14 @@ mod tests {
     use super::*;
 
     /// Normalizes `text`, and checks that the result is the same for every chunk size.
-    fn run(text: &str) -> String {
-        let whole = LineEndingNormalizer::default().run(Bytes::copy_from_slice(text.as_bytes()));
+    fn normalize_at_every_chunk_size(text: &str) -> String {
+        let whole = LineEndingNormalizer::default()
+            .normalize_chunk(Bytes::copy_from_slice(text.as_bytes()));
         for size in 1..text.len() {
             let mut ends = LineEndingNormalizer::default();
             let pieces = text.as_bytes().chunks(size);
             let pieces: Vec<_> = pieces
-                .map(|p| ends.run(Bytes::copy_from_slice(p)))
+                .map(|p| ends.normalize_chunk(Bytes::copy_from_slice(p)))
                 .collect();
             assert_eq!(pieces.concat(), whole, "{text:?} in pieces of {size}");
         }
@@ -183,18 +188,21 @@ mod tests {
             ("10 %\r\r\r20 %\r\n", "10 % 20 %\r\n"),
             ("a\n..b\n.c\n", "a\r\n..b\r\n.c\r\n"),
         ] {
-            assert_eq!(run(given), taken);
+            assert_eq!(normalize_at_every_chunk_size(given), taken);
         }
     }
 
     #[test]
     fn only_a_dot_between_two_crlf_ends_a_message() {
-        assert_eq!(run("a\n\r\n.\r\nQUIT\n"), "a\r\n\r\n.\r\nQUIT\r\n");
+        assert_eq!(
+            normalize_at_every_chunk_size("a\n\r\n.\r\nQUIT\n"),
+            "a\r\n\r\n.\r\nQUIT\r\n"
+        );
         // A lone dot next to a nonstandard line ending keeps a bare LF, which the session rejects.
         for smuggled in ["a\n.\n", "a\r\n.\n", "a\n.\r\n", "a\r\n.\r\r\n", ".\n"] {
-            let taken = run(smuggled);
+            let taken = normalize_at_every_chunk_size(smuggled);
             assert!(taken.ends_with(".\n"), "{smuggled:?}: {taken:?}");
         }
-        assert_eq!(run("a\r.\r\n"), "a .\r\n");
+        assert_eq!(normalize_at_every_chunk_size("a\r.\r\n"), "a .\r\n");
     }
 }

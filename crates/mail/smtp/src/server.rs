@@ -13,7 +13,7 @@
 //!  Rejected ───────┴────► Closed ◄───────── Committing ── answered ──────────┘
 //! ```
 //!
-//! BDAT (RFC 3030) enters `Content` for the bytes of its chunk. The session then returns to
+//! BDAT (RFC 3030) enters `IncomingContent` for the bytes of its chunk. The session then returns to
 //! `Command` or, with LAST, proceeds to `Committing`.
 //!
 //! STARTTLS (RFC 3207) moves from `Command` to `TlsHandshake`, and back when the handshake
@@ -32,8 +32,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use message::trace::Protocol;
-use message::{Envelope, Mailbox, RecipientDsn, Reply};
+use message::trace::ReceivedProtocol;
+use message::{Envelope, Mailbox, RecipientDsnParams, Reply};
 
 use crate::limits;
 use crate::line::{self, LineError, LineSkipper};
@@ -42,20 +42,22 @@ use crate::line_ends::LineEndingNormalizer;
 mod auth;
 mod chunks;
 mod content;
-mod refused;
+mod rejection;
 mod types;
 mod verbs;
 
-use auth::Login;
-use chunks::Chunk;
-use content::Content;
-pub use refused::Rejection;
-pub use types::{Answer, AuthOffer, Commit, Config, MailCommand, Output, Question, StartTls};
+use auth::LoginState;
+use chunks::BdatArguments;
+use content::IncomingContent;
+pub use rejection::Rejection;
+pub use types::{
+    Answer, AuthConfig, CommitRequest, Config, MailCommand, Output, Question, StartTls,
+};
 
 /// One SMTP session with a client.
 pub struct Session {
     config: Arc<Config>,
-    state: ServerState,
+    state: ServerSessionState,
     /// The latest time passed in by the caller.
     now: Instant,
     /// When the wait for the next command began.
@@ -66,12 +68,12 @@ pub struct Session {
     /// Replies batched for the next write.
     replies: Vec<u8>,
     pending: VecDeque<Output>,
-    hello: Option<Hello>,
+    hello: Option<ClientHello>,
     /// The current envelope, from an accepted MAIL until the transaction ends.
     envelope: Option<Envelope>,
     /// The message being received, while waiting for its next BDAT chunk.
-    between_chunks: Option<Box<Content>>,
-    counts: Counts,
+    between_chunks: Option<Box<IncomingContent>>,
+    counts: SessionCounters,
     /// Rejections that the caller has not yet collected for its log.
     refused: Vec<Rejection>,
     /// The connection is secured by TLS.
@@ -79,10 +81,11 @@ pub struct Session {
     /// The client has logged in.
     authenticated: bool,
     shutting_down: bool,
-    /// Whether line endings and HELO are parsed leniently. Set by [`Session::expect_login`] and
-    /// [`Session::trust`].
+    /// Whether line endings and HELO are parsed leniently. Set by
+    /// [`Session::enable_lenient_parsing`] and [`Session::allow_relay_without_login`].
     lenient: bool,
-    /// Whether the client may relay without logging in. Set by [`Session::trust`].
+    /// Whether the client may relay without logging in. Set by
+    /// [`Session::allow_relay_without_login`].
     trusted: bool,
     /// Line ending normalizer, present if the client is trusted, has logged in, or is expected to.
     normalizer: Option<LineEndingNormalizer>,
@@ -98,7 +101,7 @@ impl fmt::Debug for Session {
 }
 
 #[derive(Debug)]
-enum ServerState {
+enum ServerSessionState {
     /// Waiting for the caller to accept or reject the connection.
     Connecting,
     /// The greeting was a rejection, so only QUIT is allowed (RFC 5321 3.1).
@@ -108,9 +111,9 @@ enum ServerState {
     /// Waiting for the caller's decision on a command.
     AwaitingDecision(PendingCommand),
     /// Waiting for the client's response to a SASL challenge.
-    LoggingIn(Box<Login>),
+    LoggingIn(Box<LoginState>),
     /// Receiving message content.
-    Content(Box<Content>),
+    Content(Box<IncomingContent>),
     /// The message is being committed.
     Committing,
     /// The TLS handshake is in progress, and input is ignored.
@@ -121,21 +124,21 @@ enum ServerState {
 
 #[derive(Debug)]
 enum PendingCommand {
-    Login(Box<Login>),
+    Login(Box<LoginState>),
     Mail(MailCommand),
-    Rcpt(Mailbox, RecipientDsn),
+    Rcpt(Mailbox, RecipientDsnParams),
     Data,
-    FirstChunk(Chunk),
+    FirstChunk(BdatArguments),
 }
 
 #[derive(Debug)]
-struct Hello {
+struct ClientHello {
     name: String,
     extended: bool,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct SessionCounters {
     errors: u32,
     idle_commands: u32,
     /// Number of RCPT commands in this transaction that repeated an already accepted recipient.
@@ -148,7 +151,7 @@ impl Session {
     pub fn new(config: Arc<Config>, now: Instant) -> Session {
         Session {
             config,
-            state: ServerState::Connecting,
+            state: ServerSessionState::Connecting,
             now,
             waiting_since: now,
             input: Bytes::new(),
@@ -158,7 +161,7 @@ impl Session {
             hello: None,
             envelope: None,
             between_chunks: None,
-            counts: Counts::default(),
+            counts: SessionCounters::default(),
             refused: Vec::new(),
             tls: false,
             authenticated: false,
@@ -180,14 +183,14 @@ impl Session {
 
     /// Marks the client as allowed to relay, which enables lenient parsing (RFC 6409): bare LF,
     /// lines of any length, paths without brackets, and any HELO name.
-    pub fn trust(&mut self) {
+    pub fn allow_relay_without_login(&mut self) {
         self.trusted = true;
-        self.expect_login();
+        self.enable_lenient_parsing();
     }
 
     /// Parses line endings and HELO leniently, so that old devices can reach AUTH. Display names in
     /// paths, and MAIL without HELO, are still rejected.
-    pub fn expect_login(&mut self) {
+    pub fn enable_lenient_parsing(&mut self) {
         self.lenient = true;
         self.enable_line_normalization();
     }
@@ -200,7 +203,8 @@ impl Session {
         self.normalizer.get_or_insert_default();
     }
 
-    /// Whether the client is trusted, has logged in, or is expected to.
+    /// Returns whether the client's line endings are parsed leniently: it may relay without a
+    /// login, has logged in, or is expected to log in.
     pub fn is_trusted(&self) -> bool {
         self.normalizer.is_some()
     }
@@ -209,11 +213,11 @@ impl Session {
     pub fn feed(&mut self, bytes: Bytes, now: Instant) {
         self.now = now;
         match &mut self.state {
-            ServerState::Closed | ServerState::TlsHandshake => return,
-            ServerState::Content(content) => content.record_input(now),
+            ServerSessionState::Closed | ServerSessionState::TlsHandshake => return,
+            ServerSessionState::Content(content) => content.record_input_time(now),
             _ => {}
         }
-        line::append(&mut self.input, bytes);
+        line::append_input(&mut self.input, bytes);
         if self.input.len() > limits::INPUT_BYTES_HARD_MAX && self.awaits_answer() {
             self.refuse_and_close(Reply::too_many_commands());
         }
@@ -232,7 +236,7 @@ impl Session {
         }
         if answer == Answer::CloseSilently {
             self.replies.clear();
-            if let ServerState::Committing = self.state {
+            if let ServerSessionState::Committing = self.state {
                 // The commit's outcome is unknown, so do not tell the caller to discard the
                 // message.
                 self.envelope = None;
@@ -240,11 +244,11 @@ impl Session {
             return self.close();
         }
         self.waiting_since = now;
-        match std::mem::replace(&mut self.state, ServerState::Command) {
-            ServerState::Connecting => self.greet(answer),
-            ServerState::AwaitingDecision(command) => self.handle_decision(command, answer),
-            ServerState::Committing => self.commit_answered(answer),
-            ServerState::TlsHandshake => self.secured(answer),
+        match std::mem::replace(&mut self.state, ServerSessionState::Command) {
+            ServerSessionState::Connecting => self.greet_or_reject_connection(answer),
+            ServerSessionState::AwaitingDecision(command) => self.handle_decision(command, answer),
+            ServerSessionState::Committing => self.handle_commit_result(answer),
+            ServerSessionState::TlsHandshake => self.handle_tls_handshake_result(answer),
             other => self.state = other,
         }
     }
@@ -254,15 +258,17 @@ impl Session {
         self.now = now;
         match &self.state {
             // An idle timeout is not logged as a rejection.
-            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_)
+            ServerSessionState::Command
+            | ServerSessionState::Rejected
+            | ServerSessionState::LoggingIn(_)
                 if now >= self.waiting_since + self.config.timeout =>
             {
                 self.reply_and_close(Reply::timeout());
             }
-            ServerState::Command if self.next_chunk_due().is_some_and(|due| now >= due) => {
+            ServerSessionState::Command if self.next_chunk_due().is_some_and(|due| now >= due) => {
                 self.refuse_and_close(Reply::too_slow());
             }
-            ServerState::Content(content) => {
+            ServerSessionState::Content(content) => {
                 if let Some(reply) = content.timeout_reply(now, &self.config) {
                     self.refuse_and_close(reply);
                 }
@@ -280,14 +286,14 @@ impl Session {
             }
             if self.replies.len() >= limits::OUTPUT_BYTES_BATCH {
                 self.flush();
-            } else if !self.step() {
+            } else if !self.process_input() {
                 break;
             }
         }
         self.flush();
         match (self.pending.pop_front(), &self.state) {
             (Some(output), _) => output,
-            (None, ServerState::Closed) => Output::Close,
+            (None, ServerSessionState::Closed) => Output::Close,
             (None, _) => Output::Wait(self.deadline()),
         }
     }
@@ -295,27 +301,29 @@ impl Session {
     /// Returns whether the caller should read from the connection now.
     pub fn wants_read(&self) -> bool {
         match self.state {
-            ServerState::Command
-            | ServerState::Rejected
-            | ServerState::LoggingIn(_)
-            | ServerState::Content(_) => true,
+            ServerSessionState::Command
+            | ServerSessionState::Rejected
+            | ServerSessionState::LoggingIn(_)
+            | ServerSessionState::Content(_) => true,
             // One byte is enough to detect a client that sends before the greeting.
-            ServerState::Connecting => self.config.refuse_early_talkers && self.input.is_empty(),
-            ServerState::AwaitingDecision(_)
-            | ServerState::Committing
-            | ServerState::TlsHandshake
-            | ServerState::Closed => false,
+            ServerSessionState::Connecting => {
+                self.config.refuse_early_talkers && self.input.is_empty()
+            }
+            ServerSessionState::AwaitingDecision(_)
+            | ServerSessionState::Committing
+            | ServerSessionState::TlsHandshake
+            | ServerSessionState::Closed => false,
         }
     }
 
     /// Returns the client's EHLO or HELO name, if it has sent one.
-    pub fn helo(&self) -> Option<&str> {
+    pub fn helo_name(&self) -> Option<&str> {
         self.hello.as_ref().map(|hello| hello.name.as_str())
     }
 
     /// Returns the protocol to name in the `Received` field of the current transaction.
-    pub fn protocol(&self) -> Protocol {
-        Protocol {
+    pub fn protocol(&self) -> ReceivedProtocol {
+        ReceivedProtocol {
             extended: self.hello.as_ref().is_some_and(|hello| hello.extended),
             tls: self.tls,
             authenticated: self.authenticated,
@@ -329,32 +337,36 @@ impl Session {
     fn awaits_answer(&self) -> bool {
         matches!(
             self.state,
-            ServerState::Connecting
-                | ServerState::AwaitingDecision(_)
-                | ServerState::Committing
-                | ServerState::TlsHandshake
+            ServerSessionState::Connecting
+                | ServerSessionState::AwaitingDecision(_)
+                | ServerSessionState::Committing
+                | ServerSessionState::TlsHandshake
         )
     }
 
     /// Processes one command or the available content. Returns false if more input or an answer is
     /// needed.
-    fn step(&mut self) -> bool {
+    fn process_input(&mut self) -> bool {
         match &mut self.state {
-            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_) => {
+            ServerSessionState::Command
+            | ServerSessionState::Rejected
+            | ServerSessionState::LoggingIn(_) => {
                 if self.shutting_down && !self.awaits_chunk() {
                     self.reply_and_close(Reply::shutting_down());
                     return true;
                 }
-                self.step_command()
+                self.process_command_line()
             }
-            ServerState::Content(_) => !self.input.is_empty() && self.step_content(),
+            ServerSessionState::Content(_) => {
+                !self.input.is_empty() && self.consume_content_input()
+            }
             _ => false,
         }
     }
 
-    fn step_command(&mut self) -> bool {
+    fn process_command_line(&mut self) -> bool {
         if let Some(skip) = &mut self.skip {
-            if !skip.run(&mut self.input) {
+            if !skip.skip_to_line_end(&mut self.input) {
                 let over_limit = skip.bytes > limits::SKIPPED_LINE_BYTES_MAX;
                 if over_limit {
                     self.refuse_and_close(Reply::too_many_errors());
@@ -363,23 +375,25 @@ impl Session {
             }
             self.skip = None;
             self.waiting_since = self.now;
-            self.refuse(Reply::line_too_long());
+            self.record_and_send_rejection(Reply::line_too_long());
             return true;
         }
         let max = self.line_bytes_max();
         let taken = match &mut self.normalizer {
             Some(ends) => ends.take_line(&mut self.input, max),
-            None => line::take(&mut self.input, max),
+            None => line::take_crlf_line(&mut self.input, max),
         };
         match taken {
             Ok(None) => return false,
             Ok(Some(line)) => {
                 self.waiting_since = self.now;
-                match std::mem::replace(&mut self.state, ServerState::Command) {
-                    ServerState::LoggingIn(login) => self.response(login, &line),
+                match std::mem::replace(&mut self.state, ServerSessionState::Command) {
+                    ServerSessionState::LoggingIn(login) => {
+                        self.handle_sasl_response_line(login, &line)
+                    }
                     state => {
                         self.state = state;
-                        self.command(&line);
+                        self.handle_command_line(&line);
                     }
                 }
             }
@@ -387,8 +401,8 @@ impl Session {
                 self.refuse_and_close(Reply::bad_chunk())
             }
             Err(LineError::TooLong) => {
-                if let ServerState::LoggingIn(_) = self.state {
-                    self.state = ServerState::Command;
+                if let ServerSessionState::LoggingIn(_) = self.state {
+                    self.state = ServerSessionState::Command;
                 }
                 self.skip = Some(LineSkipper::new(self.normalizer.is_some()));
             }
@@ -399,13 +413,13 @@ impl Session {
         true
     }
 
-    fn greet(&mut self, answer: Answer) {
+    fn greet_or_reject_connection(&mut self, answer: Answer) {
         let early = !self.input.is_empty() && self.config.refuse_early_talkers;
         match answer {
             Answer::Refuse(reply) if reply.closes_connection() => self.reply_and_close(reply),
             Answer::Refuse(reply) => {
                 self.queue_reply(&reply);
-                self.state = ServerState::Rejected;
+                self.state = ServerSessionState::Rejected;
             }
             _ if early => self.refuse_and_close(Reply::early_talker()),
             // Skip the greeting, because a 421 follows at once.
@@ -424,7 +438,7 @@ impl Session {
     }
 
     /// Sends a rejection decided by the session itself, and records it for the caller's log.
-    fn refuse(&mut self, reply: Reply) {
+    fn record_and_send_rejection(&mut self, reply: Reply) {
         self.record_rejection(&reply);
         self.send_rejection(reply);
     }
@@ -466,7 +480,7 @@ impl Session {
     fn close(&mut self) {
         self.abort_transaction();
         self.input.clear();
-        self.state = ServerState::Closed;
+        self.state = ServerSessionState::Closed;
     }
 
     /// Ends the transaction without a commit, if there is one.
@@ -486,8 +500,10 @@ impl Session {
 
     fn deadline(&self) -> Instant {
         match &self.state {
-            ServerState::Content(content) => content.deadline(&self.config),
-            ServerState::Command | ServerState::Rejected | ServerState::LoggingIn(_) => {
+            ServerSessionState::Content(content) => content.deadline(&self.config),
+            ServerSessionState::Command
+            | ServerSessionState::Rejected
+            | ServerSessionState::LoggingIn(_) => {
                 let silent = self.waiting_since + self.config.timeout;
                 self.next_chunk_due().map_or(silent, |due| due.min(silent))
             }

@@ -32,8 +32,8 @@ impl FetchedPolicy {
         max_age.max(LIFETIME_MS_MIN)
     }
 
-    /// Returns the time at which the policy expires.
-    pub fn expires_ms(&self) -> u64 {
+    /// Returns the time at which the MTA-STS policy expires, in milliseconds since the Unix epoch.
+    pub fn expires_at_ms(&self) -> u64 {
         self.at_ms.saturating_add(self.lifetime_ms())
     }
 
@@ -57,7 +57,7 @@ impl FetchedPolicy {
 
 /// A policy fetch that is due.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DueFetch {
+pub struct DuePolicyFetch {
     /// The ID under which to cache the result.
     pub id: String,
     /// Whether the policy is new or changed, so that mail waits for the fetch. Otherwise this is
@@ -69,22 +69,23 @@ pub struct DueFetch {
 #[derive(Clone, Debug, Default)]
 pub struct PolicyCacheEntry {
     fetched: Option<FetchedPolicy>,
-    /// The id and the time of the last fetch, if it failed.
+    /// The policy ID and the time (milliseconds since the Unix epoch) of the last fetch, if that
+    /// fetch failed.
     failed: Option<(String, u64)>,
 }
 
 impl PolicyCacheEntry {
     /// Returns the unexpired policy. A missing record or failed fetch does not invalidate it,
     /// because an attacker can cause both.
-    pub fn current(&self, now_ms: u64) -> Option<&FetchedPolicy> {
+    pub fn unexpired_policy(&self, now_ms: u64) -> Option<&FetchedPolicy> {
         let fetched = self.fetched.as_ref();
-        fetched.filter(|fetched| now_ms < fetched.expires_ms())
+        fetched.filter(|fetched| now_ms < fetched.expires_at_ms())
     }
 
     /// Returns the fetch that is due, if any. `record` is the domain's TXT record, if the lookup
     /// found one.
-    pub fn due_fetch(&self, record: Option<&Record>, now_ms: u64) -> Option<DueFetch> {
-        let current = self.current(now_ms);
+    pub fn due_fetch(&self, record: Option<&Record>, now_ms: u64) -> Option<DuePolicyFetch> {
+        let current = self.unexpired_policy(now_ms);
         let (id, is_new_policy) = match (record, current) {
             (Some(record), _) if current.is_none_or(|one| one.id != record.id) => {
                 (&record.id, true)
@@ -107,19 +108,19 @@ impl PolicyCacheEntry {
             failed == id && now_ms < at_ms.saturating_add(BACK_OFF_MS)
         };
         let id = id.clone();
-        (!self.failed.as_ref().is_some_and(backs_off)).then_some(DueFetch {
+        (!self.failed.as_ref().is_some_and(backs_off)).then_some(DuePolicyFetch {
             id,
             is_new_or_changed: is_new_policy,
         })
     }
 
     /// Stores a newly fetched policy and clears any failure.
-    pub fn replace(&mut self, fetched: FetchedPolicy) {
+    pub fn store_fetched_policy(&mut self, fetched: FetchedPolicy) {
         (self.fetched, self.failed) = (Some(fetched), None);
     }
 
     /// Uses a policy from storage, unless a newer one is cached.
-    pub fn adopt(&mut self, stored: FetchedPolicy) {
+    pub fn adopt_if_newer(&mut self, stored: FetchedPolicy) {
         let known = self.fetched.as_ref();
         if known.is_none_or(|known| known.at_ms < stored.at_ms) {
             self.fetched = Some(stored);
@@ -127,7 +128,7 @@ impl PolicyCacheEntry {
     }
 
     /// Records a failed fetch for `id`.
-    pub fn record_failure(&mut self, id: String, now_ms: u64) {
+    pub fn record_fetch_failure(&mut self, id: String, now_ms: u64) {
         self.failed = Some((id, now_ms));
     }
 }

@@ -5,19 +5,19 @@ use keys::Certificate;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use webpki::{ALL_VERIFICATION_ALGS, EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
-use crate::sts::matches;
+use crate::sts::matches_mx_pattern;
 
 /// Maximum issuer certificates matched against the records. Real chains have up to four.
-const ISSUERS_MAX: usize = 16;
+const ISSUER_CERTIFICATES_MAX: usize = 16;
 
 // Values of the usage, selector and matching type fields of a TLSA record (RFC 6698 section 2.1).
-const DANE_TA: u8 = 2;
-const DANE_EE: u8 = 3;
-const WHOLE_CERTIFICATE: u8 = 0;
-const PUBLIC_KEY: u8 = 1;
-const EXACT: u8 = 0;
-const SHA2_256: u8 = 1;
-const SHA2_512: u8 = 2;
+const USAGE_DANE_TA: u8 = 2;
+const USAGE_DANE_EE: u8 = 3;
+const SELECTOR_FULL_CERTIFICATE: u8 = 0;
+const SELECTOR_PUBLIC_KEY: u8 = 1;
+const MATCHING_EXACT: u8 = 0;
+const MATCHING_SHA2_256: u8 = 1;
+const MATCHING_SHA2_512: u8 = 2;
 
 /// One TLSA record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,24 +39,27 @@ impl Tlsa {
     /// (RFC 7672 section 3.1.3).
     fn is_usable(&self) -> bool {
         let is_well_formed = match self.matching {
-            EXACT => !self.data.is_empty(),
-            SHA2_256 => self.data.len() == SHA256.output_len(),
-            SHA2_512 => self.data.len() == SHA512.output_len(),
+            MATCHING_EXACT => !self.data.is_empty(),
+            MATCHING_SHA2_256 => self.data.len() == SHA256.output_len(),
+            MATCHING_SHA2_512 => self.data.len() == SHA512.output_len(),
             _ => false,
         };
         is_well_formed
-            && matches!(self.usage, DANE_TA | DANE_EE)
-            && matches!(self.selector, WHOLE_CERTIFICATE | PUBLIC_KEY)
+            && matches!(self.usage, USAGE_DANE_TA | USAGE_DANE_EE)
+            && matches!(
+                self.selector,
+                SELECTOR_FULL_CERTIFICATE | SELECTOR_PUBLIC_KEY
+            )
     }
 
     fn matches_certificate(&self, certificate: &Certificate) -> bool {
         let selected = match self.selector {
-            WHOLE_CERTIFICATE => &certificate.der,
+            SELECTOR_FULL_CERTIFICATE => &certificate.der,
             _ => &certificate.public_key,
         };
         match self.matching {
-            SHA2_256 => digest(&SHA256, selected).as_ref() == self.data,
-            SHA2_512 => digest(&SHA512, selected).as_ref() == self.data,
+            MATCHING_SHA2_256 => digest(&SHA256, selected).as_ref() == self.data,
+            MATCHING_SHA2_512 => digest(&SHA512, selected).as_ref() == self.data,
             _ => *selected == self.data,
         }
     }
@@ -65,9 +68,9 @@ impl Tlsa {
 /// The usable TLSA records of one host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Dane {
-    base: String,
-    /// The recipient domain, set only if certificate names are checked. Otherwise domains that
-    /// share a host compare equal.
+    base_domain: String,
+    /// The recipient domain, set only if a DANE-TA record requires checking certificate names.
+    /// Otherwise it is `None`, so that the values for domains that share a host compare equal.
     domain: Option<String>,
     /// The usable TLSA records, sorted. Never empty.
     records: Vec<Tlsa>,
@@ -104,25 +107,26 @@ impl Dane {
         // section 9).
         let mut strong: Vec<(u8, u8)> = records
             .iter()
-            .filter(|one| one.matching == SHA2_512)
+            .filter(|one| one.matching == MATCHING_SHA2_512)
             .map(|one| (one.usage, one.selector))
             .collect();
         strong.sort_unstable();
         strong.dedup();
-        records
-            .retain(|one| one.matching != SHA2_256 || !strong.contains(&(one.usage, one.selector)));
+        records.retain(|one| {
+            one.matching != MATCHING_SHA2_256 || !strong.contains(&(one.usage, one.selector))
+        });
         records.sort_unstable();
-        let checks_names = records.iter().any(|one| one.usage == DANE_TA);
+        let checks_names = records.iter().any(|one| one.usage == USAGE_DANE_TA);
         (!records.is_empty()).then(|| Dane {
-            base: base.to_owned(),
+            base_domain: base.to_owned(),
             domain: checks_names.then(|| domain.to_owned()),
             records,
         })
     }
 
     /// Returns the TLSA base domain, which is sent as SNI (RFC 7672 section 8.1).
-    pub fn base(&self) -> &str {
-        &self.base
+    pub fn base_domain(&self) -> &str {
+        &self.base_domain
     }
 
     /// Checks a host's certificate chain against the TLSA records. The TLS handshake must still
@@ -139,14 +143,14 @@ impl Dane {
         let certificate = Certificate::from_der(end_entity).ok_or(DaneMismatch::Unreadable)?;
         // DANE-EE ignores names and validity dates (RFC 7672 section 3.1.1).
         if self
-            .records_with_usage(DANE_EE)
+            .records_with_usage(USAGE_DANE_EE)
             .any(|one| one.matches_certificate(&certificate))
         {
             return Ok(());
         }
-        let intermediates = &intermediates[..intermediates.len().min(ISSUERS_MAX)];
-        let issuers = self.issuers(intermediates);
-        let anchors = issuers.iter().map(anchor_from_trusted_cert);
+        let intermediates = &intermediates[..intermediates.len().min(ISSUER_CERTIFICATES_MAX)];
+        let matching_trust_anchors = self.matching_trust_anchors(intermediates);
+        let anchors = matching_trust_anchors.iter().map(anchor_from_trusted_cert);
         let anchors: Vec<_> = anchors.filter_map(Result::ok).collect();
         if anchors.is_empty() {
             return Err(DaneMismatch::NoMatch);
@@ -173,11 +177,16 @@ impl Dane {
             .map_err(broken)?;
         // The certificate must be valid for the TLSA base domain or the recipient domain (RFC 7672
         // section 3.2.2), with wildcards as in section 3.2.3.
-        let is_for = |host: &String| certificate.names.iter().any(|name| matches(name, host));
-        if is_for(&self.base) || self.domain.as_ref().is_some_and(is_for) {
+        let is_for = |host: &String| {
+            certificate
+                .names
+                .iter()
+                .any(|name| matches_mx_pattern(name, host))
+        };
+        if is_for(&self.base_domain) || self.domain.as_ref().is_some_and(is_for) {
             Ok(())
         } else {
-            Err(DaneMismatch::Name(self.base.clone()))
+            Err(DaneMismatch::Name(self.base_domain.clone()))
         }
     }
 
@@ -187,17 +196,22 @@ impl Dane {
 
     /// Returns the trust anchors that the records match. The host must send each one, unless its
     /// record contains the full certificate (RFC 7672 section 3.1.2).
-    fn issuers<'a>(&'a self, sent: &'a [CertificateDer<'_>]) -> Vec<CertificateDer<'a>> {
+    fn matching_trust_anchors<'a>(
+        &'a self,
+        sent: &'a [CertificateDer<'_>],
+    ) -> Vec<CertificateDer<'a>> {
         let is_named = |der: &&[u8]| {
             let certificate = Certificate::from_der(der);
             certificate.is_some_and(|issuer| {
-                self.records_with_usage(DANE_TA)
+                self.records_with_usage(USAGE_DANE_TA)
                     .any(|one| one.matches_certificate(&issuer))
             })
         };
         let published = self
-            .records_with_usage(DANE_TA)
-            .filter(|one| (one.selector, one.matching) == (WHOLE_CERTIFICATE, EXACT))
+            .records_with_usage(USAGE_DANE_TA)
+            .filter(|one| {
+                (one.selector, one.matching) == (SELECTOR_FULL_CERTIFICATE, MATCHING_EXACT)
+            })
             .map(|one| &one.data[..]);
         let named = sent.iter().map(|der| &der[..]).filter(is_named);
         named.chain(published).map(CertificateDer::from).collect()

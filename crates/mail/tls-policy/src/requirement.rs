@@ -48,7 +48,7 @@ impl TlsRequirement {
     /// Determines the requirement for a host. DANE takes precedence over MTA-STS (RFC 8461 section
     /// 2).
     pub fn for_host(host: &str, tlsa: TlsaStatus, policy: Option<&Policy>) -> TlsRequirement {
-        let sts = policy.map(|policy| (policy.mode, policy.allows(host)));
+        let sts = policy.map(|policy| (policy.mode, policy.allows_mx_host(host)));
         match (tlsa, sts) {
             (TlsaStatus::Usable(dane), _) => TlsRequirement::Dane(Arc::new(dane)),
             (TlsaStatus::Unknown, _) => TlsRequirement::Unknown,

@@ -11,10 +11,10 @@ pub const POLICY_BYTES_MAX: usize = 64 * 1024;
 const MAX_AGE_SECONDS_MAX: u64 = 31_557_600;
 /// Maximum length of a policy ID (RFC 8461 section 3.1).
 const ID_CHARS_MAX: usize = 32;
-const VERSION: &str = "STSv1";
+const MTA_STS_VERSION: &str = "STSv1";
 
 /// Returns the DNS name of a domain's MTA-STS TXT record.
-pub fn record_name(domain: &str) -> String {
+pub fn txt_record_name(domain: &str) -> String {
     format!("_mta-sts.{domain}")
 }
 
@@ -99,7 +99,7 @@ impl fmt::Display for Mode {
 pub struct Policy {
     /// How the policy is enforced.
     pub mode: Mode,
-    /// Patterns of the hosts that may get the mail, in lower case; see [`matches()`].
+    /// Patterns of the hosts that may get the mail, in lower case; see [`matches_mx_pattern()`].
     pub mx: Vec<String>,
     /// How long the policy stays valid after it is fetched.
     pub max_age: Duration,
@@ -108,7 +108,7 @@ pub struct Policy {
 /// Error from parsing an MTA-STS policy.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct PolicyError(&'static str);
+pub struct PolicyParseError(&'static str);
 
 impl Policy {
     /// Parses an MTA-STS policy. Lines end in CRLF or LF, and unknown lines are ignored. If a field
@@ -116,7 +116,7 @@ impl Policy {
     ///
     /// # Errors
     /// Fails if a required field is missing or invalid.
-    pub fn parse(text: &[u8]) -> Result<Policy, PolicyError> {
+    pub fn parse(text: &[u8]) -> Result<Policy, PolicyParseError> {
         let text = String::from_utf8_lossy(text);
         // Tolerate a byte order mark, which editors add.
         let text = text.trim_start_matches('\u{feff}');
@@ -124,42 +124,50 @@ impl Policy {
             let fields = text.lines().filter_map(|line| line.split_once(':'));
             fields.filter_map(move |(key, value)| (key.trim() == name).then_some(value.trim()))
         };
-        if values("version").next() != Some(VERSION) {
-            return Err(PolicyError("it has no line `version: STSv1`"));
+        if values("version").next() != Some(MTA_STS_VERSION) {
+            return Err(PolicyParseError("it has no line `version: STSv1`"));
         }
         let mode = match values("mode").next() {
             Some("enforce") => Mode::Enforce,
             Some("testing") => Mode::Testing,
             Some("none") => Mode::None,
-            _ => return Err(PolicyError("its `mode` must be enforce, testing or none")),
+            _ => {
+                return Err(PolicyParseError(
+                    "its `mode` must be enforce, testing or none",
+                ));
+            }
         };
         let seconds: u64 = values("max_age")
             .next()
             .and_then(|value| value.parse().ok())
-            .ok_or(PolicyError("its `max_age` must be a number of seconds"))?;
+            .ok_or(PolicyParseError(
+                "its `max_age` must be a number of seconds",
+            ))?;
         let pattern = |value: &str| value.trim_end_matches('.').to_ascii_lowercase();
         let mx: Vec<String> = values("mx").map(pattern).collect();
-        if !mx.iter().all(|pattern| is_pattern(pattern)) {
-            return Err(PolicyError(
+        if !mx.iter().all(|pattern| is_valid_mx_pattern(pattern)) {
+            return Err(PolicyParseError(
                 "each `mx` line must hold one host name, which may begin with `*.`",
             ));
         }
         if mx.is_empty() && mode != Mode::None {
-            return Err(PolicyError("it has no `mx` line"));
+            return Err(PolicyParseError("it has no `mx` line"));
         }
         let max_age = Duration::from_secs(seconds.min(MAX_AGE_SECONDS_MAX));
         Ok(Policy { mode, mx, max_age })
     }
 
     /// Returns whether any `mx` pattern of the policy matches `mx_host`.
-    pub fn allows(&self, mx_host: &str) -> bool {
-        self.mx.iter().any(|pattern| matches(pattern, mx_host))
+    pub fn allows_mx_host(&self, mx_host: &str) -> bool {
+        self.mx
+            .iter()
+            .any(|pattern| matches_mx_pattern(pattern, mx_host))
     }
 }
 
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "version: {VERSION}\r\nmode: {}\r\n", self.mode)?;
+        write!(f, "version: {MTA_STS_VERSION}\r\nmode: {}\r\n", self.mode)?;
         for pattern in &self.mx {
             write!(f, "mx: {pattern}\r\n")?;
         }
@@ -167,7 +175,7 @@ impl fmt::Display for Policy {
     }
 }
 
-fn is_pattern(pattern: &str) -> bool {
+fn is_valid_mx_pattern(pattern: &str) -> bool {
     let is_label = |label: &str| {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
         !label.is_empty() && label.bytes().all(is_allowed)
@@ -178,7 +186,7 @@ fn is_pattern(pattern: &str) -> bool {
 
 /// Whether a pattern matches a host. `*.` stands for exactly one label at the left (RFC 8461
 /// section 4.1).
-pub fn matches(pattern: &str, mx_host: &str) -> bool {
+pub fn matches_mx_pattern(pattern: &str, mx_host: &str) -> bool {
     let host = mx_host.trim_end_matches('.');
     // Never match a name with a backslash. It can escape a dot within a label, so splitting at dots
     // would find the wrong labels.

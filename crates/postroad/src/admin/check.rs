@@ -9,11 +9,11 @@ mod summary;
 use std::path::Path;
 
 use resource::dkim::PublicKey;
-use resource::{Catalog, CompiledResources, HostnameCandidates, KeyFile};
+use resource::{Catalog, CompiledResources, DkimKeyFile, HostnameCandidates};
 
 use super::key_files;
 use super::print_json;
-use super::table::sanitize;
+use super::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::secret_files::SecretReader;
 use crate::settings::{Check, Output};
@@ -30,13 +30,13 @@ pub fn run(settings: Check) -> Result<(), Failure> {
     );
     let (signing, warnings) = collect_keys_and_warnings(&settings.files, &compiled, notes);
     match settings.output {
-        Output::Json => print_json(&summary::json(&compiled, &signing, &warnings)),
+        Output::Json => print_json(&summary::summary_json(&compiled, &signing, &warnings)),
         Output::Table => {
-            for line in summary::lines(&compiled, &signing) {
-                println!("{}", sanitize(&line));
+            for line in summary::summary_lines(&compiled, &signing) {
+                println!("{}", sanitize_for_terminal(&line));
             }
             for warning in warnings {
-                println!("warning: {}", sanitize(&warning));
+                println!("warning: {}", sanitize_for_terminal(&warning));
             }
         }
     }
@@ -45,7 +45,7 @@ pub fn run(settings: Check) -> Result<(), Failure> {
 
 /// A DKIM signing key with the public key that its DNS record must contain.
 struct SigningKeyInfo<'a> {
-    key: &'a KeyFile,
+    key: &'a DkimKeyFile,
     public: PublicKey,
 }
 
@@ -67,12 +67,14 @@ fn collect_keys_and_warnings<'a>(
             )),
         }
     }
-    let catalog = compiled.catalog();
+    let catalog = compiled.to_catalog();
     if catalog.relays_nothing() {
         warnings.push("no RelayDomain is declared that takes mail, and nobody may send, so all mail is refused".into());
     }
     warnings.extend(unqualified_name_warnings(&catalog));
-    let postmaster = catalog.edge().and_then(|edge| edge.postmaster.as_ref());
+    let postmaster = catalog
+        .edge_settings()
+        .and_then(|edge| edge.postmaster.as_ref());
     if postmaster.is_none() {
         warnings.push(
             "mail to Postmaster is refused, which RFC 5321 section 4.5.1 forbids; declare who gets it: kind EdgePool, spec.postmaster"
@@ -106,7 +108,7 @@ fn unqualified_name_warnings(catalog: &Catalog) -> Vec<String> {
         let text = format!(
             "{field}: other servers cannot know the name {name}, so it does not count; write one like mail.example.org"
         );
-        (!names.select().qualified).then_some(text)
+        (!names.select_preferred().qualified).then_some(text)
     };
     declared.into_iter().filter_map(unknown).collect()
 }
@@ -124,11 +126,12 @@ mod tests {
             collect_keys_and_warnings(&example, &compiled, notes).1,
             [""; 0]
         );
-        let catalog = compiled.catalog();
-        let edge = catalog.edge().unwrap();
+        let catalog = compiled.to_catalog();
+        let edge = catalog.edge_settings().unwrap();
         assert_eq!(edge.postmaster.as_deref(), Some("postmaster@example.com"));
-        // The postmaster's domain accepts mail from anyone.
-        assert!(catalog.inbound("example.com").is_some());
+        // The example declares the postmaster's domain as inbound, so it accepts mail from any
+        // sender.
+        assert!(catalog.inbound_settings_for("example.com").is_some());
         let nothing = CompiledResources::default();
         assert_eq!(
             collect_keys_and_warnings(&example, &nothing, vec![])
@@ -145,7 +148,8 @@ mod tests {
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: postroad}}\nspec: {{hostname: {cluster}}}\n---\n\
                  apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: d}}\nspec: {{egress: {{hostname: {pool}}}}}\n"
             );
-            let catalog = resource::load_dir(vec![("r.yaml".into(), text)]).unwrap();
+            let catalog =
+                resource::compile_files_to_catalog(vec![("r.yaml".into(), text)]).unwrap();
             unqualified_name_warnings(&catalog)
         };
         assert_eq!(warnings_for("mail.example.org", "out.mail.svc"), [""; 0]);
@@ -184,7 +188,7 @@ mod tests {
         std::fs::write(&file, key).unwrap();
         let (compiled, notes) = crate::resource_dir::compile_dir(dir.path()).unwrap();
         let (signing, _) = collect_keys_and_warnings(dir.path(), &compiled, notes);
-        let lines = summary::lines(&compiled, &signing).join("\n");
+        let lines = summary::summary_lines(&compiled, &signing).join("\n");
         let record = "s1._domainkey.a.example must be: v=DKIM1; k=ed25519; p=11qYAYKxCrfVS/7TyWQHOg7hcvPapiMlrwIaaPcHURo=";
         assert!(lines.contains(record), "{lines}");
     }

@@ -3,18 +3,18 @@
 use std::time::{Duration, Instant};
 
 use proto::v1::{ConfigAudience, ConfigDocument, ConfigNode, RejectedDocument};
-use resource::{Audience, Document, Requirement};
+use resource::{Document, DocumentAudience, FeatureLevelRequirement};
 use rpc::QueueClient;
-use rpc::client::{ConfigView, PutChange, PutError};
+use rpc::client::{ConfigChangeSet, ConfigView, PutError};
 use serde_json::{Value, json};
 
-use super::table::{sanitize, table};
-use super::{connect, print_json, prune, removal, sealed};
+use super::table::{sanitize_for_terminal, table};
+use super::{connect, print_json, prune, removal, seal_secrets};
 use crate::failure::Failure;
 use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, Prune};
 
 /// Interval between polls for the nodes' acknowledgements of a config revision.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs `postroad apply`.
 ///
@@ -43,13 +43,13 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     }
     let client = connect(&settings.connection)?;
     let declared = compiled.documents.iter().chain(&compiled.pool_documents);
-    let requirements = declared.filter_map(Requirement::for_document);
+    let requirements = declared.filter_map(FeatureLevelRequirement::for_document);
     if let Some(highest) = requirements.max_by_key(|one| one.feature_level) {
-        let view = client.config().writers_and_nodes().await?;
-        let known = view.check_setting(&highest.field, highest.feature_level);
+        let view = client.config_client().writers_and_nodes().await?;
+        let known = view.check_nodes_support_field(&highest.field, highest.feature_level);
         known.map_err(Failure::failed)?;
     }
-    let secrets = sealed::seal_secrets(&client, &settings, &mut compiled).await?;
+    let secrets = seal_secrets::seal_secrets(&client, &settings, &mut compiled).await?;
     let all = compiled
         .documents
         .iter()
@@ -60,15 +60,18 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     let revision = match settings.prune {
         Some(Prune::Complete) => {
             let gone = prune::removed_keys(&client, &settings.writer, &upserts).await?;
-            removal::confirm(&gone, &upserts, settings.yes)?;
-            prune::put(&client, &settings.writer, upserts).await?
+            removal::confirm_removal(&gone, &upserts, settings.yes)?;
+            prune::put_and_prune(&client, &settings.writer, upserts).await?
         }
         None => {
-            let change = PutChange {
+            let change = ConfigChangeSet {
                 upserts,
-                ..PutChange::default()
+                ..ConfigChangeSet::default()
             };
-            let put = client.config().put(&settings.writer, None, change).await;
+            let put = client
+                .config_client()
+                .put(&settings.writer, None, change)
+                .await;
             put.map_err(put_error_to_failure)?
         }
     };
@@ -87,14 +90,20 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     if settings.wait == 0 {
         return Ok(());
     }
-    // Errors in a node's own directory are unrelated to the applied config.
+    // Only warn about errors in a node's local resource directory (`-f`), because they are
+    // unrelated to the applied config.
     for node in &mut view.nodes {
-        for rejected in node.rejected.iter().filter(|one| is_directory(one)) {
+        for rejected in node
+            .rejected
+            .iter()
+            .filter(|one| is_local_directory_rejection(one))
+        {
             eprintln!("postroad: warning: {}", describe_rejection(node, rejected));
         }
-        node.rejected.retain(|one| !is_directory(one));
+        node.rejected
+            .retain(|one| !is_local_directory_rejection(one));
     }
-    check_acknowledged(&view, revision)?;
+    check_nodes_applied_revision(&view, revision)?;
     if settings.output == Output::Table {
         let elapsed = elapsed.as_millis();
         if view.nodes.iter().any(uses_queue_config) {
@@ -118,12 +127,12 @@ async fn wait_for_revision(
 ) -> Result<ConfigView, Failure> {
     let until = Instant::now() + wait;
     loop {
-        let view = client.config().writers_and_nodes().await?;
+        let view = client.config_client().writers_and_nodes().await?;
         let all = view.nodes.iter().all(|node| node.acknowledged >= revision);
         if all || Instant::now() >= until {
             return Ok(view);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ACK_POLL_INTERVAL).await;
     }
 }
 
@@ -145,7 +154,7 @@ fn format_node_counts(view: &ConfigView) -> String {
 }
 
 /// Fails if a node has not acknowledged `revision` or rejects part of it.
-fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
+fn check_nodes_applied_revision(view: &ConfigView, revision: u64) -> Result<(), Failure> {
     let mut faults = Vec::new();
     for node in &view.nodes {
         if node.acknowledged < revision {
@@ -167,14 +176,18 @@ fn check_acknowledged(view: &ConfigView, revision: u64) -> Result<(), Failure> {
     }
 }
 
-/// Whether a node rejected a directory that it reads, rather than a document in the queue.
-fn is_directory(rejected: &RejectedDocument) -> bool {
+/// Returns whether the rejection is of a node's local resource directory, rather than of a config
+/// document stored in the queue.
+fn is_local_directory_rejection(rejected: &RejectedDocument) -> bool {
     rejected.key.starts_with('/')
 }
 
 /// Formats one line with the node's name, the config document it rejected, and the reason.
 pub(super) fn describe_rejection(node: &ConfigNode, rejected: &RejectedDocument) -> String {
-    let (key, text) = (sanitize(&rejected.key), sanitize(&rejected.text));
+    let (key, text) = (
+        sanitize_for_terminal(&rejected.key),
+        sanitize_for_terminal(&rejected.text),
+    );
     format!("{} cannot use {key}: {text}", node_label(node))
 }
 
@@ -184,13 +197,13 @@ pub(super) fn warn_about_local_config(view: &ConfigView) {
         eprintln!(
             "postroad: warning: {} reads {} (-f) and ignores what is applied: change that directory, or start the node without -f",
             node_label(node),
-            sanitize(&node.files)
+            sanitize_for_terminal(&node.files)
         );
     }
 }
 
 fn node_label(node: &ConfigNode) -> String {
-    format!("{} node {}", node.role, sanitize(&node.name))
+    format!("{} node {}", node.role, sanitize_for_terminal(&node.name))
 }
 
 pub(super) fn put_error_to_failure(error: PutError) -> Failure {
@@ -202,16 +215,16 @@ pub(super) fn put_error_to_failure(error: PutError) -> Failure {
 
 pub(super) fn to_wire(document: &Document) -> ConfigDocument {
     let audience = match document.audience {
-        Audience::All => ConfigAudience::All,
-        Audience::Edge => ConfigAudience::Edge,
-        Audience::Delivery => ConfigAudience::Delivery,
-        Audience::Queue => ConfigAudience::Queue,
+        DocumentAudience::All => ConfigAudience::All,
+        DocumentAudience::Edge => ConfigAudience::Edge,
+        DocumentAudience::Delivery => ConfigAudience::Delivery,
+        DocumentAudience::Queue => ConfigAudience::Queue,
     };
     ConfigDocument {
         key: document.key.to_string(),
         generation: document.generation,
         audience: audience.into(),
-        sha256: bytes::Bytes::copy_from_slice(&document.sha256()),
+        sha256: bytes::Bytes::copy_from_slice(&document.body_sha256()),
         body: document.body.clone(),
     }
 }
@@ -223,12 +236,12 @@ pub(super) fn to_wire(document: &Document) -> ConfigDocument {
 /// unreachable.
 pub async fn run(command: ConfigCommand) -> Result<(), Failure> {
     let ConfigCommand::Status(settings) = command;
-    status(settings).await
+    print_config_status(settings).await
 }
 
-async fn status(settings: ConfigStatus) -> Result<(), Failure> {
+async fn print_config_status(settings: ConfigStatus) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let view = client.config().writers_and_nodes().await?;
+    let view = client.config_client().writers_and_nodes().await?;
     let documents: u32 = view.writers.iter().map(|writer| writer.documents).sum();
     if settings.output == Output::Json {
         let writers: Vec<Value> = view
@@ -240,7 +253,7 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
             &json!({ "revision": view.revision, "documents": documents, "writers": writers,
                             "nodes": nodes_json(&view, view.revision) }),
         );
-        return check_acknowledged(&view, view.revision);
+        return check_nodes_applied_revision(&view, view.revision);
     }
     println!("revision {}, {documents} document(s)", view.revision);
     if !view.writers.is_empty() {
@@ -249,7 +262,7 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
             .iter()
             .map(|w| {
                 vec![
-                    sanitize(&w.name),
+                    sanitize_for_terminal(&w.name),
                     w.documents.to_string(),
                     w.revision.to_string(),
                 ]
@@ -260,16 +273,21 @@ async fn status(settings: ConfigStatus) -> Result<(), Failure> {
     let rows: Vec<Vec<String>> = view
         .nodes
         .iter()
-        .map(|node| node_row(node, view.revision))
+        .map(|node| node_table_row(node, view.revision))
         .collect();
     print!("\n{}", table(&["ROLE", "NODE", "REVISION", "STATE"], &rows));
-    check_acknowledged(&view, view.revision)
+    check_nodes_applied_revision(&view, view.revision)
 }
 
-fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
+fn node_table_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     let state = match (node.acknowledged, node.rejected.len()) {
-        (_, 0) if !uses_queue_config(node) => format!("reads {} (-f)", sanitize(&node.files)),
-        _ if !uses_queue_config(node) => format!("reads {} (-f); rejected", sanitize(&node.files)),
+        (_, 0) if !uses_queue_config(node) => {
+            format!("reads {} (-f)", sanitize_for_terminal(&node.files))
+        }
+        _ if !uses_queue_config(node) => format!(
+            "reads {} (-f); rejected",
+            sanitize_for_terminal(&node.files)
+        ),
         (0, _) if revision > 0 => "nothing acknowledged yet".to_owned(),
         (old, _) if old < revision => "behind".to_owned(),
         (_, 0) => "has all".to_owned(),
@@ -277,7 +295,7 @@ fn node_row(node: &ConfigNode, revision: u64) -> Vec<String> {
     };
     vec![
         node.role.clone(),
-        sanitize(&node.name),
+        sanitize_for_terminal(&node.name),
         node.acknowledged.to_string(),
         state,
     ]
@@ -322,13 +340,15 @@ mod tests {
             nodes: vec![node("e1", 7, vec![])],
             ..Default::default()
         };
-        assert_eq!(check_acknowledged(&view, 7), Ok(()));
+        assert_eq!(check_nodes_applied_revision(&view, 7), Ok(()));
         let rejected = RejectedDocument {
             key: "RelayDomain/a/b".into(),
             text: "no".into(),
         };
         view.nodes.push(node("e2", 6, vec![rejected]));
-        let text = check_acknowledged(&view, 7).unwrap_err().to_string();
+        let text = check_nodes_applied_revision(&view, 7)
+            .unwrap_err()
+            .to_string();
         assert_eq!(
             text,
             "edge node e2 has not acknowledged revision 7 yet\nedge node e2 cannot use RelayDomain/a/b: no"

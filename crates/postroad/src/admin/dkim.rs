@@ -4,25 +4,26 @@ use std::path::{Path, PathBuf};
 
 use ::doctor::Record;
 use resource::dkim::{self, PublicKey};
-use resource::{DkimAlgorithm, parse_domain, parse_label};
+use resource::{DkimAlgorithm, parse_dns_label, parse_domain};
 
-use super::key_files::KEY_FILE;
+use super::key_files::PRIVATE_KEY_FILE_NAME;
 use super::new_file;
 use crate::failure::Failure;
-use crate::secret_files::SECRETS;
+use crate::secret_files::SECRETS_DIR_NAME;
 use crate::settings::{DkimCommand, KeyAlgorithm};
 
-/// A key that has been written.
-pub struct NewKey {
+/// A newly generated DKIM key: the path of its private key file, and the DNS record to publish.
+pub struct GeneratedDkimKey {
     pub file: PathBuf,
     pub record: Record,
 }
 
-/// Prints only the record on standard output, so that it can be appended to a zone file.
+/// Runs `postroad dkim generate`. Prints only the DNS record on standard output, so that it can be
+/// appended to a zone file.
 pub fn run(command: DkimCommand) -> Result<(), Failure> {
     let DkimCommand::Generate(settings) = command;
     let domain = parse_domain(settings.domain.trim()).map_err(Failure::usage)?;
-    let selector = parse_label(&settings.selector)
+    let selector = parse_dns_label(&settings.selector)
         .map_err(|error| Failure::usage(format!("--selector: {error}")))?;
     let default_secret = || format!("{selector}-{}", domain.replace('.', "-"));
     let secret = settings.secret.unwrap_or_else(default_secret);
@@ -30,7 +31,7 @@ pub fn run(command: DkimCommand) -> Result<(), Failure> {
         KeyAlgorithm::Rsa => DkimAlgorithm::RSA2048,
         KeyAlgorithm::Ed25519 => DkimAlgorithm::Ed25519,
     };
-    let key = write_key(&settings.files, &secret, &selector, &domain, algorithm)?;
+    let key = generate_and_write_key(&settings.files, &secret, &selector, &domain, algorithm)?;
     eprintln!("Wrote {}. Publish this record:", key.file.display());
     println!("{}", key.record);
     eprintln!("Then add the key under `outbound` in the RelayDomain of {domain}:");
@@ -41,19 +42,25 @@ pub fn run(command: DkimCommand) -> Result<(), Failure> {
 }
 
 /// Generates a DKIM private key and writes it to `dir/secrets/<secret>/`.
-pub fn write_key(
+pub fn generate_and_write_key(
     dir: &Path,
     secret: &str,
     selector: &str,
     domain: &str,
     algorithm: DkimAlgorithm,
-) -> Result<NewKey, Failure> {
-    let private = dkim::generate(algorithm).map_err(Failure::failed)?;
+) -> Result<GeneratedDkimKey, Failure> {
+    let private = dkim::generate_private_key(algorithm).map_err(Failure::failed)?;
     let public = PublicKey::from_private(&private).map_err(Failure::failed)?;
-    let file = dir.join(SECRETS).join(secret).join(KEY_FILE);
-    new_file::write(&file, &private.pem())?;
-    let record = Record::txt(&dkim::record_name(selector, domain), public.record());
-    Ok(NewKey { file, record })
+    let file = dir
+        .join(SECRETS_DIR_NAME)
+        .join(secret)
+        .join(PRIVATE_KEY_FILE_NAME);
+    new_file::write(&file, &private.to_pem())?;
+    let record = Record::txt(
+        &dkim::dns_record_name(selector, domain),
+        public.to_txt_record(),
+    );
+    Ok(GeneratedDkimKey { file, record })
 }
 
 #[cfg(test)]
@@ -63,12 +70,13 @@ mod tests {
     #[test]
     fn record_matches_key_and_key_is_never_overwritten() {
         let dir = tempfile::tempdir().unwrap();
-        let write = || write_key(dir.path(), "k", "s1", "a.example", DkimAlgorithm::Ed25519);
+        let write =
+            || generate_and_write_key(dir.path(), "k", "s1", "a.example", DkimAlgorithm::Ed25519);
         let key = write().unwrap();
         assert!(write().is_err());
         let private = keys::read_private_key(&key.file).unwrap();
         let public = PublicKey::from_private(&private).unwrap();
         assert_eq!(key.record.name, "s1._domainkey.a.example");
-        assert_eq!(key.record.value, public.record());
+        assert_eq!(key.record.value, public.to_txt_record());
     }
 }

@@ -68,7 +68,7 @@ pub async fn run(settings: settings::DomainRecords) -> Result<(), Failure> {
     }
     for item in own {
         match settings.output {
-            settings::Output::Json => println!("{}", json(item)?),
+            settings::Output::Json => println!("{}", format_records_json(item)?),
             _ => print!("{}", text(item)),
         }
     }
@@ -104,7 +104,7 @@ struct Shown<'a> {
     split: Vec<String>,
 }
 
-fn json(item: &Item) -> Result<String, Failure> {
+fn format_records_json(item: &Item) -> Result<String, Failure> {
     let records: Vec<Shown<'_>> = item
         .status
         .dns_records
@@ -155,7 +155,10 @@ fn text(item: &Item) -> String {
             .iter()
             .filter(|found| !record.values.contains(found));
         for found in others {
-            out += &format!("  found:       {}\n", super::table::sanitize(found));
+            out += &format!(
+                "  found:       {}\n",
+                super::table::sanitize_for_terminal(found)
+            );
         }
     }
     out
@@ -192,7 +195,11 @@ mod tests {
         assert_eq!(strings.concat(), long);
         assert!(strings.len() == 2 && strings.iter().all(|string| string.len() <= 255));
         assert!(shown.contains("found:       v=DKIM1; p=\n"), "{shown}");
-        assert!(json(&items[0]).expect("JSON").contains("\"split\""));
+        assert!(
+            format_records_json(&items[0])
+                .expect("JSON")
+                .contains("\"split\"")
+        );
     }
 
     #[test]
@@ -202,12 +209,14 @@ mod tests {
             stdout: Vec::new(),
             stderr: b"error: forbidden\n".to_vec(),
         };
-        let Err(Failure::Unreachable(text)) = parse_kubectl_output(&output, true) else {
+        let Err(Failure::Unreachable(format_records_text)) = parse_kubectl_output(&output, true)
+        else {
             panic!("it failed");
         };
         assert!(
-            text.contains("forbidden") && text.contains("--namespace"),
-            "{text}"
+            format_records_text.contains("forbidden")
+                && format_records_text.contains("--namespace"),
+            "{format_records_text}"
         );
     }
 }

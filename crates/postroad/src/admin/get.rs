@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proto::v1::{ConfigAudience, ConfigListed};
-use resource::kind_named;
+use resource::find_kind_by_name;
 use rpc::QueueClient;
 use rpc::client::ConfigView;
 use serde_json::{Value, json};
 
 use super::config::{short_hash, warn_about_local_config};
-use super::table::{sanitize, table};
+use super::table::{sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{Get, Output};
@@ -26,31 +26,32 @@ const DOCUMENT_KINDS: [&str; 9] = [
     "DkimKey",
     "EdgePool",
     "DeliveryPool",
-    CREDENTIAL,
+    CREDENTIAL_KIND,
     "EventSink",
-    CA_BUNDLE,
+    CA_BUNDLE_KIND,
 ];
 /// The document kind for smart host credentials. It is derived from a Secret, not from a resource
 /// of this name.
-const CREDENTIAL: &str = "Credential";
-/// The document kind for CA certificates trusted for next hops. Also derived from a Secret.
-const CA_BUNDLE: &str = "CaBundle";
+const CREDENTIAL_KIND: &str = "Credential";
+/// The config document kind for CA certificates trusted for next hops. The document is derived from
+/// a Secret, not from a resource of this name.
+const CA_BUNDLE_KIND: &str = "CaBundle";
 /// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
 /// the config has no leader.
-const READ_TIMEOUT: Duration = Duration::from_secs(15);
+const CONFIG_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Resolves a user-supplied kind name to its canonical document kind.
 fn resolve_kind(text: &str) -> Result<&'static str, Failure> {
     let singular = text.strip_suffix(['s', 'S']).unwrap_or(text);
-    for kind in [CREDENTIAL, CA_BUNDLE] {
+    for kind in [CREDENTIAL_KIND, CA_BUNDLE_KIND] {
         if singular.eq_ignore_ascii_case(kind) {
             return Ok(kind);
         }
     }
-    let found = kind_named(text).ok_or_else(|| {
+    let found = find_kind_by_name(text).ok_or_else(|| {
         Failure::usage(format!(
             "there is no kind `{}`; kinds here are {}",
-            sanitize(text),
+            sanitize_for_terminal(text),
             DOCUMENT_KINDS.join(", ")
         ))
     })?;
@@ -69,7 +70,7 @@ fn resolve_kind(text: &str) -> Result<&'static str, Failure> {
 pub async fn run(settings: Get) -> Result<(), Failure> {
     let kind = settings.kind.as_deref().map(resolve_kind).transpose()?;
     let client = connect(&settings.connection)?;
-    let view = client.config().status().await?;
+    let view = client.config_client().status().await?;
     if view.documents.is_empty() {
         explain_empty_config(&view);
     } else {
@@ -103,7 +104,7 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
     let bodies = if found.is_empty() {
         BTreeMap::new()
     } else {
-        read_bodies(&client).await?
+        read_document_bodies(&client).await?
     };
     let all = view.documents.iter().map(|one| one.key.as_str());
     let signed = summary::SignedDomains::from_documents(all, &bodies);
@@ -118,7 +119,9 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
             print_json(&json!({ "revision": view.revision, "documents": all }));
         }
         Output::Table => {
-            let rows: Vec<Vec<String>> = shown.map(|(one, body)| row(one, &body)).collect();
+            let rows: Vec<Vec<String>> = shown
+                .map(|(one, body)| document_table_row(one, &body))
+                .collect();
             let heading = [
                 "DOCUMENT",
                 "WRITER",
@@ -134,9 +137,11 @@ pub async fn run(settings: Get) -> Result<(), Failure> {
 }
 
 /// The bodies of the documents that the caller may read, by key.
-pub async fn read_bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
-    let mut stream = client.config().watch();
-    let update = tokio::time::timeout(READ_TIMEOUT, stream.next()).await;
+pub async fn read_document_bodies(
+    client: &QueueClient,
+) -> Result<BTreeMap<String, Bytes>, Failure> {
+    let mut stream = client.config_client().watch();
+    let update = tokio::time::timeout(CONFIG_READ_TIMEOUT, stream.next()).await;
     let update = update
         .map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
     let documents = update.upserts.into_iter();
@@ -154,20 +159,20 @@ fn explain_empty_config(view: &ConfigView) {
     } else {
         format!(
             "nodes here read {} (-f); `postroad check -f DIR` says what that means",
-            sanitize(&files.join(", "))
+            sanitize_for_terminal(&files.join(", "))
         )
     };
     eprintln!("postroad: nothing is declared in the queue; {instead}");
 }
 
-fn row(one: &ConfigListed, body: &Value) -> Vec<String> {
+fn document_table_row(one: &ConfigListed, body: &Value) -> Vec<String> {
     let summary = match body {
         Value::Null => "sealed, for delivery nodes only".to_owned(),
-        body => sanitize(body["says"].as_str().unwrap_or_default()),
+        body => sanitize_for_terminal(body["says"].as_str().unwrap_or_default()),
     };
     vec![
-        sanitize(&one.key),
-        sanitize(&one.writer),
+        sanitize_for_terminal(&one.key),
+        sanitize_for_terminal(&one.writer),
         one.generation.to_string(),
         one.revision.to_string(),
         short_hash(&one.sha256),

@@ -7,11 +7,11 @@ use proto::{WAITING_FOR_LIMIT, ulid};
 use serde_json::{Value, json};
 
 use crate::admin::table::{
-    format_relative_time, format_size, format_span, sanitize, truncate_text,
+    format_relative_time, format_size, format_time_span, sanitize_for_terminal, truncate_text,
 };
 
-/// Columns of [`row`].
-pub const HEADING: [&str; 10] = [
+/// Column headings for the queue item table whose rows [`table_row`] builds.
+pub const ITEM_TABLE_COLUMNS: [&str; 10] = [
     "MESSAGE", "ITEM", "STATE", "DUE", "AGE", "TRIES", "SIZE", "FROM", "TO", "REASON",
 ];
 
@@ -19,9 +19,9 @@ pub const HEADING: [&str; 10] = [
 const REASON_CHARS_MAX: usize = 120;
 
 /// Returns the item's table row.
-pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
+pub fn table_row(item: &ItemSummary, now: u64) -> Vec<String> {
     let due = match item.state.as_str() {
-        "Waiting" => format_relative_time(due_ms(item), now),
+        "Waiting" => format_relative_time(next_attempt_unix_ms(item), now),
         _ => "-".into(),
     };
     vec![
@@ -29,35 +29,35 @@ pub fn row(item: &ItemSummary, now: u64) -> Vec<String> {
         format_item_number(item.item.as_ref()),
         item.state.clone(),
         due,
-        format_span(now.saturating_sub(item.arrived_ms)),
+        format_time_span(now.saturating_sub(item.arrived_ms)),
         attempt_count(item).to_string(),
         format_size(item.size),
         sender(&item.return_path),
         to(item),
-        truncate_text(&sanitize(&reason(item)), REASON_CHARS_MAX),
+        truncate_text(&sanitize_for_terminal(&reason(item)), REASON_CHARS_MAX),
     ]
 }
 
 /// Returns the item as JSON.
-pub fn json(item: &ItemSummary) -> Value {
+pub fn to_json(item: &ItemSummary) -> Value {
     // Prefer the queue's stored reason, so that a deferral's text does not depend on which node
     // holds the item.
-    let reason = match item.reason.as_str() {
+    let explain_state = match item.reason.as_str() {
         stored if !stored.is_empty() && item.limit.is_empty() => stored.to_owned(),
         _ => reason(item),
     };
     json!({
         "message": format_message_id(item.item.as_ref()), "item": item.item.as_ref().map_or(0, |i| i.number),
         "destination": item.destination, "state": item.state, "tenant": item.tenant, "class": item.class,
-        "return_path": item.return_path, "size": item.size, "arrived_ms": item.arrived_ms, "due_ms": due_ms(item),
-        "expires_ms": item.expires_ms, "attempts": attempt_count(item), "unreached": item.unreached, "reason": reason,
+        "return_path": item.return_path, "size": item.size, "arrived_ms": item.arrived_ms, "due_ms": next_attempt_unix_ms(item),
+        "expires_ms": item.expires_ms, "attempts": attempt_count(item), "unreached": item.unreached, "reason": explain_state,
         "recipients": item.recipients, "recipients_total": recipient_count(item), "node": item.node,
     })
 }
 
 /// Returns the time of the item's next attempt, which is no earlier than the end of any backoff
 /// from its hosts.
-pub fn due_ms(item: &ItemSummary) -> u64 {
+pub fn next_attempt_unix_ms(item: &ItemSummary) -> u64 {
     item.due_ms.max(item.paused_until_ms)
 }
 
@@ -70,7 +70,7 @@ pub fn attempt_count(item: &ItemSummary) -> u32 {
 /// Copies a known rate limit to untried items with the same destination, tenant, class and sender
 /// domain. The queue knows the limit only for items that a delivery node holds or has asked it to
 /// stop leasing.
-pub fn propagate_limits(items: &mut [ItemSummary]) {
+pub fn copy_rate_limits_to_untried_items(items: &mut [ItemSummary]) {
     let route = |item: &ItemSummary| {
         let sender_domain = item.return_path.rsplit_once('@').unwrap_or_default().1;
         let (destination, tenant) = (item.destination.as_str(), item.tenant.as_str());
@@ -109,7 +109,8 @@ pub fn reason(item: &ItemSummary) -> String {
                 before => format!("being delivered by {node}; before: {before}"),
             }
         }
-        // The state machine writes this reason when attempts repeatedly end without a result.
+        // The queue's state machine writes the reason "lost attempts" when delivery attempts
+        // repeatedly end without a result.
         ("Held", "lost attempts") => {
             "held by the queue: several delivery nodes in a row ended while they had it".into()
         }
@@ -119,7 +120,7 @@ pub fn reason(item: &ItemSummary) -> String {
         }
         (_, "") if attempt_count(item) == 0 => "not tried yet".into(),
         (_, "") => "the last attempt gave no reason".into(),
-        (_, reason) => reason.to_owned(),
+        (_, explain_state) => explain_state.to_owned(),
     }
 }
 
@@ -130,9 +131,9 @@ fn recipient_count(item: &ItemSummary) -> usize {
 /// Formats the first recipient and the number of others.
 pub fn to(item: &ItemSummary) -> String {
     match (item.recipients.first(), recipient_count(item)) {
-        (None, _) => sanitize(&item.destination),
-        (Some(only), 1) => sanitize(only),
-        (Some(first), all) => format!("{} and {} more", sanitize(first), all - 1),
+        (None, _) => sanitize_for_terminal(&item.destination),
+        (Some(only), 1) => sanitize_for_terminal(only),
+        (Some(first), all) => format!("{} and {} more", sanitize_for_terminal(first), all - 1),
     }
 }
 
@@ -151,7 +152,7 @@ pub fn format_item_number(item: Option<&ItemRef>) -> String {
 pub fn sender(return_path: &str) -> String {
     match return_path {
         "" => "<>".into(),
-        some => sanitize(some),
+        some => sanitize_for_terminal(some),
     }
 }
 
@@ -159,10 +160,10 @@ pub fn sender(return_path: &str) -> String {
 mod tests {
     use super::*;
 
-    fn item(state: &str, reason: &str) -> ItemSummary {
+    fn sample_item(state: &str, explain_state: &str) -> ItemSummary {
         ItemSummary {
             state: state.into(),
-            reason: reason.into(),
+            reason: explain_state.into(),
             ..ItemSummary::default()
         }
     }
@@ -171,21 +172,24 @@ mod tests {
     fn every_item_has_a_reason() {
         let leased = ItemSummary {
             node: "delivery-1".into(),
-            ..item("Leased", "")
+            ..sample_item("Leased", "")
         };
         let unreached = ItemSummary {
             unreached: 2,
-            ..item("Waiting", "connection refused")
+            ..sample_item("Waiting", "connection refused")
         };
-        assert_eq!(reason(&item("Waiting", "")), "not tried yet");
+        assert_eq!(reason(&sample_item("Waiting", "")), "not tried yet");
         assert_eq!(reason(&leased), "being delivered by delivery-1");
-        assert_eq!(reason(&item("Held", "held by eve")), "held by eve");
-        assert!(reason(&item("Held", "lost attempts")).starts_with("held by the queue"));
+        assert_eq!(reason(&sample_item("Held", "held by eve")), "held by eve");
+        assert!(reason(&sample_item("Held", "lost attempts")).starts_with("held by the queue"));
         assert_eq!(
             (reason(&unreached), attempt_count(&unreached)),
             ("connection refused".into(), 2)
         );
-        assert_eq!(json(&item("Waiting", ""))["reason"], "not tried yet");
+        assert_eq!(
+            to_json(&sample_item("Waiting", ""))["reason"],
+            "not tried yet"
+        );
     }
 
     /// A paused item must show the pause and its end, rather than "not tried yet" with a past due
@@ -196,16 +200,16 @@ mod tests {
             due_ms: 1_000,
             paused: "mx.a.example takes no connection: 421 busy".into(),
             paused_until_ms: 61_000,
-            ..item("Waiting", "")
+            ..sample_item("Waiting", "")
         };
-        let shown = row(&paused, 1_000);
+        let shown = table_row(&paused, 1_000);
         assert_eq!(shown[3], "in 1m 0s");
-        let reason =
+        let explain_state =
             "its hosts are left alone until it is due: mx.a.example takes no connection: 421 busy";
-        assert_eq!(shown[9], reason);
+        assert_eq!(shown[9], explain_state);
         assert_eq!(
-            (&json(&paused)["reason"], &json(&paused)["due_ms"]),
-            (&reason.into(), &61_000.into())
+            (&to_json(&paused)["reason"], &to_json(&paused)["due_ms"]),
+            (&explain_state.into(), &61_000.into())
         );
     }
 
@@ -213,13 +217,13 @@ mod tests {
     #[test]
     fn long_reason_is_truncated_in_table_but_not_in_json() {
         let long = "535 5.7.8 the smart host refuses the login ".repeat(12);
-        let item = item("Waiting", &long);
-        let shown = row(&item, 0).pop().unwrap();
+        let item = sample_item("Waiting", &long);
+        let shown = table_row(&item, 0).pop().unwrap();
         assert!(
             shown.chars().count() <= REASON_CHARS_MAX && shown.ends_with('…'),
             "{shown}"
         );
-        assert_eq!(json(&item)["reason"], long);
+        assert_eq!(to_json(&item)["reason"], long);
     }
 
     #[test]
@@ -227,16 +231,16 @@ mod tests {
         let mut items = [
             ItemSummary {
                 limit: "1 an hour".into(),
-                ..item("Waiting", "")
+                ..sample_item("Waiting", "")
             },
-            item("Waiting", ""),
-            item("Waiting", "451 later"),
+            sample_item("Waiting", ""),
+            sample_item("Waiting", "451 later"),
             ItemSummary {
                 tenant: "other".into(),
-                ..item("Waiting", "")
+                ..sample_item("Waiting", "")
             },
         ];
-        propagate_limits(&mut items);
+        copy_rate_limits_to_untried_items(&mut items);
         let limited = "waiting for a limit: 1 an hour";
         assert_eq!(
             items.each_ref().map(reason),
@@ -249,9 +253,9 @@ mod tests {
         let item = ItemSummary {
             recipients: (0..10).map(|n| format!("r{n}@a.example")).collect(),
             recipient_count: 100,
-            ..item("Waiting", "")
+            ..sample_item("Waiting", "")
         };
         assert_eq!(to(&item), "r0@a.example and 99 more");
-        assert_eq!(json(&item)["recipients_total"], 100);
+        assert_eq!(to_json(&item)["recipients_total"], 100);
     }
 }

@@ -4,25 +4,28 @@ use std::path::Path;
 
 use keys::{FileError, PrivateKey};
 use resource::dkim::PublicKey;
-use resource::encode::{DkimKeyInfo, ResourceId, dkim_key};
+use resource::encode::{DkimKeyInfo, ResourceId, encode_dkim_key_document};
 use resource::seal::{SealContext, SealingKey, SealingKeys};
-use resource::{Document, KeyFile};
+use resource::{DkimKeyFile, Document};
 
 use crate::config_watch::read_sealing_keys;
 use crate::failure::Failure;
 use crate::first_start;
-use crate::secret_files::SECRETS;
+use crate::secret_files::SECRETS_DIR_NAME;
 use crate::settings::Apply;
 
 /// Name of the key file within a Secret's directory.
-pub const KEY_FILE: &str = "private.key";
+pub const PRIVATE_KEY_FILE_NAME: &str = "private.key";
 
 /// Reads a DKIM private key and derives its public key.
 ///
 /// # Errors
 /// The file is unreadable, or the key is unsuitable for DKIM.
-pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileError> {
-    let path = dir.join(SECRETS).join(&key.secret_name).join(KEY_FILE);
+pub fn read(dir: &Path, key: &DkimKeyFile) -> Result<(PrivateKey, PublicKey), FileError> {
+    let path = dir
+        .join(SECRETS_DIR_NAME)
+        .join(&key.secret_name)
+        .join(PRIVATE_KEY_FILE_NAME);
     let private = keys::read_private_key(&path)?;
     match PublicKey::from_private(&private) {
         Ok(public) => Ok((private, public)),
@@ -34,7 +37,7 @@ pub fn read(dir: &Path, key: &KeyFile) -> Result<(PrivateKey, PublicKey), FileEr
 ///
 /// # Errors
 /// Exit code 1 if there are none.
-pub fn sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
+pub fn load_sealing_keys(settings: &Apply) -> Result<SealingKeys, Failure> {
     let default_dir = || first_start::seal_dir(super::data_dir(&settings.connection));
     let dir = settings.seal.clone().unwrap_or_else(default_dir);
     let keys = read_sealing_keys(&dir)?;
@@ -68,16 +71,17 @@ pub fn current_sealing_key<'a>(
 ///
 /// # Errors
 /// Exit code 1, listing each unusable file and its problem.
-pub fn seal(
+pub fn encrypt_dkim_keys(
     dir: &Path,
-    all: &[KeyFile],
+    all: &[DkimKeyFile],
     sealing_keys: &SealingKeys,
     cluster_id: &[u8],
 ) -> Result<Vec<Document>, Failure> {
     let (newest, cluster_id) = current_sealing_key(sealing_keys, cluster_id)?;
     let (mut documents, mut faults) = (Vec::new(), Vec::new());
     for key in all {
-        // Validate here, because all nodes would reject a key that delivery cannot use.
+        // Validate the key before uploading it, because all nodes would reject a key that cannot be
+        // used for signing.
         let (private, public) = match read(dir, key) {
             Ok(read) => read,
             Err(error) => {
@@ -85,7 +89,7 @@ pub fn seal(
                 continue;
             }
         };
-        let context = SealContext::key(cluster_id, &key.domain, &key.selector);
+        let context = SealContext::for_dkim_key(cluster_id, &key.domain, &key.selector);
         let named = ResourceId {
             namespace: &key.namespace,
             name: &key.name,
@@ -98,8 +102,8 @@ pub fn seal(
             active: true,
             has_smart_hosts: key.has_smart_hosts,
         };
-        let sealed = newest.seal(context, private.pem().as_bytes());
-        documents.push(dkim_key(named, &key_info, sealed));
+        let sealed = newest.seal(context, private.to_pem().as_bytes());
+        documents.push(encode_dkim_key_document(named, &key_info, sealed));
     }
     if faults.is_empty() {
         Ok(documents)

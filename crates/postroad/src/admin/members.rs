@@ -6,18 +6,18 @@ use std::time::Duration;
 use proto::v1::{AddNodeRequest, MemberGroup, MemberNode, MembersResponse};
 use serde_json::{Value, json};
 
-use super::table::{format_span, sanitize, table};
+use super::table::{format_time_span, sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, MembersCommand, Output};
 
 /// Interval between polls while a node is being removed.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const NODE_REMOVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a `postroad members` subcommand.
 pub async fn run(command: MembersCommand) -> Result<(), Failure> {
     match command {
-        MembersCommand::List(settings) => list(settings).await,
+        MembersCommand::List(settings) => list_members(settings).await,
         MembersCommand::Add(settings) => {
             let client = connect(&settings.connection)?;
             let add = AddNodeRequest {
@@ -26,20 +26,23 @@ pub async fn run(command: MembersCommand) -> Result<(), Failure> {
                 client_address: settings.client.unwrap_or_default(),
                 zone: settings.zone,
             };
-            println!("{}", client.admin().add_node(add).await?);
+            println!("{}", client.admin_client().add_node(add).await?);
             Ok(())
         }
         MembersCommand::Remove(settings) => remove(settings).await,
         MembersCommand::MoveLeaders(settings) => {
             let client = connect(&settings.connection)?;
-            let done = client.admin().move_leaders(settings.node.into()).await?;
+            let done = client
+                .admin_client()
+                .move_leaders_off_node(settings.node.into())
+                .await?;
             println!("{done}");
             Ok(())
         }
         MembersCommand::Copies(settings) => {
             let client = connect(&settings.connection)?;
             let done = client
-                .admin()
+                .admin_client()
                 .set_replication_factor(settings.factor)
                 .await?;
             println!("{done}");
@@ -48,9 +51,9 @@ pub async fn run(command: MembersCommand) -> Result<(), Failure> {
     }
 }
 
-async fn list(settings: settings::MembersList) -> Result<(), Failure> {
+async fn list_members(settings: settings::MembersList) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let members = client.admin().members().await?;
+    let members = client.admin_client().list_members().await?;
     if settings.output == Output::Json {
         print_json(&members_json(&members));
         return Ok(());
@@ -89,14 +92,17 @@ fn node_row(node: &MemberNode) -> Vec<String> {
         remarks.push("its disk is full".to_owned());
     }
     if node.rests_ms > 0 {
-        remarks.push(format!("does not lead for {}", format_span(node.rests_ms)));
+        remarks.push(format!(
+            "does not lead for {}",
+            format_time_span(node.rests_ms)
+        ));
     }
     if !node.trouble.is_empty() {
-        remarks.push(sanitize(&node.trouble));
+        remarks.push(sanitize_for_terminal(&node.trouble));
     }
     let last_seen = match node.version.as_str() {
         "" => "never".to_owned(),
-        _ => format!("{} ago", format_span(node.silent_ms)),
+        _ => format!("{} ago", format_time_span(node.silent_ms)),
     };
     vec![
         node.node.to_string(),
@@ -116,24 +122,24 @@ fn node_row(node: &MemberNode) -> Vec<String> {
 fn dash_if_empty(text: &str) -> String {
     match text {
         "" => "-".to_owned(),
-        text => sanitize(text),
+        text => sanitize_for_terminal(text),
     }
 }
 
 async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let node = u64::from(settings.node);
-    println!("{}", client.admin().remove_node(node).await?);
+    println!("{}", client.admin_client().remove_node(node).await?);
     if !settings.wait {
         return Ok(());
     }
     loop {
-        let members = client.admin().members().await?;
+        let members = client.admin_client().list_members().await?;
         if !members.nodes.iter().any(|known| known.node == node) {
             println!("node {node} is gone");
             return Ok(());
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(NODE_REMOVAL_POLL_INTERVAL).await;
     }
 }
 
@@ -141,9 +147,9 @@ async fn remove(settings: settings::MembersRemove) -> Result<(), Failure> {
 ///
 /// # Errors
 /// Exit code 1 if a group has no leader.
-pub async fn groups(settings: settings::MembersList) -> Result<(), Failure> {
+pub async fn list_raft_groups(settings: settings::MembersList) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let members = client.admin().members().await?;
+    let members = client.admin_client().list_members().await?;
     match settings.output {
         Output::Json => print_json(&members_json(&members)),
         Output::Table => {
@@ -186,11 +192,11 @@ fn group_row(group: &MemberGroup) -> Vec<String> {
         group.term.to_string(),
         join_node_ids(&group.voters),
         group.lag.to_string(),
-        state(group),
+        describe_group_state(group),
     ]
 }
 
-fn state(group: &MemberGroup) -> String {
+fn describe_group_state(group: &MemberGroup) -> String {
     if group.leader_node == 0 {
         return format!("no leader; it belongs on {}", join_node_ids(&group.placed));
     }

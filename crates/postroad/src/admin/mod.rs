@@ -38,7 +38,7 @@ mod prune;
 pub mod queue;
 mod removal;
 pub mod salvage;
-mod sealed;
+mod seal_secrets;
 pub mod send;
 pub mod sink;
 mod smtp_connect;
@@ -50,10 +50,10 @@ pub mod table;
 pub mod upgrade;
 pub mod why;
 
-/// Returns the data directory selected by the flags. A running `dev`'s directory is used only if no
-/// other queue is specified.
+/// Returns the data directory selected by the flags. Falls back to the directory of a running
+/// `postroad dev` only if no other queue is specified.
 fn data_dir(flags: &Connection) -> &Path {
-    if flags.queue.is_empty() && kubectl::client().is_none() {
+    if flags.queue.is_empty() && kubectl::gateway_queue_client().is_none() {
         first_start::resolve_data_dir(&flags.data)
     } else {
         flags.data.as_path()
@@ -63,7 +63,7 @@ fn data_dir(flags: &Connection) -> &Path {
 /// Returns a queue client that connects through the operator's gateway, to the queue given by the
 /// flags, or to the `postroad up` running in the data directory.
 pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
-    if let Some(client) = kubectl::client() {
+    if let Some(client) = kubectl::gateway_queue_client() {
         return Ok(client);
     }
     let data = data_dir(flags);
@@ -77,13 +77,17 @@ pub fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
                 data.display()
             ))
         })?;
-        if first_start::is_stopped(data) {
+        if first_start::is_up_stopped(data) {
             return Err(Failure::Unreachable(format!(
                 "`postroad up` is not running in {}; start it, or give the --data of one that is",
                 data.display()
             )));
         }
-        endpoints = found.nodes.iter().map(first_start::Node::client).collect();
+        endpoints = found
+            .nodes
+            .iter()
+            .map(first_start::Node::client_address)
+            .collect();
     }
     let pki = match &flags.pki {
         Some(pki) => pki.clone(),
@@ -128,7 +132,7 @@ pub fn print_json(value: &serde_json::Value) {
 
 /// Returns the user name recorded for admin actions. The operator's gateway replaces it with the
 /// authenticated user.
-pub fn actor() -> String {
+pub fn admin_user_name() -> String {
     std::env::var("USER").unwrap_or_else(|_| "admin".into())
 }
 

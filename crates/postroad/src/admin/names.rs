@@ -3,67 +3,72 @@
 use std::time::Duration;
 
 use proto::v1::{KnownNames, WhyRequest};
-use resource::pacing::Pacing;
+use resource::pacing::PacingConfig;
 use rpc::QueueClient;
 
-use super::table::sanitize;
+use super::table::sanitize_for_terminal;
 
-/// Timeout for fetching the known names that warnings are based on. The queue waits two seconds for
-/// an unresponsive node.
-const TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for fetching the configured tenant, class and provider names, which are used to warn
+/// about misspelled flags. The queue waits two seconds for an unresponsive node.
+const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum edit distance for a spelling suggestion. Two swapped letters count as two edits.
 const EDIT_DISTANCE_MAX: usize = 2;
 /// Maximum known names listed in a warning. Exceeds the number of built-in providers.
-const LISTED_MAX: usize = 30;
+const NAMES_IN_WARNING_MAX: usize = 30;
 /// Built-in traffic classes, which exist without being named in any resource.
 const BUILT_IN_CLASSES: [&str; 2] = ["default", "feedback"];
 
-/// The names by which a command selects mail.
+/// The tenant, class, destination and provider names by which a command selects mail.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Selection<'a> {
+pub struct MailSelection<'a> {
     pub tenant: Option<&'a str>,
     pub classes: &'a [String],
     /// A recipient domain.
     pub destination: Option<&'a str>,
-    /// The target of a pause: a provider, a next hop or a recipient domain.
+    /// The target of a delivery pause (`postroad pause`): a provider, a next hop or a recipient
+    /// domain.
     pub provider: Option<&'a str>,
 }
 
 /// Prints a warning for each tenant, class, destination or provider in `selection` that cannot
 /// match any mail.
-pub async fn warn_about_unknown_names(client: &QueueClient, selection: Selection<'_>) {
+pub async fn warn_about_unknown_names(client: &QueueClient, selection: MailSelection<'_>) {
     let named = [selection.tenant, selection.destination, selection.provider];
     if named == [None; 3] && selection.classes.is_empty() {
         return;
     }
-    let known = known(client, selection.tenant).await;
-    let mut warnings = warnings(selection, known.as_ref());
+    let known = known_names(client, selection.tenant).await;
+    let mut warnings = unknown_name_warnings(selection, known.as_ref());
     if let (None, Some(tenant)) = (&known, selection.tenant) {
-        let tenants = tenants(client).await;
+        let tenants = fetch_tenant_names(client).await;
         warnings.extend(tenants.and_then(|tenants| tenant_warning(tenant, &tenants)));
     }
     for warning in warnings {
-        eprintln!("postroad: warning: {}", sanitize(&warning));
+        eprintln!("postroad: warning: {}", sanitize_for_terminal(&warning));
     }
 }
 
 /// Fetches the known names from the delivery nodes, which have the config even if it comes from
 /// files. Returns `None` if no node responds, the nodes are too old, or the caller is limited to
 /// one tenant.
-async fn known(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
+async fn known_names(client: &QueueClient, tenant: Option<&str>) -> Option<KnownNames> {
     let request = WhyRequest {
         tenant: tenant.unwrap_or_default().to_owned(),
         names: true,
         ..WhyRequest::default()
     };
-    let answer = tokio::time::timeout(TIMEOUT, client.explain_delay(request)).await;
+    let answer = tokio::time::timeout(NAME_LOOKUP_TIMEOUT, client.explain_delay(request)).await;
     answer.ok()?.ok()?.names
 }
 
 /// Returns the tenants that have a RelayDomain, which the queue knows even without a delivery node.
 /// Returns `None` if the queue reports none.
-pub async fn tenants(client: &QueueClient) -> Option<Vec<String>> {
-    let view = tokio::time::timeout(TIMEOUT, client.config().writers_and_nodes()).await;
+pub async fn fetch_tenant_names(client: &QueueClient) -> Option<Vec<String>> {
+    let view = tokio::time::timeout(
+        NAME_LOOKUP_TIMEOUT,
+        client.config_client().writers_and_nodes(),
+    )
+    .await;
     Some(view.ok()?.ok()?.tenants).filter(|tenants| !tenants.is_empty())
 }
 
@@ -74,8 +79,8 @@ fn tenant_warning(name: &str, known: &[String]) -> Option<String> {
     })
 }
 
-fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String> {
-    let built_in = Pacing::default();
+fn unknown_name_warnings(selection: MailSelection<'_>, known: Option<&KnownNames>) -> Vec<String> {
+    let built_in = PacingConfig::default();
     let providers = built_in.providers().map(|one| one.name.to_string());
     let assumed = KnownNames {
         providers: providers.collect(),
@@ -111,7 +116,7 @@ fn warnings(selection: Selection<'_>, known: Option<&KnownNames>) -> Vec<String>
     all
 }
 
-fn provider_warning(name: &str, known: &KnownNames, built_in: &Pacing) -> Option<String> {
+fn provider_warning(name: &str, known: &KnownNames, built_in: &PacingConfig) -> Option<String> {
     if contains_name(&known.first_hosts, name) {
         return None;
     }
@@ -177,7 +182,7 @@ fn spelling_hint(name: &str, known: &[String]) -> String {
     {
         None => "none is declared".to_owned(),
         Some((count, near)) if count <= EDIT_DISTANCE_MAX => format!("did you mean {near}?"),
-        Some(_) if known.len() > LISTED_MAX => "check the spelling".to_owned(),
+        Some(_) if known.len() > NAMES_IN_WARNING_MAX => "check the spelling".to_owned(),
         Some(_) => format!("the known ones are {}", known.join(", ")),
     }
 }
@@ -214,8 +219,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn assert_warns(selection: Selection<'_>, known: Option<&KnownNames>, words: &str) {
-        let text = warnings(selection, known).join("\n");
+    fn assert_warns(selection: MailSelection<'_>, known: Option<&KnownNames>, words: &str) {
+        let text = unknown_name_warnings(selection, known).join("\n");
         assert_eq!(text.is_empty(), words.is_empty(), "{selection:?}: {text}");
         assert!(text.contains(words), "{selection:?}: {text}");
     }
@@ -236,9 +241,9 @@ mod tests {
             ("relay", Some(&relayed), ""),
             ("smtp.two.example", Some(&relayed), "its first host"),
         ] {
-            let selection = Selection {
+            let selection = MailSelection {
                 provider: Some(name),
-                ..Selection::default()
+                ..MailSelection::default()
             };
             assert_warns(selection, known, words);
         }
@@ -255,7 +260,7 @@ mod tests {
             ("shop", "bulk", "gmail", "is a provider"),
             ("shop", "bulk", "smtp.one.example", "is a next hop"),
         ] {
-            let selection = Selection {
+            let selection = MailSelection {
                 tenant: Some(tenant),
                 classes: &[class.to_owned()],
                 destination: Some(destination),

@@ -12,7 +12,8 @@ pub fn write(path: &Path, text: &str) -> Result<(), Failure> {
     write_bytes(path, text.as_bytes())
 }
 
-/// Like [`write()`], for content that is not text.
+/// Creates a file with binary content, and any missing directories, readable only by their owner.
+/// Fails if the file exists.
 pub fn write_bytes(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
     create(path, bytes).map_err(|error| {
         let path = path.display();
@@ -29,7 +30,7 @@ fn create(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let missing: Vec<&Path> = path.ancestors().skip(1).take_while(is_missing).collect();
     for dir in missing.into_iter().rev() {
         DirBuilder::new().mode(0o700).create(dir)?;
-        inherit_owner(dir);
+        copy_owner_from_parent_dir(dir);
     }
     let mut options = File::options();
     let mut file = options
@@ -42,13 +43,13 @@ fn create(path: &Path, bytes: &[u8]) -> io::Result<()> {
         // Remove the partly written file, which would block the next attempt.
         let _ = fs::remove_file(path);
     })?;
-    inherit_owner(path);
+    copy_owner_from_parent_dir(path);
     Ok(())
 }
 
 /// Gives `path` the owner of its parent directory, because root often runs these commands for a
 /// node that runs as that owner. Errors are ignored, since only root may change an owner.
-fn inherit_owner(path: &Path) {
+fn copy_owner_from_parent_dir(path: &Path) {
     if let Some(parent) = path.parent().and_then(|parent| parent.metadata().ok()) {
         let _ = lchown(path, Some(parent.uid()), Some(parent.gid()));
     }

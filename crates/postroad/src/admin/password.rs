@@ -12,20 +12,23 @@ use crate::failure::Failure;
 use crate::secret_files::{PASSWORD_BYTES_MAX, validate_single_line};
 
 /// Letters and digits that cannot be confused with each other, even on paper.
-const ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
+const PASSWORD_ALPHABET: &[u8] = b"abcdefghijkmnopqrstuvwxyzABCDEFGHJKLMNPQRSTUVWXYZ23456789";
 /// Password length. 24 characters from an alphabet of 57 give 139 bits.
-const LENGTH: usize = 24;
+const GENERATED_PASSWORD_CHARS: usize = 24;
 /// The environment variable that supplies a password for one command.
 const PASSWORD_ENV_VAR: &str = "POSTROAD_PASSWORD";
 /// The controlling terminal, available even if standard input is redirected.
-const TERMINAL: &str = "/dev/tty";
-/// The longest line that a Linux terminal delivers, in bytes. One read returns all of it.
+const TERMINAL_DEVICE_PATH: &str = "/dev/tty";
+/// The longest line that a Linux terminal delivers, in bytes. A single read returns the whole line.
 const LINE_BYTES_MAX: usize = 4096;
 
 /// Generates a random password, strong enough that its stored hash cannot be cracked by guessing.
 pub fn generate() -> Secret {
-    let letter = |_| char::from(ALPHABET[rand::random_range(0..ALPHABET.len())]);
-    (0..LENGTH).map(letter).collect::<String>().into()
+    let letter = |_| char::from(PASSWORD_ALPHABET[rand::random_range(0..PASSWORD_ALPHABET.len())]);
+    (0..GENERATED_PASSWORD_CHARS)
+        .map(letter)
+        .collect::<String>()
+        .into()
 }
 
 /// Reads a password from standard input.
@@ -50,7 +53,7 @@ pub fn from_stdin() -> Result<Secret, Failure> {
 ///
 /// # Errors
 /// No password is available.
-pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
+pub fn read_login_password(username: &str, file: Option<&Path>) -> Result<Secret, Failure> {
     if let Some(path) = file {
         let text = keys::read_text(path).map_err(Failure::failed)?;
         let line = validate_single_line(&text);
@@ -71,11 +74,15 @@ pub fn for_login(username: &str, file: Option<&Path>) -> Result<Secret, Failure>
 
 /// Prompts for a password with echo disabled.
 pub fn from_terminal(username: &str) -> io::Result<Secret> {
-    let mut terminal = File::options().read(true).write(true).open(TERMINAL)?;
+    let mut terminal = File::options()
+        .read(true)
+        .write(true)
+        .open(TERMINAL_DEVICE_PATH)?;
     let before = tcgetattr(&terminal)?;
     let mut silent = before.clone();
     silent.local_modes.remove(LocalModes::ECHO);
-    // Ctrl-C ends the line instead of the process, so that echo can be turned on again first.
+    // Make Ctrl-C end the line instead of the process, so that echo can be restored before the
+    // process is interrupted.
     let interrupt = before.special_codes[SpecialCodeIndex::VINTR];
     silent.special_codes[SpecialCodeIndex::VINTR] = before.special_codes[SpecialCodeIndex::VEOL];
     silent.special_codes[SpecialCodeIndex::VEOL] = interrupt;
@@ -102,11 +109,14 @@ mod tests {
 
     #[test]
     fn generated_password_has_128_bits_and_no_ambiguous_letters() {
-        assert!(LENGTH as f64 * (ALPHABET.len() as f64).log2() > 128.0);
+        assert!(GENERATED_PASSWORD_CHARS as f64 * (PASSWORD_ALPHABET.len() as f64).log2() > 128.0);
         let (one, other) = (generate(), generate());
         assert_ne!(one, other);
         let text = one.expose();
-        assert!(text.len() == LENGTH && text.bytes().all(|byte| byte.is_ascii_alphanumeric()));
+        assert!(
+            text.len() == GENERATED_PASSWORD_CHARS
+                && text.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        );
         assert!(!text.contains(['0', 'O', '1', 'l', 'I']), "{text}");
     }
 }

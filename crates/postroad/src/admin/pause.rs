@@ -5,15 +5,15 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use util::clock::unix_ms;
 
-use super::history::text::{format_future_time, or_fallback};
-use super::names::{self, Selection};
-use super::table::{sanitize, table};
-use super::{actor, connect, print_json};
+use super::history::text::{format_future_time, non_empty_or};
+use super::names::{self, MailSelection};
+use super::table::{sanitize_for_terminal, table};
+use super::{admin_user_name, connect, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::{Pause, Resume, Selector};
 
-const EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
+const PAUSED_MAIL_EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (spec.retry.giveUpAfterHours of the RelayCluster).\n";
 
 /// Runs `postroad pause`: pauses delivery of the selected mail, or lists the pauses if nothing is
 /// selected.
@@ -21,7 +21,7 @@ const EXPIRY_NOTE: &str = "Paused mail is still accepted, and it still expires (
 /// # Errors
 /// Exit code 2 for `--for` or `--reason` without a selection.
 pub async fn pause(settings: Pause) -> Result<(), Failure> {
-    let mut chosen = selected_pause(&settings.selector);
+    let mut chosen = pause_from_selector(&settings.selector);
     match &mut chosen {
         Some(pause) => pause.reason = settings.reason.unwrap_or_default(),
         None if settings.for_ms.is_some() || settings.reason.is_some() => {
@@ -38,7 +38,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
     };
     let client = connect(&settings.connection)?;
     let answer = request_pause(&client, request).await?;
-    let selection = Selection {
+    let selection = MailSelection {
         tenant: settings.selector.tenant.as_deref(),
         classes: settings.selector.class.as_slice(),
         provider: settings.selector.provider.as_deref(),
@@ -47,7 +47,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
     names::warn_about_unknown_names(&client, selection).await;
     match (settings.output, chosen) {
         (Output::Json, _) => print_json(&to_json(&answer)),
-        (Output::Table, None) => print!("{}", list(&answer.pauses, unix_ms())),
+        (Output::Table, None) => print!("{}", format_pause_table(&answer.pauses, unix_ms())),
         (Output::Table, Some(pause)) => print!("{}", describe_pause(&pause, &answer, unix_ms())),
     }
     Ok(())
@@ -58,7 +58,7 @@ pub async fn pause(settings: Pause) -> Result<(), Failure> {
 /// # Errors
 /// Exit code 2 without a selection.
 pub async fn resume(settings: Resume) -> Result<(), Failure> {
-    let pause = selected_pause(&settings.selector).ok_or_else(|| {
+    let pause = pause_from_selector(&settings.selector).ok_or_else(|| {
         Failure::usage(
             "say which pause to end: its provider or domain, --tenant and --class; `postroad pause` lists the pauses",
         )
@@ -77,12 +77,12 @@ pub async fn resume(settings: Resume) -> Result<(), Failure> {
 }
 
 /// Builds the pause for a selector. Returns `None` if the selector is empty.
-pub fn selected_pause(selector: &Selector) -> Option<ManualPause> {
+pub fn pause_from_selector(selector: &Selector) -> Option<ManualPause> {
     let pause = ManualPause {
         provider: selector.provider.clone().unwrap_or_default(),
         tenant: selector.tenant.clone().unwrap_or_default(),
         class: selector.class.clone().unwrap_or_default(),
-        actor: actor(),
+        actor: admin_user_name(),
         ..ManualPause::default()
     };
     (pause_key(&pause) != ["", "", ""]).then_some(pause)
@@ -98,11 +98,11 @@ pub async fn request_pause(
     client: &QueueClient,
     request: PauseRequest,
 ) -> Result<PauseResponse, Failure> {
-    let answer = client.pause(request).await?;
+    let answer = client.manage_delivery_pauses(request).await?;
     if answer.refusal.is_empty() {
         Ok(answer)
     } else {
-        Err(Failure::Failed(sanitize(&answer.refusal)))
+        Err(Failure::Failed(sanitize_for_terminal(&answer.refusal)))
     }
 }
 
@@ -114,7 +114,7 @@ fn describe_paused_mail(pause: &ManualPause) -> String {
         .zip(pause_key(pause))
     {
         if !name.is_empty() {
-            text += &format!(" {words} {}", sanitize(name));
+            text += &format!(" {words} {}", sanitize_for_terminal(name));
         }
     }
     text
@@ -135,7 +135,7 @@ fn describe_pause(requested: &ManualPause, answer: &PauseResponse, now: u64) -> 
         .find(|one| pause_key(one) == pause_key(requested))
     {
         Some(pause) => format!(
-            "pause: {description} waits until {}\n{EXPIRY_NOTE}",
+            "pause: {description} waits until {}\n{PAUSED_MAIL_EXPIRY_NOTE}",
             until(pause, now)
         ),
         None => format!("pause: the pause of {description} has already ended\n"),
@@ -143,7 +143,10 @@ fn describe_pause(requested: &ManualPause, answer: &PauseResponse, now: u64) -> 
 }
 
 fn describe_resume(requested: &ManualPause, answer: &PauseResponse, now: u64) -> String {
-    let (description, left) = (describe_paused_mail(requested), list(&answer.pauses, now));
+    let (description, left) = (
+        describe_paused_mail(requested),
+        format_pause_table(&answer.pauses, now),
+    );
     match (answer.changed, answer.pauses.is_empty()) {
         (true, true) => format!("resume: the pause of {description} has ended\n"),
         (true, false) => {
@@ -156,18 +159,18 @@ fn describe_resume(requested: &ManualPause, answer: &PauseResponse, now: u64) ->
     }
 }
 
-fn list(pauses: &[ManualPause], now: u64) -> String {
+fn format_pause_table(pauses: &[ManualPause], now: u64) -> String {
     if pauses.is_empty() {
         return "nothing is paused\n".into();
     }
     let row = |pause: &ManualPause| {
         let mut row = pause_key(pause)
-            .map(|name| sanitize(or_fallback(name, "*")))
+            .map(|name| sanitize_for_terminal(non_empty_or(name, "*")))
             .to_vec();
         row.extend([
             until(pause, now),
-            sanitize(&pause.actor),
-            sanitize(&pause.reason),
+            sanitize_for_terminal(&pause.actor),
+            sanitize_for_terminal(&pause.reason),
         ]);
         row
     };
@@ -192,7 +195,7 @@ fn to_json(answer: &PauseResponse) -> Value {
 mod tests {
     use super::*;
 
-    fn gmail(tenant: &str, until_ms: u64) -> ManualPause {
+    fn gmail_pause(tenant: &str, until_ms: u64) -> ManualPause {
         ManualPause {
             provider: "gmail".into(),
             tenant: tenant.into(),
@@ -203,7 +206,7 @@ mod tests {
         }
     }
 
-    fn response(changed: bool, pauses: Vec<ManualPause>) -> PauseResponse {
+    fn pause_response(changed: bool, pauses: Vec<ManualPause>) -> PauseResponse {
         PauseResponse {
             changed,
             pauses,
@@ -214,7 +217,7 @@ mod tests {
     #[test]
     fn any_one_field_selects_mail() {
         let of_class = |class: Option<&str>| {
-            selected_pause(&Selector {
+            pause_from_selector(&Selector {
                 provider: None,
                 tenant: None,
                 class: class.map(str::to_owned),
@@ -229,15 +232,18 @@ mod tests {
 
     #[test]
     fn pause_output_shows_end_time_and_expiry_note() {
-        let both = response(true, vec![gmail("", 0), gmail("shop", 3_600_000)]);
-        let text = describe_pause(&gmail("shop", 0), &both, 0);
+        let both = pause_response(
+            true,
+            vec![gmail_pause("", 0), gmail_pause("shop", 3_600_000)],
+        );
+        let text = describe_pause(&gmail_pause("shop", 0), &both, 0);
         let first =
             "pause: mail to gmail of tenant shop waits until 1970-01-01T01:00:00Z (in 1h 0m)\n";
         assert!(
             text.starts_with(first) && text.contains("still expires"),
             "{text}"
         );
-        assert!(describe_pause(&gmail("", 0), &both, 0).contains("waits until resumed\n"));
+        assert!(describe_pause(&gmail_pause("", 0), &both, 0).contains("waits until resumed\n"));
         assert_eq!(to_json(&both)["pauses"][0]["until_ms"], Value::Null);
         assert_eq!(to_json(&both)["pauses"][1]["until_ms"], 3_600_000);
     }
@@ -245,15 +251,16 @@ mod tests {
     #[test]
     fn list_shows_wildcards_and_escapes_control_characters() {
         assert_eq!(
-            list(&[gmail("", 0)], 0),
+            format_pause_table(&[gmail_pause("", 0)], 0),
             "PROVIDER  TENANT  CLASS  UNTIL    BY   REASON\ngmail     *       *      resumed  eve  block?[2J\n"
         );
     }
 
     #[test]
     fn resume_output_shows_change_and_remaining_pauses() {
-        let output_for =
-            |changed, pauses| describe_resume(&gmail("", 0), &response(changed, pauses), 0);
+        let output_for = |changed, pauses| {
+            describe_resume(&gmail_pause("", 0), &pause_response(changed, pauses), 0)
+        };
         assert_eq!(
             output_for(true, vec![]),
             "resume: the pause of mail to gmail has ended\n"
@@ -263,7 +270,7 @@ mod tests {
             "resume: nothing changed, as nothing is paused\n"
         );
         for changed in [true, false] {
-            let text = output_for(changed, vec![gmail("shop", 0)]);
+            let text = output_for(changed, vec![gmail_pause("shop", 0)]);
             assert_eq!(text.contains("nothing changed"), !changed, "{text}");
             assert!(text.contains("\ngmail     shop"), "{text}");
         }

@@ -9,7 +9,7 @@ use crate::settings::PkiCommand;
 pub fn run(command: PkiCommand) -> Result<(), Failure> {
     match command {
         PkiCommand::Init { cluster, out } => {
-            pki::init(&cluster, &out).map_err(Failure::failed)?;
+            pki::init_ca(&cluster, &out).map_err(Failure::failed)?;
             println!(
                 "made the CA of {cluster} in {}; keep ca.key there and secret",
                 out.display()
@@ -34,7 +34,7 @@ pub fn run(command: PkiCommand) -> Result<(), Failure> {
                 }
                 (Role::Tenant, None, name) => {
                     let name = name.unwrap_or_default();
-                    resource::parse_label(&name).map_err(|reason| {
+                    resource::parse_dns_label(&name).map_err(|reason| {
                         Failure::usage(format!(
                             "a tenant's certificate needs its namespace in --name: {reason}"
                         ))
@@ -42,7 +42,8 @@ pub fn run(command: PkiCommand) -> Result<(), Failure> {
                 }
                 (_, None, name) => name.unwrap_or_else(|| role.to_string()),
             };
-            let identity = pki::issue(&ca, role, &name, &out).map_err(Failure::failed)?;
+            let identity =
+                pki::issue_node_certificate(&ca, role, &name, &out).map_err(Failure::failed)?;
             println!("made {identity} in {}", out.display());
         }
     }

@@ -9,7 +9,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// A progress counter that is redrawn in place, and erased when dropped.
 ///
 /// It writes directly to the stream, because this crate's `eprint!` escapes carriage returns.
-pub struct Progress<W: Write = Stderr> {
+pub struct ProgressLine<W: Write = Stderr> {
     terminal: Option<W>,
     label: &'static str,
     done: usize,
@@ -18,9 +18,9 @@ pub struct Progress<W: Write = Stderr> {
     last_draw: Option<(Instant, usize)>,
 }
 
-impl Progress {
+impl ProgressLine {
     /// Creates a progress line on standard error. Nothing is drawn before the first
-    /// [`Progress::advance`].
+    /// [`ProgressLine::advance`].
     pub fn start(label: &'static str, total: Option<usize>) -> Self {
         let terminal = io::stderr().is_terminal().then(io::stderr);
         Self::new(terminal, label, total)
@@ -32,7 +32,7 @@ impl Progress {
     }
 }
 
-impl<W: Write> Progress<W> {
+impl<W: Write> ProgressLine<W> {
     fn new(terminal: Option<W>, label: &'static str, total: Option<usize>) -> Self {
         Self {
             terminal,
@@ -72,7 +72,7 @@ impl<W: Write> Progress<W> {
     }
 }
 
-impl<W: Write> Drop for Progress<W> {
+impl<W: Write> Drop for ProgressLine<W> {
     fn drop(&mut self) {
         self.clear();
     }
@@ -86,7 +86,7 @@ mod tests {
     fn the_line_is_drawn_in_place_and_erased() {
         for (total, line) in [(Some(9), "Rows: 2 of 9"), (None, "Rows: 2")] {
             let mut screen: Vec<u8> = Vec::new();
-            let mut progress = Progress::new(Some(&mut screen), "Rows", total);
+            let mut progress = ProgressLine::new(Some(&mut screen), "Rows", total);
             progress.advance(2);
             drop(progress);
             let expected = format!("\r{line}\r{}\r", " ".repeat(line.len()));

@@ -11,10 +11,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use proto::v1::ConfigDocument;
 use resource::{
-    DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key, retire,
+    DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, RetiredDomain, domain_of_key,
+    retire_domain_document,
 };
 use rpc::QueueClient;
-use rpc::client::{PutChange, RemovedDomain};
+use rpc::client::{ConfigChangeSet, RemovedDomain};
 use util::clock::unix_ms;
 
 use super::config::{put_error_to_failure, to_wire};
@@ -22,14 +23,15 @@ use crate::failure::Failure;
 
 /// Timeout for receiving all config documents. Exceeding it means that the Raft group that stores
 /// the config has no leader.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for all nodes to acknowledge a change. On timeout, domains stay retired until the next
-/// prune.
-const ACK_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between polls for acknowledgements.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const CONFIG_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for all nodes to acknowledge a config change. On timeout, removed domains stay retired
+/// (kept only to route queued mail) until the next `apply --prune`.
+const CONFIG_ACK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between polls for the nodes' acknowledgements of a config revision.
+const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Returns the keys of this writer's documents that [`put`] would remove.
+/// Returns the keys of the config documents that `writer` stored and [`put_and_prune`] would
+/// remove.
 ///
 /// # Errors
 /// Exit code 3 if the queue is unreachable.
@@ -49,33 +51,33 @@ pub async fn removed_keys(
     Ok(keys.filter(|key| !before.contains(key)).collect())
 }
 
-/// Writes the declared documents and removes the others. Returns the revision that includes all
-/// changes.
+/// Writes the `declared` config documents and removes the other documents that `writer` stored.
+/// Returns the revision that includes all changes.
 ///
 /// # Errors
 /// Exit code 1 if the change is rejected, 3 if the queue is unreachable.
-pub async fn put(
+pub async fn put_and_prune(
     client: &QueueClient,
     writer: &str,
     declared: Vec<ConfigDocument>,
 ) -> Result<u64, Failure> {
     let removed = find_removed(client, writer, &declared).await?;
-    let first = removed.change(declared.clone(), |_| true);
-    let config = client.config();
+    let first = removed.to_config_change(declared.clone(), |_| true);
+    let config = client.config_client();
     let revision = config.put(writer, None, first.clone()).await;
     let revision = revision.map_err(put_error_to_failure)?;
     if removed.retired.is_empty() || !wait_for_acks(client, revision).await? {
         return Ok(revision);
     }
     let former: Vec<RemovedDomain<'_>> = removed.retired.iter().map(to_removed_domain).collect();
-    let needed = client.admin().domains_still_needed(&former).await?;
+    let needed = client.admin_client().domains_still_needed(&former).await?;
     let needed: BTreeSet<&DocumentKey> = removed
         .retired
         .iter()
         .zip(needed)
         .filter_map(|(one, needed)| needed.then_some(&one.document.key))
         .collect();
-    let last = removed.change(declared, |key| needed.contains(key));
+    let last = removed.to_config_change(declared, |key| needed.contains(key));
     let deleted: BTreeSet<&String> = first.deletes.iter().collect();
     let deletes: Vec<String> = last
         .deletes
@@ -85,9 +87,9 @@ pub async fn put(
     if deletes.is_empty() {
         return Ok(revision);
     }
-    let rest = PutChange {
+    let rest = ConfigChangeSet {
         deletes,
-        ..PutChange::default()
+        ..ConfigChangeSet::default()
     };
     config
         .put(writer, None, rest)
@@ -105,16 +107,16 @@ fn to_removed_domain(one: &RetiredDomain) -> RemovedDomain<'_> {
 }
 
 async fn wait_for_acks(client: &QueueClient, revision: u64) -> Result<bool, Failure> {
-    let until = Instant::now() + ACK_TIMEOUT;
+    let until = Instant::now() + CONFIG_ACK_TIMEOUT;
     loop {
-        let view = client.config().writers_and_nodes().await?;
+        let view = client.config_client().writers_and_nodes().await?;
         if view.nodes.iter().all(|node| node.acknowledged >= revision) {
             return Ok(true);
         }
         if Instant::now() >= until {
             return Ok(false);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ACK_POLL_INTERVAL).await;
     }
 }
 
@@ -133,7 +135,7 @@ async fn find_removed(
     writer: &str,
     declared: &[ConfigDocument],
 ) -> Result<RemovedDocuments, Failure> {
-    let view = client.config().status().await?;
+    let view = client.config_client().status().await?;
     let names: BTreeSet<&str> = declared.iter().map(|one| one.key.as_str()).collect();
     let own = view.documents.iter().filter(|one| one.writer == writer);
     let removed: Vec<_> = own
@@ -146,12 +148,19 @@ async fn find_removed(
         .collect();
     let mut retired = Vec::new();
     if !domains.is_empty() {
-        let bodies = bodies(client).await?;
-        let now_ms = client.admin().time_ms().await?.max(unix_ms());
+        let bodies = fetch_document_bodies(client).await?;
+        let now_ms = client
+            .admin_client()
+            .fetch_cluster_time_ms()
+            .await?
+            .max(unix_ms());
         for (key, generation) in domains {
-            // An undecodable domain has no route to preserve.
+            // Skip a domain whose document cannot be decoded: it has no route to preserve for
+            // queued mail.
             let body = bodies.get(&key.to_string());
-            retired.extend(body.and_then(|body| retire(key, generation, body, now_ms).ok()));
+            retired.extend(
+                body.and_then(|body| retire_domain_document(key, generation, body, now_ms).ok()),
+            );
         }
     }
     let keys = removed.into_iter().map(|one| one.key.clone()).collect();
@@ -159,9 +168,9 @@ async fn find_removed(
 }
 
 /// Fetches the document bodies, which the queue's listing omits.
-async fn bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
-    let mut stream = client.config().watch();
-    let update = tokio::time::timeout(FETCH_TIMEOUT, stream.next()).await;
+async fn fetch_document_bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure> {
+    let mut stream = client.config_client().watch();
+    let update = tokio::time::timeout(CONFIG_FETCH_TIMEOUT, stream.next()).await;
     let update = update
         .map_err(|_| Failure::Unreachable("no answer from the control group's leader".into()))?;
     let bodies = update.upserts.into_iter().map(|one| (one.key, one.body));
@@ -169,13 +178,14 @@ async fn bodies(client: &QueueClient) -> Result<BTreeMap<String, Bytes>, Failure
 }
 
 impl RemovedDocuments {
-    /// Builds the config change. Retired domains that are `needed` stay, along with their signing
-    /// keys and smart host credentials. Everything else is deleted.
-    fn change(
+    /// Builds the config change. Retired domains (no longer declared, but kept to route queued
+    /// mail) stay if `needed`, along with their signing keys and smart host credentials. All other
+    /// removed documents are deleted.
+    fn to_config_change(
         &self,
         declared: Vec<ConfigDocument>,
         needed: impl Fn(&DocumentKey) -> bool,
-    ) -> PutChange {
+    ) -> ConfigChangeSet {
         let retained: Vec<&RetiredDomain> = self
             .retired
             .iter()
@@ -197,10 +207,10 @@ impl RemovedDocuments {
         };
         let deletes = self.keys.iter().filter(|key| !is_kept(key)).cloned();
         let documents = retained.iter().map(|one| to_wire(&one.document));
-        PutChange {
+        ConfigChangeSet {
             deletes: deletes.collect(),
-            // Retired domains come first, so that a domain changing owner is released before it is
-            // claimed.
+            // Write the domains that are no longer declared first, so that a domain that moves to
+            // another resource is released before it is claimed.
             upserts: documents.chain(declared).collect(),
             complete: false,
         }
@@ -211,7 +221,7 @@ impl RemovedDocuments {
 mod tests {
     use super::*;
 
-    fn documents(name: &str) -> Vec<ConfigDocument> {
+    fn domain_documents(name: &str) -> Vec<ConfigDocument> {
         let host = format!("{{host: smtp.test, auth: {{secretName: {name}}}}}");
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
@@ -224,9 +234,9 @@ mod tests {
     #[test]
     fn needed_domain_is_retired_with_keys_and_others_are_deleted() {
         let retired = ["old", "shop"].map(|name| {
-            let former = documents(name).remove(0);
+            let former = domain_documents(name).remove(0);
             let key = former.key.parse().expect("a key");
-            retire(key, 0, &former.body, 7).expect("it is read")
+            retire_domain_document(key, 0, &former.body, 7).expect("it is read")
         });
         let removed = RemovedDocuments {
             keys: [
@@ -242,9 +252,9 @@ mod tests {
             .into(),
             retired: retired.into(),
         };
-        let first = removed.change(documents("next"), |_| true);
+        let first = removed.to_config_change(domain_documents("next"), |_| true);
         assert_eq!(first.deletes, ["RelayCluster/default/postroad"]);
-        let last = removed.change(documents("next"), |key| key.name == "shop");
+        let last = removed.to_config_change(domain_documents("next"), |key| key.name == "shop");
         let deletes = [
             "Credential/default/old",
             "DkimKey/default/old-s1",
@@ -257,6 +267,6 @@ mod tests {
             upserts,
             ["RelayDomain/default/shop", "RelayDomain/default/next"]
         );
-        assert_ne!(last.upserts[0].body, documents("shop")[0].body);
+        assert_ne!(last.upserts[0].body, domain_documents("shop")[0].body);
     }
 }

@@ -6,8 +6,8 @@ use rpc::QueueClient;
 use serde_json::{Value, json};
 use util::clock::unix_ms;
 
-use super::names::{self, Selection};
-use super::table::{sanitize, table};
+use super::names::{self, MailSelection};
+use super::table::{sanitize_for_terminal, table};
 use super::{connect, item, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Filter, MessageSelector, Output, QueueCommand};
@@ -20,9 +20,9 @@ mod show;
 /// Runs a `postroad queue` subcommand.
 pub async fn run(command: QueueCommand) -> Result<(), Failure> {
     match command {
-        QueueCommand::Groups(settings) => super::members::groups(settings).await,
-        QueueCommand::Summary(settings) => summary(settings).await,
-        QueueCommand::List(settings) => list(settings).await,
+        QueueCommand::Groups(settings) => super::members::list_raft_groups(settings).await,
+        QueueCommand::Summary(settings) => print_summary(settings).await,
+        QueueCommand::List(settings) => list_items(settings).await,
         QueueCommand::Show(settings) => show::run(settings).await,
         QueueCommand::Hold(settings) => action::run(AdminAction::Hold, settings).await,
         QueueCommand::Release(settings) => action::run(AdminAction::Release, settings).await,
@@ -32,9 +32,9 @@ pub async fn run(command: QueueCommand) -> Result<(), Failure> {
     }
 }
 
-async fn summary(settings: settings::Summary) -> Result<(), Failure> {
+async fn print_summary(settings: settings::Summary) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let found = client.admin().summary(0).await?;
+    let found = client.admin_client().queue_summary(0).await?;
     let shown: Vec<&DestinationSummary> = found
         .destinations
         .iter()
@@ -62,7 +62,7 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
             .iter()
             .map(|d| {
                 vec![
-                    sanitize(&d.destination),
+                    sanitize_for_terminal(&d.destination),
                     d.waiting.to_string(),
                     d.leased.to_string(),
                     d.held.to_string(),
@@ -81,21 +81,24 @@ async fn summary(settings: settings::Summary) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn list(settings: settings::List) -> Result<(), Failure> {
+async fn list_items(settings: settings::List) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
-    let (mut items, more) = find(&client, &settings.filter, settings.limit).await?;
-    item::propagate_limits(&mut items);
+    let (mut items, more) = find_items(&client, &settings.filter, settings.limit).await?;
+    item::copy_rate_limits_to_untried_items(&mut items);
     if settings.output == Output::Json {
-        let items: Vec<Value> = items.iter().map(item::json).collect();
+        let items: Vec<Value> = items.iter().map(item::to_json).collect();
         print_json(&json!({ "items": items, "more": more }));
         return Ok(());
     }
     let now = unix_ms();
-    let rows: Vec<Vec<String>> = items.iter().map(|item| item::row(item, now)).collect();
+    let rows: Vec<Vec<String>> = items
+        .iter()
+        .map(|item| item::table_row(item, now))
+        .collect();
     if rows.is_empty() {
         eprintln!("no item matches");
     }
-    print!("{}", table(&item::HEADING, &rows));
+    print!("{}", table(&item::ITEM_TABLE_COLUMNS, &rows));
     if more {
         println!("and more; show them with --limit");
     }
@@ -122,25 +125,27 @@ pub fn item_filter(filter: &Filter, named: Option<&MessageSelector>) -> ItemFilt
 
 /// Returns up to `limit` matching items and whether there are more. With several message ids,
 /// returns the items of each. Warns if nothing matches and the filter can never match.
-async fn find(
+async fn find_items(
     client: &QueueClient,
     filter: &Filter,
     limit: usize,
 ) -> Result<(Vec<ItemSummary>, bool), Failure> {
-    let admin = client.admin();
+    let admin = client.admin_client();
     // Request one extra item to detect whether there are more. A full page says nothing about later
     // shards and messages.
     let wanted = limit.saturating_add(1);
     let mut items = Vec::new();
     if filter.messages.is_empty() {
-        (items, _) = admin.list(&item_filter(filter, None), wanted).await?;
+        (items, _) = admin
+            .list_queue_items(&item_filter(filter, None), wanted)
+            .await?;
     }
     for named in &filter.messages {
         let left = wanted - items.len();
         // To select one item of a message, list all its items and filter.
         let request_limit = named.item.map_or(left, |_| usize::MAX);
         let (mut found, _) = admin
-            .list(&item_filter(filter, Some(named)), request_limit)
+            .list_queue_items(&item_filter(filter, Some(named)), request_limit)
             .await?;
         found.retain(|item| {
             let number = item.item.as_ref().map(|item| item.number);
@@ -152,10 +157,10 @@ async fn find(
         }
     }
     if items.is_empty() {
-        let selection = Selection {
+        let selection = MailSelection {
             tenant: filter.tenant.as_deref(),
             destination: filter.destination.as_deref(),
-            ..Selection::default()
+            ..MailSelection::default()
         };
         names::warn_about_unknown_names(client, selection).await;
     }

@@ -4,11 +4,11 @@ use std::io::{BufRead, IsTerminal};
 
 use proto::v1::ConfigDocument;
 
-use super::table::sanitize;
+use super::table::sanitize_for_terminal;
 use crate::failure::Failure;
 
 /// Maximum documents listed before the prompt.
-const SHOWN_MAX: usize = 20;
+const LISTED_DOCUMENTS_MAX: usize = 20;
 
 /// Prints the keys of the documents to remove, and prompts on a terminal. A script proceeds unless
 /// no RelayDomain would remain, because an empty directory is usually an accident.
@@ -16,15 +16,19 @@ const SHOWN_MAX: usize = 20;
 /// # Errors
 /// Exit code 1 if the user declines, 2 if confirmation is needed but there is no terminal and no
 /// `--yes`.
-pub fn confirm(removed: &[String], declared: &[ConfigDocument], yes: bool) -> Result<(), Failure> {
+pub fn confirm_removal(
+    removed: &[String],
+    declared: &[ConfigDocument],
+    yes: bool,
+) -> Result<(), Failure> {
     if removed.is_empty() {
         return Ok(());
     }
-    for key in removed.iter().take(SHOWN_MAX) {
-        eprintln!("removes {}", sanitize(key));
+    for key in removed.iter().take(LISTED_DOCUMENTS_MAX) {
+        eprintln!("removes {}", sanitize_for_terminal(key));
     }
-    if removed.len() > SHOWN_MAX {
-        eprintln!("removes {} more", removed.len() - SHOWN_MAX);
+    if removed.len() > LISTED_DOCUMENTS_MAX {
+        eprintln!("removes {} more", removed.len() - LISTED_DOCUMENTS_MAX);
     }
     if yes {
         return Ok(());

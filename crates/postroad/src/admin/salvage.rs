@@ -9,13 +9,14 @@ use queue::ItemState;
 use queue_node::salvage::{SalvageError, SalvagedMessage, salvage};
 use serde_json::{Value, json};
 
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use crate::failure::Failure;
-use crate::private;
+use crate::permissions;
 use crate::settings::Salvage;
 
-/// Scratch directory for copies of the metadata. Removed at the end.
-const WORK_DIR: &str = ".work";
+/// Name of the scratch directory for copies of the queue node's metadata. The directory is removed
+/// when the salvage ends.
+const SCRATCH_DIR_NAME: &str = ".work";
 
 /// The counts and losses of a `postroad queue salvage` run.
 #[derive(Default)]
@@ -35,7 +36,7 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
             settings.data.display()
         )));
     }
-    private::create_private_dir(out)?;
+    permissions::create_private_dir(out)?;
     if fs::read_dir(out)
         .map_err(|e| path_error(out, e))?
         .next()
@@ -46,10 +47,10 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
             out.display()
         )));
     }
-    let work = out.join(WORK_DIR);
+    let work = out.join(SCRATCH_DIR_NAME);
     fs::create_dir(&work).map_err(|e| path_error(&work, e))?;
     let mut found = SalvageResults::default();
-    let mut progress = Progress::start("Salvaging messages", None);
+    let mut progress = ProgressLine::start("Salvaging messages", None);
     let salvaged = salvage(&settings.data, &work, |message| {
         progress.advance(1);
         found.save_message(out, message)
@@ -91,8 +92,8 @@ pub fn run(settings: &Salvage) -> Result<(), Failure> {
 
 impl SalvageResults {
     fn save_message(&mut self, out: &Path, message: SalvagedMessage) -> Result<(), SalvageError> {
-        let mut envelope = envelope(&message);
-        match &message.read_body {
+        let mut envelope = envelope_json(&message);
+        match &message.body {
             Ok(body) => {
                 write(&out.join(format!("{}.eml", message.id)), body)?;
                 self.written += 1;
@@ -102,15 +103,15 @@ impl SalvageResults {
                 self.lost.push(envelope.clone());
             }
         }
-        let text = message::escape::lines(&format!("{envelope:#}\n")).into_owned();
+        let text = message::escape::multi_line(&format!("{envelope:#}\n")).into_owned();
         write(&out.join(format!("{}.json", message.id)), text.as_bytes())
     }
 }
 
-fn envelope(found: &SalvagedMessage) -> Value {
+fn envelope_json(found: &SalvagedMessage) -> Value {
     let message = &found.message;
     let items: Vec<Value> = found
-        .read_items
+        .items
         .iter()
         .map(|(id, item, recipients)| {
             let recipients: Vec<Value> = recipients
@@ -125,7 +126,7 @@ fn envelope(found: &SalvagedMessage) -> Value {
                 })
                 .collect();
             json!({
-                "item": id.number, "destination": item.destination.to_string(), "state": state_text(&item.state),
+                "item": id.number, "destination": item.destination.to_string(), "state": format_item_state(&item.state),
                 "attempts": item.attempts, "reason": &*item.reason, "recipients": recipients,
             })
         })
@@ -140,7 +141,7 @@ fn envelope(found: &SalvagedMessage) -> Value {
 
 /// Formats an item's state for the envelope file. Scripts may parse this text, so it does not
 /// depend on the names of Rust types.
-fn state_text(state: &ItemState) -> String {
+fn format_item_state(state: &ItemState) -> String {
     match state {
         ItemState::Waiting { due } => format!("Waiting {{ due: Timestamp({}) }}", due.0),
         ItemState::Leased {

@@ -12,19 +12,20 @@ use bytes::Bytes;
 use message::{Envelope, Mailbox, ReversePath};
 use sasl::client::Credentials;
 use smtp::client::{
-    self, Answer, Config, Outcome, Output, Question, Session, Stage, Transaction, Verdict,
+    self, Answer, Config, DeliveryVerdict, Output, Question, Session, Stage, Transaction,
+    TransactionOutcome,
 };
 use util::clock::unix_ms;
 
-use super::table::sanitize;
+use super::table::sanitize_for_terminal;
 use super::{password, smtp_connect};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::{role, settings};
-use stream::{Stream, TlsSettings};
+use stream::{MaybeTlsStream, TlsSettings};
 
 /// Size of the socket read buffer, in bytes.
-const READ_BYTES: usize = 4096;
+const READ_BUFFER_BYTES: usize = 4096;
 /// Maximum bytes of a message on standard input: twice an edge node's largest configurable limit,
 /// so that rejection can be tested.
 const MESSAGE_BYTES_MAX: u64 = 256 << 20;
@@ -34,13 +35,13 @@ const MESSAGE_BYTES_MAX: u64 = 256 << 20;
 /// # Errors
 /// Exit code 3 if no SMTP session is established, 1 if the login or any recipient is rejected.
 pub async fn run(settings: settings::Send) -> Result<(), Failure> {
-    let task = tokio::task::spawn_blocking(move || send(&settings));
+    let task = tokio::task::spawn_blocking(move || send_test_message(&settings));
     task.await.map_err(Failure::failed)?
 }
 
-fn send(settings: &settings::Send) -> Result<(), Failure> {
-    let host = role::hostname(settings.hostname.as_deref())?;
-    let envelope = envelope(settings)?;
+fn send_test_message(settings: &settings::Send) -> Result<(), Failure> {
+    let host = role::smtp_hostname(settings.hostname.as_deref())?;
+    let envelope = envelope_from_flags(settings)?;
     let content = if settings.stdin {
         normalize_to_crlf(&read_stdin()?)
     } else {
@@ -55,15 +56,15 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
         size: content.len() as u64,
     };
     let mut config = Config::new(message::Host::Domain(host));
-    config.login = credentials(settings)?;
+    config.login = read_credentials(settings)?;
     if config.login.is_some() {
         config.nonce = format!("{:032x}", rand::random::<u128>());
-        config.tls = client::Tls::Required;
+        config.tls = client::StartTlsPolicy::Required;
     }
     let server = &settings.server;
     let connection = smtp_connect::connect(server)?;
     let tls = TlsSettings::new(server, &connection.socket, settings.login.tls_ca.as_deref())?;
-    let mut stream = Stream::Clear(connection.socket);
+    let mut stream = MaybeTlsStream::Clear(connection.socket);
     if connection.implicit_tls {
         let secured = stream.into_tls(&tls);
         stream = secured.map_err(|reason| Failure::Unreachable(format!("{server}: {reason}")))?;
@@ -80,11 +81,16 @@ fn send(settings: &settings::Send) -> Result<(), Failure> {
     print_results(&recipients, &outcome)
 }
 
-/// Submits an ASCII message to a listener of this process, without TLS or a login. It blocks.
+/// Submits an ASCII message to an SMTP listener of this process, without TLS or a login. Blocks the
+/// calling thread.
 ///
 /// # Errors
-/// The session fails, or a recipient is refused.
-pub fn submit(server: SocketAddr, envelope: Envelope, content: Bytes) -> Result<(), Failure> {
+/// The session fails, or a recipient is rejected.
+pub fn submit_to_local_listener(
+    server: SocketAddr,
+    envelope: Envelope,
+    content: Bytes,
+) -> Result<(), Failure> {
     let socket = TcpStream::connect(server).map_err(Failure::failed)?;
     let tls = TlsSettings::new(&server.to_string(), &socket, None)?;
     let config = Config::new(message::Host::Domain(message::Domain::localhost()));
@@ -92,16 +98,22 @@ pub fn submit(server: SocketAddr, envelope: Envelope, content: Bytes) -> Result<
         envelope,
         size: content.len() as u64,
     };
-    let outcome = run_session(config, Stream::Clear(socket), &tls, transaction, content)
-        .map_err(|error| Failure::Failed(error.text))?;
+    let outcome = run_session(
+        config,
+        MaybeTlsStream::Clear(socket),
+        &tls,
+        transaction,
+        content,
+    )
+    .map_err(|error| Failure::Failed(error.text))?;
     let mut results = outcome.recipients.iter();
-    match results.find(|result| result.verdict != Verdict::Delivered) {
-        Some(refused) => Err(Failure::Failed(sanitize(&refused.text))),
+    match results.find(|result| result.verdict != DeliveryVerdict::Delivered) {
+        Some(refused) => Err(Failure::Failed(sanitize_for_terminal(&refused.text))),
         None => Ok(()),
     }
 }
 
-fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure> {
+fn read_credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure> {
     let login = &settings.login;
     Ok(match (&login.token_file, login.user.clone()) {
         (Some(file), username) => Some(Credentials::Token {
@@ -113,7 +125,7 @@ fn credentials(settings: &settings::Send) -> Result<Option<Credentials>, Failure
                 .into(),
         }),
         (None, Some(username)) => Some(Credentials::Password {
-            password: password::for_login(&username, login.password_file.as_deref())?,
+            password: password::read_login_password(&username, login.password_file.as_deref())?,
             username,
         }),
         (None, None) => None,
@@ -136,27 +148,30 @@ impl From<String> for SessionError {
     }
 }
 
-fn envelope(settings: &settings::Send) -> Result<Envelope, Failure> {
+fn envelope_from_flags(settings: &settings::Send) -> Result<Envelope, Failure> {
     let from = match settings.from.as_str() {
         "" | "<>" => ReversePath::Null,
-        text => ReversePath::Mailbox(mailbox(text)?),
+        text => ReversePath::Mailbox(parse_mailbox(text)?),
     };
     let mut envelope = Envelope::new(from);
     for to in &settings.to {
-        envelope.recipients.push(mailbox(to)?);
+        envelope.recipients.push(parse_mailbox(to)?);
     }
     envelope.smtputf8 =
         !(envelope.return_path.is_ascii() && envelope.recipients.iter().all(Mailbox::is_ascii));
     Ok(envelope)
 }
 
-fn mailbox(text: &str) -> Result<Mailbox, Failure> {
+fn parse_mailbox(text: &str) -> Result<Mailbox, Failure> {
     let bare = text
         .strip_prefix('<')
         .and_then(|rest| rest.strip_suffix('>'))
         .unwrap_or(text);
     Mailbox::parse(bare, true).map_err(|error| {
-        Failure::usage(format!("`{}` is no mail address: {error}", sanitize(text)))
+        Failure::usage(format!(
+            "`{}` is no mail address: {error}",
+            sanitize_for_terminal(text)
+        ))
     })
 }
 
@@ -170,15 +185,15 @@ fn default_message(settings: &settings::Send, host: &message::Domain) -> Vec<u8>
         "From: <{from}>\r\nTo: {}\r\nSubject: {}\r\nDate: {}\r\nMessage-ID: <{now}.{:016x}@{host}>\r\n\r\n\
          This is a test message, sent by `postroad send`.\r\n",
         settings.to.join(", "),
-        sanitize(&settings.subject),
-        message::time::date(now),
+        sanitize_for_terminal(&settings.subject),
+        message::time::format_rfc5322_date(now),
         rand::random::<u64>(),
     )
     .into_bytes()
 }
 
 fn read_stdin() -> Result<Vec<u8>, Failure> {
-    let file = input::stdin().map_err(ReadError::from);
+    let file = input::stdin_as_file().map_err(ReadError::from);
     file.and_then(|file| input::read(&file, MESSAGE_BYTES_MAX))
         .map_err(|error| Failure::Failed(format!("cannot read the message: {error}")))
 }
@@ -201,24 +216,24 @@ fn normalize_to_crlf(text: &[u8]) -> Vec<u8> {
 /// block forever.
 fn run_session(
     config: Config,
-    mut stream: Stream,
+    mut stream: MaybeTlsStream,
     tls: &TlsSettings,
     transaction: Transaction,
     content: Bytes,
-) -> Result<Outcome, SessionError> {
+) -> Result<TransactionOutcome, SessionError> {
     let block = config.timeouts.block;
     let set = stream.socket().set_write_timeout(Some(block));
     set.map_err(|error| error.to_string())?;
     let begin = match stream {
-        Stream::Clear(_) => Session::new,
-        Stream::Secured(_) => Session::over_tls,
+        MaybeTlsStream::Clear(_) => Session::new,
+        MaybeTlsStream::Secured(_) => Session::with_implicit_tls,
     };
     let mut session = begin(Arc::new(config), Instant::now());
     let mut transaction = Some(Box::new(transaction));
     let mut outcome = None;
-    let mut buffer = [0; READ_BYTES];
+    let mut buffer = [0; READ_BUFFER_BYTES];
     loop {
-        match session.drain() {
+        match session.next_output() {
             Output::Write(bytes) => {
                 if let Err(error) = stream.write_all(&bytes).and_then(|()| stream.flush()) {
                     let reason = if is_timeout(&error) {
@@ -238,21 +253,22 @@ fn run_session(
                     },
                     Question::ConfirmFinalDot => Answer::Proceed,
                 };
-                session.answer(answer, Instant::now());
+                session.handle_answer(answer, Instant::now());
             }
             Output::Done(done) => outcome = Some(done),
             Output::Broken(failure) if outcome.is_none() => {
-                // Prefer the server's reply, whose code can be looked up in its manual.
+                // Prefer the server's reply to the local error text, because the user can look up
+                // the reply code in the server's manual.
                 let reply = failure.reply.as_ref().map(ToString::to_string);
                 return Err(SessionError {
-                    text: sanitize(&reply.unwrap_or(failure.text)),
+                    text: sanitize_for_terminal(&reply.unwrap_or(failure.text)),
                     is_auth_failure: failure.stage == Stage::Auth,
                 });
             }
             Output::Broken(_) => {}
             Output::StartTls => {
                 stream = stream.into_tls(tls)?;
-                session.answer(Answer::Secured, Instant::now());
+                session.handle_answer(Answer::Secured, Instant::now());
             }
             Output::Close => {
                 return outcome.ok_or_else(|| "closed the connection".to_owned().into());
@@ -271,7 +287,7 @@ fn run_session(
                         session.feed(Bytes::copy_from_slice(&buffer[..read]), Instant::now());
                     }
                     Err(error) if is_timeout(&error) || error.kind() == ErrorKind::Interrupted => {
-                        session.tick(Instant::now());
+                        session.check_timeout(Instant::now());
                     }
                     Err(error) => session.connection_lost(&error.to_string(), Instant::now()),
                 }
@@ -285,15 +301,15 @@ fn is_timeout(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
 }
 
-fn print_results(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failure> {
+fn print_results(recipients: &[Mailbox], outcome: &TransactionOutcome) -> Result<(), Failure> {
     let mut refused = 0;
     for (recipient, result) in recipients.iter().zip(&outcome.recipients) {
         let reply_text = match &result.reply {
-            Some(reply) => sanitize(&reply.to_string()),
-            None => sanitize(&result.text),
+            Some(reply) => sanitize_for_terminal(&reply.to_string()),
+            None => sanitize_for_terminal(&result.text),
         };
         let verdict = match result.verdict {
-            Verdict::Delivered => "accepted",
+            DeliveryVerdict::Delivered => "accepted",
             // Every 5xx is a rejection here, whatever its cause, because this message is not queued
             // for a retry.
             _ if result
@@ -303,11 +319,11 @@ fn print_results(recipients: &[Mailbox], outcome: &Outcome) -> Result<(), Failur
             {
                 "refused"
             }
-            Verdict::Deferred => "not now",
-            Verdict::Failed => "refused",
+            DeliveryVerdict::Deferred => "not now",
+            DeliveryVerdict::Failed => "refused",
         };
         println!("{recipient}: {verdict}: {reply_text}");
-        refused += usize::from(result.verdict != Verdict::Delivered);
+        refused += usize::from(result.verdict != DeliveryVerdict::Delivered);
     }
     match refused {
         0 => Ok(()),
@@ -343,18 +359,20 @@ mod tests {
         let mut config = Config::new(message::Host::parse("relay.example").unwrap());
         config.timeouts.block = Duration::from_millis(200);
         let mut envelope = Envelope::new(ReversePath::Null);
-        envelope.recipients.push(mailbox("b@mx.example").unwrap());
+        envelope
+            .recipients
+            .push(parse_mailbox("b@mx.example").unwrap());
         // Make the message larger than both sockets' buffers together, so that the write blocks.
         let content = b"The quick brown fox jumps over the lazy dog.\r\n".repeat(1 << 20);
         let size = content.len() as u64;
         let transaction = Transaction { envelope, size };
         let began = Instant::now();
         let tls = TlsSettings::new("localhost", &socket, None).unwrap();
-        let stream = Stream::Clear(socket);
+        let stream = MaybeTlsStream::Clear(socket);
         let outcome = run_session(config, stream, &tls, transaction, content.into()).unwrap();
         assert!(began.elapsed() < Duration::from_secs(60));
         let result = &outcome.recipients[0];
-        assert_eq!(result.verdict, Verdict::Deferred);
+        assert_eq!(result.verdict, DeliveryVerdict::Deferred);
         let reply_text = "while content was sent: the server took no octets for 200ms";
         assert!(result.text.ends_with(reply_text), "{}", result.text);
         drop(server.join().unwrap());

@@ -12,11 +12,11 @@ use serde_json::{Value, json};
 use tokio::time::sleep;
 use util::clock::unix_ms;
 use webhook::stored::{
-    Action, Answer, CURSOR_PREFIX, Cursor, DeadLetter, REQUEST_PREFIX, Request, Shard,
-    StoredRecord, delete, put,
+    ADMIN_REQUEST_KEY_PREFIX, Action, AdminRequest, AdminResponse, CURSOR_KEY_PREFIX, Cursor,
+    DeadLetter, ShardRecords, StoredRecord, delete, put_record_write,
 };
 
-use super::table::{format_relative_time, sanitize, table, truncate_text};
+use super::table::{format_relative_time, sanitize_for_terminal, table, truncate_text};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
@@ -25,9 +25,9 @@ use crate::settings::{Connection, DeadLetters, Output, SinkCommand, SinkName};
 const NAME_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a command waits for a delivery node's response: enough for another node to take over
 /// the webhook lease, and for a slow receiver.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Interval between polls of the queue for a webhook's cursor or a request's response.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RECORD_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Lifetime of a request record left by an interrupted command. Allows for some clock skew.
 const REQUEST_TTL_MS: u64 = 600_000;
 /// Maximum characters of a response in a table. JSON has the full text.
@@ -37,21 +37,21 @@ const RESPONSE_CHARS_MAX: usize = 100;
 pub async fn run(command: SinkCommand) -> Result<(), Failure> {
     match command {
         SinkCommand::List { connection, output } => {
-            list::run(&shards(&connection).await?, output).await
+            list::run(&connect_to_shards(&connection).await?, output).await
         }
         SinkCommand::Test(sink) => {
             let (shards, name) = resolve_webhook(&sink).await?;
             let answer = send_request(&shards[0], &name, Action::Test(())).await?;
             println!(
                 "{name}: {} sent a test event; {}",
-                sanitize(&answer.node),
-                sanitize(&answer.text)
+                sanitize_for_terminal(&answer.node),
+                sanitize_for_terminal(&answer.text)
             );
             Ok(())
         }
         SinkCommand::Replay { sink, since } => {
             let now = unix_ms();
-            let since_ms = since.at_ms(now);
+            let since_ms = since.to_unix_ms(now);
             if since_ms > now {
                 return Err(Failure::usage(
                     "--since lies in the future; give a time in the past, such as 2h",
@@ -65,18 +65,18 @@ pub async fn run(command: SinkCommand) -> Result<(), Failure> {
             );
             Ok(())
         }
-        SinkCommand::DeadLetters(settings) => dead_letters(settings).await,
+        SinkCommand::DeadLetters(settings) => run_dead_letters_command(settings).await,
     }
 }
 
-async fn shards(connection: &Connection) -> Result<Vec<Shard>, Failure> {
+async fn connect_to_shards(connection: &Connection) -> Result<Vec<ShardRecords>, Failure> {
     webhook_shards(&connect(connection)?).await
 }
 
 /// Returns all shards. Fails if the queue's storage format does not support webhooks.
-pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<Shard>, Failure> {
-    let shards = Shard::all(queue).await?;
-    if !queue.records().available() {
+pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<ShardRecords>, Failure> {
+    let shards = ShardRecords::for_all_shards(queue).await?;
+    if !queue.records_client().is_supported() {
         return Err(Failure::failed(
             "webhooks need a newer stored format; `postroad upgrade` shows what it waits for",
         ));
@@ -85,22 +85,22 @@ pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<Shard>, Failure> 
 }
 
 /// Returns the shards and the webhook's full name.
-async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<Shard>, String), Failure> {
-    let shards = shards(&sink.connection).await?;
+async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<ShardRecords>, String), Failure> {
+    let shards = connect_to_shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));
     loop {
-        let cursors = shards[0].list::<Cursor>(CURSOR_PREFIX).await?;
+        let cursors = shards[0].list::<Cursor>(CURSOR_KEY_PREFIX).await?;
         let matching = cursors
             .iter()
             .filter(|found| found.expires_ms == 0 && found.key.ends_with(&suffix));
         let names: Vec<&str> = matching
-            .map(|found| &found.key[CURSOR_PREFIX.len()..])
+            .map(|found| &found.key[CURSOR_KEY_PREFIX.len()..])
             .collect();
         match names[..] {
             [name] => return Ok((shards, name.to_owned())),
-            [] if began.elapsed() < NAME_LOOKUP_TIMEOUT => sleep(POLL_INTERVAL).await,
+            [] if began.elapsed() < NAME_LOOKUP_TIMEOUT => sleep(RECORD_POLL_INTERVAL).await,
             [] => {
-                let name = sanitize(&sink.name);
+                let name = sanitize_for_terminal(&sink.name);
                 return Err(Failure::Failed(format!(
                     "no delivery node has started a sink named {name}; `postroad sink list` shows the sinks"
                 )));
@@ -116,20 +116,27 @@ async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<Shard>, String), Failur
 }
 
 /// Sends a request to the holder of the shard's webhook lease and waits for the response.
-pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<Answer, Failure> {
-    let key = format!("{REQUEST_PREFIX}{sink}/{:016x}", rand::random::<u64>());
-    let request = Request {
+pub async fn send_request(
+    shard: &ShardRecords,
+    sink: &str,
+    action: Action,
+) -> Result<AdminResponse, Failure> {
+    let key = format!(
+        "{ADMIN_REQUEST_KEY_PREFIX}{sink}/{:016x}",
+        rand::random::<u64>()
+    );
+    let request = AdminRequest {
         sink: sink.to_owned(),
         action: Some(action),
         answer: None,
     };
     shard
-        .write(put(&key, &request, unix_ms() + REQUEST_TTL_MS))
+        .write(put_record_write(&key, &request, unix_ms() + REQUEST_TTL_MS))
         .await?;
     let (began, mut answer) = (Instant::now(), None);
-    while answer.is_none() && began.elapsed() < RESPONSE_TIMEOUT {
-        sleep(POLL_INTERVAL).await;
-        let found = shard.get::<Request>(&key).await?;
+    while answer.is_none() && began.elapsed() < NODE_RESPONSE_TIMEOUT {
+        sleep(RECORD_POLL_INTERVAL).await;
+        let found = shard.get::<AdminRequest>(&key).await?;
         let found = found.ok_or_else(|| {
             Failure::failed("the request expired early; check this machine's clock")
         })?;
@@ -139,11 +146,11 @@ pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<A
     let _ = shard.write(delete(&key)).await;
     match answer {
         Some(answer) if answer.ok => Ok(answer),
-        Some(Answer { node, text, .. }) => Err(Failure::Failed(sanitize(&format!(
-            "{sink}, on {node}: {text}"
-        )))),
+        Some(AdminResponse { node, text, .. }) => Err(Failure::Failed(sanitize_for_terminal(
+            &format!("{sink}, on {node}: {text}"),
+        ))),
         None => Err(Failure::Unreachable(format!(
-            "no delivery node answered for shard {} within {RESPONSE_TIMEOUT:?}; check that one is running, and repeat the command",
+            "no delivery node answered for shard {} within {NODE_RESPONSE_TIMEOUT:?}; check that one is running, and repeat the command",
             shard.number
         ))),
     }
@@ -151,7 +158,7 @@ pub async fn send_request(shard: &Shard, sink: &str, action: Action) -> Result<A
 
 /// Sends the request to every shard and waits for all, even if one fails.
 pub async fn send_request_to_all(
-    shards: &[Shard],
+    shards: &[ShardRecords],
     sink: &str,
     action: Action,
 ) -> Result<(), Failure> {
@@ -160,11 +167,11 @@ pub async fn send_request_to_all(
 }
 
 /// A dead letter with its shard.
-pub type ShardDeadLetter<'a> = (&'a Shard, StoredRecord<DeadLetter>);
+pub type ShardDeadLetter<'a> = (&'a ShardRecords, StoredRecord<DeadLetter>);
 
 /// Returns a webhook's dead letters, oldest first.
 pub async fn list_dead_letters<'a>(
-    shards: &'a [Shard],
+    shards: &'a [ShardRecords],
     sink: &str,
 ) -> Result<Vec<ShardDeadLetter<'a>>, Failure> {
     let lists = try_join_all(shards.iter().map(|shard| shard.dead_letters(sink))).await?;
@@ -176,7 +183,7 @@ pub async fn list_dead_letters<'a>(
     Ok(all)
 }
 
-async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
+async fn run_dead_letters_command(settings: DeadLetters) -> Result<(), Failure> {
     let (shards, name) = resolve_webhook(&settings.sink).await?;
     let found = list_dead_letters(&shards, &name).await?;
     let count = found.len();
@@ -211,9 +218,9 @@ async fn dead_letters(settings: DeadLetters) -> Result<(), Failure> {
             event.id.to_string(),
             event.kind.to_string(),
             event.message.to_string(),
-            sanitize(&event.recipient),
+            sanitize_for_terminal(&event.recipient),
             format_relative_time(letter.time_ms, unix_ms()),
-            truncate_text(&sanitize(&letter.response), RESPONSE_CHARS_MAX),
+            truncate_text(&sanitize_for_terminal(&letter.response), RESPONSE_CHARS_MAX),
         ]);
     }
     match settings.output {

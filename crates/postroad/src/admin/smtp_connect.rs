@@ -13,12 +13,12 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore};
 use crate::failure::Failure;
 
 /// Timeout for DNS lookups. The system resolver would wait for half a minute.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+const DNS_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a refused connection is retried, because a script may have just started the relay.
 const REFUSED_RETRY_TIMEOUT: Duration = Duration::from_secs(3);
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait for a greeting before probing for implicit TLS. A silent server may be waiting
 /// for a handshake, or may just be slow.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
@@ -35,19 +35,22 @@ pub struct ServerConnection {
 /// # Errors
 /// The connection fails. The error includes advice.
 pub fn connect(server: &str) -> Result<ServerConnection, Failure> {
-    connect_until(server, Instant::now() + REFUSED_RETRY_TIMEOUT)
+    connect_with_retries_until(server, Instant::now() + REFUSED_RETRY_TIMEOUT)
 }
 
 /// Connects to `server`, retrying until `deadline` while the connection is refused.
-fn connect_until(server: &str, deadline: Instant) -> Result<ServerConnection, Failure> {
-    let addresses = addresses(server)?;
+fn connect_with_retries_until(
+    server: &str,
+    deadline: Instant,
+) -> Result<ServerConnection, Failure> {
+    let addresses = resolve_server(server)?;
     let reason = loop {
         match connect_to_any(server, &addresses) {
             Ok(connection) => return Ok(connection),
             Err(error) if error.kind() != io::ErrorKind::ConnectionRefused => {
                 break error.to_string();
             }
-            Err(_) if Instant::now() < deadline => std::thread::sleep(RETRY_PAUSE),
+            Err(_) if Instant::now() < deadline => std::thread::sleep(CONNECT_RETRY_DELAY),
             Err(error) => {
                 break format!(
                     "{error}; the relay is not running there: start it, or give another --server"
@@ -94,15 +97,15 @@ fn connect_to_any(server: &str, addresses: &[SocketAddr]) -> io::Result<ServerCo
 }
 
 /// Resolves `server` on a separate thread, because the system resolver takes no timeout.
-fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
+fn resolve_server(server: &str) -> Result<Vec<SocketAddr>, Failure> {
     let (sender, receiver) = mpsc::channel();
     let name = server.to_owned();
     std::thread::spawn(move || {
         let found = name.to_socket_addrs().map(Vec::from_iter);
-        // The receiver is gone if the lookup timed out.
+        // Ignore a send error: the channel's receiver is dropped if the lookup timed out.
         let _ = sender.send(found);
     });
-    match receiver.recv_timeout(LOOKUP_TIMEOUT) {
+    match receiver.recv_timeout(DNS_LOOKUP_TIMEOUT) {
         Ok(Ok(found)) => Ok(found),
         Ok(Err(error)) => {
             let port = server.rsplit_once(':').map(|(_, port)| port.parse::<u16>());
@@ -117,7 +120,7 @@ fn addresses(server: &str) -> Result<Vec<SocketAddr>, Failure> {
         Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => {
             Err(Failure::Unreachable(format!(
                 "cannot find {server}: no name server answered within {} s; look at /etc/resolv.conf, or write an address",
-                LOOKUP_TIMEOUT.as_secs()
+                DNS_LOOKUP_TIMEOUT.as_secs()
             )))
         }
     }
@@ -160,7 +163,7 @@ mod tests {
     use super::*;
 
     /// Starts a server that responds with `answer`, called with the client's first bytes, if any.
-    fn server(answer: fn(&[u8]) -> &'static [u8]) -> String {
+    fn spawn_test_server(answer: fn(&[u8]) -> &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
@@ -181,12 +184,12 @@ mod tests {
     #[test]
     fn distinguishes_implicit_tls_from_slow_greeting() {
         // A TLS server responds to a ClientHello, here with an alert.
-        let tls = server(|received| match received.first() {
+        let tls = spawn_test_server(|received| match received.first() {
             Some(22) => &[21, 3, 3, 0, 2, 2, 40],
             _ => &[],
         });
         assert!(connect(&tls).unwrap().implicit_tls);
-        // A TLS server that handles one client at a time.
+        // Implicit TLS is also detected on a server that handles one client at a time.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         std::thread::spawn(move || {
@@ -197,25 +200,29 @@ mod tests {
             }
         });
         assert!(connect(&address).unwrap().implicit_tls);
-        let slow = server(|_| b"554 input came before the greeting\r\n");
+        let slow = spawn_test_server(|_| b"554 input came before the greeting\r\n");
         assert!(!connect(&slow).unwrap().implicit_tls);
     }
 
     #[test]
     fn a_refused_connection_is_retried_until_the_deadline() {
         let address = format!("127.0.0.1:{}", free_port::free_port().unwrap());
-        let error = connect_until(&address, Instant::now()).err().unwrap();
+        let error = connect_with_retries_until(&address, Instant::now())
+            .err()
+            .unwrap();
         assert!(error.to_string().contains("not running there"), "{error}");
 
         let listen = address.clone();
         std::thread::spawn(move || {
-            std::thread::sleep(2 * RETRY_PAUSE);
+            std::thread::sleep(2 * CONNECT_RETRY_DELAY);
             let listener = TcpListener::bind(listen).unwrap();
             for mut socket in listener.incoming().map_while(Result::ok) {
                 let _ = socket.write_all(b"220 late.example\r\n");
             }
         });
-        assert!(connect_until(&address, Instant::now() + Duration::from_secs(60)).is_ok());
+        assert!(
+            connect_with_retries_until(&address, Instant::now() + Duration::from_secs(60)).is_ok()
+        );
     }
 
     #[test]

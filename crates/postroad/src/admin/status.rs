@@ -8,7 +8,7 @@ use rpc::{CallError, QueueClient};
 use serde_json::{Value, json};
 
 use super::config::describe_rejection;
-use super::table::{format_size, sanitize, table};
+use super::table::{format_size, sanitize_for_terminal, table};
 use super::{connect, print_json};
 use crate::failure::Failure;
 use crate::first_start;
@@ -19,7 +19,8 @@ type NodeStatusResult = (String, Result<NodeStatus, CallError>);
 /// How long to wait for the addresses of shard leaders. A node in a new cluster learns its leaders
 /// before their addresses, which the control Raft group sends twice a second.
 const LEADER_ADDRESSES_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the control group's leader to list the config that nodes rejected.
+/// Timeout for the leader of the control Raft group to list the config documents that nodes
+/// rejected.
 const CONFIG_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Queries every queue node and prints its status.
@@ -34,7 +35,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
         }
     })?;
     let responses = query_nodes(&client).await;
-    let nodes = config_nodes(&client, &responses).await;
+    let nodes = fetch_node_config_status(&client, &responses).await;
     let rejected: Vec<(&ConfigNode, &RejectedDocument)> = nodes
         .iter()
         .flat_map(|node| node.rejected.iter().map(move |one| (node, one)))
@@ -50,7 +51,7 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
             }));
         }
         Output::Table => {
-            print(&responses, !rejected.is_empty(), settings.verbose);
+            print_status_table(&responses, !rejected.is_empty(), settings.verbose);
             if !rejected.is_empty() {
                 println!("\nconfiguration rejected:");
             }
@@ -62,22 +63,32 @@ pub async fn run(settings: settings::Status) -> Result<(), Failure> {
     check_availability(&responses)
 }
 
-/// Prints the nodes of a stopped `up` as JSON, in the same form as other unresponsive nodes.
+/// Prints the queue nodes of a stopped `postroad up` as JSON, in the form used for unresponsive
+/// nodes.
 fn print_stopped_up(connection: &settings::Connection, failure: &Failure) {
     if let Ok(Some(up)) = first_start::read(&connection.data) {
         let nodes = up.nodes.iter();
-        let nodes =
-            nodes.map(|node| json!({ "address": node.client(), "error": failure.to_string() }));
+        let nodes = nodes
+            .map(|node| json!({ "address": node.client_address(), "error": failure.to_string() }));
         print_json(&json!({ "nodes": nodes.collect::<Value>(), "rejected": [] }));
     }
 }
 
-/// Returns the config status of the nodes of all roles. Only the control group's leader has it.
-async fn config_nodes(client: &QueueClient, responses: &[NodeStatusResult]) -> Vec<ConfigNode> {
+/// Returns the config status of the nodes of all roles. Empty if the control Raft group, whose
+/// leader tracks that status, has no leader.
+async fn fetch_node_config_status(
+    client: &QueueClient,
+    responses: &[NodeStatusResult],
+) -> Vec<ConfigNode> {
     if !has_control_leader(responses) {
         return Vec::new();
     }
-    match tokio::time::timeout(CONFIG_STATUS_TIMEOUT, client.config().writers_and_nodes()).await {
+    match tokio::time::timeout(
+        CONFIG_STATUS_TIMEOUT,
+        client.config_client().writers_and_nodes(),
+    )
+    .await
+    {
         Ok(Ok(view)) => view.nodes,
         _ => {
             eprintln!(
@@ -97,7 +108,7 @@ fn has_control_leader(responses: &[NodeStatusResult]) -> bool {
 }
 
 /// The state of the queue nodes, for the console.
-pub struct Health {
+pub struct QueueHealth {
     /// For each node: id, address, version, groups led and followed, disk, live data and state.
     pub nodes: Vec<Vec<String>>,
     /// The problems found, each with its remedy.
@@ -108,13 +119,16 @@ pub struct Health {
 ///
 /// # Errors
 /// No node responds, or the caller lacks permission.
-pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Failure> {
+pub async fn fetch_queue_health(
+    client: &QueueClient,
+    wait: Duration,
+) -> Result<QueueHealth, Failure> {
     // Wait until the client has received the cluster topology.
-    client.history().shards().await?;
-    let view = client.topology().borrow().clone();
-    let addresses: Vec<String> = view.nodes().values().cloned().collect();
+    client.history().shard_numbers().await?;
+    let view = client.subscribe_topology().borrow().clone();
+    let addresses: Vec<String> = view.node_addresses().values().cloned().collect();
     let statuses = addresses.into_iter().map(|address| async move {
-        let status = tokio::time::timeout(wait, client.admin().status(&address)).await;
+        let status = tokio::time::timeout(wait, client.admin_client().node_status(&address)).await;
         let status = status.unwrap_or_else(|_| {
             Err(CallError::TimedOut {
                 seconds: wait.as_secs(),
@@ -123,7 +137,7 @@ pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Fail
         });
         (address, status)
     });
-    let config = client.config();
+    let config = client.config_client();
     let config = tokio::time::timeout(wait, config.writers_and_nodes());
     let (responses, config) =
         futures::future::join(futures::future::join_all(statuses), config).await;
@@ -131,7 +145,10 @@ pub async fn health(client: &QueueClient, wait: Duration) -> Result<Health, Fail
     assess_health(&responses, &nodes.unwrap_or_default())
 }
 
-fn assess_health(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Result<Health, Failure> {
+fn assess_health(
+    responses: &[NodeStatusResult],
+    config: &[ConfigNode],
+) -> Result<QueueHealth, Failure> {
     if let Some((_, Err(error))) = responses.first()
         && responses.iter().all(|(_, status)| status.is_err())
     {
@@ -159,20 +176,27 @@ fn assess_health(responses: &[NodeStatusResult], config: &[ConfigNode]) -> Resul
             problems.push(format!("{text}; correct the resource"));
         }
     }
-    let nodes = responses.iter().map(|one| row(one, false)).collect();
-    Ok(Health { nodes, problems })
+    let nodes = responses
+        .iter()
+        .map(|one| node_table_row(one, false))
+        .collect();
+    Ok(QueueHealth { nodes, problems })
 }
 
 async fn query_nodes(client: &QueueClient) -> Vec<NodeStatusResult> {
-    let responses = client.admin().statuses().await;
+    let responses = client.admin_client().all_node_statuses().await;
     let unqueried = unqueried_leaders(&responses);
     if unqueried.is_empty() {
         return responses;
     }
-    let mut topology = client.topology();
-    let listed = topology.wait_for(|view| unqueried.iter().all(|n| view.nodes().contains_key(n)));
+    let mut topology = client.subscribe_topology();
+    let listed = topology.wait_for(|view| {
+        unqueried
+            .iter()
+            .all(|n| view.node_addresses().contains_key(n))
+    });
     let _ = tokio::time::timeout(LEADER_ADDRESSES_TIMEOUT, listed).await;
-    client.admin().statuses().await
+    client.admin_client().all_node_statuses().await
 }
 
 /// Returns the leaders that the responses name but that were not queried. Empty if any queried node
@@ -187,8 +211,11 @@ fn unqueried_leaders(responses: &[NodeStatusResult]) -> Vec<u64> {
         .collect()
 }
 
-fn print(responses: &[NodeStatusResult], is_rejected: bool, verbose: bool) {
-    let rows: Vec<Vec<String>> = responses.iter().map(|one| row(one, is_rejected)).collect();
+fn print_status_table(responses: &[NodeStatusResult], is_rejected: bool, verbose: bool) {
+    let rows: Vec<Vec<String>> = responses
+        .iter()
+        .map(|one| node_table_row(one, is_rejected))
+        .collect();
     print!(
         "{}",
         table(
@@ -249,13 +276,13 @@ fn group_name(group: u32) -> String {
     }
 }
 
-fn row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
+fn node_table_row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
     let status = match status {
         Ok(status) => status,
         Err(error) => {
             let mut row = vec![String::from("?"), address.clone()];
             row.extend(["", "", "", "", ""].map(String::from));
-            row.push(sanitize(&error.to_string()));
+            row.push(sanitize_for_terminal(&error.to_string()));
             return row;
         }
     };
@@ -265,12 +292,12 @@ fn row((address, status): &NodeStatusResult, is_rejected: bool) -> Vec<String> {
         ("", false) if is_rejected => "running; configuration rejected (see below)".into(),
         ("", false) => "ok".into(),
         ("", true) => "disk full".into(),
-        (reason, _) => format!("stopped: {}", sanitize(reason)),
+        (reason, _) => format!("stopped: {}", sanitize_for_terminal(reason)),
     };
     vec![
         status.node.to_string(),
         address.clone(),
-        sanitize(&status.version),
+        sanitize_for_terminal(&status.version),
         leads.to_string(),
         (status.groups.len() - leads).to_string(),
         format!(
@@ -369,7 +396,7 @@ mod tests {
 
     use super::*;
 
-    fn node_status(node: u64, leaders: &[u64]) -> NodeStatusResult {
+    fn sample_node_status(node: u64, leaders: &[u64]) -> NodeStatusResult {
         let group = |leader: &u64| GroupStatus {
             leader_node: *leader,
             ..GroupStatus::default()
@@ -394,10 +421,10 @@ mod tests {
             seconds: 2,
             last: "timed out".into(),
         });
-        let health = assess_health(&[unresponsive, node_status(2, &[])], &[]).unwrap();
+        let health = assess_health(&[unresponsive, sample_node_status(2, &[])], &[]).unwrap();
         assert_eq!((health.nodes.len(), health.problems.len()), (2, 1));
         assert!(
-            assess_health(&[node_status(2, &[])], &[])
+            assess_health(&[sample_node_status(2, &[])], &[])
                 .unwrap()
                 .problems
                 .is_empty()
@@ -406,13 +433,16 @@ mod tests {
 
     #[test]
     fn waits_for_unqueried_leader_but_not_for_one_that_is_down() {
-        assert_eq!(unqueried_leaders(&[node_status(3, &[1, 0, 3])]), [1]);
-        assert!(unqueried_leaders(&[node_status(3, &[1]), node_status(1, &[1])]).is_empty());
+        assert_eq!(unqueried_leaders(&[sample_node_status(3, &[1, 0, 3])]), [1]);
+        assert!(
+            unqueried_leaders(&[sample_node_status(3, &[1]), sample_node_status(1, &[1])])
+                .is_empty()
+        );
         let unresponsive = CallError::TimedOut {
             seconds: 5,
             last: "connection refused".into(),
         };
         let down = ("node-1:7100".to_owned(), Err(unresponsive));
-        assert!(unqueried_leaders(&[node_status(3, &[1]), down]).is_empty());
+        assert!(unqueried_leaders(&[sample_node_status(3, &[1]), down]).is_empty());
     }
 }

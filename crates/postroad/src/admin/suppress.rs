@@ -3,14 +3,14 @@
 use rpc::{NodeTls, QueueClient, Role};
 use serde_json::{Value, json};
 use suppression::{
-    Cause, DAY_MS, Entry, SuppressionTable, TEXT_BYTES_MAX, clean_text, file, format_time,
-    normalize_address, normalize_tenant,
+    DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, file,
+    format_rfc3339, normalize_address, normalize_tenant, sanitize_single_line,
 };
 use util::clock::unix_ms;
 
-use super::progress::Progress;
+use super::progress::ProgressLine;
 use super::suppress_check::{ClusterConfigStatus, format_name_list, warn_of_patterns};
-use super::table::{sanitize, table, truncate_text};
+use super::table::{sanitize_for_terminal, table, truncate_text};
 use super::{connect, print_json, suppress_file};
 use crate::failure::Failure;
 use crate::settings::Output;
@@ -23,21 +23,21 @@ const NOTE_CHARS_MAX: usize = 60;
 
 /// Number of suppression entries imported between updates of the progress line: enough for large
 /// writes to each shard.
-const STEP_ENTRIES: usize = 20_000;
+const ENTRIES_PER_PROGRESS_STEP: usize = 20_000;
 
 /// Runs a `postroad suppress` subcommand.
 pub async fn run(command: SuppressCommand) -> Result<(), Failure> {
     match command {
-        SuppressCommand::List(flags) => list(flags).await,
-        SuppressCommand::Add(flags) => add(flags).await,
+        SuppressCommand::List(flags) => list_entries(flags).await,
+        SuppressCommand::Add(flags) => add_entries(flags).await,
         SuppressCommand::Remove(flags) => remove(flags).await,
         SuppressCommand::Import(flags) => import(flags).await,
         SuppressCommand::Export(flags) => export(flags).await,
     }
 }
 
-async fn list(flags: List) -> Result<(), Failure> {
-    let tenant = tenant_of(&flags.target)?;
+async fn list_entries(flags: List) -> Result<(), Failure> {
+    let tenant = selected_tenant(&flags.target)?;
     let tenant = (!flags.all_tenants).then_some(tenant.as_str());
     let (mut address, mut suffix) = (None, String::new());
     if let Some(text) = flags.address.as_deref() {
@@ -50,19 +50,23 @@ async fn list(flags: List) -> Result<(), Failure> {
                         .as_str()
                 )
             }
-            None => address = Some(normalize(text)?),
+            None => address = Some(normalize_address_arg(text)?),
         }
     }
-    let wanted = |entry: &Entry| {
+    let wanted = |entry: &SuppressionEntry| {
         entry.address.ends_with(&suffix)
-            && address.as_ref().is_none_or(|address| entry.covers(address))
-            && flags.cause.is_none_or(|flag| entry.cause == cause_of(flag))
+            && address
+                .as_ref()
+                .is_none_or(|address| entry.suppresses_address(address))
+            && flags
+                .cause
+                .is_none_or(|flag| entry.cause == cause_from_flag(flag))
     };
     let limit = flags.limit as usize;
     let (client, lists) = open(&flags.target).await?;
-    let mut entries: Vec<Entry> = match (tenant, &address) {
+    let mut entries: Vec<SuppressionEntry> = match (tenant, &address) {
         (Some(tenant), Some(address)) => lists
-            .covering(tenant, address)
+            .entries_covering_address(tenant, address)
             .await?
             .into_iter()
             .filter(wanted)
@@ -90,7 +94,7 @@ async fn list(flags: List) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn add(flags: Add) -> Result<(), Failure> {
+async fn add_entries(flags: Add) -> Result<(), Failure> {
     let note = flags.note.as_deref().unwrap_or_default();
     if note.len() > TEXT_BYTES_MAX {
         return Err(Failure::Usage(format!(
@@ -99,23 +103,23 @@ async fn add(flags: Add) -> Result<(), Failure> {
         )));
     }
     let now = unix_ms();
-    let common = Entry {
-        tenant: tenant_of(&flags.target)?,
-        cause: cause_of(flags.cause),
-        actor: actor(),
-        note: clean_text(note),
+    let common = SuppressionEntry {
+        tenant: selected_tenant(&flags.target)?,
+        cause: cause_from_flag(flags.cause),
+        actor: author_name(),
+        note: sanitize_single_line(note),
         created_ms: Some(now),
         expires_ms: flags.days.map(|days| now + u64::from(days) * DAY_MS),
-        ..Entry::default()
+        ..SuppressionEntry::default()
     };
-    let addresses = normalize_all(&flags.addresses)?.into_iter();
-    let entries: Vec<Entry> = addresses
-        .map(|address| Entry {
+    let addresses = normalize_address_args(&flags.addresses)?.into_iter();
+    let entries: Vec<SuppressionEntry> = addresses
+        .map(|address| SuppressionEntry {
             address,
             ..common.clone()
         })
         .collect();
-    put_all(&connect(&flags.target.connection)?, &entries).await?;
+    put_entries(&connect(&flags.target.connection)?, &entries).await?;
     match flags.output {
         Output::Json => print_json(&json!({ "entries": to_json(&entries) })),
         Output::Table => print!("Suppressed:\n{}", to_table(&entries)),
@@ -123,10 +127,16 @@ async fn add(flags: Add) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Adds or replaces entries, unless a delivery node would ignore one of them.
-pub async fn put_all(client: &QueueClient, entries: &[Entry]) -> Result<(), Failure> {
+/// Adds or replaces suppression list entries. Fails without writing if a delivery node is too old
+/// to honor one of them.
+pub async fn put_entries(
+    client: &QueueClient,
+    entries: &[SuppressionEntry],
+) -> Result<(), Failure> {
     let lists = SuppressionTable::open(client).await?;
-    ClusterConfigStatus::fetch(client).await.verify(entries)?;
+    ClusterConfigStatus::fetch(client)
+        .await
+        .check_entries_can_take_effect(entries)?;
     for entry in entries {
         lists.put(entry).await?;
     }
@@ -134,8 +144,8 @@ pub async fn put_all(client: &QueueClient, entries: &[Entry]) -> Result<(), Fail
 }
 
 async fn remove(flags: Remove) -> Result<(), Failure> {
-    let tenant = tenant_of(&flags.target)?;
-    let addresses = normalize_all(&flags.addresses)?;
+    let tenant = selected_tenant(&flags.target)?;
+    let addresses = normalize_address_args(&flags.addresses)?;
     let (client, lists) = open(&flags.target).await?;
     let (mut removed, mut missing) = (Vec::new(), Vec::new());
     for address in &addresses {
@@ -153,8 +163,8 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
         if let Some(entry) = lists.get(&tenant, address).await? {
             eprintln!(
                 "postroad: warning: {} is still suppressed by the entry '{}'; remove that one too",
-                sanitize(address),
-                sanitize(&entry.address)
+                sanitize_for_terminal(address),
+                sanitize_for_terminal(&entry.address)
             );
         }
     }
@@ -168,7 +178,7 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
     for address in missing {
         println!(
             "{} is not on the list of the tenant {tenant}.",
-            sanitize(address)
+            sanitize_for_terminal(address)
         );
     }
     Ok(())
@@ -177,21 +187,21 @@ async fn remove(flags: Remove) -> Result<(), Failure> {
 async fn import(flags: Import) -> Result<(), Failure> {
     let found = suppress_file::read(
         &flags,
-        &tenant_of(&flags.target)?,
-        flags.cause.map(cause_of),
+        &selected_tenant(&flags.target)?,
+        flags.cause.map(cause_from_flag),
     )?;
     let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
     let expired = total - entries.len();
-    let domains = entries.iter().filter(|entry| entry.is_domain());
+    let domains = entries.iter().filter(|entry| entry.covers_whole_domain());
     let domains = format_name_list(domains.map(|entry| entry.address.as_str()));
     if !domains.is_empty() {
         eprintln!("postroad: the file suppresses whole domains: {domains}");
     }
     if flags.offline {
         warn_of_patterns(&entries);
-        print!("{}", file::export(&entries).map_err(Failure::failed)?);
+        print!("{}", file::export_csv(&entries).map_err(Failure::failed)?);
         eprintln!(
             "postroad: dry run: {} to import, {expired} expired, {invalid} invalid",
             entries.len()
@@ -199,7 +209,7 @@ async fn import(flags: Import) -> Result<(), Failure> {
         return Ok(());
     }
     let client = connect(&flags.target.connection)?;
-    let progress = Progress::start("Importing entries", Some(entries.len()));
+    let progress = ProgressLine::start("Importing entries", Some(entries.len()));
     let imported = merge_with_progress(&client, &mut entries, progress).await?;
     let unchanged = entries.len() - imported;
     match flags.output {
@@ -214,16 +224,19 @@ async fn import(flags: Import) -> Result<(), Failure> {
 }
 
 /// Writes imported entries, and returns how many of them changed the list.
-pub async fn merge(client: &QueueClient, entries: &mut [Entry]) -> Result<usize, Failure> {
-    merge_with_progress(client, entries, Progress::hidden()).await
+pub async fn merge_entries(
+    client: &QueueClient,
+    entries: &mut [SuppressionEntry],
+) -> Result<usize, Failure> {
+    merge_with_progress(client, entries, ProgressLine::hidden()).await
 }
 
 async fn merge_with_progress(
     client: &QueueClient,
-    entries: &mut [Entry],
-    mut progress: Progress,
+    entries: &mut [SuppressionEntry],
+    mut progress: ProgressLine,
 ) -> Result<usize, Failure> {
-    let (actor, now) = (actor(), unix_ms());
+    let (actor, now) = (author_name(), unix_ms());
     for entry in entries.iter_mut() {
         entry.created_ms.get_or_insert(now);
         if entry.actor.is_empty() {
@@ -231,10 +244,12 @@ async fn merge_with_progress(
         }
     }
     let lists = SuppressionTable::open(client).await?;
-    ClusterConfigStatus::fetch(client).await.verify(entries)?;
+    ClusterConfigStatus::fetch(client)
+        .await
+        .check_entries_can_take_effect(entries)?;
     let mut written = 0;
-    for step in entries.chunks(STEP_ENTRIES) {
-        let merged = lists.merge(step).await;
+    for step in entries.chunks(ENTRIES_PER_PROGRESS_STEP) {
+        let merged = lists.merge_entries(step).await;
         written += merged.inspect_err(|_| {
             progress.clear();
             eprintln!("postroad: the import is incomplete; it is safe to run it again")
@@ -245,7 +260,7 @@ async fn merge_with_progress(
 }
 
 async fn export(flags: Export) -> Result<(), Failure> {
-    let tenant = tenant_of(&flags.target)?;
+    let tenant = selected_tenant(&flags.target)?;
     let tenant = (!flags.all_tenants).then_some(tenant.as_str());
     let (client, lists) = open(&flags.target).await?;
     let entries = lists.list(tenant, |_| true, usize::MAX).await?;
@@ -254,7 +269,7 @@ async fn export(flags: Export) -> Result<(), Failure> {
             .await
             .warn_about_unknown_tenants(tenant);
     }
-    print!("{}", file::export(&entries).map_err(Failure::failed)?);
+    print!("{}", file::export_csv(&entries).map_err(Failure::failed)?);
     Ok(())
 }
 
@@ -265,31 +280,37 @@ async fn open(target: &Target) -> Result<(QueueClient, SuppressionTable), Failur
 }
 
 /// The tenant that the queue limits this client to.
-pub fn own_tenant(client: &QueueClient) -> Option<String> {
-    super::kubectl::as_tenant().or_else(|| client.certificate_tenant())
+pub fn tenant_restriction(client: &QueueClient) -> Option<String> {
+    super::kubectl::as_tenant_flag().or_else(|| client.certificate_tenant())
 }
 
-fn tenant_of(target: &Target) -> Result<String, Failure> {
-    // A certificate that cannot be read is reported when the command connects.
+fn selected_tenant(target: &Target) -> Result<String, Failure> {
+    // Ignore an unreadable certificate here. The error is reported when the command connects.
     let of_certificate = || {
         let identity = NodeTls::load(target.connection.pki.as_ref()?)
             .ok()?
             .identity();
         (identity.role == Role::Tenant).then_some(identity.name)
     };
-    let name = target.tenant.clone().or_else(super::kubectl::as_tenant);
+    let name = target
+        .tenant
+        .clone()
+        .or_else(super::kubectl::as_tenant_flag);
     let name = name.or_else(of_certificate);
     normalize_tenant(name.as_deref().unwrap_or("default"))
         .map_err(|error| Failure::Usage(error.to_string()))
 }
 
-fn normalize_all(addresses: &[String]) -> Result<Vec<String>, Failure> {
-    addresses.iter().map(|text| normalize(text)).collect()
+fn normalize_address_args(addresses: &[String]) -> Result<Vec<String>, Failure> {
+    addresses
+        .iter()
+        .map(|text| normalize_address_arg(text))
+        .collect()
 }
 
 /// Normalizes an address. Rejects `@DOMAIN`, which a script would also pass if its local part were
 /// accidentally empty.
-pub fn normalize(text: &str) -> Result<String, Failure> {
+pub fn normalize_address_arg(text: &str) -> Result<String, Failure> {
     normalize_address(text).map_err(|error| {
         Failure::Usage(format!(
             "{error}; write an address, or '*@DOMAIN' for every address at one domain"
@@ -298,28 +319,28 @@ pub fn normalize(text: &str) -> Result<String, Failure> {
 }
 
 /// Returns the user name recorded as an entry's author.
-pub fn actor() -> String {
-    clean_text(&super::actor())
+pub fn author_name() -> String {
+    sanitize_single_line(&super::admin_user_name())
 }
 
-fn cause_of(flag: CauseFlag) -> Cause {
+fn cause_from_flag(flag: CauseFlag) -> SuppressionCause {
     match flag {
-        CauseFlag::Manual => Cause::Manual,
-        CauseFlag::Bounce => Cause::Bounce,
-        CauseFlag::Complaint => Cause::Complaint,
-        CauseFlag::Unsubscribe => Cause::Unsubscribe,
+        CauseFlag::Manual => SuppressionCause::Manual,
+        CauseFlag::Bounce => SuppressionCause::Bounce,
+        CauseFlag::Complaint => SuppressionCause::Complaint,
+        CauseFlag::Unsubscribe => SuppressionCause::Unsubscribe,
     }
 }
 
-fn to_json(entries: &[Entry]) -> Vec<Value> {
-    let one = |entry: &Entry| {
+fn to_json(entries: &[SuppressionEntry]) -> Vec<Value> {
+    let one = |entry: &SuppressionEntry| {
         json!({
             "tenant": entry.tenant,
             "address": entry.address,
             "cause": entry.cause.as_str(),
             "event_id": entry.event.map(|id| id.to_string()),
-            "created": entry.created_ms.map(format_time),
-            "expires": entry.expires_ms.map(format_time),
+            "created": entry.created_ms.map(format_rfc3339),
+            "expires": entry.expires_ms.map(format_rfc3339),
             "actor": entry.actor,
             "note": entry.note,
         })
@@ -327,17 +348,17 @@ fn to_json(entries: &[Entry]) -> Vec<Value> {
     entries.iter().map(one).collect()
 }
 
-fn to_table(entries: &[Entry]) -> String {
-    let row = |entry: &Entry| {
+fn to_table(entries: &[SuppressionEntry]) -> String {
+    let row = |entry: &SuppressionEntry| {
         vec![
-            sanitize(&entry.tenant),
-            sanitize(&entry.address),
+            sanitize_for_terminal(&entry.tenant),
+            sanitize_for_terminal(&entry.address),
             entry.cause.as_str().to_owned(),
             entry.event.map_or("-".to_owned(), |id| id.to_string()),
-            entry.created_ms.map_or("-".to_owned(), format_time),
-            entry.expires_ms.map_or("never".to_owned(), format_time),
-            sanitize(&entry.actor),
-            truncate_text(&sanitize(&entry.note), NOTE_CHARS_MAX),
+            entry.created_ms.map_or("-".to_owned(), format_rfc3339),
+            entry.expires_ms.map_or("never".to_owned(), format_rfc3339),
+            sanitize_for_terminal(&entry.actor),
+            truncate_text(&sanitize_for_terminal(&entry.note), NOTE_CHARS_MAX),
         ]
     };
     let heading = [

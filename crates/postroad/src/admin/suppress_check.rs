@@ -6,17 +6,17 @@ use std::time::Duration;
 use proto::v1::ConfigNode;
 use rpc::QueueClient;
 use rpc::client::{ConfigView, DOMAIN_SUPPRESSION_SINCE};
-use suppression::Entry;
+use suppression::SuppressionEntry;
 
-use super::table::sanitize;
+use super::table::sanitize_for_terminal;
 use crate::failure::Failure;
 
 /// Timeout for fetching the nodes' config status from the control Raft group's leader. The
 /// suppression list itself works without that leader.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+const CONFIG_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between polls while a delivery node has connected but not yet reported its config
 /// status.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const CONFIG_STATUS_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum names listed in one message.
 const NAMES_SHOWN_MAX: usize = 10;
 
@@ -28,17 +28,17 @@ impl ClusterConfigStatus {
     pub async fn fetch(client: &QueueClient) -> ClusterConfigStatus {
         let mut last = None;
         let ask = async {
-            while let Ok(view) = client.config().writers_and_nodes().await {
+            while let Ok(view) = client.config_client().writers_and_nodes().await {
                 let has_reported = |node: &ConfigNode| !node.ca_hash.is_empty();
                 let is_complete = delivery_nodes(&view).all(has_reported);
                 last = Some(view);
                 if is_complete {
                     break;
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(CONFIG_STATUS_POLL_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(RESPONSE_TIMEOUT, ask).await;
+        let _ = tokio::time::timeout(CONFIG_STATUS_TIMEOUT, ask).await;
         ClusterConfigStatus(last)
     }
 
@@ -62,10 +62,13 @@ impl ClusterConfigStatus {
     ///
     /// # Errors
     /// A delivery node would ignore one of the entries.
-    pub fn verify(&self, entries: &[Entry]) -> Result<(), Failure> {
+    pub fn check_entries_can_take_effect(
+        &self,
+        entries: &[SuppressionEntry],
+    ) -> Result<(), Failure> {
         self.warn_about_unknown_tenants(entries.iter().map(|entry| entry.tenant.as_str()));
         warn_of_patterns(entries);
-        if !entries.iter().any(Entry::is_domain) {
+        if !entries.iter().any(SuppressionEntry::covers_whole_domain) {
             return Ok(());
         }
         let Some(view) = &self.0 else {
@@ -92,7 +95,7 @@ fn delivery_nodes(view: &ConfigView) -> impl Iterator<Item = &ConfigNode> {
 }
 
 /// Warns of addresses that were probably meant as patterns.
-pub fn warn_of_patterns(entries: &[Entry]) {
+pub fn warn_of_patterns(entries: &[SuppressionEntry]) {
     let addresses = entries.iter().map(|entry| entry.address.as_str());
     let patterns = format_name_list(addresses.filter(|address| looks_like_pattern(address)));
     if !patterns.is_empty() {
@@ -110,7 +113,11 @@ fn looks_like_pattern(address: &str) -> bool {
 
 /// Formats names like `a, b and 3 more`. Empty if there are none.
 pub fn format_name_list<'a>(mut all: impl Iterator<Item = &'a str>) -> String {
-    let shown: Vec<String> = all.by_ref().take(NAMES_SHOWN_MAX).map(sanitize).collect();
+    let shown: Vec<String> = all
+        .by_ref()
+        .take(NAMES_SHOWN_MAX)
+        .map(sanitize_for_terminal)
+        .collect();
     match all.count() {
         0 => shown.join(", "),
         more => format!("{} and {more} more", shown.join(", ")),
@@ -134,11 +141,11 @@ mod tests {
                 nodes: nodes.to_vec(),
                 ..ConfigView::default()
             };
-            let entry = Entry {
+            let entry = SuppressionEntry {
                 address: address.into(),
-                ..Entry::default()
+                ..SuppressionEntry::default()
             };
-            ClusterConfigStatus(Some(view)).verify(&[entry])
+            ClusterConfigStatus(Some(view)).check_entries_can_take_effect(&[entry])
         };
         let nodes = [
             node("edge", "e1", 0),

@@ -3,10 +3,10 @@
 use std::fs::File;
 use std::path::Path;
 
-use suppression::Cause;
-use suppression::file::{self, DateOrder, Options};
+use suppression::SuppressionCause;
+use suppression::file::{self, DayMonthOrder, ImportOptions};
 
-use super::table::{format_size, sanitize};
+use super::table::{format_size, sanitize_for_terminal};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::settings::suppress::{DateOrderFlag, Import};
@@ -18,27 +18,32 @@ const FILE_BYTES_MAX: u64 = 512 << 20;
 const INVALID_SHOWN_MAX: usize = 20;
 
 /// Reads and parses the file. `tenant` and `cause` are the defaults for rows without them.
-pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::Import, Failure> {
+pub fn read(
+    flags: &Import,
+    tenant: &str,
+    cause: Option<SuppressionCause>,
+) -> Result<file::ImportResult, Failure> {
     let name = flags.file.display();
-    let fail = |text: String| Failure::Failed(format!("{name}: {}", sanitize(&text)));
-    let bytes = read_bytes(&flags.file).map_err(|error| match error {
+    let fail = |text: String| Failure::Failed(format!("{name}: {}", sanitize_for_terminal(&text)));
+    let bytes = read_file_or_stdin(&flags.file).map_err(|error| match error {
         ReadError::Io(error) => fail(format!("the file cannot be read: {error}")),
         ReadError::TooLarge(limit) => fail(format!(
             "the file is larger than {}; split it",
             format_size(limit)
         )),
     })?;
-    let options = Options {
+    let options = ImportOptions {
         tenant,
         only_this_tenant: flags.target.tenant.is_some(),
         cause,
         date_order: flags.date_order.map(|flag| match flag {
-            DateOrderFlag::Dmy => DateOrder::DayFirst,
-            DateOrderFlag::Mdy => DateOrder::MonthFirst,
+            DateOrderFlag::Dmy => DayMonthOrder::DayFirst,
+            DateOrderFlag::Mdy => DayMonthOrder::MonthFirst,
         }),
         encoding: flags.encoding.as_deref(),
     };
-    let found = file::import(&bytes, options).map_err(|error| fail(error.to_string()))?;
+    let found =
+        file::parse_suppression_list(&bytes, options).map_err(|error| fail(error.to_string()))?;
     let shown = if flags.skip_invalid {
         usize::MAX
     } else {
@@ -49,7 +54,10 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
         .iter()
         .chain(found.invalid.iter().take(shown))
     {
-        eprintln!("postroad: {name}: {}", keys::redact_keys(&sanitize(text)));
+        eprintln!(
+            "postroad: {name}: {}",
+            keys::redact_keys(&sanitize_for_terminal(text))
+        );
     }
     if !found.invalid.is_empty() && !flags.skip_invalid {
         return Err(fail(format!(
@@ -60,9 +68,9 @@ pub fn read(flags: &Import, tenant: &str, cause: Option<Cause>) -> Result<file::
     Ok(found)
 }
 
-fn read_bytes(path: &Path) -> Result<Vec<u8>, ReadError> {
+fn read_file_or_stdin(path: &Path) -> Result<Vec<u8>, ReadError> {
     let file = if path == Path::new("-") {
-        input::stdin()?
+        input::stdin_as_file()?
     } else {
         File::open(path)?
     };

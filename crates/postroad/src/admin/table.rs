@@ -23,7 +23,7 @@ pub fn table(heading: &[&str], rows: &[Vec<String>]) -> String {
 }
 
 /// Formats a duration in its two largest units: `3d 4h`, `12m 5s`, `8s`.
-pub fn format_span(ms: u64) -> String {
+pub fn format_time_span(ms: u64) -> String {
     let seconds = ms / 1000;
     let (days, hours, minutes) = (seconds / 86_400, seconds / 3600 % 24, seconds / 60 % 60);
     match (days, hours, minutes) {
@@ -37,9 +37,9 @@ pub fn format_span(ms: u64) -> String {
 /// Formats a time relative to now: `in 5m 0s`, `3s ago`.
 pub fn format_relative_time(at_ms: u64, now_ms: u64) -> String {
     if at_ms > now_ms {
-        format!("in {}", format_span(at_ms - now_ms))
+        format!("in {}", format_time_span(at_ms - now_ms))
     } else {
-        format!("{} ago", format_span(now_ms - at_ms))
+        format!("{} ago", format_time_span(now_ms - at_ms))
     }
 }
 
@@ -59,11 +59,11 @@ pub fn format_size(bytes: u64) -> String {
 }
 
 /// Replaces line breaks and terminal control characters. Replies and addresses are untrusted.
-pub fn sanitize(text: &str) -> String {
+pub fn sanitize_for_terminal(text: &str) -> String {
     text.chars()
         .map(|c| match c {
             '\r' | '\n' | '\t' => ' ',
-            c if message::escape::is_unsafe(c) => '?',
+            c if message::escape::is_unsafe_to_display(c) => '?',
             c => c,
         })
         .collect()
@@ -108,16 +108,16 @@ mod tests {
 
     #[test]
     fn formats_times_and_sizes() {
-        assert_eq!(format_span(8_999), "8s");
-        assert_eq!(format_span(725_000), "12m 5s");
-        assert_eq!(format_span(273_600_000), "3d 4h");
+        assert_eq!(format_time_span(8_999), "8s");
+        assert_eq!(format_time_span(725_000), "12m 5s");
+        assert_eq!(format_time_span(273_600_000), "3d 4h");
         assert_eq!(format_relative_time(5_000, 2_000), "in 3s");
         assert_eq!(format_relative_time(2_000, 5_000), "3s ago");
         assert_eq!(
             (format_size(1023), format_size(1536)),
             ("1023 B".into(), "1.5 KiB".into())
         );
-        assert_eq!(sanitize("a\x1b[2Jb\nc\u{202e}d"), "a?[2Jb c?d");
+        assert_eq!(sanitize_for_terminal("a\x1b[2Jb\nc\u{202e}d"), "a?[2Jb c?d");
     }
 
     #[test]

@@ -16,6 +16,9 @@ pub async fn run(settings: settings::Upgrade) -> Result<(), Failure> {
         Some(UpgradeAction::Resume) => v1::UpgradeAction::Resume,
     };
     let client = connect(&settings.connection)?;
-    println!("{}", client.admin().upgrade(action).await?);
+    println!(
+        "{}",
+        client.admin_client().control_format_upgrade(action).await?
+    );
     Ok(())
 }

@@ -4,33 +4,34 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use delivery::{Credential, Credentials};
+use delivery::{CredentialsBySecretName, SmartHostCredential};
 use prost::Message;
-use resource::seal::{SealContext, Sealed, SealingKeys, SecretBody};
-use resource::{DocumentKey, Documents};
+use resource::seal::{SealContext, SealedSecret, SealingKeys, SmartHostSecretBody};
+use resource::{ConfigDocumentStore, DocumentKey};
 
 use super::read_sealing_keys;
 
 /// A cache of decrypted (unsealed) smart host credentials, with the directory of the keys that
 /// decrypt them.
-pub struct SealedCredentials {
+pub struct CredentialDecryptor {
     dir: Option<PathBuf>,
-    /// The last unsealed version of each document. It stays in use while a newer one cannot be
-    /// unsealed.
-    unsealed: BTreeMap<DocumentKey, (Sealed, Credential)>,
+    /// The last decrypted credential of each config document, with its ciphertext. It stays in use
+    /// while a newer version cannot be decrypted.
+    unsealed: BTreeMap<DocumentKey, (SealedSecret, SmartHostCredential)>,
     needs_retry: bool,
 }
 
-impl SealedCredentials {
-    pub fn new(dir: Option<PathBuf>) -> SealedCredentials {
-        SealedCredentials {
+impl CredentialDecryptor {
+    pub fn new(dir: Option<PathBuf>) -> CredentialDecryptor {
+        CredentialDecryptor {
             dir,
             unsealed: BTreeMap::new(),
             needs_retry: false,
         }
     }
 
-    /// Returns whether a credential could not be unsealed. Its sealing key may still arrive.
+    /// Returns whether a credential could not be decrypted. The key that decrypts it may still
+    /// arrive.
     pub fn needs_retry(&self) -> bool {
         self.needs_retry
     }
@@ -39,10 +40,10 @@ impl SealedCredentials {
     /// Returns them with the errors by document key.
     pub fn unseal(
         &mut self,
-        documents: &Documents,
+        documents: &ConfigDocumentStore,
         cluster_id: &[u8],
-        own: Credentials,
-    ) -> (Credentials, BTreeMap<String, String>) {
+        own: CredentialsBySecretName,
+    ) -> (CredentialsBySecretName, BTreeMap<String, String>) {
         let mut faults = BTreeMap::new();
         let mut previous = std::mem::take(&mut self.unsealed);
         let mut sealing = None;
@@ -89,15 +90,15 @@ fn unseal_credential(
     sealing: &SealingKeys,
     cluster_id: &[u8],
     key: &DocumentKey,
-    sealed: &Sealed,
-) -> Result<Credential, String> {
+    sealed: &SealedSecret,
+) -> Result<SmartHostCredential, String> {
     let cluster_id = <&[u8; 16]>::try_from(cluster_id)
         .map_err(|_| "the cluster's id is not known yet".to_owned())?;
-    let context = SealContext::credential(cluster_id, &key.namespace, &key.name);
+    let context = SealContext::for_smart_host_credential(cluster_id, &key.namespace, &key.name);
     let opened = sealing.open(context, sealed).map_err(|e| e.to_string())?;
-    let secret = SecretBody::decode(&*opened)
+    let secret = SmartHostSecretBody::decode(&*opened)
         .map_err(|_| "what is sealed is no credential of this version".to_owned())?;
-    Ok(Credential {
+    Ok(SmartHostCredential {
         username: secret.username,
         password: secret.password.into(),
         client_secret: (!secret.client_secret.is_empty()).then(|| secret.client_secret.into()),
@@ -113,25 +114,26 @@ mod tests {
 
     use super::*;
 
-    const CLUSTER: [u8; 16] = [7; 16];
+    const CLUSTER_ID: [u8; 16] = [7; 16];
 
     /// Returns documents with one credential, sealed with `key`.
-    fn sealed(password: &str, key: &SealingKey) -> Documents {
-        let secret = SecretBody {
+    fn documents_with_sealed_credential(password: &str, key: &SealingKey) -> ConfigDocumentStore {
+        let secret = SmartHostSecretBody {
             username: "ann".into(),
             password: password.into(),
             client_secret: format!("{password} client"),
             certificate: None,
             refresh_token: format!("{password} refresh"),
         };
-        let context = SealContext::credential(&CLUSTER, "shop", "provider");
+        let context = SealContext::for_smart_host_credential(&CLUSTER_ID, "shop", "provider");
         let named = ResourceId {
             namespace: "shop",
             name: "provider",
             generation: 0,
         };
-        let document = encode::credential(named, key.seal(context, &secret.encode_to_vec()));
-        let mut documents = Documents::default();
+        let document =
+            encode::encode_credential_document(named, key.seal(context, &secret.encode_to_vec()));
+        let mut documents = ConfigDocumentStore::default();
         assert!(
             documents
                 .apply_changes([(document.key, document.body)], [])
@@ -144,8 +146,8 @@ mod tests {
     fn previous_credential_is_used_until_new_one_is_unsealed() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("1"), [1; 32]).unwrap();
-        let mut credentials = SealedCredentials::new(Some(dir.path().into()));
-        let password = |opened: &Credentials| {
+        let mut credentials = CredentialDecryptor::new(Some(dir.path().into()));
+        let password = |opened: &CredentialsBySecretName| {
             let credential = opened.get("shop/provider");
             credential.map(|one| one.password.expose().to_owned())
         };
@@ -153,26 +155,30 @@ mod tests {
             SealingKey::new("1", &[1; 32]),
             SealingKey::new("2", &[2; 32]),
         );
-        let none = Credentials::default;
-        let (opened, faults) = credentials.unseal(&sealed("old", &one), &CLUSTER, none());
+        let none = CredentialsBySecretName::default;
+        let (opened, faults) = credentials.unseal(
+            &documents_with_sealed_credential("old", &one),
+            &CLUSTER_ID,
+            none(),
+        );
         assert_eq!((password(&opened), faults.len()), (Some("old".into()), 0));
         let client_secret = opened.get("shop/provider").unwrap().client_secret.as_ref();
         assert_eq!(client_secret.unwrap().expose(), "old client");
         let refresh_token = opened.get("shop/provider").unwrap().refresh_token.as_ref();
         assert_eq!(refresh_token.unwrap().expose(), "old refresh");
-        let changed = sealed("new", &two);
-        let (opened, faults) = credentials.unseal(&changed, &CLUSTER, none());
+        let changed = documents_with_sealed_credential("new", &two);
+        let (opened, faults) = credentials.unseal(&changed, &CLUSTER_ID, none());
         assert_eq!(password(&opened).as_deref(), Some("old"));
         let fault = &faults["Credential/shop/provider"];
         assert!(fault.contains("sealed with key `2`"), "{fault}");
         assert!(credentials.needs_retry());
         // Add the missing sealing key. The new credential can now be decrypted.
         std::fs::write(dir.path().join("2"), [2; 32]).unwrap();
-        let (opened, _) = credentials.unseal(&changed, &CLUSTER, none());
+        let (opened, _) = credentials.unseal(&changed, &CLUSTER_ID, none());
         assert_eq!(password(&opened).as_deref(), Some("new"));
         assert!(!credentials.needs_retry());
         // A credential that is no longer declared is dropped.
-        let (opened, _) = credentials.unseal(&Documents::default(), &CLUSTER, none());
+        let (opened, _) = credentials.unseal(&ConfigDocumentStore::default(), &CLUSTER_ID, none());
         assert_eq!(password(&opened), None);
     }
 }

@@ -4,17 +4,17 @@ use proto::v1::RejectedDocument;
 use rpc::{QueueClient, Role};
 
 use crate::resource_dir::WatchedDir as Files;
-use crate::secret_files::SECRETS;
+use crate::secret_files::SECRETS_DIR_NAME;
 
 /// Continuously reports to the queue that this node reads its config from `files`, along with any
 /// errors in them.
-pub async fn report(mut files: Files, queue: QueueClient, role: Role) {
-    let mut stream = queue.config().watch();
+pub async fn report_local_config_to_queue(mut files: Files, queue: QueueClient, role: Role) {
+    let mut stream = queue.config_client().watch();
     let mut revision = stream.next().await.revision;
     loop {
         let tenants = Vec::from_iter(files.status.borrow_and_update().tenants.clone());
         let path = files.path.display().to_string();
-        let rejected = rejections(&files, role);
+        let rejected = local_config_errors(&files, role);
         stream
             .acknowledge_local_files(revision, path, rejected, tenants)
             .await;
@@ -27,7 +27,7 @@ pub async fn report(mut files: Files, queue: QueueClient, role: Role) {
 
 /// Returns the node's directory and Secret errors. Their keys are absolute paths, unlike document
 /// keys.
-pub(super) fn rejections(files: &Files, role: Role) -> Vec<RejectedDocument> {
+pub(super) fn local_config_errors(files: &Files, role: Role) -> Vec<RejectedDocument> {
     let status = files.status.borrow();
     let directory_errors = status.rejected.iter().map(|cause| RejectedDocument {
         key: files.path.display().to_string(),
@@ -41,7 +41,7 @@ pub(super) fn rejections(files: &Files, role: Role) -> Vec<RejectedDocument> {
         _ => &[],
     };
     let secrets = faults.iter().map(|fault| RejectedDocument {
-        key: files.path.join(SECRETS).display().to_string(),
+        key: files.path.join(SECRETS_DIR_NAME).display().to_string(),
         text: fault.clone(),
     });
     directory_errors.chain(secrets).collect()

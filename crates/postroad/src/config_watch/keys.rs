@@ -5,34 +5,34 @@ use std::path::{Path, PathBuf};
 
 use delivery::{MissingKeyPolicy, SigningKey};
 use resource::seal::{SEALING_KEY_BYTES, SealContext, SealingKey, SealingKeys};
-use resource::{Catalog, DocumentKey, Documents, Key};
+use resource::{Catalog, ConfigDocumentStore, DocumentKey, EncryptedDkimKey};
 
 use crate::failure::Failure;
 
 /// A cache of decrypted (unsealed) DKIM keys, with the directory of the keys that decrypt them.
-pub struct SealedDkimKeys {
+pub struct DkimKeyDecryptor {
     dir: Option<PathBuf>,
-    /// The last unsealed version of each document. It keeps signing while a newer one cannot be
-    /// unsealed.
-    unsealed: BTreeMap<DocumentKey, UnsealedKey>,
+    /// The last decrypted DKIM key of each config document. That key keeps signing while a newer
+    /// version cannot be decrypted.
+    unsealed: BTreeMap<DocumentKey, DecryptedDkimKey>,
     faults: BTreeMap<String, String>,
 }
 
-struct UnsealedKey {
-    document: Key,
+struct DecryptedDkimKey {
+    document: EncryptedDkimKey,
     pem: Vec<u8>,
 }
 
-impl SealedDkimKeys {
-    pub fn new(dir: Option<PathBuf>) -> SealedDkimKeys {
-        SealedDkimKeys {
+impl DkimKeyDecryptor {
+    pub fn new(dir: Option<PathBuf>) -> DkimKeyDecryptor {
+        DkimKeyDecryptor {
             dir,
             unsealed: BTreeMap::new(),
             faults: BTreeMap::new(),
         }
     }
 
-    /// Returns whether a key is unusable. Its sealing key may still arrive.
+    /// Returns whether any DKIM key is unusable. The key that decrypts it may still arrive.
     pub fn needs_retry(&self) -> bool {
         !self.faults.is_empty()
     }
@@ -40,13 +40,13 @@ impl SealedDkimKeys {
     /// Returns the usable signing keys, and the errors by document.
     pub fn unseal(
         &mut self,
-        documents: &Documents,
+        documents: &ConfigDocumentStore,
         catalog: &Catalog,
         cluster_id: &[u8],
     ) -> (delivery::SigningKeys, BTreeMap<String, String>) {
         self.unseal_all(documents, cluster_id);
         let mut signing = delivery::SigningKeys::default();
-        for dkim in catalog.dkim() {
+        for dkim in catalog.dkim_settings() {
             let missing = if dkim.defer_without_key {
                 MissingKeyPolicy::Defer
             } else {
@@ -55,13 +55,16 @@ impl SealedDkimKeys {
             signing.add_domain(&dkim.tenant, &dkim.domain, missing);
             signing.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
         }
-        for (name, key) in documents.signing_keys().filter(|(_, key)| key.active) {
+        for (name, key) in documents
+            .encrypted_dkim_keys()
+            .filter(|(_, key)| key.active)
+        {
             // A key of another tenant never signs, whatever domain it claims.
             let matches_key = |dkim: &&resource::DkimSettings| {
                 *dkim.domain == *key.domain && *dkim.tenant == *name.namespace
             };
             let (Some(dkim), Some(opened)) = (
-                catalog.dkim().iter().find(matches_key),
+                catalog.dkim_settings().iter().find(matches_key),
                 self.unsealed.get(name),
             ) else {
                 continue;
@@ -71,7 +74,7 @@ impl SealedDkimKeys {
                 continue;
             }
             let added = SigningKey::from_pem(&key.selector, &opened.pem)
-                .is_ok_and(|one| signing.add(&dkim.tenant, &dkim.domain, one));
+                .is_ok_and(|one| signing.add_key(&dkim.tenant, &dkim.domain, one));
             if !added {
                 let text = format!("{} has as many keys as can sign already", key.domain);
                 self.faults.insert(name.to_string(), text);
@@ -81,10 +84,12 @@ impl SealedDkimKeys {
         (signing, self.faults.clone())
     }
 
-    fn unseal_all(&mut self, documents: &Documents, cluster_id: &[u8]) {
+    fn unseal_all(&mut self, documents: &ConfigDocumentStore, cluster_id: &[u8]) {
         self.faults.clear();
-        let known: BTreeSet<&DocumentKey> =
-            documents.signing_keys().map(|(name, _)| name).collect();
+        let known: BTreeSet<&DocumentKey> = documents
+            .encrypted_dkim_keys()
+            .map(|(name, _)| name)
+            .collect();
         self.unsealed.retain(|name, _| known.contains(name));
         if known.is_empty() {
             return;
@@ -93,7 +98,7 @@ impl SealedDkimKeys {
             Some(dir) => read_sealing_keys(dir),
             None => Ok(SealingKeys::default()),
         };
-        for (name, key) in documents.signing_keys() {
+        for (name, key) in documents.encrypted_dkim_keys() {
             let former = self.unsealed.get_mut(name);
             if let Some(former) = former.filter(|former| former.document.sealed == key.sealed) {
                 former.document = key.clone();
@@ -107,7 +112,7 @@ impl SealedDkimKeys {
                 Ok(pem) => {
                     let of = key.clone();
                     self.unsealed
-                        .insert(name.clone(), UnsealedKey { document: of, pem });
+                        .insert(name.clone(), DecryptedDkimKey { document: of, pem });
                 }
                 Err(fault) => drop(self.faults.insert(name.to_string(), fault)),
             }
@@ -115,10 +120,14 @@ impl SealedDkimKeys {
     }
 }
 
-fn unseal_key(sealing: &SealingKeys, cluster_id: &[u8], key: &Key) -> Result<Vec<u8>, String> {
+fn unseal_key(
+    sealing: &SealingKeys,
+    cluster_id: &[u8],
+    key: &EncryptedDkimKey,
+) -> Result<Vec<u8>, String> {
     let cluster_id = <&[u8; 16]>::try_from(cluster_id);
     let cluster_id = cluster_id.map_err(|_| "the cluster's id is not known yet".to_owned())?;
-    let context = SealContext::key(cluster_id, &key.domain, &key.selector);
+    let context = SealContext::for_dkim_key(cluster_id, &key.domain, &key.selector);
     let pem = sealing
         .open(context, &key.sealed)
         .map_err(|e| e.to_string())?;
@@ -150,8 +159,8 @@ pub fn read_sealing_keys(dir: &Path) -> Result<SealingKeys, Failure> {
         if name.starts_with('.') || !path.is_file() {
             continue;
         }
-        let bytes = ::keys::read_limited(&path).map_err(|e| failed(dir, &e))?;
-        let key = ::keys::sealing_key(&bytes)
+        let bytes = ::keys::read_with_size_limit(&path).map_err(|e| failed(dir, &e))?;
+        let key = ::keys::parse_sealing_key(&bytes)
             .ok_or_else(|| failed(&path, &format!("the file has {} octets", bytes.len())))?;
         keys.push(SealingKey::new(name, &key));
     }

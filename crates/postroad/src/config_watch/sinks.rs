@@ -3,31 +3,32 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use resource::seal::{Sealed, SealingKeys};
-use resource::{Catalog, DocumentKey, Documents, SinkSecrets};
+use resource::seal::{SealedSecret, SealingKeys};
+use resource::{Catalog, ConfigDocumentStore, DocumentKey, WebhookSecrets};
 
 use super::read_sealing_keys;
 
 /// A cache of decrypted (unsealed) webhook secrets, with the directory of the keys that decrypt
 /// them.
-pub struct SealedSinks {
+pub struct WebhookSecretDecryptor {
     dir: Option<PathBuf>,
-    /// The last unsealed version of each document. It stays in use while a newer one cannot be
-    /// unsealed.
-    unsealed: BTreeMap<DocumentKey, (Sealed, SinkSecrets)>,
+    /// The last decrypted webhook secrets of each config document, with their ciphertext. They stay
+    /// in use while a newer version cannot be decrypted.
+    unsealed: BTreeMap<DocumentKey, (SealedSecret, WebhookSecrets)>,
     needs_retry: bool,
 }
 
-impl SealedSinks {
-    pub fn new(dir: Option<PathBuf>) -> SealedSinks {
-        SealedSinks {
+impl WebhookSecretDecryptor {
+    pub fn new(dir: Option<PathBuf>) -> WebhookSecretDecryptor {
+        WebhookSecretDecryptor {
             dir,
             unsealed: BTreeMap::new(),
             needs_retry: false,
         }
     }
 
-    /// Returns whether a document could not be unsealed. Its sealing key may still arrive.
+    /// Returns whether a webhook's secrets could not be decrypted. The key that decrypts them may
+    /// still arrive.
     pub fn needs_retry(&self) -> bool {
         self.needs_retry
     }
@@ -35,7 +36,7 @@ impl SealedSinks {
     /// Sets the secrets of the catalog's webhooks. Returns the errors by document.
     pub fn unseal(
         &mut self,
-        documents: &Documents,
+        documents: &ConfigDocumentStore,
         cluster_id: &[u8],
         catalog: &mut Catalog,
     ) -> BTreeMap<String, String> {
@@ -44,7 +45,7 @@ impl SealedSinks {
         for (key, sealed) in documents.sink_secrets() {
             let mut known = before.remove(key);
             if known.as_ref().is_none_or(|(source, _)| source != sealed) {
-                match self.unseal_one(cluster_id, key, sealed) {
+                match self.unseal_document(cluster_id, key, sealed) {
                     Ok(secrets) => known = Some((sealed.clone(), secrets)),
                     Err(fault) => drop(faults.insert(key.to_string(), fault)),
                 }
@@ -57,18 +58,18 @@ impl SealedSinks {
         faults
     }
 
-    fn unseal_one(
+    fn unseal_document(
         &self,
         cluster_id: &[u8],
         key: &DocumentKey,
-        sealed: &Sealed,
-    ) -> Result<SinkSecrets, String> {
+        sealed: &SealedSecret,
+    ) -> Result<WebhookSecrets, String> {
         let cluster_id =
             <&[u8; 16]>::try_from(cluster_id).map_err(|_| "the cluster's id is not known yet")?;
         let sealing = match &self.dir {
             Some(dir) => read_sealing_keys(dir).map_err(|failure| failure.to_string())?,
             None => SealingKeys::default(),
         };
-        SinkSecrets::open(&sealing, cluster_id, key, sealed).map_err(|error| error.to_string())
+        WebhookSecrets::open(&sealing, cluster_id, key, sealed).map_err(|error| error.to_string())
     }
 }

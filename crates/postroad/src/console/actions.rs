@@ -12,75 +12,88 @@ use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{AdminAction, ItemRef, ItemSummary};
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
-use super::flags::Flags;
+use super::ConsoleState;
+use super::flags::FormFlags;
 use super::items;
 use super::page::{self, capitalized, pluralize};
-use crate::admin::queue::action::words;
+use crate::admin::queue::action::action_wording;
 use crate::admin::queue::{item_filter, pending_action};
 use crate::admin::table::format_size;
 use crate::failure::Failure;
 use crate::settings::Filter;
 
-pub(super) const ALL: [AdminAction; 4] = [
+pub(super) const QUEUE_ACTIONS: [AdminAction; 4] = [
     AdminAction::Retry,
     AdminAction::Hold,
     AdminAction::Release,
     AdminAction::Drop,
 ];
-/// The fields that select items, named like the flags of `postroad queue list`.
-pub(super) const FILTERS: [&str; 5] = ["destination", "recipient", "sender", "tenant", "state"];
+/// The form fields that select queue items, named like the flags of `postroad queue list`.
+pub(super) const ITEM_FILTER_FIELDS: [&str; 5] =
+    ["destination", "recipient", "sender", "tenant", "state"];
 
 /// Maximum items per action. Their ids take 300 kB in the form.
-const ITEMS_MAX: usize = 10_000;
+const ITEMS_PER_ACTION_MAX: usize = 10_000;
 /// Time budget for counting the queue items that an action would affect.
-const COUNT_BUDGET: Duration = Duration::from_secs(2);
+const ITEM_COUNT_TIME_BUDGET: Duration = Duration::from_secs(2);
 /// Number of items listed on a confirmation page.
 const PREVIEW_ITEMS: usize = 10;
 
-fn parse_action(params: &Params, field: &str) -> Result<AdminAction, Failure> {
-    let mut all = ALL.into_iter();
-    all.find(|action| params.get(field) == Some(words(*action).verb))
+fn parse_action(params: &FormParams, field: &str) -> Result<AdminAction, Failure> {
+    let mut all = QUEUE_ACTIONS.into_iter();
+    all.find(|action| params.get(field) == Some(action_wording(*action).verb))
         .ok_or_else(|| Failure::usage("Choose an action: retry, hold, release or drop."))
 }
 
 /// Parses the `after` query parameter: the queue item after which a listing continues.
-pub(super) fn cursor(params: &Params) -> Result<Option<ItemRef>, Failure> {
+pub(super) fn parse_after_cursor(params: &FormParams) -> Result<Option<ItemRef>, Failure> {
     let invalid = || Failure::usage("This link is damaged. Open the queue again.");
     let after = params.get("after");
     after
-        .map(|text| items::parse(text).ok_or_else(invalid))
+        .map(|text| items::parse_item_id(text).ok_or_else(invalid))
         .transpose()
 }
 
-/// Shows how many items an action would touch.
-pub(super) async fn confirm(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+/// Shows the confirmation page of a queue action, with the number of items that it would affect.
+pub(super) async fn show_confirmation(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let action = match parse_action(&params, "action") {
         Ok(action) => action,
-        Err(failure) => return page::respond(&console, Page::new("Queue", "/queue"), Err(failure)),
+        Err(failure) => {
+            return page::page_response(&console, Page::new("Queue", "/queue"), Err(failure));
+        }
     };
-    let verb = words(action).verb;
-    let flags = Flags::from_params(&params, &FILTERS).positional(params.get("message"));
+    let verb = action_wording(action).verb;
+    let flags =
+        FormFlags::from_params(&params, &ITEM_FILTER_FIELDS).with_positional(params.get("message"));
     let all = if flags.is_empty() { " --all" } else { "" };
     let layout = Page::new(format!("{} mail", capitalized(verb)), "/queue")
-        .command(flags.command(&format!("queue {verb}{all}")));
-    let content = confirmation(&console, action, &params, &flags).await;
-    page::respond(&console, layout, content)
+        .command(flags.to_command_line(&format!("queue {verb}{all}")));
+    let content = render_confirmation(&console, action, &params, &flags).await;
+    page::page_response(&console, layout, content)
 }
 
-async fn confirmation(
-    console: &Console,
+async fn render_confirmation(
+    console: &ConsoleState,
     action: AdminAction,
-    params: &Params,
-    flags: &Flags,
+    params: &FormParams,
+    flags: &FormFlags,
 ) -> Result<Markup, Failure> {
     let filter: Filter = flags.parse()?;
-    let (named, after) = (filter.messages.first().copied(), cursor(params)?);
+    let (named, after) = (
+        filter.messages.first().copied(),
+        parse_after_cursor(params)?,
+    );
     let wanted = item_filter(&filter, named.as_ref());
-    let search = items::find(&console.client, &wanted, after, ITEMS_MAX, COUNT_BUDGET);
+    let search = items::find_item_page(
+        &console.client,
+        &wanted,
+        after,
+        ITEMS_PER_ACTION_MAX,
+        ITEM_COUNT_TIME_BUDGET,
+    );
     let mut found = page::with_read_timeout(search).await?;
     if let Some(number) = named.and_then(|named| named.item) {
         found
@@ -90,9 +103,9 @@ async fn confirmation(
     let message = named.map(|named| named.message.to_string());
     let back = match &message {
         Some(id) => format!("/messages/{id}"),
-        None => page::link("/queue", params, &FILTERS, &[]),
+        None => page::url_keeping_params("/queue", params, &ITEM_FILTER_FIELDS, &[]),
     };
-    let (verb, is_drop) = (words(action).verb, action == AdminAction::Drop);
+    let (verb, is_drop) = (action_wording(action).verb, action == AdminAction::Drop);
     let what = format!(
         "{} {}",
         capitalized(verb),
@@ -108,9 +121,9 @@ async fn confirmation(
         @if found.items.is_empty() {
             (web::empty("No matching items were found.", html! { a href=(back) { "Go back" } }))
         } @else {
-            (web::notice(if is_drop { Tone::Bad } else { Tone::Warn }, question))
+            (web::notice(if is_drop { StatusTone::Bad } else { StatusTone::Warn }, question))
             form.toolbar method="post" action="/queue/act" {
-                (hidden_fields(&found.items, message.as_deref()))
+                (hidden_item_fields(&found.items, message.as_deref()))
                 label.grow { "Reason (optional)" input name="reason" maxlength="200"; }
                 button.danger[is_drop].primary[!is_drop] name="action" value=(verb) { (what) }
                 a.button href=(back) { "Cancel" }
@@ -124,7 +137,7 @@ async fn confirmation(
             @let more = [("action", verb), ("message", only), ("after", after.as_str())];
             p {
                 "Newer items may match too, and are not included. "
-                a href=(page::link("/queue/confirm", params, &FILTERS, &more)) { "Count those" }
+                a href=(page::url_keeping_params("/queue/confirm", params, &ITEM_FILTER_FIELDS, &more)) { "Count those" }
                 ", or use the command below for all of them."
             }
         }
@@ -133,7 +146,7 @@ async fn confirmation(
 
 /// Renders hidden form fields with the selected queue items and, optionally, the message whose page
 /// should show the result.
-pub(super) fn hidden_fields(chosen: &[ItemSummary], message: Option<&str>) -> Markup {
+pub(super) fn hidden_item_fields(chosen: &[ItemSummary], message: Option<&str>) -> Markup {
     let ids = chosen.iter().filter_map(|one| one.item.as_ref());
     let names: Vec<String> = ids.map(items::name).collect();
     html! {
@@ -142,29 +155,43 @@ pub(super) fn hidden_fields(chosen: &[ItemSummary], message: Option<&str>) -> Ma
     }
 }
 
-fn chosen_items(params: &Params) -> Result<Vec<ItemRef>, Failure> {
+fn parse_selected_items(params: &FormParams) -> Result<Vec<ItemRef>, Failure> {
     let names = params.get("items").unwrap_or_default().split(' ');
-    let ids: Option<Vec<ItemRef>> = names.map(items::parse).collect();
-    ids.filter(|ids| ids.len() <= ITEMS_MAX)
-        .ok_or_else(|| Failure::Usage(format!("Select between 1 and {ITEMS_MAX} valid items.")))
+    let ids: Option<Vec<ItemRef>> = names.map(items::parse_item_id).collect();
+    ids.filter(|ids| ids.len() <= ITEMS_PER_ACTION_MAX)
+        .ok_or_else(|| {
+            Failure::Usage(format!(
+                "Select between 1 and {ITEMS_PER_ACTION_MAX} valid items."
+            ))
+        })
 }
 
-pub(super) async fn act(State(console): State<Console>, body: Bytes) -> Response {
-    match apply(&console, &Params::parse(&body)).await {
+pub(super) async fn handle_action_form(
+    State(console): State<ConsoleState>,
+    body: Bytes,
+) -> Response {
+    match apply_action_form(&console, &FormParams::parse(&body)).await {
         Ok(target) => Redirect::to(&target).into_response(),
-        Err(failure) => page::respond(&console, Page::new("Queue", "/queue"), Err(failure)),
+        Err(failure) => page::page_response(&console, Page::new("Queue", "/queue"), Err(failure)),
     }
 }
 
 /// Applies the action and returns the URL of the result page.
-async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
-    let (action, ids) = (parse_action(params, "action")?, chosen_items(params)?);
-    let (admin, actor) = (console.client.admin(), crate::admin::actor());
+async fn apply_action_form(console: &ConsoleState, params: &FormParams) -> Result<String, Failure> {
+    let (action, ids) = (
+        parse_action(params, "action")?,
+        parse_selected_items(params)?,
+    );
+    let (admin, actor) = (
+        console.client.admin_client(),
+        crate::admin::admin_user_name(),
+    );
     let reason = params.get("reason").unwrap_or_default();
     let answer = page::with_change_timeout(admin.apply_action(action, ids, &actor, reason)).await?;
     let returned = page::with_read_timeout(async {
         Ok::<u32, Failure>(
-            pending_action::count_done(&admin, action, &[], &answer.marked_items).await,
+            pending_action::count_completed_actions(&admin, action, &[], &answer.marked_items)
+                .await,
         )
     });
     let returned = returned.await.unwrap_or(0);
@@ -174,7 +201,7 @@ async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
     };
     Ok(format!(
         "{path}?did={}&done={}&marked={}&missing={}",
-        words(action).verb,
+        action_wording(action).verb,
         answer.done + returned,
         answer.marked.saturating_sub(returned),
         answer.missing
@@ -182,17 +209,17 @@ async fn apply(console: &Console, params: &Params) -> Result<String, Failure> {
 }
 
 /// Renders a notice with the result of the queue action that redirected to this page, if any.
-pub(super) fn outcome_notice(params: &Params) -> Markup {
+pub(super) fn outcome_notice(params: &FormParams) -> Markup {
     let Ok(action) = parse_action(params, "did") else {
         return html! {};
     };
     let number = |name: &str| params.get(name).and_then(|text| text.parse::<u64>().ok());
     let [done, marked, missing] = ["done", "marked", "missing"].map(|it| number(it).unwrap_or(0));
-    let words = words(action);
+    let words = action_wording(action);
     let tone = if marked == 0 && missing == 0 {
-        Tone::Good
+        StatusTone::Good
     } else {
-        Tone::Warn
+        StatusTone::Warn
     };
     let text = html! {
         p { strong { (pluralize(done, "item")) " " (words.done) "." } }
@@ -210,10 +237,10 @@ mod tests {
 
     #[test]
     fn a_form_without_valid_items_selects_nothing() {
-        let chosen = |body: &str| chosen_items(&Params::parse(body.as_bytes()));
+        let chosen = |body: &str| parse_selected_items(&FormParams::parse(body.as_bytes()));
         let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
         assert_eq!(chosen(&format!("items={id}.0+{id}.1")).unwrap().len(), 2);
-        let too_many = format!("{id}.0+").repeat(ITEMS_MAX + 1);
+        let too_many = format!("{id}.0+").repeat(ITEMS_PER_ACTION_MAX + 1);
         for items in ["", id, &format!("{id}.0+x"), &too_many] {
             assert!(chosen(&format!("items={items}")).is_err());
         }
@@ -221,7 +248,7 @@ mod tests {
 
     #[test]
     fn outcome_notice_echoes_only_numbers_from_query() {
-        let shown = |query: &str| outcome_notice(&Params::parse(query.as_bytes())).0;
+        let shown = |query: &str| outcome_notice(&FormParams::parse(query.as_bytes())).0;
         let text = shown("did=hold&done=1200&missing=words");
         assert!(
             text.contains("1,200 items held.") && !text.contains("words"),

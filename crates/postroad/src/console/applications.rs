@@ -9,43 +9,45 @@ use axum::response::Response;
 use axum::routing::get;
 use maud::{Markup, html};
 use resource::{AuthUse, Catalog, ListenerSettings, TlsMode};
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
+use super::ConsoleState;
 use super::domains::files_flag;
-use super::domains::resources::Resources;
-use super::page::{error_notice, respond, with_read_timeout};
-use super::reports::paging::paged;
-use crate::admin::suppress::own_tenant;
+use super::domains::resources::DeclaredResources;
+use super::page::{error_notice, page_response, with_read_timeout};
+use super::reports::paging::paginate_rows;
+use crate::admin::suppress::tenant_restriction;
 use crate::failure::Failure;
 
-pub(super) fn routes() -> Router<Console> {
-    Router::new().route("/applications", get(list)).route(
-        "/applications/webhook",
-        get(webhooks::show).post(webhooks::act),
-    )
+pub(super) fn routes() -> Router<ConsoleState> {
+    Router::new()
+        .route("/applications", get(show_applications))
+        .route(
+            "/applications/webhook",
+            get(webhooks::show_webhook).post(webhooks::handle_action_form),
+        )
 }
 
-async fn list(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+async fn show_applications(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let accounts_command = match files_flag(&console) {
         Some(flag) => format!("postroad account list{flag}"),
         None => "postroad get submissionaccounts".to_owned(),
     };
     let page = Page::new("Applications", "/applications")
         .command(format!("{accounts_command}; postroad sink list"));
-    if own_tenant(&console.client).is_some() {
-        let resources = Resources::read(&console).await;
-        let content = resources.map(|resources| tenant_view(&resources, &params));
+    if tenant_restriction(&console.client).is_some() {
+        let resources = DeclaredResources::read(&console).await;
+        let content = resources.map(|resources| render_tenant_view(&resources, &params));
         let page = Page::new("Applications", "/applications");
-        return respond(&console, page, content);
+        return page_response(&console, page, content);
     }
-    let sinks = with_read_timeout(webhooks::list(&console, &params));
-    let parts = tokio::join!(Resources::read(&console), sinks);
+    let sinks = with_read_timeout(webhooks::render_webhook_table(&console, &params));
+    let parts = tokio::join!(DeclaredResources::read(&console), sinks);
     let content = match parts {
         (Err(failure @ Failure::Unreachable(_)), Err(_)) => Err(failure),
         (resources, sinks) => {
-            let accounts = resources.map(|resources| accounts(&resources, &params));
+            let accounts = resources.map(|resources| render_accounts(&resources, &params));
             Ok(html! {
                 h2 { "Accounts" }
                 (accounts.unwrap_or_else(|failure| error_notice(&failure)))
@@ -54,17 +56,17 @@ async fn list(State(console): State<Console>, uri: Uri) -> Response {
             })
         }
     };
-    respond(&console, page, content)
+    page_response(&console, page, content)
 }
 
 /// Renders a tenant's view. Omits webhook state, because with `allTenants` it reflects other
 /// tenants' mail.
-fn tenant_view(resources: &Resources, params: &Params) -> Markup {
-    let (shown, pager) = paged(&resources.webhooks, params, "webhooks", "/applications");
+fn render_tenant_view(resources: &DeclaredResources, params: &FormParams) -> Markup {
+    let (shown, pager) = paginate_rows(&resources.webhooks, params, "webhooks", "/applications");
     let rows = html! { @for key in shown { tr { td { (key.name) } } } };
     html! {
         h2 { "Accounts" }
-        (accounts(resources, params))
+        (render_accounts(resources, params))
         h2 { "Webhooks" }
         @if resources.webhooks.is_empty() {
             (webhooks::empty_state())
@@ -76,12 +78,12 @@ fn tenant_view(resources: &Resources, params: &Params) -> Markup {
     }
 }
 
-fn accounts(resources: &Resources, params: &Params) -> Markup {
+fn render_accounts(resources: &DeclaredResources, params: &FormParams) -> Markup {
     if resources.accounts.is_empty() {
         let hint = html! { "Create one with " code { "postroad account add" } "." };
         return web::empty("No accounts", hint);
     }
-    let (shown, pager) = paged(&resources.accounts, params, "accounts", "/applications");
+    let (shown, pager) = paginate_rows(&resources.accounts, params, "accounts", "/applications");
     let rows = html! {
         @for (key, body) in shown {
             tr {
@@ -93,9 +95,9 @@ fn accounts(resources: &Resources, params: &Params) -> Markup {
                 }
                 td {
                     @if body.suspended {
-                        (web::badge(Tone::Warn, "Suspended"))
+                        (web::badge(StatusTone::Warn, "Suspended"))
                     } @else {
-                        (web::badge(Tone::Good, "Active"))
+                        (web::badge(StatusTone::Good, "Active"))
                     }
                 }
             }
@@ -105,14 +107,17 @@ fn accounts(resources: &Resources, params: &Params) -> Markup {
         (web::table("Accounts", &["Account", "User name", "May send as", "State"], rows))
         (pager)
         h3 { "SMTP settings" }
-        (smtp_settings(&resources.catalog))
+        (render_smtp_settings(&resources.catalog))
     }
 }
 
-/// Renders the SMTP settings. Flags and Kubernetes pools also set names and ports, which the
-/// console cannot see.
-fn smtp_settings(catalog: &Catalog) -> Markup {
-    let listeners = catalog.edge().into_iter().flat_map(|edge| &edge.listeners);
+/// Renders the SMTP settings from the declared config. Node flags and Kubernetes pools can also set
+/// host names and ports, but the console cannot see those.
+fn render_smtp_settings(catalog: &Catalog) -> Markup {
+    let listeners = catalog
+        .edge_settings()
+        .into_iter()
+        .flat_map(|edge| &edge.listeners);
     let listeners: Vec<&ListenerSettings> =
         listeners.filter(|one| one.auth != AuthUse::Off).collect();
     html! {
@@ -128,7 +133,7 @@ fn smtp_settings(catalog: &Catalog) -> Markup {
             dt { "Port" }
             dd {
                 @for one in &listeners {
-                    div { (web::copyable(&one.declared_port.to_string())) " " (encryption(one)) }
+                    div { (web::copyable(&one.declared_port.to_string())) " " (describe_encryption(one)) }
                 }
                 @if listeners.is_empty() {
                     "The relay's submission port, usually 587, with STARTTLS."
@@ -143,7 +148,7 @@ fn smtp_settings(catalog: &Catalog) -> Markup {
     }
 }
 
-fn encryption(listener: &ListenerSettings) -> &'static str {
+fn describe_encryption(listener: &ListenerSettings) -> &'static str {
     match listener.tls {
         TlsMode::Disabled => "without encryption",
         TlsMode::Optional | TlsMode::Required => "with STARTTLS",
@@ -157,7 +162,7 @@ mod tests {
 
     #[test]
     fn an_account_is_shown_without_its_password_hash() {
-        let verifier = sasl::Verifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
+        let verifier = sasl::ScramVerifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
              spec: {{domain: shop.example, outbound: {{}}}}\n---\n\
@@ -165,7 +170,11 @@ mod tests {
              spec: {{senders: [ann@shop.example], state: Suspended, verifiers: [{verifier}]}}\n"
         );
         let compiled = resource::compile_dir(vec![("a.yaml".into(), text)]).unwrap();
-        let page = accounts(&Resources::from_files(&compiled), &Params::default()).into_string();
+        let page = render_accounts(
+            &DeclaredResources::from_files(&compiled),
+            &FormParams::default(),
+        )
+        .into_string();
         for shown in ["<code>web@default</code>", "ann@shop.example", "Suspended"] {
             assert!(page.contains(shown), "{page}");
         }

@@ -4,7 +4,7 @@ pub(super) mod resources;
 
 use std::path::Path;
 
-use ::doctor::{CheckTarget, Doctor, Finding, Record, Selector, Verdict};
+use ::doctor::{CheckTarget, DkimSelector, Doctor, Finding, Record, Verdict};
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
@@ -13,48 +13,48 @@ use axum::routing::get;
 use dns::Resolver;
 use maud::{Markup, html};
 use resource::document::DomainBody;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
-use super::page::{error_notice, render_cli_text, respond, shell_quote};
-use super::reports::paging::paged;
-use crate::admin::suppress::own_tenant;
-use crate::doctor::subject::{fill_from_catalog, load_from_directory};
+use super::ConsoleState;
+use super::page::{error_notice, page_response, render_cli_text, shell_quote};
+use super::reports::paging::paginate_rows;
+use crate::admin::suppress::tenant_restriction;
+use crate::doctor::target::{fill_from_catalog, load_from_directory};
 use crate::failure::Failure;
-use resources::{Resources, directory, run_blocking};
+use resources::{DeclaredResources, admin_resource_dir, run_blocking};
 
-pub(super) fn routes() -> Router<Console> {
+pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()
-        .route("/domains", get(list))
-        .route("/domains/check", get(check))
+        .route("/domains", get(show_domains))
+        .route("/domains/check", get(show_dns_check))
 }
 
 /// Returns ` -f DIR` for displayed commands if the console reads resources from a directory.
-pub(super) fn files_flag(console: &Console) -> Option<String> {
-    directory(console).map(|dir| format!(" -f {}", shell_quote(&dir.to_string_lossy())))
+pub(super) fn files_flag(console: &ConsoleState) -> Option<String> {
+    admin_resource_dir(console).map(|dir| format!(" -f {}", shell_quote(&dir.to_string_lossy())))
 }
 
-async fn list(State(console): State<Console>, uri: Uri) -> Response {
+async fn show_domains(State(console): State<ConsoleState>, uri: Uri) -> Response {
     let command = match files_flag(&console) {
         Some(flag) => format!("postroad check{flag}"),
         None => "postroad get relaydomains".to_owned(),
     };
-    let content = match Resources::read(&console).await {
-        Ok(resources) => Ok(domain_table(&resources, &Params::from_uri(&uri))),
+    let content = match DeclaredResources::read(&console).await {
+        Ok(resources) => Ok(domain_table(&resources, &FormParams::from_uri(&uri))),
         Err(failure @ Failure::Unreachable(_)) => Err(failure),
         Err(failure) => Ok(error_notice(&failure)),
     };
-    let content = content.map(|table| html! { (check_form("")) (table) });
+    let content = content.map(|table| html! { (render_dns_check_form("")) (table) });
     let mut page = Page::new("Domains", "/domains");
     // Show the equivalent command only to administrators, because tenants may not run `postroad
     // get`.
-    if own_tenant(&console.client).is_none() {
+    if tenant_restriction(&console.client).is_none() {
         page = page.command(command);
     }
-    respond(&console, page, content)
+    page_response(&console, page, content)
 }
 
-fn check_form(name: &str) -> Markup {
+fn render_dns_check_form(name: &str) -> Markup {
     html! {
         form.toolbar method="get" action="/domains/check" {
             label.grow {
@@ -65,12 +65,12 @@ fn check_form(name: &str) -> Markup {
     }
 }
 
-fn domain_table(resources: &Resources, params: &Params) -> Markup {
+fn domain_table(resources: &DeclaredResources, params: &FormParams) -> Markup {
     if resources.domains.is_empty() {
         let hint = html! { "Declare a RelayDomain for each domain that sends or receives mail." };
         return web::empty("No domains", hint);
     }
-    let (shown, pager) = paged(&resources.domains, params, "page", "/domains");
+    let (shown, pager) = paginate_rows(&resources.domains, params, "page", "/domains");
     let rows = html! {
         @for (_, body) in shown {
             @let name = body.domain.as_str();
@@ -79,12 +79,12 @@ fn domain_table(resources: &Resources, params: &Params) -> Markup {
                     @if name.starts_with('*') {
                         (name)
                     } @else {
-                        a href=(web::url("/domains/check", &[("name", name)])) { (name) }
+                        a href=(web::url_with_query("/domains/check", &[("name", name)])) { (name) }
                     }
                 }
                 td { (body.tenant) }
-                td { (direction(body)) }
-                td { (signing_badge(body, &resources.selectors(name))) }
+                td { (describe_mail_direction(body)) }
+                td { (signing_badge(body, &resources.dkim_selectors(name))) }
             }
         }
     };
@@ -95,7 +95,7 @@ fn domain_table(resources: &Resources, params: &Params) -> Markup {
     }
 }
 
-fn direction(body: &DomainBody) -> &'static str {
+fn describe_mail_direction(body: &DomainBody) -> &'static str {
     match (&body.outbound, &body.inbound) {
         (Some(_), Some(_)) => "Sends and receives",
         (Some(_), None) => "Sends",
@@ -109,53 +109,55 @@ fn signing_badge(body: &DomainBody, selectors: &[String]) -> Markup {
         return html! { span.muted { "Not needed" } };
     };
     if !signing.sign {
-        web::badge(Tone::Neutral, "Off")
+        web::badge(StatusTone::Neutral, "Off")
     } else if !selectors.is_empty() {
-        html! { (web::badge(Tone::Good, "Key declared")) " " code { (selectors.join(", ")) } }
+        html! { (web::badge(StatusTone::Good, "Key declared")) " " code { (selectors.join(", ")) } }
     } else if signing.defer_unsigned {
-        web::badge(Tone::Bad, "No key, mail waits")
+        web::badge(StatusTone::Bad, "No key, mail waits")
     } else {
-        web::badge(Tone::Warn, "No key, unsigned")
+        web::badge(StatusTone::Warn, "No key, unsigned")
     }
 }
 
-async fn check(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+async fn show_dns_check(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
     let page = Page::new("DNS check", "/domains");
     match run_dns_checks(&console, name).await {
         Ok((domain, findings)) => {
             let flag = files_flag(&console).unwrap_or_default();
             let page = page.command(format!("postroad doctor {}{flag}", shell_quote(&domain)));
-            let content = html! { (check_form(&domain)) (render_findings(&findings)) };
-            respond(&console, page, Ok(content))
+            let content = html! { (render_dns_check_form(&domain)) (render_findings(&findings)) };
+            page_response(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
-            let content =
-                html! { (check_form(name)) (web::notice(Tone::Warn, render_cli_text(&text))) };
-            respond(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
+            let content = html! { (render_dns_check_form(name)) (web::notice(StatusTone::Warn, render_cli_text(&text))) };
+            page_response(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
         }
-        Err(failure) => respond(&console, page, Err(failure)),
+        Err(failure) => page_response(&console, page, Err(failure)),
     }
 }
 
-async fn run_dns_checks(console: &Console, name: &str) -> Result<(String, Vec<Finding>), Failure> {
+async fn run_dns_checks(
+    console: &ConsoleState,
+    name: &str,
+) -> Result<(String, Vec<Finding>), Failure> {
     let mut subject = CheckTarget {
         domain: resource::parse_domain(name).map_err(Failure::usage)?,
         ..CheckTarget::default()
     };
-    let dir = directory(console).map(Path::to_owned);
+    let dir = admin_resource_dir(console).map(Path::to_owned);
     // A tenant cannot read the relay's pools and routes, so it gets only the checks that do not
     // need them.
-    if own_tenant(&console.client).is_none() {
-        let resources = Resources::read(console).await?;
+    if tenant_restriction(&console.client).is_none() {
+        let resources = DeclaredResources::read(console).await?;
         if !fill_from_catalog(&resources.catalog, &mut subject) {
             return Err(Failure::usage(
                 "No RelayDomain covers this domain. `postroad doctor` checks any domain.",
             ));
         }
         if dir.is_none() {
-            subject.selectors = selectors(&resources, &subject.domain);
+            subject.selectors = dkim_selectors_to_check(&resources, &subject.domain);
         }
     }
     let (resolver, runtime) = (console.resolver.clone(), tokio::runtime::Handle::current());
@@ -165,9 +167,9 @@ async fn run_dns_checks(console: &Console, name: &str) -> Result<(String, Vec<Fi
             load_from_directory(&dir, &mut subject)?;
         }
         let doctor = Doctor {
-            resolver: resolver.unwrap_or_else(Resolver::system),
-            tls: net::tls::TlsClients::new(None).map_err(Failure::failed)?,
-            proxies: net::http::Proxies::from_env(),
+            resolver: resolver.unwrap_or_else(Resolver::from_system_config),
+            tls: net::tls::TlsClientConfigs::new(None).map_err(Failure::failed)?,
+            proxies: net::http::ProxyConfig::from_env(),
             policy_port: net::sts::HTTPS_PORT,
         };
         let findings = runtime.block_on(doctor.run_checks(&subject));
@@ -176,27 +178,27 @@ async fn run_dns_checks(console: &Console, name: &str) -> Result<(String, Vec<Fi
     run_blocking(work).await
 }
 
-fn selectors(resources: &Resources, domain: &str) -> Vec<Selector> {
-    let Some(sender) = resources.catalog.outbound_declaration(domain) else {
+fn dkim_selectors_to_check(resources: &DeclaredResources, domain: &str) -> Vec<DkimSelector> {
+    let Some(sender) = resources.catalog.declared_outbound_domain(domain) else {
         return Vec::new();
     };
-    let selector = |name: String| Selector {
+    let selector = |name: String| DkimSelector {
         name,
-        domain: resource::apex(sender).to_owned(),
+        domain: resource::strip_wildcard_prefix(sender).to_owned(),
         key: None,
     };
     resources
-        .selectors(sender)
+        .dkim_selectors(sender)
         .into_iter()
         .map(selector)
         .collect()
 }
 
-fn tone(verdict: Verdict) -> Tone {
+fn verdict_tone(verdict: Verdict) -> StatusTone {
     match verdict {
-        Verdict::Pass => Tone::Good,
-        Verdict::Warn | Verdict::Unknown => Tone::Warn,
-        Verdict::Fail => Tone::Bad,
+        Verdict::Pass => StatusTone::Good,
+        Verdict::Warn | Verdict::Unknown => StatusTone::Warn,
+        Verdict::Fail => StatusTone::Bad,
     }
 }
 
@@ -215,14 +217,14 @@ fn render_findings(findings: &[Finding]) -> Markup {
         @for one in findings {
             tr {
                 td { (one.check.as_str()) }
-                td { (web::badge(tone(one.verdict), one.verdict.as_str())) }
+                td { (web::badge(verdict_tone(one.verdict), one.verdict.as_str())) }
                 td { (one.name) }
                 td.wide { (one.description) }
             }
         }
     };
     html! {
-        (web::notice(tone(worst), summary))
+        (web::notice(verdict_tone(worst), summary))
         (web::table("Checks", &["Check", "Verdict", "Name", "Found"], rows))
         @if worst != Verdict::Pass { h2 { "What to do" } }
         @for one in findings {
@@ -233,14 +235,14 @@ fn render_findings(findings: &[Finding]) -> Markup {
                     p { "Serve this file at " (web::copyable(&file.url)) }
                     pre { (file.text) }
                 }
-                @for old in &one.remove { (record("Remove", old)) }
-                @for new in &one.publish { (record("Publish", new)) }
+                @for old in &one.remove { (render_dns_record("Remove", old)) }
+                @for new in &one.publish { (render_dns_record("Publish", new)) }
             }
         }
     }
 }
 
-fn record(verb: &str, record: &Record) -> Markup {
+fn render_dns_record(verb: &str, record: &Record) -> Markup {
     html! {
         dl.facts {
             dt { (verb) } dd { (record.kind) " record" }
@@ -252,14 +254,14 @@ fn record(verb: &str, record: &Record) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use ::doctor::Check;
+    use ::doctor::CheckKind;
 
     use super::*;
 
     #[test]
     fn page_shows_worst_verdict_and_remedies() {
         let finding = |verdict, remedy: Option<&str>| Finding {
-            check: Check::Spf,
+            check: CheckKind::Spf,
             name: "shop.example".into(),
             verdict,
             description: "<b>".into(),

@@ -6,7 +6,7 @@ use std::error::Error;
 
 use clap::error::ContextKind;
 use clap::{Args, Command};
-use web::Params;
+use web::FormParams;
 
 use super::page::shell_quote;
 use crate::failure::Failure;
@@ -17,23 +17,23 @@ const QUOTED_BYTES_MAX: usize = 12;
 
 /// Command-line arguments built from the fields of a web form.
 #[derive(Clone, Default)]
-pub(super) struct Flags(Vec<String>);
+pub(super) struct FormFlags(Vec<String>);
 
-impl Flags {
+impl FormFlags {
     /// Creates one flag for each field in `names` that has a value.
-    pub(super) fn from_params(params: &Params, names: &[&str]) -> Flags {
-        let add = |flags: Flags, name: &&str| flags.with(name, params.get(name));
-        names.iter().fold(Flags::default(), add)
+    pub(super) fn from_params(params: &FormParams, names: &[&str]) -> FormFlags {
+        let add = |flags: FormFlags, name: &&str| flags.with_flag(name, params.get(name));
+        names.iter().fold(FormFlags::default(), add)
     }
 
-    pub(super) fn with(mut self, name: &str, value: Option<&str>) -> Flags {
+    pub(super) fn with_flag(mut self, name: &str, value: Option<&str>) -> FormFlags {
         self.0
             .extend(value.map(|value| format!("--{name}={value}")));
         self
     }
 
     /// Adds the positional argument, which must come last.
-    pub(super) fn positional(mut self, value: Option<&str>) -> Flags {
+    pub(super) fn with_positional(mut self, value: Option<&str>) -> FormFlags {
         if value.is_some_and(|value| value.starts_with('-')) {
             self.0.push("--".into());
         }
@@ -46,19 +46,21 @@ impl Flags {
     }
 
     /// Returns the equivalent shell command line.
-    pub(super) fn command(&self, name: &str) -> String {
+    pub(super) fn to_command_line(&self, name: &str) -> String {
         let words = self.0.iter().map(|word| format!(" {}", shell_quote(word)));
         format!("postroad {name}{}", words.collect::<String>())
     }
 
     pub(super) fn parse<T: Args>(&self) -> Result<T, Failure> {
         let command = T::augment_args(Command::new("postroad").no_binary_name(true));
-        let matches = command.try_get_matches_from(&self.0).map_err(invalid)?;
-        T::from_arg_matches(&matches).map_err(invalid)
+        let matches = command
+            .try_get_matches_from(&self.0)
+            .map_err(invalid_value_failure)?;
+        T::from_arg_matches(&matches).map_err(invalid_value_failure)
     }
 }
 
-fn invalid(error: clap::Error) -> Failure {
+fn invalid_value_failure(error: clap::Error) -> Failure {
     let context = |kind| error.get(kind).map(ToString::to_string).unwrap_or_default();
     let (flag, value) = (
         context(ContextKind::InvalidArg),
@@ -92,17 +94,17 @@ mod tests {
 
     #[test]
     fn fields_are_parsed_like_flags_and_never_as_other_flags() {
-        let params = Params::parse(b"destination=Example.COM&tenant=&other=1");
-        let flags = Flags::from_params(&params, &["destination", "tenant"]);
+        let params = FormParams::parse(b"destination=Example.COM&tenant=&other=1");
+        let flags = FormFlags::from_params(&params, &["destination", "tenant"]);
         assert_eq!(
-            flags.command("queue list"),
+            flags.to_command_line("queue list"),
             "postroad queue list --destination=Example.COM"
         );
         let filter: Filter = flags.parse().unwrap();
         assert_eq!(filter.destination.as_deref(), Some("example.com"));
         assert!(
             flags
-                .positional(Some("--state=held"))
+                .with_positional(Some("--state=held"))
                 .parse::<Filter>()
                 .is_err()
         );
@@ -111,7 +113,7 @@ mod tests {
     #[test]
     fn an_error_gives_advice_without_repeating_free_text() {
         let error = |name, value| {
-            let flags = Flags::default().with(name, Some(value));
+            let flags = FormFlags::default().with_flag(name, Some(value));
             flags.parse::<Log>().unwrap_err().to_string()
         };
         assert!(error("since", "7").starts_with("Invalid value for `since`: write an age"));

@@ -31,7 +31,7 @@ pub(super) fn name(id: &ItemRef) -> String {
 }
 
 /// Parses a queue item ID of the form `MESSAGE.NUMBER`, as produced by [`name`].
-pub(super) fn parse(text: &str) -> Option<ItemRef> {
+pub(super) fn parse_item_id(text: &str) -> Option<ItemRef> {
     let named: MessageSelector = text.parse().ok()?;
     Some(ItemRef {
         message: ulid_bytes(named.message),
@@ -41,15 +41,15 @@ pub(super) fn parse(text: &str) -> Option<ItemRef> {
 
 /// Returns up to `limit` items after `after`. Filters are not indexed, so the search also stops
 /// when `budget` has elapsed. Every shard is queried at least once.
-pub(super) async fn find(
+pub(super) async fn find_item_page(
     client: &QueueClient,
     filter: &ItemFilter,
     after: Option<ItemRef>,
     limit: usize,
     budget: Duration,
 ) -> Result<ItemPage, CallError> {
-    let shards = client.history().shards().await?;
-    let (admin, started) = (client.admin(), Instant::now());
+    let shards = client.history().shard_numbers().await?;
+    let (admin, started) = (client.admin_client(), Instant::now());
     let mut page = ItemPage {
         items: Vec::new(),
         next: after,
@@ -58,13 +58,18 @@ pub(super) async fn find(
         let wanted = (limit - page.items.len()).min(CALL_ITEMS_MAX);
         let mut calls = Vec::new();
         for &shard in &shards {
-            calls.push(admin.list_page(shard, filter, page.next.clone(), wanted as u32));
+            calls.push(admin.list_queue_items_page(
+                shard,
+                filter,
+                page.next.clone(),
+                wanted as u32,
+            ));
         }
-        let round = merge(try_join_all(calls).await?, limit - page.items.len());
+        let round = merge_shard_pages(try_join_all(calls).await?, limit - page.items.len());
         page.items.extend(round.items);
         page.next = round.next;
         if page.next.is_none() || page.items.len() == limit || started.elapsed() >= budget {
-            item::propagate_limits(&mut page.items);
+            item::copy_rate_limits_to_untried_items(&mut page.items);
             return Ok(page);
         }
     }
@@ -77,7 +82,7 @@ fn sort_key(id: Option<&ItemRef>) -> Option<(Option<proto::Ulid>, u32)> {
 
 /// Merges the shards' pages into one. Keeps only items up to the position that every shard has
 /// reached, so that one cursor serves all shards.
-fn merge(answers: Vec<ListResponse>, limit: usize) -> ItemPage {
+fn merge_shard_pages(answers: Vec<ListResponse>, limit: usize) -> ItemPage {
     let stops = answers.iter().filter_map(|answer| answer.next.clone());
     let mut next = stops.min_by_key(|id| sort_key(Some(id)));
     let mut items: Vec<ItemSummary> = answers.into_iter().flat_map(|one| one.items).collect();
@@ -91,11 +96,11 @@ fn merge(answers: Vec<ListResponse>, limit: usize) -> ItemPage {
 }
 
 /// Renders the time of a queue item's next delivery attempt.
-pub(super) fn next_attempt(one: &ItemSummary, now: u64) -> Markup {
+pub(super) fn render_next_attempt(one: &ItemSummary, now: u64) -> Markup {
     html! {
         @if one.state != "Waiting" { span.muted { "None planned" } }
-        @else if item::due_ms(one) <= now { "Due now" }
-        @else { (web::time(item::due_ms(one), now)) }
+        @else if item::next_attempt_unix_ms(one) <= now { "Due now" }
+        @else { (web::time(item::next_attempt_unix_ms(one), now)) }
     }
 }
 
@@ -110,7 +115,7 @@ pub(super) fn table(label: &str, items: &[ItemSummary], now: u64) -> Markup {
                 }
                 td { (status_badge(&one.state)) }
                 td { (web::time(one.arrived_ms, now)) }
-                td { (next_attempt(one, now)) }
+                td { (render_next_attempt(one, now)) }
                 td.num { (item::attempt_count(one)) }
                 td.wide { (truncate_text(&item::reason(one), REASON_CHARS_MAX)) }
             }
@@ -127,43 +132,54 @@ pub(super) fn table(label: &str, items: &[ItemSummary], now: u64) -> Markup {
 mod tests {
     use super::*;
 
-    fn id(number: u32) -> ItemRef {
+    fn item_ref(number: u32) -> ItemRef {
         ItemRef {
             message: ulid_bytes(proto::Ulid::nil()),
             number,
         }
     }
 
-    fn shard(numbers: &[u32], next: Option<u32>) -> ListResponse {
+    fn shard_list_response(numbers: &[u32], next: Option<u32>) -> ListResponse {
         let summary = |number: &u32| ItemSummary {
-            item: Some(id(*number)),
+            item: Some(item_ref(*number)),
             ..ItemSummary::default()
         };
         ListResponse {
             items: numbers.iter().map(summary).collect(),
-            next: next.map(id),
+            next: next.map(item_ref),
             ..ListResponse::default()
         }
     }
 
-    fn merged(answers: Vec<ListResponse>, limit: usize) -> (Vec<u32>, Option<u32>) {
-        let page = merge(answers, limit);
+    fn merged_item_numbers(answers: Vec<ListResponse>, limit: usize) -> (Vec<u32>, Option<u32>) {
+        let page = merge_shard_pages(answers, limit);
         let numbers = page.items.into_iter().map(|one| one.item.unwrap().number);
         (numbers.collect(), page.next.map(|id| id.number))
     }
 
     #[test]
     fn merged_cursor_skips_no_items() {
-        let both = |next| vec![shard(&[1, 8], None), shard(&[2, 3], next)];
-        assert_eq!(merged(both(None), 4), (vec![1, 2, 3, 8], None));
-        assert_eq!(merged(both(None), 2), (vec![1, 2], Some(2)));
-        assert_eq!(merged(both(Some(5)), 4), (vec![1, 2, 3], Some(5)));
-        assert_eq!(merged(vec![shard(&[], Some(7))], 4), (vec![], Some(7)));
+        let both = |next| {
+            vec![
+                shard_list_response(&[1, 8], None),
+                shard_list_response(&[2, 3], next),
+            ]
+        };
+        assert_eq!(merged_item_numbers(both(None), 4), (vec![1, 2, 3, 8], None));
+        assert_eq!(merged_item_numbers(both(None), 2), (vec![1, 2], Some(2)));
+        assert_eq!(
+            merged_item_numbers(both(Some(5)), 4),
+            (vec![1, 2, 3], Some(5))
+        );
+        assert_eq!(
+            merged_item_numbers(vec![shard_list_response(&[], Some(7))], 4),
+            (vec![], Some(7))
+        );
     }
 
     #[test]
     fn item_id_round_trips_through_its_name() {
-        assert_eq!(parse(&name(&id(3))), Some(id(3)));
-        assert_eq!(parse("01ARZ3NDEKTSV4RRFFQ69G5FAV"), None);
+        assert_eq!(parse_item_id(&name(&item_ref(3))), Some(item_ref(3)));
+        assert_eq!(parse_item_id("01ARZ3NDEKTSV4RRFFQ69G5FAV"), None);
     }
 }

@@ -3,18 +3,18 @@
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::response::Response;
-use events::{Detail, Event, Filter};
+use events::{Event, EventDetail, EventFilter};
 use futures::future::join;
 use maud::{Markup, html};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse};
 use rpc::client::HISTORY_EVENTS_MAX;
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
 use super::page::{self, capitalized, status_badge};
-use super::{Console, actions, items, source};
-use crate::admin::history::text::{format_detail, or_fallback};
+use super::{ConsoleState, actions, items, source};
+use crate::admin::history::text::{format_event_detail, non_empty_or};
 use crate::admin::history::timeline::{Timeline, connection_details};
 use crate::admin::item;
 use crate::admin::table::format_size;
@@ -22,78 +22,93 @@ use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
 /// Maximum recipients whose timelines are shown. A search by address finds the others.
-const RECIPIENTS_MAX: usize = 100;
+const RECIPIENTS_SHOWN_MAX: usize = 100;
 const REFRESH_SECONDS: u32 = 5;
 
 /// A message's state from the queue and the history. Either source may fail while the other
 /// responds.
-struct Trace {
+struct MessageTrace {
     queue_state: ShowResponse,
     timeline: Timeline,
     failure: Option<Failure>,
 }
 
-async fn fetch(console: &Console, message: Ulid) -> Result<Trace, Failure> {
-    let filter = Filter {
+async fn fetch_message_trace(
+    console: &ConsoleState,
+    message: Ulid,
+) -> Result<MessageTrace, Failure> {
+    let filter = EventFilter {
         message: Some(message),
-        ..Filter::default()
+        ..EventFilter::default()
     };
-    let (admin, history) = (console.client.admin(), console.client.history());
-    let events = page::with_read_timeout(history.find(&filter, HISTORY_EVENTS_MAX));
-    let (shown, events, failure) =
-        match join(page::with_read_timeout(admin.show(message)), events).await {
-            (Ok(shown), Ok(events)) => (shown, events, None),
-            (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
-            // If the queue did not respond, use the history only if it is complete. Otherwise a
-            // recipient that is still queued would be shown as gone.
-            (Err(failure), Ok(events)) if Timeline::new(message, events.clone()).is_complete() => {
-                (ShowResponse::default(), events, Some(failure))
-            }
-            (Err(failure), _) => return Err(failure),
-        };
-    let timeline = Timeline::new(message, events).with_queue_state(&shown, &filter);
-    Ok(Trace {
+    let (admin, history) = (console.client.admin_client(), console.client.history());
+    let events = page::with_read_timeout(history.find_events(&filter, HISTORY_EVENTS_MAX));
+    let (shown, events, failure) = match join(
+        page::with_read_timeout(admin.message_details(message)),
+        events,
+    )
+    .await
+    {
+        (Ok(shown), Ok(events)) => (shown, events, None),
+        (Ok(shown), Err(failure)) => (shown, Vec::new(), Some(failure)),
+        // If the queue did not respond, use the history only if it is complete. Otherwise a
+        // recipient that is still queued would be shown as gone.
+        (Err(failure), Ok(events)) if Timeline::new(message, events.clone()).is_complete() => {
+            (ShowResponse::default(), events, Some(failure))
+        }
+        (Err(failure), _) => return Err(failure),
+    };
+    let fetch_and_render_timeline =
+        Timeline::new(message, events).with_queue_state(&shown, &filter);
+    Ok(MessageTrace {
         queue_state: shown,
-        timeline,
+        timeline: fetch_and_render_timeline,
         failure,
     })
 }
 
 /// Renders a message's delivery timeline without a heading, for a page that supplies its own `h2`.
-pub async fn timeline(console: &Console, id: &str) -> Markup {
+pub async fn timeline(console: &ConsoleState, id: &str) -> Markup {
     let Ok(named) = id.parse::<MessageSelector>() else {
-        return unknown_message();
+        return render_unknown_message();
     };
-    match fetch(console, named.message).await {
+    match fetch_message_trace(console, named.message).await {
         Ok(trace) => render_timeline(&trace, unix_ms()),
         Err(failure) => page::error_notice(&failure),
     }
 }
 
-pub(super) async fn show(
-    State(console): State<Console>,
+pub(super) async fn show_message(
+    State(console): State<ConsoleState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Response {
     let layout = Page::new("Message", "/messages");
     let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
-        return page::respond(
+        return page::page_response(
             &console,
             layout.status(StatusCode::NOT_FOUND),
-            Ok(unknown_message()),
+            Ok(render_unknown_message()),
         );
     };
     let id = message.to_string();
     let mut layout = layout.command(format!("postroad queue show {id}"));
-    let outcome = actions::outcome_notice(&Params::from_uri(&uri));
-    let trace = match fetch(&console, message).await {
+    let outcome = actions::outcome_notice(&FormParams::from_uri(&uri));
+    let trace = match fetch_message_trace(&console, message).await {
         Ok(trace) => trace,
-        Err(failure) => return page::respond_below(&console, layout, outcome, Err(failure)),
+        Err(failure) => {
+            return page::page_response_with_head(&console, layout, outcome, Err(failure));
+        }
     };
     if trace.timeline.is_empty() && trace.queue_state.finished.is_empty() && trace.failure.is_none()
     {
         let layout = layout.status(StatusCode::NOT_FOUND);
-        return page::respond_below(&console, layout, outcome, Ok(unknown_message()));
+        return page::page_response_with_head(
+            &console,
+            layout,
+            outcome,
+            Ok(render_unknown_message()),
+        );
     }
     if !trace.queue_state.items.is_empty() || !trace.timeline.is_complete() {
         layout = layout.live(REFRESH_SECONDS);
@@ -105,22 +120,22 @@ pub(super) async fn show(
             @if !trace.queue_state.items.is_empty() {
                 h2 { "In the queue" }
                 (render_queued_items(&id, &trace.queue_state.items, now))
-                (source::links(&id))
+                (source::render_source_links(&id))
             }
             h2 { "Timeline" }
             (render_timeline(&trace, now))
         }
     };
-    page::respond_below(&console, layout, outcome, Ok(content))
+    page::page_response_with_head(&console, layout, outcome, Ok(content))
 }
 
-fn unknown_message() -> Markup {
+fn render_unknown_message() -> Markup {
     let hint = html! { "A finished message is forgotten when it leaves the history." };
     web::empty("No message with this id is known.", hint)
 }
 
-fn facts(id: &str, trace: &Trace, now: u64) -> Markup {
-    let traces = trace.timeline.traces();
+fn facts(id: &str, trace: &MessageTrace, now: u64) -> Markup {
+    let traces = trace.timeline.recipient_traces();
     let event = traces.iter().find_map(|one| one.events.first());
     let waiting = trace.queue_state.items.first();
     let of_event = event.map(|it| (&*it.sender, &*it.tenant, &*it.class, it.accepted_ms));
@@ -133,20 +148,20 @@ fn facts(id: &str, trace: &Trace, now: u64) -> Markup {
         )
     });
     let bytes = match event.map(|event| &event.detail) {
-        Some(Detail::Acceptance(acceptance)) => Some(acceptance.size),
+        Some(EventDetail::AcceptanceDetails(acceptance)) => Some(acceptance.size),
         _ => waiting.map(|one| one.size),
     };
     html! {
         dl.facts {
             dt { "Queue id" } dd { (web::copyable(id)) }
             @if let Some((sender, tenant, class, accepted_ms)) = of_event.or(of_item) {
-                dt { "From" } dd { (or_fallback(sender, "<>")) }
+                dt { "From" } dd { (non_empty_or(sender, "<>")) }
                 dt { "Tenant" } dd { (tenant) }
                 dt { "Class" } dd { (class) }
                 dt { "Accepted" } dd { (web::time(accepted_ms, now)) }
             }
             @if let Some(event) = event {
-                dt { "Message-ID" } dd { (or_fallback(&event.message_id, "None")) }
+                dt { "Message-ID" } dd { (non_empty_or(&event.message_id, "None")) }
             }
             @if let Some(bytes) = bytes { dt { "Size" } dd { (format_size(bytes)) } }
             @if let Some(origin) = &trace.queue_state.origin {
@@ -166,9 +181,9 @@ fn render_queued_items(id: &str, all: &[ItemSummary], now: u64) -> Markup {
             tr {
                 td { (item::to(one)) }
                 td { (status_badge(&one.state)) }
-                td { (items::next_attempt(one, now)) }
+                td { (items::render_next_attempt(one, now)) }
                 td.wide { (item::reason(one)) }
-                td.num { @if one.state != "Settled" { (buttons(id, one)) } }
+                td.num { @if one.state != "Settled" { (render_item_action_buttons(id, one)) } }
             }
         }
     };
@@ -179,15 +194,15 @@ fn render_queued_items(id: &str, all: &[ItemSummary], now: u64) -> Markup {
     )
 }
 
-fn buttons(id: &str, one: &ItemSummary) -> Markup {
+fn render_item_action_buttons(id: &str, one: &ItemSummary) -> Markup {
     let name = one.item.as_ref().map_or_else(|| id.to_owned(), items::name);
-    let target = web::url(
+    let target = web::url_with_query(
         "/queue/confirm",
         &[("action", "drop"), ("message", name.as_str())],
     );
     html! {
         form.inline method="post" action="/queue/act" {
-            (actions::hidden_fields(std::slice::from_ref(one), Some(id)))
+            (actions::hidden_item_fields(std::slice::from_ref(one), Some(id)))
             @if one.state == "Held" {
                 button name="action" value="release" { "Release" }
             } @else {
@@ -199,8 +214,8 @@ fn buttons(id: &str, one: &ItemSummary) -> Markup {
     }
 }
 
-fn render_timeline(trace: &Trace, now: u64) -> Markup {
-    let traces = trace.timeline.traces();
+fn render_timeline(trace: &MessageTrace, now: u64) -> Markup {
+    let traces = trace.timeline.recipient_traces();
     html! {
         @if let Some(failure) = &trace.failure {
             (page::error_notice(failure))
@@ -208,9 +223,9 @@ fn render_timeline(trace: &Trace, now: u64) -> Markup {
             (web::empty("No steps are recorded.", html! { "The history does not have them." }))
         }
         @for gap in &trace.timeline.gaps {
-            (web::notice(Tone::Warn, html! { (capitalized(&format_detail(gap))) }))
+            (web::notice(StatusTone::Warn, html! { (capitalized(&format_event_detail(gap))) }))
         }
-        @for one in traces.iter().take(RECIPIENTS_MAX) {
+        @for one in traces.iter().take(RECIPIENTS_SHOWN_MAX) {
             h3 { (one.address) " " (status_badge(one.status)) }
             p { (page::render_cli_text(&one.verdict)) }
             @if !one.has_start { p.muted { "Its first steps are not available." } }
@@ -218,7 +233,7 @@ fn render_timeline(trace: &Trace, now: u64) -> Markup {
                 ol.timeline { @for event in one.events { (render_event(event, now)) } }
             }
         }
-        @if traces.len() > RECIPIENTS_MAX || trace.timeline.truncated {
+        @if traces.len() > RECIPIENTS_SHOWN_MAX || trace.timeline.truncated {
             p {
                 "This message has more recipients or steps than are shown. "
                 a href="/messages" { "Search for a recipient" } " to see its steps."
@@ -240,7 +255,7 @@ fn render_event(event: &Event, now: u64) -> Markup {
     let known: Vec<String> = known
         .map(|(name, value)| format!("{name}: {value}"))
         .collect();
-    let text = format_detail(event);
+    let text = format_event_detail(event);
     html! {
         li {
             (status_badge(event.kind.as_str())) " " (web::time(event.time_ms, now))
@@ -256,7 +271,7 @@ fn render_event(event: &Event, now: u64) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use events::{Attempt, Kind};
+    use events::{DeliveryAttempt, EventKind};
 
     use super::*;
 
@@ -264,10 +279,10 @@ mod tests {
     fn a_reply_is_shown_in_full_and_as_text() {
         let reply = format!("<b>{}end", "long ".repeat(100));
         let event = Event {
-            kind: Kind::Deferred,
-            detail: Detail::Attempt(Attempt {
+            kind: EventKind::Deferred,
+            detail: EventDetail::Attempt(DeliveryAttempt {
                 text: reply.into(),
-                ..Attempt::default()
+                ..DeliveryAttempt::default()
             }),
             ..Event::default()
         };
@@ -281,7 +296,7 @@ mod tests {
     #[test]
     fn only_held_items_can_be_released_and_drop_asks_first() {
         let offered = |state: &str| {
-            buttons(
+            render_item_action_buttons(
                 "ID",
                 &ItemSummary {
                     state: state.into(),

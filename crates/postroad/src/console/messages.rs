@@ -6,43 +6,45 @@ use std::time::Instant;
 use axum::extract::State;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
-use events::{Event, Filter, Kind};
+use events::{Event, EventFilter, EventKind};
 use futures::future::try_join_all;
 use maud::{Markup, html};
 use rpc::client::HISTORY_EVENTS_MAX;
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::flags::Flags;
+use super::flags::FormFlags;
 use super::items::REASON_CHARS_MAX;
 use super::page::{self, capitalized, status_badge, text_field};
-use super::{Console, refresh};
+use super::{ConsoleState, refresh};
 use crate::admin::history::{self, text};
 use crate::admin::table::truncate_text;
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 use crate::settings::history::{Log, Search};
 
-const FIELDS: [&str; 7] = ["q", "result", "domain", "tenant", "class", "since", "until"];
-const PAGE_EVENTS: usize = 50;
+const SEARCH_FORM_FIELDS: [&str; 7] =
+    ["q", "result", "domain", "tenant", "class", "since", "until"];
+const EVENTS_PER_PAGE: usize = 50;
 /// Number of events requested beyond the cursor. More than a page, because markers for gaps in the
 /// history count towards the limit.
-const REQUESTED_EVENTS: usize = 2 * PAGE_EVENTS;
+const EVENTS_REQUESTED_PER_PAGE: usize = 2 * EVENTS_PER_PAGE;
 const REFRESH_SECONDS: u32 = 3;
 
-/// The start of a page: `time_ms`, skipping the newest `shown` events of that millisecond.
+/// The start of a page of history events: `time_ms` (Unix milliseconds), skipping the newest
+/// `shown` events of that millisecond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Cursor {
+struct EventPageCursor {
     time_ms: u64,
     shown: usize,
 }
 
-impl Cursor {
-    fn parse(text: &str) -> Result<Cursor, Failure> {
+impl EventPageCursor {
+    fn parse(text: &str) -> Result<EventPageCursor, Failure> {
         let (time_ms, shown) = text.split_once('.').unwrap_or_default();
         match (time_ms.parse::<u64>(), shown.parse::<usize>()) {
-            (Ok(time_ms), Ok(shown)) if shown <= HISTORY_EVENTS_MAX - REQUESTED_EVENTS => {
-                Ok(Cursor { time_ms, shown })
+            (Ok(time_ms), Ok(shown)) if shown <= HISTORY_EVENTS_MAX - EVENTS_REQUESTED_PER_PAGE => {
+                Ok(EventPageCursor { time_ms, shown })
             }
             _ => Err(Failure::usage(
                 "Cannot continue here. Narrow the search, or use the command.",
@@ -54,37 +56,44 @@ impl Cursor {
 struct EventPage {
     events: Vec<Event>,
     gaps: Vec<Event>,
-    next: Option<Cursor>,
+    next: Option<EventPageCursor>,
 }
 
-pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+pub(super) async fn show_event_search(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let query = params.get("q").map(events::trim_angle_brackets);
     if let Some(Ok(named)) = query.map(str::parse::<MessageSelector>) {
         return Redirect::to(&format!("/messages/{}", named.message)).into_response();
     }
-    let flags = Flags::from_params(&params, &["result", "tenant", "class", "since", "until"]);
+    let flags = FormFlags::from_params(&params, &["result", "tenant", "class", "since", "until"]);
     let domain = params
         .get("domain")
         .map(|it| format!("@{}", it.trim_start_matches('@')));
     let address = query.and_then(address_pattern);
     let command = match query {
-        Some("") => flags.clone().with("from", Some("<>")).command("log"),
-        Some(id) if address.is_none() => Flags::default().positional(Some(id)).command("trace"),
+        Some("") => flags
+            .clone()
+            .with_flag("from", Some("<>"))
+            .to_command_line("log"),
+        Some(id) if address.is_none() => FormFlags::default()
+            .with_positional(Some(id))
+            .to_command_line("trace"),
         _ => flags
             .clone()
-            .with("to", address.as_deref().or(domain.as_deref()))
-            .command("log"),
+            .with_flag("to", address.as_deref().or(domain.as_deref()))
+            .to_command_line("log"),
     };
-    let is_filtered = FIELDS.iter().any(|name| params.get(name).is_some());
+    let is_filtered = SEARCH_FORM_FIELDS
+        .iter()
+        .any(|name| params.get(name).is_some());
     let can_follow = params.get("before").is_none() && params.get("until").is_none();
     // A filtered search may be expensive, so it auto-refreshes only if the user asks for that.
     let follows = can_follow && (!is_filtered || params.get("follow").is_some());
     let mut layout = Page::new("Messages", "/messages").command(command);
     let started = Instant::now();
-    let found = search(&console, &params, &flags.with("to", domain.as_deref())).await;
+    let found = search_events(&console, &params, &flags.with_flag("to", domain.as_deref())).await;
     if follows && is_filtered {
-        let seconds = refresh::interval(started.elapsed()).as_secs() as u32;
+        let seconds = refresh::interval_for_query_time(started.elapsed()).as_secs() as u32;
         layout = layout.live(seconds.max(REFRESH_SECONDS));
     } else if follows {
         layout = layout.live(REFRESH_SECONDS);
@@ -94,13 +103,13 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
             @if follows {
                 p.muted { "New events appear by themselves." }
             } @else if can_follow {
-                @let target = page::link("/messages", &params, &FIELDS, &[("follow", "1")]);
+                @let target = page::url_keeping_params("/messages", &params, &SEARCH_FORM_FIELDS, &[("follow", "1")]);
                 p { a href=(target) { "Follow new events" } }
             }
-            div id="events" data-live { (results(&found, &params, is_filtered)) }
+            div id="events" data-live { (render_results(&found, &params, is_filtered)) }
         }
     });
-    page::respond_below(&console, layout, form(&params, is_filtered), content)
+    page::page_response_with_head(&console, layout, form(&params, is_filtered), content)
 }
 
 /// The search text as an address or `@domain`, if it can be one.
@@ -110,23 +119,23 @@ fn address_pattern(query: &str) -> Option<String> {
     } else {
         format!("@{query}")
     };
-    let flags = Flags::default().with("to", Some(&pattern));
+    let flags = FormFlags::default().with_flag("to", Some(&pattern));
     flags.parse::<Search>().ok()?.to
 }
 
 /// Returns one filter per interpretation of the search text, because addresses and Message-IDs look
 /// alike.
-fn query_filters(base: Filter, query: Option<&str>) -> Vec<Filter> {
+fn filters_for_search_text(base: EventFilter, query: Option<&str>) -> Vec<EventFilter> {
     let Some(query) = query.map(events::trim_angle_brackets) else {
         return vec![base];
     };
     if query.is_empty() {
-        return vec![Filter {
+        return vec![EventFilter {
             sender: Some("<>".into()),
             ..base
         }];
     }
-    let mut all = vec![Filter {
+    let mut all = vec![EventFilter {
         message_id: Some(query.to_owned()),
         ..base.clone()
     }];
@@ -136,12 +145,12 @@ fn query_filters(base: Filter, query: Option<&str>) -> Vec<Filter> {
             .as_deref()
             .is_none_or(|domain| address.ends_with(domain))
         {
-            all.push(Filter {
+            all.push(EventFilter {
                 recipient: Some(address.clone()),
                 ..base.clone()
             });
         }
-        all.push(Filter {
+        all.push(EventFilter {
             sender: Some(address),
             ..base
         });
@@ -149,25 +158,32 @@ fn query_filters(base: Filter, query: Option<&str>) -> Vec<Filter> {
     all
 }
 
-async fn search(console: &Console, params: &Params, flags: &Flags) -> Result<EventPage, Failure> {
+async fn search_events(
+    console: &ConsoleState,
+    params: &FormParams,
+    flags: &FormFlags,
+) -> Result<EventPage, Failure> {
     let log: Log = flags.parse()?;
-    let mut base = Filter {
+    let mut base = EventFilter {
         kinds: log.result,
         classes: log.class,
-        ..history::filter(log.search)?
+        ..history::event_filter_from_flags(log.search)?
     };
-    let cursor = params.get("before").map(Cursor::parse).transpose()?;
+    let cursor = params
+        .get("before")
+        .map(EventPageCursor::parse)
+        .transpose()?;
     if let Some(cursor) = cursor {
         base.until_ms = cursor.time_ms.saturating_add(1);
     }
     let shown = cursor.map_or(0, |cursor| cursor.shown);
     let (filters, client) = (
-        query_filters(base, params.get("q")),
+        filters_for_search_text(base, params.get("q")),
         console.client.history(),
     );
     let mut calls = Vec::new();
     for filter in &filters {
-        calls.push(client.find(filter, shown + REQUESTED_EVENTS));
+        calls.push(client.find_events(filter, shown + EVENTS_REQUESTED_PER_PAGE));
     }
     let found = page::with_read_timeout(try_join_all(calls)).await?;
     Ok(paginate(found.concat(), shown))
@@ -176,23 +192,30 @@ async fn search(console: &Console, params: &Params, flags: &Flags) -> Result<Eve
 fn paginate(mut all: Vec<Event>, shown: usize) -> EventPage {
     all.sort_by_key(|event| Reverse((event.time_ms, event.id)));
     all.dedup_by_key(|event| (event.id, event.kind));
-    let (gaps, mut events): (Vec<_>, Vec<_>) = all.into_iter().partition(|it| it.kind == Kind::Gap);
-    let has_more = events.len() > shown + PAGE_EVENTS;
-    events.truncate(shown + PAGE_EVENTS);
-    let next = events.last().filter(|_| has_more).map(|last| Cursor {
-        time_ms: last.time_ms,
-        shown: events
-            .iter()
-            .filter(|it| it.time_ms == last.time_ms)
-            .count(),
-    });
+    let (gaps, mut events): (Vec<_>, Vec<_>) = all
+        .into_iter()
+        .partition(|it| it.kind == EventKind::HistoryGap);
+    let has_more = events.len() > shown + EVENTS_PER_PAGE;
+    events.truncate(shown + EVENTS_PER_PAGE);
+    let next = events
+        .last()
+        .filter(|_| has_more)
+        .map(|last| EventPageCursor {
+            time_ms: last.time_ms,
+            shown: events
+                .iter()
+                .filter(|it| it.time_ms == last.time_ms)
+                .count(),
+        });
     let events = events.into_iter().skip(shown).collect();
     EventPage { events, gaps, next }
 }
 
-fn form(params: &Params, is_filtered: bool) -> Markup {
-    let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Gap);
-    let kinds: Vec<&str> = kinds.map(Kind::as_str).collect();
+fn form(params: &FormParams, is_filtered: bool) -> Markup {
+    let kinds = EventKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != EventKind::HistoryGap);
+    let kinds: Vec<&str> = kinds.map(EventKind::as_str).collect();
     html! {
         form action="/messages" role="search" {
             div.toolbar {
@@ -215,21 +238,28 @@ fn form(params: &Params, is_filtered: bool) -> Markup {
     }
 }
 
-fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
+fn render_results(found: &EventPage, params: &FormParams, is_filtered: bool) -> Markup {
     let now = unix_ms();
-    let before = |cursor: &str| page::link("/messages", params, &FIELDS, &[("before", cursor)]);
+    let before = |cursor: &str| {
+        page::url_keeping_params(
+            "/messages",
+            params,
+            &SEARCH_FORM_FIELDS,
+            &[("before", cursor)],
+        )
+    };
     let rows = html! {
         @for event in &found.events {
             tr {
                 td {
                     a href={ "/messages/" (event.message.to_string()) } {
-                        (text::or_fallback(&event.recipient, "(no recipient)"))
+                        (text::non_empty_or(&event.recipient, "(no recipient)"))
                     }
-                    small { "from " (text::or_fallback(&event.sender, "<>")) }
+                    small { "from " (text::non_empty_or(&event.sender, "<>")) }
                 }
                 td { (status_badge(event.kind.as_str())) }
                 td { (web::time(event.time_ms, now)) }
-                td.wide { (truncate_text(&text::format_detail(event), REASON_CHARS_MAX)) }
+                td.wide { (truncate_text(&text::format_event_detail(event), REASON_CHARS_MAX)) }
             }
         }
     };
@@ -241,7 +271,7 @@ fn results(found: &EventPage, params: &Params, is_filtered: bool) -> Markup {
     let hint = html! { "Mail that the relay refused appears only in its log." };
     html! {
         @for gap in &found.gaps {
-            (web::notice(Tone::Warn, html! { (capitalized(&text::format_detail(gap))) }))
+            (web::notice(StatusTone::Warn, html! { (capitalized(&text::format_event_detail(gap))) }))
         }
         @if found.events.is_empty() {
             (web::empty(title, hint))
@@ -273,21 +303,22 @@ mod tests {
             time_ms: index / 130,
             ..Event::default()
         };
-        let mut cursor = Some(Cursor {
+        let mut cursor = Some(EventPageCursor {
             time_ms: u64::MAX,
             shown: 0,
         });
         let mut seen = Vec::new();
-        while let Some(Cursor { time_ms, shown }) = cursor {
+        while let Some(EventPageCursor { time_ms, shown }) = cursor {
             let newest = (0..400).rev().map(event).filter(|it| it.time_ms <= time_ms);
-            let answer: Vec<Event> = newest.take(shown + REQUESTED_EVENTS).collect();
-            // Two interpretations of the search text may find the same events.
+            let answer: Vec<Event> = newest.take(shown + EVENTS_REQUESTED_PER_PAGE).collect();
+            // Pass every event twice, because a search as an address and as a Message-ID may find
+            // the same events.
             let page = paginate([answer.clone(), answer].concat(), shown);
             seen.extend(page.events.iter().map(|it| it.id.index));
             cursor = page.next;
         }
         assert_eq!(seen, (0..400).rev().collect::<Vec<u64>>());
-        assert!(Cursor::parse("1.10000").is_err() && Cursor::parse("x").is_err());
+        assert!(EventPageCursor::parse("1.10000").is_err() && EventPageCursor::parse("x").is_err());
     }
 
     #[test]
@@ -299,11 +330,11 @@ mod tests {
             ..Event::default()
         };
         let finds = |query: &str, domain: Option<&str>| {
-            let base = Filter {
+            let base = EventFilter {
                 recipient: domain.map(str::to_owned),
-                ..Filter::default()
+                ..EventFilter::default()
             };
-            query_filters(base, Some(query))
+            filters_for_search_text(base, Some(query))
                 .iter()
                 .any(|it| it.matches(&event))
         };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::routing::{get, post};
 use axum::{Extension, Router};
-use web::Link;
+use web::NavLink;
 
 mod actions;
 mod applications;
@@ -27,9 +27,9 @@ pub use message::timeline;
 
 /// State shared by all console pages.
 #[derive(Clone)]
-pub struct Console {
+pub struct ConsoleState {
     pub client: rpc::QueueClient,
-    pub site: Arc<web::Site>,
+    pub site: Arc<web::SiteLayout>,
     /// The resource directory given with `-f`, if any.
     pub files: Option<PathBuf>,
     /// The DNS resolver, or `None` for the system resolver.
@@ -37,36 +37,36 @@ pub struct Console {
 }
 
 /// The entries of the console's navigation menu.
-pub const LINKS: &[Link] = &[
-    link("Overview", "/"),
-    link("Messages", "/messages"),
-    link("Queue", "/queue"),
-    link("Reports", "/reports"),
-    link("Domains", "/domains"),
-    link("Suppressions", "/suppressions"),
-    link("Applications", "/applications"),
+pub const NAV_LINKS: &[NavLink] = &[
+    nav_link("Overview", "/"),
+    nav_link("Messages", "/messages"),
+    nav_link("Queue", "/queue"),
+    nav_link("Reports", "/reports"),
+    nav_link("Domains", "/domains"),
+    nav_link("Suppressions", "/suppressions"),
+    nav_link("Applications", "/applications"),
 ];
 
-const fn link(title: &'static str, path: &'static str) -> Link {
-    Link { title, path }
+const fn nav_link(title: &'static str, path: &'static str) -> NavLink {
+    NavLink { title, path }
 }
 
 /// Returns a router for all console pages, without a fallback route.
-pub fn router(console: Console) -> Router {
+pub fn router(console: ConsoleState) -> Router {
     Router::new()
-        .route("/", get(overview::show))
-        .route("/messages", get(messages::show))
-        .route("/messages/{id}", get(message::show))
-        .route("/messages/{id}/source", get(source::show))
-        .route("/queue", get(queue::show))
-        .route("/queue/confirm", get(actions::confirm))
-        .route("/queue/act", post(actions::act))
-        .route("/queue/pause", post(pauses::pause))
-        .route("/queue/resume", post(pauses::resume))
+        .route("/", get(overview::show_overview))
+        .route("/messages", get(messages::show_event_search))
+        .route("/messages/{id}", get(message::show_message))
+        .route("/messages/{id}/source", get(source::show_source))
+        .route("/queue", get(queue::show_queue))
+        .route("/queue/confirm", get(actions::show_confirmation))
+        .route("/queue/act", post(actions::handle_action_form))
+        .route("/queue/pause", post(pauses::handle_pause_form))
+        .route("/queue/resume", post(pauses::handle_resume_form))
         .merge(reports::routes())
         .merge(domains::routes())
         .merge(suppressions::routes())
         .merge(applications::routes())
-        .layer(Extension(Arc::new(overview::Cache::default())))
+        .layer(Extension(Arc::new(overview::OverviewCache::default())))
         .with_state(console)
 }

@@ -5,39 +5,49 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, html};
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
+use super::ConsoleState;
 pub(super) use crate::admin::table::shell_quote;
 use crate::failure::Failure;
 
-/// How long a page waits for a response. The client itself would retry for 15 s or more.
-const READ_TIMEOUT: Duration = Duration::from_secs(4);
-/// Timeout for changes. Longer than for reads, because a timeout leaves the outcome unknown.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a console page waits for a read from the queue. The queue client itself would retry for
+/// 15 s or more.
+const QUEUE_READ_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for queue calls that change state. Longer than for reads, because a timeout leaves the
+/// outcome unknown.
+const QUEUE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Renders the content or the error.
-pub(super) fn respond(console: &Console, page: Page, content: Result<Markup, Failure>) -> Response {
-    respond_below(console, page, html! {}, content)
+/// Returns the HTTP response for a page, showing either its content or the error.
+pub(super) fn page_response(
+    console: &ConsoleState,
+    page: Page,
+    content: Result<Markup, Failure>,
+) -> Response {
+    page_response_with_head(console, page, html! {}, content)
 }
 
-/// Like [`respond`], but renders `head` (such as a search form) above the content, even on failure.
-pub(super) fn respond_below(
-    console: &Console,
+/// Returns the HTTP response for a page, with `head` (such as a search form) above the content or
+/// the error.
+pub(super) fn page_response_with_head(
+    console: &ConsoleState,
     page: Page,
     head: Markup,
     content: Result<Markup, Failure>,
 ) -> Response {
     let (page, content) = match content {
         Ok(content) => (page, content),
-        Err(failure) => (page.status(status(&failure)), error_notice(&failure)),
+        Err(failure) => (
+            page.status(http_status_for_failure(&failure)),
+            error_notice(&failure),
+        ),
     };
     page.render(&console.site, html! { (head) (content) })
 }
 
 /// Renders an error in place of a page or section that failed to load.
 pub(super) fn error_notice(failure: &Failure) -> Markup {
-    let (_, tone, title) = classify(failure);
+    let (_, tone, title) = classify_failure(failure);
     let text = failure.to_string();
     web::notice(
         tone,
@@ -49,24 +59,32 @@ pub(super) fn is_forbidden(failure: &Failure) -> bool {
     matches!(failure, Failure::Forbidden(_))
 }
 
-pub(super) fn status(failure: &Failure) -> StatusCode {
-    classify(failure).0
+pub(super) fn http_status_for_failure(failure: &Failure) -> StatusCode {
+    classify_failure(failure).0
 }
 
-fn classify(failure: &Failure) -> (StatusCode, Tone, &'static str) {
+fn classify_failure(failure: &Failure) -> (StatusCode, StatusTone, &'static str) {
     match failure {
         Failure::Forbidden(_) => (
             StatusCode::FORBIDDEN,
-            Tone::Neutral,
+            StatusTone::Neutral,
             "Your role does not allow this.",
         ),
-        Failure::Usage(_) => (StatusCode::BAD_REQUEST, Tone::Warn, "Check your input."),
+        Failure::Usage(_) => (
+            StatusCode::BAD_REQUEST,
+            StatusTone::Warn,
+            "Check your input.",
+        ),
         Failure::Unreachable(_) => (
             StatusCode::SERVICE_UNAVAILABLE,
-            Tone::Bad,
+            StatusTone::Bad,
             "The queue does not answer.",
         ),
-        Failure::Failed(_) => (StatusCode::BAD_GATEWAY, Tone::Bad, "The request failed."),
+        Failure::Failed(_) => (
+            StatusCode::BAD_GATEWAY,
+            StatusTone::Bad,
+            "The request failed.",
+        ),
     }
 }
 
@@ -75,7 +93,7 @@ pub(super) async fn with_read_timeout<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     let advice = "Check that the queue runs. If it does, narrow the query or use the command.";
-    with_timeout(READ_TIMEOUT, advice, call).await
+    with_timeout(QUEUE_READ_TIMEOUT, advice, call).await
 }
 
 /// Awaits a queue call that changes state, failing with advice after the console's timeout for
@@ -84,7 +102,7 @@ pub(super) async fn with_change_timeout<T, E: Into<Failure>>(
     call: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
     let advice = "Some or all of the change may have been made. It is safe to repeat.";
-    with_timeout(CHANGE_TIMEOUT, advice, call).await
+    with_timeout(QUEUE_WRITE_TIMEOUT, advice, call).await
 }
 
 async fn with_timeout<T, E: Into<Failure>>(
@@ -129,16 +147,16 @@ pub(super) fn pluralize(number: u64, noun: &str) -> String {
 pub(super) fn status_badge(status: &str) -> Markup {
     let status = status.to_ascii_lowercase().replace('_', " ");
     let tone = match status.as_str() {
-        "delivered" | "relayed" => Tone::Good,
-        "deferred" | "waiting" | "held" | "suppressed" => Tone::Warn,
-        "bounced" | "expired" | "dropped" | "late bounce" | "complained" => Tone::Bad,
-        _ => Tone::Neutral,
+        "delivered" | "relayed" => StatusTone::Good,
+        "deferred" | "waiting" | "held" | "suppressed" => StatusTone::Warn,
+        "bounced" | "expired" | "dropped" | "late bounce" | "complained" => StatusTone::Bad,
+        _ => StatusTone::Neutral,
     };
     web::badge(tone, &capitalized(&status))
 }
 
 /// A labelled text field that shows its value from the query.
-pub(super) fn text_field(params: &Params, name: &str, label: &str, example: &str) -> Markup {
+pub(super) fn text_field(params: &FormParams, name: &str, label: &str, example: &str) -> Markup {
     html! {
         label {
             (label)
@@ -149,7 +167,7 @@ pub(super) fn text_field(params: &Params, name: &str, label: &str, example: &str
 
 /// Renders a labelled drop-down list. A value from the query that is not among `options` is added
 /// as an extra option.
-pub(super) fn select(params: &Params, name: &str, label: &str, options: &[&str]) -> Markup {
+pub(super) fn select(params: &FormParams, name: &str, label: &str, options: &[&str]) -> Markup {
     let chosen = params.get(name);
     let other = chosen.filter(|chosen| !options.contains(chosen));
     html! {
@@ -169,13 +187,18 @@ pub(super) fn select(params: &Params, name: &str, label: &str, options: &[&str])
 
 /// Builds a URL for `path` that keeps the query parameters listed in `names` and adds those in
 /// `more`.
-pub(super) fn link(path: &str, params: &Params, names: &[&str], more: &[(&str, &str)]) -> String {
+pub(super) fn url_keeping_params(
+    path: &str,
+    params: &FormParams,
+    names: &[&str],
+    more: &[(&str, &str)],
+) -> String {
     let mut fields: Vec<(&str, &str)> = Vec::new();
     for &name in names {
         fields.push((name, params.get(name).unwrap_or_default()));
     }
     fields.extend_from_slice(more);
-    web::url(path, &fields)
+    web::url_with_query(path, &fields)
 }
 
 #[cfg(test)]
@@ -186,7 +209,7 @@ mod tests {
 
     #[test]
     fn each_failure_has_its_status() {
-        let status = |error: CallError| classify(&error.into()).0.as_u16();
+        let status = |error: CallError| classify_failure(&error.into()).0.as_u16();
         let declined = |text: &str| CallError::Declined { text: text.into() };
         let refused = CallError::Forbidden { text: "no".into() };
         let silent = CallError::TimedOut {

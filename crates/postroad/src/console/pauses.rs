@@ -5,32 +5,42 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Redirect, Response};
 use maud::{Markup, html};
 use proto::v1::{ManualPause, PauseRequest};
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
-use super::flags::Flags;
+use super::ConsoleState;
+use super::flags::FormFlags;
 use super::page::{self, text_field};
-use crate::admin::history::text::or_fallback;
-use crate::admin::pause::{request_pause, selected_pause};
+use crate::admin::history::text::non_empty_or;
+use crate::admin::pause::{pause_from_selector, request_pause};
 use crate::failure::Failure;
 use crate::settings::pacing::Pause;
 
-pub(super) async fn list(console: &Console) -> Result<Vec<ManualPause>, Failure> {
+pub(super) async fn fetch_pauses(console: &ConsoleState) -> Result<Vec<ManualPause>, Failure> {
     let answer =
         page::with_read_timeout(request_pause(&console.client, PauseRequest::default())).await?;
     Ok(answer.pauses)
 }
 
-pub(super) async fn pause(State(console): State<Console>, body: Bytes) -> Response {
-    submit(&console, &Params::parse(&body), false).await
+pub(super) async fn handle_pause_form(
+    State(console): State<ConsoleState>,
+    body: Bytes,
+) -> Response {
+    submit_pause_or_resume(&console, &FormParams::parse(&body), false).await
 }
 
-pub(super) async fn resume(State(console): State<Console>, body: Bytes) -> Response {
-    submit(&console, &Params::parse(&body), true).await
+pub(super) async fn handle_resume_form(
+    State(console): State<ConsoleState>,
+    body: Bytes,
+) -> Response {
+    submit_pause_or_resume(&console, &FormParams::parse(&body), true).await
 }
 
-async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
-    let answer = match request(params, resume) {
+async fn submit_pause_or_resume(
+    console: &ConsoleState,
+    params: &FormParams,
+    resume: bool,
+) -> Response {
+    let answer = match parse_pause_request(params, resume) {
         Ok(request) => page::with_change_timeout(request_pause(&console.client, request)).await,
         Err(failure) => Err(failure),
     };
@@ -46,15 +56,20 @@ async fn submit(console: &Console, params: &Params, resume: bool) -> Response {
             } else {
                 form(params)
             };
-            page::respond_below(console, Page::new("Pauses", "/queue"), head, Err(failure))
+            page::page_response_with_head(
+                console,
+                Page::new("Pauses", "/queue"),
+                head,
+                Err(failure),
+            )
         }
     }
 }
 
-fn request(params: &Params, resume: bool) -> Result<PauseRequest, Failure> {
-    let flags = Flags::from_params(params, &["tenant", "class", "for", "reason"]);
-    let settings: Pause = flags.positional(params.get("provider")).parse()?;
-    let mut pause = selected_pause(&settings.selector)
+fn parse_pause_request(params: &FormParams, resume: bool) -> Result<PauseRequest, Failure> {
+    let flags = FormFlags::from_params(params, &["tenant", "class", "for", "reason"]);
+    let settings: Pause = flags.with_positional(params.get("provider")).parse()?;
+    let mut pause = pause_from_selector(&settings.selector)
         .ok_or_else(|| Failure::usage("Name a provider or domain, a tenant or a class."))?;
     pause.reason = settings.reason.unwrap_or_default();
     Ok(PauseRequest {
@@ -65,7 +80,7 @@ fn request(params: &Params, resume: bool) -> Result<PauseRequest, Failure> {
 }
 
 /// Renders a notice with the result of the pause or resume that redirected to this page, if any.
-pub(super) fn outcome_notice(params: &Params) -> Markup {
+pub(super) fn outcome_notice(params: &FormParams) -> Markup {
     let text = match params.get("did") {
         Some("pause") => {
             "The pause is in effect. Paused mail is still accepted, and still expires."
@@ -73,14 +88,14 @@ pub(super) fn outcome_notice(params: &Params) -> Markup {
         Some("resume") => "The pause has ended.",
         Some("no-resume") => {
             let text = html! { "Nothing changed, because no such pause is in effect." };
-            return web::notice(Tone::Warn, text);
+            return web::notice(StatusTone::Warn, text);
         }
         _ => return html! {},
     };
-    web::notice(Tone::Good, html! { (text) })
+    web::notice(StatusTone::Good, html! { (text) })
 }
 
-fn form(params: &Params) -> Markup {
+fn form(params: &FormParams) -> Markup {
     html! {
         form.toolbar method="post" action="/queue/pause" {
             (text_field(params, "provider", "Provider or domain", "gmail"))
@@ -93,13 +108,13 @@ fn form(params: &Params) -> Markup {
     }
 }
 
-pub(super) fn section(pauses: &[ManualPause], now: u64) -> Markup {
+pub(super) fn render_pauses_section(pauses: &[ManualPause], now: u64) -> Markup {
     let rows = html! {
         @for one in pauses {
             tr {
-                td { (or_fallback(&one.provider, "Any")) }
-                td { (or_fallback(&one.tenant, "Any")) }
-                td { (or_fallback(&one.class, "Any")) }
+                td { (non_empty_or(&one.provider, "Any")) }
+                td { (non_empty_or(&one.tenant, "Any")) }
+                td { (non_empty_or(&one.class, "Any")) }
                 td { @if one.until_ms == 0 { "No end" } @else { (web::time(one.until_ms, now)) } }
                 td.wide { (one.reason) small { "by " (one.actor) } }
                 td {
@@ -120,7 +135,7 @@ pub(super) fn section(pauses: &[ManualPause], now: u64) -> Markup {
         } @else {
             (web::table("Pauses", &headings, rows))
         }
-        (form(&Params::default()))
+        (form(&FormParams::default()))
     }
 }
 
@@ -130,7 +145,8 @@ mod tests {
 
     #[test]
     fn a_pause_needs_a_selection_and_a_valid_duration() {
-        let parse_request = |body: &str| request(&Params::parse(body.as_bytes()), false);
+        let parse_request =
+            |body: &str| parse_pause_request(&FormParams::parse(body.as_bytes()), false);
         let gmail = parse_request("provider=GMail&tenant=&for=1m&reason=-blocked").unwrap();
         assert_eq!(gmail.for_ms, 60_000);
         let pause = gmail.pause.unwrap();

@@ -10,52 +10,59 @@ use axum::response::Response;
 use futures::future::{join, join_all, join3, try_join_all};
 use maud::{Markup, html};
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary};
-use rpc::client::{Summary, SummaryCompleteness};
+use rpc::client::{QueueSummary, SummaryCompleteness};
 use util::clock::unix_ms;
-use web::{Page, Params, format_number};
+use web::{FormParams, Page, format_number};
 
-use super::actions::{self, FILTERS};
-use super::flags::Flags;
+use super::actions::{self, ITEM_FILTER_FIELDS};
+use super::flags::FormFlags;
 use super::items::{self, ItemPage, REASON_CHARS_MAX};
 use super::page::{self, capitalized, text_field};
-use super::{Console, pauses};
-use crate::admin::history::text::or_fallback;
+use super::{ConsoleState, pauses};
+use crate::admin::history::text::non_empty_or;
 use crate::admin::item;
-use crate::admin::queue::action::words;
+use crate::admin::queue::action::action_wording;
 use crate::admin::queue::item_filter;
 use crate::admin::table::truncate_text;
 use crate::admin::why::{self, DelayCause};
 use crate::failure::Failure;
 use crate::settings::Filter;
 
-const PAGE_ITEMS: usize = 50;
-/// How long a filtered list searches before it offers to continue.
-const SEARCH_BUDGET: Duration = Duration::from_millis(300);
+const ITEMS_PER_PAGE: usize = 50;
+/// How long the Queue page searches for items that match a filter before it offers a link to
+/// continue.
+const SEARCH_TIME_BUDGET: Duration = Duration::from_millis(300);
 /// Time budget for counting items. Counting runs on the queue node thread that also applies mail
 /// commands.
-pub(super) const COUNT_BUDGET: Duration = Duration::from_millis(200);
+pub(super) const COUNT_TIME_BUDGET: Duration = Duration::from_millis(200);
 /// Maximum destinations explained. Each requires a request to every delivery node.
-const DESTINATIONS_MAX: usize = 10;
+const DESTINATIONS_SHOWN_MAX: usize = 10;
 /// Number of oldest items sampled for each destination's age and last error.
-const SAMPLE_ITEMS: usize = 200;
+const OLDEST_ITEMS_SAMPLED: usize = 200;
 
-pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
-    let flags = Flags::from_params(&params, &FILTERS);
-    let layout = Page::new("Queue", "/queue").command(flags.command("queue list"));
-    let list = list(&console, &params, &flags);
-    let (list, destinations, paused) =
-        join3(list, destinations(&console), pauses::list(&console)).await;
+pub(super) async fn show_queue(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
+    let flags = FormFlags::from_params(&params, &ITEM_FILTER_FIELDS);
+    let layout = Page::new("Queue", "/queue").command(flags.to_command_line("queue list"));
+    let list = fetch_item_page(&console, &params, &flags);
+    let (list, destinations, paused) = join3(
+        list,
+        render_destinations(&console),
+        pauses::fetch_pauses(&console),
+    )
+    .await;
     let head = html! { (actions::outcome_notice(&params)) (pauses::outcome_notice(&params)) };
     let (list, destinations) = match (list, destinations) {
-        (Err(failure), Err(_)) => return page::respond_below(&console, layout, head, Err(failure)),
+        (Err(failure), Err(_)) => {
+            return page::page_response_with_head(&console, layout, head, Err(failure));
+        }
         both => both,
     };
     let now = unix_ms();
     let content = html! {
         (destinations.unwrap_or_else(|failure| page::error_notice(&failure)))
         @match &paused {
-            Ok(paused) => { h2 id="pauses" { "Pauses" } (pauses::section(paused, now)) }
+            Ok(paused) => { h2 id="pauses" { "Pauses" } (pauses::render_pauses_section(paused, now)) }
             Err(failure) => {
                 @if !page::is_forbidden(failure) { h2 { "Pauses" } (page::error_notice(failure)) }
             }
@@ -71,29 +78,35 @@ pub(super) async fn show(State(console): State<Console>, uri: Uri) -> Response {
             @if !flags.is_empty() { a.button href="/queue#items" { "Clear" } }
         }
         @match &list {
-            Ok(found) => { (item_list(found, &params, now)) }
+            Ok(found) => { (render_item_list(found, &params, now)) }
             Err(failure) => { (page::error_notice(failure)) }
         }
     };
-    page::respond_below(&console, layout, head, Ok(content))
+    page::page_response_with_head(&console, layout, head, Ok(content))
 }
 
-async fn list(console: &Console, params: &Params, flags: &Flags) -> Result<ItemPage, Failure> {
+async fn fetch_item_page(
+    console: &ConsoleState,
+    params: &FormParams,
+    flags: &FormFlags,
+) -> Result<ItemPage, Failure> {
     let filter = item_filter(&flags.parse::<Filter>()?, None);
-    let after = actions::cursor(params)?;
-    page::with_read_timeout(items::find(
+    let after = actions::parse_after_cursor(params)?;
+    page::with_read_timeout(items::find_item_page(
         &console.client,
         &filter,
         after,
-        PAGE_ITEMS,
-        SEARCH_BUDGET,
+        ITEMS_PER_PAGE,
+        SEARCH_TIME_BUDGET,
     ))
     .await
 }
 
-fn item_list(found: &ItemPage, params: &Params, now: u64) -> Markup {
-    let list_after =
-        |after: &str| page::link("/queue", params, &FILTERS, &[("after", after)]) + "#items";
+fn render_item_list(found: &ItemPage, params: &FormParams, now: u64) -> Markup {
+    let list_after = |after: &str| {
+        page::url_keeping_params("/queue", params, &ITEM_FILTER_FIELDS, &[("after", after)])
+            + "#items"
+    };
     html! {
         @if !found.items.is_empty() {
             (items::table("Items", &found.items, now))
@@ -109,10 +122,10 @@ fn item_list(found: &ItemPage, params: &Params, now: u64) -> Markup {
             }
             @if !found.items.is_empty() {
                 span.grow {}
-                @for action in actions::ALL {
-                    @let verb = words(action).verb;
+                @for action in actions::QUEUE_ACTIONS {
+                    @let verb = action_wording(action).verb;
                     @let more = [("action", verb)];
-                    @let target = page::link("/queue/confirm", params, &FILTERS, &more);
+                    @let target = page::url_keeping_params("/queue/confirm", params, &ITEM_FILTER_FIELDS, &more);
                     a.button.danger[verb == "drop"] href=(target) {
                         (capitalized(verb)) " all matching…"
                     }
@@ -123,7 +136,7 @@ fn item_list(found: &ItemPage, params: &Params, now: u64) -> Markup {
 }
 
 /// Renders the number of queue items in each state, each linked to its listing.
-pub(super) fn totals(summary: &Summary, counted: SummaryCompleteness) -> Markup {
+pub(super) fn render_totals(summary: &QueueSummary, counted: SummaryCompleteness) -> Markup {
     html! {
         div.stats {
             (web::stat("Messages in the queue", &format_number(summary.messages), "/queue#items"))
@@ -140,12 +153,20 @@ pub(super) fn totals(summary: &Summary, counted: SummaryCompleteness) -> Markup 
     }
 }
 
-async fn destinations(console: &Console) -> Result<Markup, Failure> {
-    let (client, admin) = (&console.client, console.client.admin());
+async fn render_destinations(console: &ConsoleState) -> Result<Markup, Failure> {
+    let (client, admin) = (&console.client, console.client.admin_client());
     let everything = ItemFilter::default();
-    let sample = items::find(client, &everything, None, SAMPLE_ITEMS, Duration::ZERO);
+    let sample = items::find_item_page(
+        client,
+        &everything,
+        None,
+        OLDEST_ITEMS_SAMPLED,
+        Duration::ZERO,
+    );
     let (summary, sample) = join(
-        page::with_read_timeout(admin.summary_within(Some(DESTINATIONS_MAX), COUNT_BUDGET)),
+        page::with_read_timeout(
+            admin.queue_summary_with_time_budget(Some(DESTINATIONS_SHOWN_MAX), COUNT_TIME_BUDGET),
+        ),
         page::with_read_timeout(sample),
     )
     .await;
@@ -156,7 +177,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
         // destinations. Use those of the oldest mail instead.
         title = "Destinations of the oldest mail";
         let mut calls = Vec::new();
-        for name in most_frequent(&sample) {
+        for name in most_frequent_destinations(&sample) {
             calls.push(admin.destination_summary(name));
         }
         summary.destinations = page::with_read_timeout(try_join_all(calls)).await?;
@@ -166,7 +187,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
         .retain(|one| one.waiting + one.leased + one.held > 0);
     let mut rows = Vec::new();
     for destination in &summary.destinations {
-        rows.push(destination_row(console, destination, &sample));
+        rows.push(fetch_destination_row(console, destination, &sample));
     }
     let rows = join_all(rows).await;
     let headings = [
@@ -178,7 +199,7 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
         "Held by",
     ];
     Ok(html! {
-        (totals(&summary, counted))
+        (render_totals(&summary, counted))
         @if !rows.is_empty() {
             h2 { (title) }
             (web::table("Destinations", &headings, html! { @for row in &rows { (row) } }))
@@ -187,39 +208,44 @@ async fn destinations(console: &Console) -> Result<Markup, Failure> {
 }
 
 /// The destinations with the most items in the sample, largest first.
-fn most_frequent(sample: &[ItemSummary]) -> Vec<&str> {
+fn most_frequent_destinations(sample: &[ItemSummary]) -> Vec<&str> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for item in sample {
         *counts.entry(item.destination.as_str()).or_default() += 1;
     }
     let mut names: Vec<&str> = counts.keys().copied().collect();
     names.sort_by_key(|name| Reverse(counts[name]));
-    names.truncate(DESTINATIONS_MAX);
+    names.truncate(DESTINATIONS_SHOWN_MAX);
     names
 }
 
-async fn destination_row(
-    console: &Console,
+async fn fetch_destination_row(
+    console: &ConsoleState,
     one: &DestinationSummary,
     sample: &[ItemSummary],
 ) -> Markup {
     let oldest = sample
         .iter()
         .find(|item| item.destination == one.destination);
-    // Tenants may not query the delivery nodes, but the items still have their own reasons.
-    let cause =
-        page::with_read_timeout(why::delay_cause(&console.client, &one.destination, oldest)).await;
-    row(one, oldest, cause.ok(), unix_ms())
+    // Ignore a failure: tenants may not query the delivery nodes, and the row then shows the oldest
+    // item's own reason.
+    let cause = page::with_read_timeout(why::query_delay_cause(
+        &console.client,
+        &one.destination,
+        oldest,
+    ))
+    .await;
+    render_destination_row(one, oldest, cause.ok(), unix_ms())
 }
 
-fn row(
+fn render_destination_row(
     one: &DestinationSummary,
     oldest: Option<&ItemSummary>,
     cause: Option<DelayCause>,
     now: u64,
 ) -> Markup {
     let link = |state: &str| {
-        web::url(
+        web::url_with_query(
             "/queue",
             &[("destination", one.destination.as_str()), ("state", state)],
         ) + "#items"
@@ -231,7 +257,7 @@ fn row(
     html! {
         tr {
             td {
-                a href=(link("")) { (or_fallback(&one.destination, "-")) }
+                a href=(link("")) { (non_empty_or(&one.destination, "-")) }
                 @if !provider.is_empty() && provider != one.destination { small { (provider) } }
             }
             td.num { a href=(link("waiting")) { (format_number(one.waiting)) } }

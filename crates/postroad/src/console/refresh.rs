@@ -8,43 +8,45 @@ use tokio::time::Instant;
 
 /// A query is repeated after this multiple of its own duration. Ten open consoles then keep it
 /// running 2 % of the time, even as separate processes.
-const INTERVAL_FACTOR: u32 = 500;
+const REFRESH_INTERVAL_PER_QUERY_TIME: u32 = 500;
 /// Maximum refresh interval. Older figures would mislead someone watching an incident.
-const INTERVAL_MAX: Duration = Duration::from_secs(120);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_secs(120);
 
 /// Returns whether the request is an auto-refresh by the page's script, rather than a user's
 /// navigation.
-pub(super) fn is_automatic(headers: &HeaderMap) -> bool {
+pub(super) fn is_auto_refresh(headers: &HeaderMap) -> bool {
     headers.contains_key("postroad-refresh")
 }
 
 /// How long to wait before repeating a query that took this long.
-pub(super) fn interval(elapsed: Duration) -> Duration {
-    elapsed.saturating_mul(INTERVAL_FACTOR).min(INTERVAL_MAX)
+pub(super) fn interval_for_query_time(elapsed: Duration) -> Duration {
+    elapsed
+        .saturating_mul(REFRESH_INTERVAL_PER_QUERY_TIME)
+        .min(REFRESH_INTERVAL_MAX)
 }
 
 /// A query's cached result and its expiry time.
-pub(super) struct Cached<T>(Mutex<Option<(T, Instant)>>);
+pub(super) struct CachedQueryResult<T>(Mutex<Option<(T, Instant)>>);
 
-impl<T> Default for Cached<T> {
+impl<T> Default for CachedQueryResult<T> {
     fn default() -> Self {
-        Cached(Mutex::new(None))
+        CachedQueryResult(Mutex::new(None))
     }
 }
 
-impl<T: Clone> Cached<T> {
+impl<T: Clone> CachedQueryResult<T> {
     /// Runs `query`, unless `may_reuse` is set and the last answer has not expired.
     pub(super) async fn get<E>(
         &self,
         may_reuse: bool,
         query: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        if may_reuse && let Some(answer) = self.unexpired() {
+        if may_reuse && let Some(answer) = self.unexpired_result() {
             return Ok(answer);
         }
         let started = Instant::now();
         let answer = query.await;
-        let expires = Instant::now() + interval(started.elapsed());
+        let expires = Instant::now() + interval_for_query_time(started.elapsed());
         // A failure clears the cache, so that the next refresh cannot hide a rejection or an
         // outage.
         let last = answer.as_ref().ok().map(|it| (it.clone(), expires));
@@ -52,7 +54,7 @@ impl<T: Clone> Cached<T> {
         answer
     }
 
-    fn unexpired(&self) -> Option<T> {
+    fn unexpired_result(&self) -> Option<T> {
         let last = self.0.lock();
         let (answer, expires) = last.as_ref()?;
         (Instant::now() < *expires).then(|| answer.clone())
@@ -68,7 +70,7 @@ mod tests {
     #[tokio::test]
     async fn only_automatic_refresh_uses_unexpired_cache() {
         let answer = |number: u32| ready(Ok::<u32, ()>(number));
-        let cached = |expires: Instant| Cached(Mutex::new(Some((1, expires))));
+        let cached = |expires: Instant| CachedQueryResult(Mutex::new(Some((1, expires))));
         let fresh = cached(Instant::now() + Duration::from_secs(3_600));
         assert_eq!(fresh.get(true, answer(2)).await, Ok(1));
         assert_eq!(fresh.get(false, answer(2)).await, Ok(2));
@@ -77,7 +79,13 @@ mod tests {
         assert_eq!(refused.get(true, answer(2)).await, Ok(2));
         assert_eq!(fresh.0.lock().map(|(last, _)| last), Some(2));
         assert_eq!(cached(Instant::now()).get(true, answer(2)).await, Ok(2));
-        assert_eq!(interval(Duration::from_millis(100)).as_secs(), 50);
-        assert_eq!(interval(Duration::from_secs(4)), INTERVAL_MAX);
+        assert_eq!(
+            interval_for_query_time(Duration::from_millis(100)).as_secs(),
+            50
+        );
+        assert_eq!(
+            interval_for_query_time(Duration::from_secs(4)),
+            REFRESH_INTERVAL_MAX
+        );
     }
 }

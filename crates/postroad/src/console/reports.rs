@@ -7,60 +7,61 @@ use axum::extract::State;
 use axum::http::{StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use events::{Counts, Dimension, Kind, ReportQuery, Table};
+use events::{EventCounts, EventKind, ReportDimension, ReportQuery, ReportTable};
 use maud::{Markup, html};
-use suppression::{DAY_MS, format_time};
-use web::{Page, Params, Tone};
+use suppression::{DAY_MS, format_rfc3339};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
-use super::page::{respond, shell_quote, with_read_timeout};
-use crate::admin::history::{report, time_span};
+use super::ConsoleState;
+use super::page::{page_response, shell_quote, with_read_timeout};
+use crate::admin::history::{report, time_range_unix_ms};
 use crate::failure::Failure;
-use crate::settings::Moment;
+use crate::settings::TimeArgument;
 
 /// Maximum rows requested per report: enough for 40 days by hour.
-const ROWS_MAX: usize = 1_000;
-const SINCE_DEFAULT: &str = "7d";
+const REPORT_ROWS_MAX: usize = 1_000;
+const DEFAULT_SINCE_PARAM: &str = "7d";
 const HOUR_MS: u64 = 3_600_000;
 /// The query fields, which are named like the command's flags.
-const FIELDS: [&str; 6] = ["by", "since", "until", "domain", "tenant", "class"];
+const REPORT_FORM_FIELDS: [&str; 6] = ["by", "since", "until", "domain", "tenant", "class"];
 
-const DELIVERED: &[Kind] = &[Kind::Delivered, Kind::Relayed];
-const BOUNCED: &[Kind] = &[Kind::Bounced, Kind::Expired];
-const COLUMNS: [(&str, &[Kind]); 7] = [
-    ("Accepted", &[Kind::Accepted]),
-    ("Delivered", DELIVERED),
-    ("Deferred", &[Kind::Deferred]),
-    ("Bounced", BOUNCED),
-    ("Late bounces", &[Kind::LateBounce]),
-    ("Suppressed", &[Kind::Suppressed]),
-    ("Complaints", &[Kind::Complained]),
+const DELIVERED_KINDS: &[EventKind] = &[EventKind::Delivered, EventKind::Relayed];
+const BOUNCED_KINDS: &[EventKind] = &[EventKind::Bounced, EventKind::Expired];
+const COUNT_COLUMNS: [(&str, &[EventKind]); 7] = [
+    ("Accepted", &[EventKind::Accepted]),
+    ("Delivered", DELIVERED_KINDS),
+    ("Deferred", &[EventKind::Deferred]),
+    ("Bounced", BOUNCED_KINDS),
+    ("Late bounces", &[EventKind::LateBounce]),
+    ("Suppressed", &[EventKind::Suppressed]),
+    ("Complaints", &[EventKind::Complained]),
 ];
 
-pub(super) fn routes() -> Router<Console> {
+pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()
-        .route("/reports", get(show))
-        .route("/reports.csv", get(download))
+        .route("/reports", get(show_report))
+        .route("/reports.csv", get(download_csv))
 }
 
-async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
-    let page = Page::new("Reports", "/reports").command(command(&params));
+async fn show_report(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
+    let page = Page::new("Reports", "/reports").command(equivalent_cli_command(&params));
     match fetch_report(&console, &params).await {
         Ok((query, table)) => {
-            let content = html! { (filters(&params)) (render_report(&params, &query, &table)) };
-            respond(&console, page, Ok(content))
+            let content =
+                html! { (render_filter_form(&params)) (render_report(&params, &query, &table)) };
+            page_response(&console, page, Ok(content))
         }
         Err(Failure::Usage(text)) => {
-            let content = html! { (filters(&params)) (web::notice(Tone::Bad, html! { (text) })) };
-            respond(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
+            let content = html! { (render_filter_form(&params)) (web::notice(StatusTone::Bad, html! { (text) })) };
+            page_response(&console, page.status(StatusCode::BAD_REQUEST), Ok(content))
         }
-        Err(failure) => respond(&console, page, Err(failure)),
+        Err(failure) => page_response(&console, page, Err(failure)),
     }
 }
 
-async fn download(State(console): State<Console>, uri: Uri) -> Response {
-    let result = fetch_report(&console, &Params::from_uri(&uri)).await;
+async fn download_csv(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let result = fetch_report(&console, &FormParams::from_uri(&uri)).await;
     let csv = result.and_then(|(query, table)| {
         report::to_csv(&query.group_by, &table).map_err(Failure::failed)
     });
@@ -73,24 +74,30 @@ async fn download(State(console): State<Console>, uri: Uri) -> Response {
     ];
     match csv {
         Ok(csv) => (headers, csv).into_response(),
-        Err(failure) => respond(&console, Page::new("Reports", "/reports"), Err(failure)),
+        Err(failure) => page_response(&console, Page::new("Reports", "/reports"), Err(failure)),
     }
 }
 
-async fn fetch_report(console: &Console, params: &Params) -> Result<(ReportQuery, Table), Failure> {
+async fn fetch_report(
+    console: &ConsoleState,
+    params: &FormParams,
+) -> Result<(ReportQuery, ReportTable), Failure> {
     let query = parse_query(params)?;
-    let mut table = with_read_timeout(console.client.history().report(&query)).await?;
+    let mut table = with_read_timeout(console.client.history().aggregate_events(&query)).await?;
     report::sort_by_time(&query.group_by, &mut table);
     Ok((query, table))
 }
 
 /// Builds the report query from the form fields. The query has exactly one dimension.
-fn parse_query(params: &Params) -> Result<ReportQuery, Failure> {
-    let moment = |text: &str| text.parse::<Moment>().map_err(Failure::usage);
-    let since = moment(params.get("since").unwrap_or(SINCE_DEFAULT))?;
+fn parse_query(params: &FormParams) -> Result<ReportQuery, Failure> {
+    let moment = |text: &str| text.parse::<TimeArgument>().map_err(Failure::usage);
+    let since = moment(params.get("since").unwrap_or(DEFAULT_SINCE_PARAM))?;
     let until = params.get("until").map(moment).transpose()?;
-    let (since_ms, until_ms) = time_span(Some(since), until)?;
-    let by = params.get("by").unwrap_or("domain").parse::<Dimension>();
+    let (since_ms, until_ms) = time_range_unix_ms(Some(since), until)?;
+    let by = params
+        .get("by")
+        .unwrap_or("domain")
+        .parse::<ReportDimension>();
     let domain = params.get("domain");
     let domain = domain.map(|text| resource::parse_domain(text.trim_start_matches('@')));
     Ok(ReportQuery {
@@ -100,13 +107,13 @@ fn parse_query(params: &Params) -> Result<ReportQuery, Failure> {
         class: params.get("class").map(str::to_owned),
         since_ms,
         until_ms,
-        top: ROWS_MAX,
+        top: REPORT_ROWS_MAX,
     })
 }
 
-fn command(params: &Params) -> String {
+fn equivalent_cli_command(params: &FormParams) -> String {
     let mut command = "postroad report".to_owned();
-    for name in FIELDS {
+    for name in REPORT_FORM_FIELDS {
         if let Some(value) = params.get(name) {
             command += &format!(" --{name} {}", shell_quote(value));
         }
@@ -115,24 +122,24 @@ fn command(params: &Params) -> String {
 }
 
 /// Returns this report's URL with a different path or grouping.
-fn link(path: &str, params: &Params, by: Dimension) -> String {
-    let mut fields = FIELDS.map(|name| (name, params.get(name).unwrap_or_default()));
+fn report_url(path: &str, params: &FormParams, by: ReportDimension) -> String {
+    let mut fields = REPORT_FORM_FIELDS.map(|name| (name, params.get(name).unwrap_or_default()));
     fields[0].1 = by.as_str();
-    web::url(path, &fields)
+    web::url_with_query(path, &fields)
 }
 
-fn title(by: Dimension) -> &'static str {
+fn dimension_title(by: ReportDimension) -> &'static str {
     match by {
-        Dimension::Domain => "Domain",
-        Dimension::Tenant => "Tenant",
-        Dimension::Class => "Class",
-        Dimension::Day => "Day",
-        Dimension::Hour => "Hour",
+        ReportDimension::Domain => "Domain",
+        ReportDimension::Tenant => "Tenant",
+        ReportDimension::Class => "Class",
+        ReportDimension::Day => "Day",
+        ReportDimension::Hour => "Hour",
     }
 }
 
-fn filters(params: &Params) -> Markup {
-    let since = params.get("since").unwrap_or(SINCE_DEFAULT);
+fn render_filter_form(params: &FormParams) -> Markup {
+    let since = params.get("since").unwrap_or(DEFAULT_SINCE_PARAM);
     html! {
         form.toolbar method="get" action="/reports" {
             input type="hidden" name="by" value=[params.get("by")];
@@ -150,7 +157,7 @@ fn filters(params: &Params) -> Markup {
 
 /// The Messages page filters that select the events counted in a report cell.
 #[derive(Clone)]
-struct Selection {
+struct EventSelection {
     domain: String,
     tenant: String,
     class: String,
@@ -158,11 +165,11 @@ struct Selection {
     until_ms: Option<u64>,
 }
 
-impl Selection {
+impl EventSelection {
     /// Builds the filters for a whole report. The time span comes from `table`, because a report
     /// widens the requested span to whole hours.
-    fn from_report(query: &ReportQuery, table: &Table) -> Selection {
-        Selection {
+    fn from_report(query: &ReportQuery, table: &ReportTable) -> EventSelection {
+        EventSelection {
             domain: query.domain.clone().unwrap_or_default(),
             tenant: query.tenant.clone().unwrap_or_default(),
             class: query.class.clone().unwrap_or_default(),
@@ -171,15 +178,15 @@ impl Selection {
         }
     }
 
-    fn for_row(&self, by: Dimension, key: &str) -> Selection {
+    fn for_row(&self, by: ReportDimension, key: &str) -> EventSelection {
         let mut row = self.clone();
         match by {
-            Dimension::Domain => row.domain = key.to_owned(),
-            Dimension::Tenant => row.tenant = key.to_owned(),
-            Dimension::Class => row.class = key.to_owned(),
-            Dimension::Day | Dimension::Hour => {
-                if let Ok(Moment::At(start)) = key.parse::<Moment>() {
-                    let length = if by == Dimension::Day {
+            ReportDimension::Domain => row.domain = key.to_owned(),
+            ReportDimension::Tenant => row.tenant = key.to_owned(),
+            ReportDimension::Class => row.class = key.to_owned(),
+            ReportDimension::Day | ReportDimension::Hour => {
+                if let Ok(TimeArgument::At(start)) = key.parse::<TimeArgument>() {
+                    let length = if by == ReportDimension::Day {
                         DAY_MS
                     } else {
                         HOUR_MS
@@ -192,10 +199,10 @@ impl Selection {
         row
     }
 
-    fn link(&self, kinds: &[Kind]) -> String {
+    fn messages_page_url(&self, kinds: &[EventKind]) -> String {
         let names: Vec<&str> = kinds.iter().map(|kind| kind.as_str()).collect();
-        let (result, since) = (names.join(","), format_time(self.since_ms));
-        let until = self.until_ms.map(format_time).unwrap_or_default();
+        let (result, since) = (names.join(","), format_rfc3339(self.since_ms));
+        let until = self.until_ms.map(format_rfc3339).unwrap_or_default();
         let fields = [
             ("result", result.as_str()),
             ("domain", self.domain.as_str()),
@@ -204,15 +211,15 @@ impl Selection {
             ("since", since.as_str()),
             ("until", until.as_str()),
         ];
-        web::url("/messages", &fields)
+        web::url_with_query("/messages", &fields)
     }
 }
 
-fn sum(counts: &Counts, kinds: &[Kind]) -> u64 {
-    kinds.iter().map(|kind| counts.by_kind(*kind)).sum()
+fn count_events_of_kinds(counts: &EventCounts, kinds: &[EventKind]) -> u64 {
+    kinds.iter().map(|kind| counts.count_for_kind(*kind)).sum()
 }
 
-fn percent(part: u64, whole: u64) -> String {
+fn format_percent(part: u64, whole: u64) -> String {
     if whole == 0 {
         return "-".to_owned();
     }
@@ -221,55 +228,64 @@ fn percent(part: u64, whole: u64) -> String {
 
 /// Formats bounces as a percentage of bounced plus delivered mail. Waiting mail is excluded, so
 /// that a backlog does not lower the rate.
-fn bounce_rate(counts: &Counts) -> String {
-    let bounced = sum(counts, BOUNCED);
-    percent(bounced, bounced + sum(counts, DELIVERED))
+fn format_bounce_rate(counts: &EventCounts) -> String {
+    let bounced = count_events_of_kinds(counts, BOUNCED_KINDS);
+    format_percent(
+        bounced,
+        bounced + count_events_of_kinds(counts, DELIVERED_KINDS),
+    )
 }
 
-fn render_report(params: &Params, query: &ReportQuery, table: &Table) -> Markup {
-    let (all, total) = (Selection::from_report(query, table), &table.total);
-    let notes = report::notes(query, table);
+fn render_report(params: &FormParams, query: &ReportQuery, table: &ReportTable) -> Markup {
+    let (all, total) = (EventSelection::from_report(query, table), &table.total);
+    let notes = report::missing_data_notes(query, table);
     html! {
-        @for note in notes.lines() { (web::notice(Tone::Warn, html! { (note) })) }
-        @if total.events() == 0 {
+        @for note in notes.lines() { (web::notice(StatusTone::Warn, html! { (note) })) }
+        @if total.total_events() == 0 {
             (web::empty("No mail in this period", html! {
                 "Choose an earlier start, such as " code { "30d" } ", or remove a filter."
             }))
         } @else {
             div.stats {
-                @for (name, kinds) in &COLUMNS[..4] {
-                    (web::stat(name, &web::format_number(sum(total, kinds)), &all.link(kinds)))
+                @for (name, kinds) in &COUNT_COLUMNS[..4] {
+                    (web::stat(name, &web::format_number(count_events_of_kinds(total, kinds)), &all.messages_page_url(kinds)))
                 }
-                (web::stat("Bounce rate", &bounce_rate(total), &all.link(BOUNCED)))
-                (web::stat("Median delay", &report::format_latency_percentile(total, 50.0), &all.link(DELIVERED)))
+                (web::stat("Bounce rate", &format_bounce_rate(total), &all.messages_page_url(BOUNCED_KINDS)))
+                (web::stat("Median delay", &report::format_latency_percentile(total, 50.0), &all.messages_page_url(DELIVERED_KINDS)))
             }
-            (breakdown(params, query.group_by[0], table, &all))
+            (render_breakdown_table(params, query.group_by[0], table, &all))
             h2 { "Bounce reasons" }
-            (reasons(total, &all))
+            (render_bounce_reasons(total, &all))
         }
     }
 }
 
-fn breakdown(params: &Params, by: Dimension, table: &Table, all: &Selection) -> Markup {
+fn render_breakdown_table(
+    params: &FormParams,
+    by: ReportDimension,
+    table: &ReportTable,
+    all: &EventSelection,
+) -> Markup {
     let mut rows: Vec<_> = table.rows.iter().collect();
-    if matches!(by, Dimension::Day | Dimension::Hour) {
+    if matches!(by, ReportDimension::Day | ReportDimension::Hour) {
         rows.reverse();
     }
-    let (shown, pager) = paging::paged(&rows, params, "page", &link("/reports", params, by));
-    let counted = COLUMNS.map(|(name, _)| format!(">{name}"));
-    let mut headings = vec![title(by)];
+    let (shown, pager) =
+        paging::paginate_rows(&rows, params, "page", &report_url("/reports", params, by));
+    let counted = COUNT_COLUMNS.map(|(name, _)| format!(">{name}"));
+    let mut headings = vec![dimension_title(by)];
     headings.extend(counted.iter().map(String::as_str));
     headings.extend([">Bounce rate", ">Median", ">95th pct."]);
     let body = html! {
         @for entry in shown {
-            (row(by, entry.0.first().map_or("", String::as_str), &entry.1, all))
+            (render_report_row(by, entry.0.first().map_or("", String::as_str), &entry.1, all))
         }
     };
     html! {
         nav.tabs aria-label="Group by" {
-            @for one in Dimension::ALL {
+            @for one in ReportDimension::ALL {
                 @let current = (one == by).then_some("page");
-                a href=(link("/reports", params, one)) aria-current=[current] { (title(one)) }
+                a href=(report_url("/reports", params, one)) aria-current=[current] { (dimension_title(one)) }
             }
         }
         (web::table("Report", &headings, body))
@@ -278,35 +294,40 @@ fn breakdown(params: &Params, by: Dimension, table: &Table, all: &Selection) -> 
             "Figures count recipients, and times are in UTC. Bounced includes expired mail. "
             "The median and the 95th percentile measure the delay from acceptance to delivery."
         }
-        p { a.button href=(link("/reports.csv", params, by)) { "Download CSV" } }
+        p { a.button href=(report_url("/reports.csv", params, by)) { "Download CSV" } }
     }
 }
 
-fn row(by: Dimension, key: &str, counts: &Counts, all: &Selection) -> Markup {
+fn render_report_row(
+    by: ReportDimension,
+    key: &str,
+    counts: &EventCounts,
+    all: &EventSelection,
+) -> Markup {
     let selection = all.for_row(by, key);
     html! {
         tr {
             td { @if key.is_empty() { span.muted { "none" } } @else { (key) } }
-            @for (_, kinds) in COLUMNS {
-                @let count = sum(counts, kinds);
+            @for (_, kinds) in COUNT_COLUMNS {
+                @let count = count_events_of_kinds(counts, kinds);
                 td.num {
                     // Do not link a row with an empty key, because no filter selects those events.
                     @if count == 0 || key.is_empty() {
                         span.muted { (web::format_number(count)) }
                     } @else {
-                        a href=(selection.link(kinds)) { (web::format_number(count)) }
+                        a href=(selection.messages_page_url(kinds)) { (web::format_number(count)) }
                     }
                 }
             }
-            td.num { (bounce_rate(counts)) }
+            td.num { (format_bounce_rate(counts)) }
             td.num { (report::format_latency_percentile(counts, 50.0)) }
             td.num { (report::format_latency_percentile(counts, 95.0)) }
         }
     }
 }
 
-fn reasons(total: &Counts, all: &Selection) -> Markup {
-    let reasons = report::top_reasons(total);
+fn render_bounce_reasons(total: &EventCounts, all: &EventSelection) -> Markup {
+    let reasons = report::bounce_reasons_by_frequency(total);
     if reasons.is_empty() {
         return web::empty(
             "No bounces",
@@ -315,17 +336,17 @@ fn reasons(total: &Counts, all: &Selection) -> Markup {
     }
     let rows = html! {
         @for reason in reasons {
-            @let count = total.bounced(reason);
+            @let count = total.bounces_with_reason(reason);
             tr {
                 td { (reason.to_string().replace('_', " ")) }
                 td.num { (web::format_number(count)) }
-                td.num { (percent(count, total.by_kind(Kind::Bounced))) }
+                td.num { (format_percent(count, total.count_for_kind(EventKind::Bounced))) }
             }
         }
     };
     html! {
         (web::table("Bounce reasons", &["Reason", ">Recipients", ">Share"], rows))
-        p { a href=(all.link(&[Kind::Bounced])) { "Show the bounces with their replies" } }
+        p { a href=(all.messages_page_url(&[EventKind::Bounced])) { "Show the bounces with their replies" } }
     }
 }
 
@@ -333,30 +354,35 @@ fn reasons(total: &Counts, all: &Selection) -> Markup {
 mod tests {
     use super::*;
 
-    fn query(text: &str) -> Result<ReportQuery, Failure> {
-        parse_query(&Params::parse(text.as_bytes()))
+    fn parse_query_string(text: &str) -> Result<ReportQuery, Failure> {
+        parse_query(&FormParams::parse(text.as_bytes()))
     }
 
     #[test]
     fn a_query_is_checked_and_bounded() {
-        let result = query("by=day&domain=@Shop.Example&tenant=").unwrap();
-        assert_eq!(result.group_by, [Dimension::Day]);
+        let result = parse_query_string("by=day&domain=@Shop.Example&tenant=").unwrap();
+        assert_eq!(result.group_by, [ReportDimension::Day]);
         assert_eq!(result.domain.as_deref(), Some("shop.example"));
-        assert_eq!((result.tenant, result.top), (None, ROWS_MAX));
+        assert_eq!((result.tenant, result.top), (None, REPORT_ROWS_MAX));
         for wrong in ["by=colour", "since=soon", "since=1d&until=2d", "domain=a+b"] {
-            assert!(matches!(query(wrong), Err(Failure::Usage(_))), "{wrong}");
+            assert!(
+                matches!(parse_query_string(wrong), Err(Failure::Usage(_))),
+                "{wrong}"
+            );
         }
     }
 
     #[test]
     fn day_row_link_is_clamped_to_report_span() {
-        let table = Table {
+        let table = ReportTable {
             since_ms: DAY_MS + HOUR_MS,
-            ..Table::default()
+            ..ReportTable::default()
         };
-        let all = Selection::from_report(&query("class=bulk").unwrap(), &table);
-        let link = all.for_row(Dimension::Day, "1970-01-02").link(BOUNCED);
-        let params = Params::from_uri(&link.parse().unwrap());
+        let all = EventSelection::from_report(&parse_query_string("class=bulk").unwrap(), &table);
+        let link = all
+            .for_row(ReportDimension::Day, "1970-01-02")
+            .messages_page_url(BOUNCED_KINDS);
+        let params = FormParams::from_uri(&link.parse().unwrap());
         assert_eq!(
             ["result", "class", "since", "until"].map(|name| params.get(name).unwrap()),
             [

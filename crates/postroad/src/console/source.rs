@@ -7,14 +7,14 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use rpc::CallError;
-use web::{Page, Params};
+use web::{FormParams, Page};
 
-use super::{Console, page};
-use crate::admin::actor;
+use super::{ConsoleState, page};
+use crate::admin::admin_user_name;
 use crate::admin::queue::content::ContentStream;
 use crate::settings::MessageSelector;
 
-pub(super) fn links(id: &str) -> Markup {
+pub(super) fn render_source_links(id: &str) -> Markup {
     html! {
         p {
             a.button href={ "/messages/" (id) "/source" } { "View source" } " "
@@ -24,25 +24,30 @@ pub(super) fn links(id: &str) -> Markup {
     }
 }
 
-pub(super) async fn show(
-    State(console): State<Console>,
+pub(super) async fn show_source(
+    State(console): State<ConsoleState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Response {
     let layout = Page::new("Message source", "/messages");
     let Ok(MessageSelector { message, .. }) = id.parse::<MessageSelector>() else {
-        return not_queued(&console, layout);
+        return not_queued_response(&console, layout);
     };
     let layout = layout.command(format!("postroad queue show {message} --content"));
-    let reader = match page::with_read_timeout(console.client.read_content(message, actor())).await
+    let reader = match page::with_read_timeout(
+        console
+            .client
+            .open_message_reader(message, admin_user_name()),
+    )
+    .await
     {
         Ok(Some(reader)) => reader,
-        Ok(None) => return not_queued(&console, layout),
-        Err(failure) => return page::respond(&console, layout, Err(failure)),
+        Ok(None) => return not_queued_response(&console, layout),
+        Err(failure) => return page::page_response(&console, layout, Err(failure)),
     };
-    if Params::from_uri(&uri).get("download").is_none() {
+    if FormParams::from_uri(&uri).get("download").is_none() {
         let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8")];
-        return (headers, body(ContentStream::new(reader, true))).into_response();
+        return (headers, streaming_body(ContentStream::new(reader, true))).into_response();
     }
     let disposition = format!("attachment; filename=\"{message}.eml\"");
     let headers = [
@@ -50,22 +55,24 @@ pub(super) async fn show(
         (header::CONTENT_DISPOSITION, disposition),
         (header::CONTENT_LENGTH, reader.size().to_string()),
     ];
-    (headers, body(ContentStream::new(reader, false))).into_response()
+    (headers, streaming_body(ContentStream::new(reader, false))).into_response()
 }
 
 /// Streams the source. An error aborts the response, so that a browser does not treat a partial
 /// message as complete.
-fn body(source: ContentStream) -> Body {
-    Body::from_stream(futures::stream::try_unfold(source, advance))
+fn streaming_body(source: ContentStream) -> Body {
+    Body::from_stream(futures::stream::try_unfold(source, read_next_chunk))
 }
 
-async fn advance(mut source: ContentStream) -> Result<Option<(Bytes, ContentStream)>, CallError> {
-    let chunk = source.chunk().await?;
+async fn read_next_chunk(
+    mut source: ContentStream,
+) -> Result<Option<(Bytes, ContentStream)>, CallError> {
+    let chunk = source.next_chunk().await?;
     Ok(chunk.map(|chunk| (chunk, source)))
 }
 
-fn not_queued(console: &Console, layout: Page) -> Response {
+fn not_queued_response(console: &ConsoleState, layout: Page) -> Response {
     let hint = html! { "The content of a message is kept only while it waits." };
     let content = web::empty("This message is not in the queue.", hint);
-    page::respond(console, layout.status(StatusCode::NOT_FOUND), Ok(content))
+    page::page_response(console, layout.status(StatusCode::NOT_FOUND), Ok(content))
 }

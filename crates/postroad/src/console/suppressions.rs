@@ -8,49 +8,54 @@ use axum::http::{StatusCode, Uri};
 use axum::response::Response;
 use axum::routing::{get, post};
 use maud::{Markup, html};
-use suppression::{Cause, Entry, SuppressionTable, normalize_address, normalize_tenant};
+use suppression::{
+    SuppressionCause, SuppressionEntry, SuppressionTable, normalize_address, normalize_tenant,
+};
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use super::Console;
-use super::page::{respond, shell_quote, with_read_timeout};
-use super::reports::paging::PAGE_ROWS;
-use crate::admin::suppress::own_tenant;
+use super::ConsoleState;
+use super::page::{page_response, shell_quote, with_read_timeout};
+use super::reports::paging::ROWS_PER_PAGE;
+use crate::admin::suppress::tenant_restriction;
 use crate::failure::Failure;
 
 /// Maximum records per shard scanned for one search page. Mail processing waits during the scan.
-const SCAN_RECORDS: u32 = 2_000;
+const RECORDS_SCANNED_PER_SHARD_MAX: u32 = 2_000;
 
-pub(super) fn routes() -> Router<Console> {
+pub(super) fn routes() -> Router<ConsoleState> {
     Router::new()
-        .route("/suppressions", get(list))
-        .route("/suppressions/add", get(change::add_form).post(change::add))
+        .route("/suppressions", get(show_suppressions))
+        .route(
+            "/suppressions/add",
+            get(change::show_add_form).post(change::handle_add_form),
+        )
         .route(
             "/suppressions/import",
-            get(change::import_form).post(change::import),
+            get(change::show_import_form).post(change::handle_import_form),
         )
         .route("/suppressions/remove", post(change::remove))
 }
 
 /// The criteria of a suppression search.
-struct Search {
+struct SuppressionSearch {
     /// The tenant whose list is searched, or `None` for all tenants.
     tenant: Option<String>,
-    cause: Option<Cause>,
+    cause: Option<SuppressionCause>,
     /// A part of an address, or `@DOMAIN`, in lower case.
     text: String,
     /// The normalized search text, if it is a complete address.
     address: Option<String>,
 }
 
-impl Search {
-    fn from_params(params: &Params, own: Option<&str>) -> Result<Search, Failure> {
+impl SuppressionSearch {
+    fn from_params(params: &FormParams, own: Option<&str>) -> Result<SuppressionSearch, Failure> {
         let mut text = params.get("q").unwrap_or_default().to_lowercase();
         if let Some(Ok(domain)) = text.strip_prefix('@').map(resource::parse_domain) {
             text = format!("@{domain}");
         }
         let tenant = own.or(params.get("tenant")).map(normalize_tenant);
-        Ok(Search {
+        Ok(SuppressionSearch {
             tenant: tenant
                 .transpose()
                 .map_err(|error| Failure::Usage(error.to_string()))?,
@@ -60,9 +65,9 @@ impl Search {
         })
     }
 
-    fn matches(&self, entry: &Entry) -> bool {
+    fn matches(&self, entry: &SuppressionEntry) -> bool {
         let has_text = match &self.address {
-            Some(address) => entry.covers(address),
+            Some(address) => entry.suppresses_address(address),
             None if self.text.starts_with('@') => entry.address.ends_with(&self.text),
             None => entry.address.contains(&self.text),
         };
@@ -75,28 +80,32 @@ impl Search {
 
     /// Filters the scanned entries down to one page of matches, and returns it with the cursor of
     /// the next page.
-    fn page(&self, mut entries: Vec<Entry>, has_more: bool) -> (Vec<Entry>, Option<String>) {
-        let cursor = |entry: &Entry| format!("{}/{}", entry.tenant, entry.address);
+    fn select_page(
+        &self,
+        mut entries: Vec<SuppressionEntry>,
+        has_more: bool,
+    ) -> (Vec<SuppressionEntry>, Option<String>) {
+        let cursor = |entry: &SuppressionEntry| format!("{}/{}", entry.tenant, entry.address);
         let mut next = entries.last().filter(|_| has_more).map(cursor);
         entries.retain(|entry| self.matches(entry));
-        if entries.len() > PAGE_ROWS {
-            entries.truncate(PAGE_ROWS);
+        if entries.len() > ROWS_PER_PAGE {
+            entries.truncate(ROWS_PER_PAGE);
             next = entries.last().map(cursor);
         }
         (entries, next)
     }
 
-    fn link(&self, after: &str) -> String {
+    fn page_url(&self, after: &str) -> String {
         let fields = [
             ("q", self.text.as_str()),
             ("tenant", self.tenant.as_deref().unwrap_or_default()),
-            ("cause", self.cause.map_or("", Cause::as_str)),
+            ("cause", self.cause.map_or("", SuppressionCause::as_str)),
             ("after", after),
         ];
-        web::url("/suppressions", &fields)
+        web::url_with_query("/suppressions", &fields)
     }
 
-    fn command(&self) -> String {
+    fn equivalent_cli_command(&self) -> String {
         let mut command = match &self.tenant {
             Some(tenant) => format!("postroad suppress list --tenant {}", shell_quote(tenant)),
             None => "postroad suppress list --all-tenants".to_owned(),
@@ -113,65 +122,69 @@ impl Search {
     }
 }
 
-async fn find(
-    console: &Console,
-    search: &Search,
+async fn find_entries(
+    console: &ConsoleState,
+    search: &SuppressionSearch,
     after: Option<&str>,
-) -> Result<(Vec<Entry>, Option<String>), Failure> {
+) -> Result<(Vec<SuppressionEntry>, Option<String>), Failure> {
     let lists = SuppressionTable::open(&console.client).await?;
     let tenant = search.tenant.as_deref();
     if let (Some(tenant), Some(address)) = (tenant, &search.address) {
-        let entries = lists.covering(tenant, address).await?;
-        return Ok(search.page(entries, false));
+        let entries = lists.entries_covering_address(tenant, address).await?;
+        return Ok(search.select_page(entries, false));
     }
     let per_shard = if search.is_filtered() {
-        SCAN_RECORDS
+        RECORDS_SCANNED_PER_SHARD_MAX
     } else {
-        PAGE_ROWS as u32 + 1
+        ROWS_PER_PAGE as u32 + 1
     };
     let after = after.and_then(|cursor| cursor.split_once('/'));
-    let (entries, has_more) = lists.page(tenant, after, per_shard).await?;
-    Ok(search.page(entries, has_more))
+    let (entries, has_more) = lists.list_page(tenant, after, per_shard).await?;
+    Ok(search.select_page(entries, has_more))
 }
 
-async fn list(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
-    let own = own_tenant(&console.client);
+async fn show_suppressions(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
+    let own = tenant_restriction(&console.client);
     let page = Page::new("Suppressions", "/suppressions");
     let form = search_form(&params, own.is_none());
-    let search = match Search::from_params(&params, own.as_deref()) {
+    let search = match SuppressionSearch::from_params(&params, own.as_deref()) {
         Ok(search) => search,
         Err(failure) => {
             let content =
-                html! { (form) (web::notice(Tone::Bad, html! { (failure.to_string()) })) };
-            return respond(&console, page.status(StatusCode::BAD_REQUEST), Ok(content));
+                html! { (form) (web::notice(StatusTone::Bad, html! { (failure.to_string()) })) };
+            return page_response(&console, page.status(StatusCode::BAD_REQUEST), Ok(content));
         }
     };
     let after = params.get("after");
-    let found = with_read_timeout(find(&console, &search, after)).await;
+    let found = with_read_timeout(find_entries(&console, &search, after)).await;
     let content = found.map(|(entries, next)| {
         html! {
             (change::outcome_notice(&params))
             (form)
             @if entries.is_empty() {
-                (nothing_found(&search, after.is_some(), next.is_some()))
+                (render_no_results(&search, after.is_some(), next.is_some()))
             } @else {
                 (entry_table(&entries))
             }
             div.toolbar {
-                @if after.is_some() { a.button href=(search.link("")) { "First page" } }
+                @if after.is_some() { a.button href=(search.page_url("")) { "First page" } }
                 @if let Some(next) = &next {
-                    a.button href=(search.link(next)) {
-                        @if entries.len() < PAGE_ROWS { "Continue searching" } @else { "Next" }
+                    a.button href=(search.page_url(next)) {
+                        @if entries.len() < ROWS_PER_PAGE { "Continue searching" } @else { "Next" }
                     }
                 }
             }
         }
     });
-    respond(&console, page.command(search.command()), content)
+    page_response(
+        &console,
+        page.command(search.equivalent_cli_command()),
+        content,
+    )
 }
 
-fn search_form(params: &Params, chooses_tenant: bool) -> Markup {
+fn search_form(params: &FormParams, chooses_tenant: bool) -> Markup {
     let tenant = params.get("tenant");
     let of_tenant = [("tenant", tenant.unwrap_or_default())];
     html! {
@@ -188,13 +201,13 @@ fn search_form(params: &Params, chooses_tenant: bool) -> Markup {
                 select name="cause" { option value="" { "any" } (change::cause_options(params)) }
             }
             button.primary { "Search" }
-            a.button href=(web::url("/suppressions/add", &of_tenant)) { "Add" }
-            a.button href=(web::url("/suppressions/import", &of_tenant)) { "Import" }
+            a.button href=(web::url_with_query("/suppressions/add", &of_tenant)) { "Add" }
+            a.button href=(web::url_with_query("/suppressions/import", &of_tenant)) { "Import" }
         }
     }
 }
 
-fn nothing_found(search: &Search, is_continued: bool, has_more: bool) -> Markup {
+fn render_no_results(search: &SuppressionSearch, is_continued: bool, has_more: bool) -> Markup {
     let (title, hint) = if has_more {
         (
             "No match in this part of the list",
@@ -216,19 +229,19 @@ fn nothing_found(search: &Search, is_continued: bool, has_more: bool) -> Markup 
     web::empty(title, html! { (hint) })
 }
 
-fn entry_table(entries: &[Entry]) -> Markup {
+fn entry_table(entries: &[SuppressionEntry]) -> Markup {
     let now = unix_ms();
-    let rows = html! { @for entry in entries { (row(entry, now)) } };
+    let rows = html! { @for entry in entries { (render_entry_row(entry, now)) } };
     let headings = [
         "Address", "Tenant", "Cause", "Source", "Added", "Expires", "Action",
     ];
     web::table("Suppressed addresses", &headings, rows)
 }
 
-fn row(entry: &Entry, now: u64) -> Markup {
+fn render_entry_row(entry: &SuppressionEntry, now: u64) -> Markup {
     let tone = match entry.cause {
-        Cause::Bounce | Cause::Complaint => Tone::Bad,
-        Cause::Manual | Cause::Unsubscribe => Tone::Neutral,
+        SuppressionCause::Bounce | SuppressionCause::Complaint => StatusTone::Bad,
+        SuppressionCause::Manual | SuppressionCause::Unsubscribe => StatusTone::Neutral,
     };
     let (address, tenant) = (entry.address.as_str(), entry.tenant.as_str());
     let field = match address.strip_prefix("*@") {
@@ -237,7 +250,7 @@ fn row(entry: &Entry, now: u64) -> Markup {
     };
     html! {
         tr {
-            td { a href=(web::url("/messages", &[field, ("tenant", tenant)])) { (address) } }
+            td { a href=(web::url_with_query("/messages", &[field, ("tenant", tenant)])) { (address) } }
             td { (tenant) }
             td { (web::badge(tone, entry.cause.as_str())) }
             td.wide {
@@ -264,28 +277,28 @@ fn row(entry: &Entry, now: u64) -> Markup {
 mod tests {
     use super::*;
 
-    fn search(query: &str) -> Search {
-        Search::from_params(&Params::parse(query.as_bytes()), None).unwrap()
+    fn search_from_query(query: &str) -> SuppressionSearch {
+        SuppressionSearch::from_params(&FormParams::parse(query.as_bytes()), None).unwrap()
     }
 
-    fn entry(address: &str) -> Entry {
-        Entry {
+    fn sample_entry(address: &str) -> SuppressionEntry {
+        SuppressionEntry {
             tenant: "shop".into(),
             address: address.into(),
-            ..Entry::default()
+            ..SuppressionEntry::default()
         }
     }
 
     #[test]
     fn a_search_finds_addresses_domains_and_parts() {
-        let entries = ["ann@a.example", "*@a.example", "joann@a.example.org"].map(entry);
+        let entries = ["ann@a.example", "*@a.example", "joann@a.example.org"].map(sample_entry);
         for (query, expected) in [
             ("q=Ann@A.example", [true, true, false]),
             ("q=@a.example", [true, true, false]),
             ("q=ann", [true, false, true]),
             ("cause=bounce", [false; 3]),
         ] {
-            let search = search(query);
+            let search = search_from_query(query);
             assert_eq!(
                 entries.each_ref().map(|one| search.matches(one)),
                 expected,
@@ -296,14 +309,22 @@ mod tests {
 
     #[test]
     fn a_tenant_searches_its_own_list() {
-        let search = Search::from_params(&Params::parse(b"tenant=bank"), Some("shop")).unwrap();
+        let search =
+            SuppressionSearch::from_params(&FormParams::parse(b"tenant=bank"), Some("shop"))
+                .unwrap();
         assert_eq!(search.tenant.as_deref(), Some("shop"));
     }
 
     #[test]
     fn next_page_starts_after_last_shown_or_scanned_entry() {
-        let entries: Vec<Entry> = (10..70).map(|n| entry(&format!("{n}@a.example"))).collect();
-        let next = |query, has_more| search(query).page(entries.clone(), has_more).1;
+        let entries: Vec<SuppressionEntry> = (10..70)
+            .map(|n| sample_entry(&format!("{n}@a.example")))
+            .collect();
+        let next = |query, has_more| {
+            search_from_query(query)
+                .select_page(entries.clone(), has_more)
+                .1
+        };
         assert_eq!(next("", false).as_deref(), Some("shop/59@a.example"));
         assert_eq!(next("q=zoe", true).as_deref(), Some("shop/69@a.example"));
         assert_eq!(next("q=11", false), None);

@@ -15,18 +15,18 @@ use std::sync::{Arc, mpsc};
 use clap::{Args, FromArgMatches};
 use futures::FutureExt;
 use inbox::Inbox;
-use rpc::client::LocalNodes;
+use rpc::client::InProcessNodeRegistry;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::console::{self, Console};
+use crate::console::{self, ConsoleState};
 use crate::failure::Failure;
-use crate::role::{Probe, Role};
+use crate::role::{ReadinessProbe, Role};
 use crate::{first_start, inbox_smtp, settings, shutdown, up};
-use next_hop::NextHop;
+use next_hop::DevInboxNextHop;
 
 /// The domain whose recipients simulate failures, such as `bounce@` and `defer@`.
-const TEST_DOMAIN: &str = "catch.test";
+const FAILURE_SIMULATION_DOMAIN: &str = "catch.test";
 /// Maximum lines buffered for standard output. Further lines are dropped, so that a full pipe does
 /// not block mail.
 const WAITING_LINES_MAX: usize = 10_000;
@@ -34,7 +34,7 @@ const WAITING_LINES_MAX: usize = 10_000;
 /// Runs `postroad dev` until a shutdown signal arrives.
 pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let data = &settings.data;
-    let opened = first_start::open_dev(data)?;
+    let opened = first_start::open_dev_data_dir(data)?;
     let (web_listener, web_address) = bind(settings.web_listen).map_err(|error| {
         Failure::Failed(format!(
             "cannot listen on {}: {error}; give another --web-listen",
@@ -52,46 +52,52 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let files = data.join("dev-resources");
     resources::write(&files, hop_address.port())?;
 
-    let resolver = dns::Resolver::scripted(dns::Scripted::new());
-    let overrides = up::Overrides {
+    let resolver = dns::Resolver::scripted(dns::ScriptedDns::new());
+    let overrides = up::RoleConfigOverrides {
         resolver: Some(resolver.clone()),
         edges: edge_configs,
-        delivery: |config| config.test_domain = Some(TEST_DOMAIN),
+        delivery: |config| config.test_domain = Some(FAILURE_SIMULATION_DOMAIN),
     };
     let up_settings = up_settings(&settings, &files)?;
-    let relay = up::start(&up_settings, || Ok(opened), overrides).await?;
+    let relay = up::start_roles(&up_settings, || Ok(opened), overrides).await?;
     let (smtp, starttls) = (relay.addresses[0], relay.addresses[1]);
-    let try_command = try_command(smtp);
+    let try_command = example_send_command(smtp);
 
-    let inbox_link = web::Link {
+    let inbox_link = web::NavLink {
         title: "Inbox",
         path: "/inbox",
     };
-    let site = web::Site {
+    let site = web::SiteLayout {
         label: "dev".into(),
-        links: [&[inbox_link][..], console::LINKS].concat(),
+        links: [&[inbox_link][..], console::NAV_LINKS].concat(),
     };
-    let console = Console {
-        client: up::client(&relay.data_dir, rpc::Role::Admin, &LocalNodes::default())?,
+    let console = ConsoleState {
+        client: up::local_queue_client(
+            &relay.data_dir,
+            rpc::Role::Admin,
+            &InProcessNodeRegistry::default(),
+        )?,
         site: Arc::new(site.clone()),
         files: Some(files),
         resolver: Some(resolver),
     };
-    let pages = pages(console, inbox.clone(), try_command.clone());
-    let guard = web::Guard {
+    let pages = console_and_inbox_router(console, inbox.clone(), try_command.clone());
+    let guard = web::AccessGuard {
         hosts: settings.web_host.clone(),
         login: None,
     };
     let serving = web::serve(web_listener, pages, site, guard);
     let (lines, waiting_lines) = mpsc::sync_channel(WAITING_LINES_MAX);
-    let edge = local_address(smtp);
-    let receiving = inbox_smtp::serve(hop_listener, NextHop { inbox, edge, lines });
+    let edge = connectable_local_address(smtp);
+    let receiving = inbox_smtp::serve(hop_listener, DevInboxNextHop { inbox, edge, lines });
 
     // Report ready only once the queue can store records, because return paths are signed with a
     // key stored there.
     let clients = relay.clients;
-    let probe = Probe::new("inbox", move || {
-        let is_ready = clients.iter().all(|client| client.records().available());
+    let probe = ReadinessProbe::new("inbox", move || {
+        let is_ready = clients
+            .iter()
+            .all(|client| client.records_client().is_supported());
         is_ready
             .then_some(())
             .ok_or_else(|| "the queue is still starting".into())
@@ -112,7 +118,10 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
     let certificate = relay.data_dir.tls_dir().join("tls.crt");
     let announce = move || {
         println!("SMTP   {smtp}");
-        println!("Web    http://{}/inbox", local_address(web_address));
+        println!(
+            "Web    http://{}/inbox",
+            connectable_local_address(web_address)
+        );
         println!(
             "TLS    {starttls} (STARTTLS, certificate in {})",
             certificate.display()
@@ -131,7 +140,7 @@ pub async fn run(settings: settings::Dev) -> Result<(), Failure> {
             }
         });
     };
-    shutdown::run(stages, announce).await
+    shutdown::run_until_shutdown(stages, announce).await
 }
 
 /// Builds the `postroad up` settings for `postroad dev` from the defaults, ignoring environment
@@ -146,7 +155,7 @@ fn up_settings(dev: &settings::Dev, files: &Path) -> Result<settings::Up, Failur
         files: Some(files.into()),
         data: dev.data.clone(),
         listen: vec![dev.listen, dev.starttls_address()],
-        admin_listen: settings::Listener(None),
+        admin_listen: settings::OptionalListenAddress(None),
         ..defaults
     })
 }
@@ -167,23 +176,27 @@ fn edge_configs(config: edge::Config) -> Vec<edge::Config> {
     config.listen.iter().zip(modes).map(edge).collect()
 }
 
-fn pages(console: Console, inbox: Inbox, try_command: String) -> axum::Router {
+fn console_and_inbox_router(
+    console: ConsoleState,
+    inbox: Inbox,
+    try_command: String,
+) -> axum::Router {
     let for_timeline = console.clone();
-    let timeline: inbox::Timeline = Arc::new(move |id: String| {
+    let timeline: inbox::TimelineRenderer = Arc::new(move |id: String| {
         let console = for_timeline.clone();
         async move { console::timeline(&console, &id).await }.boxed()
     });
-    let options = inbox::Options {
+    let options = inbox::PageOptions {
         try_command,
         timeline,
     };
-    let site = web::Site::clone(&console.site);
+    let site = web::SiteLayout::clone(&console.site);
     console::router(console).merge(inbox::router(inbox, site, options))
 }
 
-fn try_command(smtp: SocketAddr) -> String {
+fn example_send_command(smtp: SocketAddr) -> String {
     let command = "postroad send --from alice@example.com --to bob@example.com";
-    match local_address(smtp).to_string().as_str() {
+    match connectable_local_address(smtp).to_string().as_str() {
         "127.0.0.1:2525" => command.into(),
         server => format!("{command} --server '{server}'"),
     }
@@ -196,7 +209,7 @@ fn bind(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// The address at which a client on this machine reaches a listener.
-fn local_address(listener: SocketAddr) -> SocketAddr {
+fn connectable_local_address(listener: SocketAddr) -> SocketAddr {
     if listener.ip().is_unspecified() {
         (Ipv4Addr::LOCALHOST, listener.port()).into()
     } else {

@@ -7,26 +7,26 @@ use inbox::Inbox;
 use message::{EnhancedCode, Envelope, Mailbox, Reply};
 use smtp::server::Answer;
 
-use super::{TEST_DOMAIN, reports};
+use super::{FAILURE_SIMULATION_DOMAIN, reports};
 use crate::inbox_smtp::{self, MailReceiver};
 
 /// State shared by all connections to the SMTP server that receives mail for `postroad dev`.
-pub struct NextHop {
+pub struct DevInboxNextHop {
     pub inbox: Inbox,
     /// Address of the edge node to which simulated late bounces and complaints are submitted.
     pub edge: SocketAddr,
-    /// Receives one log line per message.
+    /// Channel to which one log line is sent for each stored message.
     pub lines: SyncSender<String>,
 }
 
-impl MailReceiver for NextHop {
-    fn recipient(&self, recipient: &Mailbox) -> Answer {
+impl MailReceiver for DevInboxNextHop {
+    fn check_recipient(&self, recipient: &Mailbox) -> Answer {
         answer_recipient(recipient)
     }
 
-    async fn store(&self, envelope: &Envelope, content: Vec<u8>) -> Answer {
+    async fn store_message(&self, envelope: &Envelope, content: Vec<u8>) -> Answer {
         let feedback = envelope.recipients.iter().filter_map(|recipient| {
-            let kind = match test_name(recipient)?.as_str() {
+            let kind = match simulated_failure_name(recipient)?.as_str() {
                 "late-bounce" => reports::FeedbackKind::LateBounce,
                 "complaint" => reports::FeedbackKind::Complaint,
                 _ => return None,
@@ -49,7 +49,7 @@ impl MailReceiver for NextHop {
         let line = format!("Mail   {id}  {from} -> {to}  {subject}");
         let _ = self
             .lines
-            .try_send(message::escape::line(&line).into_owned());
+            .try_send(message::escape::single_line(&line).into_owned());
         for report in feedback {
             tokio::spawn(report.send(self.edge));
         }
@@ -61,7 +61,7 @@ fn answer_recipient(recipient: &Mailbox) -> Answer {
     let refuse = |code: u16, status: EnhancedCode, text: &'static str| {
         Answer::Refuse(Reply::new(code, Some(status), text))
     };
-    match test_name(recipient).as_deref() {
+    match simulated_failure_name(recipient).as_deref() {
         Some("bounce") => refuse(550, EnhancedCode::new(5, 1, 1), "User unknown"),
         Some("defer") => refuse(450, EnhancedCode::new(4, 2, 2), "Mailbox full"),
         _ => Answer::Accept,
@@ -69,7 +69,8 @@ fn answer_recipient(recipient: &Mailbox) -> Answer {
 }
 
 /// The local part of an address in the test domain, in lower case and without a `+tag`.
-fn test_name(recipient: &Mailbox) -> Option<String> {
-    let name = recipient.local().split('+').next()?;
-    (recipient.destination().as_str() == TEST_DOMAIN).then(|| name.to_ascii_lowercase())
+fn simulated_failure_name(recipient: &Mailbox) -> Option<String> {
+    let name = recipient.local_part().split('+').next()?;
+    (recipient.destination().as_str() == FAILURE_SIMULATION_DOMAIN)
+        .then(|| name.to_ascii_lowercase())
 }

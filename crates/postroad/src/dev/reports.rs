@@ -11,7 +11,7 @@ use crate::failure::Failure;
 
 /// Delay before sending simulated feedback. Lets the delivery be recorded first, so that the events
 /// are in their natural order.
-const DELAY: Duration = Duration::from_secs(1);
+const FEEDBACK_SEND_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of feedback to generate.
 #[derive(Clone, Copy)]
@@ -35,7 +35,7 @@ impl FeedbackMessage {
         recipient: &Mailbox,
         message: &[u8],
     ) -> Option<FeedbackMessage> {
-        message::feedback::token(path)?;
+        message::feedback::signed_return_path_token(path)?;
         let (subject, subtype, fields) = match kind {
             FeedbackKind::LateBounce => (
                 "Undelivered mail",
@@ -57,7 +57,7 @@ impl FeedbackMessage {
         };
         let boundary = format!("{:032x}", rand::random::<u128>());
         let header = ascii_header(message);
-        // The edge adds Date and Message-ID, as for any submission.
+        // Omit Date and Message-ID, which the relay adds to any submitted message.
         let content = format!(
             "From: <mailer-daemon@catch.test>\r\nTo: <{path}>\r\nSubject: {subject}\r\n\
              MIME-Version: 1.0\r\n\
@@ -74,10 +74,11 @@ impl FeedbackMessage {
 
     /// Submits the message to the edge and logs any failure.
     pub async fn send(self, edge: SocketAddr) {
-        tokio::time::sleep(DELAY).await;
+        tokio::time::sleep(FEEDBACK_SEND_DELAY).await;
         let mut envelope = Envelope::new(ReversePath::Null);
         envelope.recipients.push(self.to);
-        let submit = move || admin::send::submit(edge, envelope, self.content.into());
+        let submit =
+            move || admin::send::submit_to_local_listener(edge, envelope, self.content.into());
         let sent = tokio::task::spawn_blocking(submit).await;
         if let Err(error) = sent.unwrap_or_else(|error| Err(Failure::failed(error))) {
             tracing::warn!(%error, "cannot send the requested bounce or complaint");

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use crate::failure::Failure;
-use crate::secret_files::SECRETS;
+use crate::secret_files::SECRETS_DIR_NAME;
 
 /// Writes the resources that route all mail to an inbox on this loopback port, and generates a DKIM
 /// key if none exists.
@@ -15,7 +15,7 @@ pub fn write(dir: &Path, inbox_port: u16) -> Result<(), Failure> {
 }
 
 fn write_files(dir: &Path, inbox_port: u16) -> io::Result<()> {
-    let secret = dir.join(SECRETS).join("dkim");
+    let secret = dir.join(SECRETS_DIR_NAME).join("dkim");
     fs::create_dir_all(&secret)?;
     let path = secret.join("private.key");
     if !path.try_exists()? {

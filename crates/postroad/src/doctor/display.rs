@@ -3,10 +3,10 @@
 use ::doctor::{Finding, Record, Verdict};
 use serde_json::{Value, json};
 
-use crate::admin::table::{sanitize, table};
+use crate::admin::table::{sanitize_for_terminal, table};
 
 /// Returns the findings as JSON.
-pub fn json(domain: &str, worst: Verdict, findings: &[Finding]) -> Value {
+pub fn findings_to_json(domain: &str, worst: Verdict, findings: &[Finding]) -> Value {
     let records = |records: &[Record]| -> Vec<Value> {
         let record = |one: &Record| json!({ "name": one.name, "type": one.kind, "value": one.value, "zone": one.to_string() });
         records.iter().map(record).collect()
@@ -31,10 +31,10 @@ pub fn text(findings: &[Finding]) -> String {
             &one.name,
             &one.description,
         ];
-        cells.map(sanitize).to_vec()
+        cells.map(sanitize_for_terminal).to_vec()
     };
     let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
-    let mut text = table(&["CHECK", "VERDICT", "NAME", "FOUND"], &rows);
+    let mut findings_to_text = table(&["CHECK", "VERDICT", "NAME", "FOUND"], &rows);
     for one in findings {
         let Some(remedy) = &one.remedy else { continue };
         let mut lines = vec![format!("{} {}: {remedy}", one.check.as_str(), one.name)];
@@ -52,8 +52,8 @@ pub fn text(findings: &[Finding]) -> String {
                 .iter()
                 .map(|record| format!("  publish:  {record}")),
         );
-        text.push('\n');
-        text.extend(lines.iter().map(|line| sanitize(line) + "\n"));
+        findings_to_text.push('\n');
+        findings_to_text.extend(lines.iter().map(|line| sanitize_for_terminal(line) + "\n"));
     }
-    text
+    findings_to_text
 }

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::path::Path;
 
 use ::doctor::Verdict;
-use checks::{Finding, Level};
+use checks::{Finding, Severity};
 use dns::Resolver;
 use serde_json::{Value, json};
 
 use super::Args;
 use crate::admin::print_json;
-use crate::admin::table::{sanitize, table};
+use crate::admin::table::{sanitize_for_terminal, table};
 use crate::failure::Failure;
 use crate::input::{self, ReadError};
 use crate::settings::Output;
@@ -20,23 +20,23 @@ use crate::settings::Output;
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// A message check's finding with its verdict. The worst verdict decides the exit code.
-struct Row {
+struct FindingWithVerdict {
     finding: Finding,
     verdict: Verdict,
 }
 
-impl Row {
-    fn new(finding: Finding) -> Row {
+impl FindingWithVerdict {
+    fn new(finding: Finding) -> FindingWithVerdict {
         let verdict = match finding.level {
-            Level::Pass | Level::Note => Verdict::Pass,
-            Level::Warning => Verdict::Warn,
-            Level::Error => Verdict::Fail,
+            Severity::Pass | Severity::Note => Verdict::Pass,
+            Severity::Warning => Verdict::Warn,
+            Severity::Error => Verdict::Fail,
         };
-        Row { finding, verdict }
+        FindingWithVerdict { finding, verdict }
     }
 
-    fn label(&self) -> &'static str {
-        if self.finding.level == Level::Note {
+    fn verdict_label(&self) -> &'static str {
+        if self.finding.level == Severity::Note {
             "Note"
         } else {
             self.verdict.as_str()
@@ -47,21 +47,33 @@ impl Row {
 /// Checks the message and prints the findings.
 pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
     let name = path.display().to_string();
-    let message = read(path)
-        .map_err(|error| Failure::Failed(format!("cannot read {}: {error}", sanitize(&name))))?;
+    let message = read(path).map_err(|error| {
+        Failure::Failed(format!(
+            "cannot read {}: {error}",
+            sanitize_for_terminal(&name)
+        ))
+    })?;
     let resolver = if args.resolver.is_empty() {
-        Resolver::system()
+        Resolver::from_system_config()
     } else {
         Resolver::with_name_servers(&args.resolver).map_err(Failure::failed)?
     };
     let now = util::clock::unix_seconds();
     let verified = checks::verify_signatures(&message, resolver, now).await;
     let findings = checks::check_message(&message).into_iter();
-    let mut rows: Vec<Row> = findings.chain(verified.conclusive).map(Row::new).collect();
-    rows.extend(verified.lookup_failures.into_iter().map(|finding| Row {
-        finding,
-        verdict: Verdict::Unknown,
-    }));
+    let mut rows: Vec<FindingWithVerdict> = findings
+        .chain(verified.conclusive)
+        .map(FindingWithVerdict::new)
+        .collect();
+    rows.extend(
+        verified
+            .lookup_failures
+            .into_iter()
+            .map(|finding| FindingWithVerdict {
+                finding,
+                verdict: Verdict::Unknown,
+            }),
+    );
 
     let verdicts = || rows.iter().map(|row| row.verdict);
     let worst = verdicts().max().unwrap_or(Verdict::Pass);
@@ -84,18 +96,18 @@ pub async fn run(path: &Path, args: &Args) -> Result<(), Failure> {
 
 fn read(path: &Path) -> Result<Vec<u8>, ReadError> {
     let file = if path == Path::new("-") {
-        input::stdin()?
+        input::stdin_as_file()?
     } else {
         File::open(path)?
     };
     input::read(&file, FILE_BYTES_MAX)
 }
 
-fn to_json(name: &str, worst: Verdict, rows: &[Row]) -> Value {
-    let check = |row: &Row| {
+fn to_json(name: &str, worst: Verdict, rows: &[FindingWithVerdict]) -> Value {
+    let check = |row: &FindingWithVerdict| {
         json!({
             "check": row.finding.check,
-            "verdict": row.label(),
+            "verdict": row.verdict_label(),
             "found": row.finding.text,
             "remedy": row.finding.remedy,
         })
@@ -105,14 +117,18 @@ fn to_json(name: &str, worst: Verdict, rows: &[Row]) -> Value {
 }
 
 /// Formats the findings as a table, followed by the remedies.
-fn to_text(rows: &[Row]) -> String {
-    let cells = |row: &Row| {
-        let cells = [row.finding.check, row.label(), row.finding.text.as_str()];
-        cells.map(sanitize).to_vec()
+fn to_text(rows: &[FindingWithVerdict]) -> String {
+    let cells = |row: &FindingWithVerdict| {
+        let cells = [
+            row.finding.check,
+            row.verdict_label(),
+            row.finding.text.as_str(),
+        ];
+        cells.map(sanitize_for_terminal).to_vec()
     };
     let cells: Vec<Vec<String>> = rows.iter().map(cells).collect();
     let mut text = table(&["CHECK", "VERDICT", "FOUND"], &cells);
-    let remedy = |row: &Row| {
+    let remedy = |row: &FindingWithVerdict| {
         let remedy = row.finding.remedy.as_ref()?;
         Some(format!("\n{}: {remedy}\n", row.finding.check))
     };

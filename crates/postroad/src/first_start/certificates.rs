@@ -1,5 +1,5 @@
-//! The node certificates of an `up`. They are created at the first start and renewed long before
-//! they expire, both at startup and while running.
+//! The node certificates of `postroad up`. They are created at the first start and renewed long
+//! before they expire, both at startup and while running.
 //!
 //! The CA key is stored next to them, so renewal need not be atomic. A missing directory or a
 //! mismatched key and certificate is detected at the next check and reissued.
@@ -16,7 +16,7 @@ use crate::failure::Failure;
 /// A certificate with less remaining validity than this is renewed. Certificates last 365 days, so
 /// renewal is exercised every two months, and a failure leaves most of a year to fix it.
 const REMAINING_VALIDITY_MIN: Duration = Duration::from_secs(300 * 24 * 60 * 60);
-/// Interval between renewal checks while an `up` runs. Short compared with
+/// Interval between certificate renewal checks while `postroad up` runs. Short compared with
 /// `REMAINING_VALIDITY_MIN`, and failures are logged once a day.
 pub const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -35,7 +35,7 @@ struct CertificateHolder {
     dir: String,
 }
 
-fn holders(installation: &Installation) -> Vec<CertificateHolder> {
+fn certificate_holders(installation: &Installation) -> Vec<CertificateHolder> {
     let mut all: Vec<CertificateHolder> = [Role::Edge, Role::Delivery, Role::Admin]
         .map(|role| CertificateHolder {
             role,
@@ -61,9 +61,9 @@ pub fn create_all(data: &Path, installation: &Installation) -> Result<(), Failur
         }
     }
     let ca = new.join("ca");
-    pki::init(&installation.cluster_id, &ca).map_err(Failure::failed)?;
-    for CertificateHolder { role, name, dir } in holders(installation) {
-        pki::issue(&ca, role, &name, &new.join(dir)).map_err(Failure::failed)?;
+    pki::init_ca(&installation.cluster_id, &ca).map_err(Failure::failed)?;
+    for CertificateHolder { role, name, dir } in certificate_holders(installation) {
+        pki::issue_node_certificate(&ca, role, &name, &new.join(dir)).map_err(Failure::failed)?;
     }
     fs::rename(&new, &target).map_err(|e| io_failure("create", &target, e))
 }
@@ -74,7 +74,7 @@ pub async fn renew_periodically(data: PathBuf, installation: Installation, every
     loop {
         sleep_unless_clock_jumps(every, SystemTime::now).await;
         let (data, installation) = (data.clone(), installation.clone());
-        let check = move || renew(&data, &installation, SystemTime::now());
+        let check = move || renew_if_needed(&data, &installation, SystemTime::now());
         let outcome = match tokio::task::spawn_blocking(check).await {
             Ok(outcome) => outcome,
             Err(error) => Err(Failure::failed(error)),
@@ -103,14 +103,18 @@ async fn sleep_unless_clock_jumps(time: Duration, wall: impl Fn() -> SystemTime)
 ///
 /// # Errors
 /// A certificate is unusable and could not be replaced.
-pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Result<(), Failure> {
-    for holder in holders(installation) {
+pub fn renew_if_needed(
+    data: &Path,
+    installation: &Installation,
+    now: SystemTime,
+) -> Result<(), Failure> {
+    for holder in certificate_holders(installation) {
         let dir = pki_dir(data, &holder.dir);
         match certificate_state(&dir, now) {
             CertificateState::Good => {}
             // The old certificate is valid for months, so a failure must not prevent startup.
             CertificateState::ExpiresSoon => {
-                if let Err(failure) = replace(data, &holder, &dir) {
+                if let Err(failure) = reissue_certificate(data, &holder, &dir) {
                     tracing::warn!(%failure, dir = %dir.display(), "a certificate could not be renewed; it is tried again");
                 }
             }
@@ -119,7 +123,7 @@ pub fn renew(data: &Path, installation: &Installation, now: SystemTime) -> Resul
                     why = reason,
                     "a certificate cannot be used; another one is made"
                 );
-                replace(data, &holder, &dir)?;
+                reissue_certificate(data, &holder, &dir)?;
             }
         }
     }
@@ -139,9 +143,9 @@ fn certificate_state(dir: &Path, now: SystemTime) -> CertificateState {
         return CertificateState::Unusable(error.to_string());
     }
     // Use the expiry date rather than the file's age, because a copied directory looks new.
-    let end = fs::read(dir.join(pki::NODE_CERTIFICATE))
+    let end = fs::read(dir.join(pki::NODE_CERTIFICATE_FILE))
         .ok()
-        .and_then(|pem| pki::not_after(&pem))
+        .and_then(|pem| pki::certificate_expiry_unix_secs(&pem))
         .and_then(|seconds| u64::try_from(seconds).ok())
         .map(|seconds| UNIX_EPOCH + Duration::from_secs(seconds));
     match end {
@@ -153,15 +157,19 @@ fn certificate_state(dir: &Path, now: SystemTime) -> CertificateState {
 /// Issues a certificate in a temporary directory and moves its files into place one by one. A crash
 /// in between leaves a mismatched key and certificate, which the next check repairs. Running nodes
 /// keep the old pair until both files are replaced.
-fn replace(data: &Path, holder: &CertificateHolder, dir: &Path) -> Result<(), Failure> {
+fn reissue_certificate(data: &Path, holder: &CertificateHolder, dir: &Path) -> Result<(), Failure> {
     let new = dir.with_extension("new");
     if new.exists() {
         fs::remove_dir_all(&new).map_err(|e| io_failure("remove", &new, e))?;
     }
     let (role, name) = (holder.role, &holder.name);
-    pki::issue(&data.join("pki/ca"), role, name, &new).map_err(Failure::failed)?;
+    pki::issue_node_certificate(&data.join("pki/ca"), role, name, &new).map_err(Failure::failed)?;
     fs::create_dir_all(dir).map_err(|e| io_failure("create", dir, e))?;
-    for file in [pki::CA_CERTIFICATE, pki::NODE_KEY, pki::NODE_CERTIFICATE] {
+    for file in [
+        pki::CA_CERTIFICATE_FILE,
+        pki::NODE_KEY_FILE,
+        pki::NODE_CERTIFICATE_FILE,
+    ] {
         let target = dir.join(file);
         fs::rename(new.join(file), &target).map_err(|e| io_failure("replace", &target, e))?;
     }
@@ -185,32 +193,34 @@ mod tests {
         (data, edge)
     }
 
-    fn certificate(dir: &Path) -> Vec<u8> {
-        fs::read(dir.join(pki::NODE_CERTIFICATE)).unwrap()
+    fn read_certificate(dir: &Path) -> Vec<u8> {
+        fs::read(dir.join(pki::NODE_CERTIFICATE_FILE)).unwrap()
     }
 
     /// Installs and returns an edge certificate that expires in ten days.
     fn install_expiring_certificate(data: &Path, dir: &Path) -> Vec<u8> {
         let of_ca = |file: &str| fs::read_to_string(data.join("pki/ca").join(file)).unwrap();
         let ca = pki::CertificateAndKey {
-            certificate: of_ca(pki::CA_CERTIFICATE),
-            key: of_ca(pki::CA_KEY),
+            certificate: of_ca(pki::CA_CERTIFICATE_FILE),
+            key: of_ca(pki::CA_KEY_FILE),
         };
-        let old = pki::make_leaf(&ca, Role::Edge, "up", SystemTime::now(), DAY * 10).unwrap();
-        fs::write(dir.join(pki::NODE_CERTIFICATE), &old.certificate).unwrap();
-        fs::write(dir.join(pki::NODE_KEY), &old.key).unwrap();
+        let old =
+            pki::generate_leaf_certificate(&ca, Role::Edge, "up", SystemTime::now(), DAY * 10)
+                .unwrap();
+        fs::write(dir.join(pki::NODE_CERTIFICATE_FILE), &old.certificate).unwrap();
+        fs::write(dir.join(pki::NODE_KEY_FILE), &old.key).unwrap();
         NodeTls::load(dir).unwrap();
-        certificate(dir)
+        read_certificate(dir)
     }
 
     #[test]
     fn startup_repairs_certificates_after_crash() {
         let moved_away = |dir: &Path| fs::rename(dir, dir.with_extension("new")).unwrap();
         let without_certificate =
-            |dir: &Path| fs::remove_file(dir.join(pki::NODE_CERTIFICATE)).unwrap();
+            |dir: &Path| fs::remove_file(dir.join(pki::NODE_CERTIFICATE_FILE)).unwrap();
         let key_of_another = |dir: &Path| {
-            let other = dir.with_file_name("delivery").join(pki::NODE_KEY);
-            fs::copy(other, dir.join(pki::NODE_KEY)).unwrap();
+            let other = dir.with_file_name("delivery").join(pki::NODE_KEY_FILE);
+            fs::copy(other, dir.join(pki::NODE_KEY_FILE)).unwrap();
         };
         let corruptions: [&dyn Fn(&Path); 3] = [&moved_away, &without_certificate, &key_of_another];
         for (n, harm) in corruptions.into_iter().enumerate() {
@@ -226,13 +236,13 @@ mod tests {
     #[test]
     fn startup_renews_only_expiring_certificates() {
         let (data, edge) = fresh_data_dir();
-        let first = certificate(&edge);
+        let first = read_certificate(&edge);
         drop(open(data.path(), None).unwrap());
-        assert_eq!(certificate(&edge), first);
+        assert_eq!(read_certificate(&edge), first);
 
         let old = install_expiring_certificate(data.path(), &edge);
         drop(open(data.path(), None).unwrap());
-        assert_ne!(certificate(&edge), old);
+        assert_ne!(read_certificate(&edge), old);
         NodeTls::load(&edge).unwrap();
     }
 
@@ -240,13 +250,13 @@ mod tests {
     fn valid_certificate_is_kept_without_ca_key() {
         let (data, edge) = fresh_data_dir();
         let old = install_expiring_certificate(data.path(), &edge);
-        fs::remove_file(data.path().join("pki/ca").join(pki::CA_KEY)).unwrap();
+        fs::remove_file(data.path().join("pki/ca").join(pki::CA_KEY_FILE)).unwrap();
         drop(open(data.path(), None).unwrap());
-        assert_eq!(certificate(&edge), old);
+        assert_eq!(read_certificate(&edge), old);
 
-        fs::remove_file(edge.join(pki::NODE_KEY)).unwrap();
+        fs::remove_file(edge.join(pki::NODE_KEY_FILE)).unwrap();
         let error = open(data.path(), None).unwrap_err().to_string();
-        assert!(error.contains(pki::CA_KEY), "{error}");
+        assert!(error.contains(pki::CA_KEY_FILE), "{error}");
     }
 
     #[tokio::test]
@@ -270,7 +280,7 @@ mod tests {
             interval,
         ));
         let renewed = async {
-            while certificate(&edge) == old {
+            while read_certificate(&edge) == old {
                 tokio::time::sleep(interval).await;
             }
         };

@@ -7,21 +7,22 @@ use std::path::Path;
 
 use super::{DataDir, io_failure, lock, open_locked, running};
 use crate::failure::Failure;
-use crate::private;
-use crate::settings::{DATA_DEFAULT, DEV_DATA_DEFAULT};
+use crate::permissions;
+use crate::settings::{DEFAULT_DATA_DIR, DEV_DATA_DEFAULT};
 
 /// Name of the file that marks a data directory as belonging to `postroad dev`.
-const MARKER_FILE: &str = "DEV";
+const DEV_MARKER_FILE: &str = "DEV";
 
-/// Opens the data directory of `dev`, and marks it before anything else is stored there.
-pub fn open_dev(data: &Path) -> Result<DataDir, Failure> {
+/// Opens the data directory of `postroad dev`, and writes its marker file before anything else is
+/// stored there.
+pub fn open_dev_data_dir(data: &Path) -> Result<DataDir, Failure> {
     // Check before creating the lock file too, so that a directory not made by `postroad dev` is
     // left untouched.
     reject_non_dev_directory(data)?;
-    private::prepare_data_dir(data, &private::UP)?;
+    permissions::prepare_data_dir(data, &permissions::UP_DATA_DIR)?;
     let lock = lock(data)?;
     reject_non_dev_directory(data)?;
-    let mark = data.join(MARKER_FILE);
+    let mark = data.join(DEV_MARKER_FILE);
     File::create(&mark)
         .and_then(|_| File::open(data)?.sync_all())
         .map_err(|error| io_failure("write", &mark, error))?;
@@ -34,7 +35,7 @@ pub fn open_dev(data: &Path) -> Result<DataDir, Failure> {
 pub fn resolve_data_dir(data: &Path) -> &Path {
     let dev = Path::new(DEV_DATA_DEFAULT);
     let is_absent = matches!(data.try_exists(), Ok(false));
-    if data == Path::new(DATA_DEFAULT) && is_absent && running::is_locked(dev) {
+    if data == Path::new(DEFAULT_DATA_DIR) && is_absent && running::is_locked(dev) {
         dev
     } else {
         data
@@ -70,7 +71,7 @@ fn reject_non_dev_directory(data: &Path) -> Result<(), Failure> {
 }
 
 fn has_dev_marker(data: &Path) -> Result<bool, Failure> {
-    let mark = data.join(MARKER_FILE);
+    let mark = data.join(DEV_MARKER_FILE);
     mark.try_exists()
         .map_err(|error| io_failure("read", &mark, error))
 }
@@ -84,15 +85,15 @@ mod tests {
     fn up_and_dev_refuse_each_others_directory() {
         let (of_up, of_dev) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         drop(open(of_up.path(), None).unwrap());
-        let first = open_dev(of_dev.path()).unwrap().installation;
+        let first = open_dev_data_dir(of_dev.path()).unwrap().installation;
 
         let error = open(of_dev.path(), None).unwrap_err().to_string();
         assert!(error.contains("may hold test mail"), "{error}");
-        let error = open_dev(of_up.path()).unwrap_err().to_string();
+        let error = open_dev_data_dir(of_up.path()).unwrap_err().to_string();
         assert!(error.contains("was not made by"), "{error}");
 
         open(of_up.path(), None).unwrap();
-        let second = open_dev(of_dev.path()).unwrap().installation;
+        let second = open_dev_data_dir(of_dev.path()).unwrap().installation;
         assert_eq!(second.cluster_id, first.cluster_id);
     }
 }

@@ -11,13 +11,14 @@ use super::DirError;
 use crate::input::{self, ReadError};
 
 /// Extensions of resource files, matched case-insensitively.
-const EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
+const RESOURCE_FILE_EXTENSIONS: [&str; 3] = ["yaml", "yml", "json"];
 /// Name prefixes of the auxiliary files created by macOS, Emacs and office programs.
-const AUXILIARY_PREFIXES: [&str; 4] = ["._", ".#", ".~", "~$"];
+const IGNORED_FILE_NAME_PREFIXES: [&str; 4] = ["._", ".#", ".~", "~$"];
 /// Extensions that editors append to a resource file's name, or substitute, without being asked.
-const EDITOR_EXTENSIONS: [&str; 8] = ["txt", "text", "rtf", "doc", "docx", "odt", "htm", "html"];
+const EDITOR_ADDED_EXTENSIONS: [&str; 8] =
+    ["txt", "text", "rtf", "doc", "docx", "odt", "htm", "html"];
 /// Extensions of backups, disabled files and templates.
-const INACTIVE_EXTENSIONS: [&str; 16] = [
+const BACKUP_AND_TEMPLATE_EXTENSIONS: [&str; 16] = [
     "bak", "old", "orig", "save", "rej", "swp", "tmp", "off", "disabled", "dist", "example",
     "sample", "template", "tmpl", "tpl", "j2",
 ];
@@ -26,27 +27,27 @@ const SUBDIR_DEPTH_MAX: usize = 2;
 /// Maximum entries examined in a subdirectory, which could be as large as a home directory.
 const SUBDIR_ENTRIES_MAX: usize = 1000;
 /// The subdirectory with keys and passwords, which holds no resources.
-const SECRETS: &str = "secrets";
+const SECRETS_DIR_NAME: &str = "secrets";
 /// The API group prefix that every resource contains and unrelated files like `package.json` do
 /// not.
 const API_GROUP_PREFIX: &str = "postroad.dev/v";
 /// Name of the file in which the operator writes a node's pool resource.
-const POOL_FILE: &str = "pool.yaml";
+const POOL_FILE_NAME: &str = "pool.yaml";
 /// Variants of the pool file with fields that older versions reject, under names that those
 /// versions ignore. The operator writes them. The last one that exists is used.
 const NEWER_POOL_FILES: [&str; 3] = [".pool", ".pool-2", ".pool-3"];
 /// Top-level fields that a resource file may begin with, in lower case.
-const LEADING_FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
+const RESOURCE_TOP_LEVEL_FIELDS: [&str; 4] = ["apiversion", "kind", "metadata", "spec"];
 /// Bytes of an unrecognized file searched for [`API_GROUP_PREFIX`], which appears at the start of a
 /// resource.
-const PEEK_BYTES: u64 = 4096;
+const FILE_START_BYTES: u64 = 4096;
 
 /// Identifies a directory's state without reading the files.
-pub(super) type Fingerprint = Vec<(PathBuf, FileStamp)>;
+pub(super) type FileStamps = Vec<(PathBuf, FileStamp)>;
 
 /// The contents of a resource directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Files {
+pub(super) struct ResourceFiles {
     /// Name and text of each file with resources.
     pub texts: Vec<(String, String)>,
     /// Names of files without resources, which may belong to another program.
@@ -59,14 +60,17 @@ pub(super) struct Files {
 ///
 /// # Errors
 /// The directory or a file is unreadable, or a file is not text.
-pub(super) fn read_files(path: &Path) -> Result<Files, DirError> {
-    let mut files = Files::default();
+pub(super) fn read_files(path: &Path) -> Result<ResourceFiles, DirError> {
+    let mut files = ResourceFiles::default();
     for (file, ..) in fingerprint(path)? {
-        let name = name_of(&file);
+        let name = file_name_string(&file);
         let bytes = match read_file(&file) {
             Ok(bytes) => bytes,
             Err(ReadError::Io(source)) => return Err(DirError::io(&file, source)),
-            Err(error) if is_always_read(&file) || peek(&file).contains(API_GROUP_PREFIX) => {
+            Err(error)
+                if is_always_read(&file)
+                    || read_lowercase_start(&file).contains(API_GROUP_PREFIX) =>
+            {
                 let fault = format!("{error}; split it into several files");
                 return Err(DirError::Text { path: file, fault });
             }
@@ -104,14 +108,14 @@ fn read_file(path: &Path) -> Result<Vec<u8>, ReadError> {
     input::read(&file, resource::file_bytes_max(&start[..length]))
 }
 
-pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
-    let mut files = Fingerprint::new();
-    for file in entries(path)? {
-        if !extension_of(&file).is_some_and(|ending| is_resource_extension(&ending)) {
+pub(super) fn fingerprint(path: &Path) -> Result<FileStamps, DirError> {
+    let mut files = FileStamps::new();
+    for file in list_dir_entries(path)? {
+        if !lowercase_extension(&file).is_some_and(|ending| is_resource_extension(&ending)) {
             continue;
         }
         let mut newer = NEWER_POOL_FILES.iter().map(|name| path.join(name));
-        let file = if name_of(&file) == POOL_FILE {
+        let file = if file_name_string(&file) == POOL_FILE_NAME {
             newer.rfind(|newer| newer.exists()).unwrap_or(file)
         } else {
             file
@@ -126,13 +130,16 @@ pub(super) fn fingerprint(path: &Path) -> Result<Fingerprint, DirError> {
 }
 
 /// Lists a directory's entries, except auxiliary files.
-fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
+fn list_dir_entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
     let failed = |source| DirError::io(path, source);
     let mut entries = Vec::new();
     for entry in fs::read_dir(path).map_err(failed)? {
         let entry = entry.map_err(failed)?.path();
-        let name = name_of(&entry);
-        if !AUXILIARY_PREFIXES.iter().any(|left| name.starts_with(left)) {
+        let name = file_name_string(&entry);
+        if !IGNORED_FILE_NAME_PREFIXES
+            .iter()
+            .any(|left| name.starts_with(left))
+        {
             entries.push(entry);
         }
     }
@@ -145,20 +152,20 @@ fn entries(path: &Path) -> Result<Vec<PathBuf>, DirError> {
 fn is_always_read(file: &Path) -> bool {
     let ending = file.extension();
     ending.is_some_and(|ending| ending == "yaml" || ending == "yml")
-        || NEWER_POOL_FILES.contains(&name_of(file).as_str())
+        || NEWER_POOL_FILES.contains(&file_name_string(file).as_str())
 }
 
 /// Returns notes about ignored entries that look as if they were meant to be read.
 fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
     let mut notes = Vec::new();
-    for entry in entries(path)? {
-        let name = name_of(&entry);
+    for entry in list_dir_entries(path)? {
+        let name = file_name_string(&entry);
         // Skip hidden entries, where Kubernetes keeps the versions of a volume.
         if name.starts_with('.') {
             continue;
         }
         if entry.is_dir() {
-            if name != SECRETS
+            if name != SECRETS_DIR_NAME
                 && holds_resources(&entry, SUBDIR_DEPTH_MAX, &mut { SUBDIR_ENTRIES_MAX })
             {
                 notes.push(format!(
@@ -167,23 +174,23 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
             }
             continue;
         }
-        let last = extension_of(&entry).unwrap_or_default();
+        let last = lowercase_extension(&entry).unwrap_or_default();
         if is_resource_extension(&last)
             || name.ends_with(['~', '#'])
-            || INACTIVE_EXTENSIONS.contains(&&*last)
+            || BACKUP_AND_TEMPLATE_EXTENSIONS.contains(&&*last)
         {
             continue;
         }
         let stem = entry.file_stem().map(Path::new).unwrap_or(&entry);
         let has_inner_extension =
-            extension_of(stem).is_some_and(|inner| is_resource_extension(&inner));
+            lowercase_extension(stem).is_some_and(|inner| is_resource_extension(&inner));
         let wanted = if has_inner_extension {
-            name_of(stem)
+            file_name_string(stem)
         } else {
-            format!("{}.yaml", name_of(stem))
+            format!("{}.yaml", file_name_string(stem))
         };
-        let looks_intended = if EDITOR_EXTENSIONS.contains(&&*last) {
-            has_inner_extension || peek(&entry).contains(API_GROUP_PREFIX)
+        let looks_intended = if EDITOR_ADDED_EXTENSIONS.contains(&&*last) {
+            has_inner_extension || read_lowercase_start(&entry).contains(API_GROUP_PREFIX)
         } else {
             begins_as_resource(&entry)
         };
@@ -199,41 +206,49 @@ fn ignored_file_notes(path: &Path) -> Result<Vec<String>, DirError> {
 /// Returns whether a directory holds resources, searching `levels` deep and at most `left` entries
 /// in total. Unreadable directories are skipped.
 fn holds_resources(dir: &Path, levels: usize, left: &mut usize) -> bool {
-    entries(dir).unwrap_or_default().iter().any(|entry| {
-        let is_hidden = name_of(entry).starts_with('.');
-        if *left == 0 || is_hidden {
-            return false;
-        }
-        *left -= 1;
-        if entry.is_dir() {
-            levels > 1 && holds_resources(entry, levels - 1, left)
-        } else {
-            let may_hold = extension_of(entry).is_some_and(|ending| is_resource_extension(&ending));
-            is_always_read(entry) || may_hold && begins_as_resource(entry)
-        }
-    })
+    list_dir_entries(dir)
+        .unwrap_or_default()
+        .iter()
+        .any(|entry| {
+            let is_hidden = file_name_string(entry).starts_with('.');
+            if *left == 0 || is_hidden {
+                return false;
+            }
+            *left -= 1;
+            if entry.is_dir() {
+                levels > 1 && holds_resources(entry, levels - 1, left)
+            } else {
+                let may_hold =
+                    lowercase_extension(entry).is_some_and(|ending| is_resource_extension(&ending));
+                is_always_read(entry) || may_hold && begins_as_resource(entry)
+            }
+        })
 }
 
 /// Returns whether the file starts like a resource. Documentation that merely shows a resource does
 /// not.
 fn begins_as_resource(file: &Path) -> bool {
-    let text = peek(file);
+    let text = read_lowercase_start(file);
     let is_mark = |c: char| !c.is_ascii_alphanumeric() && !matches!(c, '#' | '%');
     let mut lines = text.lines().map(|line| line.trim_start_matches(is_mark));
     let first = lines.find(|line| !line.is_empty() && !line.starts_with(['#', '%']));
-    let begins = |first: &str| LEADING_FIELDS.iter().any(|field| first.starts_with(field));
+    let begins = |first: &str| {
+        RESOURCE_TOP_LEVEL_FIELDS
+            .iter()
+            .any(|field| first.starts_with(field))
+    };
     text.contains(API_GROUP_PREFIX) && first.is_some_and(begins)
 }
 
 /// Returns the start of a file in lower case, or an empty string if it is unreadable.
-fn peek(file: &Path) -> String {
+fn read_lowercase_start(file: &Path) -> String {
     let mut bytes = Vec::new();
     // Open only regular files, because opening a named pipe would block until it has a writer.
     if fs::metadata(file).is_ok_and(|meta| meta.is_file())
         && let Ok(file) = fs::File::open(file)
     {
         // Use whatever was read before an error.
-        let _ = file.take(PEEK_BYTES).read_to_end(&mut bytes);
+        let _ = file.take(FILE_START_BYTES).read_to_end(&mut bytes);
     }
     // Drop NUL bytes, so that ASCII text in UTF-16 can be matched too.
     bytes.retain(|byte| *byte != 0);
@@ -241,15 +256,15 @@ fn peek(file: &Path) -> String {
 }
 
 fn is_resource_extension(ending: &str) -> bool {
-    EXTENSIONS.contains(&ending)
+    RESOURCE_FILE_EXTENSIONS.contains(&ending)
 }
 
-fn name_of(file: &Path) -> String {
+fn file_name_string(file: &Path) -> String {
     let name = file.file_name().unwrap_or(file.as_os_str());
     name.to_string_lossy().into_owned()
 }
 
-fn extension_of(file: &Path) -> Option<String> {
+fn lowercase_extension(file: &Path) -> Option<String> {
     let ending = file.extension()?.to_str()?;
     Some(ending.to_ascii_lowercase())
 }

@@ -19,16 +19,17 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
 
-use super::{POLL_INTERVAL, WatchedDir};
+use super::{DIR_POLL_INTERVAL, WatchedDir};
 
-/// Maximum bytes of a rejection cause: one screen, which fits in the socket buffer. The node's log
-/// has the rest.
+/// Maximum bytes of the reason that a node gives for rejecting a directory: one screen, which fits
+/// in the socket buffer. The node's log has the rest.
 const CAUSE_BYTES_MAX: usize = 4096;
-/// Maximum bytes of a response. JSON needs at most six per byte of the cause.
+/// Maximum bytes of a node's JSON response. JSON needs at most six bytes per byte of the rejection
+/// reason.
 const RESPONSE_BYTES_MAX: u64 = 8 * CAUSE_BYTES_MAX as u64;
 /// Delay after each connection to the status socket, so that a local user cannot keep the node
 /// busy.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+const DELAY_BETWEEN_CONNECTIONS: Duration = Duration::from_millis(10);
 
 #[derive(Serialize, Deserialize)]
 struct Answer {
@@ -47,25 +48,25 @@ pub enum NotInEffect {
     Io(#[from] io::Error),
 }
 
-/// Device and inode, which are the same for every path to a directory.
+/// A directory's device and inode numbers, which are the same for every path to it.
 type DirId = (u64, u64);
 
-fn id_of(dir: &Metadata) -> DirId {
+fn dir_id(dir: &Metadata) -> DirId {
     (dir.dev(), dir.ino())
 }
 
-fn name_prefix((device, inode): DirId) -> String {
+fn socket_name_prefix((device, inode): DirId) -> String {
     format!("postroad/files/{device:x}-{inode:x}/")
 }
 
 fn socket_name(id: DirId, number: u128) -> String {
-    format!("\0{}{number:x}", name_prefix(id))
+    format!("\0{}{number:x}", socket_name_prefix(id))
 }
 
 /// The names of the sockets that exist for a directory.
-async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
+async fn find_socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
     let table = tokio::fs::read("/proc/net/unix").await?;
-    let prefix = format!(" @{}", name_prefix(id));
+    let prefix = format!(" @{}", socket_name_prefix(id));
     let table = String::from_utf8_lossy(&table);
     let numbers = table.lines().filter_map(|line| {
         let (_, number) = line.split_once(&prefix)?;
@@ -76,21 +77,21 @@ async fn socket_names(id: DirId) -> io::Result<BTreeSet<String>> {
 
 /// The node's end of the local Unix socket through which commands ask whether a directory change is
 /// in effect.
-pub struct Server {
+pub struct StatusSocketServer {
     files: WatchedDir,
     id: Option<DirId>,
     listener: Option<UnixListener>,
 }
 
-impl Server {
+impl StatusSocketServer {
     /// Binds the socket, after which commands can find the node.
-    pub async fn bind(files: WatchedDir) -> Server {
-        let mut server = Server {
+    pub async fn bind(files: WatchedDir) -> StatusSocketServer {
+        let mut server = StatusSocketServer {
             files,
             id: None,
             listener: None,
         };
-        server.rebind().await;
+        server.rebind_if_dir_replaced().await;
         server
     }
 
@@ -98,28 +99,28 @@ impl Server {
     pub async fn run(mut self) {
         loop {
             let accepted = match &self.listener {
-                Some(listener) => timeout(POLL_INTERVAL, listener.accept()).await.ok(),
+                Some(listener) => timeout(DIR_POLL_INTERVAL, listener.accept()).await.ok(),
                 None => {
-                    sleep(POLL_INTERVAL).await;
+                    sleep(DIR_POLL_INTERVAL).await;
                     None
                 }
             };
             let bound_id = self.id;
-            let dir = self.rebind().await;
+            let dir = self.rebind_if_dir_replaced().await;
             if let (Some(Ok((stream, _))), Some(dir)) = (accepted, dir)
                 && bound_id == self.id
             {
                 // Ignore write errors: the command may have timed out and disconnected.
-                let _ = self.answer(stream, dir.uid()).await;
+                let _ = self.write_status_response(stream, dir.uid()).await;
             }
-            sleep(ACCEPT_PAUSE).await;
+            sleep(DELAY_BETWEEN_CONNECTIONS).await;
         }
     }
 
     /// Moves to another socket if the directory was replaced, and returns the directory's metadata.
-    async fn rebind(&mut self) -> Option<Metadata> {
+    async fn rebind_if_dir_replaced(&mut self) -> Option<Metadata> {
         let dir = tokio::fs::metadata(&self.files.path).await.ok();
-        let id = dir.as_ref().map(id_of);
+        let id = dir.as_ref().map(dir_id);
         if id != self.id {
             self.id = id;
             self.listener =
@@ -132,8 +133,8 @@ impl Server {
         dir
     }
 
-    async fn answer(&self, mut stream: UnixStream, owner: u32) -> io::Result<()> {
-        let Some(status) = self.files.refreshed().await else {
+    async fn write_status_response(&self, mut stream: UnixStream, owner: u32) -> io::Result<()> {
+        let Some(status) = self.files.refresh_and_get_status().await else {
             return Ok(());
         };
         let trusted = [0, owner, rustix::process::geteuid().as_raw()];
@@ -162,8 +163,8 @@ pub async fn wait_for_nodes(dir: &Path, wait: Duration) -> Result<usize, NotInEf
     if !cfg!(target_os = "linux") {
         return Ok(0);
     }
-    let id = id_of(&tokio::fs::metadata(dir).await?);
-    let names = socket_names(id).await?;
+    let id = dir_id(&tokio::fs::metadata(dir).await?);
+    let names = find_socket_names(id).await?;
     let questions = names
         .into_iter()
         .map(|name| timeout(wait, query_node(name)));
@@ -210,9 +211,9 @@ mod tests {
     use super::*;
     use crate::resource_dir::watch_dir;
 
-    const WAIT: Duration = Duration::from_secs(30);
+    const NODE_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-    fn declare(dir: &Path, name: &str) {
+    fn write_domain_resource(dir: &Path, name: &str) {
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
              spec: {{domain: {name}.example, inbound: {{}}}}\n"
@@ -221,48 +222,48 @@ mod tests {
         fs::write(dir.join(format!("{name}.yaml")), text).unwrap();
     }
 
-    async fn bind(dir: &Path) -> (WatchedDir, Server) {
+    async fn bind(dir: &Path) -> (WatchedDir, StatusSocketServer) {
         let files = watch_dir(dir.into(), CancellationToken::new()).await;
         let files = files.unwrap();
-        (files.clone(), Server::bind(files).await)
+        (files.clone(), StatusSocketServer::bind(files).await)
     }
 
     #[tokio::test]
     async fn wait_returns_once_every_node_applied_the_change() {
         let tempdir = tempfile::tempdir().unwrap();
         let (dir, link) = (tempdir.path().join("dir"), tempdir.path().join("link"));
-        declare(&dir, "one");
+        write_domain_resource(&dir, "one");
         std::os::unix::fs::symlink(&dir, &link).unwrap();
-        assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 0);
+        assert_eq!(wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap(), 0);
         let mut nodes = Vec::new();
         for path in [&dir, &link] {
             let (files, server) = bind(path).await;
             tokio::spawn(server.run());
             nodes.push(files.catalog);
         }
-        declare(&dir, "two");
-        assert_eq!(wait_for_nodes(&dir, WAIT).await.unwrap(), 2);
+        write_domain_resource(&dir, "two");
+        assert_eq!(wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap(), 2);
         for node in &nodes {
             let catalog = node.borrow().clone().unwrap();
-            assert!(catalog.inbound("two.example").is_some());
+            assert!(catalog.inbound_settings_for("two.example").is_some());
         }
 
         // Replace the whole directory, as deployment tools do. The nodes must become reachable
         // under the new one.
         fs::rename(&dir, tempdir.path().join("old")).unwrap();
-        declare(&dir, "three");
+        write_domain_resource(&dir, "three");
         let found = async {
-            while wait_for_nodes(&dir, WAIT).await.unwrap() < 2 {
-                sleep(POLL_INTERVAL).await;
+            while wait_for_nodes(&dir, NODE_WAIT_TIMEOUT).await.unwrap() < 2 {
+                sleep(DIR_POLL_INTERVAL).await;
             }
         };
-        timeout(WAIT, found).await.unwrap();
+        timeout(NODE_WAIT_TIMEOUT, found).await.unwrap();
     }
 
     #[tokio::test]
     async fn hung_node_times_out_instead_of_counting_as_stopped() {
         let dir = tempfile::tempdir().unwrap();
-        declare(dir.path(), "one");
+        write_domain_resource(dir.path(), "one");
         let _never_run = bind(dir.path()).await;
         let result = wait_for_nodes(dir.path(), Duration::from_millis(50)).await;
         assert!(matches!(result, Err(NotInEffect::Timeout(_))), "{result:?}");

@@ -4,9 +4,9 @@ use std::fs;
 
 use super::*;
 
-fn domain(name: &str, domain: &str) -> String {
+fn domain(name: &str, relay_domain_yaml: &str) -> String {
     format!(
-        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {domain}, inbound: {{}}}}\n"
+        "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {relay_domain_yaml}, inbound: {{}}}}\n"
     )
 }
 
@@ -24,14 +24,14 @@ type CatalogUpdates = watch::Receiver<Option<Arc<Catalog>>>;
 async fn next_update(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
     let change = tokio::time::timeout(Duration::from_secs(20), updates.changed()).await;
     change.expect("a change is told").unwrap();
-    current_state(updates)
+    current_domains_and_error(updates)
 }
 
-fn current_state(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
+fn current_domains_and_error(updates: &mut CatalogUpdates) -> (Vec<&'static str>, Option<String>) {
     let catalog = updates.borrow_and_update().clone().unwrap_or_default();
     let mut domains = vec!["one.example", "two.example"];
-    domains.retain(|domain| catalog.inbound(domain).is_some());
-    (domains, catalog.outdated().map(str::to_owned))
+    domains.retain(|relay_domain_yaml| catalog.inbound_settings_for(relay_domain_yaml).is_some());
+    (domains, catalog.outdated_reason().map(str::to_owned))
 }
 
 #[tokio::test]
@@ -45,11 +45,14 @@ async fn accidental_change_keeps_previous_config_and_is_reported() {
     let stop = CancellationToken::new();
     let mut updates = watch_dir(dir.clone(), stop.clone()).await.unwrap().catalog;
     let both = vec!["one.example", "two.example"];
-    assert_eq!(current_state(&mut updates), (both.clone(), None));
+    assert_eq!(
+        current_domains_and_error(&mut updates),
+        (both.clone(), None)
+    );
 
     let restore = || write(&dir, "one.yaml", &domain("one", "one.example"));
-    type Change<'a> = (&'a dyn Fn(), &'a dyn Fn(), &'a str);
-    let changes: [Change<'_>; 6] = [
+    type BreakRestoreReason<'a> = (&'a dyn Fn(), &'a dyn Fn(), &'a str);
+    let changes: [BreakRestoreReason<'_>; 6] = [
         (
             &|| write(&dir, "one.yaml", ""),
             &restore,
@@ -224,7 +227,7 @@ fn every_resource_in_the_manual_compiles() {
             if !block.contains("postroad.dev/v1alpha1") {
                 continue;
             }
-            // Skip Kubernetes' own kinds.
+            // Keep only Postroad's resources from the YAML block, and skip Kubernetes' own kinds.
             let documents = block.split("---\n");
             let ours = documents.filter(|one| one.contains("postroad.dev/v1alpha1"));
             let ours: Vec<&str> = ours.collect();
@@ -248,11 +251,11 @@ fn domains_of_account(document: &str) -> Vec<(String, String)> {
     let senders = account["spec"]["senders"].as_array().cloned();
     let files = senders.into_iter().flatten().enumerate().map(|(n, sender)| {
         let sender = sender.as_str().unwrap();
-        let domain = sender.rsplit('@').next().unwrap();
+        let relay_domain_yaml = sender.rsplit('@').next().unwrap();
         let namespace = account["metadata"]["namespace"].as_str();
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}, namespace: {}}}\n\
-             spec: {{domain: '{domain}', outbound: {{}}}}\n",
+             spec: {{domain: '{relay_domain_yaml}', outbound: {{}}}}\n",
             namespace.unwrap_or("default")
         );
         (format!("d{n}.yaml"), text)
@@ -278,7 +281,7 @@ async fn removed_domain_keeps_its_smart_host_credentials() {
         let credentials = watched.credentials.borrow();
         credentials.get("default/provider").is_some()
     };
-    current_state(&mut watched.catalog);
+    current_domains_and_error(&mut watched.catalog);
     assert!(has_credential(&watched));
     fs::remove_file(dir.path().join("shop.yaml")).unwrap();
     next_update(&mut watched.catalog).await;

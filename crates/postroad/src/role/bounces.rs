@@ -13,12 +13,12 @@ use crate::config_watch::CatalogReceiver;
 /// only delays a suppression until the next bounce.
 pub const PENDING_BOUNCES_MAX: usize = 8_192;
 /// Maximum concurrent bounce writes, so that they share log flushes.
-const WRITES_MAX: usize = 16;
+const CONCURRENT_BOUNCE_WRITES_MAX: usize = 16;
 /// How long a new queue client may take to learn the topology, which shows whether the queue
 /// supports suppression lists.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
+const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Minimum interval between failure logs, because an outage fails every write.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+const FAILURE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Records bounces for the suppression list until the queue node stops. Connects to the queue when
 /// the first bounce arrives.
@@ -30,7 +30,11 @@ pub async fn record_bounces(
     let mut client = None;
     let mut batch = Vec::new();
     let mut warned: Option<Instant> = None;
-    while bounces.recv_many(&mut batch, WRITES_MAX).await > 0 {
+    while bounces
+        .recv_many(&mut batch, CONCURRENT_BOUNCE_WRITES_MAX)
+        .await
+        > 0
+    {
         let Ok(Some(catalog)) = declared
             .wait_for(Option::is_some)
             .await
@@ -38,20 +42,20 @@ pub async fn record_bounces(
         else {
             return;
         };
-        let rule = catalog.suppression();
+        let rule = catalog.suppression_settings();
         batch.retain(|event| suppression::may_auto_suppress(&catalog, &event.recipient));
         let queue = client.get_or_insert_with(|| QueueClient::new(config.clone()));
         let mut writes = JoinSet::new();
         for event in batch.drain(..) {
             let queue = queue.clone();
             writes.spawn(async move {
-                queue.ready(CONNECT_TIMEOUT).await?;
-                suppression::record_feedback(&queue, &event, rule).await
+                queue.wait_for_topology(QUEUE_READY_TIMEOUT).await?;
+                suppression::apply_bounce_or_complaint(&queue, &event, rule).await
             });
         }
         while let Some(written) = writes.join_next().await {
             if let Ok(Err(error)) = written
-                && warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+                && warned.is_none_or(|at| at.elapsed() >= FAILURE_LOG_INTERVAL)
             {
                 warned = Some(Instant::now());
                 tracing::warn!(%error, "a bounce was not counted for the suppression list");

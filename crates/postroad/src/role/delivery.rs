@@ -8,10 +8,13 @@ use rpc::QueueClient;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::{Probe, Role, client, load_certificate, node_name, process_name, run_single_role};
+use super::{
+    ReadinessProbe, Role, load_certificate, new_queue_client, node_name, process_hostnames,
+    run_single_role,
+};
 use crate::config_watch::{self, CatalogReceiver, ConfigReceivers};
 use crate::failure::Failure;
-use crate::private;
+use crate::permissions;
 use crate::settings::{self, NameServers};
 use crate::telemetry;
 
@@ -21,14 +24,14 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     let name = node_name(settings.node.name.as_deref());
     let tls = load_certificate(&settings.node.pki, rpc::Role::Delivery)?;
     let stop = CancellationToken::new();
-    let queue = client(&settings.node, tls, &name)?;
+    let queue = new_queue_client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Delivery);
     let config_receivers =
         config_watch::watch_config(files, pool, &queue, settings.seal, role, &stop).await?;
-    let hostname = process_name(settings.mail.hostname.as_deref())?;
-    private::prepare_data_dir(&settings.data, &private::DELIVERY)?;
-    let mut config = delivery::Config::new(name, hostname, settings.data);
+    let hostname = process_hostnames(settings.mail.hostname.as_deref())?;
+    permissions::prepare_data_dir(&settings.data, &permissions::DELIVERY_DATA_DIR)?;
+    let mut config = delivery::DeliveryNodeConfig::new(name, hostname, settings.data);
     config.own_addresses = settings.own_addresses;
     config.own_names = settings.own_names;
     config.log_addresses = settings.logs.log_addresses;
@@ -37,14 +40,14 @@ pub async fn run_delivery(settings: settings::Delivery) -> Result<(), Failure> {
     config.federated_token_file = settings.resolver.federated_token_file.clone();
     config.ipv4_only = settings.resolver.ipv4_only;
     config.smart_host_any_certificate = settings.smart_host_any_certificate;
-    let resolver = resolver(&settings.resolver.name_servers, &config_receivers.catalog)?;
-    let role = delivery(config, queue, resolver, config_receivers);
+    let resolver = build_resolver(&settings.resolver.name_servers, &config_receivers.catalog)?;
+    let role = build_delivery_role(config, queue, resolver, config_receivers);
     run_single_role(role, settings.admin, metrics).await
 }
 
 /// Builds the delivery role.
-pub fn delivery(
-    mut config: delivery::Config,
+pub fn build_delivery_role(
+    mut config: delivery::DeliveryNodeConfig,
     queue: QueueClient,
     resolver: Resolver,
     config_receivers: ConfigReceivers,
@@ -54,8 +57,8 @@ pub fn delivery(
         keys,
         credentials,
     } = config_receivers;
-    config.proxies = net::http::Proxies::from_env();
-    let webhooks = webhook::Webhooks {
+    config.proxies = net::http::ProxyConfig::from_env();
+    let webhooks = webhook::WebhookService {
         node: config.name.clone(),
         queue: queue.clone(),
         resolver: resolver.clone(),
@@ -64,7 +67,7 @@ pub fn delivery(
         catalog: declared.clone(),
     };
     let (ready_tx, ready) = watch::channel(false);
-    let probe = Probe::from_flag(
+    let probe = ReadinessProbe::from_flag(
         "delivery",
         ready,
         "it has no lease session with some shard of the queue",
@@ -92,18 +95,23 @@ pub fn delivery(
 
 /// Creates a resolver with the name servers from the flags, else the resources, else the system.
 /// Follows changes in the resources.
-pub fn resolver(flags: &NameServers, declared: &CatalogReceiver) -> Result<Resolver, Failure> {
+pub fn build_resolver(
+    flags: &NameServers,
+    declared: &CatalogReceiver,
+) -> Result<Resolver, Failure> {
     if !flags.resolver.is_empty() {
         return Resolver::with_name_servers(&flags.resolver).map_err(Failure::failed);
     }
     let servers = |declared: &mut CatalogReceiver| {
         let catalog = declared.borrow_and_update();
-        let servers = catalog.as_ref().map(|catalog| catalog.resolvers().to_vec());
+        let servers = catalog
+            .as_ref()
+            .map(|catalog| catalog.dns_servers().to_vec());
         servers.unwrap_or_default()
     };
     let mut declared = declared.clone();
     let mut used = servers(&mut declared);
-    let resolver = Resolver::system();
+    let resolver = Resolver::from_system_config();
     resolver.use_name_servers(&used);
     let follows = resolver.clone();
     tokio::spawn(async move {
@@ -122,7 +130,7 @@ pub fn resolver(flags: &NameServers, declared: &CatalogReceiver) -> Result<Resol
 
 /// Returns the listen addresses at which outgoing mail would loop back. Excludes wildcard
 /// addresses, and loopback, where other mail servers may also listen.
-pub fn own_addresses(listen: &[SocketAddr]) -> Vec<IpAddr> {
+pub fn mail_loop_addresses(listen: &[SocketAddr]) -> Vec<IpAddr> {
     let mut own: Vec<IpAddr> = listen
         .iter()
         .map(|address| address.ip())

@@ -4,13 +4,14 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use ::edge::AddressSource;
+use ::edge::ClientAddressSource;
 use resource::{AuthUse, ClientAddress, ProcessHostnames};
 use rpc::QueueClient;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Probe, Role, client, load_certificate, node_name, process_name, resolver, run_single_role,
+    ReadinessProbe, Role, build_resolver, load_certificate, new_queue_client, node_name,
+    process_hostnames, run_single_role,
 };
 use crate::config_watch::{self, CatalogReceiver};
 use crate::failure::Failure;
@@ -27,12 +28,12 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     let name = node_name(settings.node.name.as_deref());
     let tls = load_certificate(&settings.node.pki, rpc::Role::Edge)?;
     let stop = CancellationToken::new();
-    let queue = client(&settings.node, tls, &name)?;
+    let queue = new_queue_client(&settings.node, tls, &name)?;
     let files = settings.node.files.as_deref();
     let (pool, role) = (settings.node.pool.as_deref(), rpc::Role::Edge);
     let config_receivers =
         config_watch::watch_config(files, pool, &queue, None, role, &stop).await?;
-    let hostname = process_name(settings.mail.hostname.as_deref())?;
+    let hostname = process_hostnames(settings.mail.hostname.as_deref())?;
     let listens_on_port_25 = settings.listen.iter().any(|at| at.port() == SMTP_PORT);
     let mut config = edge_config(&name, hostname, settings.listen, settings.tls, None)?;
     if !listens_on_port_25 {
@@ -40,14 +41,14 @@ pub async fn run_edge(settings: settings::Edge) -> Result<(), Failure> {
     }
     config.is_pod = pool.is_some();
     config.tls_ca = settings.tls_ca;
-    let hidden = AddressSource::Configured(ClientAddress::Unknown);
+    let hidden = ClientAddressSource::Configured(ClientAddress::Unknown);
     set_client_addresses(&settings.clients, &mut config);
     config.client_address = config
         .client_address
         .or(settings.clients_hidden.then_some(hidden));
     config.log_addresses = settings.logs.log_addresses;
-    config.resolver = resolver(&settings.name_servers, &config_receivers.catalog)?;
-    let (role, _) = edge(config, queue, config_receivers.catalog)?;
+    config.resolver = build_resolver(&settings.name_servers, &config_receivers.catalog)?;
+    let (role, _) = start_edge_role(config, queue, config_receivers.catalog)?;
     run_single_role(role, settings.admin, metrics).await
 }
 
@@ -65,7 +66,7 @@ pub fn edge_config(
         Some(dir) if tls.tls_may_wait => edge::Certificates::load_or_wait(dir, default),
         Some(dir) => edge::Certificates::load(dir, default),
         // No certificate was given, but logins require TLS, so generate a self-signed one.
-        None => edge::Certificates::self_signed(&own_names(&hostname), self_signed_dir),
+        None => edge::Certificates::self_signed(&local_host_names(&hostname), self_signed_dir),
     };
     let mut config = edge::Config::new(name, hostname, listen);
     config.certificates = Some(Arc::new(certificates.map_err(Failure::failed)?));
@@ -86,7 +87,7 @@ pub fn edge_config(
 }
 
 /// Returns the names and addresses under which clients may reach this machine.
-fn own_names(hostname: &ProcessHostnames) -> Vec<String> {
+fn local_host_names(hostname: &ProcessHostnames) -> Vec<String> {
     let names = hostname.given.iter().chain(&hostname.machine);
     let mut names: Vec<String> = names.map(ToString::to_string).collect();
     names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
@@ -97,17 +98,17 @@ fn own_names(hostname: &ProcessHostnames) -> Vec<String> {
 /// Applies the command line's settings for the source of client addresses.
 pub fn set_client_addresses(clients: &settings::ClientAddresses, config: &mut edge::Config) {
     config.client_address = clients.client_address.map(|source| match source {
-        Source::Connection => AddressSource::Configured(ClientAddress::Connection),
-        Source::ProxyProtocol => AddressSource::Configured(ClientAddress::ProxyProtocol),
-        Source::Unknown => AddressSource::Configured(ClientAddress::Unknown),
-        Source::Missing => AddressSource::Missing,
-        Source::MissingDefer => AddressSource::MissingDefer,
+        Source::Connection => ClientAddressSource::Configured(ClientAddress::Connection),
+        Source::ProxyProtocol => ClientAddressSource::Configured(ClientAddress::ProxyProtocol),
+        Source::Unknown => ClientAddressSource::Configured(ClientAddress::Unknown),
+        Source::Missing => ClientAddressSource::Missing,
+        Source::MissingDefer => ClientAddressSource::MissingDefer,
     });
     config.proxies.clone_from(&clients.proxy_trusted_networks);
 }
 
 /// Builds the edge role. Binds its sockets immediately and returns their addresses.
-pub fn edge(
+pub fn start_edge_role(
     config: edge::Config,
     queue: QueueClient,
     declared: CatalogReceiver,
@@ -115,14 +116,14 @@ pub fn edge(
     let stop = CancellationToken::new();
     let catalog = declared.clone();
     let node = edge::start(config, queue, declared, stop.clone()).map_err(Failure::failed)?;
-    let (addresses, readiness) = (node.addresses().to_vec(), node.readiness());
-    let probe = Probe::new("edge", move || match &*readiness.borrow() {
+    let (addresses, readiness) = (node.listen_addresses().to_vec(), node.readiness());
+    let probe = ReadinessProbe::new("edge", move || match &*readiness.borrow() {
         edge::Readiness::Ready => Ok(()),
         edge::Readiness::NotReady(reason) => Err(reason.clone()),
     });
     let probe = probe.with_catalog(catalog);
     let task = Box::pin(async move {
-        node.drained().await;
+        node.wait_until_drained().await;
         Ok(())
     });
     Ok((Role { probe, stop, task }, addresses))

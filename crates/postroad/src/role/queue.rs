@@ -7,10 +7,10 @@ use rpc::client::ClientConfig;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{Probe, Role, bounces, load_certificate, process_name, run_single_role};
+use super::{ReadinessProbe, Role, bounces, load_certificate, process_hostnames, run_single_role};
 use crate::config_watch;
 use crate::failure::Failure;
-use crate::private;
+use crate::permissions;
 use crate::queue_config::{ProcessSettings, QueueConfigSource};
 use crate::settings::{self, Disk};
 use crate::telemetry;
@@ -26,13 +26,13 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
         None => QueueConfigSource::Queue,
     };
     let config = queue_config(&settings)?;
-    private::prepare_data_dir(&config.dir, &private::QUEUE)?;
+    permissions::prepare_data_dir(&config.dir, &permissions::QUEUE_DATA_DIR)?;
     let process = ProcessSettings {
-        name: process_name(settings.mail.hostname.as_deref())?,
+        name: process_hostnames(settings.mail.hostname.as_deref())?,
         log_addresses: settings.logs.log_addresses,
     };
     run_single_role(
-        queue(config, process, config_source),
+        start_queue_role(config, process, config_source),
         settings.admin,
         metrics,
     )
@@ -41,19 +41,19 @@ pub async fn run_queue(settings: settings::QueueNode) -> Result<(), Failure> {
 
 /// Builds the queue role and starts the node immediately. `config_source` is the source of its
 /// config.
-pub fn queue(
+pub fn start_queue_role(
     mut config: queue_node::Config,
     process: ProcessSettings,
     config_source: QueueConfigSource,
 ) -> Role {
     let (ready_tx, ready) = watch::channel(false);
-    let config_senders = config_source.initialize(process, &mut config);
+    let config_senders = config_source.initialize_node_config(process, &mut config);
     let client = ClientConfig {
         endpoints: vec![config.advertise_client.clone()],
         tls: config.tls.clone(),
         name: config.node.to_string(),
     };
-    let probe = Probe::from_flag(
+    let probe = ReadinessProbe::from_flag(
         format!("queue {}", config.node),
         ready.clone(),
         "some shard has no leader that this node knows",
@@ -80,7 +80,7 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
     // Clap has already checked that these flags are present.
     let absent = || Failure::usage("--cluster-id, --node-id, --pki and --data are needed");
     let node = settings.node_id.ok_or_else(absent)?;
-    let initial = settings.initial_addresses();
+    let initial = settings.initial_peer_addresses();
     let tls = load_certificate(
         settings.pki.as_deref().ok_or_else(absent)?,
         rpc::Role::Queue,
@@ -119,28 +119,28 @@ fn queue_config(settings: &settings::QueueNode) -> Result<queue_node::Config, Fa
         local: Default::default(),
         initial_cluster: initial,
         initial_state: match settings.initial_cluster_state {
-            settings::InitialClusterState::New => queue_node::InitialState::New,
-            settings::InitialClusterState::Existing => queue_node::InitialState::Existing,
+            settings::InitialClusterState::New => queue_node::BootstrapMode::New,
+            settings::InitialClusterState::Existing => queue_node::BootstrapMode::Existing,
         },
         shards: settings.shards,
         replication_factor: settings.replication_factor.unwrap_or(default_factor),
         tls,
-        disk_bytes: disk_bytes(&settings.disk),
+        disk_bytes: disk_limit_bytes(&settings.disk),
         disk_bytes_per_second: disk_bytes_per_second(&settings.disk),
-        segment_bytes: segment_bytes(&settings.disk, wal::LogConfig::SEGMENT_BYTES),
-        history: queue_node::HistoryConfig::default(),
-        retention: retention(&settings.disk),
+        segment_bytes: segment_bytes(&settings.disk, wal::LogConfig::DEFAULT_SEGMENT_BYTES),
+        history: queue_node::HistoryChannels::default(),
+        retention: log_retention(&settings.disk),
         retry: watch::channel(queue::retry::RetryPolicy::default()).1,
         report_settings: watch::channel(None).1,
         zone: settings.zone.clone(),
         machine: settings.machine.as_deref().unwrap_or("").trim().to_owned(),
         state_machine: replica::wire::log::STATE_MACHINE_VERSION,
-        upgrade_after: queue_node::UPGRADE_AFTER,
+        upgrade_after: queue_node::DEFAULT_UPGRADE_DELAY,
     })
 }
 
 /// Returns the disk limit from the flag. `None` means the whole file system.
-pub fn disk_bytes(disk: &Disk) -> Option<u64> {
+pub fn disk_limit_bytes(disk: &Disk) -> Option<u64> {
     disk.disk_bytes.map(|bytes| bytes.0)
 }
 
@@ -156,9 +156,9 @@ pub fn segment_bytes(disk: &Disk, default: u64) -> u64 {
 }
 
 /// Returns the log retention settings from the flags.
-pub fn retention(disk: &Disk) -> queue_node::Retention {
-    let defaults = queue_node::Retention::default();
-    queue_node::Retention {
+pub fn log_retention(disk: &Disk) -> queue_node::LogRetention {
+    let defaults = queue_node::LogRetention::default();
+    queue_node::LogRetention {
         log_bytes: disk.retain_log_bytes.map(|bytes| bytes.0),
         silence: disk
             .retain_log_seconds

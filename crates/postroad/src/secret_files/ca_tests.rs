@@ -14,8 +14,8 @@ spec: {domain: shop.example, inbound: {targets: [{host: a.test, tls: Required, c
 
 #[test]
 fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
-    let pair = rpc::pki::make_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
-    let der = keys::certificates(pair.certificate.as_bytes())
+    let pair = rpc::pki::generate_ca("test", SystemTime::now(), Duration::from_secs(60)).unwrap();
+    let der = keys::parse_certificates(pair.certificate.as_bytes())
         .unwrap()
         .remove(0)
         .der;
@@ -27,7 +27,7 @@ fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
     let mut load = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), DOMAIN.into())]).unwrap();
         let faults = secrets.read(&mut compiled).faults.concat();
-        (compiled.catalog().ca_bundle("shop/ca").cloned(), faults)
+        (compiled.to_catalog().ca_bundle("shop/ca").cloned(), faults)
     };
     let (bundle, fault) = load();
     assert!(
@@ -39,7 +39,7 @@ fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
     let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
     let with_key = format!("{}{}", pair.key, pair.certificate);
     for file in [windows.into_bytes(), utf16, with_key.into_bytes()] {
-        fs::write(secret.join(CA_FILE), file).unwrap();
+        fs::write(secret.join(CA_BUNDLE_FILE_NAME), file).unwrap();
         assert_eq!(load(), (expected.clone(), String::new()));
     }
     assert_eq!(file_stamps(dir.path()).len(), 1);
@@ -48,7 +48,7 @@ fn bundle_is_read_in_any_encoding_and_last_good_one_is_kept() {
         (pair.key.clone(), "holds a private key and no certificate"),
         (pair.certificate.repeat(200), "more than 32 KiB"),
     ] {
-        fs::write(secret.join(CA_FILE), file).unwrap();
+        fs::write(secret.join(CA_BUNDLE_FILE_NAME), file).unwrap();
         let (bundle, fault) = load();
         assert!(bundle == expected && fault.contains(error), "{fault}");
     }

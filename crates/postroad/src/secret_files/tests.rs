@@ -7,7 +7,7 @@ use resource::document::AccountBody;
 
 use super::*;
 
-const SHOP_RESOURCES: &str = "\
+const SAMPLE_RESOURCES_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -59,7 +59,7 @@ fn password_ignores_encoding_and_line_endings() {
         );
     }
     saved(PASSWORD, b"theirs").unwrap();
-    let both = saved(CLIENT_SECRET, b"s3cret").unwrap();
+    let both = saved(CLIENT_SECRET_FILE, b"s3cret").unwrap();
     let client_secret = both.client_secret.unwrap();
     assert_eq!(
         (both.password.expose(), client_secret.expose()),
@@ -77,20 +77,20 @@ fn password_ignores_encoding_and_line_endings() {
 fn password_files_become_verifiers_and_last_good_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| {
-        let path = dir.path().join(SECRETS).join(name);
+        let path = dir.path().join(SECRETS_DIR_NAME).join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     };
     let mut secrets = SecretReader::new(dir.path(), b"cluster");
     let mut load = || {
         let mut compiled =
-            resource::compile_dir(vec![("a.yaml".into(), SHOP_RESOURCES.into())]).unwrap();
+            resource::compile_dir(vec![("a.yaml".into(), SAMPLE_RESOURCES_YAML.into())]).unwrap();
         let found = secrets.read(&mut compiled);
         let documents = compiled.documents.iter();
         let mut bodies = documents.filter(|one| &*one.key.name == "web");
         let body = AccountBody::decode(&*bodies.next().unwrap().body).unwrap();
         let verifiers = body.verifiers.iter().map(|text| text.parse().unwrap());
-        (verifiers.collect::<Vec<Verifier>>(), found)
+        (verifiers.collect::<Vec<ScramVerifier>>(), found)
     };
     let (verifiers, found) = load();
     assert_eq!((verifiers.len(), found.faults.len()), (0, 2));
@@ -105,12 +105,12 @@ fn password_files_become_verifiers_and_last_good_are_kept() {
     write("provider/password", "theirs");
     let (verifiers, found) = load();
     assert_eq!(found.faults, [""; 0]);
-    assert!(verifiers[0].verifies("new") && verifiers[1].verifies("old"));
+    assert!(verifiers[0].matches_password("new") && verifiers[1].matches_password("old"));
     assert!(verifiers[0].shares_salt(&verifiers[1]));
     let provider = &found.credentials[&("default".to_owned(), "provider".to_owned())];
     assert_eq!(provider.password.expose(), "theirs");
 
-    fs::remove_dir_all(dir.path().join(SECRETS)).unwrap();
+    fs::remove_dir_all(dir.path().join(SECRETS_DIR_NAME)).unwrap();
     let (same, found) = load();
     assert_eq!((same == verifiers, found.faults.len()), (true, 2));
     assert_eq!(found.credentials.len(), 1);
@@ -123,17 +123,17 @@ fn password_files_become_verifiers_and_last_good_are_kept() {
 fn duplicate_user_name_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["web", "blog", "provider"] {
-        let secret = dir.path().join(SECRETS).join(name);
+        let secret = dir.path().join(SECRETS_DIR_NAME).join(name);
         fs::create_dir_all(&secret).unwrap();
-        fs::write(secret.join(USERNAME), "Printer").unwrap();
+        fs::write(secret.join(USERNAME_FILE), "Printer").unwrap();
         fs::write(secret.join(PASSWORD), name).unwrap();
     }
-    let blog = SHOP_RESOURCES
+    let blog = SAMPLE_RESOURCES_YAML
         .split("---")
         .nth(1)
         .unwrap()
         .replace("web", "blog");
-    let files = vec![("a.yaml".into(), format!("{SHOP_RESOURCES}---{blog}"))];
+    let files = vec![("a.yaml".into(), format!("{SAMPLE_RESOURCES_YAML}---{blog}"))];
     let found =
         SecretReader::new(dir.path(), b"cluster").read(&mut resource::compile_dir(files).unwrap());
     assert_eq!(found.faults.len(), 1, "{:?}", found.faults);
@@ -150,7 +150,13 @@ fn a_sink_keeps_its_last_good_secret_until_the_secret_is_removed() {
     let mut keys_and_faults = || {
         let mut compiled = resource::compile_dir(vec![("a.yaml".into(), text.into())]).unwrap();
         let faults = secrets.read(&mut compiled).faults.len();
-        let found = compiled.catalog().sinks().next().unwrap().secrets.clone();
+        let found = compiled
+            .to_catalog()
+            .event_sinks()
+            .next()
+            .unwrap()
+            .secrets
+            .clone();
         (found.unwrap_or_default().keys.len(), faults)
     };
     assert_eq!(keys_and_faults(), (0, 1));

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Subcommand};
 
-use super::{DATA_DEFAULT, Output};
+use super::{DEFAULT_DATA_DIR, Output};
 
 /// Maximum length of a Kubernetes name (RFC 1123).
 const LABEL_BYTES_MAX: usize = 63;
@@ -38,7 +38,7 @@ pub struct AccountWait {
 #[derive(Debug, Args)]
 pub struct AccountAdd {
     /// Its name, after the application: small letters, digits and hyphens
-    #[arg(value_name = "NAME", value_parser = label)]
+    #[arg(value_name = "NAME", value_parser = parse_kubernetes_name)]
     pub name: String,
     /// What it may send as: domains, as example.com or *.example.com, or single addresses
     #[arg(long, required = true, value_delimiter = ',', action = ArgAction::Append, value_name = "DOMAIN|ADDRESS")]
@@ -47,7 +47,7 @@ pub struct AccountAdd {
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: Option<PathBuf>,
     /// Namespace of the RelayDomains that it sends as
-    #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = label)]
+    #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = parse_kubernetes_name)]
     pub namespace: String,
     /// User name that the application logs in with [default: the names of account and namespace]
     #[arg(long, value_name = "TEXT")]
@@ -66,7 +66,7 @@ pub struct AccountAdd {
     )]
     pub server: String,
     /// Data directory of an `up`, for the certificate's path that is printed
-    #[arg(long, env = "POSTROAD_DATA", default_value = DATA_DEFAULT, value_name = "DIR")]
+    #[arg(long, env = "POSTROAD_DATA", default_value = DEFAULT_DATA_DIR, value_name = "DIR")]
     pub data: PathBuf,
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]
@@ -112,13 +112,13 @@ pub struct AccountList {
 #[derive(Debug, Args)]
 pub struct AccountNamed {
     /// Its name
-    #[arg(value_name = "NAME", value_parser = label)]
+    #[arg(value_name = "NAME", value_parser = parse_kubernetes_name)]
     pub name: String,
     /// Directory of resources that declares it
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: PathBuf,
     /// Its namespace
-    #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = label)]
+    #[arg(short, long, default_value = "default", value_name = "NAME", value_parser = parse_kubernetes_name)]
     pub namespace: String,
     #[command(flatten)]
     pub wait: AccountWait,
@@ -147,7 +147,7 @@ pub struct Login {
 }
 
 /// Validates a Kubernetes-style name, which becomes part of a file name.
-pub(super) fn label(text: &str) -> Result<String, String> {
+pub(super) fn parse_kubernetes_name(text: &str) -> Result<String, String> {
     let is_known = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
     let good = text.bytes().all(is_known)
         && !text.is_empty()
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn label_rejects_path_traversal_and_invalid_names() {
-        assert_eq!(label("web-shop2"), Ok("web-shop2".into()));
+        assert_eq!(parse_kubernetes_name("web-shop2"), Ok("web-shop2".into()));
         for wrong in [
             "",
             "../shop",
@@ -180,7 +180,7 @@ mod tests {
             "a b",
             &"a".repeat(64),
         ] {
-            assert!(label(wrong).is_err(), "{wrong}");
+            assert!(parse_kubernetes_name(wrong).is_err(), "{wrong}");
         }
     }
 }

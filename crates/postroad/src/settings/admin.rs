@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use keys::Role;
 
-use super::{DATA_DEFAULT, Filter, Login, MessageSelector};
+use super::{DEFAULT_DATA_DIR, Filter, Login, MessageSelector};
 
 /// How to reach the queue: by default the one of a `postroad up` in the default data directory.
 #[derive(Debug, Args)]
@@ -25,7 +25,7 @@ pub struct Connection {
     #[arg(
         long,
         env = "POSTROAD_DATA",
-        default_value = DATA_DEFAULT,
+        default_value = DEFAULT_DATA_DIR,
         value_name = "DIR"
     )]
     pub data: PathBuf,

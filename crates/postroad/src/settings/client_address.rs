@@ -1,7 +1,7 @@
 //! Flags that determine the source of client addresses.
 
 use clap::{Args, ValueEnum};
-use resource::ProxyNetworks;
+use resource::TrustedProxyNetworks;
 
 /// Whose addresses connections have.
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct ClientAddresses {
     /// Networks of proxies that begin each connection with a PROXY protocol header, like 10.0.0.0/8,2001:db8::/32 [default:
     /// the EdgePool's proxyProtocol.trustedNetworks]
     #[arg(long, env = "POSTROAD_PROXY_TRUSTED_NETWORKS", value_name = "NETWORKS")]
-    pub proxy_trusted_networks: Option<ProxyNetworks>,
+    pub proxy_trusted_networks: Option<TrustedProxyNetworks>,
 }
 
 /// In the words of EdgePool.spec.clientAddress.

@@ -8,7 +8,7 @@ use super::{Connection, Output};
 
 /// The default name of the config writer: the owner recorded for the documents that `postroad
 /// apply` stores.
-pub const DEFAULT_WRITER: &str = "apply";
+pub const DEFAULT_CONFIG_WRITER: &str = "apply";
 
 /// `postroad apply`.
 #[derive(Debug, Args)]
@@ -19,7 +19,7 @@ pub struct Apply {
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: PathBuf,
     /// Name of the writer: what one writer declared, no other changes
-    #[arg(long, default_value = DEFAULT_WRITER, value_name = "NAME")]
+    #[arg(long, default_value = DEFAULT_CONFIG_WRITER, value_name = "NAME")]
     pub writer: String,
     /// Remove what this writer declared before and DIR does not hold. At a terminal it asks before
     #[arg(long, value_enum, value_name = "WHAT")]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{Connection, Listener, listen_address};
+use super::{Connection, OptionalListenAddress, parse_listen_address};
 
 type ParseError = Box<dyn Error + Send + Sync>;
 
@@ -19,7 +19,7 @@ pub struct Console {
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: Option<PathBuf>,
     /// Loopback address for the console [default: 127.0.0.1:8026, or a free port if that is taken]
-    #[arg(long, value_parser = loopback, value_name = "ADDRESS:PORT")]
+    #[arg(long, value_parser = parse_loopback_address, value_name = "ADDRESS:PORT")]
     pub web_listen: Option<SocketAddr>,
 }
 
@@ -30,14 +30,14 @@ pub struct WebListen {
     #[arg(
         long,
         env = "POSTROAD_WEB_LISTEN",
-        value_parser = loopback_or_off,
+        value_parser = parse_loopback_or_off,
         value_name = "ADDRESS:PORT"
     )]
-    pub web_listen: Option<Listener>,
+    pub web_listen: Option<OptionalListenAddress>,
 }
 
-fn loopback(text: &str) -> Result<SocketAddr, ParseError> {
-    let address = listen_address(text)?;
+fn parse_loopback_address(text: &str) -> Result<SocketAddr, ParseError> {
+    let address = parse_listen_address(text)?;
     if address.ip().is_loopback() {
         return Ok(address);
     }
@@ -46,11 +46,11 @@ fn loopback(text: &str) -> Result<SocketAddr, ParseError> {
     Err(reason.into())
 }
 
-fn loopback_or_off(text: &str) -> Result<Listener, ParseError> {
-    if text.parse::<Listener>() == Ok(Listener(None)) {
-        return Ok(Listener(None));
+fn parse_loopback_or_off(text: &str) -> Result<OptionalListenAddress, ParseError> {
+    if text.parse::<OptionalListenAddress>() == Ok(OptionalListenAddress(None)) {
+        return Ok(OptionalListenAddress(None));
     }
-    Ok(Listener(Some(loopback(text)?)))
+    Ok(OptionalListenAddress(Some(parse_loopback_address(text)?)))
 }
 
 #[cfg(test)]
@@ -60,10 +60,10 @@ mod tests {
     #[test]
     fn only_loopback_addresses_are_accepted() {
         for text in ["127.0.0.1:0", "[::1]:8026", "localhost:8026", "off"] {
-            assert!(loopback_or_off(text).is_ok(), "{text}");
+            assert!(parse_loopback_or_off(text).is_ok(), "{text}");
         }
         for text in [":8026", "0.0.0.0:8026", "192.0.2.1:8026", "8026"] {
-            assert!(loopback_or_off(text).is_err(), "{text}");
+            assert!(parse_loopback_or_off(text).is_err(), "{text}");
         }
     }
 }

@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::listen_address;
+use super::parse_listen_address;
 
-/// The default data directory of `dev`. It differs from that of `up`, so that both can run in the
-/// same working directory.
+/// The default data directory of `postroad dev`. It differs from that of `postroad up`, so that
+/// both can run in the same working directory.
 pub const DEV_DATA_DEFAULT: &str = "postroad-dev";
 
 /// Settings of `dev`.
@@ -20,7 +20,7 @@ pub struct Dev {
         long,
         env = "POSTROAD_DEV_LISTEN",
         default_value = "127.0.0.1:2525",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen: SocketAddr,
@@ -29,7 +29,7 @@ pub struct Dev {
     #[arg(
         long,
         env = "POSTROAD_DEV_TLS_LISTEN",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub tls_listen: Option<SocketAddr>,
@@ -38,7 +38,7 @@ pub struct Dev {
         long,
         env = "POSTROAD_DEV_WEB_LISTEN",
         default_value = "127.0.0.1:8025",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub web_listen: SocketAddr,

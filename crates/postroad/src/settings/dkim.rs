@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 /// The default DKIM selector. Avoids common ones such as `s1` and `default`, which providers
 /// already use.
-pub const SELECTOR_DEFAULT: &str = "postroad";
+pub const DEFAULT_DKIM_SELECTOR: &str = "postroad";
 
 /// `postroad dkim`.
 #[derive(Debug, Subcommand)]
@@ -25,13 +25,13 @@ pub struct DkimGenerate {
     #[arg(short = 'f', long = "files", value_name = "DIR")]
     pub files: PathBuf,
     /// The record is published at SELECTOR._domainkey.DOMAIN
-    #[arg(long, default_value = SELECTOR_DEFAULT, value_name = "SELECTOR")]
+    #[arg(long, default_value = DEFAULT_DKIM_SELECTOR, value_name = "SELECTOR")]
     pub selector: String,
     /// Type of the key
     #[arg(long, value_enum, default_value = "rsa")]
     pub algorithm: KeyAlgorithm,
     /// Name of the Secret [default: selector and domain, joined by hyphens]
-    #[arg(long, value_parser = super::account::label, value_name = "NAME")]
+    #[arg(long, value_parser = super::account::parse_kubernetes_name, value_name = "NAME")]
     pub secret: Option<String>,
 }
 

@@ -40,7 +40,7 @@ pub struct Doctor {
         long,
         env = "POSTROAD_RESOLVER",
         value_delimiter = ',',
-        value_parser = dns::parse_server,
+        value_parser = dns::parse_name_server_address,
         value_name = "ADDRESS[:PORT]"
     )]
     pub resolver: Vec<SocketAddr>,
@@ -58,5 +58,7 @@ fn address(text: &str) -> Result<IpAddr, String> {
     let bare = text.trim().trim_start_matches('[').trim_end_matches(']');
     let parsed = bare.strip_prefix("IPv6:").unwrap_or(bare).parse::<IpAddr>();
     let wrong = |_| "write one IP address, as 192.0.2.25 or 2001:db8::25".to_owned();
-    parsed.map(|address| address.to_canonical()).map_err(wrong)
+    parsed
+        .map(|parse_ip_address| parse_ip_address.to_canonical())
+        .map_err(wrong)
 }

@@ -7,7 +7,7 @@ use clap::Args;
 
 use super::{
     AdminListen, ClientAddresses, ClientNode, LogAddresses, MailName, MailTls, NameServers,
-    listen_address,
+    parse_listen_address,
 };
 
 /// Settings of an edge node.
@@ -21,7 +21,7 @@ pub struct Edge {
         env = "POSTROAD_LISTEN",
         value_delimiter = ',',
         default_value = "[::]:25",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen: Vec<SocketAddr>,

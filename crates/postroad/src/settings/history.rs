@@ -4,11 +4,11 @@ use std::fmt;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum, value_parser};
-use events::{Dimension, Kind};
+use events::{EventKind, ReportDimension};
 use message::Mailbox;
 
 use super::filter::destination;
-use super::{Connection, Moment, Output};
+use super::{Connection, Output, TimeArgument};
 
 /// Maximum messages that one `postroad trace` shows. Each needs its own history search.
 const TRACE_MESSAGES_MAX: i64 = 1_000;
@@ -27,10 +27,10 @@ pub struct Search {
     pub tenant: Option<String>,
     /// Start: an age such as 2d, a date in UTC, or an RFC 3339 time
     #[arg(long, value_name = "TIME")]
-    pub since: Option<Moment>,
+    pub since: Option<TimeArgument>,
     /// End, exclusive, written like --since
     #[arg(long, value_name = "TIME")]
-    pub until: Option<Moment>,
+    pub until: Option<TimeArgument>,
 }
 
 /// `postroad trace`.
@@ -58,7 +58,7 @@ pub struct Log {
     pub search: Search,
     /// Only these kinds of event, such as bounced,expired
     #[arg(long, value_delimiter = ',', value_name = "KIND")]
-    pub result: Vec<Kind>,
+    pub result: Vec<EventKind>,
     /// Only mail of these classes
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     pub class: Vec<String>,
@@ -88,13 +88,13 @@ pub struct Report {
         default_value = "domain",
         value_name = "COLUMN"
     )]
-    pub by: Vec<Column>,
+    pub by: Vec<ReportGrouping>,
     /// Start, rounded down to the hour: an age, a date in UTC, or an RFC 3339 time
     #[arg(long, default_value = "7d", value_name = "TIME")]
-    pub since: Moment,
+    pub since: TimeArgument,
     /// End, rounded up to the hour, written like --since
     #[arg(long, value_name = "TIME")]
-    pub until: Option<Moment>,
+    pub until: Option<TimeArgument>,
     /// Only recipients in this domain
     #[arg(long, value_name = "DOMAIN", value_parser = domain)]
     pub domain: Option<String>,
@@ -119,14 +119,14 @@ pub struct Report {
 
 /// A value of `report --by`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Column {
+pub enum ReportGrouping {
     /// A dimension that the queue nodes aggregate by.
-    Stored(Dimension),
+    Stored(ReportDimension),
     /// The sending account, which the command aggregates from individual events.
     Account,
 }
 
-impl FromStr for Column {
+impl FromStr for ReportGrouping {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
@@ -139,7 +139,7 @@ impl FromStr for Column {
     }
 }
 
-impl fmt::Display for Column {
+impl fmt::Display for ReportGrouping {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Stored(dimension) => dimension.as_str(),
@@ -148,8 +148,8 @@ impl fmt::Display for Column {
     }
 }
 
-impl PartialEq<Dimension> for Column {
-    fn eq(&self, other: &Dimension) -> bool {
+impl PartialEq<ReportDimension> for ReportGrouping {
+    fn eq(&self, other: &ReportDimension) -> bool {
         matches!(self, Self::Stored(dimension) if dimension == other)
     }
 }

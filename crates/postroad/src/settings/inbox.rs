@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::listen_address;
+use super::parse_listen_address;
 
 /// Settings of `inbox`.
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub struct Inbox {
         long,
         env = "POSTROAD_INBOX_LISTEN",
         default_value = "127.0.0.1:2526",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen: SocketAddr,
@@ -27,7 +27,7 @@ pub struct Inbox {
         long,
         env = "POSTROAD_INBOX_WEB_LISTEN",
         default_value = "127.0.0.1:8025",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub web_listen: SocketAddr,

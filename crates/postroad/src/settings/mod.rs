@@ -47,7 +47,7 @@ pub use config::{Apply, ConfigCommand, ConfigStatus, Get, Prune};
 pub use console::{Console, WebListen};
 pub use delivery::{Delivery, ResolverFlags};
 pub use dev::{DEV_DATA_DEFAULT, Dev};
-pub use dkim::{DkimCommand, KeyAlgorithm, SELECTOR_DEFAULT};
+pub use dkim::{DEFAULT_DKIM_SELECTOR, DkimCommand, KeyAlgorithm};
 pub use doctor::Doctor;
 pub use edge::Edge;
 pub use filter::{Filter, MessageSelector};
@@ -55,13 +55,13 @@ pub use inbox::Inbox;
 pub use init::{Init, Provider};
 pub use kubectl::{Bundle, Kube};
 pub use log::LogAddresses;
-pub use moment::Moment;
+pub use moment::TimeArgument;
 pub use node::{AdminListen, ClientNode, MailName, NameServers};
 pub use queue::{Disk, InitialClusterState, Queue, QueueNode};
 pub use sink::{DeadLetters, SinkCommand, SinkName};
 pub use tls::MailTls;
-pub use up::{DATA_DEFAULT, SmartHostRelay, Up};
-pub use value::{ByteSize, InitialNode, Listener, listen_address};
+pub use up::{DEFAULT_DATA_DIR, SmartHostRelay, Up};
+pub use value::{ByteSize, InitialClusterMember, OptionalListenAddress, parse_listen_address};
 
 /// A distributed SMTP relay: mail is accepted, appended to a replicated queue, leased, delivered and settled.
 #[derive(Debug, Parser)]
@@ -186,7 +186,7 @@ pub enum Command {
 
 impl Command {
     /// Returns whether the command is a long-running node that logs and runs until stopped.
-    pub fn is_node(&self) -> bool {
+    pub fn runs_a_node(&self) -> bool {
         match self {
             Command::Dev(_)
             | Command::Up(_)
@@ -199,7 +199,8 @@ impl Command {
     }
 }
 
-/// Parses with [`FromStr`], for settings that arrive outside clap.
+/// Parses trimmed text with [`FromStr`], for setting values that do not come from clap. Returns
+/// `None` if the text is invalid.
 pub fn parse<T: FromStr>(text: &str) -> Option<T> {
     text.trim().parse().ok()
 }
@@ -219,15 +220,15 @@ mod tests {
         let node = "postroad queue --cluster-id 6f2d2f1e-0000-4000-8000-000000000001 --node-id 2 \
                     --initial-cluster 1=a:7101,2=b:7101,3=c:7101 --pki p --data d";
         let cli = Cli::try_parse_from(node.split_whitespace()).unwrap();
-        assert!(cli.command.is_node());
+        assert!(cli.command.runs_a_node());
         let Command::Queue(queue) = cli.command else {
             panic!("not a queue")
         };
-        assert_eq!(queue.node.initial_addresses()[&3], "c:7101");
+        assert_eq!(queue.node.initial_peer_addresses()[&3], "c:7101");
 
         let subcommand =
             Cli::try_parse_from("postroad queue list --state Held".split(' ')).unwrap();
-        assert!(!subcommand.command.is_node());
+        assert!(!subcommand.command.runs_a_node());
 
         let error = Cli::try_parse_from(["postroad", "queue"]).unwrap_err();
         assert!(error.to_string().contains("--cluster-id"), "{error}");

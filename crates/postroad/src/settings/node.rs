@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Listener;
+use super::OptionalListenAddress;
 
 /// What edge and delivery nodes have in common.
 #[derive(Debug, Args)]
@@ -16,7 +16,7 @@ pub struct ClientNode {
         env = "POSTROAD_QUEUE",
         value_delimiter = ',',
         required = true,
-        value_parser = super::value::remote_address,
+        value_parser = super::value::parse_remote_address,
         value_name = "HOST:PORT"
     )]
     pub queue: Vec<String>,
@@ -63,7 +63,7 @@ pub struct AdminListen {
         default_value = "off",
         value_name = "ADDRESS:PORT"
     )]
-    pub admin_listen: Listener,
+    pub admin_listen: OptionalListenAddress,
 }
 
 /// Where a node asks the DNS.
@@ -74,7 +74,7 @@ pub struct NameServers {
         long,
         env = "POSTROAD_RESOLVER",
         value_delimiter = ',',
-        value_parser = dns::parse_server,
+        value_parser = dns::parse_name_server_address,
         value_name = "ADDRESS[:PORT]"
     )]
     pub resolver: Vec<SocketAddr>,

@@ -19,7 +19,7 @@ pub struct Selector {
     #[arg(long, value_name = "NAME", value_parser = tenant)]
     pub tenant: Option<String>,
     /// Only the mail of this class
-    #[arg(long, value_name = "NAME", value_parser = resource::parse_label)]
+    #[arg(long, value_name = "NAME", value_parser = resource::parse_dns_label)]
     pub class: Option<String>,
 }
 
@@ -29,7 +29,7 @@ pub struct Pause {
     #[command(flatten)]
     pub selector: Selector,
     /// How long the pause lasts, as 30m, 1h or 2d [default: until it is resumed]
-    #[arg(long = "for", value_name = "DURATION", value_parser = duration_ms)]
+    #[arg(long = "for", value_name = "DURATION", value_parser = parse_duration_ms)]
     pub for_ms: Option<u64>,
     /// Reason that is kept with the pause
     #[arg(long, value_name = "TEXT")]
@@ -58,12 +58,12 @@ pub struct Resume {
 pub struct Why {
     /// A recipient domain, an address, or a message id [default: list the domains with the most mail]
     #[arg(value_name = "DOMAIN_OR_ID")]
-    pub subject: Option<Subject>,
+    pub subject: Option<WhyCommandTarget>,
     /// Only the mail of this tenant
     #[arg(long, value_name = "NAME", value_parser = tenant)]
     pub tenant: Option<String>,
     /// Only the mail of this class
-    #[arg(long, value_name = "NAME", value_parser = resource::parse_label)]
+    #[arg(long, value_name = "NAME", value_parser = resource::parse_dns_label)]
     pub class: Option<String>,
     #[command(flatten)]
     pub connection: Connection,
@@ -74,10 +74,10 @@ pub struct Why {
 
 /// The argument of `postroad why`: the domain, address or message whose delay is to be explained.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum WhyCommandTarget {
     /// A recipient domain in ASCII (punycode) form, or an address literal.
     Destination(String),
-    /// A recipient's address, with its domain in the form of `destination`.
+    /// A recipient's address. Its domain, repeated in `destination`, is in ASCII (punycode) form.
     Address {
         address: String,
         destination: String,
@@ -86,23 +86,23 @@ pub enum Subject {
     Message(MessageSelector),
 }
 
-impl FromStr for Subject {
+impl FromStr for WhyCommandTarget {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Subject, String> {
+    fn from_str(text: &str) -> Result<WhyCommandTarget, String> {
         let text = text.trim();
         if let Ok(named) = text.parse::<MessageSelector>() {
-            return Ok(Subject::Message(named));
+            return Ok(WhyCommandTarget::Message(named));
         }
         let Some((local, domain)) = text.rsplit_once('@') else {
-            return destination(text).map(Subject::Destination);
+            return destination(text).map(WhyCommandTarget::Destination);
         };
         let destination = destination(domain.trim_end_matches('>'))?;
         let local = local.rsplit_once('<').map_or(local, |(_, local)| local);
         if local.is_empty() {
-            return Ok(Subject::Destination(destination));
+            return Ok(WhyCommandTarget::Destination(destination));
         }
-        Ok(Subject::Address {
+        Ok(WhyCommandTarget::Address {
             address: format!("{local}@{destination}"),
             destination,
         })
@@ -112,7 +112,7 @@ impl FromStr for Subject {
 /// Parses a provider, host or domain into lower case and A-labels. A provider name has the form of
 /// a domain label.
 fn provider(text: &str) -> Result<String, String> {
-    // The host of a smart host or target may be an address without brackets.
+    // A smart host or internal target server may be named by an IPv6 address without brackets.
     if let Ok(address) = text.trim().parse::<Ipv6Addr>() {
         return Ok(address.to_string());
     }
@@ -125,7 +125,7 @@ fn provider(text: &str) -> Result<String, String> {
 }
 
 /// Parses a duration into milliseconds. Rejects 0, which on the wire means an indefinite pause.
-fn duration_ms(text: &str) -> Result<u64, String> {
+fn parse_duration_ms(text: &str) -> Result<u64, String> {
     let span = text.trim().parse::<Span>();
     let duration = span.and_then(|span| span.to_duration(SpanRelativeTo::days_are_24_hours()));
     match duration.map(|duration| u64::try_from(duration.as_millis())) {
@@ -153,41 +153,41 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_value_never_widens_a_pause() {
+    fn empty_provider_or_tenant_is_rejected() {
         assert!(provider("").is_err() && provider(" ").is_err());
         assert!(tenant("").is_err() && tenant(" ").is_err());
     }
 
     #[test]
     fn a_duration_has_a_unit_and_is_above_zero() {
-        assert_eq!(duration_ms("1h30m"), Ok(5_400_000));
-        assert_eq!(duration_ms("2d"), Ok(172_800_000));
+        assert_eq!(parse_duration_ms("1h30m"), Ok(5_400_000));
+        assert_eq!(parse_duration_ms("2d"), Ok(172_800_000));
         for wrong in ["", "7", "0s", "1us", "-1h", "1h ago", "1 month"] {
-            assert!(duration_ms(wrong).is_err(), "{wrong}");
+            assert!(parse_duration_ms(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn the_subject_is_an_id_a_domain_or_an_address() {
+    fn why_argument_parses_as_id_domain_or_address() {
         for text in ["Example.COM.", "@example.com"] {
-            let domain = Subject::Destination("example.com".into());
-            assert_eq!(text.parse::<Subject>(), Ok(domain), "{text}");
+            let domain = WhyCommandTarget::Destination("example.com".into());
+            assert_eq!(text.parse::<WhyCommandTarget>(), Ok(domain), "{text}");
         }
         for (text, address) in [
             ("Bob <Bob@example.com.>", "Bob@example.com"),
             ("<\"a@b\"@Example.com>", "\"a@b\"@example.com"),
         ] {
-            let expected = Subject::Address {
+            let expected = WhyCommandTarget::Address {
                 address: address.into(),
                 destination: "example.com".into(),
             };
-            assert_eq!(text.parse::<Subject>(), Ok(expected), "{text}");
+            assert_eq!(text.parse::<WhyCommandTarget>(), Ok(expected), "{text}");
         }
         let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV.2";
-        let item = Subject::Message(id.parse().unwrap());
-        assert_eq!(id.parse::<Subject>(), Ok(item));
+        let item = WhyCommandTarget::Message(id.parse().unwrap());
+        assert_eq!(id.parse::<WhyCommandTarget>(), Ok(item));
         for wrong in ["", "bob@", "a b"] {
-            assert!(wrong.parse::<Subject>().is_err(), "{wrong}");
+            assert!(wrong.parse::<WhyCommandTarget>().is_err(), "{wrong}");
         }
     }
 }

@@ -8,7 +8,8 @@ use clap::{Args, ValueEnum};
 use queue::ClusterId;
 
 use super::{
-    AdminListen, ByteSize, InitialNode, LogAddresses, MailName, QueueCommand, listen_address,
+    AdminListen, ByteSize, InitialClusterMember, LogAddresses, MailName, QueueCommand,
+    parse_listen_address,
 };
 
 /// What of the disk the queue may use.
@@ -62,7 +63,7 @@ pub struct QueueNode {
         required = true,
         value_name = "ID=HOST:PORT"
     )]
-    pub initial_cluster: Vec<InitialNode>,
+    pub initial_cluster: Vec<InitialClusterMember>,
     /// What an empty data directory means
     #[arg(
         long,
@@ -82,7 +83,7 @@ pub struct QueueNode {
         long,
         env = "POSTROAD_LISTEN_PEER",
         default_value = "[::]:7101",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen_peer: SocketAddr,
@@ -91,15 +92,15 @@ pub struct QueueNode {
         long,
         env = "POSTROAD_LISTEN",
         default_value = "[::]:7100",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen: SocketAddr,
     /// Address that other replicas are told [default: this node's address in --initial-cluster]
-    #[arg(long, env = "POSTROAD_ADVERTISE", value_parser = super::value::remote_address, value_name = "HOST:PORT")]
+    #[arg(long, env = "POSTROAD_ADVERTISE", value_parser = super::value::parse_remote_address, value_name = "HOST:PORT")]
     pub advertise: Option<String>,
     /// Address that clients are told [default: the host of --advertise, the port of --listen]
-    #[arg(long, env = "POSTROAD_ADVERTISE_CLIENT", value_parser = super::value::remote_address, value_name = "HOST:PORT")]
+    #[arg(long, env = "POSTROAD_ADVERTISE_CLIENT", value_parser = super::value::parse_remote_address, value_name = "HOST:PORT")]
     pub advertise_client: Option<String>,
     /// Shards of the queue, a power of two up to 256; fixed when the cluster is made
     #[arg(long, env = "POSTROAD_SHARDS", default_value_t = 16, value_name = "N")]
@@ -143,7 +144,7 @@ pub enum InitialClusterState {
 
 impl QueueNode {
     /// Returns the addresses of the initial cluster's nodes, keyed by node id.
-    pub fn initial_addresses(&self) -> BTreeMap<u64, String> {
+    pub fn initial_peer_addresses(&self) -> BTreeMap<u64, String> {
         self.initial_cluster
             .iter()
             .map(|node| (node.id, node.address.clone()))

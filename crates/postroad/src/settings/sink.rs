@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::moment::Moment;
+use super::moment::TimeArgument;
 use super::{Connection, Output};
 
 /// `postroad sink`.
@@ -24,7 +24,7 @@ pub enum SinkCommand {
         sink: SinkName,
         /// Where to start: an age such as 2h, a date, or an RFC 3339 time
         #[arg(long, value_name = "TIME")]
-        since: Moment,
+        since: TimeArgument,
     },
     /// List the events that the receiver refused, or send them again
     DeadLetters(DeadLetters),

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, ValueEnum, value_parser};
 use super::{Connection, Output};
 
 /// Maximum value of `--days`: ten years, the same limit as for automatic suppressions.
-pub const DAYS_MAX: i64 = 3_650;
+pub const SUPPRESSION_DAYS_MAX: i64 = 3_650;
 
 /// `postroad suppress`.
 #[derive(Debug, Subcommand)]
@@ -91,7 +91,7 @@ pub struct Add {
     #[arg(long, alias = "reason", value_name = "TEXT")]
     pub note: Option<String>,
     /// End the entries after this many days [default: never]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=DAYS_MAX))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..=SUPPRESSION_DAYS_MAX))]
     pub days: Option<u32>,
     /// Output format
     #[arg(short, long, value_enum, default_value = "table")]

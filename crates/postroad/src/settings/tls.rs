@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::listen_address;
+use super::parse_listen_address;
 
 /// TLS with SMTP clients.
 #[derive(Clone, Debug, Args)]
@@ -15,7 +15,7 @@ pub struct MailTls {
         long,
         env = "POSTROAD_LISTEN_TLS",
         value_delimiter = ',',
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen_tls: Vec<SocketAddr>,

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use clap::Args;
 
 use super::{
-    ClientAddresses, Disk, Listener, LogAddresses, MailName, MailTls, ResolverFlags, WebListen,
-    listen_address,
+    ClientAddresses, Disk, LogAddresses, MailName, MailTls, OptionalListenAddress, ResolverFlags,
+    WebListen, parse_listen_address,
 };
 
 /// Settings of `up`.
@@ -25,7 +25,7 @@ pub struct Up {
     #[arg(
         long,
         env = "POSTROAD_DATA",
-        default_value = DATA_DEFAULT,
+        default_value = DEFAULT_DATA_DIR,
         value_name = "DIR"
     )]
     pub data: PathBuf,
@@ -35,7 +35,7 @@ pub struct Up {
         env = "POSTROAD_LISTEN",
         value_delimiter = ',',
         default_value = "127.0.0.1:2525",
-        value_parser = listen_address,
+        value_parser = parse_listen_address,
         value_name = "ADDRESS:PORT"
     )]
     pub listen: Vec<SocketAddr>,
@@ -61,15 +61,17 @@ pub struct Up {
         default_value = "127.0.0.1:8025",
         value_name = "ADDRESS:PORT"
     )]
-    pub admin_listen: Listener,
+    pub admin_listen: OptionalListenAddress,
     #[command(flatten)]
     pub web: WebListen,
     #[command(flatten)]
     pub relay: Box<SmartHostRelay>,
 }
 
-/// Settings that replace `-f` for a relay that sends everything through one smart host.
-// They are plain strings because clap's errors would name only the flag, not the variable.
+/// Settings for a relay that sends all mail through one smart host. They are an alternative to a
+/// directory of resources (`-f`).
+// The fields are plain strings, validated later, because clap's errors would name only the flag and
+// not the environment variable.
 #[derive(Debug, Args)]
 pub struct SmartHostRelay {
     /// Instead of -f: send all mail through this server; the port defaults to 587 [default: that of
@@ -100,4 +102,4 @@ pub struct SmartHostRelay {
 
 /// Default data directory of `up`. It is relative to the working directory, so it is easy to find
 /// and remove.
-pub const DATA_DEFAULT: &str = "postroad-data";
+pub const DEFAULT_DATA_DIR: &str = "postroad-data";

@@ -35,7 +35,7 @@ impl FromStr for ByteSize {
 ///
 /// # Errors
 /// Returns a message that shows the expected format.
-pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     let text = text.trim();
     if let Ok(address) = text.parse() {
         return Ok(address);
@@ -60,7 +60,7 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
 ///
 /// # Errors
 /// Fails for an IPv6 address without brackets, whose last group could be mistaken for a port.
-pub fn remote_address(text: &str) -> Result<String, String> {
+pub fn parse_remote_address(text: &str) -> Result<String, String> {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host);
     if text.parse::<Ipv6Addr>().is_ok() || host.parse::<Ipv6Addr>().is_ok() {
         return Err(format!(
@@ -72,21 +72,21 @@ pub fn remote_address(text: &str) -> Result<String, String> {
 
 /// An address to listen on, or `off`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Listener(pub Option<SocketAddr>);
+pub struct OptionalListenAddress(pub Option<SocketAddr>);
 
-impl FromStr for Listener {
+impl FromStr for OptionalListenAddress {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<Listener, String> {
+    fn from_str(text: &str) -> Result<OptionalListenAddress, String> {
         if text.trim().eq_ignore_ascii_case("off") {
-            return Ok(Listener(None));
+            return Ok(OptionalListenAddress(None));
         }
-        let address = listen_address(text).map_err(|error| format!("{error}; or off"))?;
-        Ok(Listener(Some(address)))
+        let address = parse_listen_address(text).map_err(|error| format!("{error}; or off"))?;
+        Ok(OptionalListenAddress(Some(address)))
     }
 }
 
-impl fmt::Display for Listener {
+impl fmt::Display for OptionalListenAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0 {
             Some(address) => write!(f, "{address}"),
@@ -97,24 +97,24 @@ impl fmt::Display for Listener {
 
 /// A member of the initial cluster, written as `ID=HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct InitialNode {
+pub struct InitialClusterMember {
     /// The node id.
     pub id: u64,
     /// The address at which other replicas reach this node.
     pub address: String,
 }
 
-impl FromStr for InitialNode {
+impl FromStr for InitialClusterMember {
     type Err = String;
 
-    fn from_str(text: &str) -> Result<InitialNode, String> {
+    fn from_str(text: &str) -> Result<InitialClusterMember, String> {
         let invalid = || format!("`{text}`: write ID=HOST:PORT, as 1=mail-1.example:7101");
         let (id, address) = text.split_once('=').ok_or_else(invalid)?;
         let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
         match (id.parse::<u32>(), port.parse::<u16>()) {
-            (Ok(id @ 1..), Ok(1..)) if !host.is_empty() => Ok(InitialNode {
+            (Ok(id @ 1..), Ok(1..)) if !host.is_empty() => Ok(InitialClusterMember {
                 id: id.into(),
-                address: remote_address(address)?,
+                address: parse_remote_address(address)?,
             }),
             _ => Err(invalid()),
         }
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn an_initial_node_is_id_and_address() {
-        let node: InitialNode = "2=[::1]:7101".parse().unwrap();
+        let node: InitialClusterMember = "2=[::1]:7101".parse().unwrap();
         assert_eq!((node.id, node.address.as_str()), (2, "[::1]:7101"));
         for invalid in [
             "",
@@ -150,7 +150,10 @@ mod tests {
             "1=a:99999",
             "1=2001:db8::1:7101",
         ] {
-            assert!(invalid.parse::<InitialNode>().is_err(), "{invalid}");
+            assert!(
+                invalid.parse::<InitialClusterMember>().is_err(),
+                "{invalid}"
+            );
         }
     }
 
@@ -164,7 +167,11 @@ mod tests {
             ("*:25", "[::]:25"),
             ("LocalHost:2525", "127.0.0.1:2525"),
         ] {
-            assert_eq!(listen_address(text), Ok(address.parse().unwrap()), "{text}");
+            assert_eq!(
+                parse_listen_address(text),
+                Ok(address.parse().unwrap()),
+                "{text}"
+            );
         }
         for invalid in [
             "2525",
@@ -174,18 +181,20 @@ mod tests {
             "::1:25:",
             "",
         ] {
-            assert!(listen_address(invalid).is_err(), "{invalid}");
+            assert!(parse_listen_address(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
     fn a_remote_ipv6_address_needs_brackets() {
         for right in ["[2001:db8::1]:7100", "192.0.2.1:7100", "queue.example:7100"] {
-            assert_eq!(remote_address(right).unwrap(), right);
+            assert_eq!(parse_remote_address(right).unwrap(), right);
         }
         for invalid in ["::1", "2001:db8::1:7100", "2001:db8:0:0:0:0:0:1:17100"] {
             assert!(
-                remote_address(invalid).unwrap_err().contains("brackets"),
+                parse_remote_address(invalid)
+                    .unwrap_err()
+                    .contains("brackets"),
                 "{invalid}"
             );
         }
@@ -193,7 +202,7 @@ mod tests {
 
     #[test]
     fn off_disables_the_listener() {
-        assert_eq!("off".parse(), Ok(Listener(None)));
-        assert!("8025".parse::<Listener>().is_err());
+        assert_eq!("off".parse(), Ok(OptionalListenAddress(None)));
+        assert!("8025".parse::<OptionalListenAddress>().is_err());
     }
 }

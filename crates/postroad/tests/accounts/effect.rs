@@ -3,19 +3,19 @@
 use std::fs;
 use std::process::Output;
 
-use super::{DOMAIN, ResourceDir, combined_output, printed_setting};
+use super::{DOMAIN, ResourceDir, combined_output, find_printed_setting};
 use crate::world::TestEnv;
 
 fn resource_dir_with_domain(env: &TestEnv) -> ResourceDir<'_> {
     env.write_resource_file("shop", DOMAIN);
-    let dir = env.resources();
+    let dir = env.resource_dir();
     ResourceDir { env, dir }
 }
 
-/// Logs in, sends a message and returns the command's output.
-fn send(env: &TestEnv, password: &str) -> String {
+/// Runs `postroad send` as the account `web` with `password`, and returns the command's output.
+fn send_with_password(env: &TestEnv, password: &str) -> String {
     let server = env.smtp_address().to_string();
-    let mut command = env.command(&["send", "--server", &server, "--user", "web@default"]);
+    let mut command = env.postroad_command(&["send", "--server", &server, "--user", "web@default"]);
     command.args(["--from", "ann@shop.example", "--to", "b@example.com"]);
     combined_output(&command.env("POSTROAD_PASSWORD", password).output().unwrap())
 }
@@ -29,22 +29,22 @@ fn assert_contains(text: &str, expected: &str) {
 fn each_change_is_in_effect_when_the_command_ends() {
     let env = TestEnv::new(9);
     let files = resource_dir_with_domain(&env);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
     assert_contains(&stdout, "account web is in effect");
-    let old = printed_setting(&stdout, "password");
-    assert_contains(&send(&env, old), "queued as");
+    let old = find_printed_setting(&stdout, "password");
+    assert_contains(&send_with_password(&env, old), "queued as");
     files.run_ok(&["account", "suspend", "web"]);
-    assert_contains(&send(&env, old), "535");
+    assert_contains(&send_with_password(&env, old), "535");
     files.run_ok(&["account", "resume", "web"]);
-    assert_contains(&send(&env, old), "queued as");
+    assert_contains(&send_with_password(&env, old), "queued as");
     let stdout = files.run_ok(&["account", "password", "web"]);
-    let new = printed_setting(&stdout, "password");
-    assert_contains(&send(&env, new), "queued as");
+    let new = find_printed_setting(&stdout, "password");
+    assert_contains(&send_with_password(&env, new), "queued as");
     files.run_ok(&["account", "password", "web", "--drop-previous"]);
-    assert_contains(&send(&env, old), "535");
+    assert_contains(&send_with_password(&env, old), "535");
     files.run_ok(&["account", "remove", "web"]);
-    assert!(!send(&env, new).contains("queued as"));
+    assert!(!send_with_password(&env, new).contains("queued as"));
 }
 
 #[test]
@@ -53,11 +53,11 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
     let files = resource_dir_with_domain(&env);
     env.write_resource_file("old", &DOMAIN.replace("shop", "old"));
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
-    let password = printed_setting(&stdout, "password");
-    let _up = env.up(&[]);
+    let password = find_printed_setting(&stdout, "password");
+    let _up = env.start_relay(&[]);
     env.write_resource_file("old", "# commented out\n");
     let rejected = |arguments: &[&str]| -> Output {
-        let output = files.run(arguments);
+        let output = files.run_postroad(arguments);
         assert_eq!(
             output.status.code(),
             Some(1),
@@ -77,7 +77,7 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
         let output = rejected(&["account", "suspend", "web"]);
         assert!(!combined_output(&output).contains("logins are refused"));
     }
-    assert_contains(&send(&env, password), "queued as");
+    assert_contains(&send_with_password(&env, password), "queued as");
     let added = rejected(&[
         "account",
         "add",
@@ -95,5 +95,5 @@ fn a_change_that_the_node_rejects_fails_with_the_cause() {
         &files.run_ok(&["account", "suspend", "web"]),
         "logins are refused",
     );
-    assert_contains(&send(&env, password), "535");
+    assert_contains(&send_with_password(&env, password), "535");
 }

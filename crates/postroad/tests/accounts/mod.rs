@@ -36,14 +36,14 @@ impl ResourceDir<'_> {
         ResourceDir { env, dir }
     }
 
-    fn run(&self, arguments: &[&str]) -> Output {
+    fn run_postroad(&self, arguments: &[&str]) -> Output {
         let files = ["-f", self.dir.to_str().unwrap()];
-        self.env.run(&[arguments, &files].concat())
+        self.env.run_postroad(&[arguments, &files].concat())
     }
 
     /// Runs a command, asserts that it succeeds and returns its standard output.
     fn run_ok(&self, arguments: &[&str]) -> String {
-        let output = self.run(arguments);
+        let output = self.run_postroad(arguments);
         assert!(
             output.status.success(),
             "{arguments:?}: {}",
@@ -57,8 +57,9 @@ impl ResourceDir<'_> {
     }
 }
 
-/// Returns the value printed for the setting `name`.
-fn printed_setting<'a>(settings: &'a str, name: &str) -> &'a str {
+/// Returns the value of the line that starts with `name` (such as `password`) in the client
+/// settings that `postroad account` printed.
+fn find_printed_setting<'a>(settings: &'a str, name: &str) -> &'a str {
     let mut lines = settings.lines().filter_map(|line| line.strip_prefix(name));
     lines
         .next()
@@ -72,21 +73,22 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     let files = ResourceDir::new(&env);
     let add = ["account", "add", "web", "--sender", "shop.example"];
     let stdout = files.run_ok(&add);
-    assert_eq!(printed_setting(&stdout, "user name"), "web@default");
-    assert_eq!(printed_setting(&stdout, "port"), "2525");
-    let password = printed_setting(&stdout, "password").to_owned();
+    assert_eq!(find_printed_setting(&stdout, "user name"), "web@default");
+    assert_eq!(find_printed_setting(&stdout, "port"), "2525");
+    let password = find_printed_setting(&stdout, "password").to_owned();
     let file = files.read("account-web.yaml");
     assert!(password.len() >= 22 && !file.contains(&password), "{file}");
 
-    // The command neither overwrites a file nor writes one that nodes could not use.
-    let again = files.run(&add);
+    // `account add` must fail without writing anything if the account exists or its sender domain
+    // is not declared.
+    let again = files.run_postroad(&add);
     assert_eq!(again.status.code(), Some(1));
     assert!(
         combined_output(&again).contains("exists already"),
         "{}",
         combined_output(&again)
     );
-    let foreign = files.run(&["account", "add", "other", "--sender", "other.example"]);
+    let foreign = files.run_postroad(&["account", "add", "other", "--sender", "other.example"]);
     assert_eq!(
         foreign.status.code(),
         Some(1),
@@ -96,7 +98,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     assert!(!files.dir.join("account-other.yaml").exists());
     assert_eq!(files.read("account-web.yaml"), file);
 
-    // Manual edits are preserved.
+    // Edit the account file by hand, and check that the following commands preserve the edit.
     let own = file.replace(
         "spec:\n",
         "spec:\n  # The old shop.\n  limits: {messagesPerHour: 100}\n",
@@ -108,9 +110,9 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
     files.run_ok(&["account", "resume", "web"]);
     assert_eq!(files.read("account-web.yaml"), own);
     let stdout = files.run_ok(&["account", "password", "web"]);
-    assert_ne!(printed_setting(&stdout, "password"), password);
+    assert_ne!(find_printed_setting(&stdout, "password"), password);
     assert!(files.run_ok(&["account", "list"]).contains("two passwords"));
-    let third = files.run(&["account", "password", "web"]);
+    let third = files.run_postroad(&["account", "password", "web"]);
     assert!(!third.status.success() && combined_output(&third).contains("--drop-previous"));
     files.run_ok(&["account", "password", "web", "--drop-previous"]);
     let newest = files.read("account-web.yaml");
@@ -122,7 +124,7 @@ fn an_account_is_made_changed_and_removed_in_its_file() {
 
     files.run_ok(&["account", "remove", "web"]);
     assert!(!files.dir.join("account-web.yaml").exists());
-    let gone = files.run(&["account", "remove", "web"]);
+    let gone = files.run_postroad(&["account", "remove", "web"]);
     assert_eq!(gone.status.code(), Some(1), "{}", combined_output(&gone));
 }
 
@@ -138,21 +140,21 @@ fn add_without_directory_prints_resource_and_settings() {
         "-n",
         "shop",
     ];
-    let output = env.run(&add);
+    let output = env.run_postroad(&add);
     assert!(output.status.success(), "{}", combined_output(&output));
     let resource = String::from_utf8(output.stdout).unwrap();
     let resource: serde_json::Value = serde_saphyr::from_str(&resource).unwrap();
     assert_eq!(resource["kind"], "SubmissionAccount");
     assert_eq!(resource["metadata"]["namespace"], "shop");
     let settings = String::from_utf8(output.stderr).unwrap();
-    assert_eq!(printed_setting(&settings, "user name"), "web@shop");
-    let json = env.run(&[&add[..], &["-o", "json"]].concat());
+    assert_eq!(find_printed_setting(&settings, "user name"), "web@shop");
+    let json = env.run_postroad(&[&add[..], &["-o", "json"]].concat());
     let json: serde_json::Value = serde_json::from_slice(&json.stdout).unwrap();
     assert_eq!(
         json["resource"]["spec"]["senders"],
         resource["spec"]["senders"]
     );
-    let wrong = env.run(&["account", "add", "web", "--sender", "a b"]);
+    let wrong = env.run_postroad(&["account", "add", "web", "--sender", "a b"]);
     assert!(!wrong.status.success() && wrong.stdout.is_empty());
 }
 
@@ -164,7 +166,7 @@ fn account_with_secret_works_without_leaking_password() {
     let account = "apiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {name: web}\n\
                    spec: {senders: [shop.example], secretName: web}\n";
     fs::write(files.dir.join("web.yaml"), account).unwrap();
-    let inbound = fs::read(env.resources().join("domain.yaml")).unwrap();
+    let inbound = fs::read(env.resource_dir().join("domain.yaml")).unwrap();
     fs::write(files.dir.join("inbound.yaml"), inbound).unwrap();
     fs::create_dir_all(files.dir.join("secrets/web")).unwrap();
     fs::write(
@@ -172,9 +174,9 @@ fn account_with_secret_works_without_leaking_password() {
         "cORRECT-horse-7\r\n",
     )
     .unwrap();
-    let up = env.up_without_files();
+    let up = env.start_relay_without_files();
     let applied = files.run_ok(&["apply"]);
-    let got = combined_output(&env.run(&["get"]));
+    let got = combined_output(&env.run_postroad(&["get"]));
     assert!(
         got.contains("web@default sends as shop.example"),
         "{applied}{got}"
@@ -182,7 +184,8 @@ fn account_with_secret_works_without_leaking_password() {
 
     let server = env.smtp_address().to_string();
     let send = |password: &str| {
-        let mut command = env.command(&["send", "--server", &server, "--user", "WEB@default"]);
+        let mut command =
+            env.postroad_command(&["send", "--server", &server, "--user", "WEB@default"]);
         command
             .args(["--from", "ann@shop.example", "--to", "b@example.com"])
             .env("POSTROAD_PASSWORD", password);
@@ -193,9 +196,9 @@ fn account_with_secret_works_without_leaking_password() {
         sent.status.success(),
         "{}\n{}",
         combined_output(&sent),
-        env.log()
+        env.read_log()
     );
-    assert!(String::from_utf8_lossy(&sink.next()).contains("with ESMTPSA"));
+    assert!(String::from_utf8_lossy(&sink.next_message()).contains("with ESMTPSA"));
     let refused = send("wrong");
     assert_eq!(
         refused.status.code(),
@@ -208,7 +211,7 @@ fn account_with_secret_works_without_leaking_password() {
         "{}",
         combined_output(&refused)
     );
-    assert!(!env.log().contains("horse") && !got.contains("horse"));
+    assert!(!env.read_log().contains("horse") && !got.contains("horse"));
     assert!(up.stop().success());
 }
 
@@ -227,10 +230,11 @@ fn applied_pools_configure_listener_and_smart_host() {
     );
     fs::write(files.dir.join("pools.yaml"), pools).unwrap();
     let stdout = files.run_ok(&["account", "add", "web", "--sender", "shop.example"]);
-    let up = env.up_without_files();
+    let up = env.start_relay_without_files();
     files.run_ok(&["apply"]);
     assert!(
-        combined_output(&env.run(&["get", "edgepools"])).contains("without a pool of their own")
+        combined_output(&env.run_postroad(&["get", "edgepools"]))
+            .contains("without a pool of their own")
     );
 
     let server = format!("127.0.0.1:{port}");
@@ -243,15 +247,16 @@ fn applied_pools_configure_listener_and_smart_host() {
         "--to",
         "b@else.test",
     ];
-    let refused = combined_output(&env.run(&send));
+    let refused = combined_output(&env.run_postroad(&send));
     assert!(refused.contains("530"), "{refused}");
-    let mut command = env.command(&send);
-    command
-        .args(["--user", "web@default"])
-        .env("POSTROAD_PASSWORD", printed_setting(&stdout, "password"));
+    let mut command = env.postroad_command(&send);
+    command.args(["--user", "web@default"]).env(
+        "POSTROAD_PASSWORD",
+        find_printed_setting(&stdout, "password"),
+    );
     let sent = command.output().unwrap();
     assert!(sent.status.success(), "{}", combined_output(&sent));
-    assert!(String::from_utf8_lossy(&provider.next()).contains("with ESMTPSA"));
+    assert!(String::from_utf8_lossy(&provider.next_message()).contains("with ESMTPSA"));
     assert!(up.stop().success());
 }
 

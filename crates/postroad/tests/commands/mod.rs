@@ -45,16 +45,16 @@ pub fn wait_for_backoff(env: &TestEnv) {
 fn manual_retry_skips_connection_backoff() {
     let port = free_port().unwrap();
     let env = TestEnv::new(port);
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
-        env.send(MESSAGE);
+        env.send_message(MESSAGE);
     }
     wait_for_backoff(&env);
     let waiting = queue_list_json(&env, &["--state", "waiting"]);
     for item in waiting["items"].as_array().unwrap() {
         assert_ne!(item["reason"], "", "{item}");
     }
-    // Failed connections count as attempts.
+    // Check that a failed connection is counted as a delivery attempt.
     let tried = |item: &serde_json::Value| item["attempts"].as_u64() > Some(0);
     assert!(
         waiting["items"].as_array().unwrap().iter().any(tried),
@@ -64,10 +64,10 @@ fn manual_retry_skips_connection_backoff() {
     let sink =
         MockSmtpServer::with_listener(std::net::TcpListener::bind(("127.0.0.1", port)).unwrap());
     let started = Instant::now();
-    let out = env.run(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
+    let out = env.run_postroad(&["queue", "retry", "--destination", "EXAMPLE.com.", "--yes"]);
     assert!(out.status.success(), "{}", combined_output(&out));
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
-        sink.next();
+        sink.next_message();
     }
     // The shortest backoff is longer than 10 s, so faster delivery proves that it was skipped.
     assert!(
@@ -81,8 +81,8 @@ fn manual_retry_skips_connection_backoff() {
 #[test]
 fn queue_commands_normalize_addresses_and_respond_consistently() {
     let env = TestEnv::new(free_port().unwrap());
-    let up = env.up(&[]);
-    env.send(MESSAGE);
+    let up = env.start_relay(&[]);
+    env.send_message(MESSAGE);
     let found = |selection: &[&str]| {
         queue_list_json(&env, selection)["items"]
             .as_array()
@@ -92,7 +92,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
     assert_eq!(found(&["--recipient", "<B@Example.COM>"]), 1);
     assert_eq!(found(&["--sender", "A@ELSEWHERE.example"]), 1);
     assert_eq!(found(&["--sender", "<>"]), 0);
-    let half = env.run(&["queue", "list", "--recipient", "bob"]);
+    let half = env.run_postroad(&["queue", "list", "--recipient", "bob"]);
     assert_eq!(half.status.code(), Some(2));
     assert!(
         combined_output(&half).contains("as bob@example.com"),
@@ -100,7 +100,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         combined_output(&half)
     );
 
-    let hold = env.run(&["queue", "hold", "--all", "--reason", "to look at"]);
+    let hold = env.run_postroad(&["queue", "hold", "--all", "--reason", "to look at"]);
     assert!(
         combined_output(&hold).starts_with("hold: "),
         "{}",
@@ -118,7 +118,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         ("retry", "1 item(s) were held"),
         ("release", "release: 1 item(s)"),
     ] {
-        let out = env.run(&["queue", action, "--all"]);
+        let out = env.run_postroad(&["queue", action, "--all"]);
         assert!(
             combined_output(&out).contains(words),
             "{}",
@@ -126,10 +126,10 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         );
     }
     let unknown = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
-    let shown = env.run(&["queue", "show", unknown]);
+    let shown = env.run_postroad(&["queue", "show", unknown]);
     assert_eq!(shown.status.code(), Some(1));
     assert!(combined_output(&shown).contains(&format!("does not know {unknown}")));
-    let dropped = env.run(&["queue", "drop", unknown, "--yes"]);
+    let dropped = env.run_postroad(&["queue", "drop", unknown, "--yes"]);
     assert!(
         combined_output(&dropped).starts_with("drop: 0 item(s), as none matches"),
         "{}",
@@ -145,10 +145,10 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
         &["get"],
     ];
     for arguments in all {
-        let baseline = env.run(arguments);
+        let baseline = env.run_postroad(arguments);
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
-        let mut command = env.command(arguments);
+        let mut command = env.postroad_command(arguments);
         command.stdout(writer).stderr(Stdio::piped());
         let out = command.spawn().unwrap().wait_with_output().unwrap();
         assert!(
@@ -156,7 +156,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
             "{arguments:?}: {}",
             combined_output(&out)
         );
-        // Standard error is the same as with an open pipe.
+        // A closed standard output must not add anything to standard error.
         assert_eq!(
             combined_output(&out),
             String::from_utf8_lossy(&baseline.stderr),
@@ -169,7 +169,7 @@ fn queue_commands_normalize_addresses_and_respond_consistently() {
 #[test]
 fn commands_say_that_a_killed_up_is_not_running() {
     let env = TestEnv::new(9);
-    env.up(&[]).kill();
+    env.start_relay(&[]).kill();
     for command in [
         "status",
         "queue summary",
@@ -177,7 +177,7 @@ fn commands_say_that_a_killed_up_is_not_running() {
         "suppress list",
         "log",
     ] {
-        let out = env.run(&command.split(' ').collect::<Vec<_>>());
+        let out = env.run_postroad(&command.split(' ').collect::<Vec<_>>());
         let text = combined_output(&out);
         assert_eq!(out.status.code(), Some(3), "{command}: {text}");
         assert!(
@@ -185,14 +185,14 @@ fn commands_say_that_a_killed_up_is_not_running() {
             "{text}"
         );
     }
-    let json = env.run(&["status", "-o", "json"]).stdout;
+    let json = env.run_postroad(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(json["nodes"][0]["error"].is_string(), "{json}");
 
-    // Commands still reach a running `up` whose lock file is missing.
-    let _up = env.up(&[]);
+    // Commands still reach a running `start_relay` whose lock file is missing.
+    let _up = env.start_relay(&[]);
     std::fs::remove_file(env.data_dir().join("LOCK")).unwrap();
-    let summary = env.run(&["queue", "summary"]);
+    let summary = env.run_postroad(&["queue", "summary"]);
     assert!(summary.status.success(), "{}", combined_output(&summary));
 }
 
@@ -203,7 +203,12 @@ fn queue_commands_ignore_node_environment_variables() {
         ("POSTROAD_LISTEN", "127.0.0.1:25,127.0.0.1:587"),
         ("POSTROAD_NODE_ID", "edge-1"),
     ] {
-        let run = |arguments| env.command(arguments).env(name, value).output().unwrap();
+        let run = |arguments| {
+            env.postroad_command(arguments)
+                .env(name, value)
+                .output()
+                .unwrap()
+        };
         // The command must ignore the invalid variable and fail only because the data directory
         // holds no queue.
         let summary = combined_output(&run(&["queue", "summary"][..]));

@@ -38,19 +38,19 @@ fn smart_host_yaml(port: u16, more: &str) -> String {
     format!("{{host: 127.0.0.1, port: {port}, tls: Opportunistic, {more}}}")
 }
 
-fn send(env: &TestEnv, tenant: &str, to: &str, count: usize) {
+fn send_tenant_messages(env: &TestEnv, tenant: &str, to: &str, count: usize) {
     let (from, server) = (
         format!("app@{tenant}.example"),
         env.smtp_address().to_string(),
     );
     for _ in 0..count {
-        let out = env.run(&["send", "--from", &from, "--to", to, "--server", &server]);
+        let out = env.run_postroad(&["send", "--from", &from, "--to", to, "--server", &server]);
         assert!(out.status.success(), "{}", combined_output(&out));
     }
 }
 
-fn run_json(env: &TestEnv, arguments: &[&str]) -> Value {
-    let out = env.run(&[arguments, &["-o", "json"]].concat());
+fn run_and_parse_json(env: &TestEnv, arguments: &[&str]) -> Value {
+    let out = env.run_postroad(&[arguments, &["-o", "json"]].concat());
     assert!(out.status.success(), "{}", combined_output(&out));
     serde_json::from_slice(&out.stdout).unwrap()
 }
@@ -60,7 +60,7 @@ fn run_json(env: &TestEnv, arguments: &[&str]) -> Value {
 fn wait_for_output(env: &TestEnv, arguments: &[&str], parts: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(30);
     loop {
-        let text = combined_output(&env.run(arguments));
+        let text = combined_output(&env.run_postroad(arguments));
         if parts.iter().all(|part| text.contains(part)) {
             return text;
         }
@@ -70,9 +70,9 @@ fn wait_for_output(env: &TestEnv, arguments: &[&str], parts: &[&str]) -> String 
 }
 
 #[track_caller]
-fn wait_for_summary(env: &TestEnv, field: &str, count: u64) {
+fn wait_for_summary_count(env: &TestEnv, field: &str, count: u64) {
     let deadline = Instant::now() + Duration::from_secs(30);
-    while run_json(env, &["queue", "summary"])[field] != count {
+    while run_and_parse_json(env, &["queue", "summary"])[field] != count {
         assert!(Instant::now() < deadline, "{field} is never {count}");
         std::thread::sleep(Duration::from_millis(50));
     }
@@ -88,9 +88,9 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
         smart_host_yaml(sink.port, "")
     );
     let env = two_tenant_env(&hosts, "");
-    let up = env.up(&[]);
-    send(&env, "a", "bob@slow.example", 9);
-    sink.next();
+    let up = env.start_relay(&[]);
+    send_tenant_messages(&env, "a", "bob@slow.example", 9);
+    sink.next_message();
     wait_for_output(&env, &["queue", "summary"], &["8 waiting, 0 leased"]);
     let waiting = queue_list_json(&env, &["--state", "waiting"]);
     let items = waiting["items"].as_array().unwrap();
@@ -105,8 +105,9 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
     }
     let parts = ["limited to 1 message an hour", "Waiting: 8 message(s)"];
     wait_for_output(&env, &["why", "slow.example"], &parts);
-    // The other smart host entry for the same server has no limit.
-    let other = combined_output(&env.run(&["why", "fast.example"]));
+    // fast.example uses the same server through the second smart host entry, which has no rate
+    // limit, so its mail is not delayed.
+    let other = combined_output(&env.run_postroad(&["why", "fast.example"]));
     assert!(other.contains("Held by: nothing\n"), "{other}");
     assert!(
         other.contains(" 0 message(s) for fast.example\n"),
@@ -115,26 +116,26 @@ fn rate_limited_mail_is_listed_and_can_be_held_or_dropped() {
 
     let take_back = |action: &str| {
         let began = Instant::now();
-        let answer = run_json(&env, &["queue", action, "--all", "--yes"]);
+        let answer = run_and_parse_json(&env, &["queue", action, "--all", "--yes"]);
         let [done, marked] = ["done", "marked"].map(|name| answer[name].as_u64().unwrap());
         assert_eq!(done + marked, 8, "{answer}");
-        // Items may be left marked but unfinished only if the command's 3 s wait for the delivery
-        // node to release them timed out.
+        // The command waits 3 s for the delivery node to return its leased queue items. Only if
+        // that wait timed out may items be reported as `marked` (action pending) instead of `done`.
         let timed_out = began.elapsed() >= Duration::from_secs(3);
         assert!(marked == 0 || timed_out, "{answer}");
     };
     take_back("hold");
-    wait_for_summary(&env, "held", 8);
-    run_json(&env, &["queue", "release", "--all", "--yes"]);
+    wait_for_summary_count(&env, "held", 8);
+    run_and_parse_json(&env, &["queue", "release", "--all", "--yes"]);
     wait_for_output(&env, &["queue", "summary"], &["8 waiting, 0 leased"]);
     take_back("drop");
-    wait_for_summary(&env, "messages", 0);
+    wait_for_summary_count(&env, "messages", 0);
     assert!(sink.is_silent_for(Duration::ZERO));
     assert!(up.stop().success());
 }
 
 #[test]
-fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
+fn why_command_shows_count_and_error_per_route() {
     let closed = free_port().unwrap();
     // This server accepts connections but never sends a greeting.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -143,11 +144,14 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
         &smart_host_yaml(closed, ""),
         &smart_host_yaml(silent_port, ""),
     );
-    let up = env.up(&[]);
-    assert_eq!(combined_output(&env.run(&["why"])), "no mail is waiting\n");
-    send(&env, "a", "bob@else.example", 2);
-    send(&env, "a", "bob@third.example", 1);
-    send(&env, "b", "bob@else.example", 1);
+    let up = env.start_relay(&[]);
+    assert_eq!(
+        combined_output(&env.run_postroad(&["why"])),
+        "no mail is waiting\n"
+    );
+    send_tenant_messages(&env, "a", "bob@else.example", 2);
+    send_tenant_messages(&env, "a", "bob@third.example", 1);
+    send_tenant_messages(&env, "b", "bob@else.example", 1);
 
     let text = wait_for_output(
         &env,
@@ -170,8 +174,11 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
         !of_a.contains("Last error: -") && of_b.contains("Last error: -"),
         "{text}"
     );
-    assert_eq!(run_json(&env, &["why", "else.example"])["waiting"], 3);
-    let narrowed = run_json(&env, &["why", "else.example", "--tenant", "b"]);
+    assert_eq!(
+        run_and_parse_json(&env, &["why", "else.example"])["waiting"],
+        3
+    );
+    let narrowed = run_and_parse_json(&env, &["why", "else.example", "--tenant", "b"]);
     assert_eq!(narrowed["waiting"], 1);
 
     let overview = wait_for_output(&env, &["why"], &["third.example"]);
@@ -181,7 +188,7 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
         "{overview}"
     );
 
-    let why_eve = || combined_output(&env.run(&["why", "Eve@else.example"]));
+    let why_eve = || combined_output(&env.run_postroad(&["why", "Eve@else.example"]));
     assert!(!why_eve().contains("Suppressed"));
     // A new queue accepts suppressions only after it has upgraded its storage format.
     let suppress = |address: &str, tenant: &str| {
@@ -201,14 +208,14 @@ fn why_gives_each_route_of_a_domain_its_own_count_and_error() {
 }
 
 #[test]
-fn why_names_a_failing_dns_lookup() {
+fn why_command_reports_failed_dns_lookup() {
     let env = two_tenant_env("", "");
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     // The name server of these tests answers SERVFAIL.
-    send(&env, "a", "bob@else.example", 1);
+    send_tenant_messages(&env, "a", "bob@else.example", 1);
     wait_for_output(&env, &["queue", "list", "-o", "json"], &["\"attempts\": 1"]);
     let reason = queue_list_json(&env, &[])["items"][0]["reason"].clone();
-    let why = run_json(&env, &["why", "else.example"]);
+    let why = run_and_parse_json(&env, &["why", "else.example"]);
     assert_eq!(why["last_error"], reason, "{why}");
     assert!(why["constraint"].is_object(), "{why}");
     assert!(up.stop().success());
@@ -217,7 +224,7 @@ fn why_names_a_failing_dns_lookup() {
 #[test]
 fn a_selection_that_can_match_nothing_gets_a_warning() {
     let env = two_tenant_env(&smart_host_yaml(free_port().unwrap(), ""), "");
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     wait_for_output(
         &env,
         &["pause", "gmail"],
@@ -227,7 +234,7 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
     for command in commands {
         for (tenant, warns) in [("defualt", true), ("default", false)] {
             let arguments: Vec<&str> = command.split(' ').chain(["--tenant", tenant]).collect();
-            let out = env.run(&arguments);
+            let out = env.run_postroad(&arguments);
             let text = combined_output(&out);
             assert!(out.status.success(), "{command}: {text}");
             assert_eq!(text.contains("warning"), warns, "{command}: {text}");
@@ -240,7 +247,7 @@ fn a_selection_that_can_match_nothing_gets_a_warning() {
     }
     // An empty `--tenant`, as from an unset shell variable, must be rejected rather than select all
     // mail.
-    let empty = env.run(&["queue", "drop", "--tenant", "", "--yes"]);
+    let empty = env.run_postroad(&["queue", "drop", "--tenant", "", "--yes"]);
     assert_eq!(empty.status.code(), Some(2));
     assert!(up.stop().success());
 }

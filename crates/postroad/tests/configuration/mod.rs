@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use crate::world::{MockSmtpServer, TestEnv};
 
-/// Timeout for each wait in these tests.
-const TIMEOUT: Duration = Duration::from_secs(30);
+/// How long these tests wait for the relay to report a config change.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn combined_output(output: &Output) -> String {
     let all = [&output.stdout[..], &output.stderr].concat();
@@ -15,7 +15,7 @@ fn combined_output(output: &Output) -> String {
 
 /// Waits until the `/readyz` response contains `text`, and returns the response.
 fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
-    let until = Instant::now() + TIMEOUT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let ready = env.http_get("/readyz");
         if ready.contains(text) {
@@ -30,8 +30,8 @@ fn wait_for_readyz(env: &TestEnv, text: &str) -> String {
 fn emptied_file_is_reported_and_previous_config_stays() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.up(&[]);
-    let file = env.resources().join("domain.yaml");
+    let up = env.start_relay(&[]);
+    let file = env.resource_dir().join("domain.yaml");
     let declared = std::fs::read(&file).unwrap();
     std::fs::write(&file, "").unwrap();
     let ready = wait_for_readyz(&env, "the previous configuration is in use");
@@ -44,11 +44,11 @@ fn emptied_file_is_reported_and_previous_config_stays() {
         assert!(line.unwrap().ends_with(&format!(" {count}")), "{line:?}");
     };
     unusable(1);
-    env.send(b"Subject: still taken\n\nhello\n");
-    sink.next();
+    env.send_message(b"Subject: still taken\n\nhello\n");
+    sink.next_message();
     std::fs::write(&file, declared).unwrap();
     wait_for_readyz(&env, "ready\n");
-    let until = Instant::now() + TIMEOUT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while env.http_get("/readyz").contains("previous") {
         assert!(Instant::now() < until);
         std::thread::sleep(Duration::from_millis(50));
@@ -60,11 +60,11 @@ fn emptied_file_is_reported_and_previous_config_stays() {
 #[test]
 fn apply_and_get_report_actual_state() {
     let env = TestEnv::new(9);
-    let up = env.up(&[]);
-    let dir = env.resources();
+    let up = env.start_relay(&[]);
+    let dir = env.resource_dir();
     let dir = dir.to_str().unwrap();
-    let until = Instant::now() + TIMEOUT;
-    while combined_output(&env.run(&["config", "status"]))
+    let until = Instant::now() + WAIT_TIMEOUT;
+    while combined_output(&env.run_postroad(&["config", "status"]))
         .matches("(-f)")
         .count()
         < 2
@@ -75,7 +75,7 @@ fn apply_and_get_report_actual_state() {
         );
         std::thread::sleep(Duration::from_millis(50));
     }
-    let applied = env.run(&["apply", "-f", dir]);
+    let applied = env.run_postroad(&["apply", "-f", dir]);
     assert!(applied.status.success(), "{}", combined_output(&applied));
     for node in ["edge", "delivery"] {
         let warning = format!("{node} node up reads {dir} (-f) and ignores what is applied");
@@ -85,13 +85,13 @@ fn apply_and_get_report_actual_state() {
             combined_output(&applied)
         );
     }
-    let got = env.run(&["get", "relaydomains", "D"]);
+    let got = env.run_postroad(&["get", "relaydomains", "D"]);
     assert!(
         combined_output(&got).contains("RelayDomain/default/d"),
         "{}",
         combined_output(&got)
     );
-    let got = env.run(&["get", "NOSUCHKIND"]);
+    let got = env.run_postroad(&["get", "NOSUCHKIND"]);
     assert_eq!(got.status.code(), Some(2));
     assert!(
         combined_output(&got).contains("RelayDomain, RelayCluster, SubmissionAccount"),
@@ -108,7 +108,7 @@ fn apply_and_get_report_actual_state() {
         "-f",
         empty.path().to_str().unwrap(),
     ];
-    let refused = env.run(&prune);
+    let refused = env.run_postroad(&prune);
     assert_eq!(
         refused.status.code(),
         Some(2),
@@ -120,19 +120,19 @@ fn apply_and_get_report_actual_state() {
         "{}",
         combined_output(&refused)
     );
-    assert!(combined_output(&env.run(&["get"])).contains("RelayDomain/default/d"));
-    let pruned = env.run(&[&prune[..], &["--yes"]].concat());
+    assert!(combined_output(&env.run_postroad(&["get"])).contains("RelayDomain/default/d"));
+    let pruned = env.run_postroad(&[&prune[..], &["--yes"]].concat());
     assert!(pruned.status.success(), "{}", combined_output(&pruned));
-    assert!(!combined_output(&env.run(&["get"])).contains("RelayDomain/default/d"));
+    assert!(!combined_output(&env.run_postroad(&["get"])).contains("RelayDomain/default/d"));
     assert!(up.stop().success());
 }
 
 /// Repeats `config status` until it exits with `code`, lists both nodes and prints `text`. Returns
 /// its output.
 fn wait_for_config_status(env: &TestEnv, code: i32, text: &str) -> String {
-    let until = Instant::now() + TIMEOUT;
+    let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let output = env.run(&["config", "status"]);
+        let output = env.run_postroad(&["config", "status"]);
         let shown = combined_output(&output);
         let lists_both_nodes = shown.matches("(-f)").count() == 2;
         if output.status.code() == Some(code) && lists_both_nodes && shown.contains(text) {
@@ -146,17 +146,17 @@ fn wait_for_config_status(env: &TestEnv, code: i32, text: &str) -> String {
 #[test]
 fn both_status_commands_show_a_rejected_directory() {
     let env = TestEnv::new(9);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     wait_for_config_status(&env, 0, "");
     env.write_resource_file("broken", "kind: [");
     let cause = "broken.yaml, line 1";
     let shown = wait_for_config_status(&env, 1, cause);
     assert!(shown.contains("(-f); rejected"), "{shown}");
-    let status = env.run(&["status"]);
+    let status = env.run_postroad(&["status"]);
     let shown = combined_output(&status);
     assert!(status.status.success(), "{shown}");
     assert!(shown.contains(cause) && !shown.contains(" ok\n"), "{shown}");
-    let json = env.run(&["status", "-o", "json"]).stdout;
+    let json = env.run_postroad(&["status", "-o", "json"]).stdout;
     let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
     assert!(
         json["rejected"][0]["text"]
@@ -165,14 +165,15 @@ fn both_status_commands_show_a_rejected_directory() {
             .contains(cause)
     );
 
-    // `apply` is unaffected by the rejected directory.
+    // Applying a different, valid directory must succeed although the nodes have rejected their own
+    // resource directory.
     let other = TestEnv::new(9);
-    let applied = env.run(&["apply", "-f", other.resources().to_str().unwrap()]);
+    let applied = env.run_postroad(&["apply", "-f", other.resource_dir().to_str().unwrap()]);
     assert!(applied.status.success(), "{}", combined_output(&applied));
 
-    std::fs::remove_file(env.resources().join("broken.yaml")).unwrap();
+    std::fs::remove_file(env.resource_dir().join("broken.yaml")).unwrap();
     wait_for_config_status(&env, 0, "");
-    assert!(combined_output(&env.run(&["status"])).ends_with(" ok\n"));
+    assert!(combined_output(&env.run_postroad(&["status"])).ends_with(" ok\n"));
 }
 
 #[test]
@@ -181,7 +182,7 @@ fn a_missing_secret_is_reported_by_the_role_that_needs_it() {
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                 spec: {egress: {smartHost: {host: smtp.example, auth: {secretName: provider}}}}\n";
     env.write_resource_file("pool", pool);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let shown = wait_for_config_status(&env, 1, "delivery node up cannot use");
     assert!(!shown.contains("edge node up cannot use"), "{shown}");
 }

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use super::relay::{env_with_history, send, split_arguments, until};
-use super::{assert_fails, run_json};
+use super::relay::{env_with_history, send_numbered_message, split_arguments, until};
+use super::{assert_command_fails, run_and_parse_json};
 
 #[test]
 fn log_and_report_attribute_later_events_to_the_account() {
@@ -13,16 +13,16 @@ fn log_and_report_attribute_later_events_to_the_account() {
         "apiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {name: web}\n\
          spec: {senders: [example.com], secretName: web}\n",
     );
-    let (secret, password) = (env.resources().join("secrets/web"), "cORRECT-horse-7");
+    let (secret, password) = (env.resource_dir().join("secrets/web"), "cORRECT-horse-7");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("password"), password).unwrap();
-    let _up = env.up(&[]);
-    send(&env, "carol@example.org", 1);
+    let _up = env.start_relay(&[]);
+    send_numbered_message(&env, "carol@example.org", 1);
     let line = format!(
         "send --server {} --user web@default --from app@example.com --to dave@example.net",
         env.smtp_address()
     );
-    let mut command = env.command(&split_arguments(&line));
+    let mut command = env.postroad_command(&split_arguments(&line));
     let sent = command.env("POSTROAD_PASSWORD", password).output().unwrap();
     assert!(sent.status.success(), "{sent:?}");
     until(&env, "log", |text| {
@@ -43,9 +43,9 @@ fn log_and_report_attribute_later_events_to_the_account() {
         "{text}"
     );
     assert_eq!(until(&env, "log --account other", |_| true), "");
-    assert_fails(&env, "log --account web --limit 1", 2, "--limit");
+    assert_command_fails(&env, "log --account web --limit 1", 2, "--limit");
 
-    let report = run_json(&env, "report --by account,domain");
+    let report = run_and_parse_json(&env, "report --by account,domain");
     let rows = report["rows"].as_array().unwrap();
     let row = |account: &str| rows.iter().find(|row| row["account"] == account).unwrap();
     assert_eq!(row("web@default")["domain"], "example.net");
@@ -53,7 +53,7 @@ fn log_and_report_attribute_later_events_to_the_account() {
     assert_eq!(row("")["relayed"], 1);
     assert_eq!(report["total"]["accepted"], 2);
     assert_eq!(
-        run_json(&env, "report --account web")["total"]["accepted"],
+        run_and_parse_json(&env, "report --account web")["total"]["accepted"],
         1
     );
 }

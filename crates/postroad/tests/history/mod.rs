@@ -11,10 +11,10 @@ use std::time::Instant;
 use serde_json::Value;
 
 use crate::world::TestEnv;
-use relay::{TIMEOUT, env_with_history, send, split_arguments, until};
+use relay::{RELAY_WAIT_TIMEOUT, env_with_history, send_numbered_message, split_arguments, until};
 
-const DOC_PAGE: &str = include_str!("../../../../docs/did-it-arrive.md");
-const DOC_HEADINGS: [&str; 5] = [
+const DID_IT_ARRIVE_PAGE: &str = include_str!("../../../../docs/did-it-arrive.md");
+const DOC_EXAMPLE_HEADINGS: [&str; 5] = [
     "Did Bob get it?",
     "What became of this Message-ID?",
     "Why is it still waiting?",
@@ -26,7 +26,7 @@ const DOC_WAITING_MESSAGE_ID: &str = "01MAP9FMHJERDD1QHNJXCXA2XB";
 
 /// Splits each line into words and replaces values that differ between runs with placeholders.
 fn normalize_output(text: &str) -> Vec<Vec<&str>> {
-    fn placeholder(word: &str) -> &str {
+    fn mask_variable_word(word: &str) -> &str {
         match word.trim_end_matches([',', '.']).as_bytes() {
             id @ [b'0', ..] if id.len() == 26 => "ID",
             [b'2', .., b'Z'] => "TIME",
@@ -36,17 +36,17 @@ fn normalize_output(text: &str) -> Vec<Vec<&str>> {
         }
     }
     text.lines()
-        .map(|line| line.split_whitespace().map(placeholder).collect())
+        .map(|line| line.split_whitespace().map(mask_variable_word).collect())
         .collect()
 }
 
-fn run_json(env: &TestEnv, command: &str) -> Value {
+fn run_and_parse_json(env: &TestEnv, command: &str) -> Value {
     serde_json::from_str(&until(env, &format!("{command} -o json"), |_| true)).unwrap()
 }
 
 #[track_caller]
-fn assert_fails(env: &TestEnv, command: &str, code: i32, reason: &str) {
-    let out = env.run(&split_arguments(command));
+fn assert_command_fails(env: &TestEnv, command: &str, code: i32, reason: &str) {
+    let out = env.run_postroad(&split_arguments(command));
     assert_eq!(out.status.code(), Some(code), "{command}: {out:?}");
     assert!(
         String::from_utf8_lossy(&out.stderr).contains(reason),
@@ -57,15 +57,17 @@ fn assert_fails(env: &TestEnv, command: &str, code: i32, reason: &str) {
 #[test]
 fn documented_history_queries_match_their_output() {
     let env = env_with_history(7);
-    let _up = env.up(&[]);
-    let bob = send(&env, "bob@example.net", 17);
+    let _up = env.start_relay(&[]);
+    let bob = send_numbered_message(&env, "bob@example.net", 17);
     until(&env, "log --result deferred", |text| text.contains(&bob));
-    run_json(&env, &format!("queue retry {bob}"));
-    send(&env, "carol@example.org", 18);
-    let dave = send(&env, "dave@example.net", 19);
-    send(&env, "erin@example.net", 20);
-    for question in DOC_HEADINGS {
-        let (_, section) = DOC_PAGE.split_once(&format!("\n## {question}\n")).unwrap();
+    run_and_parse_json(&env, &format!("queue retry {bob}"));
+    send_numbered_message(&env, "carol@example.org", 18);
+    let dave = send_numbered_message(&env, "dave@example.net", 19);
+    send_numbered_message(&env, "erin@example.net", 20);
+    for question in DOC_EXAMPLE_HEADINGS {
+        let (_, section) = DID_IT_ARRIVE_PAGE
+            .split_once(&format!("\n## {question}\n"))
+            .unwrap();
         let block = section
             .split("```")
             .nth(1)
@@ -83,17 +85,18 @@ fn documented_history_queries_match_their_output() {
         );
     }
 
-    let shown = run_json(&env, &format!("queue show {bob}"));
+    let shown = run_and_parse_json(&env, &format!("queue show {bob}"));
     assert_eq!(shown["finished"], "delivered");
     assert_eq!(
         shown["timeline"],
-        run_json(&env, &format!("trace {bob}"))["messages"][0]
+        run_and_parse_json(&env, &format!("trace {bob}"))["messages"][0]
     );
-    let newest = run_json(&env, "trace --to @Example.NET --limit 2");
+    let newest = run_and_parse_json(&env, "trace --to @Example.NET --limit 2");
     assert_eq!(newest["messages"].as_array().unwrap().len(), 2);
     assert_eq!(newest["more"], true);
 
-    // A search and a read of every shard give the same events in the same order.
+    // `log` must print the same history events in the same order with and without `--since`,
+    // although one searches and the other reads every shard.
     let all = until(&env, "log -o json", |text| text.lines().count() == 11);
     until(&env, "log -o json --since 1h", |text| text == all);
     for (flags, count) in [
@@ -107,7 +110,7 @@ fn documented_history_queries_match_their_output() {
             text.lines().count() == count
         });
     }
-    let top = run_json(&env, "report --top 1");
+    let top = run_and_parse_json(&env, "report --top 1");
     assert_eq!(top["rows"][0]["bounced_unknown_recipient"], 1);
     assert_eq!(top["total"]["accepted"], 5);
     assert_eq!(top["more"], true);
@@ -117,7 +120,7 @@ fn documented_history_queries_match_their_output() {
     });
 
     for (action, status) in [("hold", "held"), ("drop", "dropped")] {
-        run_json(&env, &format!("queue {action} {dave} --yes"));
+        run_and_parse_json(&env, &format!("queue {action} {dave} --yes"));
         until(&env, &format!("trace {dave}"), |text| {
             text.contains(&format!("dave@example.net: {status}."))
         });
@@ -131,10 +134,10 @@ fn documented_history_queries_match_their_output() {
         ("log --limit 10001", 2, "at most"),
         ("report --by day,day", 2, "repeats"),
     ] {
-        assert_fails(&env, command, code, reason);
+        assert_command_fails(&env, command, code, reason);
     }
 
-    let odd = send(&env, "odd@example.net", 21);
+    let odd = send_numbered_message(&env, "odd@example.net", 21);
     for command in [
         format!("trace {odd}"),
         format!("queue show {odd}"),
@@ -147,7 +150,8 @@ fn documented_history_queries_match_their_output() {
             assert!(!text.contains(['\x1b', '\u{9b}', '\u{202e}']), "{text:?}");
         }
     }
-    let reply = &run_json(&env, "log --result deferred --to odd@example.net")["attempt"]["text"];
+    let reply =
+        &run_and_parse_json(&env, "log --result deferred --to odd@example.net")["attempt"]["text"];
     assert!(
         reply.as_str().unwrap().ends_with("\u{202e}odd reply"),
         "{reply}"
@@ -155,9 +159,9 @@ fn documented_history_queries_match_their_output() {
 }
 
 /// A `log --follow` process that is killed on drop.
-struct FollowProcess(Child);
+struct LogFollowProcess(Child);
 
-impl Drop for FollowProcess {
+impl Drop for LogFollowProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -167,10 +171,10 @@ impl Drop for FollowProcess {
 #[test]
 fn follow_prints_events_once_and_exits_on_closed_pipe() {
     let env = env_with_history(7);
-    let up = env.up(&[]);
-    let first = send(&env, "carol@example.org", 1);
-    let mut command = env.command(&split_arguments("log --follow --result accepted"));
-    let mut follower = FollowProcess(command.stdout(Stdio::piped()).spawn().unwrap());
+    let up = env.start_relay(&[]);
+    let first = send_numbered_message(&env, "carol@example.org", 1);
+    let mut command = env.postroad_command(&split_arguments("log --follow --result accepted"));
+    let mut follower = LogFollowProcess(command.stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(follower.0.stdout.take().unwrap()).lines();
     let (sender, printed) = mpsc::channel();
     std::thread::spawn(move || {
@@ -179,19 +183,22 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
             .try_for_each(|line| sender.send(line.unwrap()))
     });
     let next_is = |id: String| {
-        let line = printed.recv_timeout(TIMEOUT).unwrap();
+        let line = printed.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
         assert!(line.contains(&id), "{id}: {line}");
     };
     next_is(first);
-    next_is(send(&env, "carol@example.org", 2));
+    next_is(send_numbered_message(&env, "carol@example.org", 2));
     up.kill();
-    let _up = env.up(&[]);
-    next_is(send(&env, "carol@example.org", 3));
+    let _up = env.start_relay(&[]);
+    next_is(send_numbered_message(&env, "carol@example.org", 3));
 
     let began = Instant::now();
     while follower.0.try_wait().unwrap().is_none() {
-        assert!(began.elapsed() < TIMEOUT, "it outlives its reader");
-        send(&env, "carol@example.org", 4);
+        assert!(
+            began.elapsed() < RELAY_WAIT_TIMEOUT,
+            "it outlives its reader"
+        );
+        send_numbered_message(&env, "carol@example.org", 4);
     }
     assert!(follower.0.wait().unwrap().success());
 }
@@ -199,23 +206,23 @@ fn follow_prints_events_once_and_exits_on_closed_pipe() {
 #[test]
 fn queue_show_needs_no_history() {
     let env = env_with_history(0);
-    let _up = env.up(&[]);
-    let id = send(&env, "carol@example.org", 1);
+    let _up = env.start_relay(&[]);
+    let id = send_numbered_message(&env, "carol@example.org", 1);
     let expected = format!("message {id}\nfinished: delivered\n");
     until(&env, &format!("queue show {id}"), |text| text == expected);
     for command in ["trace --to carol@example.org", "log --follow", "report"] {
-        assert_fails(&env, command, 1, "spec.events.days");
+        assert_command_fails(&env, command, 1, "spec.events.days");
     }
 }
 
 #[test]
 fn trace_and_log_name_the_address_that_got_redirected_mail() {
     let env = env_with_history(7);
-    let cluster = std::fs::read_to_string(env.resources().join("postroad.yaml")).unwrap();
+    let cluster = std::fs::read_to_string(env.resource_dir().join("postroad.yaml")).unwrap();
     let delivery = "delivery: {onlyTo: [example.net], redirectTo: qa@example.net}, events:";
     env.write_resource_file("postroad", &cluster.replace("events:", delivery));
-    let _up = env.up(&[]);
-    let id = send(&env, "carol@example.org,ann@example.net", 1);
+    let _up = env.start_relay(&[]);
+    let id = send_numbered_message(&env, "carol@example.org,ann@example.net", 1);
     let text = until(&env, &format!("trace {id}"), |text| {
         text.contains("(finished)")
     });
@@ -226,7 +233,7 @@ fn trace_and_log_name_the_address_that_got_redirected_mail() {
     ] {
         assert!(text.contains(expected), "{text}");
     }
-    let traced = run_json(&env, "trace --to carol@example.org");
+    let traced = run_and_parse_json(&env, "trace --to carol@example.org");
     let carol = &traced["messages"][0]["recipients"][0];
     assert_eq!(carol["redirected_to"], "qa@example.net");
     let line = until(

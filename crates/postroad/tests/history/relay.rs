@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::world::TestEnv;
 
 /// Maximum wait for the relay. A relay that takes longer is considered hung.
-pub const TIMEOUT: Duration = Duration::from_secs(60);
+pub const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the test environment and its mock next hops, with message history kept for `days` days.
 pub fn env_with_history(days: u32) -> TestEnv {
@@ -47,13 +47,13 @@ pub fn env_with_history(days: u32) -> TestEnv {
 }
 
 /// Sends a message with the Message-ID `<order-NUMBER@example.com>`, and returns its queue id.
-pub fn send(env: &TestEnv, to: &str, number: u32) -> String {
+pub fn send_numbered_message(env: &TestEnv, to: &str, number: u32) -> String {
     let line = format!(
         "send --stdin --hostname client.example --server {} --from app@example.com --to {to}",
         env.smtp_address()
     );
     let mut child = env
-        .command(&split_arguments(&line))
+        .postroad_command(&split_arguments(&line))
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
@@ -81,13 +81,13 @@ pub fn split_arguments(line: &str) -> Vec<&str> {
 pub fn until(env: &TestEnv, command: &str, is_wanted: impl Fn(&str) -> bool) -> String {
     let began = Instant::now();
     loop {
-        let out = env.run(&split_arguments(command));
+        let out = env.run_postroad(&split_arguments(command));
         let text = String::from_utf8(out.stdout).unwrap();
         if out.status.success() && is_wanted(&text) {
             return text;
         }
         assert!(
-            began.elapsed() < TIMEOUT,
+            began.elapsed() < RELAY_WAIT_TIMEOUT,
             "{command} printed:\n{text}{}",
             String::from_utf8_lossy(&out.stderr)
         );
@@ -102,13 +102,13 @@ fn start_mock_server() -> u16 {
     std::thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
             let bob_was_greylisted = bob_was_greylisted.clone();
-            std::thread::spawn(move || serve(&socket, &bob_was_greylisted));
+            std::thread::spawn(move || serve_smtp_session(&socket, &bob_was_greylisted));
         }
     });
     port
 }
 
-fn serve(mut socket: &TcpStream, bob_was_greylisted: &AtomicBool) -> Option<()> {
+fn serve_smtp_session(mut socket: &TcpStream, bob_was_greylisted: &AtomicBool) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
     let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
     write_line("220 next.example")?;

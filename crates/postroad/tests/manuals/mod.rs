@@ -6,7 +6,7 @@ use std::process::Command;
 
 use crate::world::TestEnv;
 
-fn stdout_of(command: &mut Command) -> String {
+fn run_for_stdout(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -14,11 +14,11 @@ fn stdout_of(command: &mut Command) -> String {
 
 #[test]
 fn the_version_names_the_commit() {
-    let text = stdout_of(&mut TestEnv::new(0).command(&["--version"]));
+    let text = run_for_stdout(&mut TestEnv::new(0).postroad_command(&["--version"]));
     let version = concat!("postroad ", env!("CARGO_PKG_VERSION"), " (");
     let commit = text.strip_prefix(version).unwrap().strip_suffix(")\n");
     // Check only that the hash names a commit, because HEAD may have moved since the build.
-    let kind = stdout_of(Command::new("git").args(["cat-file", "-t", commit.unwrap()]));
+    let kind = run_for_stdout(Command::new("git").args(["cat-file", "-t", commit.unwrap()]));
     assert_eq!(kind, "commit\n");
 }
 
@@ -26,13 +26,13 @@ fn the_version_names_the_commit() {
 fn bash_completes_a_subcommand() {
     let env = TestEnv::new(0);
     let script = env.dir.path().join("completions");
-    let text = stdout_of(&mut env.command(&["completions", "bash"]));
+    let text = run_for_stdout(&mut env.postroad_command(&["completions", "bash"]));
     fs::write(&script, text).unwrap();
     let complete = r#"source "$0"
         COMP_WORDS=(postroad queue summ) COMP_CWORD=2
         _postroad postroad summ queue
         echo "${COMPREPLY[@]}""#;
-    let words = stdout_of(Command::new("bash").args(["-c", complete]).arg(script));
+    let words = run_for_stdout(Command::new("bash").args(["-c", complete]).arg(script));
     assert_eq!(words, "summary\n");
 }
 
@@ -40,7 +40,7 @@ fn bash_completes_a_subcommand() {
 fn subcommands_have_man_pages_that_all_users_can_read() {
     let env = TestEnv::new(0);
     let directory = env.dir.path().join("man/man1");
-    stdout_of(env.command(&["man-pages"]).arg(&directory));
+    run_for_stdout(env.postroad_command(&["man-pages"]).arg(&directory));
     let page = directory.join("postroad-queue-list.1");
     let text = fs::read_to_string(&page).unwrap();
     assert!(text.contains(r"\-\-state") && text.contains("POSTROAD_DATA"));

@@ -20,8 +20,9 @@ fn fixture_path(release: u32, name: &str) -> std::path::PathBuf {
         .join(name)
 }
 
-/// Maps each message id to the reply its sender got. Omits messages that were already delivered.
-fn sent_replies(release: u32, name: &str) -> HashMap<String, String> {
+/// Reads the fixture file `name` of a release, and maps each message id to the SMTP reply code that
+/// its sender got. Omits messages that were delivered before the fixture was saved.
+fn load_undelivered_reply_codes(release: u32, name: &str) -> HashMap<String, String> {
     let got = std::fs::read_to_string(fixture_path(release, "up-stopped.got.txt")).unwrap();
     let got: HashSet<&str> = got
         .lines()
@@ -64,16 +65,16 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     assert!(unpacked.unwrap().success());
     std::fs::rename(env.data_dir().with_file_name(dir), env.data_dir()).unwrap();
 
-    let up = env.up_without_files();
-    let documents = env.run(&["get", "-o", "json"]);
+    let up = env.start_relay_without_files();
+    let documents = env.run_postroad(&["get", "-o", "json"]);
     let documents: serde_json::Value = serde_json::from_slice(&documents.stdout).unwrap();
     assert_eq!(documents["documents"].as_array().unwrap().len(), 5);
 
     for action in ["release", "retry"] {
-        let done = env.run(&["queue", action, "--all", "--yes"]);
+        let done = env.run_postroad(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
-    let sent = sent_replies(release, &format!("{name}.sent.txt"));
+    let sent = load_undelivered_reply_codes(release, &format!("{name}.sent.txt"));
     let mut pending: HashSet<&String> = HashSet::new();
     pending.extend(
         sent.iter()
@@ -82,7 +83,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
     );
     let mut arrived = HashSet::new();
     while !pending.is_empty() {
-        let id = verified_message_id(&sink.next());
+        let id = verified_message_id(&sink.next_message());
         assert!(
             sent.contains_key(&id),
             "{id} was never sent, or had arrived before"
@@ -100,7 +101,7 @@ fn assert_opens_without_loss(release: u32, name: &str, dir: &str, sink: &MockSmt
 }
 
 fn assert_account_and_suppressions(env: &TestEnv) {
-    let list = env.run(&["suppress", "list", "-o", "json"]);
+    let list = env.run_postroad(&["suppress", "list", "-o", "json"]);
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let entries = list["entries"].as_array().unwrap().iter();
     let addresses: Vec<_> = entries.map(|entry| entry["address"].clone()).collect();
@@ -111,9 +112,9 @@ fn assert_account_and_suppressions(env: &TestEnv) {
 
     let password = std::fs::read_to_string(fixture_path(2, "password.txt")).unwrap();
     // Check that the stored account can log in. The recipient's domain is paused or unknown, so
-    // this message never reaches the mock server.
+    // this message never reaches the mock next hop.
     let sent = env
-        .command(&["send", "--server", &env.smtp_address().to_string()])
+        .postroad_command(&["send", "--server", &env.smtp_address().to_string()])
         .args(["--user", "shop@default", "--from", "shop@out.test"])
         .args(["--to", "ann@paused.test"])
         .env("POSTROAD_PASSWORD", password.trim())

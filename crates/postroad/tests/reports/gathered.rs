@@ -4,11 +4,11 @@ use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use super::hop::{MockHop, MockHopConfig, line};
+use super::hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
 use super::{ACCEPTS_7BIT_ONLY, domain};
 use crate::world::TestEnv;
 
-const REJECTS_UNKNOWN_USER: MockHopConfig = MockHopConfig {
+const REJECTS_UNKNOWN_USER: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: true,
     reject_with: Some("550 5.1.1 no such user"),
 };
@@ -32,7 +32,7 @@ fn submit_message(env: &TestEnv, mail: &str, recipients: &[String]) {
                 .unwrap();
         }
         let last = loop {
-            let line = line(&mut lines).unwrap();
+            let line = read_crlf_line(&mut lines).unwrap();
             if line.as_bytes().get(3) != Some(&b'-') {
                 break line;
             }
@@ -45,8 +45,8 @@ fn submit_message(env: &TestEnv, mail: &str, recipients: &[String]) {
 #[test]
 fn failures_at_many_domains_cause_one_bounce() {
     let (rejecting_hop, sender) = (
-        MockHop::start(REJECTS_UNKNOWN_USER),
-        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(REJECTS_UNKNOWN_USER),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
     );
     let env = TestEnv::new(rejecting_hop.port);
     let mut declared = domain("shop.example", &sender);
@@ -54,7 +54,7 @@ fn failures_at_many_domains_cause_one_bounce() {
         declared += &domain(&format!("d{n}.example"), &rejecting_hop);
     }
     env.write_resource_file("domains", &declared);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let to: Vec<String> = (0..12).map(|n| format!("<bob@d{n}.example>")).collect();
     submit_message(&env, "<alice@shop.example>", &to);
     let report = sender.next_attempt().content;
@@ -65,12 +65,13 @@ fn failures_at_many_domains_cause_one_bounce() {
     assert!(sender.is_silent_for(Duration::from_secs(2)));
 }
 
-/// The second recipient must not get a 452, because clients do not retry such a recipient.
+/// The second tenant's recipient must not be deferred with a 452 reply, because clients do not
+/// retry such a recipient.
 #[test]
 fn recipients_of_two_tenants_are_accepted_in_one_transaction() {
     let (ours, theirs) = (
-        MockHop::start(ACCEPTS_7BIT_ONLY),
-        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
     );
     let env = TestEnv::new(ours.port);
     let declared = domain("theirs.example", &theirs).replace(
@@ -78,7 +79,7 @@ fn recipients_of_two_tenants_are_accepted_in_one_transaction() {
         "metadata: {name: theirs, namespace: team-b}",
     );
     env.write_resource_file("theirs", &declared);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let to = ["<bob@example.com>", "<carol@theirs.example>"].map(String::from);
     submit_message(&env, "<alice@else.example>", &to);
     assert!(ours.next_attempt().content.contains("Subject: to many"));
@@ -88,14 +89,14 @@ fn recipients_of_two_tenants_are_accepted_in_one_transaction() {
 #[test]
 fn dsn_follows_the_notify_parameter() {
     let (accepting_hop, rejecting_hop) = (
-        MockHop::start(ACCEPTS_7BIT_ONLY),
-        MockHop::start(REJECTS_UNKNOWN_USER),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(REJECTS_UNKNOWN_USER),
     );
-    let sender = MockHop::start(ACCEPTS_7BIT_ONLY);
+    let sender = MockNextHop::start(ACCEPTS_7BIT_ONLY);
     let env = TestEnv::new(accepting_hop.port);
     let declared = domain("shop.example", &sender) + &domain("dead.example", &rejecting_hop);
     env.write_resource_file("domains", &declared);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let to = [
         "<bob@example.com> NOTIFY=SUCCESS ORCPT=rfc822;bob@old.example",
         "<eve@dead.example> NOTIFY=NEVER",

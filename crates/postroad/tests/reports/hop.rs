@@ -6,20 +6,20 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 /// How long to wait for a delivery attempt.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DELIVERY_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Configures the replies of the mock SMTP server.
 #[derive(Clone, Copy, Default)]
-pub struct MockHopConfig {
-    /// Offers 8BITMIME.
+pub struct MockNextHopConfig {
+    /// Whether the mock server advertises 8BITMIME in its EHLO reply.
     pub offers_8bitmime: bool,
-    /// Rejects every recipient with this reply.
+    /// If set, the mock server rejects every recipient with this SMTP reply line.
     pub reject_with: Option<&'static str>,
 }
 
 /// One delivery attempt, as recorded by the mock server.
 #[derive(Debug, Default)]
-pub struct RecordedAttempt {
+pub struct RecordedDeliveryAttempt {
     /// The name that the client sent in EHLO.
     pub ehlo_name: String,
     /// The full MAIL command.
@@ -30,28 +30,29 @@ pub struct RecordedAttempt {
     pub content: String,
 }
 
-pub struct MockHop {
+pub struct MockNextHop {
     pub port: u16,
-    recorded: Receiver<RecordedAttempt>,
+    recorded: Receiver<RecordedDeliveryAttempt>,
 }
 
-impl MockHop {
-    pub fn start(behaviour: MockHopConfig) -> MockHop {
+impl MockNextHop {
+    pub fn start(behaviour: MockNextHopConfig) -> MockNextHop {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (sender, recorded) = channel();
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let sender = sender.clone();
-                // A client that disconnects ends only its own thread.
+                // Serve each connection on its own thread, so that a disconnect does not stop the
+                // server.
                 std::thread::spawn(move || serve_session(socket, behaviour, &sender));
             }
         });
-        MockHop { port, recorded }
+        MockNextHop { port, recorded }
     }
 
-    pub fn next_attempt(&self) -> RecordedAttempt {
-        let recorded = self.recorded.recv_timeout(TIMEOUT);
+    pub fn next_attempt(&self) -> RecordedDeliveryAttempt {
+        let recorded = self.recorded.recv_timeout(DELIVERY_WAIT_TIMEOUT);
         recorded.expect("the relay comes with a message")
     }
 
@@ -62,16 +63,16 @@ impl MockHop {
 
 fn serve_session(
     socket: TcpStream,
-    behaviour: MockHopConfig,
-    sender: &Sender<RecordedAttempt>,
+    behaviour: MockNextHopConfig,
+    sender: &Sender<RecordedDeliveryAttempt>,
 ) -> Option<()> {
     let mut out = socket.try_clone().ok()?;
     let mut lines = BufReader::new(socket);
     let mut write_line = |text: &str| out.write_all(format!("{text}\r\n").as_bytes()).ok();
-    let mut recorded = RecordedAttempt::default();
+    let mut recorded = RecordedDeliveryAttempt::default();
     write_line("220 next.example")?;
     loop {
-        let line = line(&mut lines)?;
+        let line = read_crlf_line(&mut lines)?;
         match line.split(' ').next()? {
             "EHLO" => {
                 recorded.ehlo_name = line[5..].to_owned();
@@ -101,7 +102,7 @@ fn serve_session(
             "DATA" => {
                 write_line("354 go on")?;
                 loop {
-                    let line = self::line(&mut lines)?;
+                    let line = self::read_crlf_line(&mut lines)?;
                     if line == "." {
                         break;
                     }
@@ -120,7 +121,7 @@ fn serve_session(
 }
 
 /// Reads the next line without its CRLF. Returns `None` if there is no complete line.
-pub fn line(lines: &mut impl BufRead) -> Option<String> {
+pub fn read_crlf_line(lines: &mut impl BufRead) -> Option<String> {
     let mut line = Vec::new();
     lines.read_until(b'\n', &mut line).ok()?;
     let text = String::from_utf8_lossy(&line);

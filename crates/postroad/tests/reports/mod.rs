@@ -9,32 +9,32 @@ mod gathered;
 mod hop;
 mod late;
 
-use hop::{MockHop, MockHopConfig, line};
+use hop::{MockNextHop, MockNextHopConfig, read_crlf_line};
 
-const ACCEPTS_7BIT_ONLY: MockHopConfig = MockHopConfig {
+const ACCEPTS_7BIT_ONLY: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: false,
     reject_with: None,
 };
-const REJECTS_RECIPIENTS: MockHopConfig = MockHopConfig {
+const RECIPIENT_REJECTING_CONFIG: MockNextHopConfig = MockNextHopConfig {
     offers_8bitmime: true,
     reject_with: Some("550 5.1.1 kein Postfach für diesen Namen"),
 };
 
-/// Returns a `RelayDomain` resource that routes mail for `domain` to `hop`.
-fn domain(domain: &str, hop: &MockHop) -> String {
-    let (name, port) = (domain.replace('.', "-"), hop.port);
+/// Returns a `RelayDomain` resource that routes mail for `relay_domain_yaml` to `hop`.
+fn domain(relay_domain_yaml: &str, hop: &MockNextHop) -> String {
+    let (name, port) = (relay_domain_yaml.replace('.', "-"), hop.port);
     format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
-         spec: {{domain: {domain}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n---\n"
+         spec: {{domain: {relay_domain_yaml}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}}}\n---\n"
     )
 }
 
 /// Submits a message and returns the server's greeting and the queue id.
-fn submit(env: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
+fn submit_over_smtp(env: &TestEnv, from: &str, to: &str, content: &str) -> (String, String) {
     let mut socket = TcpStream::connect(env.smtp_address()).unwrap();
     let mut lines = BufReader::new(socket.try_clone().unwrap());
     let mut reply = || loop {
-        let line = line(&mut lines).unwrap();
+        let line = read_crlf_line(&mut lines).unwrap();
         if line.as_bytes().get(3) != Some(&b'-') {
             break line;
         }
@@ -64,15 +64,17 @@ const POOLS_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\
                      apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: edge}\n\
                      spec: {hostname: smtp.shop.example}\n---\n";
 
-/// Pool hostnames must be used, because next hops permanently reject a container's name.
+/// The hostnames of the EdgePool and DeliveryPool must override `--hostname`, which may be a
+/// container's name that next hops permanently reject.
 #[test]
 fn pool_hostnames_from_files_are_used() {
-    let hop = MockHop::start(ACCEPTS_7BIT_ONLY);
+    let hop = MockNextHop::start(ACCEPTS_7BIT_ONLY);
     let env = TestEnv::new(hop.port);
     env.write_resource_file("pools", POOLS_YAML);
     for flag in ["15b0717dc4c2", "relay.example"] {
-        let up = env.up(&["--hostname", flag]);
-        let (greeting, _) = submit(&env, "a@else.example", "b@example.com", "Subject: x\r\n");
+        let up = env.start_relay(&["--hostname", flag]);
+        let (greeting, _) =
+            submit_over_smtp(&env, "a@else.example", "b@example.com", "Subject: x\r\n");
         assert!(greeting.starts_with("220 smtp.shop.example "), "{greeting}");
         let attempt = hop.next_attempt();
         assert_eq!(attempt.ehlo_name, "mail.shop.example");
@@ -85,17 +87,17 @@ fn pool_hostnames_from_files_are_used() {
 #[test]
 fn cluster_hostname_is_used_in_greeting_ehlo_and_bounces() {
     let (rejecting_hop, sender) = (
-        MockHop::start(REJECTS_RECIPIENTS),
-        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(RECIPIENT_REJECTING_CONFIG),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
     );
     let env = TestEnv::new(rejecting_hop.port);
     env.write_resource_file("sender", &domain("shop.example", &sender));
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\n\
                    spec: {hostname: ' Post.Bücher.example. '}\n";
     env.write_resource_file("cluster", cluster);
-    let _up = env.up(&["--hostname", "localhost"]);
+    let _up = env.start_relay(&["--hostname", "localhost"]);
     let name = "post.xn--bcher-kva.example";
-    let (greeting, _) = submit(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
+    let (greeting, _) = submit_over_smtp(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert!(greeting.starts_with(&format!("220 {name} ")), "{greeting}");
     assert_eq!(rejecting_hop.next_attempt().ehlo_name, name);
     let report = sender.next_attempt();
@@ -113,14 +115,14 @@ fn cluster_hostname_is_used_in_greeting_ehlo_and_bounces() {
 #[test]
 fn bounce_never_requires_8bitmime() {
     let (rejecting_hop, sender) = (
-        MockHop::start(REJECTS_RECIPIENTS),
-        MockHop::start(ACCEPTS_7BIT_ONLY),
+        MockNextHop::start(RECIPIENT_REJECTING_CONFIG),
+        MockNextHop::start(ACCEPTS_7BIT_ONLY),
     );
     let env = TestEnv::new(rejecting_hop.port);
     env.write_resource_file("sender", &domain("shop.example", &sender));
-    let _up = env.up(&["--hostname", "15b0717dc4c2"]);
+    let _up = env.start_relay(&["--hostname", "15b0717dc4c2"]);
     let content = format!("Subject: Grüße {}\r\nX: \u{1F4EC}\r\n", "ü".repeat(400));
-    submit(&env, "a@shop.example", "b@example.com", &content);
+    submit_over_smtp(&env, "a@shop.example", "b@example.com", &content);
     // Without a usable hostname, the relay uses its IP address and a domain of the tenant.
     assert_eq!(rejecting_hop.next_attempt().ehlo_name, "[127.0.0.1]");
     let report = sender.next_attempt();
@@ -141,19 +143,19 @@ fn bounce_never_requires_8bitmime() {
 #[test]
 fn undeliverable_bounce_logs_warning_with_both_ids() {
     let (rejecting_hop, sender) = (
-        MockHop::start(REJECTS_RECIPIENTS),
-        MockHop::start(REJECTS_RECIPIENTS),
+        MockNextHop::start(RECIPIENT_REJECTING_CONFIG),
+        MockNextHop::start(RECIPIENT_REJECTING_CONFIG),
     );
     let env = TestEnv::new(rejecting_hop.port);
     env.write_resource_file("sender", &domain("shop.example", &sender));
-    let _up = env.up(&[]);
-    let (_, id) = submit(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
+    let _up = env.start_relay(&[]);
+    let (_, id) = submit_over_smtp(&env, "a@shop.example", "b@example.com", "Subject: x\r\n");
     assert_eq!(id.len(), 26);
     // Wait for the rejected attempts to deliver the message and then its bounce.
     rejecting_hop.next_attempt();
     sender.next_attempt();
     let lost = || {
-        let log = env.log();
+        let log = env.read_log();
         let lines = log.lines().map(str::to_owned);
         let mut warnings = lines.filter(|line| line.contains("WARN") && line.contains(&id));
         warnings.next()
@@ -180,15 +182,15 @@ fn undeliverable_bounce_logs_warning_with_both_ids() {
 /// senders.
 #[test]
 fn call_forward_rejects_unknown_recipient() {
-    let hop = MockHop::start(REJECTS_RECIPIENTS);
+    let hop = MockNextHop::start(RECIPIENT_REJECTING_CONFIG);
     let env = TestEnv::new(hop.port);
     let asks = "inbound: {recipients: {mode: CallForward}, ";
     let declared = domain("shop.example", &hop).replace("inbound: {", asks);
     env.write_resource_file("asks", &declared);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let server = env.smtp_address().to_string();
     let (from, to) = ("forged@else.example", "eve@shop.example");
-    let sent = env.run(&["send", "--server", &server, "--from", from, "--to", to]);
+    let sent = env.run_postroad(&["send", "--server", &server, "--from", from, "--to", to]);
     let text = [sent.stdout, sent.stderr].concat();
     let text = String::from_utf8_lossy(&text);
     let refused = "550 5.1.1 <eve@shop.example>: kein Postfach f r diesen Namen";

@@ -6,16 +6,17 @@ use std::path::{Path, PathBuf};
 use crate::world::{MockSmtpServer, TestEnv};
 
 /// The base64 body of a PEM private key that was generated for these tests.
-const KEY: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
-/// A match of this many consecutive key characters is a leak rather than a coincidence.
-const LEAK_LENGTH: usize = 8;
+const PRIVATE_KEY_BASE64: &str = "MC4CAQAwBQYDK2VwBCIEIJ1hsZ3v/VpguoRK9JLsLMREScVpezJpGXA7rAMcrn9g";
+/// Number of consecutive characters of the private key that must appear in output to count as a
+/// leak rather than a coincidence.
+const MIN_LEAKED_KEY_CHARS: usize = 8;
 
 /// Returns `dir` and all files and directories below it.
-fn all_paths(dir: &Path) -> Vec<PathBuf> {
+fn list_paths_recursively(dir: &Path) -> Vec<PathBuf> {
     let mut found = vec![dir.to_owned()];
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         match entry.path() {
-            path if path.is_dir() => found.extend(all_paths(&path)),
+            path if path.is_dir() => found.extend(list_paths_recursively(&path)),
             path => found.push(path),
         }
     }
@@ -26,7 +27,10 @@ fn all_paths(dir: &Path) -> Vec<PathBuf> {
 fn non_private_paths(dir: &Path) -> Vec<PathBuf> {
     let is_open =
         |path: &PathBuf| std::fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 != 0);
-    all_paths(dir).into_iter().filter(is_open).collect()
+    list_paths_recursively(dir)
+        .into_iter()
+        .filter(is_open)
+        .collect()
 }
 
 #[test]
@@ -35,24 +39,25 @@ fn data_directory_is_private_regardless_of_umask() {
     rustix::process::umask(rustix::fs::Mode::empty());
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let up = env.up(&[]);
-    env.send(b"Subject: x\n\nbody\n");
-    sink.next();
-    assert!(all_paths(&env.data_dir()).len() > 20);
+    let up = env.start_relay(&[]);
+    env.send_message(b"Subject: x\n\nbody\n");
+    sink.next_message();
+    assert!(list_paths_recursively(&env.data_dir()).len() > 20);
     assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
-    // Simulate the permissions that an earlier version left.
-    for path in all_paths(&env.data_dir()) {
+    // Make everything world-readable, as an earlier version left it, and check that a restart makes
+    // it private again.
+    for path in list_paths_recursively(&env.data_dir()) {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
     }
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     assert_eq!(non_private_paths(&env.data_dir()), [] as [PathBuf; 0]);
     assert!(up.stop().success());
 
     let out = env.dir.path().join("pki");
-    let made = env.run(&[
+    let made = env.run_postroad(&[
         "pki",
         "init",
         "--cluster",
@@ -62,7 +67,7 @@ fn data_directory_is_private_regardless_of_umask() {
     ]);
     assert!(made.status.success(), "{made:?}");
     assert_eq!(
-        (all_paths(&out).len(), non_private_paths(&out)),
+        (list_paths_recursively(&out).len(), non_private_paths(&out)),
         (3, vec![])
     );
 }
@@ -70,7 +75,7 @@ fn data_directory_is_private_regardless_of_umask() {
 #[test]
 fn key_errors_name_the_file_and_never_leak_the_key() {
     let env = TestEnv::new(MockSmtpServer::start().port);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let dir = env.dir.path().join("keys");
     std::fs::create_dir_all(dir.join("secrets/s")).unwrap();
     let declare = |keys: &str| {
@@ -83,12 +88,13 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
     let file = dir.join("secrets/s/private.key");
     let output = || {
         ["apply", "check"].map(|command| {
-            let out = env.run(&[command, "-f", dir.to_str().unwrap()]);
+            let out = env.run_postroad(&[command, "-f", dir.to_str().unwrap()]);
             assert_no_key_leak(command, &[out.stdout, out.stderr].concat())
         })
     };
     declare("[{selector: s1, secretName: s}]");
-    let pem = format!("-----BEGIN PRIVATE KEY-----\n{KEY}\n-----END PRIVATE KEY-----\n");
+    let pem =
+        format!("-----BEGIN PRIVATE KEY-----\n{PRIVATE_KEY_BASE64}\n-----END PRIVATE KEY-----\n");
     for (text, fault) in [
         (pem.clone(), None),
         (pem.replace('\n', ""), None),
@@ -111,27 +117,28 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
             ),
         }
     }
-    // Put the key in place of a secret name, a list, a selector and a field name.
+    // Paste the private key in place of a secret name, a list, a selector and a field name. No
+    // error message may quote it.
     for keys in [
-        format!("[{{selector: s1, secretName: {KEY}}}]"),
+        format!("[{{selector: s1, secretName: {PRIVATE_KEY_BASE64}}}]"),
         format!("{pem:?}"),
-        format!("[{{selector: {KEY}, secretName: s}}]"),
-        format!("[{{{KEY}: s}}]"),
+        format!("[{{selector: {PRIVATE_KEY_BASE64}, secretName: s}}]"),
+        format!("[{{{PRIVATE_KEY_BASE64}: s}}]"),
     ] {
         declare(&keys);
         output();
     }
-    // Pass the key on the command line.
+    // Pass the private key as a command-line argument. No error message may quote it.
     for arguments in [
-        &["apply", "-f", KEY][..],
+        &["apply", "-f", PRIVATE_KEY_BASE64][..],
         &["apply", "-f", &pem],
-        &["apply", KEY],
-        &["up", "--replicas", KEY],
+        &["apply", PRIVATE_KEY_BASE64],
+        &["up", "--replicas", PRIVATE_KEY_BASE64],
         &["up", "--resolver", &pem],
-        &["up", "--tls", KEY],
-        &["queue", "show", KEY],
+        &["up", "--tls", PRIVATE_KEY_BASE64],
+        &["queue", "show", PRIVATE_KEY_BASE64],
     ] {
-        let out = env.run(arguments);
+        let out = env.run_postroad(arguments);
         assert!(!out.status.success(), "{arguments:?}");
         assert_no_key_leak(arguments[0], &[out.stdout, out.stderr].concat());
     }
@@ -140,7 +147,7 @@ fn key_errors_name_the_file_and_never_leak_the_key() {
 /// Asserts that a command's output contains no part of the key, and returns the output.
 fn assert_no_key_leak(command: &str, output: &[u8]) -> String {
     let output = String::from_utf8_lossy(output).into_owned();
-    for run in KEY.as_bytes().windows(LEAK_LENGTH) {
+    for run in PRIVATE_KEY_BASE64.as_bytes().windows(MIN_LEAKED_KEY_CHARS) {
         let run = std::str::from_utf8(run).unwrap();
         assert!(!output.contains(run), "{command} says {run} in {output}");
     }

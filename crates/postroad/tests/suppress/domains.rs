@@ -3,21 +3,23 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use super::relay::{Relay, SENDER, eventually};
+use super::relay::{SENDER_ADDRESS, SuppressionTestRelay, wait_until};
 
 /// Runs a command, asserts that it succeeds and returns its standard error.
-fn stderr_of(relay: &Relay, command: &str) -> String {
-    let out = relay.place.run(&command.split(' ').collect::<Vec<_>>());
+fn run_for_stderr(relay: &SuppressionTestRelay, command: &str) -> String {
+    let out = relay
+        .place
+        .run_postroad(&command.split(' ').collect::<Vec<_>>());
     assert!(out.status.success(), "{command}: {out:?}");
     String::from_utf8(out.stderr).unwrap()
 }
 
 #[test]
 fn a_domain_is_suppressed_listed_exported_and_removed() {
-    let relay = Relay::prepare();
-    let _up = relay.up();
-    assert_eq!(stderr_of(&relay, "suppress add *@[127.0.0.1]"), "");
-    relay.send(SENDER, "Bob@[127.0.0.1]");
+    let relay = SuppressionTestRelay::new();
+    let _up = relay.start_and_wait_until_ready();
+    assert_eq!(run_for_stderr(&relay, "suppress add *@[127.0.0.1]"), "");
+    relay.send_message(SENDER_ADDRESS, "Bob@[127.0.0.1]");
     let report = relay.next_bounce();
     assert!(
         report.contains("domain is on the suppression list"),
@@ -30,22 +32,22 @@ fn a_domain_is_suppressed_listed_exported_and_removed() {
             "{query}"
         );
     }
-    let stderr = stderr_of(&relay, "suppress remove bob@[127.0.0.1]");
+    let stderr = run_for_stderr(&relay, "suppress remove bob@[127.0.0.1]");
     assert!(
         stderr.contains("still suppressed by the entry '*@"),
         "{stderr}"
     );
 
-    let file = relay.write_csv(&relay.run("suppress export"));
-    relay.run("suppress remove *@[127.0.0.1]");
-    relay.send(SENDER, "bob@[127.0.0.1]");
-    assert_eq!(relay.receive().0, "bob@[127.0.0.1]");
-    let stderr = stderr_of(&relay, &format!("suppress import {file}"));
+    let file = relay.write_csv(&relay.run_command("suppress export"));
+    relay.run_command("suppress remove *@[127.0.0.1]");
+    relay.send_message(SENDER_ADDRESS, "bob@[127.0.0.1]");
+    assert_eq!(relay.next_delivered_message().0, "bob@[127.0.0.1]");
+    let stderr = run_for_stderr(&relay, &format!("suppress import {file}"));
     assert!(stderr.contains("whole domains: *@[127.0.0.1]"), "{stderr}");
-    relay.send(SENDER, "eve@[127.0.0.1]");
+    relay.send_message(SENDER_ADDRESS, "eve@[127.0.0.1]");
     assert!(relay.next_bounce().contains("suppression list"));
 
-    relay.run("suppress add *@Bücher.example");
+    relay.run_command("suppress add *@Bücher.example");
     assert_eq!(
         relay.list_suppressions("bob@xn--bcher-kva.example").len(),
         1
@@ -54,48 +56,54 @@ fn a_domain_is_suppressed_listed_exported_and_removed() {
 }
 
 #[test]
-fn a_command_that_can_match_nothing_warns() {
-    let relay = Relay::prepare();
-    let _up = relay.up();
+fn unknown_tenant_or_unsupported_wildcard_warns() {
+    let relay = SuppressionTestRelay::new();
+    let _up = relay.start_and_wait_until_ready();
     let typo = "tenant defualt, so its list matches no mail; known tenants: default";
     // Retry, because the queue learns the list of tenants from the other nodes.
-    eventually(|| stderr_of(&relay, "suppress list --tenant defualt").contains(typo));
+    wait_until(|| run_for_stderr(&relay, "suppress list --tenant defualt").contains(typo));
     for (command, expected) in [
         ("export --tenant defualt", typo),
         ("remove a@else.example --tenant defualt", typo),
         ("add a@else.example --tenant defualt", typo),
         ("add no-reply*@else.example", "the only wildcard is"),
     ] {
-        let stderr = stderr_of(&relay, &format!("suppress {command}"));
+        let stderr = run_for_stderr(&relay, &format!("suppress {command}"));
         assert!(stderr.contains(expected), "{command}: {stderr}");
     }
-    assert_eq!(stderr_of(&relay, "suppress add a@else.example"), "");
+    assert_eq!(run_for_stderr(&relay, "suppress add a@else.example"), "");
     for pattern in ["@else.example", "else.example", "*@*.else.example", "*"] {
-        let out = relay.place.run(&["suppress", "add", pattern]);
+        let out = relay.place.run_postroad(&["suppress", "add", pattern]);
         assert_eq!(out.status.code(), Some(2), "{pattern}: {out:?}");
     }
 }
 
 #[test]
 fn an_entry_stops_mail_that_already_waits_on_a_delivery_node() {
-    let relay = Relay::prepare();
-    assert!(relay.up().stop().success());
+    let relay = SuppressionTestRelay::new();
+    assert!(relay.start_and_wait_until_ready().stop().success());
     let slow = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = slow.local_addr().unwrap().port().to_string();
-    let _up = relay.place.up(&["--smtp-port", &port]);
-    relay.send(SENDER, "bob@[127.0.0.1]");
+    let _up = relay.place.start_relay(&["--smtp-port", &port]);
+    relay.send_message(SENDER_ADDRESS, "bob@[127.0.0.1]");
     // Once the delivery node connects, the message has passed the suppression check and waits for
     // the greeting.
     let (mut socket, _) = slow.accept().unwrap();
-    relay.run("suppress add *@[127.0.0.1]");
+    relay.run_command("suppress add *@[127.0.0.1]");
     // Wait until the delivery node has loaded the entry, which shows when it suppresses new mail.
-    eventually(|| {
-        relay.send(SENDER, "eve@[127.0.0.1]");
-        relay.run("log --result suppressed").contains("eve@")
+    wait_until(|| {
+        relay.send_message(SENDER_ADDRESS, "eve@[127.0.0.1]");
+        relay
+            .run_command("log --result suppressed")
+            .contains("eve@")
     });
     let mut lines = BufReader::new(socket.try_clone().unwrap()).lines();
     socket.write_all(b"220 next.example\r\n").unwrap();
     assert!(lines.next().unwrap().unwrap().starts_with("EHLO"));
     socket.write_all(b"250 next.example\r\n").unwrap();
-    eventually(|| relay.run("log --result suppressed").contains("bob@"));
+    wait_until(|| {
+        relay
+            .run_command("log --result suppressed")
+            .contains("bob@")
+    });
 }

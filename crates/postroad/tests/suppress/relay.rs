@@ -10,38 +10,38 @@ use rpc::client::ClientConfig;
 use rpc::{NodeTls, QueueClient};
 use serde_json::Value;
 
-use crate::world::{TestEnv, UpProcess};
+use crate::world::{RelayProcess, TestEnv};
 
 /// Maximum wait for the relay. A relay that takes longer is considered hung.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub const SENDER: &str = "app@example.com";
+pub const SENDER_ADDRESS: &str = "app@example.com";
 
 /// A message's comma-separated recipients, and its content on one line.
-type ReceivedMessage = (String, String);
+type RecipientsAndContent = (String, String);
 
-pub struct Relay {
+pub struct SuppressionTestRelay {
     pub place: TestEnv,
     port: u16,
-    received: mpsc::Receiver<ReceivedMessage>,
+    received: mpsc::Receiver<RecipientsAndContent>,
 }
 
-impl Relay {
-    pub fn prepare() -> Relay {
+impl SuppressionTestRelay {
+    pub fn new() -> SuppressionTestRelay {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         let (sender, received) = mpsc::channel();
         std::thread::spawn(move || {
             for socket in listener.incoming().map_while(Result::ok) {
                 let sender = sender.clone();
-                std::thread::spawn(move || serve(&socket, &sender));
+                std::thread::spawn(move || serve_smtp_session(&socket, &sender));
             }
         });
         let env = TestEnv::new(port);
-        let inbound = std::fs::read_to_string(env.resources().join("domain.yaml")).unwrap();
+        let inbound = std::fs::read_to_string(env.resource_dir().join("domain.yaml")).unwrap();
         let both = "outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}, inbound:";
         env.write_resource_file("domain", &inbound.replace("inbound:", both));
-        Relay {
+        SuppressionTestRelay {
             place: env,
             port,
             received,
@@ -50,24 +50,25 @@ impl Relay {
 
     /// Starts the relay and waits until every shard accepts suppressions. A new cluster must first
     /// upgrade its storage format.
-    pub fn up(&self) -> UpProcess {
-        let up = self.restart();
+    pub fn start_and_wait_until_ready(&self) -> RelayProcess {
+        let up = self.start_process();
         let rows: Vec<String> = (0..40).map(|n| format!("{n}@else.example")).collect();
         let file = self.write_csv(&rows.join("\n"));
-        eventually(|| {
+        wait_until(|| {
             self.place
-                .run(&["suppress", "import", &file, "--tenant", "probe"])
+                .run_postroad(&["suppress", "import", &file, "--tenant", "probe"])
                 .status
                 .success()
         });
         up
     }
 
-    pub fn restart(&self) -> UpProcess {
-        self.place.up(&["--smtp-port", &self.port.to_string()])
+    pub fn start_process(&self) -> RelayProcess {
+        self.place
+            .start_relay(&["--smtp-port", &self.port.to_string()])
     }
 
-    /// Writes a file and returns its path.
+    /// Writes `text` to `list.csv` in the test directory and returns the file's path.
     pub fn write_csv(&self, text: &str) -> String {
         let path = self.place.dir.path().join("list.csv");
         std::fs::write(&path, text).unwrap();
@@ -75,39 +76,42 @@ impl Relay {
     }
 
     /// Runs a command, asserts that it succeeds and returns its standard output.
-    pub fn run(&self, command: &str) -> String {
-        let out = self.place.run(&command.split(' ').collect::<Vec<_>>());
+    pub fn run_command(&self, command: &str) -> String {
+        let out = self
+            .place
+            .run_postroad(&command.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{command}: {out:?}");
         String::from_utf8(out.stdout).unwrap()
     }
 
     pub fn list_suppressions(&self, flags: &str) -> Vec<Value> {
         let found: Value =
-            serde_json::from_str(&self.run(&format!("suppress list -o json {flags}"))).unwrap();
+            serde_json::from_str(&self.run_command(&format!("suppress list -o json {flags}")))
+                .unwrap();
         found["entries"].as_array().unwrap().clone()
     }
 
-    pub fn send(&self, from: &str, to: &str) {
+    pub fn send_message(&self, from: &str, to: &str) {
         let server = self.place.smtp_address();
-        self.run(&format!(
+        self.run_command(&format!(
             "send --hostname client.example --server {server} --from {from} --to {to}"
         ));
     }
 
-    pub fn receive(&self) -> ReceivedMessage {
+    pub fn next_delivered_message(&self) -> RecipientsAndContent {
         self.received
-            .recv_timeout(TIMEOUT)
+            .recv_timeout(RELAY_WAIT_TIMEOUT)
             .expect("a message arrives")
     }
 
     /// Returns the next message, which must be a bounce to the sender.
     pub fn next_bounce(&self) -> String {
-        let (to, content) = self.receive();
-        assert_eq!(to, SENDER, "{content}");
+        let (to, content) = self.next_delivered_message();
+        assert_eq!(to, SENDER_ADDRESS, "{content}");
         content
     }
 
-    pub fn client(&self) -> QueueClient {
+    pub fn admin_queue_client(&self) -> QueueClient {
         let data = self.place.data_dir();
         let up: Value =
             serde_json::from_slice(&std::fs::read(data.join("up.json")).unwrap()).unwrap();
@@ -119,8 +123,8 @@ impl Relay {
     }
 }
 
-pub fn eventually(mut is_done: impl FnMut() -> bool) {
-    let until = Instant::now() + TIMEOUT;
+pub fn wait_until(mut is_done: impl FnMut() -> bool) {
+    let until = Instant::now() + RELAY_WAIT_TIMEOUT;
     while !is_done() {
         assert!(Instant::now() < until, "the condition never held");
         std::thread::sleep(Duration::from_millis(50));
@@ -128,7 +132,10 @@ pub fn eventually(mut is_done: impl FnMut() -> bool) {
 }
 
 /// Serves one SMTP session, accepting every recipient except `gone@`.
-fn serve(mut socket: &TcpStream, sender: &mpsc::Sender<ReceivedMessage>) -> Option<()> {
+fn serve_smtp_session(
+    mut socket: &TcpStream,
+    sender: &mpsc::Sender<RecipientsAndContent>,
+) -> Option<()> {
     let mut lines = BufReader::new(socket).lines().map_while(Result::ok);
     let mut write_line = |text: &str| socket.write_all(format!("{text}\r\n").as_bytes()).ok();
     let mut recipients = Vec::new();

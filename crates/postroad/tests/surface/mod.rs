@@ -24,7 +24,7 @@ struct Surface {
 
 /// Collects one section, selected by `part`, from the `release-N.json` interface list of every
 /// release.
-fn from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
+fn collect_from_all_releases<T: IntoIterator>(part: fn(Surface) -> T) -> Vec<T::Item> {
     [
         include_str!("release-1.json"),
         include_str!("release-2.json"),
@@ -40,14 +40,14 @@ fn repository_root() -> PathBuf {
 }
 
 /// Returns the entries of `wanted` that are not in `current`.
-fn missing(wanted: &[String], current: &BTreeSet<String>) -> Vec<String> {
+fn missing_entries(wanted: &[String], current: &BTreeSet<String>) -> Vec<String> {
     let missing = wanted.iter().filter(|one| !current.contains(*one));
     missing.cloned().collect()
 }
 
 #[test]
 fn cli_stays_compatible_with_each_release() {
-    for (name, wanted) in from_all_releases(|release| release.commands) {
+    for (name, wanted) in collect_from_all_releases(|release| release.commands) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         let output = command.args(name.split_whitespace()).arg("--help").output();
         let help = String::from_utf8(output.unwrap().stdout).unwrap();
@@ -71,7 +71,10 @@ fn resource_schemas_stay_compatible_with_each_release() {
             collect_schema_paths(&version["schema"]["openAPIV3Schema"], &base, &mut current);
         }
     }
-    let missing = missing(&from_all_releases(|release| release.resources), &current);
+    let missing = missing_entries(
+        &collect_from_all_releases(|release| release.resources),
+        &current,
+    );
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -98,7 +101,10 @@ fn every_chart_value_of_each_release_is_known() {
         let values: Value = serde_saphyr::from_str(&fs::read_to_string(file).unwrap()).unwrap();
         collect_key_paths(&values, chart, &mut current);
     }
-    let missing = missing(&from_all_releases(|release| release.values), &current);
+    let missing = missing_entries(
+        &collect_from_all_releases(|release| release.values),
+        &current,
+    );
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -116,7 +122,7 @@ fn protobuf_stays_compatible_with_each_release() {
         let text = fs::read_to_string(file.unwrap().path()).unwrap();
         wire::collect_wire_definitions(&text, &mut current);
     }
-    let missing = missing(&from_all_releases(|release| release.wire), &current);
+    let missing = missing_entries(&collect_from_all_releases(|release| release.wire), &current);
     assert!(missing.is_empty(), "{missing:?}");
 }
 
@@ -127,7 +133,7 @@ fn every_metric_of_each_release_is_written() {
         append_rust_sources(&repository_root().join(directory), &mut sources);
     }
     let written = |name: &&String| !sources.contains(&format!("\"{name}\""));
-    let metrics = from_all_releases(|release| release.metrics);
+    let metrics = collect_from_all_releases(|release| release.metrics);
     let missing: Vec<_> = metrics.iter().filter(written).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }

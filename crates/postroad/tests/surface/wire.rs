@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 /// Adds `Message: LABEL TYPE = NUMBER`, `Enum: WORD = NUMBER` or `rpc Service.Call` to `into` for
 /// each field, enum value and RPC in the `.proto` source `text`.
 pub fn collect_wire_definitions(text: &str, into: &mut BTreeSet<String>) {
-    // The keyword and name of each open block.
+    // Stack of the `.proto` blocks (message, enum, service, oneof) that enclose the current line,
+    // as keyword and name.
     let mut open: Vec<(&str, &str)> = Vec::new();
     for line in text.lines() {
         let code = line.split("//").next().unwrap_or_default();

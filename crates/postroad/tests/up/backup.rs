@@ -12,7 +12,7 @@ use crate::world::{MockSmtpServer, TestEnv};
 fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        let output = env.run(arguments);
+        let output = env.run_postroad(arguments);
         if output.status.success() {
             return String::from_utf8(output.stdout).unwrap();
         }
@@ -25,9 +25,9 @@ fn run_until_success(env: &TestEnv, arguments: &[&str]) -> String {
 fn a_backup_says_that_applied_configuration_is_not_included() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
-    let (path, files) = (env.dir.path().join("backup.tar.gz"), env.resources());
+    let (path, files) = (env.dir.path().join("backup.tar.gz"), env.resource_dir());
     let (path, files) = (path.to_str().unwrap(), files.to_str().unwrap());
-    let _up = env.up_without_files();
+    let _up = env.start_relay_without_files();
     run_until_success(&env, &["apply", "-f", files]);
     let saved = run_until_success(&env, &["backup", path, "-f", files]);
     for expected in ["document(s) of the writer `apply`", "-f must name"] {
@@ -40,7 +40,11 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
     let sink = MockSmtpServer::start();
     let (old, new) = (TestEnv::new(sink.port), TestEnv::new(sink.port));
     let path = old.dir.path().join("backup.tar.gz");
-    let (file, from, to) = (path.to_str().unwrap(), old.resources(), new.resources());
+    let (file, from, to) = (
+        path.to_str().unwrap(),
+        old.resource_dir(),
+        new.resource_dir(),
+    );
     let (from_flag, to_flag) = (from.to_str().unwrap(), to.to_str().unwrap());
     old.write_resource_file(
         "sender",
@@ -59,7 +63,7 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
             from_flag,
         ],
     );
-    let up = old.up(&[]);
+    let up = old.start_relay(&[]);
     for tenant in ["default", "shop"] {
         run_until_success(
             &old,
@@ -74,16 +78,16 @@ fn a_backup_restores_files_keys_and_suppressions_but_no_queue() {
 
     let restore = ["restore", file, "-f", to_flag];
     new.write_resource_file("domain", "# mine");
-    assert_eq!(new.run(&restore).status.code(), Some(1));
+    assert_eq!(new.run_postroad(&restore).status.code(), Some(1));
     assert_eq!(fs::read(to.join("domain.yaml")).unwrap(), b"# mine");
     assert!(!new.data_dir().exists());
     fs::remove_dir_all(&to).unwrap();
     assert!(run_until_success(&new, &restore).contains("lists are not restored yet"));
     assert!(!new.data_dir().join("up.json").exists() && !new.data_dir().join("queue-1").exists());
     let import = ["restore", file, "--suppressions"];
-    assert_eq!(new.run(&import).status.code(), Some(3));
+    assert_eq!(new.run_postroad(&import).status.code(), Some(3));
 
-    let _up = new.up(&[]);
+    let _up = new.start_relay(&[]);
     run_until_success(&new, &import);
     assert_eq!(
         run_until_success(&new, &["suppress", "export", "-A"]),

@@ -8,17 +8,17 @@ use free_port::free_port;
 use serde_json::Value;
 
 use crate::commands::{MESSAGES_TO_TRIGGER_BACKOFF, wait_for_backoff};
-use crate::dev::{ChildGuard, exchange};
+use crate::dev::{KillOnDropChild, send_and_read_to_end};
 use crate::world::{MockSmtpServer, TestEnv};
 
-/// The HTTP Basic credentials `shop:one` and (next constant) `blog:two`, in base64.
-const SHOP_CREDENTIALS: &str = "c2hvcDpvbmU=";
-const BLOG_CREDENTIALS: &str = "YmxvZzp0d28=";
+/// The HTTP Basic credentials `shop:one`, in base64.
+const SHOP_TENANT_BASIC_AUTH: &str = "c2hvcDpvbmU=";
+const BLOG_TENANT_BASIC_AUTH: &str = "YmxvZzp0d28=";
 /// The HTTP Basic credentials `default:three`, in base64.
-const DEFAULT_CREDENTIALS: &str = "ZGVmYXVsdDp0aHJlZQ==";
+const DEFAULT_TENANT_BASIC_AUTH: &str = "ZGVmYXVsdDp0aHJlZQ==";
 /// Invalid HTTP Basic credentials in base64: `shop:two`, `../passwords/shop:one`, and `default:`,
 /// whose password file is empty.
-const INVALID_CREDENTIALS: [&str; 3] = [
+const INVALID_BASIC_AUTH_VALUES: [&str; 3] = [
     "c2hvcDp0d28=",
     "Li4vcGFzc3dvcmRzL3Nob3A6b25l",
     "ZGVmYXVsdDo=",
@@ -26,7 +26,11 @@ const INVALID_CREDENTIALS: [&str; 3] = [
 
 /// Starts `postroad inbox` on the SMTP port `port` (0 picks a free one). Returns the process, its
 /// SMTP port and its web address.
-fn start_inbox(env: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (ChildGuard, u16, String) {
+fn start_inbox(
+    env: &TestEnv,
+    port: u16,
+    tenants: &[(&str, &str)],
+) -> (KillOnDropChild, u16, String) {
     let passwords = env.dir.path().join("passwords");
     std::fs::create_dir(&passwords).unwrap();
     for (tenant, password) in tenants {
@@ -34,9 +38,9 @@ fn start_inbox(env: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (ChildGuar
     }
     let arguments =
         format!("inbox --passwords passwords --listen 127.0.0.1:{port} --web-listen 127.0.0.1:0");
-    let mut command = env.command(&arguments.split(' ').collect::<Vec<_>>());
+    let mut command = env.postroad_command(&arguments.split(' ').collect::<Vec<_>>());
     command.current_dir(env.dir.path()).stdout(Stdio::piped());
-    let mut inbox = ChildGuard(command.spawn().unwrap());
+    let mut inbox = KillOnDropChild(command.spawn().unwrap());
     let mut lines = BufReader::new(inbox.0.stdout.take().unwrap()).lines();
     let mut next = |label: &str| {
         let line = lines.next().unwrap().unwrap();
@@ -47,36 +51,36 @@ fn start_inbox(env: &TestEnv, port: u16, tenants: &[(&str, &str)]) -> (ChildGuar
     (inbox, port.parse().unwrap(), web)
 }
 
-fn declare(env: &TestEnv, file: &str, rest: &str) {
+fn write_resource(env: &TestEnv, file: &str, rest: &str) {
     let resource = format!("apiVersion: postroad.dev/v1alpha1\n{rest}\n");
     env.write_resource_file(file, &resource);
 }
 
 /// Configures the relay to divert all mail to the inbox at `port`, except mail to b@example.com,
-/// which `TestEnv::send` uses.
-fn declare_catch(env: &TestEnv, port: u16) {
+/// which `TestEnv::send_message` uses.
+fn configure_catch_inbox(env: &TestEnv, port: u16) {
     let cluster = format!(
         "kind: RelayCluster\nmetadata: {{name: c}}\nspec: {{\
          access: {{allowedNamespaces: {{from: All}}, domainOwnership: Trust}}, delivery: \
          {{onlyTo: [b@example.com], catch: {{host: 127.0.0.1, port: {port}}}}}}}"
     );
-    declare(env, "cluster", &cluster);
+    write_resource(env, "cluster", &cluster);
 }
 
-fn submit(env: &TestEnv, to: &str, header: &str) {
+fn submit_with_header(env: &TestEnv, to: &str, header: &str) {
     let session = format!(
         "EHLO client.example\r\nMAIL FROM:<a@elsewhere.example>\r\nRCPT TO:<{to}>\r\n\
          DATA\r\n{header}\r\n\r\nHello\r\n.\r\nQUIT\r\n"
     );
-    let replies = exchange(&env.smtp_address().to_string(), true, &session);
+    let replies = send_and_read_to_end(&env.smtp_address().to_string(), true, &session);
     assert!(replies.contains("queued as"), "{replies}");
 }
 
 /// Sends an HTTP GET request and returns the status code and body.
-fn get(web: &str, login: &str, path: &str) -> (String, String) {
+fn http_get(web: &str, login: &str, path: &str) -> (String, String) {
     let headers = format!("Host: localhost\r\nAuthorization: Basic {login}");
     let request = format!("GET {path} HTTP/1.0\r\n{headers}\r\n\r\n");
-    let response = exchange(web, false, &request);
+    let response = send_and_read_to_end(web, false, &request);
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head.split(' ').nth(1).unwrap().to_owned(), body.to_owned())
 }
@@ -85,25 +89,26 @@ fn get(web: &str, login: &str, path: &str) -> (String, String) {
 fn caught_mail_waits_for_a_stopped_inbox_and_delays_no_other_mail() {
     let (sink, port) = (MockSmtpServer::start(), free_port().unwrap());
     let env = TestEnv::new(sink.port);
-    declare_catch(&env, port);
-    let _up = env.up(&[]);
+    configure_catch_inbox(&env, port);
+    let _up = env.start_relay(&[]);
     for _ in 0..MESSAGES_TO_TRIGGER_BACKOFF {
-        submit(&env, "ann@example.com", "Subject: caught");
+        submit_with_header(&env, "ann@example.com", "Subject: caught");
     }
     wait_for_backoff(&env);
 
     // This message goes to the same domain as the caught mail, but must not be delayed by the
     // inbox's backoff.
-    env.send(b"Subject: allowed\n\nHello\n");
-    let delivered = String::from_utf8(sink.next()).unwrap();
+    env.send_message(b"Subject: allowed\n\nHello\n");
+    let delivered = String::from_utf8(sink.next_message()).unwrap();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
 
     let (_inbox, _, web) = start_inbox(&env, port, &[("default", "three")]);
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
-        // Repeated, because a retry skips mail that is leased at that moment.
-        env.run(&["queue", "retry", "--destination", "example.com", "--yes"]);
-        let (_, list) = get(&web, DEFAULT_CREDENTIALS, "/api/v1/messages");
+        // Run `queue retry` on every iteration, because it skips mail that a delivery node has
+        // leased at that moment.
+        env.run_postroad(&["queue", "retry", "--destination", "example.com", "--yes"]);
+        let (_, list) = http_get(&web, DEFAULT_TENANT_BASIC_AUTH, "/api/v1/messages");
         let list: Value = serde_json::from_str(&list).unwrap();
         if list["total"] == MESSAGES_TO_TRIGGER_BACKOFF {
             break;
@@ -120,38 +125,42 @@ fn each_tenant_sees_only_its_own_caught_mail() {
     let env = TestEnv::new(sink.port);
     let tenants = [("shop", "one\n"), ("blog", "two"), ("default", "\n")];
     let (_inbox, port, web) = start_inbox(&env, 0, &tenants);
-    declare_catch(&env, port);
+    configure_catch_inbox(&env, port);
     for tenant in ["shop", "blog"] {
         let domain = format!(
             "kind: RelayDomain\nmetadata: {{name: d, namespace: {tenant}}}\nspec: {{domain: \
              {tenant}.example, inbound: {{targets: [{{host: 127.0.0.1, port: {}}}]}}}}",
             sink.port
         );
-        declare(&env, tenant, &domain);
+        write_resource(&env, tenant, &domain);
     }
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     for tenant in ["shop", "blog"] {
         // Forge the inbox header field, which must not move the message into the inbox of tenant
         // `shop`.
         let header = format!("X-Postroad-Inbox: shop\r\nSubject: {tenant}");
-        submit(&env, &format!("ann@{tenant}.example"), &header);
+        submit_with_header(&env, &format!("ann@{tenant}.example"), &header);
     }
 
-    for (login, tenant) in [(BLOG_CREDENTIALS, "blog"), (SHOP_CREDENTIALS, "shop")] {
-        let (_, list) = get(&web, login, "/api/v1/messages?wait=30s");
+    for (login, tenant) in [
+        (BLOG_TENANT_BASIC_AUTH, "blog"),
+        (SHOP_TENANT_BASIC_AUTH, "shop"),
+    ] {
+        let (_, list) = http_get(&web, login, "/api/v1/messages?wait=30s");
         let list: Value = serde_json::from_str(&list).unwrap();
         assert_eq!(list["total"], 1, "{list}");
         assert_eq!(list["messages"][0]["Subject"], tenant);
         let id = list["messages"][0]["ID"].as_str().unwrap();
-        assert_eq!(get(&web, login, &format!("/inbox/{id}")).0, "200");
+        assert_eq!(http_get(&web, login, &format!("/inbox/{id}")).0, "200");
     }
-    for login in INVALID_CREDENTIALS {
-        assert_eq!(get(&web, login, "/api/v1/messages").0, "401");
+    for login in INVALID_BASIC_AUTH_VALUES {
+        assert_eq!(http_get(&web, login, "/api/v1/messages").0, "401");
     }
 
-    // The first message that reaches the real next hop is the one that `onlyTo` names.
-    env.send(b"Subject: allowed\n\nHello\n");
-    let delivered = String::from_utf8(sink.next()).unwrap();
+    // Check that only the message to the address in `onlyTo` reaches the real next hop, and that no
+    // caught message came before it.
+    env.send_message(b"Subject: allowed\n\nHello\n");
+    let delivered = String::from_utf8(sink.next_message()).unwrap();
     assert!(delivered.contains("Subject: allowed"), "{delivered}");
     assert!(!delivered.contains("X-Postroad-Inbox"), "{delivered}");
 }

@@ -1,4 +1,5 @@
-//! `up` with a wall clock that is wrong. A preloaded library shifts the clock of that process only.
+//! `start_relay` with a wall clock that is wrong. A preloaded library shifts the clock of that
+//! process only.
 
 use std::process::Command;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -46,11 +47,11 @@ fn set_clock_days_ahead(env: &TestEnv, days: usize) {
 fn run_until_success(env: &TestEnv, command: &str) -> String {
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let out = env.run(&command.split(' ').collect::<Vec<_>>());
+        let out = env.run_postroad(&command.split(' ').collect::<Vec<_>>());
         if out.status.success() {
             return String::from_utf8(out.stdout).unwrap();
         }
-        assert!(Instant::now() < until, "{out:?}\n{}", env.log());
+        assert!(Instant::now() < until, "{out:?}\n{}", env.read_log());
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -58,7 +59,7 @@ fn run_until_success(env: &TestEnv, command: &str) -> String {
 /// Polls until the result of `read` contains `text`. Logs and history are written in the
 /// background.
 #[track_caller]
-fn wait_for(text: &str, read: impl Fn() -> String) {
+fn wait_for_text(text: &str, read: impl Fn() -> String) {
     let until = Instant::now() + Duration::from_secs(60);
     while !read().contains(text) {
         assert!(Instant::now() < until, "{text:?} is not in:\n{}", read());
@@ -66,7 +67,7 @@ fn wait_for(text: &str, read: impl Fn() -> String) {
     }
 }
 
-fn send(env: &TestEnv, to: &str) {
+fn send_message(env: &TestEnv, to: &str) {
     let server = env.smtp_address();
     run_until_success(
         env,
@@ -75,7 +76,7 @@ fn send(env: &TestEnv, to: &str) {
 }
 
 /// Returns the rounded number of days until the timestamp in `field` of the first queue item.
-fn days_until(env: &TestEnv, field: &str) -> u64 {
+fn days_until_item_timestamp(env: &TestEnv, field: &str) -> u64 {
     let at_ms = crate::queue_list_json(env, &[])["items"][0][field]
         .as_u64()
         .unwrap();
@@ -86,27 +87,27 @@ fn days_until(env: &TestEnv, field: &str) -> u64 {
 #[test]
 fn a_start_with_the_clock_ahead_deletes_nothing() {
     let mut env = env_with_shiftable_clock(free_port::free_port().unwrap());
-    let up = env.up(&[]);
-    send(&env, "before@example.com");
+    let up = env.start_relay(&[]);
+    send_message(&env, "before@example.com");
     run_until_success(&env, "suppress add gone@else.example --days 2");
     assert!(up.stop().success());
 
     set_clock_days_ahead(&env, 30);
-    let up = env.up(&[]);
-    wait_for("the system clock jumped forward", || env.log());
-    env.send(MESSAGE);
-    assert_eq!(days_until(&env, "expires_ms"), 35);
-    wait_for("accepted", || {
+    let up = env.start_relay(&[]);
+    wait_for_text("the system clock jumped forward", || env.read_log());
+    env.send_message(MESSAGE);
+    assert_eq!(days_until_item_timestamp(&env, "expires_ms"), 35);
+    wait_for_text("accepted", || {
         run_until_success(&env, "trace --to before@example.com")
     });
     assert!(up.stop().success());
 
     env.env.clear();
-    let _up = env.up(&[]);
-    env.send(MESSAGE);
-    assert_eq!(days_until(&env, "expires_ms"), 5);
+    let _up = env.start_relay(&[]);
+    env.send_message(MESSAGE);
+    assert_eq!(days_until_item_timestamp(&env, "expires_ms"), 5);
     assert!(run_until_success(&env, "suppress list").contains("gone@else.example"));
-    wait_for("accepted", || {
+    wait_for_text("accepted", || {
         run_until_success(&env, "trace --to before@example.com")
     });
 }
@@ -117,14 +118,14 @@ fn clock_correction_needs_no_restart() {
     let env = env_with_shiftable_clock(sink.port);
     // This is the first start, so the certificates and cluster time begin in the future.
     set_clock_days_ahead(&env, 400);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     set_clock_days_ahead(&env, 0);
-    send(&env, "after@example.com");
-    sink.next();
+    send_message(&env, "after@example.com");
+    sink.next_message();
     run_until_success(&env, "suppress add gone@else.example --days 2");
     assert!(run_until_success(&env, "suppress list").contains("gone@else.example"));
-    wait_for("accepted", || {
+    wait_for_text("accepted", || {
         run_until_success(&env, "trace --to after@example.com")
     });
-    wait_for("the system clock jumped", || env.log());
+    wait_for_text("the system clock jumped", || env.read_log());
 }

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use rpc::{Role, pki};
 
-use crate::world::{TestEnv, without_trace};
-use crate::{MESSAGE, queue_list_json, with_crlf};
+use crate::world::{TestEnv, strip_trace_headers};
+use crate::{MESSAGE, lf_to_crlf, queue_list_json};
 
 #[test]
 fn reading_content_is_authorized_exact_and_logged() {
@@ -14,19 +14,19 @@ fn reading_content_is_authorized_exact_and_logged() {
     let next_hop = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut env = TestEnv::new(next_hop.local_addr().unwrap().port());
     env.env.push(("POSTROAD_LOG", "info".into()));
-    let _up = env.up(&["--log-format", "json"]);
+    let _up = env.start_relay(&["--log-format", "json"]);
     // Make the message larger than one 1 MiB read range, with distinct lines so that misplaced
     // ranges are detected.
     let filler: String = (0..20_000).map(|n| format!("{n:070}\n")).collect();
     let message = [MESSAGE, b"\x1b[2J\n".as_slice(), filler.as_bytes()].concat();
-    env.send(&message);
+    env.send_message(&message);
     let listed = queue_list_json(&env, &[]);
     let id = listed["items"][0]["message"].as_str().unwrap();
 
     let read = |role: Role, name: &str| {
         let own = env.dir.path().join(name);
-        pki::issue(&env.data_dir().join("pki/ca"), role, name, &own).unwrap();
-        let mut command = env.command(&["queue", "show", id, "--content", "--pki"]);
+        pki::issue_node_certificate(&env.data_dir().join("pki/ca"), role, name, &own).unwrap();
+        let mut command = env.postroad_command(&["queue", "show", id, "--content", "--pki"]);
         command.arg(own).env("USER", "ann").output().unwrap()
     };
     for (role, name, reason) in [
@@ -42,15 +42,15 @@ fn reading_content_is_authorized_exact_and_logged() {
         let out = read(role, name);
         let stderr = String::from_utf8_lossy(&out.stderr);
         assert!(out.status.success(), "{stderr}");
-        let is_exact = without_trace(&out.stdout, "Subject:") == with_crlf(&message);
+        let is_exact = strip_trace_headers(&out.stdout, "Subject:") == lf_to_crlf(&message);
         assert!(is_exact, "{name} got {} other bytes", out.stdout.len());
 
         let certificate = format!("/{role}/{name}");
         let parts = ["was read", id, certificate.as_str(), "\"ann\""];
         let is_reading = |line: &&str| parts.iter().all(|part| line.contains(part));
         let deadline = Instant::now() + Duration::from_secs(30);
-        while env.log().lines().filter(is_reading).count() != 2 {
-            assert!(Instant::now() < deadline, "{}", env.log());
+        while env.read_log().lines().filter(is_reading).count() != 2 {
+            assert!(Instant::now() < deadline, "{}", env.read_log());
             std::thread::sleep(Duration::from_millis(20));
         }
     }

@@ -1,5 +1,5 @@
-//! Tests that a message whose delivery repeatedly crashes `up` is held, and that no other message
-//! is.
+//! Tests that a message whose delivery repeatedly crashes `start_relay` is held, and that no other
+//! message is.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use crate::world::{MockSmtpServer, TestEnv};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const CRASH_LOOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Serves an SMTP session that forwards each RCPT command to the test and never replies to it.
 fn serve_stalling_session(mut socket: &TcpStream, sender: &mpsc::Sender<String>) -> Option<()> {
@@ -34,7 +34,8 @@ fn a_message_that_keeps_crashing_up_is_held() {
             std::thread::spawn(move || serve_stalling_session(&socket, &sender));
         }
     });
-    // The second message's host withholds its greeting, so it is in flight at every crash.
+    // The host of example.org withholds its greeting, so the harmless message to it is in flight at
+    // every crash.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = silent.local_addr().unwrap().port();
     let other = format!(
@@ -43,35 +44,43 @@ fn a_message_that_keeps_crashing_up_is_held() {
     );
     env.write_resource_file("other", &other);
 
-    let mut up = env.up(&[]);
+    let mut up = env.start_relay(&[]);
     let server = env.smtp_address();
     for to in ["other@example.org", "crash@example.com"] {
         let send = format!("send --server {server} --from a@elsewhere.example --to {to}");
-        let out = env.run(&send.split(' ').collect::<Vec<_>>());
+        let out = env.run_postroad(&send.split(' ').collect::<Vec<_>>());
         assert!(out.status.success(), "{out:?}");
     }
-    let until = Instant::now() + TIMEOUT;
+    let until = Instant::now() + CRASH_LOOP_TIMEOUT;
     let retry = ["queue", "retry", "--state", "waiting", "--yes"];
     for _ in 0..3 {
         // Force retries until the next attempt starts. After the second crash, both messages would
         // otherwise wait for five minutes.
         while recipients.recv_timeout(Duration::from_millis(300)).is_err() {
-            assert!(Instant::now() < until, "it is not tried: {}", env.log());
-            env.run(&retry);
+            assert!(
+                Instant::now() < until,
+                "it is not tried: {}",
+                env.read_log()
+            );
+            env.run_postroad(&retry);
         }
         // Retry once more, because the lease on the message to example.org may have expired later
         // in its own shard.
-        env.run(&retry);
+        env.run_postroad(&retry);
         up.kill();
-        up = env.up(&[]);
+        up = env.start_relay(&[]);
     }
     while !crate::queue_list_json(&env, &[])
         .to_string()
         .contains("crashed repeatedly")
     {
-        assert!(Instant::now() < until, "nothing is held: {}", env.log());
+        assert!(
+            Instant::now() < until,
+            "nothing is held: {}",
+            env.read_log()
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
-    MockSmtpServer::with_listener(silent).next();
+    MockSmtpServer::with_listener(silent).next_message();
     assert!(recipients.try_recv().is_err(), "it was tried a fourth time");
 }

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child process that is killed on drop.
-pub struct ChildGuard(pub Child);
+pub struct KillOnDropChild(pub Child);
 
-impl Drop for ChildGuard {
+impl Drop for KillOnDropChild {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -26,7 +26,7 @@ fn postroad(dir: &Path, arguments: &str) -> Command {
     command
 }
 
-fn stdout_of(dir: &Path, arguments: &str) -> String {
+fn run_for_stdout(dir: &Path, arguments: &str) -> String {
     let output = postroad(dir, arguments).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap()
@@ -34,9 +34,12 @@ fn stdout_of(dir: &Path, arguments: &str) -> String {
 
 /// Sends `input` and returns the server's whole output. With `is_smtp`, waits for the greeting
 /// first.
-pub fn exchange(address: &str, is_smtp: bool, input: &str) -> String {
+pub fn send_and_read_to_end(address: &str, is_smtp: bool, input: &str) -> String {
     let mut socket = BufReader::new(TcpStream::connect(address).unwrap());
-    socket.get_ref().set_read_timeout(Some(TIMEOUT)).unwrap();
+    socket
+        .get_ref()
+        .set_read_timeout(Some(RELAY_WAIT_TIMEOUT))
+        .unwrap();
     let mut output = String::new();
     if is_smtp {
         socket.read_line(&mut output).unwrap();
@@ -58,7 +61,7 @@ fn dev_catches_all_mail_and_fails_on_demand() {
         .spawn()
         .unwrap();
     let printed = BufReader::new(child.stdout.take().unwrap());
-    let _dev = ChildGuard(child);
+    let _dev = KillOnDropChild(child);
     let (sender, lines) = mpsc::channel();
     std::thread::spawn(move || {
         for line in printed.lines().map_while(Result::ok) {
@@ -66,7 +69,7 @@ fn dev_catches_all_mail_and_fails_on_demand() {
         }
     });
     let next = |label: &str| {
-        let line = lines.recv_timeout(TIMEOUT).unwrap();
+        let line = lines.recv_timeout(RELAY_WAIT_TIMEOUT).unwrap();
         line.strip_prefix(label).expect(&line).to_owned()
     };
     let (smtp, web, tls) = (next("SMTP   "), next("Web    http://"), next("TLS    "));
@@ -76,15 +79,15 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     next("Any sender");
     let get = |path: &str| {
         let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
-        let response = exchange(web, false, &request);
+        let response = send_and_read_to_end(web, false, &request);
         assert_eq!(response.split(' ').nth(1), Some("200"), "{response}");
         response
     };
 
-    assert!(exchange(tls, true, "EHLO app\r\nQUIT\r\n").contains("STARTTLS"));
+    assert!(send_and_read_to_end(tls, true, "EHLO app\r\nQUIT\r\n").contains("STARTTLS"));
     // Log in as "a" with the password "b". The recipient is an address literal, which needs no DNS,
     // and must still be caught.
-    let replies = exchange(
+    let replies = send_and_read_to_end(
         &smtp,
         true,
         "EHLO app\r\nAUTH PLAIN AGEAYg==\r\nMAIL FROM:<app@shop.example>\r\n\
@@ -114,13 +117,14 @@ fn dev_catches_all_mail_and_fails_on_demand() {
     ];
     for (name, _) in cases {
         let send = format!("send --server {smtp} --from app@shop.example --to {name}@catch.test");
-        stdout_of(dir, &send);
+        run_for_stdout(dir, &send);
     }
-    let deadline = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + RELAY_WAIT_TIMEOUT;
     for (name, kind) in cases {
-        // Without --data: the command finds `dev` by itself.
+        // No `--data` flag is passed: `log` must find the data directory of `postroad dev` by
+        // itself.
         let log = format!("log --result {kind} -o json");
-        while !stdout_of(dir, &log).contains(&format!("\"{name}@catch.test\"")) {
+        while !run_for_stdout(dir, &log).contains(&format!("\"{name}@catch.test\"")) {
             assert!(Instant::now() < deadline, "no event {kind}");
             std::thread::sleep(Duration::from_millis(100));
         }

@@ -6,10 +6,10 @@ use std::net::TcpStream;
 use crate::world::{MockSmtpServer, TestEnv};
 
 const ADDRESS: &str = "a\u{202e}b\u{2028}c@example.com";
-const ESCAPED: &str = r"a\u202eb\u2028c@example.com";
+const ESCAPED_ADDRESS: &str = r"a\u202eb\u2028c@example.com";
 
-fn is_escaped(text: &str) -> bool {
-    text.contains(ESCAPED) && !text.contains(['\u{202e}', '\u{2028}'])
+fn contains_only_escaped_address(text: &str) -> bool {
+    text.contains(ESCAPED_ADDRESS) && !text.contains(['\u{202e}', '\u{2028}'])
 }
 
 fn send_from_test_address(env: &TestEnv) {
@@ -39,9 +39,13 @@ fn text_and_json_logs_escape_an_address() {
         let sink = MockSmtpServer::start();
         let mut env = TestEnv::new(sink.port);
         env.env.push(("POSTROAD_LOG", "info".into()));
-        let up = env.up(&["--log-format", format]);
+        let up = env.start_relay(&["--log-format", format]);
         send_from_test_address(&env);
         assert!(up.stop().success());
-        assert!(is_escaped(&env.log()), "{}", env.log());
+        assert!(
+            contains_only_escaped_address(&env.read_log()),
+            "{}",
+            env.read_log()
+        );
     }
 }

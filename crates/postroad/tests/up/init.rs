@@ -6,25 +6,25 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 
-use crate::private_ca::issue_certificate;
-use crate::world::{MockSmtpServer, TestEnv, UpProcess};
+use crate::private_ca::write_loopback_certificate;
+use crate::world::{MockSmtpServer, RelayProcess, TestEnv};
 
 #[track_caller]
-fn stdout_of(output: Output) -> String {
+fn expect_success_stdout(output: Output) -> String {
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{errors}");
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn password(settings: &str) -> &str {
+fn find_printed_password(settings: &str) -> &str {
     let mut lines = settings.lines();
     let found = lines.find_map(|line| line.strip_prefix("password "));
     found.unwrap().trim()
 }
 
 /// Starts a second relay as the smart host provider. It forwards mail to other domains only after a
-/// login. Its directory holds `ca.crt` and the `password` file of `shop@default`.
-fn start_provider(sink: &MockSmtpServer) -> (TestEnv, UpProcess) {
+/// login. Its directory holds `ca.crt` and the `find_printed_password` file of `shop@default`.
+fn start_smart_host(sink: &MockSmtpServer) -> (TestEnv, RelayProcess) {
     let provider = TestEnv::new(sink.port);
     let resources = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: shop}}\n\
@@ -34,26 +34,31 @@ fn start_provider(sink: &MockSmtpServer) -> (TestEnv, UpProcess) {
         sink.port
     );
     provider.write_resource_file("shop", &resources);
-    let mut add = provider.command(&["account", "add", "shop", "--sender", "shop.example", "-f"]);
-    let added = add.arg(provider.resources()).output().unwrap();
+    let mut add =
+        provider.postroad_command(&["account", "add", "shop", "--sender", "shop.example", "-f"]);
+    let added = add.arg(provider.resource_dir()).output().unwrap();
     let note = String::from_utf8_lossy(&added.stderr).into_owned();
     let certificate = provider.data_dir().join("tls/tls.crt");
     assert!(note.contains(certificate.to_str().unwrap()), "{note}");
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
-    fs::write(path("password"), password(&stdout_of(added))).unwrap();
     fs::write(
-        path("ca.crt"),
-        issue_certificate(&provider.dir.path().join("tls")),
+        path("password"),
+        find_printed_password(&expect_success_stdout(added)),
     )
     .unwrap();
-    let running = provider.up(&["--hostname", "provider.example", "--tls", &path("tls")]);
+    fs::write(
+        path("ca.crt"),
+        write_loopback_certificate(&provider.dir.path().join("tls")),
+    )
+    .unwrap();
+    let running = provider.start_relay(&["--hostname", "provider.example", "--tls", &path("tls")]);
     (provider, running)
 }
 
 #[test]
 fn env_vars_configure_an_authenticated_smart_host() {
     let sink = MockSmtpServer::start();
-    let (provider, _provider) = start_provider(&sink);
+    let (provider, _provider) = start_smart_host(&sink);
     let secret = fs::read_to_string(provider.dir.path().join("password")).unwrap();
     let mut relay = TestEnv::new(sink.port);
     relay.env = vec![
@@ -67,7 +72,7 @@ fn env_vars_configure_an_authenticated_smart_host() {
         ("POSTROAD_SENDER_DOMAINS", "a.example, shop.example".into()),
         ("POSTROAD_TLS_CA", provider.dir.path().join("ca.crt")),
     ];
-    let _relay = relay.up_without_files();
+    let _relay = relay.start_relay_without_files();
 
     // Each invalid setting must exit with code 2. One that is wrongly accepted exits with code 1,
     // because the running relay holds the lock.
@@ -81,7 +86,7 @@ fn env_vars_configure_an_authenticated_smart_host() {
         ("POSTROAD_SMART_HOST_PASSWORD_FILE", "password"),
         ("POSTROAD_FILES", "resources"),
     ] {
-        let mut up = relay.command(&["up"]);
+        let mut up = relay.postroad_command(&["up"]);
         up.envs(relay.env.clone()).env(name, value);
         let output = up.output().unwrap();
         let error = String::from_utf8_lossy(&output.stderr);
@@ -90,46 +95,46 @@ fn env_vars_configure_an_authenticated_smart_host() {
     }
 
     let send = |from: &str| {
-        let mut send = relay.command(&["send", "--from", from, "--to", "bob@example.net"]);
+        let mut send = relay.postroad_command(&["send", "--from", from, "--to", "bob@example.net"]);
         send.args(["--hostname", "client.example"]);
         send.args(["--server", &relay.smtp_address().to_string()]);
         send.output().unwrap()
     };
     assert!(!send("test@other.example").status.success());
-    stdout_of(send("test@shop.example"));
-    let arrived = String::from_utf8(sink.next()).unwrap();
+    expect_success_stdout(send("test@shop.example"));
+    let arrived = String::from_utf8(sink.next_message()).unwrap();
     assert!(arrived.contains("provider.example"), "{arrived}");
-    assert!(!relay.log().contains(&secret));
+    assert!(!relay.read_log().contains(&secret));
 }
 
 #[test]
 fn init_configures_dkim_and_an_authenticated_smart_host() {
     let sink = MockSmtpServer::start();
-    let (provider, _provider) = start_provider(&sink);
+    let (provider, _provider) = start_smart_host(&sink);
     let path = |name: &str| provider.dir.path().join(name).display().to_string();
     let relay = TestEnv::new(sink.port);
     let init = || {
-        let mut command = relay.command(&["init", "--domain", "shop.example"]);
+        let mut command = relay.postroad_command(&["init", "--domain", "shop.example"]);
         command.args(["--smart-host", &provider.smtp_address().to_string()]);
         command.args(["--username", "shop@default"]);
         command.args(["--password-file", &path("password")]);
-        command.arg(relay.resources()).output().unwrap()
+        command.arg(relay.resource_dir()).output().unwrap()
     };
     assert_eq!(init().status.code(), Some(1), "the directory is not empty");
-    assert_eq!(fs::read_dir(relay.resources()).unwrap().count(), 1);
-    fs::remove_dir_all(relay.resources()).unwrap();
-    let printed = stdout_of(init());
+    assert_eq!(fs::read_dir(relay.resource_dir()).unwrap().count(), 1);
+    fs::remove_dir_all(relay.resource_dir()).unwrap();
+    let printed = expect_success_stdout(init());
     let record = "postroad._domainkey.shop.example. IN TXT \"v=DKIM1; k=rsa; p=";
     assert!(printed.contains(record), "{printed}");
 
-    let _relay = relay.up(&["--tls-ca", &path("ca.crt")]);
-    let mut send = relay.command(&["send", "--user", "app@default"]);
+    let _relay = relay.start_relay(&["--tls-ca", &path("ca.crt")]);
+    let mut send = relay.postroad_command(&["send", "--user", "app@default"]);
     send.args(["--from", "test@shop.example", "--to", "bob@example.net"]);
     send.args(["--hostname", "client.example"]);
     send.args(["--server", &relay.smtp_address().to_string()]);
-    send.env("POSTROAD_PASSWORD", password(&printed));
-    stdout_of(send.output().unwrap());
-    let arrived = String::from_utf8(sink.next()).unwrap();
+    send.env("POSTROAD_PASSWORD", find_printed_password(&printed));
+    expect_success_stdout(send.output().unwrap());
+    let arrived = String::from_utf8(sink.next_message()).unwrap();
     for part in ["DKIM-Signature:", "s=postroad;", "provider.example"] {
         assert!(arrived.contains(part), "{part} is missing from {arrived}");
     }

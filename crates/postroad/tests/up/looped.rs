@@ -18,15 +18,15 @@ fn looped_mail_does_not_gain_relay_rights() {
     let back = format!("port: {}", env.smtp_address().port());
     let tenants = domain("a", format!("port: {}", sink.port)) + &domain("b", back);
     env.write_resource_file("tenants", &tenants);
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let server = env.smtp_address().to_string();
     for from in ["x@b.example", "x@a.example"] {
         let to = "y@else.example";
-        let sent = env.run(&["send", "--from", from, "--to", to, "--server", &server]);
+        let sent = env.run_postroad(&["send", "--from", from, "--to", to, "--server", &server]);
         assert!(sent.status.success(), "{sent:?}");
     }
     // A regular client at the same IP address can still relay.
-    assert!(String::from_utf8_lossy(&sink.next()).contains("x@a.example"));
+    assert!(String::from_utf8_lossy(&sink.next_message()).contains("x@a.example"));
     let until = Instant::now() + Duration::from_secs(30);
     while !queue_list_json(&env, &[])
         .to_string()

@@ -9,7 +9,7 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use crate::world::{MockSmtpServer, TestEnv};
 
 /// Writes a certificate for 127.0.0.1 into `dir` and returns its CA's certificate.
-pub fn issue_certificate(dir: &Path) -> String {
+pub fn write_loopback_certificate(dir: &Path) -> String {
     let mut params = CertificateParams::default();
     params
         .distinguished_name
@@ -25,8 +25,9 @@ pub fn issue_certificate(dir: &Path) -> String {
     ca.pem()
 }
 
-/// Declares a domain in its own file. `TestEnv::new` names the file for example.com `domain`.
-fn declare(env: &TestEnv, name: &str, domain: &str, inbound: &str) {
+/// Writes a `RelayDomain` with the given `inbound` settings to `name`.yaml. The name `domain`
+/// overwrites the file that `TestEnv::new` wrote for example.com.
+fn write_inbound_domain(env: &TestEnv, name: &str, domain: &str, inbound: &str) {
     let resource = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\n\
          spec: {{domain: {domain}, inbound: {{{inbound}}}}}\n"
@@ -34,17 +35,18 @@ fn declare(env: &TestEnv, name: &str, domain: &str, inbound: &str) {
     env.write_resource_file(name, &resource);
 }
 
-/// Sends a message. Returns whether the relay accepted it, and the output of `send`.
-fn try_send(env: &TestEnv, to: &str) -> (bool, String) {
+/// Sends a message. Returns whether the relay accepted it, and the output of `send_message`.
+fn try_send_message(env: &TestEnv, to: &str) -> (bool, String) {
     let server = env.smtp_address().to_string();
-    let mut command = env.command(&["send", "--from", "a@elsewhere.example", "--to", to]);
+    let mut command = env.postroad_command(&["send", "--from", "a@elsewhere.example", "--to", to]);
     command.args(["--hostname", "client.example", "--server", &server]);
     let out = command.output().unwrap();
     let output = String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned();
     (out.status.success(), output)
 }
 
-/// The target is a second relay, which knows only `ann` at two of its domains.
+/// Delivery to a target server with a private CA works once the CA's Secret exists. The target is a
+/// second relay, which accepts only the recipient `ann` at two of its domains.
 #[test]
 fn private_ca_target_works_once_its_secret_exists() {
     let sink = MockSmtpServer::start();
@@ -53,11 +55,11 @@ fn private_ca_target_works_once_its_secret_exists() {
         "targets: [{{host: 127.0.0.1, port: {}}}], recipients: {{mode: List, list: [ann]}}",
         sink.port
     );
-    declare(&target, "shop", "shop.example", &listed);
-    declare(&target, "other", "other.example", &listed);
+    write_inbound_domain(&target, "shop", "shop.example", &listed);
+    write_inbound_domain(&target, "other", "other.example", &listed);
     let tls = target.dir.path().join("tls");
-    let ca = issue_certificate(&tls);
-    let _target = target.up(&[
+    let ca = write_loopback_certificate(&tls);
+    let _target = target.start_relay(&[
         "--hostname",
         "target.example",
         "--tls",
@@ -70,12 +72,12 @@ fn private_ca_target_works_once_its_secret_exists() {
     let with_ca = format!("targets: [{{{server}, caSecretName: company}}]");
     let without_ca = format!("targets: [{{{server}}}]");
     let checked = |targets: &str| format!("{targets}, recipients: {{mode: CallForward}}");
-    declare(&env, "domain", "example.com", &with_ca);
-    declare(&env, "shop", "shop.example", &checked(&with_ca));
-    declare(&env, "other", "other.example", &checked(&without_ca));
-    let _up = env.up(&[]);
+    write_inbound_domain(&env, "domain", "example.com", &with_ca);
+    write_inbound_domain(&env, "shop", "shop.example", &checked(&with_ca));
+    write_inbound_domain(&env, "other", "other.example", &checked(&without_ca));
+    let _up = env.start_relay(&[]);
 
-    env.send(b"Subject: private\n\nbody\n");
+    env.send_message(b"Subject: private\n\nbody\n");
     let waiting = || crate::queue_list_json(&env, &[]).to_string();
     let until = Instant::now() + Duration::from_secs(60);
     while !waiting().contains("the CA Secret default/company is missing") {
@@ -84,17 +86,17 @@ fn private_ca_target_works_once_its_secret_exists() {
     }
     assert!(sink.is_silent_for(Duration::ZERO));
 
-    let secret = env.resources().join("secrets/company");
+    let secret = env.resource_dir().join("secrets/company");
     fs::create_dir_all(&secret).unwrap();
     fs::write(secret.join("ca.crt"), ca).unwrap();
-    let arrived = String::from_utf8(sink.next()).unwrap();
+    let arrived = String::from_utf8(sink.next_message()).unwrap();
     assert!(arrived.contains("Subject: private"), "{arrived}");
 
     // Retry, because the edge accepts the recipient if the target is slow to answer the recipient
     // check.
     let until = Instant::now() + Duration::from_secs(60);
     loop {
-        let (accepted, output) = try_send(&env, "eve@shop.example");
+        let (accepted, output) = try_send_message(&env, "eve@shop.example");
         if !accepted && output.contains("550 ") {
             break;
         }
@@ -103,6 +105,6 @@ fn private_ca_target_works_once_its_secret_exists() {
     }
     // This domain names no CA Secret, so the edge cannot verify recipients with the target and
     // accepts them all.
-    let (accepted, output) = try_send(&env, "eve@other.example");
+    let (accepted, output) = try_send_message(&env, "eve@other.example");
     assert!(accepted, "{output}");
 }

@@ -13,14 +13,15 @@ kind: RelayDomain
 metadata: {name: shop}
 spec: {domain: shop.example, outbound: {networks: [127.0.0.0/8]}}
 ";
-const POOL: &str = "\
+const PROXIED_EDGE_POOL_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: EdgePool
 metadata: {name: edge}
 spec: {clientAddress: ProxyProtocol, proxyProtocol: {trustedNetworks: [127.0.0.1/32]}}
 ";
 
-/// Returns the reply to RCPT, or the first failure reply before it.
+/// Connects, sends the PROXY protocol `header` and tries to relay a message. Returns the reply to
+/// RCPT, or the first failure reply before it.
 fn recipient(server: SocketAddr, header: &str) -> String {
     let socket = TcpStream::connect(server).unwrap();
     let mut replies = BufReader::new(socket);
@@ -61,17 +62,17 @@ fn relay_permission_uses_client_address_behind_proxy() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
     env.write_resource_file("shop", DOMAIN);
-    let up = env.up(&["--proxy-trusted-networks", "127.0.0.1/32"]);
+    let up = env.start_relay(&["--proxy-trusted-networks", "127.0.0.1/32"]);
     assert_only_permitted_clients_relay(env.smtp_address());
     assert!(up.stop().success());
 
-    let up = env.up(&["--client-address", "unknown"]);
+    let up = env.start_relay(&["--client-address", "unknown"]);
     let reply = recipient(env.smtp_address(), "");
     assert!(reply.starts_with("550 5.7.1 "), "{reply}");
     assert!(up.stop().success());
 
-    env.write_resource_file("edge", POOL);
-    let _up = env.up(&[]);
+    env.write_resource_file("edge", PROXIED_EDGE_POOL_YAML);
+    let _up = env.start_relay(&[]);
     assert_only_permitted_clients_relay(env.smtp_address());
 }
 
@@ -87,7 +88,7 @@ fn invalid_proxy_settings_are_rejected_with_reason() {
         ),
         ("--client-address", "header", "ProxyProtocol"),
     ] {
-        let out = env.run(&["up", flag, value]);
+        let out = env.run_postroad(&["up", flag, value]);
         let stderr = String::from_utf8_lossy(&out.stderr);
         assert_eq!(out.status.code(), Some(2), "{stderr}");
         assert!(stderr.contains(reason), "{stderr}");

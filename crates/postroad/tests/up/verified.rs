@@ -1,4 +1,4 @@
-//! End-to-end test of `inbound.verification`, using the name servers configured for `up`.
+//! End-to-end test of `inbound.verification`, using the name servers configured for `start_relay`.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use crate::world::{MockSmtpServer, TestEnv};
 /// Sends a message forged from a domain with the DMARC policy `reject`, and returns the client's
 /// output.
 fn send_forged_message(env: &TestEnv, to: &str) -> String {
-    let mut command = env.command(&["send", "--stdin", "--from", "a@strict.example"]);
+    let mut command = env.postroad_command(&["send", "--stdin", "--from", "a@strict.example"]);
     let server = env.smtp_address().to_string();
     command.args([
         "--to",
@@ -28,7 +28,7 @@ fn send_forged_message(env: &TestEnv, to: &str) -> String {
 }
 
 #[test]
-fn forged_mail_is_marked_by_default_and_refused_where_the_domain_enforces() {
+fn forged_mail_is_annotated_by_default_and_rejected_if_enforced() {
     let sink = MockSmtpServer::start();
     let env = TestEnv::new(sink.port);
     env.write_resource_file(
@@ -37,13 +37,13 @@ fn forged_mail_is_marked_by_default_and_refused_where_the_domain_enforces() {
          spec: {domain: bank.example, inbound: {verification: Enforce}}\n---\n\
          apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {name: in}\nspec: {authenticationId: id.example}\n",
     );
-    let _up = env.up(&[]);
+    let _up = env.start_relay(&[]);
     let output = send_forged_message(&env, "b@bank.example");
     let refusal = "550 5.7.1 refused by the DMARC policy of strict.example";
     assert!(output.contains(refusal), "{output}");
     let output = send_forged_message(&env, "b@example.com");
     assert!(output.contains("250 2.0.0"), "{output}");
-    let arrived = String::from_utf8(sink.next()).unwrap();
+    let arrived = String::from_utf8(sink.next_message()).unwrap();
     for text in ["Authentication-Results: id.example;", "dmarc=fail"] {
         assert!(arrived.contains(text), "{arrived}");
     }

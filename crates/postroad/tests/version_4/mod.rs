@@ -8,13 +8,13 @@ use std::time::Duration;
 use crate::releases::verified_message_id;
 use crate::world::{MockSmtpServer, TestEnv};
 
-const ARCHIVE: &str = concat!(
+const DATA_DIR_ARCHIVE_PATH: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/tests/data/version-4/up.tar.gz"
 );
-const MESSAGE_COUNT: usize = 20;
+const ARCHIVED_MESSAGE_COUNT: usize = 20;
 
-fn envelope_id(report: &[u8]) -> String {
+fn envelope_id_from_dsn(report: &[u8]) -> String {
     let report = String::from_utf8_lossy(report);
     assert!(report.contains("rfc822;bob@old.example"), "{report}");
     let id = report
@@ -24,8 +24,12 @@ fn envelope_id(report: &[u8]) -> String {
 }
 
 fn assert_all_arrive(sink: &MockSmtpServer, id: fn(&[u8]) -> String) {
-    let sent: BTreeSet<String> = (0..MESSAGE_COUNT).map(|n| format!("m{n}")).collect();
-    let arrived: BTreeSet<String> = (0..MESSAGE_COUNT).map(|_| id(&sink.next())).collect();
+    let sent: BTreeSet<String> = (0..ARCHIVED_MESSAGE_COUNT)
+        .map(|n| format!("m{n}"))
+        .collect();
+    let arrived: BTreeSet<String> = (0..ARCHIVED_MESSAGE_COUNT)
+        .map(|_| id(&sink.next_message()))
+        .collect();
     assert_eq!(arrived, sent);
 }
 
@@ -48,23 +52,23 @@ fn version_4_data_opens_without_loss() {
         env.write_resource_file(name, &domain);
     }
     let unpacked = Command::new("tar")
-        .args(["-xzf", ARCHIVE, "-C"])
+        .args(["-xzf", DATA_DIR_ARCHIVE_PATH, "-C"])
         .arg(env.dir.path())
         .status();
     assert!(unpacked.unwrap().success());
 
-    let up = env.up(&[]);
+    let up = env.start_relay(&[]);
     let upgraded = (0..300).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
-        String::from_utf8_lossy(&env.run(&["upgrade"]).stdout).contains("newest")
+        String::from_utf8_lossy(&env.run_postroad(&["upgrade"]).stdout).contains("newest")
     });
-    assert!(upgraded, "{}", env.log());
+    assert!(upgraded, "{}", env.read_log());
     for action in ["retry", "release"] {
-        let done = env.run(&["queue", action, "--all", "--yes"]);
+        let done = env.run_postroad(&["queue", action, "--all", "--yes"]);
         assert!(done.status.success(), "{done:?}");
     }
     assert_all_arrive(&ours, verified_message_id);
     assert_all_arrive(&theirs, verified_message_id);
-    assert_all_arrive(&sender, envelope_id);
+    assert_all_arrive(&sender, envelope_id_from_dsn);
     assert!(up.stop().success());
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use free_port::free_port;
 
 /// Maximum wait for the relay process. A process that takes longer is considered hung.
-const TIMEOUT: Duration = Duration::from_secs(60);
+const RELAY_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mock SMTP server that accepts all mail and records each message's content, with dot-stuffing
 /// removed.
@@ -32,16 +32,17 @@ impl MockSmtpServer {
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
                 let sender = sender.clone();
-                // A client that disconnects ends only its own thread.
+                // Serve each connection on its own thread, so that a disconnect does not stop the
+                // server.
                 std::thread::spawn(move || serve_session(socket, &sender));
             }
         });
         MockSmtpServer { port, messages }
     }
 
-    pub fn next(&self) -> Vec<u8> {
+    pub fn next_message(&self) -> Vec<u8> {
         self.messages
-            .recv_timeout(TIMEOUT)
+            .recv_timeout(RELAY_WAIT_TIMEOUT)
             .expect("a message arrives")
     }
 
@@ -56,12 +57,12 @@ fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()
     let mut write_reply = |text: &str| out.write_all(text.as_bytes()).ok();
     write_reply("220 sink.example\r\n")?;
     loop {
-        match line(&mut lines)?.to_ascii_uppercase().get(..4)? {
+        match read_raw_line(&mut lines)?.to_ascii_uppercase().get(..4)? {
             b"DATA" => {
                 write_reply("354 go on\r\n")?;
                 let mut content = Vec::new();
                 loop {
-                    let line = line(&mut lines)?;
+                    let line = read_raw_line(&mut lines)?;
                     match line.strip_prefix(b".") {
                         Some(b"\r\n") => break,
                         Some(rest) => content.extend_from_slice(rest),
@@ -81,7 +82,7 @@ fn serve_session(socket: TcpStream, sender: &mpsc::Sender<Vec<u8>>) -> Option<()
     }
 }
 
-fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
+fn read_raw_line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
     let mut line = Vec::new();
     lines.read_until(b'\n', &mut line).ok()?;
     (!line.is_empty()).then_some(line)
@@ -91,7 +92,7 @@ fn line(lines: &mut impl BufRead) -> Option<Vec<u8>> {
 /// which persist across restarts.
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
-    /// Extra environment variables for `up`.
+    /// Extra environment variables for `start_relay`.
     pub env: Vec<(&'static str, PathBuf)>,
     smtp_port: u16,
     admin_port: u16,
@@ -129,7 +130,7 @@ impl TestEnv {
     }
 
     /// Returns the resource directory passed to `-f`.
-    pub fn resources(&self) -> PathBuf {
+    pub fn resource_dir(&self) -> PathBuf {
         self.dir.path().join("resources")
     }
 
@@ -137,8 +138,8 @@ impl TestEnv {
         self.dir.path().join("data")
     }
 
-    /// Returns the log output of all `up` processes so far.
-    pub fn log(&self) -> String {
+    /// Returns the log output of all `start_relay` processes so far.
+    pub fn read_log(&self) -> String {
         std::fs::read_to_string(self.log_path()).unwrap()
     }
 
@@ -146,18 +147,18 @@ impl TestEnv {
         self.dir.path().join("log")
     }
 
-    /// Starts `up` with the resource directory and waits until it accepts mail.
-    pub fn up(&self, extra_args: &[&str]) -> UpProcess {
-        let resources = self.resources();
-        self.start(&[&["-f", resources.to_str().unwrap()], extra_args].concat())
+    /// Starts `start_relay` with the resource directory and waits until it accepts mail.
+    pub fn start_relay(&self, extra_args: &[&str]) -> RelayProcess {
+        let resources = self.resource_dir();
+        self.spawn_relay(&[&["-f", resources.to_str().unwrap()], extra_args].concat())
     }
 
-    /// Starts `up` without `-f`, so it uses the config stored in its queue.
-    pub fn up_without_files(&self) -> UpProcess {
-        self.start(&[])
+    /// Starts `start_relay` without `-f`, so it uses the config stored in its queue.
+    pub fn start_relay_without_files(&self) -> RelayProcess {
+        self.spawn_relay(&[])
     }
 
-    fn start(&self, extra_args: &[&str]) -> UpProcess {
+    fn spawn_relay(&self, extra_args: &[&str]) -> RelayProcess {
         let log = std::fs::File::options()
             .create(true)
             .append(true)
@@ -180,7 +181,10 @@ impl TestEnv {
             // Simulate the container image, which has no CA certificates.
             .env("SSL_CERT_FILE", "/nowhere")
             .env("SSL_CERT_DIR", "/nowhere")
-            .env("POSTROAD_RESOLVER", names::NAME_SERVER.to_string())
+            .env(
+                "POSTROAD_RESOLVER",
+                names::MOCK_NAME_SERVER_ADDRESS.to_string(),
+            )
             .env("POSTROAD_LOG", "warn")
             .env("NO_COLOR", "1")
             .envs(self.env.clone())
@@ -190,20 +194,20 @@ impl TestEnv {
             .unwrap();
         let mut first = String::new();
         let stdout = child.stdout.take().unwrap();
-        let up = UpProcess(child);
+        let up = RelayProcess(child);
         BufReader::new(stdout).read_line(&mut first).unwrap();
-        let log = self.log();
+        let log = self.read_log();
         assert!(first.starts_with("postroad accepts "), "{first:?}\n{log}");
         up
     }
 
     /// Runs an admin command against this data directory.
-    pub fn run(&self, arguments: &[&str]) -> Output {
-        self.command(arguments).output().unwrap()
+    pub fn run_postroad(&self, arguments: &[&str]) -> Output {
+        self.postroad_command(arguments).output().unwrap()
     }
 
     /// Builds an admin command for this data directory.
-    pub fn command(&self, arguments: &[&str]) -> Command {
+    pub fn postroad_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_postroad"));
         command
             .args(arguments)
@@ -213,7 +217,7 @@ impl TestEnv {
     }
 
     /// Sends a message, which must be accepted.
-    pub fn send(&self, message: &[u8]) {
+    pub fn send_message(&self, message: &[u8]) {
         let mut child = Command::new(env!("CARGO_BIN_EXE_postroad"))
             .args(["send", "--stdin", "--from", "a@elsewhere.example"])
             .args(["--to", "b@example.com", "--hostname", "client.example"])
@@ -240,10 +244,10 @@ impl TestEnv {
     }
 }
 
-/// A running `up`; killed when dropped.
-pub struct UpProcess(Child);
+/// A running `postroad up` process, which is killed on drop.
+pub struct RelayProcess(Child);
 
-impl UpProcess {
+impl RelayProcess {
     pub fn process_id(&self) -> u32 {
         self.0.id()
     }
@@ -252,7 +256,7 @@ impl UpProcess {
     pub fn stop(mut self) -> ExitStatus {
         let pid = rustix::process::Pid::from_child(&self.0);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
-        let until = Instant::now() + TIMEOUT;
+        let until = Instant::now() + RELAY_WAIT_TIMEOUT;
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
                 return status;
@@ -269,7 +273,7 @@ impl UpProcess {
     }
 }
 
-impl Drop for UpProcess {
+impl Drop for RelayProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -277,7 +281,7 @@ impl Drop for UpProcess {
 }
 
 /// Returns the content without the trace header fields that the relay prepended.
-pub fn without_trace(content: &[u8], first_header: &str) -> Vec<u8> {
+pub fn strip_trace_headers(content: &[u8], first_header: &str) -> Vec<u8> {
     let start = content
         .windows(first_header.len())
         .position(|window| window == first_header.as_bytes())

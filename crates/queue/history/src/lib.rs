@@ -1,12 +1,12 @@
 //! On-disk storage for the mail events of a queue node's shards: search, cursors, reports and
 //! retention.
 //!
-//! [`Store::append`] copies events into a bounded buffer. One thread moves them to each shard's
-//! *tail* (recent events in memory) and to a *journal* that all shards share, so a sync costs one
-//! fsync. A full tail is written as a *segment*: an immutable file with compressed blocks, a Bloom
-//! filter for each block, and a rollup (aggregated counts) of exactly its own events. Small
-//! segments are merged once. Startup lists the directory and reads the journal, but opens no
-//! segment.
+//! [`HistoryStore::append`] copies events into a bounded buffer. One thread moves them to each
+//! shard's *tail* (recent events in memory) and to a *journal* that all shards share, so a sync
+//! costs one fsync. A full tail is written as a *segment*: an immutable file with compressed
+//! blocks, a Bloom filter for each block, and a rollup (aggregated counts) of exactly its own
+//! events. Small segments are merged once. Startup lists the directory and reads the journal, but
+//! opens no segment.
 //!
 //! Segments and tails cover disjoint ranges of Raft indexes, so nothing is counted twice. A *gap*
 //! is a range that nothing covers. Recording a loss therefore needs no write, and a gap is filled
@@ -40,5 +40,7 @@ mod tests;
 mod types;
 mod writer;
 
-pub use store::Store;
-pub use types::{Error, Export, Page, REPORT_ROWS_MAX, Retention, Statistics};
+pub use store::HistoryStore;
+pub use types::{
+    Error, EventPage, ExportedEvents, HistoryStatistics, REPORT_ROWS_MAX, RetentionLimits,
+};

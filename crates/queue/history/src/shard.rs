@@ -1,15 +1,15 @@
-//! A shard's stored event history and its gaps.
+//! A shard's stored event history and its gaps (ranges of log entries whose events are missing).
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use events::{Detail, Event, EventId, Kind};
+use events::{Event, EventDetail, EventId, EventKind};
 use util::clock::unix_ms;
 
 use crate::format::export::RetentionFloor;
 use crate::format::run::EventRun;
 use crate::format::segment::Segment;
-use crate::format::span::Span;
+use crate::format::span::LogEntrySpan;
 
 /// Maximum number of reasons for missing events (gaps) remembered per shard. They are held only in
 /// memory, and are also logged.
@@ -34,7 +34,7 @@ pub struct ShardHistory {
 /// A range of Raft log entries whose events are missing, with the times of the stored events before
 /// and after it.
 #[derive(Clone, Copy)]
-pub struct Gap {
+pub struct MissingEventRange {
     pub first: u64,
     pub last: u64,
     pub since_ms: u64,
@@ -42,8 +42,8 @@ pub struct Gap {
     cause: &'static str,
 }
 
-impl Gap {
-    pub fn entries(&self) -> RangeInclusive<u64> {
+impl MissingEventRange {
+    pub fn log_index_range(&self) -> RangeInclusive<u64> {
         self.first..=self.last
     }
 
@@ -51,8 +51,8 @@ impl Gap {
         Event {
             id: shard.cursor_after(self.last),
             time_ms: self.until_ms,
-            kind: Kind::Gap,
-            detail: Detail::Gap(events::Gap {
+            kind: EventKind::HistoryGap,
+            detail: EventDetail::HistoryGap(events::HistoryGap {
                 first_index: self.first,
                 since_ms: self.since_ms,
                 cause: self.cause.into(),
@@ -79,34 +79,37 @@ impl ShardHistory {
         }
     }
 
-    pub fn tail_span(&self) -> Option<Span> {
-        self.tail.iter().map(|run| run.span).reduce(Span::join)
+    pub fn in_memory_span(&self) -> Option<LogEntrySpan> {
+        self.tail
+            .iter()
+            .map(|run| run.span)
+            .reduce(LogEntrySpan::join)
     }
 
-    pub fn tail_bytes(&self) -> usize {
+    pub fn in_memory_bytes(&self) -> usize {
         self.tail.iter().map(|run| run.memory_bytes()).sum()
     }
 
-    pub fn spans(&self) -> impl Iterator<Item = Span> {
+    pub fn stored_spans(&self) -> impl Iterator<Item = LogEntrySpan> {
         self.segments
             .iter()
             .map(|segment| segment.span)
-            .chain(self.tail_span())
+            .chain(self.in_memory_span())
     }
 
     pub fn push(&mut self, mut run: EventRun) {
         self.last = run.span.last;
         match self.tail.last_mut() {
-            _ if run.is_position() => {}
+            _ if run.is_position_marker() => {}
             Some(last) if last.can_append(run.span.first) => {
                 let last = Arc::make_mut(last);
-                last.join(&run);
+                last.append_run(&run);
                 if !last.can_append(self.last + 1) {
-                    last.shrink();
+                    last.shrink_to_fit();
                 }
             }
             _ => {
-                run.shrink();
+                run.shrink_to_fit();
                 self.tail.push(Arc::new(run));
             }
         }
@@ -114,8 +117,12 @@ impl ShardHistory {
 
     /// Marks the segment files `old` for deletion and adds `new`. The caller keeps references to
     /// `old`, so no file is deleted while a lock is held.
-    pub fn replace(&mut self, old: &[Arc<Segment>], new: impl IntoIterator<Item = Segment>) {
-        old.iter().for_each(|segment| segment.retire());
+    pub fn replace_segments(
+        &mut self,
+        old: &[Arc<Segment>],
+        new: impl IntoIterator<Item = Segment>,
+    ) {
+        old.iter().for_each(|segment| segment.mark_for_deletion());
         self.segments
             .retain(|segment| !old.iter().any(|old| Arc::ptr_eq(old, segment)));
         self.segments.extend(new.into_iter().map(Arc::new));
@@ -129,10 +136,11 @@ impl ShardHistory {
         self.causes.truncate(GAP_CAUSES_MAX);
     }
 
-    /// Returns the range removed by retention, if any.
-    pub fn expired(&self) -> Option<Gap> {
+    /// Returns the range of Raft log entries whose events the retention limits have removed, if
+    /// any.
+    pub fn expired_range(&self) -> Option<MissingEventRange> {
         let RetentionFloor { index, until_ms } = self.floor;
-        (index > 0).then_some(Gap {
+        (index > 0).then_some(MissingEventRange {
             first: 1,
             last: index,
             since_ms: 0,
@@ -143,10 +151,13 @@ impl ShardHistory {
 
     /// Returns the ranges of log entries whose events are missing, in order, excluding those
     /// removed by retention.
-    pub fn gaps(&self) -> Vec<Gap> {
-        let mut gaps: Vec<Gap> = Vec::new();
+    pub fn gaps(&self) -> Vec<MissingEventRange> {
+        let mut gaps: Vec<MissingEventRange> = Vec::new();
         let (mut covered, mut since_ms, mut dated) = (self.floor.index, self.floor.until_ms, 0);
-        for span in self.spans().chain([EventRun::position(self.last).span]) {
+        for span in self
+            .stored_spans()
+            .chain([EventRun::position_marker(self.last).span])
+        {
             let last = span.first - 1;
             if last > covered {
                 let known = self
@@ -155,7 +166,7 @@ impl ShardHistory {
                     .find(|(entries, _)| entries.contains(&last));
                 let cause =
                     known.map_or("this node has no record of the events", |(_, cause)| cause);
-                gaps.push(Gap {
+                gaps.push(MissingEventRange {
                     first: covered + 1,
                     last,
                     since_ms,

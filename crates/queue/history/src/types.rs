@@ -10,14 +10,14 @@ pub const REPORT_ROWS_MAX: usize = 200_000;
 /// Limits on how much event history is kept. The oldest events are deleted when either limit is
 /// reached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Retention {
+pub struct RetentionLimits {
     /// Maximum age in days. 0 disables the history and deletes it.
     pub days: u32,
     /// Maximum bytes on disk across all shards.
     pub max_bytes: u64,
 }
 
-impl Default for Retention {
+impl Default for RetentionLimits {
     /// Keeps everything.
     fn default() -> Self {
         Self {
@@ -27,9 +27,9 @@ impl Default for Retention {
     }
 }
 
-/// Consecutive events of one shard.
+/// One page of consecutive mail history events from one shard.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Page {
+pub struct EventPage {
     /// The matching events and markers for missing events (gaps), in ID order.
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
@@ -40,20 +40,21 @@ pub struct Page {
 
 /// A chunk of one replica's event history, encoded for transfer to another replica.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Export {
-    /// The encoded events, to be passed to `Store::import`. Empty if this replica has no events in
-    /// the requested range.
+pub struct ExportedEvents {
+    /// The encoded events, to be passed to `Store::import_events`. Empty if this replica has no
+    /// events in the requested range.
     pub bytes: Vec<u8>,
-    /// The index at which to continue, if more of the range is available.
+    /// The Raft log index at which the next export should start, if more of the requested range is
+    /// available.
     pub next_index: Option<u64>,
 }
 
-/// Statistics for metrics. Counters start at 0 when the store is opened.
+/// Statistics of the history store, for metrics. Counters start at 0 when the store is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-pub struct Statistics {
+pub struct HistoryStatistics {
     /// Number of stored events.
     pub events: u64,
-    /// Bytes on disk.
+    /// Total size in bytes of the history's segment files and journal.
     pub disk_bytes: u64,
     /// Time of the oldest event in Unix milliseconds, or 0 if there are no events.
     pub oldest_ms: u64,
@@ -79,7 +80,7 @@ pub enum Error {
         "the report has more than {REPORT_ROWS_MAX} rows; group by fewer columns, or narrow it by time, tenant or domain"
     )]
     TooManyRows,
-    /// The input of `Store::import` is not an export of that shard.
+    /// The input of `Store::import_events` is not an export of that shard.
     #[error(
         "the events from the other replica are damaged or belong to another shard; ask for them again"
     )]

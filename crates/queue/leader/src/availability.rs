@@ -6,22 +6,22 @@
 
 use queue::{Message, Timestamp};
 
-/// Having no delivery node for longer than this counts as an outage, in ms. A restart or stream
-/// reconnect takes less, as does the lifetime of an unattended lease session.
+/// Having no delivery node for longer than this counts as an outage, in ms. A node restart, a
+/// stream reconnect and the expiry of an abandoned lease session all take less time.
 const OUTAGE_THRESHOLD_MS: u64 = 60 * 1000;
 
 /// Tracks the availability of a shard's delivery nodes, for expiry decisions.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryAvailability {
-    since: Option<Timestamp>,
+    available_since: Option<Timestamp>,
     last_seen: Timestamp,
 }
 
 impl DeliveryAvailability {
     /// Records that at least one delivery node is connected.
-    pub(super) fn record_available(&mut self, now: Timestamp) {
+    pub(super) fn record_node_connected(&mut self, now: Timestamp) {
         if self.since(now).is_none() {
-            self.since = Some(now);
+            self.available_since = Some(now);
         }
         self.last_seen = now;
     }
@@ -29,20 +29,21 @@ impl DeliveryAvailability {
     /// Returns since when delivery nodes have been available, or `None` if there are none.
     pub(super) fn since(&self, now: Timestamp) -> Option<Timestamp> {
         let absent = now.0.saturating_sub(self.last_seen.0) > OUTAGE_THRESHOLD_MS;
-        self.since.filter(|_| !absent)
+        self.available_since.filter(|_| !absent)
     }
 
     /// Returns the time at which delivery nodes became available, if the message was queued before
     /// then and had less than `min_remaining_ms` left until its expiry.
-    pub(super) fn overdue(
+    pub(super) fn recovery_time_if_overdue(
         &self,
         message: &Message,
         min_remaining_ms: u64,
         now: Timestamp,
     ) -> Option<Timestamp> {
         let since = self.since(now).unwrap_or(now);
-        let overdue = message.appended < since && message.expires < since.plus(min_remaining_ms);
-        overdue.then_some(since)
+        let recovery_time_if_overdue =
+            message.appended < since && message.expires < since.plus_ms(min_remaining_ms);
+        recovery_time_if_overdue.then_some(since)
     }
 }
 
@@ -54,14 +55,14 @@ mod tests {
     fn short_gap_is_ignored_and_clock_jump_is_an_outage() {
         let mut availability = DeliveryAvailability::default();
         assert_eq!(availability.since(Timestamp(5)), None);
-        availability.record_available(Timestamp(1_000));
-        availability.record_available(Timestamp(61_000));
+        availability.record_node_connected(Timestamp(1_000));
+        availability.record_node_connected(Timestamp(61_000));
         assert_eq!(
             availability.since(Timestamp(121_000)),
             Some(Timestamp(1_000))
         );
         assert_eq!(availability.since(Timestamp(121_001)), None);
-        availability.record_available(Timestamp(500_000_000));
+        availability.record_node_connected(Timestamp(500_000_000));
         let since = Some(Timestamp(500_000_000));
         assert_eq!(availability.since(Timestamp(500_000_001)), since);
     }

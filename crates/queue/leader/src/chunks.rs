@@ -1,7 +1,9 @@
-//! Schedules chunks of large bodies into the log, a few at a time and round-robin across uploads.
+//! Schedules chunks of large message bodies into the Raft log, a few at a time and round-robin
+//! across uploads.
 //!
-//! The limit is on entries in flight, not on uploads, because a slow client may take an hour and
-//! must not hold a slot meanwhile. Small entries get the disk and network between chunks.
+//! The limit is on log entries in flight, not on uploads, because a slow client may take an hour
+//! and must not block other uploads meanwhile. Small entries get the disk and network between
+//! chunks.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,10 +18,10 @@ pub const CHUNKS_IN_FLIGHT_MAX: usize = 4;
 
 /// A body chunk waiting to be proposed. Its bytes count against the node's admission limit
 /// (`queue-node/src/serve`) until the request is answered.
-pub struct Chunk {
+pub struct BodyChunk {
     /// The message ID.
     pub message: Ulid,
-    /// The chunk number.
+    /// The chunk's sequence number within the message body.
     pub seq: u32,
     /// The chunk's bytes.
     pub data: Bytes,
@@ -29,16 +31,16 @@ pub struct Chunk {
 
 /// One shard's queue of body chunks waiting to be proposed.
 #[derive(Default)]
-pub struct ChunkQueue {
+pub struct BodyChunkQueue {
     in_flight: usize,
-    /// Uploads with waiting chunks, in round-robin order.
+    /// Message IDs of the uploads that have waiting chunks, in round-robin order.
     ring: VecDeque<Ulid>,
-    waiting: HashMap<Ulid, VecDeque<Chunk>>,
+    waiting: HashMap<Ulid, VecDeque<BodyChunk>>,
 }
 
-impl ChunkQueue {
+impl BodyChunkQueue {
     /// Queues a chunk.
-    pub fn push(&mut self, chunk: Chunk) {
+    pub fn push(&mut self, chunk: BodyChunk) {
         let message = chunk.message;
         let upload_chunks = self.waiting.entry(message).or_default();
         if upload_chunks.is_empty() {
@@ -48,8 +50,8 @@ impl ChunkQueue {
     }
 
     /// Returns the next chunk that may be proposed. It counts as in flight until
-    /// [`ChunkQueue::complete_one`].
-    pub fn next(&mut self) -> Option<Chunk> {
+    /// [`BodyChunkQueue::mark_chunk_completed`].
+    pub fn next(&mut self) -> Option<BodyChunk> {
         debug_assert_eq!(
             self.ring.len(),
             self.waiting.len(),
@@ -71,12 +73,12 @@ impl ChunkQueue {
     }
 
     /// Records that a proposed chunk was applied or failed.
-    pub fn complete_one(&mut self) {
+    pub fn mark_chunk_completed(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
     /// Removes and returns the chunks that were never proposed.
-    pub fn drain(&mut self) -> Vec<Chunk> {
+    pub fn drain_unproposed(&mut self) -> Vec<BodyChunk> {
         let waiting = &mut self.waiting;
         let uploads = self.ring.drain(..);
         uploads
@@ -90,8 +92,8 @@ impl ChunkQueue {
 mod tests {
     use super::*;
 
-    fn chunk(upload: u128, seq: u32) -> Chunk {
-        Chunk {
+    fn chunk(upload: u128, seq: u32) -> BodyChunk {
+        BodyChunk {
             message: Ulid::from_parts(1, upload),
             seq,
             data: Bytes::new(),
@@ -101,7 +103,7 @@ mod tests {
 
     #[test]
     fn chunks_are_round_robin_with_four_in_flight() {
-        let mut chunks = ChunkQueue::default();
+        let mut chunks = BodyChunkQueue::default();
         for seq in 0..6 {
             chunks.push(chunk(1, seq));
         }
@@ -113,10 +115,14 @@ mod tests {
         }
         assert_eq!(order, [(1, 0), (2, 0), (3, 0), (1, 1)]);
         assert!(chunks.next().is_none(), "four are in flight");
-        chunks.complete_one();
+        chunks.mark_chunk_completed();
         assert_eq!(chunks.next().map(|chunk| chunk.seq), Some(2));
-        assert_eq!(chunks.drain().len(), 3, "the rest was never proposed");
-        chunks.complete_one();
+        assert_eq!(
+            chunks.drain_unproposed().len(),
+            3,
+            "the rest was never proposed"
+        );
+        chunks.mark_chunk_completed();
         assert!(chunks.next().is_none(), "nothing waits");
     }
 }

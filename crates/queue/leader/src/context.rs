@@ -6,7 +6,7 @@ use super::{BodyCache, LeaderOutput, LeaseStreams};
 
 /// Information from outside the shard that a leader needs.
 #[derive(Clone, Copy, Debug)]
-pub struct Environment {
+pub struct LeaderEnvironment {
     /// This machine's total suspend time since boot, in ms. Monotonic clocks stop during suspend.
     pub slept_ms: u64,
     /// The newest state machine version that every voter of the group supports.
@@ -17,7 +17,8 @@ pub struct Environment {
 pub struct LeaderContext<'a, R> {
     /// The shard's state machine tables, as of the last applied Raft log entry.
     pub rows: &'a mut R,
-    /// The Lease streams open on this node.
+    /// The Lease streams, over which delivery nodes receive queue items, that are open on this
+    /// node.
     pub streams: &'a mut LeaseStreams,
     /// Cache of recent message bodies.
     pub bodies: &'a mut BodyCache,

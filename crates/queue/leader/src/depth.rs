@@ -4,18 +4,18 @@
 use queue::ShardState;
 
 /// One leader's queue depth gauges. They are reset to zero on drop.
-pub(super) struct DepthGauges {
+pub(super) struct QueueDepthGauges {
     is_leader: metrics::Gauge,
     messages: metrics::Gauge,
     records: metrics::Gauge,
     items: [metrics::Gauge; 3],
 }
 
-impl DepthGauges {
-    pub(super) fn new(group: u32) -> DepthGauges {
+impl QueueDepthGauges {
+    pub(super) fn new(group: u32) -> QueueDepthGauges {
         let group = group.to_string();
         let items = |state: &'static str| metrics::gauge!("postroad_queue_items", "group" => group.clone(), "state" => state);
-        DepthGauges {
+        QueueDepthGauges {
             is_leader: metrics::gauge!("postroad_group_leader", "group" => group.clone()),
             messages: metrics::gauge!("postroad_queue_messages", "group" => group.clone()),
             records: metrics::gauge!("postroad_queue_records", "group" => group.clone()),
@@ -40,7 +40,7 @@ impl DepthGauges {
     }
 }
 
-impl Drop for DepthGauges {
+impl Drop for QueueDepthGauges {
     fn drop(&mut self) {
         self.is_leader.set(0.0);
         self.set_counts(&ShardState::default());

@@ -1,4 +1,5 @@
-//! Composes DSNs. The leader writes each into the entry that records it.
+//! Composes DSNs (bounces and delay notifications). The leader writes each DSN into the log entry
+//! that records the failure or delay.
 //!
 //! A DSN quotes the original message's header block. A recent body is in the cache. Otherwise
 //! another thread first reads the header from the log, and the decision resumes afterwards
@@ -7,19 +8,21 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use message::code::report::EXPIRED;
+use message::code::report::DELIVERY_TIME_EXPIRED;
 use message::dsn::ReportedRecipient;
 use message::{EnhancedCode, Ulid};
-use queue::{ItemId, Message, Owner, RecipientResult, SettleItem, Timestamp, Verdict};
+use queue::{
+    DeliveryVerdict, ItemDeliveryReport, ItemId, MailOwner, Message, RecipientResult, Timestamp,
+};
 use resource::DsnSenderDomain;
 
 use crate::RequestId;
 use crate::planted::{Mutation as Bug, planted};
 
 /// Maximum bytes of the original header block quoted in a DSN.
-pub const HEADER_BYTES_MAX: u64 = 64 * 1024;
+pub const QUOTED_HEADER_BYTES_MAX: u64 = 64 * 1024;
 
-/// Prefix of the original message's ID in a DSN's `meta`.
+/// Prefix of the original message's ID in the `meta` field of a DSN's origin.
 pub(super) const ORIGINAL_ID_PREFIX: &str = "about=";
 
 /// Whether the warning about a missing hostname has been logged.
@@ -29,23 +32,23 @@ static HOSTNAME_WARNING_LOGGED: AtomicBool = AtomicBool::new(false);
 /// disk for a DSN.
 pub enum PendingHeaderRead {
     /// A delivery result with permanently failed recipients, which needs a bounce.
-    Settle(Box<SettleItem>, RequestId),
+    Settle(Box<ItemDeliveryReport>, RequestId),
     /// A delay notification, or an expiry if the flag is `true`.
     Timer(ItemId, bool),
-    /// A batched DSN about a message's ended recipients, or about delayed ones if the flag is
-    /// `true`.
+    /// A batched DSN about a message's recipients whose delivery has ended, or about its delayed
+    /// recipients if the flag is `true`.
     Report(Ulid, bool),
 }
 
 impl PendingHeaderRead {
     /// Returns the Raft group of the message concerned.
-    pub fn group(&self, shards: u32) -> u32 {
+    pub fn raft_group(&self, shards: u32) -> u32 {
         let message = match self {
             PendingHeaderRead::Settle(item, _) => item.item.message,
             PendingHeaderRead::Timer(item, _) => item.message,
             PendingHeaderRead::Report(message, _) => *message,
         };
-        message::shard(message, shards) + 1
+        message::shard_of_message(message, shards) + 1
     }
 }
 
@@ -59,25 +62,28 @@ pub(super) struct DsnRecipient {
     /// Time of the last attempt, if known.
     pub(super) attempt: Option<Timestamp>,
     /// The tenant that owns the recipient's queue item, if it differs from the message's owner.
-    pub(super) owner: Option<Arc<Owner>>,
+    pub(super) owner: Option<Arc<MailOwner>>,
 }
 
 impl DsnRecipient {
-    pub(super) fn from_rows(recipient: &queue::Recipient, item: &queue::Item) -> DsnRecipient {
+    pub(super) fn from_queue_recipient(
+        recipient: &queue::Recipient,
+        item: &queue::Item,
+    ) -> DsnRecipient {
         let dsn = recipient.dsn.as_ref();
         let dsn = dsn.filter(|_| !planted(Bug::OrcptIgnored));
         let original = dsn.map_or("", |dsn| &dsn.original);
         DsnRecipient {
             address: recipient.address.to_string(),
             result: recipient.result.clone(),
-            original: message::notify::from_xtext(original),
+            original: message::notify::decode_xtext(original),
             attempt: None,
             owner: item.owner.clone(),
         }
     }
 
     /// Whether the sender had the right to relay to this recipient.
-    pub(super) fn has_principal(&self, message: &Message) -> bool {
+    pub(super) fn was_relay_authorized(&self, message: &Message) -> bool {
         match &self.owner {
             Some(owner) => !owner.principal.is_empty(),
             None => !message.origin.principal.is_empty(),
@@ -90,7 +96,7 @@ impl DsnRecipient {
 pub(super) fn returns_full_message(message: &Message) -> bool {
     let returned = message.dsn.as_ref().and_then(|dsn| dsn.returned);
     returned == Some(message::ReturnContent::Whole)
-        && message.size <= HEADER_BYTES_MAX
+        && message.size <= QUOTED_HEADER_BYTES_MAX
         && !planted(Bug::RetIgnored)
 }
 
@@ -122,8 +128,8 @@ pub(super) fn warn_if_fallback_domain(from: DsnSenderDomain<'_>) {
     }
 }
 
-/// Logs and counts an undeliverable DSN. The original sender never learns the outcome. `last` is
-/// the next hop's latest reply.
+/// Logs and counts an undeliverable DSN, whose loss means that the original sender never learns the
+/// outcome. `last` is the next hop's latest reply.
 pub(super) fn log_undeliverable_dsn(
     report: ItemId,
     message: &Message,
@@ -144,9 +150,11 @@ pub(super) fn log_undeliverable_dsn(
 impl Reason {
     /// Returns the `kind` metric label. A failure counts as an expiry if no recipient was rejected
     /// permanently.
-    pub(super) fn label(self, recipients: &[DsnRecipient]) -> &'static str {
-        let mut results = recipients.iter().filter_map(|told| told.result.as_ref());
-        let refused = results.any(|result| result.verdict == Verdict::Failed);
+    pub(super) fn metric_label(self, recipients: &[DsnRecipient]) -> &'static str {
+        let mut results = recipients
+            .iter()
+            .filter_map(|recipient| recipient.result.as_ref());
+        let refused = results.any(|result| result.verdict == DeliveryVerdict::Failed);
         match self {
             Reason::Failed if refused => "failed",
             Reason::Failed | Reason::Expired => "expired",
@@ -164,7 +172,7 @@ pub(super) fn to_reported_recipient(
     let result = recipient.result.as_ref();
     // Use class 5 only for permanent rejections (RFC 3463 section 2). Reporting 5.1.1 for a 450
     // that repeated until expiry would make senders remove a valid address.
-    let refused = result.is_some_and(|r| r.verdict == Verdict::Failed);
+    let refused = result.is_some_and(|r| r.verdict == DeliveryVerdict::Failed);
     let enhanced_code = result
         .filter(|_| reason != Reason::Expired)
         .and_then(|r| EnhancedCode::parse(&r.enhanced));
@@ -179,7 +187,7 @@ pub(super) fn to_reported_recipient(
         },
         None if reason == Reason::Relayed => EnhancedCode::new(2, 0, 0),
         None if refused => EnhancedCode::new(5, 0, 0),
-        None => EXPIRED,
+        None => DELIVERY_TIME_EXPIRED,
     };
     let words = match reason {
         Reason::Failed => "The next server refused it, or it could not be delivered in time.",
@@ -213,7 +221,7 @@ mod tests {
     fn result(code: u16, never_reached: bool) -> RecipientResult {
         RecipientResult {
             recipient: 0,
-            verdict: Verdict::Deferred,
+            verdict: DeliveryVerdict::Deferred,
             code,
             enhanced: "4.4.1".into(),
             text: "why".into(),
@@ -245,8 +253,8 @@ mod tests {
     #[test]
     fn dsn_names_remote_host_only_if_it_was_reached() {
         let names_host = |result: RecipientResult| {
-            let told = dsn_recipient(Some(result), Some(Timestamp(7)));
-            let reported = to_reported_recipient(&told, Reason::Failed, None);
+            let recipient = dsn_recipient(Some(result), Some(Timestamp(7)));
+            let reported = to_reported_recipient(&recipient, Reason::Failed, None);
             assert_eq!(reported.last_attempt_millis, Some(7));
             reported.remote_host.is_some()
         };
@@ -261,14 +269,14 @@ mod tests {
             dsn_recipient(None, None),
             dsn_recipient(Some(result(450, false)), None),
         ];
-        assert_eq!(Reason::Failed.label(&recipients), "expired");
-        assert_eq!(Reason::Delayed.label(&recipients), "delayed");
+        assert_eq!(Reason::Failed.metric_label(&recipients), "expired");
+        assert_eq!(Reason::Delayed.metric_label(&recipients), "delayed");
         let refused = RecipientResult {
-            verdict: Verdict::Failed,
+            verdict: DeliveryVerdict::Failed,
             ..result(550, false)
         };
         recipients.push(dsn_recipient(Some(refused), None));
-        assert_eq!(Reason::Failed.label(&recipients), "failed");
+        assert_eq!(Reason::Failed.metric_label(&recipients), "failed");
     }
 
     /// A 450 that repeats until expiry must not be reported as 5.1.1, or senders remove valid
@@ -281,28 +289,43 @@ mod tests {
                 enhanced: enhanced.into(),
                 ..result(450, false)
             };
-            let told = dsn_recipient(Some(result), None);
-            to_reported_recipient(&told, reason, None)
+            let recipient = dsn_recipient(Some(result), None);
+            to_reported_recipient(&recipient, reason, None)
                 .status
                 .to_string()
         };
-        assert_eq!(status(Verdict::Deferred, "4.1.1", Reason::Failed), "4.1.1");
-        assert_eq!(status(Verdict::Deferred, "", Reason::Failed), "4.4.7");
-        assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Expired), "4.4.7");
+        assert_eq!(
+            status(DeliveryVerdict::Deferred, "4.1.1", Reason::Failed),
+            "4.1.1"
+        );
+        assert_eq!(
+            status(DeliveryVerdict::Deferred, "", Reason::Failed),
+            "4.4.7"
+        );
+        assert_eq!(
+            status(DeliveryVerdict::Deferred, "4.2.2", Reason::Expired),
+            "4.4.7"
+        );
         // A delay notification keeps the specific status, such as a full mailbox.
-        assert_eq!(status(Verdict::Deferred, "4.2.2", Reason::Delayed), "4.2.2");
+        assert_eq!(
+            status(DeliveryVerdict::Deferred, "4.2.2", Reason::Delayed),
+            "4.2.2"
+        );
         // Some servers reply `550 4.1.1`. The class is corrected to 5 to match the permanent
         // rejection.
-        assert_eq!(status(Verdict::Failed, "4.1.1", Reason::Failed), "5.1.1");
-        assert_eq!(status(Verdict::Failed, "", Reason::Failed), "5.0.0");
         assert_eq!(
-            status(Verdict::Delivered, "2.6.0", Reason::Relayed),
+            status(DeliveryVerdict::Failed, "4.1.1", Reason::Failed),
+            "5.1.1"
+        );
+        assert_eq!(status(DeliveryVerdict::Failed, "", Reason::Failed), "5.0.0");
+        assert_eq!(
+            status(DeliveryVerdict::Delivered, "2.6.0", Reason::Relayed),
             "2.6.0"
         );
         let never = dsn_recipient(None, None);
         assert_eq!(
             to_reported_recipient(&never, Reason::Failed, None).status,
-            EXPIRED
+            DELIVERY_TIME_EXPIRED
         );
     }
 }

@@ -10,30 +10,30 @@ use std::collections::BTreeMap;
 use queue::ItemId;
 use queue::scheduler::Scheduler;
 
-use crate::StreamId;
+use crate::LeaseStreamId;
 
 /// The queue items for which one proposed log entry has reserved flow-control credit. Kept with the
-/// pending proposal, and must be passed to [`CreditLedger::refund_unspent`] or
-/// [`CreditLedger::roll_back`].
+/// pending proposal, and must be passed to [`LeaseCreditLedger::refund_unspent`] or
+/// [`LeaseCreditLedger::roll_back_reservation`].
 #[must_use = "the credit of a reservation is spent or given back, never forgotten"]
 #[derive(Debug, Default)]
 pub struct CreditReservation(Vec<ItemId>);
 
-/// Reserved credit and pending refunds. Credit is tracked per stream, because the lease session may
-/// end before the entry is applied.
+/// Tracks the flow-control credit reserved for proposed leases, and pending refunds of it. Credit
+/// is tracked per Lease stream, because the lease session may end before the log entry is applied.
 #[derive(Debug, Default)]
-pub struct CreditLedger {
-    taken: BTreeMap<ItemId, (StreamId, u64)>,
-    refunds: Vec<(StreamId, u64)>,
+pub struct LeaseCreditLedger {
+    taken: BTreeMap<ItemId, (LeaseStreamId, u64)>,
+    refunds: Vec<(LeaseStreamId, u64)>,
 }
 
-impl CreditLedger {
+impl LeaseCreditLedger {
     /// Reserves one item and `bytes` of a stream's credit for a proposed grant.
     pub fn reserve(
         &mut self,
         reserved: &mut CreditReservation,
         item: ItemId,
-        stream: StreamId,
+        stream: LeaseStreamId,
         bytes: u64,
     ) {
         self.taken.insert(item, (stream, bytes));
@@ -45,7 +45,8 @@ impl CreditLedger {
         self.taken.remove(&item);
     }
 
-    /// Refunds the credit of an item that an applied entry did not grant.
+    /// Refunds the flow-control credit reserved for a queue item that the applied log entry did not
+    /// lease.
     pub fn refund_item(&mut self, item: ItemId) {
         self.refunds.extend(self.taken.remove(&item));
     }
@@ -58,23 +59,27 @@ impl CreditLedger {
         }
     }
 
-    /// Handles an entry that failed or has an unknown outcome. Returns its items to the scheduler
-    /// and refunds their credit.
-    pub fn roll_back(&mut self, reserved: CreditReservation, scheduler: &mut Scheduler) {
+    /// Handles a proposed log entry that failed or has an unknown outcome. Returns the queue items
+    /// it would have leased to the scheduler and refunds their flow-control credit.
+    pub fn roll_back_reservation(
+        &mut self,
+        reserved: CreditReservation,
+        scheduler: &mut Scheduler,
+    ) {
         for item in reserved.0 {
-            scheduler.unpick(item);
+            scheduler.return_picked_item(item);
             self.refund_item(item);
         }
     }
 
     /// Takes the pending credit refunds, each as a stream and a byte count.
-    pub fn refunds(&mut self) -> Vec<(StreamId, u64)> {
+    pub fn take_refunds(&mut self) -> Vec<(LeaseStreamId, u64)> {
         std::mem::take(&mut self.refunds)
     }
 
     /// Returns all unspent credit for refund at the end of the leader's term.
-    pub fn drain_unspent(&mut self) -> Vec<(StreamId, u64)> {
-        let mut all = self.refunds();
+    pub fn drain_unspent(&mut self) -> Vec<(LeaseStreamId, u64)> {
+        let mut all = self.take_refunds();
         all.extend(std::mem::take(&mut self.taken).into_values());
         all
     }
@@ -93,9 +98,9 @@ mod tests {
 
     #[test]
     fn credit_is_spent_or_refunded_exactly_once() {
-        let (mut grants, mut scheduler) = (CreditLedger::default(), Scheduler::default());
+        let (mut grants, mut scheduler) = (LeaseCreditLedger::default(), Scheduler::default());
         let stream = 7;
-        let reserve = |grants: &mut CreditLedger, numbers: &[u32]| {
+        let reserve = |grants: &mut LeaseCreditLedger, numbers: &[u32]| {
             let mut reserved = CreditReservation::default();
             for number in numbers {
                 grants.reserve(&mut reserved, item(*number), stream, 10);
@@ -106,13 +111,17 @@ mod tests {
         grants.mark_spent(item(0));
         grants.refund_item(item(1));
         grants.refund_unspent(applied);
-        assert_eq!(grants.refunds().len(), 2, "one was granted, two were not");
+        assert_eq!(
+            grants.take_refunds().len(),
+            2,
+            "one was granted, two were not"
+        );
         let failed = reserve(&mut grants, &[3]);
-        grants.roll_back(failed, &mut scheduler);
-        assert_eq!(grants.refunds(), [(stream, 10)]);
+        grants.roll_back_reservation(failed, &mut scheduler);
+        assert_eq!(grants.take_refunds(), [(stream, 10)]);
         let in_flight = reserve(&mut grants, &[4]);
         assert_eq!(grants.drain_unspent(), [(stream, 10)]);
-        grants.roll_back(in_flight, &mut scheduler);
+        grants.roll_back_reservation(in_flight, &mut scheduler);
         assert_eq!(grants.drain_unspent(), [], "nothing goes back twice");
     }
 }

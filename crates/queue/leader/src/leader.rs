@@ -15,14 +15,15 @@ use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Request;
 use proto::v1::{AppendOutcome, SettleOutcome, WriteRecordsOutcome as Outcome};
 use queue::retry::{AttemptHistory, RetryDecision};
-use queue::scheduler::{Credit, Scheduler};
-use queue::version::RECORDS;
+use queue::scheduler::{DeliveryCapacity, Scheduler};
+use queue::version::KEY_VALUE_RECORDS_VERSION;
 use queue::{
-    AdminAction, AdminItemsCommand, AdminOutcome, Append, Command, Effect, GrantBatch, Item,
-    ItemEnvelope, ItemId, ItemState, ItemTimer, LaneKey, LeaseBatch, LeaseSessionId, LeaseToken,
-    LogEntry, Message, MessageDsnCommand, MessageEnvelope, OpenSession, Origin, QueuedDsn,
-    RECORDS_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite, RecordsOutcome,
-    ReportedItem, SettleItem, TimerKey, Timestamp, Verdict, retry, version,
+    AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, Command, DeliveryVerdict,
+    DsnItemRecipients, Effect, Item, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState,
+    ItemTimerCommand, LaneKey, LeaseBatch, LeaseGrantBatch, LeaseSessionId, LeaseToken, LogEntry,
+    Message, MessageDsnCommand, MessageEnvelope, MessageOrigin, OpenSession, QueuedDsn,
+    RECORDS_PER_SHARD_MAX, Recipient, RecipientId, RecipientResult, RecordBatch, RecordWrite,
+    RecordWriteOutcome, TimerKey, Timestamp, retry, version,
 };
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -30,31 +31,32 @@ use replica::node::{AckMode, Proposal};
 use replica::wire::log::encode_with_offset;
 
 use crate::availability::DeliveryAvailability;
-use crate::chunks::{Chunk, ChunkQueue};
-use crate::clock::{ClusterClock, OFFSET_KEY, TOLERANCE_MS};
-use crate::depth::DepthGauges;
+use crate::chunks::{BodyChunk, BodyChunkQueue};
+use crate::clock::{CLOCK_OFFSET_RECORD_KEY, CLOCK_SKEW_TOLERANCE_MS, ClusterClock};
+use crate::depth::QueueDepthGauges;
 use crate::dsn::{
-    DsnRecipient, HEADER_BYTES_MAX, ORIGINAL_ID_PREFIX, Reason, domain_of, log_undeliverable_dsn,
-    returns_full_message, to_reported_recipient, warn_if_fallback_domain,
+    DsnRecipient, ORIGINAL_ID_PREFIX, QUOTED_HEADER_BYTES_MAX, Reason, domain_of,
+    log_undeliverable_dsn, returns_full_message, to_reported_recipient, warn_if_fallback_domain,
 };
-use crate::grants::{CreditLedger, CreditReservation};
+use crate::grants::{CreditReservation, LeaseCreditLedger};
 use crate::planted::{Mutation as Bug, planted};
-use crate::waiter::Waiter;
+use crate::waiter::PendingProposalWork;
 use crate::{
-    Answer, AppendKind, BodyPiece, ClockOffset, Environment, FlowControlHint, HandoutId,
-    HandoutReason, LeaderContext, LeaderOutput, LeaseStreams, Outgoing, PendingHeaderRead,
-    ProposalFailure, ReportSettings, RequestId, ShardRows, StreamId, Ticket, UnreadableBody,
+    AppendOperation, BodyExtentLocation, BodyReadFailure, ClockOffset, DsnSettings,
+    FlowControlHint, ItemSendReason, ItemTransmissionId, LeaderContext, LeaderEnvironment,
+    LeaderOutput, LeaderResponse, LeaseStreamId, LeaseStreams, OutgoingLeaseMessage,
+    PendingHeaderRead, ProposalFailure, ProposalId, RequestId, ShardRows,
 };
 
 /// How long keepalives and urgent delivery results are batched before they are proposed to the Raft
 /// log. Long enough that a busy shard writes few entries, and short compared to a network round
 /// trip.
-pub const BATCH_WINDOW: Duration = Duration::from_millis(2);
+pub const PROPOSAL_BATCH_WINDOW: Duration = Duration::from_millis(2);
 
 /// Maximum delay before a non-urgent delivery result is proposed. Until then it can share a disk
 /// write with the shard's next append. Kept short: if this leader and the delivery node's journal
 /// are both lost meanwhile, the item is delivered twice.
-pub const SETTLE_WAIT: Duration = Duration::from_millis(25);
+pub const NON_URGENT_RESULT_DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// Poll interval for a leader that is not ready, since it may become ready without an event.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -64,15 +66,15 @@ const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const TIMER_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maximum lease sessions scanned per shard. Far more than any delivery pool has.
-const SESSIONS_MAX: usize = 10_000;
+const LEASE_SESSIONS_SCANNED_MAX: usize = 10_000;
 
 /// Maximum difference in milliseconds between a new message ID's timestamp and wall time. IDs
 /// outside this range are rejected. Finished IDs are retained for 30 minutes, so a late retry can
 /// never be mistaken for a new message.
 pub const MESSAGE_ID_SKEW_MAX_MS: u64 = 15 * 60 * 1000;
 
-/// Maximum bytes of incomplete uploads per shard, enough for ten of the largest messages. Further
-/// chunks get `UPLOAD_GONE`. Disk space goes to accepted mail first.
+/// Maximum bytes of incomplete chunked uploads per shard, enough for ten of the largest messages.
+/// Further chunks get `UPLOAD_GONE`, so that disk space goes to accepted mail first.
 pub const UPLOAD_BYTES_MAX: u64 = 512 << 20;
 
 /// A chunked upload expires this many milliseconds after its last chunk. An edge node sends a chunk
@@ -87,30 +89,30 @@ const GRANTS_PER_ENTRY_MAX: usize = 256;
 
 /// Bodies up to this many bytes are sent along with the leased item. Larger ones are fetched by
 /// range.
-pub const HANDOUT_BODY_MAX: u64 = 1 << 20;
+pub const INLINE_BODY_BYTES_MAX: u64 = 1 << 20;
 
 /// Lease deadline for a small item, after which the leader checks that the node is still working on
 /// it. RFC 5321 4.5.3.2.6 allows ten minutes after the final dot.
-const LEASE_DEADLINE: Duration = Duration::from_secs(600);
+const BASE_LEASE_DURATION: Duration = Duration::from_secs(600);
 
 /// Assumed throughput of a slow receiver, in bytes per second. Extends the deadline of large mail.
 const SLOW_RECEIVER_BYTES_PER_SECOND: u64 = 20_000;
 
 /// The `(reason, is_retry)` argument for sending a newly leased item to its delivery node for the
 /// first time.
-const FIRST_HANDOUT: (HandoutReason, bool) = (HandoutReason::Granted, false);
+const FIRST_SEND_REASON_AND_RETRY_FLAG: (ItemSendReason, bool) = (ItemSendReason::Granted, false);
 
-/// A lease session expires this long after its last applied keepalive or the leader's start. An
-/// acknowledged keepalive is committed, so later leaders know of it. The node itself stops after 20
-/// s.
-pub const SESSION_TTL: Duration = Duration::from_secs(30);
+/// A delivery node's lease session expires this long after its last applied keepalive or the
+/// leader's start. An acknowledged keepalive is committed, so later leaders know of it. A node that
+/// loses contact stops sending after 20 s.
+pub const LEASE_SESSION_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum rows read per scan of the table of leased items.
 const INFLIGHT_SCAN_ROWS: usize = 1_000;
 
-/// Maximum queue items that a delivery node may list as held when it opens a lease session. Twice
-/// what a node holds across all shards, and about 120 KiB of the 256 KiB allowed for a log entry's
-/// command.
+/// Maximum queue items that a delivery node may list as still in its possession when it opens a
+/// lease session. Twice what a node leases across all shards, and about 120 KiB of the 256 KiB
+/// allowed for a log entry's command.
 const LISTED_ITEMS_MAX: usize = 4_000;
 
 /// Maximum lease extensions per Raft log entry, so that the command stays within its size limit.
@@ -133,12 +135,13 @@ const TIMERS_PER_READ: usize = 2 * CONCURRENT_TIMERS_MAX;
 /// few milliseconds per second.
 const TIMER_READS_MAX: usize = 8;
 
-/// Maximum timers processed concurrently. Each may need a header read and a log entry.
+/// Maximum number of due timers (delay notifications and expiries) processed concurrently. Each may
+/// need a header read and a log entry.
 const CONCURRENT_TIMERS_MAX: usize = 64;
 
-/// More timers are started once only this many are in progress. A large backlog is then limited by
-/// log throughput, not to 64 per second.
-const TIMERS_REFILL: usize = CONCURRENT_TIMERS_MAX / 2;
+/// More due timers (delay notifications and expiries) are started once only this many are in
+/// progress. A large backlog is then limited by log throughput, not to 64 per second.
+const TIMERS_IN_PROGRESS_LOW_WATERMARK: usize = CONCURRENT_TIMERS_MAX / 2;
 
 /// Maximum recipients per DSN. At 512 bytes of reply each, it stays below an entry's 1 MiB. The
 /// rest go in the next DSN.
@@ -148,16 +151,16 @@ const _: () = assert!(queue::RECIPIENTS_PER_ITEM_MAX <= DSN_RECIPIENTS_MAX);
 
 /// Maximum queue items per admin action request, which keeps the log entry's command far below 256
 /// KiB.
-pub const ACT_ITEMS_MAX: usize = 1_000;
+pub const ADMIN_ACTION_ITEMS_MAX: usize = 1_000;
 
-/// Maximum bytes in an actor's name. The name or the hold reason is stored in each held item's row,
-/// which stays below 1 KiB.
+/// Maximum bytes in the name of the person or node that requests an admin action. The name or the
+/// hold reason is stored with each held item, whose stored size stays below 1 KiB.
 const ACTOR_BYTES_MAX: usize = 100;
 
-const ACT_REASON_BYTES_MAX: usize = queue::RESULT_TEXT_MAX;
+const ADMIN_REASON_BYTES_MAX: usize = queue::RESULT_TEXT_MAX;
 
 /// The lowest key of the table of items.
-const FIRST_ITEM: ItemId = ItemId {
+const LOWEST_ITEM_ID: ItemId = ItemId {
     message: message::Ulid::nil(),
     number: 0,
 };
@@ -174,41 +177,41 @@ const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Number of state rows hashed per digest when replicas are checked for consistency. Takes a
 /// millisecond or two between log entries.
-const DIGEST_ROWS: u32 = 500;
+const ROWS_PER_CONSISTENCY_DIGEST: u32 = 500;
 
 /// Delay between digests during a replica consistency check, so that they block log application for
 /// at most about a thousandth of the time.
-const DIGEST_PAUSE: Duration = Duration::from_secs(1);
+const DELAY_BETWEEN_DIGESTS: Duration = Duration::from_secs(1);
 
 /// Delay between full replica consistency checks.
-const DIGEST_PASS_INTERVAL: Duration = Duration::from_secs(600);
+const CONSISTENCY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Delay before a new leader's first replica consistency check, since an election leaves more
 /// urgent work.
-const FIRST_DIGEST_PASS_DELAY: Duration = Duration::from_secs(10);
+const FIRST_CONSISTENCY_CHECK_DELAY: Duration = Duration::from_secs(10);
 
 /// The configurable policy for a leader's decisions.
 #[derive(Clone, Debug)]
-pub struct Policy {
+pub struct RetryAndDsnPolicy {
     /// The retry schedule and lifetime of deferred mail.
     pub retry: queue::retry::RetryPolicy,
     /// Settings for composing DSNs.
-    pub reports: Arc<ReportSettings>,
+    pub reports: Arc<DsnSettings>,
 }
 
 /// The leader's in-memory liveness state for a lease session.
-struct Liveness {
+struct SessionLiveness {
     /// Time of the last applied keepalive, or of this leader's start.
     last_keepalive: Instant,
-    /// Whether an ExpireSession has been proposed.
+    /// Whether the expiry of this lease session has already been proposed to the log.
     ending: bool,
 }
 
 /// A shard's leader, for one term.
 pub struct Leader {
-    /// The Raft group.
+    /// The Raft group number, which is the shard number plus one.
     pub group: u32,
-    /// The shard.
+    /// The number of the shard that this leader leads.
     pub shard: u32,
     /// The Raft term.
     pub term: u64,
@@ -220,40 +223,43 @@ pub struct Leader {
     /// After an outage that cluster time did not count, all waiting items are retried page by page.
     /// This is the first item of the next page.
     retry_from: Option<ItemId>,
-    policy: Policy,
+    policy: RetryAndDsnPolicy,
     rng: SmallRng,
     next_ticket: Arc<std::sync::atomic::AtomicU64>,
     scheduler: Scheduler,
     in_flight: HashSet<Ulid>,
-    waiters: BTreeMap<Ticket, Waiter>,
-    sessions: BTreeMap<LeaseSessionId, Liveness>,
+    waiters: BTreeMap<ProposalId, PendingProposalWork>,
+    sessions: BTreeMap<LeaseSessionId, SessionLiveness>,
     keepalives: BTreeMap<LeaseSessionId, u64>,
-    extends: Vec<queue::GrantBatch>,
-    settles: Vec<(queue::SettleItem, RequestId)>,
+    extends: Vec<queue::LeaseGrantBatch>,
+    settles: Vec<(queue::ItemDeliveryReport, RequestId)>,
     settle_data: Vec<Bytes>,
     probed_at: HashMap<ItemId, Instant>,
     timers_in_progress: HashSet<ItemId>,
-    /// Whether more timers were due than can be processed at once.
+    /// Whether the last scan found more due timers (delay notifications and expiries) than can be
+    /// processed at once.
     has_more_due_timers: bool,
-    /// Where the next timer scan resumes. `None` starts at the beginning.
+    /// The key at which the next scan of the timer table (delay notifications and expiries)
+    /// resumes. `None` starts at the beginning.
     timers_from: Option<queue::TimerKey>,
     availability: DeliveryAvailability,
     /// Leased items for which an admin or the delivery node requested an immediate retry. If the
     /// current attempt reaches no host, another follows at once.
     retry_requested: HashSet<ItemId>,
-    /// Leases being revoked because their bodies are unreadable. They are not sent again meanwhile.
+    /// Leases being revoked because the message body is unreadable. Their items are not resent to
+    /// the delivery node meanwhile.
     revoking_leases: HashSet<(ItemId, queue::LeaseToken)>,
     /// Lease revocations whose log proposal failed and must be retried.
-    failed_revocations: Vec<queue::SettleItem>,
+    failed_revocations: Vec<queue::ItemDeliveryReport>,
     next_timer_scan: Instant,
     batch_started_at: Option<Instant>,
     /// Deadline for proposing the batched delivery results.
     settles_due: Option<Instant>,
     overdue_scan_cursor: Option<(LeaseSessionId, ItemId)>,
-    grants: CreditLedger,
-    chunks: ChunkQueue,
-    digest_pass: DigestPass,
-    depth: DepthGauges,
+    grants: LeaseCreditLedger,
+    chunks: BodyChunkQueue,
+    digest_pass: ConsistencyCheckProgress,
+    depth: QueueDepthGauges,
 }
 
 /// The parameters for creating a leader.
@@ -263,11 +269,11 @@ pub struct LeaderConfig {
     /// The Raft term.
     pub term: u64,
     /// The retry and DSN policy.
-    pub policy: Policy,
+    pub policy: RetryAndDsnPolicy,
     /// Index of the last applied entry.
     pub applied: u64,
     /// Whether the policy is still unknown. If so, the leader decides nothing before
-    /// [`Leader::policy_ready`].
+    /// [`Leader::stop_waiting_for_policy`].
     pub awaits_policy: bool,
     /// Random seed for jitter and DSN IDs.
     pub seed: u64,
@@ -275,11 +281,11 @@ pub struct LeaderConfig {
     pub tickets: Arc<std::sync::atomic::AtomicU64>,
 }
 
-/// Lifecycle, proposals and the effects of applied entries.
+/// The leader's lifecycle, its Raft log proposals, and its handling of applied log entries.
 impl Leader {
     /// Creates a newly elected leader. `own_ms` and `others` are the wall clocks of this node and
     /// of the other voters.
-    pub fn elected(config: LeaderConfig, own_ms: u64, others: &[u64], now: Instant) -> Leader {
+    pub fn new_elected(config: LeaderConfig, own_ms: u64, others: &[u64], now: Instant) -> Leader {
         let shard = config.group.saturating_sub(1);
         Leader {
             group: config.group,
@@ -315,10 +321,10 @@ impl Leader {
             batch_started_at: None,
             settles_due: None,
             overdue_scan_cursor: None,
-            grants: CreditLedger::default(),
-            chunks: ChunkQueue::default(),
-            digest_pass: DigestPass::new(now),
-            depth: DepthGauges::new(config.group),
+            grants: LeaseCreditLedger::default(),
+            chunks: BodyChunkQueue::default(),
+            digest_pass: ConsistencyCheckProgress::new(now),
+            depth: QueueDepthGauges::new(config.group),
         }
     }
 
@@ -328,58 +334,62 @@ impl Leader {
     }
 
     /// Replaces the retry policy.
-    pub fn set_retry(&mut self, retry: queue::retry::RetryPolicy) {
+    pub fn set_retry_policy(&mut self, retry: queue::retry::RetryPolicy) {
         self.policy.retry = retry;
     }
 
     /// Replaces the DSN settings.
-    pub fn set_report_settings(&mut self, reports: Arc<ReportSettings>) {
+    pub fn set_dsn_settings(&mut self, reports: Arc<DsnSettings>) {
         self.policy.reports = reports;
     }
 
-    /// Whether a caller has seen an entry at `index` that this leader has not applied. If so, this
-    /// leader was deposed without knowing, and its rows may be stale.
-    pub fn is_behind(&self, index: u64) -> bool {
+    /// Whether a client has seen a log entry at `index` that this leader has not applied. If so,
+    /// this leader was deposed without knowing, and its state may be stale.
+    pub fn has_not_applied_index(&self, index: u64) -> bool {
         index > self.applied && !planted(Bug::TrustsOldRows)
     }
 
     /// Returns the current cluster time.
-    pub fn time(&mut self, now: Instant) -> Timestamp {
+    pub fn cluster_time(&mut self, now: Instant) -> Timestamp {
         self.clock.now(now)
     }
 
     /// Stops waiting for the retry and DSN policy, because it is known or will not arrive.
     /// `applied` is the Raft term of the last applied entry.
-    pub fn policy_ready(&mut self, applied: u64, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    pub fn stop_waiting_for_policy(
+        &mut self,
+        applied: u64,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
         self.awaits_policy = false;
         if applied == self.term && !self.ready {
-            self.begin(cx);
+            self.start_serving(cx);
         }
     }
 
     /// Starts serving requests. Called once the first entry of this term is applied, so the shard's
     /// state is up to date.
-    pub fn begin(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    pub fn start_serving(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         self.ready = true;
-        self.resume_clock(cx);
-        let time = self.time(cx.now);
-        self.scheduler = Scheduler::start(cx.rows, queue::scheduler::CacheLimits::default());
-        self.scheduler.load(cx.rows, time);
-        for (id, _) in cx.rows.sessions().range(None, SESSIONS_MAX) {
-            self.track_session(id, cx.now);
+        self.resume_cluster_time(cx);
+        let time = self.cluster_time(cx.now);
+        self.scheduler = Scheduler::start(cx.rows, queue::scheduler::ItemCacheLimits::default());
+        self.scheduler.load_waiting_items(cx.rows, time);
+        for (id, _) in cx.rows.sessions().range(None, LEASE_SESSIONS_SCANNED_MAX) {
+            self.track_lease_session(id, cx.now);
         }
-        cx.streams.leader_changed(self.shard, cx.out);
+        cx.streams.on_leader_change(self.shard, cx.out);
     }
 
-    fn track_session(&mut self, session: LeaseSessionId, now: Instant) {
-        let liveness = Liveness {
+    fn track_lease_session(&mut self, session: LeaseSessionId, now: Instant) {
+        let liveness = SessionLiveness {
             last_keepalive: now,
             ending: false,
         };
         self.sessions.insert(session, liveness);
     }
 
-    fn ticket(&self) -> Ticket {
+    fn next_proposal_id(&self) -> ProposalId {
         self.next_ticket
             .fetch_add(1, std::sync::atomic::Ordering::Relaxed)
     }
@@ -390,14 +400,14 @@ impl Leader {
         &mut self,
         command: Command,
         data: Bytes,
-        waiter: Waiter,
+        waiter: PendingProposalWork,
         cx: &mut LeaderContext<'_, R>,
     ) {
         let urgent = !matches!(command, Command::Append(_) | Command::BodyChunk { .. });
-        let ticket = self.ticket();
+        let ticket = self.next_proposal_id();
         let previous = self.waiters.insert(ticket, waiter);
         debug_assert!(previous.is_none(), "ticket {ticket} was issued twice");
-        let time = self.time(cx.now);
+        let time = self.cluster_time(cx.now);
         let context = encode_with_offset(&LogEntry { time, command }, self.clock_offset().0);
         cx.out.proposals.push(Proposal {
             ticket,
@@ -411,7 +421,7 @@ impl Leader {
     /// Fails a proposal that was not assigned a known log index.
     pub fn fail_proposal(
         &mut self,
-        ticket: Ticket,
+        ticket: ProposalId,
         failure: ProposalFailure,
         leader_address: &str,
         out: &mut LeaderOutput,
@@ -433,20 +443,20 @@ impl Leader {
             self.fail_waiter(waiter, ProposalFailure::Unknown, leader_address, out);
         }
         for (stream, bytes) in self.grants.drain_unspent() {
-            streams.refund(stream, bytes);
+            streams.refund_credit(stream, bytes);
         }
         let settles = std::mem::take(&mut self.settles).into_iter();
         out.answers.extend(settles.map(|(_, request)| {
             let not_leader = proto::v1::SettleOutcome::NotLeader;
             (
                 request,
-                Answer::Settle(not_leader, leader_address.to_owned()),
+                LeaderResponse::Settle(not_leader, leader_address.to_owned()),
             )
         }));
-        let chunks = self.chunks.drain().into_iter();
+        let chunks = self.chunks.drain_unproposed().into_iter();
         out.answers.extend(chunks.map(|chunk| {
             let not_leader = proto::v1::AppendOutcome::NotLeader;
-            let answer = Answer::Append(not_leader, leader_address.to_owned());
+            let answer = LeaderResponse::Append(not_leader, leader_address.to_owned());
             (chunk.request, answer)
         }));
     }
@@ -456,23 +466,23 @@ impl Leader {
         self.batch_started_at.get_or_insert(now);
     }
 
-    /// Returns when [`Leader::run`] must next be called if no event arrives.
-    pub fn next_wake(&mut self, streams: &LeaseStreams, now: Instant) -> Instant {
+    /// Returns when [`Leader::run_pending_work`] must next be called if no event arrives.
+    pub fn next_wakeup_time(&mut self, streams: &LeaseStreams, now: Instant) -> Instant {
         if !self.ready {
             return now + READY_POLL_INTERVAL;
         }
         let scan = self.next_timer_scan;
         let mut wake = self.settles_due.map_or(scan, |due| due.min(scan));
         if let Some(since) = self.batch_started_at {
-            wake = wake.min(since + BATCH_WINDOW);
+            wake = wake.min(since + PROPOSAL_BATCH_WINDOW);
         }
         let due = if streams.has_credit() {
-            self.scheduler.next_wake()
+            self.scheduler.next_wakeup_time()
         } else {
-            self.scheduler.next_survey()
+            self.scheduler.next_skipped_range_read_time()
         };
         if let Some(due) = due {
-            let left = Duration::from_millis(due.0.saturating_sub(self.time(now).0));
+            let left = Duration::from_millis(due.0.saturating_sub(self.cluster_time(now).0));
             // A due time can be arbitrarily far away, so cap the sleep.
             wake = wake.min(now + left.min(TIMER_SCAN_INTERVAL));
         }
@@ -481,8 +491,12 @@ impl Leader {
 
     /// Does pending work: lease grants, keepalives, delivery results, body chunks, session expiry,
     /// delay notifications and item expiry. Call after each burst of events and at
-    /// [`Leader::next_wake`].
-    pub fn run(&mut self, environment: Environment, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    /// [`Leader::next_wakeup_time`].
+    pub fn run_pending_work(
+        &mut self,
+        environment: LeaderEnvironment,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
         if !self.ready {
             return;
         }
@@ -492,40 +506,40 @@ impl Leader {
             "settles have a deadline exactly while some are batched"
         );
         self.clock.record_suspend_time(environment.slept_ms);
-        let refunds = self.grants.refunds().into_iter();
+        let refunds = self.grants.take_refunds().into_iter();
         for (stream, bytes) in refunds.filter(|_| !planted(Bug::CreditForgotten)) {
-            cx.streams.refund(stream, bytes);
+            cx.streams.refund_credit(stream, bytes);
         }
-        let time = self.time(cx.now);
-        self.scheduler.advance(time);
-        if self.scheduler.wants_load() {
-            self.scheduler.load(cx.rows, time);
+        let time = self.cluster_time(cx.now);
+        self.scheduler.advance_clock(time);
+        if self.scheduler.has_items_to_load() {
+            self.scheduler.load_waiting_items(cx.rows, time);
         }
-        self.run_settles(cx);
-        self.run_chunks(cx);
-        self.run_lease_batch(cx);
-        if self.wants_timers() {
-            self.run_timers(cx);
+        self.propose_results_if_due(cx);
+        self.propose_waiting_chunks(cx);
+        self.propose_lease_batch(cx);
+        if self.can_start_more_timers() {
+            self.process_due_timers(cx);
         }
         if cx.now >= self.next_timer_scan {
             self.next_timer_scan = cx.now + TIMER_SCAN_INTERVAL;
             self.store_clock_offset(cx);
-            self.retry_after_gap(cx);
-            self.depth.update(&cx.rows.shard());
+            self.retry_items_after_outage(cx);
+            self.depth.update(&cx.rows.shard_state());
             self.expire_sessions(cx);
             for settle in std::mem::take(&mut self.failed_revocations) {
-                self.propose_revocation(settle, cx);
+                self.propose_lease_revocation(settle, cx);
             }
-            if !cx.streams.sessions_of(self.shard).is_empty() {
-                let time = self.time(cx.now);
-                self.availability.record_available(time);
+            if !cx.streams.sessions_for_shard(self.shard).is_empty() {
+                let time = self.cluster_time(cx.now);
+                self.availability.record_node_connected(time);
             }
-            self.run_timers(cx);
+            self.process_due_timers(cx);
             self.expire_uploads(cx);
             self.expire_records(cx);
             self.probe_overdue_leases(cx);
-            self.raise_version(environment.voters_supported_version, cx);
-            self.compare_replicas(cx);
+            self.propose_version_upgrade(environment.voters_supported_version, cx);
+            self.propose_consistency_digest(cx);
         }
     }
 
@@ -535,14 +549,14 @@ impl Leader {
     pub fn applied(
         &mut self,
         (index, term): (u64, u64),
-        ticket: Option<Ticket>,
+        ticket: Option<ProposalId>,
         effects: &[Effect],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         self.applied = index;
         let own = term == self.term || planted(Bug::DecidesEarly);
         if own && !self.ready && !self.awaits_policy {
-            self.begin(cx);
+            self.start_serving(cx);
         }
         crate::planted::follow(effects);
         for effect in effects {
@@ -554,7 +568,7 @@ impl Leader {
     }
 
     fn on_effect(&mut self, effect: &Effect, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        self.scheduler.observe(effect);
+        self.scheduler.apply_effect(effect);
         match effect {
             Effect::Created { message }
             | Effect::AlreadyQueued { message }
@@ -573,15 +587,30 @@ impl Leader {
                 ..
             } if self.ready => {
                 self.grants.mark_spent(*item);
-                let others = planted(Bug::HandedToAll).then(|| cx.streams.sessions_of(self.shard));
+                let others =
+                    planted(Bug::HandedToAll).then(|| cx.streams.sessions_for_shard(self.shard));
                 for session in others.into_iter().flatten() {
-                    self.hand_out(*item, session, (*token, *deadline), FIRST_HANDOUT, cx);
+                    self.send_leased_item(
+                        *item,
+                        session,
+                        (*token, *deadline),
+                        FIRST_SEND_REASON_AND_RETRY_FLAG,
+                        cx,
+                    );
                 }
-                self.hand_out(*item, *session, (*token, *deadline), FIRST_HANDOUT, cx);
+                self.send_leased_item(
+                    *item,
+                    *session,
+                    (*token, *deadline),
+                    FIRST_SEND_REASON_AND_RETRY_FLAG,
+                    cx,
+                );
             }
             Effect::GrantSkipped { item, .. } => self.grants.refund_item(*item),
-            Effect::ReportDue { message, due } if self.ready && *due <= self.time(cx.now) => {
-                self.start_dsn(*message, false, cx);
+            Effect::ReportDue { message, due }
+                if self.ready && *due <= self.cluster_time(cx.now) =>
+            {
+                self.start_composing_dsn(*message, false, cx);
             }
             Effect::LeaseEnded { item, .. } => {
                 self.probed_at.remove(item);
@@ -589,9 +618,9 @@ impl Leader {
             }
             Effect::Revoke { item, session } => {
                 let streams = &mut *cx.streams;
-                streams.revoke(self.shard, *session, *item, cx.out);
+                streams.send_lease_revocation(self.shard, *session, *item, cx.out);
             }
-            Effect::SessionOpened { session, .. } => self.track_session(*session, cx.now),
+            Effect::SessionOpened { session, .. } => self.track_lease_session(*session, cx.now),
             Effect::KeptAlive { session } => {
                 if let Some(liveness) = self.sessions.get_mut(session) {
                     liveness.last_keepalive = cx.now;
@@ -600,7 +629,7 @@ impl Leader {
             Effect::SessionEnded { session, reason } => {
                 self.sessions.remove(session);
                 let streams = &mut *cx.streams;
-                streams.session_ended(self.shard, *session, reason, cx.out);
+                streams.notify_session_ended(self.shard, *session, reason, cx.out);
             }
             Effect::Finished { message } => cx.bodies.remove(message),
             Effect::PossibleDuplicate { item, cause: why } => {
@@ -616,85 +645,88 @@ impl Leader {
 impl Leader {
     /// Handles a message, chunk or abandon request. `full` means a majority of the group's disks is
     /// full.
-    pub fn append(
+    pub fn handle_append_request(
         &mut self,
-        kind: AppendKind,
+        kind: AppendOperation,
         request: RequestId,
         full: bool,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         if !self.ready {
-            return cx.out.answer_append(request, AppendOutcome::Busy);
+            return cx.out.respond_to_append(request, AppendOutcome::Busy);
         }
         match kind {
-            AppendKind::Message { facts, body } => {
+            AppendOperation::Message { facts, body } => {
                 if let Some(known) = self.duplicate_outcome(facts.message, facts.digest, cx.rows) {
-                    return cx.out.answer_append(request, known);
+                    return cx.out.respond_to_append(request, known);
                 }
-                // The edge learned of the new version before this shard activated it. The edge will
-                // retry.
-                if facts.min_version() > cx.rows.shard().active_version()
+                // The message needs a state machine version that this shard has not activated yet,
+                // although the edge node already knows of it. The edge node will retry.
+                if facts.min_version() > cx.rows.shard_state().active_version()
                     && !planted(Bug::AppendsEarly)
                 {
-                    return cx.out.answer_append(request, AppendOutcome::Busy);
+                    return cx.out.respond_to_append(request, AppendOutcome::Busy);
                 }
                 if full {
-                    return cx.out.answer_append(request, AppendOutcome::Full);
+                    return cx.out.respond_to_append(request, AppendOutcome::Full);
                 }
-                if facts.chunks == 0 && self.is_stale(facts.message, cx.now) {
-                    return cx.out.answer_append(request, AppendOutcome::Stale);
+                if facts.chunks == 0 && self.is_message_id_stale(facts.message, cx.now) {
+                    return cx.out.respond_to_append(request, AppendOutcome::Stale);
                 }
                 self.append_message(*facts, body, request, cx);
             }
-            AppendKind::Chunk { message, seq, data } => {
+            AppendOperation::Chunk { message, seq, data } => {
                 let rows = &mut *cx.rows;
                 let known_upload = rows.uploads().get(&message).is_some();
-                if rows.finished().get(&message).is_some()
+                if rows.dedupe_records().get(&message).is_some()
                     || rows.messages().get(&message).is_some()
                 {
                     // The message exists, so this is a retry of a stored chunk.
-                    return cx.out.answer_append(request, AppendOutcome::ChunkStored);
+                    return cx
+                        .out
+                        .respond_to_append(request, AppendOutcome::ChunkStored);
                 }
                 if full {
-                    return cx.out.answer_append(request, AppendOutcome::Full);
+                    return cx.out.respond_to_append(request, AppendOutcome::Full);
                 }
-                if !known_upload && (seq > 0 || self.is_stale(message, cx.now)) {
+                if !known_upload && (seq > 0 || self.is_message_id_stale(message, cx.now)) {
                     let gone = if seq > 0 {
                         AppendOutcome::UploadGone
                     } else {
                         AppendOutcome::Stale
                     };
-                    return cx.out.answer_append(request, gone);
+                    return cx.out.respond_to_append(request, gone);
                 }
-                if cx.rows.shard().upload_bytes + data.len() as u64 > UPLOAD_BYTES_MAX {
-                    return cx.out.answer_append(request, AppendOutcome::UploadGone);
+                if cx.rows.shard_state().upload_bytes + data.len() as u64 > UPLOAD_BYTES_MAX {
+                    return cx.out.respond_to_append(request, AppendOutcome::UploadGone);
                 }
-                let chunk = Chunk {
+                let chunk = BodyChunk {
                     message,
                     seq,
                     data,
                     request,
                 };
                 self.chunks.push(chunk);
-                self.run_chunks(cx);
+                self.propose_waiting_chunks(cx);
             }
-            AppendKind::Abandon(message) => self.abandon(message, request, cx),
+            AppendOperation::Abandon(message) => self.abandon_upload(message, request, cx),
         }
     }
 
     /// Discards an upload whose client disconnected. Otherwise it would count against
     /// [`UPLOAD_BYTES_MAX`] for [`UPLOAD_IDLE_MS`], and a few aborting clients could block all
     /// large mail.
-    fn abandon(
+    fn abandon_upload(
         &mut self,
         message: Ulid,
         request: RequestId,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         if cx.rows.uploads().get(&message).is_none() || self.in_flight.contains(&message) {
-            return cx.out.answer_append(request, AppendOutcome::UploadGone);
+            return cx.out.respond_to_append(request, AppendOutcome::UploadGone);
         }
-        // In every state machine version, an Append that does not match its chunks discards them.
+        // Discard the upload by proposing an Append that does not match its chunks, which has that
+        // effect in every state machine version.
         let facts = MessageEnvelope {
             message,
             tenant: "".into(),
@@ -711,21 +743,22 @@ impl Leader {
             chunks: u32::MAX,
             origin: Default::default(),
             trace_context: "".into(),
-            arrived: self.time(cx.now),
+            arrived: self.cluster_time(cx.now),
             dsn: None,
         };
-        let append = Append {
+        let append = AppendCommand {
             expires: facts.arrived,
             delay_notice_at: None,
             express_grants: Vec::new(),
             facts,
         };
         let command = Command::Append(Box::new(append));
-        let waiter = Waiter::Append(request, message, CreditReservation::default());
+        let waiter = PendingProposalWork::Append(request, message, CreditReservation::default());
         self.propose(command, Bytes::new(), waiter, cx);
     }
 
-    /// Returns the outcome for an ID that is already queued, finished or in flight.
+    /// Returns the append outcome for a message ID that is already queued, finished or being
+    /// appended, or `None` if the ID is new.
     fn duplicate_outcome(
         &self,
         message: Ulid,
@@ -737,7 +770,7 @@ impl Leader {
         }
         let before = match rows.messages().get(&message) {
             Some(row) => Some(row.digest),
-            None => rows.finished().get(&message).map(|row| row.digest),
+            None => rows.dedupe_records().get(&message).map(|row| row.digest),
         }?;
         Some(if before == digest {
             AppendOutcome::AlreadyQueued
@@ -746,9 +779,9 @@ impl Leader {
         })
     }
 
-    fn is_stale(&mut self, message: Ulid, now: Instant) -> bool {
+    fn is_message_id_stale(&mut self, message: Ulid, now: Instant) -> bool {
         let now_ms = if planted(Bug::StaleByClusterTime) {
-            self.time(now).0
+            self.cluster_time(now).0
         } else {
             self.wall_ms(now)
         };
@@ -770,15 +803,15 @@ impl Leader {
                 .get(&message)
                 .is_none_or(|u| u.chunks.len() != facts.chunks as usize)
         {
-            return cx.out.answer_append(request, AppendOutcome::UploadGone);
+            return cx.out.respond_to_append(request, AppendOutcome::UploadGone);
         }
-        self.flush_settles(cx);
-        let time = self.time(cx.now);
+        self.flush_delivery_results(cx);
+        let time = self.cluster_time(cx.now);
         let mut reserved = CreditReservation::default();
         let fast = facts.chunks == 0;
-        let grant_to = self.express_grants(&facts, cx.streams, time, &mut reserved);
-        let append = Append {
-            expires: self.policy.retry.expires(time),
+        let grant_to = self.choose_immediate_leases(&facts, cx.streams, time, &mut reserved);
+        let append = AppendCommand {
+            expires: self.policy.retry.expiry_time(time),
             delay_notice_at: self.policy.retry.delay_notice_at(time),
             express_grants: grant_to,
             facts,
@@ -791,14 +824,16 @@ impl Leader {
         }
         let command = Command::Append(Box::new(append));
         if !fast {
-            let waiter = Waiter::Append(request, message, reserved);
+            let waiter = PendingProposalWork::Append(request, message, reserved);
             return self.propose(command, body, waiter, cx);
         }
         // A single-entry Append can only end as Created or AlreadyQueued, both a 250. It is
         // therefore answered at commit, without waiting for this node's fsync or apply.
-        let ticket = self.ticket();
-        self.waiters
-            .insert(ticket, Waiter::AnsweredAtCommit(message, reserved));
+        let ticket = self.next_proposal_id();
+        self.waiters.insert(
+            ticket,
+            PendingProposalWork::AnsweredAtCommit(message, reserved),
+        );
         let context = encode_with_offset(&LogEntry { time, command }, self.clock_offset().0);
         cx.out.proposals.push(Proposal {
             ticket,
@@ -808,31 +843,37 @@ impl Leader {
             urgent: false,
         });
         if planted(Bug::AnsweredEarly) {
-            cx.out.answer_append(request, AppendOutcome::Created)
+            cx.out.respond_to_append(request, AppendOutcome::Created)
         } else {
             cx.out.at_commit.push((ticket, request))
         }
     }
 
-    /// Proposes waiting chunks, up to the in-flight limit.
-    fn run_chunks<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
+    /// Proposes waiting body chunks to the Raft log, up to the limit on chunks in flight.
+    fn propose_waiting_chunks<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         while let Some(chunk) = self.chunks.next() {
             let command = Command::BodyChunk {
                 message: chunk.message,
                 seq: chunk.seq,
                 size: chunk.data.len() as u32,
             };
-            self.propose(command, chunk.data, Waiter::Chunk(chunk.request), cx);
+            self.propose(
+                command,
+                chunk.data,
+                PendingProposalWork::Chunk(chunk.request),
+                cx,
+            );
         }
     }
 
     /// Proposes the expiry of idle uploads.
     fn expire_uploads(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        if cx.rows.shard().upload_bytes == 0 {
+        if cx.rows.shard_state().upload_bytes == 0 {
             return;
         }
-        let time = self.time(cx.now);
-        let idle = |u: &queue::Upload| time.0.saturating_sub(u.last_chunk_at.0) > UPLOAD_IDLE_MS;
+        let time = self.cluster_time(cx.now);
+        let idle =
+            |u: &queue::ChunkedUpload| time.0.saturating_sub(u.last_chunk_at.0) > UPLOAD_IDLE_MS;
         let uploads = cx.rows.uploads().range(None, UPLOADS_PER_SCAN_MAX);
         let messages: Vec<Ulid> = uploads
             .into_iter()
@@ -841,7 +882,7 @@ impl Leader {
             .collect();
         if !messages.is_empty() {
             let command = Command::ExpireUpload { messages };
-            self.propose(command, Bytes::new(), Waiter::Internal, cx);
+            self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
         }
     }
 }
@@ -853,12 +894,12 @@ impl Leader {
 impl Leader {
     /// Picks queue items to lease to sessions that have flow-control credit, and proposes the
     /// grants together with the batched keepalives and lease extensions.
-    fn run_lease_batch(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn propose_lease_batch(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let mut reserved = CreditReservation::default();
-        let grants = self.pick_grants(&mut reserved, cx);
+        let grants = self.pick_items_to_lease(&mut reserved, cx);
         let due = self
             .batch_started_at
-            .is_some_and(|since| cx.now >= since + super::BATCH_WINDOW);
+            .is_some_and(|since| cx.now >= since + super::PROPOSAL_BATCH_WINDOW);
         if grants.is_empty() && !due {
             return self.grants.refund_unspent(reserved);
         }
@@ -873,77 +914,89 @@ impl Leader {
             return self.grants.refund_unspent(reserved);
         }
         let early = planted(Bug::HandOutEarly).then(|| window.grants.clone());
-        let waiter = Waiter::LeaseBatch(keepalives, reserved);
+        let waiter = PendingProposalWork::LeaseBatch(keepalives, reserved);
         self.propose(Command::LeaseBatch(window), Bytes::new(), waiter, cx);
         for batch in early.into_iter().flatten() {
             let token = crate::planted::guess(self.waiters.len());
             for (item, deadline) in batch.items {
-                self.hand_out(item, batch.session, (token, deadline), FIRST_HANDOUT, cx);
+                self.send_leased_item(
+                    item,
+                    batch.session,
+                    (token, deadline),
+                    FIRST_SEND_REASON_AND_RETRY_FLAG,
+                    cx,
+                );
             }
         }
     }
 
-    fn pick_grants(
+    fn pick_items_to_lease(
         &mut self,
         reserved: &mut CreditReservation,
         cx: &mut LeaderContext<'_, impl ShardRows>,
-    ) -> Vec<GrantBatch> {
-        let time = self.due_until(cx.now);
+    ) -> Vec<LeaseGrantBatch> {
+        let time = self.due_cutoff_time(cx.now);
         let mut grants = Vec::new();
-        for session in cx.streams.sessions_of(self.shard) {
-            let Some(stream) = cx.streams.for_session(self.shard, session) else {
+        for session in cx.streams.sessions_for_shard(self.shard) {
+            let Some(stream) = cx.streams.stream_for_session(self.shard, session) else {
                 continue;
             };
-            if stream.credit_items == 0 || stream.credit_bytes <= 0 || self.is_ending(session) {
+            if stream.credit_items == 0
+                || stream.credit_bytes <= 0
+                || self.is_session_ending(session)
+            {
                 continue;
             }
-            let credit = Credit {
+            let credit = DeliveryCapacity {
                 items: (stream.credit_items as usize).min(GRANTS_PER_ENTRY_MAX),
                 bytes: u64::try_from(stream.credit_bytes).unwrap_or(0),
             };
             let rows = &mut *cx.rows;
-            let picked = self.scheduler.pick(time, session, credit, |item| {
-                rows.messages()
-                    .get(&item.message)
-                    .map_or(0, |m| m.size.min(HANDOUT_BODY_MAX))
-            });
+            let picked = self
+                .scheduler
+                .pick_items_to_lease(time, session, credit, |item| {
+                    rows.messages()
+                        .get(&item.message)
+                        .map_or(0, |m| m.size.min(INLINE_BODY_BYTES_MAX))
+                });
             let mut items = Vec::with_capacity(picked.len());
             for item in picked {
                 let size = rows.messages().get(&item.message).map_or(0, |m| m.size);
                 stream.credit_items = stream.credit_items.saturating_sub(1);
-                let bytes = size.min(HANDOUT_BODY_MAX);
+                let bytes = size.min(INLINE_BODY_BYTES_MAX);
                 stream.credit_bytes -= bytes as i64;
                 self.grants.reserve(reserved, item, stream.id, bytes);
                 items.push((item, lease_deadline(time, size)));
             }
             if !items.is_empty() {
-                grants.push(GrantBatch { session, items });
+                grants.push(LeaseGrantBatch { session, items });
             }
         }
         grants
     }
 
-    /// Returns the time up to which items count as due or expired.
-    fn due_until(&mut self, now: Instant) -> Timestamp {
+    /// Returns the cluster time up to which queue items count as due or expired. This is the
+    /// current time, unless a simulator bug is injected.
+    fn due_cutoff_time(&mut self, now: Instant) -> Timestamp {
         let early_ms = u64::from(planted(Bug::Hasty)) * 3_000;
-        self.time(now).plus(early_ms)
+        self.cluster_time(now).plus_ms(early_ms)
     }
 
-    fn is_ending(&self, session: LeaseSessionId) -> bool {
+    fn is_session_ending(&self, session: LeaseSessionId) -> bool {
         self.sessions.get(&session).is_none_or(|l| l.ending)
     }
 
     /// Chooses which of a new message's items to lease immediately, in the same log entry as the
     /// append. Only items with no backlog for their destination, class and tenant qualify.
-    fn express_grants(
+    fn choose_immediate_leases(
         &mut self,
         facts: &MessageEnvelope,
         streams: &mut LeaseStreams,
         time: Timestamp,
         reserved: &mut CreditReservation,
-    ) -> Vec<queue::ExpressGrant> {
+    ) -> Vec<queue::AppendTimeLeaseGrant> {
         let mut grants = Vec::new();
-        let sessions = streams.sessions_of(self.shard);
+        let sessions = streams.sessions_for_shard(self.shard);
         if sessions.is_empty() {
             return grants;
         }
@@ -964,14 +1017,14 @@ impl Leader {
             };
             for n in 0..sessions.len() {
                 let session = sessions[(first + n) % sessions.len()];
-                if self.is_ending(session) {
+                if self.is_session_ending(session) {
                     continue;
                 }
-                let Some(stream) = streams.for_session(self.shard, session) else {
+                let Some(stream) = streams.stream_for_session(self.shard, session) else {
                     continue;
                 };
                 let room = stream.credit_items > 0 && stream.credit_bytes > 0;
-                let left = Credit {
+                let left = DeliveryCapacity {
                     items: stream.credit_items as usize,
                     bytes: u64::try_from(stream.credit_bytes).unwrap_or(0),
                 };
@@ -984,13 +1037,13 @@ impl Leader {
                         message: facts.message,
                         number: number as u32,
                     };
-                    let bytes = facts.size.min(HANDOUT_BODY_MAX);
+                    let bytes = facts.size.min(INLINE_BODY_BYTES_MAX);
                     self.scheduler.reserve(session, id, lane, bytes);
                     stream.credit_items -= 1;
                     stream.credit_bytes -= bytes as i64;
                     self.grants.reserve(reserved, id, stream.id, bytes);
                     let deadline = lease_deadline(time, facts.size);
-                    grants.push(queue::ExpressGrant {
+                    grants.push(queue::AppendTimeLeaseGrant {
                         number: number as u32,
                         session,
                         deadline,
@@ -1005,16 +1058,16 @@ impl Leader {
     /// Sends a leased item, with envelope and body, to the delivery node that holds the lease.
     /// `grant` is the lease token and deadline. `is_retry` is true for a retry after a failed body
     /// read.
-    fn hand_out(
+    fn send_leased_item(
         &mut self,
         item: ItemId,
         session: LeaseSessionId,
         grant: (LeaseToken, Timestamp),
-        (occasion, is_retry): (HandoutReason, bool),
+        (occasion, is_retry): (ItemSendReason, bool),
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let wall_ms = self.wall_ms(cx.now);
-        let Some((stream, attachment)) = self.attachment(session, cx.streams) else {
+        let Some((stream, attachment)) = self.stream_and_attach_count(session, cx.streams) else {
             return;
         };
         let rows = &mut *cx.rows;
@@ -1024,8 +1077,8 @@ impl Leader {
         let Some(row) = rows.items().get(&item) else {
             return;
         };
-        let recipients = open_recipients(rows, item, &row);
-        let inline = message.size <= HANDOUT_BODY_MAX;
+        let recipients = unfinished_recipients(rows, item, &row);
+        let inline = message.size <= INLINE_BODY_BYTES_MAX;
         let body = cx.bodies.get(&item.message).filter(|_| inline);
         let read = body.is_none() && inline && message.size > 0;
         let head = message
@@ -1047,17 +1100,18 @@ impl Leader {
                 !row.principal(&message).is_empty(),
             )
         };
-        // Look up the backlog only if there is one, so that ordinary mail costs no lookup.
-        let counts = if self.scheduler.has_due(&row.destination) {
-            rows.destinations().get(&row.destination)
+        // Look up the number of items waiting for this destination only if some are due, so that
+        // ordinary mail costs no lookup.
+        let counts = if self.scheduler.has_due_item(&row.destination) {
+            rows.destination_counts().get(&row.destination)
         } else {
             None
         };
         let handout = v1::Handout {
-            item: Some(item_ref(item)),
+            item: Some(item_id_to_wire(item)),
             token: grant.0.0,
             session: session.0,
-            deadline_ms: self.clock_offset().to_wall(grant.1),
+            deadline_ms: self.clock_offset().to_wall_ms(grant.1),
             cluster_time_ms: wall_ms,
             attempts: row.attempts,
             unreached: row.unreached_attempts,
@@ -1088,19 +1142,19 @@ impl Leader {
             what: Some(What::Handout(handout)),
         });
         let outgoing = if read {
-            let pieces = body_pieces(rows, &message.body);
+            let pieces = body_log_locations(rows, &message.body);
             let term = self.term;
-            let id = HandoutId {
+            let id = ItemTransmissionId {
                 stream,
                 term,
                 attachment,
                 reason: occasion,
                 is_retry,
-                bytes: message.size.min(HANDOUT_BODY_MAX),
+                bytes: message.size.min(INLINE_BODY_BYTES_MAX),
             };
-            Outgoing::Read { event, pieces, id }
+            OutgoingLeaseMessage::Read { event, pieces, id }
         } else {
-            Outgoing::Event(event)
+            OutgoingLeaseMessage::Event(event)
         };
         cx.out.events.push((stream, outgoing));
     }
@@ -1116,7 +1170,7 @@ impl Leader {
     /// working on this one.
     pub fn handle_unreadable_body(
         &mut self,
-        failure: UnreadableBody,
+        failure: BodyReadFailure,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let deadline = self.pending_handout_deadline(&failure, cx);
@@ -1125,16 +1179,17 @@ impl Leader {
         {
             let grant = (failure.token, deadline);
             let occasion = (failure.id.reason, true);
-            return self.hand_out(failure.item, failure.session, grant, occasion, cx);
+            return self.send_leased_item(failure.item, failure.session, grant, occasion, cx);
         }
         // The delivery node never received the item, so refund its flow-control credit.
-        cx.streams.refund(failure.id.stream, failure.id.bytes);
+        cx.streams
+            .refund_credit(failure.id.stream, failure.id.bytes);
         if deadline.is_none() {
             return;
         }
         // An earlier send of this lease on the same stream may have reached the node after it
         // listed its items. Ask the node instead of revoking the lease.
-        let repeated = failure.id.reason == HandoutReason::Unlisted && failure.id.attachment > 1;
+        let repeated = failure.id.reason == ItemSendReason::Unlisted && failure.id.attachment > 1;
         if repeated && !planted(Bug::TakesBackBlindly) {
             return self.probe_lease(failure.item, failure.token, failure.session, cx);
         }
@@ -1142,7 +1197,7 @@ impl Leader {
             "the body cannot be read for its handout; the item is tried again later, and held after some times. \
              Look at this node's disk; moving the shard's leader to another node lets that one's copy be used");
         metrics::counter!("postroad_bodies_unreadable_total").increment(1);
-        let settle = SettleItem {
+        let settle = ItemDeliveryReport {
             item: failure.item,
             token: failure.token,
             session: failure.session,
@@ -1155,14 +1210,14 @@ impl Leader {
         if !planted(Bug::TakesBackBlindly) {
             self.revoking_leases.insert((failure.item, failure.token));
         }
-        self.propose_revocation(settle, cx);
+        self.propose_lease_revocation(settle, cx);
     }
 
     /// Returns the lease deadline of the item whose body read failed, or `None` if its delivery
     /// node no longer expects the item.
     fn pending_handout_deadline(
         &self,
-        failure: &UnreadableBody,
+        failure: &BodyReadFailure,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) -> Option<Timestamp> {
         let row = cx.rows.items().get(&failure.item)?;
@@ -1174,7 +1229,7 @@ impl Leader {
         else {
             return None;
         };
-        let attached = self.attachment(session, cx.streams);
+        let attached = self.stream_and_attach_count(session, cx.streams);
         let void = attached != Some((failure.id.stream, failure.id.attachment))
             || self.term != failure.id.term;
         let granted = (token, session) == (failure.token, failure.session) && self.ready;
@@ -1182,20 +1237,24 @@ impl Leader {
         counts.then_some(deadline)
     }
 
-    /// Returns a lease session's stream, and how many times this shard's sessions have attached to
-    /// it.
-    fn attachment(
+    /// Returns the stream that a lease session is attached to, and how many times sessions of this
+    /// shard have attached to that stream.
+    fn stream_and_attach_count(
         &self,
         session: LeaseSessionId,
         streams: &mut LeaseStreams,
-    ) -> Option<(StreamId, u64)> {
-        let stream = streams.for_session(self.shard, session)?;
+    ) -> Option<(LeaseStreamId, u64)> {
+        let stream = streams.stream_for_session(self.shard, session)?;
         Some((stream.id, *stream.attachments.get(&self.shard)?))
     }
 
-    fn propose_revocation<R>(&mut self, settle: SettleItem, cx: &mut LeaderContext<'_, R>) {
+    fn propose_lease_revocation<R>(
+        &mut self,
+        settle: ItemDeliveryReport,
+        cx: &mut LeaderContext<'_, R>,
+    ) {
         let command = Command::Settle(vec![settle.clone()]);
-        let waiter = Waiter::RevokeLease(Box::new(settle));
+        let waiter = PendingProposalWork::RevokeLease(Box::new(settle));
         self.propose(command, Bytes::new(), waiter, cx);
     }
 }
@@ -1203,20 +1262,21 @@ impl Leader {
 /// Opens, attaches, keeps alive and expires lease sessions, and checks the deadlines of their
 /// leases.
 impl Leader {
-    /// Handles a Lease stream request that [`LeaseStreams::route`] assigned to this shard.
-    pub fn lease_request(
+    /// Handles a Lease stream request that [`LeaseStreams::route_request`] assigned to this shard.
+    pub fn handle_lease_request(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         request: Request,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match request {
-            Request::Open(open) => self.open_session(id, &open, cx),
-            Request::Reattach(r) => self.reattach(id, &r, cx),
-            Request::Keepalive(k) => self.keepalive(id, &k, cx),
-            Request::Extend(e) => self.extend(&e, cx.now),
-            Request::Retry(r) => self.retry(id, &r, cx),
-            // These are handled per stream, not per shard.
+            Request::Open(open) => self.open_lease_session(id, &open, cx),
+            Request::Reattach(r) => self.reattach_session(id, &r, cx),
+            Request::Keepalive(k) => self.handle_keepalive(id, &k, cx),
+            Request::Extend(e) => self.queue_lease_extensions(&e, cx.now),
+            Request::Retry(r) => self.handle_retry_request(id, &r, cx),
+            // These requests apply to the whole stream, not to one shard, and were already handled
+            // when the request was routed.
             Request::Hello(_)
             | Request::Credit(_)
             | Request::Window(_)
@@ -1225,9 +1285,9 @@ impl Leader {
         }
     }
 
-    fn open_session(
+    fn open_lease_session(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         open: &v1::OpenSession,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
@@ -1236,18 +1296,20 @@ impl Leader {
         };
         if !self.ready {
             let not_leader = What::NotLeader(v1::NotLeader::default());
-            return cx.out.event(id, self.shard, not_leader);
+            return cx.out.push_lease_event(id, self.shard, not_leader);
         }
-        let in_force = cx.rows.shard().active_version();
-        let is_old = stream.supported_version < in_force && !planted(Bug::OldNodeServed);
-        if in_force >= queue::version::ALLOWED_BY_CONTROL && is_old {
-            tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.supported_version, in_force,
+        let active_version = cx.rows.shard_state().active_version();
+        let is_old = stream.supported_version < active_version && !planted(Bug::OldNodeServed);
+        if active_version >= queue::version::ALLOWED_BY_CONTROL && is_old {
+            tracing::warn!(node = %stream.node, shard = self.shard, knows = stream.supported_version, in_force = active_version,
                 "a delivery node gets no mail: its program does not know the stored format that is in force; upgrade it");
             let refused = v1::SessionNotOpened {
                 sequence: open.sequence,
                 leader_address: String::new(),
             };
-            return cx.out.event(id, self.shard, What::NotOpened(refused));
+            return cx
+                .out
+                .push_lease_event(id, self.shard, What::NotOpened(refused));
         }
         if open.holding.len() > LISTED_ITEMS_MAX {
             tracing::error!(node = %stream.node, shard = self.shard, items = open.holding.len(), HOLDING_MAX = LISTED_ITEMS_MAX,
@@ -1256,7 +1318,7 @@ impl Leader {
         let ids = |past_dot: bool| {
             let held = open.holding.iter().take(LISTED_ITEMS_MAX);
             held.filter(|h| h.past_dot == past_dot)
-                .filter_map(|h| item_id(h.item.as_ref()?))
+                .filter_map(|h| item_id_from_wire(h.item.as_ref()?))
                 .collect()
         };
         let retry = self.lost_attempt_retry_time(cx.now);
@@ -1271,19 +1333,24 @@ impl Leader {
         };
         // Propose pending delivery results before the node's previous session ends, or its
         // delivered items would become due again.
-        self.flush_settles(cx);
+        self.flush_delivery_results(cx);
         if let Some(message) = proto::ulid(&open.crashed_on) {
             self.hold_after_crash(message, &mut command, cx);
         }
         let command = Command::OpenSession(command);
-        self.propose(command, Bytes::new(), Waiter::Open(id, open.sequence), cx);
+        self.propose(
+            command,
+            Bytes::new(),
+            PendingProposalWork::Open(id, open.sequence),
+            cx,
+        );
     }
 
     /// Returns the retry time, with jitter, for items whose delivery attempt was lost for at least
     /// the second time.
     fn lost_attempt_retry_time(&mut self, now: Instant) -> Timestamp {
         let jitter = self.rng.random_range(0.0..=1.0);
-        let time = self.time(now);
+        let time = self.cluster_time(now);
         self.policy.retry.lost_attempt_retry_at(time, jitter)
     }
 
@@ -1291,7 +1358,7 @@ impl Leader {
     /// request from the node came first.
     fn on_session_opened<R>(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         sequence: u64,
         effects: &[Effect],
         cx: &mut LeaderContext<'_, R>,
@@ -1299,24 +1366,25 @@ impl Leader {
         for effect in effects {
             match effect {
                 Effect::SessionOpened { session, kept, .. } => {
-                    self.attach(id, *session, cx.streams, cx.now);
+                    self.attach_session_to_stream(id, *session, cx.streams, cx.now);
                     let kept = kept
                         .iter()
                         .map(|kept| v1::HeldItem {
-                            item: Some(item_ref(kept.item)),
+                            item: Some(item_id_to_wire(kept.item)),
                             token: kept.token.0,
                             past_dot: true,
                         })
                         .collect();
                     let opened = v1::SessionOpened {
                         session: session.0,
-                        ttl_ms: SESSION_TTL.as_millis() as u32,
+                        ttl_ms: LEASE_SESSION_TTL.as_millis() as u32,
                         kept,
                         sequence,
                         delivery_nodes: self.delivery_node_count(),
                     };
                     let opened = What::Opened(opened);
-                    cx.streams.send(self.shard, *session, opened, cx.out);
+                    cx.streams
+                        .send_to_session(self.shard, *session, opened, cx.out);
                 }
                 Effect::OpenRefused { node } => {
                     tracing::info!(%node, shard = self.shard, sequence,
@@ -1325,47 +1393,51 @@ impl Leader {
                         sequence,
                         leader_address: String::new(),
                     };
-                    cx.out.event(id, self.shard, What::NotOpened(refused));
+                    cx.out
+                        .push_lease_event(id, self.shard, What::NotOpened(refused));
                 }
                 _ => {}
             }
         }
     }
 
-    /// Attaches a lease session to a stream.
-    fn attach(
+    /// Attaches a lease session to a delivery node's stream, and passes the stream's mail classes
+    /// and per-destination limits to the scheduler.
+    fn attach_session_to_stream(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         session: LeaseSessionId,
         streams: &mut LeaseStreams,
         now: Instant,
     ) {
-        streams.attach(id, self.shard, session);
-        let time = self.time(now);
-        self.availability.record_available(time);
+        streams.attach_session(id, self.shard, session);
+        let time = self.cluster_time(now);
+        self.availability.record_node_connected(time);
         let Some(stream) = streams.get(id) else {
             return;
         };
         // Clear the session's per-tenant destination pauses. A request to resume may have been lost
         // on an earlier stream whose end has not been noticed yet.
-        self.scheduler.unpark_all(session);
-        self.scheduler.connect(session, stream.classes.clone());
+        self.scheduler.resume_all_lanes(session);
+        self.scheduler
+            .connect_session(session, stream.classes.clone());
         for (destination, items) in &stream.windows {
-            self.scheduler.set_window(session, destination, *items);
+            self.scheduler
+                .set_unsettled_item_limit(session, destination, *items);
         }
     }
 
     /// Handles the loss of a lease session's stream.
-    pub fn detached(&mut self, session: LeaseSessionId) {
-        self.scheduler.disconnect(session);
+    pub fn on_session_detached(&mut self, session: LeaseSessionId) {
+        self.scheduler.disconnect_session(session);
     }
 
     /// Reattaches a lease session on a new stream. Resends leased items that the node does not
     /// list, or lists under an old token, so that a grant committed just before a leader change is
     /// not stuck. Revokes listed items that the session no longer holds.
-    fn reattach(
+    fn reattach_session(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         request: &v1::Reattach,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
@@ -1374,27 +1446,29 @@ impl Leader {
             return;
         };
         let mut known = request.holding.iter().map(|held| held.token);
-        let behind = self.is_behind(session.0) || known.any(|token| self.is_behind(token));
+        let behind = self.has_not_applied_index(session.0)
+            || known.any(|token| self.has_not_applied_index(token));
         if !self.ready || behind {
             let not_leader = What::NotLeader(v1::NotLeader::default());
-            return cx.out.event(id, self.shard, not_leader);
+            return cx.out.push_lease_event(id, self.shard, not_leader);
         }
         let row = cx.rows.sessions().get(&session);
         if row.is_none_or(|row| row.incarnation != stream.incarnation) {
             let reason = "the queue does not know this lease session (any more)";
             return cx
                 .out
-                .event(id, self.shard, session_ended_event(session, reason));
+                .push_lease_event(id, self.shard, session_ended_event(session, reason));
         }
-        self.attach(id, session, cx.streams, cx.now);
+        self.attach_session_to_stream(id, session, cx.streams, cx.now);
         let listed: BTreeMap<ItemId, LeaseToken> = request
             .holding
             .iter()
-            .filter_map(|h| Some((item_id(h.item.as_ref()?)?, LeaseToken(h.token))))
+            .filter_map(|h| Some((item_id_from_wire(h.item.as_ref()?)?, LeaseToken(h.token))))
             .collect();
-        let granted = self.hand_out_unlisted(session, &listed, cx);
+        let granted = self.resend_unlisted_items(session, &listed, cx);
         for item in listed.keys().filter(|item| !granted.contains(item)) {
-            cx.streams.revoke(self.shard, session, *item, cx.out);
+            cx.streams
+                .send_lease_revocation(self.shard, session, *item, cx.out);
         }
         // Resend requests to release items with a pending hold or drop. They may have been lost
         // with the previous stream or leader.
@@ -1405,7 +1479,7 @@ impl Leader {
 
     /// Resends a session's leased items that its node did not list. Returns all items the session
     /// holds.
-    fn hand_out_unlisted(
+    fn resend_unlisted_items(
         &mut self,
         session: LeaseSessionId,
         listed: &BTreeMap<ItemId, LeaseToken>,
@@ -1418,7 +1492,10 @@ impl Leader {
         };
         let mut from = (session, first);
         loop {
-            let page = cx.rows.inflight().range(Some(&from), INFLIGHT_SCAN_ROWS);
+            let page = cx
+                .rows
+                .leased_index()
+                .range(Some(&from), INFLIGHT_SCAN_ROWS);
             let full = page.len() == INFLIGHT_SCAN_ROWS;
             let mut others = false;
             for ((of, item), row) in page {
@@ -1435,7 +1512,13 @@ impl Leader {
                     && !self.revoking_leases.contains(&(item, row.token));
                 if wanted && !planted(Bug::ReattachSilent) {
                     let grant = (row.token, row.deadline);
-                    self.hand_out(item, session, grant, (HandoutReason::Unlisted, false), cx);
+                    self.send_leased_item(
+                        item,
+                        session,
+                        grant,
+                        (ItemSendReason::Unlisted, false),
+                        cx,
+                    );
                 }
             }
             if !full || others {
@@ -1444,23 +1527,23 @@ impl Leader {
         }
     }
 
-    fn keepalive<R>(
+    fn handle_keepalive<R>(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         keepalive: &v1::Keepalive,
         cx: &mut LeaderContext<'_, R>,
     ) {
         let session = LeaseSessionId(keepalive.session);
-        if !self.ready || self.is_behind(session.0) {
+        if !self.ready || self.has_not_applied_index(session.0) {
             return;
         }
         if !self.sessions.contains_key(&session) {
             let expired = session_ended_event(session, "the lease session has expired");
-            return cx.out.event(id, self.shard, expired);
+            return cx.out.push_lease_event(id, self.shard, expired);
         }
         if planted(Bug::KeptAliveEarly) {
             let kept = self.keepalive_response(session, keepalive.sequence);
-            cx.out.event(id, self.shard, kept);
+            cx.out.push_lease_event(id, self.shard, kept);
         }
         // The latest keepalive in a batch also acknowledges the earlier ones.
         self.keepalives.insert(session, keepalive.sequence);
@@ -1479,7 +1562,8 @@ impl Leader {
                 .any(|e| matches!(e, Effect::KeptAlive { session: s } if s == session));
             if applied {
                 let kept = self.keepalive_response(*session, *sequence);
-                cx.streams.send(self.shard, *session, kept, cx.out);
+                cx.streams
+                    .send_to_session(self.shard, *session, kept, cx.out);
             }
         }
     }
@@ -1499,19 +1583,19 @@ impl Leader {
         live.count() as u32
     }
 
-    fn extend(&mut self, extend: &v1::ExtendItems, now: Instant) {
+    fn queue_lease_extensions(&mut self, extend: &v1::ExtendItems, now: Instant) {
         let gathered: usize = self.extends.iter().map(|batch| batch.items.len()).sum();
-        let deadline = Timestamp(self.time(now).0 + LEASE_DEADLINE.as_millis() as u64);
+        let deadline = Timestamp(self.cluster_time(now).0 + BASE_LEASE_DURATION.as_millis() as u64);
         // Extensions that do not fit in this entry are requested again later. A missed deadline
         // does not end a lease.
         let items: Vec<_> = extend
             .items
             .iter()
-            .filter_map(|h| Some((item_id(h.item.as_ref()?)?, deadline)))
+            .filter_map(|h| Some((item_id_from_wire(h.item.as_ref()?)?, deadline)))
             .take(EXTENDS_PER_ENTRY_MAX.saturating_sub(gathered))
             .collect();
         if !items.is_empty() && self.ready {
-            self.extends.push(GrantBatch {
+            self.extends.push(LeaseGrantBatch {
                 session: LeaseSessionId(extend.session),
                 items,
             });
@@ -1523,9 +1607,10 @@ impl Leader {
     fn expire_sessions(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let now = cx.now;
         let short = u32::from(planted(Bug::SessionsShort)) * 2;
-        let ttl = SESSION_TTL / (1 + short);
-        let silent =
-            |l: &Liveness| !l.ending && now.saturating_duration_since(l.last_keepalive) > ttl;
+        let ttl = LEASE_SESSION_TTL / (1 + short);
+        let silent = |l: &SessionLiveness| {
+            !l.ending && now.saturating_duration_since(l.last_keepalive) > ttl
+        };
         let silent: Vec<_> = self
             .sessions
             .iter()
@@ -1538,18 +1623,23 @@ impl Leader {
             }
             let retry = self.lost_attempt_retry_time(now);
             let command = Command::ExpireSession { session, retry };
-            self.flush_settles(cx);
-            self.propose(command, Bytes::new(), Waiter::Expire(session), cx);
+            self.flush_delivery_results(cx);
+            self.propose(
+                command,
+                Bytes::new(),
+                PendingProposalWork::Expire(session),
+                cx,
+            );
         }
     }
 
     /// Probes the nodes whose leases are past their deadline. The lease is not revoked, because a
     /// slow but live SMTP transaction must not be duplicated.
     fn probe_overdue_leases(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let (time, now) = (self.time(cx.now), cx.now);
+        let (time, now) = (self.cluster_time(cx.now), cx.now);
         let page = cx
             .rows
-            .inflight()
+            .leased_index()
             .range(self.overdue_scan_cursor.as_ref(), INFLIGHT_SCAN_ROWS);
         let last = page.last().map(|(key, _)| *key);
         self.overdue_scan_cursor = if page.len() == INFLIGHT_SCAN_ROWS {
@@ -1559,7 +1649,9 @@ impl Leader {
         };
         for ((session, item), row) in page {
             let probed_at = self.probed_at.get(&item);
-            if row.deadline > time || probed_at.is_some_and(|at| now < *at + LEASE_DEADLINE / 10) {
+            if row.deadline > time
+                || probed_at.is_some_and(|at| now < *at + BASE_LEASE_DURATION / 10)
+            {
                 continue;
             }
             self.probed_at.insert(item, now);
@@ -1579,10 +1671,11 @@ impl Leader {
         cx: &mut LeaderContext<'_, R>,
     ) {
         let probe = What::StillWorking(v1::StillWorking {
-            item: Some(item_ref(item)),
+            item: Some(item_id_to_wire(item)),
             token: token.0,
         });
-        cx.streams.send(self.shard, session, probe, cx.out);
+        cx.streams
+            .send_to_session(self.shard, session, probe, cx.out);
     }
 }
 
@@ -1592,40 +1685,43 @@ impl Leader {
 impl Leader {
     /// Decides from one delivery attempt's results whether the item's recipients are finished,
     /// retried or bounced, and queues the decision for the Raft log.
-    pub fn decide_settle(
+    pub fn handle_delivery_result(
         &mut self,
-        mut item: SettleItem,
+        mut item: ItemDeliveryReport,
         request: RequestId,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         if !self.ready {
-            return cx.out.answer_settle(request, SettleOutcome::Busy);
+            return cx.out.respond_to_settle(request, SettleOutcome::Busy);
         }
-        // This leader is stale, so let the log decide. The proposal will fail and the node retries
-        // at the next leader.
-        if self.is_behind(item.token.0) {
-            return self.batch_settle(item, Bytes::new(), request, cx.now);
+        // The lease token is newer than this leader's state, so this leader was deposed. Propose
+        // the result anyway: the proposal will fail and the node retries at the next leader.
+        if self.has_not_applied_index(item.token.0) {
+            return self.batch_delivery_result(item, Bytes::new(), request, cx.now);
         }
         let Some(row) = cx.rows.items().get(&item.item) else {
             return cx
                 .out
-                .answer_settle(request, SettleOutcome::AlreadyTerminal);
+                .respond_to_settle(request, SettleOutcome::AlreadyTerminal);
         };
-        let success = item.results.iter().any(|r| r.verdict == Verdict::Delivered);
-        let refused = !is_granted(&row.state, item.token) && !success;
+        let success = item
+            .results
+            .iter()
+            .any(|r| r.verdict == DeliveryVerdict::Delivered);
+        let refused = !is_leased_with_token(&row.state, item.token) && !success;
         if refused && !planted(Bug::PassesStale) {
-            return cx.out.answer_settle(request, SettleOutcome::Fenced);
+            return cx.out.respond_to_settle(request, SettleOutcome::Fenced);
         }
         if item.release {
-            return self.batch_settle(item, Bytes::new(), request, cx.now);
+            return self.batch_delivery_result(item, Bytes::new(), request, cx.now);
         }
         let Some(message) = cx.rows.messages().get(&item.item.message) else {
             return cx
                 .out
-                .answer_settle(request, SettleOutcome::AlreadyTerminal);
+                .respond_to_settle(request, SettleOutcome::AlreadyTerminal);
         };
         self.decide_retry(&mut item, &row, &message, cx.now);
-        if item.give_up && is_granted(&row.state, item.token) {
+        if item.give_up && is_leased_with_token(&row.state, item.token) {
             self.log_given_up(item.item, &row, &message, &item.results, cx);
         }
         if message.is_dsn && self.fails_any_recipient(&item, &row.state) {
@@ -1633,51 +1729,57 @@ impl Leader {
         }
         let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
         let wanted = can_receive_dsn
-            && !Leader::batches_dsns(cx.rows)
+            && !Leader::is_dsn_batching_enabled(cx.rows)
             && self.fails_any_recipient(&item, &row.state);
-        if !self.is_urgent(&item, &row, cx) {
-            return self.batch_settle_until(
+        if !self.is_result_urgent(&item, &row, cx) {
+            return self.batch_delivery_result_until(
                 item,
                 Bytes::new(),
                 request,
-                cx.now + super::SETTLE_WAIT,
+                cx.now + super::NON_URGENT_RESULT_DELAY_MAX,
             );
         }
         if !wanted {
-            return self.batch_settle(item, Bytes::new(), request, cx.now);
+            return self.batch_delivery_result(item, Bytes::new(), request, cx.now);
         }
         let pending = PendingHeaderRead::Settle(Box::new(item), request);
-        self.with_header(pending, &message, cx);
+        self.load_header_then_resume(pending, &message, cx);
     }
 
     /// Returns whether a delivery result must be proposed promptly because something depends on it:
     /// a retry, a DSN, revoking a later lease, or other mail waiting for the node's capacity.
-    fn is_urgent<R>(
+    fn is_result_urgent<R>(
         &self,
-        item: &SettleItem,
+        item: &ItemDeliveryReport,
         row: &queue::Item,
         cx: &LeaderContext<'_, R>,
     ) -> bool {
-        let delivered = |result: &RecipientResult| result.verdict == Verdict::Delivered;
+        let delivered = |result: &RecipientResult| result.verdict == DeliveryVerdict::Delivered;
         let is_done =
             item.retry_at.is_none() && !item.give_up && item.results.iter().all(delivered);
-        let is_late = !is_granted(&row.state, item.token);
-        !is_done || is_late || self.scheduler.has_due(&row.destination) || !cx.streams.has_credit()
+        let is_late = !is_leased_with_token(&row.state, item.token);
+        !is_done
+            || is_late
+            || self.scheduler.has_due_item(&row.destination)
+            || !cx.streams.has_credit()
     }
 
     /// Decides when the remaining recipients are retried, or that they are given up.
     fn decide_retry(
         &mut self,
-        item: &mut SettleItem,
+        item: &mut ItemDeliveryReport,
         row: &queue::Item,
         message: &Message,
         now: Instant,
     ) {
-        let deferred = item.results.iter().any(|r| r.verdict == Verdict::Deferred);
+        let deferred = item
+            .results
+            .iter()
+            .any(|r| r.verdict == DeliveryVerdict::Deferred);
         let named = item
             .results
             .iter()
-            .filter(|r| r.verdict != Verdict::Deferred)
+            .filter(|r| r.verdict != DeliveryVerdict::Deferred)
             .count() as u32;
         // Recipients without a result stay unfinished.
         let silent = row.recipients_left > named && !deferred;
@@ -1694,8 +1796,9 @@ impl Leader {
             },
             ambiguous: item.results.iter().any(|r| r.ambiguous),
         };
-        let time = self.time(now);
-        // An immediate retry is only for hosts that did not reply. A host's deferral is respected.
+        let time = self.cluster_time(now);
+        // Honor a request for an immediate retry only if no host replied. A deferral from a host is
+        // respected.
         let answered = item.results.iter().any(|r| r.code > 0);
         if !reached && !answered && self.retry_requested.remove(&item.item) {
             item.retry_at = Some(time);
@@ -1703,15 +1806,18 @@ impl Leader {
         }
         let jitter = self.rng.random_range(0.0..=1.0);
         let policy = &self.policy.retry;
-        let next = match self
-            .availability
-            .overdue(message, policy.overdue_ms(), time)
-        {
+        let next = match self.availability.recovery_time_if_overdue(
+            message,
+            policy.overdue_grace_ms(),
+            time,
+        ) {
             Some(since) => retry::decide_overdue_retry(policy, history, time, since, jitter),
             None => retry::decide_retry(policy, history, time, message.expires, jitter),
         };
         match next {
-            RetryDecision::Retry(at) if at <= message.expires || self.postpone(item, row, at) => {
+            RetryDecision::Retry(at)
+                if at <= message.expires || self.postpone_expired_item(item, row, at) =>
+            {
                 item.retry_at = Some(at);
             }
             // Also give up if the retry falls after the message's expiry and the scheduler has no
@@ -1723,21 +1829,31 @@ impl Leader {
     /// Postpones an expired item in the scheduler's memory until `at`, since its stored state marks
     /// it as due now. Returns false if there is no room. A result reported under a stale lease
     /// postpones nothing.
-    fn postpone(&mut self, item: &SettleItem, row: &queue::Item, at: Timestamp) -> bool {
-        !is_granted(&row.state, item.token) || self.scheduler.postpone(item.item, at)
+    fn postpone_expired_item(
+        &mut self,
+        item: &ItemDeliveryReport,
+        row: &queue::Item,
+        at: Timestamp,
+    ) -> bool {
+        !is_leased_with_token(&row.state, item.token) || self.scheduler.postpone(item.item, at)
     }
 
     /// Returns whether this delivery result will mark at least one recipient as permanently failed.
-    fn fails_any_recipient(&self, item: &SettleItem, state: &ItemState) -> bool {
-        let current = is_granted(state, item.token);
-        current && (item.give_up || item.results.iter().any(|r| r.verdict == Verdict::Failed))
+    fn fails_any_recipient(&self, item: &ItemDeliveryReport, state: &ItemState) -> bool {
+        let current = is_leased_with_token(state, item.token);
+        current
+            && (item.give_up
+                || item
+                    .results
+                    .iter()
+                    .any(|r| r.verdict == DeliveryVerdict::Failed))
     }
 
     /// Composes the bounce once the original message's header is available, and queues the delivery
     /// result for proposal.
-    fn settle_with_header(
+    fn finish_result_with_bounce(
         &mut self,
-        mut item: SettleItem,
+        mut item: ItemDeliveryReport,
         request: RequestId,
         header: &Bytes,
         cx: &mut LeaderContext<'_, impl ShardRows>,
@@ -1749,9 +1865,9 @@ impl Leader {
         ) else {
             return cx
                 .out
-                .answer_settle(request, SettleOutcome::AlreadyTerminal);
+                .respond_to_settle(request, SettleOutcome::AlreadyTerminal);
         };
-        let time = self.time(now);
+        let time = self.cluster_time(now);
         let failed = failed_recipients(&item, &row, rows, time);
         let report = self.compose_dsn(
             item.item.message,
@@ -1766,16 +1882,22 @@ impl Leader {
             item.reports = vec![report];
             data = body;
         }
-        self.batch_settle(item, data, request, now);
+        self.batch_delivery_result(item, data, request, now);
     }
 
-    fn batch_settle(&mut self, item: SettleItem, report: Bytes, request: RequestId, now: Instant) {
-        self.batch_settle_until(item, report, request, now + super::BATCH_WINDOW);
-    }
-
-    fn batch_settle_until(
+    fn batch_delivery_result(
         &mut self,
-        item: SettleItem,
+        item: ItemDeliveryReport,
+        report: Bytes,
+        request: RequestId,
+        now: Instant,
+    ) {
+        self.batch_delivery_result_until(item, report, request, now + super::PROPOSAL_BATCH_WINDOW);
+    }
+
+    fn batch_delivery_result_until(
+        &mut self,
+        item: ItemDeliveryReport,
         report: Bytes,
         request: RequestId,
         until: Instant,
@@ -1787,10 +1909,10 @@ impl Leader {
 
     /// Proposes the batched delivery results when one is due, the batch is full or the keepalive
     /// batching window ends.
-    fn run_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
+    fn propose_results_if_due<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         let window_ends = self
             .batch_started_at
-            .map(|since| since + super::BATCH_WINDOW);
+            .map(|since| since + super::PROPOSAL_BATCH_WINDOW);
         let due = [self.settles_due, window_ends]
             .into_iter()
             .flatten()
@@ -1798,39 +1920,43 @@ impl Leader {
         if !due && self.settles.len() < SETTLES_PER_ENTRY_MAX {
             return;
         }
-        self.flush_settles(cx);
+        self.flush_delivery_results(cx);
     }
 
     /// Proposes the batched delivery results immediately.
-    fn flush_settles<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
+    fn flush_delivery_results<R>(&mut self, cx: &mut LeaderContext<'_, R>) {
         debug_assert_eq!(
             self.settles.len(),
             self.settle_data.len(),
             "each batched settle has its DSN data"
         );
         self.settles_due = None;
-        let mut batch = SettleBatch::default();
+        let mut batch = DeliveryResultBatch::default();
         let gathered = std::mem::take(&mut self.settles)
             .into_iter()
             .zip(std::mem::take(&mut self.settle_data));
         for ((item, request), report) in gathered {
             batch.push(item, request, &report);
             if batch.is_full() {
-                self.propose_settles(std::mem::take(&mut batch), cx);
+                self.propose_result_batch(std::mem::take(&mut batch), cx);
             }
         }
         if !batch.items.is_empty() {
-            self.propose_settles(batch, cx);
+            self.propose_result_batch(batch, cx);
         }
     }
 
-    fn propose_settles<R>(&mut self, mut batch: SettleBatch, cx: &mut LeaderContext<'_, R>) {
+    fn propose_result_batch<R>(
+        &mut self,
+        mut batch: DeliveryResultBatch,
+        cx: &mut LeaderContext<'_, R>,
+    ) {
         if planted(Bug::SettledEarly) {
             let requests = std::mem::take(&mut batch.requests).into_iter();
-            requests.for_each(|id| cx.out.answer_settle(id, SettleOutcome::Applied));
+            requests.for_each(|id| cx.out.respond_to_settle(id, SettleOutcome::Applied));
         }
         let command = Command::Settle(batch.items);
-        let waiter = Waiter::Settle(batch.requests);
+        let waiter = PendingProposalWork::Settle(batch.requests);
         self.propose(command, batch.data.freeze(), waiter, cx);
     }
 }
@@ -1842,11 +1968,12 @@ impl Leader {
 /// attempt, and no DSN is sent for mail that could not be tried yet. Such items stay in the timer
 /// table, so each scan resumes where the previous one ended to keep them from blocking others.
 impl Leader {
-    fn run_timers(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let time = self.due_until(cx.now);
+    fn process_due_timers(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        let time = self.due_cutoff_time(cx.now);
         self.has_more_due_timers = false;
         let mut from = self.timers_from.take();
-        // Without delivery nodes, no mail can be attempted and no DSN can be sent.
+        // Skip the scan if no delivery node is available, because then no mail can be attempted and
+        // no DSN can be sent.
         let Some(since) = self.availability.since(time) else {
             return;
         };
@@ -1861,7 +1988,7 @@ impl Leader {
                     (self.has_more_due_timers, self.timers_from) = (true, Some(key));
                     return;
                 }
-                self.run_timer(key.item, since, time, cx);
+                self.process_item_timer(key.item, since, time, cx);
                 from = Some(next_timer_key(key));
             }
             if !whole {
@@ -1871,15 +1998,15 @@ impl Leader {
         self.timers_from = from;
     }
 
-    fn run_timer(
+    fn process_item_timer(
         &mut self,
         item: ItemId,
         since: Timestamp,
         time: Timestamp,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        if item.number == ItemId::DSN_TIMER {
-            return self.start_dsn(item.message, false, cx);
+        if item.number == ItemId::DSN_TIMER_ITEM_NUMBER {
+            return self.start_composing_dsn(item.message, false, cx);
         }
         if self.timers_in_progress.contains(&item) {
             return;
@@ -1891,15 +2018,15 @@ impl Leader {
             return;
         };
         let waits = matches!(row.state, ItemState::Waiting { .. });
-        let tried = self.awaits_attempt(&row, &message, since, time);
+        let tried = self.needs_attempt_before_dsn(&row, &message, since, time);
         if !waits || (tried && !planted(Bug::Hasty)) {
             return;
         }
         let expire = time >= message.expires;
         let can_receive_dsn = !message.is_dsn && !message.return_path.is_empty();
-        let gathers = Leader::batches_dsns(cx.rows);
+        let gathers = Leader::is_dsn_batching_enabled(cx.rows);
         if can_receive_dsn && gathers && !expire {
-            return self.start_dsn(item.message, true, cx);
+            return self.start_composing_dsn(item.message, true, cx);
         }
         self.timers_in_progress.insert(item);
         if expire {
@@ -1909,15 +2036,15 @@ impl Leader {
             }
         }
         if !can_receive_dsn || gathers {
-            self.propose_timer(item, expire, Vec::new(), Bytes::new(), cx);
+            self.propose_delay_notice_or_expiry(item, expire, Vec::new(), Bytes::new(), cx);
         } else {
-            self.with_header(PendingHeaderRead::Timer(item, expire), &message, cx);
+            self.load_header_then_resume(PendingHeaderRead::Timer(item, expire), &message, cx);
         }
     }
 
-    /// Whether a waiting item with a due timer should get an attempt first. `since` is when
-    /// delivery nodes became available.
-    fn awaits_attempt(
+    /// Whether a waiting item whose delay notification or expiry is due should get a delivery
+    /// attempt first. `since` is when delivery nodes became available.
+    fn needs_attempt_before_dsn(
         &self,
         row: &Item,
         message: &Message,
@@ -1925,7 +2052,7 @@ impl Leader {
         time: Timestamp,
     ) -> bool {
         let policy = &self.policy.retry;
-        if message.appended < since && time < since.plus(policy.overdue_ms()) {
+        if message.appended < since && time < since.plus_ms(policy.overdue_grace_ms()) {
             return true;
         }
         if time < message.expires {
@@ -1934,18 +2061,19 @@ impl Leader {
         // If all hosts of the destination were just found unreachable, no further attempt is
         // needed. Any other destination gets an attempt, even one that is deferring. An item with
         // no attempt in one further lifetime (no node takes its class) expires anyway.
-        let end = message.expires.max(since).plus(policy.lifetime_ms);
+        let end = message.expires.max(since).plus_ms(policy.lifetime_ms);
         time < end && !self.scheduler.is_unreached_by_all(&row.destination)
     }
 
-    /// Whether due timers remain and there is capacity to start them.
-    fn wants_timers(&self) -> bool {
-        self.has_more_due_timers && self.timers_in_progress.len() <= TIMERS_REFILL
+    /// Whether more delay notifications or expiries are due and there is capacity to start them.
+    fn can_start_more_timers(&self) -> bool {
+        self.has_more_due_timers
+            && self.timers_in_progress.len() <= TIMERS_IN_PROGRESS_LOW_WATERMARK
     }
 
     /// Composes the delay notification or expiry bounce once the original message's header is
     /// available, and proposes it to the log.
-    fn timer_with_header(
+    fn finish_timer_with_dsn(
         &mut self,
         item: ItemId,
         expire: bool,
@@ -1963,12 +2091,17 @@ impl Leader {
         let recipients = rows
             .recipients()
             .range(Some(&from), row.recipients as usize);
-        let terminal = |v: Option<Verdict>| matches!(v, Some(Verdict::Delivered | Verdict::Failed));
+        let terminal = |v: Option<DeliveryVerdict>| {
+            matches!(
+                v,
+                Some(DeliveryVerdict::Delivered | DeliveryVerdict::Failed)
+            )
+        };
         let open = recipients
             .into_iter()
             .filter(|(id, r)| id.item == item && !terminal(r.result.as_ref().map(|r| r.verdict)));
         let open: Vec<_> = open
-            .map(|(_, recipient)| DsnRecipient::from_rows(&recipient, &row))
+            .map(|(_, recipient)| DsnRecipient::from_queue_recipient(&recipient, &row))
             .collect();
         let reason = if expire {
             Reason::Expired
@@ -1976,12 +2109,14 @@ impl Leader {
             Reason::Delayed
         };
         match self.compose_dsn(item.message, &message, &open, reason, header, now) {
-            Some((report, data)) => self.propose_timer(item, expire, vec![report], data, cx),
-            None => self.propose_timer(item, expire, Vec::new(), Bytes::new(), cx),
+            Some((report, data)) => {
+                self.propose_delay_notice_or_expiry(item, expire, vec![report], data, cx)
+            }
+            None => self.propose_delay_notice_or_expiry(item, expire, Vec::new(), Bytes::new(), cx),
         }
     }
 
-    fn propose_timer<R>(
+    fn propose_delay_notice_or_expiry<R>(
         &mut self,
         item: ItemId,
         expire: bool,
@@ -1989,20 +2124,20 @@ impl Leader {
         data: Bytes,
         cx: &mut LeaderContext<'_, R>,
     ) {
-        let command = Command::ItemTimer(ItemTimer {
+        let command = Command::ItemTimerCommand(ItemTimerCommand {
             item,
             expire,
             reports,
         });
-        self.propose(command, data, Waiter::Timer(item), cx);
+        self.propose(command, data, PendingProposalWork::Timer(item), cx);
     }
 }
 
 /// Logs the final line for each expired recipient. Expiry is decided by time, so no attempt logs
 /// it.
 impl Leader {
-    /// Logs one line per recipient that is neither delivered nor rejected. `results` are those of
-    /// an attempt that just ended.
+    /// Logs that delivery was given up, with one line per recipient that is neither delivered nor
+    /// rejected. `results` are those of an attempt that just ended.
     fn log_given_up(
         &mut self,
         item: ItemId,
@@ -2017,7 +2152,7 @@ impl Leader {
         let recipients = cx.rows.recipients();
         let recipients = recipients.range(Some(&from), row.recipients as usize);
         let own = recipients.into_iter().filter(|(of, _)| of.item == item);
-        for (to, reply) in last_replies(own, &row.reason, results) {
+        for (to, reply) in pending_recipients_with_last_reply(own, &row.reason, results) {
             tracing::info!(
                 id = %item.message,
                 to = %detail.redact(&to),
@@ -2032,9 +2167,9 @@ impl Leader {
 
 /// Composes DSNs, after reading the header of the original message if it is not cached.
 impl Leader {
-    /// Continues `pending` immediately if the body is cached, and otherwise requests a read of the
-    /// header block.
-    fn with_header(
+    /// Obtains the message's header block for a DSN. Continues `pending` immediately if the body is
+    /// cached, and otherwise requests a disk read.
+    fn load_header_then_resume(
         &mut self,
         pending: PendingHeaderRead,
         message: &Message,
@@ -2048,15 +2183,15 @@ impl Leader {
         let wanted = if returns_full_message(message) {
             message.size
         } else {
-            u64::from(message.header_size).min(HEADER_BYTES_MAX)
+            u64::from(message.header_size).min(QUOTED_HEADER_BYTES_MAX)
         };
         if let Some(body) = cx.bodies.get(&id) {
             let header = body.slice(..(wanted as usize).min(body.len()));
             return self.on_header_read(pending, &header, cx);
         }
         let mut left = wanted;
-        let mut pieces: Vec<BodyPiece> = Vec::new();
-        for mut piece in body_pieces(cx.rows, &message.body) {
+        let mut pieces: Vec<BodyExtentLocation> = Vec::new();
+        for mut piece in body_log_locations(cx.rows, &message.body) {
             if left == 0 {
                 break;
             }
@@ -2067,9 +2202,9 @@ impl Leader {
         cx.out.reads.push((pending, pieces));
     }
 
-    /// Resumes a pending decision with its header block. An empty header means the read failed, and
-    /// the DSN omits it. An earlier leader on this node may have requested the read, so nothing is
-    /// decided until this leader is ready.
+    /// Resumes composing a DSN once the original message's header block has been read. An empty
+    /// header means the read failed, and the DSN omits it. An earlier leader on this node may have
+    /// requested the read, so nothing is decided until this leader is ready.
     pub fn on_header_read(
         &mut self,
         pending: PendingHeaderRead,
@@ -2078,16 +2213,16 @@ impl Leader {
     ) {
         match pending {
             PendingHeaderRead::Settle(_, request) if !self.ready => {
-                cx.out.answer_settle(request, SettleOutcome::Busy);
+                cx.out.respond_to_settle(request, SettleOutcome::Busy);
             }
             // Drop the request while the leader is not ready. The next timer scan finds the item
             // again.
             PendingHeaderRead::Timer(..) | PendingHeaderRead::Report(..) if !self.ready => {}
             PendingHeaderRead::Settle(item, request) => {
-                self.settle_with_header(*item, request, header, cx)
+                self.finish_result_with_bounce(*item, request, header, cx)
             }
             PendingHeaderRead::Timer(item, expire) => {
-                self.timer_with_header(item, expire, header, cx)
+                self.finish_timer_with_dsn(item, expire, header, cx)
             }
             PendingHeaderRead::Report(message, delayed) => {
                 self.propose_dsn_with_header(message, delayed, header, cx);
@@ -2112,7 +2247,9 @@ impl Leader {
         }
         // The tenant determines the DSN's route and signing key. A tenant that let the sender relay
         // is preferred over one that only receives.
-        let relayed = recipients.iter().find(|told| told.has_principal(message));
+        let relayed = recipients
+            .iter()
+            .find(|told| told.was_relay_authorized(message));
         let chosen = relayed.or(recipients.first())?;
         let owner = chosen.owner.as_ref();
         let (tenant, class) = match owner.filter(|_| !planted(Bug::ReportOfFirstOwner)) {
@@ -2124,19 +2261,19 @@ impl Leader {
         // Relayed mail was accepted for the sender's domain, all other mail for the recipient's.
         let admitted = if relayed.is_none() { recipient } else { sender };
         let told = self.policy.reports.clone();
-        let from = told.reports.choose(tenant, &near, admitted);
+        let from = told.reports.choose_sender_domain(tenant, &near, admitted);
         warn_if_fallback_domain(from);
-        let (time, offset) = (self.time(now), self.clock_offset());
-        let wall_ms = offset.to_wall(time);
+        let (time, offset) = (self.cluster_time(now), self.clock_offset());
+        let wall_ms = offset.to_wall_ms(time);
         let random = self.rng.random::<u128>();
         let id = message::in_shard_of(Ulid::from_parts(wall_ms, random), original_id);
         let (id_text, queue_id) = (id.to_string(), original_id.to_string());
-        let until = (reason == Reason::Delayed).then_some(offset.to_wall(message.expires));
+        let until = (reason == Reason::Delayed).then_some(offset.to_wall_ms(message.expires));
         let reported: Vec<_> = recipients
             .iter()
             .map(|told| {
                 let mut reported = to_reported_recipient(told, reason, until);
-                reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall(at));
+                reported.last_attempt_millis = told.attempt.map(|at| offset.to_wall_ms(at));
                 reported
             })
             .collect();
@@ -2151,7 +2288,7 @@ impl Leader {
         };
         let dsn = message.dsn.as_ref().filter(|_| !planted(Bug::EnvidIgnored));
         let envid = dsn.map_or("", |dsn| &dsn.envid);
-        let envid = message::notify::from_xtext(envid);
+        let envid = message::notify::decode_xtext(envid);
         let composed = Composer {
             action: match reason {
                 Reason::Failed | Reason::Expired => DsnAction::Failed,
@@ -2192,22 +2329,22 @@ impl Leader {
             eight_bit: composed.smtputf8,
             smtputf8: composed.smtputf8,
             chunks: 0,
-            origin: Arc::new(Origin {
+            origin: Arc::new(MessageOrigin {
                 message_id: composed.message_id,
                 meta: format!("{ORIGINAL_ID_PREFIX}{queue_id}"),
-                ..Origin::default()
+                ..MessageOrigin::default()
             }),
             trace_context: message.trace_context.clone(),
             arrived: Timestamp(wall_ms),
             dsn: None,
         };
-        metrics::counter!("postroad_reports_total", "kind" => reason.label(recipients))
+        metrics::counter!("postroad_reports_total", "kind" => reason.metric_label(recipients))
             .increment(1);
         Some((
             QueuedDsn {
                 facts,
                 offset: 0,
-                expires: self.policy.retry.expires(time),
+                expires: self.policy.retry.expiry_time(time),
             },
             body,
         ))
@@ -2221,18 +2358,24 @@ impl Leader {
 /// queues the DSN and marks the recipients as reported.
 impl Leader {
     /// Whether the active state machine version batches DSNs.
-    fn batches_dsns(rows: &impl ShardRows) -> bool {
-        rows.shard().active_version() >= version::BATCHED_DSNS
+    fn is_dsn_batching_enabled(rows: &impl ShardRows) -> bool {
+        rows.shard_state().active_version() >= version::BATCHED_DSNS_VERSION
     }
 
-    /// Starts a DSN for a message's ended recipients or, if `delayed`, for its delayed ones.
-    fn start_dsn(&mut self, id: Ulid, delayed: bool, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    /// Starts composing a DSN for a message's recipients whose delivery has ended or, if `delayed`,
+    /// for its delayed recipients.
+    fn start_composing_dsn(
+        &mut self,
+        id: Ulid,
+        delayed: bool,
+        cx: &mut LeaderContext<'_, impl ShardRows>,
+    ) {
         let Some(message) = cx.rows.messages().get(&id) else {
             return;
         };
-        // One DSN at a time per message. The next one covers the remainder.
-        if self.timers_in_progress.insert(report_timer_id(id)) {
-            self.with_header(PendingHeaderRead::Report(id, delayed), &message, cx);
+        // Compose only one DSN at a time per message. The next DSN covers any remaining recipients.
+        if self.timers_in_progress.insert(dsn_timer_id(id)) {
+            self.load_header_then_resume(PendingHeaderRead::Report(id, delayed), &message, cx);
         }
     }
 
@@ -2245,16 +2388,16 @@ impl Leader {
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         let Some(message) = cx.rows.messages().get(&id) else {
-            self.timers_in_progress.remove(&report_timer_id(id));
+            self.timers_in_progress.remove(&dsn_timer_id(id));
             return;
         };
         let batch = if delayed {
-            self.collect_delayed(id, &message, cx)
+            self.collect_delayed_recipients(id, &message, cx)
         } else {
-            collect_ended(id, &message, cx.rows)
+            collect_unreported_recipients(id, &message, cx.rows)
         };
         if batch.items.is_empty() {
-            self.timers_in_progress.remove(&report_timer_id(id));
+            self.timers_in_progress.remove(&dsn_timer_id(id));
             return;
         }
         let (reports, data) = self.compose_batch_dsns(id, &message, &batch, header, cx.now);
@@ -2264,7 +2407,12 @@ impl Leader {
             items: batch.items,
             reports,
         });
-        self.propose(command, data, Waiter::Timer(report_timer_id(id)), cx);
+        self.propose(
+            command,
+            data,
+            PendingProposalWork::Timer(dsn_timer_id(id)),
+            cx,
+        );
     }
 
     fn compose_batch_dsns(
@@ -2293,41 +2441,41 @@ impl Leader {
     }
 
     /// Collects the waiting items whose delay notification is due.
-    fn collect_delayed(
+    fn collect_delayed_recipients(
         &mut self,
         id: Ulid,
         message: &Message,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) -> DsnBatch {
-        let time = self.due_until(cx.now);
+        let time = self.due_cutoff_time(cx.now);
         let mut batch = DsnBatch::default();
         let Some(since) = self.availability.since(time) else {
             return batch;
         };
-        for (item, row) in items_of(id, message, cx.rows) {
+        for (item, row) in message_items(id, message, cx.rows) {
             let waits = matches!(row.state, ItemState::Waiting { .. });
             let due = waits && !row.notice_sent && time >= row.timer && time < message.expires;
-            if !due || self.awaits_attempt(&row, message, since, time) {
+            if !due || self.needs_attempt_before_dsn(&row, message, since, time) {
                 continue;
             }
             let mut late = Vec::new();
-            for (_, recipient) in recipients_of(item, &row, cx.rows) {
+            for (_, recipient) in item_recipients(item, &row, cx.rows) {
                 let notify = recipient.dsn.as_ref().and_then(|dsn| dsn.notify);
                 let wanted =
                     notify.is_none_or(|notify| notify.delay) || planted(Bug::NoticeUnwanted);
-                if !recipient.is_ended() && wanted {
-                    late.push(DsnRecipient::from_rows(&recipient, &row));
+                if !recipient.has_final_outcome() && wanted {
+                    late.push(DsnRecipient::from_queue_recipient(&recipient, &row));
                 }
             }
-            // The entry marks whole items. An item that does not fit stays due, and the next notice
-            // names it.
+            // A delay notification covers whole queue items. An item whose recipients do not fit
+            // stays due for the next notification.
             if batch.delayed.len() + late.len() > DSN_RECIPIENTS_MAX {
                 break;
             }
             batch.delayed.extend(late);
             let number = item.number;
             let recipients = Vec::new();
-            batch.items.push(ReportedItem { number, recipients });
+            batch.items.push(DsnItemRecipients { number, recipients });
             if planted(Bug::NoticePerItem) {
                 break;
             }
@@ -2339,7 +2487,7 @@ impl Leader {
 /// Handles admin actions and retry requests for a shard's items.
 impl Leader {
     /// Proposes a log entry for an admin action.
-    pub fn act(
+    pub fn propose_admin_action(
         &mut self,
         id: RequestId,
         request: &v1::ActRequest,
@@ -2351,15 +2499,15 @@ impl Leader {
             v1::AdminAction::Retry => AdminAction::Retry,
             v1::AdminAction::Drop => AdminAction::Drop,
             v1::AdminAction::Unspecified => {
-                let nothing = Answer::Act(v1::ActResponse::default());
+                let nothing = LeaderResponse::Act(v1::ActResponse::default());
                 return cx.out.answers.push((id, nothing));
             }
         };
         let items: Vec<ItemId> = request
             .items
             .iter()
-            .take(ACT_ITEMS_MAX)
-            .filter_map(item_id)
+            .take(ADMIN_ACTION_ITEMS_MAX)
+            .filter_map(item_id_from_wire)
             .collect();
         if matches!(action, AdminAction::Retry | AdminAction::Release) {
             self.clear_backoff(&items, cx);
@@ -2368,9 +2516,9 @@ impl Leader {
             action,
             items,
             actor: truncate_utf8(&request.actor, ACTOR_BYTES_MAX).into(),
-            reason: truncate_utf8(&request.reason, ACT_REASON_BYTES_MAX).into(),
+            reason: truncate_utf8(&request.reason, ADMIN_REASON_BYTES_MAX).into(),
         });
-        self.propose(command, Bytes::new(), Waiter::Admin(id), cx);
+        self.propose(command, Bytes::new(), PendingProposalWork::Admin(id), cx);
     }
 
     /// If a hold or drop is pending for a leased item, asks its delivery node to release the lease
@@ -2385,10 +2533,11 @@ impl Leader {
             marked.as_ref().map(|row| &row.state)
         {
             let withdraw = What::Withdraw(v1::Withdraw {
-                item: Some(item_ref(item)),
+                item: Some(item_id_to_wire(item)),
                 token: token.0,
             });
-            cx.streams.send(self.shard, *session, withdraw, cx.out);
+            cx.streams
+                .send_to_session(self.shard, *session, withdraw, cx.out);
         }
     }
 
@@ -2396,9 +2545,9 @@ impl Leader {
     /// such as a smart host password. The request may overtake an item's delivery result, so it
     /// also covers items still leased to that node. Destination pauses are unaffected, since the
     /// request carries no information about the host.
-    fn retry(
+    fn handle_retry_request(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         request: &v1::RetryItems,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
@@ -2409,8 +2558,8 @@ impl Leader {
             stream.node.clone(),
             stream.sessions.get(&self.shard).copied(),
         );
-        let named = request.items.iter().take(ACT_ITEMS_MAX);
-        let mut items: Vec<ItemId> = named.filter_map(item_id).collect();
+        let named = request.items.iter().take(ADMIN_ACTION_ITEMS_MAX);
+        let mut items: Vec<ItemId> = named.filter_map(item_id_from_wire).collect();
         items.retain(
             |item| match cx.rows.items().get(item).map(|row| row.state.clone()) {
                 Some(ItemState::Leased { session, .. }) => Some(session) == own,
@@ -2427,19 +2576,22 @@ impl Leader {
             actor: truncate_utf8(&actor, ACTOR_BYTES_MAX).into(),
             reason: "".into(),
         });
-        self.propose(command, Bytes::new(), Waiter::Internal, cx);
+        self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
     }
 
     /// Makes the next page of waiting items due. After a long outage mail is retried at once,
     /// although cluster time has not advanced.
-    fn retry_after_gap(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn retry_items_after_outage(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let Some(from) = self.retry_from else {
             return;
         };
-        let mut page = cx.rows.items().range(Some(&from), ACT_ITEMS_MAX + 1);
-        self.retry_from = page.get(ACT_ITEMS_MAX).map(|(id, _)| *id);
-        page.truncate(ACT_ITEMS_MAX);
-        let time = self.time(cx.now);
+        let mut page = cx
+            .rows
+            .items()
+            .range(Some(&from), ADMIN_ACTION_ITEMS_MAX + 1);
+        self.retry_from = page.get(ADMIN_ACTION_ITEMS_MAX).map(|(id, _)| *id);
+        page.truncate(ADMIN_ACTION_ITEMS_MAX);
+        let time = self.cluster_time(cx.now);
         page.retain(|(_, item)| matches!(item.state, ItemState::Waiting { due } if due > time));
         if page.is_empty() {
             return;
@@ -2450,7 +2602,7 @@ impl Leader {
             actor: "".into(),
             reason: "".into(),
         });
-        self.propose(command, Bytes::new(), Waiter::Internal, cx);
+        self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
     }
 
     /// Prepares for a log entry that makes these items due. Pending delivery results must precede
@@ -2460,7 +2612,7 @@ impl Leader {
         items: &[ItemId],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        self.flush_settles(cx);
+        self.flush_delivery_results(cx);
         for item in items {
             self.scheduler.cancel_postponement(*item);
             let row = cx.rows.items().get(item);
@@ -2477,13 +2629,14 @@ impl Leader {
         let rows = items.iter().filter_map(|item| cx.rows.items().get(item));
         let destinations: BTreeSet<_> = rows.map(|row| row.destination.clone()).collect();
         for destination in &destinations {
-            self.scheduler.end_busy(destination);
+            self.scheduler.resume_destination(destination);
         }
         let destinations: Vec<String> = destinations.iter().map(ToString::to_string).collect();
-        for session in cx.streams.sessions_of(self.shard) {
+        for session in cx.streams.sessions_for_shard(self.shard) {
             let destinations = destinations.clone();
             let try_now = What::TryNow(v1::TryNow { destinations });
-            cx.streams.send(self.shard, session, try_now, cx.out);
+            cx.streams
+                .send_to_session(self.shard, session, try_now, cx.out);
         }
     }
 }
@@ -2500,7 +2653,8 @@ impl Leader {
         open: &mut OpenSession,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        // The node's journal has survived, so only the items that it lists can have been sent.
+        // The node's journal survived the crash, so only the items that it lists can have been
+        // sent. Return its other leased items without counting a lost attempt.
         let listed: BTreeSet<_> = open
             .final_dot_sent
             .iter()
@@ -2513,7 +2667,7 @@ impl Leader {
 
         // Hold all of the message's items, or each destination would cause another crash.
         let first = ItemId { message, number: 0 };
-        let mut items = cx.rows.items().range(Some(&first), ACT_ITEMS_MAX);
+        let mut items = cx.rows.items().range(Some(&first), ADMIN_ACTION_ITEMS_MAX);
         items.retain(|(id, _)| id.message == message);
         // No item has a lost attempt, so there is nothing to hold: the message is in another shard,
         // or has since been released or attempted successfully.
@@ -2532,16 +2686,16 @@ impl Leader {
             actor: open.node.clone(),
             reason: CRASH_HOLD_REASON.into(),
         });
-        self.propose(hold, Bytes::new(), Waiter::Internal, cx);
+        self.propose(hold, Bytes::new(), PendingProposalWork::Internal, cx);
     }
 }
 
 /// Proposes writes of key-value records (suppressions, webhook cursors) and the removal of expired
 /// ones.
 impl Leader {
-    /// Proposes a validated batch. `full` means too many of the shard's disks are full. Records can
-    /// then still be deleted and replaced, so that users can free space and webhooks keep their
-    /// cursors.
+    /// Proposes a validated batch of key-value record writes. `full` means too many of the shard's
+    /// disks are full. Records can then still be deleted and replaced, so that users can free space
+    /// and webhooks keep their cursors.
     pub fn write_records(
         &mut self,
         mut batch: RecordBatch,
@@ -2549,37 +2703,39 @@ impl Leader {
         full: bool,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        // Clients give expiries in wall time.
+        // Convert the expiry times from the client's wall time to cluster time.
         for write in &mut batch.writes {
-            write.expires = write.expires.map(|at| self.clock_offset().to_cluster(at.0));
+            write.expires = write
+                .expires
+                .map(|at| self.clock_offset().to_cluster_time(at.0));
         }
-        match self.refuse_records(&batch, full, cx.rows) {
+        match self.check_record_batch(&batch, full, cx.rows) {
             Some(answer) => cx.out.answers.push((request, answer)),
             None => self.propose(
                 Command::Records(batch),
                 Bytes::new(),
-                Waiter::Records(request),
+                PendingProposalWork::Records(request),
                 cx,
             ),
         }
     }
 
-    fn refuse_records(
+    fn check_record_batch(
         &self,
         batch: &RecordBatch,
         full: bool,
         rows: &mut impl ShardRows,
-    ) -> Option<Answer> {
+    ) -> Option<LeaderResponse> {
         if !self.ready {
-            return Some(records_retry_answer(""));
+            return Some(record_write_retry_response(""));
         }
-        let (shard, in_force) = (self.shard, rows.shard().active_version());
-        if in_force < RECORDS && !planted(Bug::RecordsEarly) {
+        let (shard, active_version) = (self.shard, rows.shard_state().active_version());
+        if active_version < KEY_VALUE_RECORDS_VERSION && !planted(Bug::RecordsEarly) {
             let text = format!(
-                "suppressions, webhooks and late bounces need version {RECORDS} of the stored format, and shard {shard} has \
-                 version {in_force}; `postroad upgrade` shows what the new version waits for"
+                "suppressions, webhooks and late bounces need version {KEY_VALUE_RECORDS_VERSION} of the stored format, and shard {shard} has \
+                 version {active_version}; `postroad upgrade` shows what the new version waits for"
             );
-            return Some(records_refusal(Outcome::OldFormat, text));
+            return Some(record_write_rejection(Outcome::OldFormat, text));
         }
         let creates =
             |write: &RecordWrite| write.value.is_some() && rows.records().get(&write.key).is_none();
@@ -2588,17 +2744,19 @@ impl Leader {
                 "the disks of shard {shard} are full, so no record can be added; enlarge the volumes, or wait until queued mail is \
                  delivered"
             );
-            return Some(records_refusal(Outcome::Full, text));
+            return Some(record_write_rejection(Outcome::Full, text));
         }
         None
     }
 
-    /// Proposes an empty batch if records have expired. Every batch removes some expired records.
+    /// Proposes an empty batch of record writes if any key-value records have expired, because
+    /// applying any batch removes some expired records.
     fn expire_records(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let time = self.time(cx.now);
-        if cx.rows.shard().records_due(time) && !planted(Bug::ExpiredRecordsStay) {
+        let time = self.cluster_time(cx.now);
+        if cx.rows.shard_state().may_have_expired_records(time) && !planted(Bug::ExpiredRecordsStay)
+        {
             let command = Command::Records(RecordBatch::default());
-            self.propose(command, Bytes::new(), Waiter::Internal, cx);
+            self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
         }
     }
 }
@@ -2606,41 +2764,51 @@ impl Leader {
 /// Applies a delivery node's flow control hints to the scheduler.
 impl Leader {
     /// Applies a delivery node's flow-control hint to one of this shard's lease sessions.
-    pub fn apply_hint(&mut self, session: LeaseSessionId, hint: &FlowControlHint, now: Instant) {
+    pub fn apply_flow_control_hint(
+        &mut self,
+        session: LeaseSessionId,
+        hint: &FlowControlHint,
+        now: Instant,
+    ) {
         match hint {
-            FlowControlHint::Classes(classes) => self.scheduler.connect(session, classes.clone()),
+            FlowControlHint::Classes(classes) => {
+                self.scheduler.connect_session(session, classes.clone())
+            }
             FlowControlHint::Window(destination, items) => {
-                self.scheduler.set_window(session, destination, *items)
+                self.scheduler
+                    .set_unsettled_item_limit(session, destination, *items)
             }
             FlowControlHint::Busy {
                 destination,
                 for_ms,
                 is_reachable,
-                reason: why,
+                reason,
             } => {
                 self.pause_destination(session, destination, *for_ms, now);
                 if *is_reachable {
                     self.scheduler.mark_reachable(session, destination);
                 }
-                if !why.is_empty() {
-                    self.scheduler.set_busy_reason(session, destination, why);
+                if !reason.is_empty() {
+                    self.scheduler.set_busy_reason(session, destination, reason);
                 }
             }
             FlowControlHint::Park {
                 lane, for_ms: 0, ..
-            } => self.scheduler.unpark(session, lane),
+            } => self.scheduler.resume_lane(session, lane),
             FlowControlHint::Park {
                 lane,
                 for_ms,
-                reason: why,
+                reason,
             } => {
-                let until = self.time(now).plus(u64::from(*for_ms));
-                self.scheduler.park(session, lane, until, why.clone());
+                let until = self.cluster_time(now).plus_ms(u64::from(*for_ms));
+                self.scheduler
+                    .pause_lane(session, lane, until, reason.clone());
             }
         }
     }
 
-    /// Stops leasing a destination's items to a session for `for_ms`, while its node backs off.
+    /// Stops leasing a destination's items to a lease session for `for_ms` milliseconds, while its
+    /// delivery node backs off.
     pub(super) fn pause_destination(
         &mut self,
         session: LeaseSessionId,
@@ -2648,19 +2816,27 @@ impl Leader {
         for_ms: u32,
         now: Instant,
     ) {
-        let until = self.time(now).plus(u64::from(for_ms));
-        self.scheduler.busy(session, destination, until);
+        let until = self.cluster_time(now).plus_ms(u64::from(for_ms));
+        self.scheduler
+            .pause_destination(session, destination, until);
     }
 
     /// If the destination is paused for all delivery nodes, returns until when and why.
-    pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
+    pub fn destination_pause_status(
+        &self,
+        destination: &Destination,
+    ) -> Option<(Timestamp, Arc<str>)> {
         self.scheduler.destination_pause(destination)
     }
 
     /// If the item's destination, or its tenant's mail of that class to the destination, is paused
     /// for all delivery nodes, returns the pause's end time and reason.
-    pub fn item_pause(&self, item: &Item, message: &Message) -> Option<(Timestamp, Arc<str>)> {
-        self.scheduler.lane_pause(&item.lane(message))
+    pub fn item_pause_status(
+        &self,
+        item: &Item,
+        message: &Message,
+    ) -> Option<(Timestamp, Arc<str>)> {
+        self.scheduler.lane_pause(&item.lane_key(message))
     }
 }
 
@@ -2676,13 +2852,13 @@ impl Leader {
         self.clock.wall_ms(now)
     }
 
-    /// Whether it is time for [`Leader::check_clock`].
+    /// Whether it is time for [`Leader::compare_wall_clocks`].
     pub fn is_clock_check_due(&self, now: Instant) -> bool {
         self.ready && now >= self.clock.next_check
     }
 
     /// Compares the wall clocks of this node and of the other voters with the leader's wall time.
-    pub fn check_clock(&mut self, own_ms: u64, others: &[u64], now: Instant) {
+    pub fn compare_wall_clocks(&mut self, own_ms: u64, others: &[u64], now: Instant) {
         self.clock.next_check = now + CLOCK_CHECK_INTERVAL;
         let (group, before_ms) = (self.group, self.wall_ms(now));
         self.clock.update_offset(own_ms, others, now);
@@ -2694,7 +2870,7 @@ impl Leader {
                 "the system clock jumped; nothing expires because of it. Check the clock (NTP)"
             );
         }
-        let outvoted = own_ms.abs_diff(used_ms) > TOLERANCE_MS;
+        let outvoted = own_ms.abs_diff(used_ms) > CLOCK_SKEW_TOLERANCE_MS;
         if self.clock.outvoted.replace(outvoted) == Some(outvoted) {
             return;
         }
@@ -2713,9 +2889,13 @@ impl Leader {
 
     /// Resumes cluster time from the shard's last log entry. Call only once all earlier entries are
     /// applied, because older state would make it look as if more time had passed between terms.
-    fn resume_clock(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
-        let (previous, stored) = (cx.rows.shard().time, ClockOffset::stored(cx.rows));
-        self.clock.resume(previous, stored, cx.now);
+    fn resume_cluster_time(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+        let (previous, stored) = (
+            cx.rows.shard_state().time,
+            ClockOffset::load_stored(cx.rows),
+        );
+        self.clock
+            .resume_from_previous_term(previous, stored, cx.now);
         debug_assert!(
             self.clock.clone().now(cx.now) >= previous,
             "cluster time went back between terms"
@@ -2723,9 +2903,9 @@ impl Leader {
         if previous.0 == 0 {
             return;
         }
-        let (last_ms, wall_ms) = (stored.to_wall(previous), self.wall_ms(cx.now));
+        let (last_ms, wall_ms) = (stored.to_wall_ms(previous), self.wall_ms(cx.now));
         let (group, seconds) = (self.group, seconds_between(last_ms, wall_ms));
-        let counted_ms = self.time(cx.now).0 - previous.0;
+        let counted_ms = self.cluster_time(cx.now).0 - previous.0;
         if wall_ms > last_ms.saturating_add(counted_ms + TERM_GAP_LOG_THRESHOLD_MS) {
             tracing::warn!(
                 group,
@@ -2733,14 +2913,14 @@ impl Leader {
                 "the system clock jumped forward, or the queue was stopped for long; nothing \
                  expires because of it. If it was not stopped for so long, check the clock (NTP)"
             );
-            self.retry_from = Some(FIRST_ITEM);
+            self.retry_from = Some(LOWEST_ITEM_ID);
         } else if wall_ms > last_ms.saturating_add(TERM_GAP_LOG_THRESHOLD_MS) {
             tracing::info!(
                 group,
                 seconds,
                 "the queue was stopped for a while, or the system clock jumped forward"
             );
-        } else if last_ms > wall_ms.saturating_add(TOLERANCE_MS) {
+        } else if last_ms > wall_ms.saturating_add(CLOCK_SKEW_TOLERANCE_MS) {
             tracing::warn!(
                 group,
                 seconds,
@@ -2756,21 +2936,26 @@ impl Leader {
     fn store_clock_offset(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let offset = self.clock.offset;
         if self.clock.is_disputed
-            || cx.rows.shard().active_version() < RECORDS
-            || ClockOffset::stored(cx.rows) == offset
+            || cx.rows.shard_state().active_version() < KEY_VALUE_RECORDS_VERSION
+            || ClockOffset::load_stored(cx.rows) == offset
         {
             return;
         }
         let batch = RecordBatch {
             writes: vec![RecordWrite {
-                key: OFFSET_KEY,
+                key: CLOCK_OFFSET_RECORD_KEY,
                 value: (offset.0 != 0).then(|| Bytes::copy_from_slice(&offset.0.to_be_bytes())),
                 expected: None,
                 expires: None,
             }],
             events: Vec::new(),
         };
-        self.propose(Command::Records(batch), Bytes::new(), Waiter::Internal, cx);
+        self.propose(
+            Command::Records(batch),
+            Bytes::new(),
+            PendingProposalWork::Internal,
+            cx,
+        );
     }
 }
 
@@ -2778,41 +2963,41 @@ impl Leader {
 impl Leader {
     /// Proposes a newer state machine version once every voter supports it. `supported_version` is
     /// the newest version they all support. A duplicate entry is harmless.
-    fn raise_version(
+    fn propose_version_upgrade(
         &mut self,
         supported_version: u32,
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
-        let in_force = cx.rows.shard().active_version();
+        let active_version = cx.rows.shard_state().active_version();
         let supported_version = if planted(Bug::VersionEarly) {
             queue::version::NEWEST
         } else {
             supported_version
         };
-        if supported_version > in_force {
+        if supported_version > active_version {
             tracing::debug!(
                 group = self.group,
-                in_force,
+                in_force = active_version,
                 members_know = supported_version,
                 "every voter's program knows a newer state machine"
             );
             let command = Command::SetVersion {
                 version: supported_version,
             };
-            self.propose(command, Bytes::new(), Waiter::Internal, cx);
+            self.propose(command, Bytes::new(), PendingProposalWork::Internal, cx);
         }
     }
 
     /// Proposes the next digest of the replica consistency check, if one is due.
-    fn compare_replicas(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
+    fn propose_consistency_digest(&mut self, cx: &mut LeaderContext<'_, impl ShardRows>) {
         let command = Command::VerifyDigest {
             from: self.digest_pass.from.as_slice().into(),
-            rows: DIGEST_ROWS,
+            rows: ROWS_PER_CONSISTENCY_DIGEST,
         };
-        let known = cx.rows.shard().active_version() >= command.min_version();
+        let known = cx.rows.shard_state().active_version() >= command.min_version();
         if known && !self.digest_pass.in_flight && cx.now >= self.digest_pass.next_at {
             self.digest_pass.in_flight = true;
-            self.propose(command, Bytes::new(), Waiter::Digest, cx);
+            self.propose(command, Bytes::new(), PendingProposalWork::Digest, cx);
         }
     }
 
@@ -2822,9 +3007,9 @@ impl Leader {
         self.digest_pass.from = next.to_vec();
         self.digest_pass.next_at = now
             + if next.is_empty() {
-                DIGEST_PASS_INTERVAL
+                CONSISTENCY_CHECK_INTERVAL
             } else {
-                DIGEST_PAUSE
+                DELAY_BETWEEN_DIGESTS
             };
     }
 }
@@ -2834,45 +3019,49 @@ impl Leader {
     /// Completes the request or internal work that was waiting for a log entry to be applied.
     fn complete_waiter(
         &mut self,
-        waiter: Waiter,
+        waiter: PendingProposalWork,
         effects: &[Effect],
         cx: &mut LeaderContext<'_, impl ShardRows>,
     ) {
         match waiter {
-            Waiter::AnsweredAtCommit(_, reserved) => self.grants.refund_unspent(reserved),
-            Waiter::Internal | Waiter::Expire(_) => {}
-            Waiter::Digest => self.digest_pass.in_flight = false,
-            Waiter::RevokeLease(settle) => {
+            PendingProposalWork::AnsweredAtCommit(_, reserved) => {
+                self.grants.refund_unspent(reserved)
+            }
+            PendingProposalWork::Internal | PendingProposalWork::Expire(_) => {}
+            PendingProposalWork::Digest => self.digest_pass.in_flight = false,
+            PendingProposalWork::RevokeLease(settle) => {
                 self.revoking_leases.remove(&(settle.item, settle.token));
             }
-            Waiter::Append(request, _, reserved) => {
+            PendingProposalWork::Append(request, _, reserved) => {
                 self.grants.refund_unspent(reserved);
-                cx.out.answer_append(request, append_outcome(effects));
+                cx.out.respond_to_append(request, append_outcome(effects));
             }
-            Waiter::Chunk(request) => {
-                self.chunks.complete_one();
-                cx.out.answer_append(request, chunk_outcome(effects));
+            PendingProposalWork::Chunk(request) => {
+                self.chunks.mark_chunk_completed();
+                cx.out.respond_to_append(request, chunk_outcome(effects));
             }
-            Waiter::Settle(requests) => answer_settles(requests, effects, cx.out),
-            Waiter::Open(stream, sequence) => {
+            PendingProposalWork::Settle(requests) => {
+                respond_to_settle_requests(requests, effects, cx.out)
+            }
+            PendingProposalWork::Open(stream, sequence) => {
                 self.on_session_opened(stream, sequence, effects, cx);
             }
-            Waiter::LeaseBatch(keepalives, reserved) => {
+            PendingProposalWork::LeaseBatch(keepalives, reserved) => {
                 self.grants.refund_unspent(reserved);
                 self.acknowledge_keepalives(&keepalives, effects, cx);
             }
-            Waiter::Admin(request) => {
-                let outcome = act_response(effects);
-                for item in outcome.marked_items.iter().filter_map(item_id) {
+            PendingProposalWork::Admin(request) => {
+                let outcome = admin_action_response(effects);
+                for item in outcome.marked_items.iter().filter_map(item_id_from_wire) {
                     self.withdraw_if_action_pending(item, cx);
                 }
-                cx.out.answers.push((request, Answer::Act(outcome)));
+                cx.out.answers.push((request, LeaderResponse::Act(outcome)));
             }
-            Waiter::Records(request) => {
-                let answer = records_answer(self.shard, effects);
+            PendingProposalWork::Records(request) => {
+                let answer = record_write_response(self.shard, effects);
                 cx.out.answers.push((request, answer));
             }
-            Waiter::Timer(item) => {
+            PendingProposalWork::Timer(item) => {
                 self.timers_in_progress.remove(&item);
             }
         }
@@ -2882,12 +3071,12 @@ impl Leader {
     /// has an unknown outcome.
     fn fail_waiter(
         &mut self,
-        waiter: Waiter,
+        waiter: PendingProposalWork,
         failure: ProposalFailure,
         leader_address: &str,
         out: &mut LeaderOutput,
     ) {
-        let append = failure.append_outcome();
+        let append = failure.to_append_outcome();
         let settle = match failure {
             ProposalFailure::NotLeader => v1::SettleOutcome::NotLeader,
             ProposalFailure::Busy => v1::SettleOutcome::Busy,
@@ -2895,63 +3084,69 @@ impl Leader {
         };
         let address = || leader_address.to_owned();
         match waiter {
-            Waiter::AnsweredAtCommit(message, reserved) => {
+            PendingProposalWork::AnsweredAtCommit(message, reserved) => {
                 self.in_flight.remove(&message);
-                self.grants.roll_back(reserved, &mut self.scheduler);
+                self.grants
+                    .roll_back_reservation(reserved, &mut self.scheduler);
             }
-            Waiter::Append(request, message, reserved) => {
+            PendingProposalWork::Append(request, message, reserved) => {
                 self.in_flight.remove(&message);
-                self.grants.roll_back(reserved, &mut self.scheduler);
-                let answer = Answer::Append(append, address());
+                self.grants
+                    .roll_back_reservation(reserved, &mut self.scheduler);
+                let answer = LeaderResponse::Append(append, address());
                 out.answers.push((request, answer));
             }
-            Waiter::Chunk(request) => {
-                self.chunks.complete_one();
-                let answer = Answer::Append(append, address());
+            PendingProposalWork::Chunk(request) => {
+                self.chunks.mark_chunk_completed();
+                let answer = LeaderResponse::Append(append, address());
                 out.answers.push((request, answer));
             }
-            Waiter::Settle(requests) => {
+            PendingProposalWork::Settle(requests) => {
                 let answers = requests.into_iter();
-                let answers = answers.map(|id| (id, Answer::Settle(settle, address())));
+                let answers = answers.map(|id| (id, LeaderResponse::Settle(settle, address())));
                 out.answers.extend(answers);
             }
-            // The node retries immediately with a later sequence number instead of waiting for its
-            // timeout.
-            Waiter::Open(stream, sequence) => {
+            // Tell the delivery node that its session was not opened, so that it retries
+            // immediately instead of waiting for its timeout.
+            PendingProposalWork::Open(stream, sequence) => {
                 let failed = v1::SessionNotOpened {
                     sequence,
                     leader_address: address(),
                 };
                 let failed = v1::lease_event::What::NotOpened(failed);
-                out.event(stream, self.shard, failed);
+                out.push_lease_event(stream, self.shard, failed);
             }
             // Nothing to do: the next periodic scan proposes the command again.
-            Waiter::Internal => {}
-            // Retry in the next scan, or the item would stay leased until its deadline.
-            Waiter::RevokeLease(settle) => self.failed_revocations.push(*settle),
-            Waiter::Digest => self.digest_pass.in_flight = false,
-            // Roll back the batch's grants. The nodes resend their keepalives.
-            Waiter::LeaseBatch(_, reserved) => self.grants.roll_back(reserved, &mut self.scheduler),
-            Waiter::Timer(item) => {
+            PendingProposalWork::Internal => {}
+            // Retry the lease revocation in the next periodic scan, or the item would stay leased
+            // until its deadline.
+            PendingProposalWork::RevokeLease(settle) => self.failed_revocations.push(*settle),
+            PendingProposalWork::Digest => self.digest_pass.in_flight = false,
+            // Roll back the batch's lease grants. Delivery nodes resend their keepalives on their
+            // own.
+            PendingProposalWork::LeaseBatch(_, reserved) => self
+                .grants
+                .roll_back_reservation(reserved, &mut self.scheduler),
+            PendingProposalWork::Timer(item) => {
                 self.timers_in_progress.remove(&item);
             }
-            Waiter::Records(request) => {
-                let answer = records_retry_answer(leader_address);
+            PendingProposalWork::Records(request) => {
+                let answer = record_write_retry_response(leader_address);
                 out.answers.push((request, answer));
             }
-            Waiter::Expire(session) => {
+            PendingProposalWork::Expire(session) => {
                 if let Some(liveness) = self.sessions.get_mut(&session) {
                     liveness.ending = false;
                 }
             }
-            Waiter::Admin(request) => {
+            PendingProposalWork::Admin(request) => {
                 let response = v1::ActResponse {
                     not_leader: Some(v1::NotLeader {
                         leader_address: address(),
                     }),
                     ..Default::default()
                 };
-                out.answers.push((request, Answer::Act(response)));
+                out.answers.push((request, LeaderResponse::Act(response)));
             }
         }
     }
@@ -2959,8 +3154,8 @@ impl Leader {
 
 /// The delivery results collected for one Raft log entry.
 #[derive(Default)]
-struct SettleBatch {
-    items: Vec<SettleItem>,
+struct DeliveryResultBatch {
+    items: Vec<ItemDeliveryReport>,
     requests: Vec<RequestId>,
     /// The concatenated DSN bodies.
     data: BytesMut,
@@ -2968,8 +3163,8 @@ struct SettleBatch {
     result_bytes: usize,
 }
 
-impl SettleBatch {
-    fn push(&mut self, mut item: SettleItem, request: RequestId, report: &Bytes) {
+impl DeliveryResultBatch {
+    fn push(&mut self, mut item: ItemDeliveryReport, request: RequestId, report: &Bytes) {
         for r in &mut item.reports {
             r.offset += self.data.len() as u64;
         }
@@ -2986,10 +3181,10 @@ impl SettleBatch {
     }
 }
 
-/// The recipients that one DSN entry covers.
+/// The queue items and recipients covered by the DSNs of one Raft log entry.
 #[derive(Default)]
 struct DsnBatch {
-    items: Vec<ReportedItem>,
+    items: Vec<DsnItemRecipients>,
     /// Recipients that failed permanently.
     failed: Vec<DsnRecipient>,
     /// Recipients relayed to a server that will not send a DSN.
@@ -2999,17 +3194,17 @@ struct DsnBatch {
 
 /// Progress of the replica consistency check, which compares digests of the state rows. A new
 /// leader starts at the first row.
-struct DigestPass {
+struct ConsistencyCheckProgress {
     from: Vec<u8>,
     next_at: Instant,
     in_flight: bool,
 }
 
-impl DigestPass {
-    pub(super) fn new(now: Instant) -> DigestPass {
-        DigestPass {
+impl ConsistencyCheckProgress {
+    pub(super) fn new(now: Instant) -> ConsistencyCheckProgress {
+        ConsistencyCheckProgress {
             from: Vec::new(),
-            next_at: now + FIRST_DIGEST_PASS_DELAY,
+            next_at: now + FIRST_CONSISTENCY_CHECK_DELAY,
             in_flight: false,
         }
     }
@@ -3043,7 +3238,7 @@ fn chunk_outcome(effects: &[Effect]) -> AppendOutcome {
 }
 
 /// The recipients of an item that are neither delivered nor failed.
-fn open_recipients(
+fn unfinished_recipients(
     rows: &mut impl ShardRows,
     item: ItemId,
     row: &queue::Item,
@@ -3054,7 +3249,7 @@ fn open_recipients(
         .range(Some(&from), row.recipients as usize);
     let with_dsn = !planted(Bug::RecipientDsnDropped);
     all.into_iter()
-        .filter(|(id, r)| id.item == item && !r.is_ended())
+        .filter(|(id, r)| id.item == item && !r.has_final_outcome())
         .map(|(id, r)| v1::HandoutRecipient {
             recipient: id.number,
             address: r.address.to_string(),
@@ -3063,13 +3258,16 @@ fn open_recipients(
         .collect()
 }
 
-/// Returns the Raft log locations of a body's extents. Missing extents are omitted, so the read
-/// returns too few bytes and fails.
-fn body_pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<BodyPiece> {
-    let at = |e: &queue::Extent| {
-        Some(BodyPiece {
+/// Returns the Raft log locations of the parts (extents) of a message body. Missing extents are
+/// omitted, so the read returns too few bytes and fails.
+fn body_log_locations(
+    rows: &mut impl ShardRows,
+    body: &[queue::BodyExtent],
+) -> Vec<BodyExtentLocation> {
+    let at = |e: &queue::BodyExtent| {
+        Some(BodyExtentLocation {
             index: e.index,
-            location: rows.locate(e.index)?,
+            location: rows.locate_log_entry(e.index)?,
             offset: e.offset,
             length: e.length,
         })
@@ -3079,12 +3277,14 @@ fn body_pieces(rows: &mut impl ShardRows, body: &[queue::Extent]) -> Vec<BodyPie
 
 fn lease_deadline(time: Timestamp, size: u64) -> Timestamp {
     Timestamp(
-        time.0 + LEASE_DEADLINE.as_millis() as u64 + size * 1000 / SLOW_RECEIVER_BYTES_PER_SECOND,
+        time.0
+            + BASE_LEASE_DURATION.as_millis() as u64
+            + size * 1000 / SLOW_RECEIVER_BYTES_PER_SECOND,
     )
 }
 
 /// Converts an item ID to its wire form.
-pub fn item_ref(item: ItemId) -> v1::ItemRef {
+pub fn item_id_to_wire(item: ItemId) -> v1::ItemRef {
     v1::ItemRef {
         message: proto::ulid_bytes(item.message),
         number: item.number,
@@ -3092,7 +3292,7 @@ pub fn item_ref(item: ItemId) -> v1::ItemRef {
 }
 
 /// Parses an item ID from its wire form. Returns `None` if the message ID is not 16 bytes long.
-pub fn item_id(item: &v1::ItemRef) -> Option<ItemId> {
+pub fn item_id_from_wire(item: &v1::ItemRef) -> Option<ItemId> {
     Some(ItemId {
         message: proto::ulid(&item.message)?,
         number: item.number,
@@ -3100,7 +3300,7 @@ pub fn item_id(item: &v1::ItemRef) -> Option<ItemId> {
 }
 
 /// Whether an item is leased under this token.
-fn is_granted(state: &ItemState, token: LeaseToken) -> bool {
+fn is_leased_with_token(state: &ItemState, token: LeaseToken) -> bool {
     matches!(state, ItemState::Leased { token: t, .. } if *t == token)
 }
 
@@ -3119,7 +3319,7 @@ fn result_bytes(result: &RecipientResult) -> usize {
 /// Returns the recipients that fail permanently with this delivery result: those rejected by a
 /// reply and, if the item is given up, all unfinished ones.
 fn failed_recipients(
-    item: &SettleItem,
+    item: &ItemDeliveryReport,
     row: &queue::Item,
     rows: &mut impl ShardRows,
     now: Timestamp,
@@ -3137,19 +3337,22 @@ fn failed_recipients(
             break;
         }
         let before = recipient.result.as_ref().map(|r| r.verdict);
-        if matches!(before, Some(Verdict::Delivered | Verdict::Failed)) {
+        if matches!(
+            before,
+            Some(DeliveryVerdict::Delivered | DeliveryVerdict::Failed)
+        ) {
             continue;
         }
         let result = item.results.iter().find(|r| r.recipient == id.number);
         match result.map(|r| r.verdict) {
-            Some(Verdict::Delivered) => {}
-            verdict if verdict == Some(Verdict::Failed) || item.give_up => {
+            Some(DeliveryVerdict::Delivered) => {}
+            verdict if verdict == Some(DeliveryVerdict::Failed) || item.give_up => {
                 let last = result.or(recipient.result.as_ref()).cloned();
                 failed.push(DsnRecipient {
                     // The failure is reported immediately, so the last attempt time is now.
                     attempt: last.as_ref().map(|_| now),
                     result: last,
-                    ..DsnRecipient::from_rows(&recipient, row)
+                    ..DsnRecipient::from_queue_recipient(&recipient, row)
                 });
             }
             _ => {}
@@ -3158,8 +3361,13 @@ fn failed_recipients(
     failed
 }
 
-/// Answers the requests of an applied Settle entry, in the order of its items.
-fn answer_settles(requests: Vec<RequestId>, effects: &[Effect], out: &mut LeaderOutput) {
+/// Responds to each request in an applied batch of delivery results (a Settle log entry), in the
+/// order of the batch's items.
+fn respond_to_settle_requests(
+    requests: Vec<RequestId>,
+    effects: &[Effect],
+    out: &mut LeaderOutput,
+) {
     let outcomes = effects.iter().filter_map(|e| match e {
         Effect::Settled { outcome, .. } => Some(match outcome {
             queue::SettleOutcome::Applied => SettleOutcome::Applied,
@@ -3170,11 +3378,11 @@ fn answer_settles(requests: Vec<RequestId>, effects: &[Effect], out: &mut Leader
     });
     let mut outcomes = outcomes.chain(std::iter::repeat(SettleOutcome::Unknown));
     for request in requests {
-        out.answer_settle(request, outcomes.next().unwrap_or(SettleOutcome::Unknown));
+        out.respond_to_settle(request, outcomes.next().unwrap_or(SettleOutcome::Unknown));
     }
 }
 
-/// Returns the first key after `key`.
+/// Returns the smallest timer key that sorts after `key`.
 fn next_timer_key(key: TimerKey) -> TimerKey {
     let number = key.item.number.saturating_add(1);
     let item = ItemId { number, ..key.item };
@@ -3182,7 +3390,7 @@ fn next_timer_key(key: TimerKey) -> TimerKey {
 }
 
 /// Returns the recipients that are still waiting, each with its last reply.
-fn last_replies(
+fn pending_recipients_with_last_reply(
     recipients: impl Iterator<Item = (RecipientId, Arc<Recipient>)>,
     reason: &Arc<str>,
     results: &[RecipientResult],
@@ -3191,7 +3399,7 @@ fn last_replies(
     for (id, recipient) in recipients {
         let now = results.iter().find(|result| result.recipient == id.number);
         let last = now.or(recipient.result.as_ref());
-        if last.is_none_or(|last| last.verdict == Verdict::Deferred) {
+        if last.is_none_or(|last| last.verdict == DeliveryVerdict::Deferred) {
             let reply = last.map_or(reason, |last| &last.text);
             open.push((recipient.address.clone(), reply.clone()));
         }
@@ -3199,33 +3407,38 @@ fn last_replies(
     open
 }
 
-/// Collects the ended recipients not yet reported to the sender.
-fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnBatch {
+/// Collects the message's recipients whose delivery has ended but who have not yet been reported to
+/// the sender in a DSN.
+fn collect_unreported_recipients(
+    id: Ulid,
+    message: &Message,
+    rows: &mut impl ShardRows,
+) -> DsnBatch {
     let mut batch = DsnBatch::default();
     let mut left = DSN_RECIPIENTS_MAX;
-    for (item, row) in items_of(id, message, rows) {
+    for (item, row) in message_items(id, message, rows) {
         if row.unreported == 0 || left == 0 {
             continue;
         }
         let mut recipients = Vec::new();
-        for (of, recipient) in recipients_of(item, &row, rows) {
+        for (of, recipient) in item_recipients(item, &row, rows) {
             let Some(at) = recipient.unreported_since.filter(|_| left > 0) else {
                 continue;
             };
             let verdict = recipient.result.as_ref().map(|result| result.verdict);
             let one = match verdict {
-                Some(Verdict::Delivered) => &mut batch.relayed,
+                Some(DeliveryVerdict::Delivered) => &mut batch.relayed,
                 _ => &mut batch.failed,
             };
             // The last attempt time of expired recipients is not stored.
-            let attempt = (verdict == Some(Verdict::Failed)).then_some(at);
-            let batch = DsnRecipient::from_rows(&recipient, &row);
+            let attempt = (verdict == Some(DeliveryVerdict::Failed)).then_some(at);
+            let batch = DsnRecipient::from_queue_recipient(&recipient, &row);
             one.push(DsnRecipient { attempt, ..batch });
             recipients.push(of.number);
             left -= 1;
         }
         let number = item.number;
-        batch.items.push(ReportedItem { number, recipients });
+        batch.items.push(DsnItemRecipients { number, recipients });
     }
     if planted(Bug::NamesOne) {
         batch.failed.truncate(1);
@@ -3233,7 +3446,11 @@ fn collect_ended(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> DsnB
     batch
 }
 
-fn items_of(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> Vec<(ItemId, Arc<Item>)> {
+fn message_items(
+    id: Ulid,
+    message: &Message,
+    rows: &mut impl ShardRows,
+) -> Vec<(ItemId, Arc<Item>)> {
     let first = ItemId {
         message: id,
         number: 0,
@@ -3244,7 +3461,7 @@ fn items_of(id: Ulid, message: &Message, rows: &mut impl ShardRows) -> Vec<(Item
     items
 }
 
-fn recipients_of(
+fn item_recipients(
     item: ItemId,
     row: &Item,
     rows: &mut impl ShardRows,
@@ -3257,8 +3474,8 @@ fn recipients_of(
 }
 
 /// Returns the pseudo item ID that represents a message's DSN among the timers in progress.
-fn report_timer_id(message: Ulid) -> ItemId {
-    let number = ItemId::DSN_TIMER;
+fn dsn_timer_id(message: Ulid) -> ItemId {
+    let number = ItemId::DSN_TIMER_ITEM_NUMBER;
     ItemId { message, number }
 }
 
@@ -3268,7 +3485,7 @@ fn truncate_utf8(text: &str, max_bytes: usize) -> &str {
 }
 
 /// Builds the response for an applied Admin entry.
-fn act_response(effects: &[Effect]) -> v1::ActResponse {
+fn admin_action_response(effects: &[Effect]) -> v1::ActResponse {
     let mut response = v1::ActResponse::default();
     for effect in effects {
         let Effect::Administered {
@@ -3279,25 +3496,26 @@ fn act_response(effects: &[Effect]) -> v1::ActResponse {
             continue;
         };
         match done {
-            AdminOutcome::Done => response.done += 1,
-            AdminOutcome::Marked => {
+            AdminActionOutcome::Done => response.done += 1,
+            AdminActionOutcome::Marked => {
                 response.marked += 1;
-                response.marked_items.push(item_ref(*item));
+                response.marked_items.push(item_id_to_wire(*item));
             }
-            AdminOutcome::Missing => response.missing += 1,
+            AdminActionOutcome::Missing => response.missing += 1,
         }
     }
     response
 }
 
-/// Returns the items leased to the node's earlier sessions, which `open` supersedes.
+/// Returns the queue items leased to a delivery node's earlier lease sessions, which the new
+/// session request `open` supersedes.
 fn leased_to_node(open: &OpenSession, rows: &mut impl ShardRows) -> Vec<ItemId> {
     let mut items = Vec::new();
-    for (session, row) in rows.sessions().range(None, SESSIONS_MAX) {
+    for (session, row) in rows.sessions().range(None, LEASE_SESSIONS_SCANNED_MAX) {
         if row.node == open.node && row.boot_id == open.boot_id {
             let leases = rows
-                .inflight()
-                .range(Some(&(session, FIRST_ITEM)), LISTED_ITEMS_MAX);
+                .leased_index()
+                .range(Some(&(session, LOWEST_ITEM_ID)), LISTED_ITEMS_MAX);
             let own = leases.into_iter().filter(|((of, _), _)| *of == session);
             items.extend(own.map(|((_, item), _)| item));
         }
@@ -3306,39 +3524,43 @@ fn leased_to_node(open: &OpenSession, rows: &mut impl ShardRows) -> Vec<ItemId> 
 }
 
 /// Builds the response for an applied batch of record writes.
-fn records_answer(shard: u32, effects: &[Effect]) -> Answer {
+fn record_write_response(shard: u32, effects: &[Effect]) -> LeaderResponse {
     let outcome = effects.iter().find_map(|effect| match effect {
         Effect::Records { outcome, .. } => Some(*outcome),
         _ => None,
     });
     match outcome {
-        Some(RecordsOutcome::Applied(revision)) => Answer::Records(v1::WriteRecordsResponse {
-            outcome: Outcome::Applied.into(),
-            revision,
-            ..Default::default()
-        }),
-        Some(RecordsOutcome::Conflict) => records_refusal(Outcome::Conflict, String::new()),
-        Some(RecordsOutcome::Full) => {
-            let text = format!(
-                "shard {shard} would exceed its limit of {RECORDS_MAX} records; remove suppressions or dead letters"
-            );
-            records_refusal(Outcome::Full, text)
+        Some(RecordWriteOutcome::Applied(revision)) => {
+            LeaderResponse::Records(v1::WriteRecordsResponse {
+                outcome: Outcome::Applied.into(),
+                revision,
+                ..Default::default()
+            })
         }
-        None => records_retry_answer(""),
+        Some(RecordWriteOutcome::Conflict) => {
+            record_write_rejection(Outcome::Conflict, String::new())
+        }
+        Some(RecordWriteOutcome::Full) => {
+            let text = format!(
+                "shard {shard} would exceed its limit of {RECORDS_PER_SHARD_MAX} records; remove suppressions or dead letters"
+            );
+            record_write_rejection(Outcome::Full, text)
+        }
+        None => record_write_retry_response(""),
     }
 }
 
 /// Builds a Records response that makes the client retry, at `leader_address` unless that is empty.
-fn records_retry_answer(leader_address: &str) -> Answer {
+fn record_write_retry_response(leader_address: &str) -> LeaderResponse {
     let leader_address = leader_address.to_owned();
-    Answer::Records(v1::WriteRecordsResponse {
+    LeaderResponse::Records(v1::WriteRecordsResponse {
         not_leader: Some(v1::NotLeader { leader_address }),
         ..Default::default()
     })
 }
 
-fn records_refusal(outcome: Outcome, text: String) -> Answer {
-    Answer::Records(v1::WriteRecordsResponse {
+fn record_write_rejection(outcome: Outcome, text: String) -> LeaderResponse {
+    LeaderResponse::Records(v1::WriteRecordsResponse {
         outcome: outcome.into(),
         text,
         ..Default::default()
@@ -3380,10 +3602,10 @@ mod given_up_tests {
         };
         let before = [
             None,
-            Some(result(1, Verdict::Delivered, "250")),
-            Some(result(2, Verdict::Deferred, "450 before")),
-            Some(result(3, Verdict::Deferred, "450 before")),
-            Some(result(4, Verdict::Deferred, "450 before")),
+            Some(result(1, DeliveryVerdict::Delivered, "250")),
+            Some(result(2, DeliveryVerdict::Deferred, "450 before")),
+            Some(result(3, DeliveryVerdict::Deferred, "450 before")),
+            Some(result(4, DeliveryVerdict::Deferred, "450 before")),
         ];
         let recipients = before.into_iter().zip(0..).map(|(result, number)| {
             let recipient = Recipient {
@@ -3395,11 +3617,11 @@ mod given_up_tests {
             (RecipientId { item, number }, Arc::new(recipient))
         });
         let now = [
-            result(3, Verdict::Failed, "550"),
-            result(4, Verdict::Deferred, "450 now"),
+            result(3, DeliveryVerdict::Failed, "550"),
+            result(4, DeliveryVerdict::Deferred, "450 now"),
         ];
-        let open = last_replies(recipients, &"never tried".into(), &now);
-        let open: Vec<_> = open.iter().map(|(to, why)| (&**to, &**why)).collect();
+        let open = pending_recipients_with_last_reply(recipients, &"never tried".into(), &now);
+        let open: Vec<_> = open.iter().map(|(to, reason)| (&**to, &**reason)).collect();
         assert_eq!(
             open,
             [

@@ -14,8 +14,8 @@ mod clock;
 mod context;
 mod depth;
 mod dsn;
+mod flow_control;
 mod grants;
-mod hints;
 mod leader;
 mod output;
 pub mod placement;
@@ -27,20 +27,22 @@ mod upgrade;
 mod waiter;
 
 pub use bodies::BodyCache;
-pub use clock::{ClockOffset, WALL_TOLERANCE};
-pub use context::{Environment, LeaderContext};
+pub use clock::{ClockOffset, WALL_CLOCK_SKEW_TOLERANCE};
+pub use context::{LeaderContext, LeaderEnvironment};
 pub use dsn::PendingHeaderRead;
-pub use hints::{FlowControlHint, RouteAction};
+pub use flow_control::{FlowControlHint, LeaseRequestRouting};
 pub use leader::{
-    ACT_ITEMS_MAX, BATCH_WINDOW, Leader, LeaderConfig, Policy, SETTLE_WAIT, item_id, item_ref,
+    ADMIN_ACTION_ITEMS_MAX, Leader, LeaderConfig, NON_URGENT_RESULT_DELAY_MAX,
+    PROPOSAL_BATCH_WINDOW, RetryAndDsnPolicy, item_id_from_wire, item_id_to_wire,
 };
-pub use output::{Answer, LeaderOutput};
+pub use output::{LeaderOutput, LeaderResponse};
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
 pub use request::{
-    AppendKind, AppendRequestError, BodyPiece, GroupOrder, HandoutId, HandoutReason, Outgoing,
-    ProposalFailure, ReportSettings, RequestId, StreamId, Ticket, UnreadableBody,
+    AppendOperation, AppendRequestError, BodyExtentLocation, BodyReadFailure, DsnSettings,
+    GroupPlacementOrder, ItemSendReason, ItemTransmissionId, LeaseStreamId, OutgoingLeaseMessage,
+    ProposalFailure, ProposalId, RequestId,
 };
 pub use rows::ShardRows;
 pub use streams::{LeaseStream, LeaseStreams};
-pub use upgrade::{KnownVersions, UpgradeChoice, UpgradeGate, UpgradeStatus};
+pub use upgrade::{SupportedVersions, UpgradeMode, UpgradeStatus, VersionActivationGate};

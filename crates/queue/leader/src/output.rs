@@ -7,7 +7,7 @@ use proto::v1::{AppendOutcome, SettleOutcome};
 use replica::node::Proposal;
 
 use super::PendingHeaderRead;
-use crate::{BodyPiece, Outgoing, RequestId, StreamId, Ticket};
+use crate::{BodyExtentLocation, LeaseStreamId, OutgoingLeaseMessage, ProposalId, RequestId};
 
 /// The log proposals, disk reads, responses and stream events that a shard leader asks its caller
 /// to carry out.
@@ -16,18 +16,20 @@ pub struct LeaderOutput {
     /// Entries to propose, in order.
     pub proposals: Vec<Proposal>,
     /// Requests to answer when their proposal commits, without involving the leader.
-    pub at_commit: Vec<(Ticket, RequestId)>,
-    /// Header blocks to read. The pending work resumes when they arrive.
-    pub reads: Vec<(PendingHeaderRead, Vec<BodyPiece>)>,
+    pub at_commit: Vec<(ProposalId, RequestId)>,
+    /// Message header blocks to read from the log for DSNs, each with the decision that resumes
+    /// when the read completes.
+    pub reads: Vec<(PendingHeaderRead, Vec<BodyExtentLocation>)>,
     /// Responses to send. Whatever a response promises is already committed.
-    pub answers: Vec<(RequestId, Answer)>,
+    pub answers: Vec<(RequestId, LeaderResponse)>,
     /// Events to send on delivery nodes' Lease streams, in order.
-    pub events: Vec<(StreamId, Outgoing)>,
+    pub events: Vec<(LeaseStreamId, OutgoingLeaseMessage)>,
 }
 
-/// A shard leader's response to an append, settle, admin or record request.
+/// A shard leader's response to an append, delivery result (settle), admin action or record write
+/// request.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Answer {
+pub enum LeaderResponse {
     /// Response on an Append stream, with the new leader's address if known.
     Append(AppendOutcome, String),
     /// Response on a Settle stream, with the new leader's address if known.
@@ -39,22 +41,23 @@ pub enum Answer {
 }
 
 impl LeaderOutput {
-    pub(super) fn answer_append(&mut self, request: RequestId, outcome: AppendOutcome) {
-        let answer = Answer::Append(outcome, String::new());
+    pub(super) fn respond_to_append(&mut self, request: RequestId, outcome: AppendOutcome) {
+        let answer = LeaderResponse::Append(outcome, String::new());
         self.answers.push((request, answer));
     }
 
-    pub(super) fn answer_settle(&mut self, request: RequestId, outcome: SettleOutcome) {
-        let answer = Answer::Settle(outcome, String::new());
+    pub(super) fn respond_to_settle(&mut self, request: RequestId, outcome: SettleOutcome) {
+        let answer = LeaderResponse::Settle(outcome, String::new());
         self.answers.push((request, answer));
     }
 
     /// Queues a shard's event for a Lease stream.
-    pub fn event(&mut self, stream: StreamId, shard: u32, what: What) {
+    pub fn push_lease_event(&mut self, stream: LeaseStreamId, shard: u32, what: What) {
         let event = v1::LeaseEvent {
             shard,
             what: Some(what),
         };
-        self.events.push((stream, Outgoing::Event(Box::new(event))));
+        self.events
+            .push((stream, OutgoingLeaseMessage::Event(Box::new(event))));
     }
 }

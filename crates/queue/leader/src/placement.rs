@@ -7,62 +7,62 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 use proto::version::state_machine;
-use queue::control::group_of;
 use queue::control::log_group;
 use queue::control::place::PlacementMap;
-use queue::control::{ControlCommand, ControlState, NodeRow, Placement, node_of};
+use queue::control::raft_group_of_replica;
+use queue::control::{ControlCommand, ControlState, GroupPlacement, NodeRow, node_of_peer};
 use replica::wire::control::{node_from_wire, node_to_wire};
 use replica::wire::members::from_row;
 
-use crate::GroupOrder;
+use crate::GroupPlacementOrder;
 
 /// Maximum groups changing membership at once. Each move copies a replica, so more would slow both
 /// the moves and mail.
 const CONCURRENT_MOVES_MAX: usize = 4;
 /// How long a new control group leader observes the nodes before moving any replica. Every node
 /// reports twice in this time.
-const WARM_UP: Duration = Duration::from_secs(2);
-/// How long a node's report stays valid.
-const REPORT_TTL: Duration = Duration::from_secs(3);
-/// A node that is silent this long gets no new replicas. It keeps its existing ones until it is
-/// removed.
-pub const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+const CONTROLLER_WARM_UP_PERIOD: Duration = Duration::from_secs(2);
+/// How long a queue node's status report to the placement controller stays valid.
+const NODE_REPORT_TTL: Duration = Duration::from_secs(3);
+/// A queue node that has not reported for this long gets no new replicas. It keeps its existing
+/// ones until it is removed.
+pub const NODE_UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(5);
 /// A replica move to a node that has been silent this long is redirected to another node. Longer
 /// than a restart, and short compared to copying the replica again.
 const MOVE_TARGET_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a Raft group's membership must match its placement before removed replicas are
 /// destroyed. By then every voter knows of the commit and needs no vote from a departed one.
-const SETTLED_AFTER: Duration = Duration::from_millis(1_500);
+const MEMBERSHIP_STABILIZATION_PERIOD: Duration = Duration::from_millis(1_500);
 /// A node that is being removed and has been silent this long is dropped from the cluster state.
 /// Its disk is lost or it was stopped.
 const LEAVING_NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node that was dropped from the cluster state keeps being notified of its removal.
 const REMOVAL_NOTICE_PERIOD: Duration = Duration::from_secs(10);
 
-/// Identifies a pending proposal, to avoid proposing it twice.
+/// Identifies a pending proposal of the control Raft group, to avoid proposing it twice.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum ProposalKind {
+pub enum ControlProposalKey {
     /// Creates the cluster.
     Create,
     /// Raises the state machine version.
     Version,
     /// Requests a digest for comparing replicas.
     Digest,
-    /// Records a node's announcement.
+    /// Records the addresses and details that this node announced about itself.
     Announce(u64),
     /// Sets a group's placement.
     Place(u32),
     /// Forgets a removed node that has no replicas left.
     Forget(u64),
-    /// Ends a node's leadership pause.
+    /// Ends the period during which this node was kept from leading Raft groups.
     EndLeadershipPause(u64),
 }
 
-/// The last report received from a node.
-pub struct NodeReport {
+/// The last status report that the placement controller received from a queue node.
+pub struct NodeStatusReport {
     /// When the report arrived.
     pub at: Instant,
-    /// The report.
+    /// The node's status, including its replicas and supported versions.
     pub report: v1::SteerReport,
 }
 
@@ -77,11 +77,11 @@ struct MoveInProgress {
 /// Observes nodes and plans replica moves on the control group's leader. The state is not
 /// persisted; a new leader starts over.
 pub struct PlacementController {
-    /// When observation started.
+    /// When the placement controller started observing the queue nodes.
     since: Instant,
     /// Each node's last report.
-    pub last_report: BTreeMap<u64, NodeReport>,
-    /// Why a node was unreachable or rejected the request.
+    pub last_report: BTreeMap<u64, NodeStatusReport>,
+    /// By node ID, why the node was unreachable or rejected the last placement request.
     pub errors: BTreeMap<u64, String>,
     /// For each Raft group whose members currently match its placement: the placement version, and
     /// since when they have matched.
@@ -89,7 +89,8 @@ pub struct PlacementController {
     /// For each Raft group, the placement version that its members have matched long enough to
     /// count as stable. Never reverted.
     settled: BTreeMap<u32, u64>,
-    /// Recently forgotten nodes, with their address and the time.
+    /// Nodes recently removed from the cluster state, by ID, with their peer address and the time
+    /// of removal.
     forgotten: BTreeMap<u64, (String, Instant)>,
 }
 
@@ -107,7 +108,7 @@ impl PlacementController {
     }
 
     /// Records a node's report.
-    pub fn record_report(&mut self, node: u64, report: Box<v1::SteerReport>, now: Instant) {
+    pub fn record_node_report(&mut self, node: u64, report: Box<v1::SteerReport>, now: Instant) {
         if report.refusal.is_empty() {
             self.errors.remove(&node);
         } else {
@@ -115,11 +116,11 @@ impl PlacementController {
         }
         let report = *report;
         self.last_report
-            .insert(node, NodeReport { at: now, report });
+            .insert(node, NodeStatusReport { at: now, report });
     }
 
     /// Records why a node could not be asked for its report.
-    pub fn record_failure(&mut self, node: u64, error: &dyn std::error::Error) {
+    pub fn record_node_error(&mut self, node: u64, error: &dyn std::error::Error) {
         self.errors.insert(node, error.to_string());
     }
 
@@ -134,7 +135,7 @@ impl PlacementController {
 
     /// Returns the newest state machine version that all queue, edge and delivery nodes support,
     /// and some of the nodes that are behind `own`.
-    pub fn known_versions(
+    pub fn supported_version_and_lagging_nodes(
         &self,
         state: &ControlState,
         own: u32,
@@ -145,7 +146,7 @@ impl PlacementController {
         for node in known.chain(&state.joining) {
             let last_report = self.last_report.get(node);
             let Some(last_report) =
-                last_report.filter(|last_report| now < last_report.at + REPORT_TTL)
+                last_report.filter(|last_report| now < last_report.at + NODE_REPORT_TTL)
             else {
                 all = 0;
                 behind.push(format!("queue node {node}"));
@@ -167,11 +168,15 @@ impl PlacementController {
     }
 
     /// Returns the node and recent report of a group's leader, choosing the highest term.
-    pub fn leader_of(&self, group: u32, now: Instant) -> Option<(u64, &v1::ReplicaReport)> {
+    pub fn group_leader_report(
+        &self,
+        group: u32,
+        now: Instant,
+    ) -> Option<(u64, &v1::ReplicaReport)> {
         let fresh = self
             .last_report
             .iter()
-            .filter(|(_, last_report)| now < last_report.at + REPORT_TTL);
+            .filter(|(_, last_report)| now < last_report.at + NODE_REPORT_TTL);
         let replicas = fresh.flat_map(|(node, last_report)| {
             last_report
                 .report
@@ -183,9 +188,10 @@ impl PlacementController {
         leaders.max_by_key(|(_, replica)| replica.term)
     }
 
-    /// Whether the controller has observed long enough to treat silence as meaningful.
+    /// Whether the controller has observed the nodes long enough to treat a missing report as a
+    /// sign that a node is down.
     pub fn is_warmed_up(&self, now: Instant) -> bool {
-        now >= self.since + WARM_UP
+        now >= self.since + CONTROLLER_WARM_UP_PERIOD
     }
 
     /// Returns the time since a node's last report, or `None` if it never reported.
@@ -196,7 +202,7 @@ impl PlacementController {
 
     /// Returns a lower bound on how long a node has been silent. If it never reported, this is the
     /// time since observation started.
-    pub fn silent_for(&self, node: u64, now: Instant) -> Duration {
+    pub fn node_silence_duration(&self, node: u64, now: Instant) -> Duration {
         let observed_for = now.saturating_duration_since(self.since);
         self.time_since_last_report(node, now)
             .unwrap_or(observed_for)
@@ -204,18 +210,18 @@ impl PlacementController {
 
     fn is_responsive(&self, node: u64, now: Instant) -> bool {
         self.time_since_last_report(node, now)
-            .is_some_and(|silence| silence < UNRESPONSIVE_AFTER)
+            .is_some_and(|silence| silence < NODE_UNRESPONSIVE_THRESHOLD)
     }
 
     /// Records which Raft groups' members have matched their placement long enough to count as
     /// stable.
-    pub fn update_settled(&mut self, state: &ControlState, now: Instant) {
+    pub fn update_stable_groups(&mut self, state: &ControlState, now: Instant) {
         for (id, placement) in &state.groups {
-            if self.is_settled(*id, placement) {
+            if self.is_membership_stable(*id, placement) {
                 continue;
             }
             let matches = self
-                .leader_of(*id, now)
+                .group_leader_report(*id, now)
                 .map(|(_, replica)| matches_placement(replica, placement));
             match matches {
                 Some(true) => {
@@ -226,7 +232,7 @@ impl PlacementController {
                     if agree.0 != placement.version {
                         *agree = (placement.version, now);
                     }
-                    if now >= agree.1 + SETTLED_AFTER {
+                    if now >= agree.1 + MEMBERSHIP_STABILIZATION_PERIOD {
                         self.settled.insert(*id, placement.version);
                     }
                 }
@@ -239,7 +245,7 @@ impl PlacementController {
     }
 
     /// Whether a group's members were seen to be exactly those of this placement.
-    pub fn is_settled(&self, group: u32, placement: &Placement) -> bool {
+    pub fn is_membership_stable(&self, group: u32, placement: &GroupPlacement) -> bool {
         self.settled.get(&group) == Some(&placement.version)
     }
 
@@ -248,22 +254,23 @@ impl PlacementController {
     fn move_in_progress(
         &self,
         group: u32,
-        placement: &Placement,
+        placement: &GroupPlacement,
         now: Instant,
     ) -> Option<MoveInProgress> {
-        let (_, replica) = self.leader_of(group, now)?;
+        let (_, replica) = self.group_leader_report(group, now)?;
         let voters = &replica.members.as_ref()?.voters;
         let wanted = placement.voters.iter();
         Some(MoveInProgress {
-            voters: voters.iter().map(|peer| node_of(*peer)).collect(),
+            voters: voters.iter().map(|peer| node_of_peer(*peer)).collect(),
             targets: wanted
                 .filter(|peer| !voters.contains(peer))
-                .map(|peer| node_of(*peer))
+                .map(|peer| node_of_peer(*peer))
                 .collect(),
         })
     }
 
-    /// Whether a move must be reverted because a target is leaving or dead.
+    /// Whether a replica move must be reverted because a target node is leaving the cluster or
+    /// dead.
     fn is_target_lost(
         &self,
         current_move: &MoveInProgress,
@@ -271,14 +278,14 @@ impl PlacementController {
         now: Instant,
     ) -> bool {
         current_move.targets.iter().any(|node| {
-            self.silent_for(*node, now) >= MOVE_TARGET_TIMEOUT
+            self.node_silence_duration(*node, now) >= MOVE_TARGET_TIMEOUT
                 || map.nodes.get(node).is_none_or(|node| !node.can_host)
         })
     }
 
     /// Whether a node is responsive and has disk space for a replica.
     fn accepts_replicas(&self, node: u64, now: Instant) -> bool {
-        let full = |last_report: &NodeReport| last_report.report.full;
+        let full = |last_report: &NodeStatusReport| last_report.report.full;
         self.is_responsive(node, now) && !self.last_report.get(&node).is_some_and(full)
     }
 
@@ -287,10 +294,10 @@ impl PlacementController {
     pub fn next_commands(
         &mut self,
         state: &ControlState,
-        pending: &dyn Fn(ProposalKind) -> bool,
+        pending: &dyn Fn(ControlProposalKey) -> bool,
         now: Instant,
         wall_ms: u64,
-    ) -> Vec<(ProposalKind, ControlCommand)> {
+    ) -> Vec<(ControlProposalKey, ControlCommand)> {
         if !self.is_warmed_up(now) {
             return Vec::new();
         }
@@ -301,13 +308,13 @@ impl PlacementController {
             node.accepts_replicas = self.accepts_replicas(*id, now);
         }
         let mut busy: BTreeSet<u32> = BTreeSet::new();
-        // Only active copies count against [`CONCURRENT_MOVES_MAX`]. Otherwise a group with no
-        // leader or a dead target would block all other repairs.
+        // Only replica moves that are making progress count against [`CONCURRENT_MOVES_MAX`].
+        // Otherwise a group with no leader or a dead target node would block all other repairs.
         let mut moving = 0;
         let mut moved = BTreeSet::new();
         for (id, placement) in &state.groups {
-            let proposed = pending(ProposalKind::Place(*id));
-            if self.is_settled(*id, placement) && !proposed {
+            let proposed = pending(ControlProposalKey::Place(*id));
+            if self.is_membership_stable(*id, placement) && !proposed {
                 continue;
             }
             let current_move = self.move_in_progress(*id, placement, now);
@@ -332,7 +339,7 @@ impl PlacementController {
             moving += usize::from(proposed || current_move.as_ref().is_some_and(answers));
         }
         while moving < CONCURRENT_MOVES_MAX
-            && let Some((group, change)) = map.next_step(&busy)
+            && let Some((group, change)) = map.next_placement_change(&busy)
         {
             busy.insert(group);
             map.apply(group, change);
@@ -351,8 +358,8 @@ impl PlacementController {
         map: &PlacementMap,
         moved: &BTreeSet<u32>,
         busy: &BTreeSet<u32>,
-    ) -> Vec<(ProposalKind, ControlCommand)> {
-        let leaders = map.leaders();
+    ) -> Vec<(ControlProposalKey, ControlCommand)> {
+        let leaders = map.preferred_leaders();
         let placements = state.groups.iter();
         let changed = placements.filter(|(id, placement)| {
             let leader = leaders
@@ -367,9 +374,9 @@ impl PlacementController {
                     version: placement.version,
                     voters: map.groups.get(id)?.voters.clone(),
                     leader: leaders.get(id).copied().unwrap_or(0),
-                    settled: self.is_settled(*id, placement),
+                    settled: self.is_membership_stable(*id, placement),
                 };
-                Some((ProposalKind::Place(*id), command))
+                Some((ControlProposalKey::Place(*id), command))
             })
             .collect()
     }
@@ -379,11 +386,11 @@ impl PlacementController {
         &mut self,
         state: &ControlState,
         now: Instant,
-    ) -> Vec<(ProposalKind, ControlCommand)> {
+    ) -> Vec<(ControlProposalKey, ControlCommand)> {
         let mut gone = Vec::new();
         for &node in &state.leaving {
             let out = state.groups.iter().all(|(id, placement)| {
-                placement.peer_on(node).is_none() && self.is_settled(*id, placement)
+                placement.peer_on_node(node).is_none() && self.is_membership_stable(*id, placement)
             });
             let last_report = self.last_report.get(&node);
             let silent = match self.time_since_last_report(node, now) {
@@ -404,7 +411,7 @@ impl PlacementController {
         }
         let forget = |node| {
             (
-                ProposalKind::Forget(node),
+                ControlProposalKey::Forget(node),
                 ControlCommand::ForgetNode { node },
             )
         };
@@ -416,7 +423,7 @@ impl PlacementController {
         &self,
         state: &ControlState,
         wall_ms: u64,
-    ) -> Vec<(ProposalKind, ControlCommand)> {
+    ) -> Vec<(ControlProposalKey, ControlCommand)> {
         let resting = state.leadership_pauses.iter();
         let over = resting.filter(|(node, rest)| {
             let last_report = self.last_report.get(*node);
@@ -425,7 +432,7 @@ impl PlacementController {
         });
         over.map(|(&node, _)| {
             (
-                ProposalKind::EndLeadershipPause(node),
+                ControlProposalKey::EndLeadershipPause(node),
                 ControlCommand::ResumeLeadership { node },
             )
         })
@@ -435,20 +442,20 @@ impl PlacementController {
     /// Returns the placement request to send to every node (with sender and receiver unset) and the
     /// nodes' addresses. Includes recently removed nodes, so they learn of their removal. Returns
     /// `None` if the cluster does not exist yet.
-    pub fn orders(
+    pub fn build_placement_request(
         &mut self,
         state: &ControlState,
         term: u64,
         now: Instant,
     ) -> Option<(v1::SteerRequest, BTreeMap<u64, String>)> {
         let cluster = state.cluster?;
-        let first = state.initial_groups();
+        let first = state.initial_group_placements();
         let groups = state.groups.iter().map(|(id, placement)| v1::GroupOrder {
             group: *id,
             version: placement.version,
             voters: placement.voters.iter().copied().collect(),
             leader: placement.leader,
-            settled: self.is_settled(*id, placement),
+            settled: self.is_membership_stable(*id, placement),
             first: first
                 .get(id)
                 .map_or_else(Vec::new, |first| first.voters.iter().copied().collect()),
@@ -477,7 +484,7 @@ impl PlacementController {
 }
 
 /// Whether a group's leader reports exactly the placement's members, with no change in progress.
-fn matches_placement(replica: &v1::ReplicaReport, placement: &Placement) -> bool {
+fn matches_placement(replica: &v1::ReplicaReport, placement: &GroupPlacement) -> bool {
     let members = replica.members.clone().map(from_row).unwrap_or_default();
     let voters: BTreeSet<u64> = members.voters.into_iter().collect();
     voters == placement.voters
@@ -500,8 +507,8 @@ pub enum ReplicaChange {
 pub struct HostedReplica {
     /// The replica's Raft peer ID.
     pub peer: u64,
-    /// The placement version for which the replica was created. Older orders do not apply to it.
-    /// Persisted.
+    /// The placement version for which the replica was created. Placement orders with an older
+    /// version do not apply to it. Persisted.
     pub created_at_version: u64,
     /// Whether the replica is being destroyed.
     pub leaving: bool,
@@ -510,17 +517,17 @@ pub struct HostedReplica {
 /// Decides how a node acts on a placement order, which may be late, duplicated or from a former
 /// leader. `gone` holds the storage IDs of destroyed replicas, so that an old order cannot recreate
 /// one.
-pub fn replica_change(
+pub fn decide_replica_change(
     own: u64,
-    order: &GroupOrder,
+    order: &GroupPlacementOrder,
     hosted: Option<HostedReplica>,
     gone: &BTreeSet<u32>,
 ) -> Option<ReplicaChange> {
-    let wanted = order.placement.peer_on(own);
+    let wanted = order.placement.peer_on_node(own);
     let Some(hosted) = hosted else {
         let peer = wanted?;
         let replica = log_group(order.group, peer);
-        let known = |gone: &u32| group_of(*gone) == order.group && *gone >= replica;
+        let known = |gone: &u32| raft_group_of_replica(*gone) == order.group && *gone >= replica;
         return (!gone.iter().any(known)).then_some(ReplicaChange::Create(peer));
     };
     if hosted.leaving || order.placement.version < hosted.created_at_version {

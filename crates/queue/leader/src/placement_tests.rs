@@ -9,20 +9,20 @@ use queue::control::peer_id;
 
 use super::*;
 
-fn order(version: u64, voters: &[u64], settled: bool) -> GroupOrder {
-    GroupOrder {
+fn sample_group_order(version: u64, voters: &[u64], settled: bool) -> GroupPlacementOrder {
+    GroupPlacementOrder {
         group: 7,
-        placement: Placement {
+        placement: GroupPlacement {
             version,
             voters: voters.iter().copied().collect(),
-            ..Placement::default()
+            ..GroupPlacement::default()
         },
         settled,
         initial_voters: Vec::new(),
     }
 }
 
-fn hosted(peer: u64, made_at: u64) -> Option<HostedReplica> {
+fn hosted_replica(peer: u64, made_at: u64) -> Option<HostedReplica> {
     Some(HostedReplica {
         peer,
         created_at_version: made_at,
@@ -36,35 +36,56 @@ fn silence_is_measured_from_controller_start() {
     let mut controller = PlacementController::new(began);
     let later = |seconds| began + Duration::from_secs(seconds);
     assert_eq!(controller.time_since_last_report(3, later(20)), None);
-    assert_eq!(controller.silent_for(3, later(20)), Duration::from_secs(20));
-    controller.record_report(3, Box::default(), later(21));
-    assert_eq!(controller.silent_for(3, later(25)), Duration::from_secs(4));
+    assert_eq!(
+        controller.node_silence_duration(3, later(20)),
+        Duration::from_secs(20)
+    );
+    controller.record_node_report(3, Box::default(), later(21));
+    assert_eq!(
+        controller.node_silence_duration(3, later(25)),
+        Duration::from_secs(4)
+    );
 }
 
 #[test]
-fn replica_is_destroyed_only_by_a_newer_settled_order() {
+fn replica_is_destroyed_only_by_newer_stable_placement() {
     let (first, second) = (peer_id(4, 0), peer_id(4, 1));
     let others = [peer_id(1, 0), peer_id(2, 0), peer_id(3, 0)];
     let with = [peer_id(1, 0), peer_id(2, 0), first];
     let none = BTreeSet::new();
-    let created = replica_change(4, &order(6, &with, false), None, &none);
+    let created = decide_replica_change(4, &sample_group_order(6, &with, false), None, &none);
     assert_eq!(created, Some(ReplicaChange::Create(first)));
-    let old = replica_change(4, &order(5, &others, true), hosted(first, 6), &none);
+    let old = decide_replica_change(
+        4,
+        &sample_group_order(5, &others, true),
+        hosted_replica(first, 6),
+        &none,
+    );
     assert_eq!(old, None, "from before it was placed here");
-    let unsettled = replica_change(4, &order(7, &others, false), hosted(first, 6), &none);
+    let unsettled = decide_replica_change(
+        4,
+        &sample_group_order(7, &others, false),
+        hosted_replica(first, 6),
+        &none,
+    );
     assert_eq!(unsettled, None, "it may still have to vote");
-    let settled = replica_change(4, &order(7, &others, true), hosted(first, 6), &none);
+    let settled = decide_replica_change(
+        4,
+        &sample_group_order(7, &others, true),
+        hosted_replica(first, 6),
+        &none,
+    );
     assert_eq!(settled, Some(ReplicaChange::Destroy(first)));
     let gone = [log_group(7, first)].into();
-    let late = replica_change(4, &order(6, &with, false), None, &gone);
+    let late = decide_replica_change(4, &sample_group_order(6, &with, false), None, &gone);
     assert_eq!(late, None, "it does not rise again");
     let again = [peer_id(1, 0), peer_id(2, 0), second];
-    let back = order(8, &again, false);
+    let back = sample_group_order(8, &again, false);
     assert_eq!(
-        replica_change(4, &back, None, &gone),
+        decide_replica_change(4, &back, None, &gone),
         Some(ReplicaChange::Create(second))
     );
-    let before_it_went = replica_change(4, &back, hosted(first, 6), &none);
+    let before_it_went = decide_replica_change(4, &back, hosted_replica(first, 6), &none);
     assert_eq!(before_it_went, Some(ReplicaChange::Destroy(first)));
 }
 
@@ -72,7 +93,7 @@ fn replica_is_destroyed_only_by_a_newer_settled_order() {
 /// each, plus a newly added sixth node.
 fn six_node_cluster() -> ControlState {
     let mut state = ControlState::default();
-    let cluster = queue::control::Cluster {
+    let cluster = queue::control::ClusterParams {
         id: [7; 16],
         shards: 4,
         replication_factor: 3,
@@ -103,7 +124,7 @@ fn six_node_cluster() -> ControlState {
 
 /// Builds a node's report in which it leads its assigned groups, with members that match the
 /// placement.
-fn report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
+fn matching_node_report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
     let led = state.groups.iter().filter(|(_, p)| p.leader == node);
     let replicas = led.map(|(id, placement)| v1::ReplicaReport {
         group: *id,
@@ -123,7 +144,7 @@ fn report(state: &ControlState, node: u64) -> Box<v1::SteerReport> {
 
 /// Feeds in reports from the `responsive` nodes for `seconds`, then returns the proposed voters by
 /// group.
-fn moves(
+fn run_and_collect_moves(
     controller: &mut PlacementController,
     state: &ControlState,
     responsive: &[u64],
@@ -134,9 +155,9 @@ fn moves(
     for half in 0..=2 * seconds {
         let now = since + Duration::from_millis(500 * half);
         for node in responsive {
-            controller.record_report(*node, report(state, *node), now);
+            controller.record_node_report(*node, matching_node_report(state, *node), now);
         }
-        controller.update_settled(state, now);
+        controller.update_stable_groups(state, now);
         commands = controller.next_commands(state, &|_| false, now, 0);
     }
     let places = commands
@@ -155,7 +176,7 @@ fn unresponsive_node_is_skipped_when_draining_another() {
     state.apply(&ControlCommand::RemoveNode { node: 5 });
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
-    let moved = moves(&mut controller, &state, &[1, 2, 3, 4, 5], since, 4);
+    let moved = run_and_collect_moves(&mut controller, &state, &[1, 2, 3, 4, 5], since, 4);
     assert!(!moved.is_empty());
     for (group, voters) in &moved {
         assert!(!voters.contains(&6), "group {group}: {voters:?}");
@@ -169,18 +190,18 @@ fn node_with_full_disk_gets_no_replicas() {
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
     let full = |controller: &mut PlacementController, at| {
-        let mut report = report(&state, 6);
+        let mut report = matching_node_report(&state, 6);
         report.full = true;
-        controller.record_report(6, report, at);
+        controller.record_node_report(6, report, at);
     };
     full(&mut controller, since);
     for half in 0..8 {
         let now = since + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.record_report(node, report(&state, node), now);
+            controller.record_node_report(node, matching_node_report(&state, node), now);
         }
         full(&mut controller, now);
-        controller.update_settled(&state, now);
+        controller.update_stable_groups(&state, now);
         for (what, command) in controller.next_commands(&state, &|_| false, now, 0) {
             let ControlCommand::Place { voters, .. } = &command else {
                 continue;
@@ -197,7 +218,7 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     let since = Instant::now();
     let mut controller = PlacementController::new(since);
     let all = [1, 2, 3, 4, 5, 6];
-    for (group, voters) in moves(&mut controller, &state, &all, since, 4) {
+    for (group, voters) in run_and_collect_moves(&mut controller, &state, &all, since, 4) {
         let seen = &state.groups[&group];
         let (version, leader) = (seen.version, seen.leader);
         state.apply(&ControlCommand::Place {
@@ -210,7 +231,7 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     }
     let on_six = |state: &ControlState| {
         let groups = state.groups.iter();
-        let on = groups.filter(|(_, placement)| placement.peer_on(6).is_some());
+        let on = groups.filter(|(_, placement)| placement.peer_on_node(6).is_some());
         on.map(|(id, _)| *id).collect::<Vec<_>>()
     };
     let under_way = on_six(&state);
@@ -222,9 +243,9 @@ fn move_to_dead_target_is_reverted_without_blocking_others() {
     for half in 0..=2 * 70 {
         let now = later + Duration::from_millis(500 * half);
         for node in 1..=5 {
-            controller.record_report(node, report(&former, node), now);
+            controller.record_node_report(node, matching_node_report(&former, node), now);
         }
-        controller.update_settled(&state, now);
+        controller.update_stable_groups(&state, now);
         for (_, command) in controller.next_commands(&state, &|_| false, now, 0) {
             if let ControlCommand::Place { group, voters, .. } = command {
                 assert!(!voters.contains(&6) || !under_way.contains(&group));

@@ -15,7 +15,8 @@ pub enum Mutation {
     /// A failure reported under a stale lease token is proposed to the log instead of being
     /// rejected.
     PassesStale,
-    /// A reattached lease session is not resent the items that its node did not list.
+    /// When a lease session reattaches, the leader does not resend the leased items that its
+    /// delivery node did not list.
     ReattachSilent,
     /// The flow-control credit of a skipped lease grant is not refunded.
     CreditForgotten,
@@ -34,21 +35,22 @@ pub enum Mutation {
     /// A lease is revoked after a failed body read, although the item already reached its node in
     /// another transmission.
     TakesBackBlindly,
-    /// A deposed leader with stale rows reports unknown items as finished.
+    /// A deposed leader with stale state reports unknown queue items as finished.
     TrustsOldRows,
-    /// The head of a chunked message is treated as its whole body.
+    /// The separately stored leading header fields of a chunked message are treated as its whole
+    /// body.
     HeadForBody,
     /// A bounce lists only the first of several failed recipients.
     NamesOne,
-    /// A version 4 append is accepted before that version is active.
+    /// An append that needs state machine version 4 is accepted before that version is active.
     AppendsEarly,
     /// A delivery node that does not support the active version gets a lease session.
     OldNodeServed,
-    /// A new version skips its one-hour wait.
+    /// A new state machine version is activated without its one-hour waiting period.
     UpgradeSkipsWait,
     /// A new state machine version is activated although an administrator put the upgrade on hold.
     UpgradeIgnoresHold,
-    /// A new version does not wait for edge and delivery nodes.
+    /// A new state machine version is activated before edge and delivery nodes support it.
     UpgradeIgnoresClients,
     /// A delay notification lists a recipient whose NOTIFY parameter did not request one.
     NoticeUnwanted,
@@ -74,9 +76,9 @@ pub enum Mutation {
     /// A new state machine version still waits after an administrator has requested that the
     /// upgrade finish.
     UpgradeIgnoresFinish,
-    /// Records are written before version 5 is in force.
+    /// Key-value records are written before state machine version 5 is active.
     RecordsEarly,
-    /// A full disk refuses to delete or replace records.
+    /// When the disk is full, the leader also rejects deleting or replacing key-value records.
     FullRefusesDeletes,
     /// Expired key-value records are not removed until the next write.
     ExpiredRecordsStay,
@@ -95,32 +97,34 @@ mod cell {
     use super::Mutation;
 
     thread_local! {
-        static PLANTED: Cell<Option<Mutation>> = const { Cell::new(None) };
-        static APPLIED: Cell<u64> = const { Cell::new(0) };
+        static INJECTED_BUG: Cell<Option<Mutation>> = const { Cell::new(None) };
+        static LAST_APPLIED_INDEX: Cell<u64> = const { Cell::new(0) };
     }
 
     /// Injects a bug into the leaders that this thread runs from now on. `None` removes it.
     pub fn plant(mutation: Option<Mutation>) {
-        PLANTED.set(mutation);
-        APPLIED.set(0);
+        INJECTED_BUG.set(mutation);
+        LAST_APPLIED_INDEX.set(0);
     }
 
     pub(crate) fn planted(mutation: Mutation) -> bool {
-        PLANTED.get() == Some(mutation)
+        INJECTED_BUG.get() == Some(mutation)
     }
 
-    /// Tracks the index of the last applied entry, using the tokens of its grants.
+    /// Tracks the index of the last applied log entry, using the lease tokens among its effects.
+    /// Used by the injected bug that sends items before their lease is applied.
     pub(crate) fn follow(effects: &[Effect]) {
         let token = effects.iter().find_map(|effect| match effect {
             Effect::Granted { token, .. } => Some(token.0),
             _ => None,
         });
-        APPLIED.set(token.unwrap_or(APPLIED.get() + 1));
+        LAST_APPLIED_INDEX.set(token.unwrap_or(LAST_APPLIED_INDEX.get() + 1));
     }
 
-    /// Predicts a grant's token, given the number of entries in flight.
+    /// Predicts the lease token (log index) of a proposed lease grant, given the number of log
+    /// entries in flight.
     pub(crate) fn guess(entries_in_flight: usize) -> LeaseToken {
-        LeaseToken(APPLIED.get() + entries_in_flight as u64)
+        LeaseToken(LAST_APPLIED_INDEX.get() + entries_in_flight as u64)
     }
 }
 

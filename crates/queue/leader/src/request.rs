@@ -4,18 +4,18 @@ use bytes::Bytes;
 use proto::v1;
 use proto::v1::append_request::What;
 use queue::MessageEnvelope;
-use queue::control::Placement;
+use queue::control::GroupPlacement;
 use replica::node::ProposalRejection;
-use replica::wire::log::{WireError, chunk_from_append, facts_from_append};
+use replica::wire::log::{WireError, chunk_from_append, envelope_from_append};
 
-/// Identifies a proposal until its outcome is known. Unique within a process.
-pub type Ticket = u64;
+/// Identifies a Raft log proposal until its outcome is known. Unique within a process.
+pub type ProposalId = u64;
 
 /// Identifies a request to a shard's leader until it is answered. Unique within a process.
 pub type RequestId = u64;
 
 /// Identifies a Lease stream within a process.
-pub type StreamId = u64;
+pub type LeaseStreamId = u64;
 
 /// Why a proposal failed or has an unknown outcome.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,7 +24,7 @@ pub enum ProposalFailure {
     NotLeader,
     /// The group cannot take more proposals right now. Nothing was written.
     Busy,
-    /// Leadership was lost in flight. The entry may have been written.
+    /// Leadership was lost while the proposal was in flight. The entry may have been written.
     Unknown,
 }
 
@@ -39,7 +39,7 @@ impl From<ProposalRejection> for ProposalFailure {
 
 impl ProposalFailure {
     /// The answer to an append whose proposal failed in this way.
-    pub fn append_outcome(self) -> v1::AppendOutcome {
+    pub fn to_append_outcome(self) -> v1::AppendOutcome {
         match self {
             ProposalFailure::NotLeader => v1::AppendOutcome::NotLeader,
             ProposalFailure::Busy => v1::AppendOutcome::Busy,
@@ -50,7 +50,7 @@ impl ProposalFailure {
 
 /// The kinds of Append requests.
 #[derive(Clone, Debug)]
-pub enum AppendKind {
+pub enum AppendOperation {
     /// A message; its body is here or came in chunks.
     Message {
         /// The validated envelope and metadata.
@@ -62,7 +62,7 @@ pub enum AppendKind {
     Chunk {
         /// The message ID.
         message: message::Ulid,
-        /// The chunk number.
+        /// The chunk's sequence number within the message body.
         seq: u32,
         /// The chunk's bytes.
         data: Bytes,
@@ -82,26 +82,26 @@ pub enum AppendRequestError {
     Empty,
 }
 
-impl AppendKind {
+impl AppendOperation {
     /// Validates and converts an edge's request.
     ///
     /// # Errors
     /// Describes how the request violates the protocol.
-    pub fn from_wire(what: Option<What>) -> Result<AppendKind, AppendRequestError> {
+    pub fn from_wire(what: Option<What>) -> Result<AppendOperation, AppendRequestError> {
         match what {
             Some(What::Append(append)) => {
-                let (facts, body) = facts_from_append(append)?;
+                let (facts, body) = envelope_from_append(append)?;
                 let facts = Box::new(facts);
-                Ok(AppendKind::Message { facts, body })
+                Ok(AppendOperation::Message { facts, body })
             }
             Some(What::Chunk(chunk)) => {
                 let message = chunk_from_append(&chunk)?;
                 let (seq, data) = (chunk.seq, chunk.data);
-                Ok(AppendKind::Chunk { message, seq, data })
+                Ok(AppendOperation::Chunk { message, seq, data })
             }
             Some(What::Abandon(abandon)) => {
-                let message = replica::wire::log::message_id(&abandon.message);
-                Ok(AppendKind::Abandon(message?))
+                let message = replica::wire::log::parse_message_id(&abandon.message);
+                Ok(AppendOperation::Abandon(message?))
             }
             None => Err(AppendRequestError::Empty),
         }
@@ -111,16 +111,16 @@ impl AppendKind {
 /// Identifies one handout, a transmission of a leased item to its node. The same lease may be
 /// resent on another stream or by the next leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HandoutId {
-    /// The Lease stream used.
-    pub stream: StreamId,
+pub struct ItemTransmissionId {
+    /// The Lease stream on which the item is sent.
+    pub stream: LeaseStreamId,
     /// The leader's term.
     pub term: u64,
     /// How many times a lease session of this shard had attached to the stream when the item was
     /// sent. Used to detect a later reattach.
     pub attachment: u64,
     /// Why the item is being sent.
-    pub reason: HandoutReason,
+    pub reason: ItemSendReason,
     /// Whether this is a retry after a failed body read.
     pub is_retry: bool,
     /// Bytes charged to the stream's flow-control credit.
@@ -129,17 +129,17 @@ pub struct HandoutId {
 
 /// Why a leased item is sent to its delivery node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HandoutReason {
+pub enum ItemSendReason {
     /// The item's lease grant was applied.
     Granted,
-    /// The node reattached its lease session without listing the item as held. An earlier
-    /// transmission may have been in flight.
+    /// The delivery node reattached its lease session without listing the item among its leases. An
+    /// earlier transmission may have been in flight.
     Unlisted,
 }
 
 /// A message to send on a Lease stream.
 #[derive(Clone, Debug)]
-pub enum Outgoing {
+pub enum OutgoingLeaseMessage {
     /// An event that is ready to send.
     Event(Box<v1::LeaseEvent>),
     /// A leased item whose body must be read from the log before it is sent.
@@ -147,17 +147,17 @@ pub enum Outgoing {
         /// The event that carries the leased item, with its body still empty.
         event: Box<v1::LeaseEvent>,
         /// The body's location in the log.
-        pieces: Vec<BodyPiece>,
+        pieces: Vec<BodyExtentLocation>,
         /// Identifies this transmission of the leased item.
-        id: HandoutId,
+        id: ItemTransmissionId,
     },
 }
 
 /// A leased item that could not be sent, because its body was unreadable or failed the digest
 /// check.
 #[derive(Debug)]
-pub struct UnreadableBody {
-    /// The shard.
+pub struct BodyReadFailure {
+    /// The number of the shard that stores the item.
     pub shard: u32,
     /// The queue item.
     pub item: queue::ItemId,
@@ -166,31 +166,32 @@ pub struct UnreadableBody {
     /// The lease session.
     pub session: queue::LeaseSessionId,
     /// Identifies the transmission of the leased item that failed.
-    pub id: HandoutId,
+    pub id: ItemTransmissionId,
     /// Human-readable reason.
     pub reason: String,
 }
 
 /// The location of part of a body within a log entry's data.
 #[derive(Clone, Copy, Debug)]
-pub struct BodyPiece {
+pub struct BodyExtentLocation {
     /// Raft index of the entry.
     pub index: u64,
     /// The entry's location in the log.
-    pub location: wal::Location,
+    pub location: wal::RecordLocation,
     /// Byte offset into the entry's data.
     pub offset: u64,
     /// Length in bytes.
     pub length: u64,
 }
 
-/// One group's desired placement, as sent by the control group's leader to every node.
+/// One Raft group's desired replica placement, as sent by the control group's leader to every queue
+/// node.
 #[derive(Clone, PartialEq, Debug)]
-pub struct GroupOrder {
+pub struct GroupPlacementOrder {
     /// The group number.
     pub group: u32,
     /// The desired placement.
-    pub placement: Placement,
+    pub placement: GroupPlacement,
     /// Whether the group's members exactly match the placement.
     pub settled: bool,
     /// The group's initial peers.
@@ -199,7 +200,7 @@ pub struct GroupOrder {
 
 /// Config for DSNs and for logging of addresses.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ReportSettings {
+pub struct DsnSettings {
     /// The domains that DSNs are sent from.
     pub reports: resource::DsnSenderDomains,
     /// How much of a mail address the log shows.

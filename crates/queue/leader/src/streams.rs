@@ -11,12 +11,12 @@ use proto::v1;
 use proto::v1::lease_event::What;
 use queue::{ItemId, LeaseSessionId};
 
-use crate::{LeaderOutput, StreamId};
+use crate::{LeaderOutput, LeaseStreamId};
 
 /// The state of one delivery node's open Lease stream, over which it receives queue items.
 pub struct LeaseStream {
     /// The stream's ID within the process.
-    pub id: StreamId,
+    pub id: LeaseStreamId,
     /// The node's name.
     pub node: Arc<str>,
     /// Identifies the node's process.
@@ -46,13 +46,13 @@ pub struct LeaseStream {
 /// All Lease streams open on this node.
 #[derive(Default)]
 pub struct LeaseStreams {
-    streams: BTreeMap<StreamId, LeaseStream>,
-    attached: BTreeMap<(u32, LeaseSessionId), StreamId>,
+    streams: BTreeMap<LeaseStreamId, LeaseStream>,
+    attached: BTreeMap<(u32, LeaseSessionId), LeaseStreamId>,
 }
 
 /// Maximum number of per-destination lease limits (windows) stored per stream. Further destinations
 /// use the default limit.
-const WINDOWS_MAX: usize = 100_000;
+const DESTINATION_LIMITS_PER_STREAM_MAX: usize = 100_000;
 
 /// Maximum item credit per stream. Bounds the leased items buffered for a node that grants credit
 /// but never reads. No other events accumulate on their own.
@@ -64,7 +64,7 @@ const CREDIT_BYTES_MAX: i64 = 256 << 20;
 
 impl LeaseStreams {
     /// Registers a new stream.
-    pub fn connected(&mut self, id: StreamId, hello: &v1::LeaseHello) {
+    pub fn register_stream(&mut self, id: LeaseStreamId, hello: &v1::LeaseHello) {
         let stream = LeaseStream {
             id,
             node: hello.node.as_str().into(),
@@ -83,7 +83,7 @@ impl LeaseStreams {
     }
 
     /// Removes a stream. Returns the shards and lease sessions that are now unattached.
-    pub fn disconnected(&mut self, id: StreamId) -> Vec<(u32, LeaseSessionId)> {
+    pub fn remove_stream(&mut self, id: LeaseStreamId) -> Vec<(u32, LeaseSessionId)> {
         let Some(stream) = self.streams.remove(&id) else {
             return Vec::new();
         };
@@ -96,12 +96,12 @@ impl LeaseStreams {
     }
 
     /// Returns the stream with this ID.
-    pub fn get(&mut self, id: StreamId) -> Option<&mut LeaseStream> {
+    pub fn get(&mut self, id: LeaseStreamId) -> Option<&mut LeaseStream> {
         self.streams.get_mut(&id)
     }
 
     /// Attaches a lease session to a stream, replacing any earlier attachment.
-    pub fn attach(&mut self, id: StreamId, shard: u32, session: LeaseSessionId) {
+    pub fn attach_session(&mut self, id: LeaseStreamId, shard: u32, session: LeaseSessionId) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
@@ -118,14 +118,18 @@ impl LeaseStreams {
     }
 
     /// Returns the stream that a lease session is attached to, if any.
-    pub fn for_session(&mut self, shard: u32, session: LeaseSessionId) -> Option<&mut LeaseStream> {
+    pub fn stream_for_session(
+        &mut self,
+        shard: u32,
+        session: LeaseSessionId,
+    ) -> Option<&mut LeaseStream> {
         let id = self.attached.get(&(shard, session))?;
         self.streams.get_mut(id)
     }
 
     /// Returns the items that the session's delivery node reported as waiting for a limit
     /// ([`LeaseStream::limited`]). Includes items of other shards.
-    pub fn limited_items(
+    pub fn rate_limited_items(
         &self,
         shard: u32,
         session: LeaseSessionId,
@@ -135,7 +139,7 @@ impl LeaseStreams {
     }
 
     /// The attached lease sessions of a shard.
-    pub fn sessions_of(&self, shard: u32) -> Vec<LeaseSessionId> {
+    pub fn sessions_for_shard(&self, shard: u32) -> Vec<LeaseSessionId> {
         let from = (shard, LeaseSessionId(0));
         let to = (shard, LeaseSessionId(u64::MAX));
         self.attached
@@ -144,7 +148,8 @@ impl LeaseStreams {
             .collect()
     }
 
-    /// Whether any stream could take an item.
+    /// Whether any stream with an attached lease session has flow-control credit for another queue
+    /// item.
     pub fn has_credit(&self) -> bool {
         self.streams
             .values()
@@ -153,7 +158,7 @@ impl LeaseStreams {
 
     /// Adds flow-control credit to a stream. Returns `true` if the mail classes that its node
     /// accepts have changed.
-    pub fn add_credit(&mut self, id: StreamId, credit: &v1::Credit) -> bool {
+    pub fn add_credit(&mut self, id: LeaseStreamId, credit: &v1::Credit) -> bool {
         let Some(stream) = self.streams.get_mut(&id) else {
             return false;
         };
@@ -172,7 +177,7 @@ impl LeaseStreams {
 
     /// Returns one item and `bytes` of flow-control credit to a stream, for an item that was not
     /// leased or not sent.
-    pub fn refund(&mut self, id: StreamId, bytes: u64) {
+    pub fn refund_credit(&mut self, id: LeaseStreamId, bytes: u64) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.credit_items += 1;
             stream.credit_bytes = stream.credit_bytes.saturating_add(bytes as i64);
@@ -181,17 +186,24 @@ impl LeaseStreams {
 
     /// Sets the maximum number of items for `destination` that the stream's node may hold leased at
     /// once, per shard, tenant and class.
-    pub fn set_window(&mut self, id: StreamId, destination: &Destination, items: u32) {
+    pub fn set_destination_lease_limit(
+        &mut self,
+        id: LeaseStreamId,
+        destination: &Destination,
+        items: u32,
+    ) {
         let Some(stream) = self.streams.get_mut(&id) else {
             return;
         };
-        if stream.windows.len() < WINDOWS_MAX || stream.windows.contains_key(destination) {
+        if stream.windows.len() < DESTINATION_LIMITS_PER_STREAM_MAX
+            || stream.windows.contains_key(destination)
+        {
             stream.windows.insert(destination.clone(), items);
         }
     }
 
     /// Sends an event on the stream of a lease session.
-    pub fn send(
+    pub fn send_to_session(
         &mut self,
         shard: u32,
         session: LeaseSessionId,
@@ -199,24 +211,24 @@ impl LeaseStreams {
         out: &mut LeaderOutput,
     ) {
         if let Some(id) = self.attached.get(&(shard, session)) {
-            out.event(*id, shard, what);
+            out.push_lease_event(*id, shard, what);
         }
     }
 
     /// Tells a session's node to abort an item whose lease it has lost.
-    pub fn revoke(
+    pub fn send_lease_revocation(
         &mut self,
         shard: u32,
         session: LeaseSessionId,
         item: ItemId,
         out: &mut LeaderOutput,
     ) {
-        let revoke = What::Revoke(crate::item_ref(item));
-        self.send(shard, session, revoke, out);
+        let revoke = What::Revoke(crate::item_id_to_wire(item));
+        self.send_to_session(shard, session, revoke, out);
     }
 
     /// Notifies the node that a lease session has ended, and detaches it.
-    pub fn session_ended(
+    pub fn notify_session_ended(
         &mut self,
         shard: u32,
         session: LeaseSessionId,
@@ -227,7 +239,7 @@ impl LeaseStreams {
             session: session.0,
             reason: reason.to_owned(),
         };
-        self.send(shard, session, What::Ended(ended), out);
+        self.send_to_session(shard, session, What::Ended(ended), out);
         if let Some(id) = self.attached.remove(&(shard, session))
             && let Some(stream) = self.streams.get_mut(&id)
         {
@@ -237,12 +249,12 @@ impl LeaseStreams {
 
     /// Detaches a shard's sessions after this node gains or loses its leadership, so that they
     /// reattach.
-    pub fn leader_changed(&mut self, shard: u32, out: &mut LeaderOutput) {
-        for session in self.sessions_of(shard) {
+    pub fn on_leader_change(&mut self, shard: u32, out: &mut LeaderOutput) {
+        for session in self.sessions_for_shard(shard) {
             let not_leader = v1::NotLeader {
                 leader_address: String::new(),
             };
-            self.send(shard, session, What::NotLeader(not_leader), out);
+            self.send_to_session(shard, session, What::NotLeader(not_leader), out);
             if let Some(id) = self.attached.remove(&(shard, session))
                 && let Some(stream) = self.streams.get_mut(&id)
             {
@@ -259,7 +271,7 @@ mod tests {
     #[test]
     fn credit_is_capped() {
         let mut streams = LeaseStreams::default();
-        streams.connected(1, &v1::LeaseHello::default());
+        streams.register_stream(1, &v1::LeaseHello::default());
         for _ in 0..3 {
             let all = v1::Credit {
                 items: u32::MAX,

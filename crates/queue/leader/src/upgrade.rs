@@ -9,9 +9,9 @@ use queue::version::ALLOWED_BY_CONTROL;
 
 use crate::planted::{Mutation as Bug, planted};
 
-/// The administrator's choice for activating new versions.
+/// The administrator's setting for when new state machine versions (storage formats) are activated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum UpgradeChoice {
+pub enum UpgradeMode {
     /// Activate automatically after the waiting period.
     #[default]
     Wait,
@@ -21,19 +21,20 @@ pub enum UpgradeChoice {
     Finish,
 }
 
-impl UpgradeChoice {
-    /// Returns the stored form.
+impl UpgradeMode {
+    /// Returns the string under which this upgrade setting is stored.
     pub fn as_str(self) -> &'static str {
         match self {
-            UpgradeChoice::Wait => "wait",
-            UpgradeChoice::Hold => "hold",
-            UpgradeChoice::Finish => "finish",
+            UpgradeMode::Wait => "wait",
+            UpgradeMode::Hold => "hold",
+            UpgradeMode::Finish => "finish",
         }
     }
 
-    /// Parses the stored form. Unknown values map to the default, `Wait`.
-    pub fn parse(text: &[u8]) -> UpgradeChoice {
-        let all = [UpgradeChoice::Hold, UpgradeChoice::Finish];
+    /// Parses the string under which an upgrade setting is stored. Unknown values map to the
+    /// default, `Wait`.
+    pub fn parse(text: &[u8]) -> UpgradeMode {
+        let all = [UpgradeMode::Hold, UpgradeMode::Finish];
         let found = all.into_iter().find(|one| one.as_str().as_bytes() == text);
         found.unwrap_or_default()
     }
@@ -41,7 +42,7 @@ impl UpgradeChoice {
 
 /// The state machine versions that a cluster's nodes support.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct KnownVersions {
+pub struct SupportedVersions {
     /// Newest version supported by the control group's leader.
     pub own: u32,
     /// Newest version supported by all of the control group's voters.
@@ -52,12 +53,12 @@ pub struct KnownVersions {
     pub behind: Vec<String>,
 }
 
-/// The status of the upgrade to the next version.
+/// The status of the upgrade to the next state machine version (storage format).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum UpgradeStatus {
     /// The newest version is active.
     Done,
-    /// Activate this version now.
+    /// This state machine version should be activated now.
     Raise(u32),
     /// Every node supports the version, and this much waiting time remains.
     Waits(Duration),
@@ -67,10 +68,10 @@ pub enum UpgradeStatus {
     Behind(Vec<String>),
 }
 
-/// Tracks how long every node has supported the next version. A new control group leader restarts
-/// the wait.
+/// Tracks how long every node has supported the next state machine version, to delay its
+/// activation. A new control group leader restarts the wait.
 #[derive(Debug)]
-pub struct UpgradeGate {
+pub struct VersionActivationGate {
     wait: Duration,
     /// The next version, and since when every node has supported it.
     since: Option<(u32, Instant)>,
@@ -78,35 +79,37 @@ pub struct UpgradeGate {
     is_new_cluster: bool,
 }
 
-impl UpgradeGate {
-    /// Creates a gate that delays each version by `wait`.
-    pub fn new(wait: Duration) -> UpgradeGate {
-        UpgradeGate {
+impl VersionActivationGate {
+    /// Creates a gate that delays the activation of each new state machine version by `wait`.
+    pub fn new(wait: Duration) -> VersionActivationGate {
+        VersionActivationGate {
             wait,
             since: None,
             is_new_cluster: false,
         }
     }
 
-    /// Records that the cluster was just created, which skips the wait.
-    pub fn cluster_created(&mut self) {
+    /// Records that the cluster was just created, so a new state machine version is activated
+    /// without the waiting period.
+    pub fn mark_new_cluster(&mut self) {
         self.is_new_cluster = true;
     }
 
-    /// Returns the status of the upgrade from version `in_force`.
-    pub fn evaluate(
+    /// Returns the status of the upgrade from version `active_version`.
+    pub fn evaluate_upgrade(
         &mut self,
-        in_force: u32,
-        known: &KnownVersions,
-        choice: UpgradeChoice,
+        active_version: u32,
+        known: &SupportedVersions,
+        choice: UpgradeMode,
         now: Instant,
     ) -> UpgradeStatus {
-        // For early versions only the voters decide, matching the behavior of older programs.
+        // Versions below `ALLOWED_BY_CONTROL` are activated as soon as the Raft voters support
+        // them, matching the behavior of older releases.
         let early = known.voters.min(known.own).min(ALLOWED_BY_CONTROL - 1);
-        if early > in_force {
+        if early > active_version {
             return UpgradeStatus::Raise(early);
         }
-        if known.own <= in_force {
+        if known.own <= active_version {
             return UpgradeStatus::Done;
         }
         let all = if planted(Bug::UpgradeIgnoresClients) {
@@ -115,7 +118,7 @@ impl UpgradeGate {
             known.all
         };
         let next = all.min(known.voters).min(known.own);
-        if next <= in_force {
+        if next <= active_version {
             self.since = None;
             return UpgradeStatus::Behind(known.behind.clone());
         }
@@ -125,16 +128,14 @@ impl UpgradeGate {
             .wait
             .saturating_sub(now.saturating_duration_since(since));
         match choice {
-            UpgradeChoice::Hold if planted(Bug::UpgradeIgnoresHold) => UpgradeStatus::Raise(next),
-            UpgradeChoice::Wait if planted(Bug::UpgradeSkipsWait) => UpgradeStatus::Raise(next),
-            UpgradeChoice::Finish if planted(Bug::UpgradeIgnoresFinish) => {
+            UpgradeMode::Hold if planted(Bug::UpgradeIgnoresHold) => UpgradeStatus::Raise(next),
+            UpgradeMode::Wait if planted(Bug::UpgradeSkipsWait) => UpgradeStatus::Raise(next),
+            UpgradeMode::Finish if planted(Bug::UpgradeIgnoresFinish) => UpgradeStatus::Waits(left),
+            UpgradeMode::Hold => UpgradeStatus::Held,
+            UpgradeMode::Wait if !self.is_new_cluster && !left.is_zero() => {
                 UpgradeStatus::Waits(left)
             }
-            UpgradeChoice::Hold => UpgradeStatus::Held,
-            UpgradeChoice::Wait if !self.is_new_cluster && !left.is_zero() => {
-                UpgradeStatus::Waits(left)
-            }
-            UpgradeChoice::Wait | UpgradeChoice::Finish => UpgradeStatus::Raise(next),
+            UpgradeMode::Wait | UpgradeMode::Finish => UpgradeStatus::Raise(next),
         }
     }
 }
@@ -177,62 +178,74 @@ mod tests {
     #[test]
     fn a_version_can_be_skipped_and_each_waits_its_own_hour() {
         let hour = Duration::from_secs(3600);
-        let (mut gate, start) = (UpgradeGate::new(hour), now());
-        let mut evaluate = |all, after: Duration| {
-            let known = KnownVersions {
+        let (mut gate, start) = (VersionActivationGate::new(hour), now());
+        let mut evaluate_upgrade = |all, after: Duration| {
+            let known = SupportedVersions {
                 own: 5,
                 voters: 5,
                 all,
                 behind: Vec::new(),
             };
-            gate.evaluate(3, &known, UpgradeChoice::Wait, start + after)
+            gate.evaluate_upgrade(3, &known, UpgradeMode::Wait, start + after)
         };
-        assert_eq!(evaluate(4, Duration::ZERO), UpgradeStatus::Waits(hour));
-        assert_eq!(evaluate(5, hour / 2), UpgradeStatus::Waits(hour));
-        assert_eq!(evaluate(5, hour * 3 / 2), UpgradeStatus::Raise(5));
+        assert_eq!(
+            evaluate_upgrade(4, Duration::ZERO),
+            UpgradeStatus::Waits(hour)
+        );
+        assert_eq!(evaluate_upgrade(5, hour / 2), UpgradeStatus::Waits(hour));
+        assert_eq!(evaluate_upgrade(5, hour * 3 / 2), UpgradeStatus::Raise(5));
     }
 
     #[test]
     fn upgrade_waits_for_all_nodes_the_delay_and_any_hold() {
         let hour = Duration::from_secs(3600);
-        let (mut gate, start) = (UpgradeGate::new(hour), now());
-        let known = |voters, all| KnownVersions {
+        let (mut gate, start) = (VersionActivationGate::new(hour), now());
+        let known = |voters, all| SupportedVersions {
             own: 4,
             voters,
             all,
             behind: vec!["edge edge-0".into()],
         };
-        let wait = UpgradeChoice::Wait;
+        let wait = UpgradeMode::Wait;
         assert_eq!(
-            gate.evaluate(1, &known(3, 3), wait, start),
+            gate.evaluate_upgrade(1, &known(3, 3), wait, start),
             UpgradeStatus::Raise(3)
         );
         let behind = UpgradeStatus::Behind(vec!["edge edge-0".into()]);
-        assert_eq!(gate.evaluate(3, &known(4, 3), wait, start), behind);
+        assert_eq!(gate.evaluate_upgrade(3, &known(4, 3), wait, start), behind);
         assert_eq!(
-            gate.evaluate(3, &known(4, 4), wait, start),
+            gate.evaluate_upgrade(3, &known(4, 4), wait, start),
             UpgradeStatus::Waits(hour)
         );
-        // One node restarted with the older program.
+        // Simulate one node restarting with the older release. The waiting period must start over.
         let later = start + hour / 2;
-        assert_eq!(gate.evaluate(3, &known(4, 3), wait, later), behind);
+        assert_eq!(gate.evaluate_upgrade(3, &known(4, 3), wait, later), behind);
         assert_eq!(
-            gate.evaluate(3, &known(4, 4), wait, later),
+            gate.evaluate_upgrade(3, &known(4, 4), wait, later),
             UpgradeStatus::Waits(hour)
         );
         let end = later + hour;
         let all = known(4, 4);
         assert_eq!(
-            gate.evaluate(3, &all, UpgradeChoice::Hold, end),
+            gate.evaluate_upgrade(3, &all, UpgradeMode::Hold, end),
             UpgradeStatus::Held
         );
-        assert_eq!(gate.evaluate(3, &all, wait, end), UpgradeStatus::Raise(4));
-        assert_eq!(gate.evaluate(4, &all, wait, end), UpgradeStatus::Done);
+        assert_eq!(
+            gate.evaluate_upgrade(3, &all, wait, end),
+            UpgradeStatus::Raise(4)
+        );
+        assert_eq!(
+            gate.evaluate_upgrade(4, &all, wait, end),
+            UpgradeStatus::Done
+        );
 
-        let mut gate = UpgradeGate::new(hour);
-        let finish = gate.evaluate(3, &all, UpgradeChoice::Finish, start);
+        let mut gate = VersionActivationGate::new(hour);
+        let finish = gate.evaluate_upgrade(3, &all, UpgradeMode::Finish, start);
         assert_eq!(finish, UpgradeStatus::Raise(4));
-        gate.cluster_created();
-        assert_eq!(gate.evaluate(3, &all, wait, start), UpgradeStatus::Raise(4));
+        gate.mark_new_cluster();
+        assert_eq!(
+            gate.evaluate_upgrade(3, &all, wait, start),
+            UpgradeStatus::Raise(4)
+        );
     }
 }

@@ -10,12 +10,12 @@ use std::time::Duration;
 use rpc::NodeTls;
 use tokio::sync::watch;
 
-use leader::ReportSettings;
+use leader::DsnSettings;
 use queue::ClusterId;
 
 /// How a node with an empty data directory starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum InitialState {
+pub enum BootstrapMode {
     /// The node is one of the initial nodes of a new cluster.
     New,
     /// The node joins an existing cluster and waits to be added.
@@ -25,7 +25,7 @@ pub enum InitialState {
 /// How long the log is retained for an unresponsive replica. Once both limits are exceeded, it
 /// needs a snapshot when it returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Retention {
+pub struct LogRetention {
     /// Maximum bytes of log retained only for lagging replicas. `None` means a tenth of the disk,
     /// up to 20 GiB.
     pub log_bytes: Option<u64>,
@@ -33,19 +33,20 @@ pub struct Retention {
     pub silence: std::time::Duration,
 }
 
-impl Default for Retention {
-    fn default() -> Retention {
-        Retention {
+impl Default for LogRetention {
+    fn default() -> LogRetention {
+        LogRetention {
             log_bytes: None,
-            // Longer than a restart takes, much shorter than a disk takes to fill.
+            // One minute is longer than a node restart takes, and much shorter than a disk takes to
+            // fill.
             silence: std::time::Duration::from_secs(60),
         }
     }
 }
 
-impl Retention {
-    /// Returns [`Retention::silence`] in Raft ticks.
-    pub fn silent_ticks(&self) -> u64 {
+impl LogRetention {
+    /// Returns [`LogRetention::silence`] in Raft ticks.
+    pub fn max_silence_in_raft_ticks(&self) -> u64 {
         self.silence.as_millis() as u64 / replica::node::TICK_MS
     }
 }
@@ -71,14 +72,14 @@ pub struct Config {
     /// Address advertised to clients.
     pub advertise_client: String,
     /// Registry through which in-process clients reach the node while it is running.
-    pub local: rpc::client::LocalNodes,
+    pub local: rpc::client::InProcessNodeRegistry,
     /// Peer addresses of the initial nodes. Must be the same on each of them.
     pub initial_cluster: BTreeMap<u64, String>,
     /// How to start if the data directory is empty.
-    pub initial_state: InitialState,
+    pub initial_state: BootstrapMode,
     /// Shards, a power of two up to 256; fixed at the creation of the cluster.
     pub shards: u32,
-    /// Replicas of each group.
+    /// Number of replicas of each Raft group: 1, 3 or 5.
     pub replication_factor: u32,
     /// This node's certificate.
     pub tls: Arc<NodeTls>,
@@ -89,15 +90,15 @@ pub struct Config {
     /// Size of a log segment in bytes.
     pub segment_bytes: u64,
     /// How long the log is kept for replicas that lag.
-    pub retention: Retention,
+    pub retention: LogRetention,
     /// How long mail events are kept, and the channel to which bounce events are forwarded.
-    pub history: crate::history_service::HistoryConfig,
+    pub history: crate::history_service::HistoryChannels,
     /// The current retry and expiry policy for deferred mail.
     pub retry: watch::Receiver<queue::retry::RetryPolicy>,
     /// The current DSN settings. `None` means that neither these nor `retry` are known yet. Leaders
     /// then wait for a limited time, since the wrong schedule could expire mail early or defer it
     /// too long.
-    pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
+    pub report_settings: watch::Receiver<Option<Arc<DsnSettings>>>,
     /// Zone of this node; may be empty.
     pub zone: String,
     /// Name of the machine that this node runs on. If empty, the kernel's boot ID is used.
@@ -107,14 +108,14 @@ pub struct Config {
     /// mixed-version tests.
     pub state_machine: u32,
     /// Delay before activating a state machine version that all nodes support. Until then a
-    /// rollback is possible. Usually [`UPGRADE_AFTER`]; zero declares that all nodes always run the
-    /// same release.
+    /// rollback is possible. Usually [`DEFAULT_UPGRADE_DELAY`]; zero declares that all nodes always
+    /// run the same release.
     pub upgrade_after: Duration,
 }
 
 /// Default for [`Config::upgrade_after`]: long enough to validate a new release, yet short relative
 /// to a working day.
-pub const UPGRADE_AFTER: Duration = Duration::from_secs(3600);
+pub const DEFAULT_UPGRADE_DELAY: Duration = Duration::from_secs(3600);
 
 /// An error that prevents a queue node from starting or stops it.
 #[derive(Debug, thiserror::Error)]
@@ -153,7 +154,7 @@ pub enum Error {
     Listen {
         /// The listen address.
         address: SocketAddr,
-        /// `replicas` or `clients`.
+        /// Who connects on this address: `replicas` or `clients`.
         purpose: &'static str,
         /// The underlying error.
         source: std::io::Error,
@@ -173,8 +174,8 @@ pub enum Error {
 
 impl Config {
     /// Returns the parameters for creating the cluster, if this is an initial node.
-    pub fn cluster(&self) -> queue::control::Cluster {
-        queue::control::Cluster {
+    pub fn initial_cluster_parameters(&self) -> queue::control::ClusterParams {
+        queue::control::ClusterParams {
             id: self.cluster_id.0,
             shards: self.shards,
             replication_factor: self.replication_factor,
@@ -205,7 +206,8 @@ impl Config {
                 self.shards
             ));
         }
-        if self.initial_state == InitialState::New && !self.initial_cluster.contains_key(&self.node)
+        if self.initial_state == BootstrapMode::New
+            && !self.initial_cluster.contains_key(&self.node)
         {
             return setting(format!(
                 "--initial-cluster does not name node {}; give all first nodes as ID=HOST:PORT, separated by commas",
@@ -219,7 +221,7 @@ impl Config {
                 self.replication_factor
             ));
         }
-        if self.initial_state == InitialState::New && self.replication_factor > first {
+        if self.initial_state == BootstrapMode::New && self.replication_factor > first {
             return setting(format!(
                 "--initial-cluster names {first} node(s), but --replication-factor is {}: fewer nodes than copies; name more \
                  nodes or ask for fewer copies",

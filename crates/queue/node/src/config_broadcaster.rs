@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use proto::v1;
-use queue::config::{Audience, ConfigChange, Configuration, Cursor};
+use queue::config::{ConfigChange, ConfigWatchCursor, Configuration, DocumentAudience};
 use rpc::Role;
 use tokio::sync::watch;
 
@@ -17,43 +17,44 @@ use replica::wire::config::{audience_to_wire, document_to_wire};
 
 /// Bytes of documents per page. Far below the message limit, and holds the lock for only a few
 /// hundred µs.
-const PAGE_BYTES: usize = 256 << 10;
+const DOCUMENT_BYTES_PER_PAGE: usize = 256 << 10;
 /// Maximum number of config changes examined for one page.
-const PAGE_CHANGES: usize = 2_000;
-/// Maximum rejected documents recorded per node. The first ones are enough to diagnose the problem.
-const REJECTED_MAX: usize = 100;
-/// A rejection's text is truncated to this many bytes.
-const REJECTED_BYTES_MAX: usize = 512;
+const CHANGES_PER_PAGE_MAX: usize = 2_000;
+/// Maximum number of config documents recorded per node as rejected by that node. The first ones
+/// are enough to diagnose the problem.
+const REJECTED_DOCUMENTS_PER_NODE_MAX: usize = 100;
+/// The error text with which a node rejects a config document is truncated to this many bytes.
+const REJECTION_TEXT_BYTES_MAX: usize = 512;
 /// Maximum documents in one list response.
-const LISTED_MAX: usize = 1_000;
+const LISTED_DOCUMENTS_MAX: usize = 1_000;
 
 /// Shares the applied config documents with watching nodes.
 #[derive(Clone)]
 pub struct ConfigBroadcaster {
-    inner: Arc<Inner>,
+    inner: Arc<BroadcasterState>,
 }
 
-struct Inner {
+struct BroadcasterState {
     documents: RwLock<Configuration>,
     /// The current config revision while this node serves config watchers, or `None` otherwise.
     open: watch::Sender<Option<u64>>,
     /// Watching nodes by role and name. Not persisted: nodes register again with the next leader.
-    nodes: Mutex<BTreeMap<(&'static str, String), Watcher>>,
+    nodes: Mutex<BTreeMap<(&'static str, String), WatchingNode>>,
 }
 
 #[derive(Default)]
-struct Watcher {
+struct WatchingNode {
     streams: usize,
     ack: v1::AckConfigRequest,
 }
 
 /// A batch of config changes for a watcher.
-pub struct Page {
+pub struct ConfigChangePage {
     /// The changes, in order.
     pub events: Vec<v1::ConfigEvent>,
     /// Cursor after the last change.
-    pub cursor: Cursor,
-    /// The current revision, if this is the last page.
+    pub cursor: ConfigWatchCursor,
+    /// The current config revision if this is the last page of changes, or `None` if more follow.
     pub end: Option<u64>,
 }
 
@@ -65,7 +66,7 @@ pub struct WatcherGuard {
 
 impl Drop for WatcherGuard {
     fn drop(&mut self) {
-        let mut nodes = self.config_broadcaster.nodes();
+        let mut nodes = self.config_broadcaster.lock_watchers();
         if let Some(node) = nodes.get_mut(&self.key) {
             node.streams -= 1;
             if node.streams == 0 {
@@ -77,7 +78,7 @@ impl Drop for WatcherGuard {
 
 impl Default for ConfigBroadcaster {
     fn default() -> ConfigBroadcaster {
-        let inner = Inner {
+        let inner = BroadcasterState {
             documents: RwLock::default(),
             open: watch::Sender::new(None),
             nodes: Mutex::default(),
@@ -89,7 +90,7 @@ impl Default for ConfigBroadcaster {
 }
 
 impl ConfigBroadcaster {
-    /// Reads the documents.
+    /// Calls `read` with the applied config documents, under the read lock.
     pub fn read<T>(&self, read: impl FnOnce(&Configuration) -> T) -> T {
         let documents = self.inner.documents.read();
         read(&documents)
@@ -113,7 +114,7 @@ impl ConfigBroadcaster {
     }
 
     /// Sets whether this node may serve config watchers.
-    pub fn set_open(&self, open: bool) {
+    pub fn set_serving_watchers(&self, open: bool) {
         let now = open.then(|| self.read(Configuration::revision));
         self.inner.open.send_if_modified(|before| {
             let changed = before.is_some() != now.is_some();
@@ -124,17 +125,17 @@ impl ConfigBroadcaster {
 
     /// Returns a receiver for the current config revision, which is `None` while this node does not
     /// serve config watchers.
-    pub fn watch(&self) -> watch::Receiver<Option<u64>> {
+    pub fn subscribe_revision(&self) -> watch::Receiver<Option<u64>> {
         self.inner.open.subscribe()
     }
 
-    fn nodes(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), Watcher>> {
+    fn lock_watchers(&self) -> MutexGuard<'_, BTreeMap<(&'static str, String), WatchingNode>> {
         self.inner.nodes.lock()
     }
 
     /// Returns the number of edge nodes that are watching the config.
-    pub fn edge_count(&self) -> u32 {
-        let nodes = self.nodes();
+    pub fn edge_node_count(&self) -> u32 {
+        let nodes = self.lock_watchers();
         let edges = nodes
             .keys()
             .filter(|(role, _)| *role == Role::Edge.as_str());
@@ -144,7 +145,7 @@ impl ConfigBroadcaster {
     /// Registers a node as a watcher.
     pub fn register_watcher(&self, role: Role, name: &str) -> WatcherGuard {
         let key = (role.as_str(), name.to_owned());
-        self.nodes().entry(key.clone()).or_default().streams += 1;
+        self.lock_watchers().entry(key.clone()).or_default().streams += 1;
         WatcherGuard {
             config_broadcaster: self.clone(),
             key,
@@ -153,19 +154,22 @@ impl ConfigBroadcaster {
 
     /// Records the config revision that a node has applied. Returns `false` if no such node is
     /// watching.
-    pub fn acknowledge(&self, role: Role, mut ack: v1::AckConfigRequest) -> bool {
-        ack.rejected.truncate(REJECTED_MAX);
-        let cut = ack.files.floor_char_boundary(REJECTED_BYTES_MAX);
+    pub fn record_config_ack(&self, role: Role, mut ack: v1::AckConfigRequest) -> bool {
+        ack.rejected.truncate(REJECTED_DOCUMENTS_PER_NODE_MAX);
+        let cut = ack.files.floor_char_boundary(REJECTION_TEXT_BYTES_MAX);
         ack.files.truncate(cut);
         for rejected in &mut ack.rejected {
-            let cut = rejected.text.floor_char_boundary(REJECTED_BYTES_MAX);
+            let cut = rejected.text.floor_char_boundary(REJECTION_TEXT_BYTES_MAX);
             rejected.text.truncate(cut);
             let cut = rejected
                 .key
                 .floor_char_boundary(queue::config::KEY_BYTES_MAX);
             rejected.key.truncate(cut);
         }
-        match self.nodes().get_mut(&(role.as_str(), ack.name.clone())) {
+        match self
+            .lock_watchers()
+            .get_mut(&(role.as_str(), ack.name.clone()))
+        {
             Some(node) => {
                 node.ack = ack;
                 true
@@ -174,27 +178,32 @@ impl ConfigBroadcaster {
         }
     }
 
-    /// Returns the start cursor for a watcher at revision `from`, and whether it needs a full
-    /// resync.
-    pub fn start_cursor(&self, from: u64) -> (Cursor, bool) {
+    /// Returns the start cursor for a config watcher that has revision `from`, and whether it needs
+    /// a full resync.
+    pub fn start_cursor(&self, from: u64) -> (ConfigWatchCursor, bool) {
         self.read(|all| all.start_watch(from))
     }
 
     /// Returns the changes after a cursor that `role` may see. `None` means some are no longer
     /// retained and the watcher must restart.
-    pub fn page(&self, after: &Cursor, role: Role, is_full_resync: bool) -> Option<Page> {
+    pub fn changes_after(
+        &self,
+        after: &ConfigWatchCursor,
+        role: Role,
+        is_full_resync: bool,
+    ) -> Option<ConfigChangePage> {
         self.read(|all| {
             if all.is_cursor_expired(after) {
                 return None;
             }
-            let mut page = Page {
+            let mut page = ConfigChangePage {
                 events: Vec::new(),
                 cursor: after.clone(),
                 end: None,
             };
             let mut bytes = 0;
-            for (n, (cursor, change)) in all.changes(after).enumerate() {
-                if bytes >= PAGE_BYTES || n == PAGE_CHANGES {
+            for (n, (cursor, change)) in all.changes_after(after).enumerate() {
+                if bytes >= DOCUMENT_BYTES_PER_PAGE || n == CHANGES_PER_PAGE_MAX {
                     return Some(page);
                 }
                 page.cursor = cursor;
@@ -221,7 +230,7 @@ impl ConfigBroadcaster {
 
     /// Returns the stored documents and each watcher's status.
     pub fn status(&self, request: &v1::ConfigStatusRequest) -> v1::ConfigStatusResponse {
-        let nodes = self.nodes();
+        let nodes = self.lock_watchers();
         let file_tenants = nodes.values().flat_map(|node| &node.ack.tenants);
         let mut tenants: BTreeSet<String> = file_tenants.cloned().collect();
         let nodes = nodes.iter().map(|((role, name), node)| v1::ConfigNode {
@@ -252,7 +261,7 @@ impl ConfigBroadcaster {
                 std::ops::Bound::Excluded(request.after.as_str()),
                 std::ops::Bound::Unbounded,
             );
-            let limit = (request.limit as usize).min(LISTED_MAX);
+            let limit = (request.limit as usize).min(LISTED_DOCUMENTS_MAX);
             let mut rest = all.documents().range::<str, _>(after);
             let documents = rest.by_ref().take(limit).map(|(key, stored)| {
                 let document = &stored.document;
@@ -281,12 +290,12 @@ impl ConfigBroadcaster {
 
 /// Returns whether a role may receive a document. Documents for delivery nodes are secret, even
 /// from their writers.
-fn is_visible_to(audience: Audience, role: Role) -> bool {
+fn is_visible_to(audience: DocumentAudience, role: Role) -> bool {
     match audience {
-        Audience::All => true,
-        Audience::Delivery => role == Role::Delivery,
-        Audience::Edge => matches!(role, Role::Edge | Role::Operator | Role::Admin),
-        Audience::Queue => matches!(role, Role::Queue | Role::Operator | Role::Admin),
+        DocumentAudience::All => true,
+        DocumentAudience::Delivery => role == Role::Delivery,
+        DocumentAudience::Edge => matches!(role, Role::Edge | Role::Operator | Role::Admin),
+        DocumentAudience::Queue => matches!(role, Role::Queue | Role::Operator | Role::Admin),
     }
 }
 
@@ -295,18 +304,18 @@ mod tests {
     use super::*;
     use queue::config::{ConfigPut, Document};
 
-    fn config_broadcaster(audiences: &[(&str, Audience)]) -> ConfigBroadcaster {
+    fn config_broadcaster(audiences: &[(&str, DocumentAudience)]) -> ConfigBroadcaster {
         let config_broadcaster = ConfigBroadcaster::default();
-        config_broadcaster.set_open(true);
-        put(&config_broadcaster, 1, 0, audiences);
+        config_broadcaster.set_serving_watchers(true);
+        put_documents(&config_broadcaster, 1, 0, audiences);
         config_broadcaster
     }
 
-    fn put(
+    fn put_documents(
         config_broadcaster: &ConfigBroadcaster,
         index: u64,
         expected: u64,
-        audiences: &[(&str, Audience)],
+        audiences: &[(&str, DocumentAudience)],
     ) {
         let upserts = audiences.iter().map(|(name, audience)| Document {
             key: format!("Kind/a/{name}").as_str().into(),
@@ -329,10 +338,14 @@ mod tests {
             .unwrap();
     }
 
-    fn events_for(config_broadcaster: &ConfigBroadcaster, role: Role, from: u64) -> Vec<String> {
+    fn config_changes_seen_by(
+        config_broadcaster: &ConfigBroadcaster,
+        role: Role,
+        from: u64,
+    ) -> Vec<String> {
         let (cursor, is_full_resync) = config_broadcaster.start_cursor(from);
         let page = config_broadcaster
-            .page(&cursor, role, is_full_resync)
+            .changes_after(&cursor, role, is_full_resync)
             .unwrap();
         let what = page.events.into_iter().filter_map(|event| event.what);
         what.map(|what| match what {
@@ -345,34 +358,37 @@ mod tests {
 
     #[test]
     fn documents_are_filtered_by_role() {
-        use Audience::*;
+        use DocumentAudience::*;
         let config_broadcaster =
             config_broadcaster(&[("all", All), ("dkim", Delivery), ("e", Edge), ("q", Queue)]);
         assert_eq!(
-            events_for(&config_broadcaster, Role::Edge, 0),
+            config_changes_seen_by(&config_broadcaster, Role::Edge, 0),
             ["+all", "+e"]
         );
         assert_eq!(
-            events_for(&config_broadcaster, Role::Delivery, 0),
+            config_changes_seen_by(&config_broadcaster, Role::Delivery, 0),
             ["+all", "+dkim"]
         );
         assert_eq!(
-            events_for(&config_broadcaster, Role::Queue, 0),
+            config_changes_seen_by(&config_broadcaster, Role::Queue, 0),
             ["+all", "+q"]
         );
         for person in [Role::Operator, Role::Admin] {
             assert_eq!(
-                events_for(&config_broadcaster, person, 0),
+                config_changes_seen_by(&config_broadcaster, person, 0),
                 ["+all", "+e", "+q"]
             );
         }
-        put(&config_broadcaster, 2, 1, &[("all", Delivery)]);
+        put_documents(&config_broadcaster, 2, 1, &[("all", Delivery)]);
         assert_eq!(
-            events_for(&config_broadcaster, Role::Edge, 1),
+            config_changes_seen_by(&config_broadcaster, Role::Edge, 1),
             ["-all"],
             "it is not his any more"
         );
-        assert_eq!(events_for(&config_broadcaster, Role::Edge, 0), ["+e"]);
+        assert_eq!(
+            config_changes_seen_by(&config_broadcaster, Role::Edge, 0),
+            ["+e"]
+        );
     }
 
     #[test]
@@ -389,16 +405,16 @@ mod tests {
                 .nodes
         };
         assert!(
-            !config_broadcaster.acknowledge(Role::Edge, ack(1)),
+            !config_broadcaster.record_config_ack(Role::Edge, ack(1)),
             "it does not watch"
         );
         let (first, second) = (
             config_broadcaster.register_watcher(Role::Edge, "e1"),
             config_broadcaster.register_watcher(Role::Edge, "e1"),
         );
-        assert!(config_broadcaster.acknowledge(Role::Edge, ack(1)));
+        assert!(config_broadcaster.record_config_ack(Role::Edge, ack(1)));
         assert!(
-            !config_broadcaster.acknowledge(Role::Delivery, ack(1)),
+            !config_broadcaster.record_config_ack(Role::Delivery, ack(1)),
             "another role's name"
         );
         drop(first);
@@ -409,7 +425,7 @@ mod tests {
 
     #[test]
     fn document_list_is_paginated() {
-        use Audience::All;
+        use DocumentAudience::All;
         let config_broadcaster = config_broadcaster(&[("a", All), ("b", All), ("c", All)]);
         let mut after = String::new();
         let mut keys = Vec::new();

@@ -2,14 +2,14 @@
 //! checks that every metric the crate uses is listed here.
 
 /// A metric's name, its labels with their possible values, and its description.
-type Metric = (
+type MetricNameLabelsHelp = (
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 );
 
 /// Counters. Each is initialized to 0 for every label value given in backticks.
-pub const COUNTERS: &[Metric] = &[
+pub const COUNTERS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_bodies_damaged_ignored_total",
         &[],
@@ -138,8 +138,8 @@ pub const COUNTERS: &[Metric] = &[
     ),
 ];
 
-/// Gauges.
-pub const GAUGES: &[Metric] = &[
+/// Name, labels and description of each gauge of a queue node.
+pub const GAUGES: &[MetricNameLabelsHelp] = &[
     (
         "postroad_bodies_damaged",
         &[],
@@ -236,8 +236,8 @@ pub const GAUGES: &[Metric] = &[
     ),
 ];
 
-/// Histograms.
-pub const HISTOGRAMS: &[Metric] = &[
+/// Name, labels and description of each histogram of a queue node.
+pub const HISTOGRAMS: &[MetricNameLabelsHelp] = &[
     (
         "postroad_digest_seconds",
         &[],

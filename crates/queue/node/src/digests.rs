@@ -7,20 +7,21 @@
 
 use std::collections::BTreeMap;
 
-/// Number of recent digest entries remembered per group. A replica further behind is compared at
-/// later entries.
-const ENTRIES_MAX: usize = 64;
+/// Number of recent log indexes per Raft group for which replica digests are remembered. A replica
+/// further behind is compared at later indexes.
+const DIGEST_HISTORY_PER_GROUP_MAX: usize = 64;
 
-/// Number of recent digests per group that are resent to peers, since frames may be lost.
-const GOSSIP_MAX: usize = 8;
+/// Number of recent state digests per Raft group that are resent to peers, since messages may be
+/// lost.
+const GOSSIPED_DIGESTS_PER_GROUP_MAX: usize = 8;
 
-/// A 16-byte row digest.
+/// A 16-byte digest of a range of a replica's state, used to check that replicas agree.
 type DigestBytes = [u8; 16];
 
 /// One group's digests, by entry index and node.
-type GroupDigests = BTreeMap<u64, BTreeMap<u64, DigestBytes>>;
+type DigestsByIndexAndNode = BTreeMap<u64, BTreeMap<u64, DigestBytes>>;
 
-/// Result of comparing row digests.
+/// Result of comparing the replicas' state digests at one log index.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DigestComparison {
     /// The digests agree, or too few replicas have reported.
@@ -32,7 +33,7 @@ pub enum DigestComparison {
         /// The nodes in the majority.
         with: Vec<u64>,
     },
-    /// Another replica differs from the majority. It detects this itself.
+    /// Another replica differs from the majority. That replica detects the mismatch itself.
     OtherDiffers {
         /// Raft index of the digest entry.
         index: u64,
@@ -46,16 +47,16 @@ pub enum DigestComparison {
     },
 }
 
-/// Recent row digests of all groups.
+/// Recent replica state digests of all Raft groups, used to detect divergence.
 #[derive(Debug, Default)]
-pub struct Digests {
-    groups: BTreeMap<u32, GroupDigests>,
+pub struct ReplicaDigestTracker {
+    groups: BTreeMap<u32, DigestsByIndexAndNode>,
 }
 
-impl Digests {
+impl ReplicaDigestTracker {
     /// Records the digest that `node` computed at a group's entry `index`, and compares it. `own`
     /// is this node's ID.
-    pub fn record(
+    pub fn record_and_compare(
         &mut self,
         own: u64,
         voters: &[u64],
@@ -65,27 +66,27 @@ impl Digests {
     ) -> DigestComparison {
         let known = self.groups.entry(group).or_default();
         let before = known.entry(index).or_default().insert(node, digest);
-        while known.len() > ENTRIES_MAX {
+        while known.len() > DIGEST_HISTORY_PER_GROUP_MAX {
             known.pop_first();
         }
         match known.get(&index) {
-            Some(at) if before != Some(digest) => compare(own, voters, index, node, at),
+            Some(at) if before != Some(digest) => compare_digests(own, voters, index, node, at),
             _ => DigestComparison::NoMismatch,
         }
     }
 
     /// Drops a group's digests when its local replica is removed.
-    pub fn forget(&mut self, group: u32) {
+    pub fn forget_group(&mut self, group: u32) {
         self.groups.remove(&group);
     }
 
     /// Returns this node's recent digests, to send to peers.
     pub fn recent_own_digests(&self, own: u64) -> Vec<(u32, u64, DigestBytes)> {
-        let group_digests = |(group, known): (&u32, &GroupDigests)| {
+        let group_digests = |(group, known): (&u32, &DigestsByIndexAndNode)| {
             let newest = known.iter().rev();
             let own = newest.filter_map(move |(index, at)| Some((*index, *at.get(&own)?)));
             let group = *group;
-            own.take(GOSSIP_MAX)
+            own.take(GOSSIPED_DIGESTS_PER_GROUP_MAX)
                 .map(move |(index, digest)| (group, index, digest))
                 .collect::<Vec<_>>()
         };
@@ -93,7 +94,7 @@ impl Digests {
     }
 }
 
-fn compare(
+fn compare_digests(
     own: u64,
     voters: &[u64],
     index: u64,
@@ -133,17 +134,17 @@ fn compare(
 mod tests {
     use super::*;
 
-    const A: DigestBytes = [1; 16];
-    const B: DigestBytes = [2; 16];
-    const C: DigestBytes = [3; 16];
+    const DIGEST_A: DigestBytes = [1; 16];
+    const DIGEST_B: DigestBytes = [2; 16];
+    const DIGEST_C: DigestBytes = [3; 16];
 
     /// Records each `(node, digest)` in turn on node 1 of a three-node group, and returns the
     /// comparison result after each.
     fn record_digests(found: &[(u64, DigestBytes)]) -> Vec<DigestComparison> {
-        let mut digests = Digests::default();
-        let each = found
-            .iter()
-            .map(|(node, digest)| digests.record(1, &[1, 2, 3], (4, 9), *node, *digest));
+        let mut digests = ReplicaDigestTracker::default();
+        let each = found.iter().map(|(node, digest)| {
+            digests.record_and_compare(1, &[1, 2, 3], (4, 9), *node, *digest)
+        });
         each.collect()
     }
 
@@ -154,7 +155,7 @@ mod tests {
             with: vec![2, 3],
         };
         assert_eq!(
-            record_digests(&[(1, A), (2, B), (3, B), (3, B)]),
+            record_digests(&[(1, DIGEST_A), (2, DIGEST_B), (3, DIGEST_B), (3, DIGEST_B)]),
             [
                 DigestComparison::NoMismatch,
                 DigestComparison::NoMismatch,
@@ -163,35 +164,44 @@ mod tests {
             ]
         );
         let other = DigestComparison::OtherDiffers { index: 9, node: 3 };
-        assert_eq!(record_digests(&[(3, B), (2, A), (1, A)]).pop(), Some(other));
+        assert_eq!(
+            record_digests(&[(3, DIGEST_B), (2, DIGEST_A), (1, DIGEST_A)]).pop(),
+            Some(other)
+        );
     }
 
     #[test]
     fn no_replica_is_flagged_without_a_majority() {
         let split = DigestComparison::Split { index: 9 };
-        assert_eq!(record_digests(&[(1, A), (2, B), (3, C)]).pop(), Some(split));
         assert_eq!(
-            record_digests(&[(1, A), (2, A), (3, A)]).pop(),
+            record_digests(&[(1, DIGEST_A), (2, DIGEST_B), (3, DIGEST_C)]).pop(),
+            Some(split)
+        );
+        assert_eq!(
+            record_digests(&[(1, DIGEST_A), (2, DIGEST_A), (3, DIGEST_A)]).pop(),
             Some(DigestComparison::NoMismatch)
         );
     }
 
     #[test]
     fn non_voter_cannot_outvote_and_history_is_bounded() {
-        let mut digests = Digests::default();
-        digests.record(1, &[1], (4, 9), 1, A);
-        let learner = digests.record(1, &[1], (4, 9), 7, B);
+        let mut digests = ReplicaDigestTracker::default();
+        digests.record_and_compare(1, &[1], (4, 9), 1, DIGEST_A);
+        let learner = digests.record_and_compare(1, &[1], (4, 9), 7, DIGEST_B);
         assert_eq!(
             learner,
             DigestComparison::OtherDiffers { index: 9, node: 7 }
         );
         for index in 0..1000 {
-            digests.record(1, &[1], (4, index), 1, A);
+            digests.record_and_compare(1, &[1], (4, index), 1, DIGEST_A);
         }
-        assert_eq!(digests.groups[&4].len(), ENTRIES_MAX);
-        assert_eq!(digests.recent_own_digests(1).len(), GOSSIP_MAX);
-        assert_eq!(digests.recent_own_digests(1)[0], (4, 999, A));
-        digests.forget(4);
+        assert_eq!(digests.groups[&4].len(), DIGEST_HISTORY_PER_GROUP_MAX);
+        assert_eq!(
+            digests.recent_own_digests(1).len(),
+            GOSSIPED_DIGESTS_PER_GROUP_MAX
+        );
+        assert_eq!(digests.recent_own_digests(1)[0], (4, 999, DIGEST_A));
+        digests.forget_group(4);
         assert!(digests.recent_own_digests(1).is_empty());
     }
 }

@@ -15,14 +15,17 @@ mod records;
 mod reply;
 mod requests;
 
-pub use records::{RecordClock, RecordsCall, RecordsChanged};
-pub use reply::{AppendReply, SettleReply};
-pub use requests::{MembersCall, PutCall, ShardRequest, UpgradeCommand};
+pub use records::{IndexedRecordChanges, RecordReadTime, RecordsCall};
+pub use reply::{AppendResponder, SettleResponder};
+pub use requests::{ConfigWriteCall, MembershipCall, ShardRequest, UpgradeCommand};
 
 use std::sync::mpsc::Sender;
 
 use bytes::Bytes;
-use leader::{AppendKind, GroupOrder, Outgoing, ProposalFailure, StreamId, Ticket, UnreadableBody};
+use leader::{
+    AppendOperation, BodyReadFailure, GroupPlacementOrder, LeaseStreamId, OutgoingLeaseMessage,
+    ProposalFailure, ProposalId,
+};
 use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
@@ -31,7 +34,7 @@ use crate::runtime::placement_sync::PlacementSyncError;
 
 /// Error installing a snapshot. The old state is intact, and the replica node reopens with it.
 #[derive(Debug, thiserror::Error)]
-pub enum InstallError {
+pub enum SnapshotInstallError {
     /// The downloaded snapshot file cannot be read, or its contents have changed.
     #[error("the staged snapshot cannot be read: {0}")]
     Staged(#[from] std::io::Error),
@@ -51,29 +54,29 @@ pub struct AppendCall {
     /// Target shard.
     pub shard: u32,
     /// The message or chunk to append.
-    pub kind: AppendKind,
+    pub kind: AppendOperation,
     /// Handle for sending the response.
-    pub reply: AppendReply,
+    pub reply: AppendResponder,
 }
 
 /// A request to record the results of a queue item's delivery attempt.
-pub struct SettleCall {
+pub struct DeliveryResultCall {
     /// Target shard.
     pub shard: u32,
     /// The validated results.
-    pub item: queue::SettleItem,
+    pub item: queue::ItemDeliveryReport,
     /// Handle for sending the response.
-    pub reply: SettleReply,
+    pub reply: SettleResponder,
 }
 
 /// An event from a Lease stream.
-pub enum LeaseCall {
+pub enum LeaseStreamEvent {
     /// A stream connected.
     Connected {
         /// The stream's first request, which identifies the delivery node.
         hello: v1::LeaseHello,
         /// Channel for events to send on the stream.
-        to: mpsc::UnboundedSender<Outgoing>,
+        to: mpsc::UnboundedSender<OutgoingLeaseMessage>,
     },
     /// A request after the initial hello, with a semaphore permit that limits the stream's pending
     /// requests.
@@ -83,14 +86,14 @@ pub enum LeaseCall {
 }
 
 /// An event for the state thread.
-pub enum StateEvent {
+pub enum StateThreadEvent {
     /// Committed Raft log entries to apply, in order, and the proposal IDs (tickets) of those that
     /// this node proposed.
     Committed {
         /// Raft group number.
         group: u32,
         /// The log index and proposal ID of each of this node's proposals that is now committed.
-        tickets: Vec<(u64, Ticket)>,
+        tickets: Vec<(u64, ProposalId)>,
         /// The committed entries, in index order.
         entries: Vec<replica::node::CommittedEntry>,
     },
@@ -99,7 +102,7 @@ pub enum StateEvent {
         /// Raft group number.
         group: u32,
         /// ID of the proposal.
-        ticket: Ticket,
+        ticket: ProposalId,
         /// Reason for the failure.
         reason: ProposalFailure,
     },
@@ -124,9 +127,9 @@ pub enum StateEvent {
     /// Append requests received on Append streams.
     Appends(Vec<AppendCall>),
     /// Delivery results received on Settle streams.
-    Settles(Vec<SettleCall>),
+    Settles(Vec<DeliveryResultCall>),
     /// A connect, request or disconnect on a delivery node's Lease stream.
-    Lease(StreamId, LeaseCall),
+    Lease(LeaseStreamId, LeaseStreamEvent),
     /// A request from the Admin or Fetch service.
     ShardRequest(ShardRequest),
     /// A Records service request for the given Raft group.
@@ -134,9 +137,9 @@ pub enum StateEvent {
     /// A message header needed for a DSN was read, so the pending work can continue.
     HeaderRead(leader::PendingHeaderRead, Bytes),
     /// A Lease stream could not read a message body.
-    Unreadable(UnreadableBody),
+    Unreadable(BodyReadFailure),
     /// Replica placement orders from the control group.
-    Orders(Vec<GroupOrder>),
+    Orders(Vec<GroupPlacementOrder>),
     /// The Raft thread has dropped a replica.
     Destroyed {
         /// Raft group number.
@@ -145,7 +148,7 @@ pub enum StateEvent {
         peer: u64,
     },
     /// The Raft thread kept a replica marked for removal, because a leader still relies on it. The
-    /// next order retries.
+    /// next placement order retries the removal.
     Needed {
         /// Raft group number.
         group: u32,
@@ -158,18 +161,19 @@ pub enum StateEvent {
         report: Result<Box<v1::SteerReport>, PlacementSyncError>,
     },
     /// A request to list or change cluster members.
-    Members(MembersCall),
+    Members(MembershipCall),
     /// A request to write config documents.
-    Put(PutCall),
+    Put(ConfigWriteCall),
     /// Result of deleting a removed replica's rows.
     ReplicaRowsDeleted(Result<usize, replica::state::StoreError>),
-    /// Result of deleting rows left over from snapshots.
+    /// Result of deleting stored state left over from snapshots.
     SnapshotRowsDeleted(Result<(), replica::state::StoreError>),
-    /// The garbage collector durably copied bodies, and their rows must be updated.
+    /// The log's garbage collector has durably copied message bodies, so their stored locations
+    /// must be updated.
     Moved {
         /// The bodies that were copied, with their new locations.
-        moves: replica::collect::MoveBatch,
-        /// Whether to flush soon because disk space is low.
+        moves: replica::collect::BodyMoveBatch,
+        /// Whether to flush the state to disk soon, because disk space is low.
         hurry: bool,
     },
     /// Looks up the location of an entry with live data.
@@ -178,19 +182,20 @@ pub enum StateEvent {
         group: u32,
         /// Raft index.
         index: u64,
-        /// Receives the replica's log ID and the location, or `None` if the entry is unreferenced.
-        reply: oneshot::Sender<Option<(u32, wal::Location)>>,
+        /// Receives the ID under which the replica is stored in the log, and the entry's location.
+        /// Receives `None` if nothing refers to the entry.
+        reply: oneshot::Sender<Option<(u32, wal::RecordLocation)>>,
     },
     /// A corrupt body was durably rewritten.
     BodyRepaired {
-        /// Log ID of the replica.
+        /// The ID under which the replica's entries are stored in the node's shared log.
         replica: u32,
         /// Raft index.
         index: u64,
         /// Location of the corrupt record.
-        from: wal::Location,
+        from: wal::RecordLocation,
         /// Location of the repaired copy.
-        to: wal::Location,
+        to: wal::RecordLocation,
         /// ID of the pin that keeps the log segment containing `to` from being freed.
         pin: u64,
     },
@@ -207,7 +212,7 @@ pub enum StateEvent {
     Stop,
 }
 
-/// The state thread's part in a snapshot.
+/// The Raft snapshot operations that the state thread performs or is notified of.
 pub enum SnapshotWork {
     /// Create a snapshot of the durable state.
     Make {
@@ -219,12 +224,12 @@ pub enum SnapshotWork {
     /// An installation finished.
     Installed(
         replica::node::SnapshotMeta,
-        Box<Result<replica::state::CompletedImport, InstallError>>,
+        Box<Result<replica::state::CompletedImport, SnapshotInstallError>>,
     ),
 }
 
 /// An event for the Raft thread.
-pub enum RaftEvent {
+pub enum RaftThreadEvent {
     /// Progress of a snapshot.
     Snapshot {
         /// Raft group number.
@@ -241,7 +246,7 @@ pub enum RaftEvent {
         /// The proposals, in order.
         proposals: Vec<replica::node::Proposal>,
         /// Response handles, by proposal ID, for the proposals that are answered at commit.
-        replies: Vec<(Ticket, AppendReply)>,
+        replies: Vec<(ProposalId, AppendResponder)>,
     },
     /// Writes that the log thread has made durable, in order.
     Persisted(Vec<wal::CompletedWrite>),
@@ -270,7 +275,7 @@ pub enum RaftEvent {
         full: bool,
     },
     /// Add a replica to this node.
-    Create(Box<replica::node::Group>),
+    Create(Box<replica::node::RaftGroup>),
     /// Remove a replica from this node.
     Destroy {
         /// Raft group number.
@@ -289,7 +294,7 @@ pub enum RaftEvent {
         /// Raft index.
         index: u64,
         /// Receives the entry's location, or `None` if it is not committed or no longer in the log.
-        reply: oneshot::Sender<Option<wal::Location>>,
+        reply: oneshot::Sender<Option<wal::RecordLocation>>,
     },
     /// Requests the status of all groups.
     Status(oneshot::Sender<Vec<v1::GroupStatus>>),
@@ -302,10 +307,11 @@ pub enum RaftEvent {
 }
 
 /// An event for the log thread.
-pub enum LogEvent {
+pub enum LogThreadEvent {
     /// Records to write to the log, in order.
     Write(Vec<wal::WriteTask>),
-    /// A group's log was logically truncated. The next STATE record persists this.
+    /// A Raft group's log was logically truncated. The next STATE record written to the on-disk log
+    /// persists the truncation.
     Truncated {
         /// Raft group number.
         group: u32,
@@ -321,11 +327,11 @@ pub enum LogEvent {
         /// ID to return with the result.
         id: u64,
         /// The entries to read.
-        entries: Vec<replica::node::FetchEntry>,
+        entries: Vec<replica::node::EntryToFetch>,
     },
-    /// The state as of its last durable flush.
+    /// Reports the state machine's live data and applied indexes as of its last durable flush.
     Durable {
-        /// Live data per segment.
+        /// The data still in use in each log segment, by segment number.
         live: std::collections::BTreeMap<u64, replica::state::SegmentLiveData>,
         /// Durably applied index of each replica, by log ID.
         applied: std::collections::BTreeMap<u32, u64>,
@@ -334,29 +340,30 @@ pub enum LogEvent {
     ReplicaRemoved(u32),
     /// Rewrite a corrupt body with data fetched from another replica.
     RepairBody {
-        /// Log ID of the replica.
+        /// The ID under which the replica's entries are stored in the node's shared log.
         replica: u32,
         /// Raft index.
         index: u64,
         /// Location of the corrupt record.
-        from: wal::Location,
+        from: wal::RecordLocation,
         /// The entry's data.
         data: Bytes,
     },
     /// Release these log segment pins, because the durable state now refers to their data. Sent
-    /// after the corresponding [`LogEvent::Durable`].
+    /// after the corresponding [`LogThreadEvent::Durable`].
     Unpin(Vec<u64>),
     /// Message bodies from a snapshot, to be written to the log and pinned against garbage
     /// collection.
     Bodies {
-        /// Pin owner: the snapshot's ID.
+        /// The snapshot's ID, which owns the pins that protect the written bodies from garbage
+        /// collection.
         pin_owner: u64,
-        /// Log ID of the replica.
+        /// The ID under which the replica's entries are stored in the node's shared log.
         replica: u32,
         /// Each body's data, with the index of the Raft log entry that contained it.
         bodies: Vec<(u64, Bytes)>,
         /// Receives the location of each body.
-        reply: Sender<Result<Vec<wal::Location>, wal::WriteError>>,
+        reply: Sender<Result<Vec<wal::RecordLocation>, wal::WriteError>>,
     },
     /// Bytes of the disk used by the metadata store.
     MetadataBytes(u64),
@@ -368,11 +375,11 @@ pub enum LogEvent {
 
 /// The channels to a queue node's threads.
 #[derive(Clone)]
-pub struct Mailboxes {
+pub struct ThreadMailboxes {
     /// Sends events to the state thread.
-    pub state: Sender<StateEvent>,
+    pub state: Sender<StateThreadEvent>,
     /// Sends events to the Raft thread.
-    pub raft: Mailbox<RaftEvent>,
+    pub raft: Mailbox<RaftThreadEvent>,
     /// Reports a group's applied index to the Raft thread, without waking it.
     pub applied: Sender<(u32, u64)>,
 }
@@ -389,7 +396,7 @@ mod tests {
     fn reply_is_sent_once_even_when_dropped() {
         let semaphore = Arc::new(Semaphore::new(2));
         let (to, mut answers) = mpsc::unbounded_channel();
-        let reply = |request| AppendReply {
+        let reply = |request| AppendResponder {
             request,
             to: to.clone(),
             permit: Some(

@@ -3,20 +3,22 @@
 //! A node ID identifies a disk. The incarnation, randomly generated with the directory,
 //! distinguishes a replacement disk from the one that voted.
 
+mod bootstrap;
 mod file;
 mod roster;
-mod start;
 
 use std::collections::BTreeMap;
 
-pub use file::{DirError, IdentityDamage, Lock};
+pub use bootstrap::{
+    BootstrapStep, NodeIntroduction, introduction_rejection_reason, next_bootstrap_step,
+};
+pub use file::{DataDirError, DataDirLock, IdentityParseError};
 pub use queue::{ClusterId, ParseClusterIdError};
-pub use roster::Roster;
-pub use start::{BootstrapStep, Introduction, check_introduction, next_bootstrap_step};
+pub use roster::ClusterNodeList;
 
-/// A store's cluster membership state.
+/// The cluster membership state of a queue node's data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StoreState {
+pub enum StoreMembershipState {
     /// The directory is new. The node neither votes nor campaigns, and counts as holding no data.
     Starting,
     /// The directory is new, and the node is waiting to be added to a running cluster.
@@ -27,7 +29,7 @@ pub enum StoreState {
 
 /// Contents of the `IDENTITY` file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct StoreIdentity {
     /// The cluster that the store belongs to.
     pub cluster: ClusterId,
     /// The node id, 1 to 2^32-1, never used again for another disk.
@@ -35,14 +37,15 @@ pub struct Identity {
     /// Random ID generated when the directory was created.
     pub incarnation: u128,
     /// Cluster membership state.
-    pub state: StoreState,
+    pub state: StoreMembershipState,
     /// The number of shards that the cluster was made with.
     pub shards: u32,
     /// The incarnation (random disk ID) of every peer by node ID, recorded at first contact.
     pub peer_incarnations: BTreeMap<u64, u128>,
 }
 
-/// Result of checking a sender's node ID and incarnation against those recorded.
+/// Result of checking a sender's incarnation (the random ID of its data directory) against the one
+/// recorded for its node ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IncarnationCheck {
     /// The incarnation matches the recorded one.
@@ -53,20 +56,21 @@ pub enum IncarnationCheck {
     Mismatch,
 }
 
-impl Identity {
+impl StoreIdentity {
     /// Creates the identity of a new store. `incarnation` must be random.
-    pub fn starting(cluster: ClusterId, node: u64, incarnation: u128, shards: u32) -> Self {
+    pub fn new_starting(cluster: ClusterId, node: u64, incarnation: u128, shards: u32) -> Self {
         Self {
             cluster,
             node,
             incarnation,
-            state: StoreState::Starting,
+            state: StoreMembershipState::Starting,
             shards,
             peer_incarnations: BTreeMap::new(),
         }
     }
 
-    /// Checks a sender's incarnation against the one recorded for its node ID.
+    /// Checks a sender's incarnation (the random ID of its data directory) against the one recorded
+    /// for its node ID.
     pub fn check_incarnation(&self, node: u64, incarnation: u128) -> IncarnationCheck {
         match self.peer_incarnations.get(&node) {
             None => IncarnationCheck::First,

@@ -25,11 +25,11 @@
 //! * [`salvage`]: extracts mail from a node that no longer starts.
 
 mod allocation;
+mod cluster_view;
 pub mod config;
 mod config_broadcaster;
 mod describe;
 mod digests;
-mod directory;
 pub mod event;
 mod history_service;
 pub mod identity;
@@ -42,9 +42,9 @@ mod runtime;
 pub mod salvage;
 mod serve;
 
-pub use crate::history_service::{HistoryConfig, HistorySettings};
-pub use config::{Config, Error, InitialState, Retention, UPGRADE_AFTER};
+pub use crate::history_service::{HistoryChannels, HistoryRetentionSettings};
+pub use config::{BootstrapMode, Config, DEFAULT_UPGRADE_DELAY, Error, LogRetention};
 pub use describe::{COUNTERS, describe_metrics};
-pub use leader::ReportSettings;
+pub use leader::DsnSettings;
 pub use resource::DsnSenderDomains;
 pub use run::run;

@@ -14,29 +14,32 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Error};
-use crate::serve::{PeerServices, Services};
+use crate::serve::{GrpcServices, PeerServices};
 
-type Server = tokio::task::JoinHandle<()>;
+type ServerTaskHandle = tokio::task::JoinHandle<()>;
 
 /// HTTP/2 keepalive interval on the server side of replica connections. It can be long: the
 /// connecting replica pings often to detect a dead connection, and the server only needs to free
 /// that connection's resources.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Serves replicas until `stop` is cancelled. Cancelling `cut` stops accepting connections.
+/// Starts the gRPC server for other queue nodes, which runs until `stop` is cancelled. Cancelling
+/// `abort_connections` aborts its open connections.
 pub(super) fn serve_peers(
     config: &Config,
     peers: PeerServices,
     stop: CancellationToken,
-    cut: CancellationToken,
-) -> Result<Server, Error> {
-    let listener = listen(config.listen_peer, "replicas")?;
+    abort_connections: CancellationToken,
+) -> Result<ServerTaskHandle, Error> {
+    let listener = bind_listener(config.listen_peer, "replicas")?;
     let service = PeerServer::new(peers)
         .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
-    let mut server = rpc::tls::server().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
+    let mut server =
+        rpc::tls::grpc_server_builder().http2_keepalive_interval(Some(PEER_PING_INTERVAL));
     let server = server.add_service(service);
-    let incoming = rpc::incoming(listener, config.tls.clone()).with_shutdown(cut);
+    let incoming =
+        rpc::accept_tls_connections(listener, config.tls.clone()).with_shutdown(abort_connections);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
@@ -47,15 +50,16 @@ pub(super) fn serve_peers(
     }))
 }
 
-/// Serves clients until `stop` is cancelled. Cancelling `cut` stops accepting connections.
+/// Starts the gRPC server for clients, which runs until `stop` is cancelled. Cancelling
+/// `abort_connections` aborts its open connections.
 pub(super) fn serve_clients(
     config: &Config,
-    services: Services,
+    services: GrpcServices,
     history: Arc<History>,
     stop: CancellationToken,
-    cut: CancellationToken,
-) -> Result<Server, Error> {
-    let listener = listen(config.listen_client, "clients")?;
+    abort_connections: CancellationToken,
+) -> Result<ServerTaskHandle, Error> {
+    let listener = bind_listener(config.listen_client, "clients")?;
     let queue = QueueServer::new(services.clone())
         .max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
@@ -64,10 +68,15 @@ pub(super) fn serve_clients(
     let pacing =
         PacingServer::new(services.clone()).max_decoding_message_size(rpc::tls::MESSAGE_BYTES_MAX);
     let config_server = ConfigServer::new(services);
-    let server = rpc::tls::server().add_service(queue).add_service(admin);
+    let server = rpc::tls::grpc_server_builder()
+        .add_service(queue)
+        .add_service(admin);
     let server = server.add_service(config_server).add_service(records);
-    let server = server.add_service(history.service()).add_service(pacing);
-    let incoming = rpc::incoming(listener, config.tls.clone()).with_shutdown(cut);
+    let server = server
+        .add_service(history.into_grpc_service())
+        .add_service(pacing);
+    let incoming =
+        rpc::accept_tls_connections(listener, config.tls.clone()).with_shutdown(abort_connections);
     Ok(tokio::spawn(async move {
         if let Err(error) = server
             .serve_with_incoming_shutdown(incoming, stop.cancelled_owned())
@@ -78,7 +87,10 @@ pub(super) fn serve_clients(
     }))
 }
 
-fn listen(address: std::net::SocketAddr, purpose: &'static str) -> Result<TcpListener, Error> {
+fn bind_listener(
+    address: std::net::SocketAddr,
+    purpose: &'static str,
+) -> Result<TcpListener, Error> {
     rpc::listen::bind(address)
         .and_then(TcpListener::from_std)
         .map_err(|source| Error::Listen {

@@ -17,34 +17,34 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 const MAX_EVENTS_PER_ROUND: usize = 1024;
 
 /// Handles the events of a mailbox. It must not block: it also runs inside asynchronous tasks.
-pub trait Worker<E>: Send {
+pub trait MailboxWorker<E>: Send {
     /// Handles `events` and any due timers. Returns the next wake-up time, or `Break` if the worker
     /// has stopped.
-    fn round(&mut self, events: Vec<E>) -> ControlFlow<(), Instant>;
+    fn process_events(&mut self, events: Vec<E>) -> ControlFlow<(), Instant>;
 }
 
-/// The worker panicked in the thread of a sender.
+/// The mailbox's worker panicked while it was running on a sender's thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Panicked;
+pub struct WorkerPanicked;
 
 /// An event queue whose senders may run the worker inline. Cheap to clone. Events for a stopped
 /// worker are dropped.
-pub struct Mailbox<E>(Arc<Shared<E>>);
+pub struct Mailbox<E>(Arc<MailboxShared<E>>);
 
-struct Shared<E> {
-    inbox: Mutex<Inbox<E>>,
+struct MailboxShared<E> {
+    inbox: Mutex<MailboxState<E>>,
     changed: Condvar,
 }
 
-struct Inbox<E> {
+struct MailboxState<E> {
     events: VecDeque<E>,
     /// The idle worker. `None` while a thread is running it, before it is started and after it has
     /// stopped.
-    worker: Option<Box<dyn Worker<E>>>,
+    worker: Option<Box<dyn MailboxWorker<E>>>,
     due: Instant,
     /// Whether the dedicated thread is waiting for a sender to return the worker.
     awaited: bool,
-    ended: Option<Result<(), Panicked>>,
+    ended: Option<Result<(), WorkerPanicked>>,
 }
 
 impl<E> Clone for Mailbox<E> {
@@ -55,8 +55,8 @@ impl<E> Clone for Mailbox<E> {
 
 impl<E> Default for Mailbox<E> {
     fn default() -> Self {
-        Mailbox(Arc::new(Shared {
-            inbox: Mutex::new(Inbox {
+        Mailbox(Arc::new(MailboxShared {
+            inbox: Mutex::new(MailboxState {
                 events: VecDeque::new(),
                 worker: None,
                 due: Instant::now(),
@@ -71,20 +71,20 @@ impl<E> Default for Mailbox<E> {
 impl<E> Mailbox<E> {
     /// Queues an event and wakes the worker's dedicated thread.
     pub fn send(&self, event: E) {
-        self.enqueue(event);
+        self.enqueue_without_waking(event);
         self.0.changed.notify_one();
     }
 
     /// Queues an event and handles it on the current thread, unless another thread is running the
     /// worker.
-    pub fn handle(&self, event: E) {
-        self.enqueue(event);
+    pub fn send_and_process_inline(&self, event: E) {
+        self.enqueue_without_waking(event);
         self.process_pending();
     }
 
     /// Queues an event without waking any thread. The caller must then call
     /// [`Mailbox::process_pending`].
-    pub fn enqueue(&self, event: E) {
+    pub fn enqueue_without_waking(&self, event: E) {
         let mut inbox = self.lock();
         if inbox.ended.is_none() {
             inbox.events.push_back(event);
@@ -99,7 +99,7 @@ impl<E> Mailbox<E> {
             return;
         }
         let due = inbox.due;
-        self.round(inbox);
+        self.run_worker_once(inbox);
         let inbox = self.lock();
         let wakes = inbox.awaited || inbox.due < due || !inbox.events.is_empty();
         drop(inbox);
@@ -111,8 +111,11 @@ impl<E> Mailbox<E> {
     /// Runs the current thread as the worker's dedicated thread until the worker stops.
     ///
     /// # Errors
-    /// Returns [`Panicked`] if the worker panicked while running on a sender's thread.
-    pub fn run(&self, worker: impl Worker<E> + 'static) -> Result<(), Panicked> {
+    /// Returns [`WorkerPanicked`] if the worker panicked while running on a sender's thread.
+    pub fn run_worker_thread(
+        &self,
+        worker: impl MailboxWorker<E> + 'static,
+    ) -> Result<(), WorkerPanicked> {
         let changed = &self.0.changed;
         let mut inbox = self.lock();
         inbox.worker = Some(Box::new(worker));
@@ -127,16 +130,16 @@ impl<E> Mailbox<E> {
             } else if inbox.events.is_empty() && !pause.is_zero() {
                 changed.wait_for(&mut inbox, pause);
             } else {
-                self.round(inbox);
+                self.run_worker_once(inbox);
                 inbox = self.lock();
             }
         }
     }
 
-    fn round(&self, mut inbox: MutexGuard<'_, Inbox<E>>) {
+    fn run_worker_once(&self, mut inbox: MutexGuard<'_, MailboxState<E>>) {
         // Declared first so that it drops last: the worker must release its resources before its
         // end is signalled.
-        let mut end = CloseGuard(self, Some(Err(Panicked)));
+        let mut end = CloseGuard(self, Some(Err(WorkerPanicked)));
         let worker = inbox.worker.take();
         let count = inbox.events.len().min(MAX_EVENTS_PER_ROUND);
         let events = inbox.events.drain(..count).collect();
@@ -145,7 +148,7 @@ impl<E> Mailbox<E> {
             end.1 = None;
             return;
         };
-        end.1 = match worker.round(events) {
+        end.1 = match worker.process_events(events) {
             ControlFlow::Continue(due) => {
                 let mut inbox = self.lock();
                 (inbox.worker, inbox.due) = (Some(worker), due);
@@ -155,13 +158,13 @@ impl<E> Mailbox<E> {
         };
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inbox<E>> {
+    fn lock(&self) -> MutexGuard<'_, MailboxState<E>> {
         self.0.inbox.lock()
     }
 }
 
-/// Closes the mailbox when it is dropped with an outcome, as it is by a panic.
-struct CloseGuard<'a, E>(&'a Mailbox<E>, Option<Result<(), Panicked>>);
+/// Closes the mailbox on drop if it holds an outcome. This happens when the worker stops or panics.
+struct CloseGuard<'a, E>(&'a Mailbox<E>, Option<Result<(), WorkerPanicked>>);
 
 impl<E> Drop for CloseGuard<'_, E> {
     fn drop(&mut self) {

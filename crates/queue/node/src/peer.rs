@@ -11,28 +11,30 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::RwLock;
 use proto::v1;
-use queue::control::node_of;
+use queue::control::node_of_peer;
 use raft::eraftpb::Message;
-use replica::node::is_bulk;
+use replica::node::uses_bulk_connection;
 use replica::wire::raft::{to_wire, wire_size};
 use rpc::NodeTls;
 use rpc::grpc::peer_client::PeerClient;
-use rpc::outage::Outage;
+use rpc::outage::OutageTracker;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use util::clock::unix_ms;
 
-use crate::directory::Directory;
+use crate::cluster_view::ClusterView;
 
 /// Maximum bytes of Raft messages batched into one gRPC message to a peer: about a millisecond of
 /// link time.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Queue capacity of the bulk stream. Raft has at most 32 appends in flight per follower and group.
-const BULK_QUEUE: usize = 1024;
+/// Capacity, in Raft messages, of the queue for a peer's bulk stream (log entries). Raft has at
+/// most 32 appends in flight per follower and group.
+const BULK_QUEUE_CAPACITY: usize = 1024;
 
-/// Queue capacity of the stream for small messages.
-const SMALL_QUEUE: usize = 8192;
+/// Capacity, in Raft messages, of the queue for a peer's small-message stream (heartbeats, votes
+/// and responses).
+const SMALL_MESSAGE_QUEUE_CAPACITY: usize = 8192;
 
 /// Maximum bytes queued for a bulk stream. Further messages are dropped and resent by Raft.
 const BULK_BYTES_MAX: usize = 32 << 20;
@@ -43,9 +45,9 @@ const FRAME_BUFFER_CAPACITY: usize = 4;
 /// Pause before a broken stream is opened again.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Maximum interval between frames on the small-message stream. Each carries this node's wall clock
-/// and disk status.
-const STATUS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum interval between gRPC messages on a peer's small-message stream. Each carries this
+/// node's wall clock and disk status.
+const STATUS_MESSAGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A lost connection is logged after this long. A normal restart is quicker.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
@@ -57,31 +59,31 @@ pub struct SenderIdentity {
     pub cluster_id: Bytes,
     /// Node ID.
     pub node: u64,
-    /// Incarnation of the node's store.
+    /// The random ID of the node's data directory.
     pub incarnation: Bytes,
 }
 
 /// The Raft message streams to all other queue nodes. Nodes can be added and removed at runtime.
 #[derive(Clone)]
-pub struct Peers {
-    links: Arc<RwLock<BTreeMap<u64, Link>>>,
+pub struct RaftTransport {
+    links: Arc<RwLock<BTreeMap<u64, PeerSendQueues>>>,
     own: SenderIdentity,
     tls: Arc<NodeTls>,
-    directory: Directory,
+    directory: ClusterView,
 }
 
-struct Link {
+struct PeerSendQueues {
     address: String,
     small: mpsc::Sender<v1::RaftMessage>,
     bulk: mpsc::Sender<v1::RaftMessage>,
     bulk_bytes: Arc<std::sync::atomic::AtomicUsize>,
-    route: Route,
+    route: PeerConnector,
 }
 
-impl Peers {
+impl RaftTransport {
     /// Creates the transport with no streams.
-    pub fn new(own: &SenderIdentity, tls: &Arc<NodeTls>, directory: &Directory) -> Peers {
-        Peers {
+    pub fn new(own: &SenderIdentity, tls: &Arc<NodeTls>, directory: &ClusterView) -> RaftTransport {
+        RaftTransport {
             links: Arc::default(),
             own: own.clone(),
             tls: tls.clone(),
@@ -89,8 +91,8 @@ impl Peers {
         }
     }
 
-    /// Returns the route to a node, for opening a separate connection.
-    pub fn route(&self, node: u64) -> Option<Route> {
+    /// Returns a node's address and connection settings, for opening a separate connection to it.
+    pub fn connector_for_node(&self, node: u64) -> Option<PeerConnector> {
         let links = self.links.read();
         links.get(&node).map(|link| link.route.clone())
     }
@@ -98,30 +100,30 @@ impl Peers {
     /// Opens streams to the nodes in `others` (node ID to address; this node is skipped), and
     /// closes streams to nodes that are no longer listed or whose address changed. Streams connect
     /// and reconnect automatically. Must be called inside a tokio runtime.
-    pub fn update(&self, others: &BTreeMap<u64, String>) {
+    pub fn update_peer_addresses(&self, others: &BTreeMap<u64, String>) {
         let mut links = self.links.write();
         links.retain(|node, link| others.get(node) == Some(&link.address));
         for (node, address) in others {
             if *node == self.own.node || links.contains_key(node) {
                 continue;
             }
-            let (small, small_mail) = mpsc::channel(SMALL_QUEUE);
-            let (bulk, bulk_mail) = mpsc::channel(BULK_QUEUE);
+            let (small, small_mail) = mpsc::channel(SMALL_MESSAGE_QUEUE_CAPACITY);
+            let (bulk, bulk_mail) = mpsc::channel(BULK_QUEUE_CAPACITY);
             let bulk_bytes = Arc::new(std::sync::atomic::AtomicUsize::new(0));
-            let out = Route {
+            let out = PeerConnector {
                 to: *node,
                 address: address.clone(),
                 own: self.own.clone(),
                 tls: self.tls.clone(),
                 directory: self.directory.clone(),
-                outage: Arc::new(Outage::new(OUTAGE_LOG_THRESHOLD)),
+                outage: Arc::new(OutageTracker::new(OUTAGE_LOG_THRESHOLD)),
             };
             let route = out.clone();
-            tokio::spawn(out.clone().run(small_mail, None));
-            tokio::spawn(out.run(bulk_mail, Some(bulk_bytes.clone())));
+            tokio::spawn(out.clone().run_send_loop(small_mail, None));
+            tokio::spawn(out.run_send_loop(bulk_mail, Some(bulk_bytes.clone())));
             links.insert(
                 *node,
-                Link {
+                PeerSendQueues {
                     address: address.clone(),
                     small,
                     bulk,
@@ -138,10 +140,10 @@ impl Peers {
         use std::sync::atomic::Ordering;
         let links = self.links.read();
         for (group, message) in messages {
-            let Some(link) = links.get(&node_of(message.to)) else {
+            let Some(link) = links.get(&node_of_peer(message.to)) else {
                 continue;
             };
-            let bulk = is_bulk(&message);
+            let bulk = uses_bulk_connection(&message);
             let Some(wire) = to_wire(group, message) else {
                 continue;
             };
@@ -185,38 +187,42 @@ impl From<tonic::Status> for PeerError {
 }
 
 /// Parses a peer's address.
-pub fn endpoint(address: &str) -> Result<tonic::transport::Endpoint, PeerError> {
-    rpc::tls::endpoint(address).map_err(PeerError::Address)
+pub fn peer_endpoint(address: &str) -> Result<tonic::transport::Endpoint, PeerError> {
+    rpc::tls::grpc_endpoint(address).map_err(PeerError::Address)
 }
 
 /// A peer's address, with the identity this node presents to it.
 #[derive(Clone)]
-pub struct Route {
+pub struct PeerConnector {
     to: u64,
     address: String,
     own: SenderIdentity,
     tls: Arc<NodeTls>,
-    directory: Directory,
-    /// Outage tracker shared by both streams.
-    outage: Arc<Outage>,
+    directory: ClusterView,
+    /// Tracks how long the peer has been unreachable. Shared by the peer's bulk and small-message
+    /// streams.
+    outage: Arc<OutageTracker>,
 }
 
-impl Route {
+impl PeerConnector {
     /// Opens a new connection to the peer.
     pub async fn connect(&self) -> Result<tonic::transport::Channel, PeerError> {
-        let connector = rpc::tls::Connector::to_node(self.tls.clone(), &self.to.to_string());
-        let endpoint = endpoint(&self.address)?;
+        let connector =
+            rpc::tls::QueueTlsConnector::pinned_to_node(self.tls.clone(), &self.to.to_string());
+        let endpoint = peer_endpoint(&self.address)?;
         let connecting = endpoint.connect_with_connector(connector).await;
         connecting.map_err(PeerError::Connect)
     }
 
-    async fn run(
+    async fn run_send_loop(
         self,
-        mut mail: mpsc::Receiver<v1::RaftMessage>,
+        mut messages: mpsc::Receiver<v1::RaftMessage>,
         bytes: Option<Arc<std::sync::atomic::AtomicUsize>>,
     ) {
         loop {
-            let ended = self.stream(&mut mail, bytes.as_deref()).await;
+            let ended = self
+                .send_until_disconnected(&mut messages, bytes.as_deref())
+                .await;
             let Err(error) = ended else { return };
             if self.outage.record_failure(Instant::now()) {
                 tracing::warn!(
@@ -227,20 +233,21 @@ impl Route {
                 );
             }
             // Drop stale queued messages. Raft resends what is needed.
-            while let Ok(message) = mail.try_recv() {
+            while let Ok(message) = messages.try_recv() {
                 subtract_queued_bytes(bytes.as_deref(), &message);
             }
-            if mail.is_closed() {
+            if messages.is_closed() {
                 return;
             }
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    /// Runs one connection. Returns `Ok` when this node shuts down.
-    async fn stream(
+    /// Connects to the peer and sends it queued Raft messages until the stream breaks. Returns `Ok`
+    /// when this node shuts down.
+    async fn send_until_disconnected(
         &self,
-        mail: &mut mpsc::Receiver<v1::RaftMessage>,
+        messages: &mut mpsc::Receiver<v1::RaftMessage>,
         bytes: Option<&std::sync::atomic::AtomicUsize>,
     ) -> Result<(), PeerError> {
         let channel = self.connect().await?;
@@ -260,12 +267,12 @@ impl Route {
         let mut batch = Vec::new();
         // Announce the groups this node leads on the small-message stream, on change and
         // periodically.
-        let mut leads = self.directory.watch_leads();
+        let mut leads = self.directory.watch_led_groups();
         let mut announce_at = Instant::now();
         let mut digests_at: Option<Instant> = None;
         loop {
             tokio::select! {
-                n = mail.recv_many(&mut batch, 256) => if n == 0 { return Ok(()) },
+                n = messages.recv_many(&mut batch, 256) => if n == 0 { return Ok(()) },
                 ended = acks.message() => {
                     return Err(ended.err().map_or(PeerError::Closed, PeerError::from));
                 }
@@ -273,12 +280,12 @@ impl Route {
                     Ok(()) => announce_at = Instant::now(),
                     Err(_) => return Ok(()),
                 },
-                () = tokio::time::sleep(STATUS_INTERVAL), if bytes.is_none() => {}
+                () = tokio::time::sleep(STATUS_MESSAGE_INTERVAL), if bytes.is_none() => {}
             }
             let now = Instant::now();
             let mut announced_leads = Vec::new();
             if bytes.is_none() && now >= announce_at {
-                announce_at = now + STATUS_INTERVAL;
+                announce_at = now + STATUS_MESSAGE_INTERVAL;
                 announced_leads = leads.borrow_and_update().clone();
             }
             // Subtract the messages' bytes as they leave the queue. If the stream breaks after this
@@ -286,11 +293,11 @@ impl Route {
             batch.iter().for_each(|m| subtract_queued_bytes(bytes, m));
             let mut rest = std::mem::take(&mut batch).into_iter().peekable();
             loop {
-                let mut frame = self.frame();
+                let mut frame = self.empty_status_frame();
                 frame.leads = std::mem::take(&mut announced_leads);
-                if digests_at.is_none_or(|at| at.elapsed() >= STATUS_INTERVAL) {
+                if digests_at.is_none_or(|at| at.elapsed() >= STATUS_MESSAGE_INTERVAL) {
                     digests_at = Some(Instant::now());
-                    frame.digests = self.directory.own_digests();
+                    frame.digests = self.directory.own_state_digests();
                 }
                 let mut size = 0;
                 while let Some(message) =
@@ -308,7 +315,7 @@ impl Route {
     }
 
     /// Builds a `PeerFrame` with this node's identity and status, and no Raft messages.
-    pub fn frame(&self) -> v1::PeerFrame {
+    pub fn empty_status_frame(&self) -> v1::PeerFrame {
         v1::PeerFrame {
             cluster_id: self.own.cluster_id.clone(),
             from_node: self.own.node,

@@ -3,13 +3,13 @@
 use proto::v1::{ReservedHour, ReservedRecipients};
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
-/// Number of past hours that count: 24, plus one because a day can start mid-hour, plus one because
-/// delivery nodes use a reservation up to an hour later.
-const HOURS_BEFORE: u64 = 25;
+/// Number of past hourly buckets that count against the daily recipient quota: 24, plus one because
+/// a day can start mid-hour, plus one because delivery nodes use a reservation up to an hour later.
+const QUOTA_LOOKBACK_HOURS: u64 = 25;
 
-/// Result of a reservation request.
+/// Result of a request to reserve recipients from a smart host's daily quota.
 #[derive(Debug, PartialEq)]
-pub enum Reservation {
+pub enum QuotaReservationResult {
     /// The number of recipients granted, and the new state to store.
     Some(u32, ReservedRecipients),
     /// No quota is available before this time, in milliseconds since the Unix epoch.
@@ -22,11 +22,11 @@ pub fn reserve(
     limit: u32,
     wanted: u32,
     now_ms: u64,
-) -> Reservation {
+) -> QuotaReservationResult {
     let current_hour = now_ms / HOUR_MS;
     buckets
         .hours
-        .retain(|one| one.hour + HOURS_BEFORE >= current_hour);
+        .retain(|one| one.hour + QUOTA_LOOKBACK_HOURS >= current_hour);
     // Move buckets written by a fast clock to the current hour, so they count for only one more
     // day.
     let mut is_redated = false;
@@ -46,8 +46,8 @@ pub fn reserve(
     let granted = wanted.min(u32::try_from(left).unwrap_or(u32::MAX));
     if granted == 0 && !is_redated {
         let oldest = buckets.hours.iter().map(|one| one.hour).min();
-        let free = oldest.unwrap_or(current_hour) + HOURS_BEFORE + 1;
-        return Reservation::RetryAt(free * HOUR_MS);
+        let free = oldest.unwrap_or(current_hour) + QUOTA_LOOKBACK_HOURS + 1;
+        return QuotaReservationResult::RetryAt(free * HOUR_MS);
     }
     match buckets
         .hours
@@ -60,16 +60,16 @@ pub fn reserve(
             recipients: granted,
         }),
     }
-    Reservation::Some(granted, buckets)
+    QuotaReservationResult::Some(granted, buckets)
 }
 
 /// Returns whether all reservations have expired.
-pub fn is_expired(buckets: &ReservedRecipients, now_ms: u64) -> bool {
+pub fn all_reservations_expired(buckets: &ReservedRecipients, now_ms: u64) -> bool {
     let current_hour = now_ms / HOUR_MS;
     buckets
         .hours
         .iter()
-        .all(|one| one.hour + HOURS_BEFORE < current_hour)
+        .all(|one| one.hour + QUOTA_LOOKBACK_HOURS < current_hour)
 }
 
 #[cfg(test)]
@@ -78,47 +78,59 @@ mod tests {
 
     use super::*;
 
-    const START: u64 = 500_000 * HOUR_MS;
+    const START_TIME_MS: u64 = 500_000 * HOUR_MS;
 
     #[test]
     fn quota_is_released_after_a_day() {
         let none = ReservedRecipients::default();
-        let Reservation::Some(80, buckets) = reserve(none, 100, 80, START + 1) else {
+        let QuotaReservationResult::Some(80, buckets) = reserve(none, 100, 80, START_TIME_MS + 1)
+        else {
             panic!("there is room");
         };
-        let Reservation::Some(20, buckets) = reserve(buckets, 100, 80, START + 2 * HOUR_MS) else {
+        let QuotaReservationResult::Some(20, buckets) =
+            reserve(buckets, 100, 80, START_TIME_MS + 2 * HOUR_MS)
+        else {
             panic!("there is room for twenty");
         };
-        let free = START + 26 * HOUR_MS;
-        let later = reserve(buckets.clone(), 100, 1, START + 3 * HOUR_MS);
-        assert_eq!(later, Reservation::RetryAt(free));
+        let free = START_TIME_MS + 26 * HOUR_MS;
+        let later = reserve(buckets.clone(), 100, 1, START_TIME_MS + 3 * HOUR_MS);
+        assert_eq!(later, QuotaReservationResult::RetryAt(free));
         assert_eq!(
             reserve(buckets.clone(), 100, 1, free - 1),
-            Reservation::RetryAt(free)
+            QuotaReservationResult::RetryAt(free)
         );
         assert!(matches!(
             reserve(buckets.clone(), 100, 90, free),
-            Reservation::Some(80, _)
+            QuotaReservationResult::Some(80, _)
         ));
-        assert!(!is_expired(&buckets, free) && is_expired(&buckets, free + 2 * HOUR_MS));
+        assert!(
+            !all_reservations_expired(&buckets, free)
+                && all_reservations_expired(&buckets, free + 2 * HOUR_MS)
+        );
         // Nothing is granted when the limit has been lowered below the amount already used.
         assert_eq!(
-            reserve(buckets, 10, 1, START + 3 * HOUR_MS),
-            Reservation::RetryAt(free)
+            reserve(buckets, 10, 1, START_TIME_MS + 3 * HOUR_MS),
+            QuotaReservationResult::RetryAt(free)
         );
     }
 
     #[test]
     fn future_reservation_expires_a_day_after_clock_fix() {
-        let ahead = START + 720 * HOUR_MS;
-        let Reservation::Some(100, buckets) = reserve(Default::default(), 100, 100, ahead) else {
+        let ahead = START_TIME_MS + 720 * HOUR_MS;
+        let QuotaReservationResult::Some(100, buckets) =
+            reserve(Default::default(), 100, 100, ahead)
+        else {
             panic!("there is room");
         };
-        let Reservation::Some(0, buckets) = reserve(buckets, 100, 1, START) else {
+        let QuotaReservationResult::Some(0, buckets) = reserve(buckets, 100, 1, START_TIME_MS)
+        else {
             panic!("the new date is stored");
         };
-        let free = START + 26 * HOUR_MS;
-        assert_eq!(reserve(buckets, 100, 1, START), Reservation::RetryAt(free));
+        let free = START_TIME_MS + 26 * HOUR_MS;
+        assert_eq!(
+            reserve(buckets, 100, 1, START_TIME_MS),
+            QuotaReservationResult::RetryAt(free)
+        );
     }
 
     proptest! {
@@ -128,10 +140,10 @@ mod tests {
         fn no_24_hours_have_more_than_the_limit(
             requests in proptest::collection::vec((0u64..5 * HOUR_MS, 1u32..60, 0u64..HOUR_MS), 1..80), limit in 1u32..200,
         ) {
-            let (mut buckets, mut now, mut used) = (ReservedRecipients::default(), START, Vec::new());
+            let (mut buckets, mut now, mut used) = (ReservedRecipients::default(), START_TIME_MS, Vec::new());
             for (pause, wanted, later) in requests {
                 now += pause;
-                if let Reservation::Some(granted, next) = reserve(buckets.clone(), limit, wanted, now) {
+                if let QuotaReservationResult::Some(granted, next) = reserve(buckets.clone(), limit, wanted, now) {
                     prop_assert!(granted > 0 && granted <= wanted);
                     used.push((now + later, granted));
                     buckets = next;

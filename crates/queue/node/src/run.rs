@@ -3,19 +3,19 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use replica::state::{StoreError, poison_cause};
+use replica::state::{StoreError, database_poison_cause};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::{Config, Error};
 use crate::listeners::{serve_clients, serve_peers};
 use crate::runtime::{
-    CONCURRENT_FETCHES_MAX, Handshake, StopReason, Threads, placement_sync, quarantine,
+    CONCURRENT_FETCHES_MAX, NodeThreads, PeerHandshake, StopReason, placement_sync, quarantine,
 };
-use crate::serve::{LocalServices, PeerServices, RunningPeerState, Services};
+use crate::serve::{GrpcServices, InProcessServices, PeerServices, RunningPeerState};
 
 /// Delay before reopening a replica node that ran out of space.
-const REOPEN_DELAY: Duration = Duration::from_secs(5);
+const DISK_FULL_REOPEN_DELAY: Duration = Duration::from_secs(5);
 
 /// Consecutive "store in use" errors tolerated when reopening.
 const STORE_IN_USE_RETRIES_MAX: u32 = 12;
@@ -24,8 +24,8 @@ const STORE_IN_USE_RETRIES_MAX: u32 = 12;
 /// unacknowledged mail that is blocking the delivery results which would free space.
 const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// [`NO_SPACE_TIMEOUT`] doubles up to this while reopening does not help, as when the blocked mail
-/// is already on the other replicas.
+/// Upper bound for the no-space timeout ([`NO_SPACE_TIMEOUT`]), which doubles each time reopening
+/// the node frees no disk space, as when the blocked mail is already on the other replicas.
 const NO_SPACE_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
 /// Grace period for open streams at shutdown. All responses are already produced and leave within
@@ -47,7 +47,7 @@ pub async fn run(
     let (mut is_reopening, mut in_use) = (false, 0);
     loop {
         let opened = Instant::now();
-        let end = run_once(&config, &shutdown, &ready, no_space_timeout).await;
+        let end = run_until_stop_or_reopen(&config, &shutdown, &ready, no_space_timeout).await;
         no_space_timeout = if opened.elapsed() > 10 * no_space_timeout {
             NO_SPACE_TIMEOUT
         } else {
@@ -78,17 +78,18 @@ pub async fn run(
         is_reopening = true;
         ready.send_replace(false);
         tokio::select! {
-            () = tokio::time::sleep(REOPEN_DELAY) => {}
+            () = tokio::time::sleep(DISK_FULL_REOPEN_DELAY) => {}
             () = shutdown.cancelled() => return Ok(()),
         }
-        // The store may have failed for another reason while it closed.
-        if let Some(error @ StoreError::Fatal(_)) = poison_cause() {
+        // Stop for good if the metadata store hit a fatal error, other than lack of space, while it
+        // was closing.
+        if let Some(error @ StoreError::Fatal(_)) = database_poison_cause() {
             return Err(error.into());
         }
     }
 }
 
-async fn run_once(
+async fn run_until_stop_or_reopen(
     config: &Config,
     shutdown: &CancellationToken,
     ready: &watch::Sender<bool>,
@@ -96,38 +97,43 @@ async fn run_once(
 ) -> Result<StopReason, Error> {
     let stop_servers = CancellationToken::new();
     let _stop_on_return = stop_servers.clone().drop_guard();
-    let cut = CancellationToken::new();
-    let _cut_on_return = cut.clone().drop_guard();
-    quarantine::check(&config.dir)?;
-    let handshake = Handshake::open(config)?;
+    let abort_connections = CancellationToken::new();
+    let _cut_on_return = abort_connections.clone().drop_guard();
+    quarantine::check_not_quarantined(&config.dir)?;
+    let handshake = PeerHandshake::open(config)?;
     let running = Arc::new(OnceLock::new());
     let peers = PeerServices {
         handshake: handshake.clone(),
         running: running.clone(),
     };
-    let peer_server = serve_peers(config, peers, stop_servers.clone(), cut.clone())?;
+    let peer_server = serve_peers(
+        config,
+        peers,
+        stop_servers.clone(),
+        abort_connections.clone(),
+    )?;
     tokio::select! {
-        joined = handshake.become_member(config) => joined?,
+        joined = handshake.wait_until_member(config) => joined?,
         () = shutdown.cancelled() => return Ok(StopReason::Shutdown),
     }
-    let node = Threads::start(config, &handshake, no_space_timeout).await?;
-    let steered = placement_sync::PlacementHandler {
+    let node = NodeThreads::start(config, &handshake, no_space_timeout).await?;
+    let placement_handler = placement_sync::PlacementHandler {
         handshake: handshake.clone(),
         mailboxes: node.mailboxes.clone(),
         peers: node.peers.clone(),
         history: node.history.clone(),
         directory: node.directory.clone(),
     };
-    let steering = tokio::spawn(placement_sync::run_placement_sync(
+    let placement_task = tokio::spawn(placement_sync::run_placement_sync(
         config.clone(),
-        steered.clone(),
+        placement_handler.clone(),
         node.orders.clone(),
     ));
     let _ = running.set(RunningPeerState {
         mailboxes: node.mailboxes.clone(),
         directory: node.directory.clone(),
         health: node.health.clone(),
-        placement_handler: steered,
+        placement_handler,
         reader: node.reader.clone(),
         fetch_permits: Arc::new(tokio::sync::Semaphore::new(CONCURRENT_FETCHES_MAX)),
         snapshots: node.snapshots.clone(),
@@ -138,7 +144,7 @@ async fn run_once(
         .run(node.mailboxes.clone(), node.log.clone());
     let repair_task = tokio::spawn(repair_task);
     let introductions = tokio::spawn(handshake.clone().run_introductions(config.clone()));
-    let services = Services::new(
+    let services = GrpcServices::new(
         node.mailboxes.clone(),
         node.directory.clone(),
         node.bodies.clone(),
@@ -151,9 +157,9 @@ async fn run_once(
         what: "cannot start the thread that shares out delivery limits".into(),
         source,
     })?;
-    let local = Arc::new(LocalServices {
+    let local = Arc::new(InProcessServices {
         services: services.clone(),
-        shutdown: cut.clone(),
+        shutdown: abort_connections.clone(),
     });
     let _registered = config.local.register(&config.advertise_client, local);
     let client_server = serve_clients(
@@ -161,13 +167,13 @@ async fn run_once(
         services,
         node.history.clone(),
         stop_servers.clone(),
-        cut,
+        abort_connections,
     )?;
-    let history_upkeep = node.start_history_upkeep(config);
+    let history_upkeep = node.start_history_maintenance(config);
     tracing::info!(node = config.node, client = %config.listen_client, peer = %config.listen_peer, "queue node started");
     let groups = config.shards as usize + 1;
-    let mut stopped = node.health.watch();
-    let mut topology = node.directory.watch();
+    let mut stopped = node.health.watch_stop_reason();
+    let mut topology = node.directory.watch_topology();
     let mut membership_updates = handshake.watch_membership();
     loop {
         let refused = membership_updates.borrow_and_update().refused.clone();
@@ -192,14 +198,14 @@ async fn run_once(
     }
     ready.send_replace(false);
     introductions.abort();
-    steering.abort();
+    placement_task.abort();
     repair_task.abort();
     history_upkeep.abort();
     let health = node.health.clone();
     let outcome = node
-        .shutdown(shutdown.is_cancelled() && handshake.addresses(config).len() > 1)
+        .shutdown(shutdown.is_cancelled() && handshake.peer_addresses(config).len() > 1)
         .await;
-    if let Some(reason) = health.stopped().filter(|_| health.quarantined()) {
+    if let Some(reason) = health.stop_reason().filter(|_| health.is_quarantined()) {
         quarantine::write_marker(&config.dir, &reason);
     }
     stop_servers.cancel();

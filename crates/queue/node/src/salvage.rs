@@ -13,17 +13,17 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use message::Ulid;
-use queue::control::group_of;
+use queue::control::raft_group_of_replica;
 use queue::{Item, ItemId, Message, Recipient, Rows};
-use replica::state::{FLUSH_BYTES, GroupState, MetadataStore, StoreConfig};
+use replica::state::{FLUSH_THRESHOLD_BYTES, GroupState, MetadataStore, StoreConfig};
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 use wal::{EntryKind, RealDisk, SalvageScan};
 
-use crate::identity::{DirError, Lock};
+use crate::identity::{DataDirError, DataDirLock};
 use crate::runtime::track_body_locations;
 
 /// Number of messages read from the metadata store at a time.
-const PAGE_SIZE: usize = 256;
+const MESSAGES_PER_PAGE: usize = 256;
 
 /// Why a message's body cannot be recovered.
 #[derive(Debug, thiserror::Error)]
@@ -56,9 +56,9 @@ pub struct SalvagedMessage {
     /// The message envelope.
     pub message: Arc<Message>,
     /// The remaining queue items and their recipients.
-    pub read_items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
+    pub items: Vec<(ItemId, Arc<Item>, Vec<Arc<Recipient>>)>,
     /// The message content, or a description of the part that is unreadable.
-    pub read_body: Result<Bytes, BodyRecoveryError>,
+    pub body: Result<Bytes, BodyRecoveryError>,
 }
 
 /// An error that prevents salvage from starting or continuing.
@@ -66,7 +66,7 @@ pub struct SalvagedMessage {
 pub enum SalvageError {
     /// The directory is in use, or cannot be locked.
     #[error(transparent)]
-    Dir(#[from] DirError),
+    Dir(#[from] DataDirError),
     /// A file cannot be read or written.
     #[error("{}: {source}", path.display())]
     Io {
@@ -93,24 +93,25 @@ pub fn salvage(
     work: &Path,
     mut on_message: impl FnMut(SalvagedMessage) -> Result<(), SalvageError>,
 ) -> Result<Vec<String>, SalvageError> {
-    let _lock = Lock::acquire_read_only(data)?;
+    let _lock = DataDirLock::acquire_read_only(data)?;
     let log = data.join("log");
     let log_scan = SalvageScan::scan(&RealDisk, &log).map_err(io_error_at(&log))?;
     let mut problems = log_scan.gaps.clone();
     let store = open_metadata_copy(data, work, &mut problems)?;
-    let mut groups: BTreeSet<u32> = store.groups();
+    let mut groups: BTreeSet<u32> = store.group_ids();
     groups.extend(log_scan.groups.keys());
     // Skip leftovers of replicas that were removed from this node.
-    let here = store.replicas()?;
+    let here = store.replica_placement_versions()?;
     groups.retain(|replica| {
-        group_of(*replica) != queue::control::CONTROL_GROUP && here.get(replica) != Some(&None)
+        raft_group_of_replica(*replica) != queue::control::CONTROL_GROUP
+            && here.get(replica) != Some(&None)
     });
     for replica in groups {
-        let group = group_of(replica);
-        let mut rows = store.group(replica)?;
-        replay(&store, &mut rows, &log_scan, &mut problems)?;
+        let group = raft_group_of_replica(replica);
+        let mut rows = store.load_group_state(replica)?;
+        replay_unapplied_entries(&store, &mut rows, &log_scan, &mut problems)?;
         salvage_messages(&mut rows, &log_scan, &mut on_message)?;
-        if let Some(error) = rows.error() {
+        if let Some(error) = rows.read_error() {
             problems.push(format!("group {group}: {error}; messages may be missing"));
         }
     }
@@ -125,7 +126,7 @@ fn open_metadata_copy(
 ) -> Result<MetadataStore, SalvageError> {
     let (from, copy) = (data.join("meta"), work.join("copy"));
     fs::create_dir_all(&copy).map_err(io_error_at(&copy))?;
-    let copied = copy_all(&from, &copy.join("meta"));
+    let copied = copy_dir_recursive(&from, &copy.join("meta"));
     // Use a separate thread because fjall may panic on corrupt files.
     let open =
         || MetadataStore::open(&copy, StoreConfig::default()).map_err(|error| error.to_string());
@@ -148,13 +149,13 @@ fn open_metadata_copy(
     }
 }
 
-fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
+fn copy_dir_recursive(from: &Path, to: &Path) -> Result<(), SalvageError> {
     fs::create_dir_all(to).map_err(io_error_at(to))?;
     for entry in fs::read_dir(from).map_err(io_error_at(from))? {
         let entry = entry.map_err(io_error_at(from))?;
         let (path, target) = (entry.path(), to.join(entry.file_name()));
         if entry.file_type().map_err(io_error_at(&path))?.is_dir() {
-            copy_all(&path, &target)?
+            copy_dir_recursive(&path, &target)?
         } else {
             // Journals are preallocated and nearly empty, so each copy may take about 64 MiB.
             fs::copy(&path, &target).map_err(io_error_at(&path))?;
@@ -164,13 +165,13 @@ fn copy_all(from: &Path, to: &Path) -> Result<(), SalvageError> {
 }
 
 /// Applies log entries that are newer than the metadata.
-fn replay(
+fn replay_unapplied_entries(
     store: &MetadataStore,
     rows: &mut GroupState,
     log_scan: &SalvageScan,
     problems: &mut Vec<String>,
 ) -> Result<(), SalvageError> {
-    let (replica, group) = (rows.group(), group_of(rows.group()));
+    let (replica, group) = (rows.group_id(), raft_group_of_replica(rows.group_id()));
     let Some(entries) = log_scan.groups.get(&replica) else {
         return Ok(());
     };
@@ -201,8 +202,8 @@ fn replay(
             )),
         }
         rows.set_applied(index, entry.term);
-        if rows.overlay_bytes() > FLUSH_BYTES
-            && let Some(flush) = store.freeze([&mut *rows])
+        if rows.overlay_bytes() > FLUSH_THRESHOLD_BYTES
+            && let Some(flush) = store.prepare_flush([&mut *rows])
         {
             store.finish_flush(flush.run()?, [&mut *rows]);
         }
@@ -217,22 +218,22 @@ fn salvage_messages(
 ) -> Result<(), SalvageError> {
     let mut from: Option<Ulid> = None;
     loop {
-        let page = rows.messages().range(from.as_ref(), PAGE_SIZE);
+        let page = rows.messages().range(from.as_ref(), MESSAGES_PER_PAGE);
         let Some(last) = page.last().map(|(id, _)| *id) else {
             return Ok(());
         };
-        let whole = page.len() < PAGE_SIZE;
+        let whole = page.len() < MESSAGES_PER_PAGE;
         for (id, message) in page {
             if from == Some(id) {
                 continue;
             }
-            let read_body = body(rows, log_scan, &message);
-            let read_items = items(rows, id, &message);
+            let read_body = read_message_body(rows, log_scan, &message);
+            let read_items = read_message_items(rows, id, &message);
             on_message(SalvagedMessage {
                 id,
                 message,
-                read_items,
-                read_body,
+                items: read_items,
+                body: read_body,
             })?;
         }
         if whole || from == Some(last) {
@@ -242,7 +243,7 @@ fn salvage_messages(
     }
 }
 
-fn items(
+fn read_message_items(
     rows: &mut GroupState,
     message: Ulid,
     row: &Message,
@@ -264,15 +265,15 @@ fn items(
         .collect()
 }
 
-fn body(
+fn read_message_body(
     rows: &GroupState,
     log_scan: &SalvageScan,
     message: &Message,
 ) -> Result<Bytes, BodyRecoveryError> {
-    let (replica, group) = (rows.group(), group_of(rows.group()));
+    let (replica, group) = (rows.group_id(), raft_group_of_replica(rows.group_id()));
     let mut whole = BytesMut::new();
     for extent in &message.body {
-        let Some(location) = rows.locate(extent.index) else {
+        let Some(location) = rows.locate_body(extent.index) else {
             return Err(BodyRecoveryError::NoLocation {
                 group,
                 index: extent.index,

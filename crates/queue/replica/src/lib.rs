@@ -20,4 +20,4 @@ pub mod storage;
 pub mod trace;
 pub mod wire;
 
-pub use membership::majority_full;
+pub use membership::lacks_quorum_with_disk_space;

@@ -41,7 +41,7 @@ impl From<&ConfState> for Membership {
 
 /// Returns whether so many voters have a full disk that the rest are not a majority. `voters` is
 /// the total count and `full` the count with a full disk. Such a group accepts no new mail.
-pub fn majority_full(voters: usize, full: usize) -> bool {
+pub fn lacks_quorum_with_disk_space(voters: usize, full: usize) -> bool {
     full > 0 && voters.saturating_sub(full) <= voters / 2
 }
 
@@ -52,8 +52,11 @@ mod tests {
     #[test]
     fn a_group_is_full_when_no_majority_has_room() {
         for (voters, least) in [(1, 1), (2, 1), (3, 2), (4, 2), (5, 3)] {
-            assert!(majority_full(voters, least) && !majority_full(voters, least - 1));
+            assert!(
+                lacks_quorum_with_disk_space(voters, least)
+                    && !lacks_quorum_with_disk_space(voters, least - 1)
+            );
         }
-        assert!(!majority_full(0, 0));
+        assert!(!lacks_quorum_with_disk_space(0, 0));
     }
 }

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry as RaftEntry, HardState as RaftHardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
-use wal::{EntryKind, Location, RecoveredEntry, RecoveredGroup};
+use wal::{EntryKind, RecordLocation, RecoveredEntry, RecoveredGroup};
 
-use budget::{ENTRY_OVERHEAD, cached_entry_bytes};
+use budget::{ENTRY_OVERHEAD_BYTES, cached_entry_bytes};
 use convert::{entry_type_of, kind_of};
 
 use crate::membership::Membership;
 
-pub use budget::{CACHE_BYTES, CacheBudget};
-pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_log};
+pub use budget::{CacheBudget, ENTRY_CACHE_BYTES};
+pub(crate) use convert::{hard_state_from_log, hard_state_to_log, to_wal_entry};
 
 /// Error for a log with non-contiguous indexes.
 #[derive(Debug, thiserror::Error)]
@@ -41,17 +41,17 @@ pub(crate) struct EntryMeta {
     pub(crate) context_len: u32,
     pub(crate) data_len: u32,
     /// `None` until the write is durable.
-    pub(crate) location: Option<Location>,
+    pub(crate) location: Option<RecordLocation>,
 }
 
 impl EntryMeta {
     /// Returns the entry's size in bytes as counted against limits.
-    pub(crate) fn bytes(&self) -> u64 {
-        u64::from(self.context_len) + u64::from(self.data_len) + ENTRY_OVERHEAD as u64
+    pub(crate) fn size_bytes(&self) -> u64 {
+        u64::from(self.context_len) + u64::from(self.data_len) + ENTRY_OVERHEAD_BYTES as u64
     }
 }
 
-/// Entries that were submitted in one write and are not durable.
+/// The index range of log entries that were submitted in one write and are not yet durable.
 #[derive(Debug)]
 struct PendingWrite {
     number: u64,
@@ -75,7 +75,7 @@ pub struct GroupLog {
     /// matching.
     last_truncated: (u64, u64),
     entry_metas: VecDeque<EntryMeta>,
-    cached: BTreeMap<u64, (Bytes, Bytes)>,
+    cached_payload: BTreeMap<u64, (Bytes, Bytes)>,
     cached_bytes: usize,
     budget: Arc<CacheBudget>,
     /// Entries from this index on stay cached even after they are on disk.
@@ -87,21 +87,21 @@ pub struct GroupLog {
     /// them.
     fetched: BTreeMap<u64, (Bytes, Bytes)>,
     fetch_requests: RefCell<Vec<FetchRequest>>,
-    offers: SnapshotOffers,
+    offers: PreparedSnapshots,
 }
 
 impl GroupLog {
-    /// An empty log.
+    /// Creates an empty log.
     pub fn new(budget: Arc<CacheBudget>) -> GroupLog {
         GroupLog::starting_after(0, 0, budget)
     }
 
-    /// A log whose first entry will follow the one of this index and term.
+    /// Creates an empty log whose first entry will follow the entry with this index and term.
     pub fn starting_after(index: u64, term: u64, budget: Arc<CacheBudget>) -> GroupLog {
         GroupLog {
             last_truncated: (index, term),
             entry_metas: VecDeque::new(),
-            cached: BTreeMap::new(),
+            cached_payload: BTreeMap::new(),
             cached_bytes: 0,
             budget,
             pinned_from: u64::MAX,
@@ -110,23 +110,23 @@ impl GroupLog {
             conf_state: ConfState::default(),
             fetched: BTreeMap::new(),
             fetch_requests: RefCell::new(Vec::new()),
-            offers: SnapshotOffers::default(),
+            offers: PreparedSnapshots::default(),
         }
     }
 
     /// Builds the log from recovered entries. `payload` reads an entry's (context, data). It is
     /// called for membership changes, which Raft may need before fetching is possible.
-    pub fn recovered<E: From<LogGapError>>(
+    pub fn from_recovered<E: From<LogGapError>>(
         found: &RecoveredGroup,
         budget: Arc<CacheBudget>,
         mut payload: impl FnMut(&RecoveredEntry) -> Result<(Bytes, Bytes), E>,
     ) -> Result<GroupLog, E> {
         let mut log = GroupLog::starting_after(found.truncated.0, found.truncated.1, budget);
         for entry in &found.entries {
-            if entry.index != log.last() + 1 {
+            if entry.index != log.last_entry_index() + 1 {
                 return Err(LogGapError {
                     index: entry.index,
-                    last: log.last(),
+                    last: log.last_entry_index(),
                 }
                 .into());
             }
@@ -136,7 +136,7 @@ impl GroupLog {
                 location,
                 ..
             } = *entry;
-            let Location {
+            let RecordLocation {
                 context_len,
                 data_len,
                 ..
@@ -150,24 +150,25 @@ impl GroupLog {
             });
             if kind != EntryKind::Normal {
                 let (context, data) = payload(entry)?;
-                log.cache(entry.index, context, data);
+                log.cache_payload(entry.index, context, data);
             }
         }
         Ok(log)
     }
 
-    /// Returns the first index in the log, or one past [`GroupLog::last`] if the log is empty.
-    pub fn first(&self) -> u64 {
+    /// Returns the first index in the log, or one past [`GroupLog::last_entry_index`] if the log is
+    /// empty.
+    pub fn first_entry_index(&self) -> u64 {
         self.last_truncated.0 + 1
     }
 
     /// Returns the index of the last entry in the log.
-    pub fn last(&self) -> u64 {
+    pub fn last_entry_index(&self) -> u64 {
         self.last_truncated.0 + self.entry_metas.len() as u64
     }
 
     pub(crate) fn entry_meta(&self, index: u64) -> Option<&EntryMeta> {
-        let at = index.checked_sub(self.first())?;
+        let at = index.checked_sub(self.first_entry_index())?;
         self.entry_metas.get(usize::try_from(at).ok()?)
     }
 
@@ -180,7 +181,7 @@ impl GroupLog {
     }
 
     /// Returns an entry's location, or `None` if it is not yet durable or not in the log.
-    pub fn location(&self, index: u64) -> Option<Location> {
+    pub fn entry_location(&self, index: u64) -> Option<RecordLocation> {
         self.entry_meta(index)?.location
     }
 
@@ -190,7 +191,7 @@ impl GroupLog {
         if slot.context_len == 0 && slot.data_len == 0 {
             return Some((Bytes::new(), Bytes::new()));
         }
-        self.cached.get(&index).cloned()
+        self.cached_payload.get(&index).cloned()
     }
 
     pub(crate) fn hard_state(&self) -> &RaftHardState {
@@ -211,11 +212,11 @@ impl GroupLog {
             return;
         };
         assert!(
-            first.index > self.last_truncated.0 && first.index <= self.last() + 1,
+            first.index > self.last_truncated.0 && first.index <= self.last_entry_index() + 1,
             "Raft appends {} to a log of {}..={}",
             first.index,
-            self.first(),
-            self.last()
+            self.first_entry_index(),
+            self.last_entry_index()
         );
         self.remove_from(first.index);
         for entry in entries {
@@ -226,21 +227,22 @@ impl GroupLog {
                 data_len: entry.data.len() as u32,
                 location: None,
             });
-            self.cache(entry.index, entry.context.clone(), entry.data.clone());
+            self.cache_payload(entry.index, entry.context.clone(), entry.data.clone());
         }
         self.pending.push_back(PendingWrite {
             number,
             first: first.index,
             last: last.index,
         });
-        self.evict();
+        self.evict_over_budget();
     }
 
     /// Removes the entries from `index` on. In-flight writes also drop those indexes, so that a
     /// late location is not assigned to a replacement entry.
     fn remove_from(&mut self, index: u64) {
-        self.entry_metas.truncate((index - self.first()) as usize);
-        for (_, (context, data)) in self.cached.split_off(&index) {
+        self.entry_metas
+            .truncate((index - self.first_entry_index()) as usize);
+        for (_, (context, data)) in self.cached_payload.split_off(&index) {
             self.release_cache_bytes(&context, &data);
         }
         self.fetched.split_off(&index);
@@ -250,7 +252,7 @@ impl GroupLog {
     }
 
     /// Records entry locations once write `number` and all earlier ones are durable.
-    pub(crate) fn set_locations(&mut self, number: u64, locations: &[(u64, Location)]) {
+    pub(crate) fn set_locations(&mut self, number: u64, locations: &[(u64, RecordLocation)]) {
         while let Some(pending) = self.pending.front() {
             if pending.number > number {
                 break;
@@ -260,19 +262,28 @@ impl GroupLog {
                 .iter()
                 .filter(|(index, _)| (first..=last).contains(index))
             {
-                let at = index.checked_sub(self.first()).map(|at| at as usize);
+                let at = index
+                    .checked_sub(self.first_entry_index())
+                    .map(|at| at as usize);
                 if let Some(slot) = at.and_then(|at| self.entry_metas.get_mut(at)) {
                     slot.location = Some(location);
                 }
             }
             self.pending.pop_front();
         }
-        self.evict();
+        self.evict_over_budget();
     }
 
     /// Updates an entry's location after garbage collection moved it.
-    pub(crate) fn relocated(&mut self, index: u64, old: Location, new: Location) {
-        let at = index.checked_sub(self.first()).map(|at| at as usize);
+    pub(crate) fn update_entry_location(
+        &mut self,
+        index: u64,
+        old: RecordLocation,
+        new: RecordLocation,
+    ) {
+        let at = index
+            .checked_sub(self.first_entry_index())
+            .map(|at| at as usize);
         if let Some(slot) = at.and_then(|at| self.entry_metas.get_mut(at))
             && slot.location == Some(old)
         {
@@ -280,18 +291,18 @@ impl GroupLog {
         }
     }
 
-    /// Drops everything up to `upto`, which must be applied.
+    /// Drops all log entries up to index `upto`, which must already be applied.
     pub(crate) fn truncate_to(&mut self, upto: u64) {
         while self.last_truncated.0 < upto {
             let Some(slot) = self.entry_metas.pop_front() else {
                 break;
             };
             self.last_truncated = (self.last_truncated.0 + 1, slot.term);
-            if let Some((context, data)) = self.cached.remove(&self.last_truncated.0) {
+            if let Some((context, data)) = self.cached_payload.remove(&self.last_truncated.0) {
                 self.release_cache_bytes(&context, &data);
             }
         }
-        self.fetched = self.fetched.split_off(&self.first());
+        self.fetched = self.fetched.split_off(&self.first_entry_index());
     }
 
     /// Takes the disk reads that Raft has requested since the last call.
@@ -300,20 +311,25 @@ impl GroupLog {
     }
 
     /// Makes an entry read from disk available to [`Storage::entries`].
-    pub(crate) fn add_fetched(&mut self, index: u64, context: Bytes, data: Bytes) {
+    pub(crate) fn add_fetched_entry(&mut self, index: u64, context: Bytes, data: Bytes) {
         self.fetched.insert(index, (context, data));
     }
 
-    pub(crate) fn has_fetched(&self) -> bool {
+    pub(crate) fn has_fetched_entries(&self) -> bool {
         !self.fetched.is_empty()
     }
 
     /// Drops the entries that were read from disk.
-    pub(crate) fn clear_fetched(&mut self) {
+    pub(crate) fn clear_fetched_entries(&mut self) {
         self.fetched.clear();
     }
 
-    fn entry(&self, index: u64, slot: &EntryMeta, payload: Option<(Bytes, Bytes)>) -> RaftEntry {
+    fn build_raft_entry(
+        &self,
+        index: u64,
+        slot: &EntryMeta,
+        payload: Option<(Bytes, Bytes)>,
+    ) -> RaftEntry {
         let (context, data) = payload.unwrap_or_default();
         RaftEntry {
             index,
@@ -334,7 +350,7 @@ impl GroupLog {
             let Some(slot) = self.entry_meta(index) else {
                 break;
             };
-            bytes += slot.bytes();
+            bytes += slot.size_bytes();
             if !entries.is_empty() && bytes > max {
                 break;
             }
@@ -344,13 +360,13 @@ impl GroupLog {
             else {
                 break;
             };
-            entries.push(self.entry(index, slot, Some(payload)));
+            entries.push(self.build_raft_entry(index, slot, Some(payload)));
         }
         entries
     }
 
     /// Returns entries without payloads, except where `payload` returns `true`.
-    fn entry_outlines(
+    fn entries_with_optional_payload(
         &self,
         low: u64,
         high: u64,
@@ -363,7 +379,7 @@ impl GroupLog {
             let Some(slot) = self.entry_meta(index) else {
                 break;
             };
-            bytes += slot.bytes();
+            bytes += slot.size_bytes();
             if !entries.is_empty() && bytes > max {
                 break;
             }
@@ -372,7 +388,7 @@ impl GroupLog {
             } else {
                 None
             };
-            entries.push(self.entry(index, slot, payload_bytes));
+            entries.push(self.build_raft_entry(index, slot, payload_bytes));
         }
         entries
     }
@@ -399,10 +415,10 @@ impl Storage for GroupLog {
         max_size: impl Into<Option<u64>>,
         context: GetEntriesContext,
     ) -> raft::Result<Vec<RaftEntry>> {
-        if low < self.first() {
+        if low < self.first_entry_index() {
             return Err(StorageError::Compacted.into());
         }
-        if high > self.last() + 1 {
+        if high > self.last_entry_index() + 1 {
             return Err(StorageError::Unavailable.into());
         }
         let max = max_size.into();
@@ -410,10 +426,10 @@ impl Storage for GroupLog {
             return Ok(match max {
                 // Raft is scanning for membership changes. Returning only a prefix could hide one,
                 // and loading the payloads of a long backlog would exhaust a candidate's memory.
-                None => self.entry_outlines(low, high, u64::MAX, |_, slot| {
+                None => self.entries_with_optional_payload(low, high, u64::MAX, |_, slot| {
                     slot.kind != EntryKind::Normal
                 }),
-                Some(max) => self.entry_outlines(low, high, max, |_, _| true),
+                Some(max) => self.entries_with_optional_payload(low, high, max, |_, _| true),
             });
         }
         let max = max.unwrap_or(u64::MAX);
@@ -439,11 +455,11 @@ impl Storage for GroupLog {
     }
 
     fn first_index(&self) -> raft::Result<u64> {
-        Ok(self.first())
+        Ok(self.first_entry_index())
     }
 
     fn last_index(&self) -> raft::Result<u64> {
-        Ok(self.last())
+        Ok(self.last_entry_index())
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
@@ -456,29 +472,29 @@ impl GroupLog {
     /// Keeps entries from `index` on cached. A leader's proposals must keep their data until
     /// dispatched, when raft-rs subtracts it from the uncommitted size; otherwise it would accept
     /// ever fewer proposals.
-    pub(crate) fn pin_from(&mut self, index: u64) {
+    pub(crate) fn pin_cache_from(&mut self, index: u64) {
         self.pinned_from = index;
     }
 
     /// Returns whether incoming entries must be dropped until some are persisted. See
     /// [`CacheBudget`].
-    pub(crate) fn is_exhausted(&self) -> bool {
+    pub(crate) fn is_cache_exhausted(&self) -> bool {
         self.budget.is_exhausted()
     }
 
     /// Evicts cached entries, oldest first, while the node's cache budget is exceeded.
-    pub(crate) fn evict(&mut self) {
+    pub(crate) fn evict_over_budget(&mut self) {
         debug_assert_eq!(
-            self.cached.is_empty(),
+            self.cached_payload.is_empty(),
             self.cached_bytes == 0,
             "the cache's byte count does not match its entries"
         );
-        let mut over = self.budget.excess();
+        let mut over = self.budget.bytes_over_limit();
         if over == 0 {
             return;
         }
         let mut gone = Vec::new();
-        for (&index, (context, data)) in self.cached.range(..self.pinned_from) {
+        for (&index, (context, data)) in self.cached_payload.range(..self.pinned_from) {
             if over == 0 {
                 break;
             }
@@ -491,8 +507,8 @@ impl GroupLog {
     }
 
     /// Evicts the payloads of entries up to `upto`. The entries stay in the log.
-    pub(crate) fn evict_to(&mut self, upto: u64) {
-        let old = self.cached.range(..self.pinned_from.min(upto + 1));
+    pub(crate) fn evict_cache_up_to(&mut self, upto: u64) {
+        let old = self.cached_payload.range(..self.pinned_from.min(upto + 1));
         let old = old.map(|(&index, _)| index);
         self.uncache(old.filter(|&index| self.is_evictable(index)).collect());
     }
@@ -504,19 +520,19 @@ impl GroupLog {
 
     fn uncache(&mut self, indexes: Vec<u64>) {
         for index in indexes {
-            if let Some((context, data)) = self.cached.remove(&index) {
+            if let Some((context, data)) = self.cached_payload.remove(&index) {
                 self.release_cache_bytes(&context, &data);
             }
         }
     }
 
-    fn cache(&mut self, index: u64, context: Bytes, data: Bytes) {
+    fn cache_payload(&mut self, index: u64, context: Bytes, data: Bytes) {
         if context.is_empty() && data.is_empty() {
             return;
         }
         self.cached_bytes += cached_entry_bytes(&context, &data);
         self.budget.reserve(cached_entry_bytes(&context, &data));
-        if let Some((context, data)) = self.cached.insert(index, (context, data)) {
+        if let Some((context, data)) = self.cached_payload.insert(index, (context, data)) {
             self.release_cache_bytes(&context, &data);
         }
     }
@@ -535,7 +551,7 @@ impl GroupLog {
     fn offered_snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let fits = |s: &&Snapshot| {
             let index = s.get_metadata().index;
-            index >= request_index && index + 1 >= self.first()
+            index >= request_index && index + 1 >= self.first_entry_index()
         };
         if let Some(snapshot) = self.offers.prepared.get(&to).filter(fits) {
             return Ok(snapshot.clone());
@@ -560,11 +576,11 @@ impl GroupLog {
     }
 
     /// Resets the log to a snapshot and returns the snapshot's membership.
-    pub(crate) fn reset_to(&mut self, snapshot: &Snapshot) -> Membership {
+    pub(crate) fn reset_to_snapshot(&mut self, snapshot: &Snapshot) -> Membership {
         let of = snapshot.get_metadata();
         self.last_truncated = (of.index, of.term);
         self.entry_metas.clear();
-        for (_, (context, data)) in std::mem::take(&mut self.cached) {
+        for (_, (context, data)) in std::mem::take(&mut self.cached_payload) {
             self.release_cache_bytes(&context, &data);
         }
         self.fetched.clear();
@@ -575,9 +591,9 @@ impl GroupLog {
     }
 }
 
-/// Prepared snapshots and pending requests, by peer.
+/// Snapshots prepared for raft-rs to send, and its pending requests for snapshots, by peer ID.
 #[derive(Debug, Default)]
-struct SnapshotOffers {
+struct PreparedSnapshots {
     prepared: BTreeMap<u64, Snapshot>,
     requested: RefCell<BTreeSet<u64>>,
 }

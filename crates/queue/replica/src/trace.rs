@@ -5,17 +5,17 @@ use std::fmt::{self, Write};
 
 use slog::{Drain, Level, Logger, OwnedKVList, Record, Serializer, o};
 
-/// A logger for one group's `RawNode`.
+/// Returns a `slog` logger for one Raft group's `RawNode` that forwards to `tracing`.
 pub fn logger(group: u32, peer: u64) -> Logger {
-    Logger::root(ToTracing { group, peer }, o!())
+    Logger::root(SlogToTracingDrain { group, peer }, o!())
 }
 
-struct ToTracing {
+struct SlogToTracingDrain {
     group: u32,
     peer: u64,
 }
 
-impl Drain for ToTracing {
+impl Drain for SlogToTracingDrain {
     type Ok = ();
     type Err = slog::Never;
 
@@ -44,15 +44,15 @@ impl Drain for ToTracing {
 
 /// Formats a log record's message followed by its key-value pairs.
 fn format_record(record: &Record<'_>) -> String {
-    let mut line = Line(record.msg().to_string());
+    let mut line = LogLineBuffer(record.msg().to_string());
     // A value that cannot be formatted is left out: the message itself is what matters.
     let _ = slog::KV::serialize(&record.kv(), record, &mut line);
     line.0
 }
 
-struct Line(String);
+struct LogLineBuffer(String);
 
-impl Serializer for Line {
+impl Serializer for LogLineBuffer {
     fn emit_arguments(&mut self, key: slog::Key, value: &fmt::Arguments<'_>) -> slog::Result {
         write!(self.0, " {key}={value}").map_err(slog::Error::Fmt)
     }
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn key_value_pairs_follow_the_message() {
-        let mut line = Line("became leader".into());
+        let mut line = LogLineBuffer("became leader".into());
         line.emit_arguments("term", &format_args!("{}", 7))
             .expect("a string takes all text");
         assert_eq!(line.0, "became leader term=7");

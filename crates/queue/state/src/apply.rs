@@ -1,35 +1,39 @@
 //! Applies one log entry: dispatches its command to the state transitions, which are the methods of
-//! [`Shard`].
+//! [`ShardApplier`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use events::{Acceptance, Attempt, Detail, Event, EventId, Kind};
+use events::{AcceptanceDetails, DeliveryAttempt, Event, EventDetail, EventId, EventKind};
 use message::{Digest, Ulid};
 
-use crate::history::{EventRecorder, EventSubject, attempt, attempt_count};
+use crate::history::{EventRecorder, EventSubject, attempt_count, attempt_from_result};
 use crate::planted::{Mutation, opinion, planted};
-use crate::record_quota::{size_delta, tenant_of, usage, usage_key};
+use crate::record_quota::{
+    decode_usage_counter, record_size_delta, tenant_of_suppression_key, usage_counter_key,
+};
 use crate::records::{
-    RECORDS_EXPIRED_MAX, RECORDS_MAX, Record, RecordBatch, RecordChanges, RecordWrite,
-    RecordsOutcome,
+    RECORDS_EXPIRED_MAX, RECORDS_PER_SHARD_MAX, Record, RecordBatch, RecordChanges, RecordWrite,
+    RecordWriteOutcome,
 };
 use crate::{
-    AdminAction, AdminItemsCommand, AdminOutcome, Append, CarriedOverLease, Command,
-    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, Effect, ExpressGrant, Extent,
-    GrantBatch, InFlight, Item, ItemEnvelope, ItemId, ItemState, ItemTimer, LeaseBatch,
-    LeaseSession, LeaseSessionId, LeaseToken, LogEntry, Message, MessageDsnCommand,
-    MessageEnvelope, MessageOutcome, OpenSession, PendingAction, PendingDsn, QueuedDsn, Recipient,
-    RecipientId, RecipientResult, ReportedItem, Rows, SettleItem, SettleOutcome, ShardState,
-    TimerKey, Timestamp, Upload, Verdict, version,
+    AdminAction, AdminActionOutcome, AdminItemsCommand, AppendCommand, AppendTimeLeaseGrant,
+    BodyExtent, CarriedOverLease, ChunkedUpload, Command, DedupeExpiryKey, DedupeRecord,
+    DeliveryVerdict, DestinationItemCounts, DsnItemRecipients, DueIndexKey, Effect, Item,
+    ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, ItemTimerCommand, LeaseBatch,
+    LeaseGrantBatch, LeaseSession, LeaseSessionId, LeaseToken, LeasedItemRow, LogEntry, Message,
+    MessageDsnCommand, MessageEnvelope, MessageOutcome, OpenSession, PendingAdminAction,
+    PendingDsn, QueuedDsn, Recipient, RecipientId, RecipientResult, Rows, SettleOutcome,
+    ShardState, TimerKey, Timestamp, version,
 };
 
-/// How long a finished message's ID is retained after its Append, in ms of cluster time. An edge
-/// retries an ID for 120 s; the rest is margin for a stalled client.
-pub const DEDUPE_MS: u64 = 30 * 60 * 1000;
+/// How long a finished message's ID is retained for deduplication, counted from its Append, in ms
+/// of cluster time. An edge node retries an append for 120 s; the rest is margin for a stalled
+/// client.
+pub const DEDUPE_WINDOW_MS: u64 = 30 * 60 * 1000;
 
-/// Maximum number of expired dedupe records (`finished` rows) removed per log entry. An entry
+/// Maximum number of expired dedupe records (`dedupe_records` rows) removed per log entry. An entry
 /// appends one message, so removal keeps up easily.
 const DEDUPE_CLEANUP_ROWS_MAX: usize = 16;
 
@@ -42,13 +46,13 @@ const DEDUPE_CLEANUP_PAUSE_MS: u64 = 1000;
 /// `dedupe_expiries` expiry index so that they cannot block the cleanup.
 const DEDUPE_ULID_LAG_MAX_MS: u64 = 2 * 60 * 1000;
 
-/// Idle timeout of an upload, in ms of cluster time. An edge sends a chunk at least every two
-/// minutes.
+/// Idle timeout of a chunked message upload, in ms of cluster time. An edge node sends a chunk at
+/// least every two minutes.
 pub const UPLOAD_IDLE_MS: u64 = 10 * 60 * 1000;
 
 /// Maximum chunks per message. Allows 50 MiB in 1 MiB chunks, plus short chunks from a slow client.
 /// The message's row lists every chunk.
-pub const CHUNKS_MAX: usize = 256;
+pub const UPLOAD_CHUNKS_MAX: usize = 256;
 
 /// Consecutive leases that may end without a result before the item is held for review. Such a
 /// message probably crashes the delivery node.
@@ -57,11 +61,12 @@ pub const LOST_ATTEMPTS_MAX: u32 = 5;
 /// Number of rows read from a table at a time.
 const PAGE_ROWS: usize = 256;
 
-/// Fallback retry delay for a settle without a retry time, in ms. A leader always sets one.
+/// Retry delay in ms for a delivery result (settle) that has no retry time. Only a fallback, since
+/// a leader always sets one.
 const DEFAULT_RETRY_MS: u64 = 5 * 60 * 1000;
 
-/// How long a DSN waits for more recipients after the first one ends, in ms. Most rejections arrive
-/// within seconds, and a 30 s delay is harmless.
+/// How long a DSN is delayed after the first recipient gets a final outcome, so that it can cover
+/// more recipients, in ms. Most rejections arrive within seconds, and a 30 s delay is harmless.
 pub const DSN_BATCH_DELAY_MS: u64 = 30_000;
 
 /// Applies the entry at `index`.
@@ -72,7 +77,8 @@ pub fn apply(rows: &mut impl Rows, index: u64, entry: &LogEntry) -> Vec<Effect> 
     apply_entry(rows, index, entry, None)
 }
 
-/// Like [`apply`], and appends the entry's events, which are also the same on every replica.
+/// Applies the log entry at `index`, like [`apply`], and appends its message history events to
+/// `events`. The events are the same on every replica.
 pub fn apply_with_events(
     rows: &mut impl Rows,
     shard: u32,
@@ -85,7 +91,7 @@ pub fn apply_with_events(
 
 /// The shard's state while one entry is applied. The transitions are its methods, with one `impl`
 /// block per operation.
-pub(crate) struct Shard<'a> {
+pub(crate) struct ShardApplier<'a> {
     rows: &'a mut dyn Rows,
     /// Raft index of the entry.
     index: u64,
@@ -98,31 +104,33 @@ pub(crate) struct Shard<'a> {
     recorder: Option<EventRecorder<'a>>,
 }
 
-impl Shard<'_> {
-    fn run(&mut self, command: &Command) {
+impl ShardApplier<'_> {
+    fn apply_command(&mut self, command: &Command) {
         match command {
-            Command::Append(append) => self.append(append),
-            Command::BodyChunk { message, seq, size } => self.body_chunk(*message, *seq, *size),
+            Command::Append(append) => self.append_message(append),
+            Command::BodyChunk { message, seq, size } => {
+                self.store_body_chunk(*message, *seq, *size)
+            }
             Command::ExpireUpload { messages } => self.expire_uploads(messages),
             Command::OpenSession(open) => self.open_session(open),
             Command::LeaseBatch(window) => self.apply_lease_batch(window),
             Command::ExpireSession { session, retry } => self.expire_session(*session, *retry),
-            Command::Settle(items) => self.apply_settles(items),
-            Command::ItemTimer(timer) => self.item_timer(timer),
+            Command::Settle(items) => self.apply_delivery_results(items),
+            Command::ItemTimerCommand(timer) => self.apply_item_timer(timer),
             Command::Report(report) => self.apply_dsn(report),
-            Command::Admin(admin) => self.apply_admin(admin),
+            Command::Admin(admin) => self.apply_admin_command(admin),
             Command::Records(batch) => self.write_records(batch),
             // A note is only recorded in the log and changes no rows.
             Command::Note { .. } => {}
             Command::SetVersion { version } => self.set_version(*version),
-            Command::VerifyDigest { from, rows } => self.emit(Effect::DigestRequested {
+            Command::VerifyDigest { from, rows } => self.emit_effect(Effect::DigestRequested {
                 from: from.clone(),
                 rows: *rows,
             }),
         }
     }
 
-    fn emit(&mut self, effect: Effect) {
+    fn emit_effect(&mut self, effect: Effect) {
         self.effects.push(effect);
     }
 
@@ -133,21 +141,22 @@ impl Shard<'_> {
 
 impl Timestamp {
     /// Adds `ms` milliseconds, saturating.
-    pub fn plus(self, ms: u64) -> Timestamp {
+    pub fn plus_ms(self, ms: u64) -> Timestamp {
         Timestamp(self.0.saturating_add(ms))
     }
 }
 
 /// Appends messages, deduplicating by ID, and retains the IDs of finished messages for that
 /// purpose.
-impl Shard<'_> {
-    fn append(&mut self, append: &Append) {
+impl ShardApplier<'_> {
+    fn append_message(&mut self, append: &AppendCommand) {
         let facts = &append.facts;
-        if let Some(digest) = self.known_digest(facts.message) {
+        if let Some(digest) = self.digest_of_known_message(facts.message) {
             let message = facts.message;
             self.drop_upload(message);
-            // The first body wins over any later one with the same ID.
-            self.emit(if digest == facts.digest {
+            // The message ID is already known, so keep the first body. Report a duplicate if the
+            // digests match, and a conflict otherwise.
+            self.emit_effect(if digest == facts.digest {
                 Effect::AlreadyQueued { message }
             } else {
                 Effect::Conflict { message }
@@ -157,32 +166,35 @@ impl Shard<'_> {
         let body = match facts.chunks {
             0 => {
                 self.drop_upload(facts.message);
-                self.retain_extent(Extent {
+                self.retain_body_extent(BodyExtent {
                     index: self.index,
                     offset: 0,
                     length: facts.size,
                 })
             }
-            chunks => match self.take_upload(facts.message, chunks, content_size(facts)) {
-                Some(content) => {
-                    // This entry's data is the head (the relay's prepended header fields). The
-                    // content was stored before the head was known.
-                    let length = facts.head.map_or(0, |head| u64::from(head.size));
-                    let (index, offset) = (self.index, 0);
-                    let mut body = self.retain_extent(Extent {
-                        index,
-                        offset,
-                        length,
-                    });
-                    body.extend(content);
-                    body
+            chunks => {
+                match self.take_uploaded_chunks(facts.message, chunks, client_content_bytes(facts))
+                {
+                    Some(content) => {
+                        // This entry's data is the head (the relay's prepended header fields). The
+                        // content was stored before the head was known.
+                        let length = facts.head.map_or(0, |head| u64::from(head.size));
+                        let (index, offset) = (self.index, 0);
+                        let mut body = self.retain_body_extent(BodyExtent {
+                            index,
+                            offset,
+                            length,
+                        });
+                        body.extend(content);
+                        body
+                    }
+                    None => {
+                        return self.emit_effect(Effect::UploadGone {
+                            message: facts.message,
+                        });
+                    }
                 }
-                None => {
-                    return self.emit(Effect::UploadGone {
-                        message: facts.message,
-                    });
-                }
-            },
+            }
         };
         self.create_message(NewMessage {
             facts,
@@ -201,10 +213,10 @@ impl Shard<'_> {
             return;
         }
         for report in reports {
-            if self.known_digest(report.facts.message).is_some() {
+            if self.digest_of_known_message(report.facts.message).is_some() {
                 continue;
             }
-            let body = self.retain_extent(Extent {
+            let body = self.retain_body_extent(BodyExtent {
                 index: self.index,
                 offset: report.offset,
                 length: report.facts.size,
@@ -221,22 +233,23 @@ impl Shard<'_> {
     }
 
     /// Returns the digest of a queued or recently finished message.
-    fn known_digest(&mut self, id: Ulid) -> Option<Digest> {
+    fn digest_of_known_message(&mut self, id: Ulid) -> Option<Digest> {
         if let Some(message) = self.rows.messages().get(&id) {
             return Some(message.digest);
         }
         self.rows
-            .finished()
+            .dedupe_records()
             .get(&id)
             .map(|finished| finished.digest)
     }
 
-    /// Marks this extent of the log entry as referenced.
-    fn retain_extent(&mut self, extent: Extent) -> Vec<Extent> {
+    /// Marks a byte range of a log entry as holding a live message body. Returns the range as a
+    /// list, which is empty if its length is 0.
+    fn retain_body_extent(&mut self, extent: BodyExtent) -> Vec<BodyExtent> {
         if extent.length == 0 {
             return Vec::new();
         }
-        self.emit(Effect::BodyKept(extent));
+        self.emit_effect(Effect::BodyKept(extent));
         vec![extent]
     }
 
@@ -273,7 +286,8 @@ impl Shard<'_> {
             origin: facts.origin.clone(),
             trace_context: facts.trace_context.clone(),
             dsn: facts.dsn.clone().or_else(|| {
-                // A message-level `dsn` value signals that some recipient has DSN parameters.
+                // If only recipients have DSN parameters, store default ones on the message to
+                // signal that they exist.
                 let any = facts.items.iter().any(|item| !item.dsn.is_empty());
                 any.then(Default::default)
             }),
@@ -281,7 +295,7 @@ impl Shard<'_> {
         };
         self.state.messages = self.state.messages.saturating_add(1);
         self.state.bytes = self.state.bytes.saturating_add(facts.size);
-        self.emit(Effect::Created { message: id });
+        self.emit_effect(Effect::Created { message: id });
         for (number, item) in (0u32..).zip(&facts.items) {
             if !item.recipients.is_empty() {
                 self.create_item(
@@ -306,7 +320,7 @@ impl Shard<'_> {
         id: ItemId,
         facts: &ItemEnvelope,
         message: &Message,
-        grant_to: &[ExpressGrant],
+        grant_to: &[AppendTimeLeaseGrant],
     ) {
         for (number, address) in (0u32..).zip(&facts.recipients) {
             let dsn = facts.dsn.iter().find(|(of, _)| *of == number);
@@ -338,7 +352,7 @@ impl Shard<'_> {
             (None, None) => ItemState::Waiting { due: self.now },
         };
         if let (Some(express), None) = (express, grant) {
-            self.emit(Effect::GrantSkipped {
+            self.emit_effect(Effect::GrantSkipped {
                 item: id,
                 session: express.session,
             });
@@ -360,11 +374,11 @@ impl Shard<'_> {
             owner: facts.owner.clone(),
             unreported: 0,
         };
-        self.record_accepted((id, &item, message), &facts.recipients);
-        let granted = grant.map(|grant| (grant, item.lane(message)));
-        self.transition(id, None, Some(item), message);
+        self.record_accepted_events((id, &item, message), &facts.recipients);
+        let granted = grant.map(|grant| (grant, item.lane_key(message)));
+        self.transition_item(id, None, Some(item), message);
         if let Some((grant, lane)) = granted {
-            self.emit(Effect::Granted {
+            self.emit_effect(Effect::Granted {
                 item: id,
                 session: grant.session,
                 token,
@@ -379,9 +393,9 @@ impl Shard<'_> {
         let kept_ms = if planted(Mutation::DedupeExpiresEarly) {
             2000
         } else {
-            DEDUPE_MS
+            DEDUPE_WINDOW_MS
         };
-        let forget = message.appended.plus(kept_ms);
+        let forget = message.appended.plus_ms(kept_ms);
         if forget <= self.now {
             return;
         }
@@ -394,7 +408,7 @@ impl Shard<'_> {
                 (),
             );
         }
-        self.rows.finished().put(
+        self.rows.dedupe_records().put(
             id,
             DedupeRecord {
                 digest: message.digest,
@@ -404,9 +418,9 @@ impl Shard<'_> {
         );
     }
 
-    /// Removes a bounded number of expired dedupe records (`finished` rows). Both cursors only move
-    /// forward, so deleted rows are never rescanned. Most rows are found in ULID order, the rest
-    /// through the `dedupe_expiries` expiry index.
+    /// Removes a bounded number of expired dedupe records (`dedupe_records` rows). Both cursors
+    /// only move forward, so deleted rows are never rescanned. Most rows are found in ULID order,
+    /// the rest through the `dedupe_expiries` expiry index.
     pub(crate) fn expire_dedupe_records(&mut self) {
         if self.now < self.state.dedupe_cleanup_at {
             return;
@@ -419,12 +433,12 @@ impl Shard<'_> {
         self.state.dedupe_cleanup_at = if more {
             self.now
         } else {
-            self.now.plus(DEDUPE_CLEANUP_PAUSE_MS)
+            self.now.plus_ms(DEDUPE_CLEANUP_PAUSE_MS)
         };
     }
 
     fn expire_dedupe_in_ulid_order(&mut self) -> bool {
-        let rows = self.rows.finished().range(
+        let rows = self.rows.dedupe_records().range(
             Some(&self.state.dedupe_cleanup_from),
             DEDUPE_CLEANUP_ROWS_MAX,
         );
@@ -434,7 +448,7 @@ impl Shard<'_> {
                 if row.expires_at > self.now {
                     return false;
                 }
-                self.rows.finished().delete(&id);
+                self.rows.dedupe_records().delete(&id);
             }
             self.state.dedupe_cleanup_from = next_ulid(id);
         }
@@ -456,7 +470,7 @@ impl Shard<'_> {
                 return false;
             }
             self.rows.dedupe_expiries().delete(&key);
-            self.rows.finished().delete(&key.message);
+            self.rows.dedupe_records().delete(&key.message);
             self.state.dedupe_expiry_from = key.at;
         }
         full
@@ -464,31 +478,31 @@ impl Shard<'_> {
 }
 
 /// Large bodies that are uploaded in chunks before their Append.
-impl Shard<'_> {
-    fn body_chunk(&mut self, message: Ulid, seq: u32, size: u32) {
+impl ShardApplier<'_> {
+    fn store_body_chunk(&mut self, message: Ulid, seq: u32, size: u32) {
         let stored = Effect::ChunkStored { message, seq };
-        // The edge missed the Append's response and is retrying. Acknowledge the chunk without
-        // storing it.
-        if self.known_digest(message).is_some() {
-            return self.emit(stored);
+        // The message is already queued or finished, so the edge node missed the Append's response
+        // and is retrying. Acknowledge the chunk without storing it.
+        if self.digest_of_known_message(message).is_some() {
+            return self.emit_effect(stored);
         }
         let row = self.rows.uploads().get(&message);
         let have = row.as_ref().map_or(0, |row| row.chunks.len());
         if (seq as usize) < have {
-            return self.emit(stored);
+            return self.emit_effect(stored);
         }
-        if seq as usize > have || have >= CHUNKS_MAX {
-            return self.emit(Effect::UploadGone { message });
+        if seq as usize > have || have >= UPLOAD_CHUNKS_MAX {
+            return self.emit_effect(Effect::UploadGone { message });
         }
         let mut row = match row {
             Some(row) => (*row).clone(),
-            None => Upload {
+            None => ChunkedUpload {
                 chunks: Vec::new(),
                 bytes: 0,
                 last_chunk_at: self.now,
             },
         };
-        let extent = Extent {
+        let extent = BodyExtent {
             index: self.index,
             offset: 0,
             length: size.into(),
@@ -498,8 +512,8 @@ impl Shard<'_> {
         row.last_chunk_at = self.now;
         self.rows.uploads().put(message, row);
         self.state.upload_bytes = self.state.upload_bytes.saturating_add(extent.length);
-        self.emit(Effect::BodyKept(extent));
-        self.emit(stored);
+        self.emit_effect(Effect::BodyKept(extent));
+        self.emit_effect(stored);
     }
 
     fn expire_uploads(&mut self, messages: &[Ulid]) {
@@ -509,7 +523,7 @@ impl Shard<'_> {
             };
             // Check the idle time again, because a chunk may have arrived since the leader proposed
             // the expiry.
-            if row.last_chunk_at.plus(UPLOAD_IDLE_MS) <= self.now
+            if row.last_chunk_at.plus_ms(UPLOAD_IDLE_MS) <= self.now
                 && !planted(Mutation::UploadsNeverExpire)
             {
                 self.drop_upload(*message);
@@ -519,7 +533,12 @@ impl Shard<'_> {
 
     /// Turns an upload's chunks into a body. If they do not match the Append, discards them and
     /// returns `None`.
-    fn take_upload(&mut self, message: Ulid, chunks: u32, size: u64) -> Option<Vec<Extent>> {
+    fn take_uploaded_chunks(
+        &mut self,
+        message: Ulid,
+        chunks: u32,
+        size: u64,
+    ) -> Option<Vec<BodyExtent>> {
         let row = self.rows.uploads().get(&message)?;
         if row.chunks.len() != chunks as usize || row.bytes != size {
             self.drop_upload(message);
@@ -537,14 +556,14 @@ impl Shard<'_> {
         self.rows.uploads().delete(&message);
         self.state.upload_bytes = self.state.upload_bytes.saturating_sub(row.bytes);
         for extent in &row.chunks {
-            self.emit(Effect::BodyDropped(*extent));
+            self.emit_effect(Effect::BodyDropped(*extent));
         }
     }
 }
 
 /// Item state transitions. This is the only place that updates an item's row, index row, recipients
 /// and counters, so they stay consistent.
-impl Shard<'_> {
+impl ShardApplier<'_> {
     /// Returns an item and its message, if both exist.
     fn item_with_message(&mut self, id: ItemId) -> Option<(Arc<Item>, Arc<Message>)> {
         let item = self.rows.items().get(&id)?;
@@ -554,7 +573,7 @@ impl Shard<'_> {
 
     /// Moves an item from `before` (`None` if new) to `after` (`None` if it ends). Emits the
     /// effects for leaving a state and for entering Waiting. The caller emits [`Effect::Granted`].
-    fn transition(
+    fn transition_item(
         &mut self,
         id: ItemId,
         before: Option<&Item>,
@@ -575,9 +594,9 @@ impl Shard<'_> {
             })
         );
         if let Some(item) = before {
-            self.leave_state(id, item, message, to_lease);
+            self.leave_item_state(id, item, message, to_lease);
         }
-        self.update_counts(before, after.as_ref());
+        self.update_item_counts(before, after.as_ref());
         let Some(item) = after else {
             self.rows.items().delete(&id);
             return;
@@ -585,7 +604,9 @@ impl Shard<'_> {
         match &item.state {
             ItemState::Waiting { due } => {
                 let due = *due;
-                self.rows.due().put(due_key(id, &item, message, due), ());
+                self.rows
+                    .due_index()
+                    .put(due_key(id, &item, message, due), ());
                 self.rows.timers().put(
                     TimerKey {
                         at: item.timer,
@@ -593,65 +614,67 @@ impl Shard<'_> {
                     },
                     (),
                 );
-                self.emit_waiting(id, &item, message, due);
+                self.emit_item_waiting(id, &item, message, due);
             }
             ItemState::Leased {
                 session,
                 token,
                 deadline,
             } => {
-                self.rows.inflight().put(
+                self.rows.leased_index().put(
                     (*session, id),
-                    InFlight {
+                    LeasedItemRow {
                         token: *token,
                         deadline: *deadline,
                     },
                 );
             }
-            ItemState::Held { .. } => self.rows.held().put(id, ()),
+            ItemState::Held { .. } => self.rows.held_index().put(id, ()),
             ItemState::Settled => {}
         }
         self.rows.items().put(id, item);
     }
 
-    /// Emits the effect that an item is waiting.
-    fn emit_waiting(&mut self, id: ItemId, item: &Item, message: &Message, due: Timestamp) {
-        self.emit(Effect::Waiting {
+    /// Emits the effect that tells the leader that a queue item is waiting for delivery at `due`.
+    fn emit_item_waiting(&mut self, id: ItemId, item: &Item, message: &Message, due: Timestamp) {
+        self.emit_effect(Effect::Waiting {
             item: id,
-            lane: item.lane(message),
+            lane: item.lane_key(message),
             priority: message.priority,
             due,
         });
     }
 
-    fn leave_state(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
+    fn leave_item_state(&mut self, id: ItemId, item: &Item, message: &Message, to_lease: bool) {
         match &item.state {
             ItemState::Waiting { due } => {
-                self.rows.due().delete(&due_key(id, item, message, *due));
+                self.rows
+                    .due_index()
+                    .delete(&due_key(id, item, message, *due));
                 self.rows.timers().delete(&TimerKey {
                     at: item.timer,
                     item: id,
                 });
                 if !to_lease {
-                    self.emit(Effect::LeftWaiting {
+                    self.emit_effect(Effect::LeftWaiting {
                         item: id,
                         destination: item.destination.clone(),
                     });
                 }
             }
             ItemState::Leased { session, .. } => {
-                self.rows.inflight().delete(&(*session, id));
-                self.emit(Effect::LeaseEnded {
+                self.rows.leased_index().delete(&(*session, id));
+                self.emit_effect(Effect::LeaseEnded {
                     item: id,
                     session: *session,
                 });
             }
-            ItemState::Held { .. } => self.rows.held().delete(&id),
+            ItemState::Held { .. } => self.rows.held_index().delete(&id),
             ItemState::Settled => {}
         }
     }
 
-    fn update_counts(&mut self, before: Option<&Item>, after: Option<&Item>) {
+    fn update_item_counts(&mut self, before: Option<&Item>, after: Option<&Item>) {
         let kind = |item: &Item| std::mem::discriminant(&item.state);
         let Some(item) = after.or(before) else { return };
         if before.map(kind) == after.map(kind) {
@@ -660,26 +683,31 @@ impl Shard<'_> {
         let destination = item.destination.clone();
         let mut counts = self
             .rows
-            .destinations()
+            .destination_counts()
             .get(&destination)
             .map_or_else(Default::default, |row| *row);
-        if let Some((count, total)) = before.and_then(|i| self.counters(&mut counts, &i.state)) {
+        if let Some((count, total)) =
+            before.and_then(|i| self.counters_for_state(&mut counts, &i.state))
+        {
             (*count, *total) = (count.saturating_sub(1), total.saturating_sub(1));
         }
-        if let Some((count, total)) = after.and_then(|i| self.counters(&mut counts, &i.state)) {
+        if let Some((count, total)) =
+            after.and_then(|i| self.counters_for_state(&mut counts, &i.state))
+        {
             (*count, *total) = (count.saturating_add(1), total.saturating_add(1));
         }
-        if counts == DestinationCounts::default() {
-            self.rows.destinations().delete(&destination);
+        if counts == DestinationItemCounts::default() {
+            self.rows.destination_counts().delete(&destination);
         } else {
-            self.rows.destinations().put(destination, counts);
+            self.rows.destination_counts().put(destination, counts);
         }
     }
 
-    /// Returns the destination and shard counters for a state. Settled items are not counted.
-    fn counters<'c>(
+    /// Returns the per-destination and shard-wide counters of items in `state`. Returns `None` for
+    /// settled items, which are not counted.
+    fn counters_for_state<'c>(
         &'c mut self,
-        counts: &'c mut DestinationCounts,
+        counts: &'c mut DestinationItemCounts,
         state: &ItemState,
     ) -> Option<(&'c mut u64, &'c mut u64)> {
         match state {
@@ -691,8 +719,8 @@ impl Shard<'_> {
     }
 
     /// Removes an item, and finishes its message if it was the last one.
-    fn end_item(&mut self, id: ItemId, item: &Item, message: &Message, outcome: MessageOutcome) {
-        self.transition(id, Some(item), None, message);
+    fn remove_item(&mut self, id: ItemId, item: &Item, message: &Message, outcome: MessageOutcome) {
+        self.transition_item(id, Some(item), None, message);
         for number in 0..item.recipients {
             self.rows
                 .recipients()
@@ -730,10 +758,10 @@ impl Shard<'_> {
                 .delete(&dsn_timer_key(id, pending_dsn.due));
         }
         for extent in &message.body {
-            self.emit(Effect::BodyDropped(*extent));
+            self.emit_effect(Effect::BodyDropped(*extent));
         }
         self.retain_for_dedupe(id, message, outcome);
-        self.emit(Effect::Finished { message: id });
+        self.emit_effect(Effect::Finished { message: id });
     }
 
     /// Handles an unfinished item after its lease or hold ends. Applies a pending hold or drop, or
@@ -747,26 +775,26 @@ impl Shard<'_> {
         due: Timestamp,
     ) {
         match item.pending_action.take() {
-            Some(PendingAction::Drop) => {
+            Some(PendingAdminAction::Drop) => {
                 let reason = "an administrator dropped it during an attempt";
-                self.record_action((id, &item, message), Kind::Dropped, "", reason);
-                self.end_item(id, before, message, MessageOutcome::Dropped);
+                self.record_action_events((id, &item, message), EventKind::Dropped, "", reason);
+                self.remove_item(id, before, message, MessageOutcome::Dropped);
             }
-            Some(PendingAction::Hold { reason }) => {
-                self.hold(id, before, item, message, "", reason)
+            Some(PendingAdminAction::Hold { reason }) => {
+                self.hold_item(id, before, item, message, "", reason)
             }
             None => {
                 // Clamp the due time to between now and the message's expiry.
                 let due = due.min(message.expires).max(self.now);
                 item.owner = item.owner.filter(|_| !planted(Mutation::OwnerForgotten));
-                self.record_retry(id, due);
+                self.set_retry_time_on_events(id, due);
                 item.state = ItemState::Waiting { due };
-                self.transition(id, Some(before), Some(item), message);
+                self.transition_item(id, Some(before), Some(item), message);
             }
         }
     }
 
-    pub(crate) fn hold(
+    pub(crate) fn hold_item(
         &mut self,
         id: ItemId,
         before: &Item,
@@ -775,9 +803,9 @@ impl Shard<'_> {
         actor: &str,
         reason: Arc<str>,
     ) {
-        self.record_action((id, &item, message), Kind::Held, actor, &reason);
+        self.record_action_events((id, &item, message), EventKind::Held, actor, &reason);
         item.state = ItemState::Held { reason };
-        self.transition(id, Some(before), Some(item), message);
+        self.transition_item(id, Some(before), Some(item), message);
     }
 
     /// Handles a lease that ended without a result. The node may or may not have delivered the
@@ -790,14 +818,14 @@ impl Shard<'_> {
         message: &Message,
         retry: Timestamp,
     ) {
-        self.emit(Effect::PossibleDuplicate {
+        self.emit_effect(Effect::PossibleDuplicate {
             item: id,
             cause: "lost attempt",
         });
         self.record_lost_attempt((id, &item, message));
         item.lost_attempts = item.lost_attempts.saturating_add(1);
         if item.pending_action.is_none() && item.lost_attempts >= LOST_ATTEMPTS_MAX {
-            return self.hold(id, before, item, message, "", "lost attempts".into());
+            return self.hold_item(id, before, item, message, "", "lost attempts".into());
         }
         let due = if item.lost_attempts == 1 {
             self.now
@@ -809,11 +837,11 @@ impl Shard<'_> {
 }
 
 /// Applies lease commands: delivery nodes' sessions, lease grants and deadline extensions.
-impl Shard<'_> {
+impl ShardApplier<'_> {
     fn open_session(&mut self, open: &OpenSession) {
         let session = LeaseSessionId(self.index);
         let ordered = self.supports_version(crate::version::ORDERED_SESSION_OPENS);
-        let superseded = self.superseded_by(open, session);
+        let superseded = self.sessions_superseded_by(open, session);
         // A delayed request must not end the session of a later request or process. That node would
         // not notice, and would send final dots for items leased elsewhere.
         let late = |(_, row): &(_, Arc<LeaseSession>)| {
@@ -821,11 +849,11 @@ impl Shard<'_> {
         };
         if ordered && superseded.iter().any(late) {
             let node = open.node.clone();
-            return self.emit(Effect::OpenRefused { node });
+            return self.emit_effect(Effect::OpenRefused { node });
         }
         let mut kept = Vec::new();
         for (older, _) in superseded {
-            self.supersede(older, session, open, &mut kept);
+            self.supersede_session(older, session, open, &mut kept);
         }
         self.rows.sessions().put(
             session,
@@ -837,7 +865,7 @@ impl Shard<'_> {
                 opened: self.now,
             },
         );
-        self.emit(Effect::SessionOpened {
+        self.emit_effect(Effect::SessionOpened {
             session,
             node: open.node.clone(),
             kept,
@@ -847,7 +875,7 @@ impl Shard<'_> {
     /// Returns the lease sessions that this request ends immediately. With the same boot ID, the
     /// data directory lock proves the older process is dead. With a different one it may still be
     /// running, so its session is left to expire.
-    fn superseded_by(
+    fn sessions_superseded_by(
         &mut self,
         open: &OpenSession,
         session: LeaseSessionId,
@@ -875,7 +903,7 @@ impl Shard<'_> {
         }
     }
 
-    fn supersede(
+    fn supersede_session(
         &mut self,
         older: LeaseSessionId,
         session: LeaseSessionId,
@@ -899,8 +927,8 @@ impl Shard<'_> {
                     token,
                     deadline,
                 };
-                let lane = item.lane(&message);
-                self.transition(id, Some(&before), Some(item), &message);
+                let lane = item.lane_key(&message);
+                self.transition_item(id, Some(&before), Some(item), &message);
                 kept.push(CarriedOverLease {
                     item: id,
                     token,
@@ -914,7 +942,7 @@ impl Shard<'_> {
             }
         }
         self.rows.sessions().delete(&older);
-        self.emit(Effect::SessionEnded {
+        self.emit_effect(Effect::SessionEnded {
             session: older,
             reason: "superseded by a newer process of the node",
         });
@@ -934,13 +962,13 @@ impl Shard<'_> {
             self.handle_lost_attempt(id, &before, (*before).clone(), &message, retry);
         }
         self.rows.sessions().delete(&session);
-        self.emit(Effect::SessionEnded {
+        self.emit_effect(Effect::SessionEnded {
             session,
             reason: "not heard of for its time to live",
         });
     }
 
-    /// Returns a snapshot of the items that a lease session holds.
+    /// Returns the IDs of the queue items that are leased to a lease session.
     fn leased_items(&mut self, session: LeaseSessionId) -> Vec<ItemId> {
         let first = ItemId {
             message: Ulid::nil(),
@@ -950,7 +978,7 @@ impl Shard<'_> {
         loop {
             // Each page starts with the last row of the previous page.
             let from = (session, found.last().copied().unwrap_or(first));
-            let page = self.rows.inflight().range(Some(&from), PAGE_ROWS);
+            let page = self.rows.leased_index().range(Some(&from), PAGE_ROWS);
             let whole = page.len() == PAGE_ROWS;
             let before = found.len();
             let last = found.last().copied();
@@ -968,7 +996,7 @@ impl Shard<'_> {
     pub(crate) fn apply_lease_batch(&mut self, window: &LeaseBatch) {
         for session in &window.keepalives {
             if self.session_exists(*session) {
-                self.emit(Effect::KeptAlive { session: *session });
+                self.emit_effect(Effect::KeptAlive { session: *session });
             }
         }
         for batch in &window.extends {
@@ -977,12 +1005,12 @@ impl Shard<'_> {
         for batch in &window.grants {
             let session_exists = self.session_exists(batch.session);
             for (id, deadline) in &batch.items {
-                self.grant(*id, batch.session, session_exists, *deadline);
+                self.grant_lease(*id, batch.session, session_exists, *deadline);
             }
         }
     }
 
-    fn grant(
+    fn grant_lease(
         &mut self,
         id: ItemId,
         session: LeaseSessionId,
@@ -990,17 +1018,17 @@ impl Shard<'_> {
         deadline: Timestamp,
     ) {
         let Some((before, message)) = self.item_with_message(id) else {
-            return self.emit(Effect::GrantSkipped { item: id, session });
+            return self.emit_effect(Effect::GrantSkipped { item: id, session });
         };
         let due = match before.state {
             ItemState::Waiting { due } => due,
-            _ => return self.emit(Effect::GrantSkipped { item: id, session }),
+            _ => return self.emit_effect(Effect::GrantSkipped { item: id, session }),
         };
         // The item may have been leased and deferred since the leader picked it. Never lease an
         // item before it is due.
         if !session_exists || (due > self.now && !planted(Mutation::GrantEarly)) {
-            self.emit(Effect::GrantSkipped { item: id, session });
-            return self.emit_waiting(id, &before, &message, due);
+            self.emit_effect(Effect::GrantSkipped { item: id, session });
+            return self.emit_item_waiting(id, &before, &message, due);
         }
         let token = LeaseToken(self.index);
         let item = Item {
@@ -1011,9 +1039,9 @@ impl Shard<'_> {
             },
             ..(*before).clone()
         };
-        let lane = item.lane(&message);
-        self.transition(id, Some(&before), Some(item), &message);
-        self.emit(Effect::Granted {
+        let lane = item.lane_key(&message);
+        self.transition_item(id, Some(&before), Some(item), &message);
+        self.emit_effect(Effect::Granted {
             item: id,
             session,
             token,
@@ -1023,7 +1051,7 @@ impl Shard<'_> {
     }
 
     /// Extends the deadlines of the session's leases. Tokens do not change.
-    fn extend_leases(&mut self, batch: &GrantBatch) {
+    fn extend_leases(&mut self, batch: &LeaseGrantBatch) {
         for (id, deadline) in &batch.items {
             let Some(before) = self.rows.items().get(id) else {
                 continue;
@@ -1045,18 +1073,18 @@ impl Shard<'_> {
             };
             self.rows.items().put(*id, item);
             self.rows
-                .inflight()
-                .put((session, *id), InFlight { token, deadline });
+                .leased_index()
+                .put((session, *id), LeasedItemRow { token, deadline });
         }
     }
 }
 
 /// Applies the results of a delivery attempt, fenced by lease token.
-impl Shard<'_> {
-    fn apply_settles(&mut self, items: &[SettleItem]) {
+impl ShardApplier<'_> {
+    fn apply_delivery_results(&mut self, items: &[ItemDeliveryReport]) {
         for settle in items {
             let outcome = self.settle_item(settle);
-            self.emit(Effect::Settled {
+            self.emit_effect(Effect::Settled {
                 item: settle.item,
                 token: settle.token,
                 outcome,
@@ -1064,7 +1092,7 @@ impl Shard<'_> {
         }
     }
 
-    fn settle_item(&mut self, settle: &SettleItem) -> SettleOutcome {
+    fn settle_item(&mut self, settle: &ItemDeliveryReport) -> SettleOutcome {
         let Some((before, message)) = self.item_with_message(settle.item) else {
             return SettleOutcome::AlreadyTerminal;
         };
@@ -1073,22 +1101,27 @@ impl Shard<'_> {
                 if (session == settle.session && token == settle.token)
                     || planted(Mutation::StaleResultApplied) =>
             {
-                self.settle_current(settle, &before, &message);
+                self.settle_under_current_lease(settle, &before, &message);
                 SettleOutcome::Applied
             }
-            _ => self.settle_stale(settle, &before, &message),
+            _ => self.settle_under_stale_lease(settle, &before, &message),
         }
     }
 
-    /// Applies all delivery results of a settle that carries the item's current lease token.
-    fn settle_current(&mut self, settle: &SettleItem, before: &Item, message: &Message) {
+    /// Applies all results of a delivery attempt that ran under the item's current lease.
+    fn settle_under_current_lease(
+        &mut self,
+        settle: &ItemDeliveryReport,
+        before: &Item,
+        message: &Message,
+    ) {
         let id = settle.item;
         let mut item = before.clone();
-        let dropped = item.pending_action == Some(PendingAction::Drop);
-        let wants_dsn = self.batches_dsns(message) && !dropped;
-        let merged = self.merge_results(settle, &mut item, message, wants_dsn, |_| true);
+        let dropped = item.pending_action == Some(PendingAdminAction::Drop);
+        let wants_dsn = self.uses_batched_dsns(message) && !dropped;
+        let merged = self.merge_recipient_results(settle, &mut item, message, wants_dsn, |_| true);
         if settle.results.iter().any(|result| result.ambiguous) {
-            self.emit(Effect::PossibleDuplicate {
+            self.emit_effect(Effect::PossibleDuplicate {
                 item: id,
                 cause: "ambiguous",
             });
@@ -1100,10 +1133,11 @@ impl Shard<'_> {
             count_attempt(&mut item, &settle.results);
         }
         let gives_up = settle.give_up && !settle.release && !dropped;
-        // Only new failures are reported, so a repeated settle causes no second bounce.
+        // Only newly failed recipients cause a bounce, so that a repeated delivery result causes no
+        // second one.
         let failed_now = merged.failed > 0 || (gives_up && item.recipients_left > 0);
         if gives_up && item.recipients_left > 0 {
-            self.record_expired((id, before, message), Some(settle));
+            self.record_expiry_events((id, before, message), Some(settle));
         }
         if wants_dsn && gives_up && item.recipients_left > 0 {
             self.fail_unfinished_recipients(id, &mut item);
@@ -1131,14 +1165,14 @@ impl Shard<'_> {
                     before,
                     item,
                     message,
-                    retry.plus(opinion()),
+                    retry.plus_ms(opinion()),
                 ),
                 (false, None) => self.requeue_or_apply_pending_action(
                     id,
                     before,
                     item,
                     message,
-                    self.now.plus(DEFAULT_RETRY_MS),
+                    self.now.plus_ms(DEFAULT_RETRY_MS),
                 ),
             }
         }
@@ -1150,9 +1184,9 @@ impl Shard<'_> {
     /// Applies results from a lease that has ended. Successes count, since ignoring them would
     /// deliver twice. Failures and deferrals are ignored so that they cannot disturb the current
     /// attempt.
-    fn settle_stale(
+    fn settle_under_stale_lease(
         &mut self,
-        settle: &SettleItem,
+        settle: &ItemDeliveryReport,
         before: &Item,
         message: &Message,
     ) -> SettleOutcome {
@@ -1160,34 +1194,35 @@ impl Shard<'_> {
         let success = settle
             .results
             .iter()
-            .any(|result| result.verdict == Verdict::Delivered);
+            .any(|result| result.verdict == DeliveryVerdict::Delivered);
         if !success || planted(Mutation::LateSuccessRefused) {
             return SettleOutcome::Fenced;
         }
-        if !planted(Mutation::FailureNotUndone) && self.undo_failures(settle) {
-            self.emit(Effect::PossibleDuplicate {
+        if !planted(Mutation::FailureNotUndone) && self.undo_failures_on_late_success(settle) {
+            self.emit_effect(Effect::PossibleDuplicate {
                 item: id,
                 cause: "stale success",
             });
             if let Some((before, message)) = self.item_with_message(id) {
-                self.settle_stale(settle, &before, &message);
+                self.settle_under_stale_lease(settle, &before, &message);
             }
             return SettleOutcome::Applied;
         }
         let mut item = before.clone();
-        let wants_dsn = self.batches_dsns(message);
-        let merged = self.merge_results(settle, &mut item, message, wants_dsn, |verdict| {
-            verdict == Verdict::Delivered
-        });
+        let wants_dsn = self.uses_batched_dsns(message);
+        let merged =
+            self.merge_recipient_results(settle, &mut item, message, wants_dsn, |verdict| {
+                verdict == DeliveryVerdict::Delivered
+            });
         if merged.delivered == 0 {
             return SettleOutcome::AlreadyTerminal;
         }
-        self.emit(Effect::PossibleDuplicate {
+        self.emit_effect(Effect::PossibleDuplicate {
             item: id,
             cause: "stale success",
         });
         if let ItemState::Leased { session, .. } = before.state {
-            self.emit(Effect::Revoke { item: id, session });
+            self.emit_effect(Effect::Revoke { item: id, session });
         }
         match item.recipients_left {
             0 => self.end_or_await_dsn(id, before, item, message, MessageOutcome::Delivered),
@@ -1206,16 +1241,16 @@ impl Shard<'_> {
 
     /// Writes results to the recipients that have no final outcome yet. `wants_dsn` is whether
     /// final outcomes are reported in a batched DSN.
-    fn merge_results(
+    fn merge_recipient_results(
         &mut self,
-        settle: &SettleItem,
+        settle: &ItemDeliveryReport,
         item: &mut Item,
         message: &Message,
         wants_dsn: bool,
-        counts: impl Fn(Verdict) -> bool,
-    ) -> MergeSummary {
+        counts: impl Fn(DeliveryVerdict) -> bool,
+    ) -> AppliedResultsSummary {
         let (id, results) = (settle.item, &settle.results);
-        let mut merged = MergeSummary::default();
+        let mut merged = AppliedResultsSummary::default();
         let left_before = item.recipients_left;
         for result in results.iter().filter(|result| counts(result.verdict)) {
             if result.recipient >= item.recipients || item.recipients_left == 0 {
@@ -1226,21 +1261,23 @@ impl Shard<'_> {
             let needs_report = wants_dsn && self.needs_dsn(recipient, message, result);
             // Skip the write for a sole recipient with a final outcome, since its row is about to
             // be deleted.
-            let last = item.recipients == 1 && result.verdict != Verdict::Deferred && !needs_report;
-            if !last && !self.write_result(recipient, result, needs_report) {
+            let last = item.recipients == 1
+                && result.verdict != DeliveryVerdict::Deferred
+                && !needs_report;
+            if !last && !self.store_recipient_result(recipient, result, needs_report) {
                 continue;
             }
-            self.record_result((id, &*item, message), settle.session, result, false);
+            self.record_result_event((id, &*item, message), settle.session, result, false);
             item.unreported += u32::from(needs_report);
             match result.verdict {
-                Verdict::Delivered => merged.delivered += 1,
-                Verdict::Failed => merged.failed += 1,
-                Verdict::Deferred => {}
+                DeliveryVerdict::Delivered => merged.delivered += 1,
+                DeliveryVerdict::Failed => merged.failed += 1,
+                DeliveryVerdict::Deferred => {}
             }
-            if result.verdict != Verdict::Deferred {
+            if result.verdict != DeliveryVerdict::Deferred {
                 item.recipients_left -= 1;
             }
-            if result.verdict != Verdict::Delivered {
+            if result.verdict != DeliveryVerdict::Delivered {
                 merged.reason = Some(result.text.clone());
             }
         }
@@ -1254,7 +1291,7 @@ impl Shard<'_> {
 
     /// Stores a recipient's result. Returns `false` if the recipient already has a final outcome.
     /// `needs_report` marks it for a later DSN.
-    fn write_result(
+    fn store_recipient_result(
         &mut self,
         id: RecipientId,
         result: &RecipientResult,
@@ -1263,7 +1300,7 @@ impl Shard<'_> {
         let Some(row) = self.rows.recipients().get(&id) else {
             return false;
         };
-        if row.is_ended() {
+        if row.has_final_outcome() {
             return false;
         }
         let row = Recipient {
@@ -1275,8 +1312,8 @@ impl Shard<'_> {
         true
     }
 
-    /// Marks the message as failed. One failed recipient is enough, even if the last one is
-    /// delivered.
+    /// Sets the message's overall outcome to failed. One failed recipient is enough, even if the
+    /// message's last recipient is delivered.
     fn mark_message_failed(&mut self, id: ItemId, message: &Message) {
         if message.outcome < MessageOutcome::Failed {
             let Some(row) = self.rows.messages().get(&id.message) else {
@@ -1294,10 +1331,11 @@ impl Shard<'_> {
 }
 
 /// Delay notifications and expiry of waiting items.
-impl Shard<'_> {
-    /// Applies a timer to a waiting item. The state may have changed since the leader decided: a
-    /// leased item expires at its next settle, and a held one never does.
-    fn item_timer(&mut self, timer: &ItemTimer) {
+impl ShardApplier<'_> {
+    /// Expires a waiting queue item or sends its delay notification. Does nothing if the item
+    /// stopped waiting after the leader proposed this: a leased item expires when its delivery
+    /// result arrives, and a held one never does.
+    fn apply_item_timer(&mut self, timer: &ItemTimerCommand) {
         let id = timer.item;
         let Some((before, message)) = self.item_with_message(id) else {
             return;
@@ -1309,13 +1347,13 @@ impl Shard<'_> {
             if self.now < message.expires && !planted(Mutation::ExpireEarly) {
                 return;
             }
-            self.record_expired((id, &*before, &*message), None);
-            if self.batches_dsns(&message) {
+            self.record_expiry_events((id, &*before, &*message), None);
+            if self.uses_batched_dsns(&message) {
                 let mut item = (*before).clone();
                 self.fail_unfinished_recipients(id, &mut item);
                 return self.end_or_await_dsn(id, &before, item, &message, MessageOutcome::Failed);
             }
-            self.end_item(id, &before, &message, MessageOutcome::Failed);
+            self.remove_item(id, &before, &message, MessageOutcome::Failed);
             return self.queue_dsns(&timer.reports, &message);
         }
         if before.notice_sent || self.now < before.timer {
@@ -1333,10 +1371,10 @@ impl Shard<'_> {
 /// records when the DSN is due. [`Command::Report`](crate::Command::Report) queues the DSN and
 /// clears the flags in one entry. Each recipient is therefore reported once, even across a leader
 /// change.
-impl Shard<'_> {
+impl ShardApplier<'_> {
     /// Whether this message's recipients are reported in batched DSNs.
-    fn batches_dsns(&self, message: &Message) -> bool {
-        self.supports_version(version::BATCHED_DSNS)
+    fn uses_batched_dsns(&self, message: &Message) -> bool {
+        self.supports_version(version::BATCHED_DSNS_VERSION)
             && !message.is_dsn
             && !message.return_path.is_empty()
     }
@@ -1350,11 +1388,11 @@ impl Shard<'_> {
         };
         let notify = notify.and_then(|row| row.dsn.as_ref()?.notify);
         match result.verdict {
-            Verdict::Deferred => false,
-            Verdict::Failed => {
+            DeliveryVerdict::Deferred => false,
+            DeliveryVerdict::Failed => {
                 notify.is_none_or(|notify| notify.failure) || planted(Mutation::NotifyIgnored)
             }
-            Verdict::Delivered => {
+            DeliveryVerdict::Delivered => {
                 let wanted = notify.is_some_and(|notify| notify.success);
                 let passed = result.dsn_passed && !planted(Mutation::DsnPassedIgnored);
                 wanted && !passed && !planted(Mutation::SuccessNotReported)
@@ -1375,7 +1413,7 @@ impl Shard<'_> {
             .range(Some(&first), item.recipients as usize);
         for (key, row) in rows.into_iter().filter(|(key, _)| key.item == id) {
             let notify = row.dsn.as_ref().and_then(|dsn| dsn.notify);
-            if row.is_ended() || notify.is_some_and(|notify| !notify.failure) {
+            if row.has_final_outcome() || notify.is_some_and(|notify| !notify.failure) {
                 continue;
             }
             item.unreported += 1;
@@ -1398,7 +1436,7 @@ impl Shard<'_> {
         outcome: MessageOutcome,
     ) {
         if item.unreported == 0 {
-            return self.end_item(id, before, message, outcome);
+            return self.remove_item(id, before, message, outcome);
         }
         let more = item.unreported - before.unreported;
         let item = Item {
@@ -1406,7 +1444,7 @@ impl Shard<'_> {
             pending_action: None,
             ..item
         };
-        self.transition(id, Some(before), Some(item), message);
+        self.transition_item(id, Some(before), Some(item), message);
         self.add_to_pending_dsn(id.message, more, 1, outcome);
     }
 
@@ -1429,12 +1467,12 @@ impl Shard<'_> {
         let mut pending = row.pending_dsn.unwrap_or(PendingDsn {
             recipients: 0,
             items: 0,
-            due: self.now.plus(DSN_BATCH_DELAY_MS),
+            due: self.now.plus_ms(DSN_BATCH_DELAY_MS),
         });
         pending.recipients += recipients;
         pending.items += items;
         if planted(Mutation::ReportLate) {
-            pending.due = self.now.plus(DSN_BATCH_DELAY_MS);
+            pending.due = self.now.plus_ms(DSN_BATCH_DELAY_MS);
         }
         self.set_pending_dsn(id, &mut row, pending);
         self.rows.messages().put(id, row);
@@ -1457,7 +1495,7 @@ impl Shard<'_> {
         }
         if let Some(due) = due(after).filter(|_| !planted(Mutation::ReportForgotten)) {
             self.rows.timers().put(dsn_timer_key(id, due), ());
-            self.emit(Effect::ReportDue { message: id, due });
+            self.emit_effect(Effect::ReportDue { message: id, due });
         }
     }
 
@@ -1474,9 +1512,10 @@ impl Shard<'_> {
             report
                 .items
                 .iter()
-                .all(|item| self.is_unreported(item, report.message))
+                .all(|item| self.recipients_still_await_dsn(item, report.message))
         };
-        // The DSN is stale if a former leader's entry or an admin action came first.
+        // Ignore the DSN if its recipients' state changed after it was proposed, because a former
+        // leader's entry or an admin action was applied first.
         let stale = !holds && !planted(Mutation::StaleReport);
         if stale || report.items.is_empty() {
             return;
@@ -1489,13 +1528,13 @@ impl Shard<'_> {
             match report.delayed {
                 true if planted(Mutation::NoticeRepeated) => {}
                 true => self.mark_delay_notified(id),
-                false => self.mark_reported(id, &item.recipients),
+                false => self.mark_dsn_queued(id, &item.recipients),
             }
         }
         self.queue_dsns(&report.reports, &message);
     }
 
-    fn is_unreported(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+    fn recipients_still_await_dsn(&mut self, reported: &DsnItemRecipients, message: Ulid) -> bool {
         let item = ItemId {
             message,
             number: reported.number,
@@ -1513,8 +1552,9 @@ impl Shard<'_> {
             })
     }
 
-    /// Marks these recipients as reported by this entry.
-    fn mark_reported(&mut self, id: ItemId, recipients: &[u32]) {
+    /// Marks these recipients of a queue item as covered by the DSN that the current log entry
+    /// queues.
+    fn mark_dsn_queued(&mut self, id: ItemId, recipients: &[u32]) {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
@@ -1534,17 +1574,24 @@ impl Shard<'_> {
                 self.rows.recipients().put(key, row);
             }
         }
-        self.reduce_unreported(id, &before, &message, recipients.len() as u32);
+        self.reduce_pending_dsn_recipients(id, &before, &message, recipients.len() as u32);
     }
 
-    /// Reduces the unreported recipient counts of an item and its message.
-    fn reduce_unreported(&mut self, id: ItemId, before: &Item, message: &Message, recipients: u32) {
+    /// Subtracts `recipients` from the number of recipients that still need a DSN, on both the
+    /// queue item and its message.
+    fn reduce_pending_dsn_recipients(
+        &mut self,
+        id: ItemId,
+        before: &Item,
+        message: &Message,
+        recipients: u32,
+    ) {
         let item = Item {
             unreported: before.unreported.saturating_sub(recipients),
             ..before.clone()
         };
         if item.state == ItemState::Settled && item.unreported == 0 {
-            return self.end_item(id, before, message, MessageOutcome::Delivered);
+            return self.remove_item(id, before, message, MessageOutcome::Delivered);
         }
         self.rows.items().put(id, item);
         let Some(mut pending) = message.pending_dsn else {
@@ -1556,9 +1603,9 @@ impl Shard<'_> {
         self.rows.messages().put(id.message, row);
     }
 
-    /// Replaces unreported failures with a late success, so that no false bounce is sent. Returns
-    /// whether any failure was undone.
-    fn undo_failures(&mut self, settle: &SettleItem) -> bool {
+    /// Replaces failures for which no bounce was sent yet with a late success from `settle`, so
+    /// that no false bounce is sent. Returns whether any failure was undone.
+    fn undo_failures_on_late_success(&mut self, settle: &ItemDeliveryReport) -> bool {
         let (id, results) = (settle.item, &settle.results);
         let Some((before, message)) = self
             .item_with_message(id)
@@ -1567,7 +1614,9 @@ impl Shard<'_> {
             return false;
         };
         let mut undone = 0;
-        let delivered = results.iter().filter(|r| r.verdict == Verdict::Delivered);
+        let delivered = results
+            .iter()
+            .filter(|r| r.verdict == DeliveryVerdict::Delivered);
         for result in delivered {
             let key = RecipientId {
                 item: id,
@@ -1576,7 +1625,7 @@ impl Shard<'_> {
             let row = self.rows.recipients().get(&key);
             let failed = |row: &Recipient| {
                 let verdict = row.result.as_ref().map(|result| result.verdict);
-                row.unreported_since.is_some() && verdict != Some(Verdict::Delivered)
+                row.unreported_since.is_some() && verdict != Some(DeliveryVerdict::Delivered)
             };
             if let Some(row) = row.filter(|row| failed(row)) {
                 let row = Recipient {
@@ -1585,17 +1634,17 @@ impl Shard<'_> {
                     ..(*row).clone()
                 };
                 self.rows.recipients().put(key, row);
-                self.record_result((id, &*before, &*message), settle.session, result, true);
+                self.record_result_event((id, &*before, &*message), settle.session, result, true);
                 undone += 1;
             }
         }
         if undone > 0 {
-            self.reduce_unreported(id, &before, &message, undone);
+            self.reduce_pending_dsn_recipients(id, &before, &message, undone);
         }
         undone > 0
     }
 
-    fn is_delay_notice_due(&mut self, reported: &ReportedItem, message: Ulid) -> bool {
+    fn is_delay_notice_due(&mut self, reported: &DsnItemRecipients, message: Ulid) -> bool {
         let item = self.rows.items().get(&ItemId {
             message,
             number: reported.number,
@@ -1624,14 +1673,14 @@ impl Shard<'_> {
 }
 
 /// Admin actions on queue items: hold, release, retry and drop.
-impl Shard<'_> {
-    fn apply_admin(&mut self, admin: &AdminItemsCommand) {
+impl ShardApplier<'_> {
+    fn apply_admin_command(&mut self, admin: &AdminItemsCommand) {
         for id in &admin.items {
             let done = match self.item_with_message(*id) {
                 Some((item, message)) => self.apply_admin_to_item(*id, &item, &message, admin),
-                None => AdminOutcome::Missing,
+                None => AdminActionOutcome::Missing,
             };
-            self.emit(Effect::Administered {
+            self.emit_effect(Effect::Administered {
                 item: *id,
                 outcome: done,
             });
@@ -1644,26 +1693,31 @@ impl Shard<'_> {
         before: &Item,
         message: &Message,
         admin: &AdminItemsCommand,
-    ) -> AdminOutcome {
+    ) -> AdminActionOutcome {
         let item = before.clone();
         let subject = (id, before, message);
         match (admin.action, &before.state) {
             (AdminAction::Hold, ItemState::Waiting { .. }) => {
-                self.hold(id, before, item, message, &admin.actor, reason(admin))
+                self.hold_item(id, before, item, message, &admin.actor, reason(admin))
             }
             (AdminAction::Hold, ItemState::Leased { .. })
-                if before.pending_action != Some(PendingAction::Drop) =>
+                if before.pending_action != Some(PendingAdminAction::Drop) =>
             {
                 return self.set_pending_action(
                     id,
                     item,
-                    Some(PendingAction::Hold {
+                    Some(PendingAdminAction::Hold {
                         reason: reason(admin),
                     }),
                 );
             }
             (AdminAction::Release, ItemState::Held { .. }) => {
-                self.record_action(subject, Kind::Released, &admin.actor, &admin.reason);
+                self.record_action_events(
+                    subject,
+                    EventKind::Released,
+                    &admin.actor,
+                    &admin.reason,
+                );
                 self.requeue_or_apply_pending_action(
                     id,
                     before,
@@ -1676,7 +1730,7 @@ impl Shard<'_> {
                 );
             }
             (AdminAction::Release, ItemState::Leased { .. })
-                if matches!(before.pending_action, Some(PendingAction::Hold { .. })) =>
+                if matches!(before.pending_action, Some(PendingAdminAction::Hold { .. })) =>
             {
                 self.set_pending_action(id, item, None);
             }
@@ -1685,28 +1739,28 @@ impl Shard<'_> {
             }
             // An item that is already due needs no change.
             (AdminAction::Retry, ItemState::Waiting { .. }) => {}
-            (AdminAction::Retry, ItemState::Leased { .. }) => return AdminOutcome::Marked,
+            (AdminAction::Retry, ItemState::Leased { .. }) => return AdminActionOutcome::Marked,
             (
                 AdminAction::Drop,
                 ItemState::Waiting { .. } | ItemState::Held { .. } | ItemState::Settled,
             ) => {
-                self.record_action(subject, Kind::Dropped, &admin.actor, &admin.reason);
-                self.end_item(id, before, message, MessageOutcome::Dropped);
+                self.record_action_events(subject, EventKind::Dropped, &admin.actor, &admin.reason);
+                self.remove_item(id, before, message, MessageOutcome::Dropped);
             }
             (AdminAction::Drop, ItemState::Leased { .. }) => {
-                return self.set_pending_action(id, item, Some(PendingAction::Drop));
+                return self.set_pending_action(id, item, Some(PendingAdminAction::Drop));
             }
-            _ => return AdminOutcome::Missing,
+            _ => return AdminActionOutcome::Missing,
         }
-        AdminOutcome::Done
+        AdminActionOutcome::Done
     }
 
     fn set_pending_action(
         &mut self,
         id: ItemId,
         item: Item,
-        mark: Option<PendingAction>,
-    ) -> AdminOutcome {
+        mark: Option<PendingAdminAction>,
+    ) -> AdminActionOutcome {
         self.rows.items().put(
             id,
             Item {
@@ -1714,24 +1768,28 @@ impl Shard<'_> {
                 ..item
             },
         );
-        AdminOutcome::Marked
+        AdminActionOutcome::Marked
     }
 }
 
-impl Shard<'_> {
+impl ShardApplier<'_> {
     fn write_records(&mut self, batch: &RecordBatch) {
         let mut changes = RecordChanges::default();
-        let outcome = self.write_all(&batch.writes, &mut changes);
-        if matches!(outcome, RecordsOutcome::Applied(_)) {
+        let outcome = self.apply_record_writes(&batch.writes, &mut changes);
+        if matches!(outcome, RecordWriteOutcome::Applied(_)) {
             for event in &batch.events {
                 self.push_event(event.clone());
             }
         }
         self.expire_records(&mut changes);
-        self.emit(Effect::Records { outcome, changes });
+        self.emit_effect(Effect::Records { outcome, changes });
     }
 
-    fn write_all(&mut self, writes: &[RecordWrite], changes: &mut RecordChanges) -> RecordsOutcome {
+    fn apply_record_writes(
+        &mut self,
+        writes: &[RecordWrite],
+        changes: &mut RecordChanges,
+    ) -> RecordWriteOutcome {
         let now = self.now;
         let mut plan = BTreeMap::new();
         for write in writes {
@@ -1741,7 +1799,7 @@ impl Shard<'_> {
             if write.expected.is_some_and(|expected| expected != revision)
                 && !planted(Mutation::RevisionIgnored)
             {
-                return RecordsOutcome::Conflict;
+                return RecordWriteOutcome::Conflict;
             }
             let new = write.value.clone().map(|value| Record {
                 value,
@@ -1757,8 +1815,8 @@ impl Shard<'_> {
         for (_, old, new) in plan.values() {
             count = (count + u64::from(new.is_some())).saturating_sub(u64::from(old.is_some()));
         }
-        if count > RECORDS_MAX && !planted(Mutation::RecordsUnlimited) {
-            return RecordsOutcome::Full;
+        if count > RECORDS_PER_SHARD_MAX && !planted(Mutation::RecordsUnlimited) {
+            return RecordWriteOutcome::Full;
         }
         self.state.records = count;
         for (key, old, new) in plan.into_values() {
@@ -1770,13 +1828,13 @@ impl Shard<'_> {
             }
             self.replace_record(key, old.as_deref(), new);
         }
-        RecordsOutcome::Applied(self.index)
+        RecordWriteOutcome::Applied(self.index)
     }
 
     /// Replaces or deletes a key-value record, and updates the expiry index and the tenant's usage
     /// counter.
     fn replace_record(&mut self, key: &Bytes, old: Option<&Record>, new: Option<Record>) {
-        self.count_usage(key, old, new.as_ref().map(|new| &new.value));
+        self.update_tenant_usage(key, old, new.as_ref().map(|new| &new.value));
         if let Some(expiry) = old.and_then(Record::expiry)
             && !planted(Mutation::OldExpiryKept)
         {
@@ -1794,7 +1852,7 @@ impl Shard<'_> {
     }
 
     fn expire_records(&mut self, changes: &mut RecordChanges) {
-        if !self.state.records_due(self.now) {
+        if !self.state.may_have_expired_records(self.now) {
             return;
         }
         let from = self.state.next_record_expiry.take();
@@ -1810,7 +1868,7 @@ impl Shard<'_> {
             }
             self.rows.record_expiries().delete(&(expiry, key.clone()));
             let old = self.rows.records().get(&key);
-            self.count_usage(&key, old.as_deref(), None);
+            self.update_tenant_usage(&key, old.as_deref(), None);
             self.rows.records().delete(&key);
             self.state.records = self.state.records.saturating_sub(1);
             changes.removed.push(key);
@@ -1818,14 +1876,14 @@ impl Shard<'_> {
     }
 }
 
-impl Shard<'_> {
+impl ShardApplier<'_> {
     /// Updates the tenant's usage counter for replacing record `old` with the value `new`.
-    fn count_usage(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Bytes>) {
-        let Some(counter) = tenant_of(key).map(usage_key) else {
+    fn update_tenant_usage(&mut self, key: &[u8], old: Option<&Record>, new: Option<&Bytes>) {
+        let Some(counter) = tenant_of_suppression_key(key).map(usage_counter_key) else {
             return;
         };
-        let used = usage(self.rows.records().get(&counter).as_deref());
-        let used = used.saturating_add_signed(size_delta(key, old, new));
+        let used = decode_usage_counter(self.rows.records().get(&counter).as_deref());
+        let used = used.saturating_add_signed(record_size_delta(key, old, new));
         if used == 0 {
             return self.rows.records().delete(&counter);
         }
@@ -1838,8 +1896,8 @@ impl Shard<'_> {
     }
 }
 
-impl Shard<'_> {
-    /// Assigns the event its ID and time, and records it.
+impl ShardApplier<'_> {
+    /// Assigns an ID and time to a message history event and records it.
     fn push_event(&mut self, mut event: Event) {
         let Some(recorder) = &mut self.recorder else {
             return;
@@ -1854,13 +1912,13 @@ impl Shard<'_> {
         recorder.events.push(event);
     }
 
-    fn record_accepted(&mut self, subject: EventSubject<'_>, recipients: &[Arc<str>]) {
+    fn record_accepted_events(&mut self, subject: EventSubject<'_>, recipients: &[Arc<str>]) {
         let (_, item, message) = subject;
         if self.recorder.is_none() || (message.is_dsn && planted(Mutation::ReportWithoutEvent)) {
             return;
         }
         let origin = &message.origin;
-        let detail = Detail::Acceptance(Acceptance {
+        let detail = EventDetail::AcceptanceDetails(AcceptanceDetails {
             size: message.size,
             client_address: origin.client_address.as_str().into(),
             principal: item.principal(message).into(),
@@ -1873,16 +1931,16 @@ impl Shard<'_> {
             recipients.len(),
         );
         for (address, (node, detail)) in recipients.iter().zip(shared) {
-            self.record_event(subject, Kind::Accepted, address, node, detail);
+            self.record_event(subject, EventKind::Accepted, address, node, detail);
         }
         if let ItemState::Held { reason } = &item.state {
-            self.record_action(subject, Kind::Held, "", reason);
+            self.record_action_events(subject, EventKind::Held, "", reason);
         }
     }
 
     /// Records the history event for a delivery result that was applied. The item's attempt count
     /// does not include this attempt yet.
-    fn record_result(
+    fn record_result_event(
         &mut self,
         subject: EventSubject<'_>,
         session: LeaseSessionId,
@@ -1901,39 +1959,48 @@ impl Shard<'_> {
             return;
         };
         let kind = match result.verdict {
-            Verdict::Delivered if result.smart_host => Kind::Relayed,
-            Verdict::Delivered => Kind::Delivered,
-            Verdict::Deferred if planted(Mutation::DeferralEventFinal) => Kind::Bounced,
-            Verdict::Deferred => Kind::Deferred,
-            Verdict::Failed if result.suppressed => Kind::Suppressed,
-            Verdict::Failed => Kind::Bounced,
+            DeliveryVerdict::Delivered if result.smart_host => EventKind::Relayed,
+            DeliveryVerdict::Delivered => EventKind::Delivered,
+            DeliveryVerdict::Deferred if planted(Mutation::DeferralEventFinal) => {
+                EventKind::Bounced
+            }
+            DeliveryVerdict::Deferred => EventKind::Deferred,
+            DeliveryVerdict::Failed if result.suppressed => EventKind::Suppressed,
+            DeliveryVerdict::Failed => EventKind::Bounced,
         };
-        let mut attempt = attempt(result, attempt_count(item).saturating_add(1));
+        let mut attempt = attempt_from_result(result, attempt_count(item).saturating_add(1));
         attempt.supersedes_failure = corrects;
         let node = self.session_node_name(session);
-        self.record_event(subject, kind, &row.address, node, Detail::Attempt(attempt));
+        self.record_event(
+            subject,
+            kind,
+            &row.address,
+            node,
+            EventDetail::Attempt(attempt),
+        );
     }
 
-    /// Records that a lease ended without a result.
+    /// Records history events for a lease that ended without a delivery result.
     fn record_lost_attempt(&mut self, subject: EventSubject<'_>) {
         let (_, item, _) = subject;
         let ItemState::Leased { session, .. } = item.state else {
             return;
         };
         for (_, row) in self.unfinished_recipients(subject) {
-            let detail = Detail::Attempt(Attempt {
+            let detail = EventDetail::Attempt(DeliveryAttempt {
                 number: attempt_count(item).saturating_add(1),
                 text: "the delivery node reported no result; the message may have been sent".into(),
                 ambiguous: true,
-                ..Attempt::default()
+                ..DeliveryAttempt::default()
             });
             let node = self.session_node_name(session);
-            self.record_event(subject, Kind::Deferred, &row.address, node, detail);
+            self.record_event(subject, EventKind::Deferred, &row.address, node, detail);
         }
     }
 
-    /// Adds the time of the next attempt to the deferrals that were just recorded for this item.
-    fn record_retry(&mut self, id: ItemId, due: Timestamp) {
+    /// Adds the time of the next attempt to the deferral history events that were just recorded for
+    /// this queue item.
+    fn set_retry_time_on_events(&mut self, id: ItemId, due: Timestamp) {
         let Some(recorder) = &mut self.recorder else {
             return;
         };
@@ -1941,15 +2008,21 @@ impl Shard<'_> {
         for event in
             latest.take_while(|event| (event.message, event.item) == (id.message, id.number))
         {
-            if let (Kind::Deferred, Detail::Attempt(attempt)) = (event.kind, &mut event.detail) {
+            if let (EventKind::Deferred, EventDetail::Attempt(attempt)) =
+                (event.kind, &mut event.detail)
+            {
                 attempt.retry_at_ms = due.0;
             }
         }
     }
 
-    /// Records the expiry of the unfinished recipients, by a timer or after the attempt in
-    /// `settle`.
-    fn record_expired(&mut self, subject: EventSubject<'_>, settle: Option<&SettleItem>) {
+    /// Records an expiry history event for each unfinished recipient of a queue item. `settle` is
+    /// the final delivery attempt, or `None` if a timer caused the expiry.
+    fn record_expiry_events(
+        &mut self,
+        subject: EventSubject<'_>,
+        settle: Option<&ItemDeliveryReport>,
+    ) {
         let (_, item, _) = subject;
         let results = settle.map_or(&[][..], |settle| &settle.results[..]);
         let number = attempt_count(item).saturating_add(u32::from(!results.is_empty()));
@@ -1958,21 +2031,29 @@ impl Shard<'_> {
                 .iter()
                 .rfind(|result| result.recipient == position)
                 .or(row.result.as_ref());
-            let detail = last.map_or(Detail::None, |last| Detail::Attempt(attempt(last, number)));
+            let detail = last.map_or(EventDetail::None, |last| {
+                EventDetail::Attempt(attempt_from_result(last, number))
+            });
             let node = settle
                 .map(|settle| self.session_node_name(settle.session))
                 .unwrap_or_default();
-            self.record_event(subject, Kind::Expired, &row.address, node, detail);
+            self.record_event(subject, EventKind::Expired, &row.address, node, detail);
         }
     }
 
     /// Records a held, released or dropped event for each of the item's unfinished recipients.
-    fn record_action(&mut self, subject: EventSubject<'_>, kind: Kind, actor: &str, reason: &str) {
-        if kind == Kind::Held && planted(Mutation::HoldWithoutEvent) {
+    fn record_action_events(
+        &mut self,
+        subject: EventSubject<'_>,
+        kind: EventKind,
+        actor: &str,
+        reason: &str,
+    ) {
+        if kind == EventKind::Held && planted(Mutation::HoldWithoutEvent) {
             return;
         }
         for (_, row) in self.unfinished_recipients(subject) {
-            let detail = Detail::Action {
+            let detail = EventDetail::Action {
                 actor: actor.into(),
                 reason: reason.into(),
             };
@@ -1983,10 +2064,10 @@ impl Shard<'_> {
     fn record_event(
         &mut self,
         subject: EventSubject<'_>,
-        kind: Kind,
+        kind: EventKind,
         recipient: &Arc<str>,
         node: Arc<str>,
-        detail: Detail,
+        detail: EventDetail,
     ) {
         let (id, item, message) = subject;
         self.push_event(Event {
@@ -2006,20 +2087,21 @@ impl Shard<'_> {
         });
     }
 
-    /// Returns the item's recipients that have no final event, with their indexes. Returns nothing
-    /// if no events are wanted.
+    /// Returns the queue item's recipients that have no final outcome yet, with their indexes.
+    /// Returns nothing if history events are not being recorded.
     fn unfinished_recipients(
         &mut self,
         (id, item, _): EventSubject<'_>,
     ) -> Vec<(u32, Arc<Recipient>)> {
-        // The row of an expired recipient is not marked as ended if the sender requested no bounce.
+        // Check `recipients_left` too, because an expired recipient's row is not marked as ended if
+        // the sender requested no bounce.
         if self.recorder.is_none() || item.recipients_left == 0 {
             return Vec::new();
         }
         let rows = self.rows.recipients();
         (0..item.recipients)
             .filter_map(|number| Some((number, rows.get(&RecipientId { item: id, number })?)))
-            .filter(|(_, row)| !row.is_ended())
+            .filter(|(_, row)| !row.has_final_outcome())
             .collect()
     }
 
@@ -2043,13 +2125,13 @@ impl Shard<'_> {
     }
 }
 
-impl Shard<'_> {
+impl ShardApplier<'_> {
     fn set_version(&mut self, version: u32) {
         // Never lower the version. A leader that was unaware of a later version may have proposed
         // an older one.
         if version > self.state.active_version() {
             self.state.version = version;
-            self.emit(Effect::VersionSet { version });
+            self.emit_effect(Effect::VersionSet { version });
         }
     }
 
@@ -2061,16 +2143,16 @@ impl Shard<'_> {
 /// The inputs for creating a message, from a client or as a DSN.
 struct NewMessage<'a> {
     pub(crate) facts: &'a MessageEnvelope,
-    pub(crate) body: Vec<Extent>,
+    pub(crate) body: Vec<BodyExtent>,
     pub(crate) expires: Timestamp,
     notice: Option<Timestamp>,
     is_report: bool,
-    grant_to: &'a [ExpressGrant],
+    grant_to: &'a [AppendTimeLeaseGrant],
 }
 
-/// What the results of one settle changed.
+/// Summary of the changes made by applying the results of one delivery attempt.
 #[derive(Default)]
-struct MergeSummary {
+struct AppliedResultsSummary {
     delivered: u32,
     failed: u32,
     /// Text of the last unsuccessful result.
@@ -2083,11 +2165,11 @@ fn apply_entry(
     entry: &LogEntry,
     recorder: Option<EventRecorder<'_>>,
 ) -> Vec<Effect> {
-    let mut state = rows.shard();
+    let mut state = rows.shard_state();
     // Cluster time is monotonic, regardless of what a leader wrote.
     state.time = state.time.max(entry.time);
     let version = state.active_version();
-    let mut shard = Shard {
+    let mut shard = ShardApplier {
         rows,
         index,
         now: state.time,
@@ -2095,7 +2177,7 @@ fn apply_entry(
         effects: Vec::with_capacity(4),
         recorder,
     };
-    shard.run(&entry.command);
+    shard.apply_command(&entry.command);
     shard.expire_dedupe_records();
     debug_assert_eq!(
         shard.state.time, shard.now,
@@ -2106,7 +2188,7 @@ fn apply_entry(
         "the state machine version went back"
     );
     let (state, effects) = (shard.state, shard.effects);
-    rows.set_shard(state);
+    rows.set_shard_state(state);
     effects
 }
 
@@ -2121,7 +2203,7 @@ pub(crate) fn next_ulid(id: Ulid) -> Ulid {
 
 /// Returns the size in bytes of the content sent by the client, without the header fields that the
 /// relay prepended.
-fn content_size(facts: &MessageEnvelope) -> u64 {
+fn client_content_bytes(facts: &MessageEnvelope) -> u64 {
     let head = facts.head.map_or(0, |head| head.size);
     facts.size.saturating_sub(u64::from(head))
 }
@@ -2129,12 +2211,12 @@ fn content_size(facts: &MessageEnvelope) -> u64 {
 /// Returns whether a dedupe record expires too long after its ULID timestamp to be cleaned up in
 /// ULID order.
 fn needs_expiry_index(id: Ulid, expires_at: Timestamp) -> bool {
-    expires_at > Timestamp(id.timestamp_ms()).plus(DEDUPE_MS + DEDUPE_ULID_LAG_MAX_MS)
+    expires_at > Timestamp(id.timestamp_ms()).plus_ms(DEDUPE_WINDOW_MS + DEDUPE_ULID_LAG_MAX_MS)
 }
 
 /// Returns a waiting item's key in the `due` index.
-fn due_key(id: ItemId, item: &Item, message: &Message, due: Timestamp) -> DueKey {
-    DueKey::new(
+fn due_key(id: ItemId, item: &Item, message: &Message, due: Timestamp) -> DueIndexKey {
+    DueIndexKey::new(
         id,
         item.class(message),
         &item.destination,
@@ -2157,7 +2239,7 @@ fn count_attempt(item: &mut Item, results: &[RecipientResult]) {
 
 /// Returns the `timers` key of a message's pending DSN.
 fn dsn_timer_key(message: Ulid, due: Timestamp) -> TimerKey {
-    let number = ItemId::DSN_TIMER;
+    let number = ItemId::DSN_TIMER_ITEM_NUMBER;
     TimerKey {
         at: due,
         item: ItemId { message, number },

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use message::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn, Ulid};
+use message::{
+    BodyDigest, Destination, Digest, MessageDsnParams, PrependedHeaderDigest, RecipientDsnParams,
+    Ulid,
+};
 
 use crate::RecordBatch;
 use crate::planted::{Mutation as Bug, planted};
@@ -44,7 +47,7 @@ pub struct LogEntry {
 #[derive(Clone, PartialEq, Debug)]
 pub enum Command {
     /// Adds a message to the queue.
-    Append(Box<Append>),
+    Append(Box<AppendCommand>),
     /// Stores one chunk of a large message's body. Only [`Command::Append`] creates the message.
     BodyChunk {
         /// ID of the message being uploaded.
@@ -72,15 +75,15 @@ pub enum Command {
         retry: Timestamp,
     },
     /// Records delivery results.
-    Settle(Vec<SettleItem>),
-    /// Sends a delay notification for, or expires, an item that is not leased.
-    ItemTimer(ItemTimer),
-    /// Queues a DSN about a message's recipients. Since version 4; in earlier versions the entry
-    /// that ends the recipients carries the DSN.
+    Settle(Vec<ItemDeliveryReport>),
+    /// Expires a queue item that is not leased, or sends its delay notification.
+    ItemTimerCommand(ItemTimerCommand),
+    /// Queues a DSN about a message's recipients. Requires state machine version 4. In earlier
+    /// versions, the entry with the recipients' final outcome carries the DSN.
     Report(MessageDsnCommand),
     /// Applies an admin action to items.
     Admin(AdminItemsCommand),
-    /// Writes and deletes key-value records. Since version 5.
+    /// Writes and deletes key-value records. Requires state machine version 5.
     Records(RecordBatch),
     /// An audit note that changes no state.
     Note {
@@ -123,25 +126,27 @@ pub struct MessageEnvelope {
     pub size: u64,
     /// Digest of the body, excluding the header fields that the relay prepended (`head`), if any.
     pub digest: Digest,
-    /// Size and digest of the header fields that the relay prepended. Since version 4.
-    pub head: Option<HeadDigest>,
+    /// Size and digest of the header fields that the relay prepended. Requires state machine
+    /// version 4.
+    pub head: Option<PrependedHeaderDigest>,
     /// Size of the header block in bytes, including the blank line.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
     pub eight_bit: bool,
     /// SMTPUTF8 was declared.
     pub smtputf8: bool,
-    /// Number of body chunks, or 0 if the body is the entry's data.
+    /// Number of separately uploaded body chunks, or 0 if the body is stored in the append entry
+    /// itself.
     pub chunks: u32,
     /// Where the message came from.
-    pub origin: Arc<Origin>,
+    pub origin: Arc<MessageOrigin>,
     /// W3C traceparent.
     pub trace_context: Arc<str>,
     /// Arrival time by the edge's wall clock, for display.
     pub arrived: Timestamp,
     /// The sender's DSN parameters (RFC 3461). `None` if there are none for the message or any
-    /// recipient. Since version 4.
-    pub dsn: Option<Arc<MessageDsn>>,
+    /// recipient. Requires state machine version 4.
+    pub dsn: Option<Arc<MessageDsnParams>>,
 }
 
 impl MessageEnvelope {
@@ -153,9 +158,10 @@ impl MessageEnvelope {
         }
     }
 
-    /// Whether the Append's data matches the stated digests. The data is the whole body, or only
-    /// the head if the content came in chunks.
-    pub fn matches_data(&self, data: &[u8]) -> bool {
+    /// Returns whether the data of the Append entry matches the digests in this envelope. The data
+    /// is the whole body, or only the header fields that the relay prepended if the content came in
+    /// chunks.
+    pub fn matches_body_digest(&self, data: &[u8]) -> bool {
         let mut wanted = self.body_digest();
         if planted(Bug::HeadUnchecked)
             && let Some(head) = &mut wanted.head
@@ -173,21 +179,24 @@ impl MessageEnvelope {
 /// at most [`RECIPIENTS_PER_ITEM_MAX`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct ItemEnvelope {
-    /// The destination.
+    /// The destination that the item's recipients are delivered to.
     pub destination: Destination,
     /// The recipient addresses.
     pub recipients: Vec<Arc<str>>,
-    /// Overrides the message's tenant, class and principal for this item. Since version 4.
-    pub owner: Option<Arc<Owner>>,
-    /// If set, the item starts out held, for this reason. Since version 4.
+    /// Overrides the message's tenant, mail class and authenticated principal for this item.
+    /// Requires state machine version 4.
+    pub owner: Option<Arc<MailOwner>>,
+    /// If set, the item starts out held (not delivered until released), for this reason. Requires
+    /// state machine version 4.
     pub hold: Option<Arc<str>>,
-    /// DSN parameters of the recipients that have any, by recipient index. Since version 4.
-    pub dsn: Vec<(u32, Arc<RecipientDsn>)>,
+    /// DSN parameters of the recipients that have any, by recipient index. Requires state machine
+    /// version 4.
+    pub dsn: Vec<(u32, Arc<RecipientDsnParams>)>,
 }
 
 /// The tenant, class and principal to which mail is attributed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Owner {
+pub struct MailOwner {
     /// The namespace that accepted the mail.
     pub tenant: Arc<str>,
     /// The mail class, which delivery pools select on.
@@ -203,7 +212,7 @@ pub const RECIPIENTS_PER_ITEM_MAX: usize = 100;
 
 /// Where a message came from, for events and traces.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Origin {
+pub struct MessageOrigin {
     /// The Message-ID header field, at most 250 bytes.
     pub message_id: String,
     /// A tag chosen by the sender.
@@ -228,7 +237,7 @@ pub struct Origin {
 
 /// The command that adds a message to the queue.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Append {
+pub struct AppendCommand {
     /// The envelope and metadata as sent by the edge.
     pub facts: MessageEnvelope,
     /// When any undelivered recipients fail.
@@ -237,13 +246,13 @@ pub struct Append {
     pub delay_notice_at: Option<Timestamp>,
     /// Leases granted in the same entry, as a fast path. Ignored if the message already exists, the
     /// lease session is gone or the item is unknown.
-    pub express_grants: Vec<ExpressGrant>,
+    pub express_grants: Vec<AppendTimeLeaseGrant>,
 }
 
 /// A lease granted in the same log entry that appends the message, which saves a separate entry for
 /// the grant.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct ExpressGrant {
+pub struct AppendTimeLeaseGrant {
     /// Number of the leased item within the message.
     pub number: u32,
     /// The lease session that receives the item.
@@ -282,15 +291,15 @@ pub struct LeaseBatch {
     /// Lease sessions that sent a keepalive.
     pub keepalives: Vec<LeaseSessionId>,
     /// New lease grants, by session.
-    pub grants: Vec<GrantBatch>,
+    pub grants: Vec<LeaseGrantBatch>,
     /// Lease deadline extensions. Tokens do not change.
-    pub extends: Vec<GrantBatch>,
+    pub extends: Vec<LeaseGrantBatch>,
 }
 
 /// Lease grants or extensions for one lease session.
 #[derive(Clone, PartialEq, Debug)]
-pub struct GrantBatch {
-    /// The lease session.
+pub struct LeaseGrantBatch {
+    /// The delivery node's lease session that the items are leased to.
     pub session: LeaseSessionId,
     /// The items, each with its lease deadline in cluster time.
     pub items: Vec<(ItemId, Timestamp)>,
@@ -298,16 +307,16 @@ pub struct GrantBatch {
 
 /// The results of one delivery attempt, and the leader's retry decision.
 #[derive(Clone, PartialEq, Debug)]
-pub struct SettleItem {
-    /// The queue item.
+pub struct ItemDeliveryReport {
+    /// The queue item that the delivery attempt was for.
     pub item: ItemId,
     /// Token of the lease under which the attempt ran.
     pub token: LeaseToken,
     /// The lease session under which the delivery attempt ran.
     pub session: LeaseSessionId,
-    /// The item was returned without an attempt, so it is due immediately and nothing is counted.
-    /// If `retry` is also set, the node denies holding it, which counts as a lost attempt as in
-    /// [`Command::ExpireSession`].
+    /// Whether the delivery node returned the item without an attempt, so that it is due
+    /// immediately and no attempt is counted. If `retry_at` is also set, the node denies holding
+    /// the item, which counts as a lost attempt as in [`Command::ExpireSession`].
     pub release: bool,
     /// One result per attempted recipient.
     pub results: Vec<RecipientResult>,
@@ -316,13 +325,13 @@ pub struct SettleItem {
     /// Whether the remaining recipients fail now because the message expired. `reports` holds the
     /// bounce.
     pub give_up: bool,
-    /// DSNs, queued only if this settle fails a recipient.
+    /// DSNs to queue, but only if applying these results makes a recipient fail.
     pub reports: Vec<QueuedDsn>,
 }
 
 /// The outcome for one recipient in one attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum DeliveryVerdict {
     /// The next hop accepted the recipient. Never overridden.
     Delivered,
     /// Temporary failure, to be retried.
@@ -336,8 +345,8 @@ pub enum Verdict {
 pub struct RecipientResult {
     /// Index of the recipient in the item.
     pub recipient: u32,
-    /// The outcome.
-    pub verdict: Verdict,
+    /// Whether the recipient was delivered, deferred or failed.
+    pub verdict: DeliveryVerdict,
     /// The SMTP reply code, or 0 if there was no reply.
     pub code: u16,
     /// Enhanced status code (RFC 3463). May be empty.
@@ -364,9 +373,11 @@ pub struct RecipientResult {
     /// The DSN parameters (RFC 3461) were passed to the next hop, which is now responsible for
     /// success notifications.
     pub dsn_passed: bool,
-    /// Whether the next hop is a smart host. Used only for events and not stored in rows.
+    /// Whether the next hop is a smart host. Used only for message history events and not stored
+    /// with the recipient.
     pub smart_host: bool,
-    /// Why the recipient was rejected. Used only for events and not stored in rows.
+    /// Why the recipient was rejected. Used only for message history events and not stored with the
+    /// recipient.
     pub reason: Option<events::Reason>,
     /// Nothing was sent, because the recipient is on the suppression list.
     pub suppressed: bool,
@@ -388,8 +399,8 @@ pub struct QueuedDsn {
 
 /// A delay notification or expiry for one item.
 #[derive(Clone, PartialEq, Debug)]
-pub struct ItemTimer {
-    /// The queue item.
+pub struct ItemTimerCommand {
+    /// The queue item that expires or gets a delay notification.
     pub item: ItemId,
     /// If true, the item expires. Otherwise the sender gets a delay notification.
     pub expire: bool,
@@ -406,14 +417,14 @@ pub struct MessageDsnCommand {
     pub delayed: bool,
     /// The recipients covered. If any is no longer in the state the leader saw, the entry changes
     /// nothing.
-    pub items: Vec<ReportedItem>,
+    pub items: Vec<DsnItemRecipients>,
     /// The DSNs to queue.
     pub reports: Vec<QueuedDsn>,
 }
 
 /// The recipients of one item that a DSN covers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ReportedItem {
+pub struct DsnItemRecipients {
     /// Number of the item within the message.
     pub number: u32,
     /// Recipient indices. Empty for a delay notification, which covers all of them.
@@ -423,8 +434,8 @@ pub struct ReportedItem {
 /// An administrator's action on queue items.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum AdminAction {
-    /// Holds the item. For a leased item this takes effect at settle or release, and a successful
-    /// delivery still counts.
+    /// Holds the item so that it is not delivered. For a leased item this takes effect when the
+    /// lease ends, and a successful delivery still counts.
     Hold,
     /// Releases a held item.
     Release,
@@ -437,12 +448,12 @@ pub enum AdminAction {
 /// The command that applies an admin action to items.
 #[derive(Clone, PartialEq, Debug)]
 pub struct AdminItemsCommand {
-    /// The action.
+    /// The action to apply to the items.
     pub action: AdminAction,
     /// The target items.
     pub items: Vec<ItemId>,
     /// Name of the user who requested the action.
     pub actor: Arc<str>,
-    /// The stated reason.
+    /// The reason that the user gave for the action.
     pub reason: Arc<str>,
 }

@@ -16,17 +16,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-pub use follow::{ConfigChange, Cursor};
+pub use follow::{ConfigChange, ConfigWatchCursor};
 pub use refusal::PutRefusal;
 
 /// Maximum number of documents: 10,000 domains with a few keys each, plus headroom. Together with
 /// [`TOTAL_BYTES_MAX`], it bounds each replica's memory use.
-pub const DOCUMENTS_MAX: usize = 65_536;
-/// Maximum total bytes of all keys and bodies.
+pub const CONFIG_DOCUMENTS_MAX: usize = 65_536;
+/// Maximum total bytes of the keys and bodies of all config documents.
 pub const TOTAL_BYTES_MAX: usize = 64 << 20;
 /// Maximum bytes in a key (`Kind/namespace/name`).
 pub const KEY_BYTES_MAX: usize = 256;
-/// Maximum bytes in a body.
+/// Maximum bytes in the body of a config document.
 pub const BODY_BYTES_MAX: usize = 32 << 10;
 /// Maximum upserts and deletes per config write (Put). Applying it stalls the node's other groups
 /// for a millisecond or two.
@@ -42,9 +42,9 @@ pub const WRITER_BYTES_MAX: usize = 128;
 /// snapshot.
 pub const TOMBSTONES_MAX: usize = 10_000;
 
-/// Which nodes get a document.
+/// The node roles that receive a config document.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Audience {
+pub enum DocumentAudience {
     /// Nodes of every role.
     All,
     /// Edge nodes.
@@ -63,7 +63,7 @@ pub struct Document {
     /// Generation of the source resource, or 0 for files.
     pub generation: u64,
     /// Which nodes receive the document.
-    pub audience: Audience,
+    pub audience: DocumentAudience,
     /// SHA-256 of the body.
     pub sha256: [u8; 32],
     /// The body, opaque to the queue.
@@ -76,7 +76,7 @@ impl Document {
     }
 }
 
-/// An atomic config change by one writer.
+/// An atomic change to the config documents (a Put) by one writer, such as the operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConfigPut {
     /// The writer's name.
@@ -87,9 +87,11 @@ pub struct ConfigPut {
     pub upserts: Vec<Document>,
     /// Keys to delete.
     pub deletes: Vec<Arc<str>>,
-    /// Whether to delete this writer's documents that no Put has listed from revision `since` on.
+    /// Whether this write completes a full listing of the writer's documents. If so, the writer's
+    /// documents that no write has listed from revision `since` on are deleted.
     pub complete: bool,
-    /// With `complete`, the revision of the first Put in the series, or 0 if this is the only one.
+    /// If `complete` is set, the revision of the first config write of the full listing, or 0 if
+    /// this write is the only one.
     pub since: u64,
     /// Digest of all other fields.
     pub digest: [u8; 32],
@@ -104,7 +106,7 @@ pub struct StoredDocument {
     pub writer: Arc<str>,
     /// Revision of the document's last change.
     pub revision: u64,
-    /// Revision of the last Put that listed the document.
+    /// Revision of the last config write that included the document, even if it was unchanged.
     pub last_listed: u64,
 }
 
@@ -119,7 +121,7 @@ pub struct ConfigWriterState {
     pub digest: [u8; 32],
 }
 
-/// The result of an accepted Put.
+/// The result of an accepted config write (Put).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AcceptedPut {
     /// The revision at which the Put took effect.
@@ -139,8 +141,9 @@ pub struct Configuration {
     changes: follow::ChangeLog,
 }
 
-/// The result of validating an acceptable Put.
-enum PutCheck {
+/// The result of validating an acceptable config write (Put): either a repeat of the last one, or
+/// new.
+enum PutCheckOutcome {
     /// The Put was already accepted, at this revision.
     Repeated(u64),
     /// The Put is new and removes these keys.
@@ -149,7 +152,7 @@ enum PutCheck {
 
 impl Configuration {
     /// Rebuilds the config from its recovered rows.
-    pub fn recovered(
+    pub fn from_stored_rows(
         documents: impl IntoIterator<Item = StoredDocument>,
         writers: impl IntoIterator<Item = (Arc<str>, ConfigWriterState)>,
     ) -> Configuration {
@@ -166,21 +169,22 @@ impl Configuration {
         let last = all.writers.values().map(|writer| writer.revision).max();
         all.revision = last.unwrap_or(0);
         // Deletions before recovery are no longer known.
-        all.changes.forget_before(all.revision);
+        all.changes.set_discarded_up_to(all.revision);
         all
     }
 
-    /// Applies the Put in the entry at `index`. Total and deterministic.
+    /// Applies the config write in the log entry at `index`. Deterministic, and defined for every
+    /// input.
     ///
     /// # Errors
-    /// Fails if the Put is rejected, in which case nothing changes.
+    /// Fails if the write is rejected, in which case nothing changes.
     pub fn apply(&mut self, index: u64, put: &ConfigPut) -> Result<AcceptedPut, PutRefusal> {
         let removed = match self.check_put(put)? {
-            PutCheck::Repeated(revision) => {
+            PutCheckOutcome::Repeated(revision) => {
                 let keys = Vec::new();
                 return Ok(AcceptedPut { revision, keys });
             }
-            PutCheck::New(removed) => removed,
+            PutCheckOutcome::New(removed) => removed,
         };
         let mut keys: Vec<Arc<str>> = Vec::new();
         for key in removed {
@@ -235,13 +239,13 @@ impl Configuration {
         self.check_put(put).map(drop)
     }
 
-    fn check_put(&self, put: &ConfigPut) -> Result<PutCheck, PutRefusal> {
-        put.check()?;
+    fn check_put(&self, put: &ConfigPut) -> Result<PutCheckOutcome, PutRefusal> {
+        put.validate()?;
         let last = self.writers.get(&put.writer);
         if let Some(last) =
             last.filter(|w| w.digest == put.digest && w.expected_revision == put.expected_revision)
         {
-            return Ok(PutCheck::Repeated(last.revision));
+            return Ok(PutCheckOutcome::Repeated(last.revision));
         }
         let revision = last.map_or(0, |last| last.revision);
         if put.expected_revision != revision {
@@ -281,12 +285,12 @@ impl Configuration {
             removed.extend(others.map(|stored| stored.document.key.clone()));
         }
         removed.retain(|key| !upserted.contains(&**key));
-        self.check_capacity(put, &removed)?;
-        Ok(PutCheck::New(removed))
+        self.check_size_limits(put, &removed)?;
+        Ok(PutCheckOutcome::New(removed))
     }
 
     /// Checks that the config stays within its size limits after the Put.
-    fn check_capacity(
+    fn check_size_limits(
         &self,
         put: &ConfigPut,
         removed: &BTreeSet<Arc<str>>,
@@ -305,7 +309,7 @@ impl Configuration {
         }
         documents += put.upserts.len();
         size_bytes += put.upserts.iter().map(Document::size_bytes).sum::<usize>();
-        if documents > DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
+        if documents > CONFIG_DOCUMENTS_MAX || size_bytes > TOTAL_BYTES_MAX {
             Err(PutRefusal::Full {
                 documents,
                 bytes: size_bytes,
@@ -315,7 +319,7 @@ impl Configuration {
         }
     }
 
-    /// Returns the revision of the last accepted Put, or 0 if there was none.
+    /// Returns the revision of the last accepted config write, or 0 if there was none.
     pub fn revision(&self) -> u64 {
         self.revision
     }

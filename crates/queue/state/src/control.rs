@@ -12,24 +12,24 @@ pub use command::ControlCommand;
 pub use outcome::{ControlEffect, GroupName, MembershipError};
 
 /// Maximum number of nodes. Far above any real cluster; it bounds the row's size.
-pub const NODES_MAX: usize = 1024;
+pub const NODE_COUNT_MAX: usize = 1024;
 
 /// Highest valid node ID. A 64-bit Raft peer ID is derived from it.
-pub const NODE_MAX: u64 = u32::MAX as u64;
+pub const NODE_ID_MAX: u64 = u32::MAX as u64;
 
-/// Number of low bits in a Raft peer ID that count the group's earlier placements on the node. The
-/// high bits are the node ID. A replica that leaves and returns is therefore a new peer with no
-/// state.
-pub const PLACEMENTS_BITS: u32 = 20;
+/// Number of low bits in a Raft peer ID that count how often the group was placed on the node
+/// before. The high bits are the node ID. A replica that leaves a node and returns is therefore a
+/// new peer with no state.
+pub const PLACEMENT_COUNT_BITS: u32 = 20;
 
 /// Maximum times a group may be placed on one node. The log and metadata store this count in 15
 /// bits. A node that reaches it is replaced, which would take centuries of moves.
-pub const PLACEMENTS_MAX: u32 = (1 << 15) - 1;
+pub const PLACEMENTS_PER_NODE_MAX: u32 = (1 << 15) - 1;
 
 /// Returns the Raft peer ID of a node's replica of a group that was placed on the node
 /// `earlier_placements` times earlier.
 pub fn peer_id(node: u64, earlier_placements: u32) -> u64 {
-    (node << PLACEMENTS_BITS) | u64::from(earlier_placements)
+    (node << PLACEMENT_COUNT_BITS) | u64::from(earlier_placements)
 }
 
 /// The Raft group that holds cluster-wide state. Shard `s` is group `s + 1`.
@@ -37,39 +37,39 @@ pub const CONTROL_GROUP: u32 = 0;
 
 /// Returns the Raft group of a shard. The number may come from a client, so it saturates: no
 /// cluster has the group `u32::MAX`, whereas wrapping would select [`CONTROL_GROUP`].
-pub fn shard_group(shard: u32) -> u32 {
+pub fn raft_group_of_shard(shard: u32) -> u32 {
     shard.saturating_add(1)
 }
 
 /// Number of low bits of a replica's storage ID that hold the group number. The higher bits count
 /// earlier placements on this node.
-const GROUP_BITS: u32 = 16;
+const GROUP_NUMBER_BITS: u32 = 16;
 
 // The placement count must fit between the group number and the bit that marks snapshot rows in the
 // metadata.
-const _: () = assert!(PLACEMENTS_MAX == 0x7fff);
+const _: () = assert!(PLACEMENTS_PER_NODE_MAX == 0x7fff);
 
 /// Returns a replica's storage ID in the log and metadata. Each replica of a group on a node gets a
 /// distinct ID, so data of an earlier one is never read as a later one's. The first replica's ID is
 /// the group number.
 pub fn log_group(group: u32, peer: u64) -> u32 {
-    let before = peer as u32 & PLACEMENTS_MAX;
-    (before << GROUP_BITS) | group
+    let before = peer as u32 & PLACEMENTS_PER_NODE_MAX;
+    (before << GROUP_NUMBER_BITS) | group
 }
 
 /// Returns the group number in a replica's storage ID.
-pub fn group_of(log_group: u32) -> u32 {
+pub fn raft_group_of_replica(log_group: u32) -> u32 {
     log_group & u32::from(u16::MAX)
 }
 
 /// Returns the Raft peer ID of the replica with this storage ID on `node`.
-pub fn peer_of(node: u64, log_group: u32) -> u64 {
-    peer_id(node, log_group >> GROUP_BITS)
+pub fn peer_id_of_replica(node: u64, log_group: u32) -> u64 {
+    peer_id(node, log_group >> GROUP_NUMBER_BITS)
 }
 
 /// Returns the node ID contained in a Raft peer ID.
-pub fn node_of(peer: u64) -> u64 {
-    peer >> PLACEMENTS_BITS
+pub fn node_of_peer(peer: u64) -> u64 {
+    peer >> PLACEMENT_COUNT_BITS
 }
 
 /// A period during which a node should not lead. Ends when its process restarts or at a deadline.
@@ -83,36 +83,36 @@ pub struct LeadershipPause {
 
 /// The desired replicas and leader of a Raft group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Placement {
+pub struct GroupPlacement {
     /// Increases with every placement change in any group, so the higher version is the newer one.
     pub version: u64,
     /// Raft peer IDs of the voting replicas.
     pub voters: BTreeSet<u64>,
     /// The node that should lead.
     pub leader: u64,
-    /// Peers from earlier placements that may still be members, because the previous change had not
-    /// completed.
+    /// Raft peers from the group's earlier replica placements that may still be members, because
+    /// the previous change had not completed.
     pub former_peers: BTreeSet<u64>,
 }
 
-impl Placement {
+impl GroupPlacement {
     /// Returns the IDs of the nodes that host the voters.
     pub fn nodes(&self) -> BTreeSet<u64> {
-        self.voters.iter().map(|peer| node_of(*peer)).collect()
+        self.voters.iter().map(|peer| node_of_peer(*peer)).collect()
     }
 
     /// Returns the peer ID of the voter on `node`, if any.
-    pub fn peer_on(&self, node: u64) -> Option<u64> {
+    pub fn peer_on_node(&self, node: u64) -> Option<u64> {
         self.voters
             .iter()
             .copied()
-            .find(|peer| node_of(*peer) == node)
+            .find(|peer| node_of_peer(*peer) == node)
     }
 }
 
 /// The parameters a cluster is created with. Only the replication factor may change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Cluster {
+pub struct ClusterParams {
     /// The cluster's UUID.
     pub id: [u8; 16],
     /// Number of shards, a power of two. A message's shard is the low byte of its ULID modulo this
@@ -142,7 +142,7 @@ pub struct NodeRow {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ControlState {
     /// `None` until the cluster was created.
-    pub cluster: Option<Cluster>,
+    pub cluster: Option<ClusterParams>,
     /// Nodes by id.
     pub nodes: BTreeMap<u64, NodeRow>,
     /// Initial nodes that have not announced themselves yet.
@@ -156,10 +156,10 @@ pub struct ControlState {
     /// Nodes that should not lead for now.
     pub leadership_pauses: BTreeMap<u64, LeadershipPause>,
     /// The current or target placement of each group. Empty until the cluster is created.
-    pub groups: BTreeMap<u32, Placement>,
+    pub groups: BTreeMap<u32, GroupPlacement>,
     /// How many times each group has been placed on each node, by (group, node).
     pub placement_counts: BTreeMap<(u32, u64), u32>,
-    /// The highest [`Placement::version`] assigned so far.
+    /// The highest [`GroupPlacement::version`] assigned so far.
     pub version: u64,
     /// The cluster's initial nodes, from which every group's log started.
     pub initial_nodes: Vec<u64>,
@@ -171,8 +171,8 @@ pub struct ControlState {
 
 /// Returns each group's initial placement. Deterministic, so the initial nodes agree without
 /// communicating.
-pub fn initial_placements(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Placement> {
-    let map = place::initial_map(
+pub fn initial_placements(nodes: &[u64], cluster: &ClusterParams) -> BTreeMap<u32, GroupPlacement> {
+    let map = place::initial_placement_map(
         nodes,
         cluster.shards + 1,
         cluster.replication_factor as usize,
@@ -180,7 +180,7 @@ pub fn initial_placements(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Pla
     let groups = map.groups.into_iter();
     groups
         .map(|(id, group)| {
-            let placement = Placement {
+            let placement = GroupPlacement {
                 version: 0,
                 voters: group.voters.iter().map(|node| peer_id(*node, 0)).collect(),
                 leader: group.leader,
@@ -192,47 +192,52 @@ pub fn initial_placements(nodes: &[u64], cluster: &Cluster) -> BTreeMap<u32, Pla
 }
 
 impl ControlState {
-    /// Applies one entry; total and deterministic.
+    /// Applies one control group command and returns its effects. Deterministic, and defined for
+    /// every input.
     pub fn apply(&mut self, command: &ControlCommand) -> Vec<ControlEffect> {
         match command {
             ControlCommand::CreateCluster {
                 cluster,
                 initial_nodes,
             } => vec![self.create(*cluster, initial_nodes)],
-            ControlCommand::AnnounceNode { node, row } => vec![match self.announce(*node, row) {
-                Ok(()) => ControlEffect::Announced { node: *node },
-                Err(reason) => ControlEffect::Refused {
-                    node: *node,
-                    reason,
-                },
-            }],
+            ControlCommand::AnnounceNode { node, row } => {
+                vec![match self.announce_node(*node, row) {
+                    Ok(()) => ControlEffect::Announced { node: *node },
+                    Err(reason) => ControlEffect::Refused {
+                        node: *node,
+                        reason,
+                    },
+                }]
+            }
             ControlCommand::AddNode {
                 node,
                 peer_address,
                 client_address,
                 zone,
-            } => vec![match self.add(*node, peer_address, client_address, zone) {
-                Ok(()) => ControlEffect::Added { node: *node },
-                Err(reason) => ControlEffect::Refused {
-                    node: *node,
-                    reason,
+            } => vec![
+                match self.add_node(*node, peer_address, client_address, zone) {
+                    Ok(()) => ControlEffect::Added { node: *node },
+                    Err(reason) => ControlEffect::Refused {
+                        node: *node,
+                        reason,
+                    },
                 },
-            }],
-            ControlCommand::RemoveNode { node } => vec![match self.remove(*node) {
+            ],
+            ControlCommand::RemoveNode { node } => vec![match self.start_node_removal(*node) {
                 Ok(effect) => effect,
                 Err(reason) => ControlEffect::Refused {
                     node: *node,
                     reason,
                 },
             }],
-            ControlCommand::ForgetNode { node } => self.forget(*node),
+            ControlCommand::ForgetNode { node } => self.finish_node_removal(*node),
             ControlCommand::Place {
                 group,
                 version,
                 voters,
                 leader,
                 settled,
-            } => self.place(*group, *version, voters, *leader, *settled),
+            } => self.set_group_placement(*group, *version, voters, *leader, *settled),
             ControlCommand::PauseLeadership { node, pause: rest } => {
                 if self.nodes.contains_key(node) {
                     self.leadership_pauses.insert(*node, *rest);
@@ -249,7 +254,9 @@ impl ControlState {
                 self.leadership_pauses.remove(node);
                 vec![ControlEffect::LeadershipPauseChanged { node: *node }]
             }
-            ControlCommand::SetReplicationFactor { factor } => vec![self.set_factor(*factor)],
+            ControlCommand::SetReplicationFactor { factor } => {
+                vec![self.set_replication_factor(*factor)]
+            }
             ControlCommand::SetVersion { version } => {
                 // Never lower the version. A leader that was unaware of a later version may have
                 // proposed an older one.
@@ -266,7 +273,7 @@ impl ControlState {
     /// Returns each group's initial placement, which an empty replica takes as the voter set. Uses
     /// the initial replication factor; with the current one, the replica might count itself as a
     /// voter.
-    pub fn initial_groups(&self) -> BTreeMap<u32, Placement> {
+    pub fn initial_group_placements(&self) -> BTreeMap<u32, GroupPlacement> {
         let Some(mut cluster) = self.cluster else {
             return BTreeMap::new();
         };
@@ -281,12 +288,13 @@ impl ControlState {
         self.state_machine.max(1)
     }
 
-    fn create(&mut self, cluster: Cluster, initial_nodes: &[u64]) -> ControlEffect {
+    fn create(&mut self, cluster: ClusterParams, initial_nodes: &[u64]) -> ControlEffect {
         match self.cluster {
             Some(first) => ControlEffect::AlreadyCreated(first),
             None => {
                 self.cluster = Some(cluster);
-                self.unannounced_nodes = initial_nodes.iter().copied().take(NODES_MAX).collect();
+                self.unannounced_nodes =
+                    initial_nodes.iter().copied().take(NODE_COUNT_MAX).collect();
                 self.initial_nodes = self.unannounced_nodes.iter().copied().collect();
                 self.initial_replication_factor = cluster.replication_factor;
                 self.groups = initial_placements(&self.initial_nodes, &cluster);
@@ -299,9 +307,9 @@ impl ControlState {
         }
     }
 
-    fn announce(&mut self, node: u64, row: &NodeRow) -> Result<(), MembershipError> {
+    fn announce_node(&mut self, node: u64, row: &NodeRow) -> Result<(), MembershipError> {
         let highest = self.highest_node;
-        if node == 0 || node > NODE_MAX {
+        if node == 0 || node > NODE_ID_MAX {
             return Err(MembershipError::OutOfRange { node });
         }
         if self.cluster.is_none() {
@@ -342,7 +350,7 @@ impl ControlState {
         row
     }
 
-    fn add(
+    fn add_node(
         &mut self,
         node: u64,
         peer_address: &Arc<str>,
@@ -350,7 +358,7 @@ impl ControlState {
         zone: &Arc<str>,
     ) -> Result<(), MembershipError> {
         let highest = self.highest_node;
-        if node == 0 || node > NODE_MAX {
+        if node == 0 || node > NODE_ID_MAX {
             return Err(MembershipError::OutOfRange { node });
         }
         if self.cluster.is_none() {
@@ -372,7 +380,7 @@ impl ControlState {
         if node <= highest {
             return Err(MembershipError::Reused { node, highest });
         }
-        if self.nodes.len() >= NODES_MAX {
+        if self.nodes.len() >= NODE_COUNT_MAX {
             return Err(MembershipError::TooMany { node });
         }
         let row = NodeRow {
@@ -388,7 +396,7 @@ impl ControlState {
         Ok(())
     }
 
-    fn remove(&mut self, node: u64) -> Result<ControlEffect, MembershipError> {
+    fn start_node_removal(&mut self, node: u64) -> Result<ControlEffect, MembershipError> {
         if self.leaving.contains(&node) {
             return Ok(ControlEffect::Leaving { node });
         }
@@ -411,8 +419,11 @@ impl ControlState {
     /// [`MembershipError::TooFewNodes`] names the first group that would lack a replica.
     pub fn check_can_leave(&self, node: u64) -> Result<(), MembershipError> {
         let factor = self.cluster.map_or(0, |cluster| cluster.replication_factor);
-        let left = self.replica_hosts().filter(|id| *id != node).count();
-        let counts = self.replica_hosts().any(|id| id == node);
+        let left = self
+            .eligible_replica_hosts()
+            .filter(|id| *id != node)
+            .count();
+        let counts = self.eligible_replica_hosts().any(|id| id == node);
         if !counts || left >= factor as usize {
             return Ok(());
         }
@@ -432,15 +443,16 @@ impl ControlState {
     }
 
     /// Sets the replication factor. The planner then adjusts each group, one replica at a time.
-    fn set_factor(&mut self, factor: u32) -> ControlEffect {
+    fn set_replication_factor(&mut self, factor: u32) -> ControlEffect {
         let refused = |reason| ControlEffect::Refused { node: 0, reason };
-        let nodes = self.replica_hosts().count();
+        let nodes = self.eligible_replica_hosts().count();
         match &mut self.cluster {
             None => refused(MembershipError::NoCluster { node: 0 }),
             Some(_) if !matches!(factor, 1 | 3 | 5) => {
                 refused(MembershipError::BadFactor { factor })
             }
-            // Only an increase needs to be checked against the node count.
+            // Only an increase of the replication factor needs to be checked against the node
+            // count.
             Some(cluster) if nodes < factor as usize && factor > cluster.replication_factor => {
                 refused(MembershipError::TooFewNodesForFactor { factor, nodes })
             }
@@ -452,16 +464,16 @@ impl ControlState {
     }
 
     /// Returns the nodes that may be given replicas: those that are neither joining nor leaving.
-    fn replica_hosts(&self) -> impl Iterator<Item = u64> {
+    fn eligible_replica_hosts(&self) -> impl Iterator<Item = u64> {
         let nodes = self.nodes.keys().copied();
         nodes.filter(|id| !self.joining.contains(id) && !self.leaving.contains(id))
     }
 
-    fn forget(&mut self, node: u64) -> Vec<ControlEffect> {
+    fn finish_node_removal(&mut self, node: u64) -> Vec<ControlEffect> {
         let held = self
             .groups
             .values()
-            .any(|group| group.peer_on(node).is_some());
+            .any(|group| group.peer_on_node(node).is_some());
         if held || !self.leaving.remove(&node) {
             return Vec::new();
         }
@@ -472,7 +484,7 @@ impl ControlState {
         vec![ControlEffect::Gone { node }]
     }
 
-    fn place(
+    fn set_group_placement(
         &mut self,
         id: u32,
         expected_version: u64,
@@ -496,8 +508,8 @@ impl ControlState {
                 .former_peers
                 .iter()
                 .copied()
-                .find(|peer| node_of(*peer) == node);
-            let peer = group.peer_on(node).or(before).unwrap_or_else(|| {
+                .find(|peer| node_of_peer(*peer) == node);
+            let peer = group.peer_on_node(node).or(before).unwrap_or_else(|| {
                 let before = self.placement_counts.entry((id, node)).or_default();
                 let peer = peer_id(node, *before);
                 *before += 1;
@@ -512,7 +524,7 @@ impl ControlState {
         let mut before = std::mem::take(&mut group.former_peers);
         before.extend(group.voters.iter().copied());
         before.retain(|peer| !peers.contains(peer));
-        *group = Placement {
+        *group = GroupPlacement {
             former_peers: before,
             version: self.version,
             voters: peers,

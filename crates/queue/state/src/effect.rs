@@ -7,7 +7,8 @@ use std::sync::Arc;
 use message::{Destination, Ulid};
 
 use crate::{
-    Extent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordsOutcome, Timestamp,
+    BodyExtent, ItemId, LaneKey, LeaseSessionId, LeaseToken, RecordChanges, RecordWriteOutcome,
+    Timestamp,
 };
 
 /// One effect of an applied entry.
@@ -42,10 +43,10 @@ pub enum Effect {
         seq: u32,
     },
     /// A byte range of a log entry now holds part of a live message body.
-    BodyKept(Extent),
+    BodyKept(BodyExtent),
     /// A byte range of a log entry no longer holds a live message body.
-    BodyDropped(Extent),
-    /// An item became Waiting.
+    BodyDropped(BodyExtent),
+    /// A queue item entered the waiting state, so it can be leased once it is due.
     Waiting {
         /// The queue item.
         item: ItemId,
@@ -77,15 +78,16 @@ pub enum Effect {
         /// The item's destination, class and tenant.
         lane: LaneKey,
     },
-    /// A lease was settled, expired, superseded or dropped. The scheduler decrements its counts.
+    /// An item's lease ended because its delivery result was applied, its session expired or was
+    /// superseded, or the item was dropped. The scheduler decrements its counts.
     LeaseEnded {
         /// The queue item.
         item: ItemId,
         /// The lease session that held the item.
         session: LeaseSessionId,
     },
-    /// Another node delivered the item. The lease holder must abort unless it has sent the final
-    /// dot.
+    /// Another delivery node delivered the item. The current lease holder must abort unless it has
+    /// already sent the end of the message data (the SMTP final dot).
     Revoke {
         /// The queue item.
         item: ItemId,
@@ -96,7 +98,7 @@ pub enum Effect {
     SessionOpened {
         /// The session ID, which is this entry's index.
         session: LeaseSessionId,
-        /// The node's name.
+        /// The name of the delivery node that opened the session.
         node: Arc<str>,
         /// Items whose SMTP final dot was already sent, which carry over from the previous session
         /// with new lease tokens.
@@ -104,7 +106,7 @@ pub enum Effect {
     },
     /// An OpenSession was ignored because a later one from the same node had already been applied.
     OpenRefused {
-        /// The node's name.
+        /// The name of the delivery node that sent the ignored request.
         node: Arc<str>,
     },
     /// The state machine behaves as this version from the next entry on.
@@ -128,28 +130,29 @@ pub enum Effect {
         /// The intended lease session.
         session: LeaseSessionId,
     },
-    /// A lease session is gone.
+    /// A delivery node's lease session ended.
     SessionEnded {
         /// The lease session.
         session: LeaseSessionId,
         /// The reason, for logging.
         reason: &'static str,
     },
-    /// A keepalive was applied.
+    /// A keepalive for a delivery node's lease session was applied.
     KeptAlive {
         /// The lease session.
         session: LeaseSessionId,
     },
-    /// The outcome for one settled item. Emitted in the order of the command's items.
+    /// The outcome of applying a delivery attempt's results to one queue item. Emitted in the order
+    /// of the command's items.
     Settled {
         /// The queue item.
         item: ItemId,
-        /// The lease token given in the settle.
+        /// The lease token that the delivery results were submitted with.
         token: LeaseToken,
-        /// The outcome.
+        /// Whether the delivery results were applied.
         outcome: SettleOutcome,
     },
-    /// All items of a message are terminal.
+    /// All queue items of a message have ended, and the message has left the queue.
     Finished {
         /// The message ID.
         message: Ulid,
@@ -165,13 +168,13 @@ pub enum Effect {
     Administered {
         /// The queue item.
         item: ItemId,
-        /// The outcome.
-        outcome: AdminOutcome,
+        /// Whether the admin action took effect.
+        outcome: AdminActionOutcome,
     },
     /// The result of a command that writes key-value records.
     Records {
         /// The outcome of the writes.
-        outcome: RecordsOutcome,
+        outcome: RecordWriteOutcome,
         /// The keys that were added and removed. Includes expired records that were removed, even
         /// if the writes failed.
         changes: RecordChanges,
@@ -206,13 +209,13 @@ pub enum SettleOutcome {
     Applied,
     /// The item or these recipients were already finished.
     AlreadyTerminal,
-    /// The token is stale and none of the results is a success.
+    /// The results were ignored because their lease token is stale and none of them is a success.
     Fenced,
 }
 
 /// The outcome of an admin action on one item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum AdminOutcome {
+pub enum AdminActionOutcome {
     /// The action took effect immediately.
     Done,
     /// The item is leased, so the action takes effect when the lease ends. A retry records nothing,

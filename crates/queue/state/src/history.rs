@@ -1,21 +1,22 @@
-//! The events of an entry. Deriving them reads rows and changes none.
+//! Builds the message history events of a log entry. Doing so reads rows and changes none.
 //!
-//! Each recipient gets one `Accepted` and one final event. Only a success that `supersedes_failure`
-//! a failure can follow that.
+//! Each recipient gets one `Accepted` event and one final event. Only a success with
+//! `supersedes_failure` set can follow a final failure.
 
 use std::sync::Arc;
 
-use events::{Attempt, Event};
+use events::{DeliveryAttempt, Event};
 
 use crate::{Item, ItemId, LeaseSessionId, Message, RecipientResult};
 
-/// Collects the events of one entry.
+/// Collects the message history events of one log entry.
 pub(crate) struct EventRecorder<'a> {
     pub(super) shard: u32,
     pub(super) events: &'a mut Vec<Event>,
     /// Index in `events` of the current log entry's first event.
     pub(super) first: usize,
-    /// Cache of the last session's node name. An entry's settles usually share one session.
+    /// The most recently looked-up lease session and its delivery node's name. The delivery results
+    /// in one log entry usually share a session.
     pub(super) node: Option<(LeaseSessionId, Arc<str>)>,
 }
 
@@ -30,12 +31,12 @@ impl<'a> EventRecorder<'a> {
     }
 }
 
-/// The item that events are about.
+/// The queue item that history events are about: its ID, its row and its message.
 pub(crate) type EventSubject<'a> = (ItemId, &'a Item, &'a Message);
 
 impl RecipientResult {
-    /// Returns the result without its event-only fields, so that an in-memory row equals one read
-    /// from disk.
+    /// Returns the delivery result without the fields that only history events use and that are not
+    /// stored, so that an in-memory row equals one read from disk.
     pub(crate) fn without_event_fields(&self) -> RecipientResult {
         RecipientResult {
             smart_host: false,
@@ -51,8 +52,8 @@ pub(super) fn attempt_count(item: &Item) -> u32 {
     item.attempts.saturating_add(item.unreached_attempts)
 }
 
-pub(super) fn attempt(result: &RecipientResult, number: u32) -> Attempt {
-    Attempt {
+pub(super) fn attempt_from_result(result: &RecipientResult, number: u32) -> DeliveryAttempt {
+    DeliveryAttempt {
         number,
         host: result.remote_host.clone(),
         address: result.remote_address.clone(),

@@ -35,15 +35,15 @@ pub mod version;
 pub mod view;
 
 pub use apply::{
-    CHUNKS_MAX, DEDUPE_MS, DSN_BATCH_DELAY_MS, LOST_ATTEMPTS_MAX, UPLOAD_IDLE_MS, apply,
-    apply_with_events,
+    DEDUPE_WINDOW_MS, DSN_BATCH_DELAY_MS, LOST_ATTEMPTS_MAX, UPLOAD_CHUNKS_MAX, UPLOAD_IDLE_MS,
+    apply, apply_with_events,
 };
 pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use command::*;
 pub use effect::*;
 #[cfg(feature = "planted-bugs")]
 pub use planted::{Mutation, plant};
-pub use record_quota::{SUPPRESSION_LIST_BYTES_MAX, USAGE_PREFIX};
+pub use record_quota::{SUPPRESSION_LIST_BYTES_MAX, USAGE_COUNTER_KEY_PREFIX};
 pub use records::*;
 pub use row::*;
 pub use rows::{MemoryRows, Rows, Table};

@@ -11,7 +11,7 @@ use crate::{ShardState, Timestamp};
 
 /// Maximum records per shard. Bounds snapshot time, while fitting several million-address lists in
 /// one shard. Changing this requires a new state machine version.
-pub const RECORDS_MAX: u64 = 10_000_000;
+pub const RECORDS_PER_SHARD_MAX: u64 = 10_000_000;
 
 /// Maximum expired records removed per entry, the same as one entry can write. Changing this
 /// requires a new state machine version.
@@ -64,7 +64,7 @@ pub struct RecordWrite {
     pub expires: Option<Timestamp>,
 }
 
-/// Writes that take effect together or not at all.
+/// A set of key-value record writes that take effect together or not at all.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct RecordBatch {
     /// The writes. The last write to a key wins.
@@ -73,18 +73,19 @@ pub struct RecordBatch {
     pub events: Vec<Event>,
 }
 
-/// The outcome of a record batch.
+/// The outcome of applying a batch of key-value record writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum RecordsOutcome {
+pub enum RecordWriteOutcome {
     /// The batch was applied at this revision.
     Applied(u64),
     /// A record did not have the expected revision.
     Conflict,
-    /// The shard would have more than [`RECORDS_MAX`] records.
+    /// The shard would have more than [`RECORDS_PER_SHARD_MAX`] records.
     Full,
 }
 
-/// The keys whose rows one entry created and removed. No key is in both lists.
+/// The keys of the key-value records that one log entry created and removed. No key is in both
+/// lists.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct RecordChanges {
     /// Keys that had no row before.
@@ -95,7 +96,7 @@ pub struct RecordChanges {
 
 impl ShardState {
     /// Whether there may be expired records to remove at `now`.
-    pub fn records_due(&self, now: Timestamp) -> bool {
+    pub fn may_have_expired_records(&self, now: Timestamp) -> bool {
         self.next_record_expiry.is_some_and(|next| next.at <= now)
     }
 }

@@ -32,7 +32,7 @@ pub struct RetryPolicy {
     /// Delay after the first attempt in which no host accepted a session, in ms. Such retries are
     /// cheap, and the network may have recovered.
     pub unreached_first_ms: u64,
-    /// Maximum retry delay in ms after attempts that reached no host.
+    /// Maximum retry delay in ms after attempts in which no host accepted a connection.
     pub unreached_max_ms: u64,
     /// Minimum delay after the connection was lost following the final dot, in ms. Each such retry
     /// can deliver a duplicate.
@@ -64,7 +64,7 @@ impl Default for RetryPolicy {
 
 /// An invalid retry policy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum PolicyError {
+pub enum RetryPolicyError {
     /// A first delay is too short.
     #[error("the first delay of a retry is {0} ms; give at least {DELAY_MS_MIN} ms")]
     DelayTooShort(u64),
@@ -91,43 +91,43 @@ impl RetryPolicy {
     ///
     /// # Errors
     /// Reports the first field that is out of bounds.
-    pub fn validate(&self) -> Result<(), PolicyError> {
+    pub fn validate(&self) -> Result<(), RetryPolicyError> {
         for (first, max) in [
             (self.first_delay_ms, self.max_delay_ms),
             (self.unreached_first_ms, self.unreached_max_ms),
         ] {
             if first < DELAY_MS_MIN {
-                return Err(PolicyError::DelayTooShort(first));
+                return Err(RetryPolicyError::DelayTooShort(first));
             }
             if max < first {
-                return Err(PolicyError::MaxBelowFirst { first, max });
+                return Err(RetryPolicyError::MaxBelowFirst { first, max });
             }
         }
         if self.jitter_percent > 50 {
-            return Err(PolicyError::Jitter(self.jitter_percent));
+            return Err(RetryPolicyError::Jitter(self.jitter_percent));
         }
         if self.lifetime_ms <= self.first_delay_ms || self.lifetime_ms > LIFETIME_MS_MAX {
-            return Err(PolicyError::Lifetime(self.lifetime_ms));
+            return Err(RetryPolicyError::Lifetime(self.lifetime_ms));
         }
         Ok(())
     }
 
     /// Returns the expiry time of a message appended at `now`.
-    pub fn expires(&self, now: Timestamp) -> Timestamp {
-        now.plus(self.lifetime_ms)
+    pub fn expiry_time(&self, now: Timestamp) -> Timestamp {
+        now.plus_ms(self.lifetime_ms)
     }
 
     /// Returns when the delay notification is due for a message appended at `now`.
     pub fn delay_notice_at(&self, now: Timestamp) -> Option<Timestamp> {
         self.notice_ms
-            .map(|ms| now.plus(ms))
-            .filter(|notice| *notice < self.expires(now))
+            .map(|ms| now.plus_ms(ms))
+            .filter(|notice| *notice < self.expiry_time(now))
     }
 
     /// Returns the retry time for items whose lease ended without a result more than once in a row
     /// (see [`crate::Command::ExpireSession`]).
     pub fn lost_attempt_retry_at(&self, now: Timestamp, jitter: f64) -> Timestamp {
-        now.plus(self.add_jitter(self.first_delay_ms, jitter))
+        now.plus_ms(self.add_jitter(self.first_delay_ms, jitter))
     }
 
     /// Returns the minimum gap between this attempt and a retry moved up to the expiry time: the
@@ -148,7 +148,7 @@ impl RetryPolicy {
 
     /// Returns how long overdue mail is retried once delivery is possible again. Never exceeds the
     /// policy's lifetime.
-    pub fn overdue_ms(&self) -> u64 {
+    pub fn overdue_grace_ms(&self) -> u64 {
         OVERDUE_GRACE_MS.min(self.lifetime_ms)
     }
 
@@ -160,8 +160,8 @@ impl RetryPolicy {
             0.0
         };
         let part = delay_ms as f64 * f64::from(self.jitter_percent.min(100)) / 100.0;
-        // Below 2^53 for any valid policy, so the conversions lose nothing that matters; casts
-        // saturate.
+        // The delay is below 2^53 for any valid policy, so converting to `f64` and back is precise
+        // enough. The cast saturates.
         (delay_ms as f64 + part * jitter) as u64
     }
 }
@@ -215,12 +215,13 @@ pub fn decide_retry(
     } else {
         delay
     };
-    retry_before(policy, history, now, expires, delay, jitter)
+    schedule_retry_before(policy, history, now, expires, delay, jitter)
 }
 
-/// Like [`decide_retry`], for mail that expired while delivery was impossible. It is retried for
-/// [`RetryPolicy::overdue_ms`] from `since`, when delivery became possible. The backoff restarts,
-/// because attempts before the outage are irrelevant: each delay equals the time elapsed.
+/// Decides whether to retry mail that expired while delivery was impossible. Such mail is retried
+/// for [`RetryPolicy::overdue_grace_ms`] from `since`, when delivery became possible. The backoff
+/// restarts, because attempts before the outage are irrelevant: each delay equals the time elapsed.
+/// For other mail, see [`decide_retry`].
 pub fn decide_overdue_retry(
     policy: &RetryPolicy,
     history: AttemptHistory,
@@ -228,18 +229,18 @@ pub fn decide_overdue_retry(
     since: Timestamp,
     jitter: f64,
 ) -> RetryDecision {
-    let end = since.plus(policy.overdue_ms());
+    let end = since.plus_ms(policy.overdue_grace_ms());
     if now >= end {
         return RetryDecision::GiveUp;
     }
     let delay = policy
         .min_delay_ms(history)
         .max(now.0.saturating_sub(since.0));
-    retry_before(policy, history, now, end, delay, jitter)
+    schedule_retry_before(policy, history, now, end, delay, jitter)
 }
 
 /// Schedules a retry after `delay` or at `end`, or gives up if `end` is too close.
-fn retry_before(
+fn schedule_retry_before(
     policy: &RetryPolicy,
     history: AttemptHistory,
     now: Timestamp,
@@ -247,10 +248,10 @@ fn retry_before(
     delay: u64,
     jitter: f64,
 ) -> RetryDecision {
-    let at = now.plus(policy.add_jitter(delay, jitter).max(1));
+    let at = now.plus_ms(policy.add_jitter(delay, jitter).max(1));
     if at <= end {
         RetryDecision::Retry(at)
-    } else if now.plus(policy.min_delay_ms(history)) <= end {
+    } else if now.plus_ms(policy.min_delay_ms(history)) <= end {
         RetryDecision::Retry(end)
     } else {
         RetryDecision::GiveUp
@@ -269,7 +270,10 @@ mod tests {
 
     use super::*;
 
-    fn delays(policy: &RetryPolicy, history: impl Fn(u32) -> AttemptHistory) -> Vec<u64> {
+    fn retry_delays_in_minutes(
+        policy: &RetryPolicy,
+        history: impl Fn(u32) -> AttemptHistory,
+    ) -> Vec<u64> {
         let far = Timestamp(u64::MAX);
         (1..9)
             .map(
@@ -288,7 +292,7 @@ mod tests {
             ..AttemptHistory::default()
         };
         assert_eq!(
-            delays(&RetryPolicy::default(), reached),
+            retry_delays_in_minutes(&RetryPolicy::default(), reached),
             [5, 10, 20, 40, 80, 160, 240, 240]
         );
     }
@@ -301,7 +305,7 @@ mod tests {
             ambiguous: false,
         };
         assert_eq!(
-            delays(&RetryPolicy::default(), unreached),
+            retry_delays_in_minutes(&RetryPolicy::default(), unreached),
             [1, 2, 4, 8, 16, 32, 60, 60]
         );
     }
@@ -314,7 +318,7 @@ mod tests {
             ambiguous: true,
         };
         assert_eq!(
-            delays(&RetryPolicy::default(), ambiguous),
+            retry_delays_in_minutes(&RetryPolicy::default(), ambiguous),
             [30, 30, 30, 40, 80, 160, 240, 240]
         );
     }
@@ -398,7 +402,7 @@ mod tests {
                 ..policy
             }
             .validate(),
-            Err(PolicyError::DelayTooShort(5))
+            Err(RetryPolicyError::DelayTooShort(5))
         );
         assert_eq!(
             RetryPolicy {
@@ -406,7 +410,7 @@ mod tests {
                 ..policy
             }
             .validate(),
-            Err(PolicyError::Jitter(90))
+            Err(RetryPolicyError::Jitter(90))
         );
         assert_eq!(
             RetryPolicy {
@@ -414,7 +418,7 @@ mod tests {
                 ..policy
             }
             .validate(),
-            Err(PolicyError::Lifetime(0))
+            Err(RetryPolicyError::Lifetime(0))
         );
         let crossed = RetryPolicy {
             max_delay_ms: MINUTE_MS,
@@ -422,7 +426,7 @@ mod tests {
         };
         assert_eq!(
             crossed.validate(),
-            Err(PolicyError::MaxBelowFirst {
+            Err(RetryPolicyError::MaxBelowFirst {
                 first: policy.first_delay_ms,
                 max: MINUTE_MS
             })
@@ -458,7 +462,7 @@ mod tests {
 
     /// Returns the attempt times, in minutes, for overdue mail that is deliverable from time 0 if
     /// every attempt ends like `history`.
-    fn overdue_attempts(history: AttemptHistory) -> Vec<u64> {
+    fn overdue_attempt_minutes(history: AttemptHistory) -> Vec<u64> {
         let policy = RetryPolicy::default();
         let (mut at, mut attempts) = (Timestamp(0), Vec::new());
         loop {
@@ -484,9 +488,9 @@ mod tests {
             ambiguous: true,
             ..reached
         };
-        assert_eq!(overdue_attempts(unreached), [0, 1, 2, 4, 8, 15]);
-        assert_eq!(overdue_attempts(reached), [0, 5, 10, 15]);
-        assert_eq!(overdue_attempts(ambiguous), [0]);
+        assert_eq!(overdue_attempt_minutes(unreached), [0, 1, 2, 4, 8, 15]);
+        assert_eq!(overdue_attempt_minutes(reached), [0, 5, 10, 15]);
+        assert_eq!(overdue_attempt_minutes(ambiguous), [0]);
     }
 
     proptest! {

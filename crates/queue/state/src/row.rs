@@ -3,16 +3,21 @@
 
 use std::sync::Arc;
 
-use message::{BodyDigest, Destination, Digest, HeadDigest, MessageDsn, RecipientDsn, Ulid};
-
-use crate::{
-    ItemId, LeaseSessionId, LeaseToken, Origin, Owner, RecipientResult, Timestamp, Verdict,
+use message::{
+    BodyDigest, Destination, Digest, MessageDsnParams, PrependedHeaderDigest, RecipientDsnParams,
+    Ulid,
 };
 
-/// The location of part of a body, within the data of this group's log entry at `index`.
+use crate::{
+    DeliveryVerdict, ItemId, LeaseSessionId, LeaseToken, MailOwner, MessageOrigin, RecipientResult,
+    Timestamp,
+};
+
+/// The location of part of a message body: a byte range in the data of the Raft log entry at
+/// `index`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Extent {
-    /// Raft index.
+pub struct BodyExtent {
+    /// Index of the Raft log entry that holds the bytes.
     pub index: u64,
     /// Byte offset into the entry's data.
     pub offset: u64,
@@ -44,7 +49,7 @@ pub struct Message {
     /// Digest of the body, excluding the header fields that the relay prepended (`head`), if any.
     pub digest: Digest,
     /// Size and digest of the header fields that the relay prepended.
-    pub head: Option<HeadDigest>,
+    pub head: Option<PrependedHeaderDigest>,
     /// Size of the header block in bytes.
     pub header_size: u32,
     /// BODY=8BITMIME was declared.
@@ -52,7 +57,7 @@ pub struct Message {
     /// SMTPUTF8 was declared.
     pub smtputf8: bool,
     /// The byte ranges in the log that hold the body, in order.
-    pub body: Vec<Extent>,
+    pub body: Vec<BodyExtent>,
     /// Number of items still in the queue.
     pub items_left: u32,
     /// Whether this message is a DSN. A DSN never triggers another.
@@ -60,13 +65,13 @@ pub struct Message {
     /// The worst outcome among the message's items so far.
     pub outcome: MessageOutcome,
     /// Where the message came from.
-    pub origin: Arc<Origin>,
+    pub origin: Arc<MessageOrigin>,
     /// W3C traceparent.
     pub trace_context: Arc<str>,
     /// The sender's DSN parameters (RFC 3461). `None` if there are none for the message or any
     /// recipient.
-    pub dsn: Option<Arc<MessageDsn>>,
-    /// The pending DSN for recipients that have ended but are not yet reported.
+    pub dsn: Option<Arc<MessageDsnParams>>,
+    /// The DSN that is still to be sent for recipients that have a final outcome.
     pub pending_dsn: Option<PendingDsn>,
 }
 
@@ -81,10 +86,10 @@ impl Message {
 }
 
 /// The scope and due time of a message's pending DSN. Its row in `timers` uses
-/// [`ItemId::DSN_TIMER`] as the item number.
+/// [`ItemId::DSN_TIMER_ITEM_NUMBER`] as the item number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PendingDsn {
-    /// Number of unreported recipients.
+    /// Number of recipients that have a final outcome and wait for this DSN.
     pub recipients: u32,
     /// Number of the message's items that are [`ItemState::Settled`] and wait for this DSN.
     pub items: u32,
@@ -106,7 +111,7 @@ pub struct Item {
     /// Leases that ended without a result. See `LOST_ATTEMPTS_MAX`.
     pub lost_attempts: u32,
     /// An admin action to apply when the current lease ends.
-    pub pending_action: Option<PendingAction>,
+    pub pending_action: Option<PendingAdminAction>,
     /// Number of recipients.
     pub recipients: u32,
     /// Number of recipients without a final outcome.
@@ -119,8 +124,9 @@ pub struct Item {
     /// Text of the last deferral, at most [`crate::RESULT_TEXT_MAX`] bytes.
     pub reason: Arc<str>,
     /// Overrides the message's tenant, class and principal for this item.
-    pub owner: Option<Arc<Owner>>,
-    /// Number of ended recipients not yet reported to the sender.
+    pub owner: Option<Arc<MailOwner>>,
+    /// Number of recipients that have a final outcome for which the sender has not been sent a DSN
+    /// yet.
     pub unreported: u32,
 }
 
@@ -140,7 +146,7 @@ impl Item {
     }
 
     /// Returns the item's scheduler lane: its destination, class and tenant.
-    pub fn lane(&self, message: &Message) -> LaneKey {
+    pub fn lane_key(&self, message: &Message) -> LaneKey {
         LaneKey {
             destination: self.destination.clone(),
             class: self.class(message).clone(),
@@ -162,7 +168,7 @@ impl Item {
 /// rows and never stored.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LaneKey {
-    /// The destination.
+    /// The destination that the lane's mail is delivered to.
     pub destination: Destination,
     /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
@@ -172,7 +178,7 @@ pub struct LaneKey {
 
 impl ItemId {
     /// Reserved item number that marks a message's DSN timer in `timers`.
-    pub const DSN_TIMER: u32 = u32::MAX;
+    pub const DSN_TIMER_ITEM_NUMBER: u32 = u32::MAX;
 }
 
 /// The states of an item.
@@ -180,7 +186,7 @@ impl ItemId {
 pub enum ItemState {
     /// Waiting for its due time or for a delivery node with capacity. Indexed in `due`.
     Waiting {
-        /// When the item may be leased.
+        /// Cluster time from which the item may be leased to a delivery node.
         due: Timestamp,
     },
     /// Leased to a delivery node. Indexed in `inflight`.
@@ -197,13 +203,13 @@ pub enum ItemState {
         /// Why or by whom the item was held, or `lost attempts`.
         reason: Arc<str>,
     },
-    /// All recipients have ended, but some still need a DSN.
+    /// All recipients have a final outcome, but some still need a DSN.
     Settled,
 }
 
 /// An admin action deferred until the item's lease ends.
 #[derive(Clone, PartialEq, Debug)]
-pub enum PendingAction {
+pub enum PendingAdminAction {
     /// Hold the item.
     Hold {
         /// The reason for the hold.
@@ -221,17 +227,21 @@ pub struct Recipient {
     /// The recipient's last delivery result. Final if it is `Delivered` or `Failed`.
     pub result: Option<RecipientResult>,
     /// The recipient's DSN parameters (RFC 3461), if any.
-    pub dsn: Option<Arc<RecipientDsn>>,
-    /// When the recipient ended, if that has not yet been reported to the sender.
+    pub dsn: Option<Arc<RecipientDsnParams>>,
+    /// When the recipient got its final outcome, if the sender has not been sent the DSN for it
+    /// yet.
     pub unreported_since: Option<Timestamp>,
 }
 
 impl Recipient {
     /// Whether the recipient has a final outcome.
-    pub fn is_ended(&self) -> bool {
+    pub fn has_final_outcome(&self) -> bool {
         let verdict = self.result.as_ref().map(|result| result.verdict);
         self.unreported_since.is_some()
-            || matches!(verdict, Some(Verdict::Delivered | Verdict::Failed))
+            || matches!(
+                verdict,
+                Some(DeliveryVerdict::Delivered | DeliveryVerdict::Failed)
+            )
     }
 }
 
@@ -247,14 +257,14 @@ pub struct RecipientId {
 /// Index key of a waiting item, including items due immediately. Ordered so that one destination's
 /// mail within a minute is contiguous and can be skipped with one seek.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct DueKey {
+pub struct DueIndexKey {
     /// The due time in whole minutes since the Unix epoch.
     pub minute: u64,
     /// The mail class, which delivery pools select on.
     pub class: Arc<str>,
     /// The item's destination.
     pub destination: Destination,
-    /// Negated priority: the most urgent first.
+    /// The negated message priority, so that the most urgent items sort first.
     pub rank: i8,
     /// When the item may be leased.
     pub due: Timestamp,
@@ -262,7 +272,7 @@ pub struct DueKey {
     pub item: ItemId,
 }
 
-impl DueKey {
+impl DueIndexKey {
     /// Creates the `due` index key for an item with this class, destination, priority and due time.
     pub fn new(
         item: ItemId,
@@ -270,9 +280,9 @@ impl DueKey {
         destination: &Destination,
         priority: i8,
         due: Timestamp,
-    ) -> DueKey {
+    ) -> DueIndexKey {
         let (minute, rank) = (due.0 / 60_000, priority.saturating_neg());
-        DueKey {
+        DueIndexKey {
             minute,
             class: class.clone(),
             destination: destination.clone(),
@@ -290,7 +300,8 @@ pub struct LeaseSession {
     pub node: Arc<str>,
     /// Identifies the node's process.
     pub incarnation: [u8; 16],
-    /// Sequence number of the opening request within the process. 0 before version 2.
+    /// Sequence number of the request that opened the session, within the delivery node's process.
+    /// 0 before state machine version 2.
     pub sequence: u64,
     /// Boot ID of the node's kernel.
     pub boot_id: Arc<str>,
@@ -300,7 +311,7 @@ pub struct LeaseSession {
 
 /// The index row of an item leased to a session.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct InFlight {
+pub struct LeasedItemRow {
     /// The fencing token.
     pub token: LeaseToken,
     /// When the leader checks whether the node is still working on the item.
@@ -309,7 +320,7 @@ pub struct InFlight {
 
 /// Item counts for one destination. The row is deleted when all are 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct DestinationCounts {
+pub struct DestinationItemCounts {
     /// Number of waiting items.
     pub waiting: u64,
     /// Number of leased items.
@@ -318,7 +329,7 @@ pub struct DestinationCounts {
     pub held: u64,
 }
 
-/// The dedupe record of a finished message, kept for [`crate::DEDUPE_MS`] after its Append.
+/// The dedupe record of a finished message, kept for [`crate::DEDUPE_WINDOW_MS`] after its Append.
 #[derive(Clone, PartialEq, Debug)]
 pub struct DedupeRecord {
     /// Body digest, which distinguishes a retry from a different body with the same ID.
@@ -354,9 +365,9 @@ pub struct DedupeExpiryKey {
 
 /// A large message that is still being uploaded in chunks.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Upload {
+pub struct ChunkedUpload {
     /// Log locations of the chunks received so far, in order.
-    pub chunks: Vec<Extent>,
+    pub chunks: Vec<BodyExtent>,
     /// Bytes received so far.
     pub bytes: u64,
     /// Cluster time of the last chunk.
@@ -406,5 +417,5 @@ pub struct ShardState {
     pub next_record_expiry: Option<crate::RecordExpiry>,
 }
 
-/// Key of a message's rows, named for symmetry with the other tables.
+/// The ID of a message, which is the key of its stored row.
 pub type MessageId = Ulid;

@@ -7,14 +7,14 @@ use bytes::Bytes;
 use message::{Destination, Ulid};
 
 use crate::{
-    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, InFlight, Item, ItemId, LeaseSession,
-    LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, ShardState, TimerKey,
-    Upload,
+    ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey, Item, ItemId,
+    LeaseSession, LeaseSessionId, LeasedItemRow, Message, Recipient, RecipientId, Record,
+    RecordExpiry, ShardState, TimerKey,
 };
 
 /// An ordered table. Rows are shared, never changed in place.
 pub trait Table<K, V> {
-    /// The row at `key`.
+    /// Returns the row at `key`, if any.
     fn get(&self, key: &K) -> Option<Arc<V>>;
     /// Inserts or replaces the row at `key`.
     fn put(&mut self, key: K, row: V);
@@ -28,37 +28,37 @@ pub trait Table<K, V> {
 /// `queue_node::state`.
 pub trait Rows {
     /// Returns the shard's state row.
-    fn shard(&self) -> ShardState;
+    fn shard_state(&self) -> ShardState;
     /// Writes the shard's state row.
-    fn set_shard(&mut self, state: ShardState);
-    /// Live messages.
+    fn set_shard_state(&mut self, state: ShardState);
+    /// Returns the table of messages that are in the queue.
     fn messages(&mut self) -> &mut dyn Table<Ulid, Message>;
-    /// Live items.
+    /// Returns the table of queue items (one message to one destination).
     fn items(&mut self) -> &mut dyn Table<ItemId, Item>;
-    /// Recipients of live items.
+    /// Returns the table of the queue items' recipients.
     fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient>;
     /// Index of all waiting items, ordered by due minute.
-    fn due(&mut self) -> &mut dyn Table<DueKey, ()>;
+    fn due_index(&mut self) -> &mut dyn Table<DueIndexKey, ()>;
     /// Index of all leased items, by lease session.
-    fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight>;
+    fn leased_index(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), LeasedItemRow>;
     /// Index of all held items.
-    fn held(&mut self) -> &mut dyn Table<ItemId, ()>;
+    fn held_index(&mut self) -> &mut dyn Table<ItemId, ()>;
     /// Item counts by destination.
-    fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts>;
+    fn destination_counts(&mut self) -> &mut dyn Table<Destination, DestinationItemCounts>;
     /// Dedupe records of finished messages.
-    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord>;
+    fn dedupe_records(&mut self) -> &mut dyn Table<Ulid, DedupeRecord>;
     /// Expiry index for the dedupe records that cannot be cleaned up in ULID order. See
     /// [`DedupeExpiryKey`].
     fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()>;
     /// Large messages that are being uploaded.
-    fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload>;
+    fn uploads(&mut self) -> &mut dyn Table<Ulid, ChunkedUpload>;
     /// Open lease sessions.
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession>;
     /// The time of each waiting item's next delay notification or expiry, and of each pending DSN.
     fn timers(&mut self) -> &mut dyn Table<TimerKey, ()>;
-    /// Records by key, including expired ones that are not removed yet.
+    /// Returns the table of key-value records, including expired ones that are not removed yet.
     fn records(&mut self) -> &mut dyn Table<Bytes, Record>;
-    /// The keys of the records that expire, in order of time.
+    /// Returns the expiry index of the key-value records, ordered by expiry time.
     fn record_expiries(&mut self) -> &mut dyn Table<(RecordExpiry, Bytes), ()>;
 }
 
@@ -90,17 +90,17 @@ impl<K: Ord + Clone, V> Table<K, V> for BTreeMap<K, Arc<V>> {
 /// Rows in memory, for tests and simulation. `Clone` is a snapshot.
 #[derive(Clone, Default, PartialEq, Debug)]
 pub struct MemoryRows {
-    shard: ShardState,
+    shard_state: ShardState,
     messages: BTreeMap<Ulid, Arc<Message>>,
     items: BTreeMap<ItemId, Arc<Item>>,
     recipients: BTreeMap<RecipientId, Arc<Recipient>>,
-    due: BTreeMap<DueKey, Arc<()>>,
-    inflight: BTreeMap<(LeaseSessionId, ItemId), Arc<InFlight>>,
-    held: BTreeMap<ItemId, Arc<()>>,
-    destinations: BTreeMap<Destination, Arc<DestinationCounts>>,
-    finished: BTreeMap<Ulid, Arc<DedupeRecord>>,
+    due_index: BTreeMap<DueIndexKey, Arc<()>>,
+    leased_index: BTreeMap<(LeaseSessionId, ItemId), Arc<LeasedItemRow>>,
+    held_index: BTreeMap<ItemId, Arc<()>>,
+    destination_counts: BTreeMap<Destination, Arc<DestinationItemCounts>>,
+    dedupe_records: BTreeMap<Ulid, Arc<DedupeRecord>>,
     dedupe_expiries: BTreeMap<DedupeExpiryKey, Arc<()>>,
-    uploads: BTreeMap<Ulid, Arc<Upload>>,
+    uploads: BTreeMap<Ulid, Arc<ChunkedUpload>>,
     sessions: BTreeMap<LeaseSessionId, Arc<LeaseSession>>,
     timers: BTreeMap<TimerKey, Arc<()>>,
     records: BTreeMap<Bytes, Arc<Record>>,
@@ -108,11 +108,11 @@ pub struct MemoryRows {
 }
 
 impl Rows for MemoryRows {
-    fn shard(&self) -> ShardState {
-        self.shard
+    fn shard_state(&self) -> ShardState {
+        self.shard_state
     }
-    fn set_shard(&mut self, state: ShardState) {
-        self.shard = state;
+    fn set_shard_state(&mut self, state: ShardState) {
+        self.shard_state = state;
     }
     fn messages(&mut self) -> &mut dyn Table<Ulid, Message> {
         &mut self.messages
@@ -123,25 +123,25 @@ impl Rows for MemoryRows {
     fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient> {
         &mut self.recipients
     }
-    fn due(&mut self) -> &mut dyn Table<DueKey, ()> {
-        &mut self.due
+    fn due_index(&mut self) -> &mut dyn Table<DueIndexKey, ()> {
+        &mut self.due_index
     }
-    fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight> {
-        &mut self.inflight
+    fn leased_index(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), LeasedItemRow> {
+        &mut self.leased_index
     }
-    fn held(&mut self) -> &mut dyn Table<ItemId, ()> {
-        &mut self.held
+    fn held_index(&mut self) -> &mut dyn Table<ItemId, ()> {
+        &mut self.held_index
     }
-    fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
-        &mut self.destinations
+    fn destination_counts(&mut self) -> &mut dyn Table<Destination, DestinationItemCounts> {
+        &mut self.destination_counts
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
-        &mut self.finished
+    fn dedupe_records(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
+        &mut self.dedupe_records
     }
     fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
         &mut self.dedupe_expiries
     }
-    fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
+    fn uploads(&mut self) -> &mut dyn Table<Ulid, ChunkedUpload> {
         &mut self.uploads
     }
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession> {

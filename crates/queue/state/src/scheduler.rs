@@ -27,7 +27,8 @@
 //! it is neither busy nor parked (paused by the consumer). A tenant with an eligible lane is served
 //! within as many picks as the consumer's round-robin ring has tenants. The lane is served within
 //! as many of those turns as the tenant has lanes in the ring. Within a lane the highest priority
-//! goes first, but every [`AGING_INTERVAL`]th pick takes the oldest item of the lowest priority.
+//! goes first, but every [`PICKS_PER_LOW_PRIORITY_TURN`]th pick takes the oldest item of the lowest
+//! priority.
 //!
 //! **Lateness bound:** the rows of one minute are ordered by priority. If a full lane left rows on
 //! disk, a due row may sit behind a higher-priority row that is due later; both are read before
@@ -50,18 +51,22 @@ use std::sync::Arc;
 
 use message::{Destination, Ulid};
 
-use consumer::{Consumer, LaneCapacity, LanePause};
+use consumer::{DeliverySessionState, LaneCapacity, LanePause};
 use lane::{CachedItem, LaneId, first_lane_key};
-use lanes::{InsertOutcome, Lanes};
-use span::{LaneGroup, PAGE_ROWS, Position, Span, SpanReader, SpanStep};
-use survey::Survey;
+use lanes::{CacheInsertOutcome, Lanes};
+use span::{
+    DestinationClassKey, DueIndexPosition, DueIndexRange, DueRangeReader, PAGE_ROWS, RangeReadStep,
+};
+use survey::SkippedRanges;
 
 use crate::apply::next_ulid;
-use crate::{DueKey, Effect, ItemId, LaneKey, LeaseSessionId, Rows, Timestamp};
+use crate::{DueIndexKey, Effect, ItemId, LaneKey, LeaseSessionId, Rows, Timestamp};
 
-pub use consumer::{BYTE_SHARE_DIVISOR, FLOWS_MAX, WINDOW_ITEMS};
-pub use lane::AGING_INTERVAL;
-pub use survey::{SURVEY_INTERVAL_MS, SURVEY_ROWS};
+pub use consumer::{
+    BYTE_SHARE_DIVISOR, DEFAULT_UNSETTLED_ITEMS_PER_LANE, FLOW_CONTROLLED_DESTINATIONS_MAX,
+};
+pub use lane::PICKS_PER_LOW_PRIORITY_TURN;
+pub use survey::{SKIPPED_RANGE_READ_INTERVAL_MS, SKIPPED_ROWS_PER_READ};
 
 /// Maximum number of waiting items cached in memory per lane (one tenant's mail of one class for
 /// one destination). This is several seconds of work for a fast next hop, which leaves time to read
@@ -75,22 +80,24 @@ pub const CACHED_ITEMS_PER_SHARD_MAX: usize = 100_000;
 /// Items that become due within this many milliseconds are read into memory ahead of time.
 pub const READ_AHEAD_MS: u64 = 2 * 60 * 1000;
 
-/// Approximate row budget for one call of [`Scheduler::load`]. Takes a few milliseconds.
+/// Approximate row budget for one call of [`Scheduler::load_waiting_items`]. Takes a few
+/// milliseconds.
 pub const LOAD_ROWS_MAX: usize = 4096;
 
-/// Cost of looking up a row's tenant, in rows: two point reads, each more expensive than a range
-/// step.
+/// Cost of looking up a queue item's tenant, in rows of the scheduler's read budget. The lookup is
+/// two point reads, each more expensive than one row of a range scan.
 const TENANT_LOOKUP_COST_ROWS: usize = 4;
 
-/// Maximum postponed items. About 20 MB per shard, the same as the item cache.
-const POSTPONED_MAX: usize = 100_000;
+/// Maximum number of queue items whose next attempt the scheduler postpones in memory. About 20 MB
+/// per shard, the same as the cache of waiting items.
+const POSTPONED_ITEMS_MAX: usize = 100_000;
 
 /// Placeholder lease session for postponed items, which belong to no delivery node.
-const NO_SESSION: LeaseSessionId = LeaseSessionId(u64::MAX);
+const PLACEHOLDER_SESSION_ID: LeaseSessionId = LeaseSessionId(u64::MAX);
 
 /// Maximum number of lanes (queues per tenant, class and destination) that one delivery node can
 /// park, that is, pause. More than fit in memory. Requests for further lanes are ignored.
-pub const PARKED_LANES_MAX: usize = 125_000;
+pub const PAUSED_LANES_MAX: usize = 125_000;
 
 /// Cluster time in ms between passes of the sweep that looks for due items while the main scan is
 /// stalled. Short compared to a retry interval, but long enough that the thread does not read
@@ -99,16 +106,16 @@ const SWEEP_PASS_INTERVAL_MS: u64 = 5_000;
 
 /// Limits on the number of waiting items cached in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CacheLimits {
+pub struct ItemCacheLimits {
     /// Maximum cached items per lane (one tenant's mail of one class for one destination).
     pub per_lane: usize,
     /// Maximum cached items per shard.
     pub per_shard: usize,
 }
 
-impl Default for CacheLimits {
-    fn default() -> CacheLimits {
-        CacheLimits {
+impl Default for ItemCacheLimits {
+    fn default() -> ItemCacheLimits {
+        ItemCacheLimits {
             per_lane: CACHED_ITEMS_PER_LANE_MAX,
             per_shard: CACHED_ITEMS_PER_SHARD_MAX,
         }
@@ -117,11 +124,11 @@ impl Default for CacheLimits {
 
 /// How many more items and bytes a connected delivery node can accept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Credit {
+pub struct DeliveryCapacity {
     /// Number of further items that the delivery node can accept.
     pub items: usize,
-    /// Body bytes. The last item may exceed this, so that a body larger than the whole credit can
-    /// still be sent.
+    /// Number of further message body bytes that the delivery node can accept. The last item may
+    /// exceed this, so that a body larger than the node's whole capacity can still be sent.
     pub bytes: u64,
 }
 
@@ -129,8 +136,9 @@ pub struct Credit {
 #[derive(Debug)]
 struct PendingGrant {
     session: LeaseSessionId,
-    /// The lane and cached item to put back if the lease grant fails. `None` if the item is no
-    /// longer waiting, or never was because it is leased within its Append.
+    /// The scheduler lane (queue per tenant, class and destination) and cached item to put back if
+    /// the lease grant fails. `None` if the item is no longer waiting, or never was because it is
+    /// leased within its Append.
     restore: Option<(LaneKey, CachedItem)>,
     /// Whether the lease is granted within the message's Append, which may turn out to be a
     /// duplicate.
@@ -144,91 +152,102 @@ struct PendingGrant {
 pub struct Scheduler {
     now: Timestamp,
     lanes: Lanes,
-    consumers: BTreeMap<LeaseSessionId, Consumer>,
+    consumers: BTreeMap<LeaseSessionId, DeliverySessionState>,
     picked: BTreeMap<ItemId, PendingGrant>,
     /// Destinations that a delivery node has paused as busy, ordered by the end of the pause.
-    set_busy: BTreeSet<(Timestamp, LeaseSessionId, Destination)>,
-    /// Lanes that a delivery node has parked (paused), ordered by the end of the pause.
+    busy: BTreeSet<(Timestamp, LeaseSessionId, Destination)>,
+    /// Lanes (queues per tenant, class and destination) that a delivery node has paused, ordered by
+    /// the end of the pause.
     parks: BTreeSet<(Timestamp, LeaseSessionId, LaneKey)>,
     /// Postponed items by end time. Each is also in `picked`.
     postponed: BTreeSet<(Timestamp, ItemId)>,
-    /// Rows of `due` below this key have been read. `None` if none have.
-    cursor: Option<DueKey>,
+    /// Position of the scan of the `due` index of waiting items. Rows below this key have been
+    /// read. `None` if none have.
+    cursor: Option<DueIndexKey>,
     /// Due time of the row at the cursor, if memory had no room for it. The scan resumes when there
     /// is room.
     stalled_on: Option<Timestamp>,
-    survey: Survey,
-    sweep: Sweep,
+    survey: SkippedRanges,
+    sweep: StalledScanSweep,
 }
 
 impl Scheduler {
     /// Registers a lease session's stream. `classes` lists the mail classes it accepts; empty means
     /// all. Calling it again changes the classes.
-    pub fn connect(&mut self, session: LeaseSessionId, classes: Vec<Arc<str>>) {
+    pub fn connect_session(&mut self, session: LeaseSessionId, classes: Vec<Arc<str>>) {
         let consumer = self.consumers.entry(session).or_default();
         if !consumer.connect(classes) {
             return;
         }
-        for (id, lane) in self.lanes.ready() {
-            consumer.offer(id, lane);
+        for (id, lane) in self.lanes.lanes_with_due_items() {
+            consumer.add_lane_if_ready(id, lane);
         }
     }
 
     /// Handles a delivery node's closed lease stream. The session keeps its leases, and the lanes
     /// that it had paused are resumed.
-    pub fn disconnect(&mut self, session: LeaseSessionId) {
-        self.unpark_all(session);
+    pub fn disconnect_session(&mut self, session: LeaseSessionId) {
+        self.resume_all_lanes(session);
         if let Some(consumer) = self.consumers.get_mut(&session) {
             consumer.disconnect();
         }
     }
 
     /// Sets how many unsettled items a delivery node wants at most for each tenant and class of a
-    /// destination. Defaults to [`WINDOW_ITEMS`].
-    pub fn set_window(&mut self, session: LeaseSessionId, destination: &Destination, items: u32) {
+    /// destination. Defaults to [`DEFAULT_UNSETTLED_ITEMS_PER_LANE`].
+    pub fn set_unsettled_item_limit(
+        &mut self,
+        session: LeaseSessionId,
+        destination: &Destination,
+        items: u32,
+    ) {
         if let Some(consumer) = self.consumers.get_mut(&session) {
-            consumer.set_window(destination, items);
-            offer_destination(&self.lanes, consumer, destination);
+            consumer.set_unsettled_item_limit(destination, items);
+            add_destination_to_round_robin(&self.lanes, consumer, destination);
         }
     }
 
     /// Stops leasing a destination's items to a delivery node's session before `until`.
-    pub fn busy(&mut self, session: LeaseSessionId, destination: &Destination, until: Timestamp) {
+    pub fn pause_destination(
+        &mut self,
+        session: LeaseSessionId,
+        destination: &Destination,
+        until: Timestamp,
+    ) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
-        if let Some(before) = consumer.set_busy(destination, until) {
-            self.set_busy
-                .remove(&(before, session, destination.clone()));
+        if let Some(before) = consumer.pause_destination(destination, until) {
+            self.busy.remove(&(before, session, destination.clone()));
         }
-        if consumer.is_busy(destination) {
-            self.set_busy.insert((until, session, destination.clone()));
+        if consumer.is_destination_busy(destination) {
+            self.busy.insert((until, session, destination.clone()));
         }
-        self.advance(self.now);
+        self.advance_clock(self.now);
     }
 
     /// Picks waiting items to lease to a delivery node's session, up to its remaining capacity
     /// `credit`, in O(picked). `size` returns the bytes that an item charges to the credit. Each
     /// item is reserved for the session until [`crate::Effect::Granted`],
-    /// [`crate::Effect::GrantSkipped`] or [`Scheduler::unpick`].
-    pub fn pick(
+    /// [`crate::Effect::GrantSkipped`] or [`Scheduler::return_picked_item`].
+    pub fn pick_items_to_lease(
         &mut self,
         now: Timestamp,
         session: LeaseSessionId,
-        mut credit: Credit,
+        mut credit: DeliveryCapacity,
         mut size: impl FnMut(ItemId) -> u64,
     ) -> Vec<ItemId> {
-        self.advance(now);
+        self.advance_clock(now);
         let mut found = Vec::new();
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return found;
         };
         for lane in consumer.take_unblocked_lanes(credit.bytes) {
-            offer_lane(&self.lanes, consumer, &lane);
+            add_lane_to_round_robin(&self.lanes, consumer, &lane);
         }
         while credit.items > 0 && credit.bytes > 0 {
-            // A blocked lane is dropped from the round-robin ring and its tenant keeps the turn.
-            // The event that unblocks the lane adds it again.
+            // Take the next lane in round-robin order. A blocked lane is dropped from the rotation
+            // and its tenant keeps the turn. The event that unblocks the lane adds it again.
             let Some(id) = consumer.ring.pop() else {
                 break;
             };
@@ -244,15 +263,15 @@ impl Scheduler {
                 }
             }
             let (key, tenant) = (lane.key.clone(), lane.tenant);
-            let Some(head) = self.lanes.take(id) else {
+            let Some(head) = self.lanes.take_next_item(id) else {
                 continue;
             };
             if let Some(lane) = self.lanes.get(id) {
-                consumer.offer(id, lane);
+                consumer.add_lane_if_ready(id, lane);
             }
-            consumer.ring.mark_served(tenant);
+            consumer.ring.move_tenant_to_back(tenant);
             let size_bytes = size(head.item);
-            consumer.add_unsettled(key.clone(), head.item, size_bytes);
+            consumer.add_unsettled_item(key.clone(), head.item, size_bytes);
             credit.items -= 1;
             credit.bytes = credit.bytes.saturating_sub(size_bytes);
             found.push(head.item);
@@ -267,10 +286,13 @@ impl Scheduler {
         found
     }
 
-    /// Returns a picked or reserved item whose grant was not proposed or whose proposal was
-    /// dropped.
-    pub fn unpick(&mut self, item: ItemId) {
-        if let Some((lane, head)) = self.forget_pick(item).and_then(|picked| picked.restore) {
+    /// Makes a queue item that was picked for leasing available again, because its lease grant was
+    /// not proposed or the proposal was dropped.
+    pub fn return_picked_item(&mut self, item: ItemId) {
+        if let Some((lane, head)) = self
+            .remove_pending_grant(item)
+            .and_then(|picked| picked.restore)
+        {
             self.insert(&lane, head);
         }
     }
@@ -286,21 +308,22 @@ impl Scheduler {
         session: LeaseSessionId,
         lane: &LaneKey,
         now: Timestamp,
-        left: Credit,
+        left: DeliveryCapacity,
     ) -> bool {
-        self.advance(now);
-        let open = |consumer: &Consumer| {
-            let ample = left.items > consumer.ring.len() * WINDOW_ITEMS as usize;
+        self.advance_clock(now);
+        let open = |consumer: &DeliverySessionState| {
+            let ample =
+                left.items > consumer.ring.len() * DEFAULT_UNSETTLED_ITEMS_PER_LANE as usize;
             consumer.lane_capacity(lane, left.bytes) == LaneCapacity::Open
-                && (ample || !self.has_due(&lane.destination))
+                && (ample || !self.has_due_item(&lane.destination))
         };
         let read = self
             .cursor
             .as_ref()
             .is_some_and(|cursor| cursor.minute > self.now.0 / 60_000);
         read && self.consumers.get(&session).is_some_and(open)
-            && self.lanes.is_idle(lane)
-            && !self.survey.may_find(lane)
+            && self.lanes.is_lane_idle(lane)
+            && !self.survey.may_contain_lane(lane)
     }
 
     /// Reserves a delivery node's capacity for a lease that is granted within an Append.
@@ -315,7 +338,7 @@ impl Scheduler {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
-        consumer.add_unsettled(lane, item, size_bytes);
+        consumer.add_unsettled_item(lane, item, size_bytes);
         let picked = PendingGrant {
             session,
             restore: None,
@@ -326,14 +349,15 @@ impl Scheduler {
     }
 
     /// Whether an item of the destination is due and waits in memory.
-    pub fn has_due(&self, destination: &Destination) -> bool {
-        self.lanes.has_ready(destination)
+    pub fn has_due_item(&self, destination: &Destination) -> bool {
+        self.lanes.destination_has_due_item(destination)
     }
 
-    /// Returns when [`Scheduler::pick`] or [`Scheduler::load`] may next have new work.
-    pub fn next_wake(&self) -> Option<Timestamp> {
+    /// Returns when [`Scheduler::pick_items_to_lease`] or [`Scheduler::load_waiting_items`] may
+    /// next have new work.
+    pub fn next_wakeup_time(&self) -> Option<Timestamp> {
         let read = match (&self.cursor, self.stalled_on) {
-            _ if self.wants_load() => self.now,
+            _ if self.has_items_to_load() => self.now,
             (_, Some(due)) if due > self.now => due,
             (Some(cursor), None) => Timestamp(
                 cursor
@@ -344,11 +368,11 @@ impl Scheduler {
             // Only a pick or an effect frees memory, so no timer is needed.
             _ => Timestamp(u64::MAX),
         };
-        let busy = self.set_busy.first().map(|(until, ..)| *until);
+        let busy = self.busy.first().map(|(until, ..)| *until);
         let postponed = self.postponed.first().map(|(until, _)| *until);
         let parked = self.parks.first().map(|(until, ..)| *until);
-        let (due, survey) = (self.lanes.next_due(), self.next_survey());
-        let sweep = self.next_sweep();
+        let (due, survey) = (self.lanes.next_due(), self.next_skipped_range_read_time());
+        let sweep = self.next_stalled_scan_sweep_time();
         [due, busy, parked, postponed, survey, sweep, Some(read)]
             .into_iter()
             .flatten()
@@ -357,66 +381,71 @@ impl Scheduler {
 
     /// Returns the number of waiting items cached in memory, for metrics.
     pub fn cached_item_count(&self) -> usize {
-        self.lanes.cached_items()
+        self.lanes.cached_item_count()
     }
 
     /// Advances the clock: due items become ready and pauses end. Every method that takes the time
     /// calls this first.
-    pub fn advance(&mut self, now: Timestamp) {
+    pub fn advance_clock(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
-        for id in self.lanes.promote_due(self.now) {
-            self.offer(id);
+        for id in self.lanes.promote_due_items(self.now) {
+            self.offer_lane_to_sessions(id);
         }
-        self.end_postponed();
-        self.unpark_expired();
-        while let Some((until, ..)) = self.set_busy.first() {
+        self.release_expired_postponements();
+        self.resume_expired_lanes();
+        while let Some((until, ..)) = self.busy.first() {
             if *until > self.now {
                 break;
             }
-            let Some((_, session, destination)) = self.set_busy.pop_first() else {
+            let Some((_, session, destination)) = self.busy.pop_first() else {
                 break;
             };
             let Some(consumer) = self.consumers.get_mut(&session) else {
                 continue;
             };
-            consumer.end_busy(&destination);
-            offer_destination(&self.lanes, consumer, &destination);
+            consumer.resume_destination(&destination);
+            add_destination_to_round_robin(&self.lanes, consumer, &destination);
         }
     }
 
-    /// Adds a waiting item, from an effect or a returned pick.
+    /// Adds a waiting queue item to the scheduler, because it just became waiting or its lease
+    /// grant failed.
     fn insert(&mut self, lane: &LaneKey, head: CachedItem) {
         self.lanes.remove(head.item);
         let Some(cursor) = &self.cursor else { return };
-        if head.key(lane) < *cursor {
-            return self.cache_row(lane, head);
+        if head.due_index_key(lane) < *cursor {
+            return self.cache_waiting_item(lane, head);
         }
         // The scan will reach this row eventually, but another tenant's backlog may stall it for
         // long, so try the per-tenant reserve cache.
-        if let InsertOutcome::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
-            self.offer(id);
+        if let CacheInsertOutcome::Ready(id) = self.lanes.insert_in_reserve(lane, head) {
+            self.offer_lane_to_sessions(id);
         }
     }
 
-    /// Caches a row of `due` below the cursor, if there is room.
-    fn cache_row(&mut self, lane: &LaneKey, head: CachedItem) {
+    /// Caches a waiting item from the already scanned part of the `due` index, if there is room.
+    fn cache_waiting_item(&mut self, lane: &LaneKey, head: CachedItem) {
         match self.lanes.insert(lane, head) {
-            InsertOutcome::Ready(id) => self.offer(id),
-            InsertOutcome::Kept => {}
-            // No lane tracks this row, so rewind the cursor to reread it when there is room.
-            InsertOutcome::NoRoom => {
+            CacheInsertOutcome::Ready(id) => self.offer_lane_to_sessions(id),
+            CacheInsertOutcome::Kept => {}
+            // Memory is full and no lane will reread this row, so rewind the scan cursor to read it
+            // again when there is room.
+            CacheInsertOutcome::NoRoom => {
                 self.stalled_on = Some(head.due);
-                self.cursor = self.cursor.take().map(|cursor| cursor.min(head.key(lane)));
+                self.cursor = self
+                    .cursor
+                    .take()
+                    .map(|cursor| cursor.min(head.due_index_key(lane)));
             }
         }
     }
 
-    fn offer(&mut self, id: LaneId) {
+    fn offer_lane_to_sessions(&mut self, id: LaneId) {
         let Some(lane) = self.lanes.get(id) else {
             return;
         };
         for consumer in self.consumers.values_mut() {
-            consumer.offer(id, lane);
+            consumer.add_lane_if_ready(id, lane);
         }
     }
 }
@@ -424,7 +453,7 @@ impl Scheduler {
 /// Updates the scheduler from the effects of applied entries.
 impl Scheduler {
     /// Applies one effect. Every effect of every entry must be passed here, in order.
-    pub fn observe(&mut self, effect: &Effect) {
+    pub fn apply_effect(&mut self, effect: &Effect) {
         match effect {
             Effect::Waiting {
                 item,
@@ -438,7 +467,8 @@ impl Scheduler {
                     item: *item,
                 };
                 match self.picked.get_mut(item) {
-                    // A grant is in flight, and its own effect will follow.
+                    // A lease grant for this item is already proposed. Keep the item out of the
+                    // lanes, and remember it in case that grant fails.
                     Some(picked) => picked.restore = Some((lane.clone(), head)),
                     None => self.insert(lane, head),
                 }
@@ -452,30 +482,30 @@ impl Scheduler {
                 session,
                 lane,
                 ..
-            } => self.on_granted(*item, *session, lane),
+            } => self.on_lease_granted(*item, *session, lane),
             Effect::GrantSkipped { item, session } => self.on_grant_skipped(*item, *session),
             Effect::LeaseEnded { item, session } => self.on_lease_ended(*session, *item),
             Effect::SessionOpened { session, kept, .. } => {
                 let consumer = self.consumers.entry(*session).or_default();
                 for kept in kept {
-                    consumer.add_unsettled(kept.lane.clone(), kept.item, 0);
+                    consumer.add_unsettled_item(kept.lane.clone(), kept.item, 0);
                 }
             }
             Effect::SessionEnded { session, .. } => {
-                self.disconnect(*session);
+                self.disconnect_session(*session);
                 self.consumers.remove(session);
-                self.set_busy.retain(|(_, busy, _)| busy != session);
+                self.busy.retain(|(_, busy, _)| busy != session);
             }
             Effect::AlreadyQueued { message }
             | Effect::Conflict { message }
             | Effect::UploadGone { message } => {
-                self.unreserve(*message);
+                self.release_append_reservations(*message);
             }
             _ => {}
         }
     }
 
-    fn on_granted(&mut self, item: ItemId, session: LeaseSessionId, lane: &LaneKey) {
+    fn on_lease_granted(&mut self, item: ItemId, session: LeaseSessionId, lane: &LaneKey) {
         match self.picked.get(&item) {
             Some(picked) if picked.session == session => {
                 self.picked.remove(&item);
@@ -484,7 +514,7 @@ impl Scheduler {
             _ => {
                 self.lanes.remove(item);
                 let consumer = self.consumers.entry(session).or_default();
-                consumer.add_unsettled(lane.clone(), item, 0);
+                consumer.add_unsettled_item(lane.clone(), item, 0);
             }
         }
     }
@@ -497,24 +527,24 @@ impl Scheduler {
             .get(&item)
             .is_some_and(|picked| picked.session == session)
         {
-            self.forget_pick(item);
+            self.remove_pending_grant(item);
         }
     }
 
     fn on_lease_ended(&mut self, session: LeaseSessionId, item: ItemId) {
         if let Some(consumer) = self.consumers.get_mut(&session)
-            && let Some(lane) = consumer.remove_unsettled(item)
+            && let Some(lane) = consumer.remove_unsettled_item(item)
         {
-            // Offer the lanes waiting for the destination's byte credit first, or this lane would
-            // keep it forever.
+            // First reschedule the other lanes that wait for the destination's byte capacity, or
+            // this lane would keep that capacity forever.
             for waiting in consumer.take_blocked_of(&lane.destination) {
-                offer_lane(&self.lanes, consumer, &waiting);
+                add_lane_to_round_robin(&self.lanes, consumer, &waiting);
             }
-            offer_lane(&self.lanes, consumer, &lane);
+            add_lane_to_round_robin(&self.lanes, consumer, &lane);
         }
     }
 
-    fn forget_pick(&mut self, item: ItemId) -> Option<PendingGrant> {
+    fn remove_pending_grant(&mut self, item: ItemId) -> Option<PendingGrant> {
         let picked = self.picked.remove(&item)?;
         self.on_lease_ended(picked.session, item);
         Some(picked)
@@ -522,7 +552,7 @@ impl Scheduler {
 
     /// Releases the capacity reserved for the leases of an Append that did not create its message.
     /// An earlier, abandoned Append may have queued the items in the meantime.
-    fn unreserve(&mut self, message: Ulid) {
+    fn release_append_reservations(&mut self, message: Ulid) {
         let all = ItemId { message, number: 0 }..=ItemId {
             message,
             number: u32::MAX,
@@ -534,7 +564,7 @@ impl Scheduler {
             .map(|(item, _)| *item)
             .collect();
         for item in reserved {
-            self.unpick(item);
+            self.return_picked_item(item);
         }
     }
 }
@@ -543,13 +573,13 @@ impl Scheduler {
 impl Scheduler {
     /// Creates a new leader's scheduler with the existing lease sessions and their leases, but no
     /// waiting items. `rows` must reflect exactly the effects that the scheduler will not observe.
-    pub fn start(rows: &mut impl Rows, limits: CacheLimits) -> Scheduler {
+    pub fn start(rows: &mut impl Rows, limits: ItemCacheLimits) -> Scheduler {
         let mut scheduler = Scheduler {
-            now: rows.shard().time,
+            now: rows.shard_state().time,
             ..Scheduler::default()
         };
         scheduler.lanes.limits = limits;
-        scheduler.advance(scheduler.now);
+        scheduler.advance_clock(scheduler.now);
         let mut from = None;
         loop {
             let page = rows.sessions().range(from.as_ref(), PAGE_ROWS);
@@ -566,7 +596,7 @@ impl Scheduler {
         }
         let mut from = None;
         loop {
-            let page = rows.inflight().range(from.as_ref(), PAGE_ROWS);
+            let page = rows.leased_index().range(from.as_ref(), PAGE_ROWS);
             for ((session, item), _) in &page {
                 let Some(row) = rows.items().get(item) else {
                     continue;
@@ -575,7 +605,7 @@ impl Scheduler {
                     continue;
                 };
                 let consumer = scheduler.consumers.entry(*session).or_default();
-                consumer.add_unsettled(row.lane(&message), *item, 0);
+                consumer.add_unsettled_item(row.lane_key(&message), *item, 0);
             }
             match page.last() {
                 Some(((session, item), _)) if page.len() == PAGE_ROWS => {
@@ -587,42 +617,49 @@ impl Scheduler {
     }
 
     /// Loads waiting items and returns whether more can be read right away. Call at startup and
-    /// whenever [`Scheduler::wants_load`] is true. `rows` must be at least as new as the last
-    /// observed effect.
-    pub fn load(&mut self, rows: &mut impl Rows, now: Timestamp) -> bool {
-        self.advance(now);
-        if self.stalled_on.is_some() && self.may_scan() {
+    /// whenever [`Scheduler::has_items_to_load`] is true. `rows` must be at least as new as the
+    /// last observed effect.
+    pub fn load_waiting_items(&mut self, rows: &mut impl Rows, now: Timestamp) -> bool {
+        self.advance_clock(now);
+        if self.stalled_on.is_some() && self.can_scan_due_index() {
             self.stalled_on = None;
         }
         let mut budget = LOAD_ROWS_MAX;
-        if self.is_survey_due() {
-            self.run_survey(rows, &mut budget);
+        if self.is_skipped_range_read_due() {
+            self.read_skipped_ranges(rows, &mut budget);
         }
         if self.is_sweep_due() {
-            self.run_sweep(rows, &mut budget);
+            self.sweep_beyond_stalled_scan(rows, &mut budget);
         }
-        // A refill may read many rows without finding its own, so half of the budget is reserved
-        // for the scan.
-        let for_scan = if self.may_scan() { budget / 2 } else { 0 };
+        // Reserve half of the read budget for the scan of the `due` index, because refilling a lane
+        // may read many rows without finding any of its own.
+        let for_scan = if self.can_scan_due_index() {
+            budget / 2
+        } else {
+            0
+        };
         budget -= for_scan;
         while budget > 0
             && let Some(lane) = self.lanes.take_refill_lane()
         {
-            self.refill_lane(rows, lane, &mut budget);
+            self.refill_lane_from_disk(rows, lane, &mut budget);
         }
         budget += for_scan;
-        while budget > 0 && self.may_scan() {
-            self.scan(rows, &mut budget);
+        while budget > 0 && self.can_scan_due_index() {
+            self.scan_due_index_page(rows, &mut budget);
         }
-        self.wants_load()
+        self.has_items_to_load()
     }
 
-    /// Whether [`Scheduler::load`] has something to do.
-    pub fn wants_load(&self) -> bool {
-        self.lanes.needs_refill() || self.may_scan() || self.is_survey_due() || self.is_sweep_due()
+    /// Whether [`Scheduler::load_waiting_items`] has something to do.
+    pub fn has_items_to_load(&self) -> bool {
+        self.lanes.needs_refill()
+            || self.can_scan_due_index()
+            || self.is_skipped_range_read_due()
+            || self.is_sweep_due()
     }
 
-    fn may_scan(&self) -> bool {
+    fn can_scan_due_index(&self) -> bool {
         let room = match self.stalled_on {
             None => true,
             Some(due) => {
@@ -633,19 +670,20 @@ impl Scheduler {
         room && self
             .cursor
             .as_ref()
-            .is_none_or(|cursor| cursor.minute <= self.read_ahead_minute())
+            .is_none_or(|cursor| cursor.minute <= self.last_read_ahead_minute())
     }
 
-    /// Returns the last minute within the read-ahead range.
-    fn read_ahead_minute(&self) -> u64 {
-        self.now.plus(READ_AHEAD_MS).0 / 60_000
+    /// Returns the last due minute (since the Unix epoch) whose items are read into memory ahead of
+    /// time.
+    fn last_read_ahead_minute(&self) -> u64 {
+        self.now.plus_ms(READ_AHEAD_MS).0 / 60_000
     }
 
     /// Reads one page of the `due` index at the cursor and caches its items.
-    fn scan(&mut self, rows: &mut impl Rows, budget: &mut usize) {
-        let horizon = self.read_ahead_minute();
-        let end = minute_start(horizon.saturating_add(1));
-        let page = rows.due().range(self.cursor.as_ref(), PAGE_ROWS);
+    fn scan_due_index_page(&mut self, rows: &mut impl Rows, budget: &mut usize) {
+        let horizon = self.last_read_ahead_minute();
+        let end = first_key_of_minute(horizon.saturating_add(1));
+        let page = rows.due_index().range(self.cursor.as_ref(), PAGE_ROWS);
         *budget = budget.saturating_sub(page.len() + 1);
         let whole = page.len() == PAGE_ROWS;
         let mut page = page.into_iter().map(|(key, _)| key).peekable();
@@ -655,11 +693,11 @@ impl Scheduler {
                 return;
             }
             self.cursor = Some(next_key(key.clone()));
-            if self.is_tracked(&key.item) {
+            if self.is_cached_or_picked(&key.item) {
                 continue;
             }
-            let lane = lane_of(rows, &key, budget);
-            let beside = |other: &DueKey| {
+            let lane = look_up_lane_key(rows, &key, budget);
+            let beside = |other: &DueIndexKey| {
                 (other.minute, &other.class, &other.destination)
                     == (key.minute, &key.class, &key.destination)
             };
@@ -667,7 +705,7 @@ impl Scheduler {
                 while page.next_if(beside).is_some() {}
                 continue;
             }
-            self.cache_row(&lane, CachedItem::from_key(&key));
+            self.cache_waiting_item(&lane, CachedItem::from_key(&key));
             if self.stalled_on.is_some() {
                 return;
             }
@@ -680,34 +718,39 @@ impl Scheduler {
     /// If the row's lane has no room in memory, skips the remaining rows of its destination and
     /// class in that minute with one seek. The range is recorded for the lane's refill and for the
     /// survey, which looks for other tenants' rows in it. Returns whether it skipped.
-    fn skip_group_minute(&mut self, lane: &LaneKey, key: &DueKey) -> bool {
+    fn skip_group_minute(&mut self, lane: &LaneKey, key: &DueIndexKey) -> bool {
         let Some((id, _)) = self.lanes.find(lane) else {
             return false;
         };
-        if !self.lanes.is_full(id) && !self.lanes.is_cache_full(key.due) {
+        if !self.lanes.is_lane_full(id) && !self.lanes.is_cache_full(key.due) {
             return false;
         }
-        let (group, from) = (LaneGroup::from_lane(lane), Position::from_key(key));
+        let (group, from) = (
+            DestinationClassKey::from_lane(lane),
+            DueIndexPosition::from_key(key),
+        );
         if !self.survey.has_room(&group, self.lanes.limits.per_shard) {
             return false;
         }
-        let through = Position::last(key.minute);
-        self.cursor = Some(group.key(through));
-        self.lanes.add_disk_span(id, Span { from, through });
+        let through = DueIndexPosition::last_in_minute(key.minute);
+        self.cursor = Some(group.due_index_key(through));
+        self.lanes
+            .add_disk_span(id, DueIndexRange { from, through });
         let from = from.next();
-        self.survey.add(group, Span { from, through });
+        self.survey.add(group, DueIndexRange { from, through });
         true
     }
 
-    /// Whether the item is already cached or picked, so its row can be ignored.
-    fn is_tracked(&self, item: &ItemId) -> bool {
+    /// Returns whether the queue item is already cached or picked for leasing, so that its row in
+    /// the `due` index can be ignored.
+    fn is_cached_or_picked(&self, item: &ItemId) -> bool {
         self.lanes.is_cached(item) || self.picked.contains_key(item)
     }
 
     /// Refills a lane's in-memory cache from the range of rows that it left on disk (its span),
     /// until the lane is full. Other tenants' lanes of the same destination and class whose spans
     /// start along the way are filled in the same pass, so interleaved rows are read once.
-    fn refill_lane(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
+    fn refill_lane_from_disk(&mut self, rows: &mut impl Rows, id: LaneId, budget: &mut usize) {
         let Some((lane, span)) = self
             .lanes
             .get(id)
@@ -715,42 +758,46 @@ impl Scheduler {
         else {
             return;
         };
-        let group = LaneGroup::from_lane(lane);
+        let group = DestinationClassKey::from_lane(lane);
         // If no other lane has rows in this range, the scheduler's invariant implies that every
         // uncached row belongs to this lane, so no tenant lookup is needed.
-        let alone = !self.survey.may_find(lane) && self.lanes.has_at_most_one_span(&group);
+        let alone = !self.survey.may_contain_lane(lane) && self.lanes.has_at_most_one_span(&group);
         let only = alone.then(|| lane.clone());
         // The lanes being refilled, with the ends of the spans taken from them.
         let mut span_ends = BTreeMap::new();
         self.lanes
-            .take_spans(&group, span.from..=span.from, &mut span_ends);
-        let mut reader = SpanReader::new(group.clone(), span);
+            .take_disk_ranges(&group, span.from..=span.from, &mut span_ends);
+        let mut reader = DueRangeReader::new(group.clone(), span);
         let rest = loop {
             let before = reader.position();
-            let key = match reader.step(rows, self.cursor.as_ref(), budget) {
-                SpanStep::Row(key) => key,
-                SpanStep::Stop(rest) => break Some(rest),
-                SpanStep::End => break None,
+            let key = match reader.next_row(rows, self.cursor.as_ref(), budget) {
+                RangeReadStep::Row(key) => key,
+                RangeReadStep::Stop(rest) => break Some(rest),
+                RangeReadStep::End => break None,
             };
-            let from = Position::from_key(&key);
-            self.lanes.take_spans(&group, before..=from, &mut span_ends);
-            if self.is_tracked(&key.item) {
+            let from = DueIndexPosition::from_key(&key);
+            self.lanes
+                .take_disk_ranges(&group, before..=from, &mut span_ends);
+            if self.is_cached_or_picked(&key.item) {
                 continue;
             }
-            let lane = only.clone().unwrap_or_else(|| lane_of(rows, &key, budget));
+            let lane = only
+                .clone()
+                .unwrap_or_else(|| look_up_lane_key(rows, &key, budget));
             let found = self.lanes.find(&lane);
             let Some((&refilled, &end)) = found.and_then(|(id, _)| span_ends.get_key_value(&id))
             else {
                 continue;
             };
-            let ripe = key.due <= self.now && !self.lanes.is_ready(refilled);
-            if !self.lanes.is_cache_full(key.due) && (ripe || !self.lanes.is_full(refilled)) {
-                self.cache_row(&lane, CachedItem::from_key(&key));
+            let ripe = key.due <= self.now && !self.lanes.lane_has_due_item(refilled);
+            if !self.lanes.is_cache_full(key.due) && (ripe || !self.lanes.is_lane_full(refilled)) {
+                self.cache_waiting_item(&lane, CachedItem::from_key(&key));
                 continue;
             }
             span_ends.remove(&refilled);
             let through = end.max(from);
-            self.lanes.add_disk_span(refilled, Span { from, through });
+            self.lanes
+                .add_disk_span(refilled, DueIndexRange { from, through });
             if refilled == id {
                 break Some(from.next());
             }
@@ -758,7 +805,9 @@ impl Scheduler {
         *budget = budget.saturating_sub(span_ends.len());
         for (refilled, through) in span_ends {
             match rest.filter(|from| *from <= through) {
-                Some(from) => self.lanes.add_disk_span(refilled, Span { from, through }),
+                Some(from) => self
+                    .lanes
+                    .add_disk_span(refilled, DueIndexRange { from, through }),
                 None => self.lanes.update_refill_state(refilled),
             }
         }
@@ -777,11 +826,11 @@ impl Scheduler {
         if self.picked.contains_key(&item) {
             return true;
         }
-        if self.postponed.len() >= POSTPONED_MAX {
+        if self.postponed.len() >= POSTPONED_ITEMS_MAX {
             return false;
         }
         let picked = PendingGrant {
-            session: NO_SESSION,
+            session: PLACEHOLDER_SESSION_ID,
             restore: None,
             is_express: false,
             postponed_until: Some(until),
@@ -799,33 +848,32 @@ impl Scheduler {
             .and_then(|picked| picked.postponed_until);
         if let Some(until) = until {
             self.postponed.remove(&(until, item));
-            self.unpick(item);
+            self.return_picked_item(item);
         }
     }
 
     /// Releases the items whose postponement has ended.
-    fn end_postponed(&mut self) {
+    fn release_expired_postponements(&mut self) {
         while let Some((until, item)) = self.postponed.first().copied() {
             if until > self.now {
                 return;
             }
             self.postponed.pop_first();
-            self.unpick(item);
+            self.return_picked_item(item);
         }
     }
 
     /// Ends all delivery nodes' pauses for a destination and its lanes. A node that still needs the
     /// pause requests it again.
-    pub fn end_busy(&mut self, destination: &Destination) {
-        self.unpark_destination(destination);
+    pub fn resume_destination(&mut self, destination: &Destination) {
+        self.resume_destination_lanes(destination);
         for (session, consumer) in &mut self.consumers {
             let Some(until) = consumer.busy_until(destination) else {
                 continue;
             };
-            self.set_busy
-                .remove(&(until, *session, destination.clone()));
-            consumer.end_busy(destination);
-            offer_destination(&self.lanes, consumer, destination);
+            self.busy.remove(&(until, *session, destination.clone()));
+            consumer.resume_destination(destination);
+            add_destination_to_round_robin(&self.lanes, consumer, destination);
         }
     }
 
@@ -852,7 +900,9 @@ impl Scheduler {
     /// end time and its reason.
     pub fn destination_pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
-        let pauses: Option<Vec<_>> = connected.map(|c| c.pause(destination)).collect();
+        let pauses: Option<Vec<_>> = connected
+            .map(|c| c.destination_pause(destination))
+            .collect();
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
@@ -864,7 +914,8 @@ impl Scheduler {
             .values()
             .filter(|c| c.is_connected())
             .peekable();
-        connected.peek().is_some() && connected.all(|consumer| consumer.is_unreached(destination))
+        connected.peek().is_some()
+            && connected.all(|consumer| consumer.is_destination_unreachable(destination))
     }
 }
 
@@ -876,17 +927,17 @@ impl Scheduler {
 impl Scheduler {
     /// Stops leasing a lane's items (one tenant's mail of one class for one destination) to a
     /// session before `until`. A past time resumes the lane. `reason` is a human-readable reason.
-    pub fn park(
+    pub fn pause_lane(
         &mut self,
         session: LeaseSessionId,
         lane: &LaneKey,
         until: Timestamp,
         reason: Arc<str>,
     ) {
-        self.unpark(session, lane);
+        self.resume_lane(session, lane);
         if let Some(consumer) = self.consumers.get_mut(&session)
             && consumer.is_connected()
-            && consumer.parks.len() < PARKED_LANES_MAX
+            && consumer.parks.len() < PAUSED_LANES_MAX
             && until > self.now
         {
             consumer
@@ -897,23 +948,23 @@ impl Scheduler {
     }
 
     /// Resumes leasing a paused lane's items to a delivery node's session.
-    pub fn unpark(&mut self, session: LeaseSessionId, lane: &LaneKey) {
+    pub fn resume_lane(&mut self, session: LeaseSessionId, lane: &LaneKey) {
         if let Some(consumer) = self.consumers.get_mut(&session)
-            && let Some((lane, park)) = consumer.parks.remove_entry(lane)
+            && let Some((lane, pause_lane)) = consumer.parks.remove_entry(lane)
         {
-            offer_lane(&self.lanes, consumer, &lane);
-            self.parks.remove(&(park.until, session, lane));
+            add_lane_to_round_robin(&self.lanes, consumer, &lane);
+            self.parks.remove(&(pause_lane.until, session, lane));
         }
     }
 
     /// Resumes all lanes that a delivery node's session has paused.
-    pub fn unpark_all(&mut self, session: LeaseSessionId) {
+    pub fn resume_all_lanes(&mut self, session: LeaseSessionId) {
         let Some(consumer) = self.consumers.get_mut(&session) else {
             return;
         };
-        for (lane, park) in std::mem::take(&mut consumer.parks) {
-            offer_lane(&self.lanes, consumer, &lane);
-            self.parks.remove(&(park.until, session, lane));
+        for (lane, pause_lane) in std::mem::take(&mut consumer.parks) {
+            add_lane_to_round_robin(&self.lanes, consumer, &lane);
+            self.parks.remove(&(pause_lane.until, session, lane));
         }
     }
 
@@ -922,18 +973,24 @@ impl Scheduler {
     pub fn lane_pause(&self, lane: &LaneKey) -> Option<(Timestamp, Arc<str>)> {
         let connected = self.consumers.values().filter(|c| c.is_connected());
         let pauses = connected.map(|consumer| {
-            let park = consumer.parks.get(lane).map(|park| match &*park.reason {
-                "" => (park.until, "delivery nodes hold enough of this mail".into()),
-                _ => (park.until, park.reason.clone()),
-            });
-            park.max(consumer.pause(&lane.destination))
+            let pause_lane = consumer
+                .parks
+                .get(lane)
+                .map(|pause_lane| match &*pause_lane.reason {
+                    "" => (
+                        pause_lane.until,
+                        "delivery nodes hold enough of this mail".into(),
+                    ),
+                    _ => (pause_lane.until, pause_lane.reason.clone()),
+                });
+            pause_lane.max(consumer.destination_pause(&lane.destination))
         });
         let pauses: Option<Vec<_>> = pauses.collect();
         pauses?.into_iter().min_by_key(|(until, _)| *until)
     }
 
     /// Resumes all paused lanes of the destination for all delivery nodes.
-    fn unpark_destination(&mut self, destination: &Destination) {
+    fn resume_destination_lanes(&mut self, destination: &Destination) {
         let mut parked = Vec::new();
         for (session, consumer) in &self.consumers {
             let from = consumer.parks.range(first_lane_key(destination)..);
@@ -941,17 +998,17 @@ impl Scheduler {
             parked.extend(own.map(|(lane, _)| (*session, lane.clone())));
         }
         for (session, lane) in parked {
-            self.unpark(session, &lane);
+            self.resume_lane(session, &lane);
         }
     }
 
     /// Resumes the lanes whose pause has expired.
-    fn unpark_expired(&mut self) {
+    fn resume_expired_lanes(&mut self) {
         while let Some((until, ..)) = self.parks.first()
             && *until <= self.now
             && let Some((_, session, lane)) = self.parks.pop_first()
         {
-            self.unpark(session, &lane);
+            self.resume_lane(session, &lane);
         }
     }
 }
@@ -965,90 +1022,97 @@ impl Scheduler {
 impl Scheduler {
     /// Returns when to next look for due items beyond the stalled scan cursor, or `None` if the
     /// scan is not stalled.
-    fn next_sweep(&self) -> Option<Timestamp> {
+    fn next_stalled_scan_sweep_time(&self) -> Option<Timestamp> {
         let cursor = self.stalled_on.and(self.cursor.as_ref())?;
         let first_due = Timestamp(cursor.minute.saturating_mul(60_000));
         Some(self.sweep.next.max(first_due))
     }
 
     fn is_sweep_due(&self) -> bool {
-        self.next_sweep().is_some_and(|next| next <= self.now)
+        self.next_stalled_scan_sweep_time()
+            .is_some_and(|next| next <= self.now)
     }
 
     /// Reads one page beyond the stalled scan cursor and adds its due items to the per-tenant
     /// reserve cache.
-    fn run_sweep(&mut self, rows: &mut impl Rows, budget: &mut usize) {
+    fn sweep_beyond_stalled_scan(&mut self, rows: &mut impl Rows, budget: &mut usize) {
         let Some(cursor) = &self.cursor else { return };
         let (from, last_minute) = match self.sweep.pass.take() {
             Some((from, minute)) if minute >= cursor.minute => (from.max(cursor.clone()), minute),
             _ => (cursor.clone(), self.now.0 / 60_000),
         };
-        let mut page = rows.due().range(Some(&from), SURVEY_ROWS);
+        let mut page = rows.due_index().range(Some(&from), SKIPPED_ROWS_PER_READ);
         *budget = budget.saturating_sub(page.len() + 1);
         page.retain(|(key, _)| key.minute <= last_minute);
         for (key, _) in &page {
-            if key.due > self.now || self.is_tracked(&key.item) {
+            if key.due > self.now || self.is_cached_or_picked(&key.item) {
                 continue;
             }
-            let lane = lane_of(rows, key, budget);
-            if let InsertOutcome::Ready(id) =
-                self.lanes.insert_swept(&lane, CachedItem::from_key(key))
+            let lane = look_up_lane_key(rows, key, budget);
+            if let CacheInsertOutcome::Ready(id) = self
+                .lanes
+                .insert_from_beyond_scan(&lane, CachedItem::from_key(key))
             {
-                self.offer(id);
+                self.offer_lane_to_sessions(id);
             }
         }
-        let last = page.get(SURVEY_ROWS - 1);
+        let last = page.get(SKIPPED_ROWS_PER_READ - 1);
         self.sweep.pass = last.map(|(key, _)| (next_key(key.clone()), last_minute));
-        self.sweep.next = self.now.plus(match last {
-            Some(_) => SURVEY_INTERVAL_MS,
+        self.sweep.next = self.now.plus_ms(match last {
+            Some(_) => SKIPPED_RANGE_READ_INTERVAL_MS,
             None => SWEEP_PASS_INTERVAL_MS,
         });
     }
 }
 
 impl Scheduler {
-    /// Returns when [`Scheduler::load`] should next read from the ranges that the scan skipped (the
-    /// survey), even if no delivery node has capacity. `None` if no such range is left.
-    pub fn next_survey(&self) -> Option<Timestamp> {
+    /// Returns when [`Scheduler::load_waiting_items`] should next read from the ranges that the
+    /// scan skipped (the survey), even if no delivery node has capacity. `None` if no such range is
+    /// left.
+    pub fn next_skipped_range_read_time(&self) -> Option<Timestamp> {
         (!self.survey.spans.is_empty()).then_some(self.survey.next)
     }
 
-    fn is_survey_due(&self) -> bool {
-        self.next_survey().is_some_and(|next| next <= self.now)
+    fn is_skipped_range_read_due(&self) -> bool {
+        self.next_skipped_range_read_time()
+            .is_some_and(|next| next <= self.now)
     }
 
     /// Reads one batch of rows from the ranges that the scan skipped. Each row is either cached or
     /// left in its lane's on-disk range.
-    fn run_survey(&mut self, rows: &mut impl Rows, budget: &mut usize) {
-        self.survey.next = self.now.plus(SURVEY_INTERVAL_MS);
-        let mut left = SURVEY_ROWS;
+    fn read_skipped_ranges(&mut self, rows: &mut impl Rows, budget: &mut usize) {
+        self.survey.next = self.now.plus_ms(SKIPPED_RANGE_READ_INTERVAL_MS);
+        let mut left = SKIPPED_ROWS_PER_READ;
         while left > 0
             && let Some((group, span)) = self.survey.take_next()
         {
-            let mut reader = SpanReader::new(group.clone(), span);
+            let mut reader = DueRangeReader::new(group.clone(), span);
             let rest = loop {
-                let key = match reader.step(rows, self.cursor.as_ref(), &mut left) {
-                    SpanStep::Row(key) if self.is_tracked(&key.item) => continue,
-                    SpanStep::Row(key) => key,
-                    SpanStep::Stop(rest) => break Some(rest),
-                    SpanStep::End => break None,
+                let key = match reader.next_row(rows, self.cursor.as_ref(), &mut left) {
+                    RangeReadStep::Row(key) if self.is_cached_or_picked(&key.item) => continue,
+                    RangeReadStep::Row(key) => key,
+                    RangeReadStep::Stop(rest) => break Some(rest),
+                    RangeReadStep::End => break None,
                 };
-                let lane = lane_of(rows, &key, budget);
-                if !self.lanes.will_read(&lane, Position::from_key(&key)) {
-                    self.cache_row(&lane, CachedItem::from_key(&key));
+                let lane = look_up_lane_key(rows, &key, budget);
+                if !self
+                    .lanes
+                    .disk_range_contains(&lane, DueIndexPosition::from_key(&key))
+                {
+                    self.cache_waiting_item(&lane, CachedItem::from_key(&key));
                 }
             };
             if let Some(from) = rest.filter(|from| *from <= span.through) {
-                self.survey.add(group, Span { from, ..span });
+                self.survey.add(group, DueIndexRange { from, ..span });
             }
         }
-        *budget = budget.saturating_sub(SURVEY_ROWS - left);
+        *budget = budget.saturating_sub(SKIPPED_ROWS_PER_READ - left);
     }
 }
 
 impl ItemId {
     /// The lowest item ID.
-    pub(crate) const FIRST: ItemId = ItemId {
+    pub(crate) const MIN: ItemId = ItemId {
         message: Ulid::nil(),
         number: 0,
     };
@@ -1068,37 +1132,41 @@ impl ItemId {
 /// Progress of the sweep, which looks for due items beyond the cursor while the main scan is
 /// stalled.
 #[derive(Debug, Default)]
-struct Sweep {
+struct StalledScanSweep {
     /// The current pass's resume position and last minute. Kept while the scan moves, since it may
     /// soon stall again.
-    pass: Option<(DueKey, u64)>,
-    /// Earliest time of the next step.
+    pass: Option<(DueIndexKey, u64)>,
+    /// Earliest cluster time at which the sweep reads its next page of the `due` index.
     next: Timestamp,
 }
 
 /// Puts a lane back into a delivery node's round-robin ring, unless it is paused or at its limit of
 /// unsettled items.
-fn offer_lane(lanes: &Lanes, consumer: &mut Consumer, key: &LaneKey) {
+fn add_lane_to_round_robin(lanes: &Lanes, consumer: &mut DeliverySessionState, key: &LaneKey) {
     if let Some((id, lane)) = lanes.find(key)
-        && consumer.is_open(key)
+        && consumer.is_lane_open(key)
     {
-        consumer.offer(id, lane);
+        consumer.add_lane_if_ready(id, lane);
     }
 }
 
 /// Puts a destination's lanes back into a delivery node's round-robin ring, except those that are
 /// paused or at their limit of unsettled items.
-fn offer_destination(lanes: &Lanes, consumer: &mut Consumer, destination: &Destination) {
-    for (id, lane) in lanes.of_destination(destination) {
-        if consumer.is_open(&lane.key) {
-            consumer.offer(id, lane);
+fn add_destination_to_round_robin(
+    lanes: &Lanes,
+    consumer: &mut DeliverySessionState,
+    destination: &Destination,
+) {
+    for (id, lane) in lanes.lanes_of_destination(destination) {
+        if consumer.is_lane_open(&lane.key) {
+            consumer.add_lane_if_ready(id, lane);
         }
     }
 }
 
-/// Looks up a row's lane. If the item or message is missing, the tenant is empty and the grant will
-/// detect it.
-fn lane_of(rows: &mut impl Rows, key: &DueKey, budget: &mut usize) -> LaneKey {
+/// Looks up the lane (tenant, class and destination) of a row in the `due` index. If the item or
+/// message is missing, the tenant is left empty, and the lease grant is later skipped.
+fn look_up_lane_key(rows: &mut impl Rows, key: &DueIndexKey, budget: &mut usize) -> LaneKey {
     *budget = budget.saturating_sub(TENANT_LOOKUP_COST_ROWS);
     let item = rows.items().get(&key.item);
     let both = item.zip(rows.messages().get(&key.item.message));
@@ -1110,20 +1178,20 @@ fn lane_of(rows: &mut impl Rows, key: &DueKey, budget: &mut usize) -> LaneKey {
     }
 }
 
-fn next_key(key: DueKey) -> DueKey {
-    DueKey {
+fn next_key(key: DueIndexKey) -> DueIndexKey {
+    DueIndexKey {
         item: key.item.next(),
         ..key
     }
 }
 
-fn minute_start(minute: u64) -> DueKey {
-    DueKey {
+fn first_key_of_minute(minute: u64) -> DueIndexKey {
+    DueIndexKey {
         minute,
         class: "".into(),
         destination: Destination::from_canonical(""),
         rank: i8::MIN,
         due: Timestamp(0),
-        item: ItemId::FIRST,
+        item: ItemId::MIN,
     }
 }

@@ -23,19 +23,21 @@ use crate::{Command, ItemEnvelope, MessageEnvelope, ShardState};
 /// The newest state machine version that this program supports.
 pub const NEWEST: u32 = 5;
 
-/// From this version, OpenSession requests are ordered. In earlier ones, each supersedes the
-/// sessions before it in the log.
+/// The first state machine version in which a delayed request to open a lease session is ignored if
+/// a later one was applied. In earlier versions, each request supersedes the sessions before it in
+/// the log.
 pub(crate) const ORDERED_SESSION_OPENS: u32 = 2;
 
-/// From this version, the control group stores config documents.
-pub const CONFIG_DOCUMENTS: u32 = 3;
+/// The first state machine version in which the control group stores config documents.
+pub const CONFIG_DOCUMENTS_VERSION: u32 = 3;
 
-/// From this version, items can have their own owners, DSNs are batched, and the header fields that
-/// the relay prepends are stored separately from the body.
-pub const BATCHED_DSNS: u32 = 4;
+/// The first state machine version in which DSNs are batched, a queue item can override its
+/// message's tenant, class and principal, and the header fields that the relay prepends are stored
+/// separately from the body.
+pub const BATCHED_DSNS_VERSION: u32 = 4;
 
-/// From this version, shards store keyed records.
-pub const RECORDS: u32 = 5;
+/// The first state machine version in which shards store key-value records.
+pub const KEY_VALUE_RECORDS_VERSION: u32 = 5;
 
 /// From this version, an upgrade also needs support from edge and delivery nodes and approval by
 /// the control group's leader (`leader/src/upgrade.rs`). In earlier ones, only the group's voters
@@ -49,8 +51,8 @@ impl Command {
         match self {
             Command::SetVersion { version } => (*version).max(2),
             Command::VerifyDigest { .. } => 2,
-            Command::Report(_) => BATCHED_DSNS,
-            Command::Records(_) => RECORDS,
+            Command::Report(_) => BATCHED_DSNS_VERSION,
+            Command::Records(_) => KEY_VALUE_RECORDS_VERSION,
             Command::Append(append) => append.facts.min_version(),
             _ => 1,
         }
@@ -64,7 +66,7 @@ impl MessageEnvelope {
             item.owner.is_some() || item.hold.is_some() || !item.dsn.is_empty()
         };
         if self.head.is_some() || self.dsn.is_some() || self.items.iter().any(more) {
-            BATCHED_DSNS
+            BATCHED_DSNS_VERSION
         } else {
             1
         }
@@ -83,7 +85,7 @@ impl ControlState {
     /// leader calls this before proposing the row, because older releases would store a different
     /// one.
     pub fn strip_unsupported_fields(&self, row: &mut NodeRow) {
-        if self.active_version() < BATCHED_DSNS && !planted(Mutation::MachineEarly) {
+        if self.active_version() < BATCHED_DSNS_VERSION && !planted(Mutation::MachineEarly) {
             row.machine = "".into();
         }
     }

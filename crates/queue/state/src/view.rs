@@ -6,20 +6,22 @@ use std::sync::Arc;
 use message::{Destination, Ulid};
 
 use crate::{
-    DedupeRecord, DestinationCounts, Item, ItemId, ItemState, Message, Recipient, RecipientId,
-    RecipientResult, Rows, ShardState, Timestamp, Verdict,
+    DedupeRecord, DeliveryVerdict, DestinationItemCounts, Item, ItemId, ItemState, Message,
+    Recipient, RecipientId, RecipientResult, Rows, ShardState, Timestamp,
 };
 
-/// Maximum items that one `list` call scans, matching or not. The caller continues from `next`.
+/// Maximum items that one `list_items` call scans, matching or not. The caller continues from
+/// `next`.
 pub const LIST_SCAN_ROWS_MAX: usize = 10_000;
 
-/// Maximum items that one `list` call returns.
+/// Maximum items that one `list_items` call returns.
 pub const LIST_ITEMS_MAX: usize = 1_000;
 
-/// Maximum recipients shown per listed item. `show` returns all.
+/// Maximum recipients shown per listed item. `message_details` returns all.
 pub const LIST_RECIPIENTS_MAX: u32 = 10;
 
-/// Maximum number of recipients that `show` returns for one message, across all its items.
+/// Maximum number of recipients that `message_details` returns for one message, across all its
+/// items.
 pub const SHOW_RECIPIENTS_MAX: usize = 10_000;
 
 /// Maximum number of destinations in one page of a summary.
@@ -33,19 +35,19 @@ const PAGE_ROWS: usize = 256;
 
 /// A shard's totals and one page of per-destination counts.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Summary {
+pub struct ShardSummary {
     /// Totals and cluster time.
     pub shard: ShardState,
     /// A page of destinations, in order of their names.
-    pub destinations: Vec<(Destination, DestinationCounts)>,
+    pub destinations: Vec<(Destination, DestinationItemCounts)>,
     /// The first destination of the next page, or `None` if this is the last page.
     pub next: Option<Destination>,
 }
 
 /// Returns the totals and at most `limit` destinations, starting at `from`.
-pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -> Summary {
+pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -> ShardSummary {
     let limit = limit.clamp(1, SUMMARY_DESTINATIONS_MAX);
-    let mut page = rows.destinations().range(from, limit + 1);
+    let mut page = rows.destination_counts().range(from, limit + 1);
     let next = (page.len() > limit)
         .then(|| page.pop().map(|(destination, _)| destination))
         .flatten();
@@ -53,8 +55,8 @@ pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -
         .into_iter()
         .map(|(destination, counts)| (destination, *counts))
         .collect();
-    Summary {
-        shard: rows.shard(),
+    ShardSummary {
+        shard: rows.shard_state(),
         destinations,
         next,
     }
@@ -62,7 +64,7 @@ pub fn summary(rows: &mut impl Rows, from: Option<&Destination>, limit: usize) -
 
 /// An item's state, without its associated data.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum StateName {
+pub enum ItemStateKind {
     /// See [`ItemState::Waiting`].
     Waiting,
     /// See [`ItemState::Leased`].
@@ -75,19 +77,19 @@ pub enum StateName {
 
 impl ItemState {
     /// Returns the state without its associated data.
-    pub fn name(&self) -> StateName {
+    pub fn name(&self) -> ItemStateKind {
         match self {
-            ItemState::Waiting { .. } => StateName::Waiting,
-            ItemState::Leased { .. } => StateName::Leased,
-            ItemState::Held { .. } => StateName::Held,
-            ItemState::Settled => StateName::Settled,
+            ItemState::Waiting { .. } => ItemStateKind::Waiting,
+            ItemState::Leased { .. } => ItemStateKind::Leased,
+            ItemState::Held { .. } => ItemStateKind::Held,
+            ItemState::Settled => ItemStateKind::Settled,
         }
     }
 }
 
 /// Criteria for listing queue items. A field that is `None` matches everything.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Filter {
+pub struct ItemFilter {
     /// Only items of this message.
     pub message: Option<Ulid>,
     /// Exact return path, case-insensitive. `<>` matches the null path.
@@ -99,14 +101,14 @@ pub struct Filter {
     /// Only items of this tenant.
     pub tenant: Option<String>,
     /// Only items in this state.
-    pub state: Option<StateName>,
+    pub state: Option<ItemStateKind>,
     /// Only items whose message arrived at or before this time.
     pub arrived_until: Option<Timestamp>,
     /// Only items that expire at or before this time.
     pub expires_until: Option<Timestamp>,
 }
 
-/// An item in a list.
+/// A queue item in a listing, with its message and recipients.
 #[derive(Clone, PartialEq, Debug)]
 pub struct ListedItem {
     /// The item ID.
@@ -124,9 +126,9 @@ pub struct ListedItem {
     pub node: Option<Arc<str>>,
 }
 
-/// A page of a list.
+/// One page of a listing of queue items.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct List {
+pub struct ItemListPage {
     /// Matching items in order of their ids.
     pub items: Vec<ListedItem>,
     /// The cursor to pass as `after`, if more items remain to be scanned. An empty page can
@@ -135,13 +137,19 @@ pub struct List {
 }
 
 /// Lists the matching items that follow `after`.
-pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit: usize) -> List {
+pub fn list_items(
+    rows: &mut impl Rows,
+    filter: &ItemFilter,
+    after: Option<ItemId>,
+    limit: usize,
+) -> ItemListPage {
     let limit = limit.clamp(1, LIST_ITEMS_MAX);
-    // A caller that asks for a short page is interactive, and needs a quick answer.
+    // Scan fewer rows for a short page, because such a caller is interactive and needs a quick
+    // response.
     let scan_max = (limit * 20).clamp(LIST_SCAN_ROWS_MAX / 10, LIST_SCAN_ROWS_MAX);
     let first = filter.message.map(|message| ItemId { message, number: 0 });
     let mut last = after.filter(|after| first.is_none_or(|first| *after >= first));
-    let mut list = List::default();
+    let mut list = ItemListPage::default();
     let mut scanned = 0;
     loop {
         // The page starts with the last scanned row, if that row still exists.
@@ -150,8 +158,9 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
         let whole = ids.len() == PAGE_ROWS;
         let seen = last;
         for id in ids.into_iter().filter(|id| Some(*id) != seen) {
-            let later =
-                |until: Timestamp| id.message.timestamp_ms() > until.plus(ID_CLOCK_SKEW_MAX_MS).0;
+            let later = |until: Timestamp| {
+                id.message.timestamp_ms() > until.plus_ms(ID_CLOCK_SKEW_MAX_MS).0
+            };
             if filter.message.is_some_and(|message| message != id.message)
                 || filter.arrived_until.is_some_and(later)
             {
@@ -172,10 +181,10 @@ pub fn list(rows: &mut impl Rows, filter: &Filter, after: Option<ItemId>, limit:
 }
 
 /// Reads one page of item IDs. Held items are few and often queried, so they have their own table.
-fn item_id_page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) -> Vec<ItemId> {
+fn item_id_page(rows: &mut impl Rows, filter: &ItemFilter, from: Option<&ItemId>) -> Vec<ItemId> {
     match filter.state {
-        Some(StateName::Held) => rows
-            .held()
+        Some(ItemStateKind::Held) => rows
+            .held_index()
             .range(from, PAGE_ROWS)
             .into_iter()
             .map(|(id, _)| id)
@@ -189,7 +198,11 @@ fn item_id_page(rows: &mut impl Rows, filter: &Filter, from: Option<&ItemId>) ->
     }
 }
 
-fn list_item_if_matching(rows: &mut impl Rows, filter: &Filter, id: ItemId) -> Option<ListedItem> {
+fn list_item_if_matching(
+    rows: &mut impl Rows,
+    filter: &ItemFilter,
+    id: ItemId,
+) -> Option<ListedItem> {
     let item = rows.items().get(&id)?;
     let differs = filter.state.is_some_and(|state| state != item.state.name())
         || filter
@@ -291,7 +304,7 @@ fn unfinished_recipients(
         if settled {
             row.unreported_since.is_some()
         } else {
-            !row.is_ended()
+            !row.has_final_outcome()
         }
     });
     open.take(limit).collect()
@@ -304,7 +317,7 @@ pub fn last_deferral<'a>(
     item: &Item,
 ) -> Option<&'a RecipientResult> {
     let results = recipients.filter_map(|row| row.result.as_ref());
-    let deferred = results.filter(|result| result.verdict == Verdict::Deferred);
+    let deferred = results.filter(|result| result.verdict == DeliveryVerdict::Deferred);
     deferred.max_by_key(|result| result.text == item.reason)
 }
 
@@ -327,10 +340,10 @@ pub enum MessageDetails {
 }
 
 /// Returns everything known about a message.
-pub fn show(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
+pub fn message_details(rows: &mut impl Rows, id: Ulid) -> MessageDetails {
     let Some(message) = rows.messages().get(&id) else {
         return rows
-            .finished()
+            .dedupe_records()
             .get(&id)
             .map_or(MessageDetails::Unknown, MessageDetails::Finished);
     };

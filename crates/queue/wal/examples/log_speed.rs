@@ -18,7 +18,7 @@ const SEGMENT_BYTES: u64 = 64 << 20;
 /// Number of segments that the raw writer cycles through and the log keeps.
 const SEGMENT_COUNT: u64 = 6;
 
-fn raw(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
+fn measure_raw_write_rate(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
     let zeros = vec![0; 1 << 20];
     let mut files = Vec::new();
     for at in 0..SEGMENT_COUNT {
@@ -44,7 +44,11 @@ fn raw(dir: &Path, batch: usize, run: Duration) -> std::io::Result<f64> {
     Ok(rate)
 }
 
-fn log(dir: &Path, batch: usize, run: Duration) -> Result<f64, Box<dyn std::error::Error>> {
+fn measure_log_write_rate(
+    dir: &Path,
+    batch: usize,
+    run: Duration,
+) -> Result<f64, Box<dyn std::error::Error>> {
     let dir = dir.join("log");
     let (mut writer, reader, _) = Log::open(&dir, LogConfig::new(ClusterId([1; 16]), 1))?;
     let segments = writer.segments();
@@ -77,7 +81,7 @@ fn log(dir: &Path, batch: usize, run: Duration) -> Result<f64, Box<dyn std::erro
         let sealed = segments.list().len() as u64;
         if sealed > SEGMENT_COUNT {
             segments
-                .truncatable()
+                .fully_truncated_segment_ids()
                 .iter()
                 .for_each(|segment| segments.release(*segment));
         }
@@ -103,7 +107,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (dir, run) = (Path::new(&dir), Duration::from_secs(seconds));
     fs::create_dir_all(dir)?;
     for batch in [1, 10, 100, 400] {
-        let (raw, log) = (raw(dir, batch, run)? / 1e6, log(dir, batch, run)? / 1e6);
+        let (raw, log) = (
+            measure_raw_write_rate(dir, batch, run)? / 1e6,
+            measure_log_write_rate(dir, batch, run)? / 1e6,
+        );
         println!(
             "{batch:4} entries of 10 KiB a flush: raw {raw:7.1} MB/s, log {log:7.1} MB/s, ratio {:.2}",
             log / raw

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use super::record::{
-    BLOCK_BYTES, BatchEnd, END_PAYLOAD_BYTES, END_RECORD_BYTES, HARD_STATE_PAYLOAD_BYTES, Position,
-    RECORD_HEADER_BYTES, RecordHeader, RecordType, STATE_PAYLOAD_BYTES, SegmentHeader,
-    encode_numbers,
+    BLOCK_BYTES, BatchEnd, END_PAYLOAD_BYTES, END_RECORD_BYTES, HARD_STATE_PAYLOAD_BYTES,
+    LogPosition, RECORD_HEADER_BYTES, RecordHeader, RecordType, STATE_PAYLOAD_BYTES, SegmentHeader,
+    encode_u64s_le,
 };
-use super::{Entry, HardState, Location, RelocatedEntry};
+use super::{Entry, HardState, RecordLocation, RelocatedEntry};
 
 /// A batch of log records, buffered in memory and written with one `pwrite`.
 #[derive(Debug, Default)]
@@ -70,12 +70,12 @@ impl Batch {
 
     /// Returns the batch's size in bytes after adding a record with `more` payload bytes and the
     /// end record.
-    pub fn len_with(&self, more: usize) -> u64 {
+    pub fn len_with_record(&self, more: usize) -> u64 {
         (self.buffer.len() + RECORD_HEADER_BYTES + more + END_RECORD_BYTES) as u64
     }
 
     /// Adds a Raft entry of `group` and returns its location in the segment.
-    pub fn add_entry(&mut self, group: u32, entry: &Entry) -> Location {
+    pub fn add_entry(&mut self, group: u32, entry: &Entry) -> RecordLocation {
         let offset = self.start + self.buffer.len() as u64;
         let context_len = entry.context.len() as u32;
         let data_len = entry.data.len() as u32;
@@ -87,14 +87,14 @@ impl Batch {
             term: entry.term,
             payload_crc,
             context_len,
-            ..self.header(RecordType::Entry, group)
+            ..self.new_record_header(RecordType::Entry, group)
         };
         self.push_header(&header);
         self.buffer.extend_from_slice(&entry.context);
         self.buffer.extend_from_slice(&entry.data);
         let last = self.last_indexes.entry(group).or_default();
         *last = (*last).max(entry.index);
-        Location {
+        RecordLocation {
             segment: self.segment,
             offset: offset as u32,
             context_len,
@@ -102,15 +102,16 @@ impl Batch {
         }
     }
 
-    /// Adds a relocated copy of a committed entry's data.
-    pub fn add_relocated(&mut self, group: u32, index: u64, data: &[u8]) -> Location {
+    /// Adds a copy of a committed entry's data that is being moved out of an older segment. Returns
+    /// the copy's location.
+    pub fn add_relocated_body(&mut self, group: u32, index: u64, data: &[u8]) -> RecordLocation {
         let offset = self.start + self.buffer.len() as u64;
         let header = RecordHeader {
             index,
-            ..self.header(RecordType::RelocatedBody, group)
+            ..self.new_record_header(RecordType::RelocatedBody, group)
         };
         self.push(header, data);
-        Location {
+        RecordLocation {
             segment: self.segment,
             offset: offset as u32,
             context_len: 0,
@@ -120,7 +121,7 @@ impl Batch {
 
     /// Adds a body copied by the garbage collector. Its digest takes the place of an entry's
     /// context.
-    pub fn add_collected_body(&mut self, body: &RelocatedEntry) -> Location {
+    pub fn add_collected_body(&mut self, body: &RelocatedEntry) -> RecordLocation {
         let offset = self.start + self.buffer.len() as u64;
         let (context_len, data_len) = (body.digest.0.len() as u32, body.data.len() as u32);
         let header = RecordHeader {
@@ -129,12 +130,12 @@ impl Batch {
             term: body.term,
             payload_crc: crc32c::crc32c_append(crc32c::crc32c(&body.digest.0), &body.data),
             context_len,
-            ..self.header(RecordType::RelocatedBody, body.group)
+            ..self.new_record_header(RecordType::RelocatedBody, body.group)
         };
         self.push_header(&header);
         self.buffer.extend_from_slice(&body.digest.0);
         self.buffer.extend_from_slice(&body.data);
-        Location {
+        RecordLocation {
             segment: self.segment,
             offset: offset as u32,
             context_len,
@@ -145,21 +146,21 @@ impl Batch {
     /// Adds a record with the Raft hard state (term, vote, commit index) of `group`.
     pub fn add_hard_state(&mut self, group: u32, state: HardState) {
         let payload =
-            encode_numbers::<HARD_STATE_PAYLOAD_BYTES>(&[state.term, state.vote, state.commit]);
-        let header = self.header(RecordType::HardState, group);
+            encode_u64s_le::<HARD_STATE_PAYLOAD_BYTES>(&[state.term, state.vote, state.commit]);
+        let header = self.new_record_header(RecordType::HardState, group);
         self.push(header, &payload);
     }
 
     /// Adds a STATE record with all of a group's state except its entries.
-    pub fn add_state(&mut self, group: u32, state: &GroupState) {
+    pub fn add_group_state(&mut self, group: u32, state: &GroupState) {
         let hard = state.hard_state;
         let payload =
-            encode_numbers::<STATE_PAYLOAD_BYTES>(&[hard.term, hard.vote, hard.commit, state.last]);
+            encode_u64s_le::<STATE_PAYLOAD_BYTES>(&[hard.term, hard.vote, hard.commit, state.last]);
         let (index, term) = state.truncated;
         let header = RecordHeader {
             index,
             term,
-            ..self.header(RecordType::State, group)
+            ..self.new_record_header(RecordType::State, group)
         };
         self.push(header, &payload);
         self.truncated.insert(group, state.truncated);
@@ -168,12 +169,12 @@ impl Batch {
     /// Adds a record without payload, written so that the batch's end record can show that earlier
     /// batches are durable.
     pub fn add_durable_mark(&mut self) {
-        let header = self.header(RecordType::DurableMark, 0);
+        let header = self.new_record_header(RecordType::DurableMark, 0);
         self.push(header, &[]);
     }
 
     /// Appends the end record. Returns the block-aligned bytes and their file offset.
-    pub fn finish(&mut self, durable: Position) -> (&[u8], u64) {
+    pub fn finish(&mut self, durable: LogPosition) -> (&[u8], u64) {
         let end = BatchEnd {
             batch: self.number,
             records: self.records,
@@ -181,14 +182,14 @@ impl Batch {
             chain_crc: self.chain_crc,
             durable,
         };
-        let header = self.header(RecordType::BatchEnd, 0);
+        let header = self.new_record_header(RecordType::BatchEnd, 0);
         self.push(header, &end.encode());
         self.buffer
             .resize(self.buffer.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         (&self.buffer, self.start)
     }
 
-    fn header(&self, kind: RecordType, group: u32) -> RecordHeader {
+    fn new_record_header(&self, kind: RecordType, group: u32) -> RecordHeader {
         RecordHeader {
             len: 0,
             kind,

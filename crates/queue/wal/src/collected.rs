@@ -11,27 +11,27 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::batch::Batch;
-use super::error::is_unreadable;
+use super::error::is_device_read_error;
 use super::placement::WritePriority;
 use super::record::{
-    BLOCK_BYTES, DecodedHeader, SegmentHeader, parse_gc_segment_name, segment_file_name,
+    BLOCK_BYTES, DecodedSegmentHeader, SegmentHeader, parse_gc_segment_name, segment_file_name,
 };
 use super::segments::{Segment, SegmentTable};
 use super::spare::is_no_space;
-use super::{Disk, DiskFile, Location, LogConfig, RelocatedEntry, Segments};
+use super::{Disk, DiskFile, LogConfig, RecordLocation, RelocatedEntry, Segments};
 
 /// First ID of collected segments, kept apart from Raft log segment IDs, which are ordered by age.
 /// Below 2^32 because a record stores the low 32 bits of its segment ID.
-const FIRST_COLLECTED_ID: u64 = 1 << 31;
+const FIRST_GC_SEGMENT_ID: u64 = 1 << 31;
 
 /// First ID for the pins that keep the garbage collector's new segments from being released. Higher
 /// than the pin IDs used for snapshots and repairs.
-const FIRST_PIN: u64 = 3 << 61;
+const FIRST_GC_PIN_ID: u64 = 3 << 61;
 
-/// Writes the garbage collector's segments, with one open segment per generation. Owned by one
-/// thread.
+/// Writes the log segments into which the garbage collector copies live message bodies. Keeps one
+/// segment open per garbage collection generation. Owned by one thread.
 #[derive(Debug)]
-pub struct CollectedWriter {
+pub struct GcSegmentWriter {
     segments: Segments,
     config: LogConfig,
     open: BTreeMap<u32, OpenSegment>,
@@ -54,12 +54,12 @@ struct OpenSegment {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopiedBodies {
     /// Location of each copy, in input order. Shorter than the input if space ran out.
-    pub locations: Vec<Location>,
+    pub locations: Vec<RecordLocation>,
     /// ID of the pin on the segments that hold the copies. Pass it to [`Segments::unpin`].
     pub pin: u64,
 }
 
-impl CollectedWriter {
+impl GcSegmentWriter {
     pub(super) fn new(segments: &Segments, config: &LogConfig) -> Self {
         Self {
             segments: segments.clone(),
@@ -67,7 +67,7 @@ impl CollectedWriter {
             open: BTreeMap::new(),
             batch: Batch::default(),
             next_batch: 1,
-            next_pin: FIRST_PIN,
+            next_pin: FIRST_GC_PIN_ID,
         }
     }
 
@@ -89,11 +89,11 @@ impl CollectedWriter {
         let mut buffered = Vec::new();
         for body in bodies {
             let payload = body.digest.0.len() + body.data.len();
-            let long = self.batch.len_with(payload) > self.config.batch_bytes as u64;
-            if !buffered.is_empty() && (long || !self.fits(generation, payload)) {
+            let long = self.batch.len_with_record(payload) > self.config.batch_bytes as u64;
+            if !buffered.is_empty() && (long || !self.fits_in_open_segment(generation, payload)) {
                 self.flush(generation, &mut buffered, &mut copies)?;
             }
-            if buffered.is_empty() && !self.begin(generation, payload)? {
+            if buffered.is_empty() && !self.try_begin_batch_with_room(generation, payload)? {
                 return Ok(copies);
             }
             buffered.push(self.batch.add_collected_body(body));
@@ -102,7 +102,8 @@ impl CollectedWriter {
         Ok(copies)
     }
 
-    /// Returns the free bytes in a generation's open segment.
+    /// Returns the free bytes in the segment being written for a garbage collection generation, or
+    /// 0 if there is none.
     pub fn free_bytes(&self, generation: u32) -> u64 {
         let capacity = self.segments.0.capacity;
         self.open
@@ -110,17 +111,20 @@ impl CollectedWriter {
             .map_or(0, |open| capacity - open.tail)
     }
 
-    fn fits(&self, generation: u32, payload: usize) -> bool {
-        let needed = self.batch.len_with(payload).next_multiple_of(BLOCK_BYTES);
+    fn fits_in_open_segment(&self, generation: u32, payload: usize) -> bool {
+        let needed = self
+            .batch
+            .len_with_record(payload)
+            .next_multiple_of(BLOCK_BYTES);
         let open = self.open.get(&generation);
         open.is_some_and(|open| open.tail + needed <= self.segments.0.capacity)
     }
 
     /// Starts a batch in a segment with room for `payload` bytes. Returns `false` if there is no
     /// space.
-    fn begin(&mut self, generation: u32, payload: usize) -> io::Result<bool> {
+    fn try_begin_batch_with_room(&mut self, generation: u32, payload: usize) -> io::Result<bool> {
         self.begin_batch(generation);
-        if self.fits(generation, payload) {
+        if self.fits_in_open_segment(generation, payload) {
             return Ok(true);
         }
         if let Some(full) = self.open.remove(&generation) {
@@ -129,12 +133,12 @@ impl CollectedWriter {
                 segment.open = false;
             }
         }
-        let Some(open) = self.begin_segment(generation)? else {
+        let Some(open) = self.start_new_segment(generation)? else {
             return Ok(false);
         };
         self.open.insert(generation, open);
         self.begin_batch(generation);
-        Ok(self.fits(generation, payload))
+        Ok(self.fits_in_open_segment(generation, payload))
     }
 
     fn begin_batch(&mut self, generation: u32) {
@@ -155,17 +159,17 @@ impl CollectedWriter {
         }
     }
 
-    fn begin_segment(&self, generation: u32) -> io::Result<Option<OpenSegment>> {
+    fn start_new_segment(&self, generation: u32) -> io::Result<Option<OpenSegment>> {
         let shared = &self.segments.0;
         let Some((spare, _)) = shared.take_spare(WritePriority::Collection)? else {
             return Ok(None);
         };
         let mut table = shared.lock();
-        table.last_collected = table.last_collected.max(FIRST_COLLECTED_ID) + 1;
+        table.last_collected = table.last_collected.max(FIRST_GC_SEGMENT_ID) + 1;
         let id = table.last_collected;
         drop(table);
-        let to = shared.path(&segment_file_name(id, generation));
-        if let Err(error) = shared.disk.rename(&shared.path(&spare.name), &to) {
+        let to = shared.file_path(&segment_file_name(id, generation));
+        if let Err(error) = shared.disk.rename(&shared.file_path(&spare.name), &to) {
             shared.lock().spares.ready.push(spare);
             return if is_no_space(&error) {
                 Ok(None)
@@ -173,7 +177,8 @@ impl CollectedWriter {
                 Err(error)
             };
         }
-        // Sync the rename before writing, since the state will refer to the file by its new name.
+        // Sync the rename before writing, because the metadata store will refer to the file by its
+        // new name.
         shared.disk.sync_dir(&shared.dir)?;
         let segment = Segment {
             file: Some(spare.file.clone()),
@@ -194,7 +199,7 @@ impl CollectedWriter {
     fn flush(
         &mut self,
         generation: u32,
-        buffered: &mut Vec<Location>,
+        buffered: &mut Vec<RecordLocation>,
         copies: &mut CopiedBodies,
     ) -> io::Result<()> {
         let Some(open) = self
@@ -223,22 +228,22 @@ impl CollectedWriter {
             segment.end = Some(open.tail);
         }
         self.next_batch += 1;
-        self.segments.0.count_flushed(bytes.len() as u64);
+        self.segments.0.add_flushed_bytes(bytes.len() as u64);
         copies.locations.append(buffered);
         Ok(())
     }
 }
 
-/// Registers the collected segments in a log directory. Only their headers are read: each reference
-/// is verified on use, and unreferenced segments are released once the state allows. They are never
-/// written again.
-pub(super) fn discover_segments(
+/// Registers the garbage collector's segments that exist in a log directory. Only their headers are
+/// read: each reference into them is verified on use, and unreferenced segments are released later.
+/// These segments are never written again.
+pub(super) fn discover_gc_segments(
     disk: &dyn Disk,
     dir: &Path,
     config: &LogConfig,
     table: &mut SegmentTable,
 ) -> io::Result<()> {
-    for name in disk.list(dir)? {
+    for name in disk.list_dir(dir)? {
         let Some((id, generation)) = parse_gc_segment_name(&name) else {
             continue;
         };
@@ -249,10 +254,10 @@ pub(super) fn discover_segments(
         let mut block = vec![0; BLOCK_BYTES as usize];
         // Tolerate an unreadable header. References into the segment are verified on use.
         let read = match file.read_at(&mut block, 0) {
-            Err(error) if is_unreadable(&error) => 0,
+            Err(error) if is_device_read_error(&error) => 0,
             read => read?,
         };
-        if let DecodedHeader::Valid(header) = SegmentHeader::decode(&block[..read])
+        if let DecodedSegmentHeader::Valid(header) = SegmentHeader::decode(&block[..read])
             && (header.cluster, header.incarnation) != (config.cluster_id, config.incarnation)
         {
             let text = format!("{name} belongs to cluster {}", header.cluster);

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use message::Digest;
 
 use super::record::{
-    BLOCK_BYTES, DecodedHeader, RECORD_HEADER_BYTES, RecordHeader, RecordType, SegmentHeader,
+    BLOCK_BYTES, DecodedSegmentHeader, RECORD_HEADER_BYTES, RecordHeader, RecordType, SegmentHeader,
 };
-use super::scan::ReadWindow;
-use super::{DiskFile, Location, LogReader, ReadError, RelocatedEntry, Segments};
+use super::scan::ReadAheadBuffer;
+use super::{DiskFile, LogReader, ReadError, RecordLocation, RelocatedEntry, Segments};
 
 /// Bytes read at a time when searching a corrupt range for the next record.
 const SEARCH_CHUNK_BYTES: u64 = 1 << 20;
@@ -35,7 +35,7 @@ pub struct SegmentCursor {
 
 /// An item yielded while iterating over a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SegmentItem {
+pub enum SegmentScanItem {
     /// The data of an entry, or a copy of it. Only its header was verified.
     Entry {
         /// Raft group.
@@ -43,7 +43,7 @@ pub enum SegmentItem {
         /// Raft index.
         index: u64,
         /// Location of the record on disk.
-        location: Location,
+        location: RecordLocation,
         /// Whether the record's payload matches its checksum.
         intact: bool,
     },
@@ -56,13 +56,13 @@ pub enum SegmentItem {
 
 impl SegmentCursor {
     /// Opens a cursor at the segment's first record. Returns `None` if the segment was recycled.
-    pub fn begin(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
-        let file = segments.0.file(segment)?;
+    pub fn open(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
+        let file = segments.0.segment_file(segment)?;
         Ok(file.map(|file| SegmentCursor {
             segment,
             file,
             position: BLOCK_BYTES,
-            end: segments.0.segment_end(segment),
+            end: segments.0.segment_end_offset(segment),
             at_batch_end: true,
             header_corrupt: false,
         }))
@@ -73,15 +73,15 @@ impl SegmentCursor {
     ///
     /// # Errors
     /// Fails if the file cannot be opened or its cached pages cannot be dropped.
-    pub fn begin_on_device(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
-        let mut cursor = SegmentCursor::begin(segments, segment)?;
+    pub fn open_uncached(segments: &Segments, segment: u64) -> io::Result<Option<SegmentCursor>> {
+        let mut cursor = SegmentCursor::open(segments, segment)?;
         if let Some(cursor) = &mut cursor {
             cursor.file.drop_cache()?;
             let mut block = vec![0; BLOCK_BYTES as usize];
             let read = cursor.file.read_at(&mut block, 0)?;
             let header = SegmentHeader::decode(&block[..read]);
             cursor.header_corrupt =
-                !matches!(header, DecodedHeader::Valid(it) if it.segment == segment);
+                !matches!(header, DecodedSegmentHeader::Valid(it) if it.segment == segment);
         }
         Ok(cursor)
     }
@@ -92,23 +92,26 @@ impl SegmentCursor {
     }
 
     /// Calls `each` with successive items until it returns `false`.
-    pub fn visit(&mut self, mut each: impl FnMut(SegmentItem) -> bool) -> io::Result<()> {
+    pub fn visit_records(
+        &mut self,
+        mut each: impl FnMut(SegmentScanItem) -> bool,
+    ) -> io::Result<()> {
         let file = self.file.clone();
-        let mut window = ReadWindow::new(file.as_ref())?;
+        let mut window = ReadAheadBuffer::new(file.as_ref())?;
         while each(self.next(&mut window)?) {}
         Ok(())
     }
 
-    fn next(&mut self, window: &mut ReadWindow<'_>) -> io::Result<SegmentItem> {
+    fn next(&mut self, window: &mut ReadAheadBuffer<'_>) -> io::Result<SegmentScanItem> {
         if std::mem::take(&mut self.header_corrupt) {
-            return Ok(SegmentItem::Gap);
+            return Ok(SegmentScanItem::Gap);
         }
         loop {
             if self.end.is_some_and(|end| self.position >= end) {
-                return Ok(SegmentItem::End);
+                return Ok(SegmentScanItem::End);
             }
-            let Some(header) = self.header(window, self.position)? else {
-                return self.skip_gap(window);
+            let Some(header) = self.read_header_at(window, self.position)? else {
+                return self.skip_corrupt_range(window);
             };
             let next = self.position + RECORD_HEADER_BYTES as u64 + u64::from(header.len);
             let payload = window.get(
@@ -119,7 +122,7 @@ impl SegmentCursor {
             self.at_batch_end = header.kind == RecordType::BatchEnd;
             match header.kind {
                 RecordType::Entry | RecordType::RelocatedBody => {
-                    let location = Location {
+                    let location = RecordLocation {
                         segment: self.segment,
                         offset: self.position as u32,
                         context_len: header.context_len,
@@ -127,7 +130,7 @@ impl SegmentCursor {
                     };
                     self.position = next;
                     let (group, index) = (header.group, header.index);
-                    return Ok(SegmentItem::Entry {
+                    return Ok(SegmentScanItem::Entry {
                         group,
                         index,
                         location,
@@ -138,12 +141,16 @@ impl SegmentCursor {
                 _ => self.position = next,
             }
             if !intact {
-                return Ok(SegmentItem::Gap);
+                return Ok(SegmentScanItem::Gap);
             }
         }
     }
 
-    fn header(&self, window: &mut ReadWindow<'_>, at: u64) -> io::Result<Option<RecordHeader>> {
+    fn read_header_at(
+        &self,
+        window: &mut ReadAheadBuffer<'_>,
+        at: u64,
+    ) -> io::Result<Option<RecordHeader>> {
         let bytes = window.get(at, RECORD_HEADER_BYTES)?;
         let header = bytes.and_then(RecordHeader::decode);
         Ok(header.filter(|header| header.segment == self.segment as u32))
@@ -151,26 +158,33 @@ impl SegmentCursor {
 
     /// Skips to the next valid record at any offset, since more records follow a corrupt one in its
     /// batch. Body bytes that look like a record are harmless, because nothing refers to them.
-    fn skip_gap(&mut self, window: &mut ReadWindow<'_>) -> io::Result<SegmentItem> {
+    fn skip_corrupt_range(
+        &mut self,
+        window: &mut ReadAheadBuffer<'_>,
+    ) -> io::Result<SegmentScanItem> {
         let size = self.file.size()?;
         let limit = self.end.unwrap_or(size).min(size);
         if self.position >= limit {
-            return Ok(SegmentItem::End);
+            return Ok(SegmentScanItem::End);
         }
-        let next = self.search(window, limit)?;
+        let next = self.find_next_record(window, limit)?;
         // If the end is unknown and no record follows a complete batch, the rest of the file is
         // unused space.
         let rest = self.end.is_none() && self.at_batch_end && next.is_none();
         self.position = next.unwrap_or(limit);
         self.at_batch_end = next.is_none();
         Ok(if rest {
-            SegmentItem::End
+            SegmentScanItem::End
         } else {
-            SegmentItem::Gap
+            SegmentScanItem::Gap
         })
     }
 
-    fn search(&self, window: &mut ReadWindow<'_>, limit: u64) -> io::Result<Option<u64>> {
+    fn find_next_record(
+        &self,
+        window: &mut ReadAheadBuffer<'_>,
+        limit: u64,
+    ) -> io::Result<Option<u64>> {
         let segment_id_bytes = (self.segment as u32).to_le_bytes();
         let mut at = self.position + 1;
         while at + RECORD_HEADER_BYTES as u64 <= limit {
@@ -193,14 +207,15 @@ impl SegmentCursor {
 }
 
 impl LogReader {
-    /// Reads an entry's data for relocation. An already relocated body is verified against its
+    /// Reads an entry's data so that it can be copied to another segment. Returns the body and the
+    /// entry's context (empty for a copy). A body that is already a copy is verified against its
     /// stored digest.
     ///
     /// # Errors
-    /// As [`LogReader::read_entry`].
-    pub fn read_body(
+    /// Fails if the segment was recycled, the record is corrupt or the read fails.
+    pub fn read_body_for_relocation(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
     ) -> Result<(RelocatedEntry, Bytes), ReadError> {

@@ -43,9 +43,9 @@ pub trait Disk: Debug + Send + Sync {
     /// Calls `fsync` on a directory.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
     /// Names of the files in a directory.
-    fn list(&self, path: &Path) -> io::Result<Vec<String>>;
+    fn list_dir(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Returns the free and total bytes of the file system that holds `path`.
-    fn space(&self, path: &Path) -> io::Result<(u64, u64)>;
+    fn free_and_total_bytes(&self, path: &Path) -> io::Result<(u64, u64)>;
 }
 
 /// The operating system's disk.
@@ -97,22 +97,22 @@ impl DiskFile for RealFile {
     }
 }
 
-/// Writes zeros from `from` to `to`, in pieces of 1 MiB.
+/// Writes zeros to `file` from byte offset `from` up to `to`, 1 MiB at a time.
 pub(super) fn write_zeros(file: &dyn DiskFile, from: u64, to: u64) -> io::Result<()> {
     let mut at = from;
     while at < to {
-        let len = (to - at).min(ZERO_PIECE as u64) as usize;
-        file.write_at(&ZEROS[..len], at)?;
+        let len = (to - at).min(ZERO_FILL_CHUNK_BYTES as u64) as usize;
+        file.write_at(&ZERO_BUFFER[..len], at)?;
         at += len as u64;
     }
     Ok(())
 }
 
 /// Bytes per write when zero-filling a file. Small enough not to delay a flush for long.
-const ZERO_PIECE: usize = 1 << 20;
+const ZERO_FILL_CHUNK_BYTES: usize = 1 << 20;
 
 /// Static zero buffer. Allocating one per write would make the kernel clear the memory each time.
-static ZEROS: [u8; ZERO_PIECE] = [0; ZERO_PIECE];
+static ZERO_BUFFER: [u8; ZERO_FILL_CHUNK_BYTES] = [0; ZERO_FILL_CHUNK_BYTES];
 
 impl Disk for RealDisk {
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -161,7 +161,7 @@ impl Disk for RealDisk {
         fs::File::open(path)?.sync_all()
     }
 
-    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+    fn list_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
             if let Ok(name) = entry?.file_name().into_string() {
@@ -172,7 +172,7 @@ impl Disk for RealDisk {
         Ok(names)
     }
 
-    fn space(&self, path: &Path) -> io::Result<(u64, u64)> {
+    fn free_and_total_bytes(&self, path: &Path) -> io::Result<(u64, u64)> {
         let stat = rustix::fs::statvfs(path)?;
         Ok((stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize))
     }

@@ -40,7 +40,8 @@ pub enum OpenError {
         /// Description of the corruption, with the evidence that the data had been durable.
         detail: String,
     },
-    /// The segment files belong to another cluster or another incarnation of the node.
+    /// The segment files belong to another cluster, or to another incarnation (an earlier or later
+    /// installation) of this node.
     #[error("log {}: {name} belongs to {found}, but this node is {expected}; check the data directory", dir.display())]
     Foreign {
         /// The log's directory.
@@ -69,25 +70,25 @@ pub enum OpenError {
 impl OpenError {
     /// Whether acknowledged data is lost, because it is corrupt or the device returns EIO. Other
     /// errors are transient or fixable, after which the node can start with its data.
-    pub fn is_damage(&self) -> bool {
+    pub fn is_data_loss(&self) -> bool {
         match self {
             OpenError::Corrupt { .. } => true,
-            OpenError::Io { source, .. } => is_unreadable(source),
+            OpenError::Io { source, .. } => is_device_read_error(source),
             OpenError::Foreign { .. } | OpenError::Version { .. } => false,
         }
     }
 }
 
 /// Whether the error is a device read failure (EIO).
-pub(super) fn is_unreadable(error: &io::Error) -> bool {
+pub(super) fn is_device_read_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error())
 }
 
 /// An error while writing tasks to the log.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
-    /// Some tasks did not fit. Those in `written` are durable. Resubmit the others, in order, once
-    /// space is available.
+    /// The disk had no room for some write tasks. The tasks in `written` are durable. Resubmit the
+    /// `unwritten` tasks, in order, once space is available.
     #[error("the log has no room for {} of the tasks; it takes them when space returns", unwritten.len())]
     NoSpace {
         /// The write tasks that completed and are durable.

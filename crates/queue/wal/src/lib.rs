@@ -37,20 +37,21 @@ mod tests;
 mod types;
 mod writer;
 
-pub use collected::{CollectedWriter, CopiedBodies};
-pub use cursor::{SegmentCursor, SegmentItem};
+pub use collected::{CopiedBodies, GcSegmentWriter};
+pub use cursor::{SegmentCursor, SegmentScanItem};
 pub use disk::{Disk, DiskFile, RealDisk};
 pub use error::{OpenError, ReadError, RecordDamage, SalvageReadError, WriteError};
 pub use open::Log;
 #[cfg(feature = "planted-bugs")]
-pub use planted::{Mutation, plant};
+pub use planted::{InjectedBug, inject_bug};
 pub use reader::LogReader;
 pub use salvage::{SalvageScan, SalvagedEntry};
 pub use segments::Segments;
 pub use sim::SimDisk;
-pub use types::REMOVED_REPLICA;
+pub use types::REMOVED_REPLICA_TRUNCATION_POINT;
 pub use types::{
-    CompletedWrite, DamagedEntry, DiskUsage, Entry, EntryKind, HardState, Location, LogConfig,
-    RecoveredEntry, RecoveredGroup, RecoveredLog, RelocatedEntry, SegmentInfo, WriteTask,
+    CompletedWrite, DamagedEntry, DiskUsage, Entry, EntryKind, HardState, LogConfig,
+    RecordLocation, RecoveredEntry, RecoveredGroup, RecoveredLog, RelocatedEntry, SegmentInfo,
+    WriteTask,
 };
 pub use writer::LogWriter;

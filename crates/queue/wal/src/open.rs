@@ -12,14 +12,14 @@ use std::time::Instant;
 use parking_lot::{Condvar, Mutex};
 
 use super::batch::{Batch, GroupState};
-use super::placement::{ActiveSegment, SEGMENT_OVERHEAD};
-use super::record::{BLOCK_BYTES, RECORD_HEADER_BYTES, segment_name};
-use super::recover::{RecoveredSegment, Recovery, RecoveryScan};
+use super::placement::{ActiveSegment, SEGMENT_OVERHEAD_BYTES};
+use super::record::{BLOCK_BYTES, RECORD_HEADER_BYTES, log_segment_file_name};
+use super::recover::{LogRecovery, RecoveredSegment, RecoveryScan};
 use super::segments::{Segment, SegmentTable, SharedSegments};
 use super::spare::{self, SpareSegment};
 use super::{
-    Disk, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA, RealDisk, RecoveredGroup,
-    RecoveredLog, Segments,
+    Disk, LogConfig, LogReader, LogWriter, OpenError, REMOVED_REPLICA_TRUNCATION_POINT, RealDisk,
+    RecoveredGroup, RecoveredLog, Segments,
 };
 
 /// Maximum segment size in bytes. Offsets within a segment must fit in 32 bits.
@@ -37,22 +37,22 @@ impl Log {
         dir: &Path,
         config: LogConfig,
     ) -> Result<(LogWriter, LogReader, RecoveredLog), OpenError> {
-        Self::open_on(Arc::new(RealDisk), dir, config)
+        Self::open_on_disk(Arc::new(RealDisk), dir, config)
     }
 
-    /// Like `open`, on the given disk.
-    pub fn open_on(
+    /// Opens and recovers the log in `dir` on the given disk, which may be a simulated one.
+    pub fn open_on_disk(
         disk: Arc<dyn Disk>,
         dir: &Path,
         config: LogConfig,
     ) -> Result<(LogWriter, LogReader, RecoveredLog), OpenError> {
         let least =
-            u64::from(config.max_entry_bytes) + RECORD_HEADER_BYTES as u64 + SEGMENT_OVERHEAD;
+            u64::from(config.max_entry_bytes) + RECORD_HEADER_BYTES as u64 + SEGMENT_OVERHEAD_BYTES;
         let capacity = config
             .segment_bytes
             .clamp(least, MAX_SEGMENT_BYTES)
             .next_multiple_of(BLOCK_BYTES);
-        let recovery = Recovery {
+        let recovery = LogRecovery {
             disk: disk.as_ref(),
             dir,
             config: &config,
@@ -60,8 +60,8 @@ impl Log {
         };
         disk.create_dir(dir)
             .map_err(recovery.io_error_mapper("make", "the directory"))?;
-        let mut scan = recovery.read()?;
-        let groups = finish_replays(&recovery, &mut scan)?;
+        let mut scan = recovery.scan_segments()?;
+        let groups = finish_group_replays(&recovery, &mut scan)?;
         let damaged = recovery.filter_repairable(std::mem::take(&mut scan.damaged), &groups)?;
         let recovered = RecoveredLog {
             damaged,
@@ -71,11 +71,11 @@ impl Log {
         };
 
         let mut table = SegmentTable::default();
-        drop_unacknowledged(disk.as_ref(), dir, &scan, &mut table)
+        erase_unacknowledged_writes(disk.as_ref(), dir, &scan, &mut table)
             .map_err(recovery.io_error_mapper("drop the torn end of", "the log"))?;
-        collect_spares(disk.as_ref(), dir, capacity, &mut table)
+        register_spare_files(disk.as_ref(), dir, capacity, &mut table)
             .map_err(recovery.io_error_mapper("collect", "spare segments"))?;
-        super::collected::discover_segments(disk.as_ref(), dir, &config, &mut table)
+        super::collected::discover_gc_segments(disk.as_ref(), dir, &config, &mut table)
             .map_err(recovery.io_error_mapper("look at", "the collected segments"))?;
         let writer = build_writer(disk, dir, config, capacity, scan, table, &recovered);
         let reader = LogReader {
@@ -85,8 +85,8 @@ impl Log {
     }
 }
 
-fn finish_replays(
-    recovery: &Recovery<'_>,
+fn finish_group_replays(
+    recovery: &LogRecovery<'_>,
     scan: &mut RecoveryScan,
 ) -> Result<BTreeMap<u32, RecoveredGroup>, OpenError> {
     let mut groups = BTreeMap::new();
@@ -109,7 +109,7 @@ fn finish_replays(
 
 /// Erases the remains of an unacknowledged batch after a crash, so that they are never mistaken for
 /// a valid one.
-fn drop_unacknowledged(
+fn erase_unacknowledged_writes(
     disk: &dyn Disk,
     dir: &Path,
     scan: &RecoveryScan,
@@ -128,7 +128,7 @@ fn drop_unacknowledged(
         file.sync_data()?;
         table.spares.next_name = table.spares.next_name.max(*id);
         disk.rename(
-            &dir.join(segment_name(*id)),
+            &dir.join(log_segment_file_name(*id)),
             &dir.join(table.spares.next_file_name(false)),
         )?;
     }
@@ -138,14 +138,14 @@ fn drop_unacknowledged(
     Ok(())
 }
 
-fn collect_spares(
+fn register_spare_files(
     disk: &dyn Disk,
     dir: &Path,
     capacity: u64,
     table: &mut SegmentTable,
 ) -> io::Result<()> {
-    for name in disk.list(dir)? {
-        let Some((number, filled)) = spare::parse_name(&name) else {
+    for name in disk.list_dir(dir)? {
+        let Some((number, filled)) = spare::parse_spare_file_name(&name) else {
             continue;
         };
         table.spares.next_name = table.spares.next_name.max(number);
@@ -186,8 +186,10 @@ fn build_writer(
         groups
             .entry(*group)
             .or_default()
-            .apply_truncation(REMOVED_REPLICA);
-        table.requested_truncations.insert(*group, REMOVED_REPLICA);
+            .apply_truncation(REMOVED_REPLICA_TRUNCATION_POINT);
+        table
+            .requested_truncations
+            .insert(*group, REMOVED_REPLICA_TRUNCATION_POINT);
     }
     let active = scan
         .tail
@@ -227,10 +229,10 @@ fn build_writer(
         disk_bytes: config.disk_bytes,
         table: Mutex::new(table),
         spare_returned: Condvar::new(),
-        wake,
+        wake_spare_thread: wake,
         flushed: AtomicU64::new(0),
     });
-    shared.maintain();
+    shared.recycle_and_create_spares();
     if let Some(woken) = woken {
         let weak = Arc::downgrade(&shared);
         let spawned = std::thread::Builder::new()

@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 
 use super::batch::GroupState;
-use super::planted::{Mutation, planted};
+use super::planted::{InjectedBug, planted};
 use super::record::{
     BLOCK_BYTES, END_RECORD_BYTES, HARD_STATE_PAYLOAD_BYTES, RECORD_HEADER_BYTES,
-    STATE_PAYLOAD_BYTES, SegmentHeader, segment_name,
+    STATE_PAYLOAD_BYTES, SegmentHeader, log_segment_file_name,
 };
 use super::segments::Segment;
 use super::spare::is_no_space;
@@ -67,7 +67,11 @@ impl From<io::Error> for PlacementError {
 impl LogWriter {
     /// Returns whether a record of this size and priority, plus the batch end record, fits in the
     /// active segment.
-    pub(super) fn fits(&mut self, payload: usize, priority: WritePriority) -> bool {
+    pub(super) fn fits_in_active_segment(
+        &mut self,
+        payload: usize,
+        priority: WritePriority,
+    ) -> bool {
         let states =
             self.groups.len() * (RECORD_HEADER_BYTES + STATE_PAYLOAD_BYTES) + END_RECORD_BYTES;
         let kept = if priority == WritePriority::State {
@@ -75,7 +79,11 @@ impl LogWriter {
         } else {
             (states as u64).next_multiple_of(BLOCK_BYTES)
         };
-        let needed = self.batch.len_with(payload).next_multiple_of(BLOCK_BYTES) + kept;
+        let needed = self
+            .batch
+            .len_with_record(payload)
+            .next_multiple_of(BLOCK_BYTES)
+            + kept;
         let capacity = self.segments.0.capacity;
         let Some(active) = &mut self.active else {
             return false;
@@ -87,12 +95,12 @@ impl LogWriter {
     }
 
     /// Starts a new segment if the active one is full. The batch must be empty in that case.
-    pub(super) fn make_room(
+    pub(super) fn ensure_room_for_record(
         &mut self,
         payload: usize,
         priority: WritePriority,
     ) -> Result<(), PlacementError> {
-        if self.fits(payload, priority) {
+        if self.fits_in_active_segment(payload, priority) {
             return Ok(());
         }
         if self
@@ -109,7 +117,10 @@ impl LogWriter {
         };
         let shared = &self.segments.0;
         let id = self.next_segment;
-        let (from, to) = (shared.path(&spare.name), shared.path(&segment_name(id)));
+        let (from, to) = (
+            shared.file_path(&spare.name),
+            shared.file_path(&log_segment_file_name(id)),
+        );
         if let Err(error) = shared.disk.rename(&from, &to) {
             shared.lock().spares.ready.push(spare);
             return Err(if is_no_space(&error) {
@@ -120,7 +131,7 @@ impl LogWriter {
         }
         // Sync the rename before writing, or a crash could restore the old file name with new
         // content.
-        if !planted(Mutation::NoDirSync) {
+        if !planted(InjectedBug::NoDirSync) {
             shared.disk.sync_dir(&shared.dir)?;
         }
         self.next_segment += 1;
@@ -144,8 +155,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Starts an empty batch at the tail. A segment's first batch also gets the segment header and
-    /// a STATE record for every group.
+    /// Starts an empty write batch at the end of the active segment. A segment's first batch also
+    /// gets the segment header and a STATE record for every Raft group.
     pub(super) fn begin_batch(&mut self) {
         let Some(active) = &self.active else {
             self.batch.begin(0, 0, self.next_batch);
@@ -162,16 +173,16 @@ impl LogWriter {
                 capacity: self.segments.0.capacity,
                 durable: self.durable,
             });
-            self.add_due_states(true);
+            self.add_needed_state_records(true);
         } else {
             let wanted = self.segments.0.lock().needs_state_records();
-            self.add_due_states(wanted);
+            self.add_needed_state_records(wanted);
         }
     }
 
     /// Adds STATE records: for every group at the start of a segment, otherwise only for groups
     /// whose truncation is not yet durable.
-    fn add_due_states(&mut self, wanted: bool) {
+    fn add_needed_state_records(&mut self, wanted: bool) {
         if !wanted {
             return;
         }
@@ -207,8 +218,8 @@ impl LogWriter {
             .collect();
         drop(table);
         for (group, state) in due {
-            if head || self.fits(STATE_PAYLOAD_BYTES, WritePriority::State) {
-                self.batch.add_state(group, &state);
+            if head || self.fits_in_active_segment(STATE_PAYLOAD_BYTES, WritePriority::State) {
+                self.batch.add_group_state(group, &state);
             }
         }
     }
@@ -216,7 +227,7 @@ impl LogWriter {
 
 impl GroupState {
     /// Resets the group to a snapshot, discarding its whole log.
-    pub fn reset(&mut self, snapshot: (u64, u64)) {
+    pub fn reset_to_snapshot(&mut self, snapshot: (u64, u64)) {
         self.truncated = snapshot;
         self.last = snapshot.0;
         self.hard_state.commit = self.hard_state.commit.max(snapshot.0);
@@ -232,7 +243,7 @@ impl GroupState {
 
 /// Bytes a segment needs in addition to one maximum-size entry: the header, STATE records for 256
 /// shards and the control group, hard states and the batch end.
-pub(super) const SEGMENT_OVERHEAD: u64 = 2 * BLOCK_BYTES
+pub(super) const SEGMENT_OVERHEAD_BYTES: u64 = 2 * BLOCK_BYTES
     + 257 * (RECORD_HEADER_BYTES + STATE_PAYLOAD_BYTES) as u64
     + 4 * (RECORD_HEADER_BYTES + HARD_STATE_PAYLOAD_BYTES) as u64
     + END_RECORD_BYTES as u64;

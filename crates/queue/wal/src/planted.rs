@@ -3,7 +3,7 @@
 
 /// A bug that can be injected into the log.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Mutation {
+pub enum InjectedBug {
     /// A write is acknowledged without fdatasync.
     NoSync,
     /// The directory entry of a new segment is not synced.
@@ -16,32 +16,32 @@ pub enum Mutation {
 mod cell {
     use std::cell::Cell;
 
-    use super::Mutation;
+    use super::InjectedBug;
 
     thread_local! {
-        static PLANTED: Cell<Option<Mutation>> = const { Cell::new(None) };
+        static INJECTED_BUG: Cell<Option<InjectedBug>> = const { Cell::new(None) };
     }
 
     /// Injects a bug into all logs this thread writes or opens from now on. `None` disables
     /// injection.
-    pub fn plant(mutation: Option<Mutation>) {
-        PLANTED.set(mutation);
+    pub fn inject_bug(mutation: Option<InjectedBug>) {
+        INJECTED_BUG.set(mutation);
     }
 
-    pub(crate) fn planted(mutation: Mutation) -> bool {
-        PLANTED.get() == Some(mutation)
+    pub(crate) fn planted(mutation: InjectedBug) -> bool {
+        INJECTED_BUG.get() == Some(mutation)
     }
 }
 
 #[cfg(not(feature = "planted-bugs"))]
 mod cell {
-    use super::Mutation;
+    use super::InjectedBug;
 
-    pub(crate) const fn planted(_mutation: Mutation) -> bool {
+    pub(crate) const fn planted(_mutation: InjectedBug) -> bool {
         false
     }
 }
 
 #[cfg(feature = "planted-bugs")]
-pub use cell::plant;
+pub use cell::inject_bug;
 pub(crate) use cell::planted;

@@ -2,10 +2,10 @@
 //! then the checksums.
 
 use bytes::Bytes;
-use queue::control::group_of;
+use queue::control::raft_group_of_replica;
 
 use super::record::{RECORD_HEADER_BYTES, RecordHeader, RecordType};
-use super::{Entry, EntryKind, Location, ReadError, Segments};
+use super::{Entry, EntryKind, ReadError, RecordLocation, Segments};
 
 /// Reads entries; cheap to clone, safe to share.
 #[derive(Clone, Debug)]
@@ -18,7 +18,7 @@ impl LogReader {
     /// [`ReadError::Recycled`] means the location is stale.
     pub fn read_entry(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
     ) -> Result<Entry, ReadError> {
@@ -44,11 +44,11 @@ impl LogReader {
     /// Reads and verifies an entry or relocated-body record. Returns its header, context and data.
     pub(super) fn read_record(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
     ) -> Result<(RecordHeader, Bytes, Bytes), ReadError> {
-        let file = match self.segments.0.file(location.segment) {
+        let file = match self.segments.0.segment_file(location.segment) {
             Ok(Some(file)) => file,
             Ok(None) => {
                 return Err(ReadError::Recycled {
@@ -71,7 +71,8 @@ impl LogReader {
         // instead of a replica's log ID.
         let header_matches = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody)
             && header.segment == location.segment as u32
-            && (group_of(header.group), header.index) == (group_of(group), index)
+            && (raft_group_of_replica(header.group), header.index)
+                == (raft_group_of_replica(group), index)
             && header.context_len == location.context_len
             && header.len as usize == payload_len;
         if !header_matches {
@@ -89,9 +90,9 @@ impl LogReader {
 
     /// Reads `len` bytes of the entry's data from `offset`, both in bytes. The whole entry is read
     /// and verified: its checksum covers all of it.
-    pub fn read_data(
+    pub fn read_entry_data_range(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
         offset: u32,
@@ -114,8 +115,12 @@ impl LogReader {
         self.segments.clone()
     }
 
-    pub(super) fn corruption_error(&self, location: Location, detail: &'static str) -> ReadError {
-        let Location {
+    pub(super) fn corruption_error(
+        &self,
+        location: RecordLocation,
+        detail: &'static str,
+    ) -> ReadError {
+        let RecordLocation {
             segment, offset, ..
         } = location;
         // A read that races with recycling sees bytes of the segment that reuses the file.
@@ -130,8 +135,8 @@ impl LogReader {
         }
     }
 
-    fn io_error(&self, location: Location, source: std::io::Error) -> ReadError {
-        let Location {
+    fn io_error(&self, location: RecordLocation, source: std::io::Error) -> ReadError {
+        let RecordLocation {
             segment, offset, ..
         } = location;
         if self.segments.0.has_segment(segment) {

@@ -18,10 +18,10 @@ pub(super) const HARD_STATE_PAYLOAD_BYTES: usize = 24;
 /// Length of the record that ends a batch, in bytes.
 pub(super) const END_RECORD_BYTES: usize = RECORD_HEADER_BYTES + END_PAYLOAD_BYTES;
 /// Version of records and segment headers that this program writes.
-pub(super) const VERSION: u16 = 1;
+pub(super) const FORMAT_VERSION: u16 = 1;
 
 /// First bytes of every segment file.
-const MAGIC: [u8; 8] = *b"postroad";
+const SEGMENT_MAGIC: [u8; 8] = *b"postroad";
 /// Offset of the segment header's checksum. The gap before it is reserved for a wrapped key and its
 /// ID.
 const SEGMENT_CRC_OFFSET: usize = BLOCK_BYTES as usize - 4;
@@ -44,7 +44,7 @@ pub(super) enum RecordType {
     /// An empty record, written only so that its batch's end record can state up to which position
     /// the log is durable.
     DurableMark = 7,
-    /// Closes a batch.
+    /// The last record of a write batch. A batch without it is invalid.
     BatchEnd = 9,
 }
 
@@ -62,7 +62,7 @@ impl RecordType {
     }
 
     /// Returns the error message for a payload checksum mismatch in this record type.
-    pub fn checksum_error(self) -> &'static str {
+    pub fn checksum_error_message(self) -> &'static str {
         match self {
             Self::Entry => "the payload of an entry fails its checksum",
             Self::HardState => "the payload of a HARDSTATE fails its checksum",
@@ -108,7 +108,7 @@ impl RecordHeader {
         out[0..4].copy_from_slice(&self.len.to_le_bytes());
         out[4] = self.kind as u8;
         out[5] = self.flags;
-        out[6..8].copy_from_slice(&VERSION.to_le_bytes());
+        out[6..8].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         out[8..12].copy_from_slice(&self.segment.to_le_bytes());
         out[12..16].copy_from_slice(&self.group.to_le_bytes());
         out[16..20].copy_from_slice(&self.batch.to_le_bytes());
@@ -138,7 +138,8 @@ impl RecordHeader {
             payload_crc: u32_at(bytes, 36),
             context_len: u32_at(bytes, 40),
         };
-        (u16::from_le_bytes([bytes[6], bytes[7]]) == VERSION && header.context_len <= header.len)
+        (u16::from_le_bytes([bytes[6], bytes[7]]) == FORMAT_VERSION
+            && header.context_len <= header.len)
             .then_some(header)
     }
 
@@ -149,7 +150,7 @@ impl RecordHeader {
 }
 
 /// A log position as (segment, offset), used as an exclusive upper bound.
-pub(super) type Position = (u64, u64);
+pub(super) type LogPosition = (u64, u64);
 
 /// The payload of a batch's last record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -158,7 +159,7 @@ pub(super) struct BatchEnd {
     pub records: u32,
     pub bytes: u32,
     pub chain_crc: u32,
-    pub durable: Position,
+    pub durable: LogPosition,
 }
 
 impl BatchEnd {
@@ -185,7 +186,7 @@ impl BatchEnd {
 }
 
 /// Encodes the payload of a STATE record (four numbers) or a HARDSTATE record (the first three).
-pub(super) fn encode_numbers<const N: usize>(numbers: &[u64]) -> [u8; N] {
+pub(super) fn encode_u64s_le<const N: usize>(numbers: &[u64]) -> [u8; N] {
     let mut out = [0; N];
     for (chunk, number) in out.chunks_exact_mut(8).zip(numbers) {
         chunk.copy_from_slice(&number.to_le_bytes());
@@ -197,19 +198,20 @@ pub(super) fn encode_numbers<const N: usize>(numbers: &[u64]) -> [u8; N] {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
     pub segment: u64,
-    /// 0 if written by the Raft log, higher if written by the garbage collector.
+    /// Garbage collection generation of the segment: 0 for a Raft log segment, 1 or more for one
+    /// written by the garbage collector.
     pub generation: u32,
     pub created_ms: u64,
     pub cluster: ClusterId,
     pub incarnation: u128,
     pub capacity: u64,
     /// End of the log when the segment was started. Everything before this position is durable.
-    pub durable: Position,
+    pub durable: LogPosition,
 }
 
 /// Result of decoding a segment header.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum DecodedHeader {
+pub(super) enum DecodedSegmentHeader {
     Valid(SegmentHeader),
     Invalid,
     Version(u32),
@@ -218,8 +220,8 @@ pub(super) enum DecodedHeader {
 impl SegmentHeader {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; BLOCK_BYTES as usize];
-        out[0..8].copy_from_slice(&MAGIC);
-        out[8..12].copy_from_slice(&u32::from(VERSION).to_le_bytes());
+        out[0..8].copy_from_slice(&SEGMENT_MAGIC);
+        out[8..12].copy_from_slice(&u32::from(FORMAT_VERSION).to_le_bytes());
         out[12..16].copy_from_slice(&self.generation.to_le_bytes());
         out[16..24].copy_from_slice(&self.segment.to_le_bytes());
         out[24..32].copy_from_slice(&self.created_ms.to_le_bytes());
@@ -233,20 +235,20 @@ impl SegmentHeader {
         out
     }
 
-    pub fn decode(bytes: &[u8]) -> DecodedHeader {
+    pub fn decode(bytes: &[u8]) -> DecodedSegmentHeader {
         let whole = bytes.len() == BLOCK_BYTES as usize
-            && bytes[0..8] == MAGIC
+            && bytes[0..8] == SEGMENT_MAGIC
             && crc32c::crc32c(&bytes[..SEGMENT_CRC_OFFSET]) == u32_at(bytes, SEGMENT_CRC_OFFSET);
         if !whole {
-            return DecodedHeader::Invalid;
+            return DecodedSegmentHeader::Invalid;
         }
         let version = u32_at(bytes, 8);
-        if version != u32::from(VERSION) {
-            return DecodedHeader::Version(version);
+        if version != u32::from(FORMAT_VERSION) {
+            return DecodedSegmentHeader::Version(version);
         }
         let mut cluster = [0; 16];
         cluster.copy_from_slice(&bytes[32..48]);
-        DecodedHeader::Valid(Self {
+        DecodedSegmentHeader::Valid(Self {
             segment: u64_at(bytes, 16),
             generation: u32_at(bytes, 12),
             created_ms: u64_at(bytes, 24),
@@ -259,7 +261,7 @@ impl SegmentHeader {
 }
 
 /// Returns the file name of a Raft log segment, `seg-<id>.g0`.
-pub(super) fn segment_name(id: u64) -> String {
+pub(super) fn log_segment_file_name(id: u64) -> String {
     segment_file_name(id, 0)
 }
 
@@ -279,7 +281,7 @@ pub(super) fn parse_gc_segment_name(name: &str) -> Option<(u64, u32)> {
 }
 
 /// Parses the ID from the file name of a Raft log segment.
-pub(super) fn segment_id(name: &str) -> Option<u64> {
+pub(super) fn parse_log_segment_id(name: &str) -> Option<u64> {
     let digits = name.strip_prefix("seg-")?.strip_suffix(".g0")?;
     (digits.bytes().all(|b| b.is_ascii_digit()))
         .then(|| digits.parse().ok())

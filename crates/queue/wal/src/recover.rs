@@ -5,16 +5,16 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::error::is_unreadable;
-use super::planted::{Mutation, planted};
+use super::error::is_device_read_error;
+use super::planted::{InjectedBug, planted};
 use super::record::{
-    BLOCK_BYTES, DecodedHeader, Position, RecordType, STATE_PAYLOAD_BYTES, SegmentHeader, VERSION,
-    segment_id, segment_name, u64_at,
+    BLOCK_BYTES, DecodedSegmentHeader, FORMAT_VERSION, LogPosition, RecordType,
+    STATE_PAYLOAD_BYTES, SegmentHeader, log_segment_file_name, parse_log_segment_id, u64_at,
 };
 use super::replay::GroupReplay;
-use super::scan::{BatchScan, ReadWindow, RecordDefect, ScannedBatch, ScannedRecord};
+use super::scan::{BatchScanResult, ReadAheadBuffer, RecordDefect, ScannedBatch, ScannedRecord};
 use super::{
-    DamagedEntry, Disk, DiskFile, EntryKind, HardState, Location, LogConfig, OpenError,
+    DamagedEntry, Disk, DiskFile, EntryKind, HardState, LogConfig, OpenError, RecordLocation,
     RecoveredEntry, RecoveredGroup,
 };
 
@@ -27,17 +27,17 @@ pub(super) struct RecoveryScan {
     /// Segments that were started but hold no acknowledged write.
     pub unused: Vec<(u64, Arc<dyn DiskFile>)>,
     /// Write position in the last segment. The offset is 0 if not even its first batch is valid.
-    pub tail: Option<Position>,
+    pub tail: Option<LogPosition>,
     /// End of the last valid batch. Everything before it is durable. This is never the start of a
     /// segment without batches, because that would declare a torn write at the end of the previous
     /// segment durable.
-    pub durable: Option<Position>,
+    pub durable: Option<LogPosition>,
     /// Whether the last segment's size differs from the configured segment size. If so, nothing is
     /// appended to it.
     pub capacity_differs: bool,
     pub last_segment: u64,
     pub last_batch: u64,
-    /// Replicas that were removed from this node.
+    /// Raft group IDs of the replicas that were removed from this node.
     pub removed_replicas: Vec<u32>,
     pub torn_bytes: u64,
     /// Entries whose payload is damaged in batches that were durable.
@@ -64,16 +64,16 @@ struct SegmentFile {
 }
 
 /// Recovers a log at startup by scanning and replaying its segments.
-pub(super) struct Recovery<'a> {
+pub(super) struct LogRecovery<'a> {
     pub disk: &'a dyn Disk,
     pub dir: &'a Path,
     pub config: &'a LogConfig,
     pub capacity: u64,
 }
 
-impl Recovery<'_> {
+impl LogRecovery<'_> {
     /// Scans all segments without modifying them.
-    pub fn read(&self) -> Result<RecoveryScan, OpenError> {
+    pub fn scan_segments(&self) -> Result<RecoveryScan, OpenError> {
         let candidates = self.open_segment_files()?;
         let mut found = RecoveryScan {
             last_segment: candidates.last().map_or(0, |last| last.id),
@@ -99,7 +99,7 @@ impl Recovery<'_> {
                 Some(_) => &candidates[at..=at],
                 None => &candidates[at..],
             };
-            let (reached, defect) = self.read_segment(candidate, end, witnesses, &mut found)?;
+            let (reached, defect) = self.replay_segment(candidate, end, witnesses, &mut found)?;
             match (end, defect) {
                 (Some(end), Some(defect)) if reached < end => {
                     let detail =
@@ -125,13 +125,16 @@ impl Recovery<'_> {
     fn open_segment_files(&self) -> Result<Vec<SegmentFile>, OpenError> {
         let names = self
             .disk
-            .list(self.dir)
+            .list_dir(self.dir)
             .map_err(self.io_error_mapper("list", "the directory"))?;
-        let mut ids: Vec<u64> = names.iter().filter_map(|name| segment_id(name)).collect();
+        let mut ids: Vec<u64> = names
+            .iter()
+            .filter_map(|name| parse_log_segment_id(name))
+            .collect();
         ids.sort_unstable();
         let mut candidates = Vec::with_capacity(ids.len());
         for id in ids {
-            let name = segment_name(id);
+            let name = log_segment_file_name(id);
             let file = self
                 .disk
                 .open(&self.dir.join(&name))
@@ -143,26 +146,26 @@ impl Recovery<'_> {
             let mut block = vec![0; BLOCK_BYTES as usize];
             let mut defect = "the segment's header fails its checksum";
             let read = match file.read_at(&mut block, 0) {
-                Err(error) if is_unreadable(&error) => {
+                Err(error) if is_device_read_error(&error) => {
                     defect = "the device refuses to read the segment's header (EIO)";
                     0
                 }
                 read => read.map_err(self.io_error_mapper("read", &name))?,
             };
             let header = match SegmentHeader::decode(&block[..read]) {
-                DecodedHeader::Valid(header) if header.segment == id => Some(header),
-                DecodedHeader::Valid(_) | DecodedHeader::Invalid => None,
-                DecodedHeader::Version(version) => {
+                DecodedSegmentHeader::Valid(header) if header.segment == id => Some(header),
+                DecodedSegmentHeader::Valid(_) | DecodedSegmentHeader::Invalid => None,
+                DecodedSegmentHeader::Version(version) => {
                     let dir = self.dir.to_owned();
                     return Err(OpenError::Version {
                         dir,
                         name,
                         version,
-                        known: u32::from(VERSION),
+                        known: u32::from(FORMAT_VERSION),
                     });
                 }
             };
-            self.check_owner(&name, header.as_ref())?;
+            self.check_cluster_and_incarnation(&name, header.as_ref())?;
             candidates.push(SegmentFile {
                 id,
                 file,
@@ -176,7 +179,11 @@ impl Recovery<'_> {
         Ok(candidates)
     }
 
-    fn check_owner(&self, name: &str, header: Option<&SegmentHeader>) -> Result<(), OpenError> {
+    fn check_cluster_and_incarnation(
+        &self,
+        name: &str,
+        header: Option<&SegmentHeader>,
+    ) -> Result<(), OpenError> {
         let owner = (self.config.cluster_id, self.config.incarnation);
         match header {
             Some(header) if (header.cluster, header.incarnation) != owner => {
@@ -197,16 +204,16 @@ impl Recovery<'_> {
     /// Replays a segment's batches up to `end` or the first invalid batch. Returns the offset
     /// reached and the defect, if any. `witnesses` are the segments, starting with this one, that
     /// can prove its contents were durable.
-    fn read_segment(
+    fn replay_segment(
         &self,
         candidate: &SegmentFile,
         end: Option<u64>,
         witnesses: &[SegmentFile],
         found: &mut RecoveryScan,
     ) -> Result<(u64, Option<RecordDefect>), OpenError> {
-        let name = segment_name(candidate.id);
+        let name = log_segment_file_name(candidate.id);
         let mut last = BTreeMap::new();
-        let mut window = ReadWindow::new(candidate.file.as_ref())
+        let mut window = ReadAheadBuffer::new(candidate.file.as_ref())
             .map_err(self.io_error_mapper("read", &name))?;
         let mut at = BLOCK_BYTES;
         let mut defect = None;
@@ -215,12 +222,12 @@ impl Recovery<'_> {
                 .read_batch(candidate.id, at)
                 .map_err(self.io_error_mapper("read", &name))?
             {
-                BatchScan::Batch(batch) => {
+                BatchScanResult::Batch(batch) => {
                     // A payload lost to a power failure looks the same as bit rot. Only later
                     // writes can tell them apart.
-                    if let Some(torn) = batch.damaged_at()
+                    if let Some(torn) = batch.first_damaged_offset()
                         && end.is_none()
-                        && !planted(Mutation::AcceptTornBatch)
+                        && !planted(InjectedBug::AcceptTornBatch)
                         && self.find_durability_proof(witnesses, at)?.is_none()
                     {
                         found.torn_bytes = torn - at;
@@ -231,7 +238,7 @@ impl Recovery<'_> {
                     found.last_batch = batch.end.batch;
                     at = batch.next;
                 }
-                BatchScan::Invalid {
+                BatchScanResult::Invalid {
                     valid_until,
                     defect: found_flaw,
                 } => {
@@ -251,8 +258,9 @@ impl Recovery<'_> {
         Ok((at, defect))
     }
 
-    /// Fails if a later write proves that the invalid record at `offset` of the first candidate was
-    /// durable. That is corruption, not a torn tail.
+    /// Checks the invalid record at `offset` of the first segment in `candidates`. Fails if a later
+    /// write proves that the record was durable, because it is then corruption and not a torn final
+    /// write.
     fn fail_if_durable(
         &self,
         candidates: &[SegmentFile],
@@ -266,29 +274,29 @@ impl Recovery<'_> {
         let first = candidates.first().map_or(segment, |first| first.id);
         let detail = format!(
             "{defect}; a later batch in {} says that all before segment {segment}, offset {end} was durable",
-            segment_name(witness)
+            log_segment_file_name(witness)
         );
         Err(self.corruption_error(first, offset, detail))
     }
 
-    /// Searches for a later write proving that `offset` of the first candidate was durable. Returns
-    /// that write's segment and the durable position it records.
+    /// Searches the segments in `candidates` for a later write proving that `offset` of the first
+    /// one was durable. Returns that write's segment ID and the durable position it records.
     fn find_durability_proof(
         &self,
         candidates: &[SegmentFile],
         offset: u64,
-    ) -> Result<Option<(u64, Position)>, OpenError> {
+    ) -> Result<Option<(u64, LogPosition)>, OpenError> {
         let Some(first) = candidates.first() else {
             return Ok(None);
         };
         for candidate in candidates {
-            let name = segment_name(candidate.id);
+            let name = log_segment_file_name(candidate.id);
             let from = if candidate.id == first.id {
                 offset + BLOCK_BYTES
             } else {
                 BLOCK_BYTES
             };
-            let mut window = ReadWindow::new(candidate.file.as_ref())
+            let mut window = ReadAheadBuffer::new(candidate.file.as_ref())
                 .map_err(self.io_error_mapper("read", &name))?;
             let claim = window
                 .max_durable_position(candidate.id, from)
@@ -316,7 +324,7 @@ impl Recovery<'_> {
                     group: header.group,
                     index: header.index,
                     term: header.term,
-                    location: location(segment, record),
+                    location: record_location(segment, record),
                     is_copy: header.kind == RecordType::RelocatedBody,
                 });
             }
@@ -332,19 +340,21 @@ impl Recovery<'_> {
                         index: header.index,
                         term: header.term,
                         kind,
-                        location: location(segment, record),
+                        location: record_location(segment, record),
                     };
                     replay.or_default().replay_entry(entry);
                 }
                 RecordType::HardState if record.payload.len() >= STATE_PAYLOAD_BYTES - 8 => {
-                    replay.or_default().hard_state = hard_state(&record.payload);
+                    replay.or_default().hard_state = decode_hard_state(&record.payload);
                 }
                 RecordType::State if record.payload.len() >= STATE_PAYLOAD_BYTES => {
                     let last = u64_at(&record.payload, 24);
                     let truncated = (header.index, header.term);
-                    replay
-                        .or_default()
-                        .replay_state(hard_state(&record.payload), truncated, last);
+                    replay.or_default().replay_state_record(
+                        decode_hard_state(&record.payload),
+                        truncated,
+                        last,
+                    );
                 }
                 // The checksum is valid but the payload is shorter than any version writes, so
                 // Postroad did not write it.
@@ -352,7 +362,7 @@ impl Recovery<'_> {
                     return Err(self.corruption_error(
                         segment,
                         record.offset,
-                        header.kind.checksum_error().into(),
+                        header.kind.checksum_error_message().into(),
                     ));
                 }
                 RecordType::RelocatedBody | RecordType::DurableMark | RecordType::BatchEnd => {}
@@ -413,7 +423,7 @@ impl Recovery<'_> {
     pub fn corruption_error(&self, segment: u64, offset: u64, detail: String) -> OpenError {
         OpenError::Corrupt {
             dir: self.dir.to_owned(),
-            name: segment_name(segment),
+            name: log_segment_file_name(segment),
             segment,
             offset,
             detail,
@@ -436,9 +446,9 @@ impl Recovery<'_> {
     }
 }
 
-fn location(segment: u64, record: &ScannedRecord) -> Location {
+fn record_location(segment: u64, record: &ScannedRecord) -> RecordLocation {
     let context_len = record.header.context_len;
-    Location {
+    RecordLocation {
         segment,
         offset: record.offset as u32,
         context_len,
@@ -446,7 +456,7 @@ fn location(segment: u64, record: &ScannedRecord) -> Location {
     }
 }
 
-fn hard_state(payload: &[u8]) -> HardState {
+fn decode_hard_state(payload: &[u8]) -> HardState {
     HardState {
         term: u64_at(payload, 0),
         vote: u64_at(payload, 8),

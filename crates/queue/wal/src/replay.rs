@@ -1,4 +1,4 @@
-//! Replays one group's records in write order. The last write wins.
+//! Replays one Raft group's log records in write order during recovery. The last write wins.
 
 use super::{HardState, RecoveredEntry, RecoveredGroup};
 
@@ -10,7 +10,7 @@ pub(super) struct MissingEntries {
     last: u64,
 }
 
-/// A group's state during replay.
+/// The state of one Raft group's log while recovery replays its records.
 #[derive(Debug, Default)]
 pub(super) struct GroupReplay {
     pub hard_state: HardState,
@@ -38,7 +38,7 @@ impl GroupReplay {
 
     /// Replays a STATE record. Drops entries after index `last`, which were overwritten by an entry
     /// whose segment has since been recycled.
-    pub fn replay_state(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
+    pub fn replay_state_record(&mut self, hard_state: HardState, truncated: (u64, u64), last: u64) {
         self.hard_state = hard_state;
         self.truncated = self.truncated.max(truncated);
         self.truncate_after(last);

@@ -11,14 +11,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::error::is_unreadable;
+use super::error::is_device_read_error;
 use super::record::{BLOCK_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType};
-use super::scan::ReadWindow;
-use super::{Disk, DiskFile, EntryKind, Location};
+use super::scan::ReadAheadBuffer;
+use super::{Disk, DiskFile, EntryKind, RecordLocation};
 use crate::error::{RecordDamage, SalvageReadError};
 
 /// Smallest unit of a read failure in bytes: the minimum disk sector size.
-const SECTOR: u64 = 512;
+const MIN_SECTOR_BYTES: u64 = 512;
 
 /// Index of the readable records in a log.
 #[derive(Debug, Default)]
@@ -38,7 +38,7 @@ pub struct SalvagedEntry {
     /// Entry type.
     pub kind: EntryKind,
     /// Location of the record on disk.
-    pub location: Location,
+    pub location: RecordLocation,
 }
 
 impl SalvageScan {
@@ -48,8 +48,8 @@ impl SalvageScan {
     /// Fails if the directory cannot be listed or a segment cannot be opened or read.
     pub fn scan(disk: &dyn Disk, dir: &Path) -> io::Result<SalvageScan> {
         let mut scan = SalvageScan::default();
-        for name in disk.list(dir)? {
-            if let Some(id) = segment_number(&name) {
+        for name in disk.list_dir(dir)? {
+            if let Some(id) = parse_segment_id(&name) {
                 let path = dir.join(name);
                 let file = disk.open_to_read(&path)?;
                 scan.files.insert(id, (path, file));
@@ -63,11 +63,11 @@ impl SalvageScan {
     }
 
     fn scan_segment(&mut self, id: u64, path: &Path, file: &dyn DiskFile) -> io::Result<()> {
-        let mut window = ReadWindow::new(file)?;
+        let mut window = ReadAheadBuffer::new(file)?;
         let size = file.size()?;
         let (mut at, mut gap) = (BLOCK_BYTES, None);
         while at + RECORD_HEADER_BYTES as u64 <= size {
-            let header = match read_header(&mut window, id, at) {
+            let header = match read_record_header(&mut window, id, at) {
                 Ok(Some(header)) => header,
                 Ok(None) => {
                     gap.get_or_insert(at);
@@ -75,17 +75,17 @@ impl SalvageScan {
                     continue;
                 }
                 // The whole sector is unreadable.
-                Err(error) if is_unreadable(&error) => {
+                Err(error) if is_device_read_error(&error) => {
                     gap.get_or_insert(at);
-                    at = (at / SECTOR + 1) * SECTOR;
+                    at = (at / MIN_SECTOR_BYTES + 1) * MIN_SECTOR_BYTES;
                     continue;
                 }
                 Err(error) => return Err(error),
             };
             if let Some(from) = gap.take() {
-                self.note_gap(path, from, at, &mut window)?;
+                self.record_unreadable_range(path, from, at, &mut window)?;
             }
-            self.index_record(id, at, &header);
+            self.add_record_to_index(id, at, &header);
             at += RECORD_HEADER_BYTES as u64 + u64::from(header.len);
             if header.kind == RecordType::BatchEnd {
                 at = at.next_multiple_of(BLOCK_BYTES);
@@ -95,19 +95,19 @@ impl SalvageScan {
     }
 
     /// Records a gap unless the range is all zeros, which is just unwritten space.
-    fn note_gap(
+    fn record_unreadable_range(
         &mut self,
         path: &Path,
         from: u64,
         to: u64,
-        window: &mut ReadWindow<'_>,
+        window: &mut ReadAheadBuffer<'_>,
     ) -> io::Result<()> {
         let mut at = from;
         while at < to {
             let len = (to - at).min(BLOCK_BYTES) as usize;
             let is_gap = match window.get(at, len) {
                 Ok(bytes) => bytes.is_none_or(|bytes| bytes.iter().any(|o| *o != 0)),
-                Err(error) if is_unreadable(&error) => true,
+                Err(error) if is_device_read_error(&error) => true,
                 Err(error) => return Err(error),
             };
             if is_gap {
@@ -122,14 +122,14 @@ impl SalvageScan {
         Ok(())
     }
 
-    fn index_record(&mut self, segment: u64, at: u64, header: &RecordHeader) {
+    fn add_record_to_index(&mut self, segment: u64, at: u64, header: &RecordHeader) {
         let Some(kind) = header
             .entry_kind()
             .filter(|_| header.kind == RecordType::Entry)
         else {
             return;
         };
-        let location = Location {
+        let location = RecordLocation {
             segment,
             offset: at as u32,
             context_len: header.context_len,
@@ -160,7 +160,7 @@ impl SalvageScan {
     /// Fails if the segment is missing or the record is damaged.
     pub fn read(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
     ) -> Result<(Bytes, Bytes), SalvageReadError> {
@@ -204,8 +204,8 @@ impl SalvageScan {
 }
 
 /// Returns the record header at `at` if it is valid and belongs to this segment.
-fn read_header(
-    window: &mut ReadWindow<'_>,
+fn read_record_header(
+    window: &mut ReadAheadBuffer<'_>,
     segment: u64,
     at: u64,
 ) -> io::Result<Option<RecordHeader>> {
@@ -216,7 +216,7 @@ fn read_header(
 }
 
 /// Parses the ID from `seg-<id>.g<generation>`.
-fn segment_number(name: &str) -> Option<u64> {
+fn parse_segment_id(name: &str) -> Option<u64> {
     let (digits, _) = name.strip_prefix("seg-")?.split_once(".g")?;
     digits.parse().ok()
 }

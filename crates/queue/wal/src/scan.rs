@@ -4,7 +4,7 @@ use std::fmt;
 use std::io;
 
 use super::DiskFile;
-use super::error::is_unreadable;
+use super::error::is_device_read_error;
 use super::record::{BLOCK_BYTES, BatchEnd, RECORD_HEADER_BYTES, RecordHeader, RecordType};
 
 /// Read-ahead size in bytes. Large enough for sequential I/O, small compared to the largest batch.
@@ -12,7 +12,7 @@ const READ_AHEAD_BYTES: usize = 1 << 20;
 
 /// A buffered reader for a segment file that caches one byte range and reads ahead.
 #[derive(Debug)]
-pub(super) struct ReadWindow<'a> {
+pub(super) struct ReadAheadBuffer<'a> {
     file: &'a dyn DiskFile,
     size: u64,
     buffer: Vec<u8>,
@@ -23,7 +23,7 @@ pub(super) struct ReadWindow<'a> {
 }
 
 /// Result of reading a byte range.
-enum RangeRead<'a> {
+enum RangeReadResult<'a> {
     Read(&'a [u8]),
     /// The range extends past the end of the file.
     End,
@@ -55,7 +55,7 @@ pub(super) struct ScannedBatch {
 
 impl ScannedBatch {
     /// Offset of the first entry whose payload is damaged.
-    pub fn damaged_at(&self) -> Option<u64> {
+    pub fn first_damaged_offset(&self) -> Option<u64> {
         let first = self.records.iter().find(|record| record.damaged);
         first.map(|record| record.offset)
     }
@@ -63,7 +63,7 @@ impl ScannedBatch {
 
 /// Result of scanning for a batch at an offset.
 #[derive(Debug)]
-pub(super) enum BatchScan {
+pub(super) enum BatchScanResult {
     /// A complete batch with a valid end record.
     Batch(ScannedBatch),
     /// Not a batch; `valid_until` is the offset of the first invalid record, equal to the start
@@ -88,7 +88,7 @@ impl RecordDefect {
     /// Returns the defect for a torn entry payload in an otherwise valid batch.
     pub fn torn_payload() -> RecordDefect {
         RecordDefect {
-            message: RecordType::Entry.checksum_error(),
+            message: RecordType::Entry.checksum_error_message(),
             entry: None,
             previous_entry: None,
         }
@@ -108,7 +108,7 @@ impl fmt::Display for RecordDefect {
     }
 }
 
-impl<'a> ReadWindow<'a> {
+impl<'a> ReadAheadBuffer<'a> {
     pub fn new(file: &'a dyn DiskFile) -> io::Result<Self> {
         Ok(Self {
             file,
@@ -127,13 +127,13 @@ impl<'a> ReadWindow<'a> {
         let held = self.start..=self.start + self.buffer.len() as u64;
         if !(held.contains(&at) && held.contains(&(at + len as u64))) {
             let mut read = if self.read_ahead_disabled {
-                self.fill(at, len)
+                self.fill_buffer(at, len)
             } else {
-                self.fill(at, len.max(READ_AHEAD_BYTES))
+                self.fill_buffer(at, len.max(READ_AHEAD_BYTES))
             };
-            if read.as_ref().is_err_and(is_unreadable) && !self.read_ahead_disabled {
+            if read.as_ref().is_err_and(is_device_read_error) && !self.read_ahead_disabled {
                 self.read_ahead_disabled = true;
-                read = self.fill(at, len);
+                read = self.fill_buffer(at, len);
             }
             if read? < len {
                 return Ok(None);
@@ -144,7 +144,7 @@ impl<'a> ReadWindow<'a> {
     }
 
     /// Reads up to `want` bytes at offset `at` into the buffer. Returns the number read.
-    fn fill(&mut self, at: u64, want: usize) -> io::Result<usize> {
+    fn fill_buffer(&mut self, at: u64, want: usize) -> io::Result<usize> {
         let want = (self.size - at).min(want as u64) as usize;
         self.start = at;
         self.buffer.resize(want, 0);
@@ -153,18 +153,19 @@ impl<'a> ReadWindow<'a> {
         read
     }
 
-    /// Like `get`, but returns an unreadable sector as a value instead of an error.
-    fn read_range(&mut self, at: u64, len: usize) -> io::Result<RangeRead<'_>> {
+    /// Reads `len` bytes at offset `at`. An unreadable sector or a range past the end of the file
+    /// is returned as a value, not as an error.
+    fn read_range(&mut self, at: u64, len: usize) -> io::Result<RangeReadResult<'_>> {
         match self.get(at, len) {
-            Ok(Some(bytes)) => Ok(RangeRead::Read(bytes)),
-            Ok(None) => Ok(RangeRead::End),
-            Err(error) if is_unreadable(&error) => Ok(RangeRead::Unreadable),
+            Ok(Some(bytes)) => Ok(RangeReadResult::Read(bytes)),
+            Ok(None) => Ok(RangeReadResult::End),
+            Err(error) if is_device_read_error(&error) => Ok(RangeReadResult::Unreadable),
             Err(error) => Err(error),
         }
     }
 
     /// Reads the batch at `start` of segment `segment`.
-    pub fn read_batch(&mut self, segment: u64, start: u64) -> io::Result<BatchScan> {
+    pub fn read_batch(&mut self, segment: u64, start: u64) -> io::Result<BatchScanResult> {
         let mut records: Vec<ScannedRecord> = Vec::new();
         let mut chain_crc = 0;
         let mut at = start;
@@ -176,7 +177,7 @@ impl<'a> ReadWindow<'a> {
                 .map(|last| (last.header.group, last.header.index));
             let invalid = |message, of: Option<&RecordHeader>| {
                 let of = of.map(|header| (header.group, header.index));
-                Ok(BatchScan::Invalid {
+                Ok(BatchScanResult::Invalid {
                     valid_until: at,
                     defect: RecordDefect {
                         message,
@@ -186,9 +187,9 @@ impl<'a> ReadWindow<'a> {
                 })
             };
             let bytes = match self.read_range(at, RECORD_HEADER_BYTES)? {
-                RangeRead::Read(bytes) => bytes,
-                RangeRead::End => return invalid("the file ends inside a batch", None),
-                RangeRead::Unreadable => {
+                RangeReadResult::Read(bytes) => bytes,
+                RangeReadResult::End => return invalid("the file ends inside a batch", None),
+                RangeReadResult::Unreadable => {
                     return invalid("the device refuses to read a record's header (EIO)", None);
                 }
             };
@@ -201,21 +202,22 @@ impl<'a> ReadWindow<'a> {
                 return invalid("a record of another batch stands there", None);
             }
             let body = matches!(header.kind, RecordType::Entry | RecordType::RelocatedBody);
-            let payload = match self
-                .read_range(at + RECORD_HEADER_BYTES as u64, header.len as usize)?
-            {
-                RangeRead::Read(payload) => payload,
-                RangeRead::End => return invalid("the file ends inside a record", Some(&header)),
-                RangeRead::Unreadable if body => &[],
-                RangeRead::Unreadable => {
-                    let message = "the device refuses to read a record of the log's own (EIO)";
-                    return invalid(message, Some(&header));
-                }
-            };
+            let payload =
+                match self.read_range(at + RECORD_HEADER_BYTES as u64, header.len as usize)? {
+                    RangeReadResult::Read(payload) => payload,
+                    RangeReadResult::End => {
+                        return invalid("the file ends inside a record", Some(&header));
+                    }
+                    RangeReadResult::Unreadable if body => &[],
+                    RangeReadResult::Unreadable => {
+                        let message = "the device refuses to read a record of the log's own (EIO)";
+                        return invalid(message, Some(&header));
+                    }
+                };
             let whole = payload.len() == header.len as usize;
             let damaged = !whole || crc32c::crc32c(payload) != header.payload_crc;
             if damaged && !body {
-                return invalid(header.kind.checksum_error(), Some(&header));
+                return invalid(header.kind.checksum_error_message(), Some(&header));
             }
             let next = at + RECORD_HEADER_BYTES as u64 + u64::from(header.len);
             if header.kind == RecordType::BatchEnd {
@@ -228,7 +230,7 @@ impl<'a> ReadWindow<'a> {
                 let Some(end) = end else {
                     return invalid("the end of a batch does not fit its records", None);
                 };
-                return Ok(BatchScan::Batch(ScannedBatch {
+                return Ok(BatchScanResult::Batch(ScannedBatch {
                     records,
                     end,
                     next: next.next_multiple_of(BLOCK_BYTES),
@@ -251,16 +253,16 @@ impl<'a> ReadWindow<'a> {
         &mut self,
         segment: u64,
         from: u64,
-    ) -> io::Result<Option<super::record::Position>> {
+    ) -> io::Result<Option<super::record::LogPosition>> {
         let mut furthest = None;
         let mut at = from.next_multiple_of(BLOCK_BYTES);
         while at < self.size {
             match self.read_batch(segment, at)? {
-                BatchScan::Batch(batch) => {
+                BatchScanResult::Batch(batch) => {
                     furthest = furthest.max(Some(batch.end.durable));
                     at = batch.next;
                 }
-                BatchScan::Invalid { .. } => at += BLOCK_BYTES,
+                BatchScanResult::Invalid { .. } => at += BLOCK_BYTES,
             }
         }
         Ok(furthest)

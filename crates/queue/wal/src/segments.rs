@@ -12,19 +12,19 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::record::segment_file_name;
 use super::spare::SparePool;
-use super::{Disk, DiskFile, DiskUsage, REMOVED_REPLICA, SegmentInfo};
+use super::{Disk, DiskFile, DiskUsage, REMOVED_REPLICA_TRUNCATION_POINT, SegmentInfo};
 
 /// Maximum number of open segment files. At the limit all are closed and reopened on demand.
 const MAX_OPEN_FILES: usize = 512;
 /// Minimum free space in bytes, below which the disk counts as full. Small disks use a lower
 /// minimum.
-const RESERVE_BYTES: u64 = 256 << 20;
+const MIN_FREE_DISK_BYTES: u64 = 256 << 20;
 /// Upper bound in bytes on the free space below which new mail is rejected.
 ///
 /// That space must hold the reserved segments, garbage collection copies, a metadata flush and the
 /// mail of the few seconds until rejection starts. None of these grows with the disk. Without the
 /// bound, 5% of a shared 10 TB file system would reject mail with 500 GB free.
-const RESERVE_BYTES_MAX: u64 = 2 << 30;
+const MIN_FREE_DISK_BYTES_CAP: u64 = 2 << 30;
 
 /// Handle to the log's segments, shared by the writer, the readers and the code that tracks live
 /// data.
@@ -43,7 +43,7 @@ pub(super) struct SharedSegments {
     pub spare_returned: Condvar,
     /// Wakes the background thread that prepares spare segment files. `None` if there is no such
     /// thread.
-    pub wake: Option<SyncSender<()>>,
+    pub wake_spare_thread: Option<SyncSender<()>>,
     /// Total bytes flushed. The zero-filling thread uses this to detect a busy disk.
     pub flushed: AtomicU64,
 }
@@ -62,7 +62,8 @@ pub(super) struct SegmentTable {
     pub durable_truncations: BTreeMap<u32, (u64, u64)>,
     /// Segments released as holding no live data, but not yet recycled.
     pub released: BTreeSet<u64>,
-    /// Segments that must not be recycled, by pin owner.
+    /// IDs of the segments that must not be recycled, keyed by the ID of the operation that pinned
+    /// them (a snapshot, a repair or a garbage collection).
     pub pins: BTreeMap<u64, BTreeSet<u64>>,
     pub spares: SparePool,
     /// Highest ID of a garbage collector segment so far, or 0.
@@ -98,7 +99,7 @@ impl fmt::Debug for Segments {
 impl Segments {
     /// Sets the truncation point (index, term) of `group`, to be persisted in the next STATE
     /// record. It never moves backwards.
-    pub fn set_truncated(&self, group: u32, truncated: (u64, u64)) {
+    pub fn set_truncation_point(&self, group: u32, truncated: (u64, u64)) {
         let mut table = self.0.lock();
         let wanted = table.requested_truncations.entry(group).or_default();
         *wanted = (*wanted).max(truncated);
@@ -116,7 +117,7 @@ impl Segments {
             table.released.insert(segment);
         }
         drop(table);
-        self.0.wake();
+        self.0.wake_spare_thread();
     }
 
     /// Prevents segments, even released ones, from being recycled until [`Segments::unpin`]. Used
@@ -127,16 +128,16 @@ impl Segments {
         table.pins.entry(owner).or_default().extend(segments);
     }
 
-    /// Removes all pins of an owner.
+    /// Removes all pins made under the ID `owner`, so that those segments can be recycled again.
     pub fn unpin(&self, owner: u64) {
         let known = self.0.lock().pins.remove(&owner).is_some();
         if known {
-            self.0.wake();
+            self.0.wake_spare_thread();
         }
     }
 
     /// Sealed segments, not yet released, whose entries are all truncated in every group.
-    pub fn truncatable(&self) -> Vec<u64> {
+    pub fn fully_truncated_segment_ids(&self) -> Vec<u64> {
         let table = self.0.lock();
         let covered = |id: &u64, segment: &Segment| {
             table.active != Some(*id)
@@ -166,8 +167,9 @@ impl Segments {
         let table = self.0.lock();
         let done = |segment: &Segment| {
             let of = |group: &u32| match table.requested_truncations.get(group) {
-                // A removed replica never applies anything again.
-                Some(&REMOVED_REPLICA) => u64::MAX,
+                // A removed replica counts as fully applied, since it will never apply another
+                // entry.
+                Some(&REMOVED_REPLICA_TRUNCATION_POINT) => u64::MAX,
                 _ => applied.get(group).copied().unwrap_or(0),
             };
             segment.last.iter().all(|(group, last)| of(group) >= *last)
@@ -198,7 +200,7 @@ impl Segments {
 
     /// Returns disk usage. Queries the file system, which takes a few microseconds.
     pub fn disk_usage(&self) -> DiskUsage {
-        self.0.disk_use(&self.0.lock())
+        self.0.compute_disk_usage(&self.0.lock())
     }
 
     /// Length of a segment's file, bytes.
@@ -213,14 +215,14 @@ impl Segments {
 
     /// Recycles released segments and creates spare segment files. Only needed when the log was
     /// opened without `background`.
-    pub fn maintain(&self) {
-        self.0.maintain();
+    pub fn recycle_and_create_spares(&self) {
+        self.0.recycle_and_create_spares();
     }
 }
 
 impl Segment {
     /// Returns the segment's file name.
-    pub fn name(&self, id: u64) -> String {
+    pub fn file_name(&self, id: u64) -> String {
         segment_file_name(id, self.generation)
     }
 }
@@ -254,7 +256,9 @@ impl SegmentTable {
         let ids: Vec<u64> = self.released.iter().copied().filter(ready).collect();
         let take = |id: u64| {
             self.released.remove(&id);
-            self.segments.remove(&id).map(|segment| segment.name(id))
+            self.segments
+                .remove(&id)
+                .map(|segment| segment.file_name(id))
         };
         ids.into_iter().filter_map(take).collect()
     }
@@ -265,7 +269,9 @@ impl SegmentTable {
         let held = |group: &u32| self.segments.values().any(|s| s.last.contains_key(group));
         let wanted = self.requested_truncations.iter();
         let gone: Vec<u32> = wanted
-            .filter(|(group, truncated)| **truncated == REMOVED_REPLICA && !held(group))
+            .filter(|(group, truncated)| {
+                **truncated == REMOVED_REPLICA_TRUNCATION_POINT && !held(group)
+            })
             .map(|(group, _)| *group)
             .collect();
         for group in &gone {
@@ -295,19 +301,19 @@ impl SharedSegments {
     }
 
     /// Wakes the background thread that prepares spare segment files.
-    pub fn wake(&self) {
-        if let Some(wake) = &self.wake {
+    pub fn wake_spare_thread(&self) {
+        if let Some(wake) = &self.wake_spare_thread {
             // A full channel means a wake-up is already pending.
             let _ = wake.try_send(());
         }
     }
 
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub fn file_path(&self, name: &str) -> PathBuf {
         self.dir.join(name)
     }
 
     /// Returns a segment's file, opening it if needed. Returns `None` if the segment was recycled.
-    pub fn file(&self, id: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
+    pub fn segment_file(&self, id: u64) -> io::Result<Option<Arc<dyn DiskFile>>> {
         let mut table = self.lock();
         match table.segments.get(&id) {
             None => return Ok(None),
@@ -316,8 +322,8 @@ impl SharedSegments {
             }) => return Ok(Some(file.clone())),
             Some(_) => {}
         }
-        let name = table.segments.get(&id).map(|segment| segment.name(id));
-        let file = self.disk.open(&self.path(&name.unwrap_or_default()))?;
+        let name = table.segments.get(&id).map(|segment| segment.file_name(id));
+        let file = self.disk.open(&self.file_path(&name.unwrap_or_default()))?;
         if table
             .segments
             .values()
@@ -337,7 +343,7 @@ impl SharedSegments {
     }
 
     /// Returns the end offset of the last batch in segment `id`, if known. See [`Segment::end`].
-    pub fn segment_end(&self, id: u64) -> Option<u64> {
+    pub fn segment_end_offset(&self, id: u64) -> Option<u64> {
         self.lock()
             .segments
             .get(&id)
@@ -350,8 +356,8 @@ impl SharedSegments {
     }
 
     /// Returns the log's size limit and free space in bytes. Spare segment files count as free.
-    fn space(&self, table: &SegmentTable) -> (u64, u64) {
-        let (fs_free, fs_total) = self.disk.space(&self.dir).unwrap_or((0, 0));
+    fn limit_and_free_bytes(&self, table: &SegmentTable) -> (u64, u64) {
+        let (fs_free, fs_total) = self.disk.free_and_total_bytes(&self.dir).unwrap_or((0, 0));
         let limit = self
             .disk_bytes
             .map_or(fs_total, |bytes| bytes.min(fs_total.max(1)));
@@ -361,13 +367,13 @@ impl SharedSegments {
     }
 
     /// Returns whether there is space for another segment file.
-    pub fn may_grow(&self, table: &SegmentTable) -> bool {
-        let (_, free) = self.space(table);
+    pub fn has_space_for_new_segment(&self, table: &SegmentTable) -> bool {
+        let (_, free) = self.limit_and_free_bytes(table);
         free >= (table.spares.count() as u64 + 1) * self.capacity
     }
 
-    pub fn disk_use(&self, table: &SegmentTable) -> DiskUsage {
-        let (limit, free) = self.space(table);
+    pub fn compute_disk_usage(&self, table: &SegmentTable) -> DiskUsage {
+        let (limit, free) = self.limit_and_free_bytes(table);
         let used = limit.saturating_sub(free);
         let free_segments = free / self.capacity;
         let reserve = min_free_bytes(limit);
@@ -375,21 +381,21 @@ impl SharedSegments {
             limit,
             used,
             free_segments,
-            reserved: (super::spare::RESERVED_SPARES as u64 + 1) * self.capacity,
-            full: free_segments <= super::spare::RESERVED_SPARES as u64 || free < reserve,
+            reserved: (super::spare::RESERVED_SPARE_SEGMENTS as u64 + 1) * self.capacity,
+            full: free_segments <= super::spare::RESERVED_SPARE_SEGMENTS as u64 || free < reserve,
             used_percent: (used.saturating_mul(100) / limit.max(1)).min(100) as u8,
         }
     }
 
     /// Adds `bytes` to the total number of bytes flushed.
-    pub fn count_flushed(&self, bytes: u64) {
+    pub fn add_flushed_bytes(&self, bytes: u64) {
         self.flushed.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
 impl DiskUsage {
     /// Bytes that can still be used before the disk counts as full.
-    pub fn room_for_mail(&self) -> u64 {
+    pub fn bytes_until_full(&self) -> u64 {
         let free = self.limit.saturating_sub(self.used);
         free.saturating_sub(self.reserved.max(min_free_bytes(self.limit)))
     }
@@ -398,8 +404,8 @@ impl DiskUsage {
 /// Returns the free bytes below which a disk of `limit` bytes rejects new mail: 5%, within bounds.
 fn min_free_bytes(limit: u64) -> u64 {
     (limit / 20)
-        .max(RESERVE_BYTES.min(limit / 8))
-        .min(RESERVE_BYTES_MAX)
+        .max(MIN_FREE_DISK_BYTES.min(limit / 8))
+        .min(MIN_FREE_DISK_BYTES_CAP)
 }
 
 #[cfg(test)]

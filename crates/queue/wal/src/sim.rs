@@ -14,18 +14,18 @@ use parking_lot::{Mutex, MutexGuard};
 use self::file::SimFile;
 use super::{Disk, DiskFile};
 
-/// Sector size in bytes. A torn sector is cut at a multiple of [`TEAR_GRANULARITY`].
+/// Sector size in bytes. A torn sector is cut at a multiple of [`TORN_WRITE_UNIT_BYTES`].
 const SECTOR_BYTES: usize = 4096;
-const TEAR_GRANULARITY: usize = 512;
+const TORN_WRITE_UNIT_BYTES: usize = 512;
 
 /// A simulated disk. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
-    state: Arc<Mutex<DiskState>>,
+    state: Arc<Mutex<SimDiskState>>,
 }
 
 #[derive(Debug)]
-struct DiskState {
+struct SimDiskState {
     rng_state: u64,
     capacity: u64,
     /// Bytes used by other programs.
@@ -64,7 +64,7 @@ enum DirChange {
 impl SimDisk {
     /// An empty disk of `capacity` bytes; `seed` decides what a crash loses.
     pub fn new(capacity: u64, seed: u64) -> Self {
-        let state = DiskState {
+        let state = SimDiskState {
             rng_state: seed,
             capacity,
             foreign_bytes: 0,
@@ -84,21 +84,21 @@ impl SimDisk {
         }
     }
 
-    /// Schedules a power failure during the operation that follows `operations` more. All
-    /// operations then fail until [`SimDisk::restart`].
+    /// Schedules a simulated power failure: `operations` more disk operations succeed, and the
+    /// power fails during the next one. All operations then fail until [`SimDisk::restart`].
     pub fn crash_after(&self, operations: u64) {
         self.lock().crash_in = Some(operations);
     }
 
     /// Returns whether the power has failed.
-    pub fn is_down(&self) -> bool {
+    pub fn has_lost_power(&self) -> bool {
         self.lock().down
     }
 
     /// Restores power, losing part of the unsynced data. Simulates a power failure first if none
     /// occurred.
     pub fn restart(&self) {
-        self.lock().lose_unsynced();
+        self.lock().lose_unsynced_data();
     }
 
     /// Simulates a process crash: all written data survives and open files are closed. A failure
@@ -124,7 +124,7 @@ impl SimDisk {
     }
 
     /// Returns whether the failure scheduled by [`SimDisk::fail_sync_after`] has occurred.
-    pub fn sync_failed(&self) -> bool {
+    pub fn has_injected_sync_failed(&self) -> bool {
         self.lock().fail_sync.is_none()
     }
 
@@ -135,7 +135,7 @@ impl SimDisk {
 
     /// Makes reads of a byte range fail with EIO until it is overwritten or the disk contents are
     /// replaced. Returns `false` if the file does not exist.
-    pub fn fail_read(&self, path: &Path, range: Range<u64>) -> bool {
+    pub fn make_range_unreadable(&self, path: &Path, range: Range<u64>) -> bool {
         let mut state = self.lock();
         let inode = state.names.get(path).copied();
         state.unreadable.extend(inode.map(|inode| (inode, range)));
@@ -162,11 +162,11 @@ impl SimDisk {
 
     /// Silently flips one bit of a file. Returns `false` if the byte does not exist.
     pub fn flip_bit(&self, path: &Path, at: usize) -> bool {
-        self.damage(path, at, 1)
+        self.corrupt_byte(path, at, 1)
     }
 
     /// Silently XORs a byte of a file with `mask`. Returns `false` if the byte does not exist.
-    pub fn damage(&self, path: &Path, at: usize, mask: u8) -> bool {
+    pub fn corrupt_byte(&self, path: &Path, at: usize, mask: u8) -> bool {
         let mut state = self.lock();
         let Some(inode) = state.names.get(path).copied() else {
             return false;
@@ -217,15 +217,15 @@ impl SimDisk {
         state.pending.clear();
     }
 
-    fn lock(&self) -> MutexGuard<'_, DiskState> {
+    fn lock(&self) -> MutexGuard<'_, SimDiskState> {
         self.state.lock()
     }
 
     /// Counts an operation. Returns the state and whether the power fails during this operation.
-    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
+    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, SimDiskState>, bool)> {
         let mut state = self.lock();
         if state.down {
-            return Err(power_failure());
+            return Err(power_failure_error());
         }
         let fails = state.crash_in == Some(0);
         state.crash_in = state.crash_in.map(|left| left.saturating_sub(1));
@@ -234,16 +234,16 @@ impl SimDisk {
 
     fn apply_dir_change(
         &self,
-        check: impl FnOnce(&mut DiskState) -> io::Result<DirChange>,
+        check: impl FnOnce(&mut SimDiskState) -> io::Result<DirChange>,
     ) -> io::Result<()> {
         let (mut state, fails) = self.begin_operation()?;
         let change = check(&mut state)?;
-        apply(&mut state.names, &change);
+        apply_change_to_names(&mut state.names, &change);
         state.pending.push(change);
-        if fails { state.fail() } else { Ok(()) }
+        if fails { state.cut_power() } else { Ok(()) }
     }
 
-    fn handle(&self, inode: usize) -> Arc<dyn DiskFile> {
+    fn file_handle(&self, inode: usize) -> Arc<dyn DiskFile> {
         let life = self.lock().epoch;
         Arc::new(SimFile {
             disk: self.clone(),
@@ -253,7 +253,7 @@ impl SimDisk {
     }
 }
 
-impl DiskState {
+impl SimDiskState {
     /// Returns the next splitmix64 random number, used to choose which data a crash loses.
     fn next_random(&mut self) -> u64 {
         self.rng_state = self.rng_state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -263,9 +263,9 @@ impl DiskState {
         z ^ (z >> 31)
     }
 
-    fn fail<T>(&mut self) -> io::Result<T> {
+    fn cut_power<T>(&mut self) -> io::Result<T> {
         self.down = true;
-        Err(power_failure())
+        Err(power_failure_error())
     }
 
     fn fails_this_sync(&mut self) -> bool {
@@ -277,7 +277,7 @@ impl DiskState {
         fails
     }
 
-    fn free(&self) -> u64 {
+    fn free_bytes(&self) -> u64 {
         let used: u64 = self
             .names
             .values()
@@ -286,11 +286,11 @@ impl DiskState {
         self.capacity.saturating_sub(used + self.foreign_bytes)
     }
 
-    fn lose_unsynced(&mut self) {
+    fn lose_unsynced_data(&mut self) {
         // A file system's journal keeps the order of changes: some prefix of them survives.
         let kept = (self.next_random() % (self.pending.len() as u64 + 1)) as usize;
         for change in std::mem::take(&mut self.pending).into_iter().take(kept) {
-            apply(&mut self.durable_names, &change);
+            apply_change_to_names(&mut self.durable_names, &change);
         }
         self.names = self.durable_names.clone();
         for at in 0..self.files.len() {
@@ -307,8 +307,8 @@ impl DiskState {
                     0..=3 => 0,
                     4..=6 => SECTOR_BYTES,
                     _ => {
-                        (self.next_random() as usize % (SECTOR_BYTES / TEAR_GRANULARITY))
-                            * TEAR_GRANULARITY
+                        (self.next_random() as usize % (SECTOR_BYTES / TORN_WRITE_UNIT_BYTES))
+                            * TORN_WRITE_UNIT_BYTES
                     }
                 };
                 let to = to.min(from + keep);
@@ -372,7 +372,7 @@ impl Inode {
     }
 }
 
-fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &DirChange) {
+fn apply_change_to_names(names: &mut BTreeMap<PathBuf, usize>, change: &DirChange) {
     match change {
         DirChange::Link(path, inode) => {
             names.insert(path.clone(), *inode);
@@ -388,7 +388,7 @@ fn apply(names: &mut BTreeMap<PathBuf, usize>, change: &DirChange) {
     }
 }
 
-fn power_failure() -> io::Error {
+fn power_failure_error() -> io::Error {
     io::Error::other("the power failed")
 }
 
@@ -403,7 +403,7 @@ impl Disk for SimDisk {
             state.files.push(Inode::default());
             Ok(DirChange::Link(path.to_owned(), inode))
         })?;
-        Ok(self.handle(inode))
+        Ok(self.file_handle(inode))
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -414,7 +414,7 @@ impl Disk for SimDisk {
             .copied()
             .ok_or(io::ErrorKind::NotFound)?;
         drop(state);
-        Ok(self.handle(inode))
+        Ok(self.file_handle(inode))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -444,7 +444,7 @@ impl Disk for SimDisk {
     fn sync_dir(&self, _path: &Path) -> io::Result<()> {
         let (mut state, fails) = self.begin_operation()?;
         if fails {
-            return state.fail();
+            return state.cut_power();
         }
         let changes = std::mem::take(&mut state.pending);
         if state.fails_this_sync() {
@@ -457,7 +457,7 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn list(&self, path: &Path) -> io::Result<Vec<String>> {
+    fn list_dir(&self, path: &Path) -> io::Result<Vec<String>> {
         let (state, _) = self.begin_operation()?;
         let here = state
             .names
@@ -468,8 +468,8 @@ impl Disk for SimDisk {
             .collect())
     }
 
-    fn space(&self, _path: &Path) -> io::Result<(u64, u64)> {
+    fn free_and_total_bytes(&self, _path: &Path) -> io::Result<(u64, u64)> {
         let state = self.lock();
-        Ok((state.free(), state.capacity))
+        Ok((state.free_bytes(), state.capacity))
     }
 }

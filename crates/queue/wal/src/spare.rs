@@ -15,21 +15,22 @@ use super::segments::{SegmentTable, SharedSegments};
 /// Number of spare segment files reserved for the garbage collector and for the STATE records that
 /// allow segments to be recycled. Each collection takes at most one and frees one, so a full disk
 /// cannot block collection.
-const RESERVED_FOR_GC: usize = 1;
+const SPARES_RESERVED_FOR_GC: usize = 1;
 /// Number of spare segment files that new mail must not use. Two are for urgent writes, because
 /// granting leases and settling items is what frees space.
-pub(super) const RESERVED_SPARES: usize = 2 + RESERVED_FOR_GC;
+pub(super) const RESERVED_SPARE_SEGMENTS: usize = 2 + SPARES_RESERVED_FOR_GC;
 /// Number of spare segment files kept ready: the reserved ones plus one for the next segment.
-const READY_SPARES: usize = RESERVED_SPARES + 1;
+const TARGET_SPARE_SEGMENTS: usize = RESERVED_SPARE_SEGMENTS + 1;
 /// Maximum number of spare segment files. Further recycled segments are deleted, returning space to
 /// the file system after a burst.
-const MAX_SPARES: u64 = 16;
+const MAX_SPARE_SEGMENTS: u64 = 16;
 /// Spares are zero-filled only while the flush rate is below this many bytes per second. Filling
 /// doubles the writes: at 27 MB/s it cost 13% of a node's CPU time, and recycled segments made it
 /// unnecessary seconds later. Below this rate a segment lasts long enough for the cost not to
 /// matter.
-const QUIET_BYTES_PER_SECOND: u64 = 5_000_000;
-/// Bytes zero-filled between checks for a waiting writer.
+const ZERO_FILL_MAX_FLUSH_BYTES_PER_SEC: u64 = 5_000_000;
+/// Number of bytes of a spare segment file that are zero-filled between two checks of whether the
+/// log writer is waiting for that file.
 const FILL_CHUNK_BYTES: u64 = 1 << 20;
 /// Maximum sleep time of the background thread that prepares spare segment files.
 const MAX_IDLE_SLEEP: Duration = Duration::from_secs(1);
@@ -85,7 +86,7 @@ impl SparePool {
 
 /// Parses the name of a spare segment file into its number and whether its blocks are already
 /// written.
-pub(super) fn parse_name(name: &str) -> Option<(u64, bool)> {
+pub(super) fn parse_spare_file_name(name: &str) -> Option<(u64, bool)> {
     let (digits, kind) = name.strip_prefix("spare-")?.split_once('.')?;
     Some((digits.parse().ok()?, kind == "r"))
 }
@@ -95,18 +96,18 @@ impl SharedSegments {
     /// one. Only writes that free space may take reserved files.
     pub fn take_spare(&self, priority: WritePriority) -> io::Result<Option<(SpareSegment, bool)>> {
         let mut table = self.lock();
-        if table.spares.count() <= RESERVED_SPARES {
+        if table.spares.count() <= RESERVED_SPARE_SEGMENTS {
             drop(table);
-            self.recycle()?;
-            self.create_spares(READY_SPARES)?;
+            self.recycle_released_segments()?;
+            self.create_spares(TARGET_SPARE_SEGMENTS)?;
             table = self.lock();
         }
         let min_remaining = match priority {
-            WritePriority::Normal => RESERVED_SPARES,
-            WritePriority::Urgent => RESERVED_FOR_GC,
+            WritePriority::Normal => RESERVED_SPARE_SEGMENTS,
+            WritePriority::Urgent => SPARES_RESERVED_FOR_GC,
             WritePriority::State | WritePriority::Collection => 0,
         };
-        let enough = table.spares.count() > RESERVED_SPARES;
+        let enough = table.spares.count() > RESERVED_SPARE_SEGMENTS;
         if table.spares.count() <= min_remaining {
             return Ok(None);
         }
@@ -120,32 +121,33 @@ impl SharedSegments {
         }
         let spare = table.spares.take();
         drop(table);
-        self.wake();
+        self.wake_spare_thread();
         Ok(spare.map(|spare| (spare, !enough)))
     }
 
     /// Returns whether all spare segment files reserved for a full disk are available.
     pub fn has_full_reserve(&self) -> bool {
-        self.lock().spares.count() >= RESERVED_SPARES
+        self.lock().spares.count() >= RESERVED_SPARE_SEGMENTS
     }
 
     /// Recycles released segments and creates spare segment files. A disk error is stored and
     /// returned by the next write.
-    pub fn maintain(&self) {
+    pub fn recycle_and_create_spares(&self) {
         let done = self
-            .recycle()
-            .and_then(|()| self.create_spares(READY_SPARES));
+            .recycle_released_segments()
+            .and_then(|()| self.create_spares(TARGET_SPARE_SEGMENTS));
         if let Err(error) = done {
             self.lock().failed.get_or_insert(error);
         }
     }
 
-    /// Turns released segments into spares and deletes the surplus.
-    fn recycle(&self) -> io::Result<()> {
+    /// Turns released log segments into spare files for reuse, and deletes those that exceed the
+    /// limit on spare files.
+    fn recycle_released_segments(&self) -> io::Result<()> {
         let mut table = self.lock();
         let gone = table.take_recyclable();
-        let most = (self.disk_use(&table).limit / 20 / self.capacity)
-            .clamp(READY_SPARES as u64, MAX_SPARES) as usize;
+        let most = (self.compute_disk_usage(&table).limit / 20 / self.capacity)
+            .clamp(TARGET_SPARE_SEGMENTS as u64, MAX_SPARE_SEGMENTS) as usize;
         let mut surplus = Vec::new();
         while table.spares.ready.len() > most {
             surplus.extend(table.spares.ready.pop());
@@ -162,7 +164,7 @@ impl SharedSegments {
         }
         let mut recycled = Vec::new();
         for (at, old) in gone.iter().enumerate() {
-            let path = self.path(old);
+            let path = self.file_path(old);
             let file = match self.disk.open(&path) {
                 // The segment file was already deleted by something else, so there is nothing to
                 // recycle.
@@ -176,7 +178,7 @@ impl SharedSegments {
                 .filter(|_| file.size().is_ok_and(|size| size == self.capacity));
             match name {
                 Some(name) => {
-                    self.disk.rename(&path, &self.path(name))?;
+                    self.disk.rename(&path, &self.file_path(name))?;
                     recycled.push(SpareSegment {
                         name: name.clone(),
                         file,
@@ -187,7 +189,7 @@ impl SharedSegments {
             }
         }
         for spare in surplus {
-            self.disk.unlink(&self.path(&spare.name))?;
+            self.disk.unlink(&self.file_path(&spare.name))?;
         }
         // The rename must be durable before the file is reused, or a crash could restore the old
         // segment name with new contents.
@@ -200,12 +202,12 @@ impl SharedSegments {
     pub fn create_spares(&self, target: usize) -> io::Result<()> {
         loop {
             let mut table = self.lock();
-            if table.spares.count() >= target || !self.may_grow(&table) {
+            if table.spares.count() >= target || !self.has_space_for_new_segment(&table) {
                 return Ok(());
             }
             let name = table.spares.next_file_name(false);
             drop(table);
-            let path = self.path(&name);
+            let path = self.file_path(&name);
             let made = self.disk.create(&path).and_then(|file| {
                 file.allocate(self.capacity)?;
                 file.sync_data()?;
@@ -230,7 +232,7 @@ impl SharedSegments {
     }
 
     /// Fills one spare segment file with zeros, stopping early if the disk becomes busy.
-    fn fill_one(&self) -> io::Result<()> {
+    fn zero_fill_one_spare(&self) -> io::Result<()> {
         let mut table = self.lock();
         let Some(at) = table.spares.ready.iter().position(|spare| !spare.filled) else {
             return Ok(());
@@ -239,7 +241,7 @@ impl SharedSegments {
         table.spares.filling = true;
         let name = table.spares.next_file_name(true);
         drop(table);
-        let filled = self.fill(&spare, &name);
+        let filled = self.zero_fill_spare(&spare, &name);
         if let Ok(true) = filled {
             spare.filled = true;
             spare.name = name;
@@ -254,7 +256,7 @@ impl SharedSegments {
 
     /// Zero-fills a spare. Returns `false` if interrupted because the disk is busy or the writer
     /// needs the spare.
-    fn fill(&self, spare: &SpareSegment, name: &str) -> io::Result<bool> {
+    fn zero_fill_spare(&self, spare: &SpareSegment, name: &str) -> io::Result<bool> {
         let mut at = 0;
         while at < self.capacity {
             let (began, before) = (Instant::now(), self.flushed.load(Ordering::Relaxed));
@@ -266,18 +268,18 @@ impl SharedSegments {
             spare.file.sync_data()?;
             at += FILL_CHUNK_BYTES;
             let flushed = self.flushed.load(Ordering::Relaxed) - before;
-            let busy =
-                flushed as f64 > QUIET_BYTES_PER_SECOND as f64 * began.elapsed().as_secs_f64();
+            let busy = flushed as f64
+                > ZERO_FILL_MAX_FLUSH_BYTES_PER_SEC as f64 * began.elapsed().as_secs_f64();
             if busy || self.lock().spares.writer_waiting {
                 return Ok(false);
             }
         }
         self.disk
-            .rename(&self.path(&spare.name), &self.path(name))?;
+            .rename(&self.file_path(&spare.name), &self.file_path(name))?;
         Ok(true)
     }
 
-    fn needs_filling(table: &SegmentTable) -> bool {
+    fn has_spare_to_zero_fill(table: &SegmentTable) -> bool {
         table.spares.ready.iter().any(|spare| !spare.filled)
     }
 }
@@ -295,18 +297,20 @@ pub(super) fn is_no_space(error: &io::Error) -> bool {
 pub(super) fn run_spare_thread(shared: Weak<SharedSegments>, woken: Receiver<()>) {
     loop {
         let Some(log) = shared.upgrade() else { return };
-        log.maintain();
+        log.recycle_and_create_spares();
         let mut quiet = false;
-        if log.lock().failed.is_none() && SharedSegments::needs_filling(&log.lock()) {
+        if log.lock().failed.is_none() && SharedSegments::has_spare_to_zero_fill(&log.lock()) {
             let before = log.flushed.load(Ordering::Relaxed);
-            std::thread::sleep(QUIET_WINDOW);
+            std::thread::sleep(FLUSH_RATE_SAMPLE_PERIOD);
             let flushed = log.flushed.load(Ordering::Relaxed) - before;
-            quiet = flushed as f64 <= QUIET_BYTES_PER_SECOND as f64 * QUIET_WINDOW.as_secs_f64();
-            if quiet && let Err(error) = log.fill_one() {
+            quiet = flushed as f64
+                <= ZERO_FILL_MAX_FLUSH_BYTES_PER_SEC as f64
+                    * FLUSH_RATE_SAMPLE_PERIOD.as_secs_f64();
+            if quiet && let Err(error) = log.zero_fill_one_spare() {
                 log.lock().failed.get_or_insert(error);
             }
         }
-        let more = quiet && SharedSegments::needs_filling(&log.lock());
+        let more = quiet && SharedSegments::has_spare_to_zero_fill(&log.lock());
         drop(log);
         if !more && woken.recv_timeout(MAX_IDLE_SLEEP) == Err(RecvTimeoutError::Disconnected) {
             return;
@@ -314,5 +318,6 @@ pub(super) fn run_spare_thread(shared: Weak<SharedSegments>, woken: Receiver<()>
     }
 }
 
-/// How long the flush rate is measured before zero-filling starts.
-const QUIET_WINDOW: Duration = Duration::from_millis(100);
+/// How long the log's flush rate is measured to decide whether the disk is idle enough to zero-fill
+/// a spare segment file.
+const FLUSH_RATE_SAMPLE_PERIOD: Duration = Duration::from_millis(100);

@@ -18,7 +18,8 @@ pub enum EntryKind {
     ConfChangeV2 = 2,
 }
 
-/// One Raft entry: a command (`context`) and the bytes of bodies that it brings (`data`).
+/// One Raft log entry: an encoded command (`context`) and the message bodies that accompany it
+/// (`data`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     /// Raft index, from 1.
@@ -38,7 +39,7 @@ pub struct Entry {
 pub struct HardState {
     /// Latest term seen.
     pub term: u64,
-    /// Peer voted for in `term`, 0 = nobody.
+    /// ID of the peer that this node voted for in `term`, or 0 if it has not voted.
     pub vote: u64,
     /// Highest index known to be committed.
     pub commit: u64,
@@ -51,8 +52,8 @@ pub struct WriteTask {
     pub group: u32,
     /// Sequence number of the Raft `Ready`. It is returned in [`CompletedWrite`].
     pub number: u64,
-    /// Entries in rising order; the first may lie below the last one written, which then truncates
-    /// the suffix.
+    /// Entries to write, in ascending index order. If the first index is already in the log, that
+    /// entry and all later ones are replaced.
     pub entries: Vec<Entry>,
     /// The hard state, when it changed.
     pub hard_state: Option<HardState>,
@@ -67,7 +68,7 @@ pub struct WriteTask {
 /// Location of a record on disk. The reader detects a stale location by checking the record's
 /// group, index and segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Location {
+pub struct RecordLocation {
     /// Segment number, never reused.
     pub segment: u64,
     /// Offset of the record's header in the segment's file, bytes.
@@ -86,7 +87,7 @@ pub struct CompletedWrite {
     /// The `number` of the completed write task.
     pub number: u64,
     /// Raft index and on-disk location of each entry of the task, in order.
-    pub locations: Vec<(u64, Location)>,
+    pub locations: Vec<(u64, RecordLocation)>,
 }
 
 /// The log's contents as recovered on open.
@@ -94,8 +95,8 @@ pub struct CompletedWrite {
 pub struct RecoveredLog {
     /// Every group that ever wrote a hard state, an entry or a truncation.
     pub groups: BTreeMap<u32, RecoveredGroup>,
-    /// Bytes of an unacknowledged last batch that were dropped, for the start-up message; 0 = a
-    /// clean end.
+    /// Number of bytes of an incomplete, unacknowledged final batch that recovery discarded. 0 if
+    /// the log ended cleanly. Reported at startup.
     pub torn_bytes: u64,
     /// Number of segments read. 0 means the log was never initialized or its disk was lost.
     pub segments: usize,
@@ -114,7 +115,7 @@ pub struct DamagedEntry {
     /// Raft term.
     pub term: u64,
     /// Location of the record on disk.
-    pub location: Location,
+    pub location: RecordLocation,
     /// Whether the record is a relocated copy of the entry's data rather than part of the group's
     /// log.
     pub is_copy: bool,
@@ -133,7 +134,7 @@ pub struct RecoveredGroup {
 
 impl RecoveredGroup {
     /// Returns the term of a retained entry or of the last truncated entry.
-    pub fn term_of(&self, index: u64) -> Option<u64> {
+    pub fn term_at_index(&self, index: u64) -> Option<u64> {
         if index == self.truncated.0 {
             return Some(self.truncated.1);
         }
@@ -161,7 +162,7 @@ pub struct RecoveredEntry {
     /// Entry type.
     pub kind: EntryKind,
     /// Location of the record on disk.
-    pub location: Location,
+    pub location: RecordLocation,
 }
 
 /// An entry's data, to be copied to a garbage collector segment.
@@ -191,8 +192,8 @@ pub struct DiskUsage {
     /// Free bytes unavailable to mail: the segments reserved for writes that free space, plus the
     /// unusable end of the last one.
     pub reserved: u64,
-    /// Whether new mail must be rejected, because only the reserved segments are free or free space
-    /// is below the reserve.
+    /// Whether new mail must be rejected, because only the segments reserved for urgent writes are
+    /// free, or free disk space is below the required minimum.
     pub full: bool,
     /// `used` as a percentage of `limit`, from 0 to 100.
     pub used_percent: u8,
@@ -217,14 +218,15 @@ pub struct SegmentInfo {
 
 /// Truncation point beyond any index, used for a replica removed from this node. Its entries are
 /// ignored and their segments released.
-pub const REMOVED_REPLICA: (u64, u64) = (1 << 62, 0);
+pub const REMOVED_REPLICA_TRUNCATION_POINT: (u64, u64) = (1 << 62, 0);
 
 /// Configuration of a log.
 #[derive(Clone, Debug)]
 pub struct LogConfig {
     /// The cluster that the segments must belong to.
     pub cluster_id: ClusterId,
-    /// The store incarnation that the segments must belong to.
+    /// Identifier of this instance of the node's data store. Segments written under another
+    /// identifier are rejected.
     pub incarnation: u128,
     /// Size of a segment file, bytes; raised to hold one entry of `max_entry_bytes`.
     pub segment_bytes: u64,
@@ -237,31 +239,31 @@ pub struct LogConfig {
     /// Durably applied index of each group. Corrupt bodies up to this index can be repaired,
     /// because they are never applied again. Any other corruption makes opening fail.
     pub applied: BTreeMap<u32, u64>,
-    /// Log IDs of this node's replicas, or `None` for all. Other replicas are truncated to
-    /// [`REMOVED_REPLICA`].
+    /// Raft group IDs under which this node's replicas write to the log, or `None` to keep all
+    /// groups. Groups that are not listed are truncated to [`REMOVED_REPLICA_TRUNCATION_POINT`].
     pub replicas: Option<std::collections::BTreeSet<u32>>,
     /// Whether a background thread prepares spare segments. If not (in simulation), call
-    /// [`super::Segments::maintain`].
+    /// [`super::Segments::recycle_and_create_spares`].
     pub background: bool,
 }
 
 impl LogConfig {
-    /// Default size of a segment file.
-    pub const SEGMENT_BYTES: u64 = 64 << 20;
+    /// Default size of a segment file in bytes.
+    pub const DEFAULT_SEGMENT_BYTES: u64 = 64 << 20;
     /// Default maximum entry size in bytes: a 1 MiB body chunk plus a 256 KiB command.
     pub const MAX_ENTRY_BYTES: u32 = (1 << 20) + (256 << 10);
     /// Default batch size. Disks reach full bandwidth at 1 to 4 MiB per flush.
-    pub const BATCH_BYTES: usize = 4 << 20;
+    pub const DEFAULT_BATCH_BYTES: usize = 4 << 20;
 
     /// Returns the default config for the given cluster and store incarnation.
     pub fn new(cluster_id: ClusterId, incarnation: u128) -> Self {
         Self {
             cluster_id,
             incarnation,
-            segment_bytes: Self::SEGMENT_BYTES,
+            segment_bytes: Self::DEFAULT_SEGMENT_BYTES,
             disk_bytes: None,
             max_entry_bytes: Self::MAX_ENTRY_BYTES,
-            batch_bytes: Self::BATCH_BYTES,
+            batch_bytes: Self::DEFAULT_BATCH_BYTES,
             applied: BTreeMap::new(),
             replicas: None,
             background: true,

@@ -10,12 +10,12 @@ use bytes::Bytes;
 
 use super::batch::{Batch, GroupState};
 use super::placement::{ActiveSegment, PlacementError, WritePriority};
-use super::planted::{Mutation, planted};
-use super::record::{HARD_STATE_PAYLOAD_BYTES, Position, STATE_PAYLOAD_BYTES};
+use super::planted::{InjectedBug, planted};
+use super::record::{HARD_STATE_PAYLOAD_BYTES, LogPosition, STATE_PAYLOAD_BYTES};
 use super::spare::is_no_space;
 use super::{
-    CollectedWriter, CompletedWrite, Entry, HardState, Location, LogConfig, Segments, WriteError,
-    WriteTask,
+    CompletedWrite, Entry, GcSegmentWriter, HardState, LogConfig, RecordLocation, Segments,
+    WriteError, WriteTask,
 };
 
 /// Idle time after a flush before a durability marker is written. The marker lets recovery tell a
@@ -32,7 +32,7 @@ pub struct LogWriter {
     pub(super) next_segment: u64,
     pub(super) next_batch: u64,
     /// Everything before this position is durable.
-    pub(super) durable: Position,
+    pub(super) durable: LogPosition,
     /// Whether the last batch still needs a later batch to record that it is durable.
     pub(super) needs_durable_mark: bool,
     pub(super) batch: Batch,
@@ -56,7 +56,7 @@ impl LogWriter {
     /// Durably writes all tasks in order. [`WriteError::NoSpace`] lists the unwritten tasks. After
     /// [`WriteError::Fatal`], every call fails.
     pub fn write(&mut self, tasks: &[WriteTask]) -> Result<Vec<CompletedWrite>, WriteError> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         let mut progress = WriteProgress::default();
         self.begin_batch();
         for (at, task) in tasks.iter().enumerate() {
@@ -64,7 +64,7 @@ impl LogWriter {
                 progress.unwritten.push(at);
                 continue;
             }
-            match self.add_task(at, task, &mut progress) {
+            match self.add_task_to_batch(at, task, &mut progress) {
                 Ok(()) => {}
                 Err(PlacementError::NoSpace) => {
                     progress.unwritten.push(at);
@@ -99,18 +99,18 @@ impl LogWriter {
     /// # Errors
     /// [`WriteError::NoSpace`], in which case some unreferenced bodies may have been written, or
     /// [`WriteError::Fatal`].
-    pub fn write_bodies(
+    pub fn write_snapshot_bodies(
         &mut self,
         group: u32,
         bodies: &[(u64, Bytes)],
-    ) -> Result<Vec<Location>, WriteError> {
-        self.check_alive()?;
+    ) -> Result<Vec<RecordLocation>, WriteError> {
+        self.check_not_poisoned()?;
         self.begin_batch();
         let mut progress = WriteProgress::default();
         let mut locations = Vec::with_capacity(bodies.len());
         let mut add = |writer: &mut LogWriter, index: u64, data: &Bytes| {
             writer.make_room_for(data.len(), WritePriority::Normal, &mut progress)?;
-            locations.push(writer.batch.add_relocated(group, index, data));
+            locations.push(writer.batch.add_relocated_body(group, index, data));
             Ok(())
         };
         let mut outcome = bodies
@@ -134,17 +134,19 @@ impl LogWriter {
     /// Writes a durability marker for the last batch if it has none and was flushed at least 50 ms
     /// ago. Also writes the STATE records that released segments are waiting for. Call this when
     /// idle.
-    pub fn mark_if_idle(&mut self) -> Result<(), WriteError> {
+    pub fn write_durability_marker_if_idle(&mut self) -> Result<(), WriteError> {
         if self.last_flush.elapsed() < IDLE_MARKER_DELAY {
             Ok(())
         } else {
-            self.mark_durable()
+            self.write_durability_marker()
         }
     }
 
-    /// Like [`LogWriter::mark_if_idle`], but regardless of the time since the last flush.
-    pub fn mark_durable(&mut self) -> Result<(), WriteError> {
-        self.check_alive()?;
+    /// Writes a durability marker, which records that the last batch is durable, unless that batch
+    /// already has one. Also writes the STATE records that released segments need before they can
+    /// be recycled.
+    pub fn write_durability_marker(&mut self) -> Result<(), WriteError> {
+        self.check_not_poisoned()?;
         let wants_state = self.segments.0.lock().needs_state_records();
         if self
             .active
@@ -160,7 +162,7 @@ impl LogWriter {
         } else {
             WritePriority::Urgent
         };
-        if !wants_state && !self.fits(0, priority) {
+        if !wants_state && !self.fits_in_active_segment(0, priority) {
             // No room for a durability marker here. The next segment's header will record the
             // durable position instead.
             return Ok(());
@@ -168,7 +170,7 @@ impl LogWriter {
         // On a full disk, recycling may depend on these STATE records, so they may use a reserved
         // segment.
         let added = self
-            .make_room(0, priority)
+            .ensure_room_for_record(0, priority)
             .map(|()| self.batch.add_durable_mark());
         match added.and_then(|()| self.flush(&mut WriteProgress::default())) {
             Ok(()) => {
@@ -187,16 +189,18 @@ impl LogWriter {
     /// # Errors
     /// [`WriteError::NoSpace`] without tasks, or [`WriteError::Fatal`].
     pub fn initialize(&mut self) -> Result<(), WriteError> {
-        self.check_alive()?;
+        self.check_not_poisoned()?;
         if self.active.is_some() {
             return Ok(());
         }
         self.begin_batch();
         let mut progress = WriteProgress::default();
-        let begun = self.make_room(0, WritePriority::Urgent).and_then(|()| {
-            self.batch.add_durable_mark();
-            self.flush(&mut progress)
-        });
+        let begun = self
+            .ensure_room_for_record(0, WritePriority::Urgent)
+            .and_then(|()| {
+                self.batch.add_durable_mark();
+                self.flush(&mut progress)
+            });
         match begun {
             Ok(()) => Ok(()),
             Err(PlacementError::NoSpace) => Err(WriteError::NoSpace {
@@ -210,7 +214,7 @@ impl LogWriter {
     /// Sets the truncation point (index, term) of `group`. Snapshots set it past the last entry,
     /// which empties the group's log.
     pub fn set_truncation_point(&mut self, group: u32, truncated: (u64, u64)) {
-        self.segments.set_truncated(group, truncated);
+        self.segments.set_truncation_point(group, truncated);
     }
 
     /// Returns a shared handle to the log's segments.
@@ -219,11 +223,11 @@ impl LogWriter {
     }
 
     /// Returns a writer for garbage collector segments.
-    pub fn gc_writer(&self) -> CollectedWriter {
-        CollectedWriter::new(&self.segments, &self.config)
+    pub fn gc_writer(&self) -> GcSegmentWriter {
+        GcSegmentWriter::new(&self.segments, &self.config)
     }
 
-    fn check_alive(&mut self) -> Result<(), WriteError> {
+    fn check_not_poisoned(&mut self) -> Result<(), WriteError> {
         let failed = self.segments.0.lock().failed.take();
         match failed {
             Some(error) => Err(self.poison(error)),
@@ -239,7 +243,7 @@ impl LogWriter {
         WriteError::Fatal(error)
     }
 
-    fn add_task(
+    fn add_task_to_batch(
         &mut self,
         at: usize,
         task: &WriteTask,
@@ -249,10 +253,10 @@ impl LogWriter {
         if let Some(snapshot) = task.reset {
             self.make_room_for(STATE_PAYLOAD_BYTES, WritePriority::Urgent, progress)?;
             let state = self.state_in_batch(task.group);
-            state.reset(snapshot);
+            state.reset_to_snapshot(snapshot);
             let state = *state;
-            self.batch.add_state(task.group, &state);
-            self.segments.set_truncated(task.group, snapshot);
+            self.batch.add_group_state(task.group, &state);
+            self.segments.set_truncation_point(task.group, snapshot);
         }
         if let Some(wanted) = task.hard_state {
             // Write the hard state first, so no entry is durable before its term. Cap the commit
@@ -279,7 +283,7 @@ impl LogWriter {
                 )));
             }
             self.make_room_for(len, WritePriority::for_task(task), progress)?;
-            self.check_order(task.group, entry)?;
+            self.check_entry_is_contiguous(task.group, entry)?;
             locations.push((entry.index, self.batch.add_entry(task.group, entry)));
             self.state_in_batch(task.group).last = entry.index;
         }
@@ -326,7 +330,7 @@ impl LogWriter {
     }
 
     /// Fails on a non-contiguous index, which would make the log unreadable at the next startup.
-    fn check_order(&self, group: u32, entry: &Entry) -> Result<(), PlacementError> {
+    fn check_entry_is_contiguous(&self, group: u32, entry: &Entry) -> Result<(), PlacementError> {
         let state = self.groups.get(&group).copied().unwrap_or_default();
         if entry.index > state.last + 1 || entry.index <= state.truncated.0 {
             let text = format!(
@@ -368,7 +372,7 @@ impl LogWriter {
             let state = self.state_in_batch(task.group);
             state.apply_truncation(wanted);
             let state = *state;
-            self.batch.add_state(task.group, &state);
+            self.batch.add_group_state(task.group, &state);
         }
         Ok(())
     }
@@ -379,12 +383,12 @@ impl LogWriter {
         priority: WritePriority,
         progress: &mut WriteProgress,
     ) -> Result<(), PlacementError> {
-        let full =
-            self.batch.len_with(payload) > self.config.batch_bytes as u64 && !self.batch.is_empty();
-        if full || !self.fits(payload, priority) {
+        let full = self.batch.len_with_record(payload) > self.config.batch_bytes as u64
+            && !self.batch.is_empty();
+        if full || !self.fits_in_active_segment(payload, priority) {
             self.flush(progress)?;
         }
-        self.make_room(payload, priority)
+        self.ensure_room_for_record(payload, priority)
     }
 
     /// Writes the batch with one `pwrite` and one `fdatasync`, then starts a new batch.
@@ -410,11 +414,11 @@ impl LogWriter {
             self.begin_batch();
             return Err(PlacementError::NoSpace);
         }
-        if !planted(Mutation::NoSync) {
+        if !planted(InjectedBug::NoSync) {
             active.file.sync_data()?;
         }
         active.tail = start + bytes.len() as u64;
-        self.segments.0.count_flushed(bytes.len() as u64);
+        self.segments.0.add_flushed_bytes(bytes.len() as u64);
         self.durable = (active.id, active.tail);
         let freshly = mem::take(&mut active.header_pending);
         let id = active.id;
@@ -447,7 +451,7 @@ impl LogWriter {
         let released = !table.released.is_empty() && (head || !self.batch.truncated.is_empty());
         drop(table);
         if released {
-            self.segments.0.wake();
+            self.segments.0.wake_spare_thread();
         }
     }
 }

@@ -7,82 +7,89 @@ use base64::engine::general_purpose::STANDARD_PAD_INDIFFERENT;
 use encoding_rs::Encoding;
 use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use message::header::Field;
-use message::mime::{Part, Parts};
+use message::mime::{LeafPart, MessageParts};
 
-use crate::finding::{Check, Finding, quote};
+use crate::finding::{Check, Finding, truncate_and_quote};
 use crate::message::Message;
 
-const STRUCTURE: Check = Check("MIME");
-const ENCODING: Check = Check("Encoding");
-const TEXT_PART: Check = Check("Text part");
-const CLIPPING: Check = Check("Gmail clipping");
+const MIME_STRUCTURE_CHECK: Check = Check("MIME");
+const ENCODING_CHECK: Check = Check("Encoding");
+const TEXT_PART_CHECK: Check = Check("Text part");
+const GMAIL_CLIPPING_CHECK: Check = Check("Gmail clipping");
 
 /// Bytes of a body above which Gmail hides the rest behind a link. Google publishes no exact
 /// number; senders observe 102 KB.
-const CLIPPING_BYTES: usize = 102 * 1024;
+const GMAIL_CLIPPING_BYTES: usize = 102 * 1024;
 /// Fields in which mail clients decode encoded words (RFC 2047).
-const DISPLAYED_FIELDS: [&str; 5] = ["Subject", "From", "To", "Cc", "Reply-To"];
+const ENCODED_WORD_HEADER_FIELDS: [&str; 5] = ["Subject", "From", "To", "Cc", "Reply-To"];
 
-pub(crate) fn check_structure(message: &Message<'_>, parts: Option<&Parts>) -> Vec<Finding> {
+pub(crate) fn check_structure(message: &Message<'_>, parts: Option<&MessageParts>) -> Vec<Finding> {
     let Some(parts) = parts else {
-        return vec![STRUCTURE.error(
+        return vec![MIME_STRUCTURE_CHECK.error(
             "the structure is ambiguous or too complex, so the parts were not checked",
             "Give each part one Content-Type and each multipart its own boundary. Nest less.",
         )];
     };
     let mut problems = Vec::new();
     if !parts.is_complete {
-        problems.push(STRUCTURE.error(
+        problems.push(MIME_STRUCTURE_CHECK.error(
             "a multipart has no usable boundary or no closing delimiter",
             "Declare boundary= in its Content-Type, and end it with the line --BOUNDARY--.",
         ));
     }
-    if message.has("Content-Type") && !message.has("MIME-Version") {
-        problems.push(STRUCTURE.warning(
+    if message.has_field("Content-Type") && !message.has_field("MIME-Version") {
+        problems.push(MIME_STRUCTURE_CHECK.warning(
             "there is a Content-Type but no MIME-Version",
             "Add the field MIME-Version: 1.0.",
         ));
     }
     let passed = format!("well-formed; parts: {}", parts.leaves.len());
-    STRUCTURE.summarize(problems, &passed)
+    MIME_STRUCTURE_CHECK.top_problems_or_pass(problems, &passed)
 }
 
-pub(crate) fn encoding(message: &Message<'_>, parts: &[Part]) -> Vec<Finding> {
+pub(crate) fn check_encodings(message: &Message<'_>, parts: &[LeafPart]) -> Vec<Finding> {
     let mut problems: Vec<Finding> = message
         .fields
         .iter()
         .filter_map(check_non_ascii_field)
         .collect();
-    for name in DISPLAYED_FIELDS {
-        let value = message.value(name).unwrap_or_default();
+    for name in ENCODED_WORD_HEADER_FIELDS {
+        let value = message.field_value(name).unwrap_or_default();
         let mut words = value.split([' ', '"']);
         if let Some(word) = words.find(|word| word.starts_with("=?") && !is_encoded_word(word)) {
-            problems.push(ENCODING.warning(
-                &format!("{name} has the invalid encoded word {}", quote(word)),
+            problems.push(ENCODING_CHECK.warning(
+                &format!(
+                    "{name} has the invalid encoded word {}",
+                    truncate_and_quote(word)
+                ),
                 "Let a mail library encode the field. Do not split a character between words.",
             ));
         }
     }
     for (index, part) in parts.iter().enumerate() {
-        let name = format!("part {} ({})", index + 1, quote(&part.media_type));
+        let name = format!(
+            "part {} ({})",
+            index + 1,
+            truncate_and_quote(&part.media_type)
+        );
         problems.extend(check_transfer_encoding(&name, part));
-        problems.extend(charset(&name, part));
+        problems.extend(check_charset(&name, part));
     }
-    ENCODING.summarize(problems, "no errors in encodings or character sets")
+    ENCODING_CHECK.top_problems_or_pass(problems, "no errors in encodings or character sets")
 }
 
 fn check_non_ascii_field(field: &Field<'_>) -> Option<Finding> {
     if field.value.is_ascii() {
         return None;
     }
-    let name = quote(&String::from_utf8_lossy(field.name));
+    let name = truncate_and_quote(&String::from_utf8_lossy(field.name));
     let remedy = "Write non-ASCII text as encoded words (RFC 2047), as mail libraries do.";
     Some(match std::str::from_utf8(field.value) {
-        Ok(_) => ENCODING.warning(
+        Ok(_) => ENCODING_CHECK.warning(
             &format!("{name} has raw UTF-8, which needs SMTPUTF8"),
             remedy,
         ),
-        Err(_) => ENCODING.error(&format!("{name} is neither ASCII nor UTF-8"), remedy),
+        Err(_) => ENCODING_CHECK.error(&format!("{name} is neither ASCII nor UTF-8"), remedy),
     })
 }
 
@@ -99,10 +106,11 @@ fn is_encoded_word(word: &str) -> bool {
     // A language may follow the character set (RFC 2231 section 5).
     let label = label.split('*').next().unwrap_or_default();
     let decoded = Encoding::for_label(label.as_bytes()).zip(bytes);
-    end.starts_with('=') && decoded.is_some_and(|(charset, bytes)| is_valid(charset, &bytes))
+    end.starts_with('=')
+        && decoded.is_some_and(|(charset, bytes)| is_valid_in_charset(charset, &bytes))
 }
 
-fn is_valid(charset: &'static Encoding, bytes: &[u8]) -> bool {
+fn is_valid_in_charset(charset: &'static Encoding, bytes: &[u8]) -> bool {
     let text = charset.decode_without_bom_handling_and_without_replacement(bytes);
     text.is_some()
 }
@@ -113,8 +121,9 @@ fn decode_base64(text: &[u8]) -> Option<Vec<u8>> {
     STANDARD_PAD_INDIFFERENT.decode(packed).ok()
 }
 
-/// Returns `None` if the transfer encoding is unknown or the body violates it.
-fn decode(part: &Part) -> Option<Cow<'_, [u8]>> {
+/// Decodes a MIME part's body. Returns `None` if the transfer encoding is unknown or the body
+/// violates it.
+fn decode(part: &LeafPart) -> Option<Cow<'_, [u8]>> {
     match part.transfer_encoding.as_str() {
         "" | "7bit" | "8bit" | "binary" => Some(Cow::Borrowed(part.body.as_slice())),
         "base64" => decode_base64(&part.body).map(Cow::Owned),
@@ -123,22 +132,25 @@ fn decode(part: &Part) -> Option<Cow<'_, [u8]>> {
     }
 }
 
-fn check_transfer_encoding(name: &str, part: &Part) -> Option<Finding> {
+fn check_transfer_encoding(name: &str, part: &LeafPart) -> Option<Finding> {
     let remedy = "Encode the part as quoted-printable or base64, and name that encoding in its \
         Content-Transfer-Encoding.";
     let declared = part.transfer_encoding.as_str();
     if decode(part).is_none() {
-        let text = format!("{name} cannot be decoded as {}", quote(declared));
-        return Some(ENCODING.error(&text, remedy));
+        let text = format!(
+            "{name} cannot be decoded as {}",
+            truncate_and_quote(declared)
+        );
+        return Some(ENCODING_CHECK.error(&text, remedy));
     }
     if part.body.is_ascii() || matches!(declared, "8bit" | "binary") {
         return None;
     }
     let text = format!("{name} has 8-bit bytes, which its transfer encoding does not allow");
-    Some(ENCODING.warning(&text, remedy))
+    Some(ENCODING_CHECK.warning(&text, remedy))
 }
 
-fn charset(name: &str, part: &Part) -> Option<Finding> {
+fn check_charset(name: &str, part: &LeafPart) -> Option<Finding> {
     if !part.media_type.starts_with("text/") {
         return None;
     }
@@ -149,55 +161,61 @@ fn charset(name: &str, part: &Part) -> Option<Finding> {
         None if part.is_attachment => return None,
         None | Some("us-ascii" | "ascii") => {
             let text = format!("{name} is not ASCII, but declares no other character set");
-            return (!bytes.is_ascii()).then(|| ENCODING.warning(&text, remedy));
+            return (!bytes.is_ascii()).then(|| ENCODING_CHECK.warning(&text, remedy));
         }
         Some(label) => label,
     };
-    let quoted = quote(label);
+    let quoted = truncate_and_quote(label);
     let Some(declared) = Encoding::for_label_no_replacement(label.as_bytes()) else {
         let text = format!("{name} declares the unknown character set {quoted}");
-        return Some(ENCODING.warning(&text, remedy));
+        return Some(ENCODING_CHECK.warning(&text, remedy));
     };
-    if !is_valid(declared, &bytes) {
-        return Some(ENCODING.error(&format!("{name} is not valid {quoted}"), remedy));
+    if !is_valid_in_charset(declared, &bytes) {
+        return Some(ENCODING_CHECK.error(&format!("{name} is not valid {quoted}"), remedy));
     }
     let is_utf8 = !bytes.is_ascii() && std::str::from_utf8(&bytes).is_ok();
     let text = format!("{name} declares {quoted}, but looks like UTF-8");
-    (declared.is_single_byte() && is_utf8).then(|| ENCODING.warning(&text, remedy))
+    (declared.is_single_byte() && is_utf8).then(|| ENCODING_CHECK.warning(&text, remedy))
 }
 
-fn is_displayed(part: &Part, media_type: &str) -> bool {
+fn is_inline_part_of_type(part: &LeafPart, media_type: &str) -> bool {
     !part.is_attachment && part.media_type == media_type
 }
 
-pub(crate) fn check_text_part(parts: &[Part]) -> Option<Finding> {
-    if !parts.iter().any(|part| is_displayed(part, "text/html")) {
+pub(crate) fn check_text_part(parts: &[LeafPart]) -> Option<Finding> {
+    if !parts
+        .iter()
+        .any(|part| is_inline_part_of_type(part, "text/html"))
+    {
         return None;
     }
-    let has_text =
-        |part: &Part| is_displayed(part, "text/plain") && !part.body.trim_ascii().is_empty();
+    let has_text = |part: &LeafPart| {
+        is_inline_part_of_type(part, "text/plain") && !part.body.trim_ascii().is_empty()
+    };
     if parts.iter().any(has_text) {
-        return Some(TEXT_PART.pass("the HTML has a plain text alternative"));
+        return Some(TEXT_PART_CHECK.pass("the HTML has a plain text alternative"));
     }
-    Some(TEXT_PART.warning(
+    Some(TEXT_PART_CHECK.warning(
         "the message has HTML but no plain text",
         "Send multipart/alternative with a text/plain part before the HTML.",
     ))
 }
 
-pub(crate) fn check_clipping(parts: &[Part]) -> Option<Finding> {
+pub(crate) fn check_gmail_clipping(parts: &[LeafPart]) -> Option<Finding> {
     let total = |media_type: &str| {
-        let displayed = parts.iter().filter(|part| is_displayed(part, media_type));
+        let displayed = parts
+            .iter()
+            .filter(|part| is_inline_part_of_type(part, media_type));
         let sizes = displayed.map(|part| decode(part).map_or(part.body.len(), |body| body.len()));
         sizes.reduce(|sum, size| sum + size)
     };
     let bytes = total("text/html").or_else(|| total("text/plain"))?;
-    let (size, limit) = (bytes.div_ceil(1024), CLIPPING_BYTES / 1024);
+    let (size, limit) = (bytes.div_ceil(1024), GMAIL_CLIPPING_BYTES / 1024);
     let text = format!("the displayed body has {size} KB; Gmail clips above {limit} KB");
-    if bytes <= CLIPPING_BYTES {
-        return Some(CLIPPING.pass(&text));
+    if bytes <= GMAIL_CLIPPING_BYTES {
+        return Some(GMAIL_CLIPPING_CHECK.pass(&text));
     }
-    Some(CLIPPING.warning(
+    Some(GMAIL_CLIPPING_CHECK.warning(
         &text,
         "Shorten the body: remove unused CSS and comments, and attach or link images.",
     ))

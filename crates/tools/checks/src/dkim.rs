@@ -1,18 +1,18 @@
 //! DKIM signatures: what they cover, whether they align with From, and whether they verify.
 
-use auth::dkim::{Inspection, SIGNATURES_MAX};
-use auth::{Outcome, Verifier, shared_labels};
+use auth::dkim::{SignatureInspection, VERIFIED_SIGNATURES_MAX};
+use auth::{Outcome, Verifier, common_suffix_label_count};
 use dns::Resolver;
 
 use crate::finding::{Check, Finding};
-use crate::message::{Message, normalize};
+use crate::message::{Message, normalize_saved_message};
 
-const DKIM: Check = Check("DKIM");
-const ALIGNMENT: Check = Check("DMARC alignment");
-const VERIFICATION: Check = Check("DKIM verification");
+const DKIM_CHECK: Check = Check("DKIM");
+const DMARC_ALIGNMENT_CHECK: Check = Check("DMARC alignment");
+const DKIM_VERIFICATION_CHECK: Check = Check("DKIM verification");
 
 /// Fields that change what a reader sees or where a reply goes (RFC 6376 section 5.4.1).
-const IMPORTANT_FIELDS: [&str; 8] = [
+const RECOMMENDED_SIGNED_FIELDS: [&str; 8] = [
     "Subject",
     "To",
     "Cc",
@@ -30,82 +30,88 @@ fn signature_label(selector: Option<&str>, domain: Option<&str>) -> String {
     }
 }
 
-pub(crate) fn covers(signature: &Inspection, name: &str) -> bool {
+pub(crate) fn covers_header_field(signature: &SignatureInspection, name: &str) -> bool {
     let mut signed = signature.fields.iter();
     signed.any(|field| field.eq_ignore_ascii_case(name))
 }
 
-pub(crate) fn signatures(message: &Message<'_>, signatures: &[Inspection]) -> Vec<Finding> {
-    if signatures.is_empty() {
-        return vec![DKIM.warning(
+pub(crate) fn check_signatures(
+    message: &Message<'_>,
+    inspections: &[SignatureInspection],
+) -> Vec<Finding> {
+    if inspections.is_empty() {
+        return vec![DKIM_CHECK.warning(
             "the message has no DKIM signature",
             "Give the sending domain a DKIM key, and check the message as the recipient gets it.",
         )];
     }
-    let check = |signature: &Inspection| check_coverage(message, signature);
-    let mut findings: Vec<Finding> = signatures.iter().flat_map(check).collect();
-    if message.count("DKIM-Signature") > SIGNATURES_MAX {
-        findings.push(DKIM.note(
-            &format!("only the first {SIGNATURES_MAX} signatures were checked"),
+    let check = |signature: &SignatureInspection| check_coverage(message, signature);
+    let mut findings: Vec<Finding> = inspections.iter().flat_map(check).collect();
+    if message.count_fields("DKIM-Signature") > VERIFIED_SIGNATURES_MAX {
+        findings.push(DKIM_CHECK.note(
+            &format!("only the first {VERIFIED_SIGNATURES_MAX} signatures were checked"),
             "Remove signatures that you do not need. Receivers also limit how many they verify.",
         ));
     }
     findings
 }
 
-fn check_coverage(message: &Message<'_>, signature: &Inspection) -> Vec<Finding> {
+fn check_coverage(message: &Message<'_>, signature: &SignatureInspection) -> Vec<Finding> {
     let name = signature_label(signature.selector.as_deref(), signature.domain.as_deref());
     if let Some(fault) = signature.fault {
-        return vec![DKIM.error(
+        return vec![DKIM_CHECK.error(
             &format!("{name} is invalid: {fault}"),
             "Sign with rsa-sha256 or ed25519-sha256, after the last change to the message.",
         )];
     }
     let mut problems = Vec::new();
-    let mut unsigned = IMPORTANT_FIELDS.to_vec();
-    unsigned.retain(|field| message.has(field) && !covers(signature, field));
+    let mut unsigned = RECOMMENDED_SIGNED_FIELDS.to_vec();
+    unsigned.retain(|field| message.has_field(field) && !covers_header_field(signature, field));
     if !unsigned.is_empty() {
-        problems.push(DKIM.warning(
+        problems.push(DKIM_CHECK.warning(
             &format!("{name} leaves unsigned: {}", unsigned.join(", ")),
             "Add these fields to the signer's list (h=), so that nobody can replace them.",
         ));
     }
     if signature.has_length_limit {
-        problems.push(DKIM.warning(
+        problems.push(DKIM_CHECK.warning(
             &format!("{name} leaves anything appended to the body unsigned"),
             "Turn off the signer's body length limit (l=).",
         ));
     }
     let passed = format!("{name} matches the body and lists the important fields");
-    DKIM.summarize(problems, &passed)
+    DKIM_CHECK.top_problems_or_pass(problems, &passed)
 }
 
 /// Checks DKIM alignment with From. The organizational domain is unknown without DNS, so sibling
 /// domains get only a note.
-pub(crate) fn check_alignment(message: &Message<'_>, signatures: &[Inspection]) -> Option<Finding> {
-    let domains = message::author::domains(message.value("From")?.as_bytes());
+pub(crate) fn check_alignment(
+    message: &Message<'_>,
+    signatures: &[SignatureInspection],
+) -> Option<Finding> {
+    let domains = message::author::address_list_domains(message.field_value("From")?.as_bytes());
     let author = domains.first()?.as_deref()?;
     let intact = signatures.iter().filter(|one| one.fault.is_none());
     let signers = intact.filter_map(|one| one.domain.as_deref());
     let labels = |domain: &str| domain.split('.').count();
     let closest = signers.max_by_key(|signer| {
-        let shared = shared_labels(signer, author);
+        let shared = common_suffix_label_count(signer, author);
         (*signer == author, shared, shared == labels(signer))
     })?;
-    let shared = shared_labels(closest, author);
+    let shared = common_suffix_label_count(closest, author);
     let remedy = "Sign with a key of the domain in From. Otherwise DMARC passes only if SPF does, \
         for an envelope sender at that domain.";
     Some(if closest == author {
-        ALIGNMENT.pass(&format!("signed by {author}, the domain in From"))
+        DMARC_ALIGNMENT_CHECK.pass(&format!("signed by {author}, the domain in From"))
     } else if shared < 2 {
         let text = format!("signed by {closest}, which is not aligned with {author}");
-        ALIGNMENT.warning(&text, remedy)
+        DMARC_ALIGNMENT_CHECK.warning(&text, remedy)
     } else if shared == labels(closest).min(labels(author)) {
         let text = format!("signed by {closest}, which has relaxed alignment with {author}");
-        ALIGNMENT.pass(&text)
+        DMARC_ALIGNMENT_CHECK.pass(&text)
     } else {
         let text = format!("{closest} and {author} align only if one organization owns both");
-        ALIGNMENT.note(&text, remedy)
+        DMARC_ALIGNMENT_CHECK.note(&text, remedy)
     })
 }
 
@@ -126,14 +132,15 @@ pub async fn verify_signatures(
     now_seconds: u64,
 ) -> SignatureFindings {
     let mut verified = SignatureFindings::default();
-    let bytes = normalize(message);
+    let bytes = normalize_saved_message(message);
     let message = match Message::parse(&bytes) {
-        Ok(message) if message.has("DKIM-Signature") => message,
+        Ok(message) if message.has_field("DKIM-Signature") => message,
         _ => return verified,
     };
-    // A file has no SMTP client, so the results for SPF are ignored.
+    // A saved message has no SMTP client address, so only the DKIM results are used and SPF is
+    // ignored.
     let mut verification = Verifier::new(resolver).begin_without_address("localhost", None);
-    verification.header(message.header, now_seconds);
+    verification.process_header(message.header, now_seconds);
     verification.body(message.body);
     for result in verification.finish().await.dkim {
         let name = signature_label(result.selector.as_deref(), result.domain.as_deref());
@@ -141,16 +148,20 @@ pub async fn verify_signatures(
         match result.outcome {
             Outcome::Pass => {
                 let text = format!("{name} verifies with its published key");
-                verified.conclusive.push(VERIFICATION.pass(&text));
+                verified
+                    .conclusive
+                    .push(DKIM_VERIFICATION_CHECK.pass(&text));
             }
-            Outcome::TempError => verified.lookup_failures.push(VERIFICATION.warning(
-                &format!("{name} could not be verified: {reason}"),
-                "Try again, or ask another name server.",
-            )),
-            // Skip the placeholder result for signatures beyond the verification limit. `examine`
-            // already reports them.
+            Outcome::TempError => verified
+                .lookup_failures
+                .push(DKIM_VERIFICATION_CHECK.warning(
+                    &format!("{name} could not be verified: {reason}"),
+                    "Try again, or ask another name server.",
+                )),
+            // Skip the placeholder result for signatures beyond the verification limit.
+            // `check_message` already reports them.
             Outcome::Policy if result.domain.is_none() => {}
-            _ => verified.conclusive.push(VERIFICATION.error(
+            _ => verified.conclusive.push(DKIM_VERIFICATION_CHECK.error(
                 &format!("{name} does not verify: {reason}"),
                 "Check the key with `postroad doctor DOMAIN --selector SELECTOR`, and that \
                  nothing changes the message after it is signed.",

@@ -4,18 +4,18 @@ use message::Host;
 use message::header::field_name;
 use message::mime::LINE_BYTES_MAX;
 
-use crate::finding::{Check, Finding, quote};
+use crate::finding::{Check, Finding, truncate_and_quote};
 use crate::message::Message;
 
-pub(crate) const SYNTAX: Check = Check("Syntax");
-const DUPLICATES: Check = Check("Duplicate fields");
-const FROM: Check = Check("From");
-const DATE: Check = Check("Date");
-const MESSAGE_ID: Check = Check("Message-ID");
-const LINE_LENGTH: Check = Check("Line length");
+pub(crate) const SYNTAX_CHECK: Check = Check("Syntax");
+const DUPLICATE_FIELDS_CHECK: Check = Check("Duplicate fields");
+const FROM_CHECK: Check = Check("From");
+const DATE_CHECK: Check = Check("Date");
+const MESSAGE_ID_CHECK: Check = Check("Message-ID");
+const LINE_LENGTH_CHECK: Check = Check("Line length");
 
 /// Fields that may appear only once (RFC 5322 section 3.6, RFC 2045 section 3, RFC 8058).
-const SINGLE_FIELDS: [&str; 16] = [
+const NON_REPEATABLE_FIELDS: [&str; 16] = [
     "From",
     "Sender",
     "Reply-To",
@@ -35,33 +35,33 @@ const SINGLE_FIELDS: [&str; 16] = [
 ];
 /// Earliest plausible year in a Date field. An earlier date comes from a clock or timestamp that
 /// was never set.
-const EARLIEST_YEAR: i16 = 1982;
+const EARLIEST_PLAUSIBLE_YEAR: i16 = 1982;
 
 pub(crate) fn check_syntax(message: &Message<'_>, bytes: &[u8]) -> Vec<Finding> {
     let mut problems = Vec::new();
     for field in &message.fields {
         if field_name(field.whole).is_none() {
-            let line = quote(String::from_utf8_lossy(field.whole).trim());
-            problems.push(SYNTAX.error(
+            let line = truncate_and_quote(String::from_utf8_lossy(field.whole).trim());
+            problems.push(SYNTAX_CHECK.error(
                 &format!("the header line {line} is not a field"),
                 "Indent continuation lines, and put an empty line between header and body.",
             ));
         }
     }
     if let Some(at) = memchr::memchr(0, bytes) {
-        problems.push(SYNTAX.error(
+        problems.push(SYNTAX_CHECK.error(
             &format!("line {} contains a NUL byte", line_number(bytes, at)),
             "Remove it, or encode binary content as base64.",
         ));
     }
     let mut returns = memchr::memchr_iter(b'\r', bytes);
     if let Some(at) = returns.find(|at| bytes.get(at + 1) != Some(&b'\n')) {
-        problems.push(SYNTAX.error(
+        problems.push(SYNTAX_CHECK.error(
             &format!("line {} contains a CR without LF", line_number(bytes, at)),
             "End every line with exactly one CRLF.",
         ));
     }
-    SYNTAX.summarize(problems, "the header and the line ends are well-formed")
+    SYNTAX_CHECK.top_problems_or_pass(problems, "the header and the line ends are well-formed")
 }
 
 fn line_number(bytes: &[u8], at: usize) -> usize {
@@ -70,71 +70,85 @@ fn line_number(bytes: &[u8], at: usize) -> usize {
 
 pub(crate) fn check_duplicates(message: &Message<'_>) -> Vec<Finding> {
     let duplicate = |name: &str| {
-        let count = message.count(name);
+        let count = message.count_fields(name);
         (count > 1).then(|| {
-            DUPLICATES.error(
+            DUPLICATE_FIELDS_CHECK.error(
                 &format!("{name} appears {count} times"),
                 "Send the field once. Check whether both your code and its mail library set it.",
             )
         })
     };
-    let problems = SINGLE_FIELDS.into_iter().filter_map(duplicate).collect();
-    DUPLICATES.summarize(problems, "no field is repeated that must be unique")
+    let problems = NON_REPEATABLE_FIELDS
+        .into_iter()
+        .filter_map(duplicate)
+        .collect();
+    DUPLICATE_FIELDS_CHECK
+        .top_problems_or_pass(problems, "no field is repeated that must be unique")
 }
 
 pub(crate) fn check_from(message: &Message<'_>) -> Finding {
     let remedy = "Name one sender at your own domain, as in From: Shop <news@shop.example>.";
-    let Some(value) = message.value("From") else {
-        return FROM.error("there is no From field", remedy);
+    let Some(value) = message.field_value("From") else {
+        return FROM_CHECK.error("there is no From field", remedy);
     };
-    let value = quote(&value);
-    match message::author::from_addresses(message.header).as_slice() {
+    let value = truncate_and_quote(&value);
+    match message::author::parse_from_field_addresses(message.header).as_slice() {
         [Some(author)] => match author.host() {
-            Host::Domain(domain) if is_public(domain.as_str()) => FROM.pass(&String::from(author)),
-            _ => FROM.warning(&format!("{value} has no public domain name"), remedy),
+            Host::Domain(domain) if is_public_domain(domain.as_str()) => {
+                FROM_CHECK.pass(&String::from(author))
+            }
+            _ => FROM_CHECK.warning(&format!("{value} has no public domain name"), remedy),
         },
         authors if authors.contains(&None) => {
-            FROM.error(&format!("{value} is not a valid address"), remedy)
+            FROM_CHECK.error(&format!("{value} is not a valid address"), remedy)
         }
-        _ => FROM.warning("From has several addresses, but DMARC needs one", remedy),
+        _ => FROM_CHECK.warning("From has several addresses, but DMARC needs one", remedy),
     }
 }
 
-fn is_public(domain: &str) -> bool {
+fn is_public_domain(domain: &str) -> bool {
     let top_level = domain.rsplit_once('.').map(|(_, label)| label);
     top_level.is_some_and(|label| !["local", "localdomain", "localhost"].contains(&label))
 }
 
-pub(crate) fn date(message: &Message<'_>) -> Finding {
+pub(crate) fn check_date(message: &Message<'_>) -> Finding {
     let remedy = "Write the time of sending, as in Date: Tue, 14 Nov 2023 22:13:20 +0000.";
-    let Some(value) = message.value("Date") else {
-        return DATE.warning("there is no Date field", remedy);
+    let Some(value) = message.field_value("Date") else {
+        return DATE_CHECK.warning("there is no Date field", remedy);
     };
     match jiff::fmt::rfc2822::parse(&value) {
-        Ok(date) if date.year() >= EARLIEST_YEAR => DATE.pass(&quote(&value)),
-        Ok(_) => DATE.warning(&format!("{} is implausibly old", quote(&value)), remedy),
-        Err(_) => DATE.error(&format!("{} is not a valid date", quote(&value)), remedy),
+        Ok(date) if date.year() >= EARLIEST_PLAUSIBLE_YEAR => {
+            DATE_CHECK.pass(&truncate_and_quote(&value))
+        }
+        Ok(_) => DATE_CHECK.warning(
+            &format!("{} is implausibly old", truncate_and_quote(&value)),
+            remedy,
+        ),
+        Err(_) => DATE_CHECK.error(
+            &format!("{} is not a valid date", truncate_and_quote(&value)),
+            remedy,
+        ),
     }
 }
 
 pub(crate) fn check_message_id(message: &Message<'_>) -> Finding {
     let remedy = "Give each message a unique id, as in Message-ID: <4f9c2a@shop.example>.";
-    let Some(value) = message.value("Message-ID") else {
-        return MESSAGE_ID.warning("there is no Message-ID field", remedy);
+    let Some(value) = message.field_value("Message-ID") else {
+        return MESSAGE_ID_CHECK.warning("there is no Message-ID field", remedy);
     };
-    let quoted = quote(&value);
-    match id_domain(&value) {
-        Some(domain) if is_public(domain) => MESSAGE_ID.pass(&quoted),
-        Some(_) => MESSAGE_ID.note(
+    let quoted = truncate_and_quote(&value);
+    match message_id_domain(&value) {
+        Some(domain) if is_public_domain(domain) => MESSAGE_ID_CHECK.pass(&quoted),
+        Some(_) => MESSAGE_ID_CHECK.note(
             &format!("{quoted} has no public domain name, which spam filters may score"),
             remedy,
         ),
-        None => MESSAGE_ID.error(&format!("{quoted} is not of the form <id@domain>"), remedy),
+        None => MESSAGE_ID_CHECK.error(&format!("{quoted} is not of the form <id@domain>"), remedy),
     }
 }
 
 /// Returns the right side of `<left@right>`. A comment may follow the ID.
-fn id_domain(value: &str) -> Option<&str> {
+fn message_id_domain(value: &str) -> Option<&str> {
     let (id, rest) = value.strip_prefix('<')?.split_once('>')?;
     let (left, right) = id.split_once('@')?;
     let is_side = |side: &str| !side.is_empty() && !side.contains([' ', '<', '@']);
@@ -148,10 +162,10 @@ pub(crate) fn check_line_length(bytes: &[u8]) -> Finding {
     let lengths = lines.map(|line| line.len().saturating_sub(1)).enumerate();
     let mut long = lengths.filter(|(_, length)| *length > LINE_BYTES_MAX);
     let Some((index, length)) = long.next() else {
-        return LINE_LENGTH.pass(&format!("no line is longer than {LINE_BYTES_MAX} bytes"));
+        return LINE_LENGTH_CHECK.pass(&format!("no line is longer than {LINE_BYTES_MAX} bytes"));
     };
     let (number, count) = (index + 1, long.count() + 1);
-    LINE_LENGTH.error(
+    LINE_LENGTH_CHECK.error(
         &format!("line {number} has {length} bytes; lines above {LINE_BYTES_MAX} bytes: {count}"),
         "Encode the body as quoted-printable or base64, and fold long header fields.",
     )

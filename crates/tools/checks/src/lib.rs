@@ -13,35 +13,35 @@ mod message;
 mod rspamd;
 
 pub use dkim::{SignatureFindings, verify_signatures};
-pub use finding::{Finding, Level};
+pub use finding::{Finding, Severity};
 
 use message::Message;
 
 /// Runs every check that needs no network. Findings of one check are adjacent.
 pub fn check_message(message: &[u8]) -> Vec<Finding> {
-    let bytes = message::normalize(message);
+    let bytes = message::normalize_saved_message(message);
     let message = match Message::parse(&bytes) {
         Ok(message) => message,
         Err(finding) => return vec![finding],
     };
-    let signatures = auth::dkim::inspect(message.header, message.body);
-    let parts = ::message::mime::Parts::parse(&bytes);
+    let signatures = auth::dkim::inspect_signatures(message.header, message.body);
+    let parts = ::message::mime::MessageParts::parse(&bytes);
 
     let mut findings = header::check_syntax(&message, &bytes);
     findings.extend(header::check_duplicates(&message));
     findings.push(header::check_from(&message));
-    findings.push(header::date(&message));
+    findings.push(header::check_date(&message));
     findings.push(header::check_message_id(&message));
     findings.push(header::check_line_length(&bytes));
     findings.extend(content::check_structure(&message, parts.as_ref()));
     let leaves = parts.map(|parts| parts.leaves).unwrap_or_default();
-    findings.extend(content::encoding(&message, &leaves));
+    findings.extend(content::check_encodings(&message, &leaves));
     findings.extend(content::check_text_part(&leaves));
-    findings.extend(content::check_clipping(&leaves));
-    findings.extend(dkim::signatures(&message, &signatures));
+    findings.extend(content::check_gmail_clipping(&leaves));
+    findings.extend(dkim::check_signatures(&message, &signatures));
     findings.extend(dkim::check_alignment(&message, &signatures));
     findings.push(bulk::check_unsubscribe(&message, &signatures));
     findings.push(bulk::check_authentication(&message, &signatures));
-    findings.extend(rspamd::verdict(&message));
+    findings.extend(rspamd::check_spam_verdict(&message));
     findings
 }

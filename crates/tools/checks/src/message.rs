@@ -4,10 +4,10 @@ use message::header::{Field, field_name};
 use message::mime::HEADER_BYTES_MAX;
 
 use crate::finding::Finding;
-use crate::header::SYNTAX;
+use crate::header::SYNTAX_CHECK;
 
 /// Removes a byte order mark, an mbox line and trailing empty lines, and ends lines with CRLF.
-pub(crate) fn normalize(saved: &[u8]) -> Vec<u8> {
+pub(crate) fn normalize_saved_message(saved: &[u8]) -> Vec<u8> {
     let decoded;
     let saved = match encoding_rs::Encoding::for_bom(saved) {
         // Only strip a UTF-8 byte order mark, without decoding, because the MIME parts may use
@@ -42,21 +42,21 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Splits the result of [`normalize`] into header and body. On failure, returns a finding that
-    /// explains why no other check can run.
+    /// Splits the result of [`normalize_saved_message`] into header and body. On failure, returns a
+    /// finding that explains why no other check can run.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Message<'a>, Finding> {
         let (header, body) = match memchr::memmem::find(bytes, b"\r\n\r\n") {
             Some(end) => (&bytes[..end + 2], &bytes[end + 4..]),
             None => (bytes, &b""[..]),
         };
         if field_name(header).is_none() {
-            return Err(SYNTAX.error(
+            return Err(SYNTAX_CHECK.error(
                 "the message does not start with a header field",
                 "Start it with fields such as From. In a mail client, save the source as .eml.",
             ));
         }
         if header.len() > HEADER_BYTES_MAX {
-            return Err(SYNTAX.error(
+            return Err(SYNTAX_CHECK.error(
                 &format!("the header is larger than {} KiB", HEADER_BYTES_MAX / 1024),
                 "Shorten the header, and put an empty line between it and the body.",
             ));
@@ -64,22 +64,27 @@ impl<'a> Message<'a> {
         Ok(Message {
             header,
             body,
-            fields: message::header::fields(header).collect(),
+            fields: message::header::split_fields(header).collect(),
         })
     }
 
-    pub(crate) fn count(&self, name: &str) -> usize {
+    pub(crate) fn count_fields(&self, name: &str) -> usize {
         let fields = self.fields.iter();
-        fields.filter(|field| field.is(name.as_bytes())).count()
+        fields
+            .filter(|field| field.has_name(name.as_bytes()))
+            .count()
     }
 
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.count(name) > 0
+    pub(crate) fn has_field(&self, name: &str) -> bool {
+        self.count_fields(name) > 0
     }
 
     /// The value of the first field of this name, unfolded and with single spaces.
-    pub(crate) fn value(&self, name: &str) -> Option<String> {
-        let field = self.fields.iter().find(|field| field.is(name.as_bytes()))?;
+    pub(crate) fn field_value(&self, name: &str) -> Option<String> {
+        let field = self
+            .fields
+            .iter()
+            .find(|field| field.has_name(name.as_bytes()))?;
         let text = String::from_utf8_lossy(field.value);
         Some(text.split_ascii_whitespace().collect::<Vec<_>>().join(" "))
     }

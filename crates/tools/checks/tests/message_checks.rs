@@ -4,9 +4,9 @@ use std::sync::LazyLock;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use checks::Level::{Error, Note, Pass, Warning};
-use checks::{Level, check_message, verify_signatures};
-use dns::{Answer, Resolver, Scripted};
+use checks::Severity::{Error, Note, Pass, Warning};
+use checks::{Severity, check_message, verify_signatures};
+use dns::{Answer, Resolver, ScriptedDns};
 use mail_auth::common::crypto::Ed25519Key;
 use mail_auth::common::headers::HeaderWriter;
 use mail_auth::dkim::DkimSigner;
@@ -43,14 +43,15 @@ const SIGNED_FIELDS: [&str; 8] = [
     "List-Unsubscribe-Post",
 ];
 
-static KEY: LazyLock<Vec<u8>> = LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
+static SIGNING_KEY_PKCS8: LazyLock<Vec<u8>> =
+    LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
 
-fn key() -> Ed25519Key {
-    Ed25519Key::from_pkcs8_der(&KEY).unwrap()
+fn signing_key() -> Ed25519Key {
+    Ed25519Key::from_pkcs8_der(&SIGNING_KEY_PKCS8).unwrap()
 }
 
-fn sign(message: &str, domain: &str, fields: &[&str], with_length: bool) -> String {
-    let signer = DkimSigner::from_key(key())
+fn dkim_sign(message: &str, domain: &str, fields: &[&str], with_length: bool) -> String {
+    let signer = DkimSigner::from_key(signing_key())
         .domain(domain)
         .selector("s1")
         .headers(fields.iter().copied())
@@ -58,12 +59,12 @@ fn sign(message: &str, domain: &str, fields: &[&str], with_length: bool) -> Stri
     signer.sign(message.as_bytes()).unwrap().to_header() + message
 }
 
-fn signed() -> String {
-    sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS, false)
+fn signed_valid_message() -> String {
+    dkim_sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS, false)
 }
 
 #[track_caller]
-fn assert_finding(message: impl AsRef<[u8]>, check: &str, level: Level, text: &str) {
+fn assert_finding(message: impl AsRef<[u8]>, check: &str, level: Severity, text: &str) {
     let findings = check_message(message.as_ref());
     for one in &findings {
         assert_eq!(one.remedy.is_none(), one.level == Pass, "{one:?}");
@@ -78,7 +79,7 @@ fn assert_finding(message: impl AsRef<[u8]>, check: &str, level: Level, text: &s
 /// For each `(old, new, level, text)` case, replaces `old` with `new` in the valid message and
 /// asserts that `check` reports that level and text.
 #[track_caller]
-fn assert_findings_after_edits(check: &str, cases: &[(&str, &str, Level, &str)]) {
+fn assert_findings_after_edits(check: &str, cases: &[(&str, &str, Severity, &str)]) {
     for (old, new, level, text) in cases {
         assert!(VALID_MESSAGE.contains(old), "{old}");
         assert_finding(VALID_MESSAGE.replacen(old, new, 1), check, *level, text);
@@ -87,7 +88,7 @@ fn assert_findings_after_edits(check: &str, cases: &[(&str, &str, Level, &str)])
 
 #[test]
 fn a_correct_message_passes_every_check() {
-    let findings = check_message(signed().as_bytes());
+    let findings = check_message(signed_valid_message().as_bytes());
     assert_eq!(findings.len(), 14, "{findings:#?}");
     assert!(
         findings.iter().all(|one| one.level == Pass),
@@ -97,7 +98,10 @@ fn a_correct_message_passes_every_check() {
 
 #[test]
 fn saved_forms_give_the_same_findings() {
-    for sent in [signed(), VALID_MESSAGE.replace("Caf", &"x".repeat(999))] {
+    for sent in [
+        signed_valid_message(),
+        VALID_MESSAGE.replace("Caf", &"x".repeat(999)),
+    ] {
         let lf = sent.replace("\r\n", "\n");
         let mbox = format!("From news@shop.example Tue Nov 14 22:13:20 2023\n{lf}\n");
         let marked = format!("\u{feff}{mbox}");
@@ -111,7 +115,7 @@ fn saved_forms_give_the_same_findings() {
 
 #[test]
 fn every_truncation_gives_findings() {
-    let message = signed();
+    let message = signed_valid_message();
     for end in 0..message.len() {
         assert!(!check_message(&message.as_bytes()[..end]).is_empty());
     }
@@ -133,7 +137,7 @@ fn header_syntax_errors_are_reported() {
 }
 
 #[test]
-fn duplicate_fields() {
+fn duplicate_header_fields_are_reported() {
     let cases = [
         ("To:", "SUBJECT: x\r\nTo:", Error, "Subject appears 2 times"),
         ("To:", "Received: a\r\nReceived: b\r\nTo:", Pass, ""),
@@ -142,7 +146,7 @@ fn duplicate_fields() {
 }
 
 #[test]
-fn from_date_and_message_id() {
+fn bad_from_date_and_message_id_are_reported() {
     let from = [
         ("From:", "X:", Error, "no From"),
         (" <news@shop.example>", "", Error, "not a valid address"),
@@ -184,7 +188,7 @@ fn mime_structure_errors_are_reported() {
 }
 
 #[test]
-fn encodings_and_character_sets() {
+fn encoding_and_charset_errors_are_reported() {
     let cases = [
         ("Shop", "Café", Warning, "raw UTF-8"),
         ("=9Fe?=", "?=", Warning, "invalid encoded word"),
@@ -202,7 +206,7 @@ fn encodings_and_character_sets() {
 }
 
 #[test]
-fn html_needs_text() {
+fn html_without_text_alternative_is_reported() {
     let attached = "Content-Disposition: attachment\r\nContent-Type: text/plain";
     let cases = [
         ("text/plain", "image/png", Warning, "no plain text"),
@@ -223,11 +227,11 @@ fn clipping_counts_the_decoded_html() {
 #[test]
 fn dkim_signature_problems_are_reported() {
     assert_finding(VALID_MESSAGE, "DKIM", Warning, "no DKIM signature");
-    let changed = signed().replace("Caf=C3=A9", "Tea");
+    let changed = signed_valid_message().replace("Caf=C3=A9", "Tea");
     assert_finding(changed, "DKIM", Error, "the body was changed");
-    let sha1 = signed().replace("ed25519-sha256", "rsa-sha1");
+    let sha1 = signed_valid_message().replace("ed25519-sha256", "rsa-sha1");
     assert_finding(sha1, "DKIM", Error, "SHA-1");
-    let weak = sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..4], true) + "appended\r\n";
+    let weak = dkim_sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..4], true) + "appended\r\n";
     assert_finding(&weak, "DKIM", Warning, "unsigned: Message-ID, Content-Type");
     assert_finding(&weak, "DKIM", Warning, "appended to the body");
     let many = "DKIM-Signature: v=1\r\n".repeat(11) + VALID_MESSAGE;
@@ -243,15 +247,20 @@ fn dkim_alignment_with_from_is_checked() {
         ("us.shop.example", Note),
         ("myshop.example", Warning),
     ] {
-        let once = sign(&message, signer, &SIGNED_FIELDS, false);
+        let once = dkim_sign(&message, signer, &SIGNED_FIELDS, false);
         assert_finding(once, "DMARC alignment", level, signer);
     }
-    let twice = sign(&signed(), "provider.example", &SIGNED_FIELDS, false);
+    let twice = dkim_sign(
+        &signed_valid_message(),
+        "provider.example",
+        &SIGNED_FIELDS,
+        false,
+    );
     assert_finding(twice, "DMARC alignment", Pass, "shop.example");
 }
 
 #[test]
-fn bulk_sender_rules() {
+fn bulk_sender_violations_are_reported() {
     let cases = [
         ("List-Unsubscribe:", "X:", Warning, "list mail"),
         ("List-Unsubscribe-Post:", "X:", Warning, "no List-Unsub"),
@@ -259,7 +268,7 @@ fn bulk_sender_rules() {
         ("https:", "http:", Error, "HTTPS"),
     ];
     assert_findings_after_edits("Unsubscribe", &cases);
-    let partly = sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..7], false);
+    let partly = dkim_sign(VALID_MESSAGE, "shop.example", &SIGNED_FIELDS[..7], false);
     assert_finding(partly, "Unsubscribe", Warning, "covers both");
     assert_finding(VALID_MESSAGE, "Bulk senders", Warning, "DKIM");
     let transactional = VALID_MESSAGE.replace("List-", "X-");
@@ -287,25 +296,30 @@ async fn signatures_are_verified_against_the_dns() {
     let name = "s1._domainkey.shop.example";
     let record = format!(
         "v=DKIM1; k=ed25519; p={}",
-        STANDARD.encode(key().public_key())
+        STANDARD.encode(signing_key().public_key())
     );
-    let published = || Scripted::new().with_txt(name, &[record.as_str()]);
-    let failing = Scripted::new();
+    let published = || ScriptedDns::new().with_txt(name, &[record.as_str()]);
+    let failing = ScriptedDns::new();
     failing.set_txt(name, Answer::TempFail("SERVFAIL".into()));
     for (message, zone, decided, unanswered) in [
-        (signed().replace("\r\n", "\n"), published(), vec![Pass], 0),
         (
-            signed().replace("ann@", "bob@"),
+            signed_valid_message().replace("\r\n", "\n"),
+            published(),
+            vec![Pass],
+            0,
+        ),
+        (
+            signed_valid_message().replace("ann@", "bob@"),
             published(),
             vec![Error],
             0,
         ),
-        (signed(), Scripted::new(), vec![Error], 0),
-        (signed(), failing, vec![], 1),
+        (signed_valid_message(), ScriptedDns::new(), vec![Error], 0),
+        (signed_valid_message(), failing, vec![], 1),
         (VALID_MESSAGE.to_owned(), published(), vec![], 0),
     ] {
         let verified = verify_signatures(message.as_bytes(), Resolver::scripted(zone), 0).await;
-        let levels: Vec<Level> = verified.conclusive.iter().map(|one| one.level).collect();
+        let levels: Vec<Severity> = verified.conclusive.iter().map(|one| one.level).collect();
         assert_eq!(levels, decided, "{verified:?}");
         assert_eq!(verified.lookup_failures.len(), unanswered, "{verified:?}");
     }

@@ -1,55 +1,61 @@
 //! DKIM checks (RFC 6376 section 3.6): each selector must have one valid record that matches our
 //! key.
 
-use auth::dkim::{Key, KeyType};
+use auth::dkim::{DkimPublicKey, KeyType};
 use dns::Resolver;
 use futures::future::join_all;
-use resource::dkim::{PublicKey, record_name};
+use resource::dkim::{PublicKey, dns_record_name};
 
 use crate::finding::FindingBuilder;
-use crate::{Check, CheckTarget, Finding, Record, Selector, Verdict};
+use crate::{CheckKind, CheckTarget, DkimSelector, Finding, Record, Verdict};
 
 /// Recommended minimum RSA key size in bits (RFC 8301 section 3.2).
 const RSA_BITS_RECOMMENDED: usize = 2048;
 
-pub(crate) async fn check(resolver: &Resolver, subject: &CheckTarget) -> Vec<Finding> {
+pub(crate) async fn check_dkim_records(resolver: &Resolver, subject: &CheckTarget) -> Vec<Finding> {
     if subject.selectors.is_empty() {
         // The DNS cannot list the selectors of a domain.
         let remedy = "Name the selectors with --selector, or give the domain a key and its resources with -f.";
-        let builder = FindingBuilder(Check::Dkim, &subject.domain);
+        let builder = FindingBuilder(CheckKind::Dkim, &subject.domain);
         return vec![builder.warn("not checked: no selector is known", remedy)];
     }
-    join_all(subject.selectors.iter().map(|one| selector(resolver, one))).await
+    join_all(
+        subject
+            .selectors
+            .iter()
+            .map(|one| check_selector(resolver, one)),
+    )
+    .await
 }
 
-async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
-    let name = record_name(&selector.name, &selector.domain);
-    let builder = FindingBuilder(Check::Dkim, &name);
+async fn check_selector(resolver: &Resolver, target: &DkimSelector) -> Finding {
+    let name = dns_record_name(&target.name, &target.domain);
+    let builder = FindingBuilder(CheckKind::Dkim, &name);
     let records = match crate::lookup_txt(resolver, &name).await {
         Ok(records) => records,
-        Err(error) => return builder.unknown(&error),
+        Err(error) => return builder.lookup_failed(&error),
     };
-    let replace = |verdict: Verdict, found: &str| match &selector.key {
+    let replace = |verdict: Verdict, found: &str| match &target.key {
         Some(key) => builder
-            .problem(
+            .with_verdict(
                 verdict,
                 found,
                 "Publish this record as the name's only one.",
             )
-            .with_records_to_remove(Record::txts(&name, &records))
-            .with_records_to_publish([Record::txt(&name, key.record())]),
+            .with_records_to_remove(Record::txt_records(&name, &records))
+            .with_records_to_publish([Record::txt(&name, key.to_txt_record())]),
         None => {
             let remedy = "Publish the key's record as the name's only one. With -f it is printed here; on Kubernetes \
                           `kubectl postroad dns` prints it.";
-            builder.problem(verdict, found, remedy)
+            builder.with_verdict(verdict, found, remedy)
         }
     };
     let key = match &records[..] {
         [] => return replace(Verdict::Fail, "there is no record"),
-        [record] => match Key::parse(record) {
+        [record] => match DkimPublicKey::parse(record) {
             // Our verifier is more lenient than RFC 6376 section 3.6.1 requires, so also parse the
             // record strictly.
-            Ok(_) if PublicKey::from_record(&String::from_utf8_lossy(record)).is_none() => {
+            Ok(_) if PublicKey::from_txt_record(&String::from_utf8_lossy(record)).is_none() => {
                 let found = "strict receivers refuse the record: v must be its first tag, and k in lower case";
                 return replace(Verdict::Fail, found);
             }
@@ -62,7 +68,7 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
         // With several records the result is undefined (RFC 6376 section 3.6.2.2).
         _ => return replace(Verdict::Fail, "there are several records"),
     };
-    let is_ours = selector.key.as_ref().map(|ours| is_same_key(ours, &key));
+    let is_ours = target.key.as_ref().map(|ours| is_same_key(ours, &key));
     let what = match key.kind {
         KeyType::Rsa => format!("an RSA key of {} bits", key.bits),
         KeyType::Ed25519 => "an Ed25519 key".to_owned(),
@@ -85,6 +91,6 @@ async fn selector(resolver: &Resolver, selector: &Selector) -> Finding {
 
 /// Returns whether the published key is our key. An RSA key may be published as a bare RSAPublicKey
 /// (RFC 6376 section 3.6.1), which is a suffix of its SubjectPublicKeyInfo.
-fn is_same_key(ours: &PublicKey, published: &Key) -> bool {
+fn is_same_key(ours: &PublicKey, published: &DkimPublicKey) -> bool {
     ours.bytes.ends_with(&published.data)
 }

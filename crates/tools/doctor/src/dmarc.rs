@@ -5,23 +5,29 @@
 
 use std::collections::HashSet;
 
-use auth::dmarc::{self, Alignment, AlignmentChecker, Discovery, LookupError, Policy};
+use auth::dmarc::{self, Alignment, AlignmentChecker, LookupError, Policy, PolicyDiscovery};
 use dns::Resolver;
 use futures::future::join_all;
 
 use crate::finding::FindingBuilder;
-use crate::{Check, CheckTarget, Finding, Record, Verdict};
+use crate::{CheckKind, CheckTarget, Finding, Record, Verdict};
 
 const DUPLICATE_RECORDS_MESSAGE: &str = "there are several records, so receivers use none of them";
 
-pub(crate) async fn check(resolver: &Resolver, subject: &CheckTarget) -> Finding {
-    let own = record_name(&subject.domain);
-    let builder = FindingBuilder(Check::Dmarc, &own);
+pub(crate) async fn check_dmarc(resolver: &Resolver, subject: &CheckTarget) -> Finding {
+    let own = dmarc_record_name(&subject.domain);
+    let builder = FindingBuilder(CheckKind::Dmarc, &own);
     // Check for duplicate records first, because DMARC discovery ignores them if a parent domain
     // has a policy.
     match crate::lookup_txt(resolver, &own).await {
-        Err(reason) => return builder.unknown(&reason),
-        Ok(all) if all.iter().filter(|text| dmarc::is_record(text)).count() > 1 => {
+        Err(reason) => return builder.lookup_failed(&reason),
+        Ok(all)
+            if all
+                .iter()
+                .filter(|text| dmarc::is_dmarc_record(text))
+                .count()
+                > 1 =>
+        {
             return unusable_record_finding(
                 resolver,
                 &subject.domain,
@@ -32,21 +38,21 @@ pub(crate) async fn check(resolver: &Resolver, subject: &CheckTarget) -> Finding
         }
         Ok(_) => {}
     }
-    match dmarc::discover(resolver, &subject.domain).await {
-        Discovery::TempFail(reason) => builder.unknown(&reason),
-        Discovery::Missing => {
+    match dmarc::discover_policy(resolver, &subject.domain).await {
+        PolicyDiscovery::TempFail(reason) => builder.lookup_failed(&reason),
+        PolicyDiscovery::Missing => {
             let found = "there is no record that begins with v=DMARC1";
             unusable_record_finding(resolver, &subject.domain, Verdict::Fail, found).await
         }
-        Discovery::Several { domain } => {
+        PolicyDiscovery::Several { domain } => {
             unusable_record_finding(resolver, &domain, Verdict::Fail, DUPLICATE_RECORDS_MESSAGE)
                 .await
         }
-        Discovery::Invalid { domain, fault, .. } => {
+        PolicyDiscovery::Invalid { domain, fault, .. } => {
             let found = format!("receivers cannot use the record: {fault}");
             unusable_record_finding(resolver, &domain, Verdict::Fail, &found).await
         }
-        Discovery::Found {
+        PolicyDiscovery::Found {
             domain,
             text,
             record,
@@ -62,13 +68,13 @@ async fn unusable_record_finding(
     verdict: Verdict,
     found: &str,
 ) -> Finding {
-    let name = record_name(domain);
-    let builder = FindingBuilder(Check::Dmarc, &name);
-    match dmarc::discover_inherited(resolver, domain).await {
-        Discovery::TempFail(reason) => return builder.unknown(&reason),
-        // Propose no record here: one built from the broken records could override the parent
-        // domain's policy with a weaker one.
-        Discovery::Found {
+    let name = dmarc_record_name(domain);
+    let builder = FindingBuilder(CheckKind::Dmarc, &name);
+    match dmarc::discover_inherited_policy(resolver, domain).await {
+        PolicyDiscovery::TempFail(reason) => return builder.lookup_failed(&reason),
+        // Propose no record for this domain: one built from its broken records could override the
+        // parent domain's DMARC policy with a weaker one.
+        PolicyDiscovery::Found {
             domain: parent,
             text,
             record,
@@ -78,13 +84,13 @@ async fn unusable_record_finding(
                 "Leave one valid record here that is at least as strict as the record of {parent} \
                  ({text:?}), which applies if this name has none."
             );
-            return builder.problem(verdict, found, remedy);
+            return builder.with_verdict(verdict, found, remedy);
         }
         _ => {}
     }
     let mut records = match crate::lookup_txt(resolver, &name).await {
         Ok(records) => records,
-        Err(reason) => return builder.unknown(&reason),
+        Err(reason) => return builder.lookup_failed(&reason),
     };
     // Ignore TXT records that come from a wildcard or serve another purpose.
     records.retain(|record| {
@@ -100,9 +106,9 @@ async fn unusable_record_finding(
                   mail of the domain passes. If a subdomain has a stricter record, add psd=n to \
                   that one first, or the names below it get this policy.";
     builder
-        .problem(verdict, found, remedy)
-        .with_records_to_remove(Record::txts(&name, &records))
-        .with_records_to_publish([Record::txt(&name, repaired(&texts))])
+        .with_verdict(verdict, found, remedy)
+        .with_records_to_remove(Record::txt_records(&name, &records))
+        .with_records_to_publish([Record::txt(&name, build_repaired_record(&texts))])
 }
 
 /// Checks a usable DMARC record, published at the domain `owner`.
@@ -114,40 +120,43 @@ async fn check_valid_record(
     record: &dmarc::Record,
     policy: Policy,
 ) -> Finding {
-    let name = record_name(owner);
-    let builder = FindingBuilder(Check::Dmarc, &name);
+    let name = dmarc_record_name(owner);
+    let builder = FindingBuilder(CheckKind::Dmarc, &name);
     let mut checker = AlignmentChecker::new(resolver);
     match find_alignment_problem(&mut checker, subject, record).await {
-        Err(error) => return builder.unknown(&error.to_string()),
+        Err(error) => return builder.lookup_failed(&error.to_string()),
         Ok(Some((verdict, found))) => {
             let from = &subject.domain;
             let remedy = format!("Use {from} itself for the signature and the return path.");
-            return builder.problem(verdict, found, remedy);
+            return builder.with_verdict(verdict, found, remedy);
         }
         Ok(None) => {}
     }
     // Only the operator of a public suffix can change its record.
     if record.public_suffix && owner != subject.domain {
-        return builder.pass(describe(record, policy));
+        return builder.pass(describe_policy(record, policy));
     }
     if let Some(fault) = &record.warning {
         let found = format!("the record has a mistake: {fault}");
-        if stated_policy(text).is_none() {
+        if parse_policy_tag(text).is_none() {
             return unusable_record_finding(resolver, owner, Verdict::Warn, &found).await;
         }
         return builder
             .warn(found, "Replace the record with this one.")
             .with_records_to_remove([Record::txt(&name, text)])
-            .with_records_to_publish([Record::txt(&name, repaired(&[text.to_owned()]))]);
+            .with_records_to_publish([Record::txt(
+                &name,
+                build_repaired_record(&[text.to_owned()]),
+            )]);
     }
     // Another organization must agree to receive the reports (RFC 7489 section 7.1).
     let mut consents = Vec::new();
     for uri in &record.rua {
-        let Some(host) = report_host(uri) else {
+        let Some(host) = report_uri_domain(uri) else {
             continue;
         };
         match checker.is_aligned(Alignment::Relaxed, &host, owner).await {
-            Err(error) => return builder.unknown(&error.to_string()),
+            Err(error) => return builder.lookup_failed(&error.to_string()),
             Ok(true) => {}
             Ok(false) => consents.push(format!("{owner}._report._dmarc.{host}")),
         }
@@ -158,8 +167,8 @@ async fn check_valid_record(
     for (answer, name) in join_all(lookups).await {
         let consent = Record::txt(&name, "v=DMARC1");
         match answer {
-            Err(reason) => return builder.unknown(&reason),
-            Ok(records) if records.iter().any(|record| dmarc::is_record(record)) => {}
+            Err(reason) => return builder.lookup_failed(&reason),
+            Ok(records) if records.iter().any(|record| dmarc::is_dmarc_record(record)) => {}
             Ok(_) if lacking.contains(&consent) => {}
             Ok(_) => lacking.push(consent),
         }
@@ -169,10 +178,11 @@ async fn check_valid_record(
         let remedy = "Have the owner of that domain publish this.";
         return builder.warn(found, remedy).with_records_to_publish(lacking);
     }
-    builder.pass(describe(record, policy))
+    builder.pass(describe_policy(record, policy))
 }
 
-/// Returns the alignment problem of our mail, if any.
+/// Returns the severity and description of a DMARC alignment problem of the relay's outgoing mail,
+/// if there is one.
 async fn find_alignment_problem(
     checker: &mut AlignmentChecker,
     subject: &CheckTarget,
@@ -207,7 +217,7 @@ async fn find_alignment_problem(
     Ok(Some((verdict, format!("{cause} {what} aligned with From"))))
 }
 
-fn describe(record: &dmarc::Record, policy: Policy) -> String {
+fn describe_policy(record: &dmarc::Record, policy: Policy) -> String {
     let (milder, percent) = (policy.less_strict(), record.percent);
     if policy == Policy::None {
         "policy none: enough for large receivers, no protection from forgers".into()
@@ -220,7 +230,7 @@ fn describe(record: &dmarc::Record, policy: Policy) -> String {
     }
 }
 
-fn record_name(domain: &str) -> String {
+fn dmarc_record_name(domain: &str) -> String {
     format!("_dmarc.{domain}")
 }
 
@@ -229,26 +239,26 @@ fn to_string_lossy(record: &[u8]) -> String {
 }
 
 /// The domain of a `mailto:` URI.
-fn report_host(uri: &str) -> Option<String> {
+fn report_uri_domain(uri: &str) -> Option<String> {
     let (_, host) = uri.rsplit_once('@')?;
     resource::parse_domain(host.split(['!', '?']).next()?).ok()
 }
 
 /// Returns the policy in the DMARC record's first `p` tag, if it is valid.
-fn stated_policy(text: &str) -> Option<Policy> {
-    let (_, word) = dmarc::tags(text).find(|(name, _)| name == "p")?;
+fn parse_policy_tag(text: &str) -> Option<Policy> {
+    let (_, word) = dmarc::split_dmarc_tags(text).find(|(name, _)| name == "p")?;
     Policy::parse(word)
 }
 
 /// Builds one DMARC record from the valid tags of `texts`. For a repeated tag the first wins, as in
 /// verification. If there are several records, receivers apply none of them, so the least strict
 /// policy is used.
-fn repaired(texts: &[String]) -> String {
-    let policy = texts.iter().filter_map(|text| stated_policy(text)).min();
+fn build_repaired_record(texts: &[String]) -> String {
+    let policy = texts.iter().filter_map(|text| parse_policy_tag(text)).min();
     let mut repaired = format!("v=DMARC1; p={}", policy.unwrap_or(Policy::None));
     let mut seen = HashSet::from(["v".to_owned(), "p".to_owned()]);
     for text in texts {
-        for (name, value) in dmarc::tags(text) {
+        for (name, value) in dmarc::split_dmarc_tags(text) {
             let tag = format!("; {name}={value}");
             let single_tag_record =
                 dmarc::Record::parse(format!("v=DMARC1; p=none{tag}").as_bytes());

@@ -4,7 +4,7 @@ use crate::Record;
 
 /// The kind of check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Check {
+pub enum CheckKind {
     /// The hosts authorized to send (RFC 7208).
     Spf,
     /// The record of a signing key (RFC 6376).
@@ -21,17 +21,17 @@ pub enum Check {
     Ptr,
 }
 
-impl Check {
+impl CheckKind {
     /// Returns the conventional name, such as `MTA-STS`.
     pub fn as_str(self) -> &'static str {
         match self {
-            Check::Spf => "SPF",
-            Check::Dkim => "DKIM",
-            Check::Dmarc => "DMARC",
-            Check::Mx => "MX",
-            Check::MtaSts => "MTA-STS",
-            Check::Ehlo => "EHLO",
-            Check::Ptr => "PTR",
+            CheckKind::Spf => "SPF",
+            CheckKind::Dkim => "DKIM",
+            CheckKind::Dmarc => "DMARC",
+            CheckKind::Mx => "MX",
+            CheckKind::MtaSts => "MTA-STS",
+            CheckKind::Ehlo => "EHLO",
+            CheckKind::Ptr => "PTR",
         }
     }
 }
@@ -63,7 +63,7 @@ impl Verdict {
 
 /// An MTA-STS policy to serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PolicyFile {
+pub struct MtaStsPolicyFile {
     /// The URL from which senders fetch the policy.
     pub url: String,
     /// The whole file.
@@ -74,7 +74,7 @@ pub struct PolicyFile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The kind of check that produced the finding.
-    pub check: Check,
+    pub check: CheckKind,
     /// The name or address that was checked.
     pub name: String,
     /// The severity.
@@ -88,7 +88,7 @@ pub struct Finding {
     /// Records to add to the zone.
     pub publish: Vec<Record>,
     /// An MTA-STS policy file for the web server.
-    pub policy_file: Option<PolicyFile>,
+    pub policy_file: Option<MtaStsPolicyFile>,
 }
 
 impl Finding {
@@ -118,37 +118,37 @@ impl Finding {
 
 /// Builds a finding for a check and the name being checked.
 #[derive(Clone, Copy)]
-pub(crate) struct FindingBuilder<'a>(pub Check, pub &'a str);
+pub(crate) struct FindingBuilder<'a>(pub CheckKind, pub &'a str);
 
 impl FindingBuilder<'_> {
     pub(crate) fn pass(self, found: impl Into<String>) -> Finding {
-        self.finding(Verdict::Pass, found.into(), None)
+        self.build(Verdict::Pass, found.into(), None)
     }
 
     pub(crate) fn warn(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.problem(Verdict::Warn, found, remedy)
+        self.with_verdict(Verdict::Warn, found, remedy)
     }
 
     pub(crate) fn fail(self, found: impl Into<String>, remedy: impl Into<String>) -> Finding {
-        self.problem(Verdict::Fail, found, remedy)
+        self.with_verdict(Verdict::Fail, found, remedy)
     }
 
     /// Returns the finding for a failed DNS lookup.
-    pub(crate) fn unknown(self, reason: &str) -> Finding {
+    pub(crate) fn lookup_failed(self, reason: &str) -> Finding {
         let remedy = "Try again, or ask another name server with --resolver.";
-        self.problem(Verdict::Unknown, format!("no answer: {reason}"), remedy)
+        self.with_verdict(Verdict::Unknown, format!("no answer: {reason}"), remedy)
     }
 
-    pub(crate) fn problem(
+    pub(crate) fn with_verdict(
         self,
         verdict: Verdict,
         found: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Finding {
-        self.finding(verdict, found.into(), Some(remedy.into()))
+        self.build(verdict, found.into(), Some(remedy.into()))
     }
 
-    fn finding(self, verdict: Verdict, found: String, remedy: Option<String>) -> Finding {
+    fn build(self, verdict: Verdict, found: String, remedy: Option<String>) -> Finding {
         Finding {
             check: self.0,
             name: self.1.to_owned(),

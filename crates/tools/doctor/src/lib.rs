@@ -19,10 +19,10 @@ use std::net::IpAddr;
 
 use dns::Resolver;
 use futures::future::{join, join_all, join4};
-use net::tls::TlsClients;
+use net::tls::TlsClientConfigs;
 use resource::dkim::PublicKey;
 
-pub use finding::{Check, Finding, PolicyFile, Verdict};
+pub use finding::{CheckKind, Finding, MtaStsPolicyFile, Verdict};
 pub use record::Record;
 
 /// The domain and relay setup to check. All names are lower-case ASCII (IDNA A-labels) without a
@@ -45,12 +45,12 @@ pub struct CheckTarget {
     /// The host name under which the relay receives mail.
     pub mx: Option<String>,
     /// The keys that sign the domain's mail.
-    pub selectors: Vec<Selector>,
+    pub selectors: Vec<DkimSelector>,
 }
 
 /// A DKIM selector in use.
 #[derive(Clone, Debug)]
-pub struct Selector {
+pub struct DkimSelector {
     /// The selector name: the `s=` tag of its DKIM signatures.
     pub name: String,
     /// The signing domain: the `d=` tag of its DKIM signatures.
@@ -64,38 +64,42 @@ pub struct Doctor {
     /// The resolver for all DNS lookups.
     pub resolver: Resolver,
     /// The proxies for fetching MTA-STS policies.
-    pub proxies: net::http::Proxies,
+    pub proxies: net::http::ProxyConfig,
     /// TLS clients with the CAs trusted for MTA-STS policy hosts.
-    pub tls: TlsClients,
+    pub tls: TlsClientConfigs,
     /// The policy host's port: [`net::sts::HTTPS_PORT`], except in tests.
     pub policy_port: u16,
 }
 
 impl Doctor {
-    /// Runs all checks concurrently. Findings are sorted by [`Check`].
+    /// Runs all checks concurrently. Findings are sorted by [`CheckKind`].
     pub async fn run_checks(&self, subject: &CheckTarget) -> Vec<Finding> {
         let resolver = &self.resolver;
         let address_findings = async {
-            let sources = names::sources(resolver, subject).await;
-            let spf = spf::check(resolver, subject, &sources);
-            let (spf, mut findings) = join(spf, names::check(resolver, subject, &sources)).await;
+            let sources = names::public_source_addresses(resolver, subject).await;
+            let spf = spf::check_spf(resolver, subject, &sources);
+            let (spf, mut findings) = join(
+                spf,
+                names::check_ehlo_and_reverse_names(resolver, subject, &sources),
+            )
+            .await;
             findings.push(spf);
             findings
         };
         let inbound = async {
-            let own = mx::check(resolver, subject, &subject.domain, subject.inbound);
+            let own = mx::check_mx(resolver, subject, &subject.domain, subject.inbound);
             let bounces = subject.return_path.iter();
-            let bounces = bounces.map(|domain| mx::check(resolver, subject, domain, true));
-            let sts = sts::check(self, &subject.domain);
+            let bounces = bounces.map(|domain| mx::check_mx(resolver, subject, domain, true));
+            let sts = sts::check_mta_sts(self, &subject.domain);
             let ((own, sts), bounces) = join(join(own, sts), join_all(bounces)).await;
             [vec![own, sts], bounces].concat()
         };
-        let keys = dkim::check(resolver, subject);
+        let keys = dkim::check_dkim_records(resolver, subject);
         let (address_findings, inbound, keys, dmarc) = join4(
             address_findings,
             inbound,
             keys,
-            dmarc::check(resolver, subject),
+            dmarc::check_dmarc(resolver, subject),
         )
         .await;
         let mut findings = [address_findings, inbound, keys, vec![dmarc]].concat();
@@ -106,14 +110,14 @@ impl Doctor {
 
 /// Returns the sorted TXT records of a name, or the reason that the lookup failed.
 async fn lookup_txt(resolver: &Resolver, name: &str) -> Result<Vec<Vec<u8>>, String> {
-    let mut records = records(resolver.txt(name).await)?;
+    let mut records = records_or_error(resolver.txt(name).await)?;
     // Servers return records in any order, but the proposed fix should be stable.
     records.sort();
     Ok(records)
 }
 
 /// Returns the possibly empty records of a DNS answer, or the reason that the lookup failed.
-fn records<T>(answer: dns::Answer<T>) -> Result<Vec<T>, String> {
+fn records_or_error<T>(answer: dns::Answer<T>) -> Result<Vec<T>, String> {
     match answer {
         dns::Answer::Found(records) => Ok(records),
         dns::Answer::NoRecords | dns::Answer::NoDomain => Ok(Vec::new()),

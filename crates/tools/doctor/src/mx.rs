@@ -7,20 +7,20 @@ use dns::{Answer, MxHost, Resolver};
 use futures::future::join_all;
 
 use crate::finding::FindingBuilder;
-use crate::names::addresses_of;
-use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated};
+use crate::names::resolve_addresses;
+use crate::{CheckKind, CheckTarget, Finding, Record, Verdict, comma_separated};
 
 /// Preference of a proposed MX record. 10 is customary and leaves room for higher and lower values.
-const PREFERENCE: u16 = 10;
+const PROPOSED_MX_PREFERENCE: u16 = 10;
 
 /// Checks the MX records of `domain`. `inbound` means that the relay receives its mail.
-pub(crate) async fn check(
+pub(crate) async fn check_mx(
     resolver: &Resolver,
     subject: &CheckTarget,
     domain: &str,
     inbound: bool,
 ) -> Finding {
-    let builder = FindingBuilder(Check::Mx, domain);
+    let builder = FindingBuilder(CheckKind::Mx, domain);
     let relay = subject.mx.as_deref().filter(|_| inbound);
     let record = |mx: &MxHost| Record::mx(domain, mx.preference, &mx.host);
     let replace = |verdict: Verdict, found: &str, old: &[MxHost]| {
@@ -31,9 +31,11 @@ pub(crate) async fn check(
             }
         };
         builder
-            .problem(verdict, found, remedy)
+            .with_verdict(verdict, found, remedy)
             .with_records_to_remove(old.iter().map(record))
-            .with_records_to_publish(relay.map(|relay| Record::mx(domain, PREFERENCE, relay)))
+            .with_records_to_publish(
+                relay.map(|relay| Record::mx(domain, PROPOSED_MX_PREFERENCE, relay)),
+            )
     };
     // A send-only domain without MX loses replies and bounces, and some receivers reject its mail
     // (RFC 7505 section 4.2).
@@ -43,7 +45,7 @@ pub(crate) async fn check(
         Verdict::Warn
     };
     let mut hosts = match resolver.mx_records(domain).await {
-        Answer::TempFail(reason) => return builder.unknown(&reason),
+        Answer::TempFail(reason) => return builder.lookup_failed(&reason),
         Answer::NoDomain => return replace(Verdict::Fail, "the domain does not exist", &[]),
         Answer::NoRecords => return replace(missing_mx_verdict, "there is no MX record", &[]),
         Answer::Found(hosts) => hosts,
@@ -59,7 +61,7 @@ pub(crate) async fn check(
     let found = join_all(hosts.iter().map(|mx| resolve_mx_target(resolver, &mx.host))).await;
     let found: Vec<Vec<IpAddr>> = match found.into_iter().collect() {
         Ok(found) => found,
-        Err(reason) => return builder.unknown(&reason),
+        Err(reason) => return builder.lookup_failed(&reason),
     };
     let dead = hosts.iter().zip(&found).filter(|(_, at)| at.is_empty());
     let dead: Vec<MxHost> = dead.map(|(mx, _)| mx.clone()).collect();
@@ -75,9 +77,9 @@ pub(crate) async fn check(
         let is_ehlo = subject.ehlo.as_deref() == Some(relay);
         let known = subject.addresses.iter().filter(|_| is_ehlo);
         let remedy = format!("Publish for {relay} the addresses at which the relay takes mail.");
-        let records = known.map(|address| Record::address(relay, *address));
+        let records = known.map(|address| Record::a_or_aaaa(relay, *address));
         return builder
-            .problem(verdict, faults, remedy)
+            .with_verdict(verdict, faults, remedy)
             .with_records_to_publish(records);
     }
     if verdict == Verdict::Fail {
@@ -91,8 +93,8 @@ pub(crate) async fn check(
     }
     let names = comma_separated(hosts.iter().map(|mx| &mx.host));
     if let Some(relay) = relay.filter(|relay| hosts.iter().all(|mx| mx.host != *relay)) {
-        match addresses_of(resolver, relay).await {
-            Err(reason) => return builder.unknown(&reason),
+        match resolve_addresses(resolver, relay).await {
+            Err(reason) => return builder.lookup_failed(&reason),
             Ok(ours) if found.iter().flatten().any(|at| ours.contains(at)) => {}
             Ok(_) => {
                 let found = format!("mail goes to {names}, not to the relay at {relay}");
@@ -100,7 +102,11 @@ pub(crate) async fn check(
                 let finding = builder
                     .warn(found, remedy)
                     .with_records_to_remove(hosts.iter().map(record));
-                return finding.with_records_to_publish([Record::mx(domain, PREFERENCE, relay)]);
+                return finding.with_records_to_publish([Record::mx(
+                    domain,
+                    PROPOSED_MX_PREFERENCE,
+                    relay,
+                )]);
             }
         }
     }
@@ -112,7 +118,7 @@ async fn resolve_mx_target(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr
     if host.is_empty() || host.parse::<IpAddr>().is_ok() {
         Ok(Vec::new())
     } else {
-        addresses_of(resolver, host).await
+        resolve_addresses(resolver, host).await
     }
 }
 

@@ -9,14 +9,17 @@ use futures::future::{join, join_all};
 use resource::HostnameCandidates;
 
 use crate::finding::FindingBuilder;
-use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated, records};
+use crate::{CheckKind, CheckTarget, Finding, Record, Verdict, comma_separated, records_or_error};
 
 /// The public source addresses of outgoing mail, or the reason that they are unknown.
 pub(crate) type SourceAddresses = Result<Vec<IpAddr>, String>;
 
-pub(crate) async fn sources(resolver: &Resolver, subject: &CheckTarget) -> SourceAddresses {
+pub(crate) async fn public_source_addresses(
+    resolver: &Resolver,
+    subject: &CheckTarget,
+) -> SourceAddresses {
     let mut all = match &subject.ehlo {
-        Some(name) if subject.addresses.is_empty() => addresses_of(resolver, name).await?,
+        Some(name) if subject.addresses.is_empty() => resolve_addresses(resolver, name).await?,
         _ => subject.addresses.clone(),
     };
     all.retain(|address| !is_private(address));
@@ -25,10 +28,15 @@ pub(crate) async fn sources(resolver: &Resolver, subject: &CheckTarget) -> Sourc
 
 /// Returns the IPv4 and IPv6 addresses of `host`. Fails if either lookup fails, because the address
 /// of interest may be in that answer.
-pub(crate) async fn addresses_of(resolver: &Resolver, host: &str) -> Result<Vec<IpAddr>, String> {
+pub(crate) async fn resolve_addresses(
+    resolver: &Resolver,
+    host: &str,
+) -> Result<Vec<IpAddr>, String> {
     let (v4, v6) = join(resolver.ipv4(host), resolver.ipv6(host)).await;
-    let v4 = records(v4)?.into_iter().map(IpAddr::V4);
-    let mut all: Vec<IpAddr> = v4.chain(records(v6)?.into_iter().map(IpAddr::V6)).collect();
+    let v4 = records_or_error(v4)?.into_iter().map(IpAddr::V4);
+    let mut all: Vec<IpAddr> = v4
+        .chain(records_or_error(v6)?.into_iter().map(IpAddr::V6))
+        .collect();
     all.sort();
     Ok(all)
 }
@@ -45,7 +53,7 @@ fn is_private(address: &IpAddr) -> bool {
     is_local || address.is_loopback() || address.is_unspecified()
 }
 
-pub(crate) async fn check(
+pub(crate) async fn check_ehlo_and_reverse_names(
     resolver: &Resolver,
     subject: &CheckTarget,
     sources: &SourceAddresses,
@@ -54,22 +62,23 @@ pub(crate) async fn check(
         return Vec::new();
     }
     let name = subject.ehlo.as_deref();
-    let unnamed = FindingBuilder(Check::Ptr, name.unwrap_or(&subject.domain));
+    let unnamed = FindingBuilder(CheckKind::Ptr, name.unwrap_or(&subject.domain));
     let ours = match sources {
         Ok(ours) => ours,
         Err(reason) => {
             return vec![
-                FindingBuilder(Check::Ehlo, unnamed.1).unknown(reason),
-                unnamed.unknown(reason),
+                FindingBuilder(CheckKind::Ehlo, unnamed.1).lookup_failed(reason),
+                unnamed.lookup_failed(reason),
             ];
         }
     };
     // Never propose a reverse name that is not publicly resolvable.
-    let wanted = name.filter(|name| is_qualified(name));
+    let wanted = name.filter(|name| is_public_fqdn(name));
     let each = ours
         .iter()
         .map(|address| check_reverse_name(resolver, *address, wanted));
-    let (mut findings, greeting) = join(join_all(each), ehlo(resolver, subject, ours)).await;
+    let (mut findings, greeting) =
+        join(join_all(each), check_ehlo_name(resolver, subject, ours)).await;
     let remedy = "Name the public addresses that mail leaves from with --address.";
     for address in subject
         .addresses
@@ -77,7 +86,7 @@ pub(crate) async fn check(
         .filter(|address| is_private(address))
     {
         let found = "not checked: receivers never see this private address";
-        findings.push(FindingBuilder(Check::Ptr, &address.to_string()).warn(found, remedy));
+        findings.push(FindingBuilder(CheckKind::Ptr, &address.to_string()).warn(found, remedy));
     }
     if findings.is_empty() {
         findings.push(unnamed.warn("not checked: no public address is known", remedy));
@@ -86,32 +95,33 @@ pub(crate) async fn check(
     findings
 }
 
-fn is_qualified(name: &str) -> bool {
-    // Use the strictest rule: private network suffixes do not qualify.
+fn is_public_fqdn(name: &str) -> bool {
+    // Apply the strictest host name rule, under which a name with a private network suffix is not
+    // fully qualified.
     let names = HostnameCandidates {
         machine: Some(name),
         ..HostnameCandidates::default()
     };
-    names.select().qualified
+    names.select_preferred().qualified
 }
 
-async fn ehlo(resolver: &Resolver, subject: &CheckTarget, ours: &[IpAddr]) -> Finding {
+async fn check_ehlo_name(resolver: &Resolver, subject: &CheckTarget, ours: &[IpAddr]) -> Finding {
     let Some(name) = &subject.ehlo else {
         let remedy =
             "Give the relay's name with --ehlo, or resources that have a hostname with -f.";
-        return FindingBuilder(Check::Ehlo, &subject.domain)
+        return FindingBuilder(CheckKind::Ehlo, &subject.domain)
             .warn("not checked: no name is known", remedy);
     };
-    let builder = FindingBuilder(Check::Ehlo, name);
-    if !is_qualified(name) {
+    let builder = FindingBuilder(CheckKind::Ehlo, name);
+    if !is_public_fqdn(name) {
         let domain = &subject.domain;
         let remedy =
             format!("Give the relay a name like mail.{domain}: spec.hostname of the RelayCluster.");
         return builder.fail("other servers cannot know this name", remedy);
     }
-    let found = match addresses_of(resolver, name).await {
+    let found = match resolve_addresses(resolver, name).await {
         Ok(found) => found,
-        Err(reason) => return builder.unknown(&reason),
+        Err(reason) => return builder.lookup_failed(&reason),
     };
     let missing: Vec<&IpAddr> = ours.iter().filter(|one| !found.contains(one)).collect();
     let (verdict, text) = match found.iter().all(is_private) {
@@ -124,7 +134,7 @@ async fn ehlo(resolver: &Resolver, subject: &CheckTarget, ours: &[IpAddr]) -> Fi
             format!("the name does not lead to {}", comma_separated(&missing)),
         ),
     };
-    let records = missing.iter().map(|one| Record::address(name, **one));
+    let records = missing.iter().map(|one| Record::a_or_aaaa(name, **one));
     let mut remedy = "Publish for the name each address that mail leaves from.".to_owned();
     let takes_mail = subject.inbound || subject.return_path.is_some();
     if takes_mail && subject.mx == subject.ehlo {
@@ -132,18 +142,20 @@ async fn ehlo(resolver: &Resolver, subject: &CheckTarget, ours: &[IpAddr]) -> Fi
                    DeliveryPool a spec.egress.hostname of its own instead.";
     }
     builder
-        .problem(verdict, text, remedy)
+        .with_verdict(verdict, text, remedy)
         .with_records_to_publish(records)
 }
 
 async fn check_reverse_name(resolver: &Resolver, address: IpAddr, ehlo: Option<&str>) -> Finding {
     let shown = address.to_string();
-    let builder = FindingBuilder(Check::Ptr, &shown);
+    let builder = FindingBuilder(CheckKind::Ptr, &shown);
     let result = iprev::check(resolver, address).await;
     let names = comma_separated(&result.names);
     let is_ehlo = ehlo.is_some_and(|ehlo| result.names.iter().any(|name| name == ehlo));
     let (verdict, found) = match result.outcome {
-        Outcome::TempError => return builder.unknown(result.reason.as_deref().unwrap_or(&shown)),
+        Outcome::TempError => {
+            return builder.lookup_failed(result.reason.as_deref().unwrap_or(&shown));
+        }
         Outcome::Pass if is_ehlo || ehlo.is_none() => {
             return builder.pass(format!("{names}, which leads back to the address"));
         }
@@ -159,18 +171,18 @@ async fn check_reverse_name(resolver: &Resolver, address: IpAddr, ehlo: Option<&
     };
     match ehlo {
         Some(ehlo) if is_ehlo => builder
-            .problem(verdict, found, "Publish the address for that name.")
-            .with_records_to_publish([Record::address(ehlo, address)]),
+            .with_verdict(verdict, found, "Publish the address for that name.")
+            .with_records_to_publish([Record::a_or_aaaa(ehlo, address)]),
         Some(ehlo) => {
             let remedy = "Set this reverse name where you got the address: the zone is your hosting provider's.";
             builder
-                .problem(verdict, found, remedy)
+                .with_verdict(verdict, found, remedy)
                 .with_records_to_remove(result.names.iter().map(|name| Record::ptr(address, name)))
                 .with_records_to_publish([Record::ptr(address, ehlo)])
         }
         None => {
             let remedy = "Give the address the relay's public name as its reverse name. With --ehlo the records are printed here.";
-            builder.problem(verdict, found, remedy)
+            builder.with_verdict(verdict, found, remedy)
         }
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 /// Maximum bytes in one character string of a TXT record (RFC 1035 section 3.3).
 const STRING_BYTES_MAX: usize = 255;
 
-/// One record. `Display` gives its line in a zone file.
+/// A DNS record. `Display` formats it as a line of a zone file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     /// The record's fully qualified DNS name, without a trailing dot.
@@ -22,13 +22,16 @@ impl Record {
     /// A TXT record.
     pub fn txt(name: &str, text: impl AsRef<[u8]>) -> Record {
         let text = text.as_ref();
-        let strings: Vec<String> = text.chunks(STRING_BYTES_MAX).map(quoted).collect();
+        let strings: Vec<String> = text
+            .chunks(STRING_BYTES_MAX)
+            .map(quote_character_string)
+            .collect();
         Record {
             name: name.to_owned(),
             kind: "TXT",
             value: String::from_utf8_lossy(text).into_owned(),
             data: if strings.is_empty() {
-                quoted(b"")
+                quote_character_string(b"")
             } else {
                 strings.join(" ")
             },
@@ -36,27 +39,27 @@ impl Record {
     }
 
     /// Returns one TXT record per text.
-    pub(crate) fn txts(name: &str, texts: &[Vec<u8>]) -> Vec<Record> {
+    pub(crate) fn txt_records(name: &str, texts: &[Vec<u8>]) -> Vec<Record> {
         texts.iter().map(|text| Record::txt(name, text)).collect()
     }
 
     /// Returns an MX record. An empty host makes a null MX.
     pub(crate) fn mx(name: &str, preference: u16, host: &str) -> Record {
-        Record::plain(name, "MX", format!("{preference} {host}."))
+        Record::with_unquoted_data(name, "MX", format!("{preference} {host}."))
     }
 
-    pub(crate) fn address(name: &str, address: IpAddr) -> Record {
+    pub(crate) fn a_or_aaaa(name: &str, address: IpAddr) -> Record {
         let kind = if address.is_ipv4() { "A" } else { "AAAA" };
-        Record::plain(name, kind, address.to_string())
+        Record::with_unquoted_data(name, kind, address.to_string())
     }
 
     pub(crate) fn ptr(address: IpAddr, host: &str) -> Record {
         let zone = if address.is_ipv4() { "in-addr" } else { "ip6" };
-        let name = format!("{}.{zone}.arpa", dns::reversed(address));
-        Record::plain(&name, "PTR", format!("{host}."))
+        let name = format!("{}.{zone}.arpa", dns::reversed_ip_labels(address));
+        Record::with_unquoted_data(&name, "PTR", format!("{host}."))
     }
 
-    fn plain(name: &str, kind: &'static str, data: String) -> Record {
+    fn with_unquoted_data(name: &str, kind: &'static str, data: String) -> Record {
         Record {
             name: name.to_owned(),
             kind,
@@ -74,7 +77,7 @@ impl fmt::Display for Record {
 
 /// Quotes a character string. Non-printable bytes are escaped as `\DDD`, which also makes them
 /// visible.
-fn quoted(bytes: &[u8]) -> String {
+fn quote_character_string(bytes: &[u8]) -> String {
     let mut text = String::from('"');
     for &byte in bytes {
         match byte {

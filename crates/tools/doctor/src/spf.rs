@@ -5,36 +5,37 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use auth::Outcome;
 use auth::spf::{self, SpfError, SpfResult};
-use dns::{Resolver, Scripted};
+use dns::{Resolver, ScriptedDns};
 use futures::future::{join, join_all};
 
 use crate::finding::FindingBuilder;
 use crate::names::SourceAddresses;
-use crate::{Check, CheckTarget, Finding, Record, Verdict, comma_separated};
+use crate::{CheckKind, CheckTarget, Finding, Record, Verdict, comma_separated};
 
-/// A reserved address (RFC 6890) that no sender uses. Checking it evaluates a record to its end.
+/// A reserved address (RFC 6890) that no sender uses. An SPF check for this address evaluates a
+/// record to its last term.
 const UNAUTHORIZED_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(240, 0, 0, 1));
-/// The last term of a new record. Softfail avoids rejecting the domain's other senders, which are
-/// unknown here.
+/// The last term of a proposed SPF record. Softfail avoids rejecting the domain's other senders,
+/// which this tool does not know.
 const DEFAULT_ALL_TERM: &str = "~all";
 
-pub(crate) async fn check(
+pub(crate) async fn check_spf(
     resolver: &Resolver,
     subject: &CheckTarget,
     sources: &SourceAddresses,
 ) -> Finding {
     // Receivers check the domain in MAIL FROM (RFC 7208 section 2.4).
     let domain = subject.return_path.as_ref().unwrap_or(&subject.domain);
-    let builder = FindingBuilder(Check::Spf, domain);
+    let builder = FindingBuilder(CheckKind::Spf, domain);
     let ours = match sources {
         Ok(ours) => ours,
-        Err(reason) => return builder.unknown(reason),
+        Err(reason) => return builder.lookup_failed(reason),
     };
     let mut records = match crate::lookup_txt(resolver, domain).await {
         Ok(records) => records,
-        Err(reason) => return builder.unknown(&reason),
+        Err(reason) => return builder.lookup_failed(&reason),
     };
-    records.retain(|record| spf::is_record(record));
+    records.retain(|record| spf::is_spf_record(record));
     if records.is_empty() {
         return missing_record_finding(builder, subject, ours);
     }
@@ -44,7 +45,7 @@ pub(crate) async fn check(
     let (results, unauthorized) = join(each, evaluate(UNAUTHORIZED_IP)).await;
     let mut all = results.iter().chain([&unauthorized]);
     if let Some(result) = all.find(|result| result.outcome == Outcome::TempError) {
-        return builder.unknown(&describe_problem(result));
+        return builder.lookup_failed(&describe_spf_error(result));
     }
     let is_open = unauthorized.outcome == Outcome::Pass;
     let not_allowed = ours.iter().zip(&results);
@@ -53,9 +54,12 @@ pub(crate) async fn check(
     let mut broken = results.iter().chain([&unauthorized]);
     let found = match broken.find(|result| result.outcome == Outcome::PermError) {
         Some(result) if not_allowed.is_empty() && !ours.is_empty() => {
-            format!("permerror for other senders: {}", describe_problem(result))
+            format!(
+                "permerror for other senders: {}",
+                describe_spf_error(result)
+            )
         }
-        Some(result) => format!("permerror: {}", describe_problem(result)),
+        Some(result) => format!("permerror: {}", describe_spf_error(result)),
         None if is_open => "the record allows every address of the Internet".to_owned(),
         None if !not_allowed.is_empty() => {
             format!(
@@ -95,7 +99,7 @@ pub(crate) async fn check(
         Some(SpfError::TooManyLookups | SpfError::TooManyVoidLookups) => remedy.push(format!(
             "Take out the include, a and mx terms that you do not need, or write their addresses with ip4 and ip6: receivers \
              make {} lookups at most, of which two may find nothing.",
-            spf::LOOKUPS_MAX
+            spf::DNS_LOOKUPS_MAX
         )),
         _ if !changes => remedy.push(
             "The fault is in a record that this one refers to: have it corrected, or take out the term that leads there."
@@ -104,8 +108,8 @@ pub(crate) async fn check(
         _ => {}
     }
     builder
-        .problem(verdict, found, remedy.join(" "))
-        .with_records_to_remove(Record::txts(domain, &records))
+        .with_verdict(verdict, found, remedy.join(" "))
+        .with_records_to_remove(Record::txt_records(domain, &records))
         .with_records_to_publish([Record::txt(domain, text)])
 }
 
@@ -123,7 +127,7 @@ fn missing_record_finding(
         };
         return builder.fail(found, remedy);
     }
-    let terms: Vec<String> = ours.iter().map(ip_term).collect();
+    let terms: Vec<String> = ours.iter().map(spf_term_for_address).collect();
     let text = format!("v=spf1 {} {DEFAULT_ALL_TERM}", terms.join(" "));
     let remedy = "Publish this record. Add any other senders of this domain to it.";
     let record = Record::txt(builder.1, text);
@@ -132,31 +136,31 @@ fn missing_record_finding(
         .with_records_to_publish([record])
 }
 
-fn describe_problem(result: &SpfResult) -> String {
+fn describe_spf_error(result: &SpfResult) -> String {
     let problem = result.problem.as_ref();
     problem.map_or_else(|| result.outcome.to_string(), ToString::to_string)
 }
 
-fn ip_term(address: &IpAddr) -> String {
+fn spf_term_for_address(address: &IpAddr) -> String {
     match address {
         IpAddr::V4(address) => format!("ip4:{address}"),
         IpAddr::V6(address) => format!("ip6:{address}"),
     }
 }
 
-/// Merges `records` into one, and returns it with the unusable terms that were dropped. `addresses`
-/// come first, so that no earlier lookup or term can fail.
+/// Merges the SPF `records` into one, and returns it with the unusable terms that were dropped.
+/// Terms for `addresses` come first, so that no failing lookup or term is evaluated before them.
 async fn merge_records(
     resolver: &Resolver,
     records: &[Vec<u8>],
     addresses: &[IpAddr],
 ) -> (String, Vec<String>) {
-    let mut kept: Vec<String> = addresses.iter().map(ip_term).collect();
+    let mut kept: Vec<String> = addresses.iter().map(spf_term_for_address).collect();
     let (mut dropped, mut end, mut redirect) = (Vec::new(), None, None);
     for record in records {
         let text = strip_zero_width(record);
         let terms: Vec<&str> = text.split_whitespace().skip(1).collect();
-        let usable = join_all(terms.iter().map(|term| is_usable(resolver, term))).await;
+        let usable = join_all(terms.iter().map(|term| is_usable_term(resolver, term))).await;
         for (term, usable) in terms.into_iter().zip(usable) {
             let lower = term.to_ascii_lowercase();
             let is_known = |other: &String| {
@@ -202,12 +206,18 @@ fn strip_zero_width(record: &[u8]) -> String {
 
 /// Returns whether the term is syntactically valid and any record that it references is not known
 /// to be missing.
-async fn is_usable(resolver: &Resolver, term: &str) -> bool {
-    const PROBE: &str = "probe.example";
+async fn is_usable_term(resolver: &Resolver, term: &str) -> bool {
+    const SYNTAX_CHECK_DOMAIN: &str = "probe.example";
     // Check the term's syntax without lookups by placing it after `+all`. A record is parsed as a
     // whole before any term is evaluated (RFC 7208 section 4.6).
-    let probe = Scripted::new().with_txt(PROBE, &[&format!("v=spf1 +all {term}")]);
-    let alone = spf::check(&Resolver::scripted(probe), UNAUTHORIZED_IP, PROBE, PROBE).await;
+    let probe = ScriptedDns::new().with_txt(SYNTAX_CHECK_DOMAIN, &[&format!("v=spf1 +all {term}")]);
+    let alone = spf::check(
+        &Resolver::scripted(probe),
+        UNAUTHORIZED_IP,
+        SYNTAX_CHECK_DOMAIN,
+        SYNTAX_CHECK_DOMAIN,
+    )
+    .await;
     if alone.outcome != Outcome::Pass {
         return false;
     }
@@ -216,7 +226,7 @@ async fn is_usable(resolver: &Resolver, term: &str) -> bool {
     let target = bare.strip_prefix("include:");
     match target.or(bare.strip_prefix("redirect=")) {
         Some(target) if !target.contains('%') => match crate::lookup_txt(resolver, target).await {
-            Ok(records) => records.iter().any(|record| spf::is_record(record)),
+            Ok(records) => records.iter().any(|record| spf::is_spf_record(record)),
             Err(_) => true,
         },
         _ => true,

@@ -4,29 +4,29 @@
 use std::time::Duration;
 
 use futures::future::join;
-use net::sts::fetch;
+use net::sts::fetch_policy;
 use tls_policy::sts::{self, Mode, Policy, RecordError};
 
 use crate::finding::FindingBuilder;
-use crate::{Check, Doctor, Finding, PolicyFile, Record, Verdict, comma_separated};
+use crate::{CheckKind, Doctor, Finding, MtaStsPolicyFile, Record, Verdict, comma_separated};
 
 /// Minimum `max_age` of an MTA-STS policy. A shorter one leaves senders unprotected between
 /// messages (RFC 8461 section 3.2 expects weeks).
-const MAX_AGE_MIN: Duration = Duration::from_secs(86_400);
-/// The `max_age` of a proposed policy: one week.
-const MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
+const SHORTEST_ACCEPTED_MAX_AGE: Duration = Duration::from_secs(86_400);
+/// The `max_age` of a proposed MTA-STS policy: one week.
+const PROPOSED_POLICY_MAX_AGE: Duration = Duration::from_secs(7 * 86_400);
 
-pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
-    let (resolver, name) = (&doctor.resolver, sts::record_name(domain));
-    let builder = FindingBuilder(Check::MtaSts, &name);
+pub(crate) async fn check_mta_sts(doctor: &Doctor, domain: &str) -> Finding {
+    let (resolver, name) = (&doctor.resolver, sts::txt_record_name(domain));
+    let builder = FindingBuilder(CheckKind::MtaSts, &name);
     let (records, hosts) = join(
         crate::lookup_txt(resolver, &name),
         resolver.mx_records(domain),
     )
     .await;
-    let (mut records, hosts) = match (records, crate::records(hosts)) {
+    let (mut records, hosts) = match (records, crate::records_or_error(hosts)) {
         (Ok(records), Ok(hosts)) => (records, hosts),
-        (Err(reason), _) | (_, Err(reason)) => return builder.unknown(&reason),
+        (Err(reason), _) | (_, Err(reason)) => return builder.lookup_failed(&reason),
     };
     let mut hosts: Vec<String> = hosts.into_iter().map(|mx| mx.host).collect();
     // Invalid host names are reported by the MX check and do not belong in a policy.
@@ -50,7 +50,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let announce = |finding: Finding, policy: &Policy| {
         let id = xxhash_rust::xxh3::xxh3_64(policy.to_string().as_bytes());
         finding
-            .with_records_to_remove(Record::txts(&name, &records))
+            .with_records_to_remove(Record::txt_records(&name, &records))
             .with_records_to_publish([Record::txt(&name, format!("v=STSv1; id={id:016x}"))])
     };
     let serve = |verdict: Verdict, found: String, policy: Policy| {
@@ -60,11 +60,11 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         if policy.mode == Mode::Testing {
             remedy += " Change the mode to enforce, and the id, once every MX host has such a certificate for its own name.";
         }
-        let serve = Some(PolicyFile {
+        let serve = Some(MtaStsPolicyFile {
             url: format!("https://{host}{}", sts::POLICY_PATH),
             text: policy.to_string(),
         });
-        let finding = announce(builder.problem(verdict, found, remedy), &policy);
+        let finding = announce(builder.with_verdict(verdict, found, remedy), &policy);
         Finding {
             policy_file: serve,
             ..finding
@@ -75,12 +75,12 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
     let initial_policy = Policy {
         mode: Mode::Testing,
         mx: hosts.clone(),
-        max_age: MAX_AGE,
+        max_age: PROPOSED_POLICY_MAX_AGE,
     };
     let is_missing = announced == Err(RecordError::Missing);
     let unprotected = "there is no record, so senders may fall back to clear text";
     let (proxies, port) = (&doctor.proxies, doctor.policy_port);
-    let mut policy = match fetch(domain, resolver, proxies, &doctor.tls, port).await {
+    let mut policy = match fetch_policy(domain, resolver, proxies, &doctor.tls, port).await {
         Ok(policy) => policy,
         Err(_) if is_missing => {
             return serve(Verdict::Warn, unprotected.to_owned(), initial_policy);
@@ -94,7 +94,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         }
         Err(reason) => {
             let remedy = format!("Check that {host} answers HTTPS from here, and try again.");
-            return builder.problem(
+            return builder.with_verdict(
                 Verdict::Unknown,
                 format!("no answer from {host}: {reason}"),
                 remedy,
@@ -109,7 +109,7 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         _ => builder.warn(unprotected, remedy),
     };
     // Only propose a record for the existing policy if the policy has no problems.
-    hosts.retain(|host| !policy.allows(host));
+    hosts.retain(|host| !policy.allows_mx_host(host));
     let (mode, seconds) = (policy.mode, policy.max_age.as_secs());
     let left_out = format!(
         "the policy (mode {mode}) does not name {}",
@@ -125,8 +125,8 @@ pub(crate) async fn check(doctor: &Doctor, domain: &str) -> Finding {
         }
         Mode::Enforce if !hosts.is_empty() => (Verdict::Fail, left_out),
         Mode::Testing if !hosts.is_empty() => (Verdict::Warn, left_out),
-        _ if policy.max_age < MAX_AGE_MIN => {
-            policy.max_age = MAX_AGE;
+        _ if policy.max_age < SHORTEST_ACCEPTED_MAX_AGE => {
+            policy.max_age = PROPOSED_POLICY_MAX_AGE;
             (
                 Verdict::Warn,
                 format!("senders keep the policy for only {seconds} s"),

@@ -13,32 +13,38 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use web::Params;
+use web::FormParams;
 
 use crate::error::Error;
 use crate::message::Part;
 use crate::search::Query;
-use crate::store::{Entry, Inbox, LoadedMessage, parse_id};
+use crate::store::{Inbox, IndexEntry, LoadedMessage, parse_id};
 use crate::summary::Summary;
-use crate::{App, content};
+use crate::{InboxAppState, content};
 
 /// Mailpit's default page size.
-const DEFAULT_LIMIT: usize = 50;
+const DEFAULT_PAGE_MESSAGES: usize = 50;
 /// Maximum value of the `wait` query parameter, so that an abandoned long-poll request ends.
-const WAIT_MAX: Duration = Duration::from_secs(300);
+const LONG_POLL_WAIT_MAX: Duration = Duration::from_secs(300);
 
-pub(crate) fn routes() -> Router<App> {
+pub(crate) fn routes() -> Router<InboxAppState> {
     Router::new()
-        .route("/api/v1/info", get(info))
-        .route("/api/v1/messages", get(list).put(set_read).delete(delete))
+        .route("/api/v1/info", get(get_inbox_info))
+        .route(
+            "/api/v1/messages",
+            get(list_messages).put(set_read).delete(delete),
+        )
         .route("/api/v1/search", get(search).delete(delete_matching))
-        .route("/api/v1/message/{id}", get(message))
-        .route("/api/v1/message/{id}/raw", get(raw))
-        .route("/api/v1/message/{id}/headers", get(headers))
-        .route("/api/v1/message/{id}/part/{part}", get(part))
+        .route("/api/v1/message/{id}", get(get_message))
+        .route("/api/v1/message/{id}/raw", get(get_raw_message))
+        .route("/api/v1/message/{id}/headers", get(get_message_headers))
+        .route(
+            "/api/v1/message/{id}/part/{part}",
+            get(download_message_part),
+        )
 }
 
-async fn info(State(app): State<App>) -> Response {
+async fn get_inbox_info(State(app): State<InboxAppState>) -> Response {
     let all = app.inbox.entries();
     let bytes: u64 = all.iter().map(|entry| entry.summary.bytes).sum();
     json_response(&json!({
@@ -48,40 +54,44 @@ async fn info(State(app): State<App>) -> Response {
         "DatabaseSize": bytes,
         "Messages": all.len(),
         "Unread": count_unread(&all),
-        "Tags": tags(&all),
+        "Tags": count_messages_by_tag(&all),
         "RuntimeStats": { "Uptime": app.inbox.uptime().as_secs() },
     }))
 }
 
-async fn list(State(app): State<App>, uri: Uri) -> Result<Response, Error> {
-    listing(&app.inbox, Query::default(), &Params::from_uri(&uri)).await
+async fn list_messages(State(app): State<InboxAppState>, uri: Uri) -> Result<Response, Error> {
+    message_list_response(&app.inbox, Query::default(), &FormParams::from_uri(&uri)).await
 }
 
-async fn search(State(app): State<App>, uri: Uri) -> Result<Response, Error> {
-    let params = Params::from_uri(&uri);
+async fn search(State(app): State<InboxAppState>, uri: Uri) -> Result<Response, Error> {
+    let params = FormParams::from_uri(&uri);
     let query = required_query(&params)?;
-    listing(&app.inbox, query, &params).await
+    message_list_response(&app.inbox, query, &params).await
 }
 
-async fn listing(inbox: &Inbox, query: Query, params: &Params) -> Result<Response, Error> {
+async fn message_list_response(
+    inbox: &Inbox,
+    query: Query,
+    params: &FormParams,
+) -> Result<Response, Error> {
     let start = parse_number_param(params, "start")?.unwrap_or(0);
     let limit = match parse_number_param(params, "limit")? {
         Some(0) => usize::MAX,
-        limit => limit.unwrap_or(DEFAULT_LIMIT),
+        limit => limit.unwrap_or(DEFAULT_PAGE_MESSAGES),
     };
-    let found = find(inbox, query, params).await?;
+    let found = find_messages(inbox, query, params).await?;
     let all = inbox.entries();
     let page = found.iter().skip(start).take(limit);
     let messages: Vec<Value> = page
         .map(|entry| {
-            let mut fields = common_fields(&entry.summary, entry.is_read);
-            fields["Created"] = json!(timestamp(entry.summary.created_ms));
+            let mut fields = summary_to_json(&entry.summary, entry.is_read);
+            fields["Created"] = json!(format_timestamp(entry.summary.created_ms));
             fields["Attachments"] = json!(entry.summary.attachments);
             fields["Snippet"] = json!(entry.summary.snippet);
             fields
         })
         .collect();
-    let tags: BTreeSet<&str> = tags(&all).into_keys().collect();
+    let tags: BTreeSet<&str> = count_messages_by_tag(&all).into_keys().collect();
     Ok(json_response(&json!({
         "total": all.len(),
         "unread": count_unread(&all),
@@ -94,82 +104,96 @@ async fn listing(inbox: &Inbox, query: Query, params: &Params) -> Result<Respons
     })))
 }
 
-async fn set_read(State(app): State<App>, body: Bytes) -> Result<&'static str, Error> {
+async fn set_read(State(app): State<InboxAppState>, body: Bytes) -> Result<&'static str, Error> {
     let change = Change::parse(&body)?;
     let is_read = change.read.unwrap_or(false);
-    let ids = change.select(&app.inbox).await?;
+    let ids = change.selected_message_ids(&app.inbox).await?;
     app.inbox.set_read(ids, is_read).await?;
     Ok("ok")
 }
 
-async fn delete(State(app): State<App>, body: Bytes) -> Result<&'static str, Error> {
+async fn delete(State(app): State<InboxAppState>, body: Bytes) -> Result<&'static str, Error> {
     let change = Change::parse(&body)?;
-    let ids = change.select(&app.inbox).await?;
+    let ids = change.selected_message_ids(&app.inbox).await?;
     app.inbox.delete(ids).await?;
     Ok("ok")
 }
 
-async fn delete_matching(State(app): State<App>, uri: Uri) -> Result<&'static str, Error> {
-    let query = required_query(&Params::from_uri(&uri))?;
+async fn delete_matching(
+    State(app): State<InboxAppState>,
+    uri: Uri,
+) -> Result<&'static str, Error> {
+    let query = required_query(&FormParams::from_uri(&uri))?;
     let ids = app.inbox.find_ids(query).await?;
     app.inbox.delete(ids).await?;
     Ok("ok")
 }
 
-async fn message(
-    State(app): State<App>,
+async fn get_message(
+    State(app): State<InboxAppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Error> {
     let LoadedMessage {
         summary, message, ..
-    } = load(&app.inbox, &id, &uri).await?;
+    } = load_message(&app.inbox, &id, &uri).await?;
     app.inbox.set_read(vec![summary.id.clone()], true).await?;
     let parts = |is_inline: bool| -> Value {
         message
             .parts
             .iter()
             .filter(|one| one.is_inline == is_inline)
-            .map(part_fields)
+            .map(part_to_json)
             .collect()
     };
-    let unsubscribe = message.field("List-Unsubscribe");
+    let unsubscribe = message.header_value("List-Unsubscribe");
     let links = unsubscribe
         .split('<')
         .skip(1)
         .filter_map(|link| link.split_once('>'));
     let links: Vec<&str> = links.map(|(link, _)| link).collect();
-    let mut fields = common_fields(&summary, true);
+    let mut fields = summary_to_json(&summary, true);
     fields["ReturnPath"] = json!(summary.envelope.sender);
-    fields["Date"] = json!(timestamp(message.date_ms.unwrap_or(summary.created_ms)));
+    fields["Date"] = json!(format_timestamp(
+        message.date_ms.unwrap_or(summary.created_ms)
+    ));
     fields["Text"] = json!(message.plain_text());
     fields["HTML"] = json!(message.html);
     fields["Inline"] = parts(true);
     fields["Attachments"] = parts(false);
     fields["ListUnsubscribe"] = json!({
         "Header": unsubscribe,
-        "HeaderPost": message.field("List-Unsubscribe-Post"),
+        "HeaderPost": message.header_value("List-Unsubscribe-Post"),
         "Links": links,
         "Errors": "",
     });
     Ok(json_response(&fields))
 }
 
-async fn raw(State(app): State<App>, Path(id): Path<String>, uri: Uri) -> Result<Response, Error> {
-    Ok(content::source(load(&app.inbox, &id, &uri).await?.raw))
+async fn get_raw_message(
+    State(app): State<InboxAppState>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Result<Response, Error> {
+    Ok(content::raw_message_response(
+        load_message(&app.inbox, &id, &uri).await?.raw,
+    ))
 }
 
-async fn headers(
-    State(app): State<App>,
+async fn get_message_headers(
+    State(app): State<InboxAppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Error> {
     let LoadedMessage {
         summary, message, ..
-    } = load(&app.inbox, &id, &uri).await?;
+    } = load_message(&app.inbox, &id, &uri).await?;
     let mut fields: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in message.fields {
-        fields.entry(canonical_name(&name)).or_default().push(value);
+        fields
+            .entry(canonical_header_name(&name))
+            .or_default()
+            .push(value);
     }
     // Add Return-Path and Delivered-To, as a mailbox does on final delivery. Mailpit's Python
     // client requires Delivered-To.
@@ -183,14 +207,16 @@ async fn headers(
     Ok(json_response(&json!(fields)))
 }
 
-async fn part(
-    State(app): State<App>,
+async fn download_message_part(
+    State(app): State<InboxAppState>,
     Path((id, part_id)): Path<(String, String)>,
     uri: Uri,
 ) -> Result<Response, Error> {
-    let parts = load(&app.inbox, &id, &uri).await?.message.parts;
+    let parts = load_message(&app.inbox, &id, &uri).await?.message.parts;
     let found = parts.into_iter().find(|one| one.id == part_id);
-    found.map(content::download).ok_or(Error::NoPart)
+    found
+        .map(content::part_download_response)
+        .ok_or(Error::NoPart)
 }
 
 /// The body of a PUT or DELETE. Unknown fields are errors, so a typo cannot delete everything.
@@ -207,7 +233,8 @@ struct Change {
 
 impl Change {
     fn parse(body: &[u8]) -> Result<Change, Error> {
-        let invalid = || Error::invalid("request body", "a JSON object with IDs, Read or Search");
+        let invalid =
+            || Error::invalid_parameter("request body", "a JSON object with IDs, Read or Search");
         let body = body.trim_ascii();
         if body.is_empty() {
             return Ok(Change::default());
@@ -216,8 +243,8 @@ impl Change {
             return serde_json::from_slice(body).map_err(|_| invalid());
         }
         // Mailpit's Python client sends a URL-encoded form instead of JSON.
-        let form = Params::parse(body);
-        let ids: Vec<String> = form.all("ids").map(str::to_owned).collect();
+        let form = FormParams::parse(body);
+        let ids: Vec<String> = form.get_all("ids").map(str::to_owned).collect();
         let read = form.get("read").or(form.get("Read"));
         if ids.is_empty() && read.is_none() {
             return Err(invalid());
@@ -232,7 +259,7 @@ impl Change {
 
     /// Returns the IDs of the messages to change. As in Mailpit, a request with no IDs and no
     /// search selects every message.
-    async fn select(self, inbox: &Inbox) -> Result<Vec<String>, Error> {
+    async fn selected_message_ids(self, inbox: &Inbox) -> Result<Vec<String>, Error> {
         if let Some(ids) = self.ids.filter(|ids| !ids.is_empty()) {
             return Ok(ids);
         }
@@ -242,9 +269,13 @@ impl Change {
 }
 
 /// Returns the messages that match `query`, applying the request's `after` and `wait` parameters.
-async fn find(inbox: &Inbox, mut query: Query, params: &Params) -> Result<Vec<Entry>, Error> {
+async fn find_messages(
+    inbox: &Inbox,
+    mut query: Query,
+    params: &FormParams,
+) -> Result<Vec<IndexEntry>, Error> {
     if let Some(after) = params.get("after") {
-        parse_id(after).ok_or(Error::invalid("after", "the ID of a message"))?;
+        parse_id(after).ok_or(Error::invalid_parameter("after", "the ID of a message"))?;
         query.after = Some(after.to_owned());
     }
     let wait = params
@@ -253,8 +284,8 @@ async fn find(inbox: &Inbox, mut query: Query, params: &Params) -> Result<Vec<En
         .parse::<jiff::SignedDuration>()
         .ok();
     let wait = wait.and_then(|wait| Duration::try_from(wait).ok());
-    let Some(wait) = wait.filter(|wait| *wait <= WAIT_MAX) else {
-        return Err(Error::invalid(
+    let Some(wait) = wait.filter(|wait| *wait <= LONG_POLL_WAIT_MAX) else {
+        return Err(Error::invalid_parameter(
             "wait",
             "a duration of up to 5m, such as 10s",
         ));
@@ -262,28 +293,28 @@ async fn find(inbox: &Inbox, mut query: Query, params: &Params) -> Result<Vec<En
     Ok(inbox.find(query, wait).await?)
 }
 
-async fn load(inbox: &Inbox, id: &str, uri: &Uri) -> Result<LoadedMessage, Error> {
+async fn load_message(inbox: &Inbox, id: &str, uri: &Uri) -> Result<LoadedMessage, Error> {
     if id != "latest" {
         return inbox.load(id).await;
     }
-    let params = Params::from_uri(uri);
+    let params = FormParams::from_uri(uri);
     let query = Query::parse(params.get("query").unwrap_or_default())?;
-    let found = find(inbox, query, &params).await?;
+    let found = find_messages(inbox, query, &params).await?;
     let newest = found.first().ok_or(Error::NoMessage)?;
     inbox.load(&newest.summary.id).await
 }
 
-fn required_query(params: &Params) -> Result<Query, Error> {
-    let missing = Error::invalid("query", "a search such as to:ann@example.com");
+fn required_query(params: &FormParams) -> Result<Query, Error> {
+    let missing = Error::invalid_parameter("query", "a search such as to:ann@example.com");
     Query::parse(params.get("query").ok_or(missing)?)
 }
 
-fn parse_number_param(params: &Params, name: &'static str) -> Result<Option<usize>, Error> {
+fn parse_number_param(params: &FormParams, name: &'static str) -> Result<Option<usize>, Error> {
     let parsed = params.get(name).map(str::parse::<usize>).transpose();
-    parsed.map_err(|_| Error::invalid(name, "a whole number"))
+    parsed.map_err(|_| Error::invalid_parameter(name, "a whole number"))
 }
 
-fn common_fields(summary: &Summary, is_read: bool) -> Value {
+fn summary_to_json(summary: &Summary, is_read: bool) -> Value {
     json!({
         "ID": summary.id,
         "MessageID": summary.message_id,
@@ -300,7 +331,7 @@ fn common_fields(summary: &Summary, is_read: bool) -> Value {
     })
 }
 
-fn part_fields(part: &Part) -> Value {
+fn part_to_json(part: &Part) -> Value {
     let hash = |algorithm: &'static Algorithm| {
         data_encoding::HEXLOWER.encode(digest(algorithm, &part.content).as_ref())
     };
@@ -314,12 +345,12 @@ fn part_fields(part: &Part) -> Value {
     })
 }
 
-fn count_unread(entries: &[Entry]) -> usize {
+fn count_unread(entries: &[IndexEntry]) -> usize {
     entries.iter().filter(|entry| !entry.is_read).count()
 }
 
 /// The number of messages with each tag.
-fn tags(entries: &[Entry]) -> BTreeMap<&str, usize> {
+fn count_messages_by_tag(entries: &[IndexEntry]) -> BTreeMap<&str, usize> {
     let mut counts = BTreeMap::new();
     for tag in entries.iter().flat_map(|entry| &entry.summary.tags) {
         *counts.entry(tag.as_str()).or_default() += 1;
@@ -328,7 +359,7 @@ fn tags(entries: &[Entry]) -> BTreeMap<&str, usize> {
 }
 
 /// Capitalizes a header field name as Go and Mailpit do: `Message-Id`, `Dkim-Signature`.
-fn canonical_name(name: &str) -> String {
+fn canonical_header_name(name: &str) -> String {
     let mut previous = '-';
     let letters = name.chars().map(|c| {
         let starts_word = std::mem::replace(&mut previous, c) == '-';
@@ -342,7 +373,7 @@ fn canonical_name(name: &str) -> String {
 }
 
 /// Formats a timestamp with `+00:00`, because Python before 3.11 cannot parse `Z`.
-fn timestamp(ms: u64) -> String {
+fn format_timestamp(ms: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(ms as i64).unwrap_or(jiff::Timestamp::MAX);
     format!(
         "{}.{:03}+00:00",

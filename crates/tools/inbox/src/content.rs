@@ -11,14 +11,16 @@ use crate::message::{Message, Part};
 
 /// The iframe's sandbox permissions: links may open in a normal tab. The sandbox blocks scripts,
 /// forms and `<meta http-equiv="refresh">`.
-pub(crate) const SANDBOX: &str = "allow-popups allow-popups-to-escape-sandbox";
+pub(crate) const IFRAME_SANDBOX_PERMISSIONS: &str = "allow-popups allow-popups-to-escape-sandbox";
 /// The Content-Security-Policy for downloads and the raw source.
-const INERT_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
+const BLOCK_ALL_CSP: &str = "sandbox; default-src 'none'; frame-ancestors 'none'";
 /// Elements that can open a connection in spite of a Content-Security-Policy (`preconnect`,
 /// `dns-prefetch`, also inside a `srcdoc`), or that change where links lead.
-const DISABLED_ELEMENTS: [&str; 7] = ["base", "embed", "frame", "iframe", "link", "meta", "object"];
-/// Media types that a download keeps. No browser runs them as a script, style sheet or page.
-const PASSIVE_TYPES: [&str; 9] = [
+const UNSAFE_HTML_ELEMENTS: [&str; 7] =
+    ["base", "embed", "frame", "iframe", "link", "meta", "object"];
+/// Media types that a downloaded attachment may be served with, because no browser runs them as a
+/// script, style sheet or page.
+const SAFE_DOWNLOAD_MEDIA_TYPES: [&str; 9] = [
     "application/pdf",
     "application/zip",
     "image/gif",
@@ -34,20 +36,20 @@ const PASSIVE_TYPES: [&str; 9] = [
 const INLINED_BYTES_MAX: usize = 48 * 1024 * 1024;
 
 /// Returns the response with the HTML body, for the iframe.
-pub(crate) fn html(message: &Message, has_remote_images: bool) -> Response {
+pub(crate) fn html_body_response(message: &Message, has_remote_images: bool) -> Response {
     let remote = if has_remote_images {
         " http: https:"
     } else {
         ""
     };
     let policy = format!(
-        "sandbox {SANDBOX}; default-src 'none'; style-src 'unsafe-inline'; \
+        "sandbox {IFRAME_SANDBOX_PERMISSIONS}; default-src 'none'; style-src 'unsafe-inline'; \
          img-src data:{remote}; font-src data:; form-action 'none'; base-uri 'none'; \
          frame-ancestors 'self'"
     );
-    let body = disable_elements(&inline_images(&message.html, &message.parts));
+    let body = disable_unsafe_elements(&inline_images(&message.html, &message.parts));
     let page = format!("<!DOCTYPE html><base target=\"_blank\">{body}");
-    respond(
+    response_with_security_headers(
         "text/html; charset=utf-8",
         &policy,
         "inline",
@@ -56,20 +58,20 @@ pub(crate) fn html(message: &Message, has_remote_images: bool) -> Response {
 }
 
 /// Returns the response with the raw message.
-pub(crate) fn source(raw: Vec<u8>) -> Response {
-    respond("text/plain; charset=utf-8", INERT_CSP, "inline", raw)
+pub(crate) fn raw_message_response(raw: Vec<u8>) -> Response {
+    response_with_security_headers("text/plain; charset=utf-8", BLOCK_ALL_CSP, "inline", raw)
 }
 
 /// Returns the response with a MIME part, always as a download.
-pub(crate) fn download(part: Part) -> Response {
-    let passive = PASSIVE_TYPES
+pub(crate) fn part_download_response(part: Part) -> Response {
+    let passive = SAFE_DOWNLOAD_MEDIA_TYPES
         .into_iter()
         .find(|one| *one == part.media_type);
     let name = utf8_percent_encode(&file_name(&part), NON_ALPHANUMERIC).to_string();
     let disposition = format!("attachment; filename*=UTF-8''{}", name.replace("%2E", "."));
-    respond(
+    response_with_security_headers(
         passive.unwrap_or("application/octet-stream"),
-        INERT_CSP,
+        BLOCK_ALL_CSP,
         &disposition,
         part.content,
     )
@@ -84,7 +86,12 @@ pub(crate) fn file_name(part: &Part) -> String {
     }
 }
 
-fn respond(media_type: &str, policy: &str, disposition: &str, body: Vec<u8>) -> Response {
+fn response_with_security_headers(
+    media_type: &str,
+    policy: &str,
+    disposition: &str,
+    body: Vec<u8>,
+) -> Response {
     let headers = [
         ("content-type", media_type),
         ("content-disposition", disposition),
@@ -98,13 +105,13 @@ fn respond(media_type: &str, policy: &str, disposition: &str, body: Vec<u8>) -> 
 /// Disables unsafe HTML elements by renaming their start tags to `param`, which is invisible and
 /// has no effect. A tag name cannot be encoded, so checking the text after every `<` finds them all
 /// without parsing HTML.
-fn disable_elements(html: &str) -> String {
+fn disable_unsafe_elements(html: &str) -> String {
     let mut pieces = html.split('<');
     let mut result = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
         let rest = piece.trim_start_matches(|c: char| c.is_ascii_alphabetic());
         let name = &piece[..piece.len() - rest.len()];
-        let is_disabled = DISABLED_ELEMENTS
+        let is_disabled = UNSAFE_HTML_ELEMENTS
             .iter()
             .any(|one| one.eq_ignore_ascii_case(name));
         result.extend(["<", if is_disabled { "param" } else { name }, rest]);

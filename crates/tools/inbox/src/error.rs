@@ -20,7 +20,7 @@ pub(crate) enum Error {
 }
 
 impl Error {
-    pub(crate) fn invalid(name: &'static str, expected: &'static str) -> Error {
+    pub(crate) fn invalid_parameter(name: &'static str, expected: &'static str) -> Error {
         Error::Invalid { name, expected }
     }
 
@@ -32,7 +32,7 @@ impl Error {
         }
     }
 
-    pub(crate) fn page(&self, site: &web::Site) -> Response {
+    pub(crate) fn to_html_response(&self, site: &web::SiteLayout) -> Response {
         let back = html! { a href="/inbox" { "Back to the inbox" } };
         let page = web::Page::new("Inbox", "/inbox").status(self.status());
         page.render(site, web::empty(&self.to_string(), back))

@@ -20,30 +20,31 @@ use futures::future::BoxFuture;
 
 pub use store::Inbox;
 pub use summary::{Envelope, Summary};
-pub use tenants::{TenantError, Tenants};
+pub use tenants::{TenantError, TenantInboxes};
 
 /// Renders the delivery timeline for the queue id in a message's topmost Received field.
-pub type Timeline = Arc<dyn Fn(String) -> BoxFuture<'static, maud::Markup> + Send + Sync>;
+pub type TimelineRenderer = Arc<dyn Fn(String) -> BoxFuture<'static, maud::Markup> + Send + Sync>;
 
 /// Page settings supplied by the caller.
-pub struct Options {
+pub struct PageOptions {
     /// A command that sends a message, shown while the inbox is empty.
     pub try_command: String,
-    /// Fills a message's timeline tab.
-    pub timeline: Timeline,
+    /// Renders the content of a message's delivery timeline tab.
+    pub timeline: TimelineRenderer,
 }
 
 /// The state of every handler.
 #[derive(Clone)]
-struct App {
+struct InboxAppState {
     inbox: Inbox,
-    site: Arc<web::Site>,
-    options: Arc<Options>,
+    site: Arc<web::SiteLayout>,
+    options: Arc<PageOptions>,
 }
 
-/// Serves `/inbox`, `/inbox/...` and `/api/v1/...`. It has no fallback.
-pub fn router(inbox: Inbox, site: web::Site, options: Options) -> axum::Router {
-    let app = App {
+/// Returns the router for `/inbox`, `/inbox/...` and `/api/v1/...`. The router has no fallback
+/// handler.
+pub fn router(inbox: Inbox, site: web::SiteLayout, options: PageOptions) -> axum::Router {
+    let app = InboxAppState {
         inbox,
         site: Arc::new(site),
         options: Arc::new(options),

@@ -10,40 +10,43 @@ use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use maud::{Markup, html};
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use crate::App;
+use crate::InboxAppState;
 use crate::error::Error;
 use crate::search::Query;
-use crate::store::Entry;
+use crate::store::IndexEntry;
 
-const PAGE_ROWS: usize = 50;
+const MESSAGES_PER_PAGE: usize = 50;
 /// Maximum characters of a message's text previewed in the message list: about one line.
 const PREVIEW_CHARS: usize = 90;
 
-pub(crate) fn routes() -> Router<App> {
+pub(crate) fn routes() -> Router<InboxAppState> {
     Router::new()
-        .route("/inbox", get(list))
-        .route("/inbox/delete", get(confirm).post(delete))
+        .route("/inbox", get(show_message_list))
+        .route("/inbox/delete", get(show_delete_confirmation).post(delete))
 }
 
-async fn find(app: &App, search: &str) -> Result<Vec<Entry>, Error> {
+async fn search_messages(app: &InboxAppState, search: &str) -> Result<Vec<IndexEntry>, Error> {
     let query = Query::parse(search)?;
     Ok(app.inbox.find(query, Duration::ZERO).await?)
 }
 
-async fn list(State(app): State<App>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+async fn show_message_list(State(app): State<InboxAppState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let search = params.get("q").unwrap_or_default();
     let page = Page::new("Inbox", "/inbox");
-    let (page, results) = match find(&app, search).await {
+    let (page, results) = match search_messages(&app, search).await {
         Ok(found) => (
             page.live(1),
-            results(&app, &found, search, params.get("before")),
+            render_results(&app, &found, search, params.get("before")),
         ),
         Err(error) => {
             let text = html! { (error.to_string()) };
-            (page.status(error.status()), web::notice(Tone::Bad, text))
+            (
+                page.status(error.status()),
+                web::notice(StatusTone::Bad, text),
+            )
         }
     };
     let content = html! {
@@ -62,7 +65,12 @@ async fn list(State(app): State<App>, uri: Uri) -> Response {
 }
 
 /// Renders one page of the messages that are older than the ID `before`.
-fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Markup {
+fn render_results(
+    app: &InboxAppState,
+    found: &[IndexEntry],
+    search: &str,
+    before: Option<&str>,
+) -> Markup {
     let Some(newest) = found.first() else {
         if !search.is_empty() {
             return web::empty(
@@ -79,16 +87,16 @@ fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Ma
     let start = before.map_or(0, |id| {
         found.partition_point(|one| one.summary.id.as_str() >= id)
     });
-    let end = found.len().min(start + PAGE_ROWS);
+    let end = found.len().min(start + MESSAGES_PER_PAGE);
     let shown = &found[start..end];
     let unread = found.iter().filter(|entry| !entry.is_read).count();
-    let link = |before: &str| web::url("/inbox", &[("q", search), ("before", before)]);
-    let delete = web::url(
+    let link = |before: &str| web::url_with_query("/inbox", &[("q", search), ("before", before)]);
+    let delete = web::url_with_query(
         "/inbox/delete",
         &[("q", search), ("until", newest.summary.id.as_str())],
     );
     let now = unix_ms();
-    let rows = html! { @for entry in shown { (row(entry, search, now)) } };
+    let rows = html! { @for entry in shown { (render_message_row(entry, search, now)) } };
     html! {
         div.toolbar {
             span.grow.muted { (format_message_count(found.len())) ", " (web::format_number(unread as u64)) " unread" }
@@ -112,7 +120,7 @@ fn results(app: &App, found: &[Entry], search: &str, before: Option<&str>) -> Ma
     }
 }
 
-fn row(entry: &Entry, search: &str, now: u64) -> Markup {
+fn render_message_row(entry: &IndexEntry, search: &str, now: u64) -> Markup {
     let summary = &entry.summary;
     let recipients = &summary.envelope.recipients;
     let name = summary
@@ -127,10 +135,10 @@ fn row(entry: &Entry, search: &str, now: u64) -> Markup {
     html! {
         tr.unread[!entry.is_read] {
             td.wide {
-                a href={ "/inbox/" (summary.id) } { (summary.title()) }
+                a href={ "/inbox/" (summary.id) } { (summary.subject_or_placeholder()) }
                 @if !entry.is_read { span.visually-hidden { " (unread)" } }
                 @if summary.attachments > 0 {
-                    " " (web::badge(Tone::Neutral, &format!("{} attached", summary.attachments)))
+                    " " (web::badge(StatusTone::Neutral, &format!("{} attached", summary.attachments)))
                 }
                 small { (preview) }
             }
@@ -140,7 +148,7 @@ fn row(entry: &Entry, search: &str, now: u64) -> Markup {
                 @if recipients.len() > 1 { small { "and " (recipients.len() - 1) " more" } }
             }
             td { (web::time(summary.created_ms, now)) }
-            td { (delete_button(&summary.id, summary.title(), search)) }
+            td { (delete_button(&summary.id, summary.subject_or_placeholder(), search)) }
         }
     }
 }
@@ -163,7 +171,7 @@ fn format_message_count(messages: usize) -> String {
 
 /// Returns the IDs of the messages that match the search, up to the ID in the `until` parameter, so
 /// that mail that arrived after the list was rendered is not deleted.
-async fn ids_to_delete(app: &App, params: &Params) -> Result<Vec<String>, Error> {
+async fn ids_to_delete(app: &InboxAppState, params: &FormParams) -> Result<Vec<String>, Error> {
     let until = params.get("until").unwrap_or_default();
     let query = Query::parse(params.get("q").unwrap_or_default())?;
     let mut ids = app.inbox.find_ids(query).await?;
@@ -171,11 +179,11 @@ async fn ids_to_delete(app: &App, params: &Params) -> Result<Vec<String>, Error>
     Ok(ids)
 }
 
-async fn confirm(State(app): State<App>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+async fn show_delete_confirmation(State(app): State<InboxAppState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let messages = match ids_to_delete(&app, &params).await {
         Ok(ids) => format_message_count(ids.len()),
-        Err(error) => return error.page(&app.site),
+        Err(error) => return error.to_html_response(&app.site),
     };
     let search = params.get("q").unwrap_or_default();
     let content = html! {
@@ -184,22 +192,22 @@ async fn confirm(State(app): State<App>, uri: Uri) -> Response {
             input type="hidden" name="q" value=(search);
             input type="hidden" name="until" value=[params.get("until")];
             button.danger type="submit" { "Delete " (messages) }
-            a.button href=(web::url("/inbox", &[("q", search)])) { "Cancel" }
+            a.button href=(web::url_with_query("/inbox", &[("q", search)])) { "Cancel" }
         }
     };
     Page::new("Delete messages", "/inbox").render(&app.site, content)
 }
 
-async fn delete(State(app): State<App>, body: Bytes) -> Response {
-    let form = Params::parse(&body);
-    let list = web::url("/inbox", &[("q", form.get("q").unwrap_or_default())]);
+async fn delete(State(app): State<InboxAppState>, body: Bytes) -> Response {
+    let form = FormParams::parse(&body);
+    let list = web::url_with_query("/inbox", &[("q", form.get("q").unwrap_or_default())]);
     match delete_selected(&app, &form).await {
         Ok(()) => Redirect::to(&list).into_response(),
-        Err(error) => error.page(&app.site),
+        Err(error) => error.to_html_response(&app.site),
     }
 }
 
-async fn delete_selected(app: &App, form: &Params) -> Result<(), Error> {
+async fn delete_selected(app: &InboxAppState, form: &FormParams) -> Result<(), Error> {
     let ids = match form.get("id") {
         Some(id) => vec![id.to_owned()],
         None => ids_to_delete(app, form).await?,

@@ -11,14 +11,14 @@ use mail_parser::{Address, MessageParser, MimeHeaders};
 use serde::{Deserialize, Serialize};
 
 /// Maximum multipart nesting. Each level scans its content once. Real mail has up to five.
-const DEPTH_MAX: usize = 16;
+const MULTIPART_DEPTH_MAX: usize = 16;
 /// Maximum parts decoded. Bounds the memory for a message with many tiny parts.
 const PARTS_MAX: usize = 1000;
-/// Bytes of a part's header that are parsed. The edge limits only the message's own header, and
-/// `mail-parser` needs quadratic time for continued parameters (RFC 2231).
+/// Maximum bytes of a MIME part's header that are parsed. The SMTP listener limits only the
+/// top-level header, and `mail-parser` needs quadratic time for continued parameters (RFC 2231).
 const PART_HEADER_BYTES_MAX: usize = 16 * 1024;
 /// Maximum addresses read per header field. Each takes many times its encoded size in memory.
-const CONTACTS_MAX: usize = 1000;
+const ADDRESSES_PER_FIELD_MAX: usize = 1000;
 
 /// A mailbox in a header field. It serializes as in Mailpit's API.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -29,8 +29,8 @@ pub(crate) struct Contact {
 }
 
 /// Formats the contacts as in a header field.
-pub(crate) fn format_contacts(contacts: &[Contact]) -> String {
-    let texts = contacts.iter().map(|Contact { name, address }| {
+pub(crate) fn format_contacts(parse_contacts: &[Contact]) -> String {
+    let texts = parse_contacts.iter().map(|Contact { name, address }| {
         if name.is_empty() {
             address.clone()
         } else {
@@ -109,12 +109,12 @@ impl Message {
             let date = parsed.date().filter(|date| date.is_valid());
             message.date_ms = date.and_then(|date| u64::try_from(date.to_timestamp() * 1000).ok());
         }
-        message.collect(raw, "", 0);
+        message.decode_entity(raw, "", 0);
         message
     }
 
     /// The value of the first field with this name, or an empty string.
-    pub(crate) fn field(&self, name: &str) -> &str {
+    pub(crate) fn header_value(&self, name: &str) -> &str {
         let found = self
             .fields
             .iter()
@@ -124,8 +124,9 @@ impl Message {
 
     /// The `id` clause of the topmost Received field.
     pub(crate) fn queue_id(&self) -> Option<&str> {
-        // Search from the end: the client chooses the HELO name, which comes first.
-        let (_, rest) = self.field("Received").rsplit_once(" with ")?;
+        // Search the Received field from its end, because the HELO name at its start is chosen by
+        // the client.
+        let (_, rest) = self.header_value("Received").rsplit_once(" with ")?;
         let (_, rest) = rest.split_once(" id ")?;
         rest.split([' ', '\t', ';']).next()
     }
@@ -139,7 +140,7 @@ impl Message {
         }
     }
 
-    fn collect(&mut self, entity: &[u8], id: &str, depth: usize) {
+    fn decode_entity(&mut self, entity: &[u8], id: &str, depth: usize) {
         self.parts_seen += 1;
         let (mut header, body) = split_header(entity);
         if depth > 0 && header.len() > PART_HEADER_BYTES_MAX {
@@ -156,7 +157,7 @@ impl Message {
         });
         if media_type.starts_with("multipart/")
             && let Some(boundary) = parameter("boundary")
-            && self.collect_children(body, boundary, id, depth)
+            && self.decode_child_parts(body, boundary, id, depth)
         {
             return;
         }
@@ -198,8 +199,8 @@ impl Message {
 
     /// Decodes the child parts of a multipart. Returns false if the multipart cannot be split, in
     /// which case it counts as one attachment.
-    fn collect_children(&mut self, body: &[u8], boundary: &str, id: &str, depth: usize) -> bool {
-        if depth == DEPTH_MAX {
+    fn decode_child_parts(&mut self, body: &[u8], boundary: &str, id: &str, depth: usize) -> bool {
+        if depth == MULTIPART_DEPTH_MAX {
             self.is_incomplete = true;
             return false;
         }
@@ -210,7 +211,7 @@ impl Message {
                 self.is_incomplete = true;
                 break;
             }
-            self.collect(child, &format!("{id}{separator}{}", at + 1), depth + 1);
+            self.decode_entity(child, &format!("{id}{separator}{}", at + 1), depth + 1);
         }
         !children.is_empty()
     }
@@ -220,11 +221,14 @@ fn contacts(field: Option<&Address<'_>>) -> Vec<Contact> {
     let Some(field) = field else {
         return Vec::new();
     };
-    let contacts = field.iter().take(CONTACTS_MAX).map(|one| Contact {
-        name: one.name().unwrap_or_default().to_owned(),
-        address: one.address().unwrap_or_default().to_owned(),
-    });
-    contacts.collect()
+    let parse_contacts = field
+        .iter()
+        .take(ADDRESSES_PER_FIELD_MAX)
+        .map(|one| Contact {
+            name: one.name().unwrap_or_default().to_owned(),
+            address: one.address().unwrap_or_default().to_owned(),
+        });
+    parse_contacts.collect()
 }
 
 /// Splits a MIME entity into header and body after the first empty line.
@@ -287,12 +291,12 @@ mod tests {
 
     #[test]
     fn part_headers_and_address_lists_are_bounded() {
-        let to = "a@example.com,".repeat(2 * CONTACTS_MAX);
+        let to = "a@example.com,".repeat(2 * ADDRESSES_PER_FIELD_MAX);
         let fields = "X: y\n".repeat(PART_HEADER_BYTES_MAX);
         let raw =
             format!("To: {to}\nContent-Type: multipart/mixed; boundary=b\n\n--b\n{fields}\ntext");
         let message = Message::parse(raw.as_bytes());
-        assert_eq!(message.contacts.to.len(), CONTACTS_MAX);
+        assert_eq!(message.contacts.to.len(), ADDRESSES_PER_FIELD_MAX);
         assert!(message.is_incomplete);
         assert_eq!(message.text, "text");
     }

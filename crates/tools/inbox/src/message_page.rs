@@ -7,17 +7,17 @@ use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::Response;
 use axum::routing::get;
-use checks::Level;
+use checks::Severity;
 use maud::{Markup, html};
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
 use crate::error::Error;
 use crate::list_page::delete_button;
 use crate::message::{Message, format_contacts};
 use crate::store::LoadedMessage;
 use crate::summary::Summary;
-use crate::{App, content};
+use crate::{InboxAppState, content};
 
 /// Maximum bytes of message text or source shown on the page. Browsers take seconds to lay out
 /// more.
@@ -33,34 +33,42 @@ const TABS: [(&str, &str); 7] = [
     ("checks", "Checks"),
 ];
 
-pub(crate) fn routes() -> Router<App> {
+pub(crate) fn routes() -> Router<InboxAppState> {
     Router::new()
-        .route("/inbox/{id}", get(show))
+        .route("/inbox/{id}", get(show_message_page))
         .route("/inbox/{id}/html", get(html_iframe))
 }
 
-fn wants_remote_images(params: &Params) -> bool {
+fn wants_remote_images(params: &FormParams) -> bool {
     params.get("images") == Some("remote")
 }
 
 async fn html_iframe(
-    State(app): State<App>,
+    State(app): State<InboxAppState>,
     Path(id): Path<String>,
     uri: Uri,
 ) -> Result<Response, Error> {
     let loaded = app.inbox.load(&id).await?;
-    Ok(content::html(
+    Ok(content::html_body_response(
         &loaded.message,
-        wants_remote_images(&Params::from_uri(&uri)),
+        wants_remote_images(&FormParams::from_uri(&uri)),
     ))
 }
 
-async fn show(State(app): State<App>, Path(id): Path<String>, uri: Uri) -> Response {
-    let page = render(&app, &id, &Params::from_uri(&uri)).await;
-    page.unwrap_or_else(|error| error.page(&app.site))
+async fn show_message_page(
+    State(app): State<InboxAppState>,
+    Path(id): Path<String>,
+    uri: Uri,
+) -> Response {
+    let page = render_message_page(&app, &id, &FormParams::from_uri(&uri)).await;
+    page.unwrap_or_else(|error| error.to_html_response(&app.site))
 }
 
-async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error> {
+async fn render_message_page(
+    app: &InboxAppState,
+    id: &str,
+    params: &FormParams,
+) -> Result<Response, Error> {
     let LoadedMessage {
         summary,
         raw,
@@ -78,9 +86,9 @@ async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error>
     let view = chosen.unwrap_or(default);
     let body = match view {
         "html" => html_view(id, &message, wants_remote_images(params)),
-        "headers" => headers(&message),
-        "source" => text(&raw, "The message is empty."),
-        "attachments" => attachments(id, &message),
+        "headers" => render_header_table(&message),
+        "source" => render_text_view(&raw, "The message is empty."),
+        "attachments" => render_attachment_table(id, &message),
         "timeline" => match message.queue_id() {
             Some(queue_id) => (app.options.timeline)(queue_id.to_owned()).await,
             None => {
@@ -92,17 +100,17 @@ async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error>
             let task = tokio::task::spawn_blocking(move || render_findings(&raw));
             task.await.map_err(std::io::Error::other)?
         }
-        _ => text(message.text.as_bytes(), "This message has no text part."),
+        _ => render_text_view(message.text.as_bytes(), "This message has no text part."),
     };
     let content = html! {
         (facts(&summary, &message))
         div.toolbar {
             a.button href="/inbox" { "Back to the inbox" }
             a.button href={ "/api/v1/message/" (id) "/raw" } download={ (id) ".eml" } { "Download" }
-            (delete_button(id, summary.title(), ""))
+            (delete_button(id, summary.subject_or_placeholder(), ""))
         }
         @if message.is_incomplete {
-            (web::notice(Tone::Warn, html! {
+            (web::notice(StatusTone::Warn, html! {
                 "This message is too complex to decode in full. Download it to see everything."
             }))
         }
@@ -120,7 +128,7 @@ async fn render(app: &App, id: &str, params: &Params) -> Result<Response, Error>
         @for (name, title) in TABS { @if name == view { h2.visually-hidden { (title) } } }
         (body)
     };
-    Ok(Page::new(summary.title(), "/inbox").render(&app.site, content))
+    Ok(Page::new(summary.subject_or_placeholder(), "/inbox").render(&app.site, content))
 }
 
 fn facts(summary: &Summary, message: &Message) -> Markup {
@@ -172,19 +180,19 @@ fn html_view(id: &str, message: &Message, has_remote_images: bool) -> Markup {
                 a href={ "/inbox/" (id) "?view=html&images=remote" } { "Load remote images" }
             }
         }
-        iframe.mail title="Message content" sandbox=(content::SANDBOX)
+        iframe.mail title="Message content" sandbox=(content::IFRAME_SANDBOX_PERMISSIONS)
             src={ "/inbox/" (id) "/html" (query) } {}
     }
 }
 
-fn text(bytes: &[u8], if_empty: &str) -> Markup {
+fn render_text_view(bytes: &[u8], if_empty: &str) -> Markup {
     if bytes.is_empty() {
         return web::empty(if_empty, html! {});
     }
     let shown = &bytes[..bytes.len().min(SHOWN_BYTES_MAX)];
     html! {
         @if shown.len() < bytes.len() {
-            (web::notice(Tone::Neutral, html! {
+            (web::notice(StatusTone::Neutral, html! {
                 "Showing the first " (format_size(shown.len() as u64)) ". The download has everything."
             }))
         }
@@ -192,7 +200,7 @@ fn text(bytes: &[u8], if_empty: &str) -> Markup {
     }
 }
 
-fn headers(message: &Message) -> Markup {
+fn render_header_table(message: &Message) -> Markup {
     if message.fields.is_empty() {
         return web::empty("This message has no header fields.", html! {});
     }
@@ -202,7 +210,7 @@ fn headers(message: &Message) -> Markup {
     web::table("Header fields", &["Field", "Value"], rows)
 }
 
-fn attachments(id: &str, message: &Message) -> Markup {
+fn render_attachment_table(id: &str, message: &Message) -> Markup {
     if message.parts.is_empty() {
         return web::empty("This message has no attachments.", html! {});
     }
@@ -230,11 +238,11 @@ fn render_findings(raw: &[u8]) -> Markup {
         return web::empty("The checks found nothing.", html! {});
     }
     all.sort_by_key(|finding| Reverse(finding.level));
-    let badge = |level: Level| match level {
-        Level::Pass => web::badge(Tone::Good, "Pass"),
-        Level::Note => web::badge(Tone::Neutral, "Note"),
-        Level::Warning => web::badge(Tone::Warn, "Warning"),
-        Level::Error => web::badge(Tone::Bad, "Error"),
+    let badge = |level: Severity| match level {
+        Severity::Pass => web::badge(StatusTone::Good, "Pass"),
+        Severity::Note => web::badge(StatusTone::Neutral, "Note"),
+        Severity::Warning => web::badge(StatusTone::Warn, "Warning"),
+        Severity::Error => web::badge(StatusTone::Bad, "Error"),
     };
     let rows = html! {
         @for finding in &all {

@@ -5,15 +5,15 @@ use crate::message::{Contact, format_contacts};
 use crate::summary::Summary;
 
 /// Maximum terms per search. Each term may scan the text of every message.
-const TERMS_MAX: usize = 64;
+const SEARCH_TERMS_MAX: usize = 64;
 
-type Predicate = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
+type MessagePredicate = Box<dyn Fn(&Summary, bool) -> bool + Send + Sync>;
 
 /// Conditions that must all hold. The default matches every message.
 #[derive(Default)]
 pub(crate) struct Query {
-    /// Each predicate with its required result.
-    terms: Vec<(Predicate, bool)>,
+    /// Each search predicate, with the result that it must give: false for a negated term.
+    terms: Vec<(MessagePredicate, bool)>,
     /// Only messages that arrived after the one with this id match.
     pub(crate) after: Option<String>,
 }
@@ -28,8 +28,8 @@ impl Query {
         });
         let mut query = Query::default();
         for word in words.filter(|word| !word.is_empty()) {
-            if query.terms.len() == TERMS_MAX {
-                return Err(Error::invalid("search", "at most 64 terms"));
+            if query.terms.len() == SEARCH_TERMS_MAX {
+                return Err(Error::invalid_parameter("search", "at most 64 terms"));
             }
             let negated = word
                 .strip_prefix(['-', '!'])
@@ -49,8 +49,10 @@ impl Query {
     }
 }
 
-fn parse_term(term: &str) -> Result<Predicate, Error> {
-    fn test(test: impl Fn(&Summary) -> bool + Send + Sync + 'static) -> Predicate {
+fn parse_term(term: &str) -> Result<MessagePredicate, Error> {
+    fn summary_predicate(
+        test: impl Fn(&Summary) -> bool + Send + Sync + 'static,
+    ) -> MessagePredicate {
         Box::new(move |summary: &Summary, _: bool| test(summary))
     }
     fn any_contact_contains(contacts: &[Contact], value: &str) -> bool {
@@ -59,51 +61,57 @@ fn parse_term(term: &str) -> Result<Predicate, Error> {
     let (prefix, rest) = term.split_once(':').unwrap_or_default();
     let value = rest.to_owned();
     Ok(match (prefix, rest) {
-        ("from", _) => test(move |one| any_contact_contains(&one.contacts.from, &value)),
-        ("to", _) => test(move |one| any_contact_contains(&one.contacts.to, &value)),
-        ("cc", _) => test(move |one| any_contact_contains(&one.contacts.cc, &value)),
-        ("bcc", _) => test(move |one| any_contact_contains(&one.contacts.bcc, &value)),
-        ("reply-to", _) => test(move |one| any_contact_contains(&one.contacts.reply_to, &value)),
-        ("addressed", _) => test(move |one| {
+        ("from", _) => {
+            summary_predicate(move |one| any_contact_contains(&one.contacts.from, &value))
+        }
+        ("to", _) => summary_predicate(move |one| any_contact_contains(&one.contacts.to, &value)),
+        ("cc", _) => summary_predicate(move |one| any_contact_contains(&one.contacts.cc, &value)),
+        ("bcc", _) => summary_predicate(move |one| any_contact_contains(&one.contacts.bcc, &value)),
+        ("reply-to", _) => {
+            summary_predicate(move |one| any_contact_contains(&one.contacts.reply_to, &value))
+        }
+        ("addressed", _) => summary_predicate(move |one| {
             let all = &one.contacts;
             let lists = [&all.from, &all.to, &all.cc, &all.bcc, &all.reply_to];
             lists
                 .into_iter()
                 .any(|list| any_contact_contains(list, &value))
         }),
-        ("subject", _) => test(move |one| one.subject.to_lowercase().contains(&value)),
-        ("message-id", _) => test(move |one| {
+        ("subject", _) => summary_predicate(move |one| one.subject.to_lowercase().contains(&value)),
+        ("message-id", _) => summary_predicate(move |one| {
             one.message_id
                 .to_lowercase()
                 .contains(value.trim_matches(['<', '>']))
         }),
-        ("tag", _) => test(move |one| one.tags.iter().any(|tag| tag.to_lowercase() == value)),
+        ("tag", _) => {
+            summary_predicate(move |one| one.tags.iter().any(|tag| tag.to_lowercase() == value))
+        }
         ("is", "read" | "unread") => {
             let wanted = rest == "read";
             Box::new(move |_: &Summary, is_read: bool| is_read == wanted)
         }
-        ("is", "tagged") => test(|one| !one.tags.is_empty()),
-        ("has", "attachment" | "attachments") => test(|one| one.attachments > 0),
-        ("has", "inline" | "inlines") => test(|one| one.inline_parts > 0),
+        ("is", "tagged") => summary_predicate(|one| !one.tags.is_empty()),
+        ("has", "attachment" | "attachments") => summary_predicate(|one| one.attachments > 0),
+        ("has", "inline" | "inlines") => summary_predicate(|one| one.inline_parts > 0),
         ("after", _) => {
             let ms = parse_time(rest)?;
-            test(move |one| one.created_ms >= ms)
+            summary_predicate(move |one| one.created_ms >= ms)
         }
         ("before", _) => {
             let ms = parse_time(rest)?;
-            test(move |one| one.created_ms <= ms)
+            summary_predicate(move |one| one.created_ms <= ms)
         }
         ("larger", _) => {
             let bytes = parse_size(rest)?;
-            test(move |one| one.bytes >= bytes)
+            summary_predicate(move |one| one.bytes >= bytes)
         }
         ("smaller", _) => {
             let bytes = parse_size(rest)?;
-            test(move |one| one.bytes < bytes)
+            summary_predicate(move |one| one.bytes < bytes)
         }
         _ => {
             let text = term.to_owned();
-            test(move |one| one.searched.contains(&text))
+            summary_predicate(move |one| one.searched.contains(&text))
         }
     })
 }
@@ -116,12 +124,15 @@ fn parse_time(text: &str) -> Result<u64, Error> {
         let civil = text.parse::<jiff::civil::DateTime>().ok()?;
         jiff::tz::Offset::UTC.to_timestamp(civil).ok()
     });
-    let time = time.ok_or(Error::invalid("date", "a date such as 2026-01-31"))?;
+    let time = time.ok_or(Error::invalid_parameter(
+        "date",
+        "a date such as 2026-01-31",
+    ))?;
     Ok(u64::try_from(time.as_millisecond()).unwrap_or(0))
 }
 
 fn parse_size(text: &str) -> Result<u64, Error> {
-    let invalid = || Error::invalid("size", "a size such as 500, 20K or 1.5M");
+    let invalid = || Error::invalid_parameter("size", "a size such as 500, 20K or 1.5M");
     let number = text.trim_end_matches(char::is_alphabetic);
     let unit = match &text[number.len()..] {
         "" => 1.0,

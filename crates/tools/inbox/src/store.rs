@@ -20,9 +20,9 @@ use crate::search::Query;
 use crate::summary::{Envelope, Summary};
 
 /// Maximum stored messages. A search reads all their summaries.
-const MESSAGES_MAX: usize = 2000;
+const STORED_MESSAGES_MAX: usize = 2000;
 /// Maximum total bytes of stored messages, so that a forgotten inbox cannot fill a disk.
-const BYTES_MAX: u64 = 512 * 1024 * 1024;
+const STORED_BYTES_MAX: u64 = 512 * 1024 * 1024;
 
 /// A handle to the stored messages.
 #[derive(Clone)]
@@ -37,12 +37,12 @@ struct Store {
     /// visible in ID order.
     last_id: Mutex<u64>,
     /// The stored messages by ID. The lock is never held during I/O.
-    index: Mutex<BTreeMap<String, Entry>>,
+    index: Mutex<BTreeMap<String, IndexEntry>>,
     changed: watch::Sender<()>,
 }
 
 #[derive(Clone)]
-pub(crate) struct Entry {
+pub(crate) struct IndexEntry {
     pub(crate) summary: Arc<Summary>,
     pub(crate) is_read: bool,
 }
@@ -60,7 +60,7 @@ impl Inbox {
     /// # Errors
     /// The directory cannot be created, read or changed.
     pub fn open(dir: &Path) -> io::Result<Inbox> {
-        Inbox::with_limits(dir, MESSAGES_MAX, BYTES_MAX)
+        Inbox::with_limits(dir, STORED_MESSAGES_MAX, STORED_BYTES_MAX)
     }
 
     fn with_limits(dir: &Path, messages_max: usize, bytes_max: u64) -> io::Result<Inbox> {
@@ -81,7 +81,7 @@ impl Inbox {
                     let is_read = path.with_extension("read").exists();
                     index.insert(
                         id.to_owned(),
-                        Entry {
+                        IndexEntry {
                             summary: Arc::new(summary),
                             is_read,
                         },
@@ -101,7 +101,7 @@ impl Inbox {
             index: Mutex::new(index),
             changed: watch::Sender::new(()),
         };
-        store.evict()?;
+        store.evict_oldest_over_limits()?;
         Ok(Inbox(Arc::new(store)))
     }
 
@@ -111,17 +111,17 @@ impl Inbox {
     /// # Errors
     /// The message cannot be written.
     pub async fn add(&self, envelope: Envelope, content: Vec<u8>) -> io::Result<Summary> {
-        self.blocking(move |store| store.add(Summary::new(envelope, &content), &content))
+        self.run_blocking(move |store| store.add(Summary::new(envelope, &content), &content))
             .await
     }
 
     /// All messages, newest first.
-    pub(crate) fn entries(&self) -> Vec<Entry> {
+    pub(crate) fn entries(&self) -> Vec<IndexEntry> {
         self.0.index.lock().values().rev().cloned().collect()
     }
 
     /// The matching messages, newest first. If there are none, waits up to `wait` for one.
-    pub(crate) async fn find(&self, query: Query, wait: Duration) -> io::Result<Vec<Entry>> {
+    pub(crate) async fn find(&self, query: Query, wait: Duration) -> io::Result<Vec<IndexEntry>> {
         let deadline = tokio::time::Instant::now() + wait;
         let query = Arc::new(query);
         // Subscribe before searching, so that no message can arrive unnoticed.
@@ -132,7 +132,7 @@ impl Inbox {
                 found.retain(|entry| query.matches(&entry.summary, entry.is_read));
                 Ok(found)
             };
-            let found = self.blocking(search).await?;
+            let found = self.run_blocking(search).await?;
             if !found.is_empty()
                 || tokio::time::Instant::now() >= deadline
                 || tokio::time::timeout_at(deadline, changes.changed())
@@ -154,7 +154,8 @@ impl Inbox {
         let entry = self.0.index.lock().get(id).cloned();
         let summary = entry.ok_or(Error::NoMessage)?.summary;
         let read = move |store: &Store| -> io::Result<LoadedMessage> {
-            let mut file = BufReader::new(File::open(store.path(&summary.id, "message"))?);
+            let mut file =
+                BufReader::new(File::open(store.message_file_path(&summary.id, "message"))?);
             file.skip_until(b'\n')?;
             let mut raw = Vec::new();
             file.read_to_end(&mut raw)?;
@@ -165,7 +166,7 @@ impl Inbox {
                 message,
             })
         };
-        self.blocking(read)
+        self.run_blocking(read)
             .await
             .map_err(|error| match error.kind() {
                 io::ErrorKind::NotFound => Error::NoMessage,
@@ -175,7 +176,7 @@ impl Inbox {
 
     /// Deletes the messages. Unknown ids are ignored.
     pub(crate) async fn delete(&self, ids: Vec<String>) -> io::Result<()> {
-        self.blocking(move |store| {
+        self.run_blocking(move |store| {
             let _writer = store.last_id.lock();
             ids.iter().try_for_each(|id| store.remove(id))
         })
@@ -184,7 +185,7 @@ impl Inbox {
 
     /// Marks the messages as read or unread. Unknown ids are ignored.
     pub(crate) async fn set_read(&self, ids: Vec<String>, is_read: bool) -> io::Result<()> {
-        self.blocking(move |store| {
+        self.run_blocking(move |store| {
             let _writer = store.last_id.lock();
             ids.iter().try_for_each(|id| store.set_read(id, is_read))
         })
@@ -199,7 +200,7 @@ impl Inbox {
         self.0.opened.elapsed()
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -211,7 +212,7 @@ impl Inbox {
 }
 
 impl Store {
-    fn path(&self, id: &str, extension: &str) -> PathBuf {
+    fn message_file_path(&self, id: &str, extension: &str) -> PathBuf {
         self.dir.join(format!("{id}.{extension}"))
     }
 
@@ -224,24 +225,24 @@ impl Store {
 
         let mut line = serde_json::to_vec(&summary)?;
         line.push(b'\n');
-        // One temporary name suffices under the lock. The next message overwrites any file left by
-        // a crash.
+        // One temporary file name suffices, because writers hold the lock. The next message
+        // overwrites any file left by a crash.
         let temporary = self.dir.join("incoming.tmp");
         let mut file = File::create(&temporary)?;
         file.write_all(&line)?;
         file.write_all(content)?;
         file.sync_all()?;
-        fs::rename(&temporary, self.path(&summary.id, "message"))?;
+        fs::rename(&temporary, self.message_file_path(&summary.id, "message"))?;
         File::open(&self.dir)?.sync_all()?;
 
-        let entry = Entry {
+        let entry = IndexEntry {
             summary: Arc::new(summary.clone()),
             is_read: false,
         };
         self.index.lock().insert(summary.id.clone(), entry);
         // Only log eviction errors: returning one would make the relay deliver the stored message
         // again.
-        if let Err(error) = self.evict() {
+        if let Err(error) = self.evict_oldest_over_limits() {
             tracing::warn!(%error, "cannot remove old messages from the inbox");
         }
         self.changed.send_replace(());
@@ -249,7 +250,7 @@ impl Store {
     }
 
     /// Removes the oldest messages beyond the limits. The newest always stays.
-    fn evict(&self) -> io::Result<()> {
+    fn evict_oldest_over_limits(&self) -> io::Result<()> {
         let mut bytes = 0;
         let mut excess = Vec::new();
         for (newer, (id, entry)) in self.index.lock().iter().rev().enumerate() {
@@ -269,8 +270,8 @@ impl Store {
 
     fn remove(&self, id: &str) -> io::Result<()> {
         if self.contains(id) {
-            remove_if_present(&self.path(id, "read"))?;
-            remove_if_present(&self.path(id, "message"))?;
+            remove_if_present(&self.message_file_path(id, "read"))?;
+            remove_if_present(&self.message_file_path(id, "message"))?;
             self.index.lock().remove(id);
         }
         Ok(())
@@ -281,9 +282,9 @@ impl Store {
             return Ok(());
         }
         if is_read {
-            fs::write(self.path(id, "read"), b"")?;
+            fs::write(self.message_file_path(id, "read"), b"")?;
         } else {
-            remove_if_present(&self.path(id, "read"))?;
+            remove_if_present(&self.message_file_path(id, "read"))?;
         }
         if let Some(entry) = self.index.lock().get_mut(id) {
             entry.is_read = is_read;

@@ -9,7 +9,7 @@ use crate::message::{Contact, Contacts, Message, format_contacts};
 /// Maximum searchable bytes of a message's text. They are kept in memory for every message.
 const SEARCH_TEXT_BYTES_MAX: usize = 64 * 1024;
 /// Maximum tags per message. Every API listing includes the tags of all messages.
-const TAGS_MAX: usize = 100;
+const TAGS_PER_MESSAGE_MAX: usize = 100;
 /// The length of a snippet in Mailpit's API.
 const SNIPPET_CHARS_MAX: usize = 250;
 
@@ -22,7 +22,7 @@ pub struct Envelope {
     pub recipients: Vec<String>,
 }
 
-/// A stored message.
+/// The metadata of a stored inbox message, for lists and searches.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub struct Summary {
     /// The message's ID in the inbox, which differs from its queue ID. IDs sort by arrival.
@@ -80,7 +80,7 @@ impl Summary {
         } = &contacts;
         searched.extend([from, to, cc, bcc, reply_to].map(|list| format_contacts(list)));
         searched.extend(message.parts.iter().map(|part| part.file_name.clone()));
-        let tags = message.field("X-Tags").split(',').map(str::trim);
+        let tags = message.header_value("X-Tags").split(',').map(str::trim);
         let inline_parts = message.parts.iter().filter(|part| part.is_inline).count();
         Summary {
             id: String::new(),
@@ -95,7 +95,7 @@ impl Summary {
             inline_parts,
             tags: tags
                 .filter(|tag| !tag.is_empty())
-                .take(TAGS_MAX)
+                .take(TAGS_PER_MESSAGE_MAX)
                 .map(str::to_owned)
                 .collect(),
             snippet,
@@ -104,7 +104,7 @@ impl Summary {
     }
 
     /// The subject, or a placeholder that can serve as a link's text.
-    pub(crate) fn title(&self) -> &str {
+    pub(crate) fn subject_or_placeholder(&self) -> &str {
         if self.subject.trim().is_empty() {
             "(no subject)"
         } else {

@@ -21,7 +21,7 @@ use maud::html;
 use tokio::sync::Mutex;
 use tower_service::Service;
 
-use crate::{Inbox, Options};
+use crate::{Inbox, PageOptions};
 
 /// Maximum length of a tenant name, which is that of a Kubernetes namespace.
 const TENANT_BYTES_MAX: usize = 63;
@@ -41,21 +41,21 @@ fn path_error(path: &Path, error: io::Error) -> TenantError {
 
 /// A handle to the inboxes of all tenants.
 #[derive(Clone)]
-pub struct Tenants {
+pub struct TenantInboxes {
     data: PathBuf,
     passwords: PathBuf,
     opened: Arc<Mutex<HashMap<String, (Inbox, Router)>>>,
 }
 
-impl Tenants {
+impl TenantInboxes {
     /// Keeps messages below `data`, for the tenants that have a file in `passwords`.
     ///
     /// # Errors
     /// `passwords` cannot be read, or `data` cannot be created.
-    pub fn new(data: PathBuf, passwords: PathBuf) -> Result<Tenants, TenantError> {
+    pub fn new(data: PathBuf, passwords: PathBuf) -> Result<TenantInboxes, TenantError> {
         std::fs::read_dir(&passwords).map_err(|error| path_error(&passwords, error))?;
         std::fs::create_dir_all(&data).map_err(|error| path_error(&data, error))?;
-        Ok(Tenants {
+        Ok(TenantInboxes {
             data,
             passwords,
             opened: Arc::default(),
@@ -67,23 +67,24 @@ impl Tenants {
     /// # Errors
     /// Its password file or its directory cannot be used.
     pub async fn inbox(&self, tenant: &str) -> Result<Option<Inbox>, TenantError> {
-        if self.password(tenant).await?.is_none() {
+        if self.read_password(tenant).await?.is_none() {
             return Ok(None);
         }
         Ok(Some(self.open(tenant).await?.0))
     }
 
-    /// Serves the pages and the API of the tenant that logs in. It has no fallback.
+    /// Returns a router that serves the inbox pages and API of the tenant that logs in. The router
+    /// has no fallback handler.
     pub fn router(&self) -> Router {
         Router::new()
             .route("/", get(async || Redirect::to("/inbox")))
-            .route("/inbox", any(dispatch))
-            .route("/inbox/{*rest}", any(dispatch))
-            .route("/api/{*rest}", any(dispatch))
+            .route("/inbox", any(dispatch_to_tenant))
+            .route("/inbox/{*rest}", any(dispatch_to_tenant))
+            .route("/api/{*rest}", any(dispatch_to_tenant))
             .with_state(self.clone())
     }
 
-    async fn password(&self, tenant: &str) -> Result<Option<String>, TenantError> {
+    async fn read_password(&self, tenant: &str) -> Result<Option<String>, TenantError> {
         // Validate the tenant name, because it comes from the network and becomes part of a path.
         let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
         if !(1..=TENANT_BYTES_MAX).contains(&tenant.len()) || !tenant.bytes().all(is_plain) {
@@ -108,7 +109,7 @@ impl Tenants {
         let inbox = tokio::task::spawn_blocking(move || Inbox::open(&to_open)).await;
         let inbox = inbox.unwrap_or_else(|error| Err(io::Error::other(error)));
         let inbox = inbox.map_err(|error| path_error(&dir, error))?;
-        let found = (inbox.clone(), pages(inbox, tenant));
+        let found = (inbox.clone(), tenant_router(inbox, tenant));
         opened.insert(tenant.to_owned(), found.clone());
         Ok(found)
     }
@@ -117,36 +118,39 @@ impl Tenants {
     async fn log_in(&self, tenant: &str, given: &str) -> Result<Option<Router>, TenantError> {
         let matches =
             |own: String| verify_slices_are_equal(own.as_bytes(), given.as_bytes()).is_ok();
-        if !self.password(tenant).await?.is_some_and(matches) {
+        if !self.read_password(tenant).await?.is_some_and(matches) {
             return Ok(None);
         }
         Ok(Some(self.open(tenant).await?.1))
     }
 }
 
-fn pages(inbox: Inbox, tenant: &str) -> Router {
-    let site = web::Site {
+fn tenant_router(inbox: Inbox, tenant: &str) -> Router {
+    let site = web::SiteLayout {
         label: tenant.into(),
-        links: vec![web::Link {
+        links: vec![web::NavLink {
             title: "Inbox",
             path: "/inbox",
         }],
     };
     // This server has no access to the queue, so the timeline tab only points to `postroad trace`.
-    let timeline: crate::Timeline = Arc::new(|id: String| {
+    let timeline: crate::TimelineRenderer = Arc::new(|id: String| {
         let hint =
             html! { "To see how the relay handled it, run " code { "postroad trace " (id) } };
         std::future::ready(web::empty("The timeline is kept by the relay.", hint)).boxed()
     });
-    let options = Options {
+    let options = PageOptions {
         try_command: "postroad send --server RELAY:PORT --from SENDER --to bob@example.com".into(),
         timeline,
     };
     crate::router(inbox, site, options)
 }
 
-async fn dispatch(State(tenants): State<Tenants>, mut request: Request) -> Response {
-    let (tenant, password) = credentials(request.headers()).unwrap_or_default();
+async fn dispatch_to_tenant(
+    State(tenants): State<TenantInboxes>,
+    mut request: Request,
+) -> Response {
+    let (tenant, password) = parse_basic_auth(request.headers()).unwrap_or_default();
     match tenants.log_in(&tenant, &password).await {
         Ok(Some(mut pages)) => {
             // Clear the extensions, or the tenant's router would also see this router's path
@@ -167,7 +171,7 @@ async fn dispatch(State(tenants): State<Tenants>, mut request: Request) -> Respo
     }
 }
 
-fn credentials(headers: &HeaderMap) -> Option<(String, String)> {
+fn parse_basic_auth(headers: &HeaderMap) -> Option<(String, String)> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, encoded) = value.split_once(' ')?;
     let decoded = String::from_utf8(STANDARD.decode(encoded).ok()?).ok()?;

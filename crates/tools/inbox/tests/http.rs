@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request};
 use futures::FutureExt;
-use inbox::{Envelope, Inbox, Options};
+use inbox::{Envelope, Inbox, PageOptions};
 use serde_json::{Value, json};
 use tower_service::Service;
 
@@ -47,21 +47,21 @@ Content-Disposition: attachment; filename="a b.html"
 --a--
 "#;
 
-struct Server {
+struct TestInboxServer {
     inbox: Inbox,
     router: axum::Router,
     _dir: tempfile::TempDir,
 }
 
-impl Server {
-    fn new() -> Server {
+impl TestInboxServer {
+    fn new() -> TestInboxServer {
         let dir = tempfile::tempdir().unwrap();
         let inbox = Inbox::open(dir.path()).unwrap();
-        let site = web::Site {
+        let site = web::SiteLayout {
             label: String::new(),
             links: Vec::new(),
         };
-        let options = Options {
+        let options = PageOptions {
             try_command: "try-this".into(),
             timeline: Arc::new(|id: String| {
                 async move {
@@ -71,14 +71,14 @@ impl Server {
             }),
         };
         let router = inbox::router(inbox.clone(), site, options);
-        Server {
+        TestInboxServer {
             inbox,
             router,
             _dir: dir,
         }
     }
 
-    async fn add(&self, content: &str) -> String {
+    async fn add_message(&self, content: &str) -> String {
         let envelope = Envelope {
             sender: "bounces@example.com".into(),
             recipients: vec!["ann@example.org".into(), "audit@example.org".into()],
@@ -87,7 +87,7 @@ impl Server {
         self.inbox.add(envelope, content).await.unwrap().id
     }
 
-    async fn send(&self, method: &str, path: &str, body: &str) -> (u16, HeaderMap, String) {
+    async fn send_request(&self, method: &str, path: &str, body: &str) -> (u16, HeaderMap, String) {
         let request = Request::builder().method(method).uri(path);
         let request = request.body(Body::from(body.to_owned())).unwrap();
         let (head, body) = self
@@ -106,7 +106,7 @@ impl Server {
     }
 
     async fn get_text(&self, path: &str) -> String {
-        let (status, _, body) = self.send("GET", path, "").await;
+        let (status, _, body) = self.send_request("GET", path, "").await;
         assert_eq!(status, 200, "{path}: {body}");
         body
     }
@@ -118,8 +118,8 @@ impl Server {
 
 #[tokio::test]
 async fn the_api_has_mailpits_fields() {
-    let server = Server::new();
-    let id = server.add(ORDER_MESSAGE).await;
+    let server = TestInboxServer::new();
+    let id = server.add_message(ORDER_MESSAGE).await;
     let list = server.get_json("/api/v1/messages").await;
     assert_eq!(list["unread"], 1);
     assert_eq!(list["messages"][0]["Snippet"], "Thank you, René");
@@ -158,9 +158,9 @@ async fn the_api_has_mailpits_fields() {
 
 #[tokio::test]
 async fn searches_select_messages() {
-    let server = Server::new();
-    server.add(ORDER_MESSAGE).await;
-    server.add("Subject: order\n\nyou thank\n").await;
+    let server = TestInboxServer::new();
+    server.add_message(ORDER_MESSAGE).await;
+    server.add_message("Subject: order\n\nyou thank\n").await;
     for (query, count) in [
         ("order", 2),
         ("thank you", 2),
@@ -180,7 +180,7 @@ async fn searches_select_messages() {
         ("before:2020-01-01T00:00:00Z", 0),
     ] {
         let found = server
-            .get_json(&web::url("/api/v1/search", &[("query", query)]))
+            .get_json(&web::url_with_query("/api/v1/search", &[("query", query)]))
             .await;
         assert_eq!(found["messages_count"], count, "{query}");
     }
@@ -188,11 +188,11 @@ async fn searches_select_messages() {
 
 #[tokio::test]
 async fn updates_and_deletes_affect_only_selected_messages() {
-    let server = Server::new();
-    let first = server.add(ORDER_MESSAGE).await;
-    let second = server.add("Subject: second\n\n").await;
-    server.add("Subject: third\n\n").await;
-    server.add("Subject: fourth\n\n").await;
+    let server = TestInboxServer::new();
+    let first = server.add_message(ORDER_MESSAGE).await;
+    let second = server.add_message("Subject: second\n\n").await;
+    server.add_message("Subject: third\n\n").await;
+    server.add_message("Subject: fourth\n\n").await;
     let all = "/api/v1/messages";
     for (method, path, body, status, total, unread) in [
         ("DELETE", all, r#"{"ID":"x"}"#.to_owned(), 400, 4, 4),
@@ -242,7 +242,7 @@ async fn updates_and_deletes_affect_only_selected_messages() {
         ("DELETE", all, String::new(), 200, 0, 0),
     ] {
         assert_eq!(
-            server.send(method, path, &body).await.0,
+            server.send_request(method, path, &body).await.0,
             status,
             "{path} {body}"
         );
@@ -254,24 +254,30 @@ async fn updates_and_deletes_affect_only_selected_messages() {
 
 #[tokio::test]
 async fn a_request_waits_for_a_newer_message() {
-    let server = Server::new();
-    let old = server.add(ORDER_MESSAGE).await;
+    let server = TestInboxServer::new();
+    let old = server.add_message(ORDER_MESSAGE).await;
     let path = format!("/api/v1/message/latest?after={old}");
-    assert_eq!(server.send("GET", &path, "").await.0, 404);
+    assert_eq!(server.send_request("GET", &path, "").await.0, 404);
     let path = format!("{path}&wait=1m");
-    let (message, new) = tokio::join!(biased; server.get_json(&path), server.add(ORDER_MESSAGE));
+    let (message, new) =
+        tokio::join!(biased; server.get_json(&path), server.add_message(ORDER_MESSAGE));
     assert_eq!(message["ID"], new);
     assert_eq!(
-        server.send("GET", "/api/v1/messages?wait=1h", "").await.0,
+        server
+            .send_request("GET", "/api/v1/messages?wait=1h", "")
+            .await
+            .0,
         400
     );
 }
 
 #[tokio::test]
 async fn message_content_cannot_run_scripts_or_load_resources() {
-    let server = Server::new();
-    let id = server.add(ORDER_MESSAGE).await;
-    let (_, headers, body) = server.send("GET", &format!("/inbox/{id}/html"), "").await;
+    let server = TestInboxServer::new();
+    let id = server.add_message(ORDER_MESSAGE).await;
+    let (_, headers, body) = server
+        .send_request("GET", &format!("/inbox/{id}/html"), "")
+        .await;
     let policy = headers["content-security-policy"].to_str().unwrap();
     assert!(policy.starts_with("sandbox ") && policy.contains("default-src 'none'"));
     for forbidden in ["script", "same-origin", "allow-forms", "http"] {
@@ -282,20 +288,22 @@ async fn message_content_cannot_run_scripts_or_load_resources() {
     }
     assert!(body.contains("\"data:image/png;base64,YWJj\""), "{body}");
     let (_, headers, _) = server
-        .send("GET", &format!("/inbox/{id}/html?images=remote"), "")
+        .send_request("GET", &format!("/inbox/{id}/html?images=remote"), "")
         .await;
     let policy = headers["content-security-policy"].to_str().unwrap();
     assert!(policy.contains("img-src data: http: https:;"));
 
     let (_, headers, _) = server
-        .send("GET", "/api/v1/message/latest/part/3", "")
+        .send_request("GET", "/api/v1/message/latest/part/3", "")
         .await;
     assert_eq!(headers["content-type"], "application/octet-stream");
     assert_eq!(
         headers["content-disposition"],
         "attachment; filename*=UTF-8''a%20b.html"
     );
-    let (_, headers, body) = server.send("GET", "/api/v1/message/latest/raw", "").await;
+    let (_, headers, body) = server
+        .send_request("GET", "/api/v1/message/latest/raw", "")
+        .await;
     assert_eq!(headers["content-type"], "text/plain; charset=utf-8");
     assert_eq!(headers["x-content-type-options"], "nosniff");
     assert_eq!(body, ORDER_MESSAGE.replace('\n', "\r\n"));
@@ -303,9 +311,9 @@ async fn message_content_cannot_run_scripts_or_load_resources() {
 
 #[tokio::test]
 async fn pages_show_the_message() {
-    let server = Server::new();
+    let server = TestInboxServer::new();
     assert!(server.get_text("/inbox").await.contains("try-this"));
-    let id = server.add(ORDER_MESSAGE).await;
+    let id = server.add_message(ORDER_MESSAGE).await;
     assert!(
         server
             .get_text("/inbox")
@@ -330,5 +338,8 @@ async fn pages_show_the_message() {
         let page = server.get_text(&format!("/inbox/{id}?view={view}")).await;
         assert!(page.contains(expected), "{view}: {page}");
     }
-    assert_eq!(server.send("GET", "/inbox/unknown", "").await.0, 404);
+    assert_eq!(
+        server.send_request("GET", "/inbox/unknown", "").await.0,
+        404
+    );
 }

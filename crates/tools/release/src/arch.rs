@@ -25,10 +25,10 @@ impl Arch {
 
     /// Whether this machine has this architecture.
     pub fn is_host(self) -> bool {
-        self.cpu() == std::env::consts::ARCH
+        self.cpu_name() == std::env::consts::ARCH
     }
 
-    fn cpu(self) -> &'static str {
+    fn cpu_name(self) -> &'static str {
         match self {
             Arch::Amd64 => "x86_64",
             Arch::Arm64 => "aarch64",
@@ -36,22 +36,22 @@ impl Arch {
     }
 
     /// The Rust target. glibc can be linked statically, so musl is not needed.
-    pub fn target(self) -> String {
-        format!("{}-unknown-linux-gnu", self.cpu())
+    pub fn rust_target_triple(self) -> String {
+        format!("{}-unknown-linux-gnu", self.cpu_name())
     }
 
     /// Returns the name of the environment variable for a Cargo setting of this target.
-    pub fn cargo_variable(self, setting: &str) -> String {
-        let target = self.target().to_uppercase().replace('-', "_");
+    pub fn cargo_target_env_var(self, setting: &str) -> String {
+        let target = self.rust_target_triple().to_uppercase().replace('-', "_");
         format!("CARGO_TARGET_{target}_{setting}")
     }
 
     /// The GCC or binutils command for this architecture, such as `aarch64-linux-gnu-strip`.
-    pub fn tool(self, name: &str) -> Command {
+    pub fn toolchain_command(self, name: &str) -> Command {
         if self.is_host() {
             Command::new(name)
         } else {
-            Command::new(format!("{}-linux-gnu-{name}", self.cpu()))
+            Command::new(format!("{}-linux-gnu-{name}", self.cpu_name()))
         }
     }
 }

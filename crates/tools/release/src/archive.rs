@@ -7,10 +7,10 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use tar::{Builder, EntryType, Header};
 
-use crate::file::File;
+use crate::file::InMemoryFile;
 
 /// Returns a tar archive of `files` and their parent directories.
-pub fn tar(files: &[File]) -> io::Result<Vec<u8>> {
+pub fn tar(files: &[InMemoryFile]) -> io::Result<Vec<u8>> {
     let mut archive = Builder::new(Vec::new());
     let mut append = |path: &str, kind: EntryType, mode: u32, content: &[u8]| {
         let mut header = Header::new_ustar();
@@ -36,7 +36,7 @@ pub fn tar(files: &[File]) -> io::Result<Vec<u8>> {
 }
 
 /// Returns a gzip-compressed tar archive of `files`.
-pub fn tar_gz(files: &[File]) -> io::Result<Vec<u8>> {
+pub fn tar_gz(files: &[InMemoryFile]) -> io::Result<Vec<u8>> {
     gzip(&tar(files)?)
 }
 

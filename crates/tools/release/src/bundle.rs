@@ -9,13 +9,13 @@ use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::file::File;
-use crate::workspace::{VERSION, root, run_for_stdout};
+use crate::file::InMemoryFile;
+use crate::workspace::{VERSION, run_for_stdout, workspace_root};
 
 /// Placeholder for the namespace, which OLM chooses at installation.
-const NAMESPACE: &str = "olm-placeholder";
+const PLACEHOLDER_NAMESPACE: &str = "olm-placeholder";
 /// Kubernetes kinds that the Operator Lifecycle Manager installs from standalone manifest files.
-const PLAIN_KINDS: [&str; 6] = [
+const STANDALONE_MANIFEST_KINDS: [&str; 6] = [
     "ClusterRole",
     "ConfigMap",
     "CustomResourceDefinition",
@@ -25,7 +25,7 @@ const PLAIN_KINDS: [&str; 6] = [
 ];
 /// Helm `--set-json` arguments for the relay chart. The rendered resources become the bundle's
 /// examples.
-const EXAMPLES: [&str; 2] = [
+const EXAMPLE_HELM_ARGS: [&str; 2] = [
     r#"--set-json=domains={"example-com": {"domain": "example.com", "outbound": {}}}"#,
     r#"--set-json=accounts=[{"name": "shop", "secretName": "shop-smtp", "senders": ["example.com"]}]"#,
 ];
@@ -57,24 +57,31 @@ pub fn annotations(settings: &Settings) -> Value {
 }
 
 /// Writes the bundle's directory and returns its files.
-pub fn write(settings: &Settings) -> Result<Vec<File>> {
+pub fn write(settings: &Settings) -> Result<Vec<InMemoryFile>> {
     let directory = &settings.directory;
-    // A manifest left from an older bundle would be installed with this one.
+    // Refuse an existing directory, because manifests left from an older bundle would be installed
+    // with the new ones.
     ensure!(
         !directory.exists(),
         "{} exists: remove it, or name another directory",
         directory.display()
     );
     let metadata = serde_saphyr::to_string(&json!({"annotations": annotations(settings)}))?;
-    let mut files = vec![File::data("/metadata/annotations.yaml", metadata)];
-    for object in manifests(&settings.image)? {
-        let (name, kind) = (text(&object["metadata"]["name"]), text(&object["kind"]));
+    let mut files = vec![InMemoryFile::non_executable(
+        "/metadata/annotations.yaml",
+        metadata,
+    )];
+    for object in build_manifests(&settings.image)? {
+        let (name, kind) = (
+            str_or_empty(&object["metadata"]["name"]),
+            str_or_empty(&object["kind"]),
+        );
         let yaml = serde_saphyr::to_string(&object)?;
         ensure!(
-            !yaml.contains(NAMESPACE),
+            !yaml.contains(PLACEHOLDER_NAMESPACE),
             "the {kind} {name} depends on the release's namespace, which a bundle cannot know"
         );
-        files.push(File::data(
+        files.push(InMemoryFile::non_executable(
             &format!("/manifests/{name}.{}.yaml", kind.to_lowercase()),
             yaml,
         ));
@@ -86,14 +93,14 @@ pub fn write(settings: &Settings) -> Result<Vec<File>> {
 }
 
 /// Returns the ClusterServiceVersion and the bundle's other objects.
-fn manifests(image: &str) -> Result<Vec<Value>> {
+fn build_manifests(image: &str) -> Result<Vec<Value>> {
     let (repository, digest) = image.split_once('@').with_context(|| {
         format!("the image {image} has no digest: write REPOSITORY@sha256:DIGEST")
     })?;
     let chart: Value = serde_saphyr::from_str(&fs::read_to_string(
-        root().join("charts/postroad/Chart.yaml"),
+        workspace_root().join("charts/postroad/Chart.yaml"),
     )?)?;
-    let min_kube_version = text(&chart["kubeVersion"])
+    let min_kube_version = str_or_empty(&chart["kubeVersion"])
         .trim_start_matches(">=")
         .trim_end_matches("-0");
     let repository = format!("--set-json=image.repository={}", json!(repository));
@@ -105,9 +112,10 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
         digest.as_str(),
         "--set=rbac.aggregate=false",
     ];
-    let (strategy, mut objects) = install_strategy(render("postroad", min_kube_version, &values)?)?;
-    let mut examples = render("postroad-cluster", min_kube_version, &EXAMPLES)?;
-    examples.retain(|object| text(&object["apiVersion"]).starts_with("postroad.dev/"));
+    let (strategy, mut objects) =
+        extract_install_strategy(render_chart("postroad", min_kube_version, &values)?)?;
+    let mut examples = render_chart("postroad-cluster", min_kube_version, &EXAMPLE_HELM_ARGS)?;
+    examples.retain(|object| str_or_empty(&object["apiVersion"]).starts_with("postroad.dev/"));
     let owned: Vec<Value> = objects
         .iter()
         .filter(|object| object["kind"] == "CustomResourceDefinition")
@@ -148,11 +156,16 @@ fn manifests(image: &str) -> Result<Vec<Value>> {
 
 /// Renders a chart with Helm and returns its objects, without their namespace and Helm's labels and
 /// annotations.
-fn render(chart: &str, kubernetes: &str, values: &[&str]) -> Result<Vec<Value>> {
+fn render_chart(chart: &str, kubernetes: &str, values: &[&str]) -> Result<Vec<Value>> {
     let mut helm = Command::new("helm");
     helm.args(["template", "postroad"])
-        .arg(root().join("charts").join(chart))
-        .args(["--namespace", NAMESPACE, "--kube-version", kubernetes])
+        .arg(workspace_root().join("charts").join(chart))
+        .args([
+            "--namespace",
+            PLACEHOLDER_NAMESPACE,
+            "--kube-version",
+            kubernetes,
+        ])
         .args(values);
     let yaml = run_for_stdout(&mut helm)?;
     let mut objects: Vec<Value> = serde_saphyr::from_multiple(&yaml)?;
@@ -174,7 +187,7 @@ fn render(chart: &str, kubernetes: &str, values: &[&str]) -> Result<Vec<Value>> 
 
 /// Moves Deployments and ServiceAccount permissions into OLM's install strategy. Returns the
 /// strategy and the remaining objects.
-fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
+fn extract_install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
     let (bindings, mut objects): (Vec<Value>, Vec<Value>) = objects
         .into_iter()
         .partition(|object| object["roleRef"].is_object());
@@ -199,7 +212,7 @@ fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
             Some(role) => objects[role]["rules"].clone(),
             // The install strategy takes inline rules and cannot refer to built-in roles, so spell
             // this role out.
-            None if text(name) == "system:auth-delegator" => json!([
+            None if str_or_empty(name) == "system:auth-delegator" => json!([
                 {"apiGroups": ["authentication.k8s.io"], "resources": ["tokenreviews"], "verbs": ["create"]},
                 {"apiGroups": ["authorization.k8s.io"], "resources": ["subjectaccessreviews"], "verbs": ["create"]},
             ]),
@@ -215,11 +228,11 @@ fn install_strategy(objects: Vec<Value>) -> Result<(Value, Vec<Value>)> {
     let (mut deployments, mut rest) = (Vec::new(), Vec::new());
     for object in &objects {
         let metadata = &object["metadata"];
-        match text(&object["kind"]) {
+        match str_or_empty(&object["kind"]) {
             "Deployment" => deployments.push(json!({"name": metadata["name"], "label": metadata["labels"], "spec": object["spec"]})),
             // OLM creates the ServiceAccounts named in the permissions.
             "ServiceAccount" => {}
-            kind if PLAIN_KINDS.contains(&kind) => rest.push(object.clone()),
+            kind if STANDALONE_MANIFEST_KINDS.contains(&kind) => rest.push(object.clone()),
             kind => bail!("the chart has a {kind}: add it to PLAIN_KINDS if OLM installs that kind"),
         }
     }
@@ -232,10 +245,10 @@ fn owned_crd_entry(definition: &Value) -> Value {
     let version = &definition["spec"]["versions"][0];
     json!({
         "name": definition["metadata"]["name"], "version": version["name"], "kind": kind, "displayName": kind,
-        "description": text(&version["schema"]["openAPIV3Schema"]["description"]),
+        "description": str_or_empty(&version["schema"]["openAPIV3Schema"]["description"]),
     })
 }
 
-fn text(value: &Value) -> &str {
+fn str_or_empty(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }

@@ -6,13 +6,13 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 
 use crate::arch::{self, Arch};
-use crate::file::{File, read_tree};
-use crate::workspace::{DEFAULT_REPOSITORY, root, run_for_stdout};
+use crate::file::{InMemoryFile, read_tree};
+use crate::workspace::{DEFAULT_IMAGE_REPOSITORY, run_for_stdout, workspace_root};
 
 /// Writes both charts into the directory `out`.
-pub fn package(repository: &str, architectures: &[Arch], out: &Path) -> Result<()> {
+pub fn package_charts(repository: &str, architectures: &[Arch], out: &Path) -> Result<()> {
     let scratch = tempfile::tempdir()?;
-    for file in with_defaults(repository, architectures)? {
+    for file in chart_files_with_defaults(repository, architectures)? {
         file.write_under(scratch.path())?;
     }
     let charts =
@@ -29,12 +29,15 @@ pub fn package(repository: &str, architectures: &[Arch], out: &Path) -> Result<(
 
 /// Returns the chart files with the default repository and architectures replaced. The replacement
 /// is textual, which keeps the YAML comments.
-fn with_defaults(repository: &str, architectures: &[Arch]) -> Result<Vec<File>> {
-    let mut files = read_tree("charts", &root().join("charts"))?;
+fn chart_files_with_defaults(
+    repository: &str,
+    architectures: &[Arch],
+) -> Result<Vec<InMemoryFile>> {
+    let mut files = read_tree("charts", &workspace_root().join("charts"))?;
     for (path, old, new) in [
         (
             "charts/postroad/values.yaml",
-            format!("repository: {DEFAULT_REPOSITORY}"),
+            format!("repository: {DEFAULT_IMAGE_REPOSITORY}"),
             format!("repository: {repository:?}"),
         ),
         (
@@ -49,7 +52,7 @@ fn with_defaults(repository: &str, architectures: &[Arch]) -> Result<Vec<File>> 
         ),
         (
             "charts/postroad-cluster/templates/test.yaml",
-            format!("$repository := {DEFAULT_REPOSITORY:?}"),
+            format!("$repository := {DEFAULT_IMAGE_REPOSITORY:?}"),
             format!("$repository := {repository:?}"),
         ),
     ] {
@@ -71,7 +74,8 @@ mod tests {
 
     #[test]
     fn packaged_charts_name_the_release_and_its_image() {
-        let files = with_defaults("registry.test:5000/postroad", &[Arch::Arm64]).unwrap();
+        let files =
+            chart_files_with_defaults("registry.test:5000/postroad", &[Arch::Arm64]).unwrap();
         let yaml = |path: &str| -> Value {
             let file = files.iter().find(|file| file.path == path).unwrap();
             serde_saphyr::from_slice(&file.content).unwrap()

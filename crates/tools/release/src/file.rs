@@ -9,17 +9,17 @@ use aws_lc_rs::digest;
 
 /// A file in memory.
 #[derive(Clone)]
-pub struct File {
+pub struct InMemoryFile {
     /// The file's path inside the image or package.
     pub path: String,
     pub content: Vec<u8>,
     pub executable: bool,
 }
 
-impl File {
+impl InMemoryFile {
     /// A file that is not executable.
-    pub fn data(path: &str, content: impl Into<Vec<u8>>) -> File {
-        File {
+    pub fn non_executable(path: &str, content: impl Into<Vec<u8>>) -> InMemoryFile {
+        InMemoryFile {
             path: path.to_owned(),
             content: content.into(),
             executable: false,
@@ -27,16 +27,16 @@ impl File {
     }
 
     /// Reads `from` as a non-executable file.
-    pub fn read(path: &str, from: &Path) -> Result<File> {
+    pub fn read(path: &str, from: &Path) -> Result<InMemoryFile> {
         let content = fs::read(from).with_context(|| format!("cannot read {}", from.display()))?;
-        Ok(File::data(path, content))
+        Ok(InMemoryFile::non_executable(path, content))
     }
 
     /// Reads `from` as an executable file.
-    pub fn program(path: &str, from: &Path) -> Result<File> {
-        Ok(File {
+    pub fn read_executable(path: &str, from: &Path) -> Result<InMemoryFile> {
+        Ok(InMemoryFile {
             executable: true,
-            ..File::read(path, from)?
+            ..InMemoryFile::read(path, from)?
         })
     }
 
@@ -56,7 +56,7 @@ impl File {
 }
 
 /// Reads all files under `directory`, sorted by path. The returned paths start with `prefix`.
-pub fn read_tree(prefix: &str, directory: &Path) -> Result<Vec<File>> {
+pub fn read_tree(prefix: &str, directory: &Path) -> Result<Vec<InMemoryFile>> {
     let mut files = Vec::new();
     let entries = fs::read_dir(directory);
     for entry in entries.with_context(|| format!("cannot list {}", directory.display()))? {
@@ -65,7 +65,7 @@ pub fn read_tree(prefix: &str, directory: &Path) -> Result<Vec<File>> {
         if entry.file_type()?.is_dir() {
             files.extend(read_tree(&path, &entry.path())?);
         } else {
-            files.push(File::read(&path, &entry.path())?);
+            files.push(InMemoryFile::read(&path, &entry.path())?);
         }
     }
     files.sort_by(|a, b| a.path.cmp(&b.path));

@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::arch::Arch;
-use crate::file::File;
+use crate::file::InMemoryFile;
 use crate::oci::Image;
 use crate::workspace::VERSION;
 use crate::{programs, sbom};
@@ -29,8 +29,8 @@ pub struct Build {
 /// The build output for one architecture.
 pub struct BuildOutput {
     pub arch: Arch,
-    /// The binaries, in the order of [`programs::PROGRAMS`].
-    pub programs: Vec<File>,
+    /// The binaries, in the order of [`programs::RELEASED_PROGRAMS`].
+    pub programs: Vec<InMemoryFile>,
     /// The SBOM as SPDX JSON.
     pub sbom: String,
 }
@@ -53,7 +53,10 @@ impl Build {
         }
         let build = |arch| {
             let programs = programs::build(arch, &self.profile, symbols)?;
-            let sbom = format!("{:#}\n", sbom::document(arch, &programs, created)?);
+            let sbom = format!(
+                "{:#}\n",
+                sbom::build_spdx_document(arch, &programs, created)?
+            );
             Ok(BuildOutput {
                 arch,
                 programs,
@@ -65,10 +68,13 @@ impl Build {
 }
 
 /// Assembles an image from the builds.
-pub fn assemble(name: String, builds: &[BuildOutput]) -> Image {
+pub fn assemble_image(name: String, builds: &[BuildOutput]) -> Image {
     let platform = |build_output: &BuildOutput| {
         let mut files = build_output.programs.clone();
-        files.push(File::data(SBOM_PATH, build_output.sbom.as_str()));
+        files.push(InMemoryFile::non_executable(
+            SBOM_PATH,
+            build_output.sbom.as_str(),
+        ));
         (build_output.arch, files)
     };
     Image {

@@ -31,10 +31,10 @@ mod sbom;
 mod workspace;
 
 use arch::Arch;
-use file::{File, sha256};
+use file::{InMemoryFile, sha256};
 use image::{Build, BuildOutput};
 use oci::Image;
-use workspace::{DEFAULT_REPOSITORY, VERSION, cargo, run_for_stdout};
+use workspace::{DEFAULT_IMAGE_REPOSITORY, VERSION, cargo, run_for_stdout};
 
 #[derive(Debug, Parser)]
 #[command(name = "release", about = "Builds Postroad's packages and images")]
@@ -84,7 +84,7 @@ struct All {
     #[arg(long, value_name = "DIR", default_value = "target/packages")]
     out: PathBuf,
     /// The repository that you will push the image to; the charts default to it
-    #[arg(long, default_value = DEFAULT_REPOSITORY)]
+    #[arg(long, default_value = DEFAULT_IMAGE_REPOSITORY)]
     repository: String,
     /// The URL below which you will publish the tarballs, for the krew manifest
     #[arg(long, default_value = "https://downloads.invalid/postroad")]
@@ -97,7 +97,7 @@ struct Output {
     #[arg(long, value_name = "FILE")]
     out: PathBuf,
     /// Name and tag of the image; the default is what the charts ask for
-    #[arg(long, default_value_t = format!("{DEFAULT_REPOSITORY}:{VERSION}"))]
+    #[arg(long, default_value_t = format!("{DEFAULT_IMAGE_REPOSITORY}:{VERSION}"))]
     name: String,
 }
 
@@ -106,9 +106,9 @@ fn main() -> Result<()> {
     let created = Timestamp::from_second(cli.created)
         .context("--created or SOURCE_DATE_EPOCH is out of range: give seconds since 1970")?;
     match cli.command {
-        Subcommands::All(all) => write_all(&all, created),
+        Subcommands::All(all) => write_all_artifacts(&all, created),
         Subcommands::Image { build, output } => {
-            oci::tag(&output.name)?;
+            oci::parse_image_tag(&output.name)?;
             let symbols = output.out.with_added_extension("symbols");
             build_image(&build, &output, &symbols, created)?;
             if let [only] = build.architectures()[..] {
@@ -122,7 +122,7 @@ fn main() -> Result<()> {
                     .split_once('=')
                     .filter(|(path, _)| path.starts_with('/'))
                     .with_context(|| format!("{pair}: write it like /bin/program=FILE"))?;
-                File::program(path, Path::new(from))
+                InMemoryFile::read_executable(path, Path::new(from))
             });
             let image = Image {
                 name: output.name,
@@ -133,7 +133,7 @@ fn main() -> Result<()> {
         }
         Subcommands::Bundle { settings, out } => {
             let image = Image {
-                name: format!("{DEFAULT_REPOSITORY}-bundle:{VERSION}"),
+                name: format!("{DEFAULT_IMAGE_REPOSITORY}-bundle:{VERSION}"),
                 platforms: vec![(Arch::host()?, bundle::write(&settings)?)],
                 labels: bundle::annotations(&settings),
             };
@@ -142,7 +142,7 @@ fn main() -> Result<()> {
     }
 }
 
-fn write_all(all: &All, created: Timestamp) -> Result<()> {
+fn write_all_artifacts(all: &All, created: Timestamp) -> Result<()> {
     // Run the quick checks for missing tools before the long compilation.
     run_for_stdout(cargo().args(["deb", "--version"]))
         .context("cargo-deb is missing: run `cargo install --locked cargo-deb`")?;
@@ -171,17 +171,17 @@ fn write_all(all: &All, created: Timestamp) -> Result<()> {
     let mut tarballs = Vec::new();
     for built in &builds {
         let mut files = common.clone();
-        files.push(File {
+        files.push(InMemoryFile {
             path: "postroad".to_owned(),
             ..built.programs[0].clone()
         });
-        let tarball = packages::tarball(built.arch, &files)?;
+        let tarball = packages::build_tarball(built.arch, &files)?;
         tarball.write_under(out)?;
         tarballs.push((built.arch, sha256(&tarball.content)));
-        packages::deb(built.arch, &files, out, created.as_second())?;
+        packages::write_debian_package(built.arch, &files, out, created.as_second())?;
     }
     packages::krew_manifest(&all.url, &tarballs)?.write_under(out)?;
-    charts::package(&all.repository, &all.build.architectures(), out)?;
+    charts::package_charts(&all.repository, &all.build.architectures(), out)?;
 
     let sums: String = file::read_tree(".", out)?
         .iter()
@@ -203,13 +203,13 @@ fn build_image(
     for built in &builds {
         file::write(&image::sbom_path(&output.out, built.arch), &built.sbom)?;
     }
-    let image = image::assemble(output.name.clone(), &builds);
+    let image = image::assemble_image(output.name.clone(), &builds);
     write_image(&image, &output.out, created)?;
     Ok(builds)
 }
 
 fn write_image(image: &Image, out: &Path, created: Timestamp) -> Result<()> {
-    let (archive, digest) = image.archive(&created.to_string())?;
+    let (archive, digest) = image.to_archive_and_digest(&created.to_string())?;
     file::write(out, &archive)?;
     let (name, kib) = (&image.name, archive.len() / 1024);
     eprintln!("{name}@{digest}: {}, {kib} KiB", out.display());

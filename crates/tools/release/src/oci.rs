@@ -7,53 +7,53 @@ use serde_json::{Value, json};
 
 use crate::arch::Arch;
 use crate::archive;
-use crate::file::{File, sha256};
+use crate::file::{InMemoryFile, sha256};
 
 /// A UID and GID unused on hosts. Kubernetes' `runAsNonRoot` requires a numeric user.
-const USER: &str = "65532:65532";
-const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const CONTAINER_UID_GID: &str = "65532:65532";
+const MANIFEST_MEDIA_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX_MEDIA_TYPE: &str = "application/vnd.oci.image.index.v1+json";
 
 /// An image. The first executable file of a platform is its entry point.
 pub struct Image {
     /// The image name with its tag, like `localhost/postroad:dev`.
     pub name: String,
-    pub platforms: Vec<(Arch, Vec<File>)>,
+    pub platforms: Vec<(Arch, Vec<InMemoryFile>)>,
     pub labels: Value,
 }
 
 impl Image {
     /// Returns the archive and the image's digest. With several platforms, that is the digest of
     /// the index that lists them.
-    pub fn archive(&self, created: &str) -> Result<(Vec<u8>, String)> {
-        let tag = tag(&self.name)?;
+    pub fn to_archive_and_digest(&self, created: &str) -> Result<(Vec<u8>, String)> {
+        let tag = parse_image_tag(&self.name)?;
         let mut layout = Layout::default();
         let mut manifests = Vec::new();
         for (arch, files) in &self.platforms {
             let entrypoint = files.iter().find(|file| file.executable);
             let layer = archive::tar(files)?;
-            let layer = layout.blob("application/vnd.oci.image.layer.v1.tar", layer);
+            let layer = layout.add_blob("application/vnd.oci.image.layer.v1.tar", layer);
             let config = json!({
                 "architecture": arch.to_string(),
                 "created": created,
                 "os": "linux",
                 "config": {
                     "Entrypoint": entrypoint.map(|file| [&file.path]), "Labels": self.labels,
-                    "Env": ["PATH=/bin"], "User": USER, "WorkingDir": "/",
+                    "Env": ["PATH=/bin"], "User": CONTAINER_UID_GID, "WorkingDir": "/",
                 },
                 "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
             });
-            let config = layout.json("application/vnd.oci.image.config.v1+json", &config);
+            let config = layout.add_json_blob("application/vnd.oci.image.config.v1+json", &config);
             let manifest = json!({
-                "schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": [layer],
+                "schemaVersion": 2, "mediaType": MANIFEST_MEDIA_TYPE, "config": config, "layers": [layer],
             });
-            let mut manifest = layout.json(MANIFEST, &manifest);
+            let mut manifest = layout.add_json_blob(MANIFEST_MEDIA_TYPE, &manifest);
             manifest["platform"] = json!({"architecture": arch.to_string(), "os": "linux"});
             manifests.push(manifest);
         }
         let mut top = match &manifests[..] {
             [only] => only.clone(),
-            all => layout.json(INDEX, &index(all)),
+            all => layout.add_json_blob(INDEX_MEDIA_TYPE, &image_index_json(all)),
         };
         let digest = top["digest"].as_str().unwrap_or_default().to_owned();
         top["annotations"] = json!({
@@ -63,17 +63,20 @@ impl Image {
             "org.opencontainers.image.ref.name": tag,
         });
         let mut files = layout.0;
-        files.push(File::data(
+        files.push(InMemoryFile::non_executable(
             "oci-layout",
             r#"{"imageLayoutVersion":"1.0.0"}"#,
         ));
-        files.push(File::data("index.json", index(&[top]).to_string()));
+        files.push(InMemoryFile::non_executable(
+            "index.json",
+            image_index_json(&[top]).to_string(),
+        ));
         Ok((archive::tar(&files)?, digest))
     }
 }
 
 /// The tag of an image's name.
-pub fn tag(name: &str) -> Result<&str> {
+pub fn parse_image_tag(name: &str) -> Result<&str> {
     name.rsplit_once(':')
         .map(|(_, tag)| tag)
         // A colon before a slash belongs to the registry's port.
@@ -81,24 +84,26 @@ pub fn tag(name: &str) -> Result<&str> {
         .with_context(|| format!("{name}: the name has no tag; write it like {name}:dev"))
 }
 
-fn index(manifests: &[Value]) -> Value {
-    json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": manifests})
+fn image_index_json(manifests: &[Value]) -> Value {
+    json!({"schemaVersion": 2, "mediaType": INDEX_MEDIA_TYPE, "manifests": manifests})
 }
 
 #[derive(Default)]
-struct Layout(Vec<File>);
+struct Layout(Vec<InMemoryFile>);
 
 impl Layout {
     /// Adds content under its digest and returns its descriptor.
-    fn blob(&mut self, kind: &str, content: Vec<u8>) -> Value {
+    fn add_blob(&mut self, kind: &str, content: Vec<u8>) -> Value {
         let (hex, size) = (sha256(&content), content.len());
-        self.0
-            .push(File::data(&format!("blobs/sha256/{hex}"), content));
+        self.0.push(InMemoryFile::non_executable(
+            &format!("blobs/sha256/{hex}"),
+            content,
+        ));
         json!({"mediaType": kind, "digest": format!("sha256:{hex}"), "size": size})
     }
 
-    fn json(&mut self, kind: &str, document: &Value) -> Value {
-        self.blob(kind, document.to_string().into_bytes())
+    fn add_json_blob(&mut self, kind: &str, document: &Value) -> Value {
+        self.add_blob(kind, document.to_string().into_bytes())
     }
 }
 
@@ -109,7 +114,7 @@ mod tests {
 
     use super::*;
 
-    const CREATED: &str = "1970-01-01T00:00:00Z";
+    const CREATION_TIME: &str = "1970-01-01T00:00:00Z";
 
     fn unpack(archive: &[u8], into: &Path) {
         let tar = into.with_extension("tar");
@@ -129,7 +134,8 @@ mod tests {
         for architectures in [&[Arch::Arm64][..], &[Arch::Amd64, Arch::Arm64]] {
             let place = tempfile::tempdir().unwrap();
             let platform = |arch: &Arch| {
-                let mut program = File::data("/usr/bin/program", arch.to_string());
+                let mut program =
+                    InMemoryFile::non_executable("/usr/bin/program", arch.to_string());
                 program.executable = true;
                 (*arch, vec![program])
             };
@@ -138,7 +144,7 @@ mod tests {
                 platforms: architectures.iter().map(platform).collect(),
                 labels: json!({}),
             };
-            let (archive, digest) = image.archive(CREATED).unwrap();
+            let (archive, digest) = image.to_archive_and_digest(CREATION_TIME).unwrap();
             let layout = place.path().join("layout");
             unpack(&archive, &layout);
 
@@ -163,7 +169,7 @@ mod tests {
                 let config = json(&follow(&manifest["config"]));
                 assert_eq!(config["architecture"], arch);
                 assert_eq!(config["config"]["Entrypoint"], json!(["/usr/bin/program"]));
-                assert_eq!(config["config"]["User"], USER);
+                assert_eq!(config["config"]["User"], CONTAINER_UID_GID);
                 let root = place.path().join(&arch);
                 unpack(&follow(&manifest["layers"][0]), &root);
                 let program = std::fs::read_to_string(root.join("usr/bin/program"));
@@ -175,7 +181,7 @@ mod tests {
     #[test]
     fn a_name_without_a_tag_is_refused() {
         for name in ["postroad", "localhost:5000/postroad"] {
-            let error = tag(name).unwrap_err();
+            let error = parse_image_tag(name).unwrap_err();
             assert!(error.to_string().contains("postroad:dev"), "{error}");
         }
     }

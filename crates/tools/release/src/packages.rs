@@ -8,11 +8,11 @@ use serde_json::json;
 
 use crate::arch::Arch;
 use crate::archive;
-use crate::file::{File, read_tree};
-use crate::workspace::{VERSION, cargo, root, run_for_stdout};
+use crate::file::{InMemoryFile, read_tree};
+use crate::workspace::{VERSION, cargo, run_for_stdout, workspace_root};
 
 /// Each shell, and the name under which it looks for the completions of `postroad`.
-const COMPLETIONS: [(&str, &str); 3] = [
+const SHELL_COMPLETION_FILES: [(&str, &str); 3] = [
     ("bash", "postroad.bash"),
     ("fish", "postroad.fish"),
     ("zsh", "_postroad"),
@@ -20,7 +20,7 @@ const COMPLETIONS: [(&str, &str); 3] = [
 
 /// Returns the files that are the same in every package. `program` is run to generate the man pages
 /// and completions, so it must be built for this machine.
-pub fn common_files(program: &File) -> Result<Vec<File>> {
+pub fn common_files(program: &InMemoryFile) -> Result<Vec<InMemoryFile>> {
     let scratch = tempfile::tempdir()?;
     program.write_under(scratch.path())?;
     let postroad = || Command::new(scratch.path().join("bin/postroad"));
@@ -28,13 +28,19 @@ pub fn common_files(program: &File) -> Result<Vec<File>> {
     run_for_stdout(postroad().arg("man-pages").arg(&man))
         .context("cannot generate the man pages: include this machine's architecture in --arch")?;
     let mut files = read_tree("man", &man)?;
-    // Debian's policy asks for compressed pages.
+    // Debian's policy requires compressed man pages.
     for page in &mut files {
-        *page = File::data(&format!("{}.gz", page.path), archive::gzip(&page.content)?);
+        *page = InMemoryFile::non_executable(
+            &format!("{}.gz", page.path),
+            archive::gzip(&page.content)?,
+        );
     }
-    for (shell, name) in COMPLETIONS {
+    for (shell, name) in SHELL_COMPLETION_FILES {
         let script = run_for_stdout(postroad().args(["completions", shell]))?;
-        files.push(File::data(&format!("completions/{name}"), script));
+        files.push(InMemoryFile::non_executable(
+            &format!("completions/{name}"),
+            script,
+        ));
     }
     for (name, source) in [
         ("LICENSE", "LICENSE"),
@@ -45,7 +51,7 @@ pub fn common_files(program: &File) -> Result<Vec<File>> {
             "crates/postroad/debian/postroad.service",
         ),
     ] {
-        files.push(File::read(name, &root().join(source))?);
+        files.push(InMemoryFile::read(name, &workspace_root().join(source))?);
     }
     Ok(files)
 }
@@ -57,27 +63,45 @@ fn tarball_stem(arch: Arch) -> String {
 }
 
 /// A compressed tarball of `files`.
-pub fn tarball(arch: Arch, files: &[File]) -> Result<File> {
+pub fn build_tarball(arch: Arch, files: &[InMemoryFile]) -> Result<InMemoryFile> {
     let mut files = files.to_vec();
     for file in &mut files {
         file.path = format!("{}/{}", tarball_stem(arch), file.path);
     }
     let name = format!("{}.tar.gz", tarball_stem(arch));
-    Ok(File::data(&name, archive::tar_gz(&files)?))
+    Ok(InMemoryFile::non_executable(
+        &name,
+        archive::tar_gz(&files)?,
+    ))
 }
 
 /// Writes a Debian package of `files` into the directory `out`. `crates/postroad/Cargo.toml`
 /// defines where each file is installed.
-pub fn deb(arch: Arch, files: &[File], out: &Path, created_seconds: i64) -> Result<()> {
+pub fn write_debian_package(
+    arch: Arch,
+    files: &[InMemoryFile],
+    out: &Path,
+    created_seconds: i64,
+) -> Result<()> {
     // cargo-deb looks for its assets in a target directory.
     let staging = tempfile::tempdir()?;
     for file in files {
-        file.write_under(&staging.path().join(arch.target()).join("release"))?;
+        file.write_under(
+            &staging
+                .path()
+                .join(arch.rust_target_triple())
+                .join("release"),
+        )?;
     }
     let package = std::path::absolute(out.join(format!("postroad_{VERSION}-1_{arch}.deb")))?;
     let mut deb = cargo();
     deb.args(["deb", "--package=postroad", "--no-build", "--no-strip"])
-        .args(["--no-dbgsym", "--locked", "--target", &arch.target()])
+        .args([
+            "--no-dbgsym",
+            "--locked",
+            "--target",
+            &arch.rust_target_triple(),
+        ])
         .arg("--output")
         .arg(package)
         .env("CARGO_TARGET_DIR", staging.path())
@@ -87,7 +111,7 @@ pub fn deb(arch: Arch, files: &[File], out: &Path, created_seconds: i64) -> Resu
 
 /// Builds the krew manifest that installs the kubectl plugin. `tarballs` holds each architecture's
 /// tarball SHA-256, and `url` is the base URL where the tarballs will be published.
-pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<File> {
+pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<InMemoryFile> {
     let platforms = tarballs.iter().map(|(arch, sha256)| {
         let stem = tarball_stem(*arch);
         let files = ["postroad", "LICENSE"]
@@ -115,7 +139,7 @@ pub fn krew_manifest(url: &str, tarballs: &[(Arch, String)]) -> Result<File> {
         },
     });
     // krew requires the file to be named after the plugin.
-    Ok(File::data(
+    Ok(InMemoryFile::non_executable(
         "postroad.yaml",
         serde_saphyr::to_string(&manifest)?,
     ))

@@ -6,18 +6,18 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use crate::arch::Arch;
-use crate::file::File;
+use crate::file::InMemoryFile;
 use crate::reproducible;
-use crate::workspace::{cargo, run_for_stdout, rustc};
+use crate::workspace::{cargo, run_for_stdout, run_rustc};
 
 /// The binaries in `/bin`, each with its Cargo package. The first is the entry point.
-pub const PROGRAMS: [(&str, &str); 2] =
+pub const RELEASED_PROGRAMS: [(&str, &str); 2] =
     [("postroad", "postroad"), ("postroad-operator", "operator")];
 
 /// Checks that the Rust target and the C compiler for `arch` are installed.
 pub fn check_toolchain(arch: Arch) -> Result<()> {
-    let target = arch.target();
-    let sysroot = rustc("--print=sysroot")?;
+    let target = arch.rust_target_triple();
+    let sysroot = run_rustc("--print=sysroot")?;
     let library = Path::new(sysroot.trim_end())
         .join("lib/rustlib")
         .join(&target);
@@ -26,15 +26,15 @@ pub fn check_toolchain(arch: Arch) -> Result<()> {
         "Rust has no standard library for {arch}: run `rustup target add {target}`, \
          or leave {arch} out with --arch"
     );
-    run_for_stdout(arch.tool("gcc").arg("--version"))
+    run_for_stdout(arch.toolchain_command("gcc").arg("--version"))
         .with_context(|| format!("no C compiler for {arch} (Debian: crossbuild-essential-{arch})"))
         .map(drop)
 }
 
-/// Builds [`PROGRAMS`] and returns them in that order. Their debug information goes to `symbols`,
-/// except in the profiles `dev` and `test`.
-pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
-    let target = arch.target();
+/// Builds [`RELEASED_PROGRAMS`] and returns them in that order. Their debug information goes to
+/// `symbols`, except in the profiles `dev` and `test`.
+pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<InMemoryFile>> {
+    let target = arch.rust_target_triple();
     let metadata = ["metadata", "--locked", "--format-version=1"];
     let metadata = run_for_stdout(cargo().args(metadata).args(["--filter-platform", &target]))?;
     let metadata: Value = serde_json::from_str(&metadata)?;
@@ -44,23 +44,27 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
     let for_tests = ["dev", "test"].contains(&profile);
     let mut build = cargo();
     build
-        // Building fewer packages would resolve different features than the tests do and rebuild
-        // dependencies.
+        // Build the whole workspace: selecting fewer packages would resolve different features than
+        // the tests do and rebuild dependencies.
         .args(["build", "--locked", "--workspace"])
         .args(["--target", &target, "--profile", profile])
-        .args(PROGRAMS.iter().flat_map(|(name, _)| ["--bin", *name]));
+        .args(
+            RELEASED_PROGRAMS
+                .iter()
+                .flat_map(|(name, _)| ["--bin", *name]),
+        );
     if !arch.is_host() {
         build.env(
-            arch.cargo_variable("LINKER"),
-            arch.tool("gcc").get_program(),
+            arch.cargo_target_env_var("LINKER"),
+            arch.toolchain_command("gcc").get_program(),
         );
     }
     if for_tests {
         // Use the same flags as `tests/lib.sh`. Any difference would recompile everything.
         let flags = "-C target-feature=+crt-static";
-        build.env(arch.cargo_variable("RUSTFLAGS"), flags);
+        build.env(arch.cargo_target_env_var("RUSTFLAGS"), flags);
     } else {
-        build.envs(reproducible::environment(&metadata)?);
+        build.envs(reproducible::reproducible_build_env(&metadata)?);
     }
     let status = build.status().context("cannot run cargo")?;
     ensure!(status.success(), "cargo build failed: {status}");
@@ -75,15 +79,18 @@ pub fn build(arch: Arch, profile: &str, symbols: &Path) -> Result<Vec<File>> {
     };
     let scratch = tempfile::tempdir()?;
     let mut files = Vec::new();
-    for (name, _) in PROGRAMS {
+    for (name, _) in RELEASED_PROGRAMS {
         let (program, stripped) = (built.join(name), scratch.path().join(name));
-        let mut strip = arch.tool("strip");
+        let mut strip = arch.toolchain_command("strip");
         run_for_stdout(strip.args([level, "-o"]).arg(&stripped).arg(&program))?;
         if !for_tests {
             let debug_file = symbols.join(arch.to_string()).join(format!("{name}.debug"));
             split_debug_info(arch, &program, &debug_file, &stripped)?;
         }
-        files.push(File::program(&format!("/bin/{name}"), &stripped)?);
+        files.push(InMemoryFile::read_executable(
+            &format!("/bin/{name}"),
+            &stripped,
+        )?);
     }
     Ok(files)
 }
@@ -93,9 +100,9 @@ fn split_debug_info(arch: Arch, program: &Path, debug_file: &Path, stripped: &Pa
     let directory = debug_file.with_file_name("");
     std::fs::create_dir_all(&directory)
         .with_context(|| format!("cannot create {}", directory.display()))?;
-    let mut keep = arch.tool("objcopy");
+    let mut keep = arch.toolchain_command("objcopy");
     run_for_stdout(keep.arg("--only-keep-debug").arg(program).arg(debug_file))?;
-    let mut link = arch.tool("objcopy");
+    let mut link = arch.toolchain_command("objcopy");
     run_for_stdout(
         link.arg("--add-gnu-debuglink")
             .arg(debug_file)

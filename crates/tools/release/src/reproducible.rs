@@ -6,11 +6,11 @@ use std::path::Path;
 use anyhow::Context;
 use serde_json::Value;
 
-use crate::workspace::{rustc, rustc_version};
+use crate::workspace::{run_rustc, rustc_version_field};
 
 /// Returns the environment variables for a reproducible `cargo build`, given the output of `cargo
 /// metadata`. They override the caller's `RUSTFLAGS` and `CFLAGS`.
-pub fn environment(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String)>> {
+pub fn reproducible_build_env(metadata: &Value) -> anyhow::Result<Vec<(&'static str, String)>> {
     let mut rust = vec!["-Ctarget-feature=+crt-static".to_owned()];
     let mut c = Vec::new();
     for (from, to) in path_prefix_map(metadata)? {
@@ -54,9 +54,9 @@ fn path_prefix_map(metadata: &Value) -> anyhow::Result<BTreeMap<String, String>>
     prefixes.insert(
         format!(
             "{}/lib/rustlib/src/rust",
-            rustc("--print=sysroot")?.trim_end()
+            run_rustc("--print=sysroot")?.trim_end()
         ),
-        format!("/rustc/{}", rustc_version("commit-hash")?),
+        format!("/rustc/{}", rustc_version_field("commit-hash")?),
     );
     Ok(prefixes)
 }
@@ -83,9 +83,9 @@ mod tests {
     use super::*;
     use crate::workspace::run_for_stdout;
 
-    const C: &str = r#"const char *built = __FILE__ " " __DATE__ " " __TIME__;"#;
-    const RUST: &str = "pub fn first(all: &[u8]) -> u8 { all[0] }";
-    const COMPILE: &str = r#"
+    const C_SOURCE: &str = r#"const char *built = __FILE__ " " __DATE__ " " __TIME__;"#;
+    const RUST_SOURCE: &str = "pub fn first(all: &[u8]) -> u8 { all[0] }";
+    const COMPILE_SCRIPT: &str = r#"
         eval "cc -g -c $CFLAGS" '"$PWD/c.c"'
         IFS=$'\x1f'
         rustc -g --crate-type lib --emit obj $CARGO_ENCODED_RUSTFLAGS "$PWD/rust.rs"
@@ -99,12 +99,12 @@ mod tests {
         let [one, two] = ["one", "Ann's checkout"].map(|name| {
             let root = place.path().canonicalize().unwrap().join(name);
             fs::create_dir(&root).unwrap();
-            fs::write(root.join("c.c"), C).unwrap();
-            fs::write(root.join("rust.rs"), RUST).unwrap();
+            fs::write(root.join("c.c"), C_SOURCE).unwrap();
+            fs::write(root.join("rust.rs"), RUST_SOURCE).unwrap();
             let metadata = json!({"workspace_root": root, "target_directory": root.join("target")});
             let mut shell = Command::new("bash");
-            shell.args(["-ec", COMPILE]).current_dir(&root);
-            run_for_stdout(shell.envs(environment(&metadata).unwrap())).unwrap();
+            shell.args(["-ec", COMPILE_SCRIPT]).current_dir(&root);
+            run_for_stdout(shell.envs(reproducible_build_env(&metadata).unwrap())).unwrap();
             ["c.o", "rust.o"].map(|object| fs::read(root.join(object)).unwrap())
         });
         assert!(one == two, "the objects differ");

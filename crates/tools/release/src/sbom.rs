@@ -10,9 +10,9 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use crate::arch::Arch;
-use crate::file::{File, sha256};
-use crate::programs::PROGRAMS;
-use crate::workspace::{VERSION, cargo, root, run_for_stdout, rustc_version};
+use crate::file::{InMemoryFile, sha256};
+use crate::programs::RELEASED_PROGRAMS;
+use crate::workspace::{VERSION, cargo, run_for_stdout, rustc_version_field, workspace_root};
 
 /// A crate in the dependency graph.
 struct Crate {
@@ -23,22 +23,26 @@ struct Crate {
     dependencies: BTreeSet<String>,
 }
 
-/// The SBOM of `programs`, which are in the order of [`PROGRAMS`].
-pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<Value> {
+/// The SBOM of `programs`, which are in the order of [`RELEASED_PROGRAMS`].
+pub fn build_spdx_document(
+    arch: Arch,
+    programs: &[InMemoryFile],
+    created: &str,
+) -> anyhow::Result<Value> {
     let mut tree = cargo();
     tree.args([
         "tree",
         "--locked",
         "--workspace",
         "--target",
-        &arch.target(),
+        &arch.rust_target_triple(),
     ])
     .args(["--edges=normal,no-proc-macro", "--color=never"])
     .args(["--prefix=depth", "--format=|{p}|{l}|"]);
     let crates = linked_crates(parse_cargo_tree(&run_for_stdout(&mut tree)?)?)?;
-    let lock =
-        std::fs::read_to_string(root().join("Cargo.lock")).context("cannot read Cargo.lock")?;
-    let checksums = checksums(&lock);
+    let lock = std::fs::read_to_string(workspace_root().join("Cargo.lock"))
+        .context("cannot read Cargo.lock")?;
+    let checksums = parse_lockfile_checksums(&lock);
     let runtime = runtime_libraries(arch)?;
 
     let mut packages = runtime.to_vec();
@@ -49,7 +53,7 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
         );
     };
     for (id, one) in &crates {
-        let mut entry = package(&one.name, &one.version, &one.license);
+        let mut entry = spdx_package(&one.name, &one.version, &one.license);
         // Workspace crates get no package URL, because scanners would confuse them with crates of
         // the same name on crates.io.
         if let Some(checksum) = checksums.get(id) {
@@ -58,13 +62,13 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
                 "https://crates.io/api/v1/crates/{name}/{version}/download"
             ));
             entry["checksums"] = json!([{"algorithm": "SHA256", "checksumValue": checksum}]);
-            entry["externalRefs"] = reference(
+            entry["externalRefs"] = spdx_external_refs(
                 "PACKAGE-MANAGER",
                 "purl",
                 &format!("pkg:cargo/{name}@{version}"),
             );
         }
-        let mut built = PROGRAMS.iter().zip(programs);
+        let mut built = RELEASED_PROGRAMS.iter().zip(programs);
         if let Some((_, file)) = built.find(|((_, name), _)| spdx_id(name, VERSION) == *id) {
             entry["primaryPackagePurpose"] = json!("APPLICATION");
             entry["packageFileName"] = json!(format!(".{}", file.path));
@@ -80,8 +84,8 @@ pub fn document(arch: Arch, programs: &[File], created: &str) -> anyhow::Result<
         }
         packages.push(entry);
     }
-    // SPDX wants a namespace that is unique to the document. A random one would not be
-    // reproducible.
+    // SPDX requires a namespace that is unique to the document. Hash the content, because a random
+    // namespace would not be reproducible.
     let unique = sha256(json!([packages, created]).to_string().as_bytes());
     Ok(json!({
         "spdxVersion": "SPDX-2.3", "dataLicense": "CC0-1.0", "SPDXID": "SPDXRef-DOCUMENT",
@@ -98,8 +102,8 @@ fn parse_cargo_tree(tree: &str) -> anyhow::Result<BTreeMap<String, Crate>> {
     let mut crates: BTreeMap<String, Crate> = BTreeMap::new();
     let mut parents: Vec<String> = Vec::new();
     for line in tree.lines().filter(|line| !line.is_empty()) {
-        let (depth, one) =
-            parse(line).with_context(|| format!("cannot read this line of cargo tree: {line}"))?;
+        let (depth, one) = parse_cargo_tree_line(line)
+            .with_context(|| format!("cannot read this line of cargo tree: {line}"))?;
         let id = spdx_id(&one.name, &one.version);
         parents.truncate(depth);
         if let Some(parent) = parents.last().and_then(|parent| crates.get_mut(parent)) {
@@ -111,7 +115,7 @@ fn parse_cargo_tree(tree: &str) -> anyhow::Result<BTreeMap<String, Crate>> {
     Ok(crates)
 }
 
-fn parse(line: &str) -> Option<(usize, Crate)> {
+fn parse_cargo_tree_line(line: &str) -> Option<(usize, Crate)> {
     let (depth, rest) = line.split_once('|')?;
     let mut words = rest.split([' ', '|']);
     // Convert the legacy license syntax `MIT/Apache-2.0` to an SPDX `OR` expression.
@@ -127,7 +131,9 @@ fn parse(line: &str) -> Option<(usize, Crate)> {
 
 /// Returns the crates reachable from the released binaries.
 fn linked_crates(mut all: BTreeMap<String, Crate>) -> anyhow::Result<BTreeMap<String, Crate>> {
-    let mut open = PROGRAMS.map(|(_, name)| spdx_id(name, VERSION)).to_vec();
+    let mut open = RELEASED_PROGRAMS
+        .map(|(_, name)| spdx_id(name, VERSION))
+        .to_vec();
     for id in &open {
         anyhow::ensure!(all.contains_key(id), "cargo tree does not list {id}");
     }
@@ -142,8 +148,8 @@ fn linked_crates(mut all: BTreeMap<String, Crate>) -> anyhow::Result<BTreeMap<St
 }
 
 /// The checksums of downloaded crates, by SPDX id.
-fn checksums(lock: &str) -> BTreeMap<String, &str> {
-    fn field<'a>(entry: &'a str, name: &str) -> Option<&'a str> {
+fn parse_lockfile_checksums(lock: &str) -> BTreeMap<String, &str> {
+    fn lockfile_field<'a>(entry: &'a str, name: &str) -> Option<&'a str> {
         entry.lines().find_map(|line| {
             line.strip_prefix(name)?
                 .strip_prefix(" = \"")?
@@ -152,8 +158,11 @@ fn checksums(lock: &str) -> BTreeMap<String, &str> {
     }
     lock.split("[[package]]")
         .filter_map(|entry| {
-            let id = spdx_id(field(entry, "name")?, field(entry, "version")?);
-            Some((id, field(entry, "checksum")?))
+            let id = spdx_id(
+                lockfile_field(entry, "name")?,
+                lockfile_field(entry, "version")?,
+            );
+            Some((id, lockfile_field(entry, "checksum")?))
         })
         .collect()
 }
@@ -161,14 +170,14 @@ fn checksums(lock: &str) -> BTreeMap<String, &str> {
 /// The libraries that the toolchain links into every program.
 fn runtime_libraries(arch: Arch) -> anyhow::Result<[Value; 2]> {
     let print_macros = ["-E", "-dM", "-include", "features.h", "-xc", "/dev/null"];
-    let macros = run_for_stdout(arch.tool("gcc").args(print_macros))?;
+    let macros = run_for_stdout(arch.toolchain_command("gcc").args(print_macros))?;
     let value = |name: &str| {
         let prefix = format!("#define {name} ");
         let value = macros.lines().find_map(|line| line.strip_prefix(&prefix));
         value.with_context(|| format!("the C compiler for {arch} does not use glibc"))
     };
     let glibc = format!("{}.{}", value("__GLIBC__")?, value("__GLIBC_MINOR__")?);
-    let rust = rustc_version("release")?;
+    let rust = rustc_version_field("release")?;
     let libraries = [
         ("glibc", glibc.as_str(), "LGPL-2.1-or-later", "gnu:glibc"),
         (
@@ -179,14 +188,14 @@ fn runtime_libraries(arch: Arch) -> anyhow::Result<[Value; 2]> {
         ),
     ];
     Ok(libraries.map(|(name, version, license, product)| {
-        let mut entry = package(name, version, license);
+        let mut entry = spdx_package(name, version, license);
         let cpe = format!("cpe:2.3:a:{product}:{version}:*:*:*:*:*:*:*");
-        entry["externalRefs"] = reference("SECURITY", "cpe23Type", &cpe);
+        entry["externalRefs"] = spdx_external_refs("SECURITY", "cpe23Type", &cpe);
         entry
     }))
 }
 
-fn package(name: &str, version: &str, license: &str) -> Value {
+fn spdx_package(name: &str, version: &str, license: &str) -> Value {
     let license = if license.is_empty() {
         "NOASSERTION"
     } else {
@@ -198,7 +207,7 @@ fn package(name: &str, version: &str, license: &str) -> Value {
     })
 }
 
-fn reference(category: &str, kind: &str, locator: &str) -> Value {
+fn spdx_external_refs(category: &str, kind: &str, locator: &str) -> Value {
     json!([{"referenceCategory": category, "referenceType": kind, "referenceLocator": locator}])
 }
 
@@ -213,8 +222,9 @@ mod tests {
 
     #[test]
     fn lists_linked_crates_but_not_dev_or_build_dependencies() {
-        let programs = PROGRAMS.map(|(name, _)| File::data(name, name));
-        let sbom = document(Arch::host().unwrap(), &programs, "1970-01-01T00:00:00Z").unwrap();
+        let programs = RELEASED_PROGRAMS.map(|(name, _)| InMemoryFile::non_executable(name, name));
+        let sbom =
+            build_spdx_document(Arch::host().unwrap(), &programs, "1970-01-01T00:00:00Z").unwrap();
         let packages = sbom["packages"].as_array().unwrap();
         let find = |name: &str| packages.iter().find(|package| package["name"] == name);
         for name in ["raft", "kube-runtime", "aws-lc-sys", "glibc", "rust-std"] {

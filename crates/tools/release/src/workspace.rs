@@ -6,12 +6,12 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 
 /// The charts' default repository: a placeholder that is never pulled from.
-pub const DEFAULT_REPOSITORY: &str = "ghcr.io/postroad/postroad";
+pub const DEFAULT_IMAGE_REPOSITORY: &str = "ghcr.io/postroad/postroad";
 /// Postroad's version.
 pub const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Returns the root of the checkout.
-pub fn root() -> &'static Path {
+pub fn workspace_root() -> &'static Path {
     let package = Path::new(env!("CARGO_MANIFEST_DIR"));
     package.ancestors().nth(3).unwrap_or(package)
 }
@@ -19,19 +19,23 @@ pub fn root() -> &'static Path {
 /// Returns a Cargo command that runs in the checkout.
 pub fn cargo() -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    cargo.current_dir(root());
+    cargo.current_dir(workspace_root());
     cargo
 }
 
 /// Runs rustc with one argument and returns its output.
-pub fn rustc(argument: &str) -> anyhow::Result<String> {
+pub fn run_rustc(argument: &str) -> anyhow::Result<String> {
     let rustc = std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into());
-    run_for_stdout(Command::new(rustc).current_dir(root()).arg(argument))
+    run_for_stdout(
+        Command::new(rustc)
+            .current_dir(workspace_root())
+            .arg(argument),
+    )
 }
 
 /// A field of `rustc -vV`, like `release`.
-pub fn rustc_version(field: &str) -> anyhow::Result<String> {
-    let text = rustc("-vV")?;
+pub fn rustc_version_field(field: &str) -> anyhow::Result<String> {
+    let text = run_rustc("-vV")?;
     let value = text
         .lines()
         .find_map(|line| line.strip_prefix(field)?.strip_prefix(": "));

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 
 /// The severity of a status. Selects a colour and a symbol; the text must also convey the status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tone {
+pub enum StatusTone {
     /// Healthy or successful.
     Good,
     /// Delayed, or needs attention.
@@ -15,25 +15,25 @@ pub enum Tone {
     Neutral,
 }
 
-impl Tone {
-    pub(crate) fn class(self) -> &'static str {
+impl StatusTone {
+    pub(crate) fn css_class(self) -> &'static str {
         match self {
-            Tone::Good => "good",
-            Tone::Warn => "warn",
-            Tone::Bad => "bad",
-            Tone::Neutral => "neutral",
+            StatusTone::Good => "good",
+            StatusTone::Warn => "warn",
+            StatusTone::Bad => "bad",
+            StatusTone::Neutral => "neutral",
         }
     }
 }
 
 /// Renders a short status label.
-pub fn badge(tone: Tone, text: &str) -> Markup {
-    html! { span class={ "badge " (tone.class()) } { (text) } }
+pub fn badge(tone: StatusTone, text: &str) -> Markup {
+    html! { span class={ "badge " (tone.css_class()) } { (text) } }
 }
 
 /// A highlighted message, such as a verdict, a problem or the result of an action.
-pub fn notice(tone: Tone, content: Markup) -> Markup {
-    html! { div class={ "notice " (tone.class()) } { (content) } }
+pub fn notice(tone: StatusTone, content: Markup) -> Markup {
+    html! { div class={ "notice " (tone.css_class()) } { (content) } }
 }
 
 /// Renders the empty state of a list. `hint` explains how to add rows.

@@ -14,7 +14,7 @@ use axum::routing::get;
 use maud::html;
 use tokio::net::TcpListener;
 
-use crate::{Login, Page, Params, Site, empty};
+use crate::{FormParams, LoginSecrets, Page, SiteLayout, empty};
 
 /// Headers of every response. A handler may set its own Content-Security-Policy instead.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
@@ -30,7 +30,7 @@ const SECURITY_HEADERS: [(&str, &str); 5] = [
     ("x-dns-prefetch-control", "off"),
 ];
 
-const ASSETS: [(&str, &str, &str); 3] = [
+const STATIC_ASSETS: [(&str, &str, &str); 3] = [
     (
         "/assets/style.css",
         "text/css",
@@ -50,12 +50,12 @@ const ASSETS: [(&str, &str, &str); 3] = [
 
 /// Access control settings of a server.
 #[derive(Debug, Default)]
-pub struct Guard {
+pub struct AccessGuard {
     /// Allowed Host names in addition to `localhost` and IP addresses. Other names are rejected to
     /// prevent DNS rebinding.
     pub hosts: Vec<String>,
     /// The login secrets, or `None` if no login is required.
-    pub login: Option<Login>,
+    pub login: Option<LoginSecrets>,
 }
 
 /// Serves `pages` and the assets until the future is dropped.
@@ -65,8 +65,8 @@ pub struct Guard {
 pub async fn serve(
     listener: TcpListener,
     pages: Router,
-    site: Site,
-    guard: Guard,
+    site: SiteLayout,
+    guard: AccessGuard,
 ) -> io::Result<()> {
     let mut router = pages.fallback(async move || {
         let content = empty("There is no page at this address.", html! {});
@@ -74,18 +74,25 @@ pub async fn serve(
             .status(StatusCode::NOT_FOUND)
             .render(&site, content)
     });
-    for (path, media_type, content) in ASSETS {
+    for (path, media_type, content) in STATIC_ASSETS {
         router = router.route(
             path,
             get(async move || ([(header::CONTENT_TYPE, media_type)], content)),
         );
     }
-    let checked = router.layer(middleware::from_fn_with_state(Arc::new(guard), check));
+    let checked = router.layer(middleware::from_fn_with_state(
+        Arc::new(guard),
+        guard_middleware,
+    ));
     axum::serve(listener, checked).await
 }
 
-async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
-    let mut response = match guard.intercept(&request) {
+async fn guard_middleware(
+    State(guard): State<Arc<AccessGuard>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let mut response = match guard.reject_or_redirect(&request) {
         Some(response) => response,
         None => next.run(request).await,
     };
@@ -98,9 +105,9 @@ async fn check(State(guard): State<Arc<Guard>>, request: Request, next: Next) ->
     response
 }
 
-impl Guard {
+impl AccessGuard {
     /// Returns a rejection or redirect, or `None` if the request may reach its handler.
-    fn intercept(&self, request: &Request) -> Option<Response> {
+    fn reject_or_redirect(&self, request: &Request) -> Option<Response> {
         let headers = request.headers();
         let host = header_text(headers, "host").unwrap_or_default();
         if !self.allows_host(host) {
@@ -128,16 +135,19 @@ impl Guard {
         let login = self.login.as_ref()?;
         let path = request.uri().path();
         if path == "/login" {
-            let params = Params::from_uri(request.uri());
-            if let Some(cookie) = params.get("token").and_then(|token| login.redeem(token)) {
+            let params = FormParams::from_uri(request.uri());
+            if let Some(cookie) = params
+                .get("token")
+                .and_then(|token| login.redeem_token_for_cookie(token))
+            {
                 return Some(([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response());
             }
         }
         if login.has_session(headers) {
             return (path == "/login").then(|| Redirect::to("/").into_response());
         }
-        let is_asset = ASSETS.iter().any(|asset| asset.0 == path);
-        (!is_asset).then(login_required)
+        let is_asset = STATIC_ASSETS.iter().any(|asset| asset.0 == path);
+        (!is_asset).then(login_required_page)
     }
 
     fn allows_host(&self, host: &str) -> bool {
@@ -150,8 +160,8 @@ impl Guard {
     }
 }
 
-fn login_required() -> Response {
-    let site = Site {
+fn login_required_page() -> Response {
+    let site = SiteLayout {
         label: String::new(),
         links: Vec::new(),
     };
@@ -178,7 +188,7 @@ mod tests {
 
     use super::*;
 
-    fn request(method: &str, target: &str, headers: &[(&str, &str)]) -> Request {
+    fn build_request(method: &str, target: &str, headers: &[(&str, &str)]) -> Request {
         let builder = Request::builder().method(method).uri(target);
         let builder = headers.iter().fold(builder, |builder, (name, value)| {
             builder.header(*name, *value)
@@ -188,7 +198,7 @@ mod tests {
 
     #[test]
     fn foreign_hosts_and_origins_are_refused() {
-        let guard = Guard {
+        let guard = AccessGuard {
             hosts: vec!["relay".into()],
             login: None,
         };
@@ -204,7 +214,7 @@ mod tests {
             (&[own, ("origin", "null")], false),
             (&[own, ("sec-fetch-site", "cross-site")], false),
         ] {
-            let refusal = guard.intercept(&request("POST", "/", headers));
+            let refusal = guard.reject_or_redirect(&build_request("POST", "/", headers));
             assert_eq!(refusal.is_none(), passes, "{headers:?}");
         }
     }
@@ -222,21 +232,22 @@ mod tests {
                 ("sec-fetch-site", "cross-site"),
                 ("sec-fetch-dest", destination),
             ];
-            let refusal = Guard::default().intercept(&request(method, "/", &headers));
+            let refusal =
+                AccessGuard::default().reject_or_redirect(&build_request(method, "/", &headers));
             assert_eq!(refusal.is_none(), passes, "{method} {destination}");
         }
     }
 
     #[test]
     fn a_link_logs_in_once() {
-        let login = Login::new("127.0.0.1:8025".parse().unwrap());
-        let link = login.link();
-        let guard = Guard {
+        let login = LoginSecrets::new("127.0.0.1:8025".parse().unwrap());
+        let link = login.one_time_login_url();
+        let guard = AccessGuard {
             hosts: Vec::new(),
             login: Some(login),
         };
         let get = |target: &str, cookie: &str| {
-            guard.intercept(&request(
+            guard.reject_or_redirect(&build_request(
                 "GET",
                 target,
                 &[("host", "127.0.0.1"), ("cookie", cookie)],

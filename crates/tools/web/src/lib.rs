@@ -10,9 +10,11 @@ mod login;
 mod page;
 mod params;
 
-pub use chart::{Bar, Series, chart};
-pub use components::{Tone, badge, copyable, empty, format_number, notice, stat, table, time};
-pub use guard::{Guard, serve};
-pub use login::Login;
-pub use page::{Link, Page, Site};
-pub use params::{Params, url};
+pub use chart::{BarGroup, Series, chart};
+pub use components::{
+    StatusTone, badge, copyable, empty, format_number, notice, stat, table, time,
+};
+pub use guard::{AccessGuard, serve};
+pub use login::LoginSecrets;
+pub use page::{NavLink, Page, SiteLayout};
+pub use params::{FormParams, url_with_query};

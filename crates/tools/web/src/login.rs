@@ -7,7 +7,7 @@ use axum::http::{HeaderMap, header};
 
 /// The login token and session secret of one web server process.
 #[derive(Debug)]
-pub struct Login {
+pub struct LoginSecrets {
     token: u128,
     is_token_used: AtomicBool,
     session: u128,
@@ -17,10 +17,10 @@ pub struct Login {
     address: SocketAddr,
 }
 
-impl Login {
+impl LoginSecrets {
     /// Generates the secrets for a server at `address`.
-    pub fn new(address: SocketAddr) -> Login {
-        Login {
+    pub fn new(address: SocketAddr) -> LoginSecrets {
+        LoginSecrets {
             token: rand::random(),
             is_token_used: AtomicBool::new(false),
             session: rand::random(),
@@ -30,12 +30,12 @@ impl Login {
     }
 
     /// Returns the one-time login URL.
-    pub fn link(&self) -> String {
+    pub fn one_time_login_url(&self) -> String {
         format!("http://{}/login?token={:032x}", self.address, self.token)
     }
 
     /// Exchanges the token for a `Set-Cookie` value, once.
-    pub(crate) fn redeem(&self, token: &str) -> Option<String> {
+    pub(crate) fn redeem_token_for_cookie(&self, token: &str) -> Option<String> {
         let is_valid =
             matches_secret(token, self.token) && !self.is_token_used.swap(true, Ordering::Relaxed);
         let (name, session) = (&self.cookie_name, self.session);

@@ -8,16 +8,16 @@ use crate::copyable;
 
 /// Settings shared by all pages of one server.
 #[derive(Clone, Debug)]
-pub struct Site {
-    /// Shown beside the product's name, such as `dev` or a tenant.
+pub struct SiteLayout {
+    /// A label shown beside the product name, such as `dev` or a tenant's name.
     pub label: String,
     /// The entries of the navigation menu.
-    pub links: Vec<Link>,
+    pub links: Vec<NavLink>,
 }
 
 /// An entry of the navigation menu.
 #[derive(Clone, Copy, Debug)]
-pub struct Link {
+pub struct NavLink {
     /// The link text.
     pub title: &'static str,
     /// The page's path.
@@ -69,19 +69,19 @@ impl Page {
 
     /// Renders the page. Control and bidirectional text characters anywhere in it are shown as
     /// escapes.
-    pub fn render(self, site: &Site, content: Markup) -> Response {
+    pub fn render(self, site: &SiteLayout, content: Markup) -> Response {
         let page = self
-            .markup(site, content)
+            .wrap_in_layout(site, content)
             .into_string()
             .replace("\r\n", "\n");
         (
             self.status,
-            Html(message::escape::lines(&page).into_owned()),
+            Html(message::escape::multi_line(&page).into_owned()),
         )
             .into_response()
     }
 
-    fn markup(&self, site: &Site, content: Markup) -> Markup {
+    fn wrap_in_layout(&self, site: &SiteLayout, content: Markup) -> Markup {
         html! {
             (DOCTYPE)
             html lang="en" {
@@ -131,7 +131,7 @@ mod tests {
     #[tokio::test]
     async fn untrusted_text_is_escaped() {
         let hostile = "<script>\u{202e}\x1b";
-        let site = Site {
+        let site = SiteLayout {
             label: hostile.into(),
             links: Vec::new(),
         };

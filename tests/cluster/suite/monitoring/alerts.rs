@@ -1,5 +1,6 @@
-//! Checks that each alert is inactive before its fault and fires after it. Only `for` is shortened;
-//! expressions, ranges and thresholds come from the charts.
+//! Checks that each Prometheus alert is inactive before its fault is injected and fires afterwards.
+//! Only each rule's `for` duration is shortened; expressions, ranges and thresholds come from the
+//! charts.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -13,14 +14,14 @@ use tokio::runtime::Runtime;
 
 use super::processes;
 use super::prometheus::Prometheus;
-use crate::dkim::{Domain, Knot, with_fast_clock};
+use crate::dkim::{Knot, SigningTestDomain, with_fast_clock};
 use crate::relay::{OPERATOR_NAMESPACE, Relay, SHORT_TIMEOUT, chart};
 
 /// An alert name, and the labels that must identify the faulty component.
-type Scenario = (&'static str, &'static str);
+type AlertNameAndLabels = (&'static str, &'static str);
 
 /// The alerts whose faults are injected concurrently while the operator and the queue are running.
-const FAULTS: [Scenario; 9] = [
+const FAULT_ALERTS: [AlertNameAndLabels; 9] = [
     ("PostroadBodiesDamaged", "pod='queue-2'"),
     ("PostroadCertificateEnds", "pod=~'postroad-edge-.*'"),
     (
@@ -38,7 +39,7 @@ const FAULTS: [Scenario; 9] = [
     ("PostroadSigningKeyUnusable", "pod=~'postroad-delivery-.*'"),
 ];
 /// Alerts that fire once the operator and queue pods are deleted and their series end.
-const OUTAGES: [Scenario; 3] = [
+const OUTAGE_ALERTS: [AlertNameAndLabels; 3] = [
     (
         "PostroadGroupHasNoLeader",
         "postroad_dev_cluster='postroad'",
@@ -48,12 +49,12 @@ const OUTAGES: [Scenario; 3] = [
 ];
 /// Timeout for an alert to fire. The slowest alert needs six failures with the operator's backoff
 /// between them, about 40 seconds.
-const FIRING_TIMEOUT: Duration = Duration::from_secs(120);
+const ALERT_FIRING_TIMEOUT: Duration = Duration::from_secs(120);
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// A pool whose certificate the operator cannot write, because an unrelated Secret has the same
 /// name.
-const BLOCKED_POOL: &str = "
+const BLOCKED_POOL_MANIFEST: &str = "
 apiVersion: v1
 kind: Secret
 metadata: {name: blocked-delivery-node-tls, namespace: mail}
@@ -73,9 +74,9 @@ fn every_alert_has_a_scenario() {
         .lines()
         .filter_map(|line| line.split("alert: ").nth(1))
         .collect();
-    let tested: BTreeSet<&str> = FAULTS
+    let tested: BTreeSet<&str> = FAULT_ALERTS
         .iter()
-        .chain(&OUTAGES)
+        .chain(&OUTAGE_ALERTS)
         .map(|scenario| scenario.0)
         .collect();
     assert_eq!(alerts, tested);
@@ -87,25 +88,25 @@ fn every_alert_fires_for_its_real_fault() {
     with_fast_clock("alerts", |domain, server| {
         let relay = domain.relay;
         domain.delete_old_keys()?;
-        domain.declare(&json!({"mode": "Managed"}))?;
-        domain.publish(server, &domain.wait_for_records(2)?);
+        domain.apply_relay_domain(&json!({"mode": "Managed"}))?;
+        domain.publish_txt_records(server, &domain.wait_for_records(2)?);
         let runtime = Runtime::new()?;
-        let mut nodes = runtime.block_on(processes::start())?;
-        let prometheus = Prometheus::start(relay.cluster, processes::targets(&nodes)?)?;
-        let sealing_keys = relay.field("secret/postroad-seal", "{.data}")?;
+        let mut nodes = runtime.block_on(processes::start_local_nodes())?;
+        let prometheus = Prometheus::start(relay.cluster, processes::scrape_targets(&nodes)?)?;
+        let sealing_keys = relay.get_jsonpath("secret/postroad-seal", "{.data}")?;
 
-        wait_until_inactive(relay, &prometheus, &FAULTS)?;
+        wait_until_inactive(relay, &prometheus, &FAULT_ALERTS)?;
         // Collect all results, so that one failed injection does not hide the others.
         let mut results = vec![
-            lose_a_dkim_record(domain, server),
-            relay.cluster.apply(BLOCKED_POOL),
-            declare_an_aged_ca(relay),
+            unpublish_one_dkim_record(domain, server),
+            relay.cluster.kubectl_apply(BLOCKED_POOL_MANIFEST),
+            create_cluster_with_expiring_ca(relay),
             serve_an_expiring_certificate(relay),
             overwrite_the_sealing_keys(relay, &sealing_keys),
-            runtime.block_on(processes::cause_faults(&mut nodes)),
-            wait_until_firing(&prometheus, &FAULTS),
+            runtime.block_on(processes::inject_faults(&mut nodes)),
+            wait_until_firing(&prometheus, &FAULT_ALERTS),
         ];
-        patch_seal(relay, &format!("{{\"data\": {sealing_keys}}}"))?;
+        patch_sealing_key_secret(relay, &format!("{{\"data\": {sealing_keys}}}"))?;
         relay.kubectl(&[
             "delete",
             "--ignore-not-found",
@@ -114,17 +115,17 @@ fn every_alert_fires_for_its_real_fault() {
             "relaycluster/aged",
         ])?;
 
-        results.push(wait_until_inactive(relay, &prometheus, &OUTAGES));
+        results.push(wait_until_inactive(relay, &prometheus, &OUTAGE_ALERTS));
         scale_operator(relay, 0)?;
         delete_pods(relay, "queue")?;
-        results.push(wait_until_firing(&prometheus, &OUTAGES));
+        results.push(wait_until_firing(&prometheus, &OUTAGE_ALERTS));
         scale_operator(relay, 2)?;
 
         let errors = results.into_iter().filter_map(Result::err);
         let errors: Vec<String> = errors.map(|error| format!("{error:#}")).collect();
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         drop(nodes);
-        Relay::ready(relay.cluster)?;
+        Relay::install_or_reset(relay.cluster)?;
         relay.kubectl(&[
             "delete",
             "secrets",
@@ -134,7 +135,7 @@ fn every_alert_fires_for_its_real_fault() {
             "aged-seal",
             "blocked-delivery-node-tls",
         ])?;
-        wait_until_inactive(relay, &prometheus, &OUTAGES)
+        wait_until_inactive(relay, &prometheus, &OUTAGE_ALERTS)
     });
 }
 
@@ -142,13 +143,13 @@ fn every_alert_fires_for_its_real_fault() {
 fn wait_until_inactive(
     relay: &Relay<'_>,
     prometheus: &Prometheus<'_>,
-    scenarios: &[Scenario],
+    scenarios: &[AlertNameAndLabels],
 ) -> Result<()> {
-    relay.until(
+    relay.poll_until_ok(
         "no alert is active without its fault",
         SHORT_TIMEOUT,
         || {
-            prometheus.discover()?;
+            prometheus.refresh_scrape_targets()?;
             for (alert, labels) in scenarios {
                 let active =
                     prometheus.query(&format!("ALERTS{{alertname='{alert}', {labels}}}"))?;
@@ -160,10 +161,10 @@ fn wait_until_inactive(
 }
 
 /// Waits until all of these alerts fire; the error names every one that does not.
-fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Result<()> {
-    let end = Instant::now() + FIRING_TIMEOUT;
+fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[AlertNameAndLabels]) -> Result<()> {
+    let end = Instant::now() + ALERT_FIRING_TIMEOUT;
     loop {
-        prometheus.discover()?;
+        prometheus.refresh_scrape_targets()?;
         let mut missing = Vec::new();
         for (alert, labels) in scenarios {
             let query = format!("ALERTS{{alertname='{alert}', alertstate='firing', {labels}}}");
@@ -184,9 +185,9 @@ fn wait_until_firing(prometheus: &Prometheus<'_>, scenarios: &[Scenario]) -> Res
     }
 }
 
-fn lose_a_dkim_record(domain: &Domain<'_>, server: &mut Knot) -> Result<()> {
+fn unpublish_one_dkim_record(domain: &SigningTestDomain<'_>, server: &mut Knot) -> Result<()> {
     domain.wait_for_selectors("both keys sign", |active| active.len() == 2)?;
-    domain.publish(server, &domain.wait_for_records(2)?[..1]);
+    domain.publish_txt_records(server, &domain.wait_for_records(2)?[..1]);
     domain
         .wait_for_selectors("one key is left", |active| active.len() == 1)
         .map(drop)
@@ -194,20 +195,20 @@ fn lose_a_dkim_record(domain: &Domain<'_>, server: &mut Knot) -> Result<()> {
 
 /// Creates a paused RelayCluster whose one-year CA certificate expires in five days. Pausing
 /// prevents its rotation.
-fn declare_an_aged_ca(relay: &Relay<'_>) -> Result<()> {
-    let ca = rpc::pki::make_ca("aged.mail", SystemTime::now() - 360 * DAY, 365 * DAY)?;
+fn create_cluster_with_expiring_ca(relay: &Relay<'_>) -> Result<()> {
+    let ca = rpc::pki::generate_ca("aged.mail", SystemTime::now() - 360 * DAY, 365 * DAY)?;
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "type": "postroad.dev/ca",
         "metadata": {"name": "aged-ca", "namespace": "mail"},
         "stringData": {"ca.crt": ca.certificate, "ca.key": ca.key},
     });
-    relay.cluster.apply(&secret.to_string())?;
+    relay.cluster.kubectl_apply(&secret.to_string())?;
     let cluster = json!({
         "apiVersion": "postroad.dev/v1alpha1", "kind": "RelayCluster",
         "metadata": {"name": "aged", "namespace": "mail"},
         "spec": {"paused": true},
     });
-    relay.cluster.apply(&cluster.to_string())
+    relay.cluster.kubectl_apply(&cluster.to_string())
 }
 
 fn serve_an_expiring_certificate(relay: &Relay<'_>) -> Result<()> {
@@ -241,11 +242,11 @@ fn overwrite_the_sealing_keys(relay: &Relay<'_>, data: &str) -> Result<()> {
     {
         *key = json!("5a".repeat(32));
     }
-    patch_seal(relay, &json!({"stringData": keys}).to_string())?;
+    patch_sealing_key_secret(relay, &json!({"stringData": keys}).to_string())?;
     delete_pods(relay, "delivery")
 }
 
-fn patch_seal(relay: &Relay<'_>, patch: &str) -> Result<()> {
+fn patch_sealing_key_secret(relay: &Relay<'_>, patch: &str) -> Result<()> {
     relay
         .kubectl(&["patch", "secret/postroad-seal", "--type=merge", "-p", patch])
         .map(drop)
@@ -267,7 +268,7 @@ fn scale_operator(relay: &Relay<'_>, count: usize) -> Result<()> {
         "deployment/postroad-operator",
         &replicas,
     ])?;
-    relay.until("the operator is scaled", SHORT_TIMEOUT, || {
+    relay.poll_until_ok("the operator is scaled", SHORT_TIMEOUT, || {
         let pods = cluster.kubectl(&["-n", OPERATOR_NAMESPACE, "get", "pods", "-o", "name"])?;
         ensure!(pods.lines().count() == count, "{pods}");
         Ok(())

@@ -5,12 +5,12 @@ use std::fs::{self, File};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::kubernetes::Kubernetes;
+use harness::kubernetes::KubernetesCluster;
 use serde_json::Value;
 
-use super::prometheus::{Prometheus, curl, json_elements, rendered_objects, text};
+use super::prometheus::{Prometheus, curl, json_elements, json_str, rendered_chart_objects};
 use crate::relay::{Relay, SHORT_TIMEOUT};
-use crate::traffic::Traffic;
+use crate::traffic::BackgroundMailTraffic;
 
 /// Longest allowed gap between 250 replies. Generous, because this test only needs mail to flow.
 const MAX_ACCEPT_GAP: Duration = SHORT_TIMEOUT;
@@ -21,11 +21,11 @@ const LINT_FINDINGS_EXIT_CODE: i32 = 3;
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn every_query_has_data_and_every_scrape_passes_the_lint() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let traffic = Traffic::start(&relay, "dashboard")?;
+        let relay = Relay::install_or_reset(cluster)?;
+        let traffic = BackgroundMailTraffic::start(&relay, "dashboard")?;
         let prometheus = Prometheus::start(cluster, Vec::new())?;
-        let queries = panel_queries(&prometheus, &dashboard(cluster)?)?;
-        relay.until("every query has data", SHORT_TIMEOUT, || {
+        let queries = panel_queries(&prometheus, &load_dashboard_json(cluster)?)?;
+        relay.poll_until_ok("every query has data", SHORT_TIMEOUT, || {
             let mut empty = Vec::new();
             for query in &queries {
                 let samples = prometheus.query(query)?;
@@ -36,20 +36,21 @@ fn every_query_has_data_and_every_scrape_passes_the_lint() {
             ensure!(empty.is_empty(), "no data for:\n{}", empty.join("\n"));
             Ok(())
         })?;
-        for target in prometheus.discover()? {
-            lint(cluster, text(&target["targets"][0])).with_context(|| target.to_string())?;
+        for target in prometheus.refresh_scrape_targets()? {
+            lint_node_metrics(cluster, json_str(&target["targets"][0]))
+                .with_context(|| target.to_string())?;
         }
         traffic.stop_and_verify(MAX_ACCEPT_GAP)
     });
 }
 
-fn dashboard(cluster: &Kubernetes) -> Result<Value> {
-    let maps = rendered_objects(cluster, "ConfigMap")?;
+fn load_dashboard_json(cluster: &KubernetesCluster) -> Result<Value> {
+    let maps = rendered_chart_objects(cluster, "ConfigMap")?;
     let map = maps
         .iter()
         .find(|map| map["metadata"]["labels"]["grafana_dashboard"] == "1");
     let file = map.and_then(|map| map["data"].as_object()?.values().next());
-    Ok(serde_json::from_str(text(
+    Ok(serde_json::from_str(json_str(
         file.context("the chart has no dashboard")?,
     ))?)
 }
@@ -60,16 +61,16 @@ fn panel_queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<S
     let mut values = vec![("__rate_interval", "1m")];
     let variables = json_elements(&dashboard["templating"]["list"]).iter();
     for variable in variables.filter(|variable| variable["type"] == "query") {
-        let call = text(&variable["query"]).strip_prefix("label_values(");
+        let call = json_str(&variable["query"]).strip_prefix("label_values(");
         let arguments = call.and_then(|call| call.strip_suffix(')')?.rsplit_once(", "));
         let (selector, label) = arguments.context("a variable does not use label_values")?;
-        let default = text(&variable["current"]["value"]);
+        let default = json_str(&variable["current"]["value"]);
         let found = prometheus.query(&expand_variables(selector, &values))?;
         let offered = found
             .iter()
             .any(|sample| sample["metric"][label] == default);
         ensure!(offered, "{variable} does not offer its default: {found:?}");
-        values.push((text(&variable["name"]), default));
+        values.push((json_str(&variable["name"]), default));
     }
     let mut queries = Vec::new();
     for panel in json_elements(&dashboard["panels"]) {
@@ -84,7 +85,7 @@ fn panel_queries(prometheus: &Prometheus<'_>, dashboard: &Value) -> Result<Vec<S
             queries.extend(
                 targets
                     .iter()
-                    .map(|target| expand_variables(text(&target["expr"]), &values)),
+                    .map(|target| expand_variables(json_str(&target["expr"]), &values)),
             );
         }
     }
@@ -102,11 +103,11 @@ fn expand_variables(query: &str, values: &[(&str, &str)]) -> String {
 
 /// Lints a node's metrics with promtool. The only tolerated findings concern gauges that are also
 /// exported under an older name.
-fn lint(cluster: &Kubernetes, address: &str) -> Result<()> {
+fn lint_node_metrics(cluster: &KubernetesCluster, address: &str) -> Result<()> {
     let scrape = curl(&["--fail", &format!("http://{address}/metrics")])?;
     let file = tempfile::NamedTempFile::new()?;
     fs::write(file.path(), &scrape)?;
-    let mut check = cluster.promtool();
+    let mut check = cluster.promtool_command();
     check.args(["check", "metrics"]);
     let output = check.stdin(File::open(file.path())?).output()?;
     let findings = String::from_utf8_lossy(&output.stderr);

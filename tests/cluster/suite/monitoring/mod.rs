@@ -8,15 +8,17 @@ mod prometheus;
 
 use anyhow::ensure;
 
-use crate::readme::shell_block;
+use crate::readme::manual_shell_block;
 use crate::relay::Relay;
 
 #[test]
 #[ignore = "needs the cluster of tests/cluster/up"]
 fn monitoring_page_commands_succeed() {
     crate::with_diagnostics("mail", |cluster| {
-        let relay = Relay::ready(cluster)?;
-        let run = |section: &str| cluster.shell(&shell_block("docs/monitoring.md", section, 0)?);
+        let relay = Relay::install_or_reset(cluster)?;
+        let run = |section: &str| {
+            cluster.run_shell(&manual_shell_block("docs/monitoring.md", section, 0)?)
+        };
         run("\n## Prometheus\n")?;
         run("\n## Dashboard\n")?;
         let found = relay.kubectl(&[
@@ -31,7 +33,7 @@ fn monitoring_page_commands_succeed() {
         let metrics = run("\n## Read a node's metrics\n")?;
         ensure!(metrics.contains("{outcome=\"queued\"}"), "{metrics}");
         cluster
-            .shell("helm rollback relay 1 --namespace mail")
+            .run_shell("helm rollback relay 1 --namespace mail")
             .map(drop)
     });
 }

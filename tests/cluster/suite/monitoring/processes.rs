@@ -4,37 +4,39 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use harness::process::damage::{self, DAMAGED_NODE, FLUSH_WAIT, StartOutcome, WAIT_TIMEOUT};
-use harness::process::records::{flip_bit, records};
-use harness::process::{Client, Cluster, Load, Spec};
+use harness::process::damage::{
+    self, DAMAGED_NODE, NodeStartOutcome, STATE_FLUSH_WAIT, WAIT_TIMEOUT,
+};
+use harness::process::records::{flip_bit, read_wal_records};
+use harness::process::{Cluster, ClusterSpec, LoadGenerator, MailWorkload};
 use rpc::Role;
 use serde_json::{Value, json};
 
 use crate::relay::MAIL_NAMESPACE;
 
-const DOMAIN: &str = "parked.test";
+const RECIPIENT_DOMAIN: &str = "parked.test";
 /// Size of each message, bytes.
 const MESSAGE_BYTES: usize = 100_000;
 /// Number of messages needed to fill more than 80% of the 64 MiB disk of node `queue-3`.
-const MESSAGES: u64 = 560;
+const DISK_FILLING_MESSAGE_COUNT: u64 = 560;
 /// Lifetime of a certificate that is overdue for renewal.
-const TWO_DAYS: Duration = Duration::from_secs(2 * 24 * 3600);
+const EXPIRING_CERTIFICATE_LIFETIME: Duration = Duration::from_secs(2 * 24 * 3600);
 
 /// Starts three queue nodes and an edge. Without a delivery node, all mail stays queued.
-pub async fn start() -> Result<Cluster> {
-    let mut spec = Spec::full(&[(DOMAIN, free_port::free_port()?)]);
+pub async fn start_local_nodes() -> Result<Cluster> {
+    let mut spec = ClusterSpec::with_default_nodes(&[(RECIPIENT_DOMAIN, free_port::free_port()?)]);
     (spec.edges, spec.deliveries) = (1, 0);
     for name in ["queue-1", "queue-2", "queue-3"] {
-        spec = spec.with_args(name, &["--segment-bytes", "2MiB"]);
+        spec = spec.with_node_args(name, &["--segment-bytes", "2MiB"]);
     }
-    Cluster::start(spec.with_args("queue-3", &["--disk-bytes", "64MiB"])).await
+    Cluster::start(spec.with_node_args("queue-3", &["--disk-bytes", "64MiB"])).await
 }
 
 /// Returns the nodes as scrape targets, labelled like the pods of a second relay in the same
 /// namespace.
-pub fn targets(nodes: &Cluster) -> Result<Vec<Value>> {
+pub fn scrape_targets(nodes: &Cluster) -> Result<Vec<Value>> {
     let mut targets = Vec::new();
-    for name in nodes.names("") {
+    for name in nodes.node_names_with_prefix("") {
         let address = format!("127.0.0.1:{}", nodes.admin_port(&name)?);
         let labels =
             json!({"namespace": MAIL_NAMESPACE, "pod": name, "postroad_dev_cluster": "processes"});
@@ -45,31 +47,31 @@ pub fn targets(nodes: &Cluster) -> Result<Vec<Value>> {
 
 /// Gives `edge-1` a certificate that expires soon, flips a bit of a message at `queue-2`, and fills
 /// the disk of `queue-3`.
-pub async fn cause_faults(nodes: &mut Cluster) -> Result<()> {
-    nodes.replace_certificate(Role::Edge, "edge-1", TWO_DAYS)?;
+pub async fn inject_faults(nodes: &mut Cluster) -> Result<()> {
+    nodes.replace_certificate(Role::Edge, "edge-1", EXPIRING_CERTIFICATE_LIFETIME)?;
 
-    send(nodes, 10).await?;
-    tokio::time::sleep(FLUSH_WAIT).await;
-    damage::stop(nodes).await?;
-    let log = records(&nodes.data_dir(DAMAGED_NODE))?;
+    send_messages(nodes, 10).await?;
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    damage::stop_damaged_node(nodes).await?;
+    let log = read_wal_records(&nodes.data_dir(DAMAGED_NODE))?;
     let body = log
         .iter()
         .find(|record| record.payload_len > MESSAGE_BYTES / 2);
     let body = body.context("the log has no message")?;
-    flip_bit(&body.file, body.body_offset())?;
-    let started = damage::start(nodes).await?;
-    ensure!(started == StartOutcome::Ready, "{started:?}");
+    flip_bit(&body.file, body.offset_inside_body())?;
+    let started = damage::start_damaged_node(nodes).await?;
+    ensure!(started == NodeStartOutcome::Ready, "{started:?}");
 
-    send(nodes, MESSAGES).await
+    send_messages(nodes, DISK_FILLING_MESSAGE_COUNT).await
 }
 
-async fn send(nodes: &Cluster, count: u64) -> Result<()> {
-    let load = Load {
+async fn send_messages(nodes: &Cluster, count: u64) -> Result<()> {
+    let load = MailWorkload {
         size_range: (MESSAGE_BYTES, MESSAGE_BYTES),
         connections: 4,
-        ..Load::new(count, &[DOMAIN])
+        ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
     };
-    Client::start(&nodes.edges, load)
+    LoadGenerator::start(&nodes.edges, load)
         .wait_until_done(WAIT_TIMEOUT)
         .await
 }

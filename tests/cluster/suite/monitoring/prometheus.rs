@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::{Process, run};
-use harness::kubernetes::Kubernetes;
+use harness::kubernetes::KubernetesCluster;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -18,12 +18,12 @@ use crate::charts::{MONITORING_API_ARGS, OLDEST_KUBE_VERSION_ARGS};
 use crate::relay::{MAIL_NAMESPACE, OPERATOR_NAMESPACE, SHORT_TIMEOUT, chart};
 
 /// Scrape and rule evaluation interval.
-const INTERVAL: &str = "2s";
+const SCRAPE_INTERVAL: &str = "2s";
 /// The duration that replaces each alert rule's `for`. Long enough that a fault must last for
 /// several evaluations.
 const ALERT_FOR_DURATION: &str = "6s";
 /// The Helm releases to render, as (release name, chart, namespace, extra arguments).
-const RELEASES: [(&str, &str, &str, &[&str]); 2] = [
+const HELM_RELEASES: [(&str, &str, &str, &[&str]); 2] = [
     ("postroad", "postroad", OPERATOR_NAMESPACE, &[]),
     (
         "relay",
@@ -39,7 +39,7 @@ pub fn json_elements(list: &Value) -> &[Value] {
 }
 
 /// Returns a JSON string's text, or `""` for any other value.
-pub fn text(value: &Value) -> &str {
+pub fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
@@ -57,10 +57,10 @@ pub fn curl(arguments: &[&str]) -> Result<String> {
 }
 
 /// Returns the objects of `kind` that the two charts render.
-pub fn rendered_objects(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> {
+pub fn rendered_chart_objects(cluster: &KubernetesCluster, kind: &str) -> Result<Vec<Value>> {
     let mut objects = Vec::new();
-    for (release, name, namespace, values) in RELEASES {
-        let mut helm = cluster.tool("helm4", &["template", release]);
+    for (release, name, namespace, values) in HELM_RELEASES {
+        let mut helm = cluster.tool_command("helm4", &["template", release]);
         helm.arg(chart(name)).args(["--namespace", namespace]);
         let all = run(helm
             .args(OLDEST_KUBE_VERSION_ARGS)
@@ -77,7 +77,7 @@ pub fn rendered_objects(cluster: &Kubernetes, kind: &str) -> Result<Vec<Value>> 
 
 /// A Prometheus process, stopped on drop.
 pub struct Prometheus<'a> {
-    cluster: &'a Kubernetes,
+    cluster: &'a KubernetesCluster,
     monitors: Vec<Value>,
     /// Additional scrape targets that are not pods, as file discovery target groups.
     extra_targets: Vec<Value>,
@@ -90,10 +90,13 @@ pub struct Prometheus<'a> {
 impl<'a> Prometheus<'a> {
     /// Starts Prometheus and waits until it scrapes every pod and `extra_targets`, which are file
     /// discovery target groups.
-    pub fn start(cluster: &'a Kubernetes, extra_targets: Vec<Value>) -> Result<Prometheus<'a>> {
+    pub fn start(
+        cluster: &'a KubernetesCluster,
+        extra_targets: Vec<Value>,
+    ) -> Result<Prometheus<'a>> {
         let dir = tempfile::tempdir()?;
         let mut groups = Vec::new();
-        for object in rendered_objects(cluster, "PrometheusRule")? {
+        for object in rendered_chart_objects(cluster, "PrometheusRule")? {
             groups.extend_from_slice(json_elements(&object["spec"]["groups"]));
         }
         let lists = groups
@@ -106,49 +109,53 @@ impl<'a> Prometheus<'a> {
             dir.path().join("rules.yml"),
             json!({"groups": groups}).to_string(),
         )?;
-        let discovery = json!({"files": ["targets.json"], "refresh_interval": INTERVAL});
+        let discovery = json!({"files": ["targets.json"], "refresh_interval": SCRAPE_INTERVAL});
         let config = json!({
-            "global": {"scrape_interval": INTERVAL, "evaluation_interval": INTERVAL},
+            "global": {"scrape_interval": SCRAPE_INTERVAL, "evaluation_interval": SCRAPE_INTERVAL},
             "rule_files": ["rules.yml"],
             "scrape_configs": [{"job_name": "pods", "file_sd_configs": [discovery]}],
         });
         fs::write(dir.path().join("config.yml"), config.to_string())?;
         let address = format!("127.0.0.1:{}", free_port::free_port()?);
         let log = dir.path().join("log");
-        let program = Path::new(cluster.promtool().get_program()).with_file_name("prometheus");
+        let program =
+            Path::new(cluster.promtool_command().get_program()).with_file_name("prometheus");
         let mut command = Command::new(program);
         command.current_dir(dir.path()).stderr(File::create(&log)?);
         command.args(["--config.file=config.yml", "--storage.tsdb.path=data"]);
         command.arg(format!("--web.listen-address={address}"));
         let prometheus = Prometheus {
             cluster,
-            monitors: rendered_objects(cluster, "PodMonitor")?,
+            monitors: rendered_chart_objects(cluster, "PodMonitor")?,
             extra_targets,
             address,
             _process: Process::start("prometheus", &mut command)?,
             dir,
         };
-        let scraped = cluster.until("Prometheus scrapes every target", SHORT_TIMEOUT, || {
-            let targets = prometheus.discover()?.len();
-            let up = prometheus.query("up == 1 and sum_over_time(up[1m]) >= 3")?;
-            ensure!(up.len() == targets, "{targets} targets; up are {up:?}");
-            Ok(())
-        });
+        let scraped =
+            cluster.poll_until_ok("Prometheus scrapes every target", SHORT_TIMEOUT, || {
+                let targets = prometheus.refresh_scrape_targets()?.len();
+                let up = prometheus.query("up == 1 and sum_over_time(up[1m]) >= 3")?;
+                ensure!(up.len() == targets, "{targets} targets; up are {up:?}");
+                Ok(())
+            });
         scraped.with_context(|| fs::read_to_string(log).unwrap_or_default())?;
         Ok(prometheus)
     }
 
     /// Writes the current pods to the discovery file, and returns all target groups.
-    pub fn discover(&self) -> Result<Vec<Value>> {
+    pub fn refresh_scrape_targets(&self) -> Result<Vec<Value>> {
         let mut targets = self.extra_targets.clone();
         for monitor in &self.monitors {
             let labels = monitor["spec"]["selector"]["matchLabels"].as_object();
             let labels = labels.context("the PodMonitor has no selector")?.iter();
             let selector: Vec<String> = labels
-                .map(|(name, value)| format!("{name}={}", text(value)))
+                .map(|(name, value)| format!("{name}={}", json_str(value)))
                 .collect();
-            let (namespace, selector) =
-                (text(&monitor["metadata"]["namespace"]), selector.join(","));
+            let (namespace, selector) = (
+                json_str(&monitor["metadata"]["namespace"]),
+                selector.join(","),
+            );
             let list = [
                 "-n", namespace, "get", "pods", "-l", &selector, "-o", "json",
             ];
@@ -187,13 +194,13 @@ fn scrape_target(monitor: &Value, pod: &Value) -> Option<Value> {
         .iter()
         .find(|port| port["name"] == *wanted)?;
     let port = u16::try_from(port["containerPort"].as_u64()?).ok()?;
-    let address = SocketAddr::new(text(&pod["status"]["podIP"]).parse().ok()?, port);
-    let namespace = text(&metadata["namespace"]);
-    let job = format!("{namespace}/{}", text(&monitor["metadata"]["name"]));
+    let address = SocketAddr::new(json_str(&pod["status"]["podIP"]).parse().ok()?, port);
+    let namespace = json_str(&metadata["namespace"]);
+    let job = format!("{namespace}/{}", json_str(&monitor["metadata"]["name"]));
     let mut labels = json!({
         "job": job, "namespace": namespace, "pod": metadata["name"], "container": container["name"], "endpoint": wanted,
     });
-    for name in json_elements(&spec["podTargetLabels"]).iter().map(text) {
+    for name in json_elements(&spec["podTargetLabels"]).iter().map(json_str) {
         if let Some(value) = metadata["labels"].get(name) {
             labels[name.replace(['.', '/', '-'], "_")] = value.clone();
         }

@@ -6,12 +6,12 @@ use std::path::Path;
 use anyhow::{Context, Result};
 use serde_json::Value;
 
-use super::{page_header, table};
+use super::{markdown_table, page_header};
 
 /// The charts with alerts.
-const CHARTS: [&str; 2] = ["postroad", "postroad-cluster"];
+const CHARTS_WITH_ALERTS: [&str; 2] = ["postroad", "postroad-cluster"];
 
-pub fn page(root: &Path) -> Result<String> {
+pub fn render_page(root: &Path) -> Result<String> {
     let mut page = page_header(
         "`charts/*/rules.yaml`",
         "Alerts",
@@ -20,7 +20,7 @@ pub fn page(root: &Path) -> Result<String> {
     );
     let mut rows = Vec::new();
     let mut rules = Vec::new();
-    for chart in CHARTS {
+    for chart in CHARTS_WITH_ALERTS {
         let path = root.join(format!("charts/{chart}/rules.yaml"));
         let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
         let file: Value = serde_saphyr::from_str(&text)
@@ -44,14 +44,14 @@ pub fn page(root: &Path) -> Result<String> {
             text("/labels/severity")?.to_owned(),
             format!(
                 "{}.<br>`{}`{lasts}",
-                render_summary(text("/annotations/summary")?),
+                render_alert_summary(text("/annotations/summary")?),
                 text("/expr")?
             ),
             text("/annotations/description")?.to_owned(),
             format!("`{chart}`"),
         ]);
     }
-    page += &table(
+    page += &markdown_table(
         &["alert", "severity", "it fires when", "what to do", "chart"],
         &rows,
     );
@@ -59,7 +59,7 @@ pub fn page(root: &Path) -> Result<String> {
 }
 
 /// Replaces templates such as `{{ $labels.pod }}` with the label name in italics.
-fn render_summary(summary: &str) -> String {
+fn render_alert_summary(summary: &str) -> String {
     let mut text = String::new();
     let mut rest = summary;
     while let Some((before, after)) = rest.split_once("{{ $labels.") {

@@ -2,7 +2,7 @@
 
 use clap::{Arg, Command, CommandFactory};
 
-use super::{page_header, sort, table};
+use super::{markdown_table, page_header, sort_rows_by_name};
 
 #[allow(
     dead_code,
@@ -19,11 +19,11 @@ mod operator;
 #[path = "../../../../crates/postroad/src/exit_code.rs"]
 mod exit_code;
 
-const COLUMNS: [&str; 4] = ["flag", "variable", "default", "meaning"];
+const FLAG_TABLE_COLUMNS: [&str; 4] = ["flag", "variable", "default", "meaning"];
 /// A flag shared by at least this many commands is listed only once.
 const SHARED_FLAG_THRESHOLD: usize = 6;
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let mut page = page_header(
         "`crates/postroad/src/settings` and `operator/src/settings.rs`",
         "Commands",
@@ -36,7 +36,10 @@ pub fn page() -> String {
         collect_commands(program, program.get_name().to_owned(), &mut commands);
     }
     commands.sort_by(|(a, _), (b, _)| a.cmp(b));
-    let rows: Vec<Vec<Vec<String>>> = commands.iter().map(|(_, command)| flags(command)).collect();
+    let rows: Vec<Vec<Vec<String>>> = commands
+        .iter()
+        .map(|(_, command)| flag_table_rows(command))
+        .collect();
     let is_shared = |row: &Vec<String>| {
         rows.iter().filter(|rows| rows.contains(row)).count() >= SHARED_FLAG_THRESHOLD
     };
@@ -47,17 +50,22 @@ pub fn page() -> String {
 
     let list = commands
         .iter()
-        .map(|(name, command)| vec![link(name), about(command)]);
-    page += &table(&["command", "does"], &list.collect::<Vec<_>>());
+        .map(|(name, command)| vec![markdown_link_to_command(name), command_description(command)]);
+    page += &markdown_table(&["command", "does"], &list.collect::<Vec<_>>());
     page += "\n## Flags of many commands\n\nAll commands have `--log-format`.\n";
-    page += &table(&COLUMNS, &common_flag_rows(&program, &shared));
+    page += &markdown_table(&FLAG_TABLE_COLUMNS, &common_flag_rows(&program, &shared));
     for (n, (name, command)) in commands.iter().enumerate() {
-        page += &format!("\n## {name}\n\n{}.\n", about(command));
+        page += &format!("\n## {name}\n\n{}.\n", command_description(command));
         let first = own.iter().position(|rows| *rows == own[n]);
         match first.filter(|first| *first < n) {
             _ if own[n].is_empty() => {}
-            Some(first) => page += &format!("It has the flags of {}.\n", link(&commands[first].0)),
-            None => page += &table(&COLUMNS, &own[n]),
+            Some(first) => {
+                page += &format!(
+                    "It has the flags of {}.\n",
+                    markdown_link_to_command(&commands[first].0)
+                )
+            }
+            None => page += &markdown_table(&FLAG_TABLE_COLUMNS, &own[n]),
         }
         let shared = shared[n]
             .iter()
@@ -75,15 +83,15 @@ pub fn page() -> String {
     let codes =
         codes.map(|(code, meaning, remedy)| vec![code.to_string(), meaning.into(), remedy.into()]);
     page += "\n## Exit codes\n";
-    page += &table(&["code", "meaning", "what to do"], &codes);
+    page += &markdown_table(&["code", "meaning", "what to do"], &codes);
     page
 }
 
-fn link(name: &str) -> String {
+fn markdown_link_to_command(name: &str) -> String {
     format!("[`{name}`](#{})", name.replace(' ', "-"))
 }
 
-fn about(command: &Command) -> String {
+fn command_description(command: &Command) -> String {
     command
         .get_about()
         .map(ToString::to_string)
@@ -94,14 +102,14 @@ fn about(command: &Command) -> String {
 /// global flags and `POSTROAD_LOG`, which has no flag.
 fn common_flag_rows(program: &Command, shared: &[Vec<Vec<String>>]) -> Vec<Vec<String>> {
     let mut rows: Vec<Vec<String>> = shared.iter().flatten().cloned().collect();
-    rows.extend(flags(program));
+    rows.extend(flag_table_rows(program));
     rows.push(vec![
         String::new(),
         "`POSTROAD_LOG`".into(),
         "`info` for nodes, else `error`".into(),
         "What to log: a level, also for parts of the program, as `info,delivery=debug`".into(),
     ]);
-    sort(&mut rows);
+    sort_rows_by_name(&mut rows);
     rows.dedup();
     rows
 }
@@ -117,16 +125,16 @@ fn collect_commands<'a>(command: &'a Command, name: String, into: &mut Vec<(Stri
 }
 
 /// Returns one row per visible argument, sorted by name.
-fn flags(command: &Command) -> Vec<Vec<String>> {
+fn flag_table_rows(command: &Command) -> Vec<Vec<String>> {
     let shown = command
         .get_arguments()
         .filter(|argument| !argument.is_hide_set());
-    let mut rows: Vec<Vec<String>> = shown.map(flag_row).collect();
-    sort(&mut rows);
+    let mut rows: Vec<Vec<String>> = shown.map(flag_table_row).collect();
+    sort_rows_by_name(&mut rows);
     rows
 }
 
-fn flag_row(argument: &Arg) -> Vec<String> {
+fn flag_table_row(argument: &Arg) -> Vec<String> {
     let takes = argument.get_action().takes_values();
     let value = argument
         .get_value_names()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 
-use super::{page_header, sort, table};
+use super::{markdown_table, page_header, sort_rows_by_name};
 
 #[allow(
     dead_code,
@@ -14,9 +14,9 @@ use super::{page_header, sort, table};
 mod operator;
 
 /// Prefix of the description of `status.conditions` in each CRD.
-const CONDITIONS_PREFIX: &str = "Conditions: ";
+const CONDITIONS_DESCRIPTION_PREFIX: &str = "Conditions: ";
 
-pub fn page() -> Result<String> {
+pub fn render_page() -> Result<String> {
     let mut page = page_header(
         "`operator/src/conditions/table.rs`",
         "Conditions",
@@ -43,9 +43,9 @@ pub fn page() -> Result<String> {
             "the condition {name} has no text in the operator's table"
         );
     }
-    sort(&mut types);
+    sort_rows_by_name(&mut types);
     page += "\n## Types\n";
-    page += &table(&["condition", "of", "when it is `True`"], &types);
+    page += &markdown_table(&["condition", "of", "when it is `True`"], &types);
     let reasons = operator::REASONS.iter();
     let mut reasons: Vec<Vec<String>> = reasons
         .map(|(name, meaning, remedy)| {
@@ -61,9 +61,9 @@ pub fn page() -> Result<String> {
             ]
         })
         .collect();
-    sort(&mut reasons);
+    sort_rows_by_name(&mut reasons);
     page += "\n## Reasons\n";
-    page += &table(&["reason", "meaning", "what to do"], &reasons);
+    page += &markdown_table(&["reason", "meaning", "what to do"], &reasons);
     Ok(page)
 }
 
@@ -76,9 +76,11 @@ fn kinds_by_condition() -> Result<BTreeMap<String, Vec<String>>> {
         let at = "/spec/versions/0/schema/openAPIV3Schema/properties/status/properties/conditions/description";
         let list = crd
             .pointer(at)
-            .and_then(|text| text.as_str()?.strip_prefix(CONDITIONS_PREFIX));
+            .and_then(|text| text.as_str()?.strip_prefix(CONDITIONS_DESCRIPTION_PREFIX));
         let list = list.with_context(|| {
-            format!("{kind}: status.conditions is not described as `{CONDITIONS_PREFIX}...`")
+            format!(
+                "{kind}: status.conditions is not described as `{CONDITIONS_DESCRIPTION_PREFIX}...`"
+            )
         })?;
         for name in list.trim_end_matches('.').split(',').map(str::trim) {
             found.entry(name.to_owned()).or_default().push(kind.clone());

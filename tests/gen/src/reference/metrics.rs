@@ -1,23 +1,23 @@
 //! Generates the metrics reference from the tables that also supply the `/metrics` help texts.
 
-use super::{page_header, sort, table};
+use super::{markdown_table, page_header, sort_rows_by_name};
 
 /// Name, labels with their values, and description of each metric of one type.
-type Metrics = &'static [(
+type MetricDescriptions = &'static [(
     &'static str,
     &'static [(&'static str, &'static str)],
     &'static str,
 )];
 
 /// The metrics of one crate.
-struct Source {
+struct CrateMetrics {
     /// The component that exports the metrics, as shown on the page.
     component: &'static str,
     /// Source directories that record the metrics.
     #[cfg_attr(not(test), allow(dead_code, reason = "a test reads its sources"))]
     paths: &'static [&'static str],
     /// The metrics by type. The type name is also the name of the recording macro.
-    types: &'static [(&'static str, Metrics)],
+    types: &'static [(&'static str, MetricDescriptions)],
 }
 
 #[allow(dead_code, reason = "nothing is counted here")]
@@ -42,8 +42,8 @@ mod rpc;
 #[path = "../../../../crates/deliver/webhook/src/describe.rs"]
 mod webhook;
 
-const SOURCES: &[Source] = &[
-    Source {
+const METRICS_BY_CRATE: &[CrateMetrics] = &[
+    CrateMetrics {
         component: "delivery",
         paths: &[
             "crates/deliver/delivery/src",
@@ -56,12 +56,12 @@ const SOURCES: &[Source] = &[
             ("histogram", delivery::HISTOGRAMS),
         ],
     },
-    Source {
+    CrateMetrics {
         component: "delivery",
         paths: &["crates/deliver/webhook/src"],
         types: &[("counter", webhook::COUNTERS), ("gauge", webhook::GAUGES)],
     },
-    Source {
+    CrateMetrics {
         component: "edge",
         paths: &["crates/accept/edge/src"],
         types: &[
@@ -70,7 +70,7 @@ const SOURCES: &[Source] = &[
             ("histogram", edge::HISTOGRAMS),
         ],
     },
-    Source {
+    CrateMetrics {
         component: "queue",
         paths: &[
             "crates/queue/leader/src",
@@ -84,7 +84,7 @@ const SOURCES: &[Source] = &[
             ("histogram", queue_node::HISTOGRAMS),
         ],
     },
-    Source {
+    CrateMetrics {
         component: "all nodes",
         paths: &["crates/postroad/src"],
         types: &[
@@ -92,19 +92,19 @@ const SOURCES: &[Source] = &[
             ("gauge", postroad::GAUGES),
         ],
     },
-    Source {
+    CrateMetrics {
         component: "all nodes",
         paths: &["crates/cluster/rpc/src"],
         types: &[("counter", rpc::COUNTERS), ("gauge", rpc::GAUGES)],
     },
-    Source {
+    CrateMetrics {
         component: "operator",
         paths: &["operator/src"],
         types: &[("counter", operator::COUNTERS), ("gauge", operator::GAUGES)],
     },
 ];
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let mut page = page_header(
         "`describe.rs` of each crate",
         "Metrics",
@@ -112,7 +112,7 @@ pub fn page() -> String {
          what they are\nwatched for. A histogram has the three series `_bucket`, `_sum` and `_count`. Counters start at 0, with each label value that is listed.",
     );
     let mut rows = Vec::new();
-    for source in SOURCES {
+    for source in METRICS_BY_CRATE {
         for (kind, metrics) in source.types {
             for (name, labels, meaning) in *metrics {
                 let labels = labels.iter().map(|(label, values)| {
@@ -126,15 +126,15 @@ pub fn page() -> String {
                     format!("`{name}`"),
                     source.component.to_owned(),
                     (*kind).to_owned(),
-                    unit(name).to_owned(),
+                    unit_of_metric(name).to_owned(),
                     labels.collect::<Vec<_>>().join("<br>"),
                     (*meaning).to_owned(),
                 ]);
             }
         }
     }
-    sort(&mut rows);
-    page += &table(
+    sort_rows_by_name(&mut rows);
+    page += &markdown_table(
         &["metric", "of", "type", "unit", "labels", "meaning"],
         &rows,
     );
@@ -143,13 +143,13 @@ pub fn page() -> String {
     let rows: Vec<_> = names
         .map(|(name, older)| vec![format!("`{name}`"), format!("`{older}`")])
         .collect();
-    page += &table(&["metric", "older name"], &rows);
+    page += &markdown_table(&["metric", "older name"], &rows);
     page
 }
 
 /// Returns a metric's unit, derived from its name suffix.
-fn unit(name: &str) -> &'static str {
-    const UNITS: [(&str, &str); 7] = [
+fn unit_of_metric(name: &str) -> &'static str {
+    const UNIT_BY_NAME_SUFFIX: [(&str, &str); 7] = [
         ("_timestamp_seconds", "seconds since 1970"),
         ("_cpu_seconds_total", "seconds"),
         ("_seconds", "seconds"),
@@ -158,7 +158,9 @@ fn unit(name: &str) -> &'static str {
         ("_ratio", "0 to 1"),
         ("", "number"),
     ];
-    let unit = UNITS.iter().find(|(ending, _)| name.ends_with(ending));
+    let unit = UNIT_BY_NAME_SUFFIX
+        .iter()
+        .find(|(ending, _)| name.ends_with(ending));
     unit.map_or("", |(_, unit)| unit)
 }
 
@@ -171,11 +173,11 @@ mod tests {
     use super::*;
 
     /// Appends all source files under `directory`, except `describe.rs`, to `into`.
-    fn read_sources(directory: &Path, into: &mut String) {
+    fn append_source_files(directory: &Path, into: &mut String) {
         for entry in fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                read_sources(&path, into);
+                append_source_files(&path, into);
             } else if !path.ends_with("describe.rs") {
                 into.push_str(&fs::read_to_string(path).unwrap());
             }
@@ -195,7 +197,7 @@ mod tests {
     #[test]
     fn metric_name_suffixes_match_their_types() {
         let mut gauges = BTreeSet::new();
-        for &(kind, metrics) in SOURCES.iter().flat_map(|source| source.types) {
+        for &(kind, metrics) in METRICS_BY_CRATE.iter().flat_map(|source| source.types) {
             for &(name, ..) in metrics {
                 let suffix = name.rsplit('_').next().unwrap();
                 let fits = match kind {
@@ -216,15 +218,15 @@ mod tests {
     fn metric_tables_match_recorded_names_types_and_labels() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2);
         let mut wrong = Vec::new();
-        for Source {
+        for CrateMetrics {
             component: of,
             paths,
             types,
-        } in SOURCES
+        } in METRICS_BY_CRATE
         {
             let mut text = String::new();
             for path in *paths {
-                read_sources(&root.unwrap().join(path), &mut text);
+                append_source_files(&root.unwrap().join(path), &mut text);
             }
             // The CPU time metric is recorded without a macro, so the source scan below would not
             // find it.

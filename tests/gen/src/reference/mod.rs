@@ -14,18 +14,18 @@ use anyhow::Result;
 use crate::GeneratedFile;
 
 /// Generates all pages of `docs/reference`.
-pub fn pages(root: &Path) -> Result<Vec<GeneratedFile>> {
+pub fn generate_pages(root: &Path) -> Result<Vec<GeneratedFile>> {
     let page = |name: &str, text: String| GeneratedFile {
         path: Path::new("docs/reference").join(name),
         text,
     };
     Ok(vec![
-        page("alerts.md", alerts::page(root)?),
-        page("commands.md", commands::page()),
-        page("conditions.md", conditions::page()?),
-        page("metrics.md", metrics::page()),
-        page("replies.md", replies::page()),
-        page("resources.md", resources::page()),
+        page("alerts.md", alerts::render_page(root)?),
+        page("commands.md", commands::render_page()),
+        page("conditions.md", conditions::render_page()?),
+        page("metrics.md", metrics::render_page()),
+        page("replies.md", replies::render_page()),
+        page("resources.md", resources::render_page()),
     ])
 }
 
@@ -36,7 +36,7 @@ fn page_header(source: &str, title: &str, about: &str) -> String {
 }
 
 /// Sorts rows by the name in their first cell.
-fn sort(rows: &mut [Vec<String>]) {
+fn sort_rows_by_name(rows: &mut [Vec<String>]) {
     rows.sort_by_cached_key(|row| {
         let name = row[0].trim_matches('`').to_owned();
         (name, row.clone())
@@ -44,7 +44,7 @@ fn sort(rows: &mut [Vec<String>]) {
 }
 
 /// Renders a Markdown table, escaping pipes and replacing newlines in cells.
-fn table(columns: &[&str], rows: &[Vec<String>]) -> String {
+fn markdown_table(columns: &[&str], rows: &[Vec<String>]) -> String {
     let line = |cells: &[String]| format!("| {} |\n", cells.join(" | "));
     let head: Vec<String> = columns.iter().map(|name| (*name).to_owned()).collect();
     let mut text = format!("\n{}|{}\n", line(&head), "---|".repeat(columns.len()));

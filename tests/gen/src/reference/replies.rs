@@ -3,9 +3,9 @@
 use message::Reply;
 use message::code::REPLIES;
 
-use super::{page_header, table};
+use super::{markdown_table, page_header};
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let mut page = page_header(
         "`crates/mail/message/src/code.rs`",
         "SMTP replies",
@@ -32,7 +32,7 @@ pub fn page() -> String {
         })
         .collect();
     page += "\n## Refusals\n";
-    page += &table(&["reply", "text", "cause", "what to do"], &refusals);
+    page += &markdown_table(&["reply", "text", "cause", "what to do"], &refusals);
     let row = |code: &str, text: &str, to: &str| -> Vec<String> {
         vec![code.into(), format!("`{text}`"), to.into()]
     };
@@ -50,6 +50,6 @@ pub fn page() -> String {
     others.push(row(&codes(&data), &data.text, "DATA"));
     others.sort();
     page += "\n## Other replies\n";
-    page += &table(&["reply", "text", "answers"], &others);
+    page += &markdown_table(&["reply", "text", "answers"], &others);
     page
 }

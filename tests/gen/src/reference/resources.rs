@@ -4,20 +4,20 @@ use resource as r;
 use schemars::{JsonSchema, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
-use super::{page_header, table};
+use super::{markdown_table, page_header};
 
-const COLUMNS: [&str; 5] = ["field", "type", "default", "limits", "meaning"];
+const SPEC_TABLE_COLUMNS: [&str; 5] = ["field", "type", "default", "limits", "meaning"];
 /// Status tables omit defaults and limits, because only the operator writes status.
-const STATUS_COLUMNS: [&str; 3] = ["field", "type", "meaning"];
+const STATUS_TABLE_COLUMNS: [&str; 3] = ["field", "type", "meaning"];
 /// Path of the condition fields, which all kinds share and which are listed once.
-const CONDITIONS: &str = "status.conditions[]";
+const CONDITIONS_FIELD_PATH: &str = "status.conditions[]";
 
-pub fn page() -> String {
+pub fn render_page() -> String {
     let mut kinds: Vec<Value> = r::crds()
         .iter()
         .map(|crd| serde_json::to_value(crd).expect("a definition is JSON"))
         .collect();
-    kinds.sort_by_key(|crd| text_at(crd, "/spec/names/kind").to_owned());
+    kinds.sort_by_key(|crd| string_at_pointer(crd, "/spec/names/kind").to_owned());
     let mut page = page_header(
         "the types in `crates/cluster/resource/src/kind`",
         "Resources",
@@ -25,49 +25,53 @@ pub fn page() -> String {
          `status.conditions` means.\nFields below `spec` are also those of files that are given with `-f`; `status` is written by the operator.",
     );
     let links = kinds.iter().map(|crd| {
-        let kind = text_at(crd, "/spec/names/kind");
+        let kind = string_at_pointer(crd, "/spec/names/kind");
         format!("[{kind}](#{})", kind.to_lowercase())
     });
     page += &format!("\n{}\n", links.collect::<Vec<_>>().join(" · "));
     let mut conditions = Vec::new();
     for crd in &kinds {
-        let kind = text_at(crd, "/spec/names/kind");
+        let kind = string_at_pointer(crd, "/spec/names/kind");
         let schema = "/spec/versions/0/schema/openAPIV3Schema";
         page += &format!(
             "\n## {kind}\n\n{} Short name: `{}`.\n",
-            text_at(crd, &format!("{schema}/description")),
-            text_at(crd, "/spec/names/shortNames/0"),
+            string_at_pointer(crd, &format!("{schema}/description")),
+            string_at_pointer(crd, "/spec/names/shortNames/0"),
         );
-        for (part, types) in ["spec", "status"].into_iter().zip(derived_schemas(kind)) {
+        for (part, types) in ["spec", "status"]
+            .into_iter()
+            .zip(spec_and_status_schemas(kind))
+        {
             let Some(schema) = crd.pointer(&format!("{schema}/properties/{part}")) else {
                 continue;
             };
             let mut rows = Vec::new();
             append_field_rows(&mut rows, part, schema, &types, &types);
             if part == "spec" {
-                page += &table(&COLUMNS, &rows);
+                page += &markdown_table(&SPEC_TABLE_COLUMNS, &rows);
                 continue;
             }
             for row in &mut rows {
                 row.drain(2..4);
             }
-            let inner = |row: &mut Vec<String>| row[0].contains(&format!("{CONDITIONS}."));
+            let inner =
+                |row: &mut Vec<String>| row[0].contains(&format!("{CONDITIONS_FIELD_PATH}."));
             conditions = rows.extract_if(.., inner).collect();
-            page += &table(&STATUS_COLUMNS, &rows);
+            page += &markdown_table(&STATUS_TABLE_COLUMNS, &rows);
         }
     }
     page += "\n## Fields of conditions\n\nThey are the same in each kind.\n";
-    page += &table(&STATUS_COLUMNS, &conditions);
+    page += &markdown_table(&STATUS_TABLE_COLUMNS, &conditions);
     page
 }
 
-fn text_at<'a>(value: &'a Value, pointer: &str) -> &'a str {
+fn string_at_pointer<'a>(value: &'a Value, pointer: &str) -> &'a str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or("")
 }
 
 /// Returns the derived schemas of `spec` and `status`. Unlike the CRDs, they describe individual
 /// enum values.
-fn derived_schemas(kind: &str) -> [Value; 2] {
+fn spec_and_status_schemas(kind: &str) -> [Value; 2] {
     fn schema<T: JsonSchema>() -> Value {
         let generator = SchemaSettings::draft2020_12().into_generator();
         generator.into_root_schema_for::<T>().to_value()
@@ -109,10 +113,10 @@ fn append_field_rows(
     let empty = Map::new();
     let required = schema["required"].as_array();
     for (name, field) in schema["properties"].as_object().unwrap_or(&empty) {
-        let mut derived = resolve(&derived["properties"][name], root);
+        let mut derived = resolve_schema_ref(&derived["properties"][name], root);
         let items = &field["items"];
         let (path, inner) = if items.is_object() {
-            derived = resolve(&derived["items"], root);
+            derived = resolve_schema_ref(&derived["items"], root);
             (format!("{path}.{name}[]"), items)
         } else {
             (format!("{path}.{name}"), field)
@@ -131,7 +135,10 @@ fn append_field_rows(
         };
         let mut meaning = field["description"].as_str().unwrap_or("").to_owned();
         for word in derived["oneOf"].as_array().into_iter().flatten() {
-            let (word, means) = (text_at(word, "/const"), text_at(word, "/description"));
+            let (word, means) = (
+                string_at_pointer(word, "/const"),
+                string_at_pointer(word, "/description"),
+            );
             meaning += &format!("<br>`{word}`: {means}");
         }
         rows.push(vec![
@@ -146,15 +153,15 @@ fn append_field_rows(
 }
 
 /// Follows `$ref` links and unwraps optional schemas.
-fn resolve<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
+fn resolve_schema_ref<'a>(schema: &'a Value, root: &'a Value) -> &'a Value {
     if let Some(name) = schema["$ref"].as_str() {
         let at = name.trim_start_matches('#');
         return root
             .pointer(at)
-            .map_or(schema, |found| resolve(found, root));
+            .map_or(schema, |found| resolve_schema_ref(found, root));
     }
     match schema["anyOf"].get(0) {
-        Some(first) => resolve(first, root),
+        Some(first) => resolve_schema_ref(first, root),
         None => schema,
     }
 }

@@ -23,17 +23,17 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use names::Zone;
-pub use record::{AcceptedRecipient, Connection, ProviderActivity};
+pub use record::{AcceptedRecipient, ProviderActivity, RecordedConnection};
 
 /// Number of IP addresses of each MX host when every domain has its own host. Two give the sender a
 /// fallback.
 const PER_DOMAIN_HOST_ADDRESSES: usize = 2;
 /// Listen backlog for a host that starts listening late. Exceeds what any test opens at once.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// A point in an SMTP session at which the fake provider's behaviour callback decides how to reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum SmtpSessionStep {
     /// A connection was accepted.
     Greeting {
         /// Open connections to all of the provider's hosts, including this one.
@@ -50,7 +50,7 @@ pub enum Step {
 
 /// The provider's response to a session step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum ProviderResponse {
     /// The usual positive reply.
     Take,
     /// Send this reply, given without the final CRLF. A 421 or a rejected greeting also closes the
@@ -62,11 +62,11 @@ pub enum Answer {
 
 /// Callback that decides the reply at each SMTP session step. All hosts of a provider share one
 /// callback.
-pub type Behaviour = Box<dyn FnMut(Step, Instant) -> Answer + Send>;
+pub type ReplyCallback = Box<dyn FnMut(SmtpSessionStep, Instant) -> ProviderResponse + Send>;
 
 /// The MX records of a provider's domains.
 #[derive(Clone, Debug)]
-pub enum Mx {
+pub enum MxLayout {
     /// Every domain has these hosts, with equal preference and one address each.
     Shared(Vec<String>),
     /// Every domain has one host of its own below this suffix. All these hosts have the same
@@ -75,39 +75,39 @@ pub enum Mx {
 }
 
 /// The name and behaviour of a fake mailbox provider.
-pub struct Script {
+pub struct ProviderScript {
     /// The provider hosts `NAME.test` and its subdomains.
     pub name: String,
     /// The provider's MX hosts.
-    pub mx: Mx,
+    pub mx: MxLayout,
     /// Delay before the reply to a final dot.
     pub delay: Duration,
     /// Decides which steps to reject.
-    pub behaviour: Behaviour,
+    pub behaviour: ReplyCallback,
 }
 
-impl Script {
+impl ProviderScript {
     /// Returns a provider that accepts everything immediately, with two hosts under
-    /// [`Script::suffix`].
-    pub fn new(name: &str) -> Script {
-        let host = |number: u8| format!("mx{number}.{}", Script::suffix(name));
-        Script {
+    /// [`ProviderScript::mx_host_suffix`].
+    pub fn new(name: &str) -> ProviderScript {
+        let host = |number: u8| format!("mx{number}.{}", ProviderScript::mx_host_suffix(name));
+        ProviderScript {
             name: name.to_owned(),
-            mx: Mx::Shared(vec![host(1), host(2)]),
+            mx: MxLayout::Shared(vec![host(1), host(2)]),
             delay: Duration::ZERO,
-            behaviour: Box::new(|_, _| Answer::Take),
+            behaviour: Box::new(|_, _| ProviderResponse::Take),
         }
     }
 
-    /// Returns the domain suffix of the host names that [`Script::new`] uses.
-    pub fn suffix(name: &str) -> String {
+    /// Returns the domain suffix of the host names that [`ProviderScript::new`] uses.
+    pub fn mx_host_suffix(name: &str) -> String {
         format!("{name}-mail.test")
     }
 }
 
 struct ProviderState {
     record: ProviderActivity,
-    behaviour: Behaviour,
+    behaviour: ReplyCallback,
 }
 
 /// A running fake provider. All its hosts share one activity record and one behaviour.
@@ -128,22 +128,22 @@ impl Provider {
 
     /// Calls a closure with the provider's recorded activity. All fake providers share one thread,
     /// so they may all block until it returns.
-    pub fn read<T>(&self, inspect: impl FnOnce(&ProviderActivity) -> T) -> T {
+    pub fn with_activity<T>(&self, inspect: impl FnOnce(&ProviderActivity) -> T) -> T {
         inspect(&self.lock().record)
     }
 
     /// Returns a copy of the activity record.
-    pub fn record(&self) -> ProviderActivity {
-        self.read(ProviderActivity::clone)
+    pub fn activity_snapshot(&self) -> ProviderActivity {
+        self.with_activity(ProviderActivity::clone)
     }
 
     /// Returns the number of accepted messages, including duplicates.
-    pub fn delivered(&self) -> usize {
-        self.read(|record| record.accepted.len())
+    pub fn accepted_message_count(&self) -> usize {
+        self.with_activity(|record| record.accepted.len())
     }
 
     /// Starts listening, for a provider that [`FakeInternet::start_with_offline`] left offline.
-    pub fn listen(&self) {
+    pub fn go_online(&self) {
         self.start_listening.cancel();
     }
 }
@@ -152,7 +152,7 @@ impl Provider {
 pub struct FakeInternet {
     /// The name server's address, for `--resolver`.
     pub resolver: SocketAddr,
-    /// The port of all MX hosts, for `--smtp-port`.
+    /// The SMTP port on which all fake MX hosts listen. Pass it to Postroad as `--smtp-port`.
     pub smtp_port: u16,
     /// The providers, in the order of their scripts.
     pub providers: Vec<Provider>,
@@ -161,13 +161,13 @@ pub struct FakeInternet {
 
 impl FakeInternet {
     /// Starts the providers and name server on free ports.
-    pub fn start(scripts: Vec<Script>) -> Result<FakeInternet> {
+    pub fn start(scripts: Vec<ProviderScript>) -> Result<FakeInternet> {
         FakeInternet::start_on_ports(0, free_port()?, scripts)
     }
 
     /// Like `start`, but the provider named `offline` refuses TCP connections until
-    /// [`Provider::listen`].
-    pub fn start_with_offline(scripts: Vec<Script>, offline: &str) -> Result<FakeInternet> {
+    /// [`Provider::go_online`].
+    pub fn start_with_offline(scripts: Vec<ProviderScript>, offline: &str) -> Result<FakeInternet> {
         FakeInternet::open(0, free_port()?, scripts, Some(offline))
     }
 
@@ -176,7 +176,7 @@ impl FakeInternet {
     pub fn start_on_ports(
         dns_port: u16,
         smtp_port: u16,
-        scripts: Vec<Script>,
+        scripts: Vec<ProviderScript>,
     ) -> Result<FakeInternet> {
         FakeInternet::open(dns_port, smtp_port, scripts, None)
     }
@@ -184,7 +184,7 @@ impl FakeInternet {
     fn open(
         dns_port: u16,
         smtp_port: u16,
-        scripts: Vec<Script>,
+        scripts: Vec<ProviderScript>,
         offline: Option<&str>,
     ) -> Result<FakeInternet> {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, dns_port))
@@ -198,8 +198,8 @@ impl FakeInternet {
         for (number, script) in scripts.into_iter().enumerate() {
             let number = u8::try_from(number).context("more than 256 providers")?;
             let hosts = match &script.mx {
-                Mx::Shared(hosts) => hosts.len(),
-                Mx::PerDomain(_) => PER_DOMAIN_HOST_ADDRESSES,
+                MxLayout::Shared(hosts) => hosts.len(),
+                MxLayout::PerDomain(_) => PER_DOMAIN_HOST_ADDRESSES,
             };
             let addresses: Vec<Ipv4Addr> = (1..255)
                 .take(hosts)
@@ -237,7 +237,8 @@ impl FakeInternet {
         }
         let (stop, stopped) = oneshot::channel();
         std::thread::spawn(move || {
-            serve(socket, zones, listeners, bound, stopped).expect("the scripted providers start");
+            serve_dns_and_smtp(socket, zones, listeners, bound, stopped)
+                .expect("the scripted providers start");
         });
         Ok(FakeInternet {
             resolver,
@@ -248,7 +249,7 @@ impl FakeInternet {
     }
 }
 
-fn serve(
+fn serve_dns_and_smtp(
     socket: UdpSocket,
     zones: Vec<Zone>,
     listeners: Vec<(TcpListener, Provider)>,
@@ -263,13 +264,15 @@ fn serve(
         tokio::spawn(names::serve(socket, zones));
         for (listener, provider) in listeners {
             let listener = tokio::net::TcpListener::from_std(listener)?;
-            tokio::spawn(session::listen(listener, provider));
+            tokio::spawn(session::accept_connections(listener, provider));
         }
         for (host, provider) in bound {
             tokio::spawn(async move {
                 provider.start_listening.cancelled().await;
-                let listener = host.listen(BACKLOG).expect("a bound socket can listen");
-                session::listen(listener, provider).await;
+                let listener = host
+                    .listen(LISTEN_BACKLOG)
+                    .expect("a bound socket can listen");
+                session::accept_connections(listener, provider).await;
             });
         }
         let _ = stopped.await;

@@ -5,40 +5,40 @@ use std::net::Ipv4Addr;
 
 use tokio::net::UdpSocket;
 
-use super::Mx;
-use crate::name_server::{NXDOMAIN, PACKET_BYTES_MAX, encode_name, reply};
+use super::MxLayout;
+use crate::name_server::{NXDOMAIN, PACKET_BYTES_MAX, build_response, encode_name};
 
-const A: u16 = 1;
-const MX: u16 = 15;
+const RECORD_TYPE_A: u16 = 1;
+const RECORD_TYPE_MX: u16 = 15;
 
 /// The DNS zone of one fake provider: its domain, MX hosts and their addresses.
 pub(super) struct Zone {
     pub(super) domain: String,
-    pub(super) mx: Mx,
+    pub(super) mx: MxLayout,
     pub(super) addresses: Vec<Ipv4Addr>,
 }
 
 impl Zone {
     /// Returns the type and data of a name's records, or `None` if the name is outside this zone.
-    fn records(&self, name: &str) -> Option<(u16, Vec<Vec<u8>>)> {
+    fn lookup_records(&self, name: &str) -> Option<(u16, Vec<Vec<u8>>)> {
         let mx = |host: &str| [vec![0, 10], encode_name(host)].concat();
         let a = |address: &Ipv4Addr| address.octets().to_vec();
         let is_domain = name == self.domain || is_subdomain(name, &self.domain);
         match &self.mx {
-            Mx::Shared(hosts) if is_domain => {
-                Some((MX, hosts.iter().map(|host| mx(host.as_str())).collect()))
-            }
-            Mx::Shared(hosts) => {
+            MxLayout::Shared(hosts) if is_domain => Some((
+                RECORD_TYPE_MX,
+                hosts.iter().map(|host| mx(host.as_str())).collect(),
+            )),
+            MxLayout::Shared(hosts) => {
                 let number = hosts.iter().position(|host| host == name)?;
-                Some((A, vec![a(self.addresses.get(number)?)]))
+                Some((RECORD_TYPE_A, vec![a(self.addresses.get(number)?)]))
             }
-            Mx::PerDomain(suffix) if is_domain => {
+            MxLayout::PerDomain(suffix) if is_domain => {
                 let host = format!("{}.{suffix}", name.replace('.', "-"));
-                Some((MX, vec![mx(&host)]))
+                Some((RECORD_TYPE_MX, vec![mx(&host)]))
             }
-            Mx::PerDomain(suffix) => {
-                is_subdomain(name, suffix).then(|| (A, self.addresses.iter().map(a).collect()))
-            }
+            MxLayout::PerDomain(suffix) => is_subdomain(name, suffix)
+                .then(|| (RECORD_TYPE_A, self.addresses.iter().map(a).collect())),
         }
     }
 }
@@ -52,7 +52,7 @@ pub(super) async fn serve(socket: UdpSocket, zones: Vec<Zone>) {
     let mut packet = [0; PACKET_BYTES_MAX];
     loop {
         if let Ok((length, from)) = socket.recv_from(&mut packet).await
-            && let Some(answer) = answer(&packet[..length], &zones)
+            && let Some(answer) = build_dns_response(&packet[..length], &zones)
         {
             // The client may have exited.
             let _ = socket.send_to(&answer, from).await;
@@ -60,9 +60,9 @@ pub(super) async fn serve(socket: UdpSocket, zones: Vec<Zone>) {
     }
 }
 
-fn answer(packet: &[u8], zones: &[Zone]) -> Option<Vec<u8>> {
-    reply(packet, |name, query_type| {
-        match zones.iter().find_map(|zone| zone.records(name)) {
+fn build_dns_response(packet: &[u8], zones: &[Zone]) -> Option<Vec<u8>> {
+    build_response(packet, |name, query_type| {
+        match zones.iter().find_map(|zone| zone.lookup_records(name)) {
             Some((kind, records)) if kind == query_type => (0, records),
             Some(_) => (0, Vec::new()),
             None => (NXDOMAIN, Vec::new()),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// One connection, whether accepted or rejected.
 #[derive(Clone, Debug)]
-pub struct Connection {
+pub struct RecordedConnection {
     /// When the TCP connection was accepted.
     pub started: Instant,
     /// When the connection ended: just before the closing reply, or when the client disconnected.
@@ -26,8 +26,9 @@ pub struct AcceptedRecipient {
 }
 
 impl AcceptedRecipient {
-    /// Returns the message ID used by [`crate::process::Client`], which sends to `rID@`.
-    pub fn id(&self) -> Option<u64> {
+    /// Returns the numeric message ID that the load generator [`crate::process::Client`] encodes in
+    /// the recipient address: message 7 goes to `r7@DOMAIN`. Returns `None` for other addresses.
+    pub fn message_id(&self) -> Option<u64> {
         self.to.strip_prefix('r')?.split_once('@')?.0.parse().ok()
     }
 }
@@ -36,13 +37,13 @@ impl AcceptedRecipient {
 #[derive(Clone, Debug, Default)]
 pub struct ProviderActivity {
     /// All connections.
-    pub connections: Vec<Connection>,
+    pub connections: Vec<RecordedConnection>,
     /// Number of open connections.
     pub open: usize,
     /// Peak number of concurrent connections.
     pub peak_open: usize,
     /// Arrival time of each MAIL command, including rejected ones.
-    pub mails: Vec<Instant>,
+    pub mail_command_times: Vec<Instant>,
     /// The accepted recipients.
     pub accepted: Vec<AcceptedRecipient>,
     /// Time and reply of each scripted rejection.
@@ -53,10 +54,10 @@ pub struct ProviderActivity {
 
 impl ProviderActivity {
     /// Records a new connection and returns its index.
-    pub(super) fn begin(&mut self, now: Instant) -> usize {
+    pub(super) fn record_connection_opened(&mut self, now: Instant) -> usize {
         self.open += 1;
         self.peak_open = self.peak_open.max(self.open);
-        self.connections.push(Connection {
+        self.connections.push(RecordedConnection {
             started: now,
             ended: None,
             ehlo_name: String::new(),
@@ -65,7 +66,7 @@ impl ProviderActivity {
     }
 
     /// Marks a connection as closed. Idempotent.
-    pub(super) fn end(&mut self, number: usize, now: Instant) {
+    pub(super) fn record_connection_closed(&mut self, number: usize, now: Instant) {
         let connection = &mut self.connections[number];
         if connection.ended.is_none() {
             connection.ended = Some(now);
@@ -77,9 +78,16 @@ impl ProviderActivity {
     pub fn peak_mails_per_second(&self) -> usize {
         let from = |(first, at): (usize, &Instant)| {
             let end = *at + Duration::from_secs(1);
-            self.mails.partition_point(|other| *other < end) - first
+            self.mail_command_times
+                .partition_point(|other| *other < end)
+                - first
         };
-        self.mails.iter().enumerate().map(from).max().unwrap_or(0)
+        self.mail_command_times
+            .iter()
+            .enumerate()
+            .map(from)
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns the EHLO names of the open connections.
@@ -99,7 +107,7 @@ mod tests {
         let most = |millis: &[u64]| {
             let at = |ms: &u64| start + Duration::from_millis(*ms);
             let record = ProviderActivity {
-                mails: millis.iter().map(at).collect(),
+                mail_command_times: millis.iter().map(at).collect(),
                 ..ProviderActivity::default()
             };
             record.peak_mails_per_second()
@@ -112,10 +120,10 @@ mod tests {
     #[test]
     fn ending_a_connection_is_idempotent() {
         let (mut record, now) = (ProviderActivity::default(), Instant::now());
-        let first = record.begin(now);
-        record.begin(now);
-        record.end(first, now);
-        record.end(first, now);
+        let first = record.record_connection_opened(now);
+        record.record_connection_opened(now);
+        record.record_connection_closed(first, now);
+        record.record_connection_closed(first, now);
         assert_eq!((record.open, record.peak_open), (1, 2));
     }
 }

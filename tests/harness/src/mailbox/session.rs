@@ -7,31 +7,34 @@ use anyhow::{Result, ensure};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use super::{AcceptedRecipient, Answer, Provider, Step};
+use super::{AcceptedRecipient, Provider, ProviderResponse, SmtpSessionStep};
 
 /// Pause after a failed accept, which usually means that file descriptors ran out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-const EXTENSIONS: &str = "250-provider.test\r\n250-PIPELINING\r\n250-8BITMIME\r\n250-ENHANCEDSTATUSCODES\r\n250 SIZE 104857600";
-const OUT_OF_ORDER: &str = "503 5.5.1 Bad sequence of commands";
+const ACCEPT_ERROR_BACKOFF: Duration = Duration::from_millis(10);
+const EHLO_REPLY: &str = "250-provider.test\r\n250-PIPELINING\r\n250-8BITMIME\r\n250-ENHANCEDSTATUSCODES\r\n250 SIZE 104857600";
+const BAD_SEQUENCE_REPLY: &str = "503 5.5.1 Bad sequence of commands";
 
-/// A reply, if there is one, and whether the connection ends with it.
-type Reply = (Option<&'static str>, bool);
+/// The SMTP reply text to send, if any, and whether to close the connection afterwards.
+type ReplyAndCloseFlag = (Option<&'static str>, bool);
 
-fn keep_open(text: &'static str) -> Reply {
+fn reply_and_keep_open(text: &'static str) -> ReplyAndCloseFlag {
     (Some(text), false)
 }
 
-/// Serves one address of a provider.
-pub(super) async fn listen(listener: TcpListener, provider: Provider) {
+/// Accepts and serves SMTP connections on one listening address of a fake mailbox provider.
+pub(super) async fn accept_connections(listener: TcpListener, provider: Provider) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(ACCEPT_PAUSE).await;
+            tokio::time::sleep(ACCEPT_ERROR_BACKOFF).await;
             continue;
         };
         // Yield, so that earlier disconnects are recorded before this connection.
         tokio::task::yield_now().await;
-        let number = provider.lock().record.begin(Instant::now());
-        let open = provider.read(|record| record.open);
+        let number = provider
+            .lock()
+            .record
+            .record_connection_opened(Instant::now());
+        let open = provider.with_activity(|record| record.open);
         let mut session = Session {
             provider: provider.clone(),
             number,
@@ -40,19 +43,19 @@ pub(super) async fn listen(listener: TcpListener, provider: Provider) {
             recipients: None,
             delivered: 0,
         };
-        // Decide before spawning, so that a rejected connection does not count against the next
-        // one.
-        let greeting = match session.refusal(Step::Greeting { open }) {
+        // Decide on the greeting before spawning the task, so that a rejected connection is no
+        // longer counted as open when the next one arrives.
+        let greeting = match session.scripted_rejection(SmtpSessionStep::Greeting { open }) {
             Some((text, _)) => {
-                session.end();
+                session.record_connection_closed();
                 (text, true)
             }
-            None => keep_open("220 provider.test ESMTP"),
+            None => reply_and_keep_open("220 provider.test ESMTP"),
         };
         tokio::spawn(async move {
             // Ignore I/O errors: the client under test must handle a broken connection itself.
             let _ = session.run_dialogue(greeting).await;
-            session.end();
+            session.record_connection_closed();
         });
     }
 }
@@ -68,29 +71,32 @@ struct Session {
 }
 
 impl Session {
-    fn end(&self) {
-        self.provider.lock().record.end(self.number, Instant::now());
+    fn record_connection_closed(&self) {
+        self.provider
+            .lock()
+            .record
+            .record_connection_closed(self.number, Instant::now());
     }
 
     /// Asks the provider's behaviour callback how to answer `step`. Records and returns a rejection
     /// or hang-up; returns `None` to accept.
-    fn refusal(&self, step: Step) -> Option<Reply> {
+    fn scripted_rejection(&self, step: SmtpSessionStep) -> Option<ReplyAndCloseFlag> {
         let mut guard = self.provider.lock();
         let (state, now) = (&mut *guard, Instant::now());
         match (state.behaviour)(step, now) {
-            Answer::Take => None,
-            Answer::Refuse(text) => {
+            ProviderResponse::Take => None,
+            ProviderResponse::Refuse(text) => {
                 state.record.refusals.push((now, text));
                 Some((Some(text), text.starts_with("421")))
             }
-            Answer::HangUp => {
+            ProviderResponse::HangUp => {
                 state.record.hang_ups += 1;
                 Some((None, true))
             }
         }
     }
 
-    async fn run_dialogue(&mut self, greeting: Reply) -> Result<()> {
+    async fn run_dialogue(&mut self, greeting: ReplyAndCloseFlag) -> Result<()> {
         self.stream.get_ref().set_nodelay(true)?;
         let (mut reply, mut out) = (greeting, String::new());
         loop {
@@ -100,7 +106,7 @@ impl Session {
                 out.push_str("\r\n");
             }
             if closes {
-                self.end();
+                self.record_connection_closed();
                 self.stream.write_all(out.as_bytes()).await?;
                 self.stream.shutdown().await?;
                 // Closing with unread commands would reset the connection, and the reply could be
@@ -130,50 +136,54 @@ impl Session {
         Ok(line)
     }
 
-    fn handle_command(&mut self, line: &str) -> Reply {
+    fn handle_command(&mut self, line: &str) -> ReplyAndCloseFlag {
         let (verb, argument) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
                 self.ehlo_name = argument.to_owned();
                 self.provider.lock().record.connections[self.number].ehlo_name =
                     argument.to_owned();
-                keep_open(EXTENSIONS)
+                reply_and_keep_open(EHLO_REPLY)
             }
             "MAIL" => {
-                self.provider.lock().record.mails.push(Instant::now());
+                self.provider
+                    .lock()
+                    .record
+                    .mail_command_times
+                    .push(Instant::now());
                 let delivered = self.delivered;
-                let refusal = self.refusal(Step::Mail { delivered });
+                let refusal = self.scripted_rejection(SmtpSessionStep::Mail { delivered });
                 self.recipients = refusal.is_none().then(Vec::new);
-                refusal.unwrap_or(keep_open("250 2.1.0 OK"))
+                refusal.unwrap_or(reply_and_keep_open("250 2.1.0 OK"))
             }
             "RCPT" => match (&mut self.recipients, argument.split(['<', '>']).nth(1)) {
                 (Some(recipients), Some(address)) => {
                     recipients.push(address.to_owned());
-                    keep_open("250 2.1.5 OK")
+                    reply_and_keep_open("250 2.1.5 OK")
                 }
-                _ => keep_open(OUT_OF_ORDER),
+                _ => reply_and_keep_open(BAD_SEQUENCE_REPLY),
             },
             "DATA" => match &self.recipients {
-                Some(recipients) if !recipients.is_empty() => keep_open("354 Go ahead"),
-                _ => keep_open(OUT_OF_ORDER),
+                Some(recipients) if !recipients.is_empty() => reply_and_keep_open("354 Go ahead"),
+                _ => reply_and_keep_open(BAD_SEQUENCE_REPLY),
             },
             "RSET" => {
                 self.recipients = None;
-                keep_open("250 2.0.0 OK")
+                reply_and_keep_open("250 2.0.0 OK")
             }
-            "NOOP" => keep_open("250 2.0.0 OK"),
+            "NOOP" => reply_and_keep_open("250 2.0.0 OK"),
             "QUIT" => (Some("221 2.0.0 Bye"), true),
-            _ => keep_open("500 5.5.1 Unknown command"),
+            _ => reply_and_keep_open("500 5.5.1 Unknown command"),
         }
     }
 
-    async fn receive_content(&mut self) -> Result<Reply> {
+    async fn receive_content(&mut self) -> Result<ReplyAndCloseFlag> {
         while self.read_line().await? != b".\r\n" {}
         if !self.provider.delay.is_zero() {
             tokio::time::sleep(self.provider.delay).await;
         }
         let recipients = self.recipients.take().unwrap_or_default();
-        if let Some(refusal) = self.refusal(Step::Message) {
+        if let Some(refusal) = self.scripted_rejection(SmtpSessionStep::Message) {
             return Ok(refusal);
         }
         self.delivered += 1;
@@ -184,6 +194,6 @@ impl Session {
             ehlo_name: by.clone(),
         });
         self.provider.lock().record.accepted.extend(accepted);
-        Ok(keep_open("250 2.0.0 OK"))
+        Ok(reply_and_keep_open("250 2.0.0 OK"))
     }
 }

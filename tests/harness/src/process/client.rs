@@ -16,13 +16,13 @@ use tokio::task::JoinSet;
 /// Delay before retrying a message.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one attempt. Must exceed the 120 s after which the edge gives up on the queue.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(150);
+const SUBMISSION_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(150);
 /// Maximum messages per connection.
 const MESSAGES_PER_CONNECTION: usize = 50;
 
 /// The outcome of a submission attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum SubmissionOutcome {
     /// 250 after the final dot. The message must not be lost.
     Acked,
     /// Rejected with this reply.
@@ -35,13 +35,13 @@ pub enum Outcome {
 
 /// One attempt to submit a message.
 #[derive(Clone, Debug)]
-pub struct Attempt {
+pub struct SubmissionAttempt {
     /// When the final dot was sent, or the start of the attempt if it was not.
     pub started: Instant,
     /// When the attempt ended.
     pub ended: Instant,
     /// The attempt's outcome.
-    pub outcome: Outcome,
+    pub outcome: SubmissionOutcome,
     /// The queue ID from the 250 reply. This exact message must arrive; a copy from another attempt
     /// does not count.
     pub queued_as: Option<String>,
@@ -50,43 +50,50 @@ pub struct Attempt {
 /// The load generator's record of all submission attempts, by message ID.
 #[derive(Default)]
 pub struct AttemptLog {
-    attempts: Mutex<BTreeMap<u64, Vec<Attempt>>>,
-    acked: AtomicU64,
+    attempts: Mutex<BTreeMap<u64, Vec<SubmissionAttempt>>>,
+    acked_count: AtomicU64,
 }
 
 impl AttemptLog {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<Attempt>>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<SubmissionAttempt>>> {
         self.attempts.lock()
     }
 
-    fn record(&self, id: u64, begun: Instant, outcome: Outcome, queued_as: Option<String>) {
-        let acked = outcome == Outcome::Acked;
+    fn record_attempt(
+        &self,
+        id: u64,
+        begun: Instant,
+        outcome: SubmissionOutcome,
+        queued_as: Option<String>,
+    ) {
+        let acked = outcome == SubmissionOutcome::Acked;
         let ended = Instant::now();
-        let attempt = Attempt {
+        let attempt = SubmissionAttempt {
             started: begun,
             ended,
             outcome,
             queued_as,
         };
         self.lock().entry(id).or_default().push(attempt);
-        self.acked.fetch_add(u64::from(acked), Ordering::SeqCst);
+        self.acked_count
+            .fetch_add(u64::from(acked), Ordering::SeqCst);
     }
 
     /// Returns the number of messages that got 250.
-    pub fn acked(&self) -> u64 {
-        self.acked.load(Ordering::SeqCst)
+    pub fn acked_count(&self) -> u64 {
+        self.acked_count.load(Ordering::SeqCst)
     }
 
     /// Returns all submission attempts so far, by message ID.
-    pub fn attempts(&self) -> BTreeMap<u64, Vec<Attempt>> {
+    pub fn attempts(&self) -> BTreeMap<u64, Vec<SubmissionAttempt>> {
         self.lock().clone()
     }
 
     /// Returns the count of each rejection text.
-    pub fn refusals(&self) -> BTreeMap<String, usize> {
+    pub fn rejection_counts(&self) -> BTreeMap<String, usize> {
         let mut all = BTreeMap::new();
         for attempt in self.lock().values().flatten() {
-            if let Outcome::Refused(text) = &attempt.outcome {
+            if let SubmissionOutcome::Refused(text) = &attempt.outcome {
                 *all.entry(text.clone()).or_default() += 1;
             }
         }
@@ -99,7 +106,7 @@ impl AttemptLog {
         let attempts = self.lock();
         let acked = attempts.values().flatten();
         let mut at: Vec<Instant> = acked
-            .filter(|a| a.outcome == Outcome::Acked)
+            .filter(|a| a.outcome == SubmissionOutcome::Acked)
             .map(|a| a.ended)
             .collect();
         let last = at.iter().max().copied().unwrap_or(to);
@@ -110,10 +117,11 @@ impl AttemptLog {
     }
 
     /// Returns the longest wait for a 250 among messages acknowledged in `[from, to]`.
-    pub fn longest_wait(&self, from: Instant, to: Instant) -> Duration {
+    pub fn longest_ack_latency(&self, from: Instant, to: Instant) -> Duration {
         let attempts = self.lock();
-        let is_acked_in_range =
-            |a: &&Attempt| a.outcome == Outcome::Acked && a.ended >= from && a.ended <= to;
+        let is_acked_in_range = |a: &&SubmissionAttempt| {
+            a.outcome == SubmissionOutcome::Acked && a.ended >= from && a.ended <= to
+        };
         let all = attempts.values().flatten().filter(is_acked_in_range);
         all.map(|a| a.ended - a.started).max().unwrap_or_default()
     }
@@ -121,7 +129,7 @@ impl AttemptLog {
 
 /// The workload that a client sends.
 #[derive(Clone)]
-pub struct Load {
+pub struct MailWorkload {
     /// ID of the first message.
     pub first_id: u64,
     /// Number of messages.
@@ -138,10 +146,10 @@ pub struct Load {
     pub pause: Duration,
 }
 
-impl Load {
+impl MailWorkload {
     /// Returns a load of `count` messages of up to 10 KiB, over ten connections.
-    pub fn new(count: u64, domains: &[&str]) -> Load {
-        Load {
+    pub fn new(count: u64, domains: &[&str]) -> MailWorkload {
+        MailWorkload {
             first_id: 0,
             count,
             connections: 10,
@@ -152,12 +160,12 @@ impl Load {
         }
     }
 
-    fn domain(&self, id: u64) -> &str {
+    fn recipient_domain(&self, id: u64) -> &str {
         &self.domains[id as usize % self.domains.len()]
     }
 
     /// Returns the content of a message, which is deterministic for each ID.
-    pub fn message(&self, id: u64) -> Vec<u8> {
+    pub fn message_content(&self, id: u64) -> Vec<u8> {
         let (least, most) = self.size_range;
         let hash = id.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let length = least + (hash >> 33) as usize % (most - least + 1);
@@ -185,31 +193,31 @@ impl Load {
 }
 
 /// A running load generator.
-pub struct Client {
+pub struct LoadGenerator {
     /// The record of all attempts.
     pub attempt_log: Arc<AttemptLog>,
     /// The workload being sent.
-    pub load: Load,
+    pub load: MailWorkload,
     stop: Arc<AtomicBool>,
     tasks: JoinSet<()>,
 }
 
-impl Client {
+impl LoadGenerator {
     /// Starts sending `load` to the edge nodes at these loopback ports.
-    pub fn start(edges: &[u16], load: Load) -> Client {
+    pub fn start(edges: &[u16], load: MailWorkload) -> LoadGenerator {
         let here = |port: &u16| SocketAddr::from((Ipv4Addr::LOCALHOST, *port));
-        Client::start_at(edges.iter().map(here).collect(), load)
+        LoadGenerator::start_with_addresses(edges.iter().map(here).collect(), load)
     }
 
     /// Starts sending `load` to the edge nodes at these addresses.
-    pub fn start_at(edges: Vec<SocketAddr>, load: Load) -> Client {
+    pub fn start_with_addresses(edges: Vec<SocketAddr>, load: MailWorkload) -> LoadGenerator {
         let ledger = Arc::new(AttemptLog::default());
         let stop = Arc::new(AtomicBool::new(false));
         let next = Arc::new(AtomicU64::new(0));
         let shared = Arc::new(load.clone());
         let mut tasks = JoinSet::new();
         for n in 0..load.connections {
-            let worker = Worker {
+            let worker = SenderTask {
                 edges: edges.clone(),
                 edge_index: n,
                 load: shared.clone(),
@@ -219,7 +227,7 @@ impl Client {
             };
             tasks.spawn(worker.run());
         }
-        Client {
+        LoadGenerator {
             attempt_log: ledger,
             load,
             stop,
@@ -230,12 +238,12 @@ impl Client {
     /// Waits until `count` messages have got 250.
     pub async fn wait_for_acks(&self, count: u64, timeout: Duration) -> Result<()> {
         let until = Instant::now() + timeout;
-        while self.attempt_log.acked() < count {
+        while self.attempt_log.acked_count() < count {
             if Instant::now() > until {
                 bail!(
                     "{} of {count} messages got 250 in {timeout:?}; refusals: {:#?}",
-                    self.attempt_log.acked(),
-                    self.attempt_log.refusals()
+                    self.attempt_log.acked_count(),
+                    self.attempt_log.rejection_counts()
                 );
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -257,31 +265,31 @@ impl Client {
     }
 }
 
-struct Worker {
+struct SenderTask {
     edges: Vec<SocketAddr>,
     edge_index: usize,
-    load: Arc<Load>,
+    load: Arc<MailWorkload>,
     attempt_log: Arc<AttemptLog>,
     stop: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
 }
 
-impl Worker {
-    fn stopped(&self) -> bool {
+impl SenderTask {
+    fn is_stop_requested(&self) -> bool {
         self.stop.load(Ordering::SeqCst)
     }
 
     async fn run(mut self) {
-        let mut connection: Option<Connection> = None;
+        let mut connection: Option<SmtpClientConnection> = None;
         loop {
             let number = self.next.fetch_add(1, Ordering::SeqCst);
             if number >= self.load.count {
                 break;
             }
             let id = self.load.first_id + number;
-            let message = self.load.message(id);
-            while !self.stopped() {
-                if let Some(open) = self.attempt(connection.take(), id, &message).await {
+            let message = self.load.message_content(id);
+            while !self.is_stop_requested() {
+                if let Some(open) = self.try_send_message(connection.take(), id, &message).await {
                     connection = open;
                     break;
                 }
@@ -289,7 +297,7 @@ impl Worker {
                 self.edge_index += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            if self.stopped() {
+            if self.is_stop_requested() {
                 break;
             }
             if !self.load.pause.is_zero() {
@@ -302,69 +310,72 @@ impl Worker {
     }
 
     /// Makes one attempt. Returns `Some` on 250, containing the connection if it can be reused.
-    async fn attempt(
+    async fn try_send_message(
         &self,
-        open: Option<Connection>,
+        open: Option<SmtpClientConnection>,
         id: u64,
         message: &[u8],
-    ) -> Option<Option<Connection>> {
+    ) -> Option<Option<SmtpClientConnection>> {
         let mut begun = Instant::now();
         let mut dot_sent = false;
         let attempt = async {
             let mut connection = match open {
                 Some(connection) => connection,
                 None => {
-                    match Connection::open(self.edges[self.edge_index % self.edges.len()]).await? {
+                    match SmtpClientConnection::open(self.edges[self.edge_index % self.edges.len()])
+                        .await?
+                    {
                         Ok(connection) => connection,
                         Err(refused) => return Ok((None, Err(refused))),
                     }
                 }
             };
-            let to = format!("r{id}@{}", self.load.domain(id));
+            let to = format!("r{id}@{}", self.load.recipient_domain(id));
             let answer = connection
-                .send(&self.load.sender, &to, message, || {
+                .send_message(&self.load.sender, &to, message, || {
                     dot_sent = true;
                     begun = Instant::now();
                 })
                 .await?;
             anyhow::Ok((Some(connection), answer))
         };
-        let result = tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await;
+        let result = tokio::time::timeout(SUBMISSION_ATTEMPT_TIMEOUT, attempt).await;
         let (outcome, queued_as, connection) = match result {
-            Ok(Ok((connection, Ok(ulid)))) => (Outcome::Acked, Some(ulid), connection),
-            Ok(Ok((_, Err(refused)))) => (Outcome::Refused(refused), None, None),
-            _ if dot_sent => (Outcome::Unknown, None, None),
-            _ => (Outcome::Broken, None, None),
+            Ok(Ok((connection, Ok(ulid)))) => (SubmissionOutcome::Acked, Some(ulid), connection),
+            Ok(Ok((_, Err(refused)))) => (SubmissionOutcome::Refused(refused), None, None),
+            _ if dot_sent => (SubmissionOutcome::Unknown, None, None),
+            _ => (SubmissionOutcome::Broken, None, None),
         };
-        let acked = outcome == Outcome::Acked;
-        self.attempt_log.record(id, begun, outcome, queued_as);
+        let acked = outcome == SubmissionOutcome::Acked;
+        self.attempt_log
+            .record_attempt(id, begun, outcome, queued_as);
         acked.then(|| connection.filter(|c| c.sent < MESSAGES_PER_CONNECTION))
     }
 }
 
-struct Connection {
+struct SmtpClientConnection {
     read: BufReader<tokio::net::tcp::OwnedReadHalf>,
     write: tokio::net::tcp::OwnedWriteHalf,
     sent: usize,
 }
 
-impl Connection {
+impl SmtpClientConnection {
     /// Connects and sends EHLO. The inner error is the server's rejection.
-    async fn open(edge: SocketAddr) -> Result<Result<Connection, String>> {
+    async fn open(edge: SocketAddr) -> Result<Result<SmtpClientConnection, String>> {
         let stream = TcpStream::connect(edge).await?;
         stream.set_nodelay(true)?;
         let (read, write) = stream.into_split();
-        let mut connection = Connection {
+        let mut connection = SmtpClientConnection {
             read: BufReader::new(read),
             write,
             sent: 0,
         };
-        let greeting = connection.reply().await?;
+        let greeting = connection.read_reply().await?;
         if !greeting.starts_with("220") {
             return Ok(Err(greeting));
         }
         connection.write.write_all(b"EHLO client.test\r\n").await?;
-        let hello = connection.reply().await?;
+        let hello = connection.read_reply().await?;
         if !hello.starts_with("250") {
             return Ok(Err(hello));
         }
@@ -373,7 +384,7 @@ impl Connection {
 
     /// Sends a message and returns the queue ID from the 250, or the rejection. Calls `dot` just
     /// before writing the final dot.
-    async fn send(
+    async fn send_message(
         &mut self,
         from: &str,
         to: &str,
@@ -387,7 +398,7 @@ impl Connection {
         self.write.write_all(begin.as_bytes()).await?;
         let mut refused = None;
         for wanted in ["250", "250", "354"] {
-            let reply = self.reply().await?;
+            let reply = self.read_reply().await?;
             if !reply.starts_with(wanted) {
                 refused.get_or_insert(reply);
             }
@@ -400,7 +411,7 @@ impl Connection {
         self.write.write_all(content).await?;
         dot();
         self.write.write_all(last).await?;
-        let reply = self.reply().await?;
+        let reply = self.read_reply().await?;
         self.sent += 1;
         if !reply.starts_with("250") {
             return Ok(Err(reply));
@@ -414,7 +425,7 @@ impl Connection {
     }
 
     /// Reads an SMTP reply and returns its last line.
-    async fn reply(&mut self) -> Result<String> {
+    async fn read_reply(&mut self) -> Result<String> {
         loop {
             let mut line = String::new();
             let read = self.read.read_line(&mut line).await?;

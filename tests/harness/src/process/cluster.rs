@@ -18,20 +18,20 @@ use tempfile::TempDir;
 
 use super::net::http_get;
 use super::node::{Process, program};
-use super::partition::{BASE_GID, Partition};
+use super::partition::{NetworkPartition, QUEUE_NODE_BASE_GID};
 use crate::name_server;
 
 const CLUSTER_ID: &str = "6f1d2c3b-0a4e-4b8e-9d57-0e6f3c2b1a0a";
 /// Timeout for a node to become ready. Elections take two seconds, or longer on a loaded machine.
-const READY_TIMEOUT: Duration = Duration::from_secs(40);
+const NODE_READY_TIMEOUT: Duration = Duration::from_secs(40);
 /// Number of consecutive polls that must find the queue empty.
-const EMPTY_POLLS: usize = 4;
+const EMPTY_QUEUE_POLLS_REQUIRED: usize = 4;
 /// Poll interval while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The layout and settings of a test cluster.
 #[derive(Clone)]
-pub struct Spec {
+pub struct ClusterSpec {
     /// Number of queue nodes. Their IDs start at 1.
     pub queues: u32,
     /// Number of edge nodes.
@@ -47,17 +47,17 @@ pub struct Spec {
     /// Number of queue shards.
     pub shards: u32,
     /// Nodes read their config from the queue instead of files. Write it with
-    /// [`Cluster::postroad`].
+    /// [`Cluster::run_cli`].
     pub config_from_queue: bool,
-    /// Allows partitioning queue nodes with [`Cluster::partition`]. Requires root.
+    /// Allows partitioning queue nodes with [`Cluster::partition_queue_node`]. Requires root.
     pub partitionable: bool,
 }
 
-impl Spec {
+impl ClusterSpec {
     /// Returns a spec with three queue nodes, two edges and two delivery nodes. `relays` maps each
     /// domain to the loopback port of its next hop.
-    pub fn full(relays: &[(&str, u16)]) -> Spec {
-        Spec {
+    pub fn with_default_nodes(relays: &[(&str, u16)]) -> ClusterSpec {
+        ClusterSpec {
             queues: 3,
             edges: 2,
             deliveries: 2,
@@ -71,7 +71,7 @@ impl Spec {
     }
 
     /// Adds arguments for one node.
-    pub fn with_args(mut self, name: &str, args: &[&str]) -> Spec {
+    pub fn with_node_args(mut self, name: &str, args: &[&str]) -> ClusterSpec {
         let more = self.extra_args.entry(name.to_owned()).or_default();
         more.extend(args.iter().map(|a| (*a).to_owned()));
         self
@@ -96,23 +96,23 @@ pub struct Cluster {
     client_addresses: BTreeMap<u32, String>,
     initial_cluster: String,
     peer_ports: BTreeMap<u32, u16>,
-    spec: Spec,
+    spec: ClusterSpec,
     dir: TempDir,
 }
 
 impl Cluster {
     /// Starts all nodes and waits until each is ready.
-    pub async fn start(spec: Spec) -> Result<Cluster> {
-        Cluster::start_without(spec, "nobody").await
+    pub async fn start(spec: ClusterSpec) -> Result<Cluster> {
+        Cluster::start_except_prefix(spec, "nobody").await
     }
 
     /// Starts all nodes except those whose name starts with `prefix`.
-    pub async fn start_without(spec: Spec, prefix: &str) -> Result<Cluster> {
-        let mut cluster = Cluster::prepare(spec)?;
-        let mut names = cluster.names("");
+    pub async fn start_except_prefix(spec: ClusterSpec, prefix: &str) -> Result<Cluster> {
+        let mut cluster = Cluster::new_unstarted(spec)?;
+        let mut names = cluster.node_names_with_prefix("");
         names.retain(|name| !name.starts_with(prefix));
         for name in &names {
-            cluster.spawn(name)?;
+            cluster.spawn_node(name)?;
         }
         for name in &names {
             cluster.wait_until_ready(name).await?;
@@ -122,7 +122,7 @@ impl Cluster {
 
     /// Creates a cluster's directories, certificates, ports and resources without starting any
     /// node.
-    pub fn prepare(spec: Spec) -> Result<Cluster> {
+    pub fn new_unstarted(spec: ClusterSpec) -> Result<Cluster> {
         let dir = tempfile::tempdir()?;
         let mut cluster = Cluster {
             running: BTreeMap::new(),
@@ -135,12 +135,12 @@ impl Cluster {
             dir,
         };
         let ca = cluster.dir.path().join("ca");
-        pki::init("chaos", &ca)?;
-        pki::issue(&ca, Role::Admin, "admin", &cluster.pki_dir("admin"))?;
+        pki::init_ca("chaos", &ca)?;
+        pki::issue_node_certificate(&ca, Role::Admin, "admin", &cluster.pki_dir("admin"))?;
         std::fs::create_dir(cluster.resources_dir())?;
         std::fs::write(
             cluster.resources_dir().join("all.yaml"),
-            cluster.resources(),
+            cluster.resources_yaml(),
         )?;
         let peers: Vec<u16> = (0..cluster.spec.queues)
             .map(|_| free_port())
@@ -175,7 +175,7 @@ impl Cluster {
         for n in 1..=cluster.spec.deliveries {
             let name = format!("delivery-{n}");
             let hostname = format!("{name}.chaos.test");
-            let resolver = name_server::failing();
+            let resolver = name_server::servfail_server_address();
             let args = [
                 "--queue",
                 &queue,
@@ -196,7 +196,7 @@ impl Cluster {
         let pki = self.pki_dir(&name);
         // A queue node's certificate names its id.
         let subject = if role == Role::Queue { id } else { &name };
-        pki::issue(&self.dir.path().join("ca"), role, subject, &pki)?;
+        pki::issue_node_certificate(&self.dir.path().join("ca"), role, subject, &pki)?;
         let admin = free_port()?;
         let mut all = vec![role.to_string()];
         all.extend(args.iter().map(|a| (*a).to_owned()));
@@ -221,7 +221,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn resources(&self) -> String {
+    fn resources_yaml(&self) -> String {
         // Use the shortest retry intervals that a RelayCluster allows.
         let mut all = "\
 apiVersion: postroad.dev/v1alpha1
@@ -260,26 +260,26 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Returns the names of the nodes that start with `prefix`.
-    pub fn names(&self, prefix: &str) -> Vec<String> {
+    pub fn node_names_with_prefix(&self, prefix: &str) -> Vec<String> {
         let all = self.node_configs.keys();
         all.filter(|n| n.starts_with(prefix)).cloned().collect()
     }
 
     /// Starts a stopped node.
-    pub fn spawn(&mut self, name: &str) -> Result<()> {
-        self.spawn_program(name, program()?)
+    pub fn spawn_node(&mut self, name: &str) -> Result<()> {
+        self.spawn_node_with_binary(name, program()?)
     }
 
-    /// Like `spawn`, with another binary, such as an earlier release.
-    pub fn spawn_program(&mut self, name: &str, program: &Path) -> Result<()> {
+    /// Like `spawn_node`, with another binary, such as an earlier release.
+    pub fn spawn_node_with_binary(&mut self, name: &str, program: &Path) -> Result<()> {
         let node_config = self.node_configs.get(name).context("no such node")?;
-        let group = queue_id(name)
+        let group = parse_queue_node_id(name)
             .filter(|_| self.spec.partitionable)
-            .map(|id| BASE_GID + id);
+            .map(|id| QUEUE_NODE_BASE_GID + id);
         // Pass the resolver in an environment variable, because edges of the first release do not
         // know `--resolver`.
-        let env = [("POSTROAD_RESOLVER", name_server::empty())];
-        let process = Process::start_with(
+        let env = [("POSTROAD_RESOLVER", name_server::nxdomain_server_address())];
+        let process = Process::start_with_env(
             program,
             name,
             &node_config.args,
@@ -292,7 +292,7 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Returns the process of a running node.
-    pub fn process(&mut self, name: &str) -> Result<&mut Process> {
+    pub fn node_process(&mut self, name: &str) -> Result<&mut Process> {
         self.running
             .get_mut(name)
             .with_context(|| format!("{name} does not run"))
@@ -300,9 +300,9 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Waits until a node's readiness check passes.
     pub async fn wait_until_ready(&mut self, name: &str) -> Result<()> {
-        let until = Instant::now() + READY_TIMEOUT;
+        let until = Instant::now() + NODE_READY_TIMEOUT;
         loop {
-            self.process(name)?.check_running()?;
+            self.node_process(name)?.check_running()?;
             let admin = self
                 .node_configs
                 .get(name)
@@ -314,7 +314,7 @@ spec: {limits: {connectionsPerSource: 1000}}
             }
             ensure!(
                 Instant::now() < until,
-                "{name} is not ready after {READY_TIMEOUT:?}: {answer:?}"
+                "{name} is not ready after {NODE_READY_TIMEOUT:?}: {answer:?}"
             );
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -336,7 +336,7 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Returns a node's `/metrics` response.
-    pub async fn metrics(&self, name: &str) -> Result<String> {
+    pub async fn scrape_metrics(&self, name: &str) -> Result<String> {
         let admin = self
             .node_configs
             .get(name)
@@ -347,14 +347,14 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Kills a node with SIGKILL.
     pub fn kill(&mut self, name: &str) -> Result<()> {
-        self.process(name)?.kill()?;
+        self.node_process(name)?.kill()?;
         self.running.remove(name);
         Ok(())
     }
 
     /// Sends SIGTERM and waits for a clean exit.
     pub async fn terminate(&mut self, name: &str, timeout: Duration) -> Result<()> {
-        let process = self.process(name)?;
+        let process = self.node_process(name)?;
         process.terminate()?;
         let status = process.wait_for_exit(timeout).await?;
         ensure!(
@@ -368,9 +368,9 @@ spec: {limits: {connectionsPerSource: 1000}}
 
     /// Partitions a queue node from its peers until the returned guard is dropped. Clients still
     /// reach every node.
-    pub fn partition(&self, name: &str) -> Result<Partition> {
+    pub fn partition_queue_node(&self, name: &str) -> Result<NetworkPartition> {
         ensure!(self.spec.partitionable, "the cluster was not made for this");
-        let id = queue_id(name).with_context(|| format!("{name} is no queue node"))?;
+        let id = parse_queue_node_id(name).with_context(|| format!("{name} is no queue node"))?;
         let others: Vec<u16> = self
             .peer_ports
             .iter()
@@ -378,7 +378,7 @@ spec: {limits: {connectionsPerSource: 1000}}
             .map(|(_, port)| *port)
             .collect();
         let port = self.peer_ports.get(&id).context("no such node")?;
-        Partition::isolate(BASE_GID + id, *port, &others)
+        NetworkPartition::isolate(QUEUE_NODE_BASE_GID + id, *port, &others)
     }
 
     /// Fails if any node has exited unexpectedly.
@@ -389,26 +389,26 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Returns each node's peak memory, in bytes.
-    pub fn memory_peaks(&self) -> Result<BTreeMap<String, u64>> {
+    pub fn peak_memory_bytes_by_node(&self) -> Result<BTreeMap<String, u64>> {
         let running = self.running.iter();
         running
-            .map(|(name, p)| Ok((name.clone(), p.memory_peak()?)))
+            .map(|(name, p)| Ok((name.clone(), p.peak_resident_memory_bytes()?)))
             .collect()
     }
 
     /// Returns a queue client with an administrator certificate.
-    pub fn admin(&self) -> Result<QueueClient> {
-        self.client("admin")
+    pub fn admin_client(&self) -> Result<QueueClient> {
+        self.queue_client_for_identity("admin")
     }
 
     /// Returns a queue client with an edge certificate, which may append messages.
-    pub fn appender(&self) -> Result<QueueClient> {
+    pub fn edge_role_client(&self) -> Result<QueueClient> {
         let ca = self.dir.path().join("ca");
-        pki::issue(&ca, Role::Edge, "appender", &self.pki_dir("appender"))?;
-        self.client("appender")
+        pki::issue_node_certificate(&ca, Role::Edge, "appender", &self.pki_dir("appender"))?;
+        self.queue_client_for_identity("appender")
     }
 
-    fn client(&self, pki: &str) -> Result<QueueClient> {
+    fn queue_client_for_identity(&self, pki: &str) -> Result<QueueClient> {
         Ok(QueueClient::new(ClientConfig {
             endpoints: self.client_addresses.values().cloned().collect(),
             tls: Arc::new(NodeTls::load(&self.pki_dir(pki))?),
@@ -417,18 +417,22 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 
     /// Returns the queue node that leads the most shards.
-    pub async fn busiest_leader(&self, admin: &QueueClient) -> Result<String> {
-        let until = Instant::now() + READY_TIMEOUT;
+    pub async fn node_leading_most_shards(&self, admin: &QueueClient) -> Result<String> {
+        let until = Instant::now() + NODE_READY_TIMEOUT;
         while Instant::now() < until {
             // Wait until every shard has a leader, so that a running election does not skew the
             // count.
-            let led = admin.view().leaders().into_iter().fold(
-                BTreeMap::<String, usize>::new(),
-                |mut led, (address, shards)| {
-                    led.insert(address.to_owned(), shards.len());
-                    led
-                },
-            );
+            let led = admin
+                .current_topology()
+                .shards_by_leader()
+                .into_iter()
+                .fold(
+                    BTreeMap::<String, usize>::new(),
+                    |mut led, (address, shards)| {
+                        led.insert(address.to_owned(), shards.len());
+                        led
+                    },
+                );
             if led.values().sum::<usize>() == self.spec.shards as usize {
                 let most = led.iter().max_by_key(|(_, count)| **count);
                 let address = most.map(|(address, _)| address.as_str());
@@ -442,20 +446,20 @@ spec: {limits: {connectionsPerSource: 1000}}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        bail!("not every shard has a leader after {READY_TIMEOUT:?}")
+        bail!("not every shard has a leader after {NODE_READY_TIMEOUT:?}")
     }
 
     /// Returns the number of queued messages.
-    pub async fn queued(&self, admin: &QueueClient) -> Result<u64> {
-        Ok(admin.admin().summary(10).await?.messages)
+    pub async fn queued_message_count(&self, admin: &QueueClient) -> Result<u64> {
+        Ok(admin.admin_client().queue_summary(10).await?.messages)
     }
 
     /// Returns the shards that queue node `name` leads, according to the topology cached in
     /// `admin`.
     pub fn shards_led_by(&self, admin: &QueueClient, name: &str) -> Vec<u32> {
-        let address = queue_id(name).and_then(|id| self.client_addresses.get(&id));
-        let view = admin.view();
-        let mut leaders = view.leaders();
+        let address = parse_queue_node_id(name).and_then(|id| self.client_addresses.get(&id));
+        let view = admin.current_topology();
+        let mut leaders = view.shards_by_leader();
         address
             .and_then(|address| leaders.remove(address.as_str()))
             .unwrap_or_default()
@@ -474,24 +478,25 @@ spec: {limits: {connectionsPerSource: 1000}}
             self.check_all_running()?;
             // Committed entries are counted only once applied, so a single poll may miss the
             // latest.
-            let summary = admin.admin().summary(10).await;
+            let summary = admin.admin_client().queue_summary(10).await;
             empty = if summary.is_ok_and(|s| s.messages == 0) {
                 empty + 1
             } else {
                 0
             };
-            if empty == EMPTY_POLLS {
+            if empty == EMPTY_QUEUE_POLLS_REQUIRED {
                 return Ok(retried);
             }
             let filter = ItemFilter {
                 state: "Waiting".to_owned(),
                 ..ItemFilter::default()
             };
-            // Force retries only when few items remain, so that the relay does the delivering.
-            if let Ok((items, more)) = admin.admin().list(&filter, 500).await
+            // Force retries only when at most 500 items are waiting, so that the relay delivers
+            // most of the mail on its own schedule.
+            if let Ok((items, more)) = admin.admin_client().list_queue_items(&filter, 500).await
                 && !more
             {
-                let far = crate::queue::wall_ms() + 60_000;
+                let far = crate::queue::unix_time_ms() + 60_000;
                 let to_retry: Vec<_> = items
                     .iter()
                     .filter(|i| i.due_ms > far && i.attempts > 0)
@@ -500,13 +505,16 @@ spec: {limits: {connectionsPerSource: 1000}}
                 if !to_retry.is_empty() {
                     retried += to_retry.len();
                     let _ = admin
-                        .admin()
+                        .admin_client()
                         .apply_action(AdminAction::Retry, to_retry, "chaos", "the test waits")
                         .await;
                 }
             }
             if Instant::now() > until {
-                let left = admin.admin().list(&ItemFilter::default(), 20).await;
+                let left = admin
+                    .admin_client()
+                    .list_queue_items(&ItemFilter::default(), 20)
+                    .await;
                 bail!("the queue is not empty after {timeout:?}: {left:#?}");
             }
             tokio::time::sleep(Duration::from_millis(250)).await;
@@ -514,7 +522,7 @@ spec: {limits: {connectionsPerSource: 1000}}
     }
 }
 
-fn queue_id(name: &str) -> Option<u32> {
+fn parse_queue_node_id(name: &str) -> Option<u32> {
     name.strip_prefix("queue-")?.parse().ok()
 }
 

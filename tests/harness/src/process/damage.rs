@@ -7,49 +7,53 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 
-use super::{Client, Cluster, Load, Sink, Spec, check_delivery};
+use super::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload, check_delivery};
 
 /// The node whose disk is corrupted.
 pub const DAMAGED_NODE: &str = "queue-2";
 /// The healthy nodes, which keep serving.
 pub const HEALTHY_NODES: [&str; 2] = ["queue-1", "queue-3"];
-/// Timeout for all waits.
+/// Timeout for each wait in the disk corruption tests, such as for a node to start, a repair to
+/// finish or the queue to drain.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait until a queue node's state is on disk. The node flushes it every 2 s.
-pub const FLUSH_WAIT: Duration = Duration::from_secs(3);
+pub const STATE_FLUSH_WAIT: Duration = Duration::from_secs(3);
 /// Phrases that the log must contain when the corrupted node refuses to start: the node's identity
 /// and the remedy.
-pub const REFUSAL_PHRASES: [&str; 2] = ["queue node 2 does not start", "new node id"];
+pub const STARTUP_REFUSAL_LOG_PHRASES: [&str; 2] = ["queue node 2 does not start", "new node id"];
 
-/// Poll interval.
+/// Interval between polls of the corrupted node's readiness.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for a graceful shutdown.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a cluster with this segment size, queues `load` durably, then stops the node to be
 /// corrupted. One edge runs, and no delivery node.
-pub async fn fill_and_stop(
-    sink: &Sink,
+pub async fn queue_mail_and_stop_node(
+    sink: &FakeNextHop,
     segment_bytes: &str,
-    load: Load,
-) -> Result<(Cluster, Client)> {
-    let mut spec = Spec::full(&[("d0.test", sink.port)]);
+    load: MailWorkload,
+) -> Result<(Cluster, LoadGenerator)> {
+    let mut spec = ClusterSpec::with_default_nodes(&[("d0.test", sink.port)]);
     (spec.edges, spec.deliveries) = (1, 1);
     for name in HEALTHY_NODES.into_iter().chain([DAMAGED_NODE]) {
-        spec = spec.with_args(name, &["--segment-bytes", segment_bytes]);
+        spec = spec.with_node_args(name, &["--segment-bytes", segment_bytes]);
     }
-    let mut cluster = Cluster::start_without(spec, "delivery-").await?;
-    cluster.admin()?.ready(WAIT_TIMEOUT).await?;
-    let mut client = Client::start(&cluster.edges, load);
+    let mut cluster = Cluster::start_except_prefix(spec, "delivery-").await?;
+    cluster
+        .admin_client()?
+        .wait_for_topology(WAIT_TIMEOUT)
+        .await?;
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     client.wait_until_done(WAIT_TIMEOUT).await?;
-    tokio::time::sleep(FLUSH_WAIT).await;
-    stop(&mut cluster).await?;
+    tokio::time::sleep(STATE_FLUSH_WAIT).await;
+    stop_damaged_node(&mut cluster).await?;
     Ok((cluster, client))
 }
 
 /// The outcome of starting a node.
 #[derive(Debug, PartialEq, Eq)]
-pub enum StartOutcome {
+pub enum NodeStartOutcome {
     /// The node became ready.
     Ready,
     /// The node refused to start, with this last log line.
@@ -57,36 +61,39 @@ pub enum StartOutcome {
 }
 
 /// Starts the corrupted node and waits until it is ready or has exited.
-pub async fn start(cluster: &mut Cluster) -> Result<StartOutcome> {
-    cluster.spawn(DAMAGED_NODE)?;
+pub async fn start_damaged_node(cluster: &mut Cluster) -> Result<NodeStartOutcome> {
+    cluster.spawn_node(DAMAGED_NODE)?;
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
-        let process = cluster.process(DAMAGED_NODE)?;
-        if let Some(status) = process.ended()? {
+        let process = cluster.node_process(DAMAGED_NODE)?;
+        if let Some(status) = process.exit_status()? {
             let log = process.log_tail();
             ensure!(!status.success(), "it ended in order: {log}");
             let last = log.lines().last().unwrap_or_default().to_owned();
             cluster.kill(DAMAGED_NODE)?;
-            return Ok(StartOutcome::Refused(last));
+            return Ok(NodeStartOutcome::Refused(last));
         }
         if cluster.is_ready(DAMAGED_NODE).await {
-            return Ok(StartOutcome::Ready);
+            return Ok(NodeStartOutcome::Ready);
         }
         if Instant::now() > until {
-            bail!("neither ready nor refused: {}", log_tail(cluster));
+            bail!(
+                "neither ready nor refused: {}",
+                damaged_node_log_tail(cluster)
+            );
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Stops the corrupted node gracefully.
-pub async fn stop(cluster: &mut Cluster) -> Result<()> {
-    cluster.terminate(DAMAGED_NODE, STOP_TIMEOUT).await
+pub async fn stop_damaged_node(cluster: &mut Cluster) -> Result<()> {
+    cluster.terminate(DAMAGED_NODE, NODE_SHUTDOWN_TIMEOUT).await
 }
 
 /// Returns the tail of the corrupted node's log.
-pub fn log_tail(cluster: &mut Cluster) -> String {
-    let process = cluster.process(DAMAGED_NODE);
+pub fn damaged_node_log_tail(cluster: &mut Cluster) -> String {
+    let process = cluster.node_process(DAMAGED_NODE);
     process.map_or_else(|error| error.to_string(), |process| process.log_tail())
 }
 
@@ -100,7 +107,7 @@ pub async fn wait_for_healthy_nodes(cluster: &mut Cluster) -> Result<()> {
 
 /// Parses from a node's log the group and index of each entry whose body was repaired from another
 /// replica.
-pub fn repaired_entries(log: &str) -> BTreeSet<(u32, u64)> {
+pub fn parse_repaired_entries(log: &str) -> BTreeSet<(u32, u64)> {
     let number = |line: &str, name: &str| {
         let (_, rest) = line.split_once(name)?;
         let digits = rest.split(|c: char| !c.is_ascii_digit()).next()?;
@@ -127,13 +134,13 @@ pub async fn wait_until_repaired(
     let until = Instant::now() + WAIT_TIMEOUT;
     loop {
         let all = cluster.full_log(DAMAGED_NODE)?;
-        let done = repaired_entries(all.get(from..).unwrap_or_default());
+        let done = parse_repaired_entries(all.get(from..).unwrap_or_default());
         if wanted.is_subset(&done) {
             return Ok(());
         }
         if Instant::now() > until {
             let left: Vec<_> = wanted.difference(&done).collect();
-            let (all, log) = (wanted.len(), log_tail(cluster));
+            let (all, log) = (wanted.len(), damaged_node_log_tail(cluster));
             bail!("{} of {all} are not mended: {left:?}\n{log}", left.len());
         }
         tokio::time::sleep(2 * POLL_INTERVAL).await;
@@ -143,11 +150,11 @@ pub async fn wait_until_repaired(
 /// Starts the delivery node and checks that all mail is delivered byte for byte.
 pub async fn deliver_and_verify(
     cluster: &mut Cluster,
-    clients: &[&Client],
-    sink: &Sink,
+    clients: &[&LoadGenerator],
+    sink: &FakeNextHop,
 ) -> Result<()> {
-    let admin = cluster.admin()?;
-    cluster.spawn("delivery-1")?;
+    let admin = cluster.admin_client()?;
+    cluster.spawn_node("delivery-1")?;
     cluster.wait_until_drained(&admin, WAIT_TIMEOUT).await?;
     for client in clients {
         let tally = check_delivery(client, &[sink], &[]);
@@ -158,12 +165,12 @@ pub async fn deliver_and_verify(
 }
 
 /// Recursively lists the files under `dir` with their sizes.
-pub fn all_files(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
+pub fn file_sizes_recursive(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     let mut all = BTreeMap::new();
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
-            all.append(&mut all_files(&entry.path())?)
+            all.append(&mut file_sizes_recursive(&entry.path())?)
         } else {
             all.insert(entry.path(), entry.metadata()?.len());
         }
@@ -172,13 +179,13 @@ pub fn all_files(dir: &Path) -> Result<BTreeMap<PathBuf, u64>> {
 }
 
 /// Copies a directory with everything in it.
-pub fn copy_all(from: &Path, to: &Path) -> Result<()> {
+pub fn copy_dir_recursive(from: &Path, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {
         let entry = entry?;
         let to = to.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            copy_all(&entry.path(), &to)?
+            copy_dir_recursive(&entry.path(), &to)?
         } else {
             std::fs::copy(entry.path(), to)?;
         }
@@ -197,6 +204,9 @@ mod tests {
 2026-01-01T00:00:00Z ERROR spool: a damaged body is not mended yet group=3 index=42 why=\"nobody has it\"
 2026-01-01T00:00:00Z  INFO spool: a damaged body came from another replica and is written again group=1 index=7
 ";
-        assert_eq!(repaired_entries(log), BTreeSet::from([(1, 7), (3, 41)]));
+        assert_eq!(
+            parse_repaired_entries(log),
+            BTreeSet::from([(1, 7), (3, 41)])
+        );
     }
 }

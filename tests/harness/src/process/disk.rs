@@ -21,8 +21,8 @@ impl SmallDisk {
         // Reserve no blocks for root. The tests run as root and would otherwise never see a full
         // disk.
         let (image, at) = (path(&image)?, path(&mount)?);
-        run("mkfs.ext4", &["-q", "-F", "-m", "0", image])?;
-        run("mount", &["-o", "loop", image, at])?;
+        run_program("mkfs.ext4", &["-q", "-F", "-m", "0", image])?;
+        run_program("mount", &["-o", "loop", image, at])?;
         Ok(SmallDisk { mount })
     }
 
@@ -56,7 +56,7 @@ impl Drop for SmallDisk {
 ///
 /// # Panics
 /// Panics if they are enabled but mounting fails, so that they cannot pass without running.
-pub fn can_mount() -> bool {
+pub fn should_run_disk_tests() -> bool {
     if std::env::var_os("POSTROAD_SKIP_DISKS").is_some() {
         eprintln!("skipped: POSTROAD_SKIP_DISKS is set");
         return false;
@@ -77,7 +77,7 @@ fn path(path: &Path) -> Result<&str> {
     path.to_str().context("paths of tests are UTF-8")
 }
 
-fn run(program: &str, args: &[&str]) -> Result<()> {
+fn run_program(program: &str, args: &[&str]) -> Result<()> {
     let output = Command::new(program)
         .args(args)
         .output()

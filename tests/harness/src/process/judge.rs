@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 
 use message::Digest;
 
-use super::client::{Attempt, Client, Outcome};
-use super::sink::{ReceivedMessage, Sink};
+use super::client::{LoadGenerator, SubmissionAttempt, SubmissionOutcome};
+use super::sink::{FakeNextHop, ReceivedMessage};
 
 /// Window after the next hop's 250 in which killing a delivery node may cause a duplicate. The node
 /// reports the delivery to the queue within 5 ms, plus at most one election, so a duplicate after a
 /// later kill is a bug.
-const SETTLE_TIME: Duration = Duration::from_secs(10);
+const DUPLICATE_RISK_WINDOW: Duration = Duration::from_secs(10);
 /// How long after a process is killed its buffered socket data may still be read.
-const SOCKET_LAG: Duration = Duration::from_secs(2);
+const SOCKET_DATA_AFTER_KILL_WINDOW: Duration = Duration::from_secs(2);
 
 /// Records that a delivery node was killed.
 #[derive(Clone, Debug)]
@@ -69,7 +69,7 @@ impl fmt::Display for DeliverySummary {
 impl DeliverySummary {
     /// Describes the violation, if any: a lost or altered message, an unexplained duplicate, or a
     /// permanent rejection.
-    pub fn violation(&self) -> Option<String> {
+    pub fn describe_violation(&self) -> Option<String> {
         let clean = self.lost.is_empty() && self.damaged.is_empty() && self.unexplained.is_empty();
         if !clean {
             return Some(format!("{self}\n{self:#?}"));
@@ -81,7 +81,7 @@ impl DeliverySummary {
     /// Panics if a message was lost, altered, permanently rejected or duplicated without
     /// explanation.
     pub fn assert_ok(&self) {
-        if let Some(fault) = self.violation() {
+        if let Some(fault) = self.describe_violation() {
             panic!("{fault}");
         }
     }
@@ -89,42 +89,49 @@ impl DeliverySummary {
 
 /// Compares a client's submission attempts with the messages that the fake next hops received.
 /// `killed` lists the delivery node kills that may explain duplicates.
-pub fn check_delivery(client: &Client, sinks: &[&Sink], killed: &[KilledNode]) -> DeliverySummary {
+pub fn check_delivery(
+    client: &LoadGenerator,
+    sinks: &[&FakeNextHop],
+    killed: &[KilledNode],
+) -> DeliverySummary {
     let mut copies: HashMap<u64, Vec<ReceivedMessage>> = HashMap::new();
     for sink in sinks {
-        for (id, more) in sink.copies() {
+        for (id, more) in sink.received_by_message_id() {
             copies.entry(id).or_default().extend(more);
         }
     }
     let mut tally = DeliverySummary {
-        refusals: client.attempt_log.refusals(),
+        refusals: client.attempt_log.rejection_counts(),
         ..DeliverySummary::default()
     };
     for (id, attempts) in client.attempt_log.attempts() {
         let own = copies.remove(&id).unwrap_or_default();
         tally_message(&mut tally, id, &attempts, &own, client, killed);
     }
-    // Remaining copies belong to other clients and are ignored. A stopped client sends nothing
-    // more.
+    // Messages still left in `copies` were sent by other clients, so they are ignored.
     tally
 }
 
 fn tally_message(
     tally: &mut DeliverySummary,
     id: u64,
-    attempts: &[Attempt],
+    attempts: &[SubmissionAttempt],
     copies: &[ReceivedMessage],
-    client: &Client,
+    client: &LoadGenerator,
     killed: &[KilledNode],
 ) {
-    let count = |outcome: Outcome| attempts.iter().filter(|a| a.outcome == outcome).count();
-    let (acked, unknown) = (count(Outcome::Acked), count(Outcome::Unknown));
+    let count =
+        |outcome: SubmissionOutcome| attempts.iter().filter(|a| a.outcome == outcome).count();
+    let (acked, unknown) = (
+        count(SubmissionOutcome::Acked),
+        count(SubmissionOutcome::Unknown),
+    );
     tally.acked += acked;
     tally.unknown += unknown;
-    let sent = client.load.message(id);
+    let sent = client.load.message_content(id);
     let mut by_message: BTreeMap<String, Vec<&ReceivedMessage>> = BTreeMap::new();
     for copy in copies {
-        match verify_copy(copy, &sent) {
+        match verify_received_message(copy, &sent) {
             Ok(ulid) => by_message.entry(ulid).or_default().push(copy),
             Err(reason) => tally.damaged.push(format!("{id}: {reason}")),
         }
@@ -148,8 +155,8 @@ fn tally_message(
         for copy in same.iter().take(same.len() - 1) {
             let excuse = killed.iter().any(|k| {
                 k.hostname == copy.ehlo_name
-                    && copy.at <= k.at + SOCKET_LAG
-                    && k.at.saturating_duration_since(copy.at) < SETTLE_TIME
+                    && copy.at <= k.at + SOCKET_DATA_AFTER_KILL_WINDOW
+                    && k.at.saturating_duration_since(copy.at) < DUPLICATE_RISK_WINDOW
             });
             if excuse {
                 tally.redelivered += 1
@@ -166,7 +173,7 @@ fn tally_message(
 }
 
 /// Checks that `sent` follows the `Received` field unchanged, and returns the field's ULID.
-fn verify_copy(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
+fn verify_received_message(copy: &ReceivedMessage, sent: &[u8]) -> Result<String, String> {
     let part = |range: Range<usize>| {
         let part = copy
             .prefix

@@ -28,14 +28,14 @@ pub mod partition;
 pub mod records;
 pub mod sink;
 
-pub use client::{AttemptLog, Client, Load};
-pub use cluster::{Cluster, Spec};
+pub use client::{AttemptLog, LoadGenerator, MailWorkload};
+pub use cluster::{Cluster, ClusterSpec};
 pub use judge::check_delivery;
-pub use partition::Partition;
-pub use sink::{Sink, Verdict, VerdictFn};
+pub use partition::NetworkPartition;
+pub use sink::{FakeNextHop, FinalDotVerdict, VerdictFn};
 
 /// Returns `full` if `SIZE=full` is set. Otherwise returns `small`, which fits CI's time budget.
-pub fn size<T>(small: T, full: T) -> T {
+pub fn pick_by_test_size<T>(small: T, full: T) -> T {
     if std::env::var("SIZE").is_ok_and(|size| size == "full") {
         full
     } else {

@@ -22,7 +22,7 @@ pub(super) async fn http_get(port: u16, path: &str) -> Result<String> {
 }
 
 /// Listens on a free port. Retries if another process takes the port before the bind.
-pub(super) async fn listen() -> Result<TcpListener> {
+pub(super) async fn listen_on_free_port() -> Result<TcpListener> {
     for _ in 0..20 {
         match TcpListener::bind(("127.0.0.1", free_port()?)).await {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}

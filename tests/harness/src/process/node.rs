@@ -13,14 +13,14 @@ use rustix::process::{Pid, Signal, kill_process};
 /// Bytes of log tail printed when a test fails.
 const LOG_TAIL_BYTES: u64 = 12_000;
 /// Poll interval while waiting for a process to exit.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A node process, killed on drop.
 pub struct Process {
     name: String,
     child: Child,
     log: PathBuf,
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
 }
 
 impl Process {
@@ -33,11 +33,12 @@ impl Process {
         log: &Path,
         group: Option<u32>,
     ) -> Result<Process> {
-        Process::start_with(program, name, args, &[], log, group)
+        Process::start_with_env(program, name, args, &[], log, group)
     }
 
-    /// Like `start`, with extra environment variables.
-    pub(super) fn start_with(
+    /// Starts a `postroad` binary with the extra environment variables `env`, optionally under the
+    /// GID `group`. Its output is appended to `log`.
+    pub(super) fn start_with_env(
         program: &Path,
         name: &str,
         args: &[String],
@@ -67,23 +68,23 @@ impl Process {
             name: name.to_owned(),
             child,
             log: log.to_owned(),
-            ended: None,
+            exit_status: None,
         })
     }
 
     /// Returns the exit status, if the process has exited.
-    pub fn ended(&mut self) -> Result<Option<ExitStatus>> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait()?;
+    pub fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
+        if self.exit_status.is_none() {
+            self.exit_status = self.child.try_wait()?;
         }
-        Ok(self.ended)
+        Ok(self.exit_status)
     }
 
     /// Sends SIGKILL. No handler runs, and written data stays in the page cache.
     pub fn kill(&mut self) -> Result<()> {
-        if self.ended()?.is_none() {
+        if self.exit_status()?.is_none() {
             self.child.kill()?;
-            self.ended = Some(self.child.wait()?);
+            self.exit_status = Some(self.child.wait()?);
         }
         Ok(())
     }
@@ -114,15 +115,15 @@ impl Process {
     }
 
     /// Returns the resident memory in bytes (`VmRSS`).
-    pub fn memory(&self) -> Result<u64> {
-        self.status_field("VmRSS:")
+    pub fn resident_memory_bytes(&self) -> Result<u64> {
+        self.proc_status_bytes("VmRSS:")
     }
 
     /// Waits for the process to exit.
     pub async fn wait_for_exit(&mut self, timeout: Duration) -> Result<ExitStatus> {
         let until = Instant::now() + timeout;
         loop {
-            if let Some(status) = self.ended()? {
+            if let Some(status) = self.exit_status()? {
                 return Ok(status);
             }
             ensure!(
@@ -130,24 +131,24 @@ impl Process {
                 "{} did not end in {timeout:?}",
                 self.name
             );
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         }
     }
 
     /// Fails, with the log tail, if the process has exited.
     pub fn check_running(&mut self) -> Result<()> {
-        match self.ended()? {
+        match self.exit_status()? {
             None => Ok(()),
             Some(status) => bail!("{} ended: {status}\n{}", self.name, self.log_tail()),
         }
     }
 
     /// Returns the peak resident memory in bytes (`VmHWM`).
-    pub fn memory_peak(&self) -> Result<u64> {
-        self.status_field("VmHWM:")
+    pub fn peak_resident_memory_bytes(&self) -> Result<u64> {
+        self.proc_status_bytes("VmHWM:")
     }
 
-    fn status_field(&self, name: &str) -> Result<u64> {
+    fn proc_status_bytes(&self, name: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id()))?;
         let line = status.lines().find_map(|l| l.strip_prefix(name));
         let kib = line.and_then(|l| l.split_whitespace().next());
@@ -168,7 +169,7 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        let ended = self.ended.map(|status| format!(" ({status})"));
+        let ended = self.exit_status.map(|status| format!(" ({status})"));
         let _ = self.kill();
         if std::thread::panicking() {
             eprintln!(
@@ -184,15 +185,16 @@ impl Drop for Process {
 /// Returns the path of the `postroad` binary, building it with the test's profile if needed.
 /// `POSTROAD_BIN` overrides it.
 pub fn program() -> Result<&'static Path> {
-    static PROGRAM: OnceLock<Result<PathBuf, String>> = OnceLock::new();
-    let found = PROGRAM.get_or_init(|| build().map_err(|error| format!("{error:#}")));
+    static POSTROAD_BINARY_PATH: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    let found = POSTROAD_BINARY_PATH
+        .get_or_init(|| build_postroad_binary().map_err(|error| format!("{error:#}")));
     match found {
         Ok(path) => Ok(path),
         Err(error) => bail!("{error}"),
     }
 }
 
-fn build() -> Result<PathBuf> {
+fn build_postroad_binary() -> Result<PathBuf> {
     if let Some(path) = std::env::var_os("POSTROAD_BIN") {
         return Ok(path.into());
     }

@@ -10,45 +10,45 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use anyhow::{Context, Result, ensure};
 
 /// Base GID for queue nodes, normally unused on the host.
-pub const BASE_GID: u32 = 54_000;
+pub const QUEUE_NODE_BASE_GID: u32 = 54_000;
 
-static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+static NEXT_NFT_TABLE_NUMBER: AtomicU32 = AtomicU32::new(0);
 
 /// A network partition around one node. Healed on drop.
-pub struct Partition {
+pub struct NetworkPartition {
     table: String,
 }
 
-impl Partition {
+impl NetworkPartition {
     /// Drops all traffic between the node with GID `group` and peer port `port`, and the nodes on
     /// ports `others`. Requires root and nftables.
     ///
     /// # Errors
-    /// Fails if `nft` fails.
-    pub fn isolate(group: u32, port: u16, others: &[u16]) -> Result<Partition> {
-        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    /// Fails if `apply_nft_rules` fails.
+    pub fn isolate(group: u32, port: u16, others: &[u16]) -> Result<NetworkPartition> {
+        let number = NEXT_NFT_TABLE_NUMBER.fetch_add(1, Ordering::Relaxed);
         let table = format!("postroad_{}_{number}", std::process::id());
         let others: Vec<String> = others.iter().map(u16::to_string).collect();
         let others = others.join(", ");
-        nft(&format!(
+        apply_nft_rules(&format!(
             "table inet {table} {{\nchain out {{\ntype filter hook output priority 0; policy accept;\n\
              oif lo meta skgid {group} tcp dport {{ {others} }} drop\n\
              oif lo meta skgid {group} tcp sport {port} drop\n\
              oif lo meta skgid != {group} tcp dport {port} drop\n}}\n}}\n"
         ))?;
-        Ok(Partition { table })
+        Ok(NetworkPartition { table })
     }
 }
 
-impl Drop for Partition {
+impl Drop for NetworkPartition {
     fn drop(&mut self) {
-        if let Err(error) = nft(&format!("delete table inet {}\n", self.table)) {
+        if let Err(error) = apply_nft_rules(&format!("delete table inet {}\n", self.table)) {
             eprintln!("a packet filter stays behind: {error:#}");
         }
     }
 }
 
-fn nft(rules: &str) -> Result<()> {
+fn apply_nft_rules(rules: &str) -> Result<()> {
     let mut nft = Command::new("nft")
         .args(["-f", "-"])
         .env("PATH", "/usr/sbin:/sbin:/usr/bin:/bin")

@@ -5,20 +5,21 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
-const BLOCK_BYTES: usize = 4096;
+const WAL_BLOCK_BYTES: usize = 4096;
 /// Size of a record header in bytes. The payload follows.
-pub const HEADER_BYTES: usize = 48;
+pub const RECORD_HEADER_BYTES: usize = 48;
 
 /// The location and header fields of one record in a write-ahead log segment.
 #[derive(Clone, Debug)]
-pub struct Record {
+pub struct WalRecord {
     /// The segment's file.
     pub file: PathBuf,
     /// The record type: 1 `ENTRY`, 2 `HARDSTATE`, 3 `STATE`, 6 `RELOCATED_BODY`, 7 `DURABLE_MARK`,
     /// 9 `BATCH_END`. Types 4 (truncation), 5 (snapshot) and 8 are reserved and have never been
     /// written.
     pub kind: u8,
-    /// The log's identifier for the replica that wrote the record.
+    /// The write-ahead log's identifier for the Raft replica that wrote the record. Its low 16 bits
+    /// are the Raft group number.
     pub group: u32,
     /// Raft index.
     pub index: u64,
@@ -28,15 +29,15 @@ pub struct Record {
     pub payload_len: usize,
 }
 
-impl Record {
+impl WalRecord {
     /// Returns the entry's group and index, as they appear in the node's log output.
-    pub fn entry(&self) -> (u32, u64) {
+    pub fn group_and_index(&self) -> (u32, u64) {
         (self.group & 0xffff, self.index)
     }
 
     /// Returns a file offset inside the message body, which must have at least 100 bytes.
-    pub fn body_offset(&self) -> usize {
-        self.offset + HEADER_BYTES + self.payload_len - 100
+    pub fn offset_inside_body(&self) -> usize {
+        self.offset + RECORD_HEADER_BYTES + self.payload_len - 100
     }
 
     /// Returns whether the segment was written by the garbage collector, and so is not part of the
@@ -52,7 +53,7 @@ impl Record {
 /// # Errors
 /// Fails if a segment is unreadable or has an unknown record type, which the corruption tests would
 /// not cover.
-pub fn records(data: &Path) -> Result<Vec<Record>> {
+pub fn read_wal_records(data: &Path) -> Result<Vec<WalRecord>> {
     let mut files: Vec<PathBuf> = std::fs::read_dir(data.join("log"))?
         .map(|entry| Ok(entry?.path()))
         .collect::<Result<_>>()?;
@@ -72,15 +73,15 @@ pub fn records(data: &Path) -> Result<Vec<Record>> {
     Ok(all)
 }
 
-fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
+fn read_segment(file: &Path, all: &mut Vec<WalRecord>) -> Result<()> {
     let data = std::fs::read(file)?;
     let number = |at: usize| -> Result<u32> {
         let bytes = data.get(at..at + 4).context("a header is whole")?;
         Ok(u32::from_le_bytes(bytes.try_into()?))
     };
     let segment = number(16)?;
-    let mut at = BLOCK_BYTES;
-    while data.len() >= at + HEADER_BYTES {
+    let mut at = WAL_BLOCK_BYTES;
+    while data.len() >= at + RECORD_HEADER_BYTES {
         let (kind, version) = (data[at + 4], data[at + 6]);
         if version != 1 || number(at + 8)? != segment {
             break;
@@ -91,7 +92,7 @@ fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
             file.display()
         );
         let payload = number(at)? as usize;
-        all.push(Record {
+        all.push(WalRecord {
             file: file.to_owned(),
             kind,
             group: number(at + 12)?,
@@ -99,9 +100,9 @@ fn read_segment(file: &Path, all: &mut Vec<Record>) -> Result<()> {
             offset: at,
             payload_len: payload,
         });
-        at += HEADER_BYTES + payload;
+        at += RECORD_HEADER_BYTES + payload;
         if kind == 9 {
-            at = at.next_multiple_of(BLOCK_BYTES);
+            at = at.next_multiple_of(WAL_BLOCK_BYTES);
         }
     }
     Ok(())

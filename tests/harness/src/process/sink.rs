@@ -31,13 +31,14 @@ pub struct ReceivedMessage {
     /// Byte range of the `Received` field that the relay added: the first header field, or the
     /// second if the first is `Authentication-Results`.
     pub received_field: Range<usize>,
-    /// Length and digest of the content after the `received_field` field.
+    /// Length in bytes and digest of the message content that follows the relay's `Received` header
+    /// field.
     pub rest_len_and_digest: (usize, Digest),
 }
 
-/// The reply to a final dot.
+/// How the fake next hop replies to the final dot that ends a message's SMTP DATA.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum FinalDotVerdict {
     /// Accept the message with 250.
     Accept,
     /// Defer the message with 451.
@@ -45,25 +46,25 @@ pub enum Verdict {
 }
 
 /// Chooses the reply to the final dot, given the message ID.
-pub type VerdictFn = Box<dyn Fn(u64) -> Verdict + Send + Sync>;
+pub type VerdictFn = Box<dyn Fn(u64) -> FinalDotVerdict + Send + Sync>;
 
 #[derive(Default)]
-struct SinkLog {
+struct NextHopActivity {
     copies: HashMap<u64, Vec<ReceivedMessage>>,
     deferred: HashMap<u64, Vec<Instant>>,
     unidentified: Vec<String>,
     stalled: usize,
 }
 
-struct Shared {
-    log: Mutex<SinkLog>,
+struct NextHopState {
+    log: Mutex<NextHopActivity>,
     verdict_fn: VerdictFn,
     pause: Duration,
     stalled_ehlo_name: Option<String>,
 }
 
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, SinkLog> {
+impl NextHopState {
+    fn lock(&self) -> MutexGuard<'_, NextHopActivity> {
         self.log.lock()
     }
 }
@@ -71,39 +72,48 @@ impl Shared {
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
 /// A recording SMTP server, stopped on drop.
-pub struct Sink {
-    shared: Arc<Shared>,
+pub struct FakeNextHop {
+    shared: Arc<NextHopState>,
     task: JoinHandle<()>,
     /// The listen port.
     pub port: u16,
 }
 
-impl Sink {
+impl FakeNextHop {
     /// Starts a fake next hop on loopback that accepts every message.
-    pub async fn start() -> Result<Sink> {
-        Sink::start_with_verdicts(Box::new(|_| Verdict::Accept), Duration::ZERO).await
+    pub async fn start() -> Result<FakeNextHop> {
+        FakeNextHop::start_with_verdicts(Box::new(|_| FinalDotVerdict::Accept), Duration::ZERO)
+            .await
     }
 
-    /// Starts a sink that replies to each final dot after `pause`, as `judge` decides.
-    pub async fn start_with_verdicts(judge: VerdictFn, pause: Duration) -> Result<Sink> {
-        Sink::listen(LOOPBACK, judge, pause, None).await
+    /// Starts a fake next hop on loopback that waits for `pause` after each final dot, then accepts
+    /// or defers the message as `judge` decides.
+    pub async fn start_with_verdicts(judge: VerdictFn, pause: Duration) -> Result<FakeNextHop> {
+        FakeNextHop::listen(LOOPBACK, judge, pause, None).await
     }
 
-    /// Starts a sink on a local address that accepts everything.
-    pub async fn start_at(address: IpAddr) -> Result<Sink> {
-        Sink::listen(address, Box::new(|_| Verdict::Accept), Duration::ZERO, None).await
+    /// Starts a fake next hop that listens on `address` and accepts every message.
+    pub async fn start_at(address: IpAddr) -> Result<FakeNextHop> {
+        FakeNextHop::listen(
+            address,
+            Box::new(|_| FinalDotVerdict::Accept),
+            Duration::ZERO,
+            None,
+        )
+        .await
     }
 
-    /// Starts a sink on a local address that replies as `judge` decides.
-    pub async fn start_with_verdicts_at(address: IpAddr, judge: VerdictFn) -> Result<Sink> {
-        Sink::listen(address, judge, Duration::ZERO, None).await
+    /// Starts a fake next hop that listens on `address` and accepts or defers each message as
+    /// `judge` decides.
+    pub async fn start_with_verdicts_at(address: IpAddr, judge: VerdictFn) -> Result<FakeNextHop> {
+        FakeNextHop::listen(address, judge, Duration::ZERO, None).await
     }
 
-    /// Starts a sink that accepts everything, but never replies to DATA from the client with EHLO
-    /// name `host`.
-    pub async fn start_stalling(host: &str) -> Result<Sink> {
-        let accept = Box::new(|_| Verdict::Accept);
-        Sink::listen(LOOPBACK, accept, Duration::ZERO, Some(host.to_owned())).await
+    /// Starts a fake next hop that accepts every message, but never replies to DATA from the client
+    /// with EHLO name `host`.
+    pub async fn start_stalling_client_at_data(host: &str) -> Result<FakeNextHop> {
+        let accept = Box::new(|_| FinalDotVerdict::Accept);
+        FakeNextHop::listen(LOOPBACK, accept, Duration::ZERO, Some(host.to_owned())).await
     }
 
     async fn listen(
@@ -111,14 +121,14 @@ impl Sink {
         judge: VerdictFn,
         pause: Duration,
         stall: Option<String>,
-    ) -> Result<Sink> {
+    ) -> Result<FakeNextHop> {
         let listener = if address.is_loopback() {
-            super::net::listen().await?
+            super::net::listen_on_free_port().await?
         } else {
             TcpListener::bind((address, 0)).await?
         };
         let port = listener.local_addr()?.port();
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(NextHopState {
             log: Mutex::default(),
             verdict_fn: judge,
             pause,
@@ -132,11 +142,12 @@ impl Sink {
                 tokio::spawn(async move { serve_connection(stream, &shared).await.ok() });
             }
         });
-        Ok(Sink { shared, task, port })
+        Ok(FakeNextHop { shared, task, port })
     }
 
-    /// Returns the accepted copies by message ID.
-    pub fn copies(&self) -> HashMap<u64, Vec<ReceivedMessage>> {
+    /// Returns the accepted messages, including duplicates, by the message ID in their `X-Id`
+    /// header field.
+    pub fn received_by_message_id(&self) -> HashMap<u64, Vec<ReceivedMessage>> {
         self.shared.lock().copies.clone()
     }
 
@@ -147,34 +158,34 @@ impl Sink {
     }
 
     /// Returns the times at which a message was deferred.
-    pub fn deferred(&self, id: u64) -> Vec<Instant> {
+    pub fn deferral_times(&self, id: u64) -> Vec<Instant> {
         let log = self.shared.lock();
         log.deferred.get(&id).cloned().unwrap_or_default()
     }
 
     /// Returns the number of distinct messages accepted.
-    pub fn count(&self) -> usize {
+    pub fn distinct_message_count(&self) -> usize {
         self.shared.lock().copies.len()
     }
 
     /// Returns the number of transactions stalled at DATA.
-    pub fn stalled(&self) -> usize {
+    pub fn stalled_transaction_count(&self) -> usize {
         self.shared.lock().stalled
     }
 
     /// Returns the received messages without an `X-Id` field, which no test client sent.
-    pub fn unidentified(&self) -> Vec<String> {
+    pub fn messages_without_id(&self) -> Vec<String> {
         self.shared.lock().unidentified.clone()
     }
 }
 
-impl Drop for Sink {
+impl Drop for FakeNextHop {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-async fn serve_connection(stream: TcpStream, shared: &Shared) -> Result<()> {
+async fn serve_connection(stream: TcpStream, shared: &NextHopState) -> Result<()> {
     stream.set_nodelay(true)?;
     let (read, mut write) = stream.into_split();
     let mut read = BufReader::with_capacity(64 << 10, read);
@@ -240,7 +251,7 @@ async fn read_content(read: &mut BufReader<tokio::net::tcp::OwnedReadHalf>) -> R
 }
 
 async fn record_message(
-    shared: &Shared,
+    shared: &NextHopState,
     ehlo_name: &str,
     to: Vec<String>,
     bytes: Vec<u8>,
@@ -262,7 +273,7 @@ async fn record_message(
     tokio::time::sleep(shared.pause).await;
     let mut log = shared.lock();
     let at = Instant::now();
-    if verdict == Verdict::Defer {
+    if verdict == FinalDotVerdict::Defer {
         log.deferred.entry(id).or_default().push(at);
         return "451 4.7.1 come again\r\n";
     }
@@ -288,10 +299,12 @@ fn first_field_len(bytes: &[u8]) -> usize {
 
 /// Parses the message ID from the `X-Id` header field.
 fn parse_message_id(bytes: &[u8]) -> Option<u64> {
-    const FIELD: &[u8] = b"\nX-Id: ";
+    const ID_FIELD_PREFIX: &[u8] = b"\nX-Id: ";
     let header = bytes.get(..bytes.len().min(4096))?;
-    let at = header.windows(FIELD.len()).position(|w| w == FIELD)?;
-    let rest = header.get(at + FIELD.len()..)?;
+    let at = header
+        .windows(ID_FIELD_PREFIX.len())
+        .position(|w| w == ID_FIELD_PREFIX)?;
+    let rest = header.get(at + ID_FIELD_PREFIX.len()..)?;
     let end = rest.iter().position(|b| *b == b'\r')?;
     std::str::from_utf8(rest.get(..end)?).ok()?.parse().ok()
 }

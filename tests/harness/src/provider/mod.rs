@@ -17,14 +17,14 @@ use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
-use session::{Action, Session};
+use session::{Session, SessionAction};
 
 /// Read timeout for client connections.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings that control how the fake OAuth 2.0 mail provider responds.
 #[derive(Clone, Debug)]
-pub struct Rules {
+pub struct ProviderRules {
     /// The accepted client secret, for any client ID.
     pub client_secret: String,
     /// The mailbox that the application may use.
@@ -39,9 +39,9 @@ pub struct Rules {
     pub recipients_left: usize,
 }
 
-impl Default for Rules {
-    fn default() -> Rules {
-        Rules {
+impl Default for ProviderRules {
+    fn default() -> ProviderRules {
+        ProviderRules {
             client_secret: "example-secret".into(),
             mailbox: "relay@example.com".into(),
             issues_tokens: true,
@@ -54,7 +54,7 @@ impl Default for Rules {
 
 /// A message that the provider accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Message {
+pub struct AcceptedMessage {
     /// The mailbox that the client authenticated as.
     pub mailbox: String,
     /// The envelope sender (MAIL FROM).
@@ -67,22 +67,26 @@ pub struct Message {
 
 /// A running fake provider.
 #[derive(Debug)]
-pub struct Provider {
+pub struct FakeOAuthProvider {
     /// The provider's self-signed certificate (PEM), valid for `localhost` and 127.0.0.1.
     pub certificate: String,
     /// Address of the submission server, which requires STARTTLS.
     pub smtp: SocketAddr,
     /// Address of the HTTPS token endpoint, which serves any path.
     pub tokens: SocketAddr,
-    shared: Arc<SharedState>,
+    shared: Arc<ProviderSharedState>,
 }
 
-impl Provider {
+impl FakeOAuthProvider {
     /// Starts the provider. Accepted messages arrive on the returned channel.
     ///
     /// # Errors
     /// Fails if an address cannot be bound.
-    pub fn start(smtp: &str, tokens: &str, rules: Rules) -> Result<(Provider, Receiver<Message>)> {
+    pub fn start(
+        smtp: &str,
+        tokens: &str,
+        rules: ProviderRules,
+    ) -> Result<(FakeOAuthProvider, Receiver<AcceptedMessage>)> {
         let names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
         let made = rcgen::generate_simple_self_signed(names)?;
         let key = PrivateKeyDer::try_from(made.signing_key.serialize_der())
@@ -94,39 +98,39 @@ impl Provider {
             .with_single_cert(vec![made.cert.der().clone()], key)?;
 
         let (accepted, messages) = channel();
-        let shared = Arc::new(SharedState {
+        let shared = Arc::new(ProviderSharedState {
             rules: Mutex::new(rules),
             issued: Mutex::default(),
             accepted,
             tls: Arc::new(tls),
         });
-        let provider = Provider {
+        let provider = FakeOAuthProvider {
             certificate: made.cert.pem(),
-            smtp: listen(smtp, &shared, serve_smtp)?,
-            tokens: listen(tokens, &shared, serve_token_request)?,
+            smtp: spawn_listener(smtp, &shared, serve_smtp)?,
+            tokens: spawn_listener(tokens, &shared, serve_token_request)?,
             shared,
         };
         Ok((provider, messages))
     }
 
     /// Locks the rules for modification.
-    pub fn rules(&self) -> MutexGuard<'_, Rules> {
+    pub fn rules(&self) -> MutexGuard<'_, ProviderRules> {
         self.shared.rules()
     }
 }
 
 /// State shared by the token endpoint and the submission server.
 #[derive(Debug)]
-struct SharedState {
-    rules: Mutex<Rules>,
+struct ProviderSharedState {
+    rules: Mutex<ProviderRules>,
     /// Issued tokens with their expiry times.
     issued: Mutex<HashMap<String, Instant>>,
-    accepted: Sender<Message>,
+    accepted: Sender<AcceptedMessage>,
     tls: Arc<ServerConfig>,
 }
 
-impl SharedState {
-    fn rules(&self) -> MutexGuard<'_, Rules> {
+impl ProviderSharedState {
+    fn rules(&self) -> MutexGuard<'_, ProviderRules> {
         self.rules.lock()
     }
 
@@ -154,10 +158,10 @@ impl SharedState {
 
 /// Listens on `address` and runs `serve` in a new thread for each connection. Returns the bound
 /// address.
-fn listen(
+fn spawn_listener(
     address: &str,
-    shared: &Arc<SharedState>,
-    serve: fn(TcpStream, &SharedState) -> io::Result<()>,
+    shared: &Arc<ProviderSharedState>,
+    serve: fn(TcpStream, &ProviderSharedState) -> io::Result<()>,
 ) -> Result<SocketAddr> {
     let listener =
         TcpListener::bind(address).with_context(|| format!("cannot listen on {address}"))?;
@@ -177,15 +181,15 @@ fn listen(
     Ok(bound)
 }
 
-fn serve_token_request(socket: TcpStream, shared: &SharedState) -> io::Result<()> {
+fn serve_token_request(socket: TcpStream, shared: &ProviderSharedState) -> io::Result<()> {
     let mut stream = BufReader::new(shared.accept_tls(socket)?);
-    let answer = tokens::answer(&mut stream, shared)?;
+    let answer = tokens::handle_token_request(&mut stream, shared)?;
     stream.get_mut().write_all(answer.as_bytes())?;
     stream.get_mut().conn.send_close_notify();
     stream.get_mut().flush()
 }
 
-fn serve_smtp(mut socket: TcpStream, shared: &SharedState) -> io::Result<()> {
+fn serve_smtp(mut socket: TcpStream, shared: &ProviderSharedState) -> io::Result<()> {
     let mut session = Session::new();
     socket.write_all(b"220 provider.example ESMTP ready\r\n")?;
     if run_dialogue(&mut socket, &mut session, shared)? {
@@ -198,7 +202,7 @@ fn serve_smtp(mut socket: TcpStream, shared: &SharedState) -> io::Result<()> {
 fn run_dialogue(
     stream: &mut (impl Read + Write),
     session: &mut Session,
-    shared: &SharedState,
+    shared: &ProviderSharedState,
 ) -> io::Result<bool> {
     let mut stream = BufReader::new(stream);
     let mut line = String::new();
@@ -206,10 +210,10 @@ fn run_dialogue(
         let next = session.handle_line(line.trim_end_matches(['\r', '\n']), shared);
         line.clear();
         let (reply, goes_on) = match next {
-            Action::ReadLine => continue,
-            Action::Reply(reply) => (reply, None),
-            Action::BeginTls => ("220 2.0.0 SMTP server ready".into(), Some(true)),
-            Action::End => (
+            SessionAction::ReadLine => continue,
+            SessionAction::Reply(reply) => (reply, None),
+            SessionAction::BeginTls => ("220 2.0.0 SMTP server ready".into(), Some(true)),
+            SessionAction::End => (
                 "221 2.0.0 Service closing transmission channel".into(),
                 Some(false),
             ),

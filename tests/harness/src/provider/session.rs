@@ -3,11 +3,11 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
-use super::{Message, SharedState};
+use super::{AcceptedMessage, ProviderSharedState};
 
 /// The server's action after a client line.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum SessionAction {
     /// Read the next line without replying.
     ReadLine,
     /// Send this reply.
@@ -48,17 +48,21 @@ impl Session {
         }
     }
 
-    pub(super) fn handle_line(&mut self, line: &str, shared: &SharedState) -> Action {
+    pub(super) fn handle_line(
+        &mut self,
+        line: &str,
+        shared: &ProviderSharedState,
+    ) -> SessionAction {
         match &mut self.state {
             SessionState::Commands => self.command(line, shared),
             SessionState::Login => {
                 self.state = SessionState::Commands;
-                self.log_in(line, shared)
+                self.handle_xoauth2_response(line, shared)
             }
             SessionState::Content(content) if line != "." => {
                 content.push_str(line.strip_prefix('.').unwrap_or(line));
                 content.push('\n');
-                Action::ReadLine
+                SessionAction::ReadLine
             }
             SessionState::Content(content) => {
                 let content = std::mem::take(content);
@@ -68,7 +72,7 @@ impl Session {
         }
     }
 
-    fn command(&mut self, line: &str, shared: &SharedState) -> Action {
+    fn command(&mut self, line: &str, shared: &ProviderSharedState) -> SessionAction {
         let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
         match verb.to_ascii_uppercase().as_str() {
             "EHLO" => {
@@ -84,7 +88,7 @@ impl Session {
             }
             "STARTTLS" if !self.secured => {
                 self.secured = true;
-                Action::BeginTls
+                SessionAction::BeginTls
             }
             "AUTH" if !self.secured => reply_with("530 5.7.0 Must issue a STARTTLS command first"),
             "AUTH" => match rest.split_once(' ').unwrap_or((rest, "")) {
@@ -93,7 +97,7 @@ impl Session {
                     reply_with("334 ")
                 }
                 (mechanism, response) if mechanism.eq_ignore_ascii_case("XOAUTH2") => {
-                    self.log_in(response, shared)
+                    self.handle_xoauth2_response(response, shared)
                 }
                 _ => reply_with(
                     "550 5.7.30 Basic authentication is not supported for Client Submission.",
@@ -103,12 +107,12 @@ impl Session {
                 reply_with("530 5.7.57 Client not authenticated to send mail.")
             }
             "MAIL" => {
-                self.from = address(rest);
+                self.from = parse_bracketed_address(rest);
                 self.to.clear();
                 reply_with("250 2.1.0 Sender OK")
             }
             "RCPT" => {
-                self.to.push(address(rest));
+                self.to.push(parse_bracketed_address(rest));
                 reply_with("250 2.1.5 Recipient OK")
             }
             "DATA" if self.to.is_empty() => reply_with("503 5.5.2 Need rcpt command"),
@@ -117,21 +121,25 @@ impl Session {
                 reply_with("354 Start mail input; end with <CRLF>.<CRLF>")
             }
             "RSET" | "NOOP" => reply_with("250 2.0.0 OK"),
-            "QUIT" => Action::End,
+            "QUIT" => SessionAction::End,
             _ => reply_with("500 5.3.3 Unrecognized command"),
         }
     }
 
     /// Returns whether the client has authenticated and its token is still valid. A token may
     /// expire during a session.
-    fn is_logged_in(&self, shared: &SharedState) -> bool {
+    fn is_logged_in(&self, shared: &ProviderSharedState) -> bool {
         self.login
             .as_ref()
             .is_some_and(|(token, _)| shared.is_token_valid(token))
     }
 
     /// Handles an XOAUTH2 response, which is `user=MAILBOX^Aauth=Bearer TOKEN^A^A` in base64.
-    fn log_in(&mut self, response: &str, shared: &SharedState) -> Action {
+    fn handle_xoauth2_response(
+        &mut self,
+        response: &str,
+        shared: &ProviderSharedState,
+    ) -> SessionAction {
         let text = BASE64_STANDARD.decode(response).unwrap_or_default();
         let text = String::from_utf8(text).unwrap_or_default();
         let mut fields = text.split('\u{1}');
@@ -153,7 +161,7 @@ impl Session {
         reply_with("235 2.7.0 Authentication successful")
     }
 
-    fn accept_message(&mut self, content: String, shared: &SharedState) -> Action {
+    fn accept_message(&mut self, content: String, shared: &ProviderSharedState) -> SessionAction {
         let to = std::mem::take(&mut self.to);
         {
             let mut rules = shared.rules();
@@ -164,7 +172,7 @@ impl Session {
             };
             rules.recipients_left = left;
         }
-        let message = Message {
+        let message = AcceptedMessage {
             mailbox: self
                 .login
                 .as_ref()
@@ -176,18 +184,19 @@ impl Session {
         };
         match shared.accepted.send(message) {
             Ok(()) => reply_with("250 2.0.0 OK"),
-            // The receiver of accepted messages was dropped.
+            // The channel that passes accepted messages to the test is closed, so reply with a
+            // temporary failure.
             Err(_) => reply_with("432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded"),
         }
     }
 }
 
-fn reply_with(reply: &str) -> Action {
-    Action::Reply(reply.into())
+fn reply_with(reply: &str) -> SessionAction {
+    SessionAction::Reply(reply.into())
 }
 
 /// Returns the address between the angle brackets.
-fn address(argument: &str) -> String {
+fn parse_bracketed_address(argument: &str) -> String {
     let (_, rest) = argument.split_once('<').unwrap_or_default();
     let (address, _) = rest.split_once('>').unwrap_or_default();
     address.into()

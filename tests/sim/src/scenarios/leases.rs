@@ -1,12 +1,12 @@
-//! Rules of a delivery node that matter only in narrow races.
+//! Scenarios for a delivery node's lease rules that matter only in rare race conditions.
 
 use std::time::Instant;
 
-use lease::outcomes::{Admission, admit, release_request};
-use lease::transaction::{NextStep, TransactionEnd, next_step};
+use lease::outcomes::{AttemptAdmission, admit_attempt, release_request};
+use lease::transaction::{StepAfterTransaction, TransactionEnd, next_step};
 use lease::{
-    Effect, FENCE_TIMEOUT, HandoutOutcome, ItemId, KEEPALIVE_INTERVAL, LeasedItems, Leases,
-    SettleAck, StopReason,
+    AttemptStopReason, Effect, ItemId, KEEPALIVE_INTERVAL, LEASE_CONFIRMATION_TIMEOUT,
+    LeaseGrantOutcome, LeaseManager, LeasedItems, SettleAck,
 };
 use proto::v1;
 use proto::v1::lease_event::What as Event;
@@ -14,12 +14,12 @@ use proto::v1::lease_request::What as Request;
 
 use crate::delivery::DeliveryNode;
 
-const SESSION: u64 = 5;
+const LEASE_SESSION_ID: u64 = 5;
 
-fn handout(token: u64) -> v1::Handout {
+fn handout_with_token(token: u64) -> v1::Handout {
     v1::Handout {
         token,
-        session: SESSION,
+        session: LEASE_SESSION_ID,
         ..Default::default()
     }
 }
@@ -27,43 +27,46 @@ fn handout(token: u64) -> v1::Handout {
 /// Returns the lease state of a delivery node that is sending one item under lease token 10, and
 /// that item's ID.
 fn leased_items_sending_one(now: Instant) -> (LeasedItems, ItemId) {
-    let wire = leader::item_ref(queue::ItemId {
+    let wire = leader::item_id_to_wire(queue::ItemId {
         message: message::Ulid::from_parts(1, 1),
         number: 0,
     });
     let item = ItemId::from_wire(Some(&wire)).expect("a valid id");
-    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
-    leased.open_session(0, SESSION, now);
+    let mut leased = LeasedItems::new(LEASE_CONFIRMATION_TIMEOUT);
+    leased.open_session(0, LEASE_SESSION_ID, now);
     assert_eq!(
-        leased.accept_handout(item, 0, 1, &handout(10)),
-        HandoutOutcome::New
+        leased.register_lease_grant(item, 0, 1, &handout_with_token(10)),
+        LeaseGrantOutcome::New
     );
-    assert_eq!(leased.begin(item, now), Ok(()));
+    assert_eq!(leased.begin_transaction(item, now), Ok(()));
     (leased, item)
 }
 
 /// Checks that a slow keepalive response does not postpone the deadline after which a delivery node
 /// stops sending (self-fencing).
 pub fn a_keepalive_counts_from_when_it_was_sent() {
-    let mut leases = Leases::new(KEEPALIVE_INTERVAL, 10);
-    let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+    let mut leases = LeaseManager::new(KEEPALIVE_INTERVAL, 10);
+    let mut leased = LeasedItems::new(LEASE_CONFIRMATION_TIMEOUT);
     leases.set_topology(&[(0, Some("queue".into()))], 1);
-    let link = leases.link_up("queue", &mut leased);
+    let link = leases.handle_stream_opened("queue", &mut leased);
     let start = Instant::now();
     let sent = start + KEEPALIVE_INTERVAL;
-    for (asked, answered) in [(start, start), (sent, sent + FENCE_TIMEOUT / 2)] {
+    for (asked, answered) in [
+        (start, start),
+        (sent, sent + LEASE_CONFIRMATION_TIMEOUT / 2),
+    ] {
         let mut effects = Vec::new();
         leases.tick(&mut leased, asked, &mut effects);
         for effect in effects {
             let answer = match effect {
                 Effect::Send(_, Request::Open(open)) => Event::Opened(v1::SessionOpened {
-                    session: SESSION,
+                    session: LEASE_SESSION_ID,
                     ttl_ms: 30_000,
                     sequence: open.sequence,
                     ..Default::default()
                 }),
                 Effect::Send(_, Request::Keepalive(keepalive)) => Event::KeptAlive(v1::KeptAlive {
-                    session: SESSION,
+                    session: LEASE_SESSION_ID,
                     sequence: keepalive.sequence,
                     ..Default::default()
                 }),
@@ -76,22 +79,26 @@ pub fn a_keepalive_counts_from_when_it_was_sent() {
             leases.handle_event(link, event, &mut leased, answered, &mut Vec::new());
         }
     }
-    assert_eq!(leased.live_session(0, start + FENCE_TIMEOUT), Some(SESSION));
     assert_eq!(
-        leased.live_session(0, sent + FENCE_TIMEOUT),
+        leased.live_session(0, start + LEASE_CONFIRMATION_TIMEOUT),
+        Some(LEASE_SESSION_ID)
+    );
+    assert_eq!(
+        leased.live_session(0, sent + LEASE_CONFIRMATION_TIMEOUT),
         None,
         "the fence is late"
     );
 }
 
-/// An item whose lease is revoked during DATA gets no final dot.
+/// Checks that a delivery node does not send the final SMTP dot for a queue item whose lease is
+/// revoked during DATA.
 pub fn a_revoked_item_gets_no_final_dot() {
     let now = Instant::now();
     let (mut leased, item) = leased_items_sending_one(now);
     leased.revoke(item);
     assert_eq!(
-        leased.pass_dot(item, now),
-        Err(StopReason::Revoked),
+        leased.authorize_final_dot(item, now),
+        Err(AttemptStopReason::Revoked),
         "a revoked item is sent"
     );
 }
@@ -102,8 +109,8 @@ pub fn late_settle_response_does_not_end_next_attempt() {
     let (mut leased, item) = leased_items_sending_one(Instant::now());
     leased.begin_settle(item, false);
     assert_eq!(
-        leased.accept_handout(item, 0, 1, &handout(11)),
-        HandoutOutcome::New
+        leased.register_lease_grant(item, 0, 1, &handout_with_token(11)),
+        LeaseGrantOutcome::New
     );
     assert_eq!(
         leased.handle_settle_ack(item, 10),
@@ -115,10 +122,10 @@ pub fn late_settle_response_does_not_end_next_attempt() {
 /// Checks that a node that must stop sending (is fenced) between two transactions of an item still
 /// reports the first transaction's success.
 pub fn a_partly_delivered_item_is_settled() {
-    let fenced = TransactionEnd::Stopped(StopReason::Fenced);
+    let fenced = TransactionEnd::Stopped(AttemptStopReason::Fenced);
     assert_eq!(
         next_step(fenced, &[]),
-        NextStep::Release(StopReason::Fenced)
+        StepAfterTransaction::Release(AttemptStopReason::Fenced)
     );
     let delivered = v1::RecipientResult {
         verdict: v1::Verdict::Delivered.into(),
@@ -126,7 +133,7 @@ pub fn a_partly_delivered_item_is_settled() {
     };
     assert_eq!(
         next_step(fenced, &[delivered]),
-        NextStep::Settle,
+        StepAfterTransaction::Settle,
         "delivered mail is handed back"
     );
 }
@@ -139,13 +146,17 @@ pub fn stopping_node_releases_new_items() {
         number: 0,
     };
     assert_eq!(
-        node.leased.accept_handout(item, 0, 1, &handout(10)),
-        HandoutOutcome::New
+        node.leased
+            .register_lease_grant(item, 0, 1, &handout_with_token(10)),
+        LeaseGrantOutcome::New
     );
-    assert_eq!(admit(&mut node, item, false), Admission::Admitted);
     assert_eq!(
-        admit(&mut node, item, true),
-        Admission::Released(Some(release_request(0, item, (10, SESSION)))),
+        admit_attempt(&mut node, item, false),
+        AttemptAdmission::Admitted
+    );
+    assert_eq!(
+        admit_attempt(&mut node, item, true),
+        AttemptAdmission::Released(Some(release_request(0, item, (10, LEASE_SESSION_ID)))),
         "a leaving node starts an attempt"
     );
     assert!(node.leased.get(item).is_none());

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use leader::{Outgoing, RouteAction};
+use leader::{LeaseRequestRouting, OutgoingLeaseMessage};
 use message::Ulid;
 use proto::v1;
 use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
-use queue::{LeaseSessionId, LeaseToken, MessageEnvelope, RecipientResult, Rows, SettleItem};
+use queue::{
+    ItemDeliveryReport, LeaseSessionId, LeaseToken, MessageEnvelope, RecipientResult, Rows,
+};
 
-use super::shard::{Shard, message, reply};
+use super::shard::{ShardFixture, result_for_reply_code, sample_envelope};
 
 /// Number of messages: six for each pair of tenant and destination.
-const MESSAGES: usize = 48;
+const MESSAGE_COUNT: usize = 48;
 const TENANTS: [&str; 2] = ["shop", "bank"];
 const DESTINATIONS: usize = 4;
 /// Destinations whose per-tenant queues (lanes) the delivery node suspends during the outage.
@@ -22,18 +24,18 @@ const SUSPENDED_DESTINATIONS: [&str; 2] = ["d2.example", "d3.example"];
 const OUTAGE_SECONDS: u32 = 65 * 60;
 /// Delay before a delay notification. It falls mid-outage, so items are also leased and deferred
 /// afterwards.
-const NOTICE_MS: u64 = 30 * 60 * 1000;
+const DELAY_NOTIFICATION_AFTER_MS: u64 = 30 * 60 * 1000;
 /// How long a delivery node suspends a tenant's queue for a destination, in seconds.
-const SUSPEND_SECONDS: u32 = 600;
+const TENANT_QUEUE_SUSPEND_SECONDS: u32 = 600;
 /// Backoff from a destination after a failed connection.
-const BACKOFF_SECONDS: u32 = 120;
+const CONNECT_FAILURE_BACKOFF_SECONDS: u32 = 120;
 /// Deadline for delivery after the outage: the maximum backoff for an unreachable host, plus
 /// jitter.
-const RECOVERY_SECONDS: u32 = 67 * 60;
+const RECOVERY_DEADLINE_SECONDS: u32 = 67 * 60;
 
 /// Returns test message `number`, which has a unique sender and two recipients at one destination.
 fn outage_message(number: usize) -> MessageEnvelope {
-    let mut facts = message(DESTINATIONS, 2);
+    let mut facts = sample_envelope(DESTINATIONS, 2);
     facts.items = vec![facts.items.swap_remove(number % DESTINATIONS)];
     // The lowest byte of an ID selects its shard.
     facts.message = Ulid(facts.message.0 + ((number as u128) << 8));
@@ -44,7 +46,7 @@ fn outage_message(number: usize) -> MessageEnvelope {
 
 /// The outage scenario's shard, and a record of what its delivery node has done.
 struct OutageScenario {
-    shard: Shard,
+    shard: ShardFixture,
     requests: u64,
     /// Return path and recipient of every delivery, including delay notifications.
     delivered: Vec<(String, String)>,
@@ -59,15 +61,16 @@ impl OutageScenario {
     /// Advances one second, in which the node handles every leased item.
     fn advance_one_second(&mut self, provider_down: bool) {
         for (_, outgoing) in std::mem::take(&mut self.shard.out.events) {
-            let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
+            let (OutgoingLeaseMessage::Event(event) | OutgoingLeaseMessage::Read { event, .. }) =
+                outgoing;
             if let Some(Event::Handout(handout)) = &event.what {
-                self.attempt(handout, provider_down);
+                self.simulate_delivery_attempt(handout, provider_down);
             }
         }
-        self.shard.advance(1);
+        self.shard.advance_seconds(1);
     }
 
-    fn attempt(&mut self, handout: &v1::Handout, provider_down: bool) {
+    fn simulate_delivery_attempt(&mut self, handout: &v1::Handout, provider_down: bool) {
         let message = handout.message.as_ref().expect("a handout has its message");
         let sender = message.return_path.clone();
         if message.is_report || !provider_down {
@@ -75,24 +78,28 @@ impl OutageScenario {
                 let address = recipient.address.clone();
                 self.delivered.push((sender.clone(), address));
             }
-            self.settle(handout, Some(reply(250)));
+            self.report_result_or_release(handout, Some(result_for_reply_code(250)));
         } else if SUSPENDED_DESTINATIONS.contains(&message.destination.as_str()) {
             let lane = v1::LaneRef {
                 shard: 0,
                 tenant: message.tenant.clone(),
                 class: message.class.clone(),
             };
-            self.send_busy_hint(&message.destination, Some(lane), SUSPEND_SECONDS);
-            self.settle(handout, None);
+            self.send_busy_hint(
+                &message.destination,
+                Some(lane),
+                TENANT_QUEUE_SUSPEND_SECONDS,
+            );
+            self.report_result_or_release(handout, None);
             *self.parked.entry(sender).or_default() += 1;
         } else {
             let unreached = RecipientResult {
                 code: 0,
                 never_reached: true,
-                ..reply(450)
+                ..result_for_reply_code(450)
             };
-            self.send_busy_hint(&message.destination, None, BACKOFF_SECONDS);
-            self.settle(handout, Some(unreached));
+            self.send_busy_hint(&message.destination, None, CONNECT_FAILURE_BACKOFF_SECONDS);
+            self.report_result_or_release(handout, Some(unreached));
             if self.delivered.contains(&(String::new(), sender.clone())) {
                 *self.deferred_after_notice.entry(sender).or_default() += 1;
             }
@@ -108,26 +115,28 @@ impl OutageScenario {
             lane,
         });
         self.shard.with_leader(|leader, cx| {
-            let RouteAction::FlowControlHint(sessions, hint) = cx.streams.route(1, busy) else {
+            let LeaseRequestRouting::FlowControlHint(sessions, hint) =
+                cx.streams.route_request(1, busy)
+            else {
                 panic!("it is no hint");
             };
             for (_, session) in sessions {
-                leader.apply_hint(session, &hint, cx.now);
+                leader.apply_flow_control_hint(session, &hint, cx.now);
             }
         });
     }
 
-    /// Settles all recipients with `result`, or releases the item if it is `None`. Also returns the
-    /// item's credit.
-    fn settle(&mut self, handout: &v1::Handout, result: Option<RecipientResult>) {
+    /// Reports `result` to the leader for all recipients of a leased item, or releases the lease if
+    /// `result` is `None`. Also refunds the flow-control credit that the item used.
+    fn report_result_or_release(&mut self, handout: &v1::Handout, result: Option<RecipientResult>) {
         let of = |one: &v1::HandoutRecipient| {
             result.clone().map(|result| RecipientResult {
                 recipient: one.recipient,
                 ..result
             })
         };
-        let item = handout.item.as_ref().and_then(leader::item_id);
-        let settle = SettleItem {
+        let item = handout.item.as_ref().and_then(leader::item_id_from_wire);
+        let settle = ItemDeliveryReport {
             item: item.expect("a handout names its item"),
             token: LeaseToken(handout.token),
             session: LeaseSessionId(handout.session),
@@ -141,8 +150,8 @@ impl OutageScenario {
         self.requests += 1;
         let request = self.requests;
         self.shard.with_leader(|leader, cx| {
-            leader.decide_settle(settle, request, cx);
-            cx.streams.refund(1, size);
+            leader.handle_delivery_result(settle, request, cx);
+            cx.streams.refund_credit(1, size);
         });
     }
 }
@@ -150,20 +159,20 @@ impl OutageScenario {
 /// Checks that mail that is deferred or suspended for more than an hour is delivered exactly once,
 /// and that each sender gets one delay notification.
 pub fn outage_loses_no_mail_and_sends_one_delay_notification() {
-    let mut shard = Shard::new(NEWEST, NEWEST);
+    let mut shard = ShardFixture::new(NEWEST, NEWEST);
     let retry = queue::retry::RetryPolicy {
-        notice_ms: Some(NOTICE_MS),
+        notice_ms: Some(DELAY_NOTIFICATION_AFTER_MS),
         ..Default::default()
     };
-    shard.with_leader(|leader, _| leader.set_retry(retry));
+    shard.with_leader(|leader, _| leader.set_retry_policy(retry));
     let (mut notices, mut mail) = (Vec::new(), Vec::new());
-    for facts in (0..MESSAGES).map(outage_message) {
+    for facts in (0..MESSAGE_COUNT).map(outage_message) {
         let sender = facts.return_path.to_string();
         notices.push((String::new(), sender.clone()));
         for recipient in &facts.items[0].recipients {
             mail.push((sender.clone(), recipient.to_string()));
         }
-        shard.append(facts);
+        shard.append_message(facts);
     }
     let mut world = OutageScenario {
         shard,
@@ -179,25 +188,25 @@ pub fn outage_loses_no_mail_and_sends_one_delay_notification() {
     notices.sort();
     world.delivered.sort();
     assert_eq!(world.delivered, notices, "one notice for each message");
-    assert_eq!(world.deferred_after_notice.len(), MESSAGES / 2);
+    assert_eq!(world.deferred_after_notice.len(), MESSAGE_COUNT / 2);
     let parked: Vec<u32> = world.parked.values().copied().collect();
-    let rounds = OUTAGE_SECONDS.div_ceil(SUSPEND_SECONDS);
+    let rounds = OUTAGE_SECONDS.div_ceil(TENANT_QUEUE_SUSPEND_SECONDS);
     assert_eq!(
         parked,
-        [rounds; MESSAGES / 2],
+        [rounds; MESSAGE_COUNT / 2],
         "parked mail comes once each time that the park ends"
     );
 
-    for _ in 0..RECOVERY_SECONDS {
+    for _ in 0..RECOVERY_DEADLINE_SECONDS {
         world.advance_one_second(false);
     }
-    let left = world.shard.rows.messages().range(None, MESSAGES).len();
+    let left = world.shard.rows.messages().range(None, MESSAGE_COUNT).len();
     assert_eq!(left, 0, "messages are left in the queue");
     mail.extend(notices);
     mail.sort();
     world.delivered.sort();
     assert_eq!(world.delivered, mail, "each recipient has it once");
-    assert_eq!(world.shard.dsn_recipient_counts(), [2; MESSAGES]);
+    assert_eq!(world.shard.dsn_recipient_counts(), [2; MESSAGE_COUNT]);
     for sent in &world.shard.queued_dsns {
         assert!(sent.text.contains("Action: delayed"), "{}", sent.text);
     }

@@ -2,13 +2,16 @@
 
 use std::sync::Arc;
 
-use message::{MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid};
-use queue::{Command, MessageEnvelope, Owner, RecipientResult};
+use message::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnContent, Ulid};
+use queue::{Command, MailOwner, MessageEnvelope, RecipientResult};
 
-use super::shard::{CONTENT, NOTICE_SECONDS, Shard, message, reply};
+use super::shard::{
+    DELAY_NOTIFICATION_AFTER_SECONDS, SAMPLE_BODY_TEXT, ShardFixture, result_for_reply_code,
+    sample_envelope,
+};
 
-fn with_ret(mut facts: MessageEnvelope, returned: ReturnContent) -> MessageEnvelope {
-    facts.dsn = Some(Arc::new(MessageDsn {
+fn with_dsn_ret_parameter(mut facts: MessageEnvelope, returned: ReturnContent) -> MessageEnvelope {
+    facts.dsn = Some(Arc::new(MessageDsnParams {
         returned: Some(returned),
         envid: String::new(),
     }));
@@ -17,16 +20,16 @@ fn with_ret(mut facts: MessageEnvelope, returned: ReturnContent) -> MessageEnvel
 
 /// Gives the first recipient NOTIFY=SUCCESS.
 fn with_notify_success(mut facts: MessageEnvelope) -> MessageEnvelope {
-    let notify = Notify {
+    let notify = DsnNotifyFlags {
         success: true,
-        ..Notify::default()
+        ..DsnNotifyFlags::default()
     };
-    let dsn = RecipientDsn {
+    let dsn = RecipientDsnParams {
         notify: Some(notify),
         original: String::new(),
     };
     facts.items[0].dsn = vec![(0, Arc::new(dsn))];
-    with_ret(facts, ReturnContent::Header)
+    with_dsn_ret_parameter(facts, ReturnContent::Header)
 }
 
 /// Checks that a DSN belongs to the tenant and class of its first recipient that has an
@@ -38,19 +41,19 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
         ([250, 550, 250], "second"),
         ([550, 550, 250], "first"),
     ] {
-        let mut facts = message(3, 1);
+        let mut facts = sample_envelope(3, 1);
         for (number, name, principal) in [(1, "second", ""), (2, "relaying", "account")] {
-            facts.items[number].owner = Some(Arc::new(Owner {
+            facts.items[number].owner = Some(Arc::new(MailOwner {
                 tenant: name.into(),
                 class: name.into(),
                 principal: principal.into(),
             }));
         }
-        let mut shard = Shard::with_leased_message(facts);
+        let mut shard = ShardFixture::with_leased_message(facts);
         for (number, code) in codes.into_iter().enumerate() {
-            shard.settle_item(number, &reply(code));
+            shard.settle_item(number, &result_for_reply_code(code));
         }
-        shard.advance(2);
+        shard.advance_seconds(2);
         assert_eq!(shard.queued_dsns.len(), 1, "{codes:?}");
         let report = &shard.queued_dsns[0].facts;
         assert_eq!((&*report.tenant, &*report.class), (expected, expected));
@@ -60,36 +63,42 @@ pub fn a_report_belongs_to_the_owner_of_its_recipients() {
 /// Checks that a bounce includes the original message body only with RET=FULL.
 pub fn ret_full_returns_the_content() {
     for returned in [ReturnContent::Whole, ReturnContent::Header] {
-        let mut shard = Shard::with_leased_message(with_ret(message(1, 1), returned));
-        shard.settle_item(0, &reply(550));
-        shard.advance(2);
+        let mut shard = ShardFixture::with_leased_message(with_dsn_ret_parameter(
+            sample_envelope(1, 1),
+            returned,
+        ));
+        shard.settle_item(0, &result_for_reply_code(550));
+        shard.advance_seconds(2);
         let text = &shard.queued_dsns[0].text;
         assert!(text.contains("Subject: figures"), "{text}");
-        assert_eq!(text.contains(CONTENT), returned == ReturnContent::Whole);
+        assert_eq!(
+            text.contains(SAMPLE_BODY_TEXT),
+            returned == ReturnContent::Whole
+        );
     }
 }
 
 /// Recipients that do not fit in one bounce or delay notification go into the next.
 pub fn many_recipients_are_split_across_dsns() {
     for (code, named) in [(550, [250, 50]), (450, [200, 100])] {
-        let mut shard = Shard::with_leased_message(message(3, 100));
+        let mut shard = ShardFixture::with_leased_message(sample_envelope(3, 100));
         for number in 0..3 {
-            shard.settle_item(number, &reply(code));
+            shard.settle_item(number, &result_for_reply_code(code));
         }
-        shard.advance(NOTICE_SECONDS + 10);
+        shard.advance_seconds(DELAY_NOTIFICATION_AFTER_SECONDS + 10);
         assert_eq!(shard.dsn_recipient_counts(), named);
     }
 }
 
 /// While other items are still pending, a bounce is sent thirty seconds after the first failure.
 pub fn failures_are_gathered_for_thirty_seconds() {
-    let mut shard = Shard::with_leased_message(message(3, 1));
-    shard.settle_item(0, &reply(550));
-    shard.advance(19);
-    shard.settle_item(1, &reply(550));
-    shard.advance(9);
+    let mut shard = ShardFixture::with_leased_message(sample_envelope(3, 1));
+    shard.settle_item(0, &result_for_reply_code(550));
+    shard.advance_seconds(19);
+    shard.settle_item(1, &result_for_reply_code(550));
+    shard.advance_seconds(9);
     assert!(shard.queued_dsns.is_empty(), "the report left early");
-    shard.advance(1);
+    shard.advance_seconds(1);
     assert_eq!(
         shard.dsn_recipient_counts(),
         [2],
@@ -99,37 +108,38 @@ pub fn failures_are_gathered_for_thirty_seconds() {
 
 /// If two leaders each compose a bounce for a recipient, only the first entry takes effect.
 pub fn stale_bounce_entry_is_ignored() {
-    let mut shard = Shard::with_leased_message(message(2, 1));
-    shard.settle_item(0, &reply(550));
-    shard.advance(35);
+    let mut shard = ShardFixture::with_leased_message(sample_envelope(2, 1));
+    shard.settle_item(0, &result_for_reply_code(550));
+    shard.advance_seconds(35);
     let mut entry = shard.queued_dsns[0].entry.clone();
     let second = Ulid::from_parts(entry.time.0, 2 << 8);
     if let Command::Report(command) = &mut entry.command {
         command.reports[0].facts.message = second;
     }
-    shard.apply(&entry, None);
+    shard.apply_entry(&entry, None);
     assert!(!shard.has_message(second), "the failure is reported twice");
 }
 
 /// A success that arrives after its lease has ended cancels the pending bounce.
 pub fn a_late_success_undoes_a_failure() {
-    let mut shard = Shard::with_leased_message(message(2, 1));
-    shard.settle_item(0, &reply(550));
-    shard.settle_item(0, &reply(250));
-    shard.advance(35);
+    let mut shard = ShardFixture::with_leased_message(sample_envelope(2, 1));
+    shard.settle_item(0, &result_for_reply_code(550));
+    shard.settle_item(0, &result_for_reply_code(250));
+    shard.advance_seconds(35);
     assert!(shard.queued_dsns.is_empty(), "delivered mail is returned");
 }
 
 /// NOTIFY=SUCCESS produces a DSN, unless the request was passed to the next hop.
 pub fn a_success_is_reported_on_request() {
     for (dsn_passed, named) in [(false, vec![1]), (true, vec![])] {
-        let mut shard = Shard::with_leased_message(with_notify_success(message(1, 2)));
+        let mut shard =
+            ShardFixture::with_leased_message(with_notify_success(sample_envelope(1, 2)));
         let result = RecipientResult {
             dsn_passed,
-            ..reply(250)
+            ..result_for_reply_code(250)
         };
         shard.settle_item(0, &result);
-        shard.advance(35);
+        shard.advance_seconds(35);
         assert_eq!(shard.dsn_recipient_counts(), named, "reports of success");
         for sent in &shard.queued_dsns {
             assert!(sent.text.contains("Action: relayed"));
@@ -139,11 +149,11 @@ pub fn a_success_is_reported_on_request() {
 
 /// One delay notice names all late recipients, except those whose NOTIFY lacks DELAY.
 pub fn late_items_share_one_notice() {
-    let mut shard = Shard::with_leased_message(with_notify_success(message(3, 1)));
+    let mut shard = ShardFixture::with_leased_message(with_notify_success(sample_envelope(3, 1)));
     for number in 0..3 {
-        shard.settle_item(number, &reply(450));
+        shard.settle_item(number, &result_for_reply_code(450));
     }
-    shard.advance(NOTICE_SECONDS + 10);
+    shard.advance_seconds(DELAY_NOTIFICATION_AFTER_SECONDS + 10);
     assert_eq!(
         shard.dsn_recipient_counts(),
         [2],

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use leader::{
-    AppendKind, BodyCache, Environment, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    LeaseStreams, Outgoing, Policy, ReportSettings,
+    AppendOperation, BodyCache, DsnSettings, Leader, LeaderConfig, LeaderContext,
+    LeaderEnvironment, LeaderOutput, LeaseStreams, OutgoingLeaseMessage, RetryAndDsnPolicy,
 };
 use message::Ulid;
 use proto::v1;
@@ -16,8 +16,8 @@ use proto::v1::lease_event::What as Event;
 use proto::v1::lease_request::What as Request;
 use queue::version::NEWEST;
 use queue::{
-    Command, ItemEnvelope, ItemId, ItemState, LeaseSessionId, LeaseToken, LogEntry, MemoryRows,
-    MessageEnvelope, RecipientResult, Rows, SettleItem, Timestamp, Verdict,
+    Command, DeliveryVerdict, ItemDeliveryReport, ItemEnvelope, ItemId, ItemState, LeaseSessionId,
+    LeaseToken, LogEntry, MemoryRows, MessageEnvelope, RecipientResult, Rows, Timestamp,
 };
 
 use crate::rows::RowsWithLocations;
@@ -25,9 +25,9 @@ use crate::rows::RowsWithLocations;
 /// The initial wall clock time in ms.
 const START_WALL_MS: u64 = 1_760_000_000_000;
 /// A delay notice is due after this many seconds, which is before the first retry.
-pub const NOTICE_SECONDS: u64 = 60;
-const HEADER: &str = "Subject: figures\r\n\r\n";
-pub const CONTENT: &str = "The figures of the third quarter.\r\n";
+pub const DELAY_NOTIFICATION_AFTER_SECONDS: u64 = 60;
+const SAMPLE_HEADER: &str = "Subject: figures\r\n\r\n";
+pub const SAMPLE_BODY_TEXT: &str = "The figures of the third quarter.\r\n";
 
 /// A DSN that was queued.
 pub struct QueuedDsn {
@@ -37,7 +37,7 @@ pub struct QueuedDsn {
     pub entry: LogEntry,
 }
 
-pub struct Shard {
+pub struct ShardFixture {
     leader: Leader,
     streams: LeaseStreams,
     bodies: BodyCache,
@@ -52,34 +52,34 @@ pub struct Shard {
     pub queued_dsns: Vec<QueuedDsn>,
 }
 
-impl Shard {
+impl ShardFixture {
     /// Creates a shard at state machine version `active_version`, whose delivery node has requested
     /// a lease session.
-    pub fn new(active_version: u32, node_version: u32) -> Shard {
+    pub fn new(active_version: u32, node_version: u32) -> ShardFixture {
         let (mut rows, start) = (MemoryRows::default(), Instant::now());
-        rows.set_shard(queue::ShardState {
+        rows.set_shard_state(queue::ShardState {
             version: active_version,
             ..Default::default()
         });
         let retry = queue::retry::RetryPolicy {
-            notice_ms: Some(NOTICE_SECONDS * 1000),
+            notice_ms: Some(DELAY_NOTIFICATION_AFTER_SECONDS * 1000),
             ..Default::default()
         };
-        let reports = Arc::new(ReportSettings {
-            reports: resource::DsnSenderDomains::named("queue.example"),
+        let reports = Arc::new(DsnSettings {
+            reports: resource::DsnSenderDomains::with_fixed_domain("queue.example"),
             ..Default::default()
         });
         let config = LeaderConfig {
             group: 1,
             term: 1,
-            policy: Policy { retry, reports },
+            policy: RetryAndDsnPolicy { retry, reports },
             applied: 0,
             awaits_policy: false,
             seed: 1,
             tickets: Arc::default(),
         };
-        let leader = Leader::elected(config, START_WALL_MS, &[], start);
-        let mut shard = Shard {
+        let leader = Leader::new_elected(config, START_WALL_MS, &[], start);
+        let mut shard = ShardFixture {
             leader,
             streams: LeaseStreams::default(),
             bodies: BodyCache::new(1 << 20),
@@ -97,28 +97,28 @@ impl Shard {
             boot_id: "boot".into(),
             state_machine: node_version,
         };
-        shard.streams.connected(1, &hello);
+        shard.streams.register_stream(1, &hello);
         let credit = v1::Credit {
             items: 100,
             bytes: 1 << 24,
             classes: Vec::new(),
         };
         shard.streams.add_credit(1, &credit);
-        shard.with_leader(|leader, cx| leader.begin(cx));
+        shard.with_leader(|leader, cx| leader.start_serving(cx));
         let open = Request::Open(v1::OpenSession {
             sequence: 1,
             ..Default::default()
         });
-        shard.with_leader(|leader, cx| leader.lease_request(1, open, cx));
-        shard.advance(2);
+        shard.with_leader(|leader, cx| leader.handle_lease_request(1, open, cx));
+        shard.advance_seconds(2);
         shard
     }
 
     /// Creates a shard at the newest state machine version, appends the message, and leases all of
     /// its items.
-    pub fn with_leased_message(facts: MessageEnvelope) -> Shard {
-        let mut shard = Shard::new(NEWEST, NEWEST);
-        shard.append(facts);
+    pub fn with_leased_message(facts: MessageEnvelope) -> ShardFixture {
+        let mut shard = ShardFixture::new(NEWEST, NEWEST);
+        shard.append_message(facts);
         for (item, row) in shard.rows.items().range(None, 100) {
             let ItemState::Leased { session, token, .. } = row.state else {
                 panic!("the item is not leased: {row:?}");
@@ -147,7 +147,7 @@ impl Shard {
     }
 
     /// Applies an entry. `ticket` is set if this leader proposed it.
-    pub fn apply(&mut self, entry: &LogEntry, ticket: Option<u64>) {
+    pub fn apply_entry(&mut self, entry: &LogEntry, ticket: Option<u64>) {
         self.index += 1;
         let index = self.index;
         let effects = queue::apply(&mut self.rows, index, entry);
@@ -159,7 +159,7 @@ impl Shard {
             let proposal = self.out.proposals.remove(0);
             let entry =
                 replica::wire::log::decode(&proposal.context, NEWEST).expect("a valid entry");
-            self.apply(&entry, Some(proposal.ticket));
+            self.apply_entry(&entry, Some(proposal.ticket));
             let Command::Report(command) = &entry.command else {
                 continue;
             };
@@ -179,7 +179,7 @@ impl Shard {
     }
 
     /// Advances time while the delivery node keeps its lease session alive.
-    pub fn advance(&mut self, seconds: u64) {
+    pub fn advance_seconds(&mut self, seconds: u64) {
         self.apply_proposals();
         for _ in 0..seconds {
             for (session, _) in self.rows.sessions().range(None, 1) {
@@ -188,26 +188,26 @@ impl Shard {
                     session: session.0,
                     sequence: self.seconds + 1,
                 });
-                self.with_leader(|leader, cx| leader.lease_request(1, keepalive, cx));
+                self.with_leader(|leader, cx| leader.handle_lease_request(1, keepalive, cx));
             }
             self.seconds += 1;
-            let environment = Environment {
+            let environment = LeaderEnvironment {
                 slept_ms: 0,
-                voters_supported_version: self.rows.shard().active_version(),
+                voters_supported_version: self.rows.shard_state().active_version(),
             };
-            self.with_leader(|leader, cx| leader.run(environment, cx));
+            self.with_leader(|leader, cx| leader.run_pending_work(environment, cx));
             self.apply_proposals();
         }
     }
 
-    pub fn append(&mut self, facts: MessageEnvelope) {
-        let what = AppendKind::Message {
+    pub fn append_message(&mut self, facts: MessageEnvelope) {
+        let what = AppendOperation::Message {
             facts: Box::new(facts),
-            body: body(),
+            body: sample_message_bytes(),
         };
         let request = self.seconds;
-        self.with_leader(|leader, cx| leader.append(what, request, false, cx));
-        self.advance(3);
+        self.with_leader(|leader, cx| leader.handle_append_request(what, request, false, cx));
+        self.advance_seconds(3);
     }
 
     /// Reports `result` for all recipients of item `number` under its first lease, then advances
@@ -218,7 +218,7 @@ impl Shard {
             recipient,
             ..result.clone()
         });
-        let settle = SettleItem {
+        let settle = ItemDeliveryReport {
             item,
             token,
             session,
@@ -229,8 +229,8 @@ impl Shard {
             reports: Vec::new(),
         };
         let request = self.seconds;
-        self.with_leader(|leader, cx| leader.decide_settle(settle, request, cx));
-        self.advance(1);
+        self.with_leader(|leader, cx| leader.handle_delivery_result(settle, request, cx));
+        self.advance_seconds(1);
     }
 
     pub fn has_message(&mut self, message: Ulid) -> bool {
@@ -238,10 +238,11 @@ impl Shard {
     }
 
     /// Returns the first lease message (`Handout`) sent to the delivery node for item `number`.
-    pub fn handout(&self, number: usize) -> &v1::Handout {
-        let item = Some(leader::item_ref(self.grants[number].0));
+    pub fn first_handout_for_item(&self, number: usize) -> &v1::Handout {
+        let item = Some(leader::item_id_to_wire(self.grants[number].0));
         let found = self.out.events.iter().find_map(|(_, outgoing)| {
-            let (Outgoing::Event(event) | Outgoing::Read { event, .. }) = outgoing;
+            let (OutgoingLeaseMessage::Event(event) | OutgoingLeaseMessage::Read { event, .. }) =
+                outgoing;
             match &event.what {
                 Some(Event::Handout(handout)) if handout.item == item => Some(handout),
                 _ => None,
@@ -257,13 +258,13 @@ impl Shard {
     }
 }
 
-pub fn body() -> Bytes {
-    Bytes::from([HEADER, CONTENT].concat())
+pub fn sample_message_bytes() -> Bytes {
+    Bytes::from([SAMPLE_HEADER, SAMPLE_BODY_TEXT].concat())
 }
 
 /// Returns the metadata of an inbound message to `items` domains, with `recipients` recipients at
 /// each.
-pub fn message(items: usize, recipients: usize) -> MessageEnvelope {
+pub fn sample_envelope(items: usize, recipients: usize) -> MessageEnvelope {
     let item = |number: usize| {
         let domain = format!("d{number}.example");
         ItemEnvelope {
@@ -283,10 +284,10 @@ pub fn message(items: usize, recipients: usize) -> MessageEnvelope {
         priority: 0,
         return_path: "sender@shop.example".into(),
         items: (0..items).map(item).collect(),
-        size: body().len() as u64,
-        digest: message::Digest::compute(&body()),
+        size: sample_message_bytes().len() as u64,
+        digest: message::Digest::compute(&sample_message_bytes()),
         head: None,
-        header_size: HEADER.len() as u32,
+        header_size: SAMPLE_HEADER.len() as u32,
         eight_bit: false,
         smtputf8: false,
         chunks: 0,
@@ -298,13 +299,13 @@ pub fn message(items: usize, recipients: usize) -> MessageEnvelope {
 }
 
 /// Returns a recipient result for a next hop reply with this SMTP code.
-pub fn reply(code: u16) -> RecipientResult {
+pub fn result_for_reply_code(code: u16) -> RecipientResult {
     RecipientResult {
         recipient: 0,
         verdict: match code / 100 {
-            2 => Verdict::Delivered,
-            4 => Verdict::Deferred,
-            _ => Verdict::Failed,
+            2 => DeliveryVerdict::Delivered,
+            4 => DeliveryVerdict::Deferred,
+            _ => DeliveryVerdict::Failed,
         },
         code,
         enhanced: "".into(),

@@ -2,28 +2,31 @@
 
 use std::time::{Duration, Instant};
 
-use leader::{Answer, KnownVersions, Outgoing, UpgradeChoice, UpgradeGate, UpgradeStatus};
+use leader::{
+    LeaderResponse, OutgoingLeaseMessage, SupportedVersions, UpgradeMode, UpgradeStatus,
+    VersionActivationGate,
+};
 use proto::v1::AppendOutcome;
 use proto::v1::lease_event::What;
 use queue::Rows;
 use queue::control::{ControlCommand, ControlState, NodeRow};
 
-use super::shard::{Shard, message};
+use super::shard::{ShardFixture, sample_envelope};
 
 /// An append with version 4 metadata gets `Busy` until that version is active.
 pub fn version_4_append_is_rejected_until_version_is_active() {
     for (active_version, taken) in [(3, false), (4, true)] {
-        let mut shard = Shard::new(active_version, 4);
-        let mut facts = message(1, 1);
+        let mut shard = ShardFixture::new(active_version, 4);
+        let mut facts = sample_envelope(1, 1);
         facts.items[0].hold = Some("review".into());
         let id = facts.message;
-        shard.append(facts);
+        shard.append_message(facts);
         assert_eq!(
             shard.has_message(id),
             taken,
             "taken under version {active_version}"
         );
-        let busy = Answer::Append(AppendOutcome::Busy, String::new());
+        let busy = LeaderResponse::Append(AppendOutcome::Busy, String::new());
         let refused = shard.out.answers.iter().any(|(_, answer)| *answer == busy);
         assert_ne!(refused, taken);
     }
@@ -33,7 +36,7 @@ pub fn version_4_append_is_rejected_until_version_is_active() {
 /// is active.
 pub fn an_old_delivery_node_is_refused() {
     for (active_version, node_version, refused) in [(3, 3, false), (4, 3, true), (4, 4, false)] {
-        let mut shard = Shard::new(active_version, node_version);
+        let mut shard = ShardFixture::new(active_version, node_version);
         let sessions = shard.rows.sessions().range(None, 1);
         assert_eq!(
             sessions.is_empty(),
@@ -41,8 +44,8 @@ pub fn an_old_delivery_node_is_refused() {
             "a node of version {node_version} under version {active_version}"
         );
         let notified = shard.out.events.iter().any(|(_, outgoing)| match outgoing {
-            Outgoing::Event(event) => matches!(event.what, Some(What::NotOpened(_))),
-            Outgoing::Read { .. } => false,
+            OutgoingLeaseMessage::Event(event) => matches!(event.what, Some(What::NotOpened(_))),
+            OutgoingLeaseMessage::Read { .. } => false,
         });
         assert_eq!(notified, refused);
     }
@@ -77,26 +80,21 @@ pub fn machine_name_is_announced_only_from_version_4() {
 /// passed (unless the upgrade is finished early), and no administrator holds the upgrade.
 pub fn version_upgrade_waits_for_nodes_delay_and_hold() {
     let hour = Duration::from_secs(3600);
-    let (mut gate, start) = (UpgradeGate::new(hour), Instant::now());
+    let (mut gate, start) = (VersionActivationGate::new(hour), Instant::now());
     for (hours, all, choice, expected) in [
-        (
-            0,
-            3,
-            UpgradeChoice::Finish,
-            UpgradeStatus::Behind(Vec::new()),
-        ),
-        (1, 4, UpgradeChoice::Wait, UpgradeStatus::Waits(hour)),
-        (1, 4, UpgradeChoice::Finish, UpgradeStatus::Raise(4)),
-        (2, 4, UpgradeChoice::Hold, UpgradeStatus::Held),
-        (2, 4, UpgradeChoice::Wait, UpgradeStatus::Raise(4)),
+        (0, 3, UpgradeMode::Finish, UpgradeStatus::Behind(Vec::new())),
+        (1, 4, UpgradeMode::Wait, UpgradeStatus::Waits(hour)),
+        (1, 4, UpgradeMode::Finish, UpgradeStatus::Raise(4)),
+        (2, 4, UpgradeMode::Hold, UpgradeStatus::Held),
+        (2, 4, UpgradeMode::Wait, UpgradeStatus::Raise(4)),
     ] {
-        let known = KnownVersions {
+        let known = SupportedVersions {
             own: 4,
             voters: 4,
             all,
             behind: Vec::new(),
         };
-        let found = gate.evaluate(3, &known, choice, start + hour * hours);
+        let found = gate.evaluate_upgrade(3, &known, choice, start + hour * hours);
         assert_eq!(found, expected, "{found:?} instead of {expected:?}");
     }
 }

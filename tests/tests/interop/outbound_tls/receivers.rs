@@ -7,45 +7,55 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use harness::child::Process;
 use harness::postfix::Postfix;
-use harness::program::start;
+use harness::program::start_with_log_file;
 use harness::queue::free_address;
 
-use super::Case;
-use super::internet::Internet;
-use super::senders::{Attempt, Sender};
-use super::situations::Verdict;
-use crate::next_hops::{Server, mailbox_config};
+use super::TlsTestCase;
+use super::internet::IsolatedTestNetwork;
+use super::senders::{LoggedDeliveryAttempt, SendingMta};
+use super::situations::TlsDeliveryOutcome;
+use crate::next_hops::{MailServerKind, mailbox_config};
 use crate::world::poll_until;
-use crate::{ARRIVAL_TIMEOUT, exim};
+use crate::{MAIL_ARRIVAL_TIMEOUT, exim};
 
-pub struct Receivers {
+pub struct ReceivingServers {
     _postfix: Postfix,
     _exim: Process,
     dir: PathBuf,
 }
 
-impl Receivers {
-    pub fn start(internet: &Internet, cases: &[Case]) -> Result<Receivers> {
+impl ReceivingServers {
+    pub fn start(
+        internet: &IsolatedTestNetwork,
+        cases: &[TlsTestCase],
+    ) -> Result<ReceivingServers> {
         let at = |server| cases.iter().filter(move |case| case.server == server);
-        let receivers = Receivers {
-            _postfix: postfix(internet, &at(Server::Postfix).collect::<Vec<_>>())?,
-            _exim: exim(internet, &at(Server::Exim).collect::<Vec<_>>())?,
-            dir: internet.path(""),
+        let receivers = ReceivingServers {
+            _postfix: start_postfix(internet, &at(MailServerKind::Postfix).collect::<Vec<_>>())?,
+            _exim: start_exim(internet, &at(MailServerKind::Exim).collect::<Vec<_>>())?,
+            dir: internet.file_path(""),
         };
         // Exim binds its addresses in order, so wait for the last.
-        let last = at(Server::Exim).next_back().context("there are no cases")?;
+        let last = at(MailServerKind::Exim)
+            .next_back()
+            .context("there are no cases")?;
         internet.wait_for_listener(&format!("{}:25", last.address))?;
         Ok(receivers)
     }
 
     /// Returns a message's outcome. Fails if the mailbox contradicts the sender's log.
-    pub fn verdict(&self, case: &Case, sender: Sender, attempt: &Attempt) -> Result<Verdict> {
-        let user = case.user(sender);
+    pub fn delivery_outcome(
+        &self,
+        case: &TlsTestCase,
+        sender: SendingMta,
+        attempt: &LoggedDeliveryAttempt,
+    ) -> Result<TlsDeliveryOutcome> {
+        let user = case.mailbox_name(sender);
         let new = self
             .dir
-            .join(format!("{}/mail/{user}/new", case.server.title()));
+            .join(format!("{}/mail/{user}/new", case.server.display_name()));
         let message = || fs::read_to_string(fs::read_dir(&new).ok()?.next()?.ok()?.path()).ok();
-        poll_until(ARRIVAL_TIMEOUT, || {
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || {
             !attempt.is_delivered || message().is_some()
         });
         let protocol = message().map(|text| {
@@ -60,46 +70,51 @@ impl Receivers {
                 attempt.is_delivered,
                 attempt.is_verified,
             ) {
-                (None, false, _) => Verdict::Waits,
-                (Some("ESMTPS"), true, true) => Verdict::Verified,
-                (Some("ESMTPS"), true, false) => Verdict::Encrypted,
-                (Some("ESMTP"), true, false) => Verdict::Clear,
+                (None, false, _) => TlsDeliveryOutcome::Waits,
+                (Some("ESMTPS"), true, true) => TlsDeliveryOutcome::Verified,
+                (Some("ESMTPS"), true, false) => TlsDeliveryOutcome::Encrypted,
+                (Some("ESMTP"), true, false) => TlsDeliveryOutcome::Clear,
                 _ => bail!("the mailbox {user} has {:?} after {attempt:?}", message()),
             },
         )
     }
 }
 
-fn users(cases: &[&Case]) -> Vec<String> {
-    let both = |case: &&Case| Sender::BOTH.map(|sender| case.user(sender));
+fn mailbox_names(cases: &[&TlsTestCase]) -> Vec<String> {
+    let both = |case: &&TlsTestCase| SendingMta::BOTH.map(|sender| case.mailbox_name(sender));
     cases.iter().flat_map(both).collect()
 }
 
-fn postfix(internet: &Internet, cases: &[&Case]) -> Result<Postfix> {
-    let dir = internet.path(Server::Postfix.title());
+fn start_postfix(internet: &IsolatedTestNetwork, cases: &[&TlsTestCase]) -> Result<Postfix> {
+    let dir = internet.file_path(MailServerKind::Postfix.display_name());
     let domains: Vec<&str> = cases.iter().map(|case| &*case.domain).collect();
     let line = |user: &String| format!("/^{user}@/ {user}/\n");
-    let users: String = users(cases).iter().map(line).collect();
+    let users: String = mailbox_names(cases).iter().map(line).collect();
     let mut setup = mailbox_config(&dir, "192.168.1.254:25", &domains.join(", "), &users)?;
     setup.log = true;
     for case in cases {
         let mut service = format!("{}:25 inet n - n - - smtpd", case.address);
         if case.situation.certificate.is_some() {
-            let chain = internet.chain_path(&case.address);
+            let chain = internet.certificate_chain_path(&case.address);
             service += " -o smtpd_tls_security_level=may -o smtpd_tls_chain_files=";
             service += &chain.to_string_lossy();
         }
         setup.services.push(service);
     }
-    Postfix::start(&dir, &setup, |name| internet.command(name))
+    Postfix::start(&dir, &setup, |name| internet.command_in_network(name))
 }
 
-fn exim(internet: &Internet, cases: &[&Case]) -> Result<Process> {
-    let dir = internet.path(Server::Exim.title());
+fn start_exim(internet: &IsolatedTestNetwork, cases: &[&TlsTestCase]) -> Result<Process> {
+    let dir = internet.file_path(MailServerKind::Exim.display_name());
     // Start Exim once outside the isolated network, to download it and write its files.
-    drop(exim::start(&dir, &free_address()?, true, &users(cases))?);
+    drop(exim::start(
+        &dir,
+        &free_address()?,
+        true,
+        &mailbox_names(cases),
+    )?);
     let addresses: Vec<&str> = cases.iter().map(|case| &*case.address).collect();
-    let chain = internet.chain_path("${received_ip_address}");
+    let chain = internet.certificate_chain_path("${received_ip_address}");
     let chain = chain.display();
     let mut configuration = format!(
         "local_interfaces = {}\ndaemon_smtp_ports = 25\nsmtp_accept_max = 0\ntls_certificate = {chain}\n\
@@ -119,6 +134,6 @@ fn exim(internet: &Internet, cases: &[&Case]) -> Result<Process> {
     fs::write(dir.join("exim.conf"), configuration)?;
     let script = "mount --bind passwd /etc/passwd && mount --bind group /etc/group && \
                   LD_LIBRARY_PATH=$PWD/programs/usr/lib/x86_64-linux-gnu exec \"$PWD/programs/usr/sbin/exim4\" -C \"$PWD/exim.conf\" -bdf";
-    let mut command = internet.command("sh");
-    start(&dir, "exim", command.args(["-c", script]).current_dir(&dir))
+    let mut command = internet.command_in_network("sh");
+    start_with_log_file(&dir, "exim", command.args(["-c", script]).current_dir(&dir))
 }

@@ -8,112 +8,129 @@ use anyhow::{Context, Result};
 use harness::child::{Process, run};
 use harness::postfix::{Postfix, PostfixConfig};
 use harness::process::node::program;
-use harness::program::start;
+use harness::program::start_with_log_file;
 use serde_json::Value;
 
-use super::Case;
-use super::internet::{Internet, UNBOUND};
-use crate::world::{domain, poll_until};
-use crate::{ARRIVAL_TIMEOUT, SmtpSession};
+use super::TlsTestCase;
+use super::internet::{IsolatedTestNetwork, UNBOUND_IP};
+use crate::world::{poll_until, relay_domain_yaml};
+use crate::{MAIL_ARRIVAL_TIMEOUT, SmtpSession};
 
 /// Default address of `postfix-mta-sts-resolver`.
-const RESOLVER: &str = "127.0.0.1:8461";
+const MTA_STS_RESOLVER_ADDRESS: &str = "127.0.0.1:8461";
 
 #[derive(Clone, Copy, Debug)]
-pub enum Sender {
+pub enum SendingMta {
     Postroad,
     Postfix,
 }
 
-impl Sender {
-    pub const BOTH: [Sender; 2] = [Sender::Postroad, Sender::Postfix];
+impl SendingMta {
+    pub const BOTH: [SendingMta; 2] = [SendingMta::Postroad, SendingMta::Postfix];
 
-    fn address(self) -> &'static str {
+    fn listen_address(self) -> &'static str {
         match self {
-            Sender::Postroad => "127.0.0.1:2525",
-            Sender::Postfix => "127.0.0.1:2526",
+            SendingMta::Postroad => "127.0.0.1:2525",
+            SendingMta::Postfix => "127.0.0.1:2526",
         }
     }
 }
 
 /// A sender's first delivery attempt, parsed from its log.
 #[derive(Debug)]
-pub struct Attempt {
+pub struct LoggedDeliveryAttempt {
     /// `true` if delivered, `false` if deferred.
     pub is_delivered: bool,
     pub is_verified: bool,
     pub reply: String,
 }
 
-pub struct Senders {
+pub struct SendingServers {
     postfix: Postfix,
     _others: [Process; 2],
     our_log: PathBuf,
 }
 
-impl Senders {
-    pub fn start(internet: &Internet) -> Result<Senders> {
-        let (dir, ca) = (internet.path(""), internet.path("ca.pem"));
+impl SendingServers {
+    pub fn start(internet: &IsolatedTestNetwork) -> Result<SendingServers> {
+        let (dir, ca) = (internet.file_path(""), internet.file_path("ca.pem"));
         let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\n\
                     spec: {dane: TrustResolver}\n";
-        let origin = domain("origin.test", "127.0.0.1:26", "networks: [127.0.0.0/8]");
-        fs::create_dir(internet.path("files"))?;
-        fs::write(internet.path("files/all.yaml"), pool.to_owned() + &origin)?;
-        let mut up = internet.command(std::path::absolute(program()?)?);
-        up.args(["up", "--listen", Sender::Postroad.address()])
+        let origin = relay_domain_yaml("origin.test", "127.0.0.1:26", "networks: [127.0.0.0/8]");
+        fs::create_dir(internet.file_path("files"))?;
+        fs::write(
+            internet.file_path("files/all.yaml"),
+            pool.to_owned() + &origin,
+        )?;
+        let mut up = internet.command_in_network(std::path::absolute(program()?)?);
+        up.args(["up", "--listen", SendingMta::Postroad.listen_address()])
             .args(["--admin-listen", "off", "--log-format", "json"])
             .args(["--hostname", "postroad.test", "--disk-bytes", "4GiB"])
-            .args(["--resolver", UNBOUND, "--tls-ca", "ca.pem", "-f", "files"]);
-        fs::write(internet.path("resolver.yml"), "cache: {type: internal}\n")?;
-        let mut resolver = internet.command("mta-sts-daemon");
+            .args([
+                "--resolver",
+                UNBOUND_IP,
+                "--tls-ca",
+                "ca.pem",
+                "-f",
+                "files",
+            ]);
+        fs::write(
+            internet.file_path("resolver.yml"),
+            "cache: {type: internal}\n",
+        )?;
+        let mut resolver = internet.command_in_network("mta-sts-daemon");
         resolver
             .args(["-c", "resolver.yml"])
             .env("SSL_CERT_FILE", &ca)
             .env_remove("https_proxy")
             .env_remove("HTTPS_PROXY");
         let others = [
-            start(&dir, "up", &mut up)?,
-            start(&dir, "resolver", &mut resolver)?,
+            start_with_log_file(&dir, "up", &mut up)?,
+            start_with_log_file(&dir, "resolver", &mut resolver)?,
         ];
-        let mut setup = PostfixConfig::new(Sender::Postfix.address())
-            .set("myhostname", "sender.test")
-            .set("inet_interfaces", "127.0.0.1")
-            .set("smtpd_relay_restrictions", "permit_mynetworks, reject")
-            .set("disable_dns_lookups", "no")
-            .set("smtp_dns_support_level", "dnssec")
-            .set("dnssec_probe", "")
-            .set("smtp_tls_security_level", "dane")
-            .set(
+        let mut setup = PostfixConfig::new(SendingMta::Postfix.listen_address())
+            .with_parameter("myhostname", "sender.test")
+            .with_parameter("inet_interfaces", "127.0.0.1")
+            .with_parameter("smtpd_relay_restrictions", "permit_mynetworks, reject")
+            .with_parameter("disable_dns_lookups", "no")
+            .with_parameter("smtp_dns_support_level", "dnssec")
+            .with_parameter("dnssec_probe", "")
+            .with_parameter("smtp_tls_security_level", "dane")
+            .with_parameter(
                 "smtp_tls_policy_maps",
-                &format!("socketmap:inet:{RESOLVER}:postfix"),
+                &format!("socketmap:inet:{MTA_STS_RESOLVER_ADDRESS}:postfix"),
             )
-            .set("smtp_tls_CAfile", &ca.to_string_lossy())
-            .set("smtp_tls_loglevel", "1");
+            .with_parameter("smtp_tls_CAfile", &ca.to_string_lossy())
+            .with_parameter("smtp_tls_loglevel", "1");
         setup.log = true;
-        let postfix = Postfix::start(&internet.path("sender"), &setup, |name| {
-            internet.command(name)
+        let postfix = Postfix::start(&internet.file_path("sender"), &setup, |name| {
+            internet.command_in_network(name)
         })?;
-        internet.wait_for_listener(RESOLVER)?;
-        internet.wait_for_listener(Sender::Postroad.address())?;
-        Ok(Senders {
+        internet.wait_for_listener(MTA_STS_RESOLVER_ADDRESS)?;
+        internet.wait_for_listener(SendingMta::Postroad.listen_address())?;
+        Ok(SendingServers {
             postfix,
             _others: others,
-            our_log: internet.path("up.log"),
+            our_log: internet.file_path("up.log"),
         })
     }
 
     /// Submits one message per case to each sender.
-    pub fn send(&self, internet: &Internet, cases: &[Case]) -> Result<()> {
-        internet.network.enter(|| {
-            for sender in Sender::BOTH {
-                poll_until(ARRIVAL_TIMEOUT, || {
-                    SmtpSession::open(sender.address()).is_ok()
+    pub fn submit_test_messages(
+        &self,
+        internet: &IsolatedTestNetwork,
+        cases: &[TlsTestCase],
+    ) -> Result<()> {
+        internet.network.run_inside(|| {
+            for sender in SendingMta::BOTH {
+                poll_until(MAIL_ARRIVAL_TIMEOUT, || {
+                    SmtpSession::open(sender.listen_address()).is_ok()
                 });
-                let mut dialogue = SmtpSession::open(sender.address())?;
+                let mut dialogue = SmtpSession::open(sender.listen_address())?;
                 dialogue.expect("EHLO client.test", 250)?;
                 for case in cases {
                     dialogue.expect("MAIL FROM:<sender@origin.test>", 250)?;
-                    let to = format!("RCPT TO:<{}@{}>", case.user(sender), case.domain);
+                    let to = format!("RCPT TO:<{}@{}>", case.mailbox_name(sender), case.domain);
                     dialogue.expect(&to, 250)?;
                     dialogue.send_content(b"From: sender@origin.test\nSubject: TLS\n\ntext\n")?;
                 }
@@ -123,17 +140,21 @@ impl Senders {
     }
 
     /// Waits until `sender` has logged its first delivery attempt for `case`, and returns it.
-    pub fn attempt(&self, sender: Sender, case: &Case) -> Result<Attempt> {
-        let to = format!("{}@{}", case.user(sender), case.domain);
+    pub fn wait_for_first_attempt(
+        &self,
+        sender: SendingMta,
+        case: &TlsTestCase,
+    ) -> Result<LoggedDeliveryAttempt> {
+        let to = format!("{}@{}", case.mailbox_name(sender), case.domain);
         let find = || match sender {
-            Sender::Postroad => self.postroad_attempt(&to),
-            Sender::Postfix => self.postfix_attempt(&to, &case.host),
+            SendingMta::Postroad => self.find_attempt_in_postroad_log(&to),
+            SendingMta::Postfix => self.find_attempt_in_postfix_log(&to, &case.host),
         };
-        poll_until(ARRIVAL_TIMEOUT, || find().is_some());
+        poll_until(MAIL_ARRIVAL_TIMEOUT, || find().is_some());
         find().with_context(|| format!("mail to {to} was neither delivered nor deferred"))
     }
 
-    fn postroad_attempt(&self, to: &str) -> Option<Attempt> {
+    fn find_attempt_in_postroad_log(&self, to: &str) -> Option<LoggedDeliveryAttempt> {
         let log = fs::read_to_string(&self.our_log).ok()?;
         let mut events = log
             .lines()
@@ -141,21 +162,21 @@ impl Senders {
         let event = events.find(|event| {
             event["to"] == to && (event["message"] == "delivered" || event["message"] == "deferred")
         })?;
-        Some(Attempt {
+        Some(LoggedDeliveryAttempt {
             is_delivered: event["message"] == "delivered",
             is_verified: event["tls"].as_str()?.contains("certificate checked"),
             reply: event["reply"].as_str()?.to_owned(),
         })
     }
 
-    fn postfix_attempt(&self, to: &str, host: &str) -> Option<Attempt> {
-        let log = self.postfix.log();
+    fn find_attempt_in_postfix_log(&self, to: &str, host: &str) -> Option<LoggedDeliveryAttempt> {
+        let log = self.postfix.read_log();
         let line = log
             .lines()
             .find(|line| line.contains(&format!("to=<{to}>")))?;
         let (_, status) = line.split_once("status=")?;
         let is_sent = status.starts_with("sent");
-        (is_sent || status.starts_with("deferred")).then(|| Attempt {
+        (is_sent || status.starts_with("deferred")).then(|| LoggedDeliveryAttempt {
             is_delivered: is_sent,
             is_verified: log.contains(&format!("Verified TLS connection established to {host}[")),
             reply: status.to_owned(),
@@ -163,10 +184,14 @@ impl Senders {
     }
 
     /// Runs `posttls-finger` on a case's domain and returns its finding.
-    pub fn finger(&self, internet: &Internet, case: &Case) -> Result<&'static str> {
+    pub fn run_posttls_finger(
+        &self,
+        internet: &IsolatedTestNetwork,
+        case: &TlsTestCase,
+    ) -> Result<&'static str> {
         let script = "posttls-finger -l dane -L summary \"$0\" 2>&1; true";
-        let mut command = internet.command("sh");
-        command.env("MAIL_CONFIG", internet.path("sender/etc"));
+        let mut command = internet.command_in_network("sh");
+        command.env("MAIL_CONFIG", internet.file_path("sender/etc"));
         let output = run(command.args(["-c", script, &case.domain]))?;
         let findings = [
             ("Verified TLS connection", "verified"),

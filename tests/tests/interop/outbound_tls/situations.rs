@@ -1,13 +1,13 @@
 //! TLS policies and certificates of receiving domains, with the expected outcome of mail to each.
 
-use Certificate::{Expired, OtherName, UnknownCa, Valid};
-use Verdict::{Clear, Encrypted, Verified, Waits};
+use MxCertificateKind::{Expired, OtherName, UnknownCa, Valid};
+use TlsDeliveryOutcome::{Clear, Encrypted, Verified, Waits};
 
 pub const SIGNED_ZONE: &str = "signed.test";
 pub const UNSIGNED_ZONE: &str = "plain.test";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub enum TlsDeliveryOutcome {
     /// Delivered over TLS, with the host authenticated.
     Verified,
     /// Delivered over unauthenticated TLS.
@@ -19,7 +19,7 @@ pub enum Verdict {
 
 /// The certificate that the MX host presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Certificate {
+pub enum MxCertificateKind {
     Valid,
     /// Issued by an untrusted CA, like all certificates of domains without an MTA-STS policy.
     UnknownCa,
@@ -29,7 +29,7 @@ pub enum Certificate {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Tlsa {
+pub enum TlsaRecordSetup {
     Absent,
     /// A record with this usage, selector and matching type, for the host's own chain.
     Matching(u8, u8, u8),
@@ -43,7 +43,7 @@ pub enum Tlsa {
 
 /// An MTA-STS policy, and how it is published.
 #[derive(Clone, Copy, Debug)]
-pub struct Policy {
+pub struct MtaStsPolicySetup {
     pub mode: &'static str,
     /// The policy's `mx` pattern. `DOMAIN` is replaced with the test domain, whose MX host is
     /// `mx.in.DOMAIN`.
@@ -58,15 +58,15 @@ pub struct TlsScenario {
     pub label: &'static str,
     pub zone: &'static str,
     /// The certificate that the MX host presents, or `None` if it offers no STARTTLS.
-    pub certificate: Option<Certificate>,
-    pub tlsa: Tlsa,
-    pub policy: Option<Policy>,
-    pub verdict: Verdict,
-    /// Postfix's verdict, where it is known to differ.
-    pub postfix: Option<Verdict>,
+    pub certificate: Option<MxCertificateKind>,
+    pub tlsa: TlsaRecordSetup,
+    pub policy: Option<MtaStsPolicySetup>,
+    pub verdict: TlsDeliveryOutcome,
+    /// The expected outcome when Postfix is the sender, if it is known to differ from Postroad's.
+    pub postfix: Option<TlsDeliveryOutcome>,
 }
 
-pub fn dane() -> Vec<TlsScenario> {
+pub fn dane_scenarios() -> Vec<TlsScenario> {
     let one = |label, certificate, tlsa, verdict| TlsScenario {
         label,
         zone: SIGNED_ZONE,
@@ -77,9 +77,9 @@ pub fn dane() -> Vec<TlsScenario> {
         postfix: None,
     };
     let (ee, ta, pkix) = (
-        Tlsa::Matching(3, 1, 1),
-        Tlsa::Matching(2, 0, 1),
-        Tlsa::Matching(1, 1, 1),
+        TlsaRecordSetup::Matching(3, 1, 1),
+        TlsaRecordSetup::Matching(2, 0, 1),
+        TlsaRecordSetup::Matching(1, 1, 1),
     );
     let private = Some(UnknownCa);
     vec![
@@ -89,11 +89,11 @@ pub fn dane() -> Vec<TlsScenario> {
         one(
             "ee-expired",
             Some(Expired),
-            Tlsa::Matching(3, 0, 2),
+            TlsaRecordSetup::Matching(3, 0, 2),
             Verified,
         ),
-        one("ee-other-key", private, Tlsa::Other, Waits),
-        one("ee-rollover", private, Tlsa::Rollover, Verified),
+        one("ee-other-key", private, TlsaRecordSetup::Other, Waits),
+        one("ee-rollover", private, TlsaRecordSetup::Rollover, Verified),
         one("ee-no-starttls", None, ee, Waits),
         one("ta", private, ta, Verified),
         one("ta-other-name", Some(OtherName), ta, Waits),
@@ -101,8 +101,8 @@ pub fn dane() -> Vec<TlsScenario> {
         // RFC 7672 2.2: unusable records still demand TLS.
         one("pkix", private, pkix, Encrypted),
         one("pkix-no-starttls", None, pkix, Waits),
-        one("bogus", private, Tlsa::Bogus, Waits),
-        one("no-record", None, Tlsa::Absent, Clear),
+        one("bogus", private, TlsaRecordSetup::Bogus, Waits),
+        one("no-record", None, TlsaRecordSetup::Absent, Clear),
         TlsScenario {
             zone: UNSIGNED_ZONE,
             ..one("unsigned", None, ee, Clear)
@@ -110,29 +110,29 @@ pub fn dane() -> Vec<TlsScenario> {
     ]
 }
 
-pub fn mta_sts() -> Vec<TlsScenario> {
+pub fn mta_sts_scenarios() -> Vec<TlsScenario> {
     let one = |label, certificate, policy, verdict| TlsScenario {
         label,
         zone: UNSIGNED_ZONE,
         certificate,
-        tlsa: Tlsa::Absent,
+        tlsa: TlsaRecordSetup::Absent,
         policy: Some(policy),
         verdict,
         postfix: None,
     };
-    let enforce = Policy {
+    let enforce = MtaStsPolicySetup {
         mode: "enforce",
         mx: "mx.in.DOMAIN",
         txt_records: 1,
         is_authentic: true,
     };
-    let mode = |mode| Policy { mode, ..enforce };
-    let mx = |mx| Policy { mx, ..enforce };
-    let records = |txt_records| Policy {
+    let mode = |mode| MtaStsPolicySetup { mode, ..enforce };
+    let mx = |mx| MtaStsPolicySetup { mx, ..enforce };
+    let records = |txt_records| MtaStsPolicySetup {
         txt_records,
         ..enforce
     };
-    let forged = Policy {
+    let forged = MtaStsPolicySetup {
         is_authentic: false,
         ..enforce
     };

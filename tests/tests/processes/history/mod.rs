@@ -8,10 +8,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use events::Kind::{self, Accepted, Bounced, Deferred, Delivered, Expired, Gap, Relayed};
-use events::{Detail, Event, EventId, Filter, Ledger};
-use harness::process::{Cluster, Spec, size};
-use harness::queue::wall_ms;
+use events::EventKind::{
+    self, Accepted, Bounced, Deferred, Delivered, Expired, HistoryGap, Relayed,
+};
+use events::{Event, EventDetail, EventFilter, EventId, ReplayedQueueState};
+use harness::process::{Cluster, ClusterSpec, pick_by_test_size};
+use harness::queue::unix_time_ms;
 use message::Ulid;
 use parking_lot::Mutex;
 use proto::v1::{AdminAction, ItemFilter, ItemSummary};
@@ -20,17 +22,18 @@ use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::Value;
 use tokio::time::sleep;
 
-use peers::{ReceiverStats, SenderStats, receive, send};
+use peers::{ReceiverStats, SenderStats, spawn_senders, start_receiver};
 
-const KILLS: usize = 5;
-/// Maximum items per listing. Exceeds the number left waiting.
-const LISTED_MAX: usize = 20_000;
+const QUEUE_KILL_ROUNDS: usize = 5;
+/// Maximum number of queue items requested in one listing. Exceeds the number that the test leaves
+/// waiting.
+const ITEMS_PER_LISTING_MAX: usize = 20_000;
 /// Number of consecutive polls that must find the queue idle.
-const IDLE_POLLS: usize = 3;
+const IDLE_QUEUE_POLLS_REQUIRED: usize = 3;
 
 /// Each domain with its next hop's outcomes for the first attempt and for later attempts. Other
 /// domains go to the smart host.
-const TARGETS: [(&str, [Kind; 2]); 6] = [
+const OUTCOMES_BY_DOMAIN: [(&str, [EventKind; 2]); 6] = [
     ("origin.test", [Delivered; 2]),
     ("delivered.test", [Delivered; 2]),
     ("bounced.test", [Bounced; 2]),
@@ -41,7 +44,7 @@ const TARGETS: [(&str, [Kind; 2]); 6] = [
 /// The retry policies before and after the first kill. The shortest allowed message lifetime is an
 /// hour. Mail accepted under the first policy expires at its next deferral under the second, which
 /// leaves no time for another attempt.
-const RETRY_POLICIES: [&str; 2] = [
+const RETRY_POLICIES_BEFORE_AND_AFTER_KILL: [&str; 2] = [
     "firstSeconds: 1800, giveUpAfterHours: 1",
     "firstSeconds: 3600, giveUpAfterHours: 120",
 ];
@@ -54,7 +57,7 @@ fn never_deferred_domain(number: usize) -> &'static str {
     }
 }
 
-fn mixed_domain(number: usize) -> &'static str {
+fn domain_with_some_deferrals(number: usize) -> &'static str {
     match number % 100 {
         96..99 => "later.test",
         99 => "waiting.test",
@@ -63,49 +66,57 @@ fn mixed_domain(number: usize) -> &'static str {
 }
 
 fn wait_timeout() -> Duration {
-    Duration::from_secs(size(120, 1_200))
+    Duration::from_secs(pick_by_test_size(120, 1_200))
 }
 
-fn resource(kind: &str, name: &str, spec: &str) -> String {
+fn resource_yaml(kind: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n"
     )
 }
 
 /// Starts the fake receiving servers, and returns the resources that route mail to them.
-async fn routes(received: &Arc<Mutex<ReceiverStats>>) -> Result<String> {
-    let port = receive([Relayed; 2], received.clone()).await?;
-    let mut all = resource(
+async fn start_receivers_and_build_routes(received: &Arc<Mutex<ReceiverStats>>) -> Result<String> {
+    let port = start_receiver([Relayed; 2], received.clone()).await?;
+    let mut all = resource_yaml(
         "DeliveryPool",
         "out",
         &format!("egress: {{smartHost: {{host: 127.0.0.1, port: {port}}}}}"),
     );
-    all += &resource("EdgePool", "edge", "limits: {connectionsPerSource: 1000}");
-    for (domain, script) in TARGETS {
-        let port = receive(script, received.clone()).await?;
+    all += &resource_yaml("EdgePool", "edge", "limits: {connectionsPerSource: 1000}");
+    for (domain, script) in OUTCOMES_BY_DOMAIN {
+        let port = start_receiver(script, received.clone()).await?;
         let mut spec =
             format!("domain: {domain}, inbound: {{targets: [{{host: 127.0.0.1, port: {port}}}]}}");
         if domain == "origin.test" {
             spec += ", outbound: {networks: [127.0.0.0/8], dkim: {mode: Off}}";
         }
-        all += &resource("RelayDomain", &domain.replace('.', "-"), &spec);
+        all += &resource_yaml("RelayDomain", &domain.replace('.', "-"), &spec);
     }
     Ok(all)
 }
 
 /// Writes the resources and starts the nodes whose names have this prefix.
-async fn start(cluster: &mut Cluster, prefix: &str, routes: &str, policy: &str) -> Result<()> {
+async fn write_config_and_start_nodes(
+    cluster: &mut Cluster,
+    prefix: &str,
+    routes: &str,
+    policy: &str,
+) -> Result<()> {
     let spec = format!(
         "access: {{networks: [127.0.0.0/8]}}, retry: {{{policy}, maxSeconds: 3600, delayNoticeAfterHours: 0}}"
     );
     // Write the file atomically, so that running nodes never read half of it.
     let draft = cluster.resources_dir().with_extension("draft");
-    std::fs::write(&draft, resource("RelayCluster", "chaos", &spec) + routes)?;
+    std::fs::write(
+        &draft,
+        resource_yaml("RelayCluster", "chaos", &spec) + routes,
+    )?;
     std::fs::rename(draft, cluster.resources_dir().join("all.yaml"))?;
-    for name in cluster.names(prefix) {
-        cluster.spawn(&name)?;
+    for name in cluster.node_names_with_prefix(prefix) {
+        cluster.spawn_node(&name)?;
     }
-    for name in cluster.names(prefix) {
+    for name in cluster.node_names_with_prefix(prefix) {
         cluster.wait_until_ready(&name).await?;
     }
     Ok(())
@@ -126,13 +137,13 @@ async fn wait_for_acks(sent: &Mutex<SenderStats>, count: usize) -> Result<()> {
 }
 
 /// Makes deferred items due.
-async fn retry(admin: &QueueClient, items: &[ItemSummary]) -> Result<()> {
+async fn retry_deferred_items(admin: &QueueClient, items: &[ItemSummary]) -> Result<()> {
     let deferred = items
         .iter()
-        .filter(|item| item.state == "Waiting" && item.due_ms > wall_ms());
+        .filter(|item| item.state == "Waiting" && item.due_ms > unix_time_ms());
     let deferred = deferred.filter_map(|item| item.item.clone()).collect();
     admin
-        .admin()
+        .admin_client()
         .apply_action(AdminAction::Retry, deferred, "test", "")
         .await?;
     Ok(())
@@ -149,17 +160,17 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
         was_tried
             && item.destination == "waiting.test"
             && item.state == "Waiting"
-            && item.due_ms > wall_ms()
+            && item.due_ms > unix_time_ms()
     };
     let (began, mut quiet) = (Instant::now(), 0);
     loop {
         let (items, _) = admin
-            .admin()
-            .list(&ItemFilter::default(), LISTED_MAX)
+            .admin_client()
+            .list_queue_items(&ItemFilter::default(), ITEMS_PER_LISTING_MAX)
             .await?;
         let (waiting, moving): (Vec<_>, Vec<_>) = items.into_iter().partition(stays);
         quiet = if moving.is_empty() { quiet + 1 } else { 0 };
-        if quiet == IDLE_POLLS {
+        if quiet == IDLE_QUEUE_POLLS_REQUIRED {
             return Ok(waiting.len());
         }
         let in_time = began.elapsed() < wait_timeout();
@@ -169,23 +180,24 @@ async fn retry_until_idle(admin: &QueueClient, received: &Mutex<ReceiverStats>) 
             moving.len(),
             moving.first()
         );
-        retry(admin, &moving).await?;
-        sleep(Duration::from_millis(size(200, 3_000))).await;
+        retry_deferred_items(admin, &moving).await?;
+        sleep(Duration::from_millis(pick_by_test_size(200, 3_000))).await;
     }
 }
 
 /// Totals derived from the event history.
 #[derive(Default)]
 struct EventTotals {
-    kinds: BTreeMap<Kind, usize>,
-    ledger: Ledger,
-    last: HashMap<Ulid, Kind>,
+    kinds: BTreeMap<EventKind, usize>,
+    ledger: ReplayedQueueState,
+    last: HashMap<Ulid, EventKind>,
     reports: usize,
     /// IDs of messages that got 250 but have no acceptance event yet.
     missing: HashSet<Ulid>,
     /// Recipients of messages that were accepted although the sender got no 250.
     unacknowledged: Vec<String>,
-    /// Gaps, and events that are inconsistent with earlier ones.
+    /// Descriptions of gaps in the event history, and of events that are inconsistent with earlier
+    /// ones.
     faults: Vec<String>,
 }
 
@@ -195,36 +207,36 @@ impl EventTotals {
             missing: sent.acknowledged.iter().copied().collect(),
             ..EventTotals::default()
         };
-        let (history, all) = (admin.history(), Filter::default());
-        for shard in history.shards().await? {
+        let (history, all) = (admin.history(), EventFilter::default());
+        for shard in history.shard_numbers().await? {
             let mut cursor = EventId {
                 shard,
                 ..EventId::default()
             };
             loop {
                 let page = history
-                    .read(cursor, &all, HISTORY_EVENTS_MAX, Duration::from_millis(250))
+                    .read_events(cursor, &all, HISTORY_EVENTS_MAX, Duration::from_millis(250))
                     .await?;
                 if page.at_end && page.events.is_empty() {
                     break;
                 }
-                page.events.iter().for_each(|event| tally.add(event));
+                page.events.iter().for_each(|event| tally.add_event(event));
                 cursor = page.next;
             }
         }
         Ok(tally)
     }
 
-    fn add(&mut self, event: &Event) {
+    fn add_event(&mut self, event: &Event) {
         *self.kinds.entry(event.kind).or_default() += 1;
         self.faults.extend(
             self.ledger
-                .apply(event)
+                .apply_event(event)
                 .err()
                 .map(|error| error.to_string()),
         );
         self.last.insert(event.message, event.kind);
-        if let Detail::Acceptance(acceptance) = &event.detail {
+        if let EventDetail::AcceptanceDetails(acceptance) = &event.detail {
             if acceptance.is_dsn {
                 self.reports += 1;
             } else if !self.missing.remove(&event.message) {
@@ -233,18 +245,18 @@ impl EventTotals {
         }
     }
 
-    fn count_of(&self, kind: Kind) -> usize {
+    fn count_of(&self, kind: EventKind) -> usize {
         self.kinds.get(&kind).copied().unwrap_or(0)
     }
 }
 
-fn print_memory(cluster: &mut Cluster) -> Result<()> {
-    for name in cluster.names("queue-") {
-        let process = cluster.process(&name)?;
+fn print_queue_node_memory(cluster: &mut Cluster) -> Result<()> {
+    for name in cluster.node_names_with_prefix("queue-") {
+        let process = cluster.node_process(&name)?;
         println!(
             "  {name}: {} MiB resident, {} MiB at peak",
-            process.memory()? >> 20,
-            process.memory_peak()? >> 20
+            process.resident_memory_bytes()? >> 20,
+            process.peak_resident_memory_bytes()? >> 20
         );
     }
     Ok(())
@@ -252,8 +264,8 @@ fn print_memory(cluster: &mut Cluster) -> Result<()> {
 
 /// Prints each node's history metrics. Counters cover only the time since the last kill.
 async fn print_history_metrics(cluster: &Cluster) {
-    for name in cluster.names("queue-") {
-        let metrics = cluster.metrics(&name).await.unwrap_or_default();
+    for name in cluster.node_names_with_prefix("queue-") {
+        let metrics = cluster.scrape_metrics(&name).await.unwrap_or_default();
         for line in metrics.lines() {
             if line.starts_with("postroad_history_") || line.starts_with("postroad_events_") {
                 println!("  {name}: {line}");
@@ -275,25 +287,34 @@ async fn send_and_kill(
         Instant::now(),
     );
     let expiring = count / 100;
-    let _senders = send(edge, 0..expiring, |_| "expired.test", &sent);
+    let _senders = spawn_senders(edge, 0..expiring, |_| "expired.test", &sent);
     wait_for_acks(&sent, expiring).await?;
-    for round in 0..KILLS {
-        let [first, end] = [round, round + 1].map(|n| expiring + (count - expiring) * n / KILLS);
+    for round in 0..QUEUE_KILL_ROUNDS {
+        let [first, end] =
+            [round, round + 1].map(|n| expiring + (count - expiring) * n / QUEUE_KILL_ROUNDS);
         // Send no deferrable mail in the first round, because the one-hour lifetime policy applies
         // until the first kill.
         let domain: fn(usize) -> &'static str = if round == 0 {
             never_deferred_domain
         } else {
-            mixed_domain
+            domain_with_some_deferrals
         };
         for destination in ["expired.test", "later.test"] {
             let filter = ItemFilter {
                 destination: destination.into(),
                 ..ItemFilter::default()
             };
-            retry(admin, &admin.admin().list(&filter, LISTED_MAX).await?.0).await?;
+            retry_deferred_items(
+                admin,
+                &admin
+                    .admin_client()
+                    .list_queue_items(&filter, ITEMS_PER_LISTING_MAX)
+                    .await?
+                    .0,
+            )
+            .await?;
         }
-        let _senders = send(edge, first..end, domain, &sent);
+        let _senders = spawn_senders(edge, first..end, domain, &sent);
         wait_for_acks(&sent, first.midpoint(end)).await?;
         println!(
             "kill {} after {} messages and {:.1?}",
@@ -301,11 +322,17 @@ async fn send_and_kill(
             sent.lock().acknowledged.len(),
             began.elapsed()
         );
-        print_memory(cluster)?;
-        for name in cluster.names("queue-") {
+        print_queue_node_memory(cluster)?;
+        for name in cluster.node_names_with_prefix("queue-") {
             cluster.kill(&name)?;
         }
-        start(cluster, "queue-", routes, RETRY_POLICIES[1]).await?;
+        write_config_and_start_nodes(
+            cluster,
+            "queue-",
+            routes,
+            RETRY_POLICIES_BEFORE_AND_AFTER_KILL[1],
+        )
+        .await?;
         wait_for_acks(&sent, end).await?;
     }
     let took = began.elapsed();
@@ -318,19 +345,24 @@ async fn send_and_kill(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() {
-    let count = size(3_000, 1_000_000);
+    let count = pick_by_test_size(3_000, 1_000_000);
     let received = Arc::<Mutex<ReceiverStats>>::default();
-    let routes = routes(&received).await.unwrap();
-    let mut cluster = Cluster::prepare(Spec {
+    let routes = start_receivers_and_build_routes(&received).await.unwrap();
+    let mut cluster = Cluster::new_unstarted(ClusterSpec {
         edges: 1,
         deliveries: 1,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     })
     .unwrap();
-    start(&mut cluster, "", &routes, RETRY_POLICIES[0])
-        .await
-        .unwrap();
-    let (admin, began) = (cluster.admin().unwrap(), Instant::now());
+    write_config_and_start_nodes(
+        &mut cluster,
+        "",
+        &routes,
+        RETRY_POLICIES_BEFORE_AND_AFTER_KILL[0],
+    )
+    .await
+    .unwrap();
+    let (admin, began) = (cluster.admin_client().unwrap(), Instant::now());
     let sent = send_and_kill(&mut cluster, &admin, &routes, count)
         .await
         .unwrap();
@@ -339,7 +371,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         "at rest after {:.1?}; still queued: {queued:?}",
         began.elapsed()
     );
-    print_memory(&mut cluster).unwrap();
+    print_queue_node_memory(&mut cluster).unwrap();
     print_history_metrics(&cluster).await;
 
     let events = EventTotals::read(&admin, &sent).await.unwrap();
@@ -349,7 +381,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         events.ledger.pending_recipients.len(),
         events.unacknowledged.len(),
     );
-    let mut answered = BTreeMap::<Kind, usize>::new();
+    let mut answered = BTreeMap::<EventKind, usize>::new();
     let mut differing = Vec::new();
     for (id, kind) in &received.outcomes {
         *answered.entry(*kind).or_default() += 1;
@@ -364,7 +396,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         "events: {:?}; {waiting} waiting, {} reports, {} gaps",
         events.kinds,
         events.reports,
-        events.count_of(Gap)
+        events.count_of(HistoryGap)
     );
     println!(
         "sender: {} got 250; {} attempts got no reply, {lost_replies} of them were accepted",
@@ -381,13 +413,13 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         differing.len(),
         events.faults.len()
     );
-    let report = cluster.postroad(&["report", "-o", "json"]).await.unwrap();
+    let report = cluster.run_cli(&["report", "-o", "json"]).await.unwrap();
     assert!(report.status.success(), "{report:?}");
     let report: Value = serde_json::from_slice(&report.stdout).unwrap();
     println!("postroad report: {}", report["total"]);
 
     assert_eq!(events.faults.first(), None);
-    assert_eq!(events.count_of(Gap), 0);
+    assert_eq!(events.count_of(HistoryGap), 0);
     assert!(waiting > 0 && !ends.contains(&0), "every outcome occurs");
     assert_eq!(
         events.count_of(Accepted),

@@ -1,7 +1,7 @@
 //! A cluster whose nodes know each other by IPv6 only, on a host where `[::]` alone would exclude
 //! IPv4.
 
-use harness::process::{Client, Cluster, Load, Sink, Spec};
+use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
 use hickory_resolver::proto::op::ResponseCode;
 use tokio::net::TcpStream;
 use tokio::time::{Duration, Instant, sleep};
@@ -10,19 +10,22 @@ use super::{INSIDE_ENV_VAR, WAIT_TIMEOUT, rerun_in_namespaces};
 use test_support::fake_dns::{FakeNameServer, code, records};
 
 /// Peer addresses of the queue nodes: a literal, and a name that has only an AAAA record.
-const PEERS: [&str; 3] = ["[::1]:7101", "six.test:7201", "[::1]:7301"];
+const PEER_ADDRESSES: [&str; 3] = ["[::1]:7101", "six.test:7201", "[::1]:7301"];
 
-async fn start(sink: &Sink) -> Cluster {
-    let spec = Spec {
+async fn start_ipv6_cluster(sink: &FakeNextHop) -> Cluster {
+    let spec = ClusterSpec {
         edges: 1,
         deliveries: 1,
-        ..Spec::full(&[("d0.test", sink.port)])
+        ..ClusterSpec::with_default_nodes(&[("d0.test", sink.port)])
     };
-    let mut cluster = Cluster::prepare(spec).unwrap();
+    let mut cluster = Cluster::new_unstarted(spec).unwrap();
     let mut set =
-        |node: &str, flag: &str, value: &str| cluster.set_argument(node, flag, value).unwrap();
-    let initial = format!("1={},2={},3={}", PEERS[0], PEERS[1], PEERS[2]);
-    for (id, peer) in (1..).zip(PEERS) {
+        |node: &str, flag: &str, value: &str| cluster.set_node_argument(node, flag, value).unwrap();
+    let initial = format!(
+        "1={},2={},3={}",
+        PEER_ADDRESSES[0], PEER_ADDRESSES[1], PEER_ADDRESSES[2]
+    );
+    for (id, peer) in (1..).zip(PEER_ADDRESSES) {
         let node = format!("queue-{id}");
         set(&node, "--initial-cluster", &initial);
         set(&node, "--advertise", peer);
@@ -33,8 +36,8 @@ async fn start(sink: &Sink) -> Cluster {
     set("edge-1", "--listen", "[::]:2525,0.0.0.0:2587,[::]:2587");
     set("delivery-1", "--queue", "six.test:7200");
     set("delivery-1", "--admin-listen", "[::]:9090");
-    for node in cluster.names("") {
-        cluster.spawn(&node).unwrap();
+    for node in cluster.node_names_with_prefix("") {
+        cluster.spawn_node(&node).unwrap();
     }
     for node in ["queue-1", "queue-2", "queue-3", "edge-1"] {
         cluster.wait_until_ready(node).await.unwrap();
@@ -57,24 +60,24 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
         _ => code(ResponseCode::NXDomain),
     })
     .await;
-    let sink = Sink::start().await.unwrap();
-    let mut cluster = start(&sink).await;
+    let sink = FakeNextHop::start().await.unwrap();
+    let mut cluster = start_ipv6_cluster(&sink).await;
     for (id, edge, literal) in [
         (0, "127.0.0.1:2525", "[127.0.0.1]"),
         (1, "[::1]:2525", "[IPv6:::1]"),
     ] {
-        let load = Load {
+        let load = MailWorkload {
             first_id: id,
-            ..Load::new(1, &["d0.test"])
+            ..MailWorkload::new(1, &["d0.test"])
         };
-        let _client = Client::start_at(vec![edge.parse().unwrap()], load);
+        let _client = LoadGenerator::start_with_addresses(vec![edge.parse().unwrap()], load);
         let until = Instant::now() + WAIT_TIMEOUT;
         while sink.first_accepted_at(id).is_none() {
             cluster.check_all_running().unwrap();
             assert!(Instant::now() < until, "mail sent to {edge} did not arrive");
             sleep(Duration::from_millis(20)).await;
         }
-        let copies = sink.copies();
+        let copies = sink.received_by_message_id();
         let header = String::from_utf8_lossy(&copies[&id][0].prefix);
         assert!(header.contains(literal), "{header}");
     }
@@ -84,7 +87,7 @@ async fn an_ipv6_cluster_relays_for_clients_of_both_families() {
             assert!(connected.is_ok(), "{host}, port {port}: {connected:?}");
         }
     }
-    for node in cluster.names("") {
+    for node in cluster.node_names_with_prefix("") {
         let log = cluster.full_log(&node).unwrap();
         assert!(!log.contains("::ffff:"), "{log}");
     }

@@ -4,28 +4,30 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{FakeInternet, Provider, Script};
-use harness::process::client::Outcome;
-use harness::process::{Client, Load, size};
+use harness::mailbox::{FakeInternet, Provider, ProviderScript};
+use harness::process::client::SubmissionOutcome;
+use harness::process::{LoadGenerator, MailWorkload, pick_by_test_size};
 
-use super::relay::{self, BANK_SENDER, NEWS_SENDER, mail_load, pacing, provider_entry};
-use super::{WAIT_TIMEOUT, eventually, percentiles, wait_for_deliveries};
+use super::relay::{
+    self, BANK_SENDER, NEWS_SENDER, mail_load, pacing_field_yaml, provider_limits_yaml,
+};
+use super::{WAIT_TIMEOUT, format_percentiles, poll_until_ok, wait_for_deliveries};
 
 /// The provider's rate limit, in messages per second.
-const RATE: usize = 20;
-/// Pause between single messages.
-const PAUSE: Duration = Duration::from_millis(500);
+const PROVIDER_MESSAGES_PER_SECOND: usize = 20;
+/// Pause between the individual (non-bulk) messages that the second tenant sends.
+const PAUSE_BETWEEN_SINGLE_MESSAGES: Duration = Duration::from_millis(500);
 /// Number of concurrent SMTP sessions that submit the campaign. High, so that many appends share
 /// one fsync.
-const SESSIONS: usize = 100;
-const DOMAIN: &str = "slow.test";
+const CONCURRENT_SUBMISSIONS: usize = 100;
+const RECIPIENT_DOMAIN: &str = "slow.test";
 
 /// Returns the first arrival time of each message with an ID of at least `from`.
-fn arrivals(provider: &Provider, from: u64) -> BTreeMap<u64, Instant> {
-    provider.read(|record| {
+fn first_arrival_times(provider: &Provider, from: u64) -> BTreeMap<u64, Instant> {
+    provider.with_activity(|record| {
         let mut first = BTreeMap::new();
         for one in &record.accepted {
-            if let Some(id) = one.id().filter(|id| *id >= from) {
+            if let Some(id) = one.message_id().filter(|id| *id >= from) {
                 first.entry(id).or_insert(one.at);
             }
         }
@@ -34,25 +36,25 @@ fn arrivals(provider: &Provider, from: u64) -> BTreeMap<u64, Instant> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
-    let (campaign, singles): (u64, u64) = size((3_000, 30), (200_000, 240));
-    let internet = FakeInternet::start(vec![Script::new("slow")]).unwrap();
+async fn individual_messages_overtake_another_tenants_bulk_mail() {
+    let (campaign, singles): (u64, u64) = pick_by_test_size((3_000, 30), (200_000, 240));
+    let internet = FakeInternet::start(vec![ProviderScript::new("slow")]).unwrap();
     let provider = &internet.providers[0];
-    let field = pacing(&[provider_entry(
+    let field = pacing_field_yaml(&[provider_limits_yaml(
         "slow",
-        &format!("messagesPerSecond: {RATE}"),
+        &format!("messagesPerSecond: {PROVIDER_MESSAGES_PER_SECOND}"),
     )]);
-    let mut cluster = relay::cluster(3, 3, &internet, &field).await;
-    let admin = cluster.admin().unwrap();
+    let mut cluster = relay::start_cluster(3, 3, &internet, &field).await;
+    let admin = cluster.admin_client().unwrap();
 
     let begun = Instant::now();
-    let load = Load {
-        connections: SESSIONS,
-        ..mail_load(NEWS_SENDER, 0..campaign, &[DOMAIN])
+    let load = MailWorkload {
+        connections: CONCURRENT_SUBMISSIONS,
+        ..mail_load(NEWS_SENDER, 0..campaign, &[RECIPIENT_DOMAIN])
     };
-    let mut client = Client::start(&cluster.edges, load);
+    let mut client = LoadGenerator::start(&cluster.edges, load);
     client
-        .wait_until_done(WAIT_TIMEOUT * size(2, 30))
+        .wait_until_done(WAIT_TIMEOUT * pick_by_test_size(2, 30))
         .await
         .unwrap();
     println!(
@@ -61,18 +63,22 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
     );
     wait_for_deliveries(provider, 1, WAIT_TIMEOUT).await;
 
-    let load = Load {
+    let load = MailWorkload {
         connections: 1,
-        pause: PAUSE,
-        ..mail_load(BANK_SENDER, campaign..campaign + singles, &[DOMAIN])
+        pause: PAUSE_BETWEEN_SINGLE_MESSAGES,
+        ..mail_load(
+            BANK_SENDER,
+            campaign..campaign + singles,
+            &[RECIPIENT_DOMAIN],
+        )
     };
-    let mut client = Client::start(&cluster.edges, load);
-    let within = PAUSE * singles as u32 + WAIT_TIMEOUT;
+    let mut client = LoadGenerator::start(&cluster.edges, load);
+    let within = PAUSE_BETWEEN_SINGLE_MESSAGES * singles as u32 + WAIT_TIMEOUT;
     let mut killed = None;
-    if size(false, true) {
+    if pick_by_test_size(false, true) {
         client.wait_for_acks(singles * 5 / 6, within).await.unwrap();
-        let leader = cluster.busiest_leader(&admin).await.unwrap();
-        let control = cluster.control_leader(&admin).as_ref() == Some(&leader);
+        let leader = cluster.node_leading_most_shards(&admin).await.unwrap();
+        let control = cluster.control_group_leader_name(&admin).as_ref() == Some(&leader);
         println!(
             "campaign: killing {leader}, leader of the shards {:?}{}",
             cluster.shards_led_by(&admin, &leader),
@@ -86,20 +92,22 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         cluster.kill(&leader).unwrap();
     }
     client.wait_until_done(within).await.unwrap();
-    let arrived = eventually(WAIT_TIMEOUT, async || {
-        let arrived = arrivals(provider, campaign);
+    let arrived = poll_until_ok(WAIT_TIMEOUT, async || {
+        let arrived = first_arrival_times(provider, campaign);
         match arrived.len() as u64 {
             got if got == singles => Ok(arrived),
             got => Err(format!("{got} of {singles} singles arrived")),
         }
     })
     .await;
-    let record = provider.record();
+    let record = provider.activity_snapshot();
     cluster.check_all_running().unwrap();
 
     let (mut calm, mut after_the_kill) = (Vec::new(), Vec::new());
     for (id, attempts) in client.attempt_log.attempts() {
-        let acked = attempts.iter().find(|one| one.outcome == Outcome::Acked);
+        let acked = attempts
+            .iter()
+            .find(|one| one.outcome == SubmissionOutcome::Acked);
         // A message may arrive before its client has read the 250.
         let waited = arrived[&id].saturating_duration_since(acked.unwrap().ended);
         if killed.is_some_and(|killed| arrived[&id] > killed) {
@@ -109,16 +117,16 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         }
     }
     println!(
-        "campaign: singles from the 250 to their arrival, at {RATE} a second: {}",
-        percentiles(calm)
+        "campaign: singles from the 250 to their arrival, at {PROVIDER_MESSAGES_PER_SECOND} a second: {}",
+        format_percentiles(calm)
     );
     if killed.is_some() {
         println!(
             "campaign: the same after the kill: {}",
-            percentiles(after_the_kill)
+            format_percentiles(after_the_kill)
         );
     }
-    let of_campaign = record.accepted.iter().filter_map(|one| one.id());
+    let of_campaign = record.accepted.iter().filter_map(|one| one.message_id());
     let gone = of_campaign.filter(|id| *id < campaign).count() as u64;
     let most = record.peak_mails_per_second();
     println!(
@@ -126,5 +134,8 @@ async fn singles_of_another_tenant_arrive_while_a_campaign_waits() {
         begun.elapsed()
     );
     assert!(gone < campaign / 2, "the singles waited for the campaign");
-    assert!(most <= RATE, "{most} MAIL commands in one second");
+    assert!(
+        most <= PROVIDER_MESSAGES_PER_SECOND,
+        "{most} MAIL commands in one second"
+    );
 }

@@ -7,26 +7,26 @@
 
 use std::time::{Duration, Instant};
 
-use harness::mailbox::{Answer, Mx, Script, Step};
+use harness::mailbox::{MxLayout, ProviderResponse, ProviderScript, SmtpSessionStep};
 
 /// Assumed time for a provider to accept a message, including the round trip.
-const DELAY: Duration = Duration::from_millis(150);
-/// Assumed burst size of each provider, in messages. `RATE` is the sustained rate in messages per
-/// second.
-const BURST: u32 = 300;
-const RATE: u32 = 3;
+const PROVIDER_REPLY_DELAY: Duration = Duration::from_millis(150);
+/// Assumed burst size of each provider, in messages. `SUSTAINED_MESSAGES_PER_SECOND` is the
+/// sustained rate in messages per second.
+const BURST_MESSAGES: u32 = 300;
+const SUSTAINED_MESSAGES_PER_SECOND: u32 = 3;
 /// Assumed connection limit of Gmail, Microsoft and Yahoo. Equals Postfix's default per domain, so
 /// that its default does not exceed it.
-const CONNECTIONS: usize = 20;
+const PROVIDER_CONNECTION_LIMIT: usize = 20;
 
 /// Google asks senders to pause this long after a 4.7.28. The fake assumes that it rejects mail for
 /// the same time.
-const GMAIL_PENALTY: Duration = Duration::from_secs(600);
+const GMAIL_PENALTY_DURATION: Duration = Duration::from_secs(600);
 /// Maximum messages per connection, as published by Yahoo.
 const YAHOO_MESSAGES_PER_CONNECTION: usize = 20;
 /// Maximum concurrent connections, as recommended by Orange. The fake assumes that Orange enforces
 /// this and its recommended messages per connection.
-const ORANGE_CONNECTIONS: usize = 2;
+const ORANGE_CONNECTION_LIMIT: usize = 2;
 const ORANGE_MESSAGES_PER_CONNECTION: usize = 100;
 
 const GMAIL_RATE_REPLY: &str = "421-4.7.28 Gmail has detected an unusual rate of email. To protect our users from\r\n\
@@ -44,8 +44,8 @@ const ORANGE_RATE_REPLY: &str =
     "421 Service refuse. Veuillez essayer plus tard. Service refused, please try later. OFR004_105";
 
 /// Returns a message count that exceeds a provider's allowance for `minutes` by a third.
-pub fn more_than_allowed(minutes: u32) -> u64 {
-    u64::from(BURST + RATE * 60 * minutes) * 4 / 3
+pub fn message_count_above_allowance(minutes: u32) -> u64 {
+    u64::from(BURST_MESSAGES + SUSTAINED_MESSAGES_PER_SECOND * 60 * minutes) * 4 / 3
 }
 
 /// A token bucket that begins full.
@@ -57,15 +57,16 @@ struct TokenBucket {
 impl TokenBucket {
     fn new() -> TokenBucket {
         TokenBucket {
-            tokens: f64::from(BURST),
+            tokens: f64::from(BURST_MESSAGES),
             updated_at: Instant::now(),
         }
     }
 
     /// Takes a token if there is one. A refusal costs none.
-    fn take(&mut self, now: Instant) -> bool {
-        let earned = (now - self.updated_at).as_secs_f64() * f64::from(RATE);
-        self.tokens = (self.tokens + earned).min(f64::from(BURST));
+    fn try_take_token(&mut self, now: Instant) -> bool {
+        let earned =
+            (now - self.updated_at).as_secs_f64() * f64::from(SUSTAINED_MESSAGES_PER_SECOND);
+        self.tokens = (self.tokens + earned).min(f64::from(BURST_MESSAGES));
         self.updated_at = now;
         let granted = self.tokens >= 1.0;
         if granted {
@@ -75,83 +76,99 @@ impl TokenBucket {
     }
 }
 
-fn script(
+fn provider_script(
     name: &str,
     hosts: &[&str],
-    behaviour: impl FnMut(Step, Instant) -> Answer + Send + 'static,
-) -> Script {
-    Script {
+    behaviour: impl FnMut(SmtpSessionStep, Instant) -> ProviderResponse + Send + 'static,
+) -> ProviderScript {
+    ProviderScript {
         name: name.to_owned(),
-        mx: Mx::Shared(hosts.iter().map(|host| (*host).to_owned()).collect()),
-        delay: DELAY,
+        mx: MxLayout::Shared(hosts.iter().map(|host| (*host).to_owned()).collect()),
+        delay: PROVIDER_REPLY_DELAY,
         behaviour: Box::new(behaviour),
     }
 }
 
 /// Returns the Gmail fake, which rejects after the final dot. Attempts during the penalty do not
 /// extend it.
-fn gmail() -> Script {
+fn fake_gmail() -> ProviderScript {
     let hosts = [
         "gmail-smtp-in.l.google.com",
         "alt1.gmail-smtp-in.l.google.com",
         "alt2.gmail-smtp-in.l.google.com",
     ];
     let (mut allowance, mut refused_until) = (TokenBucket::new(), Instant::now());
-    script("gmail", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(GMAIL_CONNECTIONS_REPLY),
-        Step::Message if now < refused_until => Answer::Refuse(GMAIL_RATE_REPLY),
-        Step::Message if !allowance.take(now) => {
-            refused_until = now + GMAIL_PENALTY;
-            Answer::Refuse(GMAIL_RATE_REPLY)
+    provider_script("gmail", &hosts, move |step, now| match step {
+        SmtpSessionStep::Greeting { open } if open > PROVIDER_CONNECTION_LIMIT => {
+            ProviderResponse::Refuse(GMAIL_CONNECTIONS_REPLY)
         }
-        _ => Answer::Take,
+        SmtpSessionStep::Message if now < refused_until => {
+            ProviderResponse::Refuse(GMAIL_RATE_REPLY)
+        }
+        SmtpSessionStep::Message if !allowance.try_take_token(now) => {
+            refused_until = now + GMAIL_PENALTY_DURATION;
+            ProviderResponse::Refuse(GMAIL_RATE_REPLY)
+        }
+        _ => ProviderResponse::Take,
     })
 }
 
-fn microsoft() -> Script {
+fn fake_microsoft() -> ProviderScript {
     let hosts = [
         "hotmail-com.olc.protection.outlook.com",
         "outlook-com.olc.protection.outlook.com",
     ];
     let mut allowance = TokenBucket::new();
-    script("microsoft", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => {
-            Answer::Refuse(MICROSOFT_CONNECTIONS_REPLY)
+    provider_script("microsoft", &hosts, move |step, now| match step {
+        SmtpSessionStep::Greeting { open } if open > PROVIDER_CONNECTION_LIMIT => {
+            ProviderResponse::Refuse(MICROSOFT_CONNECTIONS_REPLY)
         }
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(MICROSOFT_RATE_REPLY),
-        _ => Answer::Take,
+        SmtpSessionStep::Mail { .. } if !allowance.try_take_token(now) => {
+            ProviderResponse::Refuse(MICROSOFT_RATE_REPLY)
+        }
+        _ => ProviderResponse::Take,
     })
 }
 
-fn yahoo() -> Script {
+fn fake_yahoo() -> ProviderScript {
     let hosts = [
         "mta5.am0.yahoodns.net",
         "mta6.am0.yahoodns.net",
         "mta7.am0.yahoodns.net",
     ];
     let mut allowance = TokenBucket::new();
-    script("yahoo", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > CONNECTIONS => Answer::Refuse(YAHOO_VOLUME_REPLY),
-        Step::Mail { delivered } if delivered >= YAHOO_MESSAGES_PER_CONNECTION => Answer::HangUp,
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(YAHOO_VOLUME_REPLY),
-        _ => Answer::Take,
+    provider_script("yahoo", &hosts, move |step, now| match step {
+        SmtpSessionStep::Greeting { open } if open > PROVIDER_CONNECTION_LIMIT => {
+            ProviderResponse::Refuse(YAHOO_VOLUME_REPLY)
+        }
+        SmtpSessionStep::Mail { delivered } if delivered >= YAHOO_MESSAGES_PER_CONNECTION => {
+            ProviderResponse::HangUp
+        }
+        SmtpSessionStep::Mail { .. } if !allowance.try_take_token(now) => {
+            ProviderResponse::Refuse(YAHOO_VOLUME_REPLY)
+        }
+        _ => ProviderResponse::Take,
     })
 }
 
-fn orange() -> Script {
+fn fake_orange() -> ProviderScript {
     let hosts = ["smtp-in.orange.fr", "smtp-in2.orange.fr"];
     let mut allowance = TokenBucket::new();
-    script("orange", &hosts, move |step, now| match step {
-        Step::Greeting { open } if open > ORANGE_CONNECTIONS => {
-            Answer::Refuse(ORANGE_CONNECTIONS_REPLY)
+    provider_script("orange", &hosts, move |step, now| match step {
+        SmtpSessionStep::Greeting { open } if open > ORANGE_CONNECTION_LIMIT => {
+            ProviderResponse::Refuse(ORANGE_CONNECTIONS_REPLY)
         }
-        Step::Mail { delivered } if delivered >= ORANGE_MESSAGES_PER_CONNECTION => Answer::HangUp,
-        Step::Mail { .. } if !allowance.take(now) => Answer::Refuse(ORANGE_RATE_REPLY),
-        _ => Answer::Take,
+        SmtpSessionStep::Mail { delivered } if delivered >= ORANGE_MESSAGES_PER_CONNECTION => {
+            ProviderResponse::HangUp
+        }
+        SmtpSessionStep::Mail { .. } if !allowance.try_take_token(now) => {
+            ProviderResponse::Refuse(ORANGE_RATE_REPLY)
+        }
+        _ => ProviderResponse::Take,
     })
 }
 
 /// Returns new instances of the Gmail, Microsoft, Yahoo and Orange fakes.
-pub fn scripts() -> Vec<Script> {
-    vec![gmail(), microsoft(), yahoo(), orange()]
+pub fn all_provider_scripts() -> Vec<ProviderScript> {
+    vec![fake_gmail(), fake_microsoft(), fake_yahoo(), fake_orange()]
 }

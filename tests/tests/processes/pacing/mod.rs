@@ -17,13 +17,17 @@ use std::time::{Duration, Instant};
 
 use harness::mailbox::Provider;
 
-/// Timeout for all waits, with slack for a loaded machine.
+/// Timeout for each wait in the rate-limit tests, such as for mail to be accepted or delivered.
+/// Includes slack for a loaded machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Poll interval.
+/// Interval between polls of a condition that a test is waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Polls until the check succeeds. Panics with the last error on timeout.
-async fn eventually<T>(timeout: Duration, mut check: impl AsyncFnMut() -> Result<T, String>) -> T {
+async fn poll_until_ok<T>(
+    timeout: Duration,
+    mut check: impl AsyncFnMut() -> Result<T, String>,
+) -> T {
     let begun = Instant::now();
     loop {
         match check().await {
@@ -36,7 +40,7 @@ async fn eventually<T>(timeout: Duration, mut check: impl AsyncFnMut() -> Result
 
 /// Waits until a provider has accepted `count` messages.
 async fn wait_for_deliveries(provider: &Provider, count: usize, timeout: Duration) {
-    eventually(timeout, async || match provider.delivered() {
+    poll_until_ok(timeout, async || match provider.accepted_message_count() {
         got if got >= count => Ok(()),
         got => Err(format!("{} has {got} of {count} messages", provider.name)),
     })
@@ -44,15 +48,18 @@ async fn wait_for_deliveries(provider: &Provider, count: usize, timeout: Duratio
 }
 
 /// Returns the sorted IDs of the messages that a provider accepted, including duplicates.
-fn accepted_ids(provider: &Provider) -> Vec<u64> {
-    let accepted = provider.record().accepted;
-    let mut ids: Vec<u64> = accepted.iter().map(|one| one.id().unwrap()).collect();
+fn accepted_message_ids(provider: &Provider) -> Vec<u64> {
+    let accepted = provider.activity_snapshot().accepted;
+    let mut ids: Vec<u64> = accepted
+        .iter()
+        .map(|one| one.message_id().unwrap())
+        .collect();
     ids.sort_unstable();
     ids
 }
 
 /// Formats nearest-rank percentiles.
-fn percentiles(mut times: Vec<Duration>) -> String {
+fn format_percentiles(mut times: Vec<Duration>) -> String {
     times.sort_unstable();
     if times.is_empty() {
         return "none".to_owned();

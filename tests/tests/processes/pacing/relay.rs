@@ -4,14 +4,14 @@
 use std::path::Path;
 
 use free_port::free_port;
-use harness::mailbox::{FakeInternet, Script};
+use harness::mailbox::{FakeInternet, ProviderScript};
 use harness::process::node::{Process, program};
-use harness::process::{Cluster, Load, Spec};
-use harness::program::DISK_BYTES;
+use harness::process::{Cluster, ClusterSpec, MailWorkload};
+use harness::program::DISK_BYTES_FLAG_VALUE;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 
-use super::{WAIT_TIMEOUT, eventually};
+use super::{WAIT_TIMEOUT, poll_until_ok};
 
 /// A sender of the tenant `shop`, class `default`.
 pub const SHOP_SENDER: &str = "orders@shop.test";
@@ -21,14 +21,14 @@ pub const NEWS_SENDER: &str = "news@news.test";
 pub const BANK_SENDER: &str = "alerts@bank.test";
 
 /// Returns the YAML for an entry of `spec.pacing.providers` that applies `limits` to the hosts of
-/// [`Script::new`].
-pub fn provider_entry(name: &str, limits: &str) -> String {
-    let suffix = Script::suffix(name);
+/// [`ProviderScript::new`].
+pub fn provider_limits_yaml(name: &str, limits: &str) -> String {
+    let suffix = ProviderScript::mx_host_suffix(name);
     format!("{{name: {name}, mx: [{suffix}], limits: {{{limits}}}}}")
 }
 
 /// Returns the YAML for the RelayCluster's `spec.pacing` field, with these provider entries.
-pub fn pacing(providers: &[String]) -> String {
+pub fn pacing_field_yaml(providers: &[String]) -> String {
     format!("pacing: {{providers: [{}]}}", providers.join(", "))
 }
 
@@ -63,50 +63,50 @@ spec: {{limits: {{connectionsPerSource: 1000}}}}
 }
 
 /// Returns a load of bodyless messages with these IDs, sent round-robin to `domains`.
-pub fn mail_load(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> Load {
-    Load {
+pub fn mail_load(sender: &str, ids: std::ops::Range<u64>, domains: &[&str]) -> MailWorkload {
+    MailWorkload {
         first_id: ids.start,
         sender: sender.to_owned(),
         size_range: (0, 0),
-        ..Load::new(ids.end - ids.start, domains)
+        ..MailWorkload::new(ids.end - ids.start, domains)
     }
 }
 
 /// Starts queue nodes, one edge, and delivery nodes that use only the name server of `internet`.
-pub async fn cluster(
+pub async fn start_cluster(
     queues: u32,
     deliveries: u32,
     internet: &FakeInternet,
     field: &str,
 ) -> Cluster {
-    let mut spec = Spec {
+    let mut spec = ClusterSpec {
         queues,
         edges: 1,
         deliveries,
-        ..Spec::full(&[])
+        ..ClusterSpec::with_default_nodes(&[])
     };
     let port = internet.smtp_port.to_string();
     for number in 1..=deliveries {
-        spec = spec.with_args(&format!("delivery-{number}"), &["--smtp-port", &port]);
+        spec = spec.with_node_args(&format!("delivery-{number}"), &["--smtp-port", &port]);
     }
-    let mut cluster = Cluster::prepare(spec).unwrap();
+    let mut cluster = Cluster::new_unstarted(spec).unwrap();
     write_resources(&cluster.resources_dir(), field);
     let resolver = internet.resolver.to_string();
-    for name in cluster.names("delivery-") {
+    for name in cluster.node_names_with_prefix("delivery-") {
         cluster
-            .set_argument(&name, "--resolver", &resolver)
+            .set_node_argument(&name, "--resolver", &resolver)
             .unwrap();
     }
-    start_all(&mut cluster).await;
+    start_all_nodes(&mut cluster).await;
     cluster
 }
 
 /// Starts every node, and waits until each is ready.
-pub async fn start_all(cluster: &mut Cluster) {
-    for name in cluster.names("") {
-        cluster.spawn(&name).unwrap();
+pub async fn start_all_nodes(cluster: &mut Cluster) {
+    for name in cluster.node_names_with_prefix("") {
+        cluster.spawn_node(&name).unwrap();
     }
-    for name in cluster.names("") {
+    for name in cluster.node_names_with_prefix("") {
         cluster.wait_until_ready(&name).await.unwrap();
     }
 }
@@ -133,12 +133,12 @@ impl SingleProcessRelay {
             format!("--listen=127.0.0.1:{edge}"),
             format!("--resolver={}", internet.resolver),
             format!("--smtp-port={}", internet.smtp_port),
-            format!("--disk-bytes={DISK_BYTES}"),
+            format!("--disk-bytes={DISK_BYTES_FLAG_VALUE}"),
             "--admin-listen=off".to_owned(),
             "--hostname=relay.test".to_owned(),
         ];
         let mut process = Process::start(program().unwrap(), "up", &args, &log, None).unwrap();
-        eventually(WAIT_TIMEOUT, async || {
+        poll_until_ok(WAIT_TIMEOUT, async || {
             process.check_running().unwrap();
             let connected = TcpStream::connect(("127.0.0.1", edge)).await;
             connected.map_err(|error| format!("postroad up does not listen: {error}"))

@@ -11,28 +11,28 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use serde_json::Value;
 
 #[derive(Clone)]
-pub struct Request {
+pub struct WebhookRequest {
     pub headers: BTreeMap<String, String>,
     pub body: String,
 }
 
 /// The requests that a receiver accepted.
 #[derive(Clone, Default)]
-pub struct Inbox(Arc<Mutex<Vec<Request>>>);
+pub struct ReceivedWebhookRequests(Arc<Mutex<Vec<WebhookRequest>>>);
 
-impl Inbox {
+impl ReceivedWebhookRequests {
     /// Stores the request and returns status 200.
-    pub fn accept(&self, request: Request) -> u16 {
+    pub fn accept(&self, request: WebhookRequest) -> u16 {
         self.0.lock().push(request);
         200
     }
 
-    pub fn take(&self) -> Vec<Request> {
+    pub fn take_requests(&self) -> Vec<WebhookRequest> {
         std::mem::take(&mut *self.0.lock())
     }
 
     /// Returns the received events in order of first arrival, without duplicates or test events.
-    pub fn events(&self) -> Vec<Value> {
+    pub fn unique_events(&self) -> Vec<Value> {
         let requests = self.0.lock().clone();
         let events = requests
             .iter()
@@ -46,7 +46,7 @@ impl Inbox {
 
 /// Generates a self-signed certificate for 127.0.0.1. Returns it as PEM, with a TLS server config
 /// that uses it.
-pub fn certificate() -> (String, Arc<ServerConfig>) {
+pub fn generate_tls_certificate() -> (String, Arc<ServerConfig>) {
     let made = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -60,27 +60,30 @@ pub fn certificate() -> (String, Arc<ServerConfig>) {
 
 /// Starts a webhook receiver that runs until the process exits. `answer` returns the HTTP status
 /// for each request.
-pub fn listen(
+pub fn start_webhook_receiver(
     port: u16,
     tls: Option<Arc<ServerConfig>>,
-    answer: impl Fn(Request) -> u16 + Clone + Send + 'static,
+    answer: impl Fn(WebhookRequest) -> u16 + Clone + Send + 'static,
 ) {
     let listener = TcpListener::bind(("127.0.0.1", port)).unwrap();
     std::thread::spawn(move || {
         for socket in listener.incoming().map_while(Result::ok) {
             let (tls, answer) = (tls.clone(), answer.clone());
             std::thread::spawn(move || match tls {
-                Some(tls) => serve(
+                Some(tls) => serve_connection(
                     StreamOwned::new(ServerConnection::new(tls).unwrap(), socket),
                     answer,
                 ),
-                None => serve(socket, answer),
+                None => serve_connection(socket, answer),
             });
         }
     });
 }
 
-fn serve(stream: impl Read + Write, answer: impl Fn(Request) -> u16) -> io::Result<()> {
+fn serve_connection(
+    stream: impl Read + Write,
+    answer: impl Fn(WebhookRequest) -> u16,
+) -> io::Result<()> {
     let mut stream = BufReader::new(stream);
     loop {
         let mut headers = BTreeMap::new();
@@ -96,7 +99,7 @@ fn serve(stream: impl Read + Write, answer: impl Fn(Request) -> u16) -> io::Resu
         let mut body = vec![0; length.parse().unwrap()];
         stream.read_exact(&mut body)?;
         let body = String::from_utf8(body).unwrap();
-        let status = answer(Request { headers, body });
+        let status = answer(WebhookRequest { headers, body });
         let response = format!("HTTP/1.1 {status} Scripted\r\ncontent-length: 5\r\n\r\nnoted");
         stream.get_mut().write_all(response.as_bytes())?;
         stream.get_mut().flush()?;

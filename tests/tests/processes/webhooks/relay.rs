@@ -5,26 +5,26 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use harness::process::{Client, Cluster, Load, Sink, Spec};
+use harness::process::{Cluster, ClusterSpec, FakeNextHop, LoadGenerator, MailWorkload};
 use serde_json::Value;
 
-pub const DOMAIN: &str = "hooks.test";
-/// Timeout for all waits. Only a failing test reaches it.
+pub const RECIPIENT_DOMAIN: &str = "hooks.test";
+/// Timeout for each wait in the webhook tests. Only a failing test reaches it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(240);
 
-pub fn page() -> String {
+pub fn read_webhooks_doc() -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/webhooks.md")).unwrap()
 }
 
 /// Returns the first `language` code block in a section of `docs/webhooks.md`.
-pub fn code_block(section: &str, language: &str) -> String {
-    let page = page();
+pub fn webhooks_doc_code_block(section: &str, language: &str) -> String {
+    let page = read_webhooks_doc();
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).unwrap();
     let (_, rest) = rest.split_once(&format!("```{language}\n")).unwrap();
     rest.split_once("```").unwrap().0.to_owned()
 }
 
-pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     let began = Instant::now();
     while !holds().await {
         assert!(
@@ -35,33 +35,33 @@ pub async fn eventually(what: &str, mut holds: impl AsyncFnMut() -> bool) {
     }
 }
 
-pub struct Relay {
+pub struct WebhookTestRelay {
     pub cluster: Cluster,
-    pub next_hop: Sink,
+    pub next_hop: FakeNextHop,
 }
 
-impl Relay {
+impl WebhookTestRelay {
     /// Starts the cluster and creates the webhook's secret, but no EventSink yet.
-    pub async fn start(queues: u32, deliveries: u32, shards: u32) -> Relay {
-        let next_hop = Sink::start().await.unwrap();
-        let spec = Spec {
+    pub async fn start(queues: u32, deliveries: u32, shards: u32) -> WebhookTestRelay {
+        let next_hop = FakeNextHop::start().await.unwrap();
+        let spec = ClusterSpec {
             queues,
             deliveries,
             shards,
             edges: 1,
-            ..Spec::full(&[(DOMAIN, next_hop.port)])
+            ..ClusterSpec::with_default_nodes(&[(RECIPIENT_DOMAIN, next_hop.port)])
         };
         let cluster = Cluster::start(spec).await.unwrap();
         let made = Command::new("bash")
             .arg("-ec")
-            .arg(code_block("Declare a sink", "sh"))
+            .arg(webhooks_doc_code_block("Declare a sink", "sh"))
             .current_dir(cluster.resources_dir())
             .status();
         assert!(made.unwrap().success());
-        Relay { cluster, next_hop }
+        WebhookTestRelay { cluster, next_hop }
     }
 
-    pub fn secret(&self, file: &str) -> PathBuf {
+    pub fn secret_file_path(&self, file: &str) -> PathBuf {
         self.cluster
             .resources_dir()
             .join("secrets/orders-hook")
@@ -69,15 +69,15 @@ impl Relay {
     }
 
     /// Atomically replaces a resource file.
-    pub fn write(&self, file: &str, text: &str) {
+    pub fn write_resource_file(&self, file: &str, text: &str) {
         let staged = self.cluster.resources_dir().with_file_name("staged");
         fs::write(&staged, text).unwrap();
         fs::rename(staged, self.cluster.resources_dir().join(file)).unwrap();
     }
 
-    pub fn allow_loopback(&self) {
+    pub fn allow_webhooks_to_loopback(&self) {
         let all = fs::read_to_string(self.cluster.resources_dir().join("all.yaml")).unwrap();
-        self.write(
+        self.write_resource_file(
             "all.yaml",
             &all.replace(
                 "{retry:",
@@ -88,16 +88,17 @@ impl Relay {
 
     /// Creates the EventSink `orders` with an extra spec line, and waits until it is listed.
     pub async fn declare_webhook(&self, url: &str, line: &str) {
-        let sink = code_block("Declare a sink", "yaml").replace("https://shop.example", url);
+        let sink =
+            webhooks_doc_code_block("Declare a sink", "yaml").replace("https://shop.example", url);
         assert!(sink.contains(url));
-        self.write("sink.yaml", &format!("{sink}  {line}\n"));
-        eventually("the sink", async || self.status().await.is_object()).await;
+        self.write_resource_file("sink.yaml", &format!("{sink}  {line}\n"));
+        wait_until("the sink", async || self.webhook_status().await.is_object()).await;
     }
 
     /// Runs a command line; returns its output, or its error text if it fails.
-    pub async fn run(&self, line: &str) -> Result<String, String> {
+    pub async fn run_cli(&self, line: &str) -> Result<String, String> {
         let args: Vec<&str> = line.split(' ').skip(1).collect();
-        let output = self.cluster.postroad(&args).await.unwrap();
+        let output = self.cluster.run_cli(&args).await.unwrap();
         if output.status.success() {
             Ok(String::from_utf8(output.stdout).unwrap())
         } else {
@@ -107,26 +108,29 @@ impl Relay {
 
     /// Returns the first webhook's entry in `postroad sink list`, or JSON null if there is none or
     /// the command fails.
-    pub async fn status(&self) -> Value {
-        let listed = self.run("postroad sink list -o json").await;
+    pub async fn webhook_status(&self) -> Value {
+        let listed = self.run_cli("postroad sink list -o json").await;
         listed.map_or(Value::Null, |text| {
             serde_json::from_str::<Value>(&text).unwrap()[0].clone()
         })
     }
 
     /// Sends further messages, and waits until the next hop has them. Message N goes to `rN@`.
-    pub async fn send(&self, count: u64) {
-        let (began, first) = (Instant::now(), self.next_hop.count() as u64);
-        let load = Load {
+    pub async fn send_and_await_delivery(&self, count: u64) {
+        let (began, first) = (
+            Instant::now(),
+            self.next_hop.distinct_message_count() as u64,
+        );
+        let load = MailWorkload {
             first_id: first,
             connections: 32,
-            ..Load::new(count, &[DOMAIN])
+            ..MailWorkload::new(count, &[RECIPIENT_DOMAIN])
         };
-        Client::start(&self.cluster.edges, load)
+        LoadGenerator::start(&self.cluster.edges, load)
             .wait_until_done(WAIT_TIMEOUT)
             .await
             .unwrap();
-        while (self.next_hop.count() as u64) < first + count {
+        while (self.next_hop.distinct_message_count() as u64) < first + count {
             assert!(began.elapsed() < WAIT_TIMEOUT, "the mail was not delivered");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -6,48 +6,49 @@ use std::time::{Duration, Instant};
 
 use message::{Mailbox, Reply};
 use resource::Target;
-use smtp::client::{FailureScope, NextHop, Stage};
+use smtp::client::{FailureScope, NextHopKind, Stage};
 
-/// Cache lifetime of a rejection. Short, so that a newly created address soon works.
-const REJECTED_TTL: Duration = Duration::from_secs(5 * 60);
-/// Cache lifetime of an acceptance. Mail to an address deleted meanwhile bounces, as it would
-/// without the check.
-const ACCEPTED_TTL: Duration = Duration::from_secs(60 * 60);
+/// How long a mail server's rejection of a recipient is cached. Short, so that a newly created
+/// address soon works.
+const REJECTED_CACHE_TTL: Duration = Duration::from_secs(5 * 60);
+/// How long a mail server's acceptance of a recipient is cached. Mail to an address deleted
+/// meanwhile bounces, as it would without the recipient check.
+const ACCEPTED_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
 /// How long an unanswered check is cached, so that unresponsive servers do not delay other clients.
-const UNANSWERED_TTL: Duration = Duration::from_secs(30);
+const UNANSWERED_CACHE_TTL: Duration = Duration::from_secs(30);
 /// Maximum cached answers, about 300 bytes each. The oldest is evicted first.
-const ANSWERS_MAX: usize = 20_000;
+const CACHED_ANSWERS_MAX: usize = 20_000;
 /// Maximum bytes of a server's reply text passed on to the client.
 const TEXT_BYTES_MAX: usize = 200;
 
 /// The result of a recipient check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
+pub(crate) enum RecipientCheckResult {
     /// The server accepts the recipient.
     Accepted,
     /// The recipient does not exist.
-    Refused(Refused),
+    Refused(RecipientRejection),
     /// The check was inconclusive, so the recipient is accepted.
     Unanswered,
 }
 
 /// A server's rejection of a recipient.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Refused {
+pub(crate) struct RecipientRejection {
     /// The server's text, for the client.
     pub text: Arc<str>,
     /// The server and its reply, for the log.
     pub reason: Arc<str>,
 }
 
-impl Answer {
+impl RecipientCheckResult {
     /// Classifies the reply of `server` to RCPT. Only an error about the address counts as a
     /// rejection. Rejecting this relay or the null sender says nothing about other mail.
-    pub fn from_reply(reply: &Reply, server: &str) -> Answer {
+    pub fn from_reply(reply: &Reply, server: &str) -> RecipientCheckResult {
         if reply.is_success() {
-            return Answer::Accepted;
+            return RecipientCheckResult::Accepted;
         }
-        let scope = FailureScope::classify(reply, Stage::Rcpt, NextHop::Declared);
+        let scope = FailureScope::classify(reply, Stage::Rcpt, NextHopKind::Declared);
         let is_address = match reply.enhanced {
             // X.1.7 and X.1.8 concern the sender's address, not the recipient's (RFC 3463 section
             // 3.2).
@@ -58,7 +59,7 @@ impl Answer {
             _ => matches!(reply.code, 550 | 551 | 553),
         };
         if !reply.is_permanent() || scope != FailureScope::Message || !is_address {
-            return Answer::Unanswered;
+            return RecipientCheckResult::Unanswered;
         }
         let plain = |c: char| if c.is_ascii_graphic() { c } else { ' ' };
         let text: String = reply.text.chars().take(TEXT_BYTES_MAX).map(plain).collect();
@@ -72,17 +73,17 @@ impl Answer {
             reply.code,
             code.unwrap_or_default()
         );
-        Answer::Refused(Refused {
+        RecipientCheckResult::Refused(RecipientRejection {
             text: text.into(),
             reason: reason.into(),
         })
     }
 
-    fn ttl(&self) -> Duration {
+    fn cache_ttl(&self) -> Duration {
         match self {
-            Answer::Accepted => ACCEPTED_TTL,
-            Answer::Refused(_) => REJECTED_TTL,
-            Answer::Unanswered => UNANSWERED_TTL,
+            RecipientCheckResult::Accepted => ACCEPTED_CACHE_TTL,
+            RecipientCheckResult::Refused(_) => REJECTED_CACHE_TTL,
+            RecipientCheckResult::Unanswered => UNANSWERED_CACHE_TTL,
         }
     }
 }
@@ -102,25 +103,26 @@ pub(crate) type CacheKey = (Arc<[Target]>, Option<Mailbox>);
 /// Cache of recipient check results.
 #[derive(Debug, Default)]
 pub(crate) struct AnswerCache {
-    entries: HashMap<CacheKey, (Answer, Instant)>,
+    entries: HashMap<CacheKey, (RecipientCheckResult, Instant)>,
     /// Keys in insertion order, for eviction.
     order: VecDeque<(CacheKey, Instant)>,
 }
 
 impl AnswerCache {
-    pub fn get(&self, key: &CacheKey, now: Instant) -> Option<Answer> {
+    pub fn get(&self, key: &CacheKey, now: Instant) -> Option<RecipientCheckResult> {
         let (answer, inserted_at) = self.entries.get(key)?;
-        (now < *inserted_at + answer.ttl()).then(|| answer.clone())
+        (now < *inserted_at + answer.cache_ttl()).then(|| answer.clone())
     }
 
-    pub fn put(&mut self, key: CacheKey, answer: Answer, now: Instant) {
+    pub fn put(&mut self, key: CacheKey, answer: RecipientCheckResult, now: Instant) {
         self.order.push_back((key.clone(), now));
         self.entries.insert(key, (answer, now));
-        while self.order.len() > ANSWERS_MAX {
+        while self.order.len() > CACHED_ANSWERS_MAX {
             let Some((oldest, inserted_at)) = self.order.pop_front() else {
                 return;
             };
-            // The entry may have been refreshed since.
+            // Evict the entry only if it was not inserted again after this position in the eviction
+            // order.
             if self
                 .entries
                 .get(&oldest)
@@ -159,11 +161,17 @@ mod tests {
             (530, "5.7.0", "must issue STARTTLS first", false),
         ] {
             let reply = Reply::new(code, EnhancedCode::parse(enhanced), text);
-            let answer = Answer::from_reply(&reply, "mx:25");
-            assert_eq!(matches!(answer, Answer::Refused(_)), refused, "{reply}");
+            let answer = RecipientCheckResult::from_reply(&reply, "mx:25");
+            assert_eq!(
+                matches!(answer, RecipientCheckResult::Refused(_)),
+                refused,
+                "{reply}"
+            );
         }
         let reply = Reply::new(550, EnhancedCode::parse("5.1.1"), "größe\nunknown\r");
-        let Answer::Refused(refused) = Answer::from_reply(&reply, "mx:25") else {
+        let RecipientCheckResult::Refused(refused) =
+            RecipientCheckResult::from_reply(&reply, "mx:25")
+        else {
             panic!("{reply}");
         };
         assert_eq!(&*refused.text, "gr  e unknown");
@@ -176,15 +184,19 @@ mod tests {
             let mailbox = Mailbox::parse(&format!("u{n}@shop.example"), false).expect("an address");
             (Arc::new([]), Some(mailbox))
         };
-        let refused = Answer::Refused(Refused {
+        let refused = RecipientCheckResult::Refused(RecipientRejection {
             text: "".into(),
             reason: "".into(),
         });
         let mut answers = AnswerCache::default();
         let start = Instant::now();
-        for (n, answer) in [Answer::Accepted, refused, Answer::Unanswered]
-            .into_iter()
-            .enumerate()
+        for (n, answer) in [
+            RecipientCheckResult::Accepted,
+            refused,
+            RecipientCheckResult::Unanswered,
+        ]
+        .into_iter()
+        .enumerate()
         {
             answers.put(about(n), answer, start);
         }
@@ -198,11 +210,14 @@ mod tests {
         assert_eq!(known(&answers, 3601), [false, false, false]);
 
         let later = start + Duration::from_secs(1);
-        answers.put(about(0), Answer::Accepted, later);
-        for n in 4..ANSWERS_MAX + 3 {
-            answers.put(about(n), Answer::Accepted, later);
+        answers.put(about(0), RecipientCheckResult::Accepted, later);
+        for n in 4..CACHED_ANSWERS_MAX + 3 {
+            answers.put(about(n), RecipientCheckResult::Accepted, later);
         }
         assert_eq!(known(&answers, 2), [true, false, false], "asked again");
-        assert!(answers.entries.len() <= ANSWERS_MAX && answers.order.len() == ANSWERS_MAX);
+        assert!(
+            answers.entries.len() <= CACHED_ANSWERS_MAX
+                && answers.order.len() == CACHED_ANSWERS_MAX
+        );
     }
 }

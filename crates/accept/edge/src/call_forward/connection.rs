@@ -4,8 +4,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use message::{Mailbox, Reply, ReplyError, ReplyParser};
-use net::tls::{CertificateRejection, ClientCache};
+use message::{Mailbox, Reply, ReplyParseError, ReplyParser};
+use net::tls::{CertificateRejection, TlsConfigCache};
 use resource::{CaBundle, Catalog, Target, TlsPolicy};
 use rustls_pki_types::ServerName;
 use smtp::extension::Extensions;
@@ -27,7 +27,8 @@ const QUIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Transport = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Why a session with a server failed. Each message follows the server's name.
+/// Why the SMTP session of a recipient check failed. The error text is displayed after the server's
+/// name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SessionError {
     #[error("no connection within {CONNECT_TIMEOUT:?}")]
@@ -46,14 +47,14 @@ pub(super) enum SessionError {
     #[error("it closed the connection, or said too much")]
     Truncated,
     #[error(transparent)]
-    InvalidReply(#[from] ReplyError),
+    InvalidReply(#[from] ReplyParseError),
     #[error("it said: {0}")]
     Refused(Reply),
 }
 
 fn describe_handshake_error(error: &io::Error) -> String {
     match CertificateRejection::from_io_error(error) {
-        Some(rejection) => rejection.with_advice(),
+        Some(rejection) => rejection.message_with_advice(),
         None => error.to_string(),
     }
 }
@@ -75,7 +76,7 @@ impl Connection {
         target: &Target,
         address: SocketAddr,
         hostname: &str,
-        tls: &ClientCache,
+        tls: &TlsConfigCache,
         ca_bundles: &[CaBundle],
     ) -> Result<Connection, SessionError> {
         let socket = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
@@ -93,14 +94,14 @@ impl Connection {
             connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
         }
         connection.read_reply().await.and_then(require_success)?;
-        let offered = connection.hello(hostname).await?;
+        let offered = connection.send_ehlo(hostname).await?;
         if offered.starttls && !matches!(target.tls, TlsPolicy::Off | TlsPolicy::Implicit) {
             connection
-                .command("STARTTLS")
+                .send_command("STARTTLS")
                 .await
                 .and_then(require_success)?;
             connection = connection.upgrade_to_tls(target, address.ip(), tls).await?;
-            connection.hello(hostname).await?;
+            connection.send_ehlo(hostname).await?;
         } else if matches!(target.tls, TlsPolicy::Encrypted | TlsPolicy::Required) {
             return Err(SessionError::NoStartTls);
         }
@@ -108,7 +109,7 @@ impl Connection {
     }
 
     /// Returns true if a new connection to the same target would use the same CA bundles.
-    pub fn has_current_trust(&self, catalog: &Catalog) -> bool {
+    pub fn has_current_ca_bundles(&self, catalog: &Catalog) -> bool {
         trust::trusted_ca_bundles(&self.target, catalog).as_ref() == Ok(&self.ca_bundles)
     }
 
@@ -117,7 +118,7 @@ impl Connection {
         self,
         target: &Target,
         ip: IpAddr,
-        tls: &ClientCache,
+        tls: &TlsConfigCache,
     ) -> Result<Connection, SessionError> {
         let Either::Left(socket) = self.wire.into_inner() else {
             return Err(SessionError::NestedTls);
@@ -140,12 +141,12 @@ impl Connection {
         })
     }
 
-    async fn hello(&mut self, hostname: &str) -> Result<Extensions, SessionError> {
+    async fn send_ehlo(&mut self, hostname: &str) -> Result<Extensions, SessionError> {
         let verb = if self.target.lmtp { "LHLO" } else { "EHLO" };
-        let reply = self.command(&format!("{verb} {hostname}")).await?;
+        let reply = self.send_command(&format!("{verb} {hostname}")).await?;
         if reply.is_permanent() && !self.target.lmtp {
             // Fall back to HELO if the server rejects EHLO (RFC 5321 section 3.2).
-            self.command(&format!("HELO {hostname}"))
+            self.send_command(&format!("HELO {hostname}"))
                 .await
                 .and_then(require_success)?;
             return Ok(Extensions::default());
@@ -156,10 +157,10 @@ impl Connection {
     /// Returns the server's reply to RCPT. Uses the null sender, because the server would also
     /// check a real one.
     pub async fn check_recipient(&mut self, recipient: &Mailbox) -> Result<Reply, SessionError> {
-        self.command("MAIL FROM:<>")
+        self.send_command("MAIL FROM:<>")
             .await
             .and_then(require_success)?;
-        let reply = self.command(&format!("RCPT TO:<{recipient}>")).await?;
+        let reply = self.send_command(&format!("RCPT TO:<{recipient}>")).await?;
         if reply.closes_connection() {
             require_success(reply)
         } else {
@@ -169,16 +170,16 @@ impl Connection {
 
     /// Sends RSET to prepare for the next check.
     pub async fn reset(&mut self) -> Result<(), SessionError> {
-        self.command("RSET").await.and_then(require_success)?;
+        self.send_command("RSET").await.and_then(require_success)?;
         self.last_used = Instant::now();
         Ok(())
     }
 
     pub async fn quit(mut self) {
-        let _ = timeout(QUIT_TIMEOUT, self.command("QUIT")).await;
+        let _ = timeout(QUIT_TIMEOUT, self.send_command("QUIT")).await;
     }
 
-    async fn command(&mut self, line: &str) -> Result<Reply, SessionError> {
+    async fn send_command(&mut self, line: &str) -> Result<Reply, SessionError> {
         let line = format!("{line}\r\n");
         self.wire
             .write_all(line.as_bytes())

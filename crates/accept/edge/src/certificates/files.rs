@@ -6,7 +6,7 @@ use std::path::Path;
 
 use keys::FileStamp;
 
-use super::{PAIRS_MAX, TOP_LEVEL_NAME};
+use super::{CERTIFICATE_PAIRS_MAX, TOP_LEVEL_NAME};
 
 /// Name of the PEM file with the certificate chain, leaf first.
 pub(super) const CERTIFICATE_FILE: &str = "tls.crt";
@@ -19,13 +19,13 @@ pub(super) const ROOT_CA_FILE: &str = "ca.crt";
 
 /// File metadata of each certificate/key pair in a directory, by pair name. Used to detect changes.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct DirectoryStamps {
+pub(super) struct CertificateFileMetadata {
     pairs: BTreeMap<String, [Option<FileStamp>; 3]>,
     count_if_over_limit: Option<usize>,
 }
 
-impl DirectoryStamps {
-    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+impl CertificateFileMetadata {
+    pub(super) fn pair_names(&self) -> impl Iterator<Item = &str> {
         self.pairs.keys().map(String::as_str)
     }
 
@@ -37,7 +37,7 @@ impl DirectoryStamps {
 
 /// Scans `dir` and each subdirectory for certificates and keys. Skips names starting with a dot,
 /// which the kubelet uses internally.
-pub(super) fn scan_directory(dir: &Path) -> io::Result<DirectoryStamps> {
+pub(super) fn scan_directory(dir: &Path) -> io::Result<CertificateFileMetadata> {
     let mut pairs = BTreeMap::new();
     let mut add = |name: &str, dir: &Path| {
         let found = [CERTIFICATE_FILE, KEY_FILE, ROOT_CA_FILE]
@@ -54,11 +54,11 @@ pub(super) fn scan_directory(dir: &Path) -> io::Result<DirectoryStamps> {
             add(&name, &entry.path());
         }
     }
-    let count_if_over_limit = (pairs.len() > PAIRS_MAX).then_some(pairs.len());
-    while pairs.len() > PAIRS_MAX {
+    let count_if_over_limit = (pairs.len() > CERTIFICATE_PAIRS_MAX).then_some(pairs.len());
+    while pairs.len() > CERTIFICATE_PAIRS_MAX {
         pairs.pop_last();
     }
-    Ok(DirectoryStamps {
+    Ok(CertificateFileMetadata {
         pairs,
         count_if_over_limit,
     })

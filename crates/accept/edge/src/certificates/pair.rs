@@ -65,21 +65,22 @@ impl fmt::Display for CertificateProblem {
 
 /// Why a directory's certificate and key cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PairError {
+pub(super) enum PairLoadError {
     #[error(transparent)]
     File(#[from] FileError),
     #[error("{} {error}", path.display())]
     Key { path: PathBuf, error: UnusableKey },
 }
 
-impl PairError {
+impl PairLoadError {
     /// Returns whether a file could not be read, which may be temporary.
     pub(super) fn is_io_error(&self) -> bool {
-        matches!(self, PairError::File(FileError::Read { .. }))
+        matches!(self, PairLoadError::File(FileError::Read { .. }))
     }
 }
 
-/// Why a private key cannot be used with a chain. Each message follows the key's file name.
+/// Why a private key cannot be used with a certificate chain. The error text is displayed after the
+/// key's file name.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum UnusableKey {
     #[error(
@@ -95,7 +96,7 @@ pub(super) enum UnusableKey {
 
 impl CertificatePair {
     /// Reads the certificate chain and private key from `dir`.
-    pub(super) fn read(dir: &Path) -> Result<CertificatePair, PairError> {
+    pub(super) fn read(dir: &Path) -> Result<CertificatePair, PairLoadError> {
         let (chain_path, key_path) = (dir.join(CERTIFICATE_FILE), dir.join(KEY_FILE));
         let chain = read_certificates(&chain_path)?;
         let key = read_private_key(&key_path)?;
@@ -103,7 +104,8 @@ impl CertificatePair {
             && first.is_self_signed()
             && second.is_self_signed()
             && first.names == second.names
-            && let [_, second_key] = &keys::private_keys(&keys::read_limited(&key_path)?)[..]
+            && let [_, second_key] =
+                &keys::parse_private_keys(&keys::read_with_size_limit(&key_path)?)[..]
             && let Ok(pair) = CertificatePair::from_chain(vec![first.clone()], &key, dir)
             && let Ok(other) = CertificatePair::from_chain(vec![second.clone()], second_key, dir)
         {
@@ -114,7 +116,7 @@ impl CertificatePair {
                 ..pair
             });
         }
-        CertificatePair::from_chain(chain, &key, dir).map_err(|error| PairError::Key {
+        CertificatePair::from_chain(chain, &key, dir).map_err(|error| PairLoadError::Key {
             path: key_path,
             error,
         })
@@ -152,7 +154,7 @@ impl CertificatePair {
         })
     }
 
-    pub(super) fn has_name(&self, name: &str) -> bool {
+    pub(super) fn has_dns_name(&self, name: &str) -> bool {
         self.names.iter().any(|own| own == name)
     }
 
@@ -167,7 +169,7 @@ impl CertificatePair {
     }
 
     /// Returns the reason clients may reject the certificate, if any.
-    pub(super) fn problem(&self, now: i64) -> Option<CertificateProblem> {
+    pub(super) fn find_problem(&self, now: i64) -> Option<CertificateProblem> {
         match now {
             _ if now > self.not_after => Some(CertificateProblem::Expired(now - self.not_after)),
             _ if now < self.not_before => {
@@ -191,12 +193,12 @@ fn find_missing_issuer(chain: &[Certificate], dir: &Path) -> Option<String> {
     let last = &chain[linked];
     let issuer = last.issuer_der();
     /// Maximum bytes of the DER tag and length, which a trust anchor's subject omits.
-    const HEADER_MAX: usize = 4;
+    const DER_HEADER_BYTES_MAX: usize = 4;
     let is_known = || {
         let is_it = |root: &[u8]| {
             issuer
                 .strip_suffix(root)
-                .is_some_and(|header| header.len() <= HEADER_MAX)
+                .is_some_and(|header| header.len() <= DER_HEADER_BYTES_MAX)
         };
         webpki_roots::TLS_SERVER_ROOTS
             .iter()

@@ -16,15 +16,15 @@ use rcgen::{
 };
 use rustls::sign::CertifiedKey;
 
-use super::files::{CERTIFICATE_FILE, DirectoryStamps, KEY_FILE};
+use super::files::{CERTIFICATE_FILE, CertificateFileMetadata, KEY_FILE};
 use super::{
     CertificateError, CertificatePair, CertificateSet, Certificates, TOP_LEVEL_NAME, unix_now,
 };
 
 /// Validity period of a self-signed certificate. Long, because nobody renews it by hand.
-const VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 /// How far the validity period is backdated to allow for clock skew.
-const BACKDATE_BY: Duration = Duration::from_secs(24 * 60 * 60);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(24 * 60 * 60);
 /// A stored certificate that expires within this many seconds is regenerated.
 const RENEW_BEFORE_EXPIRY_SECONDS: i64 = 90 * 24 * 60 * 60;
 
@@ -47,7 +47,7 @@ impl Certificates {
     ) -> Result<Certificates, CertificateError> {
         let Some(dir) = storage_dir else {
             let generated = generate_pem(names, &PKCS_ECDSA_P256_SHA256)?;
-            let pair = generated.pair()?;
+            let pair = generated.to_certificate_pair()?;
             let mut set = CertificateSet::default();
             set.pairs.insert(TOP_LEVEL_NAME.into(), Arc::new(pair));
             set.rebuild_index(TOP_LEVEL_NAME, Vec::new(), unix_now());
@@ -56,7 +56,7 @@ impl Certificates {
                 default: None,
                 is_self_signed: true,
                 generated_rsa: OnceLock::new(),
-                loaded: DirectoryStamps::default(),
+                loaded: CertificateFileMetadata::default(),
                 current: RwLock::new(Arc::new(set)),
             });
         };
@@ -66,7 +66,7 @@ impl Certificates {
             // while the clock was ahead.
             pair.is_valid(unix_now())
                 && pair.is_valid(unix_now() + RENEW_BEFORE_EXPIRY_SECONDS)
-                && name.is_some_and(|name| pair.has_name(&name))
+                && name.is_some_and(|name| pair.has_dns_name(&name))
         };
         if !CertificatePair::read(dir).is_ok_and(|pair| is_good(&pair)) {
             // Generate both the ECDSA and the RSA certificate now, so that the file that clients
@@ -93,14 +93,15 @@ impl Certificates {
 }
 
 impl GeneratedPem {
-    fn pair(&self) -> Result<CertificatePair, CertificateError> {
-        let chain = keys::certificates(self.certificate.as_bytes()).map_err(generation_failed)?;
-        let key = keys::private_key(self.key.as_bytes()).map_err(generation_failed)?;
-        CertificatePair::from_chain(chain, &key, Path::new("")).map_err(generation_failed)
+    fn to_certificate_pair(&self) -> Result<CertificatePair, CertificateError> {
+        let chain =
+            keys::parse_certificates(self.certificate.as_bytes()).map_err(to_generation_error)?;
+        let key = keys::parse_private_key(self.key.as_bytes()).map_err(to_generation_error)?;
+        CertificatePair::from_chain(chain, &key, Path::new("")).map_err(to_generation_error)
     }
 }
 
-fn generation_failed(error: impl std::error::Error) -> CertificateError {
+fn to_generation_error(error: impl std::error::Error) -> CertificateError {
     CertificateError::Make(error.to_string())
 }
 
@@ -108,7 +109,7 @@ fn generation_failed(error: impl std::error::Error) -> CertificateError {
 /// and returns `None` on failure.
 pub(super) fn generate_rsa(names: &[String]) -> Option<Arc<CertifiedKey>> {
     let generated = generate_pem(names, &PKCS_RSA_SHA256);
-    let pair = generated.and_then(|generated| generated.pair());
+    let pair = generated.and_then(|generated| generated.to_certificate_pair());
     let pair = pair.inspect_err(|error| tracing::error!(%error, "RSA-only clients get no TLS"));
     pair.ok().map(|pair| pair.key)
 }
@@ -131,8 +132,8 @@ fn generate_pem(
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let now = SystemTime::now();
-        params.not_before = (now - BACKDATE_BY).into();
-        params.not_after = (now + VALIDITY).into();
+        params.not_before = (now - CLOCK_SKEW_ALLOWANCE).into();
+        params.not_after = (now + CERTIFICATE_LIFETIME).into();
         let key = KeyPair::generate_for(algorithm)?;
         Ok(GeneratedPem {
             certificate: params.self_signed(&key)?.pem(),
@@ -171,14 +172,14 @@ mod tests {
 
     fn certificate(certificates: &Certificates) -> Vec<u8> {
         let set = certificates.current_set();
-        let pair = set.choose(Some("mx.shop.example")).unwrap();
+        let pair = set.select_by_server_name(Some("mx.shop.example")).unwrap();
         pair.key.cert[0].to_vec()
     }
 
     #[test]
     fn in_memory_certificate_is_usable() {
         let generated = Certificates::self_signed(&names(), None).unwrap();
-        assert!(generated.has_usable() && generated.is_self_signed());
+        assert!(generated.has_usable_certificate() && generated.is_self_signed());
         let again = Certificates::self_signed(&names(), None).unwrap();
         assert_ne!(certificate(&generated), certificate(&again));
     }
@@ -190,10 +191,15 @@ mod tests {
         let stored = generate_pem(&names(), &PKCS_ECDSA_P256_SHA256).unwrap();
         write(dir.path(), &stored).unwrap();
         let started = Certificates::self_signed(&names(), Some(dir.path())).unwrap();
-        let usual = started.key_for(None, &[RSA_PKCS1_SHA256, ECDSA_NISTP256_SHA256]);
-        assert_eq!(usual.unwrap().cert, stored.pair().unwrap().key.cert);
+        let usual = started.select_certified_key(None, &[RSA_PKCS1_SHA256, ECDSA_NISTP256_SHA256]);
+        assert_eq!(
+            usual.unwrap().cert,
+            stored.to_certificate_pair().unwrap().key.cert
+        );
         assert!(started.generated_rsa.get().is_none());
-        let rsa = started.key_for(None, &[RSA_PKCS1_SHA256]).unwrap();
+        let rsa = started
+            .select_certified_key(None, &[RSA_PKCS1_SHA256])
+            .unwrap();
         assert!(rsa.key.choose_scheme(&[RSA_PKCS1_SHA256]).is_some());
     }
 

@@ -11,7 +11,7 @@ fn generate_self_signed(names: &[&str]) -> (String, String) {
     (made.cert.pem(), made.signing_key.serialize_pem())
 }
 
-fn write(dir: &Path, (certificate, key): &(String, String)) {
+fn write_certificate_and_key(dir: &Path, (certificate, key): &(String, String)) {
     std::fs::create_dir_all(dir).unwrap();
     std::fs::write(dir.join("tls.crt"), certificate).unwrap();
     std::fs::write(dir.join("tls.key"), key).unwrap();
@@ -20,7 +20,7 @@ fn write(dir: &Path, (certificate, key): &(String, String)) {
 /// Writes a pair as the kubelet writes a Secret: symlinks through `..data`, swapped by one rename.
 fn mount_like_kubelet(dir: &Path, version: &str, pair: &(String, String)) {
     let hidden = dir.join(format!("..{version}"));
-    write(&hidden, pair);
+    write_certificate_and_key(&hidden, pair);
     for name in ["tls.crt", "tls.key"] {
         let _ = symlink(Path::new("..data").join(name), dir.join(name));
     }
@@ -31,7 +31,10 @@ fn mount_like_kubelet(dir: &Path, version: &str, pair: &(String, String)) {
 
 fn selected_certificate_names(certificates: &Certificates, name: Option<&str>) -> String {
     let set = certificates.current_set();
-    set.choose(name).expect("a certificate").names.join(",")
+    set.select_by_server_name(name)
+        .expect("a certificate")
+        .names
+        .join(",")
 }
 
 #[test]
@@ -42,7 +45,7 @@ fn selection_prefers_exact_name_then_wildcard_then_default() {
         ("b", &["*.example.org", "example.org"]),
         ("c", &["MX.Example.NET"]),
     ] {
-        write(&dir.path().join(name), &generate_self_signed(names));
+        write_certificate_and_key(&dir.path().join(name), &generate_self_signed(names));
     }
     let certificates = Certificates::load(dir.path(), Some("c")).unwrap();
     for (requested, expected) in [
@@ -66,7 +69,7 @@ fn selection_prefers_exact_name_then_wildcard_then_default() {
         "mx.example.org",
         "the first by name"
     );
-    write(dir.path(), &generate_self_signed(&["itself.test"]));
+    write_certificate_and_key(dir.path(), &generate_self_signed(&["itself.test"]));
     let itself = Certificates::load(dir.path(), None).unwrap();
     assert_eq!(selected_certificate_names(&itself, None), "itself.test");
 }
@@ -78,12 +81,13 @@ fn kubelet_symlink_swap_triggers_reload() {
     std::fs::create_dir(&secret).unwrap();
     mount_like_kubelet(&secret, "1", &generate_self_signed(&["one.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
-    let (seen, again) = certificates.poll(Some(certificates.loaded.clone()), false, unix_now());
+    let (seen, again) =
+        certificates.reload_if_changed(Some(certificates.loaded.clone()), false, unix_now());
     assert_eq!(seen.as_ref(), Some(&certificates.loaded));
     assert!(!again);
 
     mount_like_kubelet(&secret, "2", &generate_self_signed(&["two.test"]));
-    certificates.poll(seen, false, unix_now());
+    certificates.reload_if_changed(seen, false, unix_now());
     assert_eq!(selected_certificate_names(&certificates, None), "two.test");
 }
 
@@ -91,22 +95,22 @@ fn kubelet_symlink_swap_triggers_reload() {
 #[test]
 fn unreadable_pair_is_retried() {
     let dir = tempfile::tempdir().unwrap();
-    write(dir.path(), &generate_self_signed(&["old.test"]));
+    write_certificate_and_key(dir.path(), &generate_self_signed(&["old.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
     // Replace the key file with a directory, so that reading it fails with an I/O error.
     std::fs::remove_file(dir.path().join("tls.key")).unwrap();
     std::fs::create_dir(dir.path().join("tls.key")).unwrap();
-    let (seen, again) = certificates.poll(None, false, unix_now());
-    certificates.poll(seen, again, unix_now());
+    let (seen, again) = certificates.reload_if_changed(None, false, unix_now());
+    certificates.reload_if_changed(seen, again, unix_now());
     assert_eq!(certificates.current_set().unreadable_dirs, [dir.path()]);
     assert_eq!(selected_certificate_names(&certificates, None), "old.test");
 
     // Make the key readable again, and poll with up-to-date file metadata, so that no file appears
     // to have changed.
     std::fs::remove_dir(dir.path().join("tls.key")).unwrap();
-    write(dir.path(), &generate_self_signed(&["new.test"]));
+    write_certificate_and_key(dir.path(), &generate_self_signed(&["new.test"]));
     let seen = scan_directory(dir.path()).unwrap();
-    certificates.poll(Some(seen), false, unix_now());
+    certificates.reload_if_changed(Some(seen), false, unix_now());
     assert_eq!(selected_certificate_names(&certificates, None), "new.test");
     assert!(certificates.current_set().unreadable_dirs.is_empty());
 }
@@ -115,8 +119,8 @@ fn unreadable_pair_is_retried() {
 fn bad_pair_keeps_previous_and_others_still_reload() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-    write(&a, &generate_self_signed(&["a.test"]));
-    write(&b, &generate_self_signed(&["b.test"]));
+    write_certificate_and_key(&a, &generate_self_signed(&["a.test"]));
+    write_certificate_and_key(&b, &generate_self_signed(&["b.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
 
     let (newer, other) = (
@@ -129,12 +133,12 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
         ("no PEM".into(), newer.1.clone()),
     ];
     for (n, pair) in bad.iter().enumerate() {
-        write(&a, pair);
+        write_certificate_and_key(&a, pair);
         let name = format!("{n}.b.test");
-        write(&b, &generate_self_signed(&[&name]));
-        let (seen, again) = certificates.poll(None, false, unix_now());
+        write_certificate_and_key(&b, &generate_self_signed(&[&name]));
+        let (seen, again) = certificates.reload_if_changed(None, false, unix_now());
         assert!(again, "looked at again before anybody is told");
-        let (_, again) = certificates.poll(seen, again, unix_now());
+        let (_, again) = certificates.reload_if_changed(seen, again, unix_now());
         assert!(!again, "told once");
         assert_eq!(
             selected_certificate_names(&certificates, Some("a.test")),
@@ -142,7 +146,7 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
         );
         assert_eq!(selected_certificate_names(&certificates, Some(&name)), name);
     }
-    let (_, faults) = certificates.read(
+    let (_, faults) = certificates.read_certificate_set(
         &scan_directory(dir.path()).unwrap(),
         &certificates.current_set(),
         unix_now(),
@@ -153,8 +157,8 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
         "{fault}"
     );
 
-    write(&a, &newer);
-    certificates.poll(None, false, unix_now());
+    write_certificate_and_key(&a, &newer);
+    certificates.reload_if_changed(None, false, unix_now());
     assert_eq!(
         selected_certificate_names(&certificates, Some("new.a.test")),
         "new.a.test"
@@ -165,17 +169,17 @@ fn bad_pair_keeps_previous_and_others_still_reload() {
 fn removed_pair_is_dropped_unless_last() {
     let dir = tempfile::tempdir().unwrap();
     let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-    write(&a, &generate_self_signed(&["a.test"]));
-    write(&b, &generate_self_signed(&["b.test"]));
+    write_certificate_and_key(&a, &generate_self_signed(&["a.test"]));
+    write_certificate_and_key(&b, &generate_self_signed(&["b.test"]));
     let certificates = Certificates::load(dir.path(), None).unwrap();
     std::fs::remove_dir_all(a).unwrap();
-    certificates.poll(None, false, unix_now());
+    certificates.reload_if_changed(None, false, unix_now());
     assert_eq!(
         selected_certificate_names(&certificates, Some("a.test")),
         "b.test"
     );
     std::fs::remove_dir_all(b).unwrap();
-    certificates.poll(None, false, unix_now());
+    certificates.reload_if_changed(None, false, unix_now());
     assert_eq!(
         selected_certificate_names(&certificates, Some("a.test")),
         "b.test"
@@ -188,7 +192,7 @@ fn directory_without_usable_pair_gives_descriptive_error() {
     let error_text = |dir: &Path| Certificates::load(dir, None).unwrap_err().to_string();
     assert!(error_text(&dir.path().join("absent")).contains("--tls names a directory"));
     assert!(error_text(dir.path()).contains("it holds no tls.crt with a tls.key"));
-    write(
+    write_certificate_and_key(
         dir.path(),
         &(
             generate_self_signed(&["a.test"]).0,
@@ -256,13 +260,13 @@ fn expired_or_future_certificate_does_not_replace_valid_one() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let pair = dir.path().join("a");
-        write(&pair, &self_signed_valid_for("old.test", -1..1));
+        write_certificate_and_key(&pair, &self_signed_valid_for("old.test", -1..1));
         let certificates = Certificates::load(dir.path(), None).unwrap();
-        write(&pair, &self_signed_valid_for("new.test", days.clone()));
-        let (seen, again) = certificates.poll(None, false, unix_now());
-        certificates.poll(seen.clone(), again, unix_now());
+        write_certificate_and_key(&pair, &self_signed_valid_for("new.test", days.clone()));
+        let (seen, again) = certificates.reload_if_changed(None, false, unix_now());
+        certificates.reload_if_changed(seen.clone(), again, unix_now());
         assert_eq!(selected_certificate_names(&certificates, None), "old.test");
-        let (_, faults) = certificates.read(
+        let (_, faults) = certificates.read_certificate_set(
             &certificates.loaded,
             &certificates.current_set(),
             unix_now(),
@@ -273,7 +277,7 @@ fn expired_or_future_certificate_does_not_replace_valid_one() {
         );
         // Three days later the old certificate has expired, so the new one is installed although no
         // file changed.
-        certificates.poll(seen, false, unix_now() + 3 * DAY_SECONDS);
+        certificates.reload_if_changed(seen, false, unix_now() + 3 * DAY_SECONDS);
         assert_eq!(selected_certificate_names(&certificates, None), "new.test");
     }
 }
@@ -281,11 +285,11 @@ fn expired_or_future_certificate_does_not_replace_valid_one() {
 #[test]
 fn flaws_are_detected_at_startup_and_on_expiry() {
     let dir = tempfile::tempdir().unwrap();
-    write(
+    write_certificate_and_key(
         &dir.path().join("a"),
         &self_signed_valid_for("mx.test", -9..-2),
     );
-    write(
+    write_certificate_and_key(
         &dir.path().join("b"),
         &self_signed_valid_for("mx.test", -1..1),
     );
@@ -302,7 +306,7 @@ fn flaws_are_detected_at_startup_and_on_expiry() {
     let served = |name| {
         certificates
             .current_set()
-            .choose(name)
+            .select_by_server_name(name)
             .unwrap()
             .is_valid(unix_now())
     };
@@ -311,9 +315,9 @@ fn flaws_are_detected_at_startup_and_on_expiry() {
         "the valid one of two"
     );
     let seen = Some(certificates.loaded.clone());
-    certificates.poll(seen.clone(), false, unix_now() + DAY_SECONDS / 2);
+    certificates.reload_if_changed(seen.clone(), false, unix_now() + DAY_SECONDS / 2);
     assert_eq!(flaws(), ["a"]);
-    certificates.poll(seen, false, unix_now() + 2 * DAY_SECONDS);
+    certificates.reload_if_changed(seen, false, unix_now() + 2 * DAY_SECONDS);
     assert_eq!(flaws(), ["a", "b"]);
 }
 
@@ -324,7 +328,7 @@ fn chain_is_sorted_and_missing_issuer_is_reported() {
     let (own, key) = generate_certificate("mx.test", -1..1, Some(&middle_signs));
     let dir = tempfile::tempdir().unwrap();
     let read = |chain: &[&str]| {
-        write(dir.path(), &(chain.concat(), key.serialize_pem()));
+        write_certificate_and_key(dir.path(), &(chain.concat(), key.serialize_pem()));
         let pair = CertificatePair::read(dir.path()).unwrap();
         let sent = pair
             .key
@@ -333,7 +337,7 @@ fn chain_is_sorted_and_missing_issuer_is_reported() {
             .map(|one| keys::Certificate::from_der(one).unwrap().subject);
         (
             sent.collect::<Vec<_>>().join(", "),
-            pair.problem(unix_now()),
+            pair.find_problem(unix_now()),
         )
     };
     let lacks = |name: &str| Some(CertificateProblem::Incomplete(name.to_owned()));
@@ -359,18 +363,18 @@ fn chain_is_sorted_and_missing_issuer_is_reported() {
 #[test]
 fn openssl_sec1_key_loads_despite_mangled_newlines() {
     // A key in SEC1 format, generated with `openssl ecparam -name prime256v1 -genkey -noout`.
-    const SEC1: &str = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIKTKiz9gVG9BvhEG+cGDl80RNdp8HtaImSDlYNwmIwj5oAoGCCqGSM49\nAwEHoUQDQgAEfHWfcM8TysEMY5z5p7BFzCZxlvA/NORFDUM9BYRVQ+siRyNRxDPj\nAn/hAxOf3x/BQpp8Kwe+pIYVoZxS36HZhg==\n-----END EC PRIVATE KEY-----\n";
-    let key = keys::private_key(SEC1.as_bytes()).unwrap();
-    let key = rcgen::KeyPair::from_pem(&key.pem()).unwrap();
+    const SEC1_PRIVATE_KEY_PEM: &str = "-----BEGIN EC PRIVATE KEY-----\nMHcCAQEEIKTKiz9gVG9BvhEG+cGDl80RNdp8HtaImSDlYNwmIwj5oAoGCCqGSM49\nAwEHoUQDQgAEfHWfcM8TysEMY5z5p7BFzCZxlvA/NORFDUM9BYRVQ+siRyNRxDPj\nAn/hAxOf3x/BQpp8Kwe+pIYVoZxS36HZhg==\n-----END EC PRIVATE KEY-----\n";
+    let key = keys::parse_private_key(SEC1_PRIVATE_KEY_PEM.as_bytes()).unwrap();
+    let key = rcgen::KeyPair::from_pem(&key.to_pem()).unwrap();
     let params = rcgen::CertificateParams::new(vec!["mx.test".to_owned()]).unwrap();
     let certificate = params.self_signed(&key).unwrap().pem();
     let dir = tempfile::tempdir().unwrap();
     for key in [
-        SEC1.to_owned(),
-        SEC1.replace('\n', "\\n"),
-        SEC1.replace('\n', ""),
+        SEC1_PRIVATE_KEY_PEM.to_owned(),
+        SEC1_PRIVATE_KEY_PEM.replace('\n', "\\n"),
+        SEC1_PRIVATE_KEY_PEM.replace('\n', ""),
     ] {
-        write(dir.path(), &(certificate.replace('\n', "\r\n"), key));
+        write_certificate_and_key(dir.path(), &(certificate.replace('\n', "\r\n"), key));
         assert_eq!(
             CertificatePair::read(dir.path()).unwrap().names,
             ["mx.test"]

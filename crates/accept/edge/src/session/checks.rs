@@ -7,29 +7,29 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use auth::dmarc::Policy;
-use auth::{Outcome, Results};
-use message::author::{AuthorError, Authors};
+use auth::{AuthResults, Outcome};
+use message::author::{AuthorAddresses, AuthorError};
 use message::{Envelope, Mailbox, Reply, ReversePath, Ulid};
-use policy::{Disposition, Verdict, VerificationModes};
+use policy::{DmarcDisposition, PolicyResult, RecipientDmarcModes};
 use resource::Catalog;
-use smtp::server::Commit;
+use smtp::server::CommitRequest;
 
-use super::{SessionDriver, Transaction};
+use super::{MailTransaction, SmtpSessionHandler};
 use crate::append::IncomingMessage;
 use crate::block_lists::BlockListHit;
-use crate::inspect::{Inspection, InspectionPlan};
-use crate::log::CheckResults;
+use crate::inspect::{InspectionPlan, MessageInspection};
+use crate::log::MessageCheckResults;
 use crate::{forged_results, milters};
 
 /// Why a message does not go to the queue.
-pub(super) enum NotQueued {
+pub(super) enum NotQueuedReason {
     /// Rejected, with the reply and a reason label for metrics and logs.
     Refused(Reply, &'static str),
     /// A milter discarded the message. The client still gets 250.
     Discarded(Ulid),
 }
 
-impl SessionDriver {
+impl SmtpSessionHandler {
     /// Returns the client's address for SPF and block lists, or `None` if only a proxy's address is
     /// known.
     fn address_for_checks(&self) -> Option<IpAddr> {
@@ -38,7 +38,10 @@ impl SessionDriver {
 
     /// Rejects a recipient if the client is on a block list and may not relay. The lists are
     /// queried once per session.
-    pub(super) async fn check_block_lists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
+    pub(super) async fn check_block_lists(
+        &mut self,
+        recipient: &Mailbox,
+    ) -> io::Result<PolicyResult> {
         if self.transaction.is_submission {
             return Ok(Ok(()));
         }
@@ -53,35 +56,40 @@ impl SessionDriver {
             self.block_list_hits = Some(listed);
         }
         // RFC 5321 section 4.5.1: a client listed by mistake must be able to reach the postmaster.
-        if recipient.local().eq_ignore_ascii_case("postmaster") {
+        if recipient.local_part().eq_ignore_ascii_case("postmaster") {
             return Ok(Ok(()));
         }
         let refusal = self
             .block_list_hits
             .iter()
             .flatten()
-            .find_map(BlockListHit::refusal);
+            .find_map(BlockListHit::rcpt_refusal);
         Ok(refusal.map_or(Ok(()), Err))
     }
 
-    /// Starts verification at the first accepted recipient that needs it. The lookups run while the
-    /// content arrives.
-    pub(super) fn begin_verification(&mut self, recipient: &Mailbox) {
+    /// Starts SPF, DKIM and DMARC verification at the first accepted recipient that needs it. The
+    /// DNS lookups run while the content arrives.
+    pub(super) fn begin_spf_dkim_dmarc_checks(&mut self, recipient: &Mailbox) {
         let Some(catalog) = self.node.catalog() else {
             return;
         };
         if self.transaction.is_submission && !self.is_for_another_tenant(&catalog, recipient) {
             return;
         }
-        self.transaction.verification_modes.add(&catalog, recipient);
-        if !self.transaction.verification_modes.verifies()
+        self.transaction
+            .verification_modes
+            .add_recipient(&catalog, recipient);
+        if !self.transaction.verification_modes.needs_verification()
             || self.transaction.verification.is_some()
         {
             return;
         }
         let sender = self.transaction.return_path.as_ref();
         let sender = sender.and_then(ReversePath::mailbox);
-        let (verifier, helo) = (&self.node.verifier, self.smtp.helo().unwrap_or_default());
+        let (verifier, helo) = (
+            &self.node.verifier,
+            self.smtp.helo_name().unwrap_or_default(),
+        );
         let verification = match self.address_for_checks() {
             Some(client) => verifier.begin(client, helo, sender),
             None => verifier.begin_without_address(helo, sender),
@@ -92,7 +100,7 @@ impl SessionDriver {
     /// Returns true if the recipient is in an inbound domain of a tenant that the client does not
     /// belong to.
     fn is_for_another_tenant(&self, catalog: &Catalog, recipient: &Mailbox) -> bool {
-        let Some(inbound) = catalog.inbound(recipient.destination().as_str()) else {
+        let Some(inbound) = catalog.inbound_settings_for(recipient.destination().as_str()) else {
             return false;
         };
         let sender = self.transaction.return_path.as_ref();
@@ -100,24 +108,28 @@ impl SessionDriver {
             .and_then(ReversePath::mailbox)
             .map(Mailbox::destination);
         let sender = sender.as_ref().map(|domain| domain.as_str());
-        policy::is_external_to(catalog, &self.client(), sender, &inbound.tenant)
+        policy::is_external_to(catalog, &self.policy_client(), sender, &inbound.tenant)
     }
 
     /// Runs the checks that depend on a submitted message's authors, at the final dot.
     pub(super) fn check_authors(
         &self,
-        authors: Result<&Authors, &AuthorError>,
-        transaction: &mut Transaction,
+        authors: Result<&AuthorAddresses, &AuthorError>,
+        transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
-    ) -> Result<(), NotQueued> {
+    ) -> Result<(), NotQueuedReason> {
         // Skip the checks if the message has already failed: its reply is decided, and its header
         // may not have been parsed.
         if incoming.has_failed() {
             return Ok(());
         }
-        let refused =
-            |reason| move |refusal: policy::Refusal| NotQueued::Refused(refusal.reply(), reason);
-        let (catalog, client) = (self.catalog().map_err(refused("author"))?, self.client());
+        let refused = |reason| {
+            move |refusal: policy::Refusal| NotQueuedReason::Refused(refusal.reply(), reason)
+        };
+        let (catalog, client) = (
+            self.require_catalog().map_err(refused("author"))?,
+            self.policy_client(),
+        );
         policy::check_authors(&catalog, &client, authors).map_err(refused("author"))?;
         self.assign_null_sender(&catalog, authors.ok(), transaction, incoming)
             .map_err(refused("limit"))?;
@@ -137,12 +149,18 @@ impl SessionDriver {
         catalog: &Catalog,
         envelope: &Envelope,
     ) -> Option<InspectionPlan> {
-        let settings = catalog.edge().unwrap_or(&self.node.config.settings);
+        let settings = catalog
+            .edge_settings()
+            .unwrap_or(&self.node.config.settings);
         let submits = self.transaction.is_submission;
         let milters = milters::applicable_milters(&settings.milters, submits);
         // Also strip forged `Authentication-Results` from submitted mail to inbound domains,
         // because their servers trust our authserv-id regardless of the sender.
-        let is_inbound = |to: &Mailbox| catalog.inbound(to.destination().as_str()).is_some();
+        let is_inbound = |to: &Mailbox| {
+            catalog
+                .inbound_settings_for(to.destination().as_str())
+                .is_some()
+        };
         let removes_forged = !submits || envelope.recipients.iter().any(is_inbound);
         if !removes_forged && milters.is_empty() {
             return None;
@@ -170,13 +188,13 @@ impl SessionDriver {
     /// header fields have been passed on for appending.
     pub(super) async fn verify_and_run_milters(
         &mut self,
-        inspection: Inspection,
-        transaction: &Transaction,
+        inspection: MessageInspection,
+        transaction: &MailTransaction,
         incoming: &mut IncomingMessage,
-        commit: &mut Commit,
-        findings: &mut CheckResults,
-    ) -> Result<(), NotQueued> {
-        let Inspection {
+        commit: &mut CommitRequest,
+        findings: &mut MessageCheckResults,
+    ) -> Result<(), NotQueuedReason> {
+        let MessageInspection {
             plan,
             buffered: mut held,
             header,
@@ -194,9 +212,9 @@ impl SessionDriver {
             let began = Instant::now();
             let results = verification.finish().await;
             metrics::histogram!("postroad_verification_seconds").record(began.elapsed());
-            record_results(&results, findings);
+            record_verification_results(&results, findings);
             enforce_dmarc(transaction.verification_modes, &results)
-                .map_err(|reply| NotQueued::Refused(reply, "dmarc"))?;
+                .map_err(|reply| NotQueuedReason::Refused(reply, "dmarc"))?;
             // Suppress DSNs to a return path that is probably forged. One that passes SPF is
             // genuine, even if DMARC fails for the From domain.
             let spf = results.spf().outcome;
@@ -204,36 +222,37 @@ impl SessionDriver {
             if !is_proven && [spf, results.dmarc().outcome].contains(&Outcome::Fail) {
                 incoming.suppress_dsns();
             }
-            fields.insert_str(0, &results.field(&plan.authserv_id));
+            fields.insert_str(0, &results.to_header_field(&plan.authserv_id));
             client_name = results.iprev.name;
         }
-        // Keep `held` alive so that the content stays counted until it has been passed on.
+        // Take the content but keep `held` alive, so that the content counts against the memory
+        // budget until it has been forwarded to the queue.
         let content = held.as_mut().map(|held| std::mem::take(&mut held.content));
         let mut content = content.unwrap_or_default();
         if plan.milters.is_empty() {
-            incoming.prepend(fields.as_bytes());
+            incoming.prepend_header_fields(fields.as_bytes());
             incoming.buffer_content(&content).await;
             return Ok(());
         }
 
-        let unreachable = || NotQueued::Refused(Reply::queue_unreachable(), "unreachable");
+        let unreachable = || NotQueuedReason::Refused(Reply::queue_unreachable(), "unreachable");
         let id = incoming.assign_id().await.ok_or_else(unreachable)?.id;
         content.reserve_exact(fields.len());
         content.splice(..0, fields.bytes());
-        let account = self.client().account;
+        let account = self.policy_client().account;
         let session = milter::SessionInfo {
             hostname: &self.hostname,
             listener: &self.listener.name,
             queue_id: &id.to_string(),
             client: self.peer.client,
             client_name: client_name.as_deref(),
-            helo: self.smtp.helo().unwrap_or_default(),
+            helo: self.smtp.helo_name().unwrap_or_default(),
             tls: self.tls.as_ref().map(|tls| (tls.version, &*tls.cipher)),
             login: account.as_ref().map(|account| (&*account.username, "")),
             envelope: &commit.envelope,
         };
         let (milters, bytes_max) = (&self.node.milters, self.message_bytes_max);
-        let filtered = milters.filter(&plan.milters, &session, content.into(), bytes_max);
+        let filtered = milters.run_chain(&plan.milters, &session, content.into(), bytes_max);
         let filtered = filtered.await;
         let decisive = filtered
             .runs
@@ -242,14 +261,16 @@ impl SessionDriver {
         findings.milter = decisive.map(|run| format!("{}: {}", run.name, run.metric_label()));
         match filtered.verdict {
             milter::Verdict::Accept => {}
-            milter::Verdict::Refuse(reply) => return Err(NotQueued::Refused(reply, "milter")),
-            milter::Verdict::Discard => return Err(NotQueued::Discarded(id)),
+            milter::Verdict::Refuse(reply) => {
+                return Err(NotQueuedReason::Refused(reply, "milter"));
+            }
+            milter::Verdict::Discard => return Err(NotQueuedReason::Discarded(id)),
             milter::Verdict::Hold(_) if !incoming.supports_split_messages() => {
-                return Err(NotQueued::Refused(Reply::cannot_hold(), "milter"));
+                return Err(NotQueuedReason::Refused(Reply::cannot_hold(), "milter"));
             }
             milter::Verdict::Hold(reason) => {
                 let recipients = transaction.admissions.len();
-                incoming.hold(
+                incoming.mark_for_hold(
                     transaction
                         .recipient_budget
                         .truncate_hold_reason(&reason, recipients),
@@ -260,7 +281,7 @@ impl SessionDriver {
         let (header, body) = (filtered.message.header(), filtered.message.body());
         let rest = milters::strip_own_fields(header, fields.as_bytes());
         if rest.is_some() {
-            incoming.prepend(fields.as_bytes());
+            incoming.prepend_header_fields(fields.as_bytes());
         }
         let header = rest.as_deref().unwrap_or(&header[..]);
         commit.header = forged_results::summarize_header(header);
@@ -273,11 +294,12 @@ impl SessionDriver {
     }
 }
 
-/// Records verification results in the metrics and the log findings.
-fn record_results(results: &Results, findings: &mut CheckResults) {
+/// Records the SPF, DKIM and DMARC results in the metrics and in `findings`, which goes into the
+/// message's log line.
+fn record_verification_results(results: &AuthResults, findings: &mut MessageCheckResults) {
     let [spf, dkim, dmarc] = [
         ("spf", results.spf().outcome),
-        ("dkim", results.dkim_outcome()),
+        ("dkim", results.best_dkim_outcome()),
         ("dmarc", results.dmarc().outcome),
     ]
     .map(|(method, outcome)| {
@@ -291,15 +313,15 @@ fn record_results(results: &Results, findings: &mut CheckResults) {
 
 /// Rejects the message if the author's DMARC policy asks for it (RFC 9989 section 5.4) and the
 /// recipients' domains enforce DMARC.
-fn enforce_dmarc(modes: VerificationModes, results: &Results) -> Result<(), Reply> {
+fn enforce_dmarc(modes: RecipientDmarcModes, results: &AuthResults) -> Result<(), Reply> {
     let dmarc = results.dmarc();
     let disposition = match results.disposition() {
-        Policy::Reject => Disposition::Reject {
+        Policy::Reject => DmarcDisposition::Reject {
             domain: dmarc.domain.as_deref().unwrap_or_default(),
         },
-        Policy::Quarantine => Disposition::Quarantine,
-        Policy::None if dmarc.outcome == Outcome::TempError => Disposition::TempError,
-        Policy::None => Disposition::None,
+        Policy::Quarantine => DmarcDisposition::Quarantine,
+        Policy::None if dmarc.outcome == Outcome::TempError => DmarcDisposition::TempError,
+        Policy::None => DmarcDisposition::None,
     };
     policy::check_dmarc(modes, disposition).map_err(|refusal| {
         // Without an author domain, the From field itself is invalid. Report that instead of a

@@ -4,34 +4,37 @@ use std::io;
 use std::sync::Arc;
 use std::time::Instant;
 
-use message::{Envelope, Mailbox, RecipientDsn, Reply, ReversePath};
-use policy::{Admission, RecipientRequest, Refusal, Verdict};
+use message::{Envelope, Mailbox, RecipientDsnParams, Reply, ReversePath};
+use policy::{PolicyResult, RecipientAdmission, RecipientCheckInput, Refusal};
 use resource::Catalog;
-use smtp::server::{Answer, Commit, Question};
+use smtp::server::{Answer, CommitRequest, Question};
 
-use super::checks::NotQueued;
-use super::{SessionDriver, Transaction};
-use crate::append::{AppendOutcome, Client};
-use crate::call_forward::CheckContext;
-use crate::log::CheckResults;
+use super::checks::NotQueuedReason;
+use super::{MailTransaction, SmtpSessionHandler};
+use crate::append::{AppendOutcome, SmtpClientInfo};
+use crate::call_forward::RecipientCheckContext;
+use crate::log::MessageCheckResults;
 use crate::quota::QuotaReservation;
 
-impl SessionDriver {
-    pub(super) async fn decide(&mut self, question: Question) -> io::Result<Answer> {
+impl SmtpSessionHandler {
+    pub(super) async fn answer_policy_question(
+        &mut self,
+        question: Question,
+    ) -> io::Result<Answer> {
         let answer = match question {
             Question::Connect => {
                 self.delay_greeting().await?;
                 self.handle_connect()
             }
-            Question::Login(login) => return Box::pin(self.log_in(login)).await,
+            Question::Login(login) => return Box::pin(self.handle_auth(login)).await,
             Question::Mail(facts) => {
                 self.handle_mail(facts.return_path, facts.priority.unwrap_or(0))
             }
             Question::Rcpt(recipient, dsn) => self.handle_rcpt(&recipient, &dsn).await?,
             Question::Data(envelope) => self.handle_data(envelope),
-            Question::Commit(commit) => {
+            Question::CommitRequest(commit) => {
                 self.flush().await?;
-                return Ok(self.commit(commit).await);
+                return Ok(self.handle_end_of_data(commit).await);
             }
         };
         Ok(match answer {
@@ -44,19 +47,19 @@ impl SessionDriver {
         if self.node.draining.is_cancelled() {
             return Err(Reply::shutting_down());
         }
-        let (catalog, client) = (self.node.catalog(), self.client());
+        let (catalog, client) = (self.node.catalog(), self.policy_client());
         let verdict = policy::check_connection(catalog.as_deref(), &client);
         let is_lenient = verdict.map_err(|refusal| refusal.reply())?;
         if catalog.is_some_and(|catalog| policy::is_submitter(&catalog, &client)) {
-            self.smtp.trust();
+            self.smtp.allow_relay_without_login();
         } else if is_lenient {
-            self.smtp.expect_login();
+            self.smtp.enable_lenient_parsing();
         }
         Ok(())
     }
 
     /// Returns the current catalog, or a refusal if there is none yet.
-    pub(super) fn catalog(&self) -> Verdict<Arc<Catalog>> {
+    pub(super) fn require_catalog(&self) -> PolicyResult<Arc<Catalog>> {
         let catalog = self.node.catalog();
         catalog.ok_or_else(|| Refusal::from_reply(Reply::no_configuration()))
     }
@@ -64,7 +67,7 @@ impl SessionDriver {
     fn handle_mail(&mut self, return_path: ReversePath, priority: i8) -> Result<(), Reply> {
         match self.check_sender(&return_path) {
             Ok(transaction) => {
-                self.transaction = Transaction {
+                self.transaction = MailTransaction {
                     return_path: Some(return_path),
                     priority,
                     ..transaction
@@ -72,18 +75,18 @@ impl SessionDriver {
                 Ok(())
             }
             Err(refusal) => {
-                self.log().sender_refused(&return_path, &refusal);
+                self.logger().sender_refused(&return_path, &refusal);
                 Err(refusal.reply())
             }
         }
     }
 
     /// Checks the sender and starts a transaction with its quota and relay permission.
-    fn check_sender(&self, return_path: &ReversePath) -> Verdict<Transaction> {
-        let (catalog, client) = (self.catalog()?, self.client());
+    fn check_sender(&self, return_path: &ReversePath) -> PolicyResult<MailTransaction> {
+        let (catalog, client) = (self.require_catalog()?, self.policy_client());
         policy::check_sender(&catalog, &client, return_path)?;
-        let edges = self.node.appender.queue.edge_count();
-        let quota = policy::quota(&catalog, &client, return_path, edges)?;
+        let edges = self.node.appender.queue.edge_node_count();
+        let quota = policy::hourly_quota_for_sender(&catalog, &client, return_path, edges)?;
         if let Some(quota) = &quota {
             self.node
                 .hourly_limits
@@ -92,25 +95,25 @@ impl SessionDriver {
         }
         let domain = return_path.mailbox().map(Mailbox::destination);
         let domain = domain.as_ref().map(|domain| domain.as_str());
-        Ok(Transaction {
+        Ok(MailTransaction {
             is_submission: policy::is_submitter(&catalog, &client),
             owns_return_path: policy::may_relay(&catalog, &client, domain),
             quota,
-            ..Transaction::default()
+            ..MailTransaction::default()
         })
     }
 
     async fn handle_rcpt(
         &mut self,
         recipient: &Mailbox,
-        dsn: &RecipientDsn,
+        dsn: &RecipientDsnParams,
     ) -> io::Result<Result<(), Reply>> {
-        let postmaster = self.node.postmaster(recipient);
+        let postmaster = self.node.resolve_postmaster_alias(recipient);
         let mailbox = postmaster.as_ref().unwrap_or(recipient);
-        let feedback = self.feedback_verdict(mailbox);
+        let feedback = self.check_feedback_recipient(mailbox);
         let is_feedback = feedback.is_some();
         let mut verdict =
-            feedback.unwrap_or_else(|| self.admit_recipient(mailbox, postmaster.is_some()));
+            feedback.unwrap_or_else(|| self.authorize_recipient(mailbox, postmaster.is_some()));
         if verdict.is_ok()
             && let Err(refusal) = self.check_block_lists(recipient).await?
         {
@@ -126,35 +129,43 @@ impl SessionDriver {
         let taken = verdict.and_then(|admission| self.add_recipient(mailbox, admission, dsn));
         self.transaction.is_feedback |= is_feedback && taken.is_ok();
         if taken.is_ok() {
-            self.begin_verification(mailbox);
+            self.begin_spf_dkim_dmarc_checks(mailbox);
         }
         Ok(taken.map_err(|refusal| {
             let code = refusal.reply.code.to_string();
             metrics::counter!("postroad_refused_recipients_total", "code" => code).increment(1);
             let from = self.transaction.return_path.as_ref();
-            self.log().recipient_refused(from, recipient, &refusal);
-            refusal.reply_for(recipient)
+            self.logger().recipient_refused(from, recipient, &refusal);
+            refusal.reply_for_recipient(recipient)
         }))
     }
 
     /// Decides whether mail to `recipient` is accepted, and for which tenant and class.
-    fn admit_recipient(&self, recipient: &Mailbox, postmaster: bool) -> Verdict<Admission> {
+    fn authorize_recipient(
+        &self,
+        recipient: &Mailbox,
+        postmaster: bool,
+    ) -> PolicyResult<RecipientAdmission> {
         let return_path = self.transaction.return_path.as_ref();
         let sender = return_path.and_then(ReversePath::mailbox);
         let sender = sender.map(|mailbox| mailbox.destination());
         let first = self.transaction.admissions.first();
-        let question = RecipientRequest {
+        let question = RecipientCheckInput {
             sender: sender.as_ref().map(|domain| domain.as_str()),
             destination: &recipient.destination(),
             postmaster,
             first_admission: first.filter(|_| !self.node.appender.supports_split_messages()),
         };
-        let (catalog, client) = (self.catalog()?, self.client());
+        let (catalog, client) = (self.require_catalog()?, self.policy_client());
         let admission =
-            policy::admit_recipient(&catalog, &client, question).map_err(|refusal| {
+            policy::authorize_recipient(&catalog, &client, question).map_err(|refusal| {
                 let source = self.node.address_source();
-                self.peer
-                    .explain_refusal(source, &catalog, question.sender, refusal)
+                self.peer.explain_missing_address_setting(
+                    source,
+                    &catalog,
+                    question.sender,
+                    refusal,
+                )
             })?;
         // Skip the source-routing check for the postmaster, whose address the administrator
         // configured.
@@ -165,21 +176,21 @@ impl SessionDriver {
     }
 
     /// Rejects a nonexistent recipient in an inbound domain.
-    async fn check_recipient_exists(&mut self, recipient: &Mailbox) -> io::Result<Verdict> {
-        let catalog = match self.catalog() {
+    async fn check_recipient_exists(&mut self, recipient: &Mailbox) -> io::Result<PolicyResult> {
+        let catalog = match self.require_catalog() {
             Ok(catalog) => catalog,
             Err(refusal) => return Ok(Err(refusal)),
         };
-        let targets = match policy::recipient_exists(&catalog, recipient) {
+        let targets = match policy::check_recipient_or_get_targets(&catalog, recipient) {
             Ok(Some(targets)) => targets,
             Ok(None) => return Ok(Ok(())),
             Err(refusal) => return Ok(Err(refusal)),
         };
         // Send pending replies before the recipient check.
         self.flush().await?;
-        let context = CheckContext {
+        let context = RecipientCheckContext {
             hostname: &self.hostname,
-            detail: self.node.log_addresses(),
+            detail: self.node.address_log_detail(),
             catalog: &catalog,
         };
         let check = Box::pin(
@@ -197,9 +208,9 @@ impl SessionDriver {
     fn add_recipient(
         &mut self,
         mailbox: &Mailbox,
-        admission: Admission,
-        dsn: &RecipientDsn,
-    ) -> Verdict {
+        admission: RecipientAdmission,
+        dsn: &RecipientDsnParams,
+    ) -> PolicyResult {
         let transaction = &mut self.transaction;
         if let Some(quota) = &transaction.quota {
             let recipients = transaction.admissions.len() + 1;
@@ -229,27 +240,28 @@ impl SessionDriver {
             let reservation =
                 QuotaReservation::new(self.node.clone(), quota.clone(), admissions.len());
             let reservation = reservation.map_err(|refusal| {
-                self.log().sender_refused(&envelope.return_path, &refusal);
+                self.logger()
+                    .sender_refused(&envelope.return_path, &refusal);
                 refusal.reply()
             })?;
             self.transaction.quota_reservation = Some(reservation);
         }
         let mut envelope = Arc::unwrap_or_clone(envelope);
-        // Queue feedback with the null return path. Its sender may be forged, so no DSN must be
-        // sent to it.
+        // Queue a bounce or complaint with the null return path. Its sender may be forged, so no
+        // DSN must be sent to that sender.
         if self.transaction.is_feedback {
             envelope.return_path = ReversePath::Null;
         }
         for recipient in &mut envelope.recipients {
-            if let Some(postmaster) = self.node.postmaster(recipient) {
+            if let Some(postmaster) = self.node.resolve_postmaster_alias(recipient) {
                 *recipient = postmaster;
             }
         }
-        let catalog = self.catalog().map_err(|refusal| refusal.reply())?;
+        let catalog = self.require_catalog().map_err(|refusal| refusal.reply())?;
         let plan = self.build_inspection_plan(&catalog, &envelope);
-        let client = Client {
+        let client = SmtpClientInfo {
             address: self.peer.client.ip(),
-            helo: self.smtp.helo().unwrap_or_default().into(),
+            helo: self.smtp.helo_name().unwrap_or_default().into(),
             protocol: self.smtp.protocol(),
             listener: self.peer.listener.clone(),
             tls: self.tls.clone(),
@@ -258,9 +270,9 @@ impl SessionDriver {
         };
         let appender = &self.node.appender;
         let mut incoming =
-            appender.begin(envelope.into(), admissions, client, self.message_bytes_max);
+            appender.begin_message(envelope.into(), admissions, client, self.message_bytes_max);
         if let Some(plan) = plan {
-            incoming.inspect(plan);
+            incoming.start_inspection(plan);
         }
         self.transaction.incoming = Some(incoming);
         Ok(())
@@ -268,7 +280,7 @@ impl SessionDriver {
 
     /// Handles the final dot. Only this function replies 250 to a message, after the append has
     /// committed or a milter has discarded it.
-    async fn commit(&mut self, mut commit: Commit) -> Answer {
+    async fn handle_end_of_data(&mut self, mut commit: CommitRequest) -> Answer {
         let mut transaction = std::mem::take(&mut self.transaction);
         let Some(mut incoming) = transaction.incoming.take() else {
             return Answer::Refuse(Reply::try_again());
@@ -278,9 +290,9 @@ impl SessionDriver {
             metrics::counter!("postroad_accepted_messages_total", "outcome" => outcome)
                 .increment(1);
         };
-        let authors = incoming.end_header(&mut commit.header).await;
+        let authors = incoming.finish_header_repair(&mut commit.header).await;
         let mut checked = self.check_authors(authors.as_ref(), &mut transaction, &mut incoming);
-        let mut findings = CheckResults::default();
+        let mut findings = MessageCheckResults::default();
         if checked.is_ok()
             && let Some(inspection) = incoming.end_inspection()
         {
@@ -298,23 +310,23 @@ impl SessionDriver {
         }
         match checked {
             Ok(()) => {}
-            Err(NotQueued::Refused(reply, reason)) => {
-                self.log()
-                    .not_queued(incoming.id(), &commit, &reply, reason, &findings);
+            Err(NotQueuedReason::Refused(reply, reason)) => {
+                self.logger()
+                    .message_rejected(incoming.id(), &commit, &reply, reason, &findings);
                 count(reason);
                 return Answer::Refuse(reply);
             }
-            Err(NotQueued::Discarded(id)) => {
+            Err(NotQueuedReason::Discarded(id)) => {
                 if let Some(reservation) = transaction.quota_reservation {
                     reservation.commit();
                 }
-                self.log().discarded(id, &commit, &findings);
+                self.logger().message_discarded(id, &commit, &findings);
                 count("discarded");
                 return Answer::Committed(Reply::queued_as(&id.to_string()));
             }
         }
         let priority = policy::effective_priority(transaction.priority, &transaction.admissions);
-        let outcome = incoming.finish(&commit, priority).await;
+        let outcome = incoming.finish_append(&commit, priority).await;
         if let (AppendOutcome::Queued(_) | AppendOutcome::Unknown(_), Some(reservation)) =
             (&outcome, transaction.quota_reservation)
         {
@@ -323,10 +335,10 @@ impl SessionDriver {
         let seconds = began.elapsed().as_secs_f64();
         let mut principals = transaction.admissions.into_iter();
         let principal = principals.find_map(|admission| admission.principal);
-        let log = self.log();
+        let log = self.logger();
         let (outcome_label, answer) = match outcome {
             AppendOutcome::Queued(id) => {
-                log.accepted(id, &commit, principal.as_deref(), seconds, &findings);
+                log.message_accepted(id, &commit, principal.as_deref(), seconds, &findings);
                 let reply = if priority == transaction.priority {
                     Reply::queued_as(&id.to_string())
                 } else {
@@ -335,7 +347,7 @@ impl SessionDriver {
                 ("queued", Answer::Committed(reply))
             }
             AppendOutcome::Refused(id, reply, reason) => {
-                log.not_queued(id, &commit, &reply, reason, &findings);
+                log.message_rejected(id, &commit, &reply, reason, &findings);
                 (reason, Answer::Refuse(reply))
             }
             AppendOutcome::Unknown(id) => {

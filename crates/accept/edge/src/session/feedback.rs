@@ -1,17 +1,21 @@
 //! Handles RCPT for feedback addresses, which receive asynchronous bounces and spam complaints.
 
 use message::{Mailbox, Reply};
-use policy::{Admission, Refusal, Verdict};
+use policy::{PolicyResult, RecipientAdmission, Refusal};
 
-use super::SessionDriver;
+use super::SmtpSessionHandler;
 
-impl SessionDriver {
-    /// Returns a verdict if this or an earlier recipient is a feedback address. Such a message may
+impl SmtpSessionHandler {
+    /// Decides on a recipient if it, or an earlier recipient of the message, is a feedback address
+    /// (one that receives bounces and complaints). Returns `None` otherwise. Such a message may
     /// have only one recipient, because it is queued with the null return path and may be forwarded
     /// to another domain.
-    pub(super) fn feedback_verdict(&self, recipient: &Mailbox) -> Option<Verdict<Admission>> {
+    pub(super) fn check_feedback_recipient(
+        &self,
+        recipient: &Mailbox,
+    ) -> Option<PolicyResult<RecipientAdmission>> {
         let catalog = self.node.catalog()?;
-        let admission = policy::feedback_admission(&catalog, recipient);
+        let admission = policy::admit_feedback_recipient(&catalog, recipient);
         if admission.is_none() && !self.transaction.is_feedback {
             return None;
         }
@@ -19,8 +23,9 @@ impl SessionDriver {
             let reason = "a bounce or complaint needs a transaction of its own";
             return Some(Err(Refusal::new(Reply::too_many_recipients(), reason)));
         }
-        // Before format version 5, an older delivery node could lease the message and relay it.
-        if !self.node.appender.queue.records().available() {
+        // Defer bounces and complaints until the queue's format is at least version 5. Before that,
+        // an older delivery node could lease the message and relay it as ordinary mail.
+        if !self.node.appender.queue.records_client().is_supported() {
             let reason = "late bounces need version 5 of the stored format; `postroad upgrade` shows what it waits for";
             return Some(Err(Refusal::new(Reply::try_again(), reason)));
         }

@@ -1,27 +1,27 @@
 //! Assigns a tenant to mail that a permitted network sends with the null sender. The tenant is
 //! derived from the From field, so it is known only after the content has arrived.
 
-use message::RecipientDsn;
-use message::author::Authors;
-use policy::{Admission, Refusal, Verdict};
+use message::RecipientDsnParams;
+use message::author::AuthorAddresses;
+use policy::{PolicyResult, RecipientAdmission, Refusal};
 use resource::Catalog;
 
-use super::{SessionDriver, Transaction};
+use super::{MailTransaction, SmtpSessionHandler};
 use crate::append::IncomingMessage;
-use crate::append_request::RecipientBudget;
+use crate::append_request::RecipientMetadataBudget;
 use crate::quota::QuotaReservation;
 
-impl SessionDriver {
+impl SmtpSessionHandler {
     /// Assigns a null-sender message to its tenant and counts it against that tenant's limits. Does
     /// nothing for other mail.
     pub(super) fn assign_null_sender(
         &self,
         catalog: &Catalog,
-        authors: Option<&Authors>,
-        transaction: &mut Transaction,
+        authors: Option<&AuthorAddresses>,
+        transaction: &mut MailTransaction,
         incoming: &mut IncomingMessage,
-    ) -> Verdict {
-        let client = self.client();
+    ) -> PolicyResult {
+        let client = self.policy_client();
         let envelope = incoming.envelope();
         let has_sender = envelope.return_path.mailbox().is_some();
         if has_sender || client.account.is_some() || transaction.is_feedback {
@@ -30,18 +30,23 @@ impl SessionDriver {
         let Some(sender) = policy::null_sender_principal(catalog, &client, authors) else {
             return Ok(());
         };
-        let (mut budget, no_dsn) = (RecipientBudget::default(), RecipientDsn::default());
-        let mut admissions: Vec<Admission> = Vec::new();
+        let (mut budget, no_dsn) = (
+            RecipientMetadataBudget::default(),
+            RecipientDsnParams::default(),
+        );
+        let mut admissions: Vec<RecipientAdmission> = Vec::new();
         let first = envelope.recipients.iter().zip(&transaction.admissions);
         for (number, (recipient, first)) in first.enumerate() {
-            let admission = policy::reassign_admission(catalog, sender, recipient, first);
+            let admission = policy::reassign_to_principal(catalog, sender, recipient, first);
             let dsn = envelope.recipient_dsn.get(&number).unwrap_or(&no_dsn);
             if !budget.try_reserve(recipient, &admission, dsn) {
                 return Err(Refusal::too_many_recipients());
             }
             admissions.push(admission);
         }
-        if let Some(quota) = policy::network_quota(sender, self.node.appender.queue.edge_count()) {
+        if let Some(quota) =
+            policy::network_quota(sender, self.node.appender.queue.edge_node_count())
+        {
             transaction.quota_reservation = Some(QuotaReservation::new(
                 self.node.clone(),
                 quota,

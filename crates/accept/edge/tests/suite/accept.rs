@@ -3,19 +3,23 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::world::{Client, EdgeFixture, catalog};
+use crate::world::{EdgeFixture, SmtpTestClient, catalog};
 
 /// A complete header that needs no repair.
-const COMPLETE_HEADER: &[u8] =
+const HEADER_WITH_REQUIRED_FIELDS: &[u8] =
     b"From: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\nMessage-ID: <1@client.example>\r\n\r\n";
-const CONTENT: &[u8] = b"Message-ID: <1@client.example>\r\nFrom: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\n\r\nline  \t\r\n\xff\x00 odd octets stay\r\n\r\n";
+const MESSAGE_WITH_UNUSUAL_BYTES: &[u8] = b"Message-ID: <1@client.example>\r\nFrom: a@client.example\r\nDate: Thu, 17 Dec 2026 10:00:00 +0000\r\n\r\nline  \t\r\n\xff\x00 odd octets stay\r\n\r\n";
 
 #[tokio::test]
 async fn accepted_message_is_queued_unchanged_after_received_field() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     let reply = client
-        .mail("a@client.example", &["b@else.example"], CONTENT)
+        .send_mail(
+            "a@client.example",
+            &["b@else.example"],
+            MESSAGE_WITH_UNUSUAL_BYTES,
+        )
         .await;
     let id = reply.strip_prefix("250 2.0.0 queued as ").expect(&reply);
 
@@ -26,7 +30,7 @@ async fn accepted_message_is_queued_unchanged_after_received_field() {
         id
     );
     let trace = body
-        .strip_suffix(CONTENT)
+        .strip_suffix(MESSAGE_WITH_UNUSUAL_BYTES)
         .expect("the content is the end of the body");
     let trace = std::str::from_utf8(trace).unwrap();
     assert!(
@@ -52,28 +56,33 @@ async fn accepted_message_is_queued_unchanged_after_received_field() {
         ("127.0.0.1", "e1")
     );
     assert_eq!(facts.trace_context.len(), 55);
-    assert!(client.command("QUIT").await.starts_with("221 "));
+    assert!(client.send_command("QUIT").await.starts_with("221 "));
 }
 
 #[tokio::test]
 async fn no_250_before_queue_responds() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     client
         .begin_data("slow@client.example", &["b@else.example"])
         .await;
     client.send(b"x: y\r\n\r\nbody\r\n.\r\n").await;
     world.store.slow_message_arrived.notified().await;
-    let early = tokio::time::timeout(Duration::from_millis(200), client.reply()).await;
+    let early = tokio::time::timeout(Duration::from_millis(200), client.read_reply()).await;
     assert!(early.is_err(), "a reply before the outcome: {early:?}");
     world.store.release_slow_message.notify_one();
-    assert!(client.reply().await.starts_with("250 2.0.0 queued as "));
+    assert!(
+        client
+            .read_reply()
+            .await
+            .starts_with("250 2.0.0 queued as ")
+    );
 }
 
 #[tokio::test]
 async fn queue_outcomes_map_to_smtp_replies() {
     let world = EdgeFixture::with_config(|_| {}, Duration::from_secs(1)).await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     for (sender, reply) in [
         ("full", "452 4.3.1"),
         ("stale", "451 4.3.0"),
@@ -82,7 +91,7 @@ async fn queue_outcomes_map_to_smtp_replies() {
         ("good", "250 2.0.0"),
     ] {
         let response = client
-            .mail(
+            .send_mail(
                 &format!("{sender}@client.example"),
                 &["b@else.example"],
                 b"a: b\r\n\r\n",
@@ -93,16 +102,17 @@ async fn queue_outcomes_map_to_smtp_replies() {
     assert_eq!(world.store.messages().len(), 1);
     // The queue never answers, so the connection closes without a reply.
     let response = client
-        .mail("never@client.example", &["b@else.example"], b"a: b\r\n\r\n")
+        .send_mail("never@client.example", &["b@else.example"], b"a: b\r\n\r\n")
         .await;
     assert_eq!(response, "");
 }
 
-/// Other servers accept these nonstandard addresses, so the edge must too.
+/// Other servers accept nonstandard addresses (consecutive or trailing dots, an underscore in the
+/// domain), so the edge must too.
 #[tokio::test]
 async fn nonstandard_addresses_get_correct_tenant_and_destination() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     for (to, kept, destination, tenant) in [
         (
             "a..b@inbound.example.",
@@ -118,7 +128,7 @@ async fn nonstandard_addresses_get_correct_tenant_and_destination() {
         ),
     ] {
         let reply = client
-            .mail("x..y@Client.example.", &[to], b"a: b\r\n\r\n")
+            .send_mail("x..y@Client.example.", &[to], b"a: b\r\n\r\n")
             .await;
         assert!(reply.starts_with("250 "), "{to}: {reply}");
         let (facts, _) = world.store.messages().pop().unwrap();
@@ -137,13 +147,13 @@ async fn concurrent_sessions_keep_messages_separate() {
     let world = EdgeFixture::new().await;
     let mut tasks = Vec::new();
     for n in 0..20 {
-        let mut client = world.client().await;
+        let mut client = world.connect_and_ehlo().await;
         tasks.push(tokio::spawn(async move {
             for m in 0..10 {
                 let content = format!("Subject: {n}-{m}\r\n\r\n{}\r\n", "x".repeat(n * 700 + m));
                 let to = format!("r{n}-{m}@else.example");
                 let reply = client
-                    .mail("a@client.example", &[&to], content.as_bytes())
+                    .send_mail("a@client.example", &[&to], content.as_bytes())
                     .await;
                 assert!(reply.starts_with("250 "), "{reply}");
             }
@@ -179,20 +189,23 @@ async fn large_message_is_uploaded_intact_in_chunks() {
     let content: Vec<u8> = (0..50_000)
         .flat_map(|n| format!("{n} {line}\r\n").into_bytes())
         .collect();
-    let content = [COMPLETE_HEADER, &content].concat();
+    let content = [HEADER_WITH_REQUIRED_FIELDS, &content].concat();
     // Two concurrent messages with minimal memory wait for each other but do not deadlock.
-    let (mut one, mut two) = (world.client().await, world.client().await);
+    let (mut one, mut two) = (
+        world.connect_and_ehlo().await,
+        world.connect_and_ehlo().await,
+    );
     let to = ["b@else.example"];
     let replies = tokio::join!(
-        one.mail("a@client.example", &to, &content),
-        two.mail("a@client.example", &to, &content)
+        one.send_mail("a@client.example", &to, &content),
+        two.send_mail("a@client.example", &to, &content)
     );
     assert!(
         replies.0.starts_with("250 ") && replies.1.starts_with("250 "),
         "{replies:?}"
     );
     for (facts, body) in world.store.messages() {
-        assert!(facts.chunks <= edge::CHUNKS_MAX);
+        assert!(facts.chunks <= edge::CHUNKS_PER_MESSAGE_MAX);
         assert!(
             facts.chunks as usize >= content.len() / edge::CHUNK_BYTES_MAX,
             "{}",
@@ -218,22 +231,30 @@ async fn large_message_is_accepted_under_memory_pressure() {
     )
     .await;
     let line = format!("{}\r\n", "x".repeat(998));
-    let content = [COMPLETE_HEADER, line.repeat(12 << 10).as_bytes()].concat();
-    let send = async |mut client: Client| {
+    let content = [
+        HEADER_WITH_REQUIRED_FIELDS,
+        line.repeat(12 << 10).as_bytes(),
+    ]
+    .concat();
+    let send = async |mut client: SmtpTestClient| {
         let to = ["b@else.example"];
-        client.mail("a@client.example", &to, &content).await
+        client.send_mail("a@client.example", &to, &content).await
     };
     let clients = [
-        world.client().await,
-        world.client().await,
-        world.client().await,
+        world.connect_and_ehlo().await,
+        world.connect_and_ehlo().await,
+        world.connect_and_ehlo().await,
     ];
     let replies = futures::future::join_all(clients.into_iter().map(send)).await;
     for reply in replies {
         assert!(reply.starts_with("250 "), "{reply}");
     }
     for (facts, body) in world.store.messages() {
-        assert!(facts.chunks <= edge::CHUNKS_MAX, "{}", facts.chunks);
+        assert!(
+            facts.chunks <= edge::CHUNKS_PER_MESSAGE_MAX,
+            "{}",
+            facts.chunks
+        );
         assert_eq!(&body[body.len() - content.len()..], content);
     }
 }
@@ -245,16 +266,16 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
         Duration::from_secs(120),
     )
     .await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     client
         .begin_data("a@client.example", &["b@else.example"])
         .await;
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
-    while world.store.chunk_counts().is_empty() {
+    while world.store.chunk_count_per_upload().is_empty() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     client.send(b"second\r\n.\r\n").await;
-    assert!(client.reply().await.starts_with("250 "));
+    assert!(client.read_reply().await.starts_with("250 "));
     let (facts, body) = world.store.messages().remove(0);
     assert!(facts.chunks >= 2 && body.ends_with(b"\r\n\r\nfirst\r\nsecond\r\n"));
 
@@ -265,7 +286,7 @@ async fn slow_message_is_streamed_and_lost_upload_fails_at_final_dot() {
     client.send(b"a: b\r\n\r\nfirst\r\n").await;
     tokio::time::sleep(Duration::from_millis(100)).await;
     client.send(b"second\r\n.\r\n").await;
-    assert!(client.reply().await.starts_with("451 4.3.0"));
+    assert!(client.read_reply().await.starts_with("451 4.3.0"));
 }
 
 #[tokio::test]
@@ -273,12 +294,12 @@ async fn aborted_upload_is_discarded() {
     let world = EdgeFixture::new().await;
     let content = "x\r\n".repeat(1 << 20);
     for breaks_off in [true, false] {
-        let mut client = world.client().await;
+        let mut client = world.connect_and_ehlo().await;
         client
             .begin_data("a@client.example", &["b@else.example"])
             .await;
         client.send(content.as_bytes()).await;
-        while world.store.chunk_counts().is_empty() {
+        while world.store.chunk_count_per_upload().is_empty() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if breaks_off {
@@ -286,10 +307,10 @@ async fn aborted_upload_is_discarded() {
         } else {
             // Send bare LFs, so that the edge rejects the message after it has uploaded chunks.
             client.send(b"bare\n.\n").await;
-            assert!(client.reply().await.starts_with("554 5.5.2"));
+            assert!(client.read_reply().await.starts_with("554 5.5.2"));
         }
         tokio::time::timeout(Duration::from_secs(20), async {
-            while !world.store.chunk_counts().is_empty() {
+            while !world.store.chunk_count_per_upload().is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         })
@@ -297,22 +318,22 @@ async fn aborted_upload_is_discarded() {
         .expect("the queue is told");
     }
     // The chunks of a queued message are kept, since they are its body.
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     let content = format!("a: b\r\n\r\n{content}");
     let to = ["b@else.example"];
     let reply = client
-        .mail("a@client.example", &to, content.as_bytes())
+        .send_mail("a@client.example", &to, content.as_bytes())
         .await;
     assert!(reply.starts_with("250 "), "{reply}");
     tokio::time::sleep(Duration::from_millis(200)).await;
-    assert_eq!(world.store.chunk_counts().len(), 1);
+    assert_eq!(world.store.chunk_count_per_upload().len(), 1);
 }
 
 #[tokio::test]
 async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
     let mut world = EdgeFixture::new().await;
-    let idle = world.client().await;
-    let mut busy = world.client().await;
+    let idle = world.connect_and_ehlo().await;
+    let mut busy = world.connect_and_ehlo().await;
     busy.begin_data("a@client.example", &["b@else.example"])
         .await;
     busy.send(b"a: b\r\n\r\nhalf").await;
@@ -320,9 +341,9 @@ async fn a_drain_ends_idle_sessions_and_finishes_the_message_in_progress() {
 
     world.stop.cancel();
     assert!(idle.read_to_end().await.starts_with("421 4.3.2"));
-    let drained = tokio::spawn(world.edge.take().unwrap().drained());
+    let drained = tokio::spawn(world.edge.take().unwrap().wait_until_drained());
     busy.send(b" and half\r\n.\r\n").await;
-    assert!(busy.reply().await.starts_with("250 "));
+    assert!(busy.read_reply().await.starts_with("250 "));
     assert!(busy.read_to_end().await.starts_with("421 4.3.2"));
     tokio::time::timeout(Duration::from_secs(5), drained)
         .await
@@ -343,12 +364,12 @@ async fn stuck_session_is_aborted_after_drain_timeout() {
         Duration::from_secs(120),
     )
     .await;
-    let mut stuck = world.client().await;
+    let mut stuck = world.connect_and_ehlo().await;
     stuck
         .begin_data("a@client.example", &["b@else.example"])
         .await;
     world.stop.cancel();
-    let drained = world.edge.take().unwrap().drained();
+    let drained = world.edge.take().unwrap().wait_until_drained();
     tokio::time::timeout(Duration::from_secs(5), drained)
         .await
         .unwrap();
@@ -362,20 +383,24 @@ async fn session_limit_per_source_is_enforced() {
         Duration::from_secs(120),
     )
     .await;
-    let (one, _two) = (world.client().await, world.client().await);
+    let (one, _two) = (
+        world.connect_and_ehlo().await,
+        world.connect_and_ehlo().await,
+    );
     assert!(
-        Client::connect(world.address)
+        SmtpTestClient::connect(world.address)
             .await
             .read_to_end()
             .await
             .starts_with("421 4.7.0")
     );
     drop(one);
-    // The slot is freed once the edge notices the disconnect.
+    // Retry until a new session is accepted: the dropped session stops counting against the limit
+    // once the edge notices the disconnect.
     let again = async {
-        while !Client::connect(world.address)
+        while !SmtpTestClient::connect(world.address)
             .await
-            .reply()
+            .read_reply()
             .await
             .starts_with("220 ")
         {
@@ -390,43 +415,43 @@ async fn session_limit_per_source_is_enforced() {
 #[tokio::test]
 async fn config_change_applies_from_next_command() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     assert!(
         client
-            .command("MAIL FROM:<a@client.example>")
+            .send_command("MAIL FROM:<a@client.example>")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .command("RCPT TO:<b@else.example>")
+            .send_command("RCPT TO:<b@else.example>")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .command("RCPT TO:<b@inbound.example>")
+            .send_command("RCPT TO:<b@inbound.example>")
             .await
             .starts_with("452 4.5.3"),
         "another tenant"
     );
-    assert!(client.command("RSET").await.starts_with("250 "));
+    assert!(client.send_command("RSET").await.starts_with("250 "));
     assert!(
         client
-            .command("MAIL FROM:<a@stranger.example>")
+            .send_command("MAIL FROM:<a@stranger.example>")
             .await
             .starts_with("250 "),
         "decided at RCPT"
     );
     assert!(
         client
-            .command("RCPT TO:<b@else.example>")
+            .send_command("RCPT TO:<b@else.example>")
             .await
             .starts_with("550 5.7.1")
     );
     assert!(
         client
-            .command("RCPT TO:<b@inbound.example>")
+            .send_command("RCPT TO:<b@inbound.example>")
             .await
             .starts_with("250 ")
     );
@@ -434,13 +459,13 @@ async fn config_change_applies_from_next_command() {
     world.catalog.send_replace(catalog(""));
     assert!(
         client
-            .command("RCPT TO:<c@inbound.example>")
+            .send_command("RCPT TO:<c@inbound.example>")
             .await
             .starts_with("550 5.7.1")
     );
     world.catalog.send_replace(None);
     assert!(
-        Client::connect(world.address)
+        SmtpTestClient::connect(world.address)
             .await
             .read_to_end()
             .await
@@ -451,14 +476,14 @@ async fn config_change_applies_from_next_command() {
 #[tokio::test]
 async fn recipients_are_grouped_into_queue_items_by_destination() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     let to: Vec<String> = (0..250)
         .map(|n| format!("u{n}@{}.example", if n % 5 == 0 { "x" } else { "y" }))
         .collect();
     let to: Vec<&str> = to.iter().map(String::as_str).collect();
     assert!(
         client
-            .mail("a@client.example", &to, b"a: b\r\n\r\n")
+            .send_mail("a@client.example", &to, b"a: b\r\n\r\n")
             .await
             .starts_with("250 ")
     );

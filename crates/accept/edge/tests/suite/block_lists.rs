@@ -8,32 +8,35 @@ use crate::logins;
 use crate::world::border::*;
 use crate::world::catalog;
 
-const TO: &str = "a@off.example";
+const RECIPIENT: &str = "a@off.example";
 
-fn answer(dns: &dns::Scripted, zone: &str, client: &str, answer: &str) {
-    let name = format!("{}.{zone}", dns::reversed(client.parse().unwrap()));
+fn add_block_list_entry(dns: &dns::ScriptedDns, zone: &str, client: &str, answer: &str) {
+    let name = format!(
+        "{}.{zone}",
+        dns::reversed_ip_labels(client.parse().unwrap())
+    );
     dns.set_addresses(&name, AddressAnswer::Found(vec![answer.parse().unwrap()]));
 }
 
-/// Starts an edge with a working block list that lists `UNAUTHORIZED_IP` and `SUBMITTER_IP`.
+/// Starts an edge with a working block list that lists `UNAUTHORIZED_CLIENT_IP` and `SUBMITTER_IP`.
 async fn start_with_block_list(version: u32, zone: &str, more: &str) -> InboundFixture {
     let pool = format!("postmaster: root@else.example, blockLists: [{{zone: {zone}{more}}}]");
     let fixture = InboundFixture::with_config(version, &pool, |_| {}).await;
-    for client in ["127.0.0.2", UNAUTHORIZED_IP, SUBMITTER_IP] {
-        answer(&fixture.dns, zone, client, "127.0.0.2");
+    for client in ["127.0.0.2", UNAUTHORIZED_CLIENT_IP, SUBMITTER_IP] {
+        add_block_list_entry(&fixture.dns, zone, client, "127.0.0.2");
     }
     fixture
 }
 
 async fn rcpt_reply(fixture: &InboundFixture, address: &str) -> String {
-    let mut client = fixture.client(address).await;
+    let mut client = fixture.connect_and_ehlo(address).await;
     assert!(
         client
-            .command(&format!("MAIL FROM:<{FROM}>"))
+            .send_command(&format!("MAIL FROM:<{BANK_SENDER}>"))
             .await
             .starts_with("250 ")
     );
-    client.command(&format!("RCPT TO:<{TO}>")).await
+    client.send_command(&format!("RCPT TO:<{RECIPIENT}>")).await
 }
 
 #[tokio::test]
@@ -45,11 +48,13 @@ async fn listed_client_is_rejected_except_for_postmaster() {
         .dns
         .set_txt("7.100.51.198.secret.bl.lists.example", text);
     assert_eq!(
-        rcpt_reply(&fixture, UNAUTHORIZED_IP).await,
+        rcpt_reply(&fixture, UNAUTHORIZED_CLIENT_IP).await,
         "554 5.7.1 <a@off.example>: 198.51.100.7 is on the block list bl.lists.example: see the list's page"
     );
     for to in ["Postmaster", "postmaster@off.example"] {
-        let stored = fixture.send_accepted(UNAUTHORIZED_IP, &[to], CONTENT).await;
+        let stored = fixture
+            .send_and_assert_accepted(UNAUTHORIZED_CLIENT_IP, &[to], BANK_MESSAGE)
+            .await;
         assert!(
             stored
                 .text
@@ -58,7 +63,7 @@ async fn listed_client_is_rejected_except_for_postmaster() {
     }
     assert!(
         fixture
-            .send_accepted(BANK_SERVER_IP, &[TO], CONTENT)
+            .send_and_assert_accepted(BANK_SERVER_IP, &[RECIPIENT], BANK_MESSAGE)
             .await
             .text
             .starts_with("Received: ")
@@ -66,7 +71,7 @@ async fn listed_client_is_rejected_except_for_postmaster() {
     let before = fixture.dns.query_count();
     assert!(
         fixture
-            .send_accepted(SUBMITTER_IP, &[TO], CONTENT)
+            .send_and_assert_accepted(SUBMITTER_IP, &[RECIPIENT], BANK_MESSAGE)
             .await
             .text
             .starts_with("Received: ")
@@ -80,10 +85,10 @@ async fn mark_action_adds_header_field_in_every_format_version() {
         let fixture = start_with_block_list(version, "bl.example", ", action: Mark").await;
         let content = message_of_size(2 << 20);
         let stored = fixture
-            .send_accepted(UNAUTHORIZED_IP, &[TO], &content)
+            .send_and_assert_accepted(UNAUTHORIZED_CLIENT_IP, &[RECIPIENT], &content)
             .await;
         let mark = "X-Postroad-Block-List: bl.example; client=198.51.100.7; answer=127.0.0.2\r\nReceived: ";
-        assert!(stored.text.starts_with(mark) && stored.content() == content);
+        assert!(stored.text.starts_with(mark) && stored.content_after_trace_field() == content);
         stored.assert_header_size();
     }
 }
@@ -97,13 +102,18 @@ async fn only_configured_dns_answers_count_as_listed() {
     )
     .await;
     assert!(
-        rcpt_reply(&fixture, UNAUTHORIZED_IP)
+        rcpt_reply(&fixture, UNAUTHORIZED_CLIENT_IP)
             .await
             .starts_with("250 ")
     );
-    answer(&fixture.dns, "bl.example", UNAUTHORIZED_IP, "127.0.0.4");
+    add_block_list_entry(
+        &fixture.dns,
+        "bl.example",
+        UNAUTHORIZED_CLIENT_IP,
+        "127.0.0.4",
+    );
     assert!(
-        rcpt_reply(&fixture, UNAUTHORIZED_IP)
+        rcpt_reply(&fixture, UNAUTHORIZED_CLIENT_IP)
             .await
             .starts_with("554 ")
     );
@@ -122,12 +132,14 @@ async fn broken_or_unresponsive_list_rejects_nobody() {
     ] {
         let fixture = start_with_block_list(STATE_MACHINE_VERSIONS[0], "bl.example", "").await;
         assert!(
-            rcpt_reply(&fixture, UNAUTHORIZED_IP)
+            rcpt_reply(&fixture, UNAUTHORIZED_CLIENT_IP)
                 .await
                 .starts_with("554 ")
         );
         fixture.dns.set_addresses(name, answer);
-        let stored = fixture.send_accepted(UNAUTHORIZED_IP, &[TO], CONTENT).await;
+        let stored = fixture
+            .send_and_assert_accepted(UNAUTHORIZED_CLIENT_IP, &[RECIPIENT], BANK_MESSAGE)
+            .await;
         assert!(stored.text.starts_with("Received: "), "{name}");
     }
 }
@@ -146,26 +158,26 @@ async fn authenticated_client_bypasses_block_list() {
         .world
         .catalog
         .send_replace(catalog(&(logins::config_with_account("") + pool)));
-    for client in ["127.0.0.2", UNAUTHORIZED_IP] {
-        answer(&fixture.dns, "bl.example", client, "127.0.0.2");
+    for client in ["127.0.0.2", UNAUTHORIZED_CLIENT_IP] {
+        add_block_list_entry(&fixture.dns, "bl.example", client, "127.0.0.2");
     }
-    let mut plain = fixture.client(UNAUTHORIZED_IP).await;
-    plain.command("STARTTLS").await;
+    let mut plain = fixture.connect_and_ehlo(UNAUTHORIZED_CLIENT_IP).await;
+    plain.send_command("STARTTLS").await;
     let mut client = crate::tls::tls_handshake(plain.0.into_inner(), "mx.test").await;
-    client.command("EHLO laptop.example").await;
-    client.command("MAIL FROM:<a@client.example>").await;
+    client.send_command("EHLO laptop.example").await;
+    client.send_command("MAIL FROM:<a@client.example>").await;
     assert!(
         client
-            .command("RCPT TO:<a@inbound.example>")
+            .send_command("RCPT TO:<a@inbound.example>")
             .await
             .starts_with("554 ")
     );
-    client.command("RSET").await;
+    client.send_command("RSET").await;
     let reply = logins::log_in(&mut client, Mechanism::Plain, "ann", "right").await;
     assert!(reply.starts_with("235 "), "{reply}");
     let content = b"From: a@client.example\r\n\r\n";
     let reply = client
-        .mail("a@client.example", &["a@inbound.example"], content)
+        .send_mail("a@client.example", &["a@inbound.example"], content)
         .await;
     assert!(
         fixture

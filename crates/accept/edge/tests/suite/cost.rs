@@ -4,14 +4,14 @@
 use std::time::{Duration, Instant};
 
 use resource::AuthUse;
-use sasl::{Mechanism, Verifier};
+use sasl::{Mechanism, ScramVerifier};
 
 use crate::logins;
 use crate::world::EdgeFixture;
 
-const SESSIONS: usize = 20;
-const MESSAGES: usize = 250;
-const BODY_BYTES: usize = 10 << 10;
+const CONCURRENT_SESSIONS: usize = 20;
+const MESSAGES_PER_SESSION: usize = 250;
+const MESSAGE_SIZE_BYTES: usize = 10 << 10;
 
 #[tokio::test]
 #[ignore = "prints figures for a person"]
@@ -24,22 +24,23 @@ async fn cpu_cost_per_message_on_persistent_connection() {
         .build()
         .unwrap();
     let world =
-        EdgeFixture::on_runtime(edge.handle().clone(), |_| {}, Duration::from_secs(120)).await;
+        EdgeFixture::start_on_runtime(edge.handle().clone(), |_| {}, Duration::from_secs(120))
+            .await;
     let mut content = b"Subject: x\r\n\r\n".to_vec();
-    while content.len() < BODY_BYTES {
+    while content.len() < MESSAGE_SIZE_BYTES {
         content.extend_from_slice(
             b"0123456789012345678901234567890123456789012345678901234567890123456789\r\n",
         );
     }
     let before = edge_cpu_ticks();
     let mut tasks = Vec::new();
-    for _ in 0..SESSIONS {
-        let mut client = world.client().await;
+    for _ in 0..CONCURRENT_SESSIONS {
+        let mut client = world.connect_and_ehlo().await;
         let content = content.clone();
         tasks.push(tokio::spawn(async move {
-            for _ in 0..MESSAGES {
+            for _ in 0..MESSAGES_PER_SESSION {
                 let reply = client
-                    .mail("a@client.example", &["b@else.example"], &content)
+                    .send_mail("a@client.example", &["b@else.example"], &content)
                     .await;
                 assert!(reply.starts_with("250 "), "{reply}");
             }
@@ -52,7 +53,7 @@ async fn cpu_cost_per_message_on_persistent_connection() {
     // USER_HZ is 100 on Linux: a tick is 10 ms.
     println!(
         "{:.1} us CPU a message at the edge, gRPC and TLS to the queue included",
-        ticks as f64 * 1e4 / (SESSIONS * MESSAGES) as f64
+        ticks as f64 * 1e4 / (CONCURRENT_SESSIONS * MESSAGES_PER_SESSION) as f64
     );
     edge.shutdown_background();
 }
@@ -73,19 +74,19 @@ async fn cpu_cost_per_login() {
         logins::start_edge_with_account_on(edge.handle().clone(), AuthUse::Optional, "").await;
     for mechanism in [None, Some(Mechanism::ScramSha256), Some(Mechanism::Plain)] {
         let before = edge_cpu_ticks();
-        for _ in 0..MESSAGES {
-            let mut client = logins::client(&world).await;
+        for _ in 0..MESSAGES_PER_SESSION {
+            let mut client = logins::connect_with_starttls(&world).await;
             if let Some(mechanism) = mechanism {
                 let reply = logins::log_in(&mut client, mechanism, "ann", "right").await;
                 assert!(reply.starts_with("235 "), "{reply}");
             }
         }
-        let micros = (edge_cpu_ticks() - before) as f64 * 1e4 / MESSAGES as f64;
+        let micros = (edge_cpu_ticks() - before) as f64 * 1e4 / MESSAGES_PER_SESSION as f64;
         println!("{micros:.0} us CPU a session under TLS, login: {mechanism:?}");
     }
-    let verifier = Verifier::from_password("right", [1; sasl::SALT_BYTES]);
+    let verifier = ScramVerifier::from_password("right", [1; sasl::SALT_BYTES]);
     let began = Instant::now();
-    assert!((0..100).all(|_| verifier.verifies("right")));
+    assert!((0..100).all(|_| verifier.matches_password("right")));
     println!("{:?} for the check of a password", began.elapsed() / 100);
     edge.shutdown_background();
 }
@@ -95,11 +96,11 @@ async fn cpu_cost_per_login() {
 #[tokio::test]
 #[ignore = "prints figures for a person"]
 async fn login_latency_during_wrong_password_flood() {
-    let world = logins::world(AuthUse::Optional, "").await;
+    let world = logins::start_edge_with_account(AuthUse::Optional, "").await;
     let median = async |what: &str| {
         let mut times = Vec::new();
         for _ in 0..50 {
-            let mut client = logins::client(&world).await;
+            let mut client = logins::connect_with_starttls(&world).await;
             let began = Instant::now();
             let reply = logins::log_in(&mut client, Mechanism::Plain, "ann", "right").await;
             assert!(reply.starts_with("235 "), "{reply}");
@@ -112,7 +113,7 @@ async fn login_latency_during_wrong_password_flood() {
     let repeat = async || {
         let mut reply = String::from("535 ");
         while reply.starts_with("535 ") {
-            let mut client = logins::client(&world).await;
+            let mut client = logins::connect_with_starttls(&world).await;
             reply = logins::log_in(&mut client, Mechanism::Plain, "ann", "wrong").await;
         }
     };

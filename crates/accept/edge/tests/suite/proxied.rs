@@ -3,25 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use edge::{AddressSource, Certificates, Config};
+use edge::{Certificates, ClientAddressSource, Config};
 use resource::ClientAddress;
 use tokio::net::TcpStream;
 
 use crate::tls::{tls_handshake, write_certificate};
-use crate::world::{Client, EdgeFixture};
+use crate::world::{EdgeFixture, SmtpTestClient};
 
-const LONG_TIMEOUT: Duration = Duration::from_secs(120);
-const CONTENT: &[u8] = b"a: b\r\n\r\n";
-/// A sender address that the default test config, `DECLARED`, permits to relay.
-const FROM: &str = "a@client.example";
+const TIMEOUT_NEVER_REACHED: Duration = Duration::from_secs(120);
+const MINIMAL_MESSAGE: &[u8] = b"a: b\r\n\r\n";
+/// A sender address that the default test config permits to relay.
+const PERMITTED_SENDER: &str = "a@client.example";
 
 /// Trusts the test's own address as a proxy. Other loopback addresses remain permitted clients.
 fn trust_local_proxy(config: &mut Config) {
     config.proxies = Some("127.0.0.1/32".parse().unwrap());
 }
 
-async fn connect_with_header(header: &[u8], world: &EdgeFixture) -> Client {
-    let mut client = Client::connect(world.address).await;
+async fn connect_with_header(header: &[u8], world: &EdgeFixture) -> SmtpTestClient {
+    let mut client = SmtpTestClient::connect(world.address).await;
     client.send(header).await;
     client
 }
@@ -29,11 +29,13 @@ async fn connect_with_header(header: &[u8], world: &EdgeFixture) -> Client {
 /// Sends `header`, then returns the reply to a RCPT for an external domain.
 async fn external_rcpt_reply(header: &[u8], world: &EdgeFixture) -> String {
     let mut client = connect_with_header(header, world).await;
-    let greeting = client.reply().await;
+    let greeting = client.read_reply().await;
     assert!(greeting.starts_with("220 "), "{greeting}");
-    client.command("EHLO client.example").await;
-    client.command(&format!("MAIL FROM:<{FROM}>")).await;
-    client.command("RCPT TO:<b@else.example>").await
+    client.send_command("EHLO client.example").await;
+    client
+        .send_command(&format!("MAIL FROM:<{PERMITTED_SENDER}>"))
+        .await;
+    client.send_command("RCPT TO:<b@else.example>").await
 }
 
 fn proxy_v1_header(client: &str) -> Vec<u8> {
@@ -59,7 +61,7 @@ fn proxy_v2_header(client: Option<[u8; 4]>) -> Vec<u8> {
 
 #[tokio::test]
 async fn relay_permission_uses_client_address_not_proxy_address() {
-    let world = EdgeFixture::with_config(trust_local_proxy, LONG_TIMEOUT).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, TIMEOUT_NEVER_REACHED).await;
     for (header, code) in [
         (proxy_v1_header("127.9.9.9"), "250 "),
         (proxy_v2_header(Some([127, 9, 9, 9])), "250 "),
@@ -75,9 +77,11 @@ async fn relay_permission_uses_client_address_not_proxy_address() {
     }
     // The recorded origin is the client, not the proxy.
     let mut client = connect_with_header(&proxy_v1_header("127.9.9.9"), &world).await;
-    client.reply().await;
-    client.command("EHLO client.example").await;
-    let reply = client.mail(FROM, &["b@else.example"], CONTENT).await;
+    client.read_reply().await;
+    client.send_command("EHLO client.example").await;
+    let reply = client
+        .send_mail(PERMITTED_SENDER, &["b@else.example"], MINIMAL_MESSAGE)
+        .await;
     assert!(reply.starts_with("250 "), "{reply}");
     let (facts, body) = world.store.messages().remove(0);
     assert_eq!(facts.origin.unwrap().client_address, "127.9.9.9");
@@ -90,15 +94,21 @@ async fn address_source_controls_network_permissions() {
     use ClientAddress::{Connection, ProxyProtocol, Unknown};
     let named = "EdgePool.spec.clientAddress";
     for (source, reply, names_field) in [
-        (AddressSource::Configured(Connection), "250 ", false),
-        (AddressSource::Configured(ProxyProtocol), "550 5.7.1", false),
-        (AddressSource::Configured(Unknown), "550 5.7.1", false),
-        (AddressSource::Missing, "550 5.7.1", true),
-        (AddressSource::MissingDefer, "451 4.7.1", true),
+        (ClientAddressSource::Configured(Connection), "250 ", false),
+        (
+            ClientAddressSource::Configured(ProxyProtocol),
+            "550 5.7.1",
+            false,
+        ),
+        (ClientAddressSource::Configured(Unknown), "550 5.7.1", false),
+        (ClientAddressSource::Missing, "550 5.7.1", true),
+        (ClientAddressSource::MissingDefer, "451 4.7.1", true),
     ] {
-        let world =
-            EdgeFixture::with_config(|config| config.client_address = Some(source), LONG_TIMEOUT)
-                .await;
+        let world = EdgeFixture::with_config(
+            |config| config.client_address = Some(source),
+            TIMEOUT_NEVER_REACHED,
+        )
+        .await;
         let response = external_rcpt_reply(b"", &world).await;
         assert!(response.starts_with(reply), "{source:?}: {response}");
         assert_eq!(
@@ -107,12 +117,12 @@ async fn address_source_controls_network_permissions() {
             "{source:?}: {response}"
         );
         // Inbound mail is still accepted, and unauthorized relaying is still rejected.
-        let mut client = world.client().await;
+        let mut client = world.connect_and_ehlo().await;
         let inbound = ["b@inbound.example"];
-        let response = client.mail("", &inbound, CONTENT).await;
+        let response = client.send_mail("", &inbound, MINIMAL_MESSAGE).await;
         assert!(response.starts_with("250 "), "{source:?}: {response}");
-        client.command("MAIL FROM:<a@stranger.example>").await;
-        let response = client.command("RCPT TO:<b@else.example>").await;
+        client.send_command("MAIL FROM:<a@stranger.example>").await;
+        let response = client.send_command("RCPT TO:<b@else.example>").await;
         assert!(
             response.starts_with("550 5.7.1") && !response.contains(named),
             "{response}"
@@ -122,22 +132,22 @@ async fn address_source_controls_network_permissions() {
 
 #[tokio::test]
 async fn fragmented_header_and_pipelined_commands_are_handled() {
-    let world = EdgeFixture::with_config(trust_local_proxy, LONG_TIMEOUT).await;
-    let mut client = Client::connect(world.address).await;
+    let world = EdgeFixture::with_config(trust_local_proxy, TIMEOUT_NEVER_REACHED).await;
+    let mut client = SmtpTestClient::connect(world.address).await;
     for piece in proxy_v2_header(Some([127, 9, 9, 9])).chunks(5) {
         client.send(piece).await;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    assert!(client.reply().await.starts_with("220 "));
+    assert!(client.read_reply().await.starts_with("220 "));
     let all = [
         &proxy_v1_header("127.9.9.9")[..],
         b"EHLO client.example\r\nNOOP\r\n",
     ]
     .concat();
     let mut eager = connect_with_header(&all, &world).await;
-    assert!(eager.reply().await.starts_with("220 "));
-    assert!(eager.reply().await.starts_with("250"));
-    assert_eq!(eager.reply().await, "250 2.0.0 ok");
+    assert!(eager.read_reply().await.starts_with("220 "));
+    assert!(eager.read_reply().await.starts_with("250"));
+    assert_eq!(eager.read_reply().await, "250 2.0.0 ok");
 }
 
 #[tokio::test]
@@ -146,14 +156,14 @@ async fn trusted_proxy_without_header_gets_421() {
         (&b""[..], Duration::from_millis(300)),
         // The header timeout is longer than the test waits, so the 421 must be caused by the
         // invalid input.
-        (b"EHLO client.example\r\n", LONG_TIMEOUT),
-        (b"PROXY TCP4 nonsense\r\n", LONG_TIMEOUT),
+        (b"EHLO client.example\r\n", TIMEOUT_NEVER_REACHED),
+        (b"PROXY TCP4 nonsense\r\n", TIMEOUT_NEVER_REACHED),
     ] {
         let adjust = |config: &mut Config| {
             trust_local_proxy(config);
             config.proxy_header_timeout = header_timeout;
         };
-        let world = EdgeFixture::with_config(adjust, LONG_TIMEOUT).await;
+        let world = EdgeFixture::with_config(adjust, TIMEOUT_NEVER_REACHED).await;
         let response = connect_with_header(first, &world).await.read_to_end().await;
         assert!(
             response.starts_with("421 4.3.5 "),
@@ -191,18 +201,20 @@ async fn proxy_header_is_read_before_tls_handshake() {
         config.certificates = Some(certificates);
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
-    let world = EdgeFixture::with_config(adjust, LONG_TIMEOUT).await;
-    let implicit = world.edge.as_ref().unwrap().addresses()[1];
+    let world = EdgeFixture::with_config(adjust, TIMEOUT_NEVER_REACHED).await;
+    let implicit = world.edge.as_ref().unwrap().listen_addresses()[1];
     for (client, code) in [("127.9.9.9", "250 "), ("198.51.100.7", "550 ")] {
         let mut socket = TcpStream::connect(implicit).await.unwrap();
         tokio::io::AsyncWriteExt::write_all(&mut socket, &proxy_v1_header(client))
             .await
             .unwrap();
         let mut secured = tls_handshake(socket, "mx.test").await;
-        assert!(secured.reply().await.starts_with("220 "));
-        secured.command("EHLO client.example").await;
-        secured.command(&format!("MAIL FROM:<{FROM}>")).await;
-        let reply = secured.command("RCPT TO:<b@else.example>").await;
+        assert!(secured.read_reply().await.starts_with("220 "));
+        secured.send_command("EHLO client.example").await;
+        secured
+            .send_command(&format!("MAIL FROM:<{PERMITTED_SENDER}>"))
+            .await;
+        let reply = secured.send_command("RCPT TO:<b@else.example>").await;
         assert!(reply.starts_with(code), "{client}: {reply}");
     }
 }
@@ -214,7 +226,7 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
         one(config);
         trust_local_proxy(config);
     };
-    let world = EdgeFixture::with_config(proxied, LONG_TIMEOUT).await;
+    let world = EdgeFixture::with_config(proxied, TIMEOUT_NEVER_REACHED).await;
     let mut open = Vec::new();
     for header in [
         proxy_v1_header("198.51.100.1"),
@@ -223,17 +235,20 @@ async fn per_source_limit_applies_to_clients_not_proxies() {
         proxy_v2_header(None),
     ] {
         let mut client = connect_with_header(&header, &world).await;
-        assert!(client.reply().await.starts_with("220 "));
+        assert!(client.read_reply().await.starts_with("220 "));
         open.push(client);
     }
     let mut second = connect_with_header(&proxy_v1_header("198.51.100.2"), &world).await;
-    assert!(second.reply().await.starts_with("421 4.7.0"));
+    assert!(second.read_reply().await.starts_with("421 4.7.0"));
 
     // An address that may be a load balancer's has no per-source limit.
     let hidden = |config: &mut Config| {
         one(config);
-        config.client_address = Some(AddressSource::Configured(ClientAddress::Unknown));
+        config.client_address = Some(ClientAddressSource::Configured(ClientAddress::Unknown));
     };
-    let world = EdgeFixture::with_config(hidden, LONG_TIMEOUT).await;
-    let (_first, _second) = (world.client().await, world.client().await);
+    let world = EdgeFixture::with_config(hidden, TIMEOUT_NEVER_REACHED).await;
+    let (_first, _second) = (
+        world.connect_and_ehlo().await,
+        world.connect_and_ehlo().await,
+    );
 }

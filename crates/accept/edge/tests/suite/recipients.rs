@@ -26,10 +26,10 @@ spec: {hostname: mx.test, postmaster: ops@shop.example}
 async fn unlisted_recipient_is_rejected_at_rcpt() {
     let world = EdgeFixture::new().await;
     world.catalog.send_replace(catalog(RECIPIENT_LIST_CONFIG));
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     assert!(
         client
-            .command("MAIL FROM:<forged@else.example>")
+            .send_command("MAIL FROM:<forged@else.example>")
             .await
             .starts_with("250 ")
     );
@@ -47,12 +47,12 @@ async fn unlisted_recipient_is_rejected_at_rcpt() {
             "550 5.1.1 <ops@shop.example>: no such recipient",
         ),
     ] {
-        let response = client.command(&format!("RCPT TO:<{recipient}>")).await;
+        let response = client.send_command(&format!("RCPT TO:<{recipient}>")).await;
         assert_eq!(response, reply, "{recipient}");
     }
-    assert!(client.command("DATA").await.starts_with("354 "));
+    assert!(client.send_command("DATA").await.starts_with("354 "));
     client.send(b"Subject: x\r\n\r\ntext\r\n.\r\n").await;
-    assert!(client.reply().await.starts_with("250 "));
+    assert!(client.read_reply().await.starts_with("250 "));
     let (facts, _) = world.store.messages().remove(0);
     let items = facts.items.iter().flat_map(|item| &item.recipients);
     assert_eq!(items.count(), 3);
@@ -60,7 +60,7 @@ async fn unlisted_recipient_is_rejected_at_rcpt() {
 
 /// Starts a mail server that knows `ann` and records the commands it receives. `busy` gets 450,
 /// `list` rejects the null sender, and `slow` never gets a reply.
-async fn mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
+async fn start_fake_mail_server() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let commands = Arc::new(Mutex::new(Vec::new()));
@@ -122,16 +122,16 @@ async fn start_call_forward_edge_with_protocol(
     world
 }
 
-async fn rcpt(world: &EdgeFixture, local: &str) -> String {
-    let mut client = world.client().await;
+async fn rcpt_reply_for_local_part(world: &EdgeFixture, local: &str) -> String {
+    let mut client = world.connect_and_ehlo().await;
     assert!(
         client
-            .command("MAIL FROM:<forged@else.example>")
+            .send_command("MAIL FROM:<forged@else.example>")
             .await
             .starts_with("250 ")
     );
     client
-        .command(&format!("RCPT TO:<{local}@shop.example>"))
+        .send_command(&format!("RCPT TO:<{local}@shop.example>"))
         .await
 }
 
@@ -139,17 +139,17 @@ const RCPT_OK_REPLY: &str = "250 2.1.5 recipient ok";
 
 #[tokio::test]
 async fn lmtp_target_is_greeted_with_lhlo() {
-    let (target, commands) = mail_server().await;
+    let (target, commands) = start_fake_mail_server().await;
     let world =
         start_call_forward_edge_with_protocol("LMTP", target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
-    assert_eq!(rcpt(&world, "eve").await, refused);
+    assert_eq!(rcpt_reply_for_local_part(&world, "eve").await, refused);
     assert_eq!(commands.lock()[1], "LHLO mx.test");
 }
 
 #[tokio::test]
 async fn call_forward_results_are_applied_and_cached() {
-    let (target, commands) = mail_server().await;
+    let (target, commands) = start_fake_mail_server().await;
     let world = start_call_forward_edge(target, Duration::from_secs(30)).await;
     let refused = "550 5.1.1 <eve@shop.example>: nobody is called so";
     for (local, reply) in [
@@ -162,9 +162,13 @@ async fn call_forward_results_are_applied_and_cached() {
         ("eve", refused),
         ("busy", RCPT_OK_REPLY),
     ] {
-        assert_eq!(rcpt(&world, local).await, reply, "{local}");
+        assert_eq!(
+            rcpt_reply_for_local_part(&world, local).await,
+            reply,
+            "{local}"
+        );
     }
-    let same = (0..8).map(|_| rcpt(&world, "bob"));
+    let same = (0..8).map(|_| rcpt_reply_for_local_part(&world, "bob"));
     for reply in futures::future::join_all(same).await {
         assert!(reply.starts_with("550 5.1.1 <bob@"), "{reply}");
     }
@@ -191,13 +195,22 @@ async fn call_forward_results_are_applied_and_cached() {
 async fn unreachable_or_slow_target_accepts_recipients() {
     let away = SocketAddr::from(([127, 0, 0, 1], free_port::free_port().unwrap()));
     let world = start_call_forward_edge(away, Duration::from_secs(30)).await;
-    assert_eq!(rcpt(&world, "eve").await, RCPT_OK_REPLY);
+    assert_eq!(
+        rcpt_reply_for_local_part(&world, "eve").await,
+        RCPT_OK_REPLY
+    );
 
-    let (target, commands) = mail_server().await;
+    let (target, commands) = start_fake_mail_server().await;
     let world = start_call_forward_edge(target, Duration::from_millis(300)).await;
-    assert_eq!(rcpt(&world, "slow").await, RCPT_OK_REPLY);
+    assert_eq!(
+        rcpt_reply_for_local_part(&world, "slow").await,
+        RCPT_OK_REPLY
+    );
     // Later checks skip the unresponsive server.
-    assert_eq!(rcpt(&world, "eve").await, RCPT_OK_REPLY);
+    assert_eq!(
+        rcpt_reply_for_local_part(&world, "eve").await,
+        RCPT_OK_REPLY
+    );
     let commands = commands.lock().clone();
     assert!(
         !commands.contains(&"RCPT TO:<eve@shop.example>".to_owned()),

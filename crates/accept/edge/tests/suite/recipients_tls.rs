@@ -8,13 +8,13 @@ use edge::Certificates;
 
 use crate::world::{EdgeFixture, catalog};
 
-const DOMAIN_TEMPLATE: &str = "\
+const RELAY_DOMAIN_YAML_TEMPLATE: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
 spec: {domain: shop.example, inbound: INBOUND}
 ";
-const APPEND_DEADLINE: Duration = Duration::from_secs(120);
+const QUEUE_APPEND_DEADLINE: Duration = Duration::from_secs(120);
 
 /// A second edge acts as the call-forward target and accepts only `ann`. An unknown recipient is
 /// rejected only if that target's certificate is trusted.
@@ -24,25 +24,26 @@ async fn call_forward_requires_certificate_trusted_by_tls_ca() {
     crate::tls::write_certificate(dir.path(), "127.0.0.1");
     let certificates = Arc::new(Certificates::load(dir.path(), None).unwrap());
     let with_tls = |config: &mut edge::Config| config.certificates = Some(certificates);
-    let target = EdgeFixture::with_config(with_tls, APPEND_DEADLINE).await;
-    let listed = DOMAIN_TEMPLATE.replace("INBOUND", "{recipients: {mode: List, list: [ann]}}");
+    let target = EdgeFixture::with_config(with_tls, QUEUE_APPEND_DEADLINE).await;
+    let listed =
+        RELAY_DOMAIN_YAML_TEMPLATE.replace("INBOUND", "{recipients: {mode: List, list: [ann]}}");
     target.catalog.send_replace(catalog(&listed));
-    let port = target.edge.as_ref().unwrap().addresses()[0].port();
+    let port = target.edge.as_ref().unwrap().listen_addresses()[0].port();
     let inbound = format!(
         "{{targets: [{{host: 127.0.0.1, port: {port}, tls: Required}}], \
          recipients: {{mode: CallForward}}}}"
     );
-    let declared = DOMAIN_TEMPLATE.replace("INBOUND", &inbound);
+    let declared = RELAY_DOMAIN_YAML_TEMPLATE.replace("INBOUND", &inbound);
     for (tls_ca, code) in [(Some(dir.path().join("tls.crt")), "550 "), (None, "250 ")] {
         let adjust = |config: &mut edge::Config| {
             config.tls_ca = tls_ca;
             config.call_forward_timeout = Duration::from_secs(30);
         };
-        let world = EdgeFixture::with_config(adjust, APPEND_DEADLINE).await;
+        let world = EdgeFixture::with_config(adjust, QUEUE_APPEND_DEADLINE).await;
         world.catalog.send_replace(catalog(&declared));
-        let mut client = world.client().await;
-        client.command("MAIL FROM:<a@else.example>").await;
-        let reply = client.command("RCPT TO:<eve@shop.example>").await;
+        let mut client = world.connect_and_ehlo().await;
+        client.send_command("MAIL FROM:<a@else.example>").await;
+        let reply = client.send_command("RCPT TO:<eve@shop.example>").await;
         assert!(reply.starts_with(code), "{reply}");
     }
 }

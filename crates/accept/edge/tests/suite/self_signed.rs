@@ -23,7 +23,7 @@ async fn rsa_and_ecdsa_clients_verify_the_edge_with_the_same_file() {
         config.listen_tls = vec!["127.0.0.1:0".parse().unwrap()];
     };
     let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
-    let address = world.edge.as_ref().unwrap().addresses()[1];
+    let address = world.edge.as_ref().unwrap().listen_addresses()[1];
     let mut roots = RootCertStore::empty();
     for one in keys::read_certificates(&dir.path().join("tls.crt")).unwrap() {
         roots.add(CertificateDer::from(one.der)).unwrap();

@@ -7,13 +7,13 @@ use std::process::{Command, Stdio};
 use dns::Resolver;
 
 use crate::logins::config_with_account;
-use crate::world::border::{CONTENT, InboundFixture, STATE_MACHINE_VERSIONS};
-use crate::world::{Client, catalog};
-use test_support::spf_cases::{Case, scenarios};
+use crate::world::border::{BANK_MESSAGE, InboundFixture, STATE_MACHINE_VERSIONS};
+use crate::world::{SmtpTestClient, catalog};
+use test_support::spf_cases::{SpfTestCase, parse_scenarios};
 
 /// Python script that parses NUL-separated `Authentication-Results` fields with the `authres`
 /// package and prints the first SPF result of each.
-const AUTHRES_SCRIPT: &str = "
+const AUTHRES_PYTHON_SCRIPT: &str = "
 import sys, authres
 for field in sys.stdin.read().split('\\0'):
     parsed = authres.AuthenticationResultsHeader.parse(field)
@@ -23,7 +23,10 @@ for field in sys.stdin.read().split('\\0'):
 
 /// Connects to a submission port, the only kind that accepts the two cases with no hostname in
 /// HELO. The client does not log in, so its mail is verified.
-async fn connect_to_submission_port(fixture: &InboundFixture, case: &Case) -> Client {
+async fn connect_to_submission_port(
+    fixture: &InboundFixture,
+    case: &SpfTestCase,
+) -> SmtpTestClient {
     let port = fixture.world.address.port();
     let pool = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: edge}}\n\
@@ -37,22 +40,25 @@ async fn connect_to_submission_port(fixture: &InboundFixture, case: &Case) -> Cl
 }
 
 /// Returns our `Authentication-Results` field, or `None` if MAIL rejects the case's sender.
-async fn field(fixture: &InboundFixture, case: &Case) -> Option<String> {
+async fn auth_results_field_for_case(
+    fixture: &InboundFixture,
+    case: &SpfTestCase,
+) -> Option<String> {
     let mut client = fixture.connect(&case.client.to_string()).await;
     let hello = format!("EHLO {}", case.helo);
-    if !client.command(&hello).await.starts_with("250 ") {
+    if !client.send_command(&hello).await.starts_with("250 ") {
         client = connect_to_submission_port(fixture, case).await;
-        assert!(client.command(&hello).await.starts_with("250 "));
+        assert!(client.send_command(&hello).await.starts_with("250 "));
     }
     let reply = client
-        .command(&format!("MAIL FROM:<{}>", case.mail_from))
+        .send_command(&format!("MAIL FROM:<{}>", case.mail_from))
         .await;
     if !reply.starts_with("250 ") {
         return None;
     }
-    client.command("RCPT TO:<a@inbound.example>").await;
-    client.command("DATA").await;
-    let stored = fixture.stored_message(&client.command(&format!("{CONTENT}.")).await);
+    client.send_command("RCPT TO:<a@inbound.example>").await;
+    client.send_command("DATA").await;
+    let stored = fixture.stored_message(&client.send_command(&format!("{BANK_MESSAGE}.")).await);
     Some(stored.text.split_once("\r\nReceived: ").unwrap().0.into())
 }
 
@@ -65,7 +71,7 @@ fn parse_with_authres(fields: &[String]) -> Option<Vec<String>> {
     let python = ["python3", "/usr/bin/python3"].into_iter().find(has_it)?;
     let mut reader = Command::new(python);
     reader
-        .args(["-c", AUTHRES_SCRIPT])
+        .args(["-c", AUTHRES_PYTHON_SCRIPT])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped());
     let mut reader = reader.spawn().unwrap();
@@ -84,26 +90,26 @@ fn parse_with_authres(fields: &[String]) -> Option<Vec<String>> {
 #[tokio::test]
 async fn public_spf_suite_results_appear_in_header() {
     if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
-        check_suite(&suite, 199, 4).await;
+        assert_spf_suite_results(&suite, 199, 4).await;
     }
 }
 
 #[tokio::test]
 async fn local_spf_case_results_appear_in_header() {
     let suite = include_str!("../../../../mail/auth/tests/suite/spf-cases.yaml");
-    check_suite(suite, 12, 0).await;
+    assert_spf_suite_results(suite, 12, 0).await;
 }
 
 /// Runs the SPF cases in `suite`. Expects `valid` cases to produce an SPF result, and `invalid`
 /// cases to be rejected because SMTP does not allow their sender or HELO name.
-async fn check_suite(suite: &str, valid: usize, invalid: usize) {
+async fn assert_spf_suite_results(suite: &str, valid: usize, invalid: usize) {
     let (mut fields, mut results, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    for scenario in scenarios(suite) {
+    for scenario in parse_scenarios(suite) {
         let adjust =
             |config: &mut edge::Config| config.resolver = Resolver::scripted(scenario.zone);
         let fixture = InboundFixture::with_config(STATE_MACHINE_VERSIONS[0], "", adjust).await;
         for case in scenario.cases {
-            let Some(field) = field(&fixture, &case).await else {
+            let Some(field) = auth_results_field_for_case(&fixture, &case).await else {
                 refused.push(case.name);
                 continue;
             };

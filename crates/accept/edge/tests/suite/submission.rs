@@ -1,32 +1,32 @@
 //! Tests for nonconforming submissions from applications and devices.
 
-use crate::world::{Client, EdgeFixture};
+use crate::world::{EdgeFixture, SmtpTestClient};
 
 #[tokio::test]
 async fn nonconforming_device_mail_is_accepted_and_repaired() {
     let world = EdgeFixture::new().await;
-    let mut client = Client::connect(world.address).await;
-    assert!(client.reply().await.starts_with("220 "));
+    let mut client = SmtpTestClient::connect(world.address).await;
+    assert!(client.read_reply().await.starts_with("220 "));
     client.send(b"HELO raid controller 1\n").await;
-    assert!(client.reply().await.starts_with("250 "));
+    assert!(client.read_reply().await.starts_with("250 "));
     assert!(
         client
-            .command("MAIL FROM: a@client.example")
+            .send_command("MAIL FROM: a@client.example")
             .await
             .starts_with("250 ")
     );
     assert!(
         client
-            .command("RCPT TO: b@else.example")
+            .send_command("RCPT TO: b@else.example")
             .await
             .starts_with("250 ")
     );
-    assert!(client.command("DATA").await.starts_with("354 "));
+    assert!(client.send_command("DATA").await.starts_with("354 "));
     client
         .send(b"Subject: disk 3\nBcc: boss@else.example\n\nfailed\r")
         .await;
     client.send(b"\n..\n\r\n.\r\n").await;
-    assert!(client.reply().await.starts_with("250 "));
+    assert!(client.read_reply().await.starts_with("250 "));
 
     let (facts, body) = world.store.messages().remove(0);
     let (header, text) = body.split_at(facts.header_size as usize);
@@ -51,23 +51,23 @@ async fn nonconforming_device_mail_is_accepted_and_repaired() {
 #[tokio::test]
 async fn bare_lf_terminator_is_rejected_immediately() {
     let world = EdgeFixture::new().await;
-    let mut client = world.client().await;
+    let mut client = world.connect_and_ehlo().await;
     client
         .begin_data("a@client.example", &["b@else.example"])
         .await;
     client.send(b"Subject: x\n\ntext\n.\n").await;
-    assert!(client.reply().await.starts_with("554 5.5.2 "));
+    assert!(client.read_reply().await.starts_with("554 5.5.2 "));
     assert!(world.store.messages().is_empty());
 }
 
 #[tokio::test]
 async fn missing_helo_and_display_names_in_envelope_are_accepted() {
     let world = EdgeFixture::new().await;
-    let mut client = Client::connect(world.address).await;
-    assert!(client.reply().await.starts_with("220 "));
+    let mut client = SmtpTestClient::connect(world.address).await;
+    assert!(client.read_reply().await.starts_with("220 "));
     let to = ["<b@b\u{fc}cher.example>"];
     let reply = client
-        .mail("Shop <a@client.example>", &to, b"text\r\n")
+        .send_mail("Shop <a@client.example>", &to, b"text\r\n")
         .await;
     assert!(reply.starts_with("250 "), "{reply}");
 

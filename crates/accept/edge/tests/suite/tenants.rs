@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use crate::world::border::{
-    CONTENT, InboundFixture, STATE_MACHINE_VERSIONS, SUBMITTER_IP, UNAUTHORIZED_IP, inbound_config,
+    BANK_MESSAGE, InboundFixture, STATE_MACHINE_VERSIONS, SUBMITTER_IP, UNAUTHORIZED_CLIENT_IP,
+    inbound_config_yaml,
 };
 use crate::world::catalog;
 
 /// Replaces the catalog with the default config plus a RelayDomain for each (namespace, spec) pair.
-fn declare_domains(fixture: &InboundFixture, domains: &[(&str, &str)]) {
-    let mut text = inbound_config("");
+fn set_extra_relay_domains(fixture: &InboundFixture, domains: &[(&str, &str)]) {
+    let mut text = inbound_config_yaml("");
     for (n, (namespace, spec)) in domains.iter().enumerate() {
         text += &format!(
             "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
@@ -21,29 +22,29 @@ fn declare_domains(fixture: &InboundFixture, domains: &[(&str, &str)]) {
 
 #[tokio::test]
 async fn source_routing_is_allowed_only_for_tenants_own_clients() {
-    const OWN: &str = "10.1.1.1";
+    const TENANT_CLIENT_IP: &str = "10.1.1.1";
     let fixture = InboundFixture::new("").await;
     let own = "domain: own.example, outbound: {networks: [10.0.0.0/8]}";
-    declare_domains(&fixture, &[("other", own)]);
+    set_extra_relay_domains(&fixture, &[("other", own)]);
     for (address, sender, routed_reply) in [
-        (UNAUTHORIZED_IP, "a@far.example", "550 5.7.1 "),
-        (UNAUTHORIZED_IP, "", "550 5.7.1 "),
+        (UNAUTHORIZED_CLIENT_IP, "a@far.example", "550 5.7.1 "),
+        (UNAUTHORIZED_CLIENT_IP, "", "550 5.7.1 "),
         (SUBMITTER_IP, "a@client.example", "550 5.7.1 "),
-        (OWN, "a@far.example", "550 5.7.1 "),
-        (OWN, "a@own.example", "250 "),
+        (TENANT_CLIENT_IP, "a@far.example", "550 5.7.1 "),
+        (TENANT_CLIENT_IP, "a@own.example", "250 "),
     ] {
-        let mut client = fixture.client(address).await;
-        client.command(&format!("MAIL FROM:<{sender}>")).await;
+        let mut client = fixture.connect_and_ehlo(address).await;
+        client.send_command(&format!("MAIL FROM:<{sender}>")).await;
         for local in ["b%x.example", "x.example!b", "\"b@x.example\"", "\"b\\%x\""] {
             let reply = client
-                .command(&format!("RCPT TO:<{local}@off.example>"))
+                .send_command(&format!("RCPT TO:<{local}@off.example>"))
                 .await;
             assert!(
                 reply.starts_with(routed_reply),
                 "{address} {local}: {reply}"
             );
         }
-        let plain = client.command("RCPT TO:<b+news=x@off.example>").await;
+        let plain = client.send_command("RCPT TO:<b+news=x@off.example>").await;
         assert!(plain.starts_with("250 "), "{plain}");
     }
 }
@@ -52,13 +53,13 @@ async fn source_routing_is_allowed_only_for_tenants_own_clients() {
 async fn cross_tenant_mail_is_verified_unless_client_owns_from_domain() {
     let fixture = InboundFixture::new("").await;
     let to = ["b@else.example", "b@enforce.example"];
-    let forged = fixture.send(SUBMITTER_IP, &to, CONTENT).await;
+    let forged = fixture.send_message(SUBMITTER_IP, &to, BANK_MESSAGE).await;
     assert!(
         forged.starts_with("550 5.7.1 refused by the DMARC"),
         "{forged}"
     );
     let reported = fixture
-        .send_accepted(SUBMITTER_IP, &["b@inbound.example"], CONTENT)
+        .send_and_assert_accepted(SUBMITTER_IP, &["b@inbound.example"], BANK_MESSAGE)
         .await;
     reported.assert_results_contain(&["dmarc=fail"]);
     assert_eq!(
@@ -67,26 +68,29 @@ async fn cross_tenant_mail_is_verified_unless_client_owns_from_domain() {
     );
 
     let inbound = "domain: own.example, inbound: {verification: Enforce}";
-    declare_domains(&fixture, &[("default", inbound)]);
+    set_extra_relay_domains(&fixture, &[("default", inbound)]);
     let within = fixture
-        .send_accepted(SUBMITTER_IP, &["b@own.example"], CONTENT)
+        .send_and_assert_accepted(SUBMITTER_IP, &["b@own.example"], BANK_MESSAGE)
         .await;
     assert!(within.text.starts_with("Received: "), "{}", within.text);
 
-    // The client may now send for this domain, although its address fails SPF.
+    // Permit the client's network to send for bank.example. Its mail is then accepted without
+    // verification, although its address would fail SPF.
     let bank = "domain: bank.example, outbound: {networks: [127.0.0.0/8]}";
-    declare_domains(&fixture, &[("default", bank)]);
-    let own = fixture.send_accepted(SUBMITTER_IP, &to, CONTENT).await;
+    set_extra_relay_domains(&fixture, &[("default", bank)]);
+    let own = fixture
+        .send_and_assert_accepted(SUBMITTER_IP, &to, BANK_MESSAGE)
+        .await;
     assert!(own.text.starts_with("Received: "), "{}", own.text);
 
     let bounce = b"From: MAILER-DAEMON@host.bank.example\r\n\r\nx\r\n";
-    let mut client = fixture.client(SUBMITTER_IP).await;
-    let reply = client.mail("", &["b@enforce.example"], bounce).await;
+    let mut client = fixture.connect_and_ehlo(SUBMITTER_IP).await;
+    let reply = client.send_mail("", &["b@enforce.example"], bounce).await;
     assert!(reply.starts_with("250 "), "{reply}");
 
     let anybody = "domain: '*', outbound: {networks: [127.0.0.0/8]}";
-    declare_domains(&fixture, &[("default", anybody)]);
-    let forged = fixture.send(SUBMITTER_IP, &to, CONTENT).await;
+    set_extra_relay_domains(&fixture, &[("default", anybody)]);
+    let forged = fixture.send_message(SUBMITTER_IP, &to, BANK_MESSAGE).await;
     assert!(forged.starts_with("550 5.7.1 "), "{forged}");
 }
 
@@ -97,11 +101,11 @@ async fn from_header_selects_tenant_for_null_sender() {
         "domain: a.example, outbound: {networks: [10.0.0.0/8], limits: {messagesPerHour: 2}}";
     let shared = "domain: b.example, inbound: {}, outbound: {networks: [10.0.0.0/8], class: bulk}";
     let elsewhere = "domain: c.example, outbound: {networks: [172.16.0.0/12]}";
-    declare_domains(&fixture, &[("a", limited), ("b", shared), ("c", elsewhere)]);
-    let mut client = fixture.client("10.1.1.1").await;
+    set_extra_relay_domains(&fixture, &[("a", limited), ("b", shared), ("c", elsewhere)]);
+    let mut client = fixture.connect_and_ehlo("10.1.1.1").await;
     let mut send = async |author: &str, to: &str| {
         let content = format!("From: {author}\r\n\r\nx\r\n");
-        client.mail("", &[to], content.as_bytes()).await
+        client.send_mail("", &[to], content.as_bytes()).await
     };
     for (author, to, owner) in [
         ("x@a.example", "x@else.example", "a/default of a.example"),
@@ -141,7 +145,7 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
     let header = format!("From: a@client.example\r\n{}", "X: y\r\n".repeat(42_000));
     let mut stalled = Vec::new();
     for _ in 0..8 {
-        let mut client = fixture.client(SUBMITTER_IP).await;
+        let mut client = fixture.connect_and_ehlo(SUBMITTER_IP).await;
         client
             .begin_data("a@client.example", &["b@else.example"])
             .await;
@@ -151,7 +155,7 @@ async fn unfinished_submitted_headers_count_against_the_nodes_memory() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let ends = stalled
         .iter_mut()
-        .map(|client| client.command("\r\nx\r\n."));
+        .map(|client| client.send_command("\r\nx\r\n."));
     let replies = futures::future::join_all(ends).await;
     let count = |code| replies.iter().filter(|one| one.starts_with(code)).count();
     assert!(count("452 4.3.1") > 0, "{replies:?}");

@@ -15,10 +15,10 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
-use crate::world::{Client, EdgeFixture};
+use crate::world::{EdgeFixture, SmtpTestClient};
 
 /// Maximum time until changed certificate files take effect.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
+const CERTIFICATE_RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Accepts any certificate, so that tests can check which one was served.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl ServerCertVerifier for AcceptAnyCertificate {
     }
 }
 
-pub type TlsClient = Client<TlsStream<TcpStream>>;
+pub type TlsClient = SmtpTestClient<TlsStream<TcpStream>>;
 
 /// Performs a client handshake with `name` as SNI.
 pub async fn tls_handshake(socket: TcpStream, name: &str) -> TlsClient {
@@ -77,7 +77,7 @@ pub async fn tls_handshake(socket: TcpStream, name: &str) -> TlsClient {
     let handshake = TlsConnector::from(Arc::new(config))
         .connect(name, socket)
         .await;
-    Client(BufReader::new(handshake.unwrap()))
+    SmtpTestClient(BufReader::new(handshake.unwrap()))
 }
 
 fn peer_certificate(client: &TlsClient) -> CertificateDer<'static> {
@@ -104,7 +104,10 @@ pub fn write_certificate(dir: &Path, name: &str) -> CertificateDer<'static> {
 
 /// Starts an edge with the certificates in `dir`. Returns it and the address of its implicit TLS
 /// listener.
-async fn world(dir: &Path, handshake: Duration) -> (EdgeFixture, SocketAddr) {
+async fn start_edge_with_certificates(
+    dir: &Path,
+    handshake: Duration,
+) -> (EdgeFixture, SocketAddr) {
     let certificates = Arc::new(Certificates::load(dir, None).unwrap());
     let adjust = |config: &mut edge::Config| {
         config.certificates = Some(certificates);
@@ -112,14 +115,19 @@ async fn world(dir: &Path, handshake: Duration) -> (EdgeFixture, SocketAddr) {
         config.handshake_timeout = handshake;
     };
     let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
-    let implicit = world.edge.as_ref().unwrap().addresses()[1];
+    let implicit = world.edge.as_ref().unwrap().listen_addresses()[1];
     (world, implicit)
 }
 
-async fn implicit(address: SocketAddr, name: &str) -> TlsClient {
+async fn connect_implicit_tls(address: SocketAddr, name: &str) -> TlsClient {
     let mut client = tls_handshake(TcpStream::connect(address).await.unwrap(), name).await;
-    assert!(client.reply().await.starts_with("220 "));
-    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(client.read_reply().await.starts_with("220 "));
+    assert!(
+        client
+            .send_command("EHLO [127.0.0.1]")
+            .await
+            .starts_with("250")
+    );
     client
 }
 
@@ -127,16 +135,21 @@ async fn implicit(address: SocketAddr, name: &str) -> TlsClient {
 async fn starttls_is_recorded_in_trace_and_origin() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, _) = world(dir.path(), Duration::from_secs(30)).await;
-    let mut plain = world.client().await;
+    let (world, _) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let mut plain = world.connect_and_ehlo().await;
     assert_eq!(
-        plain.command("STARTTLS").await,
+        plain.send_command("STARTTLS").await,
         "220 2.0.0 ready to start TLS"
     );
     let mut client = tls_handshake(plain.0.into_inner(), "mx.test").await;
-    assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
+    assert!(
+        client
+            .send_command("EHLO [127.0.0.1]")
+            .await
+            .starts_with("250")
+    );
     let reply = client
-        .mail(
+        .send_mail(
             "a@client.example",
             &["b@else.example"],
             b"x: y\r\n\r\nz\r\n",
@@ -162,16 +175,21 @@ async fn starttls_is_recorded_in_trace_and_origin() {
 async fn plaintext_commands_pipelined_after_starttls_are_discarded() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, _) = world(dir.path(), Duration::from_secs(30)).await;
-    let mut plain = world.client().await;
+    let (world, _) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let mut plain = world.connect_and_ehlo().await;
     plain
         .send(b"STARTTLS\r\nEHLO evil.test\r\nMAIL FROM:<a@client.example>\r\n")
         .await;
-    assert!(plain.reply().await.starts_with("220 "));
+    assert!(plain.read_reply().await.starts_with("220 "));
     let mut client = tls_handshake(plain.0.into_inner(), "mx.test").await;
-    let reply = client.command("RCPT TO:<b@else.example>").await;
+    let reply = client.send_command("RCPT TO:<b@else.example>").await;
     assert_eq!(reply, "503 5.5.1 bad sequence of commands");
-    assert!(client.command("NOOP").await.starts_with("250 2.0.0 ok"));
+    assert!(
+        client
+            .send_command("NOOP")
+            .await
+            .starts_with("250 2.0.0 ok")
+    );
 }
 
 #[tokio::test]
@@ -182,30 +200,36 @@ async fn certificate_reload_affects_only_new_handshakes() {
         write_certificate(&a, "a.test"),
         write_certificate(&b, "b.test"),
     );
-    let (world, address) = world(dir.path(), Duration::from_secs(30)).await;
-    let mut open = implicit(address, "a.test").await;
+    let (world, address) = start_edge_with_certificates(dir.path(), Duration::from_secs(30)).await;
+    let mut open = connect_implicit_tls(address, "a.test").await;
     assert_eq!(peer_certificate(&open), first);
-    assert_eq!(peer_certificate(&implicit(address, "b.test").await), other);
+    assert_eq!(
+        peer_certificate(&connect_implicit_tls(address, "b.test").await),
+        other
+    );
     open.begin_data("a@client.example", &["b@else.example"])
         .await;
 
     let second = write_certificate(&a, "a.test");
-    let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
-    while peer_certificate(&implicit(address, "a.test").await) != second {
+    let until = tokio::time::Instant::now() + CERTIFICATE_RELOAD_TIMEOUT;
+    while peer_certificate(&connect_implicit_tls(address, "a.test").await) != second {
         assert!(
             tokio::time::Instant::now() < until,
-            "not in use after {RELOAD_TIMEOUT:?}"
+            "not in use after {CERTIFICATE_RELOAD_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     open.send(b"x: y\r\n\r\nz\r\n.\r\n").await;
-    assert!(open.reply().await.starts_with("250 2.0.0 queued"));
-    assert!(open.command("QUIT").await.starts_with("221 "));
+    assert!(open.read_reply().await.starts_with("250 2.0.0 queued"));
+    assert!(open.send_command("QUIT").await.starts_with("221 "));
 
     // Replacing the key with one that does not match leaves the current certificate in use.
     std::fs::copy(b.join("tls.key"), a.join("tls.key")).unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
-    assert_eq!(peer_certificate(&implicit(address, "a.test").await), second);
+    assert_eq!(
+        peer_certificate(&connect_implicit_tls(address, "a.test").await),
+        second
+    );
     assert_eq!(world.store.messages().len(), 1);
 }
 
@@ -215,14 +239,20 @@ async fn starttls_is_offered_once_a_certificate_appears() {
     let certificates = Arc::new(Certificates::load_or_wait(dir.path(), Some("late")).unwrap());
     let adjust = |config: &mut edge::Config| config.certificates = Some(certificates);
     let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
-    let starttls = async || world.client().await.command("STARTTLS").await;
+    let starttls = async || {
+        world
+            .connect_and_ehlo()
+            .await
+            .send_command("STARTTLS")
+            .await
+    };
     assert!(starttls().await.starts_with("502 "));
     write_certificate(&dir.path().join("late"), "mx.test");
-    let until = tokio::time::Instant::now() + RELOAD_TIMEOUT;
+    let until = tokio::time::Instant::now() + CERTIFICATE_RELOAD_TIMEOUT;
     while !starttls().await.starts_with("220 ") {
         assert!(
             tokio::time::Instant::now() < until,
-            "not in use after {RELOAD_TIMEOUT:?}"
+            "not in use after {CERTIFICATE_RELOAD_TIMEOUT:?}"
         );
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -232,10 +262,11 @@ async fn starttls_is_offered_once_a_certificate_appears() {
 async fn stalled_handshake_times_out() {
     let dir = tempfile::tempdir().unwrap();
     write_certificate(dir.path(), "mx.test");
-    let (world, address) = world(dir.path(), Duration::from_millis(300)).await;
-    let silent: Client = Client::connect(address).await;
-    let mut plain = world.client().await;
-    assert!(plain.command("STARTTLS").await.starts_with("220 "));
+    let (world, address) =
+        start_edge_with_certificates(dir.path(), Duration::from_millis(300)).await;
+    let silent: SmtpTestClient = SmtpTestClient::connect(address).await;
+    let mut plain = world.connect_and_ehlo().await;
+    assert!(plain.send_command("STARTTLS").await.starts_with("220 "));
     assert_eq!(plain.read_to_end().await, "");
     assert_eq!(silent.read_to_end().await, "");
 }
@@ -250,8 +281,8 @@ async fn required_starttls_rejects_plaintext_mail() {
         config.starttls = edge::StartTlsPolicy::Required;
     };
     let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
-    let mut client = world.client().await;
-    let reply = client.command("MAIL FROM:<a@client.example>").await;
+    let mut client = world.connect_and_ehlo().await;
+    let reply = client.send_command("MAIL FROM:<a@client.example>").await;
     assert_eq!(reply, "530 5.7.0 must issue STARTTLS first");
 }
 
@@ -265,9 +296,9 @@ async fn disabled_starttls_is_not_offered_despite_certificate() {
         config.starttls = edge::StartTlsPolicy::Never;
     };
     let world = EdgeFixture::with_config(adjust, Duration::from_secs(120)).await;
-    let mut client = world.client().await;
-    let offered = client.command("EHLO client.example").await;
+    let mut client = world.connect_and_ehlo().await;
+    let offered = client.send_command("EHLO client.example").await;
     assert!(!offered.contains("STARTTLS"), "{offered}");
-    let reply = client.command("STARTTLS").await;
+    let reply = client.send_command("STARTTLS").await;
     assert!(reply.starts_with("502 "), "{reply}");
 }

@@ -21,13 +21,13 @@ fn an_account_sends_as_its_own_addresses_only() {
         ),
     ] {
         assert_eq!(
-            reply_text(check_sender(&catalog, &client, &path(address))),
+            reply_text_or_yes(check_sender(&catalog, &client, &parse_return_path(address))),
             answer
         );
     }
     // Network permissions apply only to clients that are not logged in.
-    let mut inside = client_from(Some("10.1.2.3"));
-    let foreign = path("bob@news.example");
+    let mut inside = anonymous_client_at(Some("10.1.2.3"));
+    let foreign = parse_return_path("bob@news.example");
     assert_eq!(check_sender(&catalog, &inside, &foreign), Ok(()));
     inside.account = client.account;
     assert!(check_sender(&catalog, &inside, &foreign).is_err());
@@ -37,9 +37,9 @@ fn an_account_sends_as_its_own_addresses_only() {
 fn header_authors_must_belong_to_account() {
     let catalog = catalog_with_account("secret", "");
     let client = logged_in_client(&catalog);
-    let answer = |client: &Client, header: &str| {
-        let authors = Authors::from_header(header.as_bytes());
-        reply_text(check_authors(&catalog, client, authors.as_ref()))
+    let answer = |client: &ClientContext, header: &str| {
+        let authors = AuthorAddresses::from_header(header.as_bytes());
+        reply_text_or_yes(check_authors(&catalog, client, authors.as_ref()))
     };
     assert_eq!(answer(&client, "From: Ann <ann@shop.example>\r\n"), "yes");
     for foreign in [
@@ -63,7 +63,7 @@ fn header_authors_must_belong_to_account() {
     }
     // Authors are not checked without a login.
     assert_eq!(
-        answer(&client_from(None), "From: ceo@bank.example\r\n"),
+        answer(&anonymous_client_at(None), "From: ceo@bank.example\r\n"),
         "yes"
     );
 }
@@ -73,7 +73,7 @@ fn account_is_principal_except_for_other_tenants_domains() {
     let catalog = catalog_with_account("secret", ", class: alerts");
     let client = logged_in_client(&catalog);
     let admitted = |to| {
-        let admission = rcpt(&catalog, &client, Some("shop.example"), to).unwrap();
+        let admission = evaluate_first_rcpt(&catalog, &client, Some("shop.example"), to).unwrap();
         let principal = admission.principal.as_deref().unwrap_or("nobody");
         format!("{}/{} {principal}", admission.tenant, admission.class)
     };
@@ -91,11 +91,11 @@ fn account_is_principal_except_for_other_tenants_domains() {
 #[test]
 fn login_rejection_does_not_leak_account_state() {
     let answer = |catalog: &Catalog, address: Option<&str>, name: &str| {
-        let mut client = client_from(address);
+        let mut client = anonymous_client_at(address);
         client.account = catalog.account(name).cloned();
         let guess = check_login(&client, false).map_err(|refusal| refusal.reply());
         assert_eq!(guess, Err(message::Reply::auth_failed()));
-        reply_text(check_login(&client, true))
+        reply_text_or_yes(check_login(&client, true))
     };
     let failed = "535 5.7.8 authentication failed: wrong user name or password";
     let open = catalog_with_account("secret", "");
@@ -115,8 +115,13 @@ fn login_rejection_does_not_leak_account_state() {
 #[test]
 fn session_ends_when_credential_is_revoked() {
     let client = logged_in_client(&catalog_with_account("secret", ""));
-    let sends =
-        |catalog: &Catalog| reply_text(check_sender(catalog, &client, &path("ann@shop.example")));
+    let sends = |catalog: &Catalog| {
+        reply_text_or_yes(check_sender(
+            catalog,
+            &client,
+            &parse_return_path("ann@shop.example"),
+        ))
+    };
     assert_eq!(
         sends(&catalog_with_account("secret", ", class: bulk")),
         "yes"
@@ -125,7 +130,7 @@ fn session_ends_when_credential_is_revoked() {
         catalog_with_account("other", ""),
         catalog_with_account("secret", ", state: Suspended"),
         catalog_with_account("secret", ", networks: [10.0.0.0/8]"),
-        catalog(),
+        two_tenant_catalog(),
     ] {
         assert!(
             sends(&changed).starts_with("421 4.7.0 "),
@@ -137,11 +142,11 @@ fn session_ends_when_credential_is_revoked() {
 
 #[test]
 fn auth_offer_depends_on_listener_accounts_and_network() {
-    let (none, some) = (catalog(), catalog_with_account("secret", ""));
+    let (none, some) = (two_tenant_catalog(), catalog_with_account("secret", ""));
     let offered = |catalog: &Catalog, auth, address| {
-        let mut client = client_from(address);
-        client.listener = listener(auth);
-        login_offer(catalog, &client).map(|offer| (offer.required, offer.allows_plaintext))
+        let mut client = anonymous_client_at(address);
+        client.listener = submission_listener(auth);
+        smtp_auth_options(catalog, &client).map(|offer| (offer.required, offer.allows_plaintext))
     };
     let (device, outside) = (Some("192.168.1.7"), Some("192.0.2.1"));
     for (catalog, auth, address, answer) in [
@@ -163,18 +168,19 @@ fn auth_offer_depends_on_listener_accounts_and_network() {
 #[test]
 fn quota_comes_from_account_or_network() {
     let catalog = catalog_with_account("secret", ", limits: {recipientsPerHour: 9}");
-    let limits = |client: &Client, sender: &str| {
-        let found = quota(&catalog, client, &path(sender), 1).unwrap();
+    let limits = |client: &ClientContext, sender: &str| {
+        let found =
+            hourly_quota_for_sender(&catalog, client, &parse_return_path(sender), 1).unwrap();
         found.map(|quota| (quota.owner.to_string(), quota.messages, quota.recipients))
     };
     let own = Some(("account ann@team-a of team-a".into(), None, Some(9)));
     assert_eq!(limits(&logged_in_client(&catalog), "ann@shop.example"), own);
-    let inside = client_from(Some("10.1.2.3"));
+    let inside = anonymous_client_at(Some("10.1.2.3"));
     let networks = Some(("networks of shop.example of team-a".into(), Some(7), None));
     assert_eq!(limits(&inside, "ann@shop.example"), networks);
     assert_eq!(limits(&inside, "ann@news.example"), None);
     assert_eq!(
-        limits(&client_from(Some("192.0.2.1")), "ann@shop.example"),
+        limits(&anonymous_client_at(Some("192.0.2.1")), "ann@shop.example"),
         None
     );
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const DOMAINS: [(&str, &str); 6] = [
+const DOMAINS_WITH_SPECS: [(&str, &str); 6] = [
     ("off.example", "inbound: {verification: Off}"),
     (
         "report.example",
@@ -13,21 +13,21 @@ const DOMAINS: [(&str, &str); 6] = [
     ("lists.wide.example", "inbound: {verification: Report}"),
     ("*.strict.example", "inbound: {verification: Off}"),
 ];
-const REJECT: Disposition<'static> = Disposition::Reject {
+const REJECT_DISPOSITION: DmarcDisposition<'static> = DmarcDisposition::Reject {
     domain: "bank.example",
 };
 
-fn modes(recipients: &[&str]) -> VerificationModes {
-    let files = DOMAINS.iter().enumerate().map(|(n, (domain, spec))| {
+fn modes_for_recipients(recipients: &[&str]) -> RecipientDmarcModes {
+    let files = DOMAINS_WITH_SPECS.iter().enumerate().map(|(n, (domain, spec))| {
         let text = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d{n}}}\nspec: {{domain: '{domain}', {spec}}}\n"
         );
         (format!("{n}.yaml"), text)
     });
-    let catalog = resource::load_dir(files.collect()).expect("good documents");
-    let mut modes = VerificationModes::default();
+    let catalog = resource::compile_files_to_catalog(files.collect()).expect("good documents");
+    let mut modes = RecipientDmarcModes::default();
     for recipient in recipients {
-        modes.add(&catalog, &Mailbox::parse(recipient, false).unwrap());
+        modes.add_recipient(&catalog, &Mailbox::parse(recipient, false).unwrap());
     }
     modes
 }
@@ -54,8 +54,14 @@ fn a_message_is_refused_only_if_all_inbound_recipients_enforce() {
     ];
     for (recipients, verified, refused) in cases {
         let reversed: Vec<&str> = recipients.iter().rev().copied().collect();
-        for modes in [modes(recipients), modes(&reversed)] {
-            let found = (modes.verifies(), check_dmarc(modes, REJECT).is_err());
+        for modes in [
+            modes_for_recipients(recipients),
+            modes_for_recipients(&reversed),
+        ] {
+            let found = (
+                modes.needs_verification(),
+                check_dmarc(modes, REJECT_DISPOSITION).is_err(),
+            );
             assert_eq!(found, (verified, refused), "{recipients:?}");
         }
     }
@@ -63,15 +69,15 @@ fn a_message_is_refused_only_if_all_inbound_recipients_enforce() {
 
 #[test]
 fn only_reject_policy_rejects_and_reply_names_domain() {
-    let strict = modes(&["a@strict.example"]);
+    let strict = modes_for_recipients(&["a@strict.example"]);
     for milder in [
-        Disposition::None,
-        Disposition::TempError,
-        Disposition::Quarantine,
+        DmarcDisposition::None,
+        DmarcDisposition::TempError,
+        DmarcDisposition::Quarantine,
     ] {
         assert_eq!(check_dmarc(strict, milder), Ok(()), "{milder:?}");
     }
-    let reply = reply_text(check_dmarc(strict, REJECT));
+    let reply = reply_text_or_yes(check_dmarc(strict, REJECT_DISPOSITION));
     let start = "550 5.7.1 refused by the DMARC policy of bank.example, which is reject";
     assert!(reply.starts_with(start), "{reply}");
 }

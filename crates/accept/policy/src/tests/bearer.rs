@@ -5,17 +5,19 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPai
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use resource::SubmissionAccountSpec;
-use resource::encode::{AccountSecret, ResourceId, submission_account, token_issuer};
+use resource::encode::{
+    AccountSecret, ResourceId, encode_submission_account, encode_token_issuer_document,
+};
 
 use super::*;
 
-const NOW: u64 = 1_800_000_000;
+const NOW_UNIX_SECONDS: u64 = 1_800_000_000;
 
-fn token(pair: &EcdsaKeyPair, audience: &str, subject: &str) -> String {
+fn signed_jwt(pair: &EcdsaKeyPair, audience: &str, subject: &str) -> String {
     let part = |text: &str| BASE64_URL_SAFE_NO_PAD.encode(text);
     let claims = format!(
         r#"{{"iss":"https://api","aud":["{audience}"],"sub":"{subject}","exp":{}}}"#,
-        NOW + 600
+        NOW_UNIX_SECONDS + 600
     );
     let signed = format!("{}.{}", part(r#"{"alg":"ES256"}"#), part(&claims));
     let signature = pair.sign(&SystemRandom::new(), signed.as_bytes());
@@ -41,7 +43,7 @@ fn catalog_with_token_issuer(pair: &EcdsaKeyPair) -> Catalog {
             name,
             generation: 1,
         };
-        submission_account(resource_id, &spec, &AccountSecret::default()).unwrap()
+        encode_submission_account(resource_id, &spec, &AccountSecret::default()).unwrap()
     }));
     let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
     let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
@@ -55,22 +57,22 @@ fn catalog_with_token_issuer(pair: &EcdsaKeyPair) -> Catalog {
         name: "main",
         generation: 1,
     };
-    let issuer = token_issuer(resource_id, "https://api", &keys).unwrap();
+    let issuer = encode_token_issuer_document(resource_id, "https://api", &keys).unwrap();
     compiled.documents.push(issuer);
-    compiled.catalog()
+    compiled.to_catalog()
 }
 
 #[test]
 fn a_pod_logs_in_as_its_service_account() {
     let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).unwrap();
     let catalog = catalog_with_token_issuer(&pair);
-    let offered = login_offer(&catalog, &client_from(None));
+    let offered = smtp_auth_options(&catalog, &anonymous_client_at(None));
     assert!(offered.is_some_and(|offer| offer.accepts_tokens));
     let web = "system:serviceaccount:team-a:web";
     let answer = |username: &str, audience: &str, subject: &str| {
-        let token = token(&pair, audience, subject);
-        assert!(is_token(&token));
-        match authenticate_bearer(&catalog, username, &token, NOW) {
+        let token = signed_jwt(&pair, audience, subject);
+        assert!(looks_like_jwt(&token));
+        match authenticate_bearer(&catalog, username, &token, NOW_UNIX_SECONDS) {
             Ok(account) => account.name.to_string(),
             Err(refusal) => {
                 assert_eq!(refusal.reply(), Reply::auth_failed());
@@ -115,7 +117,7 @@ fn a_pod_logs_in_as_its_service_account() {
 #[test]
 fn ordinary_password_is_not_detected_as_token() {
     for password in ["", "eyJ", "secret.with.dots", "eyJ.a"] {
-        assert!(!is_token(password), "{password}");
+        assert!(!looks_like_jwt(password), "{password}");
     }
 }
 
@@ -126,9 +128,13 @@ fn a_session_ends_when_its_account_names_another_service_account() {
     for (at_login, answer) in [("web", "yes"), ("retired", "421 4.7.0 ")] {
         let mut account = Account::clone(catalog.account("web@team-a").unwrap());
         account.service_account = Some(at_login.into());
-        let mut client = client_from(None);
+        let mut client = anonymous_client_at(None);
         client.account = Some(account.logged_in_with(None));
-        let reply = reply_text(check_sender(&catalog, &client, &path("ann@shop.example")));
+        let reply = reply_text_or_yes(check_sender(
+            &catalog,
+            &client,
+            &parse_return_path("ann@shop.example"),
+        ));
         assert!(reply.starts_with(answer), "{at_login}: {reply}");
     }
 }

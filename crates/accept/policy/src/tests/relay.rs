@@ -3,18 +3,22 @@
 use super::*;
 
 /// Evaluates the recipients of one transaction in order and returns each result.
-fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<String> {
-    let (catalog, client) = (catalog(), client_from(Some(client)));
+fn rcpt_results_of_transaction(
+    client: &str,
+    sender: Option<&str>,
+    recipients: &[&str],
+) -> Vec<String> {
+    let (catalog, client) = (two_tenant_catalog(), anonymous_client_at(Some(client)));
     let mut admitted = None;
     let mut answers = Vec::new();
     for to in recipients {
-        let question = RecipientRequest {
+        let question = RecipientCheckInput {
             sender,
             destination: &Destination::from_canonical(to),
             postmaster: false,
             first_admission: admitted.as_ref(),
         };
-        answers.push(match admit_recipient(&catalog, &client, question) {
+        answers.push(match authorize_recipient(&catalog, &client, question) {
             Ok(admission) => {
                 let text = format!("{}/{}", admission.tenant, admission.class);
                 admitted = Some(admission);
@@ -34,7 +38,7 @@ fn transaction(client: &str, sender: Option<&str>, recipients: &[&str]) -> Vec<S
 fn relay_decision_depends_on_client_sender_and_recipient() {
     let (inside, outside) = ("10.1.2.3", "192.0.2.1");
     for (client, sender, recipient, answer) in [
-        // (1) inbound domain, any sender
+        // Mail to an inbound domain is accepted from any client and sender.
         (
             outside,
             Some("else.example"),
@@ -48,7 +52,7 @@ fn relay_decision_depends_on_client_sender_and_recipient() {
             "bank.example",
             "team-b/default",
         ),
-        // (2) permitted network sending from its own domain
+        // A permitted network may relay when it sends from its own domain or with the null sender.
         (
             inside,
             Some("shop.example"),
@@ -69,7 +73,7 @@ fn relay_decision_depends_on_client_sender_and_recipient() {
             "else.example",
             "team-a/default",
         ),
-        // (3) relaying denied
+        // In all remaining cases, relaying is denied.
         (inside, Some("else.example"), "else.example", "550 5.7.1"),
         (inside, Some("bank.example"), "else.example", "550 5.7.1"),
         (
@@ -89,7 +93,7 @@ fn relay_decision_depends_on_client_sender_and_recipient() {
         (outside, Some("shop.example"), "[10.1.2.3]", "550 5.7.1"),
     ] {
         assert_eq!(
-            transaction(client, sender, &[recipient]),
+            rcpt_results_of_transaction(client, sender, &[recipient]),
             [answer],
             "{client} {sender:?} {recipient}"
         );
@@ -98,9 +102,14 @@ fn relay_decision_depends_on_client_sender_and_recipient() {
 
 #[test]
 fn inbound_mail_has_principal_only_from_own_tenant() {
-    let catalog = catalog();
+    let catalog = two_tenant_catalog();
     let principal = |client: Option<&str>, sender: &str, recipient: &str| {
-        let verdict = rcpt(&catalog, &client_from(client), Some(sender), recipient);
+        let verdict = evaluate_first_rcpt(
+            &catalog,
+            &anonymous_client_at(client),
+            Some(sender),
+            recipient,
+        );
         verdict.map(|admission| admission.principal.is_some())
     };
     let (inside, outside) = (Some("10.1.2.3"), Some("192.0.2.1"));
@@ -125,15 +134,16 @@ fn inbound_mail_has_principal_only_from_own_tenant() {
 
 #[test]
 fn postmaster_is_accepted_from_anyone_for_any_destination() {
-    let catalog = catalog();
+    let catalog = two_tenant_catalog();
     let tenant = |to: &str| {
-        let question = RecipientRequest {
+        let question = RecipientCheckInput {
             sender: None,
             destination: &Destination::from_canonical(to),
             postmaster: true,
             first_admission: None,
         };
-        let verdict = admit_recipient(&catalog, &client_from(Some("192.0.2.1")), question);
+        let verdict =
+            authorize_recipient(&catalog, &anonymous_client_at(Some("192.0.2.1")), question);
         verdict.unwrap().tenant
     };
     assert_eq!(&*tenant("bank.example"), "team-b");
@@ -142,19 +152,19 @@ fn postmaster_is_accepted_from_anyone_for_any_destination() {
 
 #[test]
 fn recipient_of_other_tenant_or_class_is_deferred() {
-    let answers = transaction(
+    let answers = rcpt_results_of_transaction(
         "10.1.2.3",
         Some("shop.example"),
         &["else.example", "bank.example", "shop.example"],
     );
     assert_eq!(answers, ["team-a/default", "452 4.5.3", "team-a/default"]);
-    let answers = transaction(
+    let answers = rcpt_results_of_transaction(
         "10.1.2.3",
         Some("news.example"),
         &["else.example", "shop.example"],
     );
     assert_eq!(answers, ["team-a/bulk", "452 4.5.3"]);
-    let answers = transaction("192.0.2.1", None, &["else.example", "bank.example"]);
+    let answers = rcpt_results_of_transaction("192.0.2.1", None, &["else.example", "bank.example"]);
     assert_eq!(
         answers,
         ["550 5.7.1", "team-b/default"],
@@ -164,8 +174,8 @@ fn recipient_of_other_tenant_or_class_is_deferred() {
 
 #[test]
 fn empty_config_rejects_and_missing_config_defers() {
-    let client = client_from(Some("127.0.0.1"));
-    let nothing = rcpt(&Catalog::default(), &client, None, "shop.example");
+    let client = anonymous_client_at(Some("127.0.0.1"));
+    let nothing = evaluate_first_rcpt(&Catalog::default(), &client, None, "shop.example");
     assert_eq!(nothing.unwrap_err().reply.code, 550);
     let reply = check_connection(None, &client).unwrap_err().reply;
     assert_eq!(
@@ -176,12 +186,21 @@ fn empty_config_rejects_and_missing_config_defers() {
 
 #[test]
 fn rejection_reason_is_shown_only_to_permitted_networks() {
-    let catalog = catalog();
+    let catalog = two_tenant_catalog();
     let bob = Mailbox::parse("bob@else.example", false).unwrap();
     let rejection = |client: &str, sender: Option<&str>| {
         let to = bob.destination();
-        let refusal = rcpt(&catalog, &client_from(Some(client)), sender, to.as_str()).unwrap_err();
-        (refusal.reason.clone(), refusal.reply_for(&bob).to_string())
+        let refusal = evaluate_first_rcpt(
+            &catalog,
+            &anonymous_client_at(Some(client)),
+            sender,
+            to.as_str(),
+        )
+        .unwrap_err();
+        (
+            refusal.reason.clone(),
+            refusal.reply_for_recipient(&bob).to_string(),
+        )
     };
     let reason = "no RelayDomain lets 10.1.2.3 send as @vm";
     let inside = rejection("10.1.2.3", Some("vm"));

@@ -1,11 +1,12 @@
 //! The counters of one report row. They are integers, so sums do not depend on order.
 
-use crate::event::{Detail, Event, Kind};
+use crate::event::{Event, EventDetail, EventKind};
 use message::Reason;
 
-// Counter numbers are part of the storage and wire formats. Those below `CORRECTED` equal the event
-// kinds' numbers.
-const CORRECTED: u16 = 13;
+// Number of the counter for successful deliveries that supersede an earlier bounce or expiry.
+// Counter numbers are part of the storage and wire formats. Those below this one equal the numbers
+// of the event kinds.
+const SUPERSEDED_FAILURES_COUNTER: u16 = 13;
 /// Base of the bounce counters. A bounce's reason number is added to it.
 const BOUNCE_COUNTER_BASE: u16 = 13;
 /// Number of the first latency counter. Each latency bucket has two consecutive counters:
@@ -14,36 +15,36 @@ const LATENCY_COUNTER_BASE: u16 = 32;
 /// Number of non-latency counters, which are numbered below `LATENCY_COUNTER_BASE`.
 const PLAIN_COUNTER_COUNT: usize = BOUNCE_COUNTER_BASE as usize + Reason::Other as usize + 1;
 /// Number of latency histogram buckets: four for each power of two, up to 99 days.
-const LATENCY_BUCKETS: u16 = 128;
+const LATENCY_BUCKET_COUNT: u16 = 128;
 
 /// Identifies the counter that an event increments: its kind, combined with its reason or latency
 /// bucket.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Counter(pub u16);
+pub struct CounterId(pub u16);
 
-impl Counter {
+impl CounterId {
     /// Every counter has a number below this.
-    pub const COUNT: usize = (LATENCY_COUNTER_BASE + 2 * LATENCY_BUCKETS) as usize;
+    pub const COUNT: usize = (LATENCY_COUNTER_BASE + 2 * LATENCY_BUCKET_COUNT) as usize;
     /// Counts successful deliveries that supersede an earlier bounce or expiry. Such an event also
     /// increments its regular counter.
-    pub const CORRECTED: Self = Self(CORRECTED);
+    pub const SUPERSEDED_FAILURES_COUNTER: Self = Self(SUPERSEDED_FAILURES_COUNTER);
 
     /// Returns the counter for an event that happened `latency_ms` after acceptance, or `None` for
     /// a `Gap` event.
-    pub fn new(kind: Kind, reason: Option<Reason>, latency_ms: u64) -> Option<Self> {
+    pub fn new(kind: EventKind, reason: Option<Reason>, latency_ms: u64) -> Option<Self> {
         Some(Self(match kind {
-            Kind::Gap => return None,
-            Kind::Delivered => LATENCY_COUNTER_BASE + 2 * bucket(latency_ms),
-            Kind::Relayed => LATENCY_COUNTER_BASE + 2 * bucket(latency_ms) + 1,
-            Kind::Bounced => BOUNCE_COUNTER_BASE + reason.unwrap_or(Reason::Other) as u16,
+            EventKind::HistoryGap => return None,
+            EventKind::Delivered => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms),
+            EventKind::Relayed => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms) + 1,
+            EventKind::Bounced => BOUNCE_COUNTER_BASE + reason.unwrap_or(Reason::Other) as u16,
             other => other as u16,
         }))
     }
 }
 
-fn bucket(ms: u64) -> u16 {
+fn latency_bucket_index(ms: u64) -> u16 {
     let shift = (ms | 4).ilog2() - 2;
-    (4 * shift as u16 + (ms >> shift) as u16).min(LATENCY_BUCKETS - 1)
+    (4 * shift as u16 + (ms >> shift) as u16).min(LATENCY_BUCKET_COUNT - 1)
 }
 
 fn bucket_midpoint_ms(bucket: u16) -> u64 {
@@ -63,7 +64,7 @@ pub struct LatencyHistogram {
 impl LatencyHistogram {
     /// Records one delivery.
     pub fn record(&mut self, ms: u64) {
-        self.add(bucket(ms), 1);
+        self.add_to_bucket(latency_bucket_index(ms), 1);
     }
 
     /// Returns the latency that `percent` (0 to 100) of deliveries did not exceed, accurate to 12.5
@@ -72,15 +73,15 @@ impl LatencyHistogram {
         let all: f64 = self.counts.iter().map(|count| *count as f64).sum();
         let rank = (all * percent / 100.0).min(all);
         let mut seen = 0.0;
-        self.buckets().find_map(|(bucket, count)| {
+        self.non_empty_buckets().find_map(|(bucket, count)| {
             seen += count as f64;
             (seen >= rank).then(|| bucket_midpoint_ms(bucket))
         })
     }
 
     #[inline]
-    pub(super) fn add(&mut self, bucket: u16, count: u64) {
-        let bit = 1u128 << bucket.min(LATENCY_BUCKETS - 1);
+    pub(super) fn add_to_bucket(&mut self, bucket: u16, count: u64) {
+        let bit = 1u128 << bucket.min(LATENCY_BUCKET_COUNT - 1);
         let at = (self.used & (bit - 1)).count_ones() as usize;
         if self.used & bit == 0 {
             self.used |= bit;
@@ -90,7 +91,7 @@ impl LatencyHistogram {
         }
     }
 
-    pub(super) fn buckets(&self) -> impl Iterator<Item = (u16, u64)> + Clone {
+    pub(super) fn non_empty_buckets(&self) -> impl Iterator<Item = (u16, u64)> + Clone {
         let mut left = self.used;
         self.counts.iter().map(move |count| {
             let bucket = left.trailing_zeros() as u16;
@@ -102,16 +103,16 @@ impl LatencyHistogram {
 
 /// How many events of each kind there were.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Counts {
+pub struct EventCounts {
     /// Latencies of delivered and relayed recipients.
     pub latency: LatencyHistogram,
     pub(super) plain: [u64; PLAIN_COUNTER_COUNT],
 }
 
-impl Counts {
+impl EventCounts {
     /// Returns the number of events of this kind. Gaps are not counted.
-    pub fn by_kind(&self, kind: Kind) -> u64 {
-        if kind == Kind::Gap {
+    pub fn count_for_kind(&self, kind: EventKind) -> u64 {
+        if kind == EventKind::HistoryGap {
             0
         } else {
             self.plain[kind as usize]
@@ -119,45 +120,45 @@ impl Counts {
     }
 
     /// `Bounced` events with this reason. Those without a reason count as `Other`.
-    pub fn bounced(&self, reason: Reason) -> u64 {
+    pub fn bounces_with_reason(&self, reason: Reason) -> u64 {
         self.plain[usize::from(BOUNCE_COUNTER_BASE) + reason as usize]
     }
 
     /// Successes whose recipient is also counted as bounced or expired.
-    pub fn corrected(&self) -> u64 {
-        self.plain[usize::from(CORRECTED)]
+    pub fn superseded_failures(&self) -> u64 {
+        self.plain[usize::from(SUPERSEDED_FAILURES_COUNTER)]
     }
 
     /// Returns the total number of events.
-    pub fn events(&self) -> u64 {
-        let kinds = &self.plain[..usize::from(CORRECTED)];
+    pub fn total_events(&self) -> u64 {
+        let kinds = &self.plain[..usize::from(SUPERSEDED_FAILURES_COUNTER)];
         kinds.iter().copied().fold(0, u64::saturating_add)
     }
 
     /// Counts one event.
-    pub fn add(&mut self, event: &Event) {
+    pub fn count_event(&mut self, event: &Event) {
         let (reason, corrects) = match &event.detail {
-            Detail::Attempt(attempt) => (attempt.reason, attempt.supersedes_failure),
+            EventDetail::Attempt(attempt) => (attempt.reason, attempt.supersedes_failure),
             _ => (None, false),
         };
         let latency_ms = event.time_ms.saturating_sub(event.accepted_ms);
-        if let Some(counter) = Counter::new(event.kind, reason, latency_ms) {
-            self.increase(counter, 1);
-            self.increase(Counter::CORRECTED, corrects.into());
+        if let Some(counter) = CounterId::new(event.kind, reason, latency_ms) {
+            self.increment_counter(counter, 1);
+            self.increment_counter(CounterId::SUPERSEDED_FAILURES_COUNTER, corrects.into());
         }
     }
 
     /// Adds to one counter. Unknown counters are ignored.
     #[inline]
-    pub fn increase(&mut self, Counter(number): Counter, count: u64) {
+    pub fn increment_counter(&mut self, CounterId(number): CounterId, count: u64) {
         if let Some(number) = number.checked_sub(LATENCY_COUNTER_BASE) {
-            self.add_plain(Kind::Delivered as u16 + number % 2, count);
-            self.latency.add(number / 2, count);
+            self.add_to_non_latency_counter(EventKind::Delivered as u16 + number % 2, count);
+            self.latency.add_to_bucket(number / 2, count);
             return;
         }
-        self.add_plain(number, count);
+        self.add_to_non_latency_counter(number, count);
         if number > BOUNCE_COUNTER_BASE {
-            self.add_plain(Kind::Bounced as u16, count);
+            self.add_to_non_latency_counter(EventKind::Bounced as u16, count);
         }
     }
 
@@ -166,13 +167,13 @@ impl Counts {
         for (sum, count) in self.plain.iter_mut().zip(other.plain) {
             *sum = sum.saturating_add(count);
         }
-        for (bucket, count) in other.latency.buckets() {
-            self.latency.add(bucket, count);
+        for (bucket, count) in other.latency.non_empty_buckets() {
+            self.latency.add_to_bucket(bucket, count);
         }
     }
 
     #[inline]
-    pub(super) fn add_plain(&mut self, number: u16, count: u64) {
+    pub(super) fn add_to_non_latency_counter(&mut self, number: u16, count: u64) {
         if let Some(sum) = self.plain.get_mut(usize::from(number)) {
             *sum = sum.saturating_add(count);
         }
@@ -195,7 +196,7 @@ mod tests {
                 "p{percent}: {found}"
             );
         }
-        assert_eq!(bucket_midpoint_ms(bucket(0)), 0);
-        assert_eq!(bucket(u64::MAX), LATENCY_BUCKETS - 1);
+        assert_eq!(bucket_midpoint_ms(latency_bucket_index(0)), 0);
+        assert_eq!(latency_bucket_index(u64::MAX), LATENCY_BUCKET_COUNT - 1);
     }
 }

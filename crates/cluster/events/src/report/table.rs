@@ -2,32 +2,32 @@
 
 use std::cmp::Reverse;
 
-use super::counts::Counts;
+use super::counts::EventCounts;
 use crate::error::ParseError;
-use crate::event::{Detail, Event, EventId, Gap, Kind};
-use crate::varint::{Reader, put_bytes, put_varint};
+use crate::event::{Event, EventDetail, EventId, EventKind, HistoryGap};
+use crate::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 
 /// Format version, written as the first number of an encoded table.
 const FORMAT_VERSION: u64 = 1;
 
 /// The result of a report.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Table {
+pub struct ReportTable {
     /// The report's rows: a key with one value per grouping dimension, and its counts. Sorted by
     /// accepted recipients, then by events (both descending), then by key.
-    pub rows: Vec<(Vec<String>, Counts)>,
+    pub rows: Vec<(Vec<String>, EventCounts)>,
     /// The sum of all rows, including rows dropped by the `top` limit.
-    pub total: Counts,
+    pub total: EventCounts,
     /// Start of the fully covered time range, in ms since the Unix epoch. Later than requested if
     /// retention removed events.
     pub since_ms: u64,
     /// End of the covered time range, in ms since the Unix epoch.
     pub until_ms: u64,
-    /// The `Gap` events, which mark missing history, within the report's time range.
+    /// The `HistoryGap` events, which mark missing history, within the report's time range.
     pub gaps: Vec<Event>,
 }
 
-impl Table {
+impl ReportTable {
     /// Merges in the table for other shards or another part of the data.
     pub fn merge(&mut self, other: Self) {
         self.total.merge(&other.total);
@@ -53,13 +53,18 @@ impl Table {
                 }
             }
         }
-        self.keep_top(0);
+        self.sort_and_keep_top_rows(0);
     }
 
     /// Sorts the rows and keeps the first `top`; 0 keeps all.
-    pub fn keep_top(&mut self, top: usize) {
+    pub fn sort_and_keep_top_rows(&mut self, top: usize) {
         // Rows are large, so their positions are sorted instead.
-        let size = |counts: &Counts| Reverse((counts.by_kind(Kind::Accepted), counts.events()));
+        let size = |counts: &EventCounts| {
+            Reverse((
+                counts.count_for_kind(EventKind::Accepted),
+                counts.total_events(),
+            ))
+        };
         let rows = self.rows.iter().enumerate();
         let mut order: Vec<_> = rows
             .map(|(at, (key, counts))| (size(counts), key, at))
@@ -82,16 +87,16 @@ impl Table {
         for number in [FORMAT_VERSION, self.since_ms, self.until_ms] {
             put_varint(&mut out, number);
         }
-        put_counts(&mut out, &self.total);
+        encode_counts(&mut out, &self.total);
         put_varint(&mut out, self.rows.len() as u64);
         for (key, counts) in &self.rows {
             put_varint(&mut out, key.len() as u64);
             key.iter()
-                .for_each(|value| put_bytes(&mut out, value.as_bytes()));
-            put_counts(&mut out, counts);
+                .for_each(|value| put_length_prefixed_bytes(&mut out, value.as_bytes()));
+            encode_counts(&mut out, counts);
         }
         let gaps = self.gaps.iter().filter_map(|event| match &event.detail {
-            Detail::Gap(gap) => Some((event.id, event.time_ms, gap)),
+            EventDetail::HistoryGap(gap) => Some((event.id, event.time_ms, gap)),
             _ => None,
         });
         put_varint(&mut out, gaps.clone().count() as u64);
@@ -106,23 +111,23 @@ impl Table {
             ] {
                 put_varint(&mut out, number);
             }
-            put_bytes(&mut out, gap.cause.as_bytes());
+            put_length_prefixed_bytes(&mut out, gap.cause.as_bytes());
         }
         out
     }
 
-    /// Decodes the output of [`Table::to_bytes`].
+    /// Decodes the output of [`ReportTable::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ParseError> {
-        read_table(&mut Reader(bytes)).ok_or(ParseError::Table)
+        read_table(&mut VarintReader(bytes)).ok_or(ParseError::Table)
     }
 }
 
-fn put_counts(out: &mut Vec<u8>, counts: &Counts) {
-    put_pairs(out, (0..).zip(counts.plain).filter(|(_, count)| *count > 0));
-    put_pairs(out, counts.latency.buckets());
+fn encode_counts(out: &mut Vec<u8>, counts: &EventCounts) {
+    encode_id_count_pairs(out, (0..).zip(counts.plain).filter(|(_, count)| *count > 0));
+    encode_id_count_pairs(out, counts.latency.non_empty_buckets());
 }
 
-fn put_pairs(out: &mut Vec<u8>, pairs: impl Iterator<Item = (u16, u64)> + Clone) {
+fn encode_id_count_pairs(out: &mut Vec<u8>, pairs: impl Iterator<Item = (u16, u64)> + Clone) {
     put_varint(out, pairs.clone().count() as u64);
     for (number, count) in pairs {
         put_varint(out, number.into());
@@ -130,45 +135,48 @@ fn put_pairs(out: &mut Vec<u8>, pairs: impl Iterator<Item = (u16, u64)> + Clone)
     }
 }
 
-fn read_counts(from: &mut Reader<'_>) -> Option<Counts> {
-    let mut counts = Counts::default();
-    for _ in 0..from.number()? {
-        counts.add_plain(from.number_as()?, from.number()?);
+fn read_counts(from: &mut VarintReader<'_>) -> Option<EventCounts> {
+    let mut counts = EventCounts::default();
+    for _ in 0..from.read_varint()? {
+        counts.add_to_non_latency_counter(from.read_varint_as()?, from.read_varint()?);
     }
-    for _ in 0..from.number()? {
-        counts.latency.add(from.number_as()?, from.number()?);
+    for _ in 0..from.read_varint()? {
+        counts
+            .latency
+            .add_to_bucket(from.read_varint_as()?, from.read_varint()?);
     }
     Some(counts)
 }
 
-fn read_gap(from: &mut Reader<'_>) -> Option<Event> {
+fn read_gap_event(from: &mut VarintReader<'_>) -> Option<Event> {
     Some(Event {
         id: EventId {
-            shard: from.number_as()?,
-            index: from.number()?,
-            number: from.number_as()?,
+            shard: from.read_varint_as()?,
+            index: from.read_varint()?,
+            number: from.read_varint_as()?,
         },
-        time_ms: from.number()?,
-        kind: Kind::Gap,
-        detail: Detail::Gap(Gap {
-            first_index: from.number()?,
-            since_ms: from.number()?,
-            cause: from.text()?.into(),
+        time_ms: from.read_varint()?,
+        kind: EventKind::HistoryGap,
+        detail: EventDetail::HistoryGap(HistoryGap {
+            first_index: from.read_varint()?,
+            since_ms: from.read_varint()?,
+            cause: from.read_str()?.into(),
         }),
         ..Event::default()
     })
 }
 
-fn read_table(from: &mut Reader<'_>) -> Option<Table> {
-    from.number().filter(|format| *format == FORMAT_VERSION)?;
-    Some(Table {
-        since_ms: from.number()?,
-        until_ms: from.number()?,
+fn read_table(from: &mut VarintReader<'_>) -> Option<ReportTable> {
+    from.read_varint()
+        .filter(|format| *format == FORMAT_VERSION)?;
+    Some(ReportTable {
+        since_ms: from.read_varint()?,
+        until_ms: from.read_varint()?,
         total: read_counts(from)?,
-        rows: from.list(|from| {
-            let key = from.list(|from| from.text().map(str::to_owned))?;
+        rows: from.read_list(|from| {
+            let key = from.read_list(|from| from.read_str().map(str::to_owned))?;
             Some((key, read_counts(from)?))
         })?,
-        gaps: from.list(read_gap)?,
+        gaps: from.read_list(read_gap_event)?,
     })
 }

@@ -13,14 +13,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::dial::{DialedConnection, Forwarding};
+use super::dial::{DialedConnection, ProxyRequestRewriter};
 use super::{DialError, Dialer, Url};
-use crate::tls::{Advice, HandshakeError, TlsClients};
+use crate::tls::{HandshakeError, TlsClientConfigs, TlsErrorAdvice};
 
-/// A request with its whole body. Start one with [`Url::request`].
+/// A request with its whole body. Start one with [`Url::request_builder`].
 pub type Request = hyper::Request<Bytes>;
 
-/// Why a connection could not be opened. The messages refer to the server as "it".
+/// Why an HTTP connection to a server could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// There is no TCP connection to the server.
@@ -39,7 +39,7 @@ pub enum ConnectError {
 
 /// Why a response body could not be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum BodyError {
+pub enum ReadBodyError {
     /// The body exceeds the limit.
     #[error("the response is too long")]
     TooLong,
@@ -50,11 +50,12 @@ pub enum BodyError {
 
 /// Settings for one connection.
 #[derive(Clone, Copy)]
-pub struct Options<'a> {
+pub struct ConnectionOptions<'a> {
     /// The trusted certificates. The server's certificate is always verified.
-    pub tls: &'a TlsClients,
-    /// The advice to give if the TLS handshake fails.
-    pub advice: Advice,
+    pub tls: &'a TlsClientConfigs,
+    /// Selects which troubleshooting advice is added to the error message if the TLS handshake
+    /// fails.
+    pub advice: TlsErrorAdvice,
     /// Maximum size of a response header in bytes, at least 8 KiB. `None` uses hyper's default,
     /// about 400 KiB.
     pub header_bytes_max: Option<usize>,
@@ -64,7 +65,7 @@ pub struct Options<'a> {
 pub struct Connection {
     sender: http1::SendRequest<Full<Bytes>>,
     /// Set if the peer is a proxy that forwards each request.
-    forwarding: Option<Forwarding>,
+    forwarding: Option<ProxyRequestRewriter>,
     _driver: AbortOnDropHandle<hyper::Result<()>>,
 }
 
@@ -74,26 +75,26 @@ impl Connection {
         dialer: Dialer<'_>,
         url: &Url,
         addresses: &[IpAddr],
-        options: Options<'_>,
+        options: ConnectionOptions<'_>,
     ) -> Result<Connection, ConnectError> {
         let DialedConnection { socket, forwarding } = dialer.connect(url, addresses).await?;
         // Ignore failure: without `TCP_NODELAY` the connection is only slower.
         let _ = socket.set_nodelay(true);
         if !url.secure {
-            return Connection::start(socket, forwarding, options).await;
+            return Connection::http1_handshake(socket, forwarding, options).await;
         }
-        let name = url.server_name().ok_or(ConnectError::InvalidName)?;
+        let name = url.tls_server_name().ok_or(ConnectError::InvalidName)?;
         let stream = TlsConnector::from(options.tls.verified.clone())
             .connect(name, socket)
             .await
             .map_err(|error| ConnectError::Tls(HandshakeError::new(error, options.advice)))?;
-        Connection::start(stream, None, options).await
+        Connection::http1_handshake(stream, None, options).await
     }
 
-    async fn start(
+    async fn http1_handshake(
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-        forwarding: Option<Forwarding>,
-        options: Options<'_>,
+        forwarding: Option<ProxyRequestRewriter>,
+        options: ConnectionOptions<'_>,
     ) -> Result<Connection, ConnectError> {
         let mut builder = http1::Builder::new();
         if let Some(bytes) = options.header_bytes_max {
@@ -114,14 +115,14 @@ impl Connection {
     /// The connection broke or the response is not HTTP. The error may quote the response.
     pub async fn send(&mut self, mut request: Request) -> hyper::Result<Response<Incoming>> {
         if let Some(forwarding) = &self.forwarding {
-            forwarding.apply(&mut request);
+            forwarding.rewrite_request(&mut request);
         }
         self.sender.ready().await?;
         self.sender.send_request(request.map(Full::new)).await
     }
 
     /// Whether a proxy forwards each request, so that a response may be the proxy's own.
-    pub fn is_forwarded(&self) -> bool {
+    pub fn uses_forwarding_proxy(&self) -> bool {
         self.forwarding.is_some()
     }
 
@@ -132,10 +133,10 @@ impl Connection {
 }
 
 /// Reads a whole response body of at most `bytes_max` bytes.
-pub async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, BodyError> {
+pub async fn read_body(body: Incoming, bytes_max: usize) -> Result<Bytes, ReadBodyError> {
     match Limited::new(body, bytes_max).collect().await {
         Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) if error.is::<LengthLimitError>() => Err(BodyError::TooLong),
-        Err(_) => Err(BodyError::Truncated),
+        Err(error) if error.is::<LengthLimitError>() => Err(ReadBodyError::TooLong),
+        Err(_) => Err(ReadBodyError::Truncated),
     }
 }

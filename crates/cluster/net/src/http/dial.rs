@@ -15,15 +15,15 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Url;
-use super::proxy::{InvalidProxy, Proxies, Proxy};
-use crate::io_error::cause;
+use super::proxy::{InvalidProxyVariable, Proxy, ProxyConfig};
+use crate::io_error::message_without_os_code;
 
 /// Connect timeout per address, after which the next address is tried.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a proxy may take to answer CONNECT, which includes its own lookup and connection.
-const TUNNEL_TIMEOUT: Duration = Duration::from_secs(8);
+const PROXY_CONNECT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum addresses tried per host. Each may cost a timeout.
-const ADDRESSES_MAX: usize = 4;
+const ADDRESSES_TRIED_MAX: usize = 4;
 /// Maximum header size of a CONNECT response. Proxies send a few hundred bytes.
 const HEADER_BYTES_MAX: usize = 16 * 1024;
 
@@ -41,14 +41,14 @@ pub enum DialError {
     #[error("it has no address")]
     NoAddress,
     /// The connection was refused, or broke.
-    #[error("cannot connect: {}", cause(.0))]
+    #[error("cannot connect: {}", message_without_os_code(.0))]
     Io(#[from] io::Error),
     /// The connection timed out.
     #[error("cannot connect: no answer")]
     Timeout,
     /// The proxy environment variable that applies to the URL is invalid.
     #[error(transparent)]
-    InvalidProxy(#[from] InvalidProxy),
+    InvalidProxy(#[from] InvalidProxyVariable),
     /// Connecting through the proxy failed. Holds the name of the environment variable that
     /// configured the proxy, and the cause.
     #[error("the proxy in {0} failed: {1}")]
@@ -71,19 +71,19 @@ pub(super) struct DialedConnection {
     pub socket: TcpStream,
     /// Set if the peer is a proxy that forwards plain HTTP requests. Must be applied to each
     /// request.
-    pub forwarding: Option<Forwarding>,
+    pub forwarding: Option<ProxyRequestRewriter>,
 }
 
 /// Turns a request into one that a proxy forwards.
 #[derive(Debug)]
-pub(super) struct Forwarding {
+pub(super) struct ProxyRequestRewriter {
     uri: Uri,
     authorization: Option<HeaderValue>,
 }
 
-impl Forwarding {
+impl ProxyRequestRewriter {
     /// Sets the absolute URL and the proxy's credentials.
-    pub fn apply<B>(&self, request: &mut Request<B>) {
+    pub fn rewrite_request<B>(&self, request: &mut Request<B>) {
         *request.uri_mut() = self.uri.clone();
         if let Some(value) = self.authorization.clone() {
             request.headers_mut().insert(PROXY_AUTHORIZATION, value);
@@ -97,7 +97,7 @@ pub struct Dialer<'a> {
     /// Resolves hosts and proxies.
     pub resolver: &'a Resolver,
     /// The node's proxies.
-    pub proxies: &'a Proxies,
+    pub proxies: &'a ProxyConfig,
     /// A proxy may resolve the host's name itself. Must be false for a tenant's URL.
     pub proxy_may_resolve: bool,
 }
@@ -105,9 +105,9 @@ pub struct Dialer<'a> {
 impl Dialer<'_> {
     /// Resolves the host as the system does, because it may be a service of the same cluster.
     /// The result is empty if the name does not resolve here and is left to the proxy.
-    pub async fn addresses(&self, url: &Url) -> Result<Vec<IpAddr>, DialError> {
+    pub async fn resolve_addresses(&self, url: &Url) -> Result<Vec<IpAddr>, DialError> {
         let is_proxied = self.proxies.for_url(url)?.is_some();
-        match lookup(url, self.resolver).await {
+        match resolve_url_host(url, self.resolver).await {
             Err(DialError::Lookup(_)) if is_proxied && self.proxy_may_resolve => Ok(Vec::new()),
             Err(DialError::Lookup(error)) if is_proxied => Err(DialError::TenantLookup(error)),
             other => other,
@@ -122,7 +122,9 @@ impl Dialer<'_> {
     ) -> Result<DialedConnection, DialError> {
         if let Some(proxy) = self.proxies.for_url(url)? {
             let failed = |error| DialError::Proxy(proxy.variable, Box::new(error));
-            let proxy_addresses = lookup(&proxy.url, self.resolver).await.map_err(failed)?;
+            let proxy_addresses = resolve_url_host(&proxy.url, self.resolver)
+                .await
+                .map_err(failed)?;
             // Bypass a remote proxy for loopback targets, because the proxy would connect to its
             // own machine instead of ours.
             if !addresses.iter().any(is_loopback) || proxy_addresses.iter().all(is_loopback) {
@@ -155,21 +157,30 @@ impl Dialer<'_> {
             let authorization = proxy.authorization.clone();
             return Ok(DialedConnection {
                 socket: connect_any(proxy_addresses, proxy.url.port).await?,
-                forwarding: Some(Forwarding { uri, authorization }),
+                forwarding: Some(ProxyRequestRewriter { uri, authorization }),
             });
         }
         // Send the proxy the host name if that is permitted, because proxies often allow only
         // listed names. Otherwise send the checked addresses.
-        let targets = if self.proxy_may_resolve && url.address().is_none() {
+        let targets = if self.proxy_may_resolve && url.host_ip().is_none() {
             vec![format!("{}:{}", url.host, url.port)]
         } else {
             let target = |ip: &IpAddr| SocketAddr::new(ip.to_canonical(), url.port).to_string();
-            addresses.iter().take(ADDRESSES_MAX).map(target).collect()
+            addresses
+                .iter()
+                .take(ADDRESSES_TRIED_MAX)
+                .map(target)
+                .collect()
         };
         let mut error = DialError::NoAddress;
         for target in targets {
             let mut socket = connect_any(proxy_addresses, proxy.url.port).await?;
-            error = match timeout(TUNNEL_TIMEOUT, tunnel(&mut socket, proxy, target)).await {
+            error = match timeout(
+                PROXY_CONNECT_RESPONSE_TIMEOUT,
+                request_connect_tunnel(&mut socket, proxy, target),
+            )
+            .await
+            {
                 Ok(Ok(())) => {
                     let forwarding = None;
                     return Ok(DialedConnection { socket, forwarding });
@@ -187,8 +198,8 @@ fn is_loopback(ip: &IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-async fn lookup(url: &Url, resolver: &Resolver) -> Result<Vec<IpAddr>, DialError> {
-    match url.address() {
+async fn resolve_url_host(url: &Url, resolver: &Resolver) -> Result<Vec<IpAddr>, DialError> {
+    match url.host_ip() {
         Some(ip) => Ok(vec![ip]),
         None => resolver
             .resolve_configured_host(&url.host)
@@ -200,9 +211,9 @@ async fn lookup(url: &Url, resolver: &Resolver) -> Result<Vec<IpAddr>, DialError
 /// Connects to the first reachable address.
 async fn connect_any(addresses: &[IpAddr], port: u16) -> Result<TcpStream, DialError> {
     let mut error = DialError::NoAddress;
-    for ip in addresses.iter().take(ADDRESSES_MAX) {
+    for ip in addresses.iter().take(ADDRESSES_TRIED_MAX) {
         let connect = TcpStream::connect(SocketAddr::new(*ip, port));
-        error = match timeout(CONNECT_TIMEOUT, connect).await {
+        error = match timeout(TCP_CONNECT_TIMEOUT, connect).await {
             Ok(Ok(socket)) => return Ok(socket),
             Ok(Err(error)) => DialError::Io(error),
             Err(_) => DialError::Timeout,
@@ -213,7 +224,11 @@ async fn connect_any(addresses: &[IpAddr], port: u16) -> Result<TcpStream, DialE
 
 /// Asks the proxy for a tunnel. Only the status of its response is reported, because the rest may
 /// quote the request with its credentials.
-async fn tunnel(socket: &mut TcpStream, proxy: &Proxy, target: String) -> Result<(), DialError> {
+async fn request_connect_tunnel(
+    socket: &mut TcpStream,
+    proxy: &Proxy,
+    target: String,
+) -> Result<(), DialError> {
     let mut request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n").into_bytes();
     if let Some(value) = &proxy.authorization {
         request.extend_from_slice(b"Proxy-Authorization: ");

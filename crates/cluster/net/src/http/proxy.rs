@@ -13,7 +13,7 @@ use super::Url;
 /// A proxy variable that cannot be used. Its value is not quoted, as it may hold a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{variable} {problem}; use the form http://[USER:PASSWORD@]HOST:PORT")]
-pub struct InvalidProxy {
+pub struct InvalidProxyVariable {
     variable: &'static str,
     problem: &'static str,
 }
@@ -30,8 +30,8 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    fn parse(variable: &'static str, value: &str) -> Result<Proxy, InvalidProxy> {
-        let invalid = |problem| InvalidProxy { variable, problem };
+    fn parse(variable: &'static str, value: &str) -> Result<Proxy, InvalidProxyVariable> {
+        let invalid = |problem| InvalidProxyVariable { variable, problem };
         let (scheme, rest) = value.split_once("://").unwrap_or(("http", value));
         if !scheme.eq_ignore_ascii_case("http") {
             return Err(invalid("has an unsupported scheme"));
@@ -61,12 +61,12 @@ impl Proxy {
 /// An entry of `NO_PROXY`.
 #[derive(Clone, Debug)]
 struct NoProxyEntry {
-    hosts: Hosts,
+    hosts: HostPattern,
     port: Option<u16>,
 }
 
 #[derive(Clone, Debug)]
-enum Hosts {
+enum HostPattern {
     All,
     Network(IpNet),
     /// A name and its subdomains.
@@ -82,18 +82,18 @@ impl NoProxyEntry {
         let host = host.trim_matches(['[', ']']);
         let address = host.parse::<IpAddr>().ok().map(IpNet::from);
         let hosts = match address.or_else(|| host.parse().ok()) {
-            Some(network) => Hosts::Network(network),
-            None if host == "*" => Hosts::All,
-            None => Hosts::Domain(normalize(host.trim_start_matches(['*', '.']))),
+            Some(network) => HostPattern::Network(network),
+            None if host == "*" => HostPattern::All,
+            None => HostPattern::Domain(normalize_host_name(host.trim_start_matches(['*', '.']))),
         };
         NoProxyEntry { hosts, port }
     }
 
     fn matches(&self, url: &Url) -> bool {
-        let is_host = match (&self.hosts, url.address()) {
-            (Hosts::All, _) => true,
-            (Hosts::Network(network), Some(ip)) => network.contains(&ip.to_canonical()),
-            (Hosts::Domain(domain), None) => normalize(&url.host)
+        let is_host = match (&self.hosts, url.host_ip()) {
+            (HostPattern::All, _) => true,
+            (HostPattern::Network(network), Some(ip)) => network.contains(&ip.to_canonical()),
+            (HostPattern::Domain(domain), None) => normalize_host_name(&url.host)
                 .strip_suffix(domain.as_str())
                 .is_some_and(|before| before.is_empty() || before.ends_with('.')),
             _ => false,
@@ -102,7 +102,7 @@ impl NoProxyEntry {
     }
 }
 
-fn normalize(name: &str) -> String {
+fn normalize_host_name(name: &str) -> String {
     name.trim_end_matches('.').to_ascii_lowercase()
 }
 
@@ -111,17 +111,17 @@ fn normalize(name: &str) -> String {
 /// An invalid variable fails the requests that it applies to. It does not stop the node, because
 /// most mail needs no HTTP.
 #[derive(Clone, Debug, Default)]
-pub struct Proxies {
-    https: Option<Result<Proxy, InvalidProxy>>,
-    http: Option<Result<Proxy, InvalidProxy>>,
+pub struct ProxyConfig {
+    https: Option<Result<Proxy, InvalidProxyVariable>>,
+    http: Option<Result<Proxy, InvalidProxyVariable>>,
     exceptions: Vec<NoProxyEntry>,
 }
 
-impl Proxies {
+impl ProxyConfig {
     /// Reads the process environment, and logs the variables that are invalid.
-    pub fn from_env() -> Proxies {
+    pub fn from_env() -> ProxyConfig {
         let variable = |name: &str| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
-        let proxies = Proxies::from_variables(variable);
+        let proxies = ProxyConfig::from_variables(variable);
         for (scheme, proxy) in [("https", &proxies.https), ("http", &proxies.http)] {
             if let Some(Err(error)) = proxy {
                 tracing::error!(scheme, %error, "invalid proxy: requests that need it will fail");
@@ -132,7 +132,7 @@ impl Proxies {
 
     /// Reads `HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY` and `NO_PROXY` through `variable`. As in
     /// curl, the lower-case spelling wins. An empty variable counts as unset.
-    pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> Proxies {
+    pub fn from_variables(variable: impl Fn(&str) -> Option<String>) -> ProxyConfig {
         let first = |names: [&'static str; 2]| {
             names.into_iter().find_map(|name| {
                 let value = variable(name)?.trim().to_owned();
@@ -153,7 +153,7 @@ impl Proxies {
         let listed = listed.split(|c: char| c == ',' || c.is_whitespace());
         let entries = listed.chain(["localhost", "127.0.0.0/8", "::1"]);
         let entries = entries.filter(|entry| !entry.is_empty());
-        Proxies {
+        ProxyConfig {
             https: proxy(["https_proxy", "HTTPS_PROXY"]),
             http: proxy(["http_proxy", "HTTP_PROXY"]),
             exceptions: entries.map(NoProxyEntry::parse).collect(),
@@ -167,20 +167,20 @@ impl Proxies {
     }
 
     /// The proxy for a URL, or `None` for a direct connection.
-    pub(super) fn for_url(&self, url: &Url) -> Result<Option<&Proxy>, InvalidProxy> {
+    pub(super) fn for_url(&self, url: &Url) -> Result<Option<&Proxy>, InvalidProxyVariable> {
         if self.exceptions.iter().any(|one| one.matches(url)) {
             return Ok(None);
         }
         let proxy = if url.secure { &self.https } else { &self.http };
         let proxy = proxy.as_ref().map(Result::as_ref).transpose();
-        proxy.map_err(InvalidProxy::clone)
+        proxy.map_err(InvalidProxyVariable::clone)
     }
 }
 
 #[cfg(test)]
-impl Proxies {
-    pub(super) fn from_pairs(variables: &[(&str, &str)]) -> Proxies {
-        Proxies::from_variables(|name| {
+impl ProxyConfig {
+    pub(super) fn from_pairs(variables: &[(&str, &str)]) -> ProxyConfig {
+        ProxyConfig::from_variables(|name| {
             let found = variables.iter().find(|(one, _)| *one == name);
             found.map(|(_, value)| (*value).to_owned())
         })
@@ -192,9 +192,9 @@ mod tests {
     use super::*;
 
     /// The proxy for a URL as `HOST:PORT`, `direct`, or the error.
-    fn route(variables: &[(&str, &str)], url: &str) -> String {
+    fn describe_proxy_for_url(variables: &[(&str, &str)], url: &str) -> String {
         let url = Url::parse_allowing_http(url).unwrap();
-        match Proxies::from_pairs(variables).for_url(&url) {
+        match ProxyConfig::from_pairs(variables).for_url(&url) {
             Ok(Some(proxy)) => format!("{}:{}", proxy.url.host, proxy.url.port),
             Ok(None) => "direct".to_owned(),
             Err(error) => error.to_string(),
@@ -204,7 +204,8 @@ mod tests {
     #[test]
     fn each_scheme_uses_its_own_variable_and_then_all_proxy() {
         let check = |variables: &[(&str, &str)], expected: [&str; 2]| {
-            let routes = ["https://x.test", "http://x.test"].map(|url| route(variables, url));
+            let routes = ["https://x.test", "http://x.test"]
+                .map(|url| describe_proxy_for_url(variables, url));
             assert_eq!(routes, expected, "{variables:?}");
         };
         check(&[], ["direct", "direct"]);
@@ -248,7 +249,7 @@ mod tests {
             ("", "[::1]", true),
         ] {
             let variables = [("HTTPS_PROXY", "p:1"), ("NO_PROXY", entries)];
-            let route = route(&variables, &format!("https://{host}/"));
+            let route = describe_proxy_for_url(&variables, &format!("https://{host}/"));
             assert_eq!(route == "direct", is_direct, "{entries}: {host}");
         }
     }
@@ -263,7 +264,7 @@ mod tests {
             "http://ann:hunter2",
             "http://p/hunter2.pac",
         ] {
-            let error = route(&[("HTTPS_PROXY", value)], "https://a.test");
+            let error = describe_proxy_for_url(&[("HTTPS_PROXY", value)], "https://a.test");
             assert!(error.starts_with("HTTPS_PROXY has"), "{value}: {error}");
             assert!(!error.contains("hunter2"), "{error}");
         }

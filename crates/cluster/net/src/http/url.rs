@@ -90,12 +90,12 @@ impl Url {
     }
 
     /// Returns the host if it is an IP address.
-    pub fn address(&self) -> Option<IpAddr> {
+    pub fn host_ip(&self) -> Option<IpAddr> {
         self.host.parse().ok()
     }
 
     /// Starts a request for this URL, with the Host header set.
-    pub fn request(&self, method: Method) -> Builder {
+    pub fn request_builder(&self, method: Method) -> Builder {
         Request::builder()
             .method(method)
             .uri(self.path.as_str())
@@ -103,7 +103,7 @@ impl Url {
     }
 
     /// The name that the server's certificate must have, if the host is valid as one.
-    pub(crate) fn server_name(&self) -> Option<ServerName<'static>> {
+    pub(crate) fn tls_server_name(&self) -> Option<ServerName<'static>> {
         ServerName::try_from(self.host.clone()).ok()
     }
 }
@@ -118,7 +118,7 @@ mod tests {
         assert_eq!((url.host.as_str(), url.port), ("login.example", 443));
         assert_eq!(url.path, "/t/oauth2/v2.0/token?a=b");
         let url = Url::parse("https://[::1]:8443").unwrap();
-        assert_eq!(url.address(), Some("::1".parse().unwrap()));
+        assert_eq!(url.host_ip(), Some("::1".parse().unwrap()));
         assert_eq!((url.port, url.authority.as_str()), (8443, "[::1]:8443"));
         assert_eq!(url.path, "/");
         let url = Url::parse_allowing_http("http://hooks.example?a=b").unwrap();

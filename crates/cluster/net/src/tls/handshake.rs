@@ -4,23 +4,24 @@ use std::{fmt, io};
 
 use rustls::{AlertDescription, CertificateError, Error};
 
-use super::{Advice, CertificateRejection};
+use super::{CertificateRejection, TlsErrorAdvice};
 
-/// A failed TLS handshake. The message refers to the server as "it".
+/// A failed TLS handshake with an external server, and the kind of troubleshooting advice to
+/// display with it.
 #[derive(Debug)]
 pub struct HandshakeError {
     error: io::Error,
-    advice: Advice,
+    advice: TlsErrorAdvice,
 }
 
 impl HandshakeError {
     /// Wraps the error of a TLS connector.
-    pub fn new(error: io::Error, advice: Advice) -> HandshakeError {
+    pub fn new(error: io::Error, advice: TlsErrorAdvice) -> HandshakeError {
         HandshakeError { error, advice }
     }
 
     /// Whether the server shares no TLS version or cipher with this relay.
-    pub fn is_unsupported(&self) -> bool {
+    pub fn is_version_or_cipher_mismatch(&self) -> bool {
         matches!(
             self.rustls_error(),
             Some(
@@ -36,7 +37,8 @@ impl HandshakeError {
 
     /// Whether the failure persists until someone changes a configuration or certificate.
     pub fn is_persistent(&self) -> bool {
-        self.is_unsupported() || matches!(self.rustls_error(), Some(Error::InvalidCertificate(_)))
+        self.is_version_or_cipher_mismatch()
+            || matches!(self.rustls_error(), Some(Error::InvalidCertificate(_)))
     }
 
     /// Whether the connection broke, as opposed to TLS rejecting what the server sent.
@@ -51,7 +53,7 @@ impl HandshakeError {
     fn describe(&self) -> String {
         let error = &self.error;
         match self.rustls_error() {
-            _ if self.is_unsupported() => format!(
+            _ if self.is_version_or_cipher_mismatch() => format!(
                 "it offers only TLS that Postroad does not speak, as versions before 1.2 or \
                  ciphers without ECDHE ({error}); its administrator must upgrade it"
             ),
@@ -74,9 +76,10 @@ impl HandshakeError {
 impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = self.describe();
-        // Advice always follows the first semicolon.
+        // The description has the form "cause; advice". Cut it at the first semicolon if advice is
+        // to be omitted.
         match text.split_once("; ") {
-            Some((cause, _)) if self.advice == Advice::Omit => f.write_str(cause),
+            Some((cause, _)) if self.advice == TlsErrorAdvice::Omit => f.write_str(cause),
             _ => f.write_str(&text),
         }
     }
@@ -99,14 +102,14 @@ mod tests {
             "{cause}; put that certificate into the file that --tls-ca names or the Secret that \
              `caSecretName` names"
         );
-        assert_eq!(text(Advice::Omit), cause);
-        assert_eq!(text(Advice::VerifiedHost), trust);
+        assert_eq!(text(TlsErrorAdvice::Omit), cause);
+        assert_eq!(text(TlsErrorAdvice::VerifiedHost), trust);
         assert_eq!(
-            text(Advice::DeclaredHost),
+            text(TlsErrorAdvice::DeclaredHost),
             format!("{trust}, or write `tls: Encrypted` for the host, which checks no certificate")
         );
         assert_eq!(
-            text(Advice::Webhook),
+            text(TlsErrorAdvice::Webhook),
             format!("{cause}; put that certificate into `ca.crt` of the sink's Secret")
         );
     }

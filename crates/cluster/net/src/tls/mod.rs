@@ -27,14 +27,14 @@ use rustls::crypto::aws_lc_rs;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tls_policy::dane::Dane;
 
-pub use cache::{ClientCache, MissingCa};
+pub use cache::{MissingCaBundle, TlsConfigCache};
 pub use handshake::HandshakeError;
-pub use rejection::{Advice, CertificateRejection};
-use verifier::{AnyCertificate, TrustStores, Verifier};
+pub use rejection::{CertificateRejection, TlsErrorAdvice};
+use verifier::{AcceptAnyCertVerifier, PolicyCertVerifier, TrustStores};
 
 /// Error from setting up TLS with the configured CAs.
 #[derive(Debug, thiserror::Error)]
-pub enum CaError {
+pub enum TlsSetupError {
     /// The file cannot be read, or holds no certificate.
     #[error("{0}; --tls-ca names a file of certificates in PEM")]
     File(#[from] FileError),
@@ -45,46 +45,46 @@ pub enum CaError {
 
 /// Client configurations for one set of trusted certificates.
 #[derive(Clone)]
-pub struct TlsClients {
+pub struct TlsClientConfigs {
     /// Accepts any certificate.
     pub unverified: Arc<ClientConfig>,
     /// Accepts only trusted certificates for the host's name.
     pub verified: Arc<ClientConfig>,
     /// The certificate verifier that the `verified` config uses.
-    verifier: Arc<Verifier<TrustStores>>,
+    verifier: Arc<PolicyCertVerifier<TrustStores>>,
 }
 
-impl TlsClients {
+impl TlsClientConfigs {
     /// Trusts the certificates in the file `ca`, the built-in roots and the system's trust store.
     ///
     /// # Errors
     /// Fails if the file is unreadable or has no usable certificate.
-    pub fn new(ca: Option<&Path>) -> Result<TlsClients, CaError> {
-        TlsClients::with_extra_certificates(ca, Vec::new())
+    pub fn new(ca: Option<&Path>) -> Result<TlsClientConfigs, TlsSetupError> {
+        TlsClientConfigs::with_extra_certificates(ca, Vec::new())
     }
 
-    /// Like [`TlsClients::new`], and also trusts the CAs and certificates in `more`.
+    /// Like [`TlsClientConfigs::new`], and also trusts the CAs and certificates in `more`.
     pub fn with_extra_certificates(
         ca: Option<&Path>,
         mut more: Vec<Certificate>,
-    ) -> Result<TlsClients, CaError> {
+    ) -> Result<TlsClientConfigs, TlsSetupError> {
         more.extend(ca.map(read_certificates).transpose()?.unwrap_or_default());
         let provider = Arc::new(aws_lc_rs::default_provider());
         let algorithms = provider.signature_verification_algorithms;
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])
-            .map_err(CaError::Library)?;
+            .map_err(TlsSetupError::Library)?;
         let config = |verifier: Arc<dyn ServerCertVerifier>| {
             let builder = builder.clone().dangerous();
             let builder = builder.with_custom_certificate_verifier(verifier);
             Arc::new(builder.with_no_client_auth())
         };
-        let verifier = Arc::new(Verifier {
+        let verifier = Arc::new(PolicyCertVerifier {
             check: TrustStores::new(more, algorithms),
             algorithms,
         });
-        Ok(TlsClients {
-            unverified: config(Arc::new(AnyCertificate(algorithms))),
+        Ok(TlsClientConfigs {
+            unverified: config(Arc::new(AcceptAnyCertVerifier(algorithms))),
             verified: config(verifier.clone()),
             verifier,
         })
@@ -92,9 +92,9 @@ impl TlsClients {
 
     /// Returns a copy that also trusts `more`. It gets its own session cache, because resumed
     /// sessions skip certificate verification.
-    fn extended(&self, more: Vec<Certificate>) -> TlsClients {
-        let verifier = Arc::new(Verifier {
-            check: self.verifier.check.extended(more),
+    fn with_additional_trust(&self, more: Vec<Certificate>) -> TlsClientConfigs {
+        let verifier = Arc::new(PolicyCertVerifier {
+            check: self.verifier.check.with_additional_trust(more),
             algorithms: self.verifier.algorithms,
         });
         let mut verified = ClientConfig::clone(&self.verified);
@@ -102,7 +102,7 @@ impl TlsClients {
             .dangerous()
             .set_certificate_verifier(verifier.clone());
         verified.resumption = Resumption::default();
-        TlsClients {
+        TlsClientConfigs {
             unverified: self.unverified.clone(),
             verified: Arc::new(verified),
             verifier,
@@ -110,8 +110,8 @@ impl TlsClients {
     }
 
     /// Returns a configuration that verifies against these TLSA records instead of CAs.
-    pub fn dane(&self, records: Arc<Dane>) -> Arc<ClientConfig> {
-        let verifier = Arc::new(Verifier {
+    pub fn dane_config(&self, records: Arc<Dane>) -> Arc<ClientConfig> {
+        let verifier = Arc::new(PolicyCertVerifier {
             check: records,
             algorithms: self.verifier.algorithms,
         });
@@ -125,7 +125,7 @@ impl TlsClients {
 
     /// Returns true if the certificate-verifying config would accept `chain` for `name` now. The
     /// server's own certificate comes first in `chain`.
-    pub fn trusts(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> bool {
+    pub fn trusts_chain(&self, chain: &[CertificateDer<'_>], name: &ServerName<'_>) -> bool {
         chain.split_first().is_some_and(|(own, others)| {
             self.verifier
                 .verify_server_cert(own, others, name, &[], UnixTime::now())

@@ -7,7 +7,7 @@ use rustls::{CertificateError, Error, OtherError};
 
 /// Selects the advice in an error message, which depends on how the server is configured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Advice {
+pub enum TlsErrorAdvice {
     /// No advice, because the server is not configured here or a policy demands verification.
     Omit,
     /// For a configured host whose verification may be turned off.
@@ -57,18 +57,18 @@ impl CertificateRejection {
 
     /// Returns the reason for the rejection, followed by advice for a configured host whose
     /// verification may be turned off.
-    pub fn with_advice(&self) -> String {
-        self.describe(Advice::DeclaredHost)
+    pub fn message_with_advice(&self) -> String {
+        self.describe(TlsErrorAdvice::DeclaredHost)
     }
 
     /// Returns the reason for the rejection, followed by the remedy that `advice` selects.
-    pub(super) fn describe(&self, advice: Advice) -> String {
+    pub(super) fn describe(&self, advice: TlsErrorAdvice) -> String {
         let trust_store = match advice {
-            Advice::Omit => return self.to_string(),
-            Advice::DeclaredHost | Advice::VerifiedHost => {
+            TlsErrorAdvice::Omit => return self.to_string(),
+            TlsErrorAdvice::DeclaredHost | TlsErrorAdvice::VerifiedHost => {
                 "the file that --tls-ca names or the Secret that `caSecretName` names"
             }
-            Advice::Webhook => "`ca.crt` of the sink's Secret",
+            TlsErrorAdvice::Webhook => "`ca.crt` of the sink's Secret",
         };
         let trust = |what: &str| format!("put {what} into {trust_store}");
         let remedy = match self {
@@ -83,7 +83,7 @@ impl CertificateRejection {
             CertificateRejection::UnknownCa(_) => trust("that CA's certificate"),
             CertificateRejection::Invalid(_) => trust("the host's own certificate"),
         };
-        let alternative = if advice == Advice::DeclaredHost {
+        let alternative = if advice == TlsErrorAdvice::DeclaredHost {
             ", or write `tls: Encrypted` for the host, which checks no certificate"
         } else {
             ""

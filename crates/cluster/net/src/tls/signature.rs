@@ -10,13 +10,13 @@ use rustls_pki_types::{CertificateDer, SubjectPublicKeyInfoDer};
 use webpki::RawPublicKeyEntity;
 
 /// Verifies the signature of a TLS 1.2 handshake.
-pub(super) fn verify_tls12(
+pub(super) fn verify_tls12_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    let key = public_key(certificate)?;
+    let key = extract_public_key(certificate)?;
     let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
     // Before TLS 1.3 a scheme does not name the curve, so it stands for several algorithms.
     let schemes = algorithms.mapping.iter();
@@ -35,18 +35,23 @@ pub(super) fn verify_tls12(
 }
 
 /// Verifies the signature of a TLS 1.3 handshake.
-pub(super) fn verify_tls13(
+pub(super) fn verify_tls13_signature(
     message: &[u8],
     certificate: &CertificateDer<'_>,
     signed: &DigitallySignedStruct,
     algorithms: &WebPkiSupportedAlgorithms,
 ) -> Result<HandshakeSignatureValid, Error> {
-    verify_tls13_signature_with_raw_key(message, &public_key(certificate)?, signed, algorithms)
+    verify_tls13_signature_with_raw_key(
+        message,
+        &extract_public_key(certificate)?,
+        signed,
+        algorithms,
+    )
 }
 
 /// Extracts the public key. Prefers the parser used for chain validation, so that the key is the
 /// one that the CA certified.
-fn public_key(der: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
+fn extract_public_key(der: &CertificateDer<'_>) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
     if let Ok(parsed) = ParsedCertificate::try_from(der) {
         return Ok(parsed.subject_public_key_info());
     }

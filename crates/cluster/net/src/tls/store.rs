@@ -16,7 +16,7 @@ pub(super) static BUILT_IN_STORE: LazyLock<TrustStore> = LazyLock::new(|| TrustS
 
 /// The system's trust store, or what `SSL_CERT_FILE` and `SSL_CERT_DIR` name. Reading it blocks, so
 /// that happens once, at the first certificate that no other store accepts.
-pub(super) static SYSTEM_STORE: LazyLock<TrustStore> = LazyLock::new(|| {
+pub(super) static SYSTEM_TRUST_STORE: LazyLock<TrustStore> = LazyLock::new(|| {
     let found = rustls_native_certs::load_native_certs();
     for error in &found.errors {
         tracing::warn!(%error, "cannot read part of the system's trust store");
@@ -50,7 +50,7 @@ impl TrustStore {
         TrustStore { roots, pinned }
     }
 
-    pub(super) fn pins(&self, der: &[u8]) -> bool {
+    pub(super) fn is_pinned(&self, der: &[u8]) -> bool {
         self.pinned.iter().any(|pinned| pinned == der)
     }
 }

@@ -13,7 +13,7 @@ use rustls::{CertificateError, DigitallySignedStruct, Error, OtherError, Signatu
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tls_policy::dane::Dane;
 
-use super::store::{BUILT_IN_STORE, SYSTEM_STORE, TrustStore};
+use super::store::{BUILT_IN_STORE, SYSTEM_TRUST_STORE, TrustStore};
 use super::{CertificateRejection, signature};
 
 /// Decides whether a server's certificate is acceptable.
@@ -29,12 +29,12 @@ pub(super) trait CertificateCheck: Debug + Send + Sync {
 
 /// Accepts a server whose certificate passes `check` and whose key signed the handshake.
 #[derive(Debug)]
-pub(super) struct Verifier<C> {
+pub(super) struct PolicyCertVerifier<C> {
     pub(super) check: C,
     pub(super) algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl<C: CertificateCheck> ServerCertVerifier for Verifier<C> {
+impl<C: CertificateCheck> ServerCertVerifier for PolicyCertVerifier<C> {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -53,7 +53,7 @@ impl<C: CertificateCheck> ServerCertVerifier for Verifier<C> {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_tls12(message, certificate, signed, &self.algorithms)
+        signature::verify_tls12_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn verify_tls13_signature(
@@ -62,7 +62,7 @@ impl<C: CertificateCheck> ServerCertVerifier for Verifier<C> {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        signature::verify_tls13(message, certificate, signed, &self.algorithms)
+        signature::verify_tls13_signature(message, certificate, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -99,7 +99,7 @@ impl TrustStores {
     }
 
     /// A copy that also trusts `more`.
-    pub(super) fn extended(&self, more: Vec<Certificate>) -> TrustStores {
+    pub(super) fn with_additional_trust(&self, more: Vec<Certificate>) -> TrustStores {
         let mut extended = TrustStores::new(more, self.algorithms);
         extended.configured.extend_from_slice(&self.configured);
         extended
@@ -111,7 +111,7 @@ impl TrustStores {
         let configured = self.configured.iter().map(|store| &**store);
         configured
             .chain([&*BUILT_IN_STORE])
-            .chain(once_with(|| &*SYSTEM_STORE))
+            .chain(once_with(|| &*SYSTEM_TRUST_STORE))
     }
 
     fn verify_chain(
@@ -152,7 +152,7 @@ impl CertificateCheck for TrustStores {
                 Err(Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {}
                 Err(error) => cause = cause.or(Some(error)),
             }
-            is_pinned = store.pins(end_entity);
+            is_pinned = store.is_pinned(end_entity);
             if is_pinned {
                 break;
             }
@@ -229,9 +229,9 @@ fn name_matches(name: &str, host: &str) -> bool {
 /// are not checked either: they prove nothing without a trusted certificate, and old servers sign
 /// in ways that rustls cannot verify.
 #[derive(Debug)]
-pub(super) struct AnyCertificate(pub(super) WebPkiSupportedAlgorithms);
+pub(super) struct AcceptAnyCertVerifier(pub(super) WebPkiSupportedAlgorithms);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for AcceptAnyCertVerifier {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,

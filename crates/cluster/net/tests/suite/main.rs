@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::{env, fs, io};
 
-use net::tls::{CertificateRejection, ClientCache, TlsClients};
+use net::tls::{CertificateRejection, TlsClientConfigs, TlsConfigCache};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::{TLS12, TLS13};
@@ -32,7 +32,7 @@ ohO7nxD3cMhLYDhhY+vSIaJYARaDXG33Ctnfe22FMFq2pfUqcnps/6Tn
 -----END PRIVATE KEY-----
 ";
 
-fn server(
+fn server_config(
     certificate: &[u8],
     key: &[u8],
     version: &'static SupportedProtocolVersion,
@@ -50,7 +50,7 @@ fn server(
     Arc::new(config)
 }
 
-fn transfer(from: &mut Connection, to: &mut Connection) -> io::Result<()> {
+fn transfer_tls_records(from: &mut Connection, to: &mut Connection) -> io::Result<()> {
     let mut bytes = Vec::new();
     while from.wants_write() {
         from.write_tls(&mut bytes)?;
@@ -64,7 +64,7 @@ fn transfer(from: &mut Connection, to: &mut Connection) -> io::Result<()> {
 }
 
 fn handshake(
-    clients: &TlsClients,
+    clients: &TlsClientConfigs,
     server: &Arc<ServerConfig>,
     host: &'static str,
 ) -> io::Result<HandshakeKind> {
@@ -74,8 +74,8 @@ fn handshake(
     let mut server = Connection::from(ServerConnection::new(server.clone()).unwrap());
     // Two round trips complete the handshake and deliver the session tickets.
     for _ in 0..2 {
-        transfer(&mut client, &mut server)?;
-        transfer(&mut server, &mut client)?;
+        transfer_tls_records(&mut client, &mut server)?;
+        transfer_tls_records(&mut server, &mut client)?;
     }
     assert!(!client.is_handshaking());
     Ok(client.handshake_kind().unwrap())
@@ -89,7 +89,7 @@ fn new_ca(name: &str) -> CertifiedIssuer<'static, KeyPair> {
 }
 
 /// A certificate for `mail.test` and its key, in DER.
-fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (Vec<u8>, Vec<u8>) {
+fn issue_server_certificate(ca: &CertifiedIssuer<'static, KeyPair>) -> (Vec<u8>, Vec<u8>) {
     let key = KeyPair::generate().unwrap();
     let params = CertificateParams::new(["mail.test".to_owned()]).unwrap();
     let certificate = params.signed_by(&key, ca).unwrap();
@@ -98,13 +98,13 @@ fn issue(ca: &CertifiedIssuer<'static, KeyPair>) -> (Vec<u8>, Vec<u8>) {
 
 #[test]
 fn pinned_x509_v1_certificate_requires_matching_name_and_key() {
-    let pinned = keys::certificates(X509_V1_PEM.as_bytes()).unwrap();
+    let pinned = keys::parse_certificates(X509_V1_PEM.as_bytes()).unwrap();
     let der = pinned[0].der.clone();
-    let key = keys::private_key(X509_V1_PEM.as_bytes()).unwrap();
+    let key = keys::parse_private_key(X509_V1_PEM.as_bytes()).unwrap();
     let other_key = KeyPair::generate().unwrap().serialize_der();
     for version in [&TLS12, &TLS13] {
-        let clients = || TlsClients::with_extra_certificates(None, pinned.clone()).unwrap();
-        let genuine = server(&der, key.pkcs8(), version);
+        let clients = || TlsClientConfigs::with_extra_certificates(None, pinned.clone()).unwrap();
+        let genuine = server_config(&der, key.pkcs8(), version);
         handshake(&clients(), &genuine, "old.test").unwrap();
 
         let error = handshake(&clients(), &genuine, "new.test").unwrap_err();
@@ -114,15 +114,15 @@ fn pinned_x509_v1_certificate_requires_matching_name_and_key() {
             "{error}"
         );
 
-        let impostor = server(&der, &other_key, version);
+        let impostor = server_config(&der, &other_key, version);
         let error = handshake(&clients(), &impostor, "old.test").unwrap_err();
         assert!(format!("{error:?}").contains("BadSignature"), "{error}");
 
-        let unpinned = TlsClients::new(None).unwrap();
+        let unpinned = TlsClientConfigs::new(None).unwrap();
         let error = handshake(&unpinned, &genuine, "old.test").unwrap_err();
         let text = CertificateRejection::from_io_error(&error)
             .unwrap()
-            .with_advice();
+            .message_with_advice();
         assert!(text.contains("--tls-ca") && text.contains("caSecretName"));
     }
 }
@@ -130,13 +130,13 @@ fn pinned_x509_v1_certificate_requires_matching_name_and_key() {
 #[test]
 fn a_session_is_resumed_only_under_the_bundles_that_verified_it() {
     let (ca, other) = (new_ca("company"), new_ca("other"));
-    let (certificate, key) = issue(&ca);
+    let (certificate, key) = issue_server_certificate(&ca);
     let bundle = |ca: &CertifiedIssuer<'static, KeyPair>| -> Arc<[Vec<u8>]> {
         Arc::new([ca.der().to_vec()])
     };
     for version in [&TLS12, &TLS13] {
-        let cache = ClientCache::new(TlsClients::new(None).unwrap());
-        let host = server(&certificate, &key, version);
+        let cache = TlsConfigCache::new(TlsClientConfigs::new(None).unwrap());
+        let host = server_config(&certificate, &key, version);
         let connect = |bundles: &[_]| handshake(&cache.get(bundles), &host, "mail.test");
         assert_eq!(connect(&[bundle(&ca)]).unwrap(), HandshakeKind::Full);
         assert_eq!(connect(&[bundle(&ca)]).unwrap(), HandshakeKind::Resumed);
@@ -157,24 +157,26 @@ fn a_session_is_resumed_only_under_the_bundles_that_verified_it() {
 /// that variable set.
 #[test]
 fn the_cas_of_ssl_cert_file_are_trusted() {
-    const SERVER_CERTIFICATE: &str = "TEST_SERVER_CERTIFICATE";
+    const SERVER_CERTIFICATE_ENV_VAR: &str = "TEST_SERVER_CERTIFICATE";
     let is_trusted = |der: Vec<u8>| {
         let name = ServerName::try_from("mail.test").unwrap();
-        TlsClients::new(None).unwrap().trusts(&[der.into()], &name)
+        TlsClientConfigs::new(None)
+            .unwrap()
+            .trusts_chain(&[der.into()], &name)
     };
-    if let Some(path) = env::var_os(SERVER_CERTIFICATE) {
+    if let Some(path) = env::var_os(SERVER_CERTIFICATE_ENV_VAR) {
         assert!(is_trusted(fs::read(path).unwrap()));
         return;
     }
     let (dir, ca) = (tempfile::tempdir().unwrap(), new_ca("company"));
-    let (certificate, _) = issue(&ca);
+    let (certificate, _) = issue_server_certificate(&ca);
     fs::write(dir.path().join("ca.pem"), ca.pem()).unwrap();
     fs::write(dir.path().join("server.der"), &certificate).unwrap();
     assert!(!is_trusted(certificate));
     let output = Command::new(env::current_exe().unwrap())
         .args(["--exact", "the_cas_of_ssl_cert_file_are_trusted"])
         .env("SSL_CERT_FILE", dir.path().join("ca.pem"))
-        .env(SERVER_CERTIFICATE, dir.path().join("server.der"))
+        .env(SERVER_CERTIFICATE_ENV_VAR, dir.path().join("server.der"))
         .output()
         .unwrap();
     let report = String::from_utf8_lossy(&output.stdout);

@@ -8,9 +8,9 @@ use std::time::Instant;
 
 use proto::v1;
 
-use super::site::Site;
-use crate::fair::AGING_INTERVAL;
-use crate::limit::LimitStates;
+use super::next_hop::NodeNextHopState;
+use crate::fair::OLDEST_FIRST_EVERY_N_MESSAGES;
+use crate::limit::LimitStateByKey;
 use crate::scheduler::FairScheduler;
 
 /// State for scheduling message permits fairly that is not tied to a single limit.
@@ -21,8 +21,9 @@ pub(super) struct PermitScheduler {
     granted: u32,
 }
 
-/// One tenant's flows (its waiting mail for one next hop on one node) that are waiting on one
-/// limit, highest rank first. Each entry is a site index and an index into that site's flows.
+/// One tenant's waiting mail under one rate limit, highest rank first. Each entry of `flows` is a
+/// pair of indices: that of a site (one next hop on one delivery node), and that of the tenant's
+/// demand within the site.
 struct TenantQueue {
     key: Option<Arc<str>>,
     tenant: String,
@@ -34,19 +35,19 @@ struct TenantQueue {
 
 /// Grants all message permits that the rate limits allow now. Returns when the next permit is due,
 /// if that depends only on time.
-pub(super) fn allocate(
-    sites: &mut [&mut Site],
-    keys: &mut LimitStates,
+pub(super) fn grant_message_permits(
+    sites: &mut [&mut NodeNextHopState],
+    keys: &mut LimitStateByKey,
     order: &mut PermitScheduler,
     now: Instant,
 ) -> Option<Instant> {
-    let mut lines = tenant_queues(sites, keys, order);
+    let mut lines = build_tenant_queues(sites, keys, order);
     let mut next: Option<Instant> = None;
     // Limits that have capacity now but are reserved for a higher-ranked message whose other limits
     // are due shortly.
     let mut reserved: HashSet<String> = HashSet::new();
     while !lines.is_empty() {
-        update_leads(&mut lines, keys, order);
+        update_fair_share_leads(&mut lines, keys, order);
         lines.sort_by_key(|queue| Reverse(queue.lead));
         // Serve the queue with the lowest lead. Granting a permit never unblocks other mail, so
         // entries that cannot send now are dropped for the rest of this run.
@@ -56,7 +57,7 @@ pub(super) fn allocate(
                 continue;
             };
             let (site, flow) = (&*sites[at], &sites[at].demand.flows[flow_index]);
-            if !needs_permit(site, flow)
+            if !needs_message_permit(site, flow)
                 || site
                     .limit_keys_for(flow)
                     .any(|name| reserved.contains(name))
@@ -71,7 +72,7 @@ pub(super) fn allocate(
                 let should_reserve = |name: &&str| {
                     let key = keys.get(*name);
                     key.is_some_and(|key| {
-                        key.next_message_at(now) == Some(now) && due <= now + key.interval()
+                        key.next_message_at(now) == Some(now) && due <= now + key.message_interval()
                     })
                 };
                 reserved.extend(
@@ -82,11 +83,13 @@ pub(super) fn allocate(
                 continue;
             }
             if let Some(key) = queue.key.as_ref().and_then(|name| keys.get_mut(name)) {
-                key.scheduler.charge(&flow.tenant, flow.weight);
+                key.scheduler.charge_one_message(&flow.tenant, flow.weight);
             }
-            order.fair_scheduler.charge(&flow.tenant, flow.weight);
+            order
+                .fair_scheduler
+                .charge_one_message(&flow.tenant, flow.weight);
             order.granted = order.granted.wrapping_add(1);
-            grant_permit(sites[at], flow_index, keys, now);
+            grant_one_message_permit(sites[at], flow_index, keys, now);
             queue.flows.push_back((at, flow_index));
             break;
         }
@@ -94,26 +97,30 @@ pub(super) fn allocate(
     next
 }
 
-fn needs_permit(site: &Site, flow: &v1::FlowDemand) -> bool {
-    flow.metered && flow.waiting > site.outstanding_permits_for(flow) && site.free_connections() > 0
+fn needs_message_permit(site: &NodeNextHopState, flow: &v1::FlowDemand) -> bool {
+    flow.metered
+        && flow.waiting > site.outstanding_permits_for(flow)
+        && site.unreserved_idle_connections() > 0
 }
 
-fn tenant_queues(
-    sites: &[&mut Site],
-    keys: &LimitStates,
+fn build_tenant_queues(
+    sites: &[&mut NodeNextHopState],
+    keys: &LimitStateByKey,
     order: &PermitScheduler,
 ) -> Vec<TenantQueue> {
     let mut all = BTreeMap::<_, Vec<_>>::new();
-    let is_by_age = order.granted % AGING_INTERVAL == AGING_INTERVAL - 1;
+    let is_by_age =
+        order.granted % OLDEST_FIRST_EVERY_N_MESSAGES == OLDEST_FIRST_EVERY_N_MESSAGES - 1;
     for (at, site) in sites.iter().enumerate().filter(|(_, site)| site.is_live) {
         let flows = site.demand.flows.iter().enumerate();
-        for (flow_index, flow) in flows.filter(|(_, flow)| needs_permit(site, flow)) {
-            // Tenants are scheduled fairly on the limit with the lowest rate.
-            let interval = |name: &&Arc<str>| keys.get(*name).map(|key| key.interval());
+        for (flow_index, flow) in flows.filter(|(_, flow)| needs_message_permit(site, flow)) {
+            // Queue the tenant's mail under its limit with the lowest rate, because that is where
+            // tenants compete and must be scheduled fairly.
+            let interval = |name: &&Arc<str>| keys.get(*name).map(|key| key.message_interval());
             let key = site.limit_keys.iter().max_by_key(interval);
             let priority = if is_by_age { 0 } else { flow.priority };
-            // A site whose last connection slot is being reclaimed goes first, so that it can send
-            // one message before the connection closes.
+            // A next hop whose last connection slot is being reclaimed goes first, so that the node
+            // can send one message before the connection closes.
             let rank = (Reverse(priority), site.granted_slots > 0, flow.arrived_ms);
             all.entry((key, &flow.tenant))
                 .or_default()
@@ -136,12 +143,16 @@ fn tenant_queues(
 
 /// Computes how far each tenant queue is ahead of its fair share, relative to the least-served
 /// queue on the same limit. Raw values on different limits are not comparable.
-fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitScheduler) {
+fn update_fair_share_leads(
+    lines: &mut [TenantQueue],
+    keys: &LimitStateByKey,
+    order: &PermitScheduler,
+) {
     let mut lowest: HashMap<Option<Arc<str>>, u64> = HashMap::new();
     for queue in lines.iter_mut() {
         let key = queue.key.as_ref().and_then(|name| keys.get(name));
-        let lead = key.map_or(0, |key| key.scheduler.lead(&queue.tenant));
-        queue.lead = (lead, order.fair_scheduler.lead(&queue.tenant));
+        let lead = key.map_or(0, |key| key.scheduler.virtual_time_ahead(&queue.tenant));
+        queue.lead = (lead, order.fair_scheduler.virtual_time_ahead(&queue.tenant));
         let lowest = lowest.entry(queue.key.clone()).or_insert(lead);
         *lowest = lead.min(*lowest);
     }
@@ -153,9 +164,9 @@ fn update_leads(lines: &mut [TenantQueue], keys: &LimitStates, order: &PermitSch
 /// Returns when all limits allow the next message of `flow` (one tenant's mail for one next hop on
 /// one node), or `None` if that depends on a future report from a node.
 fn permit_due_at(
-    site: &Site,
+    site: &NodeNextHopState,
     flow: &v1::FlowDemand,
-    keys: &mut LimitStates,
+    keys: &mut LimitStateByKey,
     now: Instant,
 ) -> Option<Instant> {
     if let Some(key) = flow.limit.as_ref().and_then(|own| keys.get_mut(&*own.key)) {
@@ -179,12 +190,17 @@ fn permit_due_at(
     latest
 }
 
-fn grant_permit(site: &mut Site, flow_index: usize, keys: &mut LimitStates, now: Instant) {
+fn grant_one_message_permit(
+    site: &mut NodeNextHopState,
+    flow_index: usize,
+    keys: &mut LimitStateByKey,
+    now: Instant,
+) {
     let flow = &site.demand.flows[flow_index];
     for name in site.limit_keys_for(flow) {
         if let Some(key) = keys.get_mut(name) {
-            let interval = key.interval();
-            key.meter.record_grant(interval, now);
+            let interval = key.message_interval();
+            key.meter.record_permit_granted(interval, now);
             key.load.outstanding_permits += 1;
         }
     }

@@ -8,19 +8,24 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::site::Site;
+use super::next_hop::NodeNextHopState;
 use crate::LONG_PAUSE_THRESHOLD;
-use crate::limit::{CONNECTION_IDLE_MAX, LimitStates};
+use crate::limit::{CONNECTION_IDLE_MAX, LimitStateByKey};
 
 /// How long a site (one next hop on one node) keeps a scarce connection slot while another site
 /// waits. A new connection takes up to a second, so shorter turns would waste much of the time.
-const TIME_SLICE: Duration = Duration::from_secs(5);
-/// How long a site keeps a scarce connection slot while more urgent mail, or a tenant without any
-/// connection, is waiting. Used instead of `TIME_SLICE`.
+const CONNECTION_SLOT_TIME_SLICE: Duration = Duration::from_secs(5);
+/// How long a delivery node keeps a scarce connection slot (permission for one connection to a next
+/// hop) while more urgent mail, or a tenant without any connection, waits for it. Used instead of
+/// `CONNECTION_SLOT_TIME_SLICE`.
 const SHORT_TIME_SLICE: Duration = Duration::from_millis(100);
 
 /// Reclaims connection slots that are unused, belong to a paused limit, or exceed a lowered limit.
-pub(super) fn trim_slots(sites: &mut [&mut Site], keys: &mut LimitStates, now: Instant) {
+pub(super) fn revoke_excess_connection_slots(
+    sites: &mut [&mut NodeNextHopState],
+    keys: &mut LimitStateByKey,
+    now: Instant,
+) {
     sites.sort_by_key(|site| std::cmp::Reverse(site.granted_slots));
     for site in sites.iter_mut().filter(|site| site.is_live) {
         let mut kept = site
@@ -32,33 +37,33 @@ pub(super) fn trim_slots(sites: &mut [&mut Site], keys: &mut LimitStates, now: I
             .filter_map(|name| keys.get(name))
         {
             let excess = (key.load.granted_slots - key.load.silent_node_slots)
-                .saturating_sub(key.connection_slots());
-            kept = if key.pause_left(now) > LONG_PAUSE_THRESHOLD {
+                .saturating_sub(key.max_connections());
+            kept = if key.remaining_pause(now) > LONG_PAUSE_THRESHOLD {
                 0
             } else {
                 kept.min(site.granted_slots.saturating_sub(excess))
             };
         }
         if kept < site.granted_slots {
-            site.set_granted(kept, keys, now);
+            site.set_granted_connections(kept, keys, now);
         }
     }
 }
 
 /// Grants free connection slots, and reclaims slots for sites (next hops on nodes) that are still
 /// waiting. Returns the indices of waiting sites that have no slot.
-pub(super) fn allocate(
-    sites: &mut [&mut Site],
-    keys: &mut LimitStates,
+pub(super) fn allocate_connection_slots(
+    sites: &mut [&mut NodeNextHopState],
+    keys: &mut LimitStateByKey,
     now: Instant,
 ) -> Vec<usize> {
-    let needy = (0..sites.len()).filter(|at| sites[*at].needs_slot(keys, now));
+    let needy = (0..sites.len()).filter(|at| sites[*at].needs_connection_slot(keys, now));
     let mut needy: Vec<usize> = needy.collect();
     if needy.is_empty() {
         return needy;
     }
     needy.sort_by_key(|at| (sites[*at].granted_slots, sites[*at].slots_changed_at));
-    let urgent = urgent_sites(sites, &needy, keys, now);
+    let urgent = find_urgent_next_hops(sites, &needy, keys, now);
     needy.sort_by_key(|at| !urgent.contains(at));
     let mut waiting = Vec::new();
     while !needy.is_empty() {
@@ -68,33 +73,34 @@ pub(super) fn allocate(
                 waiting.push((*at, full));
                 return false;
             }
-            site.set_granted(site.granted_slots + 1, keys, now);
+            site.set_granted_connections(site.granted_slots + 1, keys, now);
             site.granted_slots < site.demand.wanted
         });
     }
-    reclaim(sites, &waiting, &urgent, keys, now);
+    preempt_connection_slots(sites, &waiting, &urgent, keys, now);
     let waiting = waiting.into_iter().map(|(at, _)| at);
     waiting.filter(|at| sites[*at].granted_slots == 0).collect()
 }
 
-/// Returns the key of the site's narrowest limit that has no free connection slot. Releasing a slot
-/// of that limit also frees one of the wider, pool-wide limit.
-fn narrowest_full_limit(site: &Site, keys: &LimitStates) -> Option<Arc<str>> {
+/// Returns the key of the narrowest exhausted connection limit that applies to `site` (one next hop
+/// on one delivery node). Closing a connection under that limit also frees one under the wider,
+/// pool-wide limit.
+fn narrowest_full_limit(site: &NodeNextHopState, keys: &LimitStateByKey) -> Option<Arc<str>> {
     let all = site
         .connection_limit_keys
         .iter()
         .filter_map(|name| Some((name, keys.get(name)?)));
-    let full = all.filter(|(_, key)| key.load.charged_slots >= key.connection_slots());
-    let narrowest = full.min_by_key(|(_, key)| (key.limit.is_wide, key.connection_slots()));
+    let full = all.filter(|(_, key)| key.load.charged_slots >= key.max_connections());
+    let narrowest = full.min_by_key(|(_, key)| (key.limit.is_wide, key.max_connections()));
     narrowest.map(|(name, _)| name.clone())
 }
 
-/// Returns the indices of sites without a connection slot that have mail for a tenant or priority
-/// that no site with a slot serves. Picks one site per tenant.
-fn urgent_sites(
-    sites: &[&mut Site],
+/// Returns the indices of the sites (next hops on delivery nodes) that may not connect yet and have
+/// mail for a tenant or priority that no connected site serves. Picks one site per tenant.
+fn find_urgent_next_hops(
+    sites: &[&mut NodeNextHopState],
     needy: &[usize],
-    keys: &LimitStates,
+    keys: &LimitStateByKey,
     now: Instant,
 ) -> HashSet<usize> {
     let mut served: HashMap<(&str, &str), i32> = HashMap::new();
@@ -106,7 +112,7 @@ fn urgent_sites(
     let mut urgent = HashSet::new();
     for at in holders.chain(others) {
         let site = &*sites[at];
-        for flow in site.due_flows(keys, now) {
+        for flow in site.tenant_demands_due_soon(keys, now) {
             for name in &site.connection_limit_keys {
                 let best = served.entry((name, &flow.tenant)).or_insert(i32::MIN);
                 if flow.priority > *best {
@@ -119,13 +125,13 @@ fn urgent_sites(
     urgent
 }
 
-/// Reclaims one connection slot for each waiting site that has a better claim than a current
-/// holder, unless a connection is already closing to free one.
-fn reclaim(
-    sites: &mut [&mut Site],
+/// Takes a connection slot from a current holder for each waiting site (one next hop on one
+/// delivery node) that has a better claim, unless a connection is already closing to free one.
+fn preempt_connection_slots(
+    sites: &mut [&mut NodeNextHopState],
     waiting: &[(usize, Arc<str>)],
     urgent: &HashSet<usize>,
-    keys: &mut LimitStates,
+    keys: &mut LimitStateByKey,
     now: Instant,
 ) {
     let mut promised: HashMap<&str, u32> = HashMap::new();
@@ -146,7 +152,7 @@ fn reclaim(
         };
         key.slots_blocked_at = Some(now);
         let promised = promised.entry(name).or_default();
-        if key.load.granted_slots + *promised < key.connection_slots() {
+        if key.load.granted_slots + *promised < key.max_connections() {
             *promised += 1;
             continue;
         }
@@ -155,45 +161,47 @@ fn reclaim(
         }
         let turn = match (urgent.contains(at), sites[*at].granted_slots) {
             (true, 0) => Some(SHORT_TIME_SLICE),
-            (false, 0) if now >= sites[*at].slots_changed_at + TIME_SLICE => Some(TIME_SLICE),
+            (false, 0) if now >= sites[*at].slots_changed_at + CONNECTION_SLOT_TIME_SLICE => {
+                Some(CONNECTION_SLOT_TIME_SLICE)
+            }
             _ => None,
         };
         let holders = holders.get(name).map_or(&[][..], Vec::as_slice);
-        match victim(sites, holders, sites[*at].granted_slots, turn, now) {
+        match pick_preemption_victim(sites, holders, sites[*at].granted_slots, turn, now) {
             Some(victim) => {
                 let site = &mut *sites[victim];
-                site.set_granted(site.granted_slots - 1, keys, now);
+                site.set_granted_connections(site.granted_slots - 1, keys, now);
                 *promised += 1;
             }
-            // No slot can be reclaimed on this limit. Skip it for the remaining waiting sites,
-            // which have no better claim.
+            // No connection slot can be reclaimed under this limit. Skip the limit for the
+            // remaining waiting next hops, which have no better claim.
             None => drop(exhausted.insert(name)),
         }
     }
 }
 
-/// Picks the site that must give a connection slot to a site holding `held_slots` slots. Prefers a
-/// site with unneeded slots, then one with at least two more slots, then the one whose time slice
-/// `turn` ended first.
-fn victim(
-    sites: &[&mut Site],
+/// Picks the site (one next hop on one delivery node) that must give up a connection slot to a
+/// waiting site that holds `held_slots` slots. Prefers a site with unneeded slots, then one with at
+/// least two more slots, then the one whose time slice `turn` ended first.
+fn pick_preemption_victim(
+    sites: &[&mut NodeNextHopState],
     holders: &[usize],
     held_slots: u32,
     turn: Option<Duration>,
     now: Instant,
 ) -> Option<usize> {
-    let claim = |site: &Site| {
+    let claim = |site: &NodeNextHopState| {
         let class = if site.granted_slots > site.demand.wanted {
             0
         } else if site.granted_slots >= held_slots + 2 {
             1
         } else {
-            // Give a site that has not yet received a message permit more time, because closing its
-            // connection unused would waste it.
+            // Extend the time slice of a connection that has not yet been allowed to send a
+            // message, because closing it unused would waste it.
             let is_waiting =
                 !site.has_received_permit && site.demand.flows.iter().all(|flow| flow.metered);
             let turn = turn.map(|turn| {
-                if is_waiting && turn == TIME_SLICE {
+                if is_waiting && turn == CONNECTION_SLOT_TIME_SLICE {
                     CONNECTION_IDLE_MAX
                 } else {
                     turn

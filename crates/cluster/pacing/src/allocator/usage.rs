@@ -8,12 +8,12 @@ use std::time::Instant;
 
 use proto::v1;
 
-use super::site::Site;
-use crate::limit::{LimitState, LimitStates, LimitUsage};
+use super::next_hop::NodeNextHopState;
+use crate::limit::{LimitState, LimitStateByKey, LimitUsage};
 use crate::throttle::ProviderThrottle;
 
-pub(super) struct UsageCounter<'a> {
-    pub(super) limits: &'a mut LimitStates,
+pub(super) struct LimitUsageCounter<'a> {
+    pub(super) limits: &'a mut LimitStateByKey,
     pub(super) providers: &'a mut BTreeMap<String, ProviderThrottle>,
     /// Time until which permits from the previous allocator may still be used, if there was one.
     /// See [`crate::meter::RateMeter::new`].
@@ -21,8 +21,8 @@ pub(super) struct UsageCounter<'a> {
     pub(super) now: Instant,
 }
 
-impl UsageCounter<'_> {
-    pub(super) fn recount(&mut self, sites: &mut [&mut Site]) {
+impl LimitUsageCounter<'_> {
+    pub(super) fn recompute_limit_usage(&mut self, sites: &mut [&mut NodeNextHopState]) {
         let mut registered = HashSet::new();
         for feedback in self.providers.values_mut() {
             (feedback.open, feedback.established) = (0, 0);
@@ -42,7 +42,7 @@ impl UsageCounter<'_> {
                 let Some(limit) = &flow.limit else { continue };
                 let name = self.register_limit(limit, &mut registered);
                 let outstanding = site.outstanding_permits.get(&flow.tenant).copied();
-                self.update_load(&name, |load| {
+                self.update_limit_usage(&name, |load| {
                     load.outstanding_permits += outstanding.unwrap_or(0);
                     load.running = load.running.saturating_add(flow.running);
                 });
@@ -51,10 +51,10 @@ impl UsageCounter<'_> {
                 }
             }
             for name in &site.limit_keys {
-                self.update_load(name, |load| load.outstanding_permits += permits);
+                self.update_limit_usage(name, |load| load.outstanding_permits += permits);
             }
             for name in &site.connection_limit_keys {
-                self.update_load(name, |load| {
+                self.update_limit_usage(name, |load| {
                     load.granted_slots += site.granted_slots;
                     load.silent_node_slots += if site.is_live { 0 } else { site.granted_slots };
                     load.charged_slots += site.charged_slots;
@@ -83,8 +83,8 @@ impl UsageCounter<'_> {
                 Some(_) => format!("reply rule {}, after \"{}\"", cause.rule, cause.reply),
                 None => "slow start".to_owned(),
             },
-            connections: feedback.connections(),
-            per_hour: feedback.per_hour(),
+            connections: feedback.allowed_connections(),
+            per_hour: feedback.learned_rate_per_hour(),
             ..Default::default()
         };
         let name = self.register_limit(&limit, registered);
@@ -103,7 +103,7 @@ impl UsageCounter<'_> {
         let name = known.unwrap_or_else(|| limit.key.as_str().into());
         let key = self.limits.entry(name.clone());
         let key = key.or_insert_with(|| LimitState::new(self.predecessor_until, self.now));
-        key.merge_limit(limit, first);
+        key.merge_reported_limit(limit, first);
         if first {
             (key.load, key.last_referenced) = (LimitUsage::default(), self.now);
             registered.insert(name.clone());
@@ -111,7 +111,7 @@ impl UsageCounter<'_> {
         name
     }
 
-    fn update_load(&mut self, name: &str, count: impl FnOnce(&mut LimitUsage)) {
+    fn update_limit_usage(&mut self, name: &str, count: impl FnOnce(&mut LimitUsage)) {
         if let Some(key) = self.limits.get_mut(name) {
             count(&mut key.load);
         }

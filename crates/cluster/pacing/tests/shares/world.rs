@@ -8,7 +8,7 @@ use proto::v1;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::node::Node;
+use crate::node::SimulatedDeliveryNode;
 
 pub fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
@@ -23,37 +23,37 @@ pub fn limit(connections: u32, per_second: u32) -> v1::SharedLimit {
     }
 }
 
-pub struct Message {
+pub struct AcceptedMessage {
     pub at: Instant,
     pub node: usize,
     pub tenant: String,
 }
 
 #[derive(Default)]
-pub struct Provider {
+pub struct SimulatedMailProvider {
     pub connections: u32,
     pub peak_connections: u32,
-    pub messages: Vec<Message>,
+    pub messages: Vec<AcceptedMessage>,
     pub refusals: usize,
     /// Token bucket: capacity, refill per second and current tokens.
     bucket: Option<(f64, f64, f64)>,
     filled: Option<Instant>,
 }
 
-impl Provider {
-    pub fn with_bucket(size: f64, per_second: f64) -> Provider {
-        Provider {
+impl SimulatedMailProvider {
+    pub fn with_token_bucket(size: f64, per_second: f64) -> SimulatedMailProvider {
+        SimulatedMailProvider {
             bucket: Some((size, per_second, size)),
-            ..Provider::default()
+            ..SimulatedMailProvider::default()
         }
     }
 
-    pub fn connect(&mut self) {
+    pub fn record_new_connection(&mut self) {
         self.connections += 1;
         self.peak_connections = self.peak_connections.max(self.connections);
     }
 
-    pub fn try_accept(&mut self, node: usize, tenant: &str, at: Instant) -> bool {
+    pub fn try_accept_message(&mut self, node: usize, tenant: &str, at: Instant) -> bool {
         if let Some((size, per_second, tokens)) = &mut self.bucket {
             let since = at - self.filled.replace(at).unwrap_or(at);
             *tokens = size.min(*tokens + since.as_secs_f64() * *per_second);
@@ -64,7 +64,7 @@ impl Provider {
             *tokens -= 1.0;
         }
         let tenant = tenant.to_owned();
-        self.messages.push(Message { at, node, tenant });
+        self.messages.push(AcceptedMessage { at, node, tenant });
         true
     }
 
@@ -79,7 +79,7 @@ impl Provider {
 
 /// One node's stream to an allocator. Preserves message order.
 #[derive(Default)]
-struct Stream {
+struct AllocatorStream {
     id: u64,
     /// Index in `Simulation::leaders` of the allocator that the stream is connected to.
     leader: usize,
@@ -95,10 +95,10 @@ pub struct Simulation {
     /// Maximum network delay, and maximum message latency to the host, in ms.
     pub delay_max_ms: u64,
     pub is_confirmed: bool,
-    pub nodes: Vec<Node>,
-    pub provider: Provider,
-    limit: v1::SharedLimit,
-    streams: Vec<Stream>,
+    pub nodes: Vec<SimulatedDeliveryNode>,
+    pub provider: SimulatedMailProvider,
+    provider_limit: v1::SharedLimit,
+    streams: Vec<AllocatorStream>,
     /// All current and former leaders, each with its next wake-up and the expiry of its last quorum
     /// confirmation.
     leaders: Vec<(Allocator, Option<Instant>, Option<Instant>)>,
@@ -108,17 +108,24 @@ pub struct Simulation {
 
 impl Simulation {
     #[expect(clippy::disallowed_methods, reason = "an Instant has no other origin")]
-    pub fn new(seed: u64, nodes: usize, limit: v1::SharedLimit, provider: Provider) -> Simulation {
+    pub fn new(
+        seed: u64,
+        nodes: usize,
+        provider_limit: v1::SharedLimit,
+        provider: SimulatedMailProvider,
+    ) -> Simulation {
         let now = Instant::now();
         let mut world = Simulation {
             now,
             step: Duration::from_millis(2),
             delay_max_ms: 1,
             is_confirmed: true,
-            nodes: (0..nodes).map(|_| Node::default()).collect(),
+            nodes: (0..nodes)
+                .map(|_| SimulatedDeliveryNode::default())
+                .collect(),
             provider,
-            limit,
-            streams: (0..nodes).map(|_| Stream::default()).collect(),
+            provider_limit,
+            streams: (0..nodes).map(|_| AllocatorStream::default()).collect(),
             leaders: vec![(Allocator::new(false, now), None, None)],
             last_stream: 0,
             rng: StdRng::seed_from_u64(seed),
@@ -128,18 +135,18 @@ impl Simulation {
     }
 
     pub fn enqueue_on_all_nodes(&mut self, tenant: &str, messages: u32) {
-        (self.nodes.iter_mut()).for_each(|node| node.add(tenant, 1, messages));
+        (self.nodes.iter_mut()).for_each(|node| node.enqueue_messages(tenant, 1, messages));
     }
 
     fn reconnect(&mut self, node: usize) {
         let old = &self.streams[node];
-        self.leaders[old.leader].0.disconnected(old.id);
-        self.nodes[node].detach();
+        self.leaders[old.leader].0.mark_disconnected(old.id);
+        self.nodes[node].disconnect_from_allocator();
         self.last_stream += 1;
-        self.streams[node] = Stream {
+        self.streams[node] = AllocatorStream {
             id: self.last_stream,
             leader: self.leaders.len() - 1,
-            ..Stream::default()
+            ..AllocatorStream::default()
         };
     }
 
@@ -173,21 +180,25 @@ impl Simulation {
         }
     }
 
-    fn delay(&mut self) -> Duration {
+    fn random_network_delay(&mut self) -> Duration {
         Duration::from_millis(self.rng.random_range(0..=self.delay_max_ms))
     }
 
-    pub fn run(&mut self, time: Duration) {
+    pub fn run_for(&mut self, time: Duration) {
         let until = self.now + time;
         while self.now < until {
             self.now += self.step;
-            (0..self.nodes.len()).for_each(|node| self.run_node(node));
-            (0..self.leaders.len()).for_each(|leader| self.run_leader(leader));
+            (0..self.nodes.len()).for_each(|node| self.step_node(node));
+            (0..self.leaders.len()).for_each(|leader| self.step_leader(leader));
         }
     }
 
-    fn run_node(&mut self, id: usize) {
-        let (now, latency, delay) = (self.now, self.delay(), self.delay());
+    fn step_node(&mut self, id: usize) {
+        let (now, latency, delay) = (
+            self.now,
+            self.random_network_delay(),
+            self.random_network_delay(),
+        );
         let stream = &self.streams[id];
         let has_stepped_down = self.leaders[stream.leader]
             .2
@@ -201,21 +212,24 @@ impl Simulation {
         let (node, stream) = (&mut self.nodes[id], &mut self.streams[id]);
         let is_cut = stream.partitioned_until.is_some();
         while let Some((_, answer)) = stream.answers.pop_front_if(|(at, _)| now >= *at && !is_cut) {
-            node.apply_answer(answer, now);
+            node.apply_allocator_response(answer, now);
         }
-        node.step(id, &self.limit, latency, &mut self.provider, now);
-        if let Some(report) = node.report(&self.limit, now).filter(|_| !is_cut) {
+        node.advance_connections(id, &self.provider_limit, latency, &mut self.provider, now);
+        if let Some(report) = node
+            .next_demand_report(&self.provider_limit, now)
+            .filter(|_| !is_cut)
+        {
             stream.reports.push_back((now + delay, report));
         }
     }
 
-    fn run_leader(&mut self, leader: usize) {
-        let (now, delay) = (self.now, self.delay());
+    fn step_leader(&mut self, leader: usize) {
+        let (now, delay) = (self.now, self.random_network_delay());
         let (allocator, wake, confirmed_until) = &mut self.leaders[leader];
         let mut is_due = wake.is_some_and(|wake| now >= wake);
         for stream in self.streams.iter_mut().filter(|one| one.leader == leader) {
             while let Some((_, report)) = stream.reports.pop_front_if(|(at, _)| now >= *at) {
-                allocator.report(stream.id, report, now);
+                allocator.handle_demand_report(stream.id, report, now);
                 is_due = true;
             }
         }

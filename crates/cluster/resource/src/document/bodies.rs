@@ -13,7 +13,7 @@ pub struct ClusterBody {
     pub resolvers: Vec<String>,
     /// The retry schedule for deferred mail.
     #[prost(message, optional, tag = "2")]
-    pub retry: Option<RetryBody>,
+    pub retry: Option<RetryScheduleBody>,
     /// How much of each email address is logged: 0 all of it, 1 only the domain, 2 nothing.
     #[prost(uint32, tag = "4")]
     pub log_addresses: u32,
@@ -31,7 +31,7 @@ pub struct ClusterBody {
     pub redirect_to: String,
     /// Retention settings for event history. If absent, the defaults apply.
     #[prost(message, optional, tag = "8")]
-    pub events: Option<EventsBody>,
+    pub events: Option<EventRetentionBody>,
     /// Automatic suppression; absent: the defaults.
     #[prost(message, optional, tag = "9")]
     pub suppression: Option<SuppressionBody>,
@@ -51,7 +51,7 @@ pub struct ClusterBody {
     pub max_token_lifetime_seconds: Option<u32>,
     /// The inbox server that gets all mail that `only_to` does not name.
     #[prost(message, optional, tag = "14")]
-    pub catch: Option<TargetBody>,
+    pub catch: Option<MailServerBody>,
 }
 
 impl ClusterBody {
@@ -80,7 +80,7 @@ pub struct NetworksBody {
 
 /// The retry schedule for deferred mail.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct RetryBody {
+pub struct RetryScheduleBody {
     /// Delay after the first deferral, in seconds.
     #[prost(uint32, tag = "1")]
     pub first_seconds: u32,
@@ -114,16 +114,18 @@ pub struct DomainBody {
     /// a placeholder and `inbound` and `outbound` are absent, so older nodes accept no mail for it
     /// either.
     #[prost(message, optional, tag = "5")]
-    pub retired: Option<RetiredBody>,
-    /// The feature level that nodes need for this domain. It cannot be derived from the other
-    /// fields, where preset values look like explicit ones.
+    pub retired: Option<RemovedDomainBody>,
+    /// The feature level (a number that rises with Postroad versions) that nodes need in order to
+    /// serve this domain. It cannot be derived from the other fields, where preset values look like
+    /// explicit ones.
     #[prost(message, optional, tag = "6")]
-    pub requirement: Option<Requirement>,
+    pub requirement: Option<FeatureLevelRequirement>,
 }
 
-/// A setting that older nodes would ignore.
+/// A resource field that older nodes would ignore, and the feature level that a node needs to
+/// support it.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct Requirement {
+pub struct FeatureLevelRequirement {
     /// The field's path in the resource.
     #[prost(string, tag = "1")]
     pub field: String,
@@ -135,7 +137,7 @@ pub struct Requirement {
 /// Routing and signing settings of a removed domain, kept for queued mail. No new mail is accepted
 /// under them.
 #[derive(Clone, PartialEq, prost::Message)]
-pub struct RetiredBody {
+pub struct RemovedDomainBody {
     /// The removed domain, as lower-case A-labels.
     #[prost(string, tag = "1")]
     pub domain: String,
@@ -158,10 +160,10 @@ pub struct InboundBody {
     pub class: String,
     /// Servers to deliver to. Empty means MX lookup.
     #[prost(message, repeated, tag = "2")]
-    pub targets: Vec<TargetBody>,
+    pub targets: Vec<MailServerBody>,
     /// Which of the domain's addresses exist. If absent, every address is accepted.
     #[prost(message, optional, tag = "3")]
-    pub recipients: Option<RecipientsBody>,
+    pub recipients: Option<RecipientCheckBody>,
     /// The DMARC verification mode: 0 Report, 1 Off, 2 Enforce.
     #[prost(uint32, tag = "4")]
     pub verification: u32,
@@ -169,18 +171,19 @@ pub struct InboundBody {
 
 /// Which addresses of a domain exist.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct RecipientsBody {
+pub struct RecipientCheckBody {
     /// How recipients are checked: 0 Any, 1 List, 2 CallForward.
     #[prost(uint32, tag = "1")]
     pub mode: u32,
-    /// For mode 1: sorted hashes of addresses and local parts ([`crate::Recipients::List`]).
+    /// For mode 1: sorted hashes of addresses and local parts
+    /// ([`crate::RecipientValidation::List`]).
     #[prost(fixed32, repeated, tag = "2")]
     pub list: Vec<u32>,
 }
 
 /// A mail server.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct TargetBody {
+pub struct MailServerBody {
     /// The server's host name or IP address.
     #[prost(string, tag = "1")]
     pub host: String,
@@ -238,12 +241,12 @@ pub struct OutboundBody {
     pub smart_hosts: Vec<SmartHostBody>,
     /// Sending limits shared by all networks.
     #[prost(message, optional, tag = "6")]
-    pub limits: Option<LimitsBody>,
+    pub limits: Option<HourlyLimitsBody>,
     /// Signing settings for a domain with smart hosts. Older nodes would bypass the smart hosts.
-    /// They instead read `sign` and `defer_unsigned`, find no key ([`KeyBody::signed_domain`]) and
-    /// defer the mail.
+    /// They instead read `sign` and `defer_unsigned`, find no key ([`DkimKeyBody::signed_domain`])
+    /// and defer the mail.
     #[prost(message, optional, tag = "7")]
-    pub signing: Option<SigningBody>,
+    pub signing: Option<DkimSigningBody>,
     /// Domain of signed return paths; empty: the sender's address is kept.
     #[prost(string, tag = "8")]
     pub return_path_domain: String,
@@ -254,8 +257,8 @@ pub struct OutboundBody {
 
 impl OutboundBody {
     /// Returns the effective signing settings.
-    pub fn signing(&self) -> SigningBody {
-        let usual = SigningBody {
+    pub fn signing(&self) -> DkimSigningBody {
+        let usual = DkimSigningBody {
             sign: self.sign,
             defer_unsigned: self.defer_unsigned,
         };
@@ -265,7 +268,7 @@ impl OutboundBody {
 
 /// How the mail of a domain is signed.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct SigningBody {
+pub struct DkimSigningBody {
     /// Whether mail should be signed.
     #[prost(bool, tag = "1")]
     pub sign: bool,
@@ -279,7 +282,7 @@ pub struct SigningBody {
 pub struct SmartHostBody {
     /// The server.
     #[prost(message, optional, tag = "1")]
-    pub target: Option<TargetBody>,
+    pub target: Option<MailServerBody>,
     /// Name of the [`CredentialBody`] in the same namespace, or empty for no login.
     #[prost(string, tag = "2")]
     pub secret: String,
@@ -350,7 +353,7 @@ pub struct OAuthBody {
 
 /// Hourly sending limits across all edge nodes.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct LimitsBody {
+pub struct HourlyLimitsBody {
     /// Messages per hour, or 0 for no limit.
     #[prost(uint32, tag = "1")]
     pub messages_per_hour: u32,
@@ -380,7 +383,7 @@ pub struct AccountBody {
     pub networks: Vec<String>,
     /// The account's sending limits.
     #[prost(message, optional, tag = "6")]
-    pub limits: Option<LimitsBody>,
+    pub limits: Option<HourlyLimitsBody>,
     /// The account may not log in.
     #[prost(bool, tag = "7")]
     pub suspended: bool,
@@ -409,16 +412,16 @@ pub struct CredentialBody {
     /// The 12-byte nonce.
     #[prost(bytes = "bytes", tag = "2")]
     pub nonce: Bytes,
-    /// An encrypted [`crate::seal::SecretBody`], followed by the AES-256-GCM tag.
+    /// An encrypted [`crate::seal::SmartHostSecretBody`], followed by the AES-256-GCM tag.
     #[prost(bytes = "bytes", tag = "3")]
     pub sealed: Bytes,
 }
 
 /// A DKIM key for delivery nodes.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct KeyBody {
+pub struct DkimKeyBody {
     /// The signing domain as lower-case A-labels, or a placeholder if `domain_with_smart_hosts` is
-    /// set. Read it through [`KeyBody::signed_domain`].
+    /// set. Read it through [`DkimKeyBody::signed_domain`].
     #[prost(string, tag = "1")]
     pub domain: String,
     /// The DKIM selector. The DNS record is at `<selector>._domainkey.<domain>`.
@@ -445,7 +448,7 @@ pub struct KeyBody {
     pub domain_with_smart_hosts: String,
 }
 
-impl KeyBody {
+impl DkimKeyBody {
     /// Returns the domain that the key signs for.
     pub fn signed_domain(&self) -> &str {
         match self.domain_with_smart_hosts.as_str() {
@@ -457,7 +460,7 @@ impl KeyBody {
 
 /// Retention settings for event history.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct EventsBody {
+pub struct EventRetentionBody {
     /// Number of days for which events are kept. 0 turns history off.
     #[prost(uint32, tag = "1")]
     pub days: u32,
@@ -479,7 +482,7 @@ pub struct SuppressionBody {
 
 /// A webhook (EventSink) without its secrets. Its tenant is the namespace in the document key.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct SinkBody {
+pub struct EventSinkBody {
     /// The URL that event batches are posted to.
     #[prost(string, tag = "1")]
     pub url: String,

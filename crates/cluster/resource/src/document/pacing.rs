@@ -6,10 +6,10 @@
 pub struct PacingBody {
     /// Additional mailbox providers, and overrides of built-in ones.
     #[prost(message, repeated, tag = "1")]
-    pub providers: Vec<ProviderBody>,
+    pub providers: Vec<MailboxProviderBody>,
     /// Tenants with a weight or limits.
     #[prost(message, repeated, tag = "2")]
-    pub tenants: Vec<TenantBody>,
+    pub tenants: Vec<TenantPacingBody>,
     /// Rules that come before the built-in ones, in order.
     #[prost(message, repeated, tag = "3")]
     pub replies: Vec<ReplyRuleBody>,
@@ -20,7 +20,7 @@ pub struct PacingBody {
 
 /// A mailbox provider.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct ProviderBody {
+pub struct MailboxProviderBody {
     /// The provider's name.
     #[prost(string, tag = "1")]
     pub name: String,
@@ -52,7 +52,7 @@ pub struct SharedLimitsBody {
 
 /// A tenant's scheduling weight and delivery limits.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub struct TenantBody {
+pub struct TenantPacingBody {
     /// The tenant's namespace.
     #[prost(string, tag = "1")]
     pub name: String,

@@ -10,9 +10,9 @@ pub const API_VERSION: &str = "postroad.dev/v1alpha1";
 /// Namespace of a resource that names none; namespaces are tenants.
 pub const DEFAULT_NAMESPACE: &str = "default";
 /// Class of mail whose RelayDomain names none, and of all inbound mail.
-pub const DEFAULT_CLASS: &str = "default";
+pub const DEFAULT_MAIL_CLASS: &str = "default";
 /// The default cluster name.
-pub const DEFAULT_CLUSTER: &str = "postroad";
+pub const DEFAULT_CLUSTER_NAME: &str = "postroad";
 
 /// The cluster that a resource belongs to. It cannot be changed later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,7 +30,7 @@ pub struct ClusterRef {
 impl Default for ClusterRef {
     fn default() -> ClusterRef {
         ClusterRef {
-            name: DEFAULT_CLUSTER.into(),
+            name: DEFAULT_CLUSTER_NAME.into(),
             namespace: None,
         }
     }

@@ -28,7 +28,7 @@ mod smart_host;
 pub(crate) mod submission_account;
 
 pub use common::{
-    API_VERSION, ClusterRef, Condition, ConditionStatus, DEFAULT_CLASS, DEFAULT_CLUSTER,
+    API_VERSION, ClusterRef, Condition, ConditionStatus, DEFAULT_CLUSTER_NAME, DEFAULT_MAIL_CLASS,
     DEFAULT_NAMESPACE, HourlyLimits, LocalRef, Retention, SharedLimitsSpec, Template,
 };
 #[cfg(feature = "kube")]

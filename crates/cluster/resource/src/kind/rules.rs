@@ -14,20 +14,20 @@ pub(crate) struct CelRule {
     message: &'static str,
 }
 
-// Rules for all resource kinds.
+// CEL rule that forbids changing a resource's `clusterRef`.
 
 pub(crate) const CLUSTER_REF_IMMUTABLE: CelRule = CelRule {
     rule: "self == oldSelf",
     message: "clusterRef cannot be changed: make a new object",
 };
 
-pub(crate) const CANONICAL_NETWORKS: CelRule = CelRule {
+pub(crate) const NETWORKS_ARE_CANONICAL_CIDR: CelRule = CelRule {
     rule: "self.all(n, isCIDR(n) && cidr(n).prefixLength() > 0 && cidr(n) == cidr(n).masked())",
     message: "each network is CIDR with no bits behind its prefix, like 192.0.2.0/24 or \
         2001:db8::/32, and never /0",
 };
 
-// Rules for DeliveryPool.
+// CEL rule that forbids setting both `smartHost` and `smartHosts` in a DeliveryPool.
 
 pub(crate) const ONE_SMART_HOST_FIELD: CelRule = CelRule {
     rule: "!has(self.smartHost) || !has(self.smartHosts) || self.smartHosts.size() == 0",
@@ -45,7 +45,7 @@ pub(crate) const PROXY_URL_WITHOUT_PASSWORD: CelRule = CelRule {
         names",
 };
 
-// Rules for DkimKey.
+// CEL rule that forbids changing any field of a DkimKey except `revoked`.
 
 pub(crate) const KEY_IMMUTABLE: CelRule = CelRule {
     rule: "self.domainRef == oldSelf.domainRef && self.domain == oldSelf.domain \
@@ -59,7 +59,7 @@ pub(crate) const REVOCATION_PERMANENT: CelRule = CelRule {
     message: "a revoked key stays revoked",
 };
 
-// Rules for EdgePool.
+// CEL rule that requires each configured answer of an EdgePool's block list to be in 127.0.0.0/8.
 
 pub(crate) const BLOCK_LIST_ANSWERS_LOOPBACK: CelRule = CelRule {
     rule: "self.all(a, a.startsWith('127.') && isIP(a))",
@@ -145,7 +145,7 @@ pub(crate) const MESSAGE_SIZE_RANGE: CelRule = CelRule {
     message: "messageSize is a quantity from 64Ki to 128Mi",
 };
 
-// Rules for QueuePool.
+// CEL rule that requires a QueuePool to have at least `replicationFactor` nodes.
 
 pub(crate) const REPLICAS_COVER_REPLICATION: CelRule = CelRule {
     rule: "self.replicas >= self.replicationFactor",
@@ -183,7 +183,7 @@ pub(crate) const VOLUME_SIZE_MIN: CelRule = CelRule {
     message: "size is a quantity of at least 2Gi",
 };
 
-// Rules for RelayCluster.
+// CEL rule that requires the start of a RelayCluster's maintenance window to be a time of day.
 
 pub(crate) const WINDOW_START_FORMAT: CelRule = CelRule {
     rule: "self.matches('^([01]?[0-9]|2[0-3]):[0-5][0-9]$')",
@@ -225,7 +225,7 @@ pub(crate) const PAUSE_NEEDS_PAUSING_ACTION: CelRule = CelRule {
     message: "pauseSeconds is for SlowDown, PauseProvider and PauseSender",
 };
 
-// Rules for RelayDomain.
+// CEL rule that requires a RelayDomain to set `inbound`, `outbound` or both.
 
 pub(crate) const INBOUND_OR_OUTBOUND: CelRule = CelRule {
     rule: "has(self.inbound) || has(self.outbound)",
@@ -286,7 +286,7 @@ pub(crate) const ROTATE_AFTER_MIN: CelRule = CelRule {
     message: "write 0 to never rotate, else at least 7",
 };
 
-// Rules for smart hosts.
+// CEL rule that allows a smart host login only over TLS with a verified certificate.
 
 pub(crate) const LOGIN_NEEDS_VERIFIED_TLS: CelRule = CelRule {
     rule: "!has(self.auth) || !has(self.tls) || self.tls == 'Required' || self.tls == 'Implicit'",
@@ -325,7 +325,8 @@ pub(crate) const MECHANISM_MATCHES_CREDENTIAL: CelRule = CelRule {
     message: "XOAUTH2 and OAUTHBEARER need oauth, and the other mechanisms need a password",
 };
 
-// Rules for SubmissionAccount.
+// CEL rule that requires a SubmissionAccount to set exactly one of `secretName`,
+// `serviceAccountName` and `verifiers`.
 
 pub(crate) const ONE_CREDENTIAL_SOURCE: CelRule = CelRule {
     rule: "[has(self.secretName), has(self.serviceAccountName), has(self.verifiers) \

@@ -224,7 +224,7 @@ impl SmartHostAuth {
 
     /// Returns the name of the Secret with the credentials or certificate. Empty with workload
     /// identity.
-    pub fn secret(&self) -> &str {
+    pub fn credential_secret_name(&self) -> &str {
         let certificate = self.client_certificate.as_ref();
         certificate.map_or(&self.secret_name, |certificate| &certificate.secret_name)
     }

@@ -4,57 +4,59 @@ use std::sync::Arc;
 
 use message::Mailbox;
 use resource::encode::{
-    AccountSecret, ResourceId, account_username, submission_account, token_issuer,
+    AccountSecret, ResourceId, account_username, encode_submission_account,
+    encode_token_issuer_document,
 };
 use resource::{
-    Account, AccountClaim, Catalog, CompiledResources, DocumentKind, Documents, SenderDomains,
-    SubmissionAccountSpec, compile_dir, validate_accounts,
+    Account, AccountCandidate, Catalog, CompiledResources, ConfigDocumentStore, DocumentKind,
+    SenderDomainOwners, SubmissionAccountSpec, compile_dir, validate_accounts,
 };
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
-fn verifier(password: &str) -> String {
-    Verifier::from_password(password, [7; 16]).to_string()
+fn password_verifier(password: &str) -> String {
+    ScramVerifier::from_password(password, [7; 16]).to_string()
 }
 
-fn account(namespace: &str, name: &str, spec: &str) -> String {
+fn account_yaml(namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
     )
 }
 
-fn domain(namespace: &str, name: &str, spec: &str) -> String {
-    account(namespace, name, spec).replace("SubmissionAccount", "RelayDomain")
+fn relay_domain_yaml(namespace: &str, name: &str, spec: &str) -> String {
+    account_yaml(namespace, name, spec).replace("SubmissionAccount", "RelayDomain")
 }
 
 /// Returns RelayDomain YAML for two tenants. One domain of `bank` lies under a wildcard declared by
 /// `shop`.
-fn domains() -> String {
+fn sample_domains_yaml() -> String {
     [
-        domain(
+        relay_domain_yaml(
             "shop",
             "shop",
             "{domain: shop.example, outbound: {class: bulk}}",
         ),
-        domain("shop", "below", "{domain: '*.shop.example', outbound: {}}"),
-        domain(
+        relay_domain_yaml("shop", "below", "{domain: '*.shop.example', outbound: {}}"),
+        relay_domain_yaml(
             "bank",
             "pay",
             "{domain: pay.shop.example, inbound: {}, outbound: {}}",
         ),
-        domain("shop", "in", "{domain: in.example, inbound: {}}"),
+        relay_domain_yaml("shop", "in", "{domain: in.example, inbound: {}}"),
     ]
     .concat()
 }
 
-fn compile(text: &str) -> Result<CompiledResources, String> {
+fn compile_yaml(text: &str) -> Result<CompiledResources, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled.map_err(|error| error.to_string())
 }
 
 fn catalog_with_account(spec: &str) -> Result<Catalog, String> {
-    let verifiers = format!("{{verifiers: ['{}'], ", verifier("pencil"));
+    let verifiers = format!("{{verifiers: ['{}'], ", password_verifier("pencil"));
     let spec = spec.replacen('{', &verifiers, 1);
-    compile(&(domains() + &account("shop", "ann", &spec))).map(|compiled| compiled.catalog())
+    compile_yaml(&(sample_domains_yaml() + &account_yaml("shop", "ann", &spec)))
+        .map(|compiled| compiled.to_catalog())
 }
 
 fn may_send_as(account: &Account, address: &str) -> bool {
@@ -65,7 +67,7 @@ fn may_send_as(account: &Account, address: &str) -> bool {
 fn an_account_logs_in_by_its_name_in_any_letter_case() {
     let catalog = catalog_with_account("{senders: [shop.example]}").unwrap();
     let found = catalog.account("Ann@Shop").expect("it is there");
-    assert!(found.verifiers[0].verifies("pencil"));
+    assert!(found.verifiers[0].matches_password("pencil"));
     assert_eq!(
         (&*found.name, &*found.tenant, &*found.class),
         ("account ann@shop of shop", "shop", "bulk")
@@ -165,7 +167,8 @@ fn account_errors_suggest_a_fix() {
         let output = catalog_with_account(spec).unwrap_err();
         assert!(output.contains(text), "{spec}: {output}");
     }
-    let output = compile(&account("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
+    let output =
+        compile_yaml(&account_yaml("shop", "ann", "{senders: [shop.example]}")).unwrap_err();
     assert!(output.contains("spec.verifiers: missing"), "{output}");
 }
 
@@ -186,10 +189,10 @@ fn misplaced_password_is_not_echoed() {
         "\n  password: *hunter2",
         "\n  verifiers:\n  - `hunter2",
     ] {
-        let output = compile(&account("shop", "ann", spec)).unwrap_err();
+        let output = compile_yaml(&account_yaml("shop", "ann", spec)).unwrap_err();
         assert!(!output.contains("hunter2"), "{spec}: {output}");
     }
-    let output = compile(&account("shop", "ann", "{password: hunter2}")).unwrap_err();
+    let output = compile_yaml(&account_yaml("shop", "ann", "{password: hunter2}")).unwrap_err();
     assert!(output.contains("write secretName: NAME"), "{output}");
 }
 
@@ -197,11 +200,11 @@ fn misplaced_password_is_not_echoed() {
 fn duplicate_username_error_names_both_accounts() {
     let spec = format!(
         "{{verifiers: ['{}'], senders: [shop.example], username: NAME}}",
-        verifier("a")
+        password_verifier("a")
     );
-    let first = account("shop", "one", &spec);
-    let second = account("shop", "two", &spec.replace("NAME", "name"));
-    let output = compile(&(domains() + &first + &second)).unwrap_err();
+    let first = account_yaml("shop", "one", &spec);
+    let second = account_yaml("shop", "two", &spec.replace("NAME", "name"));
+    let output = compile_yaml(&(sample_domains_yaml() + &first + &second)).unwrap_err();
     assert!(
         output.contains("(SubmissionAccount shop/two): spec.username: `name` is the name of SubmissionAccount shop/one in a.yaml, line "),
         "{output}"
@@ -210,9 +213,9 @@ fn duplicate_username_error_names_both_accounts() {
 
 #[test]
 fn account_has_no_verifiers_until_password_file_is_read() {
-    let ann = account("shop", "ann", "{secretName: ann, senders: [shop.example]}");
-    let mut compiled = compile(&(domains() + &ann)).unwrap();
-    let before = compiled.catalog();
+    let ann = account_yaml("shop", "ann", "{secretName: ann, senders: [shop.example]}");
+    let mut compiled = compile_yaml(&(sample_domains_yaml() + &ann)).unwrap();
+    let before = compiled.to_catalog();
     assert!(
         before
             .account("ann@shop")
@@ -227,55 +230,61 @@ fn account_has_no_verifiers_until_password_file_is_read() {
     );
     let secret = AccountSecret {
         username: Some("shop-mailer".into()),
-        verifiers: vec![Verifier::from_password("pencil", [7; 16])],
+        verifiers: vec![ScramVerifier::from_password("pencil", [7; 16])],
     };
     let named = ResourceId {
         namespace: &file.namespace,
         name: &file.name,
         generation: 0,
     };
-    let document = submission_account(named, &file.spec, &secret).unwrap();
+    let document = encode_submission_account(named, &file.spec, &secret).unwrap();
     compiled.documents.retain(|one| one.key != document.key);
     compiled.documents.push(document);
-    let catalog = compiled.catalog();
+    let catalog = compiled.to_catalog();
     let found = catalog.account("shop-mailer").expect("it is there");
-    assert!(found.verifiers[0].verifies("pencil"));
+    assert!(found.verifiers[0].matches_password("pencil"));
 }
 
 #[test]
 fn domain_used_by_an_account_needs_no_networks() {
     let spec = format!(
         "{{verifiers: ['{}'], senders: [ann@shop.example]}}",
-        verifier("a")
+        password_verifier("a")
     );
-    let unsigned = domain(
+    let unsigned = relay_domain_yaml(
         "shop",
         "shop",
         "{domain: shop.example, outbound: {dkim: {mode: Off}}}",
     );
-    let warnings = |text: &str| compile(text).unwrap().warnings;
+    let warnings = |text: &str| compile_yaml(text).unwrap().warnings;
     assert_eq!(warnings(&unsigned).len(), 1);
-    assert_eq!(warnings(&(unsigned + &account("shop", "ann", &spec))), []);
+    assert_eq!(
+        warnings(&(unsigned + &account_yaml("shop", "ann", &spec))),
+        []
+    );
 }
 
 #[test]
 fn verifiers_with_different_salts_produce_a_warning() {
-    let warnings = |second: Verifier| {
+    let warnings = |second: ScramVerifier| {
         let spec = format!(
             "{{verifiers: ['{}', '{second}'], senders: [shop.example]}}",
-            verifier("new")
+            password_verifier("new")
         );
-        let text = domain(
+        let text = relay_domain_yaml(
             "shop",
             "shop",
             "{domain: shop.example, outbound: {dkim: {mode: Off}}}",
         );
-        let compiled = compile(&(text + &account("shop", "ann", &spec))).unwrap();
+        let compiled = compile_yaml(&(text + &account_yaml("shop", "ann", &spec))).unwrap();
         let warnings = compiled.warnings.iter().map(ToString::to_string);
         warnings.collect::<Vec<String>>()
     };
-    assert_eq!(warnings(Verifier::from_password("old", [7; 16])), [""; 0]);
-    let output = warnings(Verifier::from_password("old", [8; 16]));
+    assert_eq!(
+        warnings(ScramVerifier::from_password("old", [7; 16])),
+        [""; 0]
+    );
+    let output = warnings(ScramVerifier::from_password("old", [8; 16]));
     assert!(
         output.len() == 1
             && output[0].contains("spec.verifiers[1]: it is hashed with another salt"),
@@ -303,8 +312,8 @@ fn older_account_wins_username_and_squatting_is_rejected() {
         ("shop", declared("shop.example")),
         ("bank", declared("pay.shop.example")),
     ];
-    let domains = SenderDomains::new(own.iter().map(|(namespace, spec)| (*namespace, spec)));
-    let claim = |namespace, name, created, username| AccountClaim {
+    let domains = SenderDomainOwners::new(own.iter().map(|(namespace, spec)| (*namespace, spec)));
+    let claim = |namespace, name, created, username| AccountCandidate {
         accepted_as: None,
         namespace,
         name,
@@ -329,7 +338,7 @@ fn older_account_wins_username_and_squatting_is_rejected() {
     let output = |n: usize| -> Vec<String> {
         let refusals = results[n].iter();
         refusals
-            .map(|one| format!("{} {}: {one}", one.blocks_publishing(), one.field()))
+            .map(|one| format!("{} {}: {one}", one.blocks_publishing(), one.field_path()))
             .collect()
     };
     for (n, texts) in [
@@ -379,7 +388,7 @@ fn older_account_wins_username_and_squatting_is_rejected() {
 }
 
 /// A JSON Web Key Set with an EdDSA key and the P-256 key from RFC 7517 appendix A.1.
-const JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"kty": "EC", "crv": "P-256", "kid": "1",
+const SAMPLE_JWKS: &str = r#"{"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, {"kty": "EC", "crv": "P-256", "kid": "1",
     "x": "MKBCTNIcKUSDii11ySs3526iDZ8AiTo7Tu6KPAqv7D4", "y": "4Etl6SRW2YiLUrN5vfvVHuhp7x8PxltmWWlbbM4IFyM"}]}"#;
 
 #[test]
@@ -391,12 +400,15 @@ fn catalog_resolves_service_account_and_token_issuer() {
     };
     let spec = r#"{"serviceAccountName": "web", "senders": ["shop.example"]}"#;
     let spec: SubmissionAccountSpec = serde_json::from_str(spec).unwrap();
-    let account = submission_account(named("shop-web"), &spec, &AccountSecret::default()).unwrap();
-    let issuer = token_issuer(named("postroad"), "https://kubernetes.test", JWKS).unwrap();
-    let mut node = Documents::default();
+    let account =
+        encode_submission_account(named("shop-web"), &spec, &AccountSecret::default()).unwrap();
+    let issuer =
+        encode_token_issuer_document(named("postroad"), "https://kubernetes.test", SAMPLE_JWKS)
+            .unwrap();
+    let mut node = ConfigDocumentStore::default();
     let documents = [account, issuer].map(|document| (document.key, document.body));
     assert_eq!(node.apply_changes(documents, []), []);
-    let catalog = node.catalog(&Catalog::default());
+    let catalog = node.build_catalog(&Catalog::default());
     let found = catalog
         .account_by_service_account("shop", "web")
         .expect("it is there");
@@ -404,37 +416,39 @@ fn catalog_resolves_service_account_and_token_issuer() {
     assert!(catalog.account_by_service_account("bank", "web").is_none());
     let issuer = catalog.token_issuer().expect("it is there");
     assert_eq!(&*issuer.issuer, "https://kubernetes.test");
-    for (issuer, jwks) in [("a", "{}"), ("a", r#"{"keys": []}"#), ("", JWKS)] {
+    for (issuer, jwks) in [("a", "{}"), ("a", r#"{"keys": []}"#), ("", SAMPLE_JWKS)] {
         assert!(
-            token_issuer(named("postroad"), issuer, jwks).is_err(),
+            encode_token_issuer_document(named("postroad"), issuer, jwks).is_err(),
             "{jwks}"
         );
     }
-    let output = compile(&account_text(
+    let output = compile_yaml(&domains_and_account_yaml(
         "{serviceAccountName: web, senders: [shop.example]}",
     ));
     assert!(output.unwrap_err().contains("on Kubernetes only"));
 }
 
-fn account_text(spec: &str) -> String {
-    domains() + &account("shop", "ann", spec)
+fn domains_and_account_yaml(spec: &str) -> String {
+    sample_domains_yaml() + &account_yaml("shop", "ann", spec)
 }
 
 #[test]
 fn username_can_move_between_accounts_but_stays_unique() {
     let documents = |text: &str| {
-        let compiled = compile(&(domains() + text)).unwrap().documents;
+        let compiled = compile_yaml(&(sample_domains_yaml() + text))
+            .unwrap()
+            .documents;
         let accounts = compiled.into_iter();
         let accounts = accounts.filter(|one| one.key.kind == DocumentKind::SubmissionAccount);
         accounts.map(|one| (one.key, one.body)).collect::<Vec<_>>()
     };
     let account_with_username = |name: &str, username: &str| {
-        let verifier = verifier(name);
+        let verifier = password_verifier(name);
         let spec =
             format!("{{verifiers: ['{verifier}'], senders: [shop.example], username: {username}}}");
-        account("shop", name, &spec)
+        account_yaml("shop", name, &spec)
     };
-    let mut node = Documents::default();
+    let mut node = ConfigDocumentStore::default();
     assert_eq!(
         node.apply_changes(
             documents(&(account_with_username("a", "one") + &account_with_username("b", "two"))),
@@ -448,10 +462,10 @@ fn username_can_move_between_accounts_but_stays_unique() {
         rejected[0].1.contains("SubmissionAccount/shop/a"),
         "{rejected:?}"
     );
-    let logs_in = |node: &Documents, username: &str, password: &str| {
-        let catalog = node.catalog(&Catalog::default());
+    let logs_in = |node: &ConfigDocumentStore, username: &str, password: &str| {
+        let catalog = node.build_catalog(&Catalog::default());
         let account = catalog.account(username);
-        account.is_some_and(|account| account.verifiers[0].verifies(password))
+        account.is_some_and(|account| account.verifiers[0].matches_password(password))
     };
     assert!(logs_in(&node, "one", "a") && logs_in(&node, "two", "b"));
     assert_eq!(

@@ -6,16 +6,16 @@ use std::sync::LazyLock;
 use kube_cel::Validator;
 use resource::{
     DeliveryPoolSpec, DkimKeySpec, EdgePoolSpec, QueuePoolSpec, RelayClusterSpec, RelayDomainSpec,
-    SubmissionAccountSpec, crds, kind_named,
+    SubmissionAccountSpec, crds, find_kind_by_name,
 };
 use serde_json::{Value, json};
 
-/// Client-side apply stores the whole object in an annotation of at most 262,144 bytes. About a
-/// fifth of that is a reasonable limit.
+/// Maximum size of a CRD as JSON, in bytes. Client-side apply stores the whole object in an
+/// annotation of at most 262,144 bytes, and this limit stays well below that.
 const DEFINITION_BYTES_MAX: usize = 60_000;
 
 /// Schemas by kind, cached because deriving them takes longer than any test here.
-static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
+static CRD_SCHEMAS_BY_KIND: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
     let schema = |crd: &Value| crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"].clone();
     let crds = crds().into_iter();
     crds.map(|crd| (crd.spec.names.kind.clone(), schema(&json!(crd))))
@@ -23,7 +23,7 @@ static SCHEMAS: LazyLock<BTreeMap<String, Value>> = LazyLock::new(|| {
 });
 
 fn schema(kind: &str) -> &'static Value {
-    SCHEMAS.get(kind).expect("a kind of ours")
+    CRD_SCHEMAS_BY_KIND.get(kind).expect("a kind of ours")
 }
 
 /// Applies schema defaults, as the API server does before validation.
@@ -46,9 +46,9 @@ fn apply_defaults(schema: &Value, value: &mut Value) {
 }
 
 pub fn object(kind: &str, name: &str, spec: Value) -> Value {
-    let mut object = json!({"metadata": {"name": name}, "spec": spec});
-    apply_defaults(schema(kind), &mut object);
-    object
+    let mut object_with_defaults = json!({"metadata": {"name": name}, "spec": spec});
+    apply_defaults(schema(kind), &mut object_with_defaults);
+    object_with_defaults
 }
 
 /// Returns the messages of the validation rules that reject the object.
@@ -63,7 +63,7 @@ pub fn create(kind: &str, spec: Value) -> String {
     validation_errors(kind, &object(kind, "a", spec), None)
 }
 
-fn update(kind: &str, old: Value, new: Value) -> String {
+fn validation_errors_on_update(kind: &str, old: Value, new: Value) -> String {
     let (old, new) = (object(kind, "a", old), object(kind, "a", new));
     validation_errors(kind, &new, Some(&old))
 }
@@ -364,21 +364,24 @@ fn immutable_fields_cannot_be_changed() {
         ),
         ("DkimKey", key(true), key(false), "stays revoked"),
     ] {
-        let errors_text = update(kind, old.clone(), new.clone());
+        let errors_text = validation_errors_on_update(kind, old.clone(), new.clone());
         assert!(
             errors_text.contains(text),
             "{kind} {old} to {new}: {errors_text:?} instead of {text:?}"
         );
     }
     assert_eq!(
-        update(
+        validation_errors_on_update(
             "QueuePool",
             json!({}),
             json!({"replicas": 5, "storage": {"size": "30Gi"}})
         ),
         ""
     );
-    assert_eq!(update("DkimKey", key(false), key(true)), "");
+    assert_eq!(
+        validation_errors_on_update("DkimKey", key(false), key(true)),
+        ""
+    );
 }
 
 /// Collects schema problems that an API server or its rule cost estimator would reject.
@@ -495,7 +498,7 @@ fn kind_aliases_match_crd_names() {
         let names = crd.spec.names;
         let short = names.short_names.unwrap_or_default();
         for name in [&names.kind, &names.plural].into_iter().chain(&short) {
-            assert_eq!(kind_named(name), Some(names.kind.as_str()), "{name}");
+            assert_eq!(find_kind_by_name(name), Some(names.kind.as_str()), "{name}");
         }
     }
 }

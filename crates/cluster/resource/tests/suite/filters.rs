@@ -6,46 +6,53 @@ use std::time::Duration;
 use prost::Message;
 use resource::document::DomainBody;
 use resource::{
-    BlockListAction, Catalog, CompiledResources, Dane, Document, Documents, EdgePoolSpec,
+    BlockListAction, Catalog, CompiledResources, ConfigDocumentStore, Dane, Document, EdgePoolSpec,
     EdgeSettings, MilterAddress, MilterFailure, MilterMail, MtaSts, Verification, compile_dir,
 };
 use serde_json::{Value, json};
 
 use crate::definitions::{create, object};
 
-fn compile(kind: &str, spec: &str) -> Result<CompiledResources, String> {
+fn compile_resource(kind: &str, spec: &str) -> Result<CompiledResources, String> {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: a}}\nspec: {spec}\n"
     );
     compile_dir(vec![("a.yaml".into(), text)]).map_err(|error| error.to_string())
 }
 
-/// Returns the catalog that a node builds from a document.
+/// Returns the catalog (compiled config) that a node builds from one config document, using `body`
+/// as its encoded content.
 fn catalog_from_document(document: &Document, body: &[u8]) -> Catalog {
-    let mut documents = Documents::default();
+    let mut documents = ConfigDocumentStore::default();
     let rejected = documents.apply_changes([(document.key.clone(), body.to_vec().into())], []);
     assert!(rejected.is_empty(), "{rejected:?}");
-    documents.catalog(&Catalog::default())
+    documents.build_catalog(&Catalog::default())
 }
 
-fn edge(spec: &str) -> EdgeSettings {
-    let compiled = compile("EdgePool", spec).unwrap();
+fn compile_edge_settings(spec: &str) -> EdgeSettings {
+    let compiled = compile_resource("EdgePool", spec).unwrap();
     let document = &compiled.pool_documents[0];
     assert_eq!(
-        catalog_from_document(document, &document.body).edge(),
+        catalog_from_document(document, &document.body).edge_settings(),
         compiled.edge.as_ref()
     );
     compiled.edge.unwrap()
 }
 
-fn domain(inbound: &str) -> Document {
+fn inbound_domain_document(inbound: &str) -> Document {
     let spec = format!("{{domain: a.example, inbound: {inbound}}}");
-    compile("RelayDomain", &spec).unwrap().documents.remove(0)
+    compile_resource("RelayDomain", &spec)
+        .unwrap()
+        .documents
+        .remove(0)
 }
 
-fn verification(document: &Document, body: &[u8]) -> Verification {
+fn decoded_verification_mode(document: &Document, body: &[u8]) -> Verification {
     let catalog = catalog_from_document(document, body);
-    catalog.inbound("a.example").unwrap().verification
+    catalog
+        .inbound_settings_for("a.example")
+        .unwrap()
+        .verification
 }
 
 #[test]
@@ -56,24 +63,39 @@ fn verification_mode_survives_document_encoding() {
         ("Report", Verification::Report),
         ("enforce", Verification::Enforce),
     ] {
-        let document = domain(&format!("{{verification: {written}}}"));
-        assert_eq!(verification(&document, &document.body), meant, "{written}");
+        let document = inbound_domain_document(&format!("{{verification: {written}}}"));
+        assert_eq!(
+            decoded_verification_mode(&document, &document.body),
+            meant,
+            "{written}"
+        );
     }
 }
 
 #[test]
 fn missing_or_unknown_verification_mode_means_report() {
-    // The encoding from a version without the field: domain, tenant, and `inbound` with its class.
+    // A RelayDomain document as encoded before the `decoded_verification_mode` field existed:
+    // domain, tenant, and `inbound` with its class.
     let older = b"\x0a\x09a.example\x12\x07default\x1a\x09\x0a\x07default";
     for inbound in ["{}", "{verification: Report}"] {
-        assert_eq!(domain(inbound).body, &older[..], "{inbound}");
+        assert_eq!(
+            inbound_domain_document(inbound).body,
+            &older[..],
+            "{inbound}"
+        );
     }
-    let document = domain("{}");
-    assert_eq!(verification(&document, older), Verification::Report);
+    let document = inbound_domain_document("{}");
+    assert_eq!(
+        decoded_verification_mode(&document, older),
+        Verification::Report
+    );
     let mut later = DomainBody::decode(&older[..]).unwrap();
     later.inbound.as_mut().unwrap().verification = 9;
     let later = later.encode_to_vec();
-    assert_eq!(verification(&document, &later), Verification::Report);
+    assert_eq!(
+        decoded_verification_mode(&document, &later),
+        Verification::Report
+    );
 }
 
 #[test]
@@ -82,7 +104,11 @@ fn default_filter_fields_are_omitted_from_pool_document() {
         ("EdgePool", "{milters: [], blockLists: []}"),
         ("DeliveryPool", "{mtaSts: Enabled, dane: Disabled}"),
     ] {
-        let body = compile(kind, spec).unwrap().pool_documents.remove(0).body;
+        let body = compile_resource(kind, spec)
+            .unwrap()
+            .pool_documents
+            .remove(0)
+            .body;
         let body = String::from_utf8_lossy(&body);
         for field in [
             "authenticationId",
@@ -98,18 +124,18 @@ fn default_filter_fields_are_omitted_from_pool_document() {
 
 #[test]
 fn mta_sts_defaults_to_enabled_and_dane_to_disabled() {
-    let usual = Catalog::default().delivery();
+    let usual = Catalog::default().delivery_settings();
     assert_eq!(
         (usual.mta_sts, usual.dane),
         (MtaSts::Enabled, Dane::Disabled)
     );
-    let compiled = compile("DeliveryPool", "{mtaSts: off, dane: TrustResolver}").unwrap();
+    let compiled = compile_resource("DeliveryPool", "{mtaSts: off, dane: TrustResolver}").unwrap();
     let document = &compiled.pool_documents[0];
     for catalog in [
-        compiled.catalog(),
+        compiled.to_catalog(),
         catalog_from_document(document, &document.body),
     ] {
-        let pool = catalog.delivery();
+        let pool = catalog.delivery_settings();
         assert_eq!(
             (pool.mta_sts, pool.dane),
             (MtaSts::Disabled, Dane::TrustResolver)
@@ -117,19 +143,21 @@ fn mta_sts_defaults_to_enabled_and_dane_to_disabled() {
     }
     // `dane: true` is rejected: the user must write `TrustResolver` to opt in to trusting the DNS
     // resolver.
-    let error = compile("DeliveryPool", "{dane: true}").err().unwrap();
+    let error = compile_resource("DeliveryPool", "{dane: true}")
+        .err()
+        .unwrap();
     assert!(error.contains("write Disabled or TrustResolver"), "{error}");
 }
 
 #[test]
 fn milters_keep_their_order_and_defer_by_default() {
-    let edge = edge(
+    let edge = compile_edge_settings(
         "{authenticationId: MX.Example., disabledExtensions: [chunking], milters: [{name: spam, address: 'rspamd.mail.svc:11332'}, \
          {name: dkim, address: 'unix:/run/dkim.sock', mail: Submitted, onFailure: Hold, timeoutSeconds: 5}, \
          {name: virus, address: '[::1]:7357', mail: Inbound}]}",
     );
     assert_eq!(edge.authentication_id.as_deref(), Some("mx.example"));
-    assert_eq!(edge.disabled_extensions[0].keyword(), "CHUNKING");
+    assert_eq!(edge.disabled_extensions[0].ehlo_keyword(), "CHUNKING");
     let all = edge.milters.iter();
     let terms = all.map(|one| (one.address.to_string(), one.on_failure, one.timeout));
     let seconds = Duration::from_secs;
@@ -151,14 +179,14 @@ fn milters_keep_their_order_and_defer_by_default() {
     );
     let (host, port) = ("::1".into(), 7357);
     assert_eq!(edge.milters[2].address, MilterAddress::Tcp { host, port });
-    let sees = |mail: MilterMail| [mail.covers(false), mail.covers(true)];
+    let sees = |mail: MilterMail| [mail.applies_to_mail(false), mail.applies_to_mail(true)];
     let seen: Vec<_> = edge.milters.iter().map(|one| sees(one.mail)).collect();
     assert_eq!(seen, [[true, true], [false, true], [true, false]]);
 }
 
 #[test]
 fn block_list_error_codes_are_not_listings() {
-    let edge = edge(
+    let edge = compile_edge_settings(
         "{blockLists: [{zone: BL.example.}, {zone: bl.example, action: Mark, answers: [127.0.0.1, 127.0.0.10]}]}",
     );
     let [usual, named] = &edge.block_lists[..] else {
@@ -177,7 +205,7 @@ fn block_list_error_codes_are_not_listings() {
         ("127.255.255.254", [false, false]),
         ("192.0.2.1", [false, false]),
     ] {
-        let found = [usual, named].map(|list| list.is_listing(answer.parse().unwrap()));
+        let found = [usual, named].map(|list| list.answer_means_listed(answer.parse().unwrap()));
         assert_eq!(found, listed, "{answer}");
     }
 }
@@ -185,12 +213,12 @@ fn block_list_error_codes_are_not_listings() {
 #[test]
 fn invalid_filter_settings_name_their_field() {
     let refused = |spec: &str, text: &str| {
-        let error = compile("EdgePool", spec).expect_err(spec);
+        let error = compile_resource("EdgePool", spec).expect_err(spec);
         assert!(error.contains(text), "{spec}: {error}");
     };
     let milter = |address: &str| format!("{{milters: [{{name: a, address: '{address}'}}]}}");
     let socket = |length: usize| format!("unix:/{}", "a".repeat(length - 1));
-    assert!(compile("EdgePool", &milter(&socket(107))).is_ok());
+    assert!(compile_resource("EdgePool", &milter(&socket(107))).is_ok());
     for address in [
         "rspamd",
         "rspamd:0",
@@ -210,7 +238,7 @@ fn invalid_filter_settings_name_their_field() {
         let all = (0..count).map(|n| format!("{{name: m{n}, address: 'a:1'}}"));
         format!("{{milters: [{}]}}", all.collect::<Vec<_>>().join(", "))
     };
-    assert_eq!(edge(&many(8)).milters.len(), 8);
+    assert_eq!(compile_edge_settings(&many(8)).milters.len(), 8);
     refused(&many(9), "spec.milters: 9 entries; at most 8");
     let twice = many(2).replace("m1", "m0");
     refused(&twice, "spec.milters[1].name: two milters are called `m0`");

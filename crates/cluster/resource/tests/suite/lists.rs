@@ -1,27 +1,29 @@
 //! Tests for the list fields `signHeaders` of a RelayDomain and `mtaStsExceptions` of a
 //! DeliveryPool.
 
-use resource::{CompiledResources, InvalidResources};
+use resource::{CompiledResources, InvalidResourcesError};
 use serde_json::{Value, json};
 
-use crate::logins::compile;
+use crate::logins::compile_resources;
 
-fn compile_with_sign_headers(names: Value) -> Result<CompiledResources, InvalidResources> {
+fn compile_with_sign_headers(names: Value) -> Result<CompiledResources, InvalidResourcesError> {
     let spec = json!({"domain": "shop.example", "outbound": {"dkim": {"signHeaders": names}}});
-    compile(&[("RelayDomain", "shop", spec)])
+    compile_resources(&[("RelayDomain", "shop", spec)])
 }
 
-fn compile_with_mta_sts_exceptions(domains: Value) -> Result<CompiledResources, InvalidResources> {
-    compile(&[("DeliveryPool", "mail", json!({"mtaStsExceptions": domains}))])
+fn compile_with_mta_sts_exceptions(
+    domains: Value,
+) -> Result<CompiledResources, InvalidResourcesError> {
+    compile_resources(&[("DeliveryPool", "mail", json!({"mtaStsExceptions": domains}))])
 }
 
 #[test]
 fn extra_sign_headers_reach_the_signer_unchanged() {
     let catalog = compile_with_sign_headers(json!(["X-Campaign-ID", "x_y"]))
         .unwrap()
-        .catalog();
+        .to_catalog();
     assert_eq!(
-        catalog.dkim()[0].sign_headers.join(" "),
+        catalog.dkim_settings()[0].sign_headers.join(" "),
         "X-Campaign-ID x_y"
     );
 }
@@ -54,7 +56,7 @@ fn header_fields_that_would_break_the_signature_are_refused() {
 fn exceptions_from_mta_sts_are_normalized_domain_names() {
     let compiled =
         compile_with_mta_sts_exceptions(json!(["Partner.Example.", "bücher.example"])).unwrap();
-    let domains = compiled.catalog().delivery().mta_sts_exceptions;
+    let domains = compiled.to_catalog().delivery_settings().mta_sts_exceptions;
     assert_eq!(domains.join(" "), "partner.example xn--bcher-kva.example");
     for bad in [
         json!(["*"]),

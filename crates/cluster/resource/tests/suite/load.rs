@@ -7,7 +7,7 @@ use prost::Message;
 use resource::document::DomainBody;
 use resource::{
     Catalog, ClientAddress, Host, RecipientDisposition, Route, SmartHost, SmartHostLimits, Target,
-    TlsPolicy, compile_dir, load_dir,
+    TlsPolicy, compile_dir, compile_files_to_catalog,
 };
 
 const VALID_DOMAINS_YAML: &str = "\
@@ -34,8 +34,8 @@ spec:
   outbound: {networks: [10.1.0.0/16]}
 ";
 
-fn load(files: &[(&str, &str)]) -> Result<Catalog, String> {
-    load_dir(
+fn load_catalog(files: &[(&str, &str)]) -> Result<Catalog, String> {
+    compile_files_to_catalog(
         files
             .iter()
             .map(|(name, text)| (name.to_string(), text.to_string()))
@@ -55,22 +55,22 @@ fn domain_yaml(spec: &str) -> String {
 }
 
 fn domain_load_error(spec: &str) -> String {
-    load(&[("d.yaml", &domain_yaml(spec))]).unwrap_err()
+    load_catalog(&[("d.yaml", &domain_yaml(spec))]).unwrap_err()
 }
 
 #[test]
 fn empty_config_relays_no_mail() {
-    let catalog = load(&[]).unwrap();
+    let catalog = load_catalog(&[]).unwrap();
     assert!(catalog.relays_nothing());
-    assert_eq!(catalog.inbound("example.org"), None);
-    assert!(!catalog.has_principal(ip("127.0.0.1")));
+    assert_eq!(catalog.inbound_settings_for("example.org"), None);
+    assert!(!catalog.is_permitted_network(ip("127.0.0.1")));
     assert_eq!(catalog.route("example.org"), Route::Mx);
 }
 
 #[test]
 fn domain_sets_inbound_tenant_and_outbound_networks() {
-    let catalog = load(&[("a.yaml", VALID_DOMAINS_YAML)]).unwrap();
-    let inbound = catalog.inbound("shop.example").unwrap();
+    let catalog = load_catalog(&[("a.yaml", VALID_DOMAINS_YAML)]).unwrap();
+    let inbound = catalog.inbound_settings_for("shop.example").unwrap();
     assert_eq!((&*inbound.tenant, &*inbound.class), ("team-a", "default"));
 
     let principal = catalog
@@ -94,7 +94,7 @@ fn domain_sets_inbound_tenant_and_outbound_networks() {
             .is_some(),
         "IPv4 in IPv6 form"
     );
-    assert!(catalog.has_principal(ip("2001:db8::1")));
+    assert!(catalog.is_permitted_network(ip("2001:db8::1")));
 
     // Mail with the null sender is attributed to the tenant whose network most specifically matches
     // the client address.
@@ -124,15 +124,15 @@ fn a_delivery_pool_may_send_over_ipv4_only() {
         let pool = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {{name: out}}\nspec: {{egress: {egress}}}\n"
         );
-        let catalog = load(&[("pool.yaml", &pool)]).unwrap();
-        assert_eq!(catalog.delivery().ipv4_only, only, "{egress}");
+        let catalog = load_catalog(&[("pool.yaml", &pool)]).unwrap();
+        assert_eq!(catalog.delivery_settings().ipv4_only, only, "{egress}");
     }
 }
 
 #[test]
 fn routes_are_targets_then_smart_host_then_mx() {
     let pool = "apiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out}\nspec: {egress: {smartHost: {host: 192.0.2.9, port: 25}}}\n";
-    let catalog = load(&[("a.yaml", VALID_DOMAINS_YAML), ("pool.yaml", pool)]).unwrap();
+    let catalog = load_catalog(&[("a.yaml", VALID_DOMAINS_YAML), ("pool.yaml", pool)]).unwrap();
     let targets = [
         Target {
             host: Host::Name("mail.shop.example".into()),
@@ -181,7 +181,7 @@ fn routes_are_targets_then_smart_host_then_mx() {
         )
     );
     assert_eq!(
-        load(&[("a.yaml", VALID_DOMAINS_YAML)])
+        load_catalog(&[("a.yaml", VALID_DOMAINS_YAML)])
             .unwrap()
             .route("else.example"),
         Route::Mx
@@ -191,25 +191,26 @@ fn routes_are_targets_then_smart_host_then_mx() {
 #[test]
 fn cluster_restricts_networks_and_sets_retry_policy() {
     let cluster = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad}\nspec:\n  access: {networks: [10.1.0.0/16], allowedNamespaces: {from: All}, domainOwnership: Trust}\n  retry: {firstSeconds: 60, delayNoticeAfterHours: 0}\n  dns: {resolvers: [192.0.2.53, '[2001:db8::53]:5353']}\n  hostname: Mail.Example.org.\n";
-    let error = load(&[("a.yaml", VALID_DOMAINS_YAML), ("cluster.yaml", cluster)]).unwrap_err();
+    let error =
+        load_catalog(&[("a.yaml", VALID_DOMAINS_YAML), ("cluster.yaml", cluster)]).unwrap_err();
     assert_eq!(
         error,
         "a.yaml, line 12 (RelayDomain team-a/shop): spec.outbound.networks[0]: `10.0.0.0/8` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster\n\
          a.yaml, line 12 (RelayDomain team-a/shop): spec.outbound.networks[1]: `2001:db8::/32` is not inside the RelayCluster's access.networks; add it there, or ask who runs the cluster"
     );
-    let catalog = load(&[("cluster.yaml", cluster)]).unwrap();
-    assert_eq!(catalog.retry().initial_delay.as_secs(), 60);
+    let catalog = load_catalog(&[("cluster.yaml", cluster)]).unwrap();
+    assert_eq!(catalog.retry_schedule().initial_delay.as_secs(), 60);
     assert_eq!(
-        catalog.retry().max_delay.as_secs(),
+        catalog.retry_schedule().max_delay.as_secs(),
         14_400,
         "a default beside a set value"
     );
-    assert_eq!(catalog.retry().delay_notice_after, None);
+    assert_eq!(catalog.retry_schedule().delay_notice_after, None);
     assert_eq!(
-        catalog.resolvers()[1],
+        catalog.dns_servers()[1],
         "[2001:db8::53]:5353".parse().unwrap()
     );
-    assert_eq!(catalog.resolvers()[0].port(), 53);
+    assert_eq!(catalog.dns_servers()[0].port(), 53);
     assert_eq!(catalog.hostname(), Some("mail.example.org"));
 }
 
@@ -219,7 +220,7 @@ fn delivery_rules_restrict_and_redirect_recipients() {
         let cluster = format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {{name: postroad}}\nspec: {{delivery: {delivery}}}\n"
         );
-        let catalog = load(&[("cluster.yaml", &cluster)]).unwrap();
+        let catalog = load_catalog(&[("cluster.yaml", &cluster)]).unwrap();
         catalog.recipient_disposition(&Mailbox::parse(to, true).unwrap())
     };
     let redirected = || RecipientDisposition::Redirected("qa@shop.example".into());
@@ -248,13 +249,13 @@ fn lmtp_target_has_port_zero_for_older_nodes() {
         ))
     };
     let compiled = compile_dir(vec![("d.yaml".into(), domain(", port: 2424"))]).unwrap();
-    let Route::Targets(targets) = compiled.catalog().route("a.example") else {
+    let Route::Targets(targets) = compiled.to_catalog().route("a.example") else {
         panic!("it has a target");
     };
     assert_eq!((targets[0].port, targets[0].lmtp), (2424, true));
     let body = DomainBody::decode(&*compiled.documents[0].body).unwrap();
     assert_eq!(body.inbound.unwrap().targets[0].port, 0);
-    let error = load(&[("d.yaml", &domain(""))]).unwrap_err();
+    let error = load_catalog(&[("d.yaml", &domain(""))]).unwrap_err();
     assert!(
         error.contains("write the one on which the server speaks LMTP"),
         "{error}"
@@ -312,7 +313,7 @@ fn invalid_values_suggest_a_fix() {
 
 #[test]
 fn a_domain_declared_twice_names_both_files() {
-    let error = load(&[
+    let error = load_catalog(&[
         ("b.yml", &domain_yaml("{domain: SHOP.example, inbound: {}}")),
         ("a.yaml", VALID_DOMAINS_YAML),
     ])
@@ -326,7 +327,7 @@ fn a_domain_declared_twice_names_both_files() {
 #[test]
 fn invalid_documents_do_not_stop_parsing() {
     let text = "apiVersion: v1\nkind: Secret\nmetadata: {name: s}\n---\nkind: [\n---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomian\nmetadata: {name: s}\n";
-    let error = load(&[("x.yaml", text)]).unwrap_err();
+    let error = load_catalog(&[("x.yaml", text)]).unwrap_err();
     let lines: Vec<&str> = error.lines().collect();
     assert_eq!(
         lines[0],
@@ -345,7 +346,7 @@ fn invalid_documents_do_not_stop_parsing() {
 
 #[test]
 fn leading_marker_and_empty_documents_are_ignored() {
-    let catalog = load(&[(
+    let catalog = load_catalog(&[(
         "a.yaml",
         &format!("# a comment\n---\n{VALID_DOMAINS_YAML}---\n"),
     )])
@@ -363,8 +364,9 @@ fn edge_pool_settings_determine_client_address_source() {
         )
     };
     let edge = |spec: &str| {
-        let catalog = load(&[("p.yaml", &pool(spec))]).map_err(|error| error.to_string())?;
-        Ok::<_, String>(catalog.edge().unwrap().clone())
+        let catalog =
+            load_catalog(&[("p.yaml", &pool(spec))]).map_err(|error| error.to_string())?;
+        Ok::<_, String>(catalog.edge_settings().unwrap().clone())
     };
     let trusted = "proxyProtocol: {trustedNetworks: [10.0.0.0/8]}";
     let hides = "service: {type: NodePort, externalTrafficPolicy: Cluster}";
@@ -412,15 +414,15 @@ fn edge_pool_settings_determine_client_address_source() {
 }
 
 #[test]
-fn pools_have_defaults_and_bounds() {
+fn edge_pool_limits_have_defaults_and_bounds() {
     let pool = |spec: &str| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: EdgePool\nmetadata: {{name: p}}\nspec: {spec}\n"
         )
     };
-    let edge = load(&[("p.yaml", &pool("{limits: {messageSize: 1Mi}}"))])
+    let edge = load_catalog(&[("p.yaml", &pool("{limits: {messageSize: 1Mi}}"))])
         .unwrap()
-        .edge()
+        .edge_settings()
         .unwrap()
         .clone();
     assert_eq!(
@@ -432,7 +434,7 @@ fn pools_have_defaults_and_bounds() {
         ),
         (1 << 20, 1000, 50, 1000)
     );
-    let error = load(&[(
+    let error = load_catalog(&[(
         "p.yaml",
         &pool("{limits: {messageSize: 2Gi, recipients: 5}}"),
     )])
@@ -443,24 +445,30 @@ fn pools_have_defaults_and_bounds() {
          p.yaml, line 4 (EdgePool default/p): spec.limits.messageSize: 2147483648 is out of bounds; write 65536 to 134217728"
     );
     let spec = "{hostname: MX.example.org., postmaster: ops@Example.org, greetingPauseSeconds: 5, disabledExtensions: [SMTPUTF8]}";
-    let catalog = load(&[("p.yaml", &pool(spec))]).unwrap();
-    let edge = catalog.edge().unwrap();
+    let catalog = load_catalog(&[("p.yaml", &pool(spec))]).unwrap();
+    let edge = catalog.edge_settings().unwrap();
     assert_eq!(edge.postmaster.as_deref(), Some("ops@example.org"));
     assert_eq!(edge.greeting_pause.as_secs(), 5);
-    let disabled = edge.disabled_extensions.iter().map(|one| one.keyword());
+    let disabled = edge
+        .disabled_extensions
+        .iter()
+        .map(|one| one.ehlo_keyword());
     assert_eq!(disabled.collect::<Vec<_>>(), ["SMTPUTF8"]);
-    // Delivery nodes need the edges' hostname to detect loops.
-    assert_eq!(catalog.own_names().collect::<Vec<_>>(), ["mx.example.org"]);
+    // The catalog exposes the EdgePool's hostname, which delivery nodes need to detect mail loops.
+    assert_eq!(
+        catalog.own_edge_hostnames().collect::<Vec<_>>(),
+        ["mx.example.org"]
+    );
     assert_eq!(catalog.edge_hostname(), Some("mx.example.org"));
     let wrong = "{hostname: 'mx:25', postmaster: nobody, greetingPauseSeconds: 61}";
-    let error = load(&[("p.yaml", &pool(wrong))]).unwrap_err();
+    let error = load_catalog(&[("p.yaml", &pool(wrong))]).unwrap_err();
     assert_eq!(
         error,
         "p.yaml, line 4 (EdgePool default/p): spec.greetingPauseSeconds: 61 is out of bounds; write 0 to 60\n\
          p.yaml, line 4 (EdgePool default/p): spec.postmaster: `nobody` is no mail address; write one like postmaster@example.org\n\
          p.yaml, line 4 (EdgePool default/p): spec.hostname: `mx:25` is a name with a port; write a name like mail.example.org"
     );
-    let two = load(&[("p.yaml", &pool("{}")), ("q.yaml", &pool("{}"))]).unwrap_err();
+    let two = load_catalog(&[("p.yaml", &pool("{}")), ("q.yaml", &pool("{}"))]).unwrap_err();
     assert_eq!(
         two,
         "q.yaml, line 1 (EdgePool default/p): one EdgePool a directory; another is in p.yaml, line 1; keep one of them"

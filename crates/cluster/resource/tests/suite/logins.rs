@@ -2,16 +2,18 @@
 
 use prost::Message;
 use resource::document::DomainBody;
-use resource::{CompiledResources, Documents, OAuthCredential, Route, SmartHost, compile_dir};
+use resource::{
+    CompiledResources, ConfigDocumentStore, OAuthCredential, Route, SmartHost, compile_dir,
+};
 use sasl::Mechanism;
 use serde_json::{Value, json};
 
 use crate::definitions::create;
 
 /// Compiles resources given as kind, namespace and spec.
-pub fn compile(
+pub fn compile_resources(
     resources: &[(&str, &str, Value)],
-) -> Result<CompiledResources, resource::InvalidResources> {
+) -> Result<CompiledResources, resource::InvalidResourcesError> {
     let files = resources
         .iter()
         .enumerate()
@@ -41,15 +43,16 @@ pub fn smart_host_with_auth(auth: Value) -> Value {
 }
 
 /// Returns the JSON for a smart host's `auth.oauth` field with the given credential type.
-pub fn oauth(credential: &str) -> Value {
+pub fn oauth_settings_json(credential: &str) -> Value {
     json!({"tokenURL": "https://login.test/token", "clientId": "app", "credential": credential})
 }
 
 /// Returns a RelayDomain's smart host after encoding and decoding.
 fn round_trip_smart_host(host: Value) -> SmartHost {
-    let compiled = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
-    let catalog = compiled.catalog();
-    match catalog.route_from("b.example", 0, "shop", Some("shop.example")) {
+    let compiled =
+        compile_resources(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
+    let catalog = compiled.to_catalog();
+    match catalog.route_for_sender("b.example", 0, "shop", Some("shop.example")) {
         Route::SmartHosts(hosts) => hosts[0].clone(),
         other => panic!("{other:?}"),
     }
@@ -60,7 +63,7 @@ fn every_mechanism_and_credential_reaches_the_nodes() {
     for mechanism in Mechanism::ALL {
         let mut auth = json!({"secretName": "s", "mechanism": mechanism.name()});
         if mechanism.name().contains("OAUTH") {
-            auth["oauth"] = oauth("ClientSecret");
+            auth["oauth"] = oauth_settings_json("ClientSecret");
         }
         let host = smart_host_with_auth(auth);
         assert_eq!(
@@ -77,7 +80,8 @@ fn every_mechanism_and_credential_reaches_the_nodes() {
         OAuthCredential::RefreshToken,
         OAuthCredential::Certificate,
     ] {
-        let auth = json!({"secretName": "s", "oauth": oauth(&format!("{credential:?}"))});
+        let auth =
+            json!({"secretName": "s", "oauth": oauth_settings_json(&format!("{credential:?}"))});
         let login = round_trip_smart_host(smart_host_with_auth(auth))
             .login
             .unwrap();
@@ -101,10 +105,10 @@ fn explicit_limit_overrides_provider_preset() {
 
 #[test]
 fn invalid_logins_are_rejected_in_files_and_by_api_server() {
-    let identity = oauth("WorkloadIdentity");
+    let identity = oauth_settings_json("WorkloadIdentity");
     for (auth, error) in [
         (
-            json!({"secretName": "s", "mechanism": "PLAIN", "oauth": oauth("ClientSecret")}),
+            json!({"secretName": "s", "mechanism": "PLAIN", "oauth": oauth_settings_json("ClientSecret")}),
             "auth.mechanism: PLAIN needs a password",
         ),
         (
@@ -116,7 +120,7 @@ fn invalid_logins_are_rejected_in_files_and_by_api_server() {
             "auth.mechanism: no AUTH command is sent",
         ),
         (
-            json!({"oauth": oauth("RefreshToken")}),
+            json!({"oauth": oauth_settings_json("RefreshToken")}),
             "auth.secretName: this is no name of a Secret",
         ),
         (
@@ -130,43 +134,59 @@ fn invalid_logins_are_rejected_in_files_and_by_api_server() {
     ] {
         let spec = pool_with_smart_host(smart_host_with_auth(auth));
         assert_ne!(create("DeliveryPool", spec.clone()), "", "{spec}");
-        let invalid = compile(&[("DeliveryPool", "mail", spec)]).unwrap_err();
+        let invalid = compile_resources(&[("DeliveryPool", "mail", spec)]).unwrap_err();
         assert!(invalid.to_string().contains(error), "{invalid}");
     }
 }
 
 #[test]
-fn workload_identity_is_for_pools_only() {
-    const REFUSAL: &str = "WorkloadIdentity is allowed only in a DeliveryPool";
+fn workload_identity_is_allowed_only_in_delivery_pools() {
+    const WORKLOAD_IDENTITY_ERROR: &str = "WorkloadIdentity is allowed only in a DeliveryPool";
     let host = smart_host_with_auth(
-        json!({"username": "a@shop.example", "oauth": oauth("WorkloadIdentity")}),
+        json!({"username": "a@shop.example", "oauth": oauth_settings_json("WorkloadIdentity")}),
     );
     assert_eq!(
         create("DeliveryPool", pool_with_smart_host(host.clone())),
         ""
     );
     let compiled =
-        compile(&[("DeliveryPool", "mail", pool_with_smart_host(host.clone()))]).unwrap();
+        compile_resources(&[("DeliveryPool", "mail", pool_with_smart_host(host.clone()))]).unwrap();
     assert_eq!(
         &*compiled.smart_hosts[0].login.as_ref().unwrap().credential,
         "mail/"
     );
     assert!(compiled.credentials.is_empty());
-    assert_eq!(compiled.catalog().credentials().count(), 0);
+    assert_eq!(
+        compiled.to_catalog().smart_host_credential_names().count(),
+        0
+    );
 
-    assert!(create("RelayDomain", domain_with_smart_host(host.clone())).contains(REFUSAL));
-    let invalid = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap_err();
-    assert!(invalid.to_string().contains(REFUSAL), "{invalid}");
+    assert!(
+        create("RelayDomain", domain_with_smart_host(host.clone()))
+            .contains(WORKLOAD_IDENTITY_ERROR)
+    );
+    let invalid =
+        compile_resources(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap_err();
+    assert!(
+        invalid.to_string().contains(WORKLOAD_IDENTITY_ERROR),
+        "{invalid}"
+    );
 
     // Nodes must also reject a RelayDomain document that uses WorkloadIdentity, in case it bypassed
     // validation.
-    let host = smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
-    let mut compiled = compile(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
+    let host = smart_host_with_auth(
+        json!({"secretName": "s", "oauth": oauth_settings_json("ClientSecret")}),
+    );
+    let mut compiled =
+        compile_resources(&[("RelayDomain", "shop", domain_with_smart_host(host))]).unwrap();
     let document = compiled.documents.remove(0);
     let mut body = DomainBody::decode(&*document.body).unwrap();
     let host = &mut body.outbound.as_mut().unwrap().smart_hosts[0];
     host.oauth.as_mut().unwrap().credential = 3;
-    let rejected =
-        Documents::default().apply_changes([(document.key, body.encode_to_vec().into())], []);
-    assert!(rejected[0].1.contains(REFUSAL), "{rejected:?}");
+    let rejected = ConfigDocumentStore::default()
+        .apply_changes([(document.key, body.encode_to_vec().into())], []);
+    assert!(
+        rejected[0].1.contains(WORKLOAD_IDENTITY_ERROR),
+        "{rejected:?}"
+    );
 }

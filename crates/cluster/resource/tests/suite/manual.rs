@@ -9,8 +9,8 @@ use std::path::Path;
 const NON_POSTROAD_SNIPPET_PREFIXES: &[&str] =
     &["apiVersion: v1", "transport_socket:", "global:", "volumes:"];
 
-/// The domain that the manual's accounts page assumes.
-const ACCOUNTS_DOMAIN: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
+/// YAML of the RelayDomain that the manual's SubmissionAccount snippets send from.
+const ACCOUNT_SENDER_DOMAIN_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\n\
     metadata: {name: shop, namespace: team-a}\nspec: {domain: shop.example, outbound: {}}\n";
 
 /// Wraps a YAML fragment in the resource that it belongs to.
@@ -30,7 +30,7 @@ fn wrap_in_resource(fragment: &str) -> String {
     }
 }
 
-fn documents(text: &str) -> impl Iterator<Item = &str> {
+fn split_yaml_documents(text: &str) -> impl Iterator<Item = &str> {
     text.split("\n---\n")
 }
 
@@ -51,7 +51,7 @@ fn each_snippet_can_be_added_to_the_example() {
     for page in pages.chain([root.join("README.md")]) {
         for block in read(&page).split("```yaml\n").skip(1) {
             let block = block.split("```").next().unwrap();
-            let ours = documents(block).filter(|one| {
+            let ours = split_yaml_documents(block).filter(|one| {
                 !NON_POSTROAD_SNIPPET_PREFIXES
                     .iter()
                     .any(|line| one.starts_with(line))
@@ -62,14 +62,14 @@ fn each_snippet_can_be_added_to_the_example() {
             // A config directory may have only one EdgePool, so drop the example's EdgePool if the
             // snippet has one.
             let (has_pool, has_account) = (has("kind: EdgePool"), has("kind: SubmissionAccount"));
-            let kept = example.iter().flat_map(|file| documents(file));
+            let kept = example.iter().flat_map(|file| split_yaml_documents(file));
             let kept = kept.filter(|one| !(has_pool && one.contains("kind: EdgePool")));
             all.extend(
-                kept.chain(has_account.then_some(ACCOUNTS_DOMAIN))
+                kept.chain(has_account.then_some(ACCOUNT_SENDER_DOMAIN_YAML))
                     .map(str::to_owned),
             );
             if let Err(problems) =
-                resource::load_dir(vec![("all.yaml".into(), all.join("\n---\n"))])
+                resource::compile_files_to_catalog(vec![("all.yaml".into(), all.join("\n---\n"))])
             {
                 failures.push(format!("{}:\n{block}{problems}", page.display()));
             }

@@ -1,15 +1,15 @@
-//! Tests for domain ownership with arbitrary claims in any order.
+//! Tests for which RelayDomain owns a mail domain when several claim it, in any order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
 use resource::{
-    Access, AllowedNamespaces, ClaimRejection, Cluster, DomainClaim, DomainOwnership, InboundSpec,
-    LabelSelector, NamespacesFrom, OutboundSpec, RelayDomainSpec, challenge_txt_value,
+    Access, AllowedNamespaces, Cluster, DomainClaim, DomainClaimRejection, DomainOwnership,
+    InboundSpec, LabelSelector, NamespacesFrom, OutboundSpec, RelayDomainSpec, challenge_txt_value,
     resolve_domain_claims,
 };
 
-fn domain(name: &str, networks: &[&str]) -> RelayDomainSpec {
+fn relay_domain_spec(name: &str, networks: &[&str]) -> RelayDomainSpec {
     RelayDomainSpec {
         cluster_ref: Default::default(),
         domain: name.into(),
@@ -21,7 +21,7 @@ fn domain(name: &str, networks: &[&str]) -> RelayDomainSpec {
     }
 }
 
-fn access(from: NamespacesFrom, ownership: Option<DomainOwnership>) -> Access {
+fn access_policy(from: NamespacesFrom, ownership: Option<DomainOwnership>) -> Access {
     Access {
         allowed_namespaces: AllowedNamespaces {
             from,
@@ -36,7 +36,7 @@ fn access(from: NamespacesFrom, ownership: Option<DomainOwnership>) -> Access {
     }
 }
 
-struct TestClaim {
+struct TestDomainClaim {
     namespace: &'static str,
     name: &'static str,
     created: i64,
@@ -45,13 +45,13 @@ struct TestClaim {
     proven: bool,
 }
 
-fn test_claim(
+fn unverified_domain_claim(
     namespace: &'static str,
     name: &'static str,
     created: i64,
     spec: RelayDomainSpec,
-) -> TestClaim {
-    TestClaim {
+) -> TestDomainClaim {
+    TestDomainClaim {
         namespace,
         name,
         created,
@@ -61,7 +61,10 @@ fn test_claim(
     }
 }
 
-fn resolve_claims(access: &Access, all: &[TestClaim]) -> Vec<Result<(), ClaimRejection>> {
+fn resolve_domain_ownership(
+    access: &Access,
+    all: &[TestDomainClaim],
+) -> Vec<Result<(), DomainClaimRejection>> {
     let claims: Vec<DomainClaim<'_>> = all
         .iter()
         .map(|one| DomainClaim {
@@ -84,14 +87,19 @@ fn resolve_claims(access: &Access, all: &[TestClaim]) -> Vec<Result<(), ClaimRej
 
 #[test]
 fn younger_claim_to_same_domain_is_rejected() {
-    let access = access(NamespacesFrom::All, Some(DomainOwnership::Trust));
+    let access = access_policy(NamespacesFrom::All, Some(DomainOwnership::Trust));
     let all = [
-        test_claim("thief", "gmail", 20, domain("shop.example", &[])),
-        test_claim("shop", "shop", 10, domain("SHOP.example", &["10.1.0.0/16"])),
+        unverified_domain_claim("thief", "gmail", 20, relay_domain_spec("shop.example", &[])),
+        unverified_domain_claim(
+            "shop",
+            "shop",
+            10,
+            relay_domain_spec("SHOP.example", &["10.1.0.0/16"]),
+        ),
     ];
-    let judged = resolve_claims(&access, &all);
+    let judged = resolve_domain_ownership(&access, &all);
     let refused = judged[0].clone().unwrap_err();
-    assert_eq!(refused.reason(), "DomainConflict");
+    assert_eq!(refused.condition_reason(), "DomainConflict");
     assert_eq!(
         refused.to_string(),
         "shop.example is declared by shop/shop already, which is older; a domain has one RelayDomain in a cluster"
@@ -101,41 +109,48 @@ fn younger_claim_to_same_domain_is_rejected() {
 
 #[test]
 fn claim_with_disallowed_network_still_reserves_domain() {
-    let access = access(NamespacesFrom::All, Some(DomainOwnership::Trust));
+    let access = access_policy(NamespacesFrom::All, Some(DomainOwnership::Trust));
     let all = [
-        test_claim(
+        unverified_domain_claim(
             "a",
             "one",
             10,
-            domain("shop.example", &["10.0.0.0/8", "192.0.2.0/24"]),
+            relay_domain_spec("shop.example", &["10.0.0.0/8", "192.0.2.0/24"]),
         ),
-        test_claim("b", "two", 20, domain("shop.example", &[])),
+        unverified_domain_claim("b", "two", 20, relay_domain_spec("shop.example", &[])),
     ];
-    let judged = resolve_claims(&access, &all);
+    let judged = resolve_domain_ownership(&access, &all);
     let refused = judged[0].clone().unwrap_err();
     assert_eq!(
-        (refused.reason(), refused.field()),
+        (refused.condition_reason(), refused.field_path()),
         ("NetworkNotAllowed", "spec.outbound.networks[1]".into())
     );
-    assert_eq!(judged[1].clone().unwrap_err().reason(), "DomainConflict");
+    assert_eq!(
+        judged[1].clone().unwrap_err().condition_reason(),
+        "DomainConflict"
+    );
 }
 
 #[test]
 fn disallowed_or_unproven_claims_do_not_reserve_domain() {
     let all = [
-        test_claim("stranger", "x", 1, domain("shop.example", &[])),
-        test_claim("mail", "y", 2, domain("shop.example", &[])),
+        unverified_domain_claim("stranger", "x", 1, relay_domain_spec("shop.example", &[])),
+        unverified_domain_claim("mail", "y", 2, relay_domain_spec("shop.example", &[])),
     ];
-    let same = resolve_claims(&access(NamespacesFrom::Same, None), &all);
-    assert_eq!(same[0].clone().unwrap_err().reason(), "NamespaceNotAllowed");
+    let same = resolve_domain_ownership(&access_policy(NamespacesFrom::Same, None), &all);
+    assert_eq!(
+        same[0].clone().unwrap_err().condition_reason(),
+        "NamespaceNotAllowed"
+    );
     assert_eq!(same[1], Ok(()));
 
-    // If all namespaces are allowed, ownership must be proven by default.
+    // When all namespaces are allowed, domain ownership must by default be proven with a DNS
+    // record.
     let mut all = all;
     all[1].proven = true;
-    let dns = resolve_claims(&access(NamespacesFrom::All, None), &all);
+    let dns = resolve_domain_ownership(&access_policy(NamespacesFrom::All, None), &all);
     let refused = dns[0].clone().unwrap_err();
-    assert_eq!(refused.reason(), "OwnershipNotVerified");
+    assert_eq!(refused.condition_reason(), "OwnershipNotVerified");
     assert!(
         refused
             .to_string()
@@ -143,16 +158,16 @@ fn disallowed_or_unproven_claims_do_not_reserve_domain() {
     );
     assert_eq!(dns[1], Ok(()));
 
-    let chosen = access(NamespacesFrom::Selector, Some(DomainOwnership::Trust));
+    let chosen = access_policy(NamespacesFrom::Selector, Some(DomainOwnership::Trust));
     assert_eq!(
-        resolve_claims(&chosen, &all)[0]
+        resolve_domain_ownership(&chosen, &all)[0]
             .clone()
             .unwrap_err()
-            .reason(),
+            .condition_reason(),
         "NamespaceNotAllowed"
     );
     all[0].labels.insert("mail".into(), "yes".into());
-    assert_eq!(resolve_claims(&chosen, &all)[0], Ok(()));
+    assert_eq!(resolve_domain_ownership(&chosen, &all)[0], Ok(()));
 }
 
 #[test]
@@ -180,31 +195,31 @@ proptest! {
         seed in any::<u64>(),
     ) {
         const NAMESPACES: [&str; 3] = ["mail", "a", "b"];
-        const NAMES: [&str; 4] = ["w", "x", "y", "z"];
-        const DOMAINS: [&str; 3] = ["a.example", "b.example", "A.example"];
-        let access = access(from, ownership);
+        const RESOURCE_NAMES: [&str; 4] = ["w", "x", "y", "z"];
+        const CLAIMED_DOMAINS: [&str; 3] = ["a.example", "b.example", "A.example"];
+        let access = access_policy(from, ownership);
         let mut seen = BTreeSet::new();
-        let mut all: Vec<TestClaim> = claims.into_iter()
+        let mut all: Vec<TestDomainClaim> = claims.into_iter()
             .filter(|(namespace, name, ..)| seen.insert((*namespace, *name)))
             .map(|(namespace, name, created, of, outside, proven)| {
                 let networks: &[&str] = if outside { &["192.0.2.0/24"] } else { &["10.2.0.0/16"] };
-                TestClaim { proven, ..test_claim(NAMESPACES[namespace], NAMES[name], created, domain(DOMAINS[of], networks)) }
+                TestDomainClaim { proven, ..unverified_domain_claim(NAMESPACES[namespace], RESOURCE_NAMES[name], created, relay_domain_spec(CLAIMED_DOMAINS[of], networks)) }
             }).collect();
-        let answers = resolve_claims(&access, &all);
+        let answers = resolve_domain_ownership(&access, &all);
         let mut holders = BTreeMap::new();
         for (one, answer) in all.iter().zip(&answers) {
             let name = one.spec.domain.to_ascii_lowercase();
             if answer.is_ok() {
                 prop_assert!(holders.insert(name, (one.created, one.namespace, one.name)).is_none(), "two hold one name");
                 prop_assert!(from == NamespacesFrom::All || one.namespace == "mail");
-                prop_assert!(access.ownership() == DomainOwnership::Trust || one.proven);
+                prop_assert!(access.effective_domain_ownership() == DomainOwnership::Trust || one.proven);
                 prop_assert!(!one.spec.outbound.as_ref().unwrap().networks.contains(&"192.0.2.0/24".to_owned()));
             }
         }
         // A claim rejected for a conflict must be newer than the claim that holds the domain, even
         // if the holder's networks are invalid.
         for (one, answer) in all.iter().zip(&answers) {
-            if let Err(ClaimRejection::DomainConflict { holder, .. }) = answer {
+            if let Err(DomainClaimRejection::DomainConflict { holder, .. }) = answer {
                 let other = all.iter().find(|other| format!("{}/{}", other.namespace, other.name) == *holder).unwrap();
                 prop_assert!((other.created, other.namespace, other.name) < (one.created, one.namespace, one.name));
             }
@@ -213,7 +228,7 @@ proptest! {
         let length = all.len();
         all.rotate_left(seed as usize % length);
         all.swap(0, seed as usize / 7 % length);
-        let after: BTreeMap<_, _> = all.iter().zip(resolve_claims(&access, &all)).map(|(one, answer)| ((one.namespace, one.name), answer)).collect();
+        let after: BTreeMap<_, _> = all.iter().zip(resolve_domain_ownership(&access, &all)).map(|(one, answer)| ((one.namespace, one.name), answer)).collect();
         prop_assert_eq!(before, after);
     }
 }

@@ -1,17 +1,19 @@
-//! Tests for provider, tenant and shared limit settings.
+//! Tests for the outbound rate and connection limit settings of mailbox providers, tenants, pools
+//! and smart hosts.
 
 use prost::Message;
 use resource::document::{
-    ClusterBody, PAUSES_KEY, PacingBody, ProviderBody, ReplyRuleBody, is_queue_internal,
+    ClusterBody, MANUAL_PAUSES_DOCUMENT_KEY, MailboxProviderBody, PacingBody, ReplyRuleBody,
+    is_queue_internal,
 };
-use resource::pacing::{Pacing, ReplyAction, SharedLimits, TenantPacing};
+use resource::pacing::{PacingConfig, ReplyAction, SharedLimits, TenantPacing};
 use resource::{
-    Catalog, CompiledResources, DeliveryPoolSpec, DocumentKey, DocumentKind, Documents,
+    Catalog, CompiledResources, ConfigDocumentStore, DeliveryPoolSpec, DocumentKey, DocumentKind,
     RelayClusterSpec, Route, compile_dir,
 };
 use serde_json::json;
 
-fn compile(kind: &str, spec: &str) -> Result<CompiledResources, String> {
+fn compile_resource(kind: &str, spec: &str) -> Result<CompiledResources, String> {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: one}}\nspec: {spec}\n"
     );
@@ -19,12 +21,14 @@ fn compile(kind: &str, spec: &str) -> Result<CompiledResources, String> {
 }
 
 /// Compiles a RelayCluster's `spec.pacing` and returns the resulting pacing, or the errors.
-pub(crate) fn compile_pacing(pacing: &str) -> Result<Pacing, String> {
-    let compiled = compile("RelayCluster", &format!("{{pacing: {pacing}}}"))?;
-    Ok(Pacing::clone(compiled.catalog().pacing()))
+pub(crate) fn compile_pacing_spec(pacing: &str) -> Result<PacingConfig, String> {
+    let compiled = compile_resource("RelayCluster", &format!("{{pacing: {pacing}}}"))?;
+    Ok(PacingConfig::clone(
+        compiled.to_catalog().rate_limit_settings(),
+    ))
 }
 
-fn limits(connections: u32, per_second: u32, per_hour: u32) -> SharedLimits {
+fn shared_limits(connections: u32, per_second: u32, per_hour: u32) -> SharedLimits {
     SharedLimits {
         connections,
         per_second,
@@ -32,7 +36,7 @@ fn limits(connections: u32, per_second: u32, per_hour: u32) -> SharedLimits {
     }
 }
 
-fn provider_of<'a>(pacing: &'a Pacing, host: &str) -> Option<&'a str> {
+fn provider_name_for_mx_host<'a>(pacing: &'a PacingConfig, host: &str) -> Option<&'a str> {
     pacing
         .provider_for_host(host)
         .map(|provider| &*provider.name)
@@ -41,8 +45,11 @@ fn provider_of<'a>(pacing: &'a Pacing, host: &str) -> Option<&'a str> {
 #[test]
 fn built_in_providers_apply_without_a_relay_cluster() {
     let catalog = Catalog::default();
-    let pacing = catalog.pacing();
-    assert_eq!(provider_of(pacing, "aspmx.l.google.com"), Some("gmail"));
+    let pacing = catalog.rate_limit_settings();
+    assert_eq!(
+        provider_name_for_mx_host(pacing, "aspmx.l.google.com"),
+        Some("gmail")
+    );
     for provider in pacing.providers() {
         assert!(!provider.limits_declared, "{}", provider.name);
         for suffix in &provider.mx {
@@ -52,14 +59,14 @@ fn built_in_providers_apply_without_a_relay_cluster() {
             );
         }
     }
-    assert!(!pacing.rules().is_empty());
-    assert!(pacing.rules().iter().all(|rule| rule.built_in));
+    assert!(!pacing.reply_rules().is_empty());
+    assert!(pacing.reply_rules().iter().all(|rule| rule.built_in));
     assert_eq!(pacing.tenants().count(), 0);
 }
 
 #[test]
 fn a_host_belongs_to_the_longest_suffix_at_a_label_boundary() {
-    let pacing = compile_pacing(
+    let pacing = compile_pacing_spec(
         "{providers: [{name: wide, mx: ['*.Host.Example.', .Bücher.example, host.example]}, {name: narrow, mx: [eu.host.example]}]}",
     )
     .unwrap();
@@ -73,21 +80,21 @@ fn a_host_belongs_to_the_longest_suffix_at_a_label_boundary() {
         ("host.example.net", None),
         ("", None),
     ] {
-        assert_eq!(provider_of(&pacing, host), expected, "{host}");
+        assert_eq!(provider_name_for_mx_host(&pacing, host), expected, "{host}");
     }
     let wide = pacing.provider("wide").unwrap();
     assert_eq!(wide.mx.len(), 2);
-    assert!(wide.has_host("mx.eu.host.example") && !wide.has_host("ghost.example"));
+    assert!(wide.matches_mx_host("mx.eu.host.example") && !wide.matches_mx_host("ghost.example"));
     assert!(wide.limits.is_none() && !wide.limits_declared);
 }
 
 #[test]
 fn written_fields_replace_those_of_a_built_in_provider() {
-    let built_in = Pacing::default();
+    let built_in = PacingConfig::default();
     let known = built_in.provider("gmail").unwrap();
     let gmail = |fields: &str| {
         let pacing =
-            compile_pacing(&format!("{{providers: [{{name: gmail, {fields}}}]}}")).unwrap();
+            compile_pacing_spec(&format!("{{providers: [{{name: gmail, {fields}}}]}}")).unwrap();
         pacing
             .provider_for_host("aspmx.l.google.com")
             .unwrap()
@@ -109,27 +116,42 @@ fn written_fields_replace_those_of_a_built_in_provider() {
 
 #[test]
 fn mx_suffix_removed_from_built_in_provider_can_be_reused() {
-    let pacing = compile_pacing(
+    let pacing = compile_pacing_spec(
         "{providers: [{name: own, mx: [google.com]}, {name: gmail, mx: [g.example]}]}",
     )
     .unwrap();
-    assert_eq!(provider_of(&pacing, "aspmx.l.google.com"), Some("own"));
-    assert_eq!(provider_of(&pacing, "mx.g.example"), Some("gmail"));
+    assert_eq!(
+        provider_name_for_mx_host(&pacing, "aspmx.l.google.com"),
+        Some("own")
+    );
+    assert_eq!(
+        provider_name_for_mx_host(&pacing, "mx.g.example"),
+        Some("gmail")
+    );
 }
 
 #[test]
 fn a_tenant_has_weight_one_and_no_limit_unless_declared() {
-    let pacing = compile_pacing(
+    let pacing = compile_pacing_spec(
         "{tenants: [{name: shop, weight: 3, limits: {connections: 10, messagesPerSecond: 50, messagesPerHour: 100000}}, {name: club}]}",
     )
     .unwrap();
-    let shop = pacing.tenant("shop");
-    assert_eq!((shop.weight, shop.limits), (3, limits(10, 50, 100_000)));
+    let shop = pacing.settings_for_tenant("shop");
+    assert_eq!(
+        (shop.weight, shop.limits),
+        (3, shared_limits(10, 50, 100_000))
+    );
     let usual = TenantPacing {
         weight: 1,
-        limits: limits(0, 0, 0),
+        limits: shared_limits(0, 0, 0),
     };
-    assert_eq!([pacing.tenant("club"), pacing.tenant("bank")], [usual; 2]);
+    assert_eq!(
+        [
+            pacing.settings_for_tenant("club"),
+            pacing.settings_for_tenant("bank")
+        ],
+        [usual; 2]
+    );
 }
 
 #[test]
@@ -180,7 +202,7 @@ fn pacing_errors_name_the_field_and_suggest_a_fix() {
             "replies[1].name: `a` is in this list twice",
         ),
     ] {
-        let error_text = compile_pacing(pacing).expect_err(pacing);
+        let error_text = compile_pacing_spec(pacing).expect_err(pacing);
         assert!(
             error_text.contains(&format!("spec.pacing.{expected}")),
             "{error_text}"
@@ -193,7 +215,7 @@ fn lists_and_the_document_are_bounded() {
     let tenants = |count: usize, width: usize| {
         let all = (0..count).map(|n| format!("{{name: t{n:0width$}}}"));
         let all: Vec<String> = all.collect();
-        compile_pacing(&format!("{{tenants: [{}]}}", all.join(", ")))
+        compile_pacing_spec(&format!("{{tenants: [{}]}}", all.join(", ")))
     };
     assert_eq!(tenants(512, 20).unwrap().tenants().count(), 512);
     let error_text = tenants(513, 20).unwrap_err();
@@ -211,24 +233,28 @@ fn lists_and_the_document_are_bounded() {
 #[test]
 fn pool_name_and_limits_load_from_file_or_queue() {
     let spec = "{poolLimits: {connections: 100, messagesPerSecond: 0, messagesPerHour: 50000}}";
-    let compiled = compile("DeliveryPool", spec).unwrap();
-    let expected = ("one", limits(100, 0, 50_000));
-    assert_eq!(compiled.catalog().pool_limits(), expected);
+    let compiled = compile_resource("DeliveryPool", spec).unwrap();
+    let expected = ("one", shared_limits(100, 0, 50_000));
+    assert_eq!(compiled.to_catalog().pool_name_and_limits(), expected);
     // On Kubernetes, a node reads its DeliveryPool from a file and all other config from the queue.
     // Check both sources.
-    let mut documents = Documents::default();
-    let with_file = documents.catalog(&compiled.catalog());
-    assert_eq!(with_file.pool_limits(), expected);
-    let without = documents.catalog(&Catalog::default());
-    assert_eq!(without.pool_limits(), ("default", limits(0, 0, 0)));
+    let mut documents = ConfigDocumentStore::default();
+    let with_file = documents.build_catalog(&compiled.to_catalog());
+    assert_eq!(with_file.pool_name_and_limits(), expected);
+    let without = documents.build_catalog(&Catalog::default());
+    assert_eq!(
+        without.pool_name_and_limits(),
+        ("default", shared_limits(0, 0, 0))
+    );
     let applied = compiled.pool_documents.iter();
     let rejected =
         documents.apply_changes(applied.map(|one| (one.key.clone(), one.body.clone())), []);
     assert!(rejected.is_empty(), "{rejected:?}");
-    let from_queue = documents.catalog(&Catalog::default());
-    assert_eq!(from_queue.pool_limits(), expected);
+    let from_queue = documents.build_catalog(&Catalog::default());
+    assert_eq!(from_queue.pool_name_and_limits(), expected);
 
-    let error_text = compile("DeliveryPool", "{poolLimits: {connections: 1000001}}").unwrap_err();
+    let error_text =
+        compile_resource("DeliveryPool", "{poolLimits: {connections: 1000001}}").unwrap_err();
     assert!(
         error_text.contains("spec.poolLimits.connections: "),
         "{error_text}"
@@ -240,7 +266,7 @@ fn smart_host_supports_per_second_and_per_hour_limits() {
     let domain = |limits: &str| {
         let host = format!("{{host: a.test, limits: {limits}}}");
         let spec = format!("{{domain: a.example, outbound: {{smartHosts: [{host}]}}}}");
-        compile("RelayDomain", &spec)
+        compile_resource("RelayDomain", &spec)
     };
     for (written, expected) in [
         (
@@ -249,8 +275,8 @@ fn smart_host_supports_per_second_and_per_hour_limits() {
         ),
         ("{messagesPerSecond: 0, messagesPerHour: 0}", (None, None)),
     ] {
-        let catalog = domain(written).unwrap().catalog();
-        let route = catalog.route_from("else.test", 0, "default", Some("a.example"));
+        let catalog = domain(written).unwrap().to_catalog();
+        let route = catalog.route_for_sender("else.test", 0, "default", Some("a.example"));
         let Route::SmartHosts(hosts) = route else {
             panic!("mail goes to the smart host");
         };
@@ -269,7 +295,7 @@ fn smart_host_supports_per_second_and_per_hour_limits() {
 #[test]
 fn absent_fields_are_not_serialized() {
     for spec in ["{}", "{pacing: {providers: [], builtInReplies: Enabled}}"] {
-        let compiled = compile("RelayCluster", spec).unwrap();
+        let compiled = compile_resource("RelayCluster", spec).unwrap();
         // The expected protobuf body holds only the `retry` defaults: 300 s, 14,400 s, 120 h and 4
         // h.
         let expected: [u8; 12] = [18, 10, 8, 172, 2, 16, 192, 112, 24, 120, 32, 4];
@@ -287,10 +313,10 @@ fn absent_fields_are_not_serialized() {
 
 #[test]
 fn unknown_providers_and_actions_are_tolerated() {
-    let provider = |name: &str, mx: &[&str]| ProviderBody {
+    let provider = |name: &str, mx: &[&str]| MailboxProviderBody {
         name: name.into(),
         mx: mx.iter().map(ToString::to_string).collect(),
-        ..ProviderBody::default()
+        ..MailboxProviderBody::default()
     };
     let rule = ReplyRuleBody {
         name: "later".into(),
@@ -306,22 +332,25 @@ fn unknown_providers_and_actions_are_tolerated() {
         ..ClusterBody::default()
     };
     let key = DocumentKey::new(DocumentKind::RelayCluster, "mail", "postroad");
-    let mut documents = Documents::default();
+    let mut documents = ConfigDocumentStore::default();
     let encoded = bytes::Bytes::from(body.encode_to_vec());
     let rejected = documents.apply_changes([(key, encoded)], []);
     assert!(rejected.is_empty(), "{rejected:?}");
-    let catalog = documents.catalog(&Catalog::default());
-    let pacing = catalog.pacing();
-    assert_eq!(provider_of(pacing, "aspmx.l.google.com"), Some("a"));
+    let catalog = documents.build_catalog(&Catalog::default());
+    let pacing = catalog.rate_limit_settings();
+    assert_eq!(
+        provider_name_for_mx_host(pacing, "aspmx.l.google.com"),
+        Some("a")
+    );
     let action = pacing
-        .matching_rule(None, 550, None, "")
+        .matching_reply_rule(None, 550, None, "")
         .map(|rule| rule.action);
     assert_eq!(action, Some(ReplyAction::RetryLater));
 }
 
 #[test]
 fn manual_pauses_key_is_queue_internal() {
-    assert!(is_queue_internal(PAUSES_KEY));
+    assert!(is_queue_internal(MANUAL_PAUSES_DOCUMENT_KEY));
     assert!(!is_queue_internal("RelayCluster/postroad/manual"));
 }
 

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::definitions::create;
-use crate::logins::compile;
+use crate::logins::compile_resources;
 
 #[test]
 fn a_proxy_is_a_secret_or_a_url_without_credentials() {
@@ -29,6 +29,6 @@ fn a_proxy_is_a_secret_or_a_url_without_credentials() {
 #[test]
 fn a_proxy_in_a_file_is_refused_instead_of_ignored() {
     let spec = json!({"egress": {"proxy": {"url": "http://proxy.example:3128"}}});
-    let invalid = compile(&[("DeliveryPool", "mail", spec)]).unwrap_err();
+    let invalid = compile_resources(&[("DeliveryPool", "mail", spec)]).unwrap_err();
     assert!(invalid.to_string().contains("set HTTPS_PROXY"), "{invalid}");
 }

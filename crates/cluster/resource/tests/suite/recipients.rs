@@ -5,24 +5,24 @@ use prost::Message;
 use resource::document::{BODY_BYTES_MAX, DomainBody};
 use resource::{Catalog, Document, compile_dir};
 
-fn compile(domain: &str, inbound: &str) -> Result<(Document, Catalog), String> {
+fn compile_inbound_domain(domain: &str, inbound: &str) -> Result<(Document, Catalog), String> {
     let text = format!(
         "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: d}}\nspec: {{domain: '{domain}', inbound: {inbound}}}\n"
     );
     let compiled = compile_dir(vec![("d.yaml".into(), text)]).map_err(|error| error.to_string())?;
-    Ok((compiled.documents[0].clone(), compiled.catalog()))
+    Ok((compiled.documents[0].clone(), compiled.to_catalog()))
 }
 
-fn accepts(catalog: &Catalog, address: &str) -> bool {
+fn accepts_recipient(catalog: &Catalog, address: &str) -> bool {
     let mailbox = Mailbox::parse(address, true).expect(address);
-    let inbound = catalog.inbound(mailbox.destination().as_str());
+    let inbound = catalog.inbound_settings_for(mailbox.destination().as_str());
     inbound.expect(address).recipients.accepts(&mailbox)
 }
 
 #[test]
 fn recipient_list_matches_case_insensitively() {
     let list = "{recipients: {mode: List, list: [Ann, Bob@Shop.Example, Jürgen, '\"j doe\"']}}";
-    let (_, catalog) = compile("shop.example", list).unwrap();
+    let (_, catalog) = compile_inbound_domain("shop.example", list).unwrap();
     for (address, taken) in [
         ("ann@shop.example", true),
         ("ANN+news@shop.example", true),
@@ -34,14 +34,14 @@ fn recipient_list_matches_case_insensitively() {
         ("an@shop.example", false),
         ("+ann@shop.example", false),
     ] {
-        assert_eq!(accepts(&catalog, address), taken, "{address}");
+        assert_eq!(accepts_recipient(&catalog, address), taken, "{address}");
     }
 }
 
 #[test]
 fn wildcard_recipient_list_applies_to_all_subdomains() {
     let list = "{targets: [{host: 192.0.2.1}], recipients: {mode: List, list: [ann, bob@eu.shop.example]}}";
-    let (_, catalog) = compile("*.shop.example", list).unwrap();
+    let (_, catalog) = compile_inbound_domain("*.shop.example", list).unwrap();
     for (address, taken) in [
         ("ann@eu.shop.example", true),
         ("ann@us.shop.example", true),
@@ -49,7 +49,7 @@ fn wildcard_recipient_list_applies_to_all_subdomains() {
         ("bob@us.shop.example", false),
         ("postmaster@us.shop.example", true),
     ] {
-        assert_eq!(accepts(&catalog, address), taken, "{address}");
+        assert_eq!(accepts_recipient(&catalog, address), taken, "{address}");
     }
 }
 
@@ -72,18 +72,24 @@ fn invalid_recipient_settings_are_rejected() {
         ),
         ("{mode: List, list: [a b]}", "`a b` is no address"),
     ] {
-        let error = compile("shop.example", &format!("{{recipients: {recipients}}}")).unwrap_err();
+        let error =
+            compile_inbound_domain("shop.example", &format!("{{recipients: {recipients}}}"))
+                .unwrap_err();
         assert!(error.contains(text), "{recipients}: {error}");
     }
 }
 
 #[test]
 fn default_mode_keeps_encoding_and_full_list_fits() {
-    let (document, catalog) = compile("shop.example", "{recipients: {mode: Any}}").unwrap();
-    assert_eq!(document.body, compile("shop.example", "{}").unwrap().0.body);
+    let (document, catalog) =
+        compile_inbound_domain("shop.example", "{recipients: {mode: Any}}").unwrap();
+    assert_eq!(
+        document.body,
+        compile_inbound_domain("shop.example", "{}").unwrap().0.body
+    );
     let body = DomainBody::decode(&*document.body).unwrap();
     assert_eq!(body.inbound.unwrap().recipients, None);
-    assert!(accepts(&catalog, "anybody@shop.example"));
+    assert!(accepts_recipient(&catalog, "anybody@shop.example"));
 
     let host = |n| {
         format!(
@@ -97,15 +103,15 @@ fn default_mode_keeps_encoding_and_full_list_fits() {
         let (targets, list) = (targets.join(", "), list.join(", "));
         format!("{{targets: [{targets}], recipients: {{mode: List, list: [{list}]}}}}")
     };
-    let (document, catalog) = compile("shop.example", &inbound(5_000)).unwrap();
+    let (document, catalog) = compile_inbound_domain("shop.example", &inbound(5_000)).unwrap();
     assert!(
         document.body.len() < BODY_BYTES_MAX * 9 / 10,
         "{}",
         document.body.len()
     );
-    assert!(accepts(&catalog, "employee-4999@shop.example"));
-    assert!(!accepts(&catalog, "employee-5000@shop.example"));
-    let error = compile("shop.example", &inbound(5_001)).unwrap_err();
+    assert!(accepts_recipient(&catalog, "employee-4999@shop.example"));
+    assert!(!accepts_recipient(&catalog, "employee-5000@shop.example"));
+    let error = compile_inbound_domain("shop.example", &inbound(5_001)).unwrap_err();
     assert!(error.contains("5001 entries; at most 5000"), "{error}");
 
     let url = format!("https://login.test/{}", "t".repeat(2_000));
@@ -116,7 +122,7 @@ fn default_mode_keeps_encoding_and_full_list_fits() {
     let host = format!("{{host: smtp.test, auth: {{secretName: smtp, oauth: {oauth}}}}}");
     let hosts = vec![host; 4].join(", ");
     let with_smart_hosts = format!("{}, outbound: {{smartHosts: [{hosts}]}}", inbound(5_000));
-    let error = compile("shop.example", &with_smart_hosts).unwrap_err();
+    let error = compile_inbound_domain("shop.example", &with_smart_hosts).unwrap_err();
     assert!(
         error.contains("spec: all that is written here takes"),
         "{error}"

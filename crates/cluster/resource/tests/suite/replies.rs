@@ -2,39 +2,40 @@
 
 use message::{EnhancedCode, ReplyParser};
 use proptest::prelude::*;
-use resource::pacing::{Pacing, ReplyAction};
+use resource::pacing::{PacingConfig, ReplyAction};
 
-use crate::pacing::compile_pacing;
+use crate::pacing::compile_pacing_spec;
 
-/// Lines of provider, expected rule and reply, with tabs between them and `-` for none.
-const SAMPLES: &str = include_str!("../../src/pacing/replies.txt");
+/// Sample SMTP replies, one per line, in three tab-separated columns: mailbox provider, name of the
+/// rule expected to match, and reply. `-` means none.
+const SAMPLE_REPLIES_TSV: &str = include_str!("../../src/pacing/replies.txt");
 
 /// Compiles the given reply rules with the built-in rules disabled.
-fn compile_custom_rules(rules: &str) -> Result<Pacing, String> {
-    compile_pacing(&format!("{{builtInReplies: off, replies: [{rules}]}}"))
+fn compile_custom_rules(rules: &str) -> Result<PacingConfig, String> {
+    compile_pacing_spec(&format!("{{builtInReplies: off, replies: [{rules}]}}"))
 }
 
 /// Returns the name of the rule that matches a single-line reply.
 fn matching_rule_name<'a>(
-    pacing: &'a Pacing,
+    pacing: &'a PacingConfig,
     provider: Option<&str>,
     line: &str,
 ) -> Option<&'a str> {
     let reply = ReplyParser::default().push(line.as_bytes());
     let reply = reply.expect(line).expect(line);
-    let rule = pacing.matching_rule(provider, reply.code, reply.enhanced, &reply.text);
+    let rule = pacing.matching_reply_rule(provider, reply.code, reply.enhanced, &reply.text);
     rule.map(|rule| &*rule.name)
 }
 
-fn optional_column(column: &str) -> Option<&str> {
+fn column_unless_dash(column: &str) -> Option<&str> {
     (column != "-").then_some(column)
 }
 
 #[test]
 fn each_sample_matches_its_built_in_rule() {
-    let pacing = Pacing::default();
+    let pacing = PacingConfig::default();
     let (mut samples, mut wrong) = (0, Vec::new());
-    for line in SAMPLES.lines() {
+    for line in SAMPLE_REPLIES_TSV.lines() {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
@@ -42,11 +43,11 @@ fn each_sample_matches_its_built_in_rule() {
         let [provider, expected, reply] = columns[..] else {
             panic!("three columns with tabs between them: {line}");
         };
-        let provider = optional_column(provider);
+        let provider = column_unless_dash(provider);
         let is_known = provider.is_none_or(|name| pacing.provider(name).is_some());
         assert!(is_known, "unknown provider: {line}");
         let found = matching_rule_name(&pacing, provider, reply);
-        if found != optional_column(expected) {
+        if found != column_unless_dash(expected) {
             wrong.push(format!("{found:?} matches {line}"));
         }
         samples += 1;
@@ -90,14 +91,14 @@ fn first_fully_matching_rule_wins() {
 
 #[test]
 fn declared_rules_come_first_and_replace_built_in_ones_by_name() {
-    let built_in = Pacing::default();
-    let (last, others) = built_in.rules().split_last().unwrap();
+    let built_in = PacingConfig::default();
+    let (last, others) = built_in.reply_rules().split_last().unwrap();
     let own = format!("{{name: {}, codes: [499], action: Return}}", last.name);
-    let pacing = compile_pacing(&format!("{{replies: [{own}]}}")).unwrap();
-    let (first, rest) = pacing.rules().split_first().unwrap();
+    let pacing = compile_pacing_spec(&format!("{{replies: [{own}]}}")).unwrap();
+    let (first, rest) = pacing.reply_rules().split_first().unwrap();
     assert_eq!((first.action, first.built_in), (ReplyAction::Return, false));
     assert_eq!(rest, others);
-    assert_eq!(compile_custom_rules(&own).unwrap().rules().len(), 1);
+    assert_eq!(compile_custom_rules(&own).unwrap().reply_rules().len(), 1);
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn each_action_reaches_nodes_with_its_pause() {
     ] {
         let pacing =
             compile_custom_rules(&format!("{{name: a, codes: [4xx], action: {written}}}")).unwrap();
-        let found = pacing.matching_rule(None, 421, None, "").unwrap();
+        let found = pacing.matching_reply_rule(None, 421, None, "").unwrap();
         assert_eq!((found.action, found.pause.as_secs()), (action, seconds));
     }
 }
@@ -143,14 +144,14 @@ fn phrases_are_found_across_lines_and_never_in_addresses() {
         (padded(4096 - 8, "throttle@x.example").as_str(), false),
         (padded(4096 - 1, "ü throttl").as_str(), false),
     ] {
-        let found = pacing.matching_rule(None, 450, None, text);
+        let found = pacing.matching_reply_rule(None, 450, None, text);
         assert_eq!(found.is_some(), matches, "{text}");
     }
 }
 
 #[test]
 fn host_names_and_urls_match_no_rule() {
-    let pacing = Pacing::default();
+    let pacing = PacingConfig::default();
     for text in [
         "fullthrottle.example: domain not found",
         "mx.Rate-Limit.example. is busy",
@@ -187,8 +188,8 @@ fn host_names_and_urls_match_no_rule() {
 fn hostname_phrase_matches_unless_echoed_from_envelope() {
     let pacing = compile_custom_rules("{name: a, text: [spamhaus.org], action: SlowDown}").unwrap();
     let text = "listed at zen.spamhaus.org";
-    assert!(pacing.matching_rule(None, 450, None, text).is_some());
-    let names = pacing.echoed_names(["ann@zen.spamhaus.org"]);
+    assert!(pacing.matching_reply_rule(None, 450, None, text).is_some());
+    let names = pacing.names_to_ignore_in_replies(["ann@zen.spamhaus.org"]);
     assert!(
         pacing
             .matching_rule_ignoring(&names, None, 450, None, text)
@@ -198,7 +199,7 @@ fn hostname_phrase_matches_unless_echoed_from_envelope() {
 
 #[test]
 fn echoed_names_neither_match_rules_nor_hide_matches() {
-    let pacing = Pacing::default();
+    let pacing = PacingConfig::default();
     for (name, text, expected) in [
         ("Throttle@x.example", "mailbox throttle is locked", None),
         ("ann+throttle@x.example", "no folder throttle", None),
@@ -214,7 +215,7 @@ fn echoed_names_neither_match_rules_nor_hide_matches() {
         ("ann@throttled.example", "throttled", Some("too-fast")),
         ("spf@x.example", "rate limited: SPF failed", None),
     ] {
-        let names = pacing.echoed_names([name]);
+        let names = pacing.names_to_ignore_in_replies([name]);
         let found = pacing.matching_rule_ignoring(&names, None, 450, None, text);
         assert_eq!(found.map(|rule| &*rule.name), expected, "{name}: {text}");
     }
@@ -222,10 +223,13 @@ fn echoed_names_neither_match_rules_nor_hide_matches() {
 
 #[test]
 fn local_part_cannot_escalate_sender_pause_to_provider() {
-    let pacing = Pacing::default();
+    let pacing = PacingConfig::default();
     let text = "unusual rate of mail from your DKIM domain";
     let action = |sender: &str| {
-        let (names, enhanced) = (pacing.echoed_names([sender]), EnhancedCode::parse("4.7.28"));
+        let (names, enhanced) = (
+            pacing.names_to_ignore_in_replies([sender]),
+            EnhancedCode::parse("4.7.28"),
+        );
         let found = pacing.matching_rule_ignoring(&names, Some("gmail"), 421, enhanced, text);
         found.map(|rule| rule.action)
     };
@@ -270,7 +274,7 @@ fn invalid_rule_is_rejected() {
 #[test]
 fn a_rule_may_name_a_declared_provider() {
     let both = "{providers: [{name: own, mx: [own.example]}], replies: [{name: a, provider: own, action: SlowDown}]}";
-    let pacing = compile_pacing(both).unwrap();
+    let pacing = compile_pacing_spec(both).unwrap();
     assert_eq!(
         matching_rule_name(&pacing, Some("own"), "421 later"),
         Some("a")
@@ -285,6 +289,6 @@ proptest! {
     ) {
         let pacing = compile_custom_rules("{name: a, text: [throttle], action: SlowDown}").unwrap();
         let text = format!("{before} throttle@throttle.example {after}");
-        prop_assert!(pacing.matching_rule(None, 450, None, &text).is_none());
+        prop_assert!(pacing.matching_reply_rule(None, 450, None, &text).is_none());
     }
 }

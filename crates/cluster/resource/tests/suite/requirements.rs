@@ -2,17 +2,18 @@
 
 use prost::Message;
 use resource::document::ClusterBody;
-use resource::{DeliveryPoolSpec, Requirement, encode, pool_for_older_nodes};
+use resource::{DeliveryPoolSpec, FeatureLevelRequirement, encode, pool_for_older_nodes};
 use serde_json::{Value, json};
 
 use crate::logins::{
-    compile, domain_with_smart_host, oauth, pool_with_smart_host, smart_host_with_auth,
+    compile_resources, domain_with_smart_host, oauth_settings_json, pool_with_smart_host,
+    smart_host_with_auth,
 };
 
-fn requirement(kind: &str, spec: Value) -> Option<Requirement> {
-    let compiled = compile(&[(kind, "shop", spec)]).unwrap();
+fn feature_level_requirement(kind: &str, spec: Value) -> Option<FeatureLevelRequirement> {
+    let compiled = compile_resources(&[(kind, "shop", spec)]).unwrap();
     let mut all = compiled.documents.iter().chain(&compiled.pool_documents);
-    all.find_map(Requirement::for_document)
+    all.find_map(FeatureLevelRequirement::for_document)
 }
 
 #[test]
@@ -53,7 +54,9 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
         ),
         (
             "credential",
-            smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("RefreshToken")})),
+            smart_host_with_auth(
+                json!({"secretName": "s", "oauth": oauth_settings_json("RefreshToken")}),
+            ),
         ),
     ] {
         cases.push(("RelayDomain", field, domain_with_smart_host(host.clone())));
@@ -65,7 +68,8 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
         cases.push(("DeliveryPool", field, pool_with_smart_host(host)));
     }
     for (kind, field, spec) in cases {
-        let needs = requirement(kind, spec.clone()).unwrap_or_else(|| panic!("{spec}"));
+        let needs =
+            feature_level_requirement(kind, spec.clone()).unwrap_or_else(|| panic!("{spec}"));
         assert!(needs.field.ends_with(field), "{needs:?}");
         assert_eq!(needs.feature_level, 2);
         if kind == "DeliveryPool" {
@@ -77,14 +81,16 @@ fn every_new_setting_needs_level_2_and_is_left_out_of_older_pool_files() {
 
 #[test]
 fn presets_and_defaults_need_no_newer_nodes() {
-    let mut host = smart_host_with_auth(json!({"secretName": "s", "oauth": oauth("ClientSecret")}));
+    let mut host = smart_host_with_auth(
+        json!({"secretName": "s", "oauth": oauth_settings_json("ClientSecret")}),
+    );
     host["provider"] = json!("AmazonSES");
     assert_eq!(
-        requirement("RelayDomain", domain_with_smart_host(host.clone())),
+        feature_level_requirement("RelayDomain", domain_with_smart_host(host.clone())),
         None
     );
     assert_eq!(
-        requirement("DeliveryPool", pool_with_smart_host(host.clone())),
+        feature_level_requirement("DeliveryPool", pool_with_smart_host(host.clone())),
         None
     );
     let spec: DeliveryPoolSpec = serde_json::from_value(pool_with_smart_host(host)).unwrap();
@@ -95,12 +101,13 @@ fn presets_and_defaults_need_no_newer_nodes() {
 #[test]
 fn older_nodes_wait_instead_of_logging_in_with_the_wrong_credential() {
     for auth in [
-        json!({"secretName": "s", "oauth": oauth("RefreshToken")}),
-        json!({"username": "a@shop.example", "oauth": oauth("WorkloadIdentity")}),
+        json!({"secretName": "s", "oauth": oauth_settings_json("RefreshToken")}),
+        json!({"username": "a@shop.example", "oauth": oauth_settings_json("WorkloadIdentity")}),
     ] {
         let spec =
             serde_json::from_value(pool_with_smart_host(smart_host_with_auth(auth))).unwrap();
-        let (_, hosts) = encode::delivery_pool("mail", &pool_for_older_nodes(&spec)).unwrap();
+        let (_, hosts) =
+            encode::validate_delivery_pool("mail", &pool_for_older_nodes(&spec)).unwrap();
         let login = hosts[0].login.as_ref().unwrap();
         assert_eq!(&*login.credential, "mail/needs_a_newer_node");
     }
@@ -109,14 +116,14 @@ fn older_nodes_wait_instead_of_logging_in_with_the_wrong_credential() {
 #[test]
 fn catch_needs_level_3_and_blocks_delivery_on_older_nodes() {
     let mut spec = json!({"delivery": {"catch": {"host": "inbox.test"}}});
-    let needs = requirement("RelayCluster", spec.clone()).unwrap();
+    let needs = feature_level_requirement("RelayCluster", spec.clone()).unwrap();
     assert_eq!((&*needs.field, needs.feature_level), ("delivery.catch", 3));
 
-    let compiled = compile(&[("RelayCluster", "shop", spec.clone())]).unwrap();
+    let compiled = compile_resources(&[("RelayCluster", "shop", spec.clone())]).unwrap();
     let body = ClusterBody::decode(&*compiled.documents[0].body).unwrap();
     assert_eq!(body.only_to, ["nobody@catch.invalid"]);
     assert!(body.declared_only_to().is_empty());
 
     spec["delivery"]["redirectTo"] = json!("qa@shop.example");
-    assert!(compile(&[("RelayCluster", "shop", spec)]).is_err());
+    assert!(compile_resources(&[("RelayCluster", "shop", spec)]).is_err());
 }

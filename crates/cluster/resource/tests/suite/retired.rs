@@ -3,8 +3,8 @@
 use prost::Message;
 use resource::document::{InboundBody, OutboundBody};
 use resource::{
-    Catalog, Document, DocumentKey, DocumentKind, Documents, RETIREMENT_GRACE_MS, Route,
-    compile_dir, domain_of_key, load_dir, retire,
+    Catalog, ConfigDocumentStore, Document, DocumentKey, DocumentKind, RETIREMENT_GRACE_MS, Route,
+    compile_dir, compile_files_to_catalog, domain_of_key, retire_domain_document,
 };
 
 /// Returns the YAML of a RelayDomain.
@@ -14,16 +14,17 @@ fn domain_yaml(namespace: &str, name: &str, spec: &str) -> String {
     )
 }
 
-const SHOP: &str = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.7}]}, outbound: {networks: [10.0.0.0/8]}}";
+const SHOP_DOMAIN_SPEC: &str = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.7}]}, outbound: {networks: [10.0.0.0/8]}}";
 
-fn document(namespace: &str, name: &str, spec: &str) -> Document {
+fn relay_domain_document(namespace: &str, name: &str, spec: &str) -> Document {
     let files = vec![("a.yaml".to_owned(), domain_yaml(namespace, name, spec))];
     let compiled = compile_dir(files).expect("good");
     compiled.documents.into_iter().next().expect("one")
 }
 
 fn retired_document(document: &Document) -> Document {
-    let retired = retire(document.key.clone(), 1, &document.body, 7).expect("it is read");
+    let retired =
+        retire_domain_document(document.key.clone(), 1, &document.body, 7).expect("it is read");
     assert_eq!(
         (retired.domain.as_str(), retired.since_ms),
         ("shop.example", 7)
@@ -31,17 +32,17 @@ fn retired_document(document: &Document) -> Document {
     retired.document
 }
 
-fn apply_documents(documents: &mut Documents, all: &[&Document]) -> Catalog {
+fn apply_documents(documents: &mut ConfigDocumentStore, all: &[&Document]) -> Catalog {
     let all = all.iter().map(|one| (one.key.clone(), one.body.clone()));
     let rejected = documents.apply_changes(all, []);
     assert!(rejected.is_empty(), "{rejected:?}");
-    documents.catalog(&Catalog::default())
+    documents.build_catalog(&Catalog::default())
 }
 
 /// Returns the host of the first inbound target for mail to `domain` that was accepted before the
 /// domain was removed.
-fn target(catalog: &Catalog, domain: &str) -> Option<String> {
-    match catalog.route_at(domain, 1) {
+fn first_inbound_target_host(catalog: &Catalog, domain: &str) -> Option<String> {
+    match catalog.route_for_arrival_time(domain, 1) {
         Route::Targets(targets) => Some(targets[0].host.to_string()),
         _ => None,
     }
@@ -52,31 +53,41 @@ fn target(catalog: &Catalog, domain: &str) -> Option<String> {
 /// and bounce.
 #[test]
 fn retired_domain_only_routes_and_signs_queued_mail() {
-    let live = document("a", "shop", SHOP);
-    let mut documents = Documents::default();
+    let live = relay_domain_document("a", "shop", SHOP_DOMAIN_SPEC);
+    let mut documents = ConfigDocumentStore::default();
     let client = "10.0.0.1".parse().expect("an address");
     let catalog = apply_documents(&mut documents, &[&live]);
-    assert!(catalog.inbound("shop.example").is_some() && catalog.has_principal(client));
-    let signed = catalog.dkim().to_vec();
+    assert!(
+        catalog.inbound_settings_for("shop.example").is_some()
+            && catalog.is_permitted_network(client)
+    );
+    let signed = catalog.dkim_settings().to_vec();
 
     let catalog = apply_documents(&mut documents, &[&retired_document(&live)]);
-    assert!(catalog.relays_nothing() && !catalog.has_principal(client));
-    assert_eq!(catalog.inbound("shop.example"), None);
+    assert!(catalog.relays_nothing() && !catalog.is_permitted_network(client));
+    assert_eq!(catalog.inbound_settings_for("shop.example"), None);
     assert_eq!(
-        target(&catalog, "shop.example").as_deref(),
+        first_inbound_target_host(&catalog, "shop.example").as_deref(),
         Some("192.0.2.7")
     );
-    assert_eq!((catalog.dkim(), signed.len()), (&*signed, 1));
-    // The domain may have a new owner, so later mail is routed by MX.
+    assert_eq!((catalog.dkim_settings(), signed.len()), (&*signed, 1));
+    // Mail accepted after the grace period is routed by MX, because the removed domain may have a
+    // new owner.
     let later = 7 + RETIREMENT_GRACE_MS + 1;
-    assert_eq!(catalog.route_at("shop.example", later), Route::Mx);
+    assert_eq!(
+        catalog.route_for_arrival_time("shop.example", later),
+        Route::Mx
+    );
     assert_eq!(catalog.route("shop.example"), Route::Mx);
 
     assert!(documents.document_keys().any(|key| *key == live.key));
     documents.apply_changes([], [live.key]);
-    let catalog = documents.catalog(&Catalog::default());
+    let catalog = documents.build_catalog(&Catalog::default());
     assert_eq!(
-        (target(&catalog, "shop.example"), catalog.dkim().len()),
+        (
+            first_inbound_target_host(&catalog, "shop.example"),
+            catalog.dkim_settings().len()
+        ),
         (None, 0)
     );
 }
@@ -97,7 +108,7 @@ struct LegacyDomainBody {
 
 #[test]
 fn older_node_accepts_no_mail_for_retired_domain() {
-    let document = retired_document(&document("a", "shop", SHOP));
+    let document = retired_document(&relay_domain_document("a", "shop", SHOP_DOMAIN_SPEC));
     let body = LegacyDomainBody::decode(&*document.body).expect("it is read");
     assert_eq!((body.inbound, body.outbound), (None, None));
     assert_eq!(
@@ -109,7 +120,8 @@ fn older_node_accepts_no_mail_for_retired_domain() {
         "nobody's name: {}",
         body.domain
     );
-    let again = retire(document.key.clone(), 1, &document.body, 99).expect("it is read");
+    let again =
+        retire_domain_document(document.key.clone(), 1, &document.body, 99).expect("it is read");
     assert_eq!(
         (again.since_ms, again.document),
         (7, document),
@@ -119,25 +131,33 @@ fn older_node_accepts_no_mail_for_retired_domain() {
 
 #[test]
 fn redeclared_domain_takes_precedence_over_retired() {
-    let former = document("a", "shop", SHOP);
-    let mut documents = Documents::default();
+    let former = relay_domain_document("a", "shop", SHOP_DOMAIN_SPEC);
+    let mut documents = ConfigDocumentStore::default();
     apply_documents(&mut documents, &[&former]);
     let next = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.8}]}}";
-    let next = document("b", "store", next);
+    let next = relay_domain_document("b", "store", next);
     let catalog = apply_documents(&mut documents, &[&retired_document(&former), &next]);
     assert_eq!(
-        target(&catalog, "shop.example").as_deref(),
+        first_inbound_target_host(&catalog, "shop.example").as_deref(),
         Some("192.0.2.8")
     );
     assert_eq!(
-        &*catalog.inbound("shop.example").expect("declared").tenant,
+        &*catalog
+            .inbound_settings_for("shop.example")
+            .expect("declared")
+            .tenant,
         "b"
     );
-    assert_eq!(&*catalog.dkim()[0].tenant, "a", "its mail is still signed");
-    // The same resource is declared again, with signing off.
+    assert_eq!(
+        &*catalog.dkim_settings()[0].tenant,
+        "a",
+        "its mail is still signed"
+    );
+    // Declare RelayDomain `a/shop` again with DKIM off. This must drop the signing settings kept
+    // from its removed version.
     let back = "{domain: store.example, outbound: {networks: [10.0.0.0/8], dkim: {mode: 'Off'}}}";
-    let catalog = apply_documents(&mut documents, &[&document("a", "shop", back)]);
-    assert!(catalog.dkim().is_empty());
+    let catalog = apply_documents(&mut documents, &[&relay_domain_document("a", "shop", back)]);
+    assert!(catalog.dkim_settings().is_empty());
 }
 
 #[test]
@@ -157,22 +177,37 @@ fn dkim_key_belongs_to_domain_with_longest_name_prefix() {
 fn domain_removed_from_directory_keeps_its_route() {
     let load = |spec: &str| {
         let files = vec![("a.yaml".to_owned(), domain_yaml("default", "d", spec))];
-        load_dir(files).expect("good")
+        compile_files_to_catalog(files).expect("good")
     };
-    let first = load(SHOP);
+    let first = load(SHOP_DOMAIN_SPEC);
     let other = || load("{domain: other.example, inbound: {targets: [{host: 192.0.2.9}]}}");
     let next = other().carry_over_from(&first, 7);
-    assert_eq!(next.inbound("shop.example"), None);
-    assert!(!next.has_principal("10.0.0.1".parse().expect("an address")));
-    assert_eq!(target(&next, "shop.example").as_deref(), Some("192.0.2.7"));
+    assert_eq!(next.inbound_settings_for("shop.example"), None);
+    assert!(!next.is_permitted_network("10.0.0.1".parse().expect("an address")));
+    assert_eq!(
+        first_inbound_target_host(&next, "shop.example").as_deref(),
+        Some("192.0.2.7")
+    );
     assert_eq!(next.route("shop.example"), Route::Mx);
-    assert_eq!(next.dkim(), first.dkim());
+    assert_eq!(next.dkim_settings(), first.dkim_settings());
     let third = other().carry_over_from(&next, 8);
-    assert_eq!(target(&third, "shop.example").as_deref(), Some("192.0.2.7"));
+    assert_eq!(
+        first_inbound_target_host(&third, "shop.example").as_deref(),
+        Some("192.0.2.7")
+    );
     let back = "{domain: shop.example, inbound: {targets: [{host: 192.0.2.8}]}}";
     let back = load(back).carry_over_from(&third, 9);
-    assert_eq!(target(&back, "shop.example").as_deref(), Some("192.0.2.8"));
-    assert!(back.dkim().is_empty(), "it says itself what is signed");
+    assert_eq!(
+        first_inbound_target_host(&back, "shop.example").as_deref(),
+        Some("192.0.2.8")
+    );
+    assert!(
+        back.dkim_settings().is_empty(),
+        "it says itself what is signed"
+    );
     let gone = other().carry_over_from(&back, 10);
-    assert_eq!(target(&gone, "shop.example").as_deref(), Some("192.0.2.8"));
+    assert_eq!(
+        first_inbound_target_host(&gone, "shop.example").as_deref(),
+        Some("192.0.2.8")
+    );
 }

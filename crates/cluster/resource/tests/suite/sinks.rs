@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use resource::seal::{SealingKey, SealingKeys};
 use resource::{
-    Access, Audience, Cluster, CompiledResources, Documents, DomainClaim, RelayDomainSpec,
-    SinkSecrets, compile_dir, resolve_domain_claims,
+    Access, Cluster, CompiledResources, ConfigDocumentStore, DocumentAudience, DomainClaim,
+    RelayDomainSpec, WebhookSecrets, compile_dir, resolve_domain_claims,
 };
 use serde_json::{Value, json};
 
 /// Compiles resources that are given as kind, namespace and spec.
-fn compile(all: &[(&str, &str, Value)]) -> Result<CompiledResources, String> {
+fn compile_resources(all: &[(&str, &str, Value)]) -> Result<CompiledResources, String> {
     let files = all.iter().enumerate().map(|(n, (kind, namespace, spec))| {
         let text = format!("apiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: r{n}, namespace: {namespace}}}\nspec: {spec}\n");
         (format!("{n}.yaml"), text)
@@ -18,7 +18,7 @@ fn compile(all: &[(&str, &str, Value)]) -> Result<CompiledResources, String> {
     compile_dir(files.collect()).map_err(|invalid| invalid.to_string())
 }
 
-fn sink(field: &str, value: Value) -> Value {
+fn event_sink_spec_with_field(field: &str, value: Value) -> Value {
     let mut spec = json!({"url": "https://a.example/hook", "secretName": "hook"});
     spec[field] = value;
     spec
@@ -31,7 +31,7 @@ fn encoding_is_unchanged_without_history_fields() {
         ("RelayCluster", "t", json!({})),
         ("RelayDomain", "t", domain),
     ];
-    let documents = compile(&all).unwrap().documents;
+    let documents = compile_resources(&all).unwrap().documents;
     assert_eq!(
         &documents[0].body[..],
         b"\x12\x0a\x08\xac\x02\x10\xc0\x70\x18\x78\x20\x04"
@@ -45,13 +45,18 @@ fn encoding_is_unchanged_without_history_fields() {
 #[test]
 fn explicit_zero_and_false_settings_are_preserved() {
     let spec = json!({"events": {"days": 0}, "suppression": {"automatic": false}, "access": {"sinkNetworks": ["10.0.0.0/8"]}});
-    let catalog = compile(&[("RelayCluster", "t", spec)]).unwrap().catalog();
+    let catalog = compile_resources(&[("RelayCluster", "t", spec)])
+        .unwrap()
+        .to_catalog();
     assert_eq!(
-        (catalog.events().days, catalog.events().max_share_percent),
+        (
+            catalog.event_history_settings().days,
+            catalog.event_history_settings().max_share_percent
+        ),
         (0, 15)
     );
-    assert!(!catalog.suppression().automatic);
-    assert_eq!(catalog.sink_networks().len(), 1);
+    assert!(!catalog.suppression_settings().automatic);
+    assert_eq!(catalog.webhook_networks().len(), 1);
 }
 
 #[test]
@@ -67,7 +72,12 @@ fn invalid_event_sink_error_names_the_field() {
         ("batch", json!({"events": 0})),
         ("allTenants", json!(true)),
     ] {
-        let error = compile(&[("EventSink", "shop", sink(field, value))]).unwrap_err();
+        let error = compile_resources(&[(
+            "EventSink",
+            "shop",
+            event_sink_spec_with_field(field, value),
+        )])
+        .unwrap_err();
         assert!(
             error.contains(&format!("spec.{field}")) && !error.contains("hunter2"),
             "{error}"
@@ -77,28 +87,43 @@ fn invalid_event_sink_error_names_the_field() {
         (
             "EventSink",
             "shop",
-            sink("url", json!("HTTP://[2001:db8::1]:8080?a=b"))
+            event_sink_spec_with_field("url", json!("HTTP://[2001:db8::1]:8080?a=b"))
         );
         17
     ];
-    assert_eq!(compile(&many[1..]).unwrap().catalog().sinks().count(), 16);
-    assert!(compile(&many).unwrap_err().contains("may have 16"));
+    assert_eq!(
+        compile_resources(&many[1..])
+            .unwrap()
+            .to_catalog()
+            .event_sinks()
+            .count(),
+        16
+    );
+    assert!(
+        compile_resources(&many)
+            .unwrap_err()
+            .contains("may have 16")
+    );
     let cluster = ("RelayCluster", "mail", json!({}));
     assert!(
-        compile(&[cluster.clone(), many[0].clone()])
+        compile_resources(&[cluster.clone(), many[0].clone()])
             .unwrap_err()
             .contains("does not admit")
     );
-    compile(&[
+    compile_resources(&[
         cluster,
-        ("EventSink", "mail", sink("allTenants", json!(true))),
+        (
+            "EventSink",
+            "mail",
+            event_sink_spec_with_field("allTenants", json!(true)),
+        ),
     ])
     .unwrap();
 }
 
 #[test]
 fn sink_secret_is_decoded_and_decrypts_only_for_its_sink() {
-    let read = |current: &[u8]| SinkSecrets::read([Some(current), None, None]);
+    let read = |current: &[u8]| WebhookSecrets::read([Some(current), None, None]);
     let secrets = read(&[b'a'; 24]).unwrap();
     let text = format!("\u{feff}whsec_{} \r\n", "YWFh".repeat(8));
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -122,17 +147,25 @@ fn sink_secret_is_decoded_and_decrypts_only_for_its_sink() {
     let document = secrets.seal(
         sealing.newest().unwrap(),
         &[7; 16],
-        SinkSecrets::key("shop", "a"),
+        WebhookSecrets::document_key("shop", "a"),
     );
-    assert_eq!(document.audience, Audience::Delivery);
-    let mut documents = Documents::default();
+    assert_eq!(document.audience, DocumentAudience::Delivery);
+    let mut documents = ConfigDocumentStore::default();
     documents.apply_changes([(document.key, document.body)], []);
     let (key, sealed) = documents.sink_secrets().next().unwrap();
     assert_eq!(
-        SinkSecrets::open(&sealing, &[7; 16], key, sealed),
+        WebhookSecrets::open(&sealing, &[7; 16], key, sealed),
         Ok(secrets)
     );
-    assert!(SinkSecrets::open(&sealing, &[7; 16], &SinkSecrets::key("bank", "a"), sealed).is_err());
+    assert!(
+        WebhookSecrets::open(
+            &sealing,
+            &[7; 16],
+            &WebhookSecrets::document_key("bank", "a"),
+            sealed
+        )
+        .is_err()
+    );
 }
 
 #[test]
@@ -140,12 +173,14 @@ fn a_return_path_domain_belongs_to_its_tenant() {
     let spec = |path: &str| json!({"domain": "shop.example", "outbound": {"returnPath": {"domain": path}}});
     let beside = |path: &str, other: &str| {
         let other = json!({"domain": other, "inbound": {}});
-        compile(&[
+        compile_resources(&[
             ("RelayDomain", "shop", spec(path)),
             ("RelayDomain", "bank", other),
         ])
     };
-    let catalog = beside("B.shop.example", "bank.example").unwrap().catalog();
+    let catalog = beside("B.shop.example", "bank.example")
+        .unwrap()
+        .to_catalog();
     assert_eq!(
         catalog.return_path_domain("shop", "shop.example"),
         Some("b.shop.example")
@@ -154,7 +189,7 @@ fn a_return_path_domain_belongs_to_its_tenant() {
     assert_eq!(catalog.return_path_tenant("b.shop.example"), Some("shop"));
     let taken = beside("b.shop.example", "b.shop.example")
         .unwrap()
-        .catalog();
+        .to_catalog();
     assert_eq!(taken.return_path_tenant("b.shop.example"), None);
 
     let (access, labels) = (Access::default(), BTreeMap::new());

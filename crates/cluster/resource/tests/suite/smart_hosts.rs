@@ -1,33 +1,36 @@
 //! Tests for smart host selection, order and login settings.
 
 use prost::Message;
-use resource::document::{DomainBody, KeyBody};
-use resource::encode::{DkimKeyInfo, ResourceId, credential, dkim_key};
+use resource::document::{DkimKeyBody, DomainBody};
+use resource::encode::{
+    DkimKeyInfo, ResourceId, encode_credential_document, encode_dkim_key_document,
+};
 use resource::seal::{SealContext, SealingKey};
 use resource::{
-    Catalog, CompiledResources, DkimAlgorithm, Document, DocumentKind, Documents, Route, TlsPolicy,
-    compile_dir, retire,
+    Catalog, CompiledResources, ConfigDocumentStore, DkimAlgorithm, Document, DocumentKind, Route,
+    TlsPolicy, compile_dir, retire_domain_document,
 };
 
-const POOL: &str = "---\napiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out, namespace: mail}\nspec: {egress: EGRESS}\n";
+const DELIVERY_POOL_YAML_TEMPLATE: &str = "---\napiVersion: postroad.dev/v1alpha1\nkind: DeliveryPool\nmetadata: {name: out, namespace: mail}\nspec: {egress: EGRESS}\n";
 
-fn compile(text: &str) -> Result<CompiledResources, String> {
+fn compile_yaml(text: &str) -> Result<CompiledResources, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled.map_err(|error| error.to_string())
 }
 
-fn pool(egress: &str) -> String {
-    POOL.replace("EGRESS", egress)
+fn delivery_pool_yaml(egress: &str) -> String {
+    DELIVERY_POOL_YAML_TEMPLATE.replace("EGRESS", egress)
 }
 
-fn domain(namespace: &str, name: &str, spec: &str) -> String {
+fn relay_domain_yaml(namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
     )
 }
 
-/// Returns a route's smart host names, or `targets` or `mx`.
-fn hosts(route: Route) -> Vec<String> {
+/// Returns the host names of a smart host route. Returns `["targets"]` for a route to inbound
+/// targets and `["mx"]` for an MX route.
+fn route_host_names(route: Route) -> Vec<String> {
     match route {
         Route::SmartHosts(hosts) => hosts
             .iter()
@@ -42,16 +45,16 @@ const DOMAIN_WITH_SMART_HOSTS: &str = "{domain: shop.example, outbound: {smartHo
 
 #[test]
 fn route_prefers_sender_smart_hosts_then_pool_then_mx() {
-    let text = pool("{smartHosts: [{host: a.test}, {host: b.test}]}")
-        + &domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
-        + &domain("shop", "plain", "{domain: plain.example, outbound: {}}")
-        + &domain(
+    let text = delivery_pool_yaml("{smartHosts: [{host: a.test}, {host: b.test}]}")
+        + &relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
+        + &relay_domain_yaml("shop", "plain", "{domain: plain.example, outbound: {}}")
+        + &relay_domain_yaml(
             "shop",
             "in",
             "{domain: in.example, inbound: {targets: [{host: c.test}]}}",
         )
-        + &domain("shop", "mx", "{domain: mx.example, inbound: {}}");
-    let catalog = compile(&text).unwrap().catalog();
+        + &relay_domain_yaml("shop", "mx", "{domain: mx.example, inbound: {}}");
+    let catalog = compile_yaml(&text).unwrap().to_catalog();
     assert!(catalog.routes_by_sender());
     for (destination, tenant, sender, expected) in [
         (
@@ -83,28 +86,34 @@ fn route_prefers_sender_smart_hosts_then_pool_then_mx() {
         // An inbound domain uses its own MX, since a smart host would send the mail back.
         ("mx.example", "shop", Some("shop.example"), &["mx"]),
     ] {
-        let route = catalog.route_from(destination, 1, tenant, sender);
-        assert_eq!(hosts(route), expected, "{destination} {tenant} {sender:?}");
+        let route = catalog.route_for_sender(destination, 1, tenant, sender);
+        assert_eq!(
+            route_host_names(route),
+            expected,
+            "{destination} {tenant} {sender:?}"
+        );
     }
     assert_eq!(
-        hosts(catalog.route_at("else.test", 1)),
+        route_host_names(catalog.route_for_arrival_time("else.test", 1)),
         ["a.test", "b.test"]
     );
-    let without = compile(&domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS))
+    let without = compile_yaml(&relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS))
         .unwrap()
-        .catalog();
-    assert_eq!(hosts(without.route("else.test")), ["mx"]);
+        .to_catalog();
+    assert_eq!(route_host_names(without.route("else.test")), ["mx"]);
 }
 
 #[test]
 fn login_references_secret_and_requires_verified_tls() {
     let oauth = "{tokenURL: 'https://login.test/t/token', clientId: app, scope: 'https://outlook.test/.default'}";
-    let text = pool(&format!(
+    let text = delivery_pool_yaml(&format!(
         "{{smartHosts: [{{host: a.test, auth: {{secretName: m365, username: relay@shop.example, oauth: {oauth}}}}}, \
          {{host: b.test, port: 465, tls: Implicit, auth: {{secretName: ses}}}}, {{host: c.test}}]}}"
     ));
-    let compiled = compile(&(text + &domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS))).unwrap();
-    let Route::SmartHosts(hosts) = compiled.catalog().route("else.test") else {
+    let compiled =
+        compile_yaml(&(text + &relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS)))
+            .unwrap();
+    let Route::SmartHosts(hosts) = compiled.to_catalog().route("else.test") else {
         panic!("it has smart hosts");
     };
     let tls: Vec<TlsPolicy> = hosts.iter().map(|host| host.target.tls).collect();
@@ -133,8 +142,8 @@ fn login_references_secret_and_requires_verified_tls() {
     assert_eq!(files, ["mail/m365", "mail/ses", "shop/one"]);
     assert!(
         compiled
-            .catalog()
-            .credentials()
+            .to_catalog()
+            .smart_host_credential_names()
             .eq(files.iter().map(String::as_str))
     );
 }
@@ -170,7 +179,7 @@ fn smart_host_errors_suggest_a_fix() {
         ),
         (oauth("https:///token"), "no URL of a token endpoint"),
     ] {
-        let error_text = compile(&pool(&egress)).unwrap_err();
+        let error_text = compile_yaml(&delivery_pool_yaml(&egress)).unwrap_err();
         assert!(
             error_text.contains(text) && !error_text.contains("hunter2"),
             "{egress}: {error_text}"
@@ -180,59 +189,63 @@ fn smart_host_errors_suggest_a_fix() {
 
 #[test]
 fn queued_mail_keeps_smart_hosts_of_removed_domain() {
-    let compiled = compile(&domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)).unwrap();
+    let compiled =
+        compile_yaml(&relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS)).unwrap();
     let live = &compiled.documents[0];
-    let retired = retire(live.key.clone(), 1, &live.body, 7).unwrap();
+    let retired = retire_domain_document(live.key.clone(), 1, &live.body, 7).unwrap();
     assert_eq!(retired.credentials[0].to_string(), "Credential/shop/one");
     assert_eq!(retired.credentials.len(), 1);
-    let mut documents = Documents::default();
-    let take = |documents: &mut Documents, one: &Document| {
+    let mut documents = ConfigDocumentStore::default();
+    let take = |documents: &mut ConfigDocumentStore, one: &Document| {
         assert_eq!(
             documents.apply_changes([(one.key.clone(), one.body.clone())], []),
             []
         );
-        documents.catalog(&Catalog::default())
+        documents.build_catalog(&Catalog::default())
     };
     let catalog = take(&mut documents, &retired.document);
     let route = |catalog: &Catalog, tenant| {
-        hosts(catalog.route_from("else.test", 1, tenant, Some("shop.example")))
+        route_host_names(catalog.route_for_sender("else.test", 1, tenant, Some("shop.example")))
     };
     assert_eq!(route(&catalog, "shop"), ["one.test", "two.test"]);
     assert_eq!(route(&catalog, "bank"), ["mx"]);
 
     // The smart hosts are also kept when the domain is removed from a config directory.
-    let next = compile(&domain(
+    let next = compile_yaml(&relay_domain_yaml(
         "shop",
         "other",
         "{domain: other.example, inbound: {}}",
     ));
     let next = next
         .unwrap()
-        .catalog()
-        .carry_over_from(&compiled.catalog(), 7);
+        .to_catalog()
+        .carry_over_from(&compiled.to_catalog(), 7);
     assert_eq!(route(&next, "shop"), ["one.test", "two.test"]);
-    let back = compile(&domain(
+    let back = compile_yaml(&relay_domain_yaml(
         "shop",
         "shop",
         "{domain: shop.example, outbound: {}}",
     ));
-    let back = back.unwrap().catalog().carry_over_from(&next, 8);
+    let back = back.unwrap().to_catalog().carry_over_from(&next, 8);
     assert_eq!(route(&back, "shop"), ["mx"]);
 }
 
-/// Nodes without smart host support read only `sign`, `defer_unsigned` and a DKIM key's `domain`.
-/// These are set so that such a node finds no key and defers the mail instead of bypassing the
-/// smart host.
+/// Nodes without smart host support read only `sign`, `defer_unsigned` and a DKIM key's
+/// `relay_domain_yaml`. These are set so that such a node finds no key and defers the mail instead
+/// of bypassing the smart host.
 #[test]
 fn older_delivery_node_defers_smart_host_mail() {
     let unsigned = DOMAIN_WITH_SMART_HOSTS.replace("{smartHosts", "{dkim: {mode: Off}, smartHosts");
     for (spec, signs) in [(DOMAIN_WITH_SMART_HOSTS, true), (&unsigned, false)] {
-        let compiled = compile(&domain("shop", "shop", spec)).unwrap();
+        let compiled = compile_yaml(&relay_domain_yaml("shop", "shop", spec)).unwrap();
         let body = DomainBody::decode(&*compiled.documents[0].body).unwrap();
         let outbound = body.outbound.unwrap();
         assert!(outbound.sign && outbound.defer_unsigned);
         assert_eq!(outbound.signing().sign, signs);
-        assert_eq!(compiled.catalog().dkim().len(), usize::from(signs));
+        assert_eq!(
+            compiled.to_catalog().dkim_settings().len(),
+            usize::from(signs)
+        );
     }
     let key = DkimKeyInfo {
         domain: "shop.example",
@@ -246,37 +259,41 @@ fn older_delivery_node_defers_smart_host_mail() {
         name: "shop-s",
         generation: 1,
     };
-    let sealed = SealingKey::new("1", &[1; 32])
-        .seal(SealContext::key(&[7; 16], "shop.example", "s"), b"key");
-    let document = dkim_key(named, &key, sealed);
-    let body = KeyBody::decode(&*document.body).unwrap();
+    let sealed = SealingKey::new("1", &[1; 32]).seal(
+        SealContext::for_dkim_key(&[7; 16], "shop.example", "s"),
+        b"key",
+    );
+    let document = encode_dkim_key_document(named, &key, sealed);
+    let body = DkimKeyBody::decode(&*document.body).unwrap();
     assert_eq!(
         (body.domain.as_str(), body.signed_domain()),
         ("smart-hosts.invalid", "shop.example")
     );
-    let mut documents = Documents::default();
+    let mut documents = ConfigDocumentStore::default();
     assert_eq!(
         documents.apply_changes([(document.key, document.body)], []),
         []
     );
-    let (_, key) = documents.signing_keys().next().unwrap();
+    let (_, key) = documents.encrypted_dkim_keys().next().unwrap();
     assert_eq!(key.domain, "shop.example");
 }
 
 #[test]
 fn sealed_credential_is_distributed_to_delivery_nodes() {
-    let sealed =
-        SealingKey::new("1", &[1; 32]).seal(SealContext::credential(&[7; 16], "shop", "one"), b"x");
+    let sealed = SealingKey::new("1", &[1; 32]).seal(
+        SealContext::for_smart_host_credential(&[7; 16], "shop", "one"),
+        b"x",
+    );
     let named = ResourceId {
         namespace: "shop",
         name: "one",
         generation: 0,
     };
-    let document = credential(named, sealed.clone());
+    let document = encode_credential_document(named, sealed.clone());
     assert_eq!(document.key.kind, DocumentKind::Credential);
-    assert_eq!(document.audience, resource::Audience::Delivery);
+    assert_eq!(document.audience, resource::DocumentAudience::Delivery);
     assert_eq!(document.key.to_string().parse(), Ok(document.key.clone()));
-    let mut documents = Documents::default();
+    let mut documents = ConfigDocumentStore::default();
     assert_eq!(
         documents.apply_changes([(document.key.clone(), document.body)], []),
         []
@@ -290,17 +307,17 @@ fn smart_host_gets_only_mail_for_its_recipient_domains() {
     let own = "{domain: shop.example, outbound: {smartHosts: [{host: own.test, recipientDomains: [bank.test]}]}}";
     let partner = "{host: partner.test, recipientDomains: [P.test, '*.p.test']}";
     for (general, otherwise) in [("{host: all.test}, ", "all.test"), ("", "mx")] {
-        let text =
-            pool(&format!("{{smartHosts: [{general}{partner}]}}")) + &domain("shop", "shop", own);
-        let catalog = compile(&text).unwrap().catalog();
+        let text = delivery_pool_yaml(&format!("{{smartHosts: [{general}{partner}]}}"))
+            + &relay_domain_yaml("shop", "shop", own);
+        let catalog = compile_yaml(&text).unwrap().to_catalog();
         for (to, expected) in [
             ("bank.test", "own.test"),
             ("p.test", "partner.test"),
             ("eu.p.test", "partner.test"),
             ("up.test", otherwise),
         ] {
-            let route = catalog.route_from(to, 0, "shop", Some("shop.example"));
-            assert_eq!(hosts(route), [expected], "{to}");
+            let route = catalog.route_for_sender(to, 0, "shop", Some("shop.example"));
+            assert_eq!(route_host_names(route), [expected], "{to}");
         }
     }
 }
@@ -308,7 +325,10 @@ fn smart_host_gets_only_mail_for_its_recipient_domains() {
 #[test]
 fn provider_preset_supplies_unset_limits() {
     let host = "{smartHost: {host: a.test, provider: ExchangeOnline, limits: {connections: 0, messagesPerMinute: 10}}}";
-    let Route::SmartHosts(hosts) = compile(&pool(host)).unwrap().catalog().route("else.test")
+    let Route::SmartHosts(hosts) = compile_yaml(&delivery_pool_yaml(host))
+        .unwrap()
+        .to_catalog()
+        .route("else.test")
     else {
         panic!("mail goes to the smart host");
     };
@@ -323,13 +343,13 @@ fn provider_preset_supplies_unset_limits() {
 
 #[test]
 fn secret_file_shared_by_two_namespaces_causes_warning() {
-    let text = domain("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
-        + &domain(
+    let text = relay_domain_yaml("shop", "shop", DOMAIN_WITH_SMART_HOSTS)
+        + &relay_domain_yaml(
             "club",
             "club",
             &DOMAIN_WITH_SMART_HOSTS.replace("shop", "club"),
         );
-    let warnings = format!("{:?}", compile(&text).unwrap().warnings);
+    let warnings = format!("{:?}", compile_yaml(&text).unwrap().warnings);
     assert!(
         warnings.contains("logs in with secrets/one too"),
         "{warnings}"

@@ -32,8 +32,8 @@ spec:
     maxSeconds: 3600
 ";
 
-/// Compiles a text and returns its documents or errors.
-fn compile_text(text: &str) -> Result<Vec<resource::Document>, String> {
+/// Compiles resource YAML and returns the resulting config documents, or the error text.
+fn compile_yaml(text: &str) -> Result<Vec<resource::Document>, String> {
     let compiled = compile_dir(vec![("a.yaml".into(), text.into())]);
     compiled
         .map(|compiled| compiled.documents)
@@ -42,7 +42,7 @@ fn compile_text(text: &str) -> Result<Vec<resource::Document>, String> {
 
 #[test]
 fn alternative_spellings_compile_identically() {
-    let clean = compile_text(CANONICAL_YAML).unwrap();
+    let clean = compile_yaml(CANONICAL_YAML).unwrap();
     assert_eq!(clean.len(), 2);
     for (what, from, to) in [
         ("a field in lower case", "maxSeconds", "maxseconds"),
@@ -110,7 +110,7 @@ fn alternative_spellings_compile_identically() {
     ] {
         assert!(CANONICAL_YAML.contains(from), "{what}");
         assert_eq!(
-            compile_text(&CANONICAL_YAML.replace(from, to)).as_ref(),
+            compile_yaml(&CANONICAL_YAML.replace(from, to)).as_ref(),
             Ok(&clean),
             "{what}"
         );
@@ -119,13 +119,13 @@ fn alternative_spellings_compile_identically() {
 
 #[test]
 fn account_accepts_alternative_spellings() {
-    let verifier = sasl::Verifier::from_password("pencil", [7; 16]);
+    let verifier = sasl::ScramVerifier::from_password("pencil", [7; 16]);
     let account = format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: SubmissionAccount\nmetadata:\n  name: ann\nspec:\n  senders: [shop.example]\n  \
          verifiers: ['{verifier}']\n  state: Active\n  limits:\n    messagesPerHour: 100\n"
     );
     let text = CANONICAL_YAML.to_owned() + &account;
-    let clean = compile_text(&text).unwrap();
+    let clean = compile_yaml(&text).unwrap();
     assert_eq!(clean.len(), 3);
     for (from, to) in [
         ("SubmissionAccount", "submissionaccounts"),
@@ -138,7 +138,7 @@ fn account_accepts_alternative_spellings() {
     ] {
         assert!(text.contains(from), "{from}");
         assert_eq!(
-            compile_text(&text.replace(from, to)).as_ref(),
+            compile_yaml(&text.replace(from, to)).as_ref(),
             Ok(&clean),
             "{to}"
         );
@@ -149,21 +149,21 @@ fn account_accepts_alternative_spellings() {
     };
     let items: String = text.split("---\n").map(item).collect();
     let list = format!("apiVersion: v1\nkind: List\nitems:\n{items}");
-    assert_eq!(compile_text(&list).as_ref(), Ok(&clean));
+    assert_eq!(compile_yaml(&list).as_ref(), Ok(&clean));
 }
 
 #[test]
 fn list_kind_and_json_compile_identically() {
-    let clean = compile_text(CANONICAL_YAML).unwrap();
+    let clean = compile_yaml(CANONICAL_YAML).unwrap();
     let item = |text: &str| {
         let lines = text.lines().map(|line| format!("    {line}\n"));
         format!("  -\n{}", lines.collect::<String>())
     };
     let items: String = CANONICAL_YAML.split("---\n").map(item).collect();
     let list = format!("apiVersion: v1\nkind: List\nitems:\n{items}");
-    assert_eq!(compile_text(&list).as_ref(), Ok(&clean));
+    assert_eq!(compile_yaml(&list).as_ref(), Ok(&clean));
     let typed = list.replace("kind: List", "kind: 'list '");
-    assert_eq!(compile_text(&typed).as_ref(), Ok(&clean));
+    assert_eq!(compile_yaml(&typed).as_ref(), Ok(&clean));
 
     let json = |tls: &str| {
         format!(
@@ -173,8 +173,8 @@ fn list_kind_and_json_compile_identically() {
         )
     };
     let domain = &clean[1..];
-    assert_eq!(compile_text(&json("\"Off\"")).as_deref(), Ok(domain));
-    assert_eq!(compile_text(&json("false")).as_deref(), Ok(domain));
+    assert_eq!(compile_yaml(&json("\"Off\"")).as_deref(), Ok(domain));
+    assert_eq!(compile_yaml(&json("false")).as_deref(), Ok(domain));
 }
 
 #[test]
@@ -298,7 +298,7 @@ fn errors_name_the_line_and_suggest_a_fix() {
         ("apiVersion", "{\\rtf1 apiVersion", "save it as plain text"),
     ] {
         assert!(CANONICAL_YAML.contains(from), "{from}");
-        let messages = compile_text(&CANONICAL_YAML.replacen(from, to, 1)).unwrap_err();
+        let messages = compile_yaml(&CANONICAL_YAML.replacen(from, to, 1)).unwrap_err();
         assert!(
             messages.contains(error),
             "{messages}\n  instead of\n{error}"
@@ -366,7 +366,7 @@ fn pasted_key_warns_and_wildcard_inherits_parent_keys() {
 /// Covers encodings and line endings produced by editors and by copy and paste.
 #[test]
 fn encodings_and_line_endings_compile_identically() {
-    let clean = compile_text(CANONICAL_YAML).unwrap();
+    let clean = compile_yaml(CANONICAL_YAML).unwrap();
     let utf16: Vec<u8> = format!("\u{feff}{CANONICAL_YAML}")
         .replace('\n', "\r\n")
         .encode_utf16()
@@ -376,7 +376,7 @@ fn encodings_and_line_endings_compile_identically() {
     let pasted = CANONICAL_YAML.replace("  ", "\u{a0}\u{a0}").into_bytes();
     for bytes in [utf16, mac, pasted] {
         assert_eq!(
-            compile_text(&decode_text(&bytes).unwrap()).as_ref(),
+            compile_yaml(&decode_text(&bytes).unwrap()).as_ref(),
             Ok(&clean)
         );
     }
@@ -391,10 +391,10 @@ fn file_with_many_documents_parses_in_linear_time() {
         )
     };
     let many: String = (0..3_000).map(one).collect();
-    assert_eq!(compile_text(&many).unwrap().len(), 3_000);
+    assert_eq!(compile_yaml(&many).unwrap().len(), 3_000);
     let wrong = many.replace("d2999.example", "'d 2999'");
     assert!(
-        compile_text(&wrong)
+        compile_yaml(&wrong)
             .unwrap_err()
             .starts_with("a.yaml, line 14999 ")
     );

@@ -3,19 +3,21 @@
 use std::collections::BTreeMap;
 
 use resource::{
-    AcceptanceInfo, Access, Cluster, DomainClaim, RelayDomainSpec, load_dir, resolve_domain_claims,
+    Access, Cluster, DomainClaim, MessageAcceptance, RelayDomainSpec, compile_files_to_catalog,
+    resolve_domain_claims,
 };
 use serde_json::json;
 
-fn resource(kind: &str, namespace: &str, spec: &str) -> String {
+fn resource_yaml(kind: &str, namespace: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: x, namespace: {namespace}}}\nspec: {{{spec}}}\n"
     )
 }
 
-/// Returns a file's errors, or an empty string.
-fn load_errors(text: String) -> String {
-    let loaded = load_dir(vec![("t.yaml".into(), text)]);
+/// Loads `text` as a resource YAML file and returns the validation errors, or an empty string if it
+/// is valid.
+fn validation_error_text(text: String) -> String {
+    let loaded = compile_files_to_catalog(vec![("t.yaml".into(), text)]);
     loaded.err().map(|all| all.to_string()).unwrap_or_default()
 }
 
@@ -30,8 +32,8 @@ fn a_smart_hosts_sender_is_not_in_another_tenants_domain() {
         let own = format!(
             "domain: b.a.example, outbound: {{smartHosts: [{{host: h.test, sender: {sender}}}]}}"
         );
-        let other = resource("RelayDomain", "a", "domain: a.example, inbound: {}");
-        let found = load_errors(other + &resource("RelayDomain", "b", &own));
+        let other = resource_yaml("RelayDomain", "a", "domain: a.example, inbound: {}");
+        let found = validation_error_text(other + &resource_yaml("RelayDomain", "b", &own));
         let text = "spec.outbound.smartHosts[0].sender";
         assert_eq!(
             (found.contains(text), found.is_empty()),
@@ -74,7 +76,7 @@ fn a_metadata_address_is_refused_where_it_is_declared() {
         "domain: a.example, inbound: {targets: [{host: 169.254.169.254, port: 80}]}",
         "domain: a.example, outbound: {smartHosts: [{host: 'fd00:ec2::254'}]}",
     ] {
-        let found = load_errors(resource("RelayDomain", "a", spec));
+        let found = validation_error_text(resource_yaml("RelayDomain", "a", spec));
         assert!(found.contains("metadata service"), "{found}");
     }
 }
@@ -89,12 +91,13 @@ fn absent_networks_restrict_only_other_namespaces() {
         (", networks: []", "mail", false),
         (", networks: [10.1.0.0/16]", "mail", false),
     ] {
-        let cluster = resource(
+        let cluster = resource_yaml(
             "RelayCluster",
             "mail",
             &format!("access: {{{open}{networks}}}"),
         );
-        let found = load_errors(cluster + &resource("RelayDomain", namespace, domain));
+        let found =
+            validation_error_text(cluster + &resource_yaml("RelayDomain", namespace, domain));
         assert_eq!(
             found.is_empty(),
             is_allowed,
@@ -105,9 +108,9 @@ fn absent_networks_restrict_only_other_namespaces() {
 
 #[test]
 fn declared_sender_gets_no_grace_for_removed_wildcard_key() {
-    let load = |text: String| load_dir(vec![("t.yaml".into(), text)]).unwrap();
-    let kept = resource("RelayDomain", "a", "domain: eu.a.example, outbound: {}");
-    let wildcard = resource("RelayDomain", "a", "domain: '*.a.example', outbound: {}");
+    let load = |text: String| compile_files_to_catalog(vec![("t.yaml".into(), text)]).unwrap();
+    let kept = resource_yaml("RelayDomain", "a", "domain: eu.a.example, outbound: {}");
+    let wildcard = resource_yaml("RelayDomain", "a", "domain: '*.a.example', outbound: {}");
     let before = load(kept.clone() + &wildcard.replace("name: x", "name: y"));
     let catalog = load(kept).carry_over_from(&before, 1000);
     for (sender_domain, at_ms, is_signed) in [
@@ -115,23 +118,24 @@ fn declared_sender_gets_no_grace_for_removed_wildcard_key() {
         ("eu.a.example", 1001, false),
         ("us.a.example", 1001, true),
     ] {
-        let accepted = AcceptanceInfo {
+        let accepted = MessageAcceptance {
             tenant: "a",
             at_ms,
             sender_domain,
         };
-        let may_sign = catalog.may_sign("*.a.example", "us.a.example", accepted);
+        let may_sign = catalog.may_dkim_sign("*.a.example", "us.a.example", accepted);
         assert_eq!(may_sign, is_signed, "{sender_domain} at {at_ms}");
     }
 }
 
 #[test]
 fn max_token_lifetime_defaults_to_one_day() {
-    let cluster = |access: &str| resource("RelayCluster", "mail", &format!("access: {{{access}}}"));
+    let cluster =
+        |access: &str| resource_yaml("RelayCluster", "mail", &format!("access: {{{access}}}"));
     for (access, seconds) in [("", 86_400), ("maxTokenLifetimeSeconds: 3600", 3600)] {
-        let catalog = load_dir(vec![("t.yaml".into(), cluster(access))]).unwrap();
+        let catalog = compile_files_to_catalog(vec![("t.yaml".into(), cluster(access))]).unwrap();
         assert_eq!(catalog.token_lifetime_max().as_secs(), seconds);
     }
-    let found = load_errors(cluster("maxTokenLifetimeSeconds: 599"));
+    let found = validation_error_text(cluster("maxTokenLifetimeSeconds: 599"));
     assert!(found.contains("maxTokenLifetimeSeconds"), "{found}");
 }

@@ -6,17 +6,19 @@ use std::net::IpAddr;
 use resource::document::DomainBody;
 use resource::{
     Access, AllowedNamespaces, Catalog, Cluster, ClusterRef, DomainClaim, DomainOwnership,
-    NamespacesFrom, OutboundSpec, RelayDomainSpec, Route, load_dir, resolve_domain_claims,
+    NamespacesFrom, OutboundSpec, RelayDomainSpec, Route, compile_files_to_catalog,
+    resolve_domain_claims,
 };
 
-fn domain(namespace: &str, name: &str, spec: &str) -> String {
+fn relay_domain_yaml(namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
     )
 }
 
-fn load(documents: &[String]) -> Result<Catalog, String> {
-    load_dir(vec![("a.yaml".into(), documents.concat())]).map_err(|error| error.to_string())
+fn load_catalog(documents: &[String]) -> Result<Catalog, String> {
+    compile_files_to_catalog(vec![("a.yaml".into(), documents.concat())])
+        .map_err(|error| error.to_string())
 }
 
 /// Returns the tenant for mail that client 10.1.2.3 sends from a domain.
@@ -26,19 +28,19 @@ fn sending_tenant<'c>(catalog: &'c Catalog, from: &str) -> Option<&'c str> {
     principal.map(|principal| &*principal.tenant)
 }
 
-const CLUSTER: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad, namespace: mail}\n\
+const RELAY_CLUSTER_YAML: &str = "apiVersion: postroad.dev/v1alpha1\nkind: RelayCluster\nmetadata: {name: postroad, namespace: mail}\n\
                        spec: {access: {networks: [10.0.0.0/8], domainOwnership: Trust, allowedNamespaces: {from: All}}}\n";
 
 #[test]
 fn nearest_declaration_wins_without_crossing_tenants() {
-    let catalog = load(&[
-        CLUSTER.into(),
-        domain("mail", "all", "{domain: '*', outbound: {networks: [10.0.0.0/8]}}"),
-        domain("mail", "own", "{domain: own.example, inbound: {}}"),
-        domain("shop", "below", "{domain: '*.shop.example', inbound: {targets: [{host: 192.0.2.1}]}, outbound: {networks: [10.0.0.0/8]}}"),
-        domain("shop", "news", "{domain: news.shop.example, inbound: {targets: [{host: 192.0.2.2}]}, outbound: {}}"),
-        domain("bank", "pay", "{domain: pay.shop.example, inbound: {}}"),
-        domain("bank", "bank", "{domain: bank.example, inbound: {}}"),
+    let catalog = load_catalog(&[
+        RELAY_CLUSTER_YAML.into(),
+        relay_domain_yaml("mail", "all", "{domain: '*', outbound: {networks: [10.0.0.0/8]}}"),
+        relay_domain_yaml("mail", "own", "{domain: own.example, inbound: {}}"),
+        relay_domain_yaml("shop", "below", "{domain: '*.shop.example', inbound: {targets: [{host: 192.0.2.1}]}, outbound: {networks: [10.0.0.0/8]}}"),
+        relay_domain_yaml("shop", "news", "{domain: news.shop.example, inbound: {targets: [{host: 192.0.2.2}]}, outbound: {}}"),
+        relay_domain_yaml("bank", "pay", "{domain: pay.shop.example, inbound: {}}"),
+        relay_domain_yaml("bank", "bank", "{domain: bank.example, inbound: {}}"),
     ])
     .unwrap();
     for (from, tenant) in [
@@ -52,7 +54,11 @@ fn nearest_declaration_wins_without_crossing_tenants() {
     ] {
         assert_eq!(sending_tenant(&catalog, from), tenant, "{from}");
     }
-    let to = |domain: &str| catalog.inbound(domain).map(|inbound| &*inbound.tenant);
+    let to = |domain: &str| {
+        catalog
+            .inbound_settings_for(domain)
+            .map(|inbound| &*inbound.tenant)
+    };
     assert_eq!(to("a.shop.example"), Some("shop"));
     assert_eq!(to("pay.shop.example"), Some("bank"));
     assert_eq!(to("shop.example"), None, "a wildcard is for what is below");
@@ -70,17 +76,21 @@ fn nearest_declaration_wins_without_crossing_tenants() {
 fn an_open_relay_cannot_be_declared_by_a_wildcard() {
     for (documents, error) in [
         (
-            vec![domain("a", "d", "{domain: '*', inbound: {}}")],
+            vec![relay_domain_yaml("a", "d", "{domain: '*', inbound: {}}")],
             "spec.inbound: `*` is for outbound only",
         ),
         (
-            vec![domain("a", "d", "{domain: '*.com', inbound: {}}")],
+            vec![relay_domain_yaml(
+                "a",
+                "d",
+                "{domain: '*.com', inbound: {}}",
+            )],
             "spec.inbound.targets: mail to a whole top-level domain",
         ),
         (
             vec![
-                CLUSTER.into(),
-                domain(
+                RELAY_CLUSTER_YAML.into(),
+                relay_domain_yaml(
                     "a",
                     "d",
                     "{domain: '*', outbound: {networks: [10.0.0.0/8]}}",
@@ -89,7 +99,7 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
             "spec.domain: `*` counts only in the RelayCluster's own namespace, not in a; name your domains",
         ),
         (
-            vec![domain(
+            vec![relay_domain_yaml(
                 "a",
                 "d",
                 "{domain: '*', outbound: {networks: [0.0.0.0/0]}}",
@@ -97,7 +107,7 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
             "is everybody: that is an open relay",
         ),
         (
-            vec![domain(
+            vec![relay_domain_yaml(
                 "a",
                 "d",
                 "{domain: '*', outbound: {networks: [10.0.0.0/8], dkim: {mode: Imported, keys: [{selector: s, secretName: k}]}}}",
@@ -105,13 +115,14 @@ fn an_open_relay_cannot_be_declared_by_a_wildcard() {
             "no key signs for every domain",
         ),
     ] {
-        let error_text = load(&documents).unwrap_err();
+        let error_text = load_catalog(&documents).unwrap_err();
         assert!(error_text.contains(error), "{error_text}");
     }
 }
 
-/// Evaluates claims given as (namespace, domain, creation time) and returns each rejection reason.
-fn resolve_claims(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
+/// Resolves competing domain ownership claims, given as (namespace, domain, creation time). Returns
+/// `Ok` or the rejection reason for each.
+fn resolve_domain_ownership(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>> {
     let access = Access {
         allowed_namespaces: AllowedNamespaces {
             from: NamespacesFrom::All,
@@ -148,13 +159,13 @@ fn resolve_claims(claims: &[(&str, &str, i64)]) -> Vec<Result<(), &'static str>>
     };
     let answers = resolve_domain_claims(cluster, &claims).into_iter();
     answers
-        .map(|answer| answer.map_err(|refusal| refusal.reason()))
+        .map(|answer| answer.map_err(|refusal| refusal.condition_reason()))
         .collect()
 }
 
 #[test]
 fn wildcard_claims_respect_cluster_and_older_holders() {
-    let answers = resolve_claims(&[
+    let answers = resolve_domain_ownership(&[
         ("mail", "*", 9),
         ("shop", "*", 1),
         ("shop", "shop.example", 2),
@@ -183,7 +194,7 @@ fn wildcard_claims_respect_cluster_and_older_holders() {
 #[test]
 fn older_nodes_reject_wildcard_documents() {
     for declared in ["*.shop.example", "*"] {
-        let text = domain(
+        let text = relay_domain_yaml(
             "a",
             "d",
             &format!("{{domain: '{declared}', outbound: {{}}}}"),

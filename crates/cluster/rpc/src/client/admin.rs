@@ -7,7 +7,7 @@ use futures::future::{join_all, try_join_all};
 use ulid::Ulid;
 
 use super::route::Channel;
-use super::{AttemptError, CALL_TIMEOUT, CallError, QueueClient, REQUEST_DEADLINE};
+use super::{CallError, QueueClient, REQUEST_RETRY_TIMEOUT, RpcAttemptError, SINGLE_RPC_TIMEOUT};
 use crate::grpc::admin_client::AdminClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{
@@ -17,9 +17,9 @@ use proto::v1::{
 };
 use proto::{ulid, ulid_bytes};
 
-/// Items requested per page.
-const PAGE_ITEMS: u32 = 1_000;
-/// Maximum items per action request that a queue node accepts.
+/// Maximum number of queue items requested per page of a listing.
+const QUEUE_ITEMS_PER_PAGE: u32 = 1_000;
+/// Maximum number of queue items that a queue node accepts in one admin action request.
 const ACTION_ITEMS_MAX: usize = 1_000;
 
 /// A client for the Admin service across all shards.
@@ -30,7 +30,7 @@ pub struct AdminClient {
 
 /// Queue statistics, summed over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Summary {
+pub struct QueueSummary {
     /// Number of queued messages, meaning those with at least one queue item (a message and
     /// destination pair) left.
     pub messages: u64,
@@ -40,13 +40,13 @@ pub struct Summary {
     pub leased: u64,
     /// Queue items held for manual review.
     pub held: u64,
-    /// Counts per destination, largest first.
+    /// Queue item counts per destination, largest first.
     pub destinations: Vec<DestinationSummary>,
     /// The latest time on any shard's clock, in milliseconds since the Unix epoch.
     pub cluster_time_ms: u64,
 }
 
-/// How complete a [`Summary`] was when its time budget ran out.
+/// How complete a [`QueueSummary`] was when its time budget ran out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SummaryCompleteness {
     /// All counts are lower bounds. Occurs only in a per-tenant summary, which requires scanning
@@ -58,7 +58,7 @@ pub enum SummaryCompleteness {
     All,
 }
 
-pub(super) fn stub(channel: Channel) -> Stub<Channel> {
+pub(super) fn admin_grpc_client(channel: Channel) -> Stub<Channel> {
     Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
@@ -67,24 +67,29 @@ impl AdminClient {
         AdminClient { client }
     }
 
-    pub(super) fn client(&self) -> &QueueClient {
+    pub(super) fn queue_client(&self) -> &QueueClient {
         &self.client
     }
 
-    async fn shards(&self) -> Result<u32, CallError> {
-        Ok(self.client.ready(REQUEST_DEADLINE).await?.shards())
+    async fn shard_count(&self) -> Result<u32, CallError> {
+        Ok(self
+            .client
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_count())
     }
 
-    /// Returns the status of the node with this client address.
-    pub async fn status(&self, address: &str) -> Result<NodeStatus, CallError> {
-        let call = |channel| async move { stub(channel).status(StatusRequest {}).await };
+    /// Returns the status of the queue node that serves clients at `address`.
+    pub async fn node_status(&self, address: &str) -> Result<NodeStatus, CallError> {
+        let call =
+            |channel| async move { admin_grpc_client(channel).status(StatusRequest {}).await };
         self.client
             .call_node(address, call)
             .await
             .map_err(|failure| match failure {
-                AttemptError::Never(error) => error,
-                AttemptError::Retryable(last) => CallError::TimedOut {
-                    seconds: CALL_TIMEOUT.as_secs(),
+                RpcAttemptError::Never(error) => error,
+                RpcAttemptError::Retryable(last) => CallError::TimedOut {
+                    seconds: SINGLE_RPC_TIMEOUT.as_secs(),
                     last,
                 },
             })
@@ -92,29 +97,33 @@ impl AdminClient {
 
     /// Returns the error if a node, or the gateway in front of it, denies this caller even read
     /// access to queued mail.
-    pub async fn access_error(&self, address: &str) -> Option<CallError> {
-        let call = |channel| async move { stub(channel).show(ShowRequest::default()).await };
+    pub async fn probe_read_access(&self, address: &str) -> Option<CallError> {
+        let call = |channel| async move {
+            admin_grpc_client(channel)
+                .show(ShowRequest::default())
+                .await
+        };
         match self.client.call_node(address, call).await {
-            Err(AttemptError::Never(error)) => Some(error),
+            Err(RpcAttemptError::Never(error)) => Some(error),
             _ => None,
         }
     }
 
     /// Returns the status of every configured or discovered node. A node that is down does not
     /// affect the other results.
-    pub async fn statuses(&self) -> Vec<(String, Result<NodeStatus, CallError>)> {
+    pub async fn all_node_statuses(&self) -> Vec<(String, Result<NodeStatus, CallError>)> {
         // If the topology is unavailable, query the configured addresses.
-        let _ = self.client.ready(CALL_TIMEOUT).await;
+        let _ = self.client.wait_for_topology(SINGLE_RPC_TIMEOUT).await;
         let addresses = {
-            let view = self.client.view();
-            if view.nodes().is_empty() {
+            let view = self.client.current_topology();
+            if view.node_addresses().is_empty() {
                 self.client.inner.nodes.config.endpoints.clone()
             } else {
-                view.nodes().values().cloned().collect()
+                view.node_addresses().values().cloned().collect()
             }
         };
         let calls = addresses.into_iter().map(|address| async move {
-            let status = self.status(&address).await;
+            let status = self.node_status(&address).await;
             (address, status)
         });
         join_all(calls).await
@@ -122,18 +131,19 @@ impl AdminClient {
 
     /// Returns queue statistics with the `limit` largest destinations (0 means all). Always reads
     /// every page of every shard, because ranking needs all counts.
-    pub async fn summary(&self, limit: usize) -> Result<Summary, CallError> {
+    pub async fn queue_summary(&self, limit: usize) -> Result<QueueSummary, CallError> {
         Ok(self.collect_summary(Some(limit), None).await?.0)
     }
 
-    /// Like [`Self::summary`], but stops requesting pages once the time `budget` has elapsed. If
-    /// `limit` is `None`, fetches only the totals, which is one stored row per shard unless the
-    /// caller is a tenant.
-    pub async fn summary_within(
+    /// Returns queue statistics with the `limit` largest destinations (0 means all), and how
+    /// complete they are. Stops requesting pages once the time `budget` has elapsed. If `limit` is
+    /// `None`, fetches only the totals, which is one stored row per shard unless the caller is a
+    /// tenant.
+    pub async fn queue_summary_with_time_budget(
         &self,
         limit: Option<usize>,
         budget: Duration,
-    ) -> Result<(Summary, SummaryCompleteness), CallError> {
+    ) -> Result<(QueueSummary, SummaryCompleteness), CallError> {
         self.collect_summary(limit, Some(Instant::now() + budget))
             .await
     }
@@ -141,7 +151,7 @@ impl AdminClient {
     /// Returns the queue item counts for one destination, reading one stored row per shard. Does
     /// not work for tenant callers, whose summary pages cannot start at a given destination.
     pub async fn destination_summary(&self, name: &str) -> Result<DestinationSummary, CallError> {
-        let shards = self.shards().await?;
+        let shards = self.shard_count().await?;
         let pages = (0..shards).map(|shard| self.summary_page(shard, name, 1));
         let mut sum = DestinationSummary {
             destination: name.to_owned(),
@@ -161,12 +171,12 @@ impl AdminClient {
         &self,
         limit: Option<usize>,
         deadline: Option<Instant>,
-    ) -> Result<(Summary, SummaryCompleteness), CallError> {
-        let shards = self.shards().await?;
+    ) -> Result<(QueueSummary, SummaryCompleteness), CallError> {
+        let shards = self.shard_count().await?;
         let parts = (0..shards).map(|shard| self.shard_summary(shard, limit.is_none(), deadline));
         let parts = try_join_all(parts).await?;
         let mut counted = SummaryCompleteness::All;
-        let mut sum = Summary::default();
+        let mut sum = QueueSummary::default();
         let mut destinations: BTreeMap<String, DestinationSummary> = BTreeMap::new();
         for (part, shard_completeness) in parts {
             counted = counted.min(shard_completeness);
@@ -211,7 +221,8 @@ impl AdminClient {
         let limit = u32::from(only_totals);
         let mut all = self.summary_page(shard, "", limit).await?;
         let mut from = String::new();
-        // Stop if the cursor does not advance.
+        // Fetch the remaining pages. Stop if the pagination cursor does not advance, to avoid an
+        // endless loop.
         while !all.next.is_empty() && all.next != from {
             let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if !all.partial && (is_late || only_totals) {
@@ -246,38 +257,47 @@ impl AdminClient {
                 limit,
                 from: from.to_owned(),
             };
-            async move { stub(channel).summary(request).await }
+            async move { admin_grpc_client(channel).summary(request).await }
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+            .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                r.not_leader.as_ref()
+            })
             .await
     }
 
-    /// Returns at most `limit` matching items, shard by shard, and whether there are more.
-    pub async fn list(
+    /// Returns at most `limit` queue items that match `filter`, shard by shard, and whether there
+    /// are more.
+    pub async fn list_queue_items(
         &self,
         filter: &ItemFilter,
         limit: usize,
     ) -> Result<(Vec<ItemSummary>, bool), CallError> {
         let shards = match ulid(&filter.message) {
-            // A message lives in one shard.
+            // The filter names one message, so query only the shard that stores it.
             Some(message) => {
-                let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
+                let shard = self
+                    .client
+                    .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+                    .await?
+                    .shard_of_message(message);
                 shard..shard.saturating_add(1)
             }
-            None => 0..self.shards().await?,
+            None => 0..self.shard_count().await?,
         };
         let mut items = Vec::new();
         for shard in shards {
             let mut after: Option<ItemRef> = None;
             loop {
                 let page = u32::try_from(limit - items.len())
-                    .unwrap_or(PAGE_ITEMS)
-                    .min(PAGE_ITEMS);
+                    .unwrap_or(QUEUE_ITEMS_PER_PAGE)
+                    .min(QUEUE_ITEMS_PER_PAGE);
                 if page == 0 {
                     return Ok((items, true));
                 }
-                let found = self.list_page(shard, filter, after, page).await?;
+                let found = self
+                    .list_queue_items_page(shard, filter, after, page)
+                    .await?;
                 items.extend(found.items);
                 // An empty page may not be the last: a node scans a fixed number of rows per call,
                 // matching or not.
@@ -292,7 +312,7 @@ impl AdminClient {
 
     /// Returns up to `limit` matching queue items of one shard that follow `after`, in ID order. A
     /// node scans a bounded number of items per call, so a short or empty page may not be the last.
-    pub async fn list_page(
+    pub async fn list_queue_items_page(
         &self,
         shard: u32,
         filter: &ItemFilter,
@@ -306,18 +326,24 @@ impl AdminClient {
                 after: after.clone(),
                 limit,
             };
-            async move { stub(channel).list(request).await }
+            async move { admin_grpc_client(channel).list(request).await }
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+            .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                r.not_leader.as_ref()
+            })
             .await
     }
 
     /// Returns the details of one message.
-    pub async fn show(&self, message: Ulid) -> Result<ShowResponse, CallError> {
-        let shard = self.client.ready(REQUEST_DEADLINE).await?.shard_of(message);
+    pub async fn message_details(&self, message: Ulid) -> Result<ShowResponse, CallError> {
+        let shard = self
+            .client
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_of_message(message);
         let call = |channel| async move {
-            stub(channel)
+            admin_grpc_client(channel)
                 .show(ShowRequest {
                     shard,
                     message: ulid_bytes(message),
@@ -325,12 +351,14 @@ impl AdminClient {
                 .await
         };
         self.client
-            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+            .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                r.not_leader.as_ref()
+            })
             .await
     }
 
-    /// Applies an admin action to items, shard by shard, and sums the counts. After an error some
-    /// shards may be done; the action is safe to retry.
+    /// Applies an admin action to the given queue items, shard by shard, and sums the result
+    /// counts. After an error some shards may be done; the action is safe to retry.
     pub async fn apply_action(
         &self,
         action: AdminAction,
@@ -338,13 +366,13 @@ impl AdminClient {
         actor: &str,
         reason: &str,
     ) -> Result<ActResponse, CallError> {
-        let view = self.client.ready(REQUEST_DEADLINE).await?;
+        let view = self.client.wait_for_topology(REQUEST_RETRY_TIMEOUT).await?;
         let mut sum = ActResponse::default();
         let mut by_shard: BTreeMap<u32, Vec<ItemRef>> = BTreeMap::new();
         for item in items {
             match ulid(&item.message) {
                 Some(message) => by_shard
-                    .entry(view.shard_of(message))
+                    .entry(view.shard_of_message(message))
                     .or_default()
                     .push(item),
                 None => sum.missing += 1,
@@ -366,11 +394,13 @@ impl AdminClient {
                     actor: actor.to_owned(),
                     reason: reason.to_owned(),
                 };
-                async move { stub(channel).act(request).await }
+                async move { admin_grpc_client(channel).act(request).await }
             };
             let done = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+                .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                    r.not_leader.as_ref()
+                })
                 .await?;
             sum.done += done.done;
             sum.marked += done.marked;

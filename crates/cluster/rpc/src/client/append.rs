@@ -7,15 +7,15 @@ use futures::StreamExt;
 use prost::Message;
 
 use super::OpenStreamResult;
-use super::batch_stream::{BatchStream, BatchStreamKind, Frames};
-use super::route::Link;
+use super::batch_stream::{BatchStream, BatchStreamKind, OutgoingBatches};
+use super::route::QueueNodeLink;
 use super::{AppendRetryState, NodeConnection, QueueClient};
 use crate::grpc::queue_client::QueueClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::append_request::What;
 use proto::v1::{AppendAnswer, AppendAnswers, AppendFrame, AppendRequest};
 
-/// The outcome of an append.
+/// The outcome of appending a message, or one chunk of a large message, to the queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AppendResult {
     /// A majority of replicas has the message on disk. The cluster is now responsible for it.
@@ -24,7 +24,7 @@ pub enum AppendResult {
     AlreadyQueued,
     /// The chunk is stored, and more chunks are expected.
     ChunkStored,
-    /// The disks are full: nothing was written.
+    /// The queue's disks are full, so nothing was written.
     Full,
     /// A different message has this ID, which indicates a bug or an attack. Nothing was
     /// overwritten.
@@ -32,7 +32,8 @@ pub enum AppendResult {
     /// The queue does not have this message ID, and the ID's timestamp is more than 15 minutes from
     /// the cluster's clock.
     Stale,
-    /// The earlier chunks were dropped because they were too old, over quota or abandoned.
+    /// The chunks uploaded earlier for this message were dropped because they were too old, over
+    /// quota or abandoned.
     UploadGone,
     /// The request violates the protocol, as described by the text.
     Invalid(String),
@@ -44,22 +45,30 @@ pub enum AppendResult {
     },
 }
 
-pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) -> AppendResult {
+pub(super) async fn append_with_retries(
+    client: &QueueClient,
+    shard: u32,
+    operation: What,
+) -> AppendResult {
     let deadline = Instant::now() + client.inner.retry_timeout;
     let mut append = AppendRetryState::new(shard, Some(deadline));
     loop {
         if let Ok(node) = client
             .inner
             .nodes
-            .get(&client.target(&mut append.retry_state))
+            .get(&client.next_attempt_address(&mut append.retry_state))
         {
-            // A body is `Bytes`: this copies only the envelope.
+            // Cloning the operation is cheap: the body is reference-counted `Bytes`, so only the
+            // envelope is copied.
             let request = AppendRequest {
                 request: 0,
                 shard,
                 what: Some(operation.clone()),
             };
-            let reply = node.appends(client).request(request, Some(deadline)).await;
+            let reply = node
+                .append_stream(client)
+                .send_request(request, Some(deadline))
+                .await;
             if let Some(result) = append.handle_reply(reply) {
                 return result;
             }
@@ -71,16 +80,16 @@ pub(super) async fn append(client: &QueueClient, shard: u32, operation: What) ->
 }
 
 impl NodeConnection {
-    fn appends(&self, client: &QueueClient) -> &BatchStream<Appends> {
+    fn append_stream(&self, client: &QueueClient) -> &BatchStream<AppendStreamKind> {
         self.appends
-            .get_or_init(|| BatchStream::new(self.link.clone(), client.topology()))
+            .get_or_init(|| BatchStream::new(self.link.clone(), client.subscribe_topology()))
     }
 }
 
 /// Marker type for the append request stream.
-pub(crate) struct Appends;
+pub(crate) struct AppendStreamKind;
 
-impl BatchStreamKind for Appends {
+impl BatchStreamKind for AppendStreamKind {
     type Request = AppendRequest;
     type Frame = AppendFrame;
     type Answer = AppendAnswer;
@@ -102,31 +111,34 @@ impl BatchStreamKind for Appends {
         }
     }
 
-    fn shard(request: &AppendRequest) -> u32 {
+    fn target_shard(request: &AppendRequest) -> u32 {
         request.shard
     }
 
-    fn set_id(request: &mut AppendRequest, id: u64) {
+    fn set_request_id(request: &mut AppendRequest, id: u64) {
         request.request = id;
     }
 
-    fn frame(requests: Vec<AppendRequest>) -> AppendFrame {
+    fn build_batch(requests: Vec<AppendRequest>) -> AppendFrame {
         AppendFrame { requests }
     }
 
-    async fn open(link: Link, frames: Frames<Appends>) -> OpenStreamResult<AppendAnswers> {
-        if let Some((node, role)) = link.local() {
-            return node.append(role, frames.map(Ok).boxed());
+    async fn open(
+        link: QueueNodeLink,
+        frames: OutgoingBatches<AppendStreamKind>,
+    ) -> OpenStreamResult<AppendAnswers> {
+        if let Some((node, role)) = link.in_process_node() {
+            return node.open_append_stream(role, frames.map(Ok).boxed());
         }
         let mut stub = Stub::new(link.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Ok(stub.append(frames).await?.into_inner().boxed())
     }
 
-    fn answers(answers: AppendAnswers) -> Vec<AppendAnswer> {
+    fn unpack_responses(answers: AppendAnswers) -> Vec<AppendAnswer> {
         answers.answers
     }
 
-    fn id(answer: &AppendAnswer) -> u64 {
+    fn request_id_of_response(answer: &AppendAnswer) -> u64 {
         answer.request
     }
 }

@@ -18,11 +18,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::route::Link;
-use super::{OpenStreamResult, Reply, TopologyView, describe_status, is_permanent};
+use super::route::QueueNodeLink;
+use super::{AttemptResponse, OpenStreamResult, TopologyView, describe_status, is_permanent_error};
 
 /// How often cancelled and expired requests are removed.
-const SWEEP_INTERVAL: Duration = Duration::from_millis(200);
+const REQUEST_EXPIRY_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The message types and batch size limits of one kind of batching request stream, such as Append
 /// or Settle.
@@ -37,32 +37,32 @@ pub(crate) trait BatchStreamKind: Send + Sync + Sized + 'static {
 
     /// Returns the approximate wire size of a request, in bytes.
     fn wire_size(request: &Self::Request) -> usize;
-    fn shard(request: &Self::Request) -> u32;
-    fn set_id(request: &mut Self::Request, id: u64);
-    fn frame(requests: Vec<Self::Request>) -> Self::Frame;
+    fn target_shard(request: &Self::Request) -> u32;
+    fn set_request_id(request: &mut Self::Request, id: u64);
+    fn build_batch(requests: Vec<Self::Request>) -> Self::Frame;
     fn open(
-        link: Link,
-        frames: Frames<Self>,
+        link: QueueNodeLink,
+        frames: OutgoingBatches<Self>,
     ) -> impl Future<Output = OpenStreamResult<Self::Answers>> + Send;
-    fn answers(answers: Self::Answers) -> Vec<Self::Answer>;
-    fn id(answer: &Self::Answer) -> u64;
+    fn unpack_responses(answers: Self::Answers) -> Vec<Self::Answer>;
+    fn request_id_of_response(answer: &Self::Answer) -> u64;
 }
 
 struct QueuedRequest<K: BatchStreamKind> {
     id: u64,
     request: K::Request,
     wire_size: usize,
-    waiter: Waiter<K>,
+    waiter: ResponseWaiter<K>,
 }
 
-struct Waiter<K: BatchStreamKind> {
+struct ResponseWaiter<K: BatchStreamKind> {
     shard: u32,
     deadline: Option<Instant>,
-    done: oneshot::Sender<Reply<K::Answer>>,
+    done: oneshot::Sender<AttemptResponse<K::Answer>>,
 }
 
-impl<K: BatchStreamKind> Waiter<K> {
-    fn complete(self, reply: Reply<K::Answer>) {
+impl<K: BatchStreamKind> ResponseWaiter<K> {
+    fn complete(self, reply: AttemptResponse<K::Answer>) {
         // The caller may have cancelled the request.
         let _ = self.done.send(reply);
     }
@@ -70,21 +70,21 @@ impl<K: BatchStreamKind> Waiter<K> {
 
 struct BatchStreamState<K: BatchStreamKind> {
     queue: VecDeque<QueuedRequest<K>>,
-    written: HashMap<u64, Waiter<K>>,
+    written: HashMap<u64, ResponseWaiter<K>>,
     last_id: u64,
-    /// Incremented each time the gRPC stream is reopened. A `Frames` with an older value stops
-    /// yielding.
+    /// Incremented each time the gRPC stream is reopened. An outgoing batch stream
+    /// (`OutgoingBatches`) created with an older value stops yielding.
     generation: u64,
     open: bool,
     frame_waker: Option<Waker>,
 }
 
-struct Shared<K: BatchStreamKind> {
+struct SharedStreamState<K: BatchStreamKind> {
     state: Mutex<BatchStreamState<K>>,
     work: Notify,
 }
 
-impl<K: BatchStreamKind> Shared<K> {
+impl<K: BatchStreamKind> SharedStreamState<K> {
     fn lock(&self) -> MutexGuard<'_, BatchStreamState<K>> {
         self.state.lock()
     }
@@ -92,7 +92,7 @@ impl<K: BatchStreamKind> Shared<K> {
 
 /// A batching request stream of one kind to one node. Connects on the first request.
 pub(crate) struct BatchStream<K: BatchStreamKind> {
-    shared: Arc<Shared<K>>,
+    shared: Arc<SharedStreamState<K>>,
     task: AbortHandle,
 }
 
@@ -103,8 +103,11 @@ impl<K: BatchStreamKind> Drop for BatchStream<K> {
 }
 
 impl<K: BatchStreamKind> BatchStream<K> {
-    pub(crate) fn new(link: Link, view: watch::Receiver<Arc<TopologyView>>) -> BatchStream<K> {
-        let shared = Arc::new(Shared {
+    pub(crate) fn new(
+        link: QueueNodeLink,
+        view: watch::Receiver<Arc<TopologyView>>,
+    ) -> BatchStream<K> {
+        let shared = Arc::new(SharedStreamState {
             state: Mutex::new(BatchStreamState {
                 queue: VecDeque::new(),
                 written: HashMap::new(),
@@ -128,15 +131,15 @@ impl<K: BatchStreamKind> BatchStream<K> {
     }
 
     /// Sends a request and waits for its outcome.
-    pub(crate) async fn request(
+    pub(crate) async fn send_request(
         &self,
         mut request: K::Request,
         deadline: Option<Instant>,
-    ) -> Reply<K::Answer> {
+    ) -> AttemptResponse<K::Answer> {
         let (done, answer) = oneshot::channel();
         let request_bytes = K::wire_size(&request);
-        let waiting = Waiter {
-            shard: K::shard(&request),
+        let waiting = ResponseWaiter {
+            shard: K::target_shard(&request),
             deadline,
             done,
         };
@@ -144,7 +147,7 @@ impl<K: BatchStreamKind> BatchStream<K> {
             let mut state = self.shared.lock();
             state.last_id += 1;
             let id = state.last_id;
-            K::set_id(&mut request, id);
+            K::set_request_id(&mut request, id);
             state.queue.push_back(QueuedRequest {
                 id,
                 request,
@@ -160,17 +163,17 @@ impl<K: BatchStreamKind> BatchStream<K> {
             source.wake();
         }
         // If the stream was dropped before replying, the request's outcome is unknown.
-        answer.await.unwrap_or(Reply::Unknown)
+        answer.await.unwrap_or(AttemptResponse::Unknown)
     }
 }
 
 /// Yields the outgoing batches of requests for one gRPC stream.
-pub(crate) struct Frames<K: BatchStreamKind> {
-    shared: Arc<Shared<K>>,
+pub(crate) struct OutgoingBatches<K: BatchStreamKind> {
+    shared: Arc<SharedStreamState<K>>,
     generation: u64,
 }
 
-impl<K: BatchStreamKind> Stream for Frames<K> {
+impl<K: BatchStreamKind> Stream for OutgoingBatches<K> {
     type Item = K::Frame;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<K::Frame>> {
@@ -204,15 +207,15 @@ impl<K: BatchStreamKind> Stream for Frames<K> {
             state.frame_waker = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        Poll::Ready(Some(K::frame(requests)))
+        Poll::Ready(Some(K::build_batch(requests)))
     }
 }
 
 /// The background task that opens the gRPC stream, dispatches responses and expires requests.
 struct BatchStreamTask<K: BatchStreamKind> {
-    link: Link,
+    link: QueueNodeLink,
     view: watch::Receiver<Arc<TopologyView>>,
-    shared: Arc<Shared<K>>,
+    shared: Arc<SharedStreamState<K>>,
     last_logged_reason: String,
 }
 
@@ -245,27 +248,27 @@ impl<K: BatchStreamKind> BatchStreamTask<K> {
             state.open = true;
             state.generation
         };
-        let frames = Frames {
+        let frames = OutgoingBatches {
             shared: self.shared.clone(),
             generation: stream,
         };
         let mut before = self.view.borrow_and_update().clone();
-        let mut sweep = tokio::time::interval(SWEEP_INTERVAL);
+        let mut sweep = tokio::time::interval(REQUEST_EXPIRY_CHECK_INTERVAL);
         sweep.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
 
         let mut opening = std::pin::pin!(K::open(self.link.clone(), frames));
         let opened = loop {
             tokio::select! {
                 opened = &mut opening => break opened,
-                _ = sweep.tick() => sweep_expired(&self.shared, Instant::now()),
+                _ = sweep.tick() => fail_expired_requests(&self.shared, Instant::now()),
             }
         };
         let mut answers = match opened {
             Ok(answers) => answers,
             Err(status) => {
-                // These status codes mean the handler never ran, whatever was sent after the
-                // headers.
-                close(&self.shared, is_permanent(&status), true);
+                // A permanent error status means that the server's handler never ran, so the
+                // requests already sent were not processed.
+                close(&self.shared, is_permanent_error(&status), true);
                 return describe_status(&status);
             }
         };
@@ -273,11 +276,11 @@ impl<K: BatchStreamKind> BatchStreamTask<K> {
         let reason = loop {
             tokio::select! {
                 answer = answers.next() => match answer {
-                    Some(Ok(answers)) => dispatch_responses(&self.shared, K::answers(answers)),
+                    Some(Ok(answers)) => dispatch_responses(&self.shared, K::unpack_responses(answers)),
                     None => break "it ended the stream".to_owned(),
                     Some(Err(status)) => break describe_status(&status),
                 },
-                _ = sweep.tick() => sweep_expired(&self.shared, Instant::now()),
+                _ = sweep.tick() => fail_expired_requests(&self.shared, Instant::now()),
                 Ok(()) = self.view.changed() => {
                     let now = self.view.borrow_and_update().clone();
                     fail_moved_requests(&self.shared, &self.link.address, &before, &now);
@@ -285,83 +288,88 @@ impl<K: BatchStreamKind> BatchStreamTask<K> {
                 }
             }
         };
-        // Unwritten requests stay queued for the next stream.
+        // Fail the requests that were already sent. Unsent requests stay queued for the next
+        // stream.
         close(&self.shared, false, false);
         reason
     }
 }
 
-fn dispatch_responses<K: BatchStreamKind>(shared: &Shared<K>, answers: Vec<K::Answer>) {
+fn dispatch_responses<K: BatchStreamKind>(shared: &SharedStreamState<K>, answers: Vec<K::Answer>) {
     let mut state = shared.lock();
     for answer in answers {
         // An unknown ID is a late response to a request that expired or was handed back for retry.
-        if let Some(waiting) = state.written.remove(&K::id(&answer)) {
-            waiting.complete(Reply::Answer(answer));
+        if let Some(waiting) = state.written.remove(&K::request_id_of_response(&answer)) {
+            waiting.complete(AttemptResponse::Answer(answer));
         }
     }
 }
 
-/// Closes the stream and fails its written requests. `unprocessed` means the server processed none
-/// of them. `fail_queued` also fails queued requests, for when there is no connection.
-fn close<K: BatchStreamKind>(shared: &Shared<K>, unprocessed: bool, fail_queued: bool) {
+/// Closes the stream and fails the requests already sent on it. `unprocessed` means the server
+/// processed none of them. `fail_queued` also fails the requests not yet sent, for when there is no
+/// connection.
+fn close<K: BatchStreamKind>(shared: &SharedStreamState<K>, unprocessed: bool, fail_queued: bool) {
     let mut state = shared.lock();
     state.open = false;
     if let Some(source) = state.frame_waker.take() {
-        // Wake the frame source so it sees that its stream has ended.
+        // Wake the task that polls for outgoing batches, so that it sees that the stream has ended.
         source.wake();
     }
     for (_, waiting) in state.written.drain() {
         waiting.complete(if unprocessed {
-            Reply::NotWritten
+            AttemptResponse::NotWritten
         } else {
-            Reply::Unknown
+            AttemptResponse::Unknown
         });
     }
     if fail_queued {
         for queued in state.queue.drain(..) {
-            queued.waiter.complete(Reply::NotWritten);
+            queued.waiter.complete(AttemptResponse::NotWritten);
         }
     }
 }
 
 /// Fails expired and cancelled requests. One periodic sweep avoids a timer per request.
-fn sweep_expired<K: BatchStreamKind>(shared: &Shared<K>, now: Instant) {
-    complete_where(shared, |waiting| {
+fn fail_expired_requests<K: BatchStreamKind>(shared: &SharedStreamState<K>, now: Instant) {
+    complete_matching_requests(shared, |waiting| {
         let expired = waiting.deadline.is_some_and(|deadline| deadline <= now);
-        (expired || waiting.done.is_closed()).then_some(|written| Reply::Expired { written })
+        (expired || waiting.done.is_closed())
+            .then_some(|written| AttemptResponse::Expired { written })
     });
 }
 
-/// Fails requests for shards that this node no longer leads, without waiting for the connection to
-/// time out. Requests are idempotent by ID, so retrying at the new leader is safe.
+/// Fails pending requests for shards that the node at `address` no longer leads, without waiting
+/// for the connection to time out. Requests are idempotent by ID, so retrying at the new leader is
+/// safe.
 fn fail_moved_requests<K: BatchStreamKind>(
-    shared: &Shared<K>,
+    shared: &SharedStreamState<K>,
     address: &str,
     before: &TopologyView,
     now: &TopologyView,
 ) {
     let moved = |shard| {
-        let leader = now.known_leader(shard);
-        leader != before.known_leader(shard) && leader.is_some_and(|leader| leader != address)
+        let leader = now.shard_leader_address(shard);
+        leader != before.shard_leader_address(shard)
+            && leader.is_some_and(|leader| leader != address)
     };
-    complete_where(shared, |waiting| {
+    complete_matching_requests(shared, |waiting| {
         moved(waiting.shard).then_some(|written| {
             if written {
-                Reply::Unknown
+                AttemptResponse::Unknown
             } else {
-                Reply::NotWritten
+                AttemptResponse::NotWritten
             }
         })
     });
 }
 
-/// Completes the requests for which `reply_for` returns a reply builder. The builder's argument is
-/// whether the request was written.
-fn complete_where<K: BatchStreamKind, R>(
-    shared: &Shared<K>,
-    reply_for: impl Fn(&Waiter<K>) -> Option<R>,
+/// Completes the pending requests for which `reply_for` returns a reply builder. The builder's
+/// argument is whether the request was already sent.
+fn complete_matching_requests<K: BatchStreamKind, R>(
+    shared: &SharedStreamState<K>,
+    reply_for: impl Fn(&ResponseWaiter<K>) -> Option<R>,
 ) where
-    R: Fn(bool) -> Reply<K::Answer>,
+    R: Fn(bool) -> AttemptResponse<K::Answer>,
 {
     let mut state = shared.lock();
     for (_, waiting) in state

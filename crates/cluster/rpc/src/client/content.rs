@@ -4,17 +4,18 @@ use bytes::Bytes;
 use tonic::{Code, Status};
 use ulid::Ulid;
 
-use super::admin::stub;
-use super::{CallError, QueueClient, REQUEST_DEADLINE};
+use super::admin::admin_grpc_client;
+use super::{CallError, QueueClient, REQUEST_RETRY_TIMEOUT};
 use proto::ulid_bytes;
 use proto::v1::{ReadContentRequest, ReadContentResponse};
 
 /// The header and body of a queued message. Reading continues after a change of leader.
-pub struct ContentReader {
+pub struct QueuedMessageReader {
     client: QueueClient,
-    /// The request for the first range that [`ContentReader::chunk`] has not yet returned.
+    /// The request for the next byte range of the message that [`QueuedMessageReader::next_chunk`]
+    /// will return.
     request: ReadContentRequest,
-    /// The first range, already fetched when the reader was opened.
+    /// The first byte range of the message, already fetched when the reader was opened.
     first: Option<Bytes>,
     size: u64,
 }
@@ -22,23 +23,26 @@ pub struct ContentReader {
 impl QueueClient {
     /// Opens a reader for a queued message. Returns `None` if the caller has no such message. The
     /// queue node logs the access under the name `actor`.
-    pub async fn read_content(
+    pub async fn open_message_reader(
         &self,
         message: Ulid,
         actor: String,
-    ) -> Result<Option<ContentReader>, CallError> {
-        let shard = self.ready(REQUEST_DEADLINE).await?.shard_of(message);
+    ) -> Result<Option<QueuedMessageReader>, CallError> {
+        let shard = self
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_of_message(message);
         let request = ReadContentRequest {
             shard,
             message: ulid_bytes(message),
             offset: 0,
             actor,
         };
-        let range = self.content_range(&request).await?;
+        let range = self.fetch_content_range(&request).await?;
         if range.data.is_empty() {
             return Ok(None);
         }
-        Ok(Some(ContentReader {
+        Ok(Some(QueuedMessageReader {
             client: self.clone(),
             request,
             first: Some(range.data),
@@ -46,20 +50,20 @@ impl QueueClient {
         }))
     }
 
-    async fn content_range(
+    async fn fetch_content_range(
         &self,
         request: &ReadContentRequest,
     ) -> Result<ReadContentResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
             async move {
-                stub(channel)
+                admin_grpc_client(channel)
                     .read_content(request)
                     .await
-                    .map_err(explain_too_old)
+                    .map_err(add_upgrade_hint)
             }
         };
-        self.call_leader(request.shard, REQUEST_DEADLINE, call, |r| {
+        self.call_shard_leader(request.shard, REQUEST_RETRY_TIMEOUT, call, |r| {
             r.not_leader.as_ref()
         })
         .await
@@ -67,7 +71,7 @@ impl QueueClient {
 }
 
 /// Adds an explanation to `Unimplemented`, which an older node sends without any text.
-fn explain_too_old(status: Status) -> Status {
+fn add_upgrade_hint(status: Status) -> Status {
     if status.code() != Code::Unimplemented {
         return status;
     }
@@ -76,7 +80,7 @@ fn explain_too_old(status: Status) -> Status {
     )
 }
 
-impl ContentReader {
+impl QueuedMessageReader {
     /// The size of the whole message, in bytes.
     pub fn size(&self) -> u64 {
         self.size
@@ -84,14 +88,14 @@ impl ContentReader {
 
     /// Returns the next chunk of at most 1 MiB, or `None` at the end. Fails if the message leaves
     /// the queue before it is fully read.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, CallError> {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, CallError> {
         let (offset, size) = (self.request.offset, self.size);
         if offset >= size {
             return Ok(None);
         }
         let data = match self.first.take() {
             Some(data) => data,
-            None => self.client.content_range(&self.request).await?.data,
+            None => self.client.fetch_content_range(&self.request).await?.data,
         };
         if data.is_empty() {
             let text =
@@ -109,11 +113,11 @@ mod tests {
 
     #[test]
     fn only_unimplemented_status_gets_upgrade_hint() {
-        let old = explain_too_old(Status::unimplemented(""));
-        assert!(crate::client::is_permanent(&old));
+        let old = add_upgrade_hint(Status::unimplemented(""));
+        assert!(crate::client::is_permanent_error(&old));
         assert!(old.message().contains("upgrade the queue nodes"));
         assert_eq!(
-            explain_too_old(Status::unavailable("busy")).message(),
+            add_upgrade_hint(Status::unavailable("busy")).message(),
             "busy"
         );
     }

@@ -2,20 +2,20 @@
 //! membership.
 
 use super::route::Channel;
-use super::{AttemptError, CallError, QueueClient, REQUEST_DEADLINE, RETRY_PAUSE};
+use super::{CallError, QueueClient, REQUEST_RETRY_DELAY, REQUEST_RETRY_TIMEOUT, RpcAttemptError};
 use crate::grpc::queue_client::QueueClient as Stub;
 use proto::v1::{NotLeader, ReserveRecipientsRequest, ReserveRecipientsResponse};
 
 impl QueueClient {
-    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
-    /// otherwise the nodes in rotation.
-    pub(super) fn control_address(&self, attempt: usize) -> String {
-        let view = self.view();
+    /// Returns the node address to try on attempt number `attempt`: the known leader of the control
+    /// Raft group on even attempts, otherwise each node in rotation.
+    pub(super) fn control_leader_candidate_address(&self, attempt: usize) -> String {
+        let view = self.current_topology();
         let known = view
             .leader_of_group(0)
             .filter(|_| attempt.is_multiple_of(2));
         known.map(str::to_owned).unwrap_or_else(|| {
-            let all = view.addresses(&self.inner.nodes.config.endpoints);
+            let all = view.candidate_addresses(&self.inner.nodes.config.endpoints);
             all.get(attempt % all.len().max(1))
                 .cloned()
                 .unwrap_or_default()
@@ -27,7 +27,7 @@ impl QueueClient {
     ///
     /// # Errors
     /// Fails if no node responds or the queue cannot count recipients.
-    pub async fn reserve_recipients(
+    pub async fn reserve_recipient_quota(
         &self,
         request: ReserveRecipientsRequest,
     ) -> Result<ReserveRecipientsResponse, CallError> {
@@ -49,12 +49,14 @@ impl QueueClient {
     where
         F: Future<Output = Result<tonic::Response<R>, tonic::Status>>,
     {
-        let until = tokio::time::Instant::now() + REQUEST_DEADLINE;
+        let until = tokio::time::Instant::now() + REQUEST_RETRY_TIMEOUT;
         let mut hint: Option<String> = None;
         let mut last = String::new();
         let mut attempt = 0_usize;
         while tokio::time::Instant::now() < until {
-            let address = hint.take().unwrap_or_else(|| self.control_address(attempt));
+            let address = hint
+                .take()
+                .unwrap_or_else(|| self.control_leader_candidate_address(attempt));
             attempt += 1;
             match self.call_node(&address, &call).await {
                 Ok(answer) => match redirect(&answer) {
@@ -65,15 +67,15 @@ impl QueueClient {
                         hint = (!to.is_empty()).then(|| to.clone());
                     }
                 },
-                Err(AttemptError::Never(error)) => return Err(error),
-                Err(AttemptError::Retryable(reason)) => last = reason,
+                Err(RpcAttemptError::Never(error)) => return Err(error),
+                Err(RpcAttemptError::Retryable(reason)) => last = reason,
             }
             if attempt > 1 {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(REQUEST_RETRY_DELAY).await;
             }
         }
         Err(CallError::TimedOut {
-            seconds: REQUEST_DEADLINE.as_secs(),
+            seconds: REQUEST_RETRY_TIMEOUT.as_secs(),
             last,
         })
     }

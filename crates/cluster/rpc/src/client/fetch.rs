@@ -12,7 +12,7 @@ use proto::v1::FetchRequest;
 impl QueueClient {
     /// Fetches a byte range of a body from the shard's leader, at most 1 MiB per call and shorter
     /// at the end of the body. Returns [`CallError::Gone`] if the message has left the queue.
-    pub async fn fetch(
+    pub async fn fetch_body_range(
         &self,
         shard: u32,
         message: Ulid,
@@ -33,7 +33,7 @@ impl QueueClient {
             }
         };
         let found = self
-            .call_leader(shard, self.inner.retry_timeout, call, |r| {
+            .call_shard_leader(shard, self.inner.retry_timeout, call, |r| {
                 r.not_leader.as_ref()
             })
             .await?;

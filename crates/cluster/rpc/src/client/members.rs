@@ -9,9 +9,9 @@ use proto::v1::{
 
 impl AdminClient {
     /// Returns all nodes and the placement of every Raft group.
-    pub async fn members(&self) -> Result<MembersResponse, CallError> {
+    pub async fn list_members(&self) -> Result<MembersResponse, CallError> {
         let call = |channel| async move { Stub::new(channel).members(MembersRequest {}).await };
-        self.client()
+        self.queue_client()
             .call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
     }
@@ -23,7 +23,11 @@ impl AdminClient {
             let add = add.clone();
             async move { Stub::new(channel).add_node(add).await }
         };
-        into_result(self.client().call_control_leader(call, redirect).await?)
+        membership_change_result(
+            self.queue_client()
+                .call_control_leader(call, leader_redirect)
+                .await?,
+        )
     }
 
     /// Removes a node after moving its replicas elsewhere.
@@ -33,17 +37,25 @@ impl AdminClient {
                 .remove_node(RemoveNodeRequest { node })
                 .await
         };
-        into_result(self.client().call_control_leader(call, redirect).await?)
+        membership_change_result(
+            self.queue_client()
+                .call_control_leader(call, leader_redirect)
+                .await?,
+        )
     }
 
     /// Moves leadership away from a node, for ten minutes or until its process restarts.
-    pub async fn move_leaders(&self, node: u64) -> Result<String, CallError> {
+    pub async fn move_leaders_off_node(&self, node: u64) -> Result<String, CallError> {
         let call = |channel| async move {
             Stub::new(channel)
                 .move_leaders(MoveLeadersRequest { node })
                 .await
         };
-        into_result(self.client().call_control_leader(call, redirect).await?)
+        membership_change_result(
+            self.queue_client()
+                .call_control_leader(call, leader_redirect)
+                .await?,
+        )
     }
 
     /// Sets the number of replicas per group (1, 3 or 5). The change is applied step by step.
@@ -54,24 +66,32 @@ impl AdminClient {
             };
             Stub::new(channel).set_replication_factor(request).await
         };
-        into_result(self.client().call_control_leader(call, redirect).await?)
+        membership_change_result(
+            self.queue_client()
+                .call_control_leader(call, leader_redirect)
+                .await?,
+        )
     }
 
     /// Queries or controls the upgrade to a new storage format.
-    pub async fn upgrade(&self, action: UpgradeAction) -> Result<String, CallError> {
+    pub async fn control_format_upgrade(&self, action: UpgradeAction) -> Result<String, CallError> {
         let call = |channel| async move {
             let action = action.into();
             Stub::new(channel).upgrade(UpgradeRequest { action }).await
         };
-        into_result(self.client().call_control_leader(call, redirect).await?)
+        membership_change_result(
+            self.queue_client()
+                .call_control_leader(call, leader_redirect)
+                .await?,
+        )
     }
 }
 
-fn redirect(answer: &ChangeMembersResponse) -> Option<&NotLeader> {
+fn leader_redirect(answer: &ChangeMembersResponse) -> Option<&NotLeader> {
     answer.not_leader.as_ref()
 }
 
-fn into_result(answer: ChangeMembersResponse) -> Result<String, CallError> {
+fn membership_change_result(answer: ChangeMembersResponse) -> Result<String, CallError> {
     if answer.refusal.is_empty() {
         Ok(answer.done)
     } else {

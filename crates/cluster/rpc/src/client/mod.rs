@@ -44,40 +44,44 @@ mod route;
 mod settle;
 mod topology;
 
-pub use admin::{AdminClient, Summary, SummaryCompleteness};
+pub use admin::{AdminClient, QueueSummary, SummaryCompleteness};
 pub use append::AppendResult;
 pub use config::{
-    ConfigClient, ConfigStream, ConfigUpdate, ConfigView, DOMAIN_SUPPRESSION_SINCE, FEATURE_LEVEL,
-    OutdatedNode, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError,
+    CONFIG_FEATURE_LEVEL, ConfigChangeSet, ConfigClient, ConfigStream, ConfigUpdate, ConfigView,
+    DOMAIN_SUPPRESSION_SINCE, OutdatedNodeError, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutError,
 };
-pub use content::ContentReader;
-pub use history::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient, Page};
-pub use lease::LeaseStream;
-pub use local::{FrameStream, LocalNode, LocalNodes, OpenStreamResult, Registration};
+pub use content::QueuedMessageReader;
+pub use history::{EventPage, HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
+pub use lease::LeaseEventStream;
+pub use local::{
+    InProcessNodeRegistry, InProcessQueueNode, NodeRegistrationGuard, OpenStreamResult,
+    RpcMessageStream,
+};
 pub use queued_mail::RemovedDomain;
 pub use records::{
-    KeyChanges, KeyWatch, RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX,
-    RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE, RecordsClient, WriteOutcome,
+    RECORD_GETS_MAX, RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX,
+    RECORDS_MIN_STATE_MACHINE_VERSION, RecordKeyChanges, RecordKeyWatch, RecordWriteOutcome,
+    RecordsClient,
 };
-use retry::RETRY_PAUSE;
-pub use retry::{AppendRetryState, Reply, RetryDelay, RetryState};
-pub use route::{Gateway, InvalidHeader};
+use retry::REQUEST_RETRY_DELAY;
+pub use retry::{AppendRetryState, AttemptResponse, NextRetryPlan, RetryState};
+pub use route::{GatewayConnection, InvalidHeader};
 pub use settle::SettleOutcome;
 pub use topology::TopologyView;
 
-use append::Appends;
+use append::AppendStreamKind;
 use batch_stream::BatchStream;
-use route::{Channel, Link, Route};
-use settle::Settles;
+use route::{Channel, QueueNodeLink, QueueTransport};
+use settle::SettleStreamKind;
 
 /// Overall timeout for an append. An SMTP client waits 10 min for the reply to its final dot
 /// (RFC 5321 section 4.5.3.2.6), and a cluster that is leaderless for two minutes needs an
 /// operator.
 pub const APPEND_DEADLINE: Duration = Duration::from_secs(120);
 /// How long an interactive command waits for a shard's leader.
-const REQUEST_DEADLINE: Duration = Duration::from_secs(15);
+const REQUEST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for one unary call. A node that times out is not retried immediately.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const SINGLE_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The queue's addresses and this client's identity.
 #[derive(Clone, Debug)]
@@ -129,10 +133,10 @@ pub enum CallError {
 /// A handle to the whole queue. Cloning is cheap. Dropping the last clone closes all connections.
 #[derive(Clone)]
 pub struct QueueClient {
-    inner: Arc<Inner>,
+    inner: Arc<QueueClientShared>,
 }
 
-struct Inner {
+struct QueueClientShared {
     nodes: Arc<ConnectionPool>,
     view: watch::Receiver<Arc<TopologyView>>,
     switch_topology_node: Arc<Notify>,
@@ -141,27 +145,27 @@ struct Inner {
     edge_count: AtomicU32,
 }
 
-impl Drop for Inner {
+impl Drop for QueueClientShared {
     fn drop(&mut self) {
         self.topology_watcher.abort();
     }
 }
 
-/// The client's internal configuration. Like [`ClientConfig`], but covers both direct and gateway
-/// connections.
-struct ClientSettings {
+/// The queue client's internal settings: endpoints, name, and whether it connects directly or
+/// through the operator's gateway.
+struct ConnectionSettings {
     endpoints: Vec<String>,
-    route: Route,
+    route: QueueTransport,
     name: String,
     /// Queue nodes in this process, and this client's role.
-    local: Option<(LocalNodes, Role)>,
+    local: Option<(InProcessNodeRegistry, Role)>,
 }
 
-impl From<ClientConfig> for ClientSettings {
-    fn from(config: ClientConfig) -> ClientSettings {
-        ClientSettings {
+impl From<ClientConfig> for ConnectionSettings {
+    fn from(config: ClientConfig) -> ConnectionSettings {
+        ConnectionSettings {
             endpoints: config.endpoints,
-            route: Route::Direct(config.tls),
+            route: QueueTransport::Direct(config.tls),
             name: config.name,
             local: None,
         }
@@ -170,15 +174,15 @@ impl From<ClientConfig> for ClientSettings {
 
 /// The connection pool: one HTTP/2 channel per address, shared by all calls.
 pub(crate) struct ConnectionPool {
-    config: ClientSettings,
+    config: ConnectionSettings,
     by_address: Mutex<HashMap<String, Arc<NodeConnection>>>,
 }
 
 /// The connection and request streams to one queue node.
 pub(crate) struct NodeConnection {
-    link: Link,
-    appends: OnceLock<BatchStream<Appends>>,
-    settles: OnceLock<BatchStream<Settles>>,
+    link: QueueNodeLink,
+    appends: OnceLock<BatchStream<AppendStreamKind>>,
+    settles: OnceLock<BatchStream<SettleStreamKind>>,
 }
 
 impl ConnectionPool {
@@ -188,10 +192,10 @@ impl ConnectionPool {
             return Ok(node.clone());
         }
         let node = Arc::new(NodeConnection {
-            link: Link {
+            link: QueueNodeLink {
                 address: address.to_owned(),
-                channel: self.config.route.channel(address)?,
-                local: self.config.local.clone(),
+                channel: self.config.route.create_channel(address)?,
+                in_process_node: self.config.local.clone(),
             },
             appends: OnceLock::new(),
             settles: OnceLock::new(),
@@ -201,7 +205,7 @@ impl ConnectionPool {
     }
 
     /// Drops connections to idle nodes that are neither configured nor in the cluster.
-    fn retain(&self, view: &TopologyView) {
+    fn drop_unused_connections(&self, view: &TopologyView) {
         let mut nodes = self.by_address.lock();
         nodes.retain(|address, node| {
             self.config.endpoints.contains(address)
@@ -218,24 +222,26 @@ impl QueueClient {
         QueueClient::with_append_deadline(config, APPEND_DEADLINE)
     }
 
-    /// Like [`QueueClient::new`], for a process that also runs queue nodes.
-    pub fn with_local_nodes(config: ClientConfig, nodes: LocalNodes) -> QueueClient {
+    /// Creates a client for a process that also runs queue nodes. Streams to those `nodes` bypass
+    /// gRPC. Must be called inside a tokio runtime.
+    pub fn with_local_nodes(config: ClientConfig, nodes: InProcessNodeRegistry) -> QueueClient {
         let local = Some((nodes, config.tls.identity().role));
-        let settings = ClientSettings::from(config);
-        QueueClient::start(ClientSettings { local, ..settings }, APPEND_DEADLINE)
+        let settings = ConnectionSettings::from(config);
+        QueueClient::start(ConnectionSettings { local, ..settings }, APPEND_DEADLINE)
     }
 
-    /// Like [`QueueClient::new`], with a custom timeout in place of [`APPEND_DEADLINE`]. For tests.
+    /// Creates a client that retries appends for `retry_timeout` instead of [`APPEND_DEADLINE`].
+    /// For tests.
     pub fn with_append_deadline(config: ClientConfig, retry_timeout: Duration) -> QueueClient {
         QueueClient::start(config.into(), retry_timeout)
     }
 
     /// Creates a client that calls through the operator's gateway. A missing permission is reported
     /// as [`CallError::Forbidden`] and other rejections as [`CallError::Declined`].
-    pub fn via_gateway(gateway: Gateway) -> QueueClient {
-        let settings = ClientSettings {
-            endpoints: vec![Gateway::ANY_NODE.to_owned()],
-            route: Route::Gateway(gateway),
+    pub fn via_gateway(gateway: GatewayConnection) -> QueueClient {
+        let settings = ConnectionSettings {
+            endpoints: vec![GatewayConnection::ANY_NODE_ADDRESS.to_owned()],
+            route: QueueTransport::Gateway(gateway),
             name: "kubectl".into(),
             local: None,
         };
@@ -244,14 +250,14 @@ impl QueueClient {
 
     /// The tenant whose certificate this client presents. `None` for other roles and for a gateway.
     pub fn certificate_tenant(&self) -> Option<String> {
-        let Route::Direct(tls) = &self.inner.nodes.config.route else {
+        let QueueTransport::Direct(tls) = &self.inner.nodes.config.route else {
             return None;
         };
         let identity = tls.identity();
         (identity.role == Role::Tenant).then_some(identity.name)
     }
 
-    fn start(config: ClientSettings, retry_timeout: Duration) -> QueueClient {
+    fn start(config: ConnectionSettings, retry_timeout: Duration) -> QueueClient {
         let nodes = Arc::new(ConnectionPool {
             config,
             by_address: Mutex::default(),
@@ -265,7 +271,7 @@ impl QueueClient {
         ));
         let topology_watcher = topology_watcher.abort_handle();
         QueueClient {
-            inner: Arc::new(Inner {
+            inner: Arc::new(QueueClientShared {
                 nodes,
                 view,
                 switch_topology_node,
@@ -277,19 +283,23 @@ impl QueueClient {
     }
 
     /// Returns a receiver that is updated on every topology message from the queue.
-    pub fn topology(&self) -> watch::Receiver<Arc<TopologyView>> {
+    pub fn subscribe_topology(&self) -> watch::Receiver<Arc<TopologyView>> {
         self.inner.view.clone()
     }
 
     /// Returns the current topology. It has no shards until the first node responds.
-    pub fn view(&self) -> Arc<TopologyView> {
+    pub fn current_topology(&self) -> Arc<TopologyView> {
         self.inner.view.borrow().clone()
     }
 
     /// Waits until a queue node has sent the topology, and returns it.
-    pub async fn ready(&self, timeout: Duration) -> Result<Arc<TopologyView>, CallError> {
+    pub async fn wait_for_topology(
+        &self,
+        timeout: Duration,
+    ) -> Result<Arc<TopologyView>, CallError> {
         let mut view = self.inner.view.clone();
-        let found = tokio::time::timeout(timeout, view.wait_for(|view| view.shards() > 0)).await;
+        let found =
+            tokio::time::timeout(timeout, view.wait_for(|view| view.shard_count() > 0)).await;
         match found {
             Ok(Ok(view)) => Ok(view.clone()),
             // The topology watcher lives as long as this client, so in practice this is a timeout.
@@ -309,39 +319,39 @@ impl QueueClient {
     /// Generates a message ID, preferring a shard with a known leader. The message stays bound to
     /// that shard. `random` should have 80 random bits.
     pub fn new_message_id(&self, now_ms: u64, random: u128) -> Ulid {
-        self.inner.view.borrow().choose_id(now_ms, random)
+        self.inner.view.borrow().generate_message_id(now_ms, random)
     }
 
     /// Appends a message or a chunk of one and waits for the outcome; retries with the same id
     /// until [`APPEND_DEADLINE`].
     pub async fn append(&self, shard: u32, operation: append_request::What) -> AppendResult {
-        append::append(self, shard, operation).await
+        append::append_with_retries(self, shard, operation).await
     }
 
     /// Returns the number of edge nodes in the cluster, as last reported by a config watch. At
     /// least 1.
-    pub fn edge_count(&self) -> u32 {
+    pub fn edge_node_count(&self) -> u32 {
         self.inner.edge_count.load(Ordering::Relaxed).max(1)
     }
 
     /// Returns a client for the Admin service across all shards.
-    pub fn admin(&self) -> AdminClient {
+    pub fn admin_client(&self) -> AdminClient {
         AdminClient::new(self.clone())
     }
 
     /// Returns a client for the config documents in the control group.
-    pub fn config(&self) -> ConfigClient {
+    pub fn config_client(&self) -> ConfigClient {
         ConfigClient::new(self.clone())
     }
 
-    /// Returns the address for the next attempt.
-    fn target(&self, retry_state: &mut RetryState) -> String {
-        retry_state.target(&self.view(), &self.inner.nodes.config.endpoints)
+    /// Returns the address of the queue node to call on a request's next attempt.
+    fn next_attempt_address(&self, retry_state: &mut RetryState) -> String {
+        retry_state.next_node_address(&self.current_topology(), &self.inner.nodes.config.endpoints)
     }
 
     /// Waits until the next attempt is due. Returns `false` if the deadline has passed.
     async fn wait_for_retry(&self, retry_state: &mut RetryState) -> bool {
-        let pause = retry_state.next_retry();
+        let pause = retry_state.record_failed_attempt();
         if pause.switch_topology_node {
             self.inner.switch_topology_node.notify_one();
         }
@@ -351,12 +361,13 @@ impl QueueClient {
         !retry_state.is_expired(Instant::now())
     }
 
-    /// Makes one call to one node.
+    /// Makes a single RPC attempt to the queue node at `address`, and classifies a failure as
+    /// retryable or permanent.
     async fn call_node<R, F>(
         &self,
         address: &str,
         call: impl FnOnce(Channel) -> F,
-    ) -> Result<R, AttemptError>
+    ) -> Result<R, RpcAttemptError>
     where
         F: Future<Output = Result<tonic::Response<R>, Status>>,
     {
@@ -364,11 +375,11 @@ impl QueueClient {
             .inner
             .nodes
             .get(address)
-            .map_err(|error| AttemptError::Retryable(error.to_string()))?;
-        match tokio::time::timeout(CALL_TIMEOUT, call(node.link.channel.clone())).await {
+            .map_err(|error| RpcAttemptError::Retryable(error.to_string()))?;
+        match tokio::time::timeout(SINGLE_RPC_TIMEOUT, call(node.link.channel.clone())).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) if is_permanent(&status) => {
-                let error = if matches!(self.inner.nodes.config.route, Route::Gateway(_)) {
+            Ok(Err(status)) if is_permanent_error(&status) => {
+                let error = if matches!(self.inner.nodes.config.route, QueueTransport::Gateway(_)) {
                     let text = status.message().to_owned();
                     CallError::Declined { text }
                 } else {
@@ -377,24 +388,24 @@ impl QueueClient {
                 };
                 if status.code() == tonic::Code::PermissionDenied {
                     let text = error.to_string();
-                    return Err(AttemptError::Never(CallError::Forbidden { text }));
+                    return Err(RpcAttemptError::Never(CallError::Forbidden { text }));
                 }
-                Err(AttemptError::Never(error))
+                Err(RpcAttemptError::Never(error))
             }
-            Ok(Err(status)) => Err(AttemptError::Retryable(format!(
+            Ok(Err(status)) => Err(RpcAttemptError::Retryable(format!(
                 "{address}: {}",
                 describe_status(&status)
             ))),
-            Err(_) => Err(AttemptError::Retryable(format!(
+            Err(_) => Err(RpcAttemptError::Retryable(format!(
                 "{address}: no answer for {} s",
-                CALL_TIMEOUT.as_secs()
+                SINGLE_RPC_TIMEOUT.as_secs()
             ))),
         }
     }
 
     /// Calls a shard's current leader, following redirects and retrying until `retry_timeout` has
     /// elapsed.
-    async fn call_leader<R, F>(
+    async fn call_shard_leader<R, F>(
         &self,
         shard: u32,
         retry_timeout: Duration,
@@ -407,7 +418,7 @@ impl QueueClient {
         let mut retry_state = RetryState::new(shard, Some(Instant::now() + retry_timeout));
         let mut last;
         loop {
-            let address = self.target(&mut retry_state);
+            let address = self.next_attempt_address(&mut retry_state);
             match self.call_node(&address, &call).await {
                 Ok(answer) => match redirect(&answer) {
                     None => return Ok(answer),
@@ -416,8 +427,8 @@ impl QueueClient {
                         retry_state.record_leader_hint(&not_leader.leader_address);
                     }
                 },
-                Err(AttemptError::Never(error)) => return Err(error),
-                Err(AttemptError::Retryable(reason)) => last = reason,
+                Err(RpcAttemptError::Never(error)) => return Err(error),
+                Err(RpcAttemptError::Retryable(reason)) => last = reason,
             }
             if !self.wait_for_retry(&mut retry_state).await {
                 return Err(CallError::TimedOut {
@@ -430,13 +441,13 @@ impl QueueClient {
 }
 
 /// The error of a single attempt: retryable or permanent.
-enum AttemptError {
+enum RpcAttemptError {
     Retryable(String),
     Never(CallError),
 }
 
 /// Whether the status is a permanent rejection that a retry cannot fix.
-fn is_permanent(status: &Status) -> bool {
+fn is_permanent_error(status: &Status) -> bool {
     use tonic::Code::*;
     matches!(
         status.code(),

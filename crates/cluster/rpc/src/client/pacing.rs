@@ -15,10 +15,10 @@ use proto::v1::{PauseRequest, PauseResponse, ShareAnswer, ShareReport, WhyReques
 
 /// Capacity of the channel for a delivery node's rate-limit demand reports. Each report carries the
 /// node's full demand, so a longer backlog would be stale.
-const REPORTS_WAITING_MAX: usize = 64;
+const DEMAND_REPORT_CHANNEL_CAPACITY: usize = 64;
 /// Timeout for opening the stream on which a delivery node requests its share of cluster-wide rate
 /// limits. Kept short because rate-limited mail waits in the meantime.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl QueueClient {
     /// Pauses or resumes mail, or lists the pauses. The caller must check the response's
@@ -26,10 +26,18 @@ impl QueueClient {
     ///
     /// # Errors
     /// Fails if no node responds, the caller lacks permission, or the queue nodes are too old.
-    pub async fn pause(&self, request: PauseRequest) -> Result<PauseResponse, CallError> {
+    pub async fn manage_delivery_pauses(
+        &self,
+        request: PauseRequest,
+    ) -> Result<PauseResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
-            async move { stub(channel).pause(request).await.map_err(explain_old_node) }
+            async move {
+                pacing_grpc_client(channel)
+                    .pause(request)
+                    .await
+                    .map_err(add_upgrade_hint)
+            }
         };
         self.call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
@@ -42,7 +50,12 @@ impl QueueClient {
     pub async fn explain_delay(&self, request: WhyRequest) -> Result<WhyResponse, CallError> {
         let call = |channel| {
             let request = request.clone();
-            async move { stub(channel).why(request).await.map_err(explain_old_node) }
+            async move {
+                pacing_grpc_client(channel)
+                    .why(request)
+                    .await
+                    .map_err(add_upgrade_hint)
+            }
         };
         self.call_control_leader(call, |answer| answer.not_leader.as_ref())
             .await
@@ -55,7 +68,7 @@ impl QueueClient {
     /// # Errors
     /// Returns the node's status unchanged; `Unimplemented` means the node is too old. Returns
     /// `Unavailable` on timeout.
-    pub async fn open_share_stream(
+    pub async fn open_rate_limit_share_stream(
         &self,
         address: &str,
         first: ShareReport,
@@ -65,33 +78,37 @@ impl QueueClient {
             .nodes
             .get(address)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let (report, reports) = mpsc::channel(REPORTS_WAITING_MAX);
+        let (report, reports) = mpsc::channel(DEMAND_REPORT_CHANNEL_CAPACITY);
         // Cannot fail: the channel is empty and the receiver is alive.
         let _ = report.try_send(first);
-        let mut stub = stub(node.link.channel.clone());
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, stub.share(ReceiverStream::new(reports)));
+        let mut stub = pacing_grpc_client(node.link.channel.clone());
+        let opened = tokio::time::timeout(
+            STREAM_OPEN_TIMEOUT,
+            stub.share(ReceiverStream::new(reports)),
+        );
         let answers = opened.await.map_err(|_| {
             Status::unavailable(format!(
                 "{address} gave no Share stream for {} s",
-                OPEN_TIMEOUT.as_secs()
+                STREAM_OPEN_TIMEOUT.as_secs()
             ))
         })??;
         Ok((report, answers.into_inner()))
     }
 
-    /// Returns the address to try on attempt `attempt`: the known control leader on even attempts,
-    /// otherwise the nodes in rotation.
-    pub fn control_candidate(&self, attempt: usize) -> String {
-        self.control_address(attempt)
+    /// Returns the node address to try on attempt number `attempt`: the known leader of the control
+    /// Raft group on even attempts, otherwise each node in rotation.
+    pub fn control_leader_address_to_try(&self, attempt: usize) -> String {
+        self.control_leader_candidate_address(attempt)
     }
 }
 
-fn stub(channel: Channel) -> Stub<Channel> {
+fn pacing_grpc_client(channel: Channel) -> Stub<Channel> {
     Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-/// Adds an upgrade hint to `Unimplemented`. The code is preserved, so the call is not retried.
-fn explain_old_node(status: Status) -> Status {
+/// Adds a hint to upgrade the queue nodes to an `Unimplemented` gRPC status. The status code is
+/// preserved, so the call is not retried.
+fn add_upgrade_hint(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::unimplemented(
             "the queue node's program is too old for `pause`, `resume` and `why`; upgrade the queue nodes",
@@ -103,13 +120,13 @@ fn explain_old_node(status: Status) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::is_permanent;
+    use crate::client::is_permanent_error;
 
     #[test]
     fn old_node_error_is_explained_and_permanent() {
-        let old = explain_old_node(Status::unimplemented(""));
-        assert!(is_permanent(&old) && old.message().ends_with("upgrade the queue nodes"));
-        let other = explain_old_node(Status::unavailable("it starts"));
+        let old = add_upgrade_hint(Status::unimplemented(""));
+        assert!(is_permanent_error(&old) && old.message().ends_with("upgrade the queue nodes"));
+        let other = add_upgrade_hint(Status::unavailable("it starts"));
         assert_eq!(other.message(), "it starts");
     }
 }

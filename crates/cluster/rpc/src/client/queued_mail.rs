@@ -8,18 +8,19 @@ use futures::future::try_join_all;
 
 use super::admin::AdminClient;
 use super::route::Channel;
-use super::{CallError, REQUEST_DEADLINE};
+use super::{CallError, REQUEST_RETRY_TIMEOUT};
 use crate::grpc::admin_client::AdminClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{ItemFilter, ItemRef, ItemSummary, ListRequest, SummaryRequest};
 
-/// Items requested per page.
-const PAGE_ITEMS: u32 = 1_000;
+/// Maximum number of queue items requested per page of a listing.
+const QUEUE_ITEMS_PER_PAGE: u32 = 1_000;
 
 /// A domain removed from the config, with the properties that queued mail may depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RemovedDomain<'a> {
-    /// Lowercase A-label. `*.shop.example` matches all subdomains of `shop.example`.
+    /// The domain name in lowercase ASCII (punycode) form. `*.shop.example` matches all subdomains
+    /// of `shop.example`.
     pub domain: &'a str,
     /// The tenant that owned the domain.
     pub tenant: &'a str,
@@ -45,7 +46,7 @@ impl RemovedDomain<'_> {
     }
 }
 
-fn stub(channel: Channel) -> Stub<Channel> {
+fn admin_grpc_client(channel: Channel) -> Stub<Channel> {
     Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
@@ -60,7 +61,11 @@ impl AdminClient {
         filter: &ItemFilter,
         mut each: impl FnMut(ItemSummary) -> ControlFlow<()>,
     ) -> Result<(), CallError> {
-        let shards = self.client().ready(REQUEST_DEADLINE).await?.shards();
+        let shards = self
+            .queue_client()
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_count();
         for shard in 0..shards {
             let mut after: Option<ItemRef> = None;
             loop {
@@ -69,13 +74,14 @@ impl AdminClient {
                         shard,
                         filter: Some(filter.clone()),
                         after: after.clone(),
-                        limit: PAGE_ITEMS,
+                        limit: QUEUE_ITEMS_PER_PAGE,
                     };
-                    async move { stub(channel).list(request).await }
+                    async move { admin_grpc_client(channel).list(request).await }
                 };
-                let client = self.client();
-                let found =
-                    client.call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref());
+                let client = self.queue_client();
+                let found = client.call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                    r.not_leader.as_ref()
+                });
                 let found = found.await?;
                 for item in found.items {
                     if each(item).is_break() {
@@ -102,7 +108,7 @@ impl AdminClient {
         former: &[RemovedDomain<'_>],
     ) -> Result<Vec<bool>, CallError> {
         let mut needed = vec![false; former.len()];
-        let summary = self.summary(0).await?;
+        let summary = self.queue_summary(0).await?;
         let destinations: BTreeSet<&str> = summary
             .destinations
             .iter()
@@ -152,8 +158,12 @@ impl AdminClient {
     ///
     /// # Errors
     /// Fails if a shard does not respond.
-    pub async fn time_ms(&self) -> Result<u64, CallError> {
-        let shards = self.client().ready(REQUEST_DEADLINE).await?.shards();
+    pub async fn fetch_cluster_time_ms(&self) -> Result<u64, CallError> {
+        let shards = self
+            .queue_client()
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_count();
         let times = (0..shards).map(|shard| async move {
             let call = |channel| async move {
                 let request = SummaryRequest {
@@ -161,11 +171,12 @@ impl AdminClient {
                     limit: 1,
                     from: String::new(),
                 };
-                stub(channel).summary(request).await
+                admin_grpc_client(channel).summary(request).await
             };
-            let client = self.client();
-            let answer =
-                client.call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref());
+            let client = self.queue_client();
+            let answer = client.call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                r.not_leader.as_ref()
+            });
             Ok::<u64, CallError>(answer.await?.cluster_time_ms)
         });
         let times = try_join_all(times).await?;

@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use events::Event;
 pub use proto::limits::{
-    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
+    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX,
+    RECORDS_MIN_STATE_MACHINE_VERSION,
 };
 use tonic::{Code, Response, Status, Streaming};
 
-use super::{CallError, Channel, QueueClient, REQUEST_DEADLINE, describe_status};
+use super::{CallError, Channel, QueueClient, REQUEST_RETRY_TIMEOUT, describe_status};
 use crate::grpc::records_client::RecordsClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{self, WriteRecordsOutcome};
@@ -21,9 +22,9 @@ pub struct RecordsClient {
     client: QueueClient,
 }
 
-/// The outcome of a write.
+/// The outcome of an atomic write of key-value records.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum WriteOutcome {
+pub enum RecordWriteOutcome {
     /// All writes took effect.
     Applied {
         /// The new revision of each written record.
@@ -37,28 +38,29 @@ pub enum WriteOutcome {
 /// Changes to the watched keys. No key is in both lists, is added while present, or is removed
 /// while absent.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct KeyChanges {
+pub struct RecordKeyChanges {
     /// New keys.
     pub added: Vec<Bytes>,
     /// Deleted and expired keys. A key may be removed some time after it expired.
     pub removed: Vec<Bytes>,
-    /// Whether the watcher has all keys after applying these changes. Once true, it stays true.
+    /// Whether the watcher has received all existing keys once these changes are applied. Once
+    /// true, it stays true.
     pub synced: bool,
 }
 
 /// A stream of the additions and removals of record keys with one prefix in one shard.
-pub struct KeyWatch {
+pub struct RecordKeyWatch {
     shard: u32,
     stream: Streaming<v1::WatchRecordsResponse>,
 }
 
-impl KeyWatch {
+impl RecordKeyWatch {
     /// Waits for the next changes; cancel safe. After an error the caller starts a new watch, which
     /// sends all keys again.
-    pub async fn next(&mut self) -> Result<KeyChanges, CallError> {
+    pub async fn next(&mut self) -> Result<RecordKeyChanges, CallError> {
         let cause = match self.stream.message().await {
             Ok(Some(frame)) => {
-                return Ok(KeyChanges {
+                return Ok(RecordKeyChanges {
                     added: frame.added,
                     removed: frame.removed,
                     synced: frame.synced,
@@ -77,7 +79,7 @@ impl KeyWatch {
 
 impl QueueClient {
     /// Returns a client for small keyed records: suppressions, webhook cursors and dead letters.
-    pub fn records(&self) -> RecordsClient {
+    pub fn records_client(&self) -> RecordsClient {
         RecordsClient {
             client: self.clone(),
         }
@@ -86,27 +88,27 @@ impl QueueClient {
 
 impl RecordsClient {
     /// Whether the active storage format supports records. False until a queue node has responded;
-    /// see [`QueueClient::ready`].
-    pub fn available(&self) -> bool {
-        self.client.view().state_machine() >= RECORDS_SINCE
+    /// see [`QueueClient::wait_for_topology`].
+    pub fn is_supported(&self) -> bool {
+        self.client.current_topology().state_machine() >= RECORDS_MIN_STATE_MACHINE_VERSION
     }
 
     /// Returns all shard numbers.
-    pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
-        let view = self.client.ready(REQUEST_DEADLINE).await?;
-        Ok((0..view.shards()).collect())
+    pub async fn shard_numbers(&self) -> Result<Vec<u32>, CallError> {
+        let view = self.client.wait_for_topology(REQUEST_RETRY_TIMEOUT).await?;
+        Ok((0..view.shard_count()).collect())
     }
 
     /// Returns the shard that stores a record key. The hash function is part of the storage format.
-    pub async fn shard_for(&self, key: &[u8]) -> Result<u32, CallError> {
-        let view = self.client.ready(REQUEST_DEADLINE).await?;
-        Ok(shard_of(key, view.shards()))
+    pub async fn shard_for_key(&self, key: &[u8]) -> Result<u32, CallError> {
+        let view = self.client.wait_for_topology(REQUEST_RETRY_TIMEOUT).await?;
+        Ok(hash_key_to_shard(key, view.shard_count()))
     }
 
-    /// Like [`Self::shard_for`], but does not wait for the topology. Call it only after
-    /// [`Self::available`] or [`Self::shards`] has succeeded.
+    /// Returns the shard that stores a record key, without waiting for the cluster topology. Call
+    /// it only after [`Self::is_supported`] or [`Self::shard_numbers`] has succeeded.
     pub fn known_shard_for(&self, key: &[u8]) -> u32 {
-        shard_of(key, self.client.view().shards())
+        hash_key_to_shard(key, self.client.current_topology().shard_count())
     }
 
     /// Atomically applies all writes and records the events. Expected revisions refer to the state
@@ -117,7 +119,7 @@ impl RecordsClient {
         shard: u32,
         writes: Vec<v1::RecordWrite>,
         events: Vec<Event>,
-    ) -> Result<WriteOutcome, CallError> {
+    ) -> Result<RecordWriteOutcome, CallError> {
         let request = v1::WriteRecordsRequest {
             shard,
             writes,
@@ -125,17 +127,24 @@ impl RecordsClient {
         };
         let call = |channel| {
             let request = request.clone();
-            async move { stub(channel).write(request).await.map_err(explain_old_node) }
+            async move {
+                records_grpc_client(channel)
+                    .write(request)
+                    .await
+                    .map_err(add_upgrade_hint)
+            }
         };
         let answer = self
             .client
-            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+            .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                r.not_leader.as_ref()
+            })
             .await?;
         match answer.outcome() {
-            WriteRecordsOutcome::Applied => Ok(WriteOutcome::Applied {
+            WriteRecordsOutcome::Applied => Ok(RecordWriteOutcome::Applied {
                 revision: answer.revision,
             }),
-            WriteRecordsOutcome::Conflict => Ok(WriteOutcome::Conflict),
+            WriteRecordsOutcome::Conflict => Ok(RecordWriteOutcome::Conflict),
             _ => Err(CallError::Declined { text: answer.text }),
         }
     }
@@ -154,11 +163,18 @@ impl RecordsClient {
                     shard,
                     keys: part.to_vec(),
                 };
-                async move { stub(channel).get(request).await.map_err(explain_old_node) }
+                async move {
+                    records_grpc_client(channel)
+                        .get(request)
+                        .await
+                        .map_err(add_upgrade_hint)
+                }
             };
             let answer = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+                .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                    r.not_leader.as_ref()
+                })
                 .await?;
             let mut found = answer.records.into_iter().peekable();
             for key in part {
@@ -170,7 +186,7 @@ impl RecordsClient {
 
     /// Returns the first `limit` records (minimum 1) with `prefix` whose keys sort after `after`.
     /// Returns fewer only at the end.
-    pub async fn list(
+    pub async fn list_by_prefix(
         &self,
         shard: u32,
         prefix: Bytes,
@@ -188,11 +204,18 @@ impl RecordsClient {
             };
             let call = |channel| {
                 let request = request.clone();
-                async move { stub(channel).list(request).await.map_err(explain_old_node) }
+                async move {
+                    records_grpc_client(channel)
+                        .list(request)
+                        .await
+                        .map_err(add_upgrade_hint)
+                }
             };
             let page = self
                 .client
-                .call_leader(shard, REQUEST_DEADLINE, call, |r| r.not_leader.as_ref())
+                .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| {
+                    r.not_leader.as_ref()
+                })
                 .await?;
             left = left.saturating_sub(page.records.len() as u32);
             records.extend(page.records);
@@ -204,39 +227,39 @@ impl RecordsClient {
     }
 
     /// Starts watching the record keys with `prefix` on the shard's leader.
-    pub async fn watch_keys(&self, shard: u32, prefix: Bytes) -> Result<KeyWatch, CallError> {
+    pub async fn watch_keys(&self, shard: u32, prefix: Bytes) -> Result<RecordKeyWatch, CallError> {
         let call = |channel| {
             let prefix = prefix.clone();
             open_watch(channel, v1::WatchRecordsRequest { shard, prefix })
         };
         let (_, stream) = self
             .client
-            .call_leader(shard, REQUEST_DEADLINE, call, |r| r.0.as_ref())
+            .call_shard_leader(shard, REQUEST_RETRY_TIMEOUT, call, |r| r.0.as_ref())
             .await?;
-        Ok(KeyWatch { shard, stream })
+        Ok(RecordKeyWatch { shard, stream })
     }
 }
 
 /// A newly opened record watch: the redirect to the leader from its first message, if any, and the
 /// rest of the stream.
-type OpenedWatch = (Option<v1::NotLeader>, Streaming<v1::WatchRecordsResponse>);
+type RedirectAndWatchStream = (Option<v1::NotLeader>, Streaming<v1::WatchRecordsResponse>);
 
 async fn open_watch(
     channel: Channel,
     request: v1::WatchRecordsRequest,
-) -> Result<Response<OpenedWatch>, Status> {
-    let opened = stub(channel).watch(request).await;
-    let mut stream = opened.map_err(explain_old_node)?.into_inner();
+) -> Result<Response<RedirectAndWatchStream>, Status> {
+    let opened = records_grpc_client(channel).watch(request).await;
+    let mut stream = opened.map_err(add_upgrade_hint)?.into_inner();
     let first = stream.message().await?;
     let first = first.ok_or_else(|| Status::unavailable("the node ended the watch at once"))?;
     Ok(Response::new((first.not_leader, stream)))
 }
 
-fn stub(channel: Channel) -> Stub<Channel> {
+fn records_grpc_client(channel: Channel) -> Stub<Channel> {
     Stub::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-fn explain_old_node(status: Status) -> Status {
+fn add_upgrade_hint(status: Status) -> Status {
     match status.code() {
         Code::Unimplemented => Status::unimplemented(
             "its program is too old for suppressions and webhooks; upgrade the queue nodes",
@@ -245,7 +268,7 @@ fn explain_old_node(status: Status) -> Status {
     }
 }
 
-fn shard_of(key: &[u8], shards: u32) -> u32 {
+fn hash_key_to_shard(key: &[u8], shards: u32) -> u32 {
     let hash = u128::from_be_bytes(message::Digest::compute(key).0);
     (hash % u128::from(shards.max(1))) as u32
 }
@@ -258,7 +281,7 @@ mod tests {
     fn keys_are_placed_by_xxh3_128() {
         let empty_input_hash: u128 = 0x99aa_06d3_0147_98d8_6001_c324_468d_497f;
         for shards in [1, 7, 16, 251] {
-            let shard = u128::from(super::shard_of(b"", shards));
+            let shard = u128::from(super::hash_key_to_shard(b"", shards));
             assert_eq!(shard, empty_input_hash % u128::from(shards));
         }
     }

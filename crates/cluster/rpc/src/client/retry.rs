@@ -8,30 +8,30 @@ use super::{AppendResult, SettleOutcome, TopologyView};
 use proto::v1::{self, AppendAnswer, AppendOutcome, SettleAnswer};
 
 /// Delay between retries. The first retry is immediate.
-pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(200);
+pub(super) const REQUEST_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// After this many attempts of one request, topology is fetched from another node, since the
 /// current one may be partitioned.
 const ATTEMPTS_BEFORE_NODE_SWITCH: u32 = 5;
 
-/// The result of one attempt.
+/// The result of one attempt to send a request to a queue node.
 #[derive(Debug)]
-pub enum Reply<A> {
+pub enum AttemptResponse<A> {
     /// The node answered.
     Answer(A),
     /// The request never left this process.
     NotWritten,
-    /// The request was written, but no response will arrive.
+    /// The request was sent, but no response will arrive, so it may or may not have taken effect.
     Unknown,
     /// The request's deadline passed.
     Expired {
-        /// Whether the request had been written.
+        /// Whether the request had been sent to the node before the deadline passed.
         written: bool,
     },
 }
 
 /// What to do before the next attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RetryDelay {
+pub struct NextRetryPlan {
     /// How long to sleep before the next attempt.
     pub wait: Duration,
     /// Whether to fetch the topology from another node.
@@ -62,16 +62,16 @@ impl RetryState {
     /// Returns the address for the next attempt: the last redirect hint, or else the known leader.
     /// Every second attempt rotates through the nodes instead, since the known leader may be wrong.
     /// `configured` lists the seed addresses.
-    pub fn target(&mut self, view: &TopologyView, configured: &[String]) -> String {
+    pub fn next_node_address(&mut self, view: &TopologyView, configured: &[String]) -> String {
         if let Some(hint) = self.leader_hint.take() {
             return hint;
         }
-        if let Some(leader) = view.known_leader(self.shard)
+        if let Some(leader) = view.shard_leader_address(self.shard)
             && self.failed_attempts.is_multiple_of(2)
         {
             return leader.to_owned();
         }
-        let addresses = view.addresses(configured);
+        let addresses = view.candidate_addresses(configured);
         let turn = (self.shard as usize).wrapping_add(self.failed_attempts as usize);
         // With no addresses, return an empty one, which the caller rejects as invalid.
         addresses
@@ -87,12 +87,12 @@ impl RetryState {
     }
 
     /// Records a failed attempt and returns what to do before the next one.
-    pub fn next_retry(&mut self) -> RetryDelay {
+    pub fn record_failed_attempt(&mut self) -> NextRetryPlan {
         self.failed_attempts = self.failed_attempts.saturating_add(1);
-        RetryDelay {
+        NextRetryPlan {
             wait: match self.failed_attempts {
                 0 | 1 => Duration::ZERO,
-                _ => RETRY_PAUSE,
+                _ => REQUEST_RETRY_DELAY,
             },
             switch_topology_node: self
                 .failed_attempts
@@ -131,7 +131,7 @@ impl RetryState {
 pub struct AppendRetryState {
     /// Target selection and retry timing.
     pub retry_state: RetryState,
-    /// Whether some attempt was written but never answered.
+    /// Whether some attempt was sent but never answered, so the message may already be queued.
     may_have_applied: bool,
 }
 
@@ -145,16 +145,16 @@ impl AppendRetryState {
     }
 
     /// Interprets the result of an attempt. Returns `None` if the append must be retried, as
-    /// scheduled by [`RetryState::next_retry`].
-    pub fn handle_reply(&mut self, reply: Reply<AppendAnswer>) -> Option<AppendResult> {
+    /// scheduled by [`RetryState::record_failed_attempt`].
+    pub fn handle_reply(&mut self, reply: AttemptResponse<AppendAnswer>) -> Option<AppendResult> {
         let answer = match reply {
-            Reply::Answer(answer) => answer,
-            Reply::NotWritten => return None,
-            Reply::Unknown => {
+            AttemptResponse::Answer(answer) => answer,
+            AttemptResponse::NotWritten => return None,
+            AttemptResponse::Unknown => {
                 self.may_have_applied = true;
                 return None;
             }
-            Reply::Expired { written } => {
+            AttemptResponse::Expired { written } => {
                 self.may_have_applied |= written;
                 return Some(self.timeout_result());
             }
@@ -173,7 +173,8 @@ impl AppendRetryState {
                 return None;
             }
             AppendOutcome::Busy => return None,
-            // An outcome that this version does not know may mean anything.
+            // The outcome is unknown or not recognized by this version, so the append may have
+            // taken effect. Retry it.
             AppendOutcome::Unknown | AppendOutcome::Unspecified => {
                 self.may_have_applied = true;
                 return None;

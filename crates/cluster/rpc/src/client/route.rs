@@ -18,38 +18,39 @@ use tonic::transport::{self, Endpoint};
 use tonic::{Request, Status};
 use tower::Service;
 
-use super::{LocalNode, LocalNodes};
+use super::{InProcessNodeRegistry, InProcessQueueNode};
 use crate::Role;
-use crate::tls::{AddressError, Connector, NodeTls, endpoint};
+use crate::tls::{AddressError, NodeTls, QueueTlsConnector, grpc_endpoint};
 
 /// A gRPC channel to one queue node, either direct or through the operator's gateway.
-pub(crate) type Channel = InterceptedService<transport::Channel, Headers>;
+pub(crate) type Channel = InterceptedService<transport::Channel, MetadataInterceptor>;
 
 /// The gRPC channel to one queue node and, optionally, in-process access to it.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct QueueNodeLink {
     pub(super) address: String,
     pub(super) channel: Channel,
-    pub(super) local: Option<(LocalNodes, Role)>,
+    pub(super) in_process_node: Option<(InProcessNodeRegistry, Role)>,
 }
 
-impl Link {
+impl QueueNodeLink {
     /// Returns the queue node and this client's role, if the node runs in this process.
-    pub(super) fn local(&self) -> Option<(Arc<dyn LocalNode>, Role)> {
-        let (nodes, role) = self.local.as_ref()?;
+    pub(super) fn in_process_node(&self) -> Option<(Arc<dyn InProcessQueueNode>, Role)> {
+        let (nodes, role) = self.in_process_node.as_ref()?;
         Some((nodes.get(&self.address)?, *role))
     }
 }
 
 /// The metadata that is added to every call. Direct calls have none.
 #[derive(Clone, Default)]
-pub(crate) struct Headers {
+pub(crate) struct MetadataInterceptor {
     fixed: Vec<(&'static str, AsciiMetadataValue)>,
-    /// Shared by all clones, so that a new token reaches existing channels.
+    /// The `authorization` header value (a bearer token). Shared by all clones, so that a new token
+    /// reaches existing channels.
     authorization: Option<Arc<RwLock<AsciiMetadataValue>>>,
 }
 
-impl Interceptor for Headers {
+impl Interceptor for MetadataInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         for (name, value) in &self.fixed {
             request.metadata_mut().insert(*name, value.clone());
@@ -64,11 +65,12 @@ impl Interceptor for Headers {
     }
 }
 
-/// Connects to a loopback port that can change.
+/// A connector to the local port of a Kubernetes port-forward. The port number can change between
+/// connections.
 #[derive(Clone)]
-struct LoopbackPort(Arc<AtomicU16>);
+struct LoopbackConnector(Arc<AtomicU16>);
 
-impl Service<Uri> for LoopbackPort {
+impl Service<Uri> for LoopbackConnector {
     type Response = TokioIo<TcpStream>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -80,7 +82,7 @@ impl Service<Uri> for LoopbackPort {
     fn call(&mut self, _: Uri) -> Self::Future {
         let port = self.0.load(Ordering::Relaxed);
         Box::pin(async move {
-            if port == Gateway::NO_PORT {
+            if port == GatewayConnection::CLOSED_PORT_SENTINEL {
                 let text = "the port-forward is closed";
                 return Err(io::Error::new(io::ErrorKind::NotConnected, text));
             }
@@ -93,46 +95,47 @@ impl Service<Uri> for LoopbackPort {
 
 /// One user's connection to the operator's gateway, for one relay. Clones share the port and token.
 #[derive(Clone)]
-pub struct Gateway {
+pub struct GatewayConnection {
     channel: transport::Channel,
-    headers: Headers,
-    port: LoopbackPort,
+    headers: MetadataInterceptor,
+    port: LoopbackConnector,
 }
 
-impl Gateway {
+impl GatewayConnection {
     /// The header that names the RelayCluster, as `NAMESPACE/NAME`.
-    pub const RELAY_HEADER: &str = "postroad-relay";
-    /// The header that holds the client address of a queue node, or [`Gateway::ANY_NODE`].
-    pub const NODE_HEADER: &str = "postroad-node";
+    pub const RELAY_CLUSTER_HEADER: &str = "postroad-relay";
+    /// The header that holds the client address of a queue node, or
+    /// [`GatewayConnection::ANY_NODE_ADDRESS`].
+    pub const TARGET_NODE_HEADER: &str = "postroad-node";
     /// Placeholder address for the queue's Kubernetes Service, whose real address the client does
     /// not know.
-    pub const ANY_NODE: &str = "any-node";
+    pub const ANY_NODE_ADDRESS: &str = "any-node";
     /// The audience of tokens that only the gateway accepts.
-    pub const AUDIENCE: &str = "postroad-gateway";
+    pub const TOKEN_AUDIENCE: &str = "postroad-gateway";
     /// Sentinel port meaning that the port-forward is closed. Calls then fail without connecting.
-    pub const NO_PORT: u16 = 0;
+    pub const CLOSED_PORT_SENTINEL: u16 = 0;
 
     /// Creates an unencrypted client for the gateway on a loopback port. Must be called inside a
     /// tokio runtime.
     ///
     /// # Errors
     /// Fails if the relay name or token is not a valid header value.
-    pub fn new(port: u16, relay: &str, token: &str) -> Result<Gateway, InvalidHeader> {
-        let bearer = bearer(token)?;
-        let relay = header("the relay's name", relay)?;
-        let port = LoopbackPort(Arc::new(AtomicU16::new(port)));
+    pub fn new(port: u16, relay: &str, token: &str) -> Result<GatewayConnection, InvalidHeader> {
+        let bearer = bearer_header_value(token)?;
+        let relay = parse_header_value("the relay's name", relay)?;
+        let port = LoopbackConnector(Arc::new(AtomicU16::new(port)));
         let endpoint = Endpoint::from_static("http://127.0.0.1");
-        Ok(Gateway {
+        Ok(GatewayConnection {
             channel: endpoint.connect_with_connector_lazy(port.clone()),
-            headers: Headers {
-                fixed: vec![(Self::RELAY_HEADER, relay)],
+            headers: MetadataInterceptor {
+                fixed: vec![(Self::RELAY_CLUSTER_HEADER, relay)],
                 authorization: Some(Arc::new(RwLock::new(bearer))),
             },
             port,
         })
     }
 
-    /// Sets the port for later connections.
+    /// Sets the local port-forward port that later connections to the gateway use.
     pub fn set_port(&self, port: u16) {
         self.port.0.store(port, Ordering::Relaxed);
     }
@@ -142,7 +145,7 @@ impl Gateway {
     /// # Errors
     /// The token cannot be sent in a header.
     pub fn set_token(&self, token: &str) -> Result<(), InvalidHeader> {
-        let value = bearer(token)?;
+        let value = bearer_header_value(token)?;
         if let Some(shared) = &self.headers.authorization {
             *shared.write() = value;
         }
@@ -153,8 +156,8 @@ impl Gateway {
     ///
     /// # Errors
     /// The name cannot be sent in a header.
-    pub fn set_tenant(&mut self, tenant: &str) -> Result<(), InvalidHeader> {
-        let tenant = header("the tenant's name", tenant)?;
+    pub fn restrict_to_tenant(&mut self, tenant: &str) -> Result<(), InvalidHeader> {
+        let tenant = parse_header_value("the tenant's name", tenant)?;
         self.headers
             .fixed
             .push((crate::identity::TENANT_HEADER, tenant));
@@ -178,39 +181,41 @@ pub(super) enum ChannelError {
     Header(#[from] InvalidHeader),
 }
 
-fn bearer(token: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
-    let mut value = header("the token", &format!("Bearer {token}"))?;
+fn bearer_header_value(token: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
+    let mut value = parse_header_value("the token", &format!("Bearer {token}"))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
-fn header(what: &'static str, text: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
+fn parse_header_value(what: &'static str, text: &str) -> Result<AsciiMetadataValue, InvalidHeader> {
     let value = text.parse().ok().filter(|_| text.is_ascii());
     value.ok_or(InvalidHeader { what })
 }
 
-pub(super) enum Route {
+pub(super) enum QueueTransport {
     Direct(Arc<NodeTls>),
-    Gateway(Gateway),
+    Gateway(GatewayConnection),
 }
 
-impl Route {
+impl QueueTransport {
     /// Creates a channel that connects on its first call.
-    pub(super) fn channel(&self, address: &str) -> Result<Channel, ChannelError> {
+    pub(super) fn create_channel(&self, address: &str) -> Result<Channel, ChannelError> {
         match self {
-            Route::Direct(tls) => {
-                let connector = Connector::new(tls.clone());
-                let channel = endpoint(address)?.connect_with_connector_lazy(connector);
-                Ok(Channel::new(channel, Headers::default()))
+            QueueTransport::Direct(tls) => {
+                let connector = QueueTlsConnector::new(tls.clone());
+                let channel = grpc_endpoint(address)?.connect_with_connector_lazy(connector);
+                Ok(Channel::new(channel, MetadataInterceptor::default()))
             }
-            Route::Gateway(gateway) => {
-                let Gateway {
+            QueueTransport::Gateway(gateway) => {
+                let GatewayConnection {
                     channel,
                     mut headers,
                     ..
                 } = gateway.clone();
-                let node = header("the node's address", address)?;
-                headers.fixed.push((Gateway::NODE_HEADER, node));
+                let node = parse_header_value("the node's address", address)?;
+                headers
+                    .fixed
+                    .push((GatewayConnection::TARGET_NODE_HEADER, node));
                 Ok(Channel::new(channel, headers))
             }
         }
@@ -219,8 +224,8 @@ impl Route {
     /// Returns the trusted CA bundle as PEM. Empty for a gateway connection.
     pub(super) fn ca_pem(&self) -> Vec<u8> {
         match self {
-            Route::Direct(tls) => tls.ca_pem(),
-            Route::Gateway(_) => Vec::new(),
+            QueueTransport::Direct(tls) => tls.ca_pem(),
+            QueueTransport::Gateway(_) => Vec::new(),
         }
     }
 }
@@ -231,7 +236,12 @@ mod tests {
 
     #[tokio::test]
     async fn clones_use_a_new_token_and_port() {
-        let gateway = Gateway::new(Gateway::NO_PORT, "mail/postroad", "old").unwrap();
+        let gateway = GatewayConnection::new(
+            GatewayConnection::CLOSED_PORT_SENTINEL,
+            "mail/postroad",
+            "old",
+        )
+        .unwrap();
         let mut clone = gateway.clone();
         let closed = clone.port.call(Uri::default()).await.err().unwrap();
         assert_eq!(closed.kind(), io::ErrorKind::NotConnected);

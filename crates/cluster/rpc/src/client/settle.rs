@@ -5,9 +5,9 @@ use futures::StreamExt;
 use prost::Message;
 
 use super::OpenStreamResult;
-use super::batch_stream::{BatchStream, BatchStreamKind, Frames};
-use super::route::Link;
-use super::{NodeConnection, QueueClient, Reply, RetryState};
+use super::batch_stream::{BatchStream, BatchStreamKind, OutgoingBatches};
+use super::route::QueueNodeLink;
+use super::{AttemptResponse, NodeConnection, QueueClient, RetryState};
 use crate::grpc::queue_client::QueueClient as Stub;
 use crate::tls::MESSAGE_BYTES_MAX;
 use proto::v1::{SettleAnswer, SettleAnswers, SettleFrame, SettleRequest};
@@ -30,9 +30,11 @@ impl QueueClient {
     pub async fn settle(&self, request: SettleRequest) -> SettleOutcome {
         let mut tries = RetryState::new(request.shard, None);
         loop {
-            if let Ok(node) = self.inner.nodes.get(&self.target(&mut tries))
-                && let Reply::Answer(answer) =
-                    node.settles(self).request(request.clone(), None).await
+            if let Ok(node) = self.inner.nodes.get(&self.next_attempt_address(&mut tries))
+                && let AttemptResponse::Answer(answer) = node
+                    .settle_stream(self)
+                    .send_request(request.clone(), None)
+                    .await
                 && let Some(outcome) = tries.handle_settle_answer(&answer)
             {
                 return outcome;
@@ -43,23 +45,23 @@ impl QueueClient {
 }
 
 impl NodeConnection {
-    fn settles(&self, client: &QueueClient) -> &BatchStream<Settles> {
+    fn settle_stream(&self, client: &QueueClient) -> &BatchStream<SettleStreamKind> {
         self.settles
-            .get_or_init(|| BatchStream::new(self.link.clone(), client.topology()))
+            .get_or_init(|| BatchStream::new(self.link.clone(), client.subscribe_topology()))
     }
 }
 
-/// Marker type for the settle request stream.
-pub(crate) struct Settles;
+/// Marker type for the stream of settle requests, which report delivery results to the queue.
+pub(crate) struct SettleStreamKind;
 
-impl BatchStreamKind for Settles {
+impl BatchStreamKind for SettleStreamKind {
     type Request = SettleRequest;
     type Frame = SettleFrame;
     type Answer = SettleAnswer;
     type Answers = SettleAnswers;
     const NAME: &'static str = "settle";
-    /// Maximum settle requests per batch, equal to the most that the leader puts into one Raft log
-    /// entry.
+    /// Maximum settle requests (delivery results) per batch, equal to the most that the leader puts
+    /// into one Raft log entry.
     const REQUESTS_MAX: usize = 256;
     /// Maximum bytes per batch. A Raft log entry holds 64 KiB, and one batch may cover several
     /// shards.
@@ -69,31 +71,34 @@ impl BatchStreamKind for Settles {
         request.encoded_len()
     }
 
-    fn shard(request: &SettleRequest) -> u32 {
+    fn target_shard(request: &SettleRequest) -> u32 {
         request.shard
     }
 
-    fn set_id(request: &mut SettleRequest, id: u64) {
+    fn set_request_id(request: &mut SettleRequest, id: u64) {
         request.request = id;
     }
 
-    fn frame(requests: Vec<SettleRequest>) -> SettleFrame {
+    fn build_batch(requests: Vec<SettleRequest>) -> SettleFrame {
         SettleFrame { requests }
     }
 
-    async fn open(link: Link, frames: Frames<Settles>) -> OpenStreamResult<SettleAnswers> {
-        if let Some((node, role)) = link.local() {
-            return node.settle(role, frames.map(Ok).boxed());
+    async fn open(
+        link: QueueNodeLink,
+        frames: OutgoingBatches<SettleStreamKind>,
+    ) -> OpenStreamResult<SettleAnswers> {
+        if let Some((node, role)) = link.in_process_node() {
+            return node.open_settle_stream(role, frames.map(Ok).boxed());
         }
         let mut stub = Stub::new(link.channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         Ok(stub.settle(frames).await?.into_inner().boxed())
     }
 
-    fn answers(answers: SettleAnswers) -> Vec<SettleAnswer> {
+    fn unpack_responses(answers: SettleAnswers) -> Vec<SettleAnswer> {
         answers.answers
     }
 
-    fn id(answer: &SettleAnswer) -> u64 {
+    fn request_id_of_response(answer: &SettleAnswer) -> u64 {
         answer.request
     }
 }

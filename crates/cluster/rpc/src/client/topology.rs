@@ -10,9 +10,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use ulid::Ulid;
 
-use super::{CALL_TIMEOUT, ConnectionPool, describe_status};
+use super::{ConnectionPool, SINGLE_RPC_TIMEOUT, describe_status};
 use crate::grpc::queue_client::QueueClient as Stub;
-use crate::outage::Outage;
+use crate::outage::OutageTracker;
 use proto::v1::{Topology, WatchTopologyRequest};
 
 /// If a node reports a cluster time more than this many milliseconds behind the client's estimate,
@@ -20,11 +20,11 @@ use proto::v1::{Topology, WatchTopologyRequest};
 const CLOCK_SET_BACK_THRESHOLD_MS: u64 = 30_000;
 /// Nodes send the topology at least every 5 s. After three missed intervals a node is considered
 /// dead.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Initial backoff after a failed watch. Doubles up to `BACKOFF_MAX`, with 50% jitter.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const TOPOLOGY_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Initial backoff after a failed watch. Doubles up to `RECONNECT_BACKOFF_MAX`, with 50% jitter.
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum backoff, which bounds the time to discover a starting cluster.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Minimum time to watch the topology on one node before failing requests can force a switch to
 /// another. Request failures come in bursts.
 const MIN_WATCH_DURATION: Duration = Duration::from_secs(2);
@@ -34,7 +34,7 @@ const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// The last known leader of a Raft group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Leader {
+struct KnownRaftLeader {
     term: u64,
     node: u64,
     address: String,
@@ -44,9 +44,9 @@ struct Leader {
 #[derive(Clone, Debug, Default)]
 pub struct TopologyView {
     cluster_id: Bytes,
-    shards: u32,
-    leaders: BTreeMap<u32, Leader>,
-    nodes: BTreeMap<u64, String>,
+    shard_count: u32,
+    shards_by_leader: BTreeMap<u32, KnownRaftLeader>,
+    node_addresses: BTreeMap<u64, String>,
     cluster_time: Option<(u64, Instant)>,
     connection_error: Option<String>,
     state_machine: u32,
@@ -59,34 +59,34 @@ impl TopologyView {
     }
 
     /// Returns the number of shards, or 0 until the first node responds.
-    pub fn shards(&self) -> u32 {
-        self.shards
+    pub fn shard_count(&self) -> u32 {
+        self.shard_count
     }
 
     /// Returns a message's shard: the low byte of its ID modulo the shard count. Returns 0 until
     /// the first node responds.
-    pub fn shard_of(&self, message: Ulid) -> u32 {
-        u32::from(message.to_bytes()[15]) % self.shards.max(1)
+    pub fn shard_of_message(&self, message: Ulid) -> u32 {
+        u32::from(message.to_bytes()[15]) % self.shard_count.max(1)
     }
 
     /// The client address of the shard's leader, when one is known.
-    pub fn known_leader(&self, shard: u32) -> Option<&str> {
+    pub fn shard_leader_address(&self, shard: u32) -> Option<&str> {
         self.leader_of_group(shard.saturating_add(1))
     }
 
     /// Returns the client address of a Raft group's leader, if known. Group 0 is the control group.
     pub fn leader_of_group(&self, group: u32) -> Option<&str> {
-        self.leaders
+        self.shards_by_leader
             .get(&group)
             .map(|leader| leader.address.as_str())
             .filter(|a| !a.is_empty())
     }
 
     /// Each leader's address with the shards that it leads.
-    pub fn leaders(&self) -> BTreeMap<&str, Vec<u32>> {
+    pub fn shards_by_leader(&self) -> BTreeMap<&str, Vec<u32>> {
         let mut led: BTreeMap<&str, Vec<u32>> = BTreeMap::new();
-        for shard in 0..self.shards {
-            if let Some(address) = self.known_leader(shard) {
+        for shard in 0..self.shard_count {
+            if let Some(address) = self.shard_leader_address(shard) {
                 led.entry(address).or_default().push(shard);
             }
         }
@@ -94,8 +94,8 @@ impl TopologyView {
     }
 
     /// Client addresses of all queue nodes, by node id.
-    pub fn nodes(&self) -> &BTreeMap<u64, String> {
-        &self.nodes
+    pub fn node_addresses(&self) -> &BTreeMap<u64, String> {
+        &self.node_addresses
     }
 
     /// Estimates cluster time, in ms since the Unix epoch, as the last reported time plus the time
@@ -112,23 +112,24 @@ impl TopologyView {
         proto::version::state_machine(self.state_machine)
     }
 
-    /// Returns why no node can currently be watched, or `None` if one is.
+    /// Returns why the topology cannot currently be watched on any queue node, or `None` if a node
+    /// is reachable.
     pub fn connection_error(&self) -> Option<&str> {
         self.connection_error.as_deref()
     }
 
     pub(super) fn has_address(&self, address: &str) -> bool {
-        self.nodes.values().any(|known| known == address)
+        self.node_addresses.values().any(|known| known == address)
             || self
-                .leaders
+                .shards_by_leader
                 .values()
                 .any(|leader| leader.address == address)
     }
 
     /// Returns all candidate addresses: configured ones first, then discovered ones.
-    pub(super) fn addresses(&self, configured: &[String]) -> Vec<String> {
+    pub(super) fn candidate_addresses(&self, configured: &[String]) -> Vec<String> {
         let learned = self
-            .nodes
+            .node_addresses
             .values()
             .filter(|a| !a.is_empty() && !configured.contains(a));
         configured.iter().chain(learned).cloned().collect()
@@ -136,14 +137,17 @@ impl TopologyView {
 
     /// Generates a message ID, preferring one that maps to a shard with a known leader. See
     /// [`super::QueueClient::new_message_id`].
-    pub fn choose_id(&self, now_ms: u64, random: u128) -> Ulid {
+    pub fn generate_message_id(&self, now_ms: u64, random: u128) -> Ulid {
         let random_id = Ulid::from_parts(now_ms, random & ((1 << Ulid::RAND_BITS) - 1));
         let mut bytes = random_id.to_bytes();
         // Probing linearly from the random shard spreads a leaderless shard's mail unevenly, but
         // only for seconds.
-        for _ in 0..self.shards {
+        for _ in 0..self.shard_count {
             let id = Ulid::from_bytes(bytes);
-            if self.known_leader(self.shard_of(id)).is_some() {
+            if self
+                .shard_leader_address(self.shard_of_message(id))
+                .is_some()
+            {
                 return id;
             }
             bytes[15] = bytes[15].wrapping_add(1);
@@ -156,12 +160,13 @@ impl TopologyView {
     /// leader, because a candidate may be the only node that ever saw that term.
     pub fn merge(&mut self, update: Topology, now: Instant) {
         self.cluster_id = update.cluster_id;
-        self.shards = update.shards;
+        self.shard_count = update.shards;
         self.connection_error = None;
-        // The version never decreases. Some nodes learn of a new one before others.
+        // The state machine version never decreases. Keep the highest, because some nodes learn of
+        // a new version before others.
         self.state_machine = self.state_machine.max(update.state_machine);
         for group in update.groups {
-            let new = Leader {
+            let new = KnownRaftLeader {
                 term: group.term,
                 node: group.leader_node,
                 address: if group.leader_node == 0 {
@@ -170,24 +175,27 @@ impl TopologyView {
                     group.leader_address
                 },
             };
-            let keep = self.leaders.get(&group.group).is_some_and(|known| {
-                known.node != 0
-                    && (known.term > new.term || (known.term == new.term && new.node == 0))
-            });
+            let keep = self
+                .shards_by_leader
+                .get(&group.group)
+                .is_some_and(|known| {
+                    known.node != 0
+                        && (known.term > new.term || (known.term == new.term && new.node == 0))
+                });
             if !keep {
-                self.leaders.insert(group.group, new);
+                self.shards_by_leader.insert(group.group, new);
             }
         }
         if !update.nodes.is_empty() {
-            self.nodes = update
+            self.node_addresses = update
                 .nodes
                 .into_iter()
                 .map(|n| (n.node, n.client_address))
                 .collect();
         }
         if update.cluster_time_ms > 0 {
-            // Nodes differ slightly, so the estimate goes back only when their clocks were set
-            // back.
+            // Nodes' clocks differ slightly, so the cluster time estimate moves backwards only when
+            // the clocks were clearly set back.
             let before = self.cluster_time_ms(now).unwrap_or(0);
             let ms = update.cluster_time_ms;
             let was_set_back =
@@ -197,8 +205,9 @@ impl TopologyView {
     }
 }
 
-/// Addresses of the nodes being watched. Two are watched at once, so a hung node cannot hide
-/// elections from this client. For six seconds a hung node is indistinguishable from an idle one.
+/// Addresses of the queue nodes whose topology streams are being watched. Two are watched at once,
+/// so a hung node cannot hide leader elections from this client. For six seconds a hung node is
+/// indistinguishable from an idle one.
 #[derive(Default)]
 struct WatchedNodes(Mutex<BTreeSet<String>>);
 
@@ -208,7 +217,7 @@ impl WatchedNodes {
     }
 
     /// Claims the first unwatched address, starting at index `turn`.
-    fn claim(&self, addresses: &[String], turn: usize) -> Option<String> {
+    fn claim_unwatched_address(&self, addresses: &[String], turn: usize) -> Option<String> {
         let mut followed = self.lock();
         let from = turn % addresses.len().max(1);
         let in_turn = addresses.iter().cycle().skip(from).take(addresses.len());
@@ -234,7 +243,10 @@ pub(super) async fn watch_topology(
     publish: watch::Sender<Arc<TopologyView>>,
     switch_node: Arc<Notify>,
 ) {
-    let (followed, outage) = (WatchedNodes::default(), Outage::new(OUTAGE_LOG_THRESHOLD));
+    let (followed, outage) = (
+        WatchedNodes::default(),
+        OutageTracker::new(OUTAGE_LOG_THRESHOLD),
+    );
     let turn: usize = rand::random_range(0..usize::MAX / 2);
     let follower =
         |turn| watch_nodes_round_robin(&nodes, &publish, &switch_node, &followed, &outage, turn);
@@ -247,28 +259,30 @@ async fn watch_nodes_round_robin(
     publish: &watch::Sender<Arc<TopologyView>>,
     switch_node: &Notify,
     followed: &WatchedNodes,
-    outage: &Outage,
+    outage: &OutageTracker,
     mut turn: usize,
 ) {
-    let mut pause = BACKOFF_MIN;
+    let mut pause = RECONNECT_BACKOFF_MIN;
     loop {
-        let addresses = publish.borrow().addresses(&nodes.config.endpoints);
+        let addresses = publish
+            .borrow()
+            .candidate_addresses(&nodes.config.endpoints);
         if addresses.is_empty() {
             tracing::error!(
                 "no address of a queue node is configured; nothing can be appended or leased"
             );
             return;
         }
-        let Some(address) = followed.claim(&addresses, turn) else {
+        let Some(address) = followed.claim_unwatched_address(&addresses, turn) else {
             // The other topology watcher is already using the only known node, so wait.
-            tokio::time::sleep(BACKOFF_MAX).await;
+            tokio::time::sleep(RECONNECT_BACKOFF_MAX).await;
             continue;
         };
         let started = Instant::now();
-        let why = watch_node(nodes, &address, publish, switch_node, outage).await;
+        let why = watch_topology_on_node(nodes, &address, publish, switch_node, outage).await;
         let none_watched = followed.release(&address);
         if started.elapsed() > MIN_WATCH_DURATION {
-            pause = BACKOFF_MIN;
+            pause = RECONNECT_BACKOFF_MIN;
         }
         let why = format!("{address}: {why}");
         tracing::debug!(
@@ -289,17 +303,17 @@ async fn watch_nodes_round_robin(
         }
         turn = turn.wrapping_add(1);
         tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
-        pause = (pause * 2).min(BACKOFF_MAX);
+        pause = (pause * 2).min(RECONNECT_BACKOFF_MAX);
     }
 }
 
 /// Watches one node until the stream ends, and returns the reason.
-async fn watch_node(
+async fn watch_topology_on_node(
     nodes: &ConnectionPool,
     address: &str,
     publish: &watch::Sender<Arc<TopologyView>>,
     switch_node: &Notify,
-    outage: &Outage,
+    outage: &OutageTracker,
 ) -> String {
     let node = match nodes.get(address) {
         Ok(node) => node,
@@ -310,15 +324,15 @@ async fn watch_node(
         name: nodes.config.name.clone(),
         state_machine: proto::version::STATE_MACHINE,
     });
-    let mut stream = match tokio::time::timeout(CALL_TIMEOUT, call).await {
+    let mut stream = match tokio::time::timeout(SINGLE_RPC_TIMEOUT, call).await {
         Ok(Ok(answer)) => answer.into_inner(),
         Ok(Err(status)) => return describe_status(&status),
-        Err(_) => return format!("no answer for {} s", CALL_TIMEOUT.as_secs()),
+        Err(_) => return format!("no answer for {} s", SINGLE_RPC_TIMEOUT.as_secs()),
     };
     let started = Instant::now();
     loop {
         let received = tokio::select! {
-            received = tokio::time::timeout(HEARTBEAT_TIMEOUT, stream.message()) => received,
+            received = tokio::time::timeout(TOPOLOGY_HEARTBEAT_TIMEOUT, stream.message()) => received,
             () = switch_node.notified(), if started.elapsed() > MIN_WATCH_DURATION => {
                 return "requests fail at the leaders that it names".into();
             }
@@ -327,7 +341,12 @@ async fn watch_node(
             Ok(Ok(Some(topology))) => topology,
             Ok(Ok(None)) => return "it ended the stream; it is shutting down".into(),
             Ok(Err(status)) => return describe_status(&status),
-            Err(_) => return format!("it said nothing for {} s", HEARTBEAT_TIMEOUT.as_secs()),
+            Err(_) => {
+                return format!(
+                    "it said nothing for {} s",
+                    TOPOLOGY_HEARTBEAT_TIMEOUT.as_secs()
+                );
+            }
         };
         let known = publish.borrow().cluster_id.clone();
         if !known.is_empty() && known != topology.cluster_id {
@@ -339,7 +358,7 @@ async fn watch_node(
             return "it knows no shards yet; the cluster is still being formed".into();
         }
         publish.send_modify(|view| Arc::make_mut(view).merge(topology, Instant::now()));
-        nodes.retain(&publish.borrow());
+        nodes.drop_unused_connections(&publish.borrow());
         if let Some(time) = outage.record_success(Instant::now()) {
             tracing::info!(
                 address,
@@ -382,21 +401,21 @@ mod tests {
         let mut view = TopologyView::default();
         view.merge(topology_update(&[(1, 5, 2)], 0), Instant::now());
         view.merge(topology_update(&[(1, 4, 1)], 0), Instant::now());
-        assert_eq!(view.known_leader(0), Some("q2:7100"));
+        assert_eq!(view.shard_leader_address(0), Some("q2:7100"));
         view.merge(topology_update(&[(1, 5, 0)], 0), Instant::now());
         assert_eq!(
-            view.known_leader(0),
+            view.shard_leader_address(0),
             Some("q2:7100"),
             "the same term has the same leader"
         );
         view.merge(topology_update(&[(1, 6, 0)], 0), Instant::now());
         assert_eq!(
-            view.known_leader(0),
+            view.shard_leader_address(0),
             None,
             "a new term without a leader yet"
         );
         view.merge(topology_update(&[(1, 6, 3)], 0), Instant::now());
-        assert_eq!(view.known_leader(0), Some("q3:7100"));
+        assert_eq!(view.shard_leader_address(0), Some("q3:7100"));
     }
 
     /// A candidate reported its term to clients and died before any other node saw it. The previous
@@ -406,14 +425,14 @@ mod tests {
         let mut view = TopologyView::default();
         view.merge(topology_update(&[(1, 5, 0)], 0), Instant::now());
         view.merge(topology_update(&[(1, 4, 3)], 0), Instant::now());
-        assert_eq!(view.known_leader(0), Some("q3:7100"));
+        assert_eq!(view.shard_leader_address(0), Some("q3:7100"));
     }
 
     #[test]
     fn a_new_id_goes_to_a_shard_with_a_leader() {
         let mut view = TopologyView::default();
         assert_eq!(
-            view.choose_id(1, 3).to_bytes()[15],
+            view.generate_message_id(1, 3).to_bytes()[15],
             3,
             "nothing known: as drawn"
         );
@@ -422,8 +441,8 @@ mod tests {
             Instant::now(),
         );
         for random in 0..512u128 {
-            let id = view.choose_id(1_700_000_000_000, random);
-            assert_eq!(view.shard_of(id), 2);
+            let id = view.generate_message_id(1_700_000_000_000, random);
+            assert_eq!(view.shard_of_message(id), 2);
             assert_eq!(id.timestamp_ms(), 1_700_000_000_000);
         }
     }
@@ -432,11 +451,21 @@ mod tests {
     fn two_watchers_never_watch_the_same_node() {
         let followed = WatchedNodes::default();
         let all = ["a".to_owned(), "b".to_owned()];
-        assert_eq!(followed.claim(&all, 3).as_deref(), Some("b"));
-        assert_eq!(followed.claim(&all, 3).as_deref(), Some("a"));
-        assert_eq!(followed.claim(&all, 0), None, "both are followed");
+        assert_eq!(
+            followed.claim_unwatched_address(&all, 3).as_deref(),
+            Some("b")
+        );
+        assert_eq!(
+            followed.claim_unwatched_address(&all, 3).as_deref(),
+            Some("a")
+        );
+        assert_eq!(
+            followed.claim_unwatched_address(&all, 0),
+            None,
+            "both are followed"
+        );
         assert!(!followed.release("b"), "the other still is");
-        assert_eq!(followed.claim(&all[..1], 7), None);
+        assert_eq!(followed.claim_unwatched_address(&all[..1], 7), None);
         assert!(followed.release("a"), "nobody is");
     }
 

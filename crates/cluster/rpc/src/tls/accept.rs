@@ -19,42 +19,42 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
 use super::{
-    HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, format_error_chain,
-    verify,
+    HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES, NodeTls,
+    format_error_chain, verify,
 };
-use crate::identity::Peer;
+use crate::identity::AuthenticatedPeer;
 use util::LogLimiter;
 
 /// TLS handshake timeout. A normal handshake takes milliseconds.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent handshakes, at about 30 KiB each. Further connections wait in the kernel's
 /// backlog.
-const HANDSHAKES_MAX: usize = 256;
+const CONCURRENT_HANDSHAKES_MAX: usize = 256;
 /// Delay after a failed accept, for example when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum interval between log lines for rejected connections. Anyone who can reach the port can
 /// cause them.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-static REJECTION_LOG: LogLimiter = LogLimiter::new(REJECTION_LOG_INTERVAL);
+static REJECTION_LOG_LIMITER: LogLimiter = LogLimiter::new(REJECTION_LOG_INTERVAL);
 
 /// Returns a gRPC server builder with the cluster's HTTP/2 window and keepalive settings. Use with
 /// `serve_with_incoming(incoming(..))`.
-pub fn server() -> Server {
+pub fn grpc_server_builder() -> Server {
     Server::builder()
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        .http2_keepalive_interval(Some(HTTP2_PING_INTERVAL))
+        .http2_keepalive_timeout(Some(HTTP2_PING_TIMEOUT))
 }
 
 /// Accepts connections and runs TLS handshakes concurrently, so a slow client cannot block others.
 /// The stream never ends; dropping it closes the listener.
-pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
-    let (done, ready) = mpsc::channel(HANDSHAKES_MAX);
-    tokio::spawn(accept(listener, tls, done));
-    Incoming {
+pub fn accept_tls_connections(listener: TcpListener, tls: Arc<NodeTls>) -> IncomingTlsConnections {
+    let (done, ready) = mpsc::channel(CONCURRENT_HANDSHAKES_MAX);
+    tokio::spawn(run_accept_loop(listener, tls, done));
+    IncomingTlsConnections {
         ready,
         shutdown: None,
     }
@@ -62,22 +62,22 @@ pub fn incoming(listener: TcpListener, tls: Arc<NodeTls>) -> Incoming {
 
 /// A stream of connections that have completed the TLS handshake.
 #[derive(Debug)]
-pub struct Incoming {
-    ready: mpsc::Receiver<TlsIo>,
+pub struct IncomingTlsConnections {
+    ready: mpsc::Receiver<AcceptedTlsStream>,
     shutdown: Option<CancellationToken>,
 }
 
-impl Incoming {
+impl IncomingTlsConnections {
     /// Aborts all accepted connections when `shutdown` is cancelled. Graceful shutdown waits for
     /// open streams, and some never end, so their clients must be forced to reconnect elsewhere.
-    pub fn with_shutdown(self, shutdown: CancellationToken) -> Incoming {
+    pub fn with_shutdown(self, shutdown: CancellationToken) -> IncomingTlsConnections {
         let shutdown = Some(shutdown);
-        Incoming { shutdown, ..self }
+        IncomingTlsConnections { shutdown, ..self }
     }
 }
 
-impl Stream for Incoming {
-    type Item = Result<TlsIo, io::Error>;
+impl Stream for IncomingTlsConnections {
+    type Item = Result<AcceptedTlsStream, io::Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let ready = self.ready.poll_recv(cx);
@@ -93,8 +93,12 @@ impl Stream for Incoming {
     }
 }
 
-async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<TlsIo>) {
-    let pending = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+async fn run_accept_loop(
+    listener: TcpListener,
+    tls: Arc<NodeTls>,
+    done: mpsc::Sender<AcceptedTlsStream>,
+) {
+    let pending = Arc::new(Semaphore::new(CONCURRENT_HANDSHAKES_MAX));
     loop {
         let Ok(permit) = pending.clone().acquire_owned().await else {
             return;
@@ -105,7 +109,7 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
         };
         match accepted {
             Ok((socket, address)) => {
-                let address = crate::listen::canonical(address);
+                let address = crate::listen::unmap_ipv4_address(address);
                 let (tls, done) = (tls.clone(), done.clone());
                 tokio::spawn(async move {
                     let result =
@@ -130,7 +134,7 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection of another node; trying again");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
@@ -139,12 +143,16 @@ async fn accept(listener: TcpListener, tls: Arc<NodeTls>, done: mpsc::Sender<Tls
 /// Counts a failed connection and logs it, rate-limited.
 fn record_rejection(reason: &'static str, address: SocketAddr, error: &str) {
     metrics::counter!("postroad_connections_refused_total", "why" => reason).increment(1);
-    if let Some(withheld) = REJECTION_LOG.try_log(Instant::now()) {
+    if let Some(withheld) = REJECTION_LOG_LIMITER.try_acquire(Instant::now()) {
         tracing::warn!(%address, error, withheld, "refused a connection of another node");
     }
 }
 
-async fn handshake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io::Result<TlsIo> {
+async fn handshake(
+    socket: TcpStream,
+    address: SocketAddr,
+    tls: &NodeTls,
+) -> io::Result<AcceptedTlsStream> {
     socket.set_nodelay(true)?;
     let stream = TlsAcceptor::from(tls.server_config())
         .accept(socket)
@@ -157,31 +165,31 @@ async fn handshake(socket: TcpStream, address: SocketAddr, tls: &NodeTls) -> io:
         .peer_certificates()
         .and_then(<[_]>::first)
         .ok_or_else(|| io::Error::other("the other side sent no certificate"))
-        .and_then(|cert| verify::identity_of(cert).map_err(io::Error::other))?;
-    Ok(TlsIo {
+        .and_then(|cert| verify::certificate_identity(cert).map_err(io::Error::other))?;
+    Ok(AcceptedTlsStream {
         stream,
-        peer: Peer { identity, address },
+        peer: AuthenticatedPeer { identity, address },
         shutdown: None,
     })
 }
 
-/// An accepted connection: its requests carry a [`Peer`].
+/// An accepted connection: its requests carry a [`AuthenticatedPeer`].
 #[derive(Debug)]
-pub struct TlsIo {
+pub struct AcceptedTlsStream {
     stream: TlsStream<TcpStream>,
-    peer: Peer,
+    peer: AuthenticatedPeer,
     shutdown: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-impl Connected for TlsIo {
-    type ConnectInfo = Peer;
+impl Connected for AcceptedTlsStream {
+    type ConnectInfo = AuthenticatedPeer;
 
-    fn connect_info(&self) -> Peer {
+    fn connect_info(&self) -> AuthenticatedPeer {
         self.peer.clone()
     }
 }
 
-impl AsyncRead for TlsIo {
+impl AsyncRead for AcceptedTlsStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -197,7 +205,7 @@ impl AsyncRead for TlsIo {
     }
 }
 
-impl AsyncWrite for TlsIo {
+impl AsyncWrite for AcceptedTlsStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,

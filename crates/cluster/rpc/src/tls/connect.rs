@@ -18,7 +18,9 @@ use tonic::codegen::http::Uri;
 use tonic::transport::Endpoint;
 use tower::Service;
 
-use super::{HTTP2_FRAME_BYTES, NodeTls, PING_INTERVAL, PING_TIMEOUT, WINDOW_BYTES, verify};
+use super::{
+    HTTP2_FRAME_BYTES, HTTP2_PING_INTERVAL, HTTP2_PING_TIMEOUT, HTTP2_WINDOW_BYTES, NodeTls, verify,
+};
 
 /// Timeout for TCP connect and TLS handshake together. A dead address must not delay trying the
 /// next one.
@@ -38,38 +40,38 @@ pub enum AddressError {
 /// Builds an endpoint for `host:port` with the cluster's HTTP/2 window and keepalive settings. Use
 /// with `connect_with_connector_lazy(Connector::new(..))`. The scheme is `http` so that tonic does
 /// not add its own TLS.
-pub fn endpoint(address: &str) -> Result<Endpoint, AddressError> {
+pub fn grpc_endpoint(address: &str) -> Result<Endpoint, AddressError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))
         .map_err(|_| AddressError::Invalid(address.to_owned()))?;
     if endpoint.uri().port_u16().is_none() {
         return Err(AddressError::NoPort(address.to_owned()));
     }
     Ok(endpoint
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(WINDOW_BYTES)
+        .initial_stream_window_size(HTTP2_WINDOW_BYTES)
+        .initial_connection_window_size(HTTP2_WINDOW_BYTES)
         .max_frame_size(HTTP2_FRAME_BYTES)
-        .http2_keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_TIMEOUT)
+        .http2_keep_alive_interval(HTTP2_PING_INTERVAL)
+        .keep_alive_timeout(HTTP2_PING_TIMEOUT)
         .keep_alive_while_idle(true))
 }
 
 /// Connects to queue nodes of our cluster.
 #[derive(Clone, Debug)]
-pub struct Connector {
+pub struct QueueTlsConnector {
     tls: Arc<NodeTls>,
     name: Option<Arc<str>>,
 }
 
-impl Connector {
+impl QueueTlsConnector {
     /// Creates a connector that accepts any queue node of the cluster.
-    pub fn new(tls: Arc<NodeTls>) -> Connector {
-        Connector { tls, name: None }
+    pub fn new(tls: Arc<NodeTls>) -> QueueTlsConnector {
+        QueueTlsConnector { tls, name: None }
     }
 
     /// Creates a connector that accepts only the queue node whose certificate has this name (its
     /// node ID).
-    pub fn to_node(tls: Arc<NodeTls>, name: &str) -> Connector {
-        Connector {
+    pub fn pinned_to_node(tls: Arc<NodeTls>, name: &str) -> QueueTlsConnector {
+        QueueTlsConnector {
             tls,
             name: Some(name.into()),
         }
@@ -110,7 +112,7 @@ impl Connector {
                 .1
                 .peer_certificates()
                 .and_then(<[_]>::first);
-            let found = found.and_then(|cert| verify::identity_of(cert).ok());
+            let found = found.and_then(|cert| verify::certificate_identity(cert).ok());
             if found.as_ref().is_none_or(|id| id.name != **wanted) {
                 let found = found.map_or_else(|| "nobody".to_owned(), |id| id.to_string());
                 return Err(io::Error::other(format!(
@@ -122,7 +124,7 @@ impl Connector {
     }
 }
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for QueueTlsConnector {
     type Response = TokioIo<TlsStream<TcpStream>>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, io::Error>> + Send>>;

@@ -13,43 +13,47 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use keys::{FileError, KeyError, order_chain, read_certificates, read_limited, read_private_key};
+use keys::{
+    FileError, KeyError, order_chain, read_certificates, read_private_key, read_with_size_limit,
+};
 use parking_lot::{Mutex, RwLock};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ClientConfig, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, TrustAnchor, UnixTime};
 
 use crate::identity::{Identity, Role};
-use crate::pki::{CA_CERTIFICATE, NODE_CERTIFICATE, NODE_KEY, short_hash};
+use crate::pki::{CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE, sha256_first_48_bits};
 
 mod accept;
 mod connect;
 mod verify;
 
-pub use accept::{Incoming, TlsIo, incoming, server};
-pub use connect::{AddressError, Connector, endpoint, format_error_chain};
-use verify::Verifier;
-pub use verify::{LeafError, VerifyError, verify_leaf};
+pub use accept::{
+    AcceptedTlsStream, IncomingTlsConnections, accept_tls_connections, grpc_server_builder,
+};
+pub use connect::{AddressError, QueueTlsConnector, format_error_chain, grpc_endpoint};
+use verify::PeerCertVerifier;
+pub use verify::{LeafCertificateError, VerifyError, verify_leaf};
 
-/// Minimum interval between checks for changed files. Handshakes trigger the check.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum interval between checks for changed certificate files. TLS handshakes trigger the check.
+const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// How often [`NodeTls::spawn_reload_task`] checks the files. Connected nodes may go weeks without
 /// a handshake, and each step of a CA rotation waits for this check.
-const RELOAD_TASK_INTERVAL: Duration = RELOAD_INTERVAL;
+const RELOAD_TASK_INTERVAL: Duration = CERT_RELOAD_INTERVAL;
 /// The ALPN protocol ID: HTTP/2.
-const ALPN: &[u8] = b"h2";
+const ALPN_HTTP2: &[u8] = b"h2";
 
 /// HTTP/2 stream and connection window, in bytes. The default 64 KiB holds eight 8 KiB bodies; this
 /// holds 6 ms of a 10 Gbit/s link.
-pub const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
+pub const HTTP2_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 pub use proto::limits::MESSAGE_BYTES_MAX;
 /// HTTP/2 frame size in bytes, equal to four TLS records. The default 16 KiB costs 10% more CPU
 /// with 10 KiB bodies.
 const HTTP2_FRAME_BYTES: u32 = 64 * 1024;
 /// Keepalive ping interval, also on idle connections.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
+const HTTP2_PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A peer that has not answered a ping for this long is dead.
-const PING_TIMEOUT: Duration = Duration::from_secs(4);
+const HTTP2_PING_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Why a node's certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -59,7 +63,7 @@ pub enum TlsError {
         "cannot read {path}: {source}; make certificates with: postroad pki issue --role ROLE --out DIR"
     )]
     Read {
-        /// The file.
+        /// Path of the certificate or key file that cannot be read.
         path: PathBuf,
         /// The underlying I/O error.
         source: std::io::Error,
@@ -67,7 +71,7 @@ pub enum TlsError {
     /// A file has invalid content.
     #[error("{path}: {problem}")]
     Bad {
-        /// The file.
+        /// Path of the certificate or key file with invalid content.
         path: PathBuf,
         /// A description of the problem with the file and how to fix it.
         problem: String,
@@ -79,31 +83,32 @@ pub enum TlsError {
 pub struct NodeTls {
     dir: PathBuf,
     current: RwLock<Arc<TlsMaterial>>,
-    last_check: Mutex<LastCheck>,
+    last_check: Mutex<LastReloadCheck>,
 }
 
-/// The time and result of the last check for changed files.
+/// The time and result of the last check for changed certificate files.
 #[derive(Debug)]
-struct LastCheck {
+struct LastReloadCheck {
     at: Instant,
-    stamps: FileStamps,
-    /// The last read error. It may be a transient resource shortage, so the files are reread even
-    /// if unchanged.
+    stat_certificate_files: CertFileMtimesAndSizes,
+    /// The error from the last attempt to read the certificate files. It may be a transient
+    /// resource shortage, so the files are reread even if unchanged.
     read_error: Option<String>,
 }
 
 /// Modification time and size of `ca.crt`, `tls.crt` and `tls.key`, used to detect changes. `None`
 /// for a missing file.
-type FileStamps = [Option<(SystemTime, u64)>; 3];
+type CertFileMtimesAndSizes = [Option<(SystemTime, u64)>; 3];
 
-/// The identity and TLS configs from one load of the files.
+/// A node's identity and rustls configs, built from one load of its certificate files.
 #[derive(Debug)]
 struct TlsMaterial {
     identity: Identity,
     ca_pem: Vec<u8>,
     /// Expiry of the node's certificate and of the CA's, in seconds since the Unix epoch.
     expiries: [Option<i64>; 2],
-    /// The [`short_hash`] of the node's certificate (DER) and of the CA bundle file, in that order.
+    /// The [`sha256_first_48_bits`] of the node's certificate (DER) and of the CA bundle file, in
+    /// that order.
     hashes: [u64; 2],
     server: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
@@ -114,22 +119,22 @@ impl NodeTls {
     pub fn load(dir: &Path) -> Result<NodeTls, TlsError> {
         // Record the files' modification times before reading them, so that a change during the
         // read is seen by the next check.
-        let stamps = stamps(dir);
-        let material = read(dir)?;
+        let stat_certificate_files = stamps(dir);
+        let material = load_tls_material(dir)?;
         publish_metrics(&material);
         Ok(NodeTls {
             dir: dir.into(),
             current: RwLock::new(Arc::new(material)),
-            last_check: Mutex::new(LastCheck {
+            last_check: Mutex::new(LastReloadCheck {
                 at: Instant::now(),
-                stamps,
+                stat_certificate_files,
                 read_error: None,
             }),
         })
     }
 
-    /// Spawns a task that checks the files periodically while this value is alive, keeping logs and
-    /// metrics current. Must be called inside a tokio runtime.
+    /// Spawns a task that periodically reloads changed certificate files while this value is alive,
+    /// keeping logs and metrics current. Must be called inside a tokio runtime.
     pub fn spawn_reload_task(self: &Arc<NodeTls>) {
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
@@ -145,12 +150,12 @@ impl NodeTls {
 
     /// Returns this node's identity.
     pub fn identity(&self) -> Identity {
-        self.material().identity.clone()
+        self.current_material().identity.clone()
     }
 
     /// Returns the raw CA bundle in use. A node acknowledges the bundle by its hash.
     pub fn ca_pem(&self) -> Vec<u8> {
-        self.material().ca_pem.clone()
+        self.current_material().ca_pem.clone()
     }
 
     fn server_config(&self) -> Arc<ServerConfig> {
@@ -161,54 +166,55 @@ impl NodeTls {
         self.reload_if_changed().client.clone()
     }
 
-    fn material(&self) -> Arc<TlsMaterial> {
+    fn current_material(&self) -> Arc<TlsMaterial> {
         self.current.read().clone()
     }
 
     /// Returns the TLS material for a new handshake, reloading it if the files changed.
     fn reload_if_changed(&self) -> Arc<TlsMaterial> {
         let mut last_check = self.last_check.lock();
-        if last_check.at.elapsed() < RELOAD_INTERVAL {
-            return self.material();
+        if last_check.at.elapsed() < CERT_RELOAD_INTERVAL {
+            return self.current_material();
         }
         last_check.at = Instant::now();
         let found = stamps(&self.dir);
-        if found == last_check.stamps && last_check.read_error.is_none() {
-            return self.material();
+        if found == last_check.stat_certificate_files && last_check.read_error.is_none() {
+            return self.current_material();
         }
         // Record the new modification times even if the read fails, to log once per change rather
         // than once per handshake.
-        last_check.stamps = found;
+        last_check.stat_certificate_files = found;
         let previous_error = last_check.read_error.take();
-        let read = read(&self.dir);
+        let read = load_tls_material(&self.dir);
         if let Err(error @ TlsError::Read { .. }) = &read {
             last_check.read_error = Some(error.to_string());
         }
         match read {
             Err(_) if previous_error.is_some() && previous_error == last_check.read_error => {}
-            Ok(new) if new.identity.cluster != self.material().identity.cluster => {
+            Ok(new) if new.identity.cluster != self.current_material().identity.cluster => {
                 tracing::error!(
-                    dir = %self.dir.display(), found = %new.identity, running = %self.material().identity,
+                    dir = %self.dir.display(), found = %new.identity, running = %self.current_material().identity,
                     "the new certificate is of another cluster; keeping the previous one"
                 );
             }
             Ok(new) => {
                 tracing::info!(dir = %self.dir.display(), identity = %new.identity, "certificates were read again");
                 *self.current.write() = Arc::new(new);
-                publish_metrics(&self.material());
+                publish_metrics(&self.current_material());
             }
             Err(error) => tracing::error!(
                 %error, "the changed certificates cannot be used; keeping the previous ones"
             ),
         }
-        self.material()
+        self.current_material()
     }
 
-    /// Makes the next handshake check the files, so that tests need not wait.
+    /// Makes the next handshake check for changed certificate files, so that tests need not wait
+    /// for the reload interval.
     #[doc(hidden)]
-    pub fn force_recheck(&self) {
+    pub fn force_reload_check(&self) {
         let mut last_check = self.last_check.lock();
-        if let Some(past) = Instant::now().checked_sub(RELOAD_INTERVAL) {
+        if let Some(past) = Instant::now().checked_sub(CERT_RELOAD_INTERVAL) {
             last_check.at = past;
         }
     }
@@ -228,8 +234,8 @@ fn publish_metrics(material: &TlsMaterial) {
     }
 }
 
-fn stamps(dir: &Path) -> FileStamps {
-    [CA_CERTIFICATE, NODE_CERTIFICATE, NODE_KEY].map(|name| {
+fn stamps(dir: &Path) -> CertFileMtimesAndSizes {
+    [CA_CERTIFICATE_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE].map(|name| {
         let data = fs::metadata(dir.join(name)).ok()?;
         Some((data.modified().ok()?, data.len()))
     })
@@ -246,7 +252,7 @@ fn from_file_error(error: FileError) -> TlsError {
     }
 }
 
-fn invalid_content(path: &Path, problem: String) -> TlsError {
+fn invalid_file_error(path: &Path, problem: String) -> TlsError {
     TlsError::Bad {
         path: path.into(),
         problem,
@@ -255,21 +261,22 @@ fn invalid_content(path: &Path, problem: String) -> TlsError {
 
 /// Loads the CA bundle, node certificate and private key from `dir`, and checks that they match
 /// each other.
-fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
+fn load_tls_material(dir: &Path) -> Result<TlsMaterial, TlsError> {
     let (ca_path, cert_path, key_path) = (
-        dir.join(CA_CERTIFICATE),
-        dir.join(NODE_CERTIFICATE),
-        dir.join(NODE_KEY),
+        dir.join(CA_CERTIFICATE_FILE),
+        dir.join(NODE_CERTIFICATE_FILE),
+        dir.join(NODE_KEY_FILE),
     );
-    let content = |path: &Path, fault: KeyError| invalid_content(path, fault.to_string());
-    let ca_pem = read_limited(&ca_path).map_err(from_file_error)?;
-    let authorities = keys::certificates(&ca_pem).map_err(|fault| content(&ca_path, fault))?;
+    let content = |path: &Path, fault: KeyError| invalid_file_error(path, fault.to_string());
+    let ca_pem = read_with_size_limit(&ca_path).map_err(from_file_error)?;
+    let authorities =
+        keys::parse_certificates(&ca_pem).map_err(|fault| content(&ca_path, fault))?;
     let anchors = authorities
         .iter()
         .map(|one| {
             let der = CertificateDer::from(one.der.as_slice());
             let anchor = webpki::anchor_from_trusted_cert(&der).map_err(|e| {
-                invalid_content(&ca_path, format!("holds a certificate that is no CA ({e})"))
+                invalid_file_error(&ca_path, format!("holds a certificate that is no CA ({e})"))
             })?;
             Ok(anchor.to_owned())
         })
@@ -280,9 +287,10 @@ fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
     let provider = Arc::new(aws_lc_rs::default_provider());
     // Never expose the library's error text about a private key.
     let key_mismatch = || {
-        let text =
-            format!("does not fit {NODE_CERTIFICATE}; put both files of one certificate there");
-        invalid_content(&key_path, text)
+        let text = format!(
+            "does not fit {NODE_CERTIFICATE_FILE}; put both files of one certificate there"
+        );
+        invalid_file_error(&key_path, text)
     };
     let signer = provider.key_provider.load_private_key(key.clone_key());
     let public = signer
@@ -293,17 +301,20 @@ fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
         .and_then(|public| order_chain(&public, own))
         .ok_or_else(key_mismatch)?;
     let ends = [&own, &authorities].map(|all| all.first().map(|first| first.not_after));
-    let hashes = [short_hash(&own[0].der), short_hash(&ca_pem)];
+    let hashes = [
+        sha256_first_48_bits(&own[0].der),
+        sha256_first_48_bits(&ca_pem),
+    ];
     let chain: Vec<CertificateDer<'static>> = own
         .into_iter()
         .map(|one| CertificateDer::from(one.der))
         .collect();
 
-    let identity =
-        verify::identity_of(&chain[0]).map_err(|e| invalid_content(&cert_path, e.to_string()))?;
+    let identity = verify::certificate_identity(&chain[0])
+        .map_err(|e| invalid_file_error(&cert_path, e.to_string()))?;
     // One verifier per direction: inbound accepts any role, outbound only queue nodes.
     let verifier = |roles: &'static [Role]| {
-        Arc::new(Verifier::new(
+        Arc::new(PeerCertVerifier::new(
             identity.cluster.clone(),
             roles,
             anchors.clone(),
@@ -312,14 +323,14 @@ fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
     };
     let inbound = verifier(&Role::ALL);
     inbound
-        .check(
+        .verify_certificate(
             &chain[0],
             &chain[1..],
             UnixTime::now(),
             webpki::KeyUsage::client_auth(),
         )
         .map_err(|e| {
-            invalid_content(
+            invalid_file_error(
                 &cert_path,
                 format!(
                     "{e}; replace it: postroad pki issue --role {}",
@@ -348,8 +359,8 @@ fn read(dir: &Path) -> Result<TlsMaterial, TlsError> {
 
 fn build_rustls_configs(
     provider: Arc<CryptoProvider>,
-    inbound: Arc<Verifier>,
-    outbound: Arc<Verifier>,
+    inbound: Arc<PeerCertVerifier>,
+    outbound: Arc<PeerCertVerifier>,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> Result<(ServerConfig, ClientConfig), rustls::Error> {
@@ -357,7 +368,7 @@ fn build_rustls_configs(
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .with_client_cert_verifier(inbound)
         .with_single_cert(chain.clone(), key.clone_key())?;
-    server.alpn_protocols = vec![ALPN.to_vec()];
+    server.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     // No resumption on either side: a resumed connection would outlive its certificate unchecked.
     server.send_tls13_tickets = 0;
     server.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
@@ -367,7 +378,7 @@ fn build_rustls_configs(
         .dangerous()
         .with_custom_certificate_verifier(outbound)
         .with_client_auth_cert(chain, key)?;
-    client.alpn_protocols = vec![ALPN.to_vec()];
+    client.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
     client.enable_sni = false;
     client.resumption = rustls::client::Resumption::disabled();
     Ok((server, client))
@@ -382,27 +393,27 @@ mod tests {
     fn certificates_that_could_not_be_read_are_tried_again() {
         let dir = tempfile::tempdir().unwrap();
         let (ca, node) = (dir.path().join("ca"), dir.path().join("node"));
-        crate::pki::init("mail", &ca).unwrap();
+        crate::pki::init_ca("mail", &ca).unwrap();
         let next = dir.path().join("next");
         for (name, out) in [("1", &node), ("2", &next)] {
-            crate::pki::issue(&ca, Role::Queue, name, out).unwrap();
+            crate::pki::issue_node_certificate(&ca, Role::Queue, name, out).unwrap();
         }
         let tls = NodeTls::load(&node).unwrap();
         // Replace the key with a directory to cause a read error.
-        let key = node.join(NODE_KEY);
+        let key = node.join(NODE_KEY_FILE);
         fs::remove_file(&key).unwrap();
         fs::create_dir(&key).unwrap();
-        tls.force_recheck();
+        tls.force_reload_check();
         assert_eq!(tls.reload_if_changed().identity.name, "1");
 
         // Make the key readable again, and set the recorded modification times so that the files
         // appear unchanged.
         fs::remove_dir(&key).unwrap();
-        for file in [NODE_CERTIFICATE, NODE_KEY] {
+        for file in [NODE_CERTIFICATE_FILE, NODE_KEY_FILE] {
             fs::copy(next.join(file), node.join(file)).unwrap();
         }
-        tls.last_check.lock().stamps = stamps(&node);
-        tls.force_recheck();
+        tls.last_check.lock().stat_certificate_files = stamps(&node);
+        tls.force_reload_check();
         assert_eq!(tls.reload_if_changed().identity.name, "2");
     }
 }

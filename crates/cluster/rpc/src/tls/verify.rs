@@ -32,7 +32,7 @@ pub enum VerifyError {
         /// The name of this node's cluster.
         ours: String,
     },
-    /// The role is not allowed on this connection.
+    /// The role in the peer's certificate is not allowed on this connection.
     Role {
         /// The identity in the certificate.
         found: Identity,
@@ -92,7 +92,7 @@ impl fmt::Display for VerifyError {
 }
 
 /// Extracts the identity from a certificate without verifying it.
-pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyError> {
+pub(crate) fn certificate_identity(cert: &CertificateDer<'_>) -> Result<Identity, VerifyError> {
     let parsed = EndEntityCert::try_from(cert)
         .map_err(|e| VerifyError::NoIdentity(format!("it cannot be read ({e})")))?;
     let mut uris = parsed
@@ -112,21 +112,21 @@ pub(crate) fn identity_of(cert: &CertificateDer<'_>) -> Result<Identity, VerifyE
 }
 
 /// Verifies peer certificates, for both servers and clients.
-pub(crate) struct Verifier {
+pub(crate) struct PeerCertVerifier {
     cluster: String,
     roles: &'static [Role],
     anchors: Vec<TrustAnchor<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl Verifier {
+impl PeerCertVerifier {
     pub(crate) fn new(
         cluster: String,
         roles: &'static [Role],
         anchors: Vec<TrustAnchor<'static>>,
         provider: &CryptoProvider,
-    ) -> Verifier {
-        Verifier {
+    ) -> PeerCertVerifier {
+        PeerCertVerifier {
             cluster,
             roles,
             anchors,
@@ -135,14 +135,14 @@ impl Verifier {
     }
 
     /// Verifies the chain, validity period, cluster and role, and returns the identity.
-    pub(crate) fn check(
+    pub(crate) fn verify_certificate(
         &self,
         cert: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
     ) -> Result<Identity, VerifyError> {
-        let identity = identity_of(cert)?;
+        let identity = certificate_identity(cert)?;
         let parsed = EndEntityCert::try_from(cert)
             .map_err(|e| VerifyError::NoIdentity(format!("it cannot be read ({e})")))?;
         parsed
@@ -174,7 +174,7 @@ impl Verifier {
 
 /// Why [`verify_leaf`] rejected a certificate.
 #[derive(Debug, thiserror::Error)]
-pub enum LeafError {
+pub enum LeafCertificateError {
     /// The bundle or the leaf holds no readable certificate.
     #[error(transparent)]
     Pem(#[from] keys::KeyError),
@@ -186,34 +186,34 @@ pub enum LeafError {
     Identity(Box<VerifyError>),
 }
 
-impl From<VerifyError> for LeafError {
-    fn from(error: VerifyError) -> LeafError {
+impl From<VerifyError> for LeafCertificateError {
+    fn from(error: VerifyError) -> LeafCertificateError {
         match error {
-            VerifyError::Chain(_, error) => LeafError::Chain(error),
-            other => LeafError::Identity(Box::new(other)),
+            VerifyError::Chain(_, error) => LeafCertificateError::Chain(error),
+            other => LeafCertificateError::Identity(Box::new(other)),
         }
     }
 }
 
 /// Verifies a leaf certificate as a node of its cluster would if it trusted `bundle`. Both
 /// arguments are PEM.
-pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), LeafError> {
-    let read = |pem: &str| keys::certificates(pem.as_bytes());
+pub fn verify_leaf(bundle: &str, leaf: &str, now: SystemTime) -> Result<(), LeafCertificateError> {
+    let read = |pem: &str| keys::parse_certificates(pem.as_bytes());
     let mut anchors = Vec::new();
     for one in read(bundle)? {
         let der = CertificateDer::from(one.der);
-        let anchor = webpki::anchor_from_trusted_cert(&der).map_err(LeafError::Chain)?;
+        let anchor = webpki::anchor_from_trusted_cert(&der).map_err(LeafCertificateError::Chain)?;
         anchors.push(anchor.to_owned());
     }
     let leaf = CertificateDer::from(read(leaf)?.swap_remove(0).der);
-    let cluster = identity_of(&leaf)?.cluster;
+    let cluster = certificate_identity(&leaf)?.cluster;
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let now = UnixTime::since_unix_epoch(
         now.duration_since(SystemTime::UNIX_EPOCH)
             .unwrap_or_default(),
     );
-    let verifier = Verifier::new(cluster, &Role::ALL, anchors, &provider);
-    verifier.check(&leaf, &[], now, KeyUsage::client_auth())?;
+    let verifier = PeerCertVerifier::new(cluster, &Role::ALL, anchors, &provider);
+    verifier.verify_certificate(&leaf, &[], now, KeyUsage::client_auth())?;
     Ok(())
 }
 
@@ -222,7 +222,7 @@ fn to_rustls_error(refusal: VerifyError) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::new(refusal))).into()
 }
 
-impl fmt::Debug for Verifier {
+impl fmt::Debug for PeerCertVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Verifier")
             .field("cluster", &self.cluster)
@@ -231,7 +231,7 @@ impl fmt::Debug for Verifier {
     }
 }
 
-impl ClientCertVerifier for Verifier {
+impl ClientCertVerifier for PeerCertVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -242,7 +242,7 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.check(cert, intermediates, now, KeyUsage::client_auth())
+        self.verify_certificate(cert, intermediates, now, KeyUsage::client_auth())
             .map_err(to_rustls_error)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -270,7 +270,7 @@ impl ClientCertVerifier for Verifier {
     }
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for PeerCertVerifier {
     fn verify_server_cert(
         &self,
         cert: &CertificateDer<'_>,
@@ -279,7 +279,7 @@ impl ServerCertVerifier for Verifier {
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.check(cert, intermediates, now, KeyUsage::server_auth())
+        self.verify_certificate(cert, intermediates, now, KeyUsage::server_auth())
             .map_err(to_rustls_error)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -321,9 +321,10 @@ mod tests {
         dir: &std::path::Path,
         now: SystemTime,
     ) -> (CertificateDer<'static>, TrustAnchor<'static>) {
-        crate::pki::init("mail", &dir.join("ca")).unwrap();
+        crate::pki::init_ca("mail", &dir.join("ca")).unwrap();
         let out = dir.join("out");
-        crate::pki::issue_until(&dir.join("ca"), Role::Edge, "e", &out, now, HOUR * 10).unwrap();
+        crate::pki::issue_with_validity(&dir.join("ca"), Role::Edge, "e", &out, now, HOUR * 10)
+            .unwrap();
         let ca = CertificateDer::from_pem_file(dir.join("ca/ca.crt")).unwrap();
         let anchor = webpki::anchor_from_trusted_cert(&ca).unwrap().to_owned();
         (
@@ -342,8 +343,8 @@ mod tests {
         let (cert, anchor) = issue_test_certificate(dir.path(), now);
         let provider = aws_lc_rs::default_provider();
         let check = |cluster: &str, roles, time| {
-            Verifier::new(cluster.into(), roles, vec![anchor.clone()], &provider)
-                .check(&cert, &[], unix_time(time), KeyUsage::client_auth())
+            PeerCertVerifier::new(cluster.into(), roles, vec![anchor.clone()], &provider)
+                .verify_certificate(&cert, &[], unix_time(time), KeyUsage::client_auth())
                 .map_err(|refusal| refusal.to_string())
         };
         assert_eq!(

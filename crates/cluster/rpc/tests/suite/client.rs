@@ -13,83 +13,95 @@ use proto::{Ulid, ulid_bytes};
 use rpc::{AppendResult, CallError, Role, SettleOutcome};
 
 use crate::support::{
-    Pki, ScriptAction, listen, message, single_shard_topology, start, start_on, unused_address,
+    ScriptedResponse, TestCa, bind_loopback, sample_append_operation, single_shard_topology,
+    start_fake_node, start_fake_node_on_listener, unused_address,
 };
 
-const LONG_TIMEOUT: Duration = Duration::from_secs(30);
-const CREATED: ScriptAction = ScriptAction::Append(AppendOutcome::Created);
+const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPOND_CREATED: ScriptedResponse = ScriptedResponse::Append(AppendOutcome::Created);
 
-fn id(n: u128) -> Ulid {
+fn message_id(n: u128) -> Ulid {
     Ulid::from_parts(1_700_000_000_000, n)
 }
 
 #[tokio::test]
 async fn a_redirect_is_followed() {
-    let pki = Pki::new("mail");
-    let leader = start(
-        pki.node(Role::Queue, "2"),
+    let pki = TestCa::new("mail");
+    let leader = start_fake_node(
+        pki.node_tls(Role::Queue, "2"),
         |_| single_shard_topology("", 1, &[]),
-        |_, _| CREATED,
+        |_, _| RESPOND_CREATED,
     )
     .await;
     let hint = leader.address.clone();
     // The first node advertises itself as leader, but redirects requests.
-    let first = start(
-        pki.node(Role::Queue, "1"),
+    let first = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        move |_, _| ScriptAction::Redirect(hint.clone()),
+        move |_, _| ScriptedResponse::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.client(Role::Edge, &[&first.address], LONG_TIMEOUT);
-    let view = client.ready(LONG_TIMEOUT).await.unwrap();
-    assert_eq!(view.known_leader(0), Some(first.address.as_str()));
+    let client = pki.queue_client(Role::Edge, &[&first.address], CLIENT_CALL_TIMEOUT);
+    let view = client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    assert_eq!(view.shard_leader_address(0), Some(first.address.as_str()));
 
     let body = Bytes::from_static(b"Subject: hello\r\n\r\n");
     assert_eq!(
-        client.append(0, message(id(1), &body)).await,
+        client
+            .append(0, sample_append_operation(message_id(1), &body))
+            .await,
         AppendResult::Created
     );
-    assert_eq!((first.times_seen(id(1)), leader.times_seen(id(1))), (1, 1));
+    assert_eq!(
+        (
+            first.request_count_for(message_id(1)),
+            leader.request_count_for(message_id(1))
+        ),
+        (1, 1)
+    );
 }
 
 #[tokio::test]
 async fn a_stream_broken_after_the_write_is_retried_with_the_same_id() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         |_, nth| match nth {
-            0 => ScriptAction::AbortStream,
-            1 => ScriptAction::Append(AppendOutcome::Busy),
-            _ => ScriptAction::Append(AppendOutcome::AlreadyQueued),
+            0 => ScriptedResponse::AbortStream,
+            1 => ScriptedResponse::Append(AppendOutcome::Busy),
+            _ => ScriptedResponse::Append(AppendOutcome::AlreadyQueued),
         },
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
-    client.ready(LONG_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     let outcome = client
-        .append(0, message(id(7), &Bytes::from_static(b"x")))
+        .append(
+            0,
+            sample_append_operation(message_id(7), &Bytes::from_static(b"x")),
+        )
         .await;
     assert_eq!(outcome, AppendResult::AlreadyQueued);
-    assert_eq!(node.times_seen(id(7)), 3);
+    assert_eq!(node.request_count_for(message_id(7)), 3);
 }
 
 #[tokio::test]
 async fn final_outcomes_are_not_retried() {
     use AppendOutcome::*;
-    let pki = Pki::new("mail");
+    let pki = TestCa::new("mail");
     let script = |id: Ulid, _| {
-        ScriptAction::Append(
+        ScriptedResponse::Append(
             [Full, Conflict, Stale, UploadGone, ChunkStored, Invalid][id.random() as usize],
         )
     };
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         script,
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
+    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
     let expected = [
         AppendResult::Full,
         AppendResult::Conflict,
@@ -100,43 +112,49 @@ async fn final_outcomes_are_not_retried() {
     ];
     for (n, expected) in (0..).zip(expected) {
         assert_eq!(
-            client.append(0, message(id(n), &Bytes::new())).await,
+            client
+                .append(0, sample_append_operation(message_id(n), &Bytes::new()))
+                .await,
             expected
         );
-        assert_eq!(node.times_seen(id(n)), 1);
+        assert_eq!(node.request_count_for(message_id(n)), 1);
     }
 }
 
 #[tokio::test]
 async fn timeout_reports_whether_the_outcome_is_unknown() {
-    let pki = Pki::new("mail");
+    let pki = TestCa::new("mail");
     let short = Duration::from_millis(700);
     // Behavior by message ID: 1 is never answered, 2 always gets `Busy`, and 3 breaks the stream
     // once and then always gets `NotLeader`.
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         |id, nth| match (id.random(), nth) {
-            (1, _) => ScriptAction::Nothing,
-            (2, _) => ScriptAction::Append(AppendOutcome::Busy),
-            (_, 0) => ScriptAction::AbortStream,
-            _ => ScriptAction::Redirect(String::new()),
+            (1, _) => ScriptedResponse::Nothing,
+            (2, _) => ScriptedResponse::Append(AppendOutcome::Busy),
+            (_, 0) => ScriptedResponse::AbortStream,
+            _ => ScriptedResponse::Redirect(String::new()),
         },
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], short);
-    client.ready(LONG_TIMEOUT).await.unwrap();
-    let ask = |n| client.append(0, message(id(n), &Bytes::new()));
+    let client = pki.queue_client(Role::Edge, &[&node.address], short);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let ask = |n| client.append(0, sample_append_operation(message_id(n), &Bytes::new()));
     assert_eq!(ask(1).await, AppendResult::TimedOut { unknown: true });
     assert_eq!(ask(2).await, AppendResult::TimedOut { unknown: false });
     assert_eq!(ask(3).await, AppendResult::TimedOut { unknown: true });
 
-    let unconnected_client = Pki::new("mail").client(Role::Edge, &[&unused_address().await], short);
+    let unconnected_client =
+        TestCa::new("mail").queue_client(Role::Edge, &[&unused_address().await], short);
     let outcome = unconnected_client
-        .append(0, message(id(4), &Bytes::new()))
+        .append(0, sample_append_operation(message_id(4), &Bytes::new()))
         .await;
     assert_eq!(outcome, AppendResult::TimedOut { unknown: false });
-    let error = unconnected_client.ready(short).await.unwrap_err();
+    let error = unconnected_client
+        .wait_for_topology(short)
+        .await
+        .unwrap_err();
     assert!(
         error.to_string().contains("cannot connect to 127.0.0.1"),
         "{error}"
@@ -145,29 +163,30 @@ async fn timeout_reports_whether_the_outcome_is_unknown() {
 
 #[tokio::test]
 async fn pending_request_moves_to_new_leader() {
-    let pki = Pki::new("mail");
-    let new = start(
-        pki.node(Role::Queue, "2"),
+    let pki = TestCa::new("mail");
+    let new = start_fake_node(
+        pki.node_tls(Role::Queue, "2"),
         |_| single_shard_topology("", 1, &[]),
-        |_, _| CREATED,
+        |_, _| RESPOND_CREATED,
     )
     .await;
-    let old = start(
-        pki.node(Role::Queue, "1"),
+    let old = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = pki.client(Role::Edge, &[&old.address], LONG_TIMEOUT);
-    client.ready(LONG_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&old.address], CLIENT_CALL_TIMEOUT);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     let body = Bytes::new();
-    let mut append = std::pin::pin!(client.append(0, message(id(1), &body)));
+    let mut append =
+        std::pin::pin!(client.append(0, sample_append_operation(message_id(1), &body)));
     loop {
         tokio::select! {
             outcome = &mut append => panic!("nobody answered, and yet {outcome:?}"),
             () = tokio::time::sleep(Duration::from_millis(5)) => {}
         }
-        if old.times_seen(id(1)) == 1 {
+        if old.request_count_for(message_id(1)) == 1 {
             break;
         }
     }
@@ -177,53 +196,53 @@ async fn pending_request_moves_to_new_leader() {
         &[&old.address, &new.address],
     ));
     assert_eq!(append.await, AppendResult::Created);
-    assert_eq!(new.times_seen(id(1)), 1);
+    assert_eq!(new.request_count_for(message_id(1)), 1);
 }
 
 #[tokio::test]
 async fn topology_comes_from_the_next_node_when_the_first_is_down() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| CREATED,
+        |_, _| RESPOND_CREATED,
     )
     .await;
-    let client = pki.client(
+    let client = pki.queue_client(
         Role::Edge,
         &[
             &unused_address().await,
             &node.address,
             &unused_address().await,
         ],
-        LONG_TIMEOUT,
+        CLIENT_CALL_TIMEOUT,
     );
-    let view = client.ready(LONG_TIMEOUT).await.unwrap();
-    assert_eq!(view.known_leader(0), Some(node.address.as_str()));
+    let view = client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    assert_eq!(view.shard_leader_address(0), Some(node.address.as_str()));
     assert!(view.cluster_time_ms(std::time::Instant::now()) >= Some(1_700_000_000_000));
 }
 
 #[tokio::test]
 async fn settle_retries_until_there_is_an_outcome() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         |_, nth| match nth {
-            0 => ScriptAction::AbortStream,
-            1 => ScriptAction::Redirect(String::new()),
-            2 => ScriptAction::Settle(Wire::Busy),
-            3 => ScriptAction::Settle(Wire::Unknown),
-            _ => ScriptAction::Settle(Wire::Fenced),
+            0 => ScriptedResponse::AbortStream,
+            1 => ScriptedResponse::Redirect(String::new()),
+            2 => ScriptedResponse::Settle(Wire::Busy),
+            3 => ScriptedResponse::Settle(Wire::Unknown),
+            _ => ScriptedResponse::Settle(Wire::Fenced),
         },
     )
     .await;
     // Use a 1 ms append deadline to show that it does not apply to settle (delivery result)
     // requests.
-    let client = pki.client(Role::Delivery, &[&node.address], Duration::from_millis(1));
-    client.ready(LONG_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Delivery, &[&node.address], Duration::from_millis(1));
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     let item = Some(ItemRef {
-        message: ulid_bytes(id(1)),
+        message: ulid_bytes(message_id(1)),
         number: 0,
     });
     let request = SettleRequest {
@@ -232,52 +251,56 @@ async fn settle_retries_until_there_is_an_outcome() {
         ..SettleRequest::default()
     };
     assert_eq!(client.settle(request).await, SettleOutcome::Fenced);
-    assert_eq!(node.times_seen(id(1)), 5);
+    assert_eq!(node.request_count_for(message_id(1)), 5);
 }
 
 #[tokio::test]
 async fn fetch_returns_body_from_leader_or_gone_error() {
-    let pki = Pki::new("mail");
-    let leader = start(
-        pki.node(Role::Queue, "2"),
+    let pki = TestCa::new("mail");
+    let leader = start_fake_node(
+        pki.node_tls(Role::Queue, "2"),
         |_| single_shard_topology("", 1, &[]),
         |id, _| match id.random() {
-            1 => CREATED,
-            _ => ScriptAction::Nothing,
+            1 => RESPOND_CREATED,
+            _ => ScriptedResponse::Nothing,
         },
     )
     .await;
     let hint = leader.address.clone();
-    let first = start(
-        pki.node(Role::Queue, "1"),
+    let first = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        move |_, _| ScriptAction::Redirect(hint.clone()),
+        move |_, _| ScriptedResponse::Redirect(hint.clone()),
     )
     .await;
-    let client = pki.client(Role::Delivery, &[&first.address], LONG_TIMEOUT);
-    client.ready(LONG_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Delivery, &[&first.address], CLIENT_CALL_TIMEOUT);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     assert_eq!(
-        client.fetch(0, id(1), 0, 1 << 20).await.unwrap().len(),
+        client
+            .fetch_body_range(0, message_id(1), 0, 1 << 20)
+            .await
+            .unwrap()
+            .len(),
         1 << 20
     );
     assert!(matches!(
-        client.fetch(0, id(2), 0, 10).await,
+        client.fetch_body_range(0, message_id(2), 0, 10).await,
         Err(CallError::Gone)
     ));
 }
 
 #[tokio::test]
 async fn lease_stream_is_bidirectional() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = pki.client(Role::Delivery, &[&node.address], LONG_TIMEOUT);
+    let client = pki.queue_client(Role::Delivery, &[&node.address], CLIENT_CALL_TIMEOUT);
     let (ask, events) = client
-        .lease(&node.address, LeaseHello::default())
+        .open_lease_stream(&node.address, LeaseHello::default())
         .await
         .unwrap();
     for sequence in 0..100 {
@@ -302,28 +325,35 @@ async fn lease_stream_is_bidirectional() {
 
 #[tokio::test]
 async fn ten_thousand_appends_are_answered_out_of_order() {
-    let pki = Pki::new("mail");
-    let (listener, address) = listen().await;
+    let pki = TestCa::new("mail");
+    let (listener, address) = bind_loopback().await;
     // Outcomes vary by message, so that a mismatched response is detected.
     let outcome = |id: Ulid| match id.random() % 3 {
         0 => AppendOutcome::Created,
         1 => AppendOutcome::AlreadyQueued,
         _ => AppendOutcome::Full,
     };
-    let script = move |id: Ulid, _| ScriptAction::Late(outcome(id));
-    let node = start_on(
+    let script = move |id: Ulid, _| ScriptedResponse::Late(outcome(id));
+    let node = start_fake_node_on_listener(
         listener,
         address,
-        pki.node(Role::Queue, "1"),
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         script,
     );
-    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
-    client.ready(LONG_TIMEOUT).await.unwrap();
+    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     let body = Bytes::from(vec![b'x'; 1024]);
     let appends = (0..10_000u128).map(|n| {
         let (client, body) = (&client, &body);
-        async move { (n, client.append(0, message(id(n), body)).await) }
+        async move {
+            (
+                n,
+                client
+                    .append(0, sample_append_operation(message_id(n), body))
+                    .await,
+            )
+        }
     });
     let results: Vec<_> = futures::stream::iter(appends)
         .buffer_unordered(2_000)
@@ -342,26 +372,28 @@ async fn ten_thousand_appends_are_answered_out_of_order() {
 
 #[tokio::test]
 async fn cancelled_append_does_not_break_the_stream() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
         |id, _| match id.random() {
-            1 => ScriptAction::Nothing,
-            _ => CREATED,
+            1 => ScriptedResponse::Nothing,
+            _ => RESPOND_CREATED,
         },
     )
     .await;
-    let client = pki.client(Role::Edge, &[&node.address], LONG_TIMEOUT);
-    client.ready(LONG_TIMEOUT).await.unwrap();
-    let dropped = client.append(0, message(id(1), &Bytes::new()));
+    let client = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    client.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
+    let dropped = client.append(0, sample_append_operation(message_id(1), &Bytes::new()));
     assert!(
         tokio::time::timeout(Duration::from_millis(50), dropped)
             .await
             .is_err()
     );
     assert_eq!(
-        client.append(0, message(id(2), &Bytes::new())).await,
+        client
+            .append(0, sample_append_operation(message_id(2), &Bytes::new()))
+            .await,
         AppendResult::Created
     );
 }

@@ -6,16 +6,16 @@ use std::time::Duration;
 use proto::v1::{LeaseHello, WatchTopologyRequest};
 use rpc::client::describe_status;
 use rpc::grpc::queue_client::QueueClient as Stub;
-use rpc::tls::{Connector, endpoint};
+use rpc::tls::{QueueTlsConnector, grpc_endpoint};
 use rpc::{NodeTls, Role};
 use tonic::Status;
 
-use crate::support::{Pki, ScriptAction, single_shard_topology, start};
+use crate::support::{ScriptedResponse, TestCa, single_shard_topology, start_fake_node};
 
-const TIMEOUT: Duration = Duration::from_secs(5);
+const CLIENT_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-async fn call_watch_topology(connector: Connector, address: &str) -> Result<(), Status> {
-    let channel = endpoint(address)
+async fn call_watch_topology(connector: QueueTlsConnector, address: &str) -> Result<(), Status> {
+    let channel = grpc_endpoint(address)
         .unwrap()
         .connect_with_connector_lazy(connector);
     let mut stub = Stub::new(channel);
@@ -26,16 +26,16 @@ async fn call_watch_topology(connector: Connector, address: &str) -> Result<(), 
 
 #[tokio::test]
 async fn a_node_of_another_cluster_is_refused_on_both_sides() {
-    let (ours, theirs) = (Pki::new("mail"), Pki::new("post"));
-    let node = start(
-        ours.node(Role::Queue, "1"),
+    let (ours, theirs) = (TestCa::new("mail"), TestCa::new("post"));
+    let node = start_fake_node(
+        ours.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let client = theirs.client(Role::Edge, &[&node.address], TIMEOUT);
+    let client = theirs.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
     let error = client
-        .ready(Duration::from_millis(500))
+        .wait_for_topology(Duration::from_millis(500))
         .await
         .unwrap_err()
         .to_string();
@@ -46,7 +46,7 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
 
     // A certificate from a different CA also belongs to another cluster. Here the mismatch is
     // detected when the files are loaded.
-    let mixed = theirs.issue(Role::Edge, "mixed");
+    let mixed = theirs.issue_certificate_dir(Role::Edge, "mixed");
     fs::copy(ours.dir.path().join("ca/ca.crt"), mixed.join("ca.crt")).unwrap();
     let error = NodeTls::load(&mixed).unwrap_err().to_string();
     assert!(
@@ -57,17 +57,17 @@ async fn a_node_of_another_cluster_is_refused_on_both_sides() {
 
 #[tokio::test]
 async fn permission_error_names_the_required_role() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let edge = pki.client(Role::Edge, &[&node.address], TIMEOUT);
-    edge.ready(TIMEOUT).await.unwrap();
+    let edge = pki.queue_client(Role::Edge, &[&node.address], CLIENT_CALL_TIMEOUT);
+    edge.wait_for_topology(CLIENT_CALL_TIMEOUT).await.unwrap();
     let status = edge
-        .lease(&node.address, LeaseHello::default())
+        .open_lease_stream(&node.address, LeaseHello::default())
         .await
         .unwrap_err();
     let text = describe_status(&status);
@@ -80,16 +80,19 @@ async fn permission_error_names_the_required_role() {
 
 #[tokio::test]
 async fn a_client_talks_only_to_queue_nodes() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Delivery, "x"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Delivery, "x"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let error = call_watch_topology(Connector::new(pki.node(Role::Edge, "e")), &node.address)
-        .await
-        .unwrap_err();
+    let error = call_watch_topology(
+        QueueTlsConnector::new(pki.node_tls(Role::Edge, "e")),
+        &node.address,
+    )
+    .await
+    .unwrap_err();
     let text = describe_status(&error);
     assert!(
         text.contains("spiffe://mail/delivery/x has the role delivery, expected queue"),
@@ -99,17 +102,22 @@ async fn a_client_talks_only_to_queue_nodes() {
 
 #[tokio::test]
 async fn a_replaced_certificate_is_used_for_the_next_handshake() {
-    let pki = Pki::new("mail");
-    let dir = pki.issue(Role::Queue, "1");
+    let pki = TestCa::new("mail");
+    let dir = pki.issue_certificate_dir(Role::Queue, "1");
     let tls = std::sync::Arc::new(NodeTls::load(&dir).unwrap());
-    let node = start(
+    let node = start_fake_node(
         tls.clone(),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
-    let edge = pki.node(Role::Edge, "e");
-    let to = |name| call_watch_topology(Connector::to_node(edge.clone(), name), &node.address);
+    let edge = pki.node_tls(Role::Edge, "e");
+    let to = |name| {
+        call_watch_topology(
+            QueueTlsConnector::pinned_to_node(edge.clone(), name),
+            &node.address,
+        )
+    };
     to("1").await.unwrap();
     let error = describe_status(&to("2").await.unwrap_err());
     assert!(
@@ -117,24 +125,24 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
         "{error}"
     );
 
-    let next = pki.issue(Role::Queue, "2");
+    let next = pki.issue_certificate_dir(Role::Queue, "2");
     fs::copy(next.join("tls.key"), dir.join("tls.key")).unwrap();
-    tls.force_recheck();
+    tls.force_reload_check();
     to("1")
         .await
         .expect("a key without its certificate: the former pair stays");
 
     fs::copy(next.join("tls.crt"), dir.join("tls.crt")).unwrap();
-    tls.force_recheck();
+    tls.force_reload_check();
     to("2").await.unwrap();
     assert_eq!(tls.identity().name, "2");
 
-    let post = Pki::new("post");
-    let foreign = post.issue(Role::Queue, "3");
+    let post = TestCa::new("post");
+    let foreign = post.issue_certificate_dir(Role::Queue, "3");
     for file in ["ca.crt", "tls.crt", "tls.key"] {
         fs::copy(foreign.join(file), dir.join(file)).unwrap();
     }
-    tls.force_recheck();
+    tls.force_reload_check();
     to("2")
         .await
         .expect("another cluster's certificate is not taken up");
@@ -142,36 +150,39 @@ async fn a_replaced_certificate_is_used_for_the_next_handshake() {
 
 #[tokio::test]
 async fn stalled_handshakes_do_not_block_others() {
-    let pki = Pki::new("mail");
-    let node = start(
-        pki.node(Role::Queue, "1"),
+    let pki = TestCa::new("mail");
+    let node = start_fake_node(
+        pki.node_tls(Role::Queue, "1"),
         |me| single_shard_topology(me, 1, &[me]),
-        |_, _| ScriptAction::Nothing,
+        |_, _| ScriptedResponse::Nothing,
     )
     .await;
     let mut silent = Vec::new();
     for _ in 0..50 {
         silent.push(tokio::net::TcpStream::connect(&node.address).await.unwrap());
     }
-    let edge = Connector::new(pki.node(Role::Edge, "e"));
-    tokio::time::timeout(TIMEOUT, call_watch_topology(edge, &node.address))
-        .await
-        .unwrap()
-        .unwrap();
+    let edge = QueueTlsConnector::new(pki.node_tls(Role::Edge, "e"));
+    tokio::time::timeout(
+        CLIENT_CALL_TIMEOUT,
+        call_watch_topology(edge, &node.address),
+    )
+    .await
+    .unwrap()
+    .unwrap();
 }
 
 #[test]
 fn mismatched_files_are_named_in_the_error() {
-    let pki = Pki::new("mail");
+    let pki = TestCa::new("mail");
     let error = NodeTls::load(pki.dir.path()).unwrap_err().to_string();
     assert!(
         error.contains("ca.crt") && error.contains("postroad pki issue"),
         "{error}"
     );
 
-    let dir = pki.issue(Role::Edge, "a");
+    let dir = pki.issue_certificate_dir(Role::Edge, "a");
     fs::copy(
-        pki.issue(Role::Edge, "b").join("tls.key"),
+        pki.issue_certificate_dir(Role::Edge, "b").join("tls.key"),
         dir.join("tls.key"),
     )
     .unwrap();

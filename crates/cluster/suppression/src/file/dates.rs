@@ -3,17 +3,17 @@
 use jiff::civil::{Date, Time, date};
 
 use super::error::RowError;
-use crate::entry::{DAY_MS, clean_text};
+use crate::entry::{DAY_MS, sanitize_single_line};
 
 /// The serial number that spreadsheets give 1970-01-01.
-const SERIAL_OF_EPOCH: f64 = 25_569.0;
-const MONTHS: &str =
+const UNIX_EPOCH_SPREADSHEET_SERIAL: f64 = 25_569.0;
+const MONTH_NAMES: &str =
     "january february march april may june july august september october november december";
-const WEEKDAYS: &str = "monday tuesday wednesday thursday friday saturday sunday";
+const WEEKDAY_NAMES: &str = "monday tuesday wednesday thursday friday saturday sunday";
 
 /// How to read a date such as 01/02/2024.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DateOrder {
+pub enum DayMonthOrder {
     /// Day before month: 01/02/2024 is 1 February.
     DayFirst,
     /// Month before day: 01/02/2024 is 2 January.
@@ -22,7 +22,7 @@ pub enum DateOrder {
 
 /// Parses a date into ms since the Unix epoch. An ambiguous date is an error unless `order` is
 /// given.
-pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, RowError> {
+pub(super) fn parse(text: &str, order: Option<DayMonthOrder>) -> Result<u64, RowError> {
     let found = match order {
         Some(order) => parse_with_order(text, order),
         None => match parse_both_orders(text) {
@@ -32,14 +32,14 @@ pub(super) fn parse(text: &str, order: Option<DateOrder>) -> Result<u64, RowErro
             (one, other) => one.or(other),
         },
     };
-    found.ok_or_else(|| RowError::InvalidDate(clean_text(text)))
+    found.ok_or_else(|| RowError::InvalidDate(sanitize_single_line(text)))
 }
 
 /// Returns the day/month order of a date that is valid in only one order.
-pub(super) fn detect_order(text: &str) -> Option<DateOrder> {
+pub(super) fn detect_day_month_order(text: &str) -> Option<DayMonthOrder> {
     match parse_both_orders(text) {
-        (Some(_), None) => Some(DateOrder::DayFirst),
-        (None, Some(_)) => Some(DateOrder::MonthFirst),
+        (Some(_), None) => Some(DayMonthOrder::DayFirst),
+        (None, Some(_)) => Some(DayMonthOrder::MonthFirst),
         _ => None,
     }
 }
@@ -50,12 +50,12 @@ pub(super) fn is_date(text: &str) -> bool {
 
 fn parse_both_orders(text: &str) -> (Option<u64>, Option<u64>) {
     (
-        parse_with_order(text, DateOrder::DayFirst),
-        parse_with_order(text, DateOrder::MonthFirst),
+        parse_with_order(text, DayMonthOrder::DayFirst),
+        parse_with_order(text, DayMonthOrder::MonthFirst),
     )
 }
 
-fn parse_with_order(text: &str, order: DateOrder) -> Option<u64> {
+fn parse_with_order(text: &str, order: DayMonthOrder) -> Option<u64> {
     if let Some(ms) = parse_numeric_date(text) {
         return Some(ms);
     }
@@ -65,12 +65,12 @@ fn parse_with_order(text: &str, order: DateOrder) -> Option<u64> {
             let day = before.trim_end_matches(|c: char| c.is_ascii_digit());
             (
                 day.strip_suffix('t').unwrap_or(day),
-                time_of_day(&text[day.len()..])?,
+                parse_time_and_offset(&text[day.len()..])?,
             )
         }
         None => (text.as_str(), (Time::midnight(), 0)),
     };
-    let local = calendar_day(day, order)?.to_datetime(time);
+    let local = parse_calendar_date(day, order)?.to_datetime(time);
     let since_epoch = local.duration_since(date(1970, 1, 1).at(0, 0, 0, 0));
     u64::try_from(since_epoch.as_millis() - offset_ms).ok()
 }
@@ -88,7 +88,7 @@ fn parse_numeric_date(text: &str) -> Option<u64> {
     }
     match whole.len() {
         5 => {
-            let days = text.replace(',', ".").parse::<f64>().ok()? - SERIAL_OF_EPOCH;
+            let days = text.replace(',', ".").parse::<f64>().ok()? - UNIX_EPOCH_SPREADSHEET_SERIAL;
             (days > 0.0).then_some((days * (DAY_MS / 1000) as f64).round() as u64 * 1000)
         }
         9 | 10 => Some(whole.parse::<u64>().ok()? * 1000),
@@ -97,19 +97,22 @@ fn parse_numeric_date(text: &str) -> Option<u64> {
     }
 }
 
-fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
+fn parse_calendar_date(text: &str, order: DayMonthOrder) -> Option<Date> {
     let words = text.split(|c: char| c.is_whitespace() || "-/.,年月日".contains(c));
     let words: Vec<&str> = words
-        .filter(|word| !matches!(*word, "" | "at") && name_position(WEEKDAYS, word).is_none())
+        .filter(|word| {
+            !matches!(*word, "" | "at")
+                && position_of_abbreviated_name(WEEKDAY_NAMES, word).is_none()
+        })
         .collect();
-    let is_month = |word: &str| name_position(MONTHS, word).is_some();
+    let is_month = |word: &str| position_of_abbreviated_name(MONTH_NAMES, word).is_some();
     let (year, month, day) = match words[..] {
         [all] if all.len() == 8 && all.is_ascii() => (&all[..4], &all[4..6], &all[6..]),
         [month, day, year] if is_month(month) => (year, month, day),
         [year, month, day] if year.len() == 4 && year.parse::<u16>().is_ok() => (year, month, day),
         // Where dates are written with dots, the day comes first.
         [day, month, year]
-            if is_month(month) || text.contains('.') || order == DateOrder::DayFirst =>
+            if is_month(month) || text.contains('.') || order == DayMonthOrder::DayFirst =>
         {
             (year, month, day)
         }
@@ -121,7 +124,7 @@ fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
         4 => year.parse().ok()?,
         _ => return None,
     };
-    let month = name_position(MONTHS, month).or_else(|| month.parse().ok())?;
+    let month = position_of_abbreviated_name(MONTH_NAMES, month).or_else(|| month.parse().ok())?;
     let day = ["st", "nd", "rd", "th"]
         .into_iter()
         .find_map(|end| day.strip_suffix(end))
@@ -129,8 +132,9 @@ fn calendar_day(text: &str, order: DateOrder) -> Option<Date> {
     Date::new(year, month, day.parse().ok()?).ok()
 }
 
-/// Returns the 1-based position of the name that `word` abbreviates.
-fn name_position(names: &str, word: &str) -> Option<i8> {
+/// Returns the 1-based position in the space-separated `names` (months or weekdays) of the name
+/// that `word` abbreviates to at least three letters.
+fn position_of_abbreviated_name(names: &str, word: &str) -> Option<i8> {
     if word.len() < 3 {
         return None;
     }
@@ -141,7 +145,7 @@ fn name_position(names: &str, word: &str) -> Option<i8> {
 }
 
 /// Parses a time to the second. Also returns its UTC offset in milliseconds.
-fn time_of_day(text: &str) -> Option<(Time, i128)> {
+fn parse_time_and_offset(text: &str) -> Option<(Time, i128)> {
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit() || ":.,".contains(c));
     let clock = text[..text.len() - rest.len()].split(['.', ',']).next()?;
     let mut parts = clock.splitn(3, ':').map(|part| part.parse::<i8>().ok());
@@ -156,12 +160,15 @@ fn time_of_day(text: &str) -> Option<(Time, i128)> {
         Some(("pm", zone)) if hour <= 12 => (hour % 12 + 12, zone),
         _ => (hour, rest.as_str()),
     };
-    Some((Time::new(hour, minute, second, 0).ok()?, offset_ms(zone)?))
+    Some((
+        Time::new(hour, minute, second, 0).ok()?,
+        parse_utc_offset_ms(zone)?,
+    ))
 }
 
 /// Parses a UTC offset. Zone names such as CST are ambiguous and accepted only after a numeric
 /// offset.
-fn offset_ms(zone: &str) -> Option<i128> {
+fn parse_utc_offset_ms(zone: &str) -> Option<i128> {
     let zone = zone.trim_start_matches("utc").trim_start_matches("gmt");
     let (sign, digits) = match zone.split_at_checked(1) {
         Some(("+", digits)) => (1, digits),
@@ -183,7 +190,7 @@ fn offset_ms(zone: &str) -> Option<i128> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::entry::format_time;
+    use crate::entry::format_rfc3339;
 
     #[test]
     fn usual_forms_give_the_same_time() {
@@ -195,7 +202,11 @@ mod tests {
             (times, "2024-01-31T18:00:00Z"),
         ] {
             for text in forms.split('|') {
-                assert_eq!(format_time(parse(text, None).unwrap()), expected, "{text}");
+                assert_eq!(
+                    format_rfc3339(parse(text, None).unwrap()),
+                    expected,
+                    "{text}"
+                );
             }
         }
     }

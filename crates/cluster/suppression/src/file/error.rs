@@ -1,10 +1,10 @@
 //! Why a file, or one of its rows, cannot be imported. Each message says how to fix the file.
 
 use super::json::JsonError;
-use super::layout::HEAD_LINES_MAX;
+use super::layout::TABLE_SEARCH_LINES_MAX;
 use crate::entry::EntryError;
 
-const HEADER_ADVICE: &str = "add a header row that names the column of addresses `email`";
+const ADD_HEADER_ROW_HINT: &str = "add a header row that names the column of addresses `email`";
 
 /// A problem that makes the whole file unreadable. Line numbers start at 1.
 #[derive(Debug, thiserror::Error)]
@@ -12,7 +12,7 @@ pub enum ImportError {
     /// The file starts with the magic number of another format.
     #[error("the file is {0}; save the list as CSV in UTF-8")]
     OtherFormat(&'static str),
-    /// The encoding in the options is unknown.
+    /// The text encoding named in the import options is unknown.
     #[error("the encoding {0:?} is not known; give a name such as windows-1252 or shift_jis")]
     UnknownEncoding(String),
     /// The bytes are not valid in the file's encoding.
@@ -23,19 +23,19 @@ pub enum ImportError {
         /// The name of the encoding.
         encoding: &'static str,
     },
-    /// The quote that opens on this line is never closed.
+    /// A CSV quote that opens on the given line number is never closed.
     #[error("line {0}: a quote is not closed; close it or remove it")]
     UnclosedQuote(usize),
     /// The file holds only whitespace.
     #[error("the file is empty; export the list again")]
     Empty,
     /// The file starts with neither a header row nor an address.
-    #[error("the first {HEAD_LINES_MAX} lines have no mail address; {HEADER_ADVICE}")]
+    #[error("the first {TABLE_SEARCH_LINES_MAX} lines have no mail address; {ADD_HEADER_ROW_HINT}")]
     NoAddress,
     /// There is no header row, and this line does not show which column holds the addresses.
     #[error(
         "line {0}: the row does not have exactly one valid mail address; correct it, or \
-         {HEADER_ADVICE}"
+         {ADD_HEADER_ROW_HINT}"
     )]
     NoAddressColumn(usize),
     /// The file is JSON, but not a readable list.

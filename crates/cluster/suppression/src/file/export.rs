@@ -1,8 +1,8 @@
-//! Writes entries as CSV.
+//! Exports suppression list entries as CSV.
 
 use message::escape;
 
-use crate::entry::{Entry, format_time};
+use crate::entry::{SuppressionEntry, format_rfc3339};
 
 /// Characters that make a spreadsheet treat a cell as a formula, plus the apostrophe used to escape
 /// them. A cell starting with one of these gets a leading apostrophe.
@@ -12,7 +12,7 @@ const FORMULA_PREFIXES: [char; 5] = ['=', '+', '-', '@', '\''];
 ///
 /// # Errors
 /// Fails if the CSV writer fails.
-pub fn export(entries: &[Entry]) -> std::io::Result<String> {
+pub fn export_csv(entries: &[SuppressionEntry]) -> std::io::Result<String> {
     let mut writer = csv::WriterBuilder::new()
         .quote_style(csv::QuoteStyle::Always)
         .from_writer(Vec::new());
@@ -24,9 +24,10 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
             escape_cell(&entry.tenant),
             escape_cell(&entry.address),
             entry.cause.as_str().to_owned(),
-            entry.created_ms.map(format_time).unwrap_or_default(),
-            entry.expires_ms.map(format_time).unwrap_or_default(),
-            // A spreadsheet would turn 3-12-0 into a date.
+            entry.created_ms.map(format_rfc3339).unwrap_or_default(),
+            entry.expires_ms.map(format_rfc3339).unwrap_or_default(),
+            // Prefix the event ID with an apostrophe, because a spreadsheet would turn an ID such
+            // as 3-12-0 into a date.
             entry.event.map(|id| format!("'{id}")).unwrap_or_default(),
             escape_cell(&entry.actor),
             escape_cell(&entry.note),
@@ -48,7 +49,7 @@ pub fn export(entries: &[Entry]) -> std::io::Result<String> {
 /// semicolon, so the text after each one is escaped too.
 pub fn escape_cell(cell: &str) -> String {
     let escape_part = |part: &str| {
-        if needs_escape(part) {
+        if needs_formula_escape(part) {
             format!("'{part}")
         } else {
             part.to_owned()
@@ -59,29 +60,29 @@ pub fn escape_cell(cell: &str) -> String {
     let mut text = String::with_capacity(cell.len());
     for (at, c) in cell.char_indices() {
         match c {
-            '\\' if escaped_char(&cell[at..]).is_some() => text.push_str("\\u005c"),
+            '\\' if decode_unicode_escape(&cell[at..]).is_some() => text.push_str("\\u005c"),
             c if c.is_control() => text.push(' '),
             c => text.push(c),
         }
     }
-    escape::line(&text)
+    escape::single_line(&text)
         .split(';')
         .map(escape_part)
         .collect::<Vec<_>>()
         .join(";")
 }
 
-/// Undoes the escaping of an export.
-pub(super) fn unescape(cell: &str) -> String {
+/// Reverses the formula and Unicode escaping that `escape_cell` applies to an exported CSV cell.
+pub(super) fn unescape_cell(cell: &str) -> String {
     let parts = cell.split(';').map(|part| {
         part.strip_prefix('\'')
-            .filter(|rest| needs_escape(rest))
+            .filter(|rest| needs_formula_escape(rest))
             .unwrap_or(part)
     });
     let cell = parts.collect::<Vec<_>>().join(";");
     let (mut text, mut rest) = (String::with_capacity(cell.len()), cell.as_str());
     while let Some(first) = rest.chars().next() {
-        let (c, bytes) = escaped_char(rest).unwrap_or((first, first.len_utf8()));
+        let (c, bytes) = decode_unicode_escape(rest).unwrap_or((first, first.len_utf8()));
         text.push(c);
         rest = &rest[bytes..];
     }
@@ -90,17 +91,18 @@ pub(super) fn unescape(cell: &str) -> String {
 
 /// Decodes the `\uXXXX` escape at the start of `text`. Returns the character and the number of
 /// bytes consumed.
-fn escaped_char(text: &str) -> Option<(char, usize)> {
-    const UNIT_BYTES: usize = "\\u0000".len();
-    let units = [0, UNIT_BYTES].into_iter().map_while(|at| {
-        let digits = text.get(at..at + UNIT_BYTES)?.strip_prefix("\\u")?;
+fn decode_unicode_escape(text: &str) -> Option<(char, usize)> {
+    const UNICODE_ESCAPE_LEN: usize = "\\u0000".len();
+    let units = [0, UNICODE_ESCAPE_LEN].into_iter().map_while(|at| {
+        let digits = text.get(at..at + UNICODE_ESCAPE_LEN)?.strip_prefix("\\u")?;
         u16::from_str_radix(digits, 16).ok()
     });
     let c = char::decode_utf16(units).next()?.ok()?;
-    (c == '\\' || escape::is_unsafe(c)).then_some((c, UNIT_BYTES * c.len_utf16()))
+    (c == '\\' || escape::is_unsafe_to_display(c))
+        .then_some((c, UNICODE_ESCAPE_LEN * c.len_utf16()))
 }
 
-fn needs_escape(part: &str) -> bool {
+fn needs_formula_escape(part: &str) -> bool {
     part.trim_start_matches([' ', '"'])
         .starts_with(FORMULA_PREFIXES)
 }
@@ -119,7 +121,7 @@ mod tests {
             (r"C:\users \u0041", r"C:\users \u0041"),
         ] {
             assert_eq!(escape_cell(text), cell);
-            assert_eq!(unescape(cell), text);
+            assert_eq!(unescape_cell(cell), text);
         }
     }
 }

@@ -1,40 +1,42 @@
-//! Turns the rows of a file into entries.
+//! Converts the rows of a CSV or JSON file into suppression list entries.
 
 use std::collections::BTreeSet;
 
 use csv::StringRecord;
 use events::EventId;
 
-use super::dates::{self, DateOrder};
+use super::dates::{self, DayMonthOrder};
 use super::error::{ImportError, RowError};
-use super::export::unescape;
+use super::export::unescape_cell;
 use super::failure::{self, ImportDecision};
 use super::json::{self, JsonError, SendGridList};
-use super::layout::{Column, Layout, normalize_keyword, parse_cause};
-use super::text::{Rows, decode};
-use crate::entry::{Cause, Entry, clean_text, normalize_address, normalize_tenant};
+use super::layout::{ImportColumn, TableLayout, normalize_keyword, parse_cause};
+use super::text::{CsvRows, decode};
+use crate::entry::{
+    SuppressionCause, SuppressionEntry, normalize_address, normalize_tenant, sanitize_single_line,
+};
 
 /// User-supplied import options.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Options<'a> {
+pub struct ImportOptions<'a> {
     /// The normalized tenant for rows that do not specify one.
     pub tenant: &'a str,
     /// Whether a row that specifies another tenant is invalid.
     pub only_this_tenant: bool,
     /// The cause for rows that do not specify one.
-    pub cause: Option<Cause>,
+    pub cause: Option<SuppressionCause>,
     /// Day/month order. If `None`, it is inferred from the file's unambiguous dates.
-    pub date_order: Option<DateOrder>,
+    pub date_order: Option<DayMonthOrder>,
     /// The file's encoding. If `None`, it is detected.
     pub encoding: Option<&'a str>,
 }
 
 /// The result of parsing a suppression list file.
 #[derive(Default, Debug)]
-pub struct Import {
+pub struct ImportResult {
     /// Entries sorted by tenant and address. For duplicate addresses, the first row with the latest
     /// expiry is kept.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<SuppressionEntry>,
     /// One message per invalid row, with its line (or JSON record number) and the reason.
     pub invalid: Vec<String>,
     /// Warnings about assumptions made during the import, to be shown to the user.
@@ -45,25 +47,29 @@ pub struct Import {
 ///
 /// # Errors
 /// Fails if the file as a whole is unreadable. The message says how to fix it.
-pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, ImportError> {
+pub fn parse_suppression_list(
+    bytes: &[u8],
+    options: ImportOptions<'_>,
+) -> Result<ImportResult, ImportError> {
     let (text, is_encoding_guessed) = decode(bytes, options.encoding)?;
-    let mut collector = Collector::default();
+    let mut collector = ImportCollector::default();
     if is_encoding_guessed {
         collector.imported.warnings.push("the file is not UTF-8 and is read as windows-1252; if notes look wrong, give --encoding".to_owned());
     }
-    if json::is_json(&text) {
-        read_json(&text, options, is_encoding_guessed, &mut collector)?;
+    if json::looks_like_json(&text) {
+        import_json_records(&text, options, is_encoding_guessed, &mut collector)?;
         return Ok(collector.finish());
     }
-    let layout = Layout::find(&text)?;
+    let layout = TableLayout::detect(&text)?;
     let lines_before = layout.title_lines + usize::from(layout.has_header);
     let start: usize = text
         .split_inclusive('\n')
         .take(lines_before)
         .map(str::len)
         .sum();
-    // Text that was copied from a chat ends with a code fence; the opening one counts as a title.
-    let rows = Rows::new(
+    // Strip the closing Markdown code fence of text that was copied from a chat. The opening fence
+    // was already skipped as a title line.
+    let rows = CsvRows::new(
         text[start..].trim_end().trim_end_matches("\n```"),
         layout.separator,
         lines_before,
@@ -88,7 +94,7 @@ pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, ImportError>
         .or_else(|| infer_date_order(&layout, &rows));
     let reader = RowReader {
         layout,
-        options: Options {
+        options: ImportOptions {
             date_order,
             ..options
         },
@@ -96,29 +102,29 @@ pub fn import(bytes: &[u8], options: Options<'_>) -> Result<Import, ImportError>
         list: None,
     };
     for (line, row) in rows.iter() {
-        collector.add(&reader, &row, &format!("line {line}"));
+        collector.add_row(&reader, &row, &format!("line {line}"));
     }
     Ok(collector.finish())
 }
 
 /// Imports a JSON suppression list, treating each object as a CSV row whose header is the object's
 /// field names.
-fn read_json(
+fn import_json_records(
     text: &str,
-    options: Options<'_>,
+    options: ImportOptions<'_>,
     is_encoding_guessed: bool,
-    collector: &mut Collector,
+    collector: &mut ImportCollector,
 ) -> Result<(), JsonError> {
     let (mut header, mut reader) = (StringRecord::new(), None::<RowReader<'_>>);
     let (mut warnings, mut ignored) = (BTreeSet::<String>::new(), BTreeSet::<String>::new());
     let mut number = 0_usize;
-    let has_more = json::read(text, &mut |names, row| {
+    let has_more = json::for_each_json_record(text, &mut |names, row| {
         number += 1;
         if names != header {
             header = names;
-            reader = Layout::from_field_names(&header).map(|layout| {
+            reader = TableLayout::from_field_names(&header).map(|layout| {
                 let list = SendGridList::from_field_names(&header);
-                let implied = list.and_then(implied_cause).filter(|_| options.cause.is_none());
+                let implied = list.and_then(cause_implied_by_list).filter(|_| options.cause.is_none());
                 if let Some((cause, name)) = implied {
                     warnings.insert(format!(
                         "records with the fields of SendGrid's {name} get the cause {}; for another, give --cause",
@@ -127,13 +133,13 @@ fn read_json(
                 }
                 // Do not warn about ignored fields of known providers. Postmark's bounce records
                 // have a dozen fields, and none is an expiry time.
-                if list.is_none() && layout.cell(&row, Column::BounceMarker).is_empty() {
+                if list.is_none() && layout.cell(&row, ImportColumn::BounceMarker).is_empty() {
                     ignored.extend(layout.ignored.iter().cloned());
                 }
                 let cause = options.cause.or(implied.map(|(cause, _)| cause));
                 RowReader {
                     layout,
-                    options: Options { cause, ..options },
+                    options: ImportOptions { cause, ..options },
                     is_encoding_guessed,
                     list,
                 }
@@ -141,15 +147,15 @@ fn read_json(
         }
         let place = format!("record {number}");
         match &reader {
-            Some(reader) => collector.add(reader, &row, &place),
+            Some(reader) => collector.add_row(reader, &row, &place),
             None => collector.imported.invalid.push(format!(
                 "{place}: no field is named `email` or `EmailAddress` (found: {})",
-                clean_text(&header.iter().collect::<Vec<_>>().join(", "))
+                sanitize_single_line(&header.iter().collect::<Vec<_>>().join(", "))
             )),
         }
     })?;
     if !ignored.is_empty() {
-        let names = clean_text(&Vec::from_iter(ignored).join(", "));
+        let names = sanitize_single_line(&Vec::from_iter(ignored).join(", "));
         warnings.insert(format!(
             "these fields are ignored: {names}; if one says when entries end, name it `expires`"
         ));
@@ -163,18 +169,18 @@ fn read_json(
 }
 
 /// Returns the cause implied for all records of a SendGrid list, and the list's name.
-fn implied_cause(list: SendGridList) -> Option<(Cause, &'static str)> {
+fn cause_implied_by_list(list: SendGridList) -> Option<(SuppressionCause, &'static str)> {
     match list {
         SendGridList::BouncesOrBlocks => None,
-        SendGridList::InvalidEmails => Some((Cause::Bounce, "invalid emails")),
-        SendGridList::SpamReports => Some((Cause::Complaint, "spam reports")),
-        SendGridList::Unsubscribes => Some((Cause::Unsubscribe, "unsubscribes")),
+        SendGridList::InvalidEmails => Some((SuppressionCause::Bounce, "invalid emails")),
+        SendGridList::SpamReports => Some((SuppressionCause::Complaint, "spam reports")),
+        SendGridList::Unsubscribes => Some((SuppressionCause::Unsubscribe, "unsubscribes")),
     }
 }
 
 #[derive(Default)]
-struct Collector {
-    imported: Import,
+struct ImportCollector {
+    imported: ImportResult,
     skipped: WarningTally,
     doubtful: WarningTally,
 }
@@ -187,32 +193,32 @@ struct WarningTally {
 }
 
 impl WarningTally {
-    fn add(&mut self, place: &str, address: &str) {
+    fn count_row(&mut self, place: &str, address: &str) {
         if self.count == 0 {
-            self.first = format!("{place}, {}", clean_text(address));
+            self.first = format!("{place}, {}", sanitize_single_line(address));
         }
         self.count += 1;
     }
 
-    fn warning(&self, what: &str) -> Option<String> {
+    fn format_warning(&self, what: &str) -> Option<String> {
         let WarningTally { count, first } = self;
         (*count > 0).then(|| format!("{count} row(s) {what} (the first: {first})"))
     }
 }
 
-impl Collector {
-    fn add(&mut self, reader: &RowReader<'_>, row: &StringRecord, place: &str) {
+impl ImportCollector {
+    fn add_row(&mut self, reader: &RowReader<'_>, row: &StringRecord, place: &str) {
         let is_failure = reader.list == Some(SendGridList::BouncesOrBlocks);
-        let decision = failure::decide(&reader.layout, row, is_failure);
+        let decision = failure::decide_row_import(&reader.layout, row, is_failure);
         if decision == ImportDecision::Skip {
             self.skipped
-                .add(place, reader.layout.cell(row, Column::Address));
+                .count_row(place, reader.layout.cell(row, ImportColumn::Address));
             return;
         }
-        match reader.entry(row) {
+        match reader.parse_entry(row) {
             Ok(entry) => {
                 if decision == ImportDecision::ImportWithWarning {
-                    self.doubtful.add(place, &entry.address);
+                    self.doubtful.count_row(place, &entry.address);
                 }
                 self.imported.entries.push(entry);
             }
@@ -220,16 +226,20 @@ impl Collector {
         }
     }
 
-    fn finish(self) -> Import {
+    fn finish(self) -> ImportResult {
         let mut imported = self.imported;
-        imported.warnings.extend(self.skipped.warning(
+        imported.warnings.extend(self.skipped.format_warning(
             "are skipped because the address may be valid: a temporary failure, a block, or a reactivated address",
         ));
-        imported.warnings.extend(self.doubtful.warning(
+        imported.warnings.extend(self.doubtful.format_warning(
             "are imported although the refusal does not show that the address is invalid; check them with --dry-run",
         ));
         imported.entries.sort_by(|a, b| {
-            (&a.tenant, &a.address, b.outlasts(a)).cmp(&(&b.tenant, &b.address, a.outlasts(b)))
+            (&a.tenant, &a.address, b.expires_later_than(a)).cmp(&(
+                &b.tenant,
+                &b.address,
+                a.expires_later_than(b),
+            ))
         });
         imported
             .entries
@@ -239,10 +249,10 @@ impl Collector {
 }
 
 /// Returns the day/month order if all unambiguous dates agree on one.
-fn infer_date_order(layout: &Layout, rows: &Rows) -> Option<DateOrder> {
+fn infer_date_order(layout: &TableLayout, rows: &CsvRows) -> Option<DayMonthOrder> {
     let cells = rows.iter().flat_map(|(_, row)| {
-        [Column::Created, Column::Expires]
-            .map(|column| dates::detect_order(layout.cell(&row, column)))
+        [ImportColumn::Created, ImportColumn::Expires]
+            .map(|column| dates::detect_day_month_order(layout.cell(&row, column)))
     });
     let mut orders = cells.flatten();
     let first = orders.next()?;
@@ -250,14 +260,14 @@ fn infer_date_order(layout: &Layout, rows: &Rows) -> Option<DateOrder> {
 }
 
 struct RowReader<'a> {
-    layout: Layout,
-    options: Options<'a>,
+    layout: TableLayout,
+    options: ImportOptions<'a>,
     is_encoding_guessed: bool,
     list: Option<SendGridList>,
 }
 
 impl RowReader<'_> {
-    fn entry(&self, row: &StringRecord) -> Result<Entry, RowError> {
+    fn parse_entry(&self, row: &StringRecord) -> Result<SuppressionEntry, RowError> {
         let cell = |column| self.layout.cell(row, column);
         let width = self.layout.width;
         if row.iter().skip(width).any(|extra| !extra.trim().is_empty()) {
@@ -266,37 +276,42 @@ impl RowReader<'_> {
                 width,
             });
         }
-        let address = unescape(cell(Column::Address));
+        let address = unescape_cell(cell(ImportColumn::Address));
         if self.is_encoding_guessed && !address.is_ascii() {
             return Err(RowError::GuessedEncoding);
         }
-        let note = match (cell(Column::Note), cell(Column::Reason)) {
+        let note = match (cell(ImportColumn::Note), cell(ImportColumn::Reason)) {
             ("", reason) if parse_cause(reason).is_none() => reason,
             (note, _) => note,
         };
         // An unreadable time of the bounce does not make the row invalid.
-        let bounced_ms = self.time(cell(Column::BouncedAt)).ok().flatten();
-        Ok(Entry {
+        let bounced_ms = self
+            .parse_time_cell(cell(ImportColumn::BouncedAt))
+            .ok()
+            .flatten();
+        Ok(SuppressionEntry {
             address: normalize_address(&address)?,
-            tenant: self.tenant(cell(Column::Tenant))?,
-            cause: self.cause(row)?,
-            event: match cell(Column::Event).trim_start_matches('\'') {
+            tenant: self.parse_tenant_cell(cell(ImportColumn::Tenant))?,
+            cause: self.row_cause(row)?,
+            event: match cell(ImportColumn::Event).trim_start_matches('\'') {
                 "" => None,
                 id => Some(id.parse::<EventId>()?),
             },
-            actor: clean_text(&unescape(cell(Column::Actor))),
-            note: clean_text(&unescape(note)),
-            created_ms: self.time(cell(Column::Created))?.or(bounced_ms),
-            expires_ms: self.time(cell(Column::Expires))?,
+            actor: sanitize_single_line(&unescape_cell(cell(ImportColumn::Actor))),
+            note: sanitize_single_line(&unescape_cell(note)),
+            created_ms: self
+                .parse_time_cell(cell(ImportColumn::Created))?
+                .or(bounced_ms),
+            expires_ms: self.parse_time_cell(cell(ImportColumn::Expires))?,
         })
     }
 
-    fn tenant(&self, cell: &str) -> Result<String, RowError> {
+    fn parse_tenant_cell(&self, cell: &str) -> Result<String, RowError> {
         let chosen = self.options.tenant;
         if cell.is_empty() {
             return Ok(chosen.to_owned());
         }
-        let named = normalize_tenant(&unescape(cell))?;
+        let named = normalize_tenant(&unescape_cell(cell))?;
         if self.options.only_this_tenant && named != chosen {
             return Err(RowError::OtherTenant {
                 named,
@@ -306,30 +321,33 @@ impl RowReader<'_> {
         Ok(named)
     }
 
-    fn cause(&self, row: &StringRecord) -> Result<Cause, RowError> {
+    fn row_cause(&self, row: &StringRecord) -> Result<SuppressionCause, RowError> {
         let cell = |column| self.layout.cell(row, column);
-        let own = cell(Column::Cause);
+        let own = cell(ImportColumn::Cause);
         if !own.is_empty() {
-            return parse_cause(own).ok_or_else(|| RowError::UnknownCause(clean_text(own)));
+            return parse_cause(own)
+                .ok_or_else(|| RowError::UnknownCause(sanitize_single_line(own)));
         }
-        let (reason, status) = (cell(Column::Reason), cell(Column::Status));
+        let (reason, status) = (cell(ImportColumn::Reason), cell(ImportColumn::Status));
         Ok(match parse_cause(reason).or_else(|| parse_cause(status)) {
             // Postmark has no separate reason for an unsubscribe. It reports a manual suppression
             // that originated from the recipient.
-            Some(Cause::Manual) if normalize_keyword(cell(Column::Origin)) == "recipient" => {
-                Cause::Unsubscribe
+            Some(SuppressionCause::Manual)
+                if normalize_keyword(cell(ImportColumn::Origin)) == "recipient" =>
+            {
+                SuppressionCause::Unsubscribe
             }
             Some(cause) => cause,
             // SendGrid's bounce lists contain the receiving server's status code and reply instead
             // of a cause.
             None if status.starts_with(['4', '5']) || reason.starts_with("55") => {
-                self.options.cause.unwrap_or(Cause::Bounce)
+                self.options.cause.unwrap_or(SuppressionCause::Bounce)
             }
             None => self.options.cause.unwrap_or_default(),
         })
     }
 
-    fn time(&self, cell: &str) -> Result<Option<u64>, RowError> {
+    fn parse_time_cell(&self, cell: &str) -> Result<Option<u64>, RowError> {
         if ["", "-", "never", "none", "null", "n/a"]
             .iter()
             .any(|blank| cell.eq_ignore_ascii_case(blank))

@@ -1,4 +1,4 @@
-//! Finds the records in the JSON that the APIs of SES, SendGrid and Postmark return.
+//! Extracts suppression records from the JSON that the APIs of SES, SendGrid and Postmark return.
 
 use csv::StringRecord;
 use serde_json::{Deserializer, Map, Value};
@@ -49,7 +49,7 @@ impl SendGridList {
 
 /// Returns whether the text looks like JSON. Checks more than the first character, because a CSV
 /// title or an address may also begin with a bracket.
-pub(super) fn is_json(text: &str) -> bool {
+pub(super) fn looks_like_json(text: &str) -> bool {
     let text = strip_code_fence(text).trim_start();
     if let Some(rest) = text.strip_prefix('[') {
         let rest = rest.trim_start();
@@ -73,7 +73,7 @@ fn strip_code_fence(text: &str) -> &str {
 /// Calls `each` with the field names and values of every record in `text`, which may hold several
 /// concatenated API response pages. Returns whether the pages indicate that the provider has more
 /// records.
-pub(super) fn read(
+pub(super) fn for_each_json_record(
     text: &str,
     each: &mut dyn FnMut(StringRecord, StringRecord),
 ) -> Result<bool, JsonError> {
@@ -111,18 +111,18 @@ impl RecordVisitor<'_> {
                     self.visit(item);
                 }
             }
-            Value::Object(fields) => self.object(fields),
-            address => self.record(Map::from_iter([("email".to_owned(), address)])),
+            Value::Object(fields) => self.visit_object(fields),
+            address => self.emit_record(Map::from_iter([("email".to_owned(), address)])),
         }
     }
 
-    fn object(&mut self, fields: Map<String, Value>) {
+    fn visit_object(&mut self, fields: Map<String, Value>) {
         let is_list = |name: &str, value: &Value| {
             (value.is_array() || value.is_object())
                 && RECORD_LIST_FIELDS.contains(&normalize_keyword(name).as_str())
         };
         if !fields.iter().any(|(name, value)| is_list(name, value)) {
-            self.record(fields);
+            self.emit_record(fields);
             return;
         }
         let token = fields.get("NextToken").and_then(Value::as_str);
@@ -136,7 +136,7 @@ impl RecordVisitor<'_> {
         }
     }
 
-    fn record(&mut self, fields: Map<String, Value>) {
+    fn emit_record(&mut self, fields: Map<String, Value>) {
         self.records += 1;
         let names: StringRecord = fields.keys().collect();
         let values = fields.into_iter().map(|(_, value)| match value {

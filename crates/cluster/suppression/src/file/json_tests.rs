@@ -1,28 +1,28 @@
 //! Tests importing provider API JSON, and failures that must not suppress an address.
 
-use super::{Import, Options, import};
-use crate::entry::Cause::{self, Bounce, Complaint, Manual, Unsubscribe};
+use super::{ImportOptions, ImportResult, parse_suppression_list};
+use crate::entry::SuppressionCause::{self, Bounce, Complaint, Manual, Unsubscribe};
 
-const SES: &str = r#"{
+const SES_SUPPRESSION_LIST_JSON: &str = r#"{
     "SuppressedDestinationSummaries": [
         {"EmailAddress": "a@x.example", "Reason": "BOUNCE", "LastUpdateTime": "2024-01-31T20:00:00.123000+02:00"},
         {"EmailAddress": "b@x.example", "Reason": "COMPLAINT", "LastUpdateTime": 1706724000.456}
     ]
 }
 "#;
-const CREATED_MS: Option<u64> = Some(1_706_724_000_000);
+const EXPECTED_CREATED_MS: Option<u64> = Some(1_706_724_000_000);
 
-fn read(text: &str) -> Import {
-    let imported = import(text.as_bytes(), Options::default()).unwrap();
+fn import_valid_text(text: &str) -> ImportResult {
+    let imported = parse_suppression_list(text.as_bytes(), ImportOptions::default()).unwrap();
     assert!(imported.invalid.is_empty(), "{imported:?}");
     imported
 }
 
-fn causes(imported: &Import) -> Vec<Cause> {
+fn entry_causes(imported: &ImportResult) -> Vec<SuppressionCause> {
     imported.entries.iter().map(|entry| entry.cause).collect()
 }
 
-fn warns(imported: &Import, text: &str) -> bool {
+fn has_warning_containing(imported: &ImportResult, text: &str) -> bool {
     imported
         .warnings
         .iter()
@@ -31,15 +31,15 @@ fn warns(imported: &Import, text: &str) -> bool {
 
 #[test]
 fn each_list_gives_its_cause_and_time() {
-    let ses = read(SES);
+    let ses = import_valid_text(SES_SUPPRESSION_LIST_JSON);
     assert_eq!(
-        (causes(&ses), ses.warnings.len()),
+        (entry_causes(&ses), ses.warnings.len()),
         (vec![Bounce, Complaint], 0)
     );
     assert!(
         ses.entries
             .iter()
-            .all(|entry| entry.created_ms == CREATED_MS)
+            .all(|entry| entry.created_ms == EXPECTED_CREATED_MS)
     );
     let sendgrid =
         |more: &str| format!(r#"[{{"created":1706724000,"email":"a@x.example"{more}}}]"#);
@@ -60,17 +60,20 @@ fn each_list_gives_its_cause_and_time() {
         (dump("HardBounce", "Recipient"), Bounce),
         (dump("ManualSuppression", "Recipient"), Unsubscribe),
         (dump("ManualSuppression", "Customer"), Manual),
-        (postmark_bounce("HardBounce", true), Bounce),
-        (postmark_bounce("BadEmailAddress", true), Bounce),
-        (postmark_bounce("SpamComplaint", true), Complaint),
+        (postmark_bounce_json("HardBounce", true), Bounce),
+        (postmark_bounce_json("BadEmailAddress", true), Bounce),
+        (postmark_bounce_json("SpamComplaint", true), Complaint),
     ] {
-        let imported = read(&text);
-        assert_eq!(causes(&imported), [cause], "{text}");
-        assert_eq!(imported.entries[0].created_ms, CREATED_MS, "{text}");
+        let imported = import_valid_text(&text);
+        assert_eq!(entry_causes(&imported), [cause], "{text}");
+        assert_eq!(
+            imported.entries[0].created_ms, EXPECTED_CREATED_MS,
+            "{text}"
+        );
     }
 }
 
-fn postmark_bounce(kind: &str, inactive: bool) -> String {
+fn postmark_bounce_json(kind: &str, inactive: bool) -> String {
     format!(
         r#"{{"TotalCount":1,"Bounces":[{{"ID":7,"Type":"{kind}","Email":"a@x.example","Tag":null,
         "From":"shop@y.example","BouncedAt":"2024-01-31T13:00:00.6421112-05:00",
@@ -81,11 +84,11 @@ fn postmark_bounce(kind: &str, inactive: bool) -> String {
 #[test]
 fn blocks_and_temporary_failures_are_skipped_with_a_warning() {
     let mut files = vec![
-        postmark_bounce("HardBounce", false),
+        postmark_bounce_json("HardBounce", false),
         r#"[{"email":"a@x.example","reason":"no route to host","status":""}]"#.to_owned(),
     ];
     for kind in ["SoftBounce", "Transient", "Blocked", "SpamNotification"] {
-        files.extend([false, true].map(|inactive| postmark_bounce(kind, inactive)));
+        files.extend([false, true].map(|inactive| postmark_bounce_json(kind, inactive)));
     }
     for (status, reason) in [
         ("4.0.0", "Connection timed out"),
@@ -104,16 +107,21 @@ fn blocks_and_temporary_failures_are_skipped_with_a_warning() {
         ));
     }
     for text in files {
-        let imported = read(&text);
+        let imported = import_valid_text(&text);
         assert!(imported.entries.is_empty(), "{text}");
         assert!(
-            warns(&imported, "1 row(s) are skipped") && warns(&imported, "a@x.example"),
+            has_warning_containing(&imported, "1 row(s) are skipped")
+                && has_warning_containing(&imported, "a@x.example"),
             "{text}"
         );
     }
-    let unclear = read(r#"[{"email":"a@x.example","reason":"550 No","status":"5.0.0"}]"#);
-    assert_eq!(causes(&unclear), [Bounce]);
-    assert!(warns(&unclear, "1 row(s) are imported although"));
+    let unclear =
+        import_valid_text(r#"[{"email":"a@x.example","reason":"550 No","status":"5.0.0"}]"#);
+    assert_eq!(entry_causes(&unclear), [Bounce]);
+    assert!(has_warning_containing(
+        &unclear,
+        "1 row(s) are imported although"
+    ));
 }
 
 #[test]
@@ -128,28 +136,39 @@ fn a_csv_row_is_imported_unless_it_describes_a_valid_address() {
         "email,status,reason\na@x.example,4.0.0,550 5.1.1 No such user",
         "{Export: 2024}\nemail\na@x.example",
     ] {
-        assert_eq!(read(text).entries.len(), 1, "{text}");
+        assert_eq!(import_valid_text(text).entries.len(), 1, "{text}");
     }
 }
 
 #[test]
 fn import_is_independent_of_encoding_and_layout() {
-    let expected = read(SES).entries;
-    let windows = format!("\u{feff}{}", SES.replace('\n', "\r\n"));
-    let (first, second) = (SES.replace("b@", "a@"), SES.replace("a@", "b@"));
+    let expected = import_valid_text(SES_SUPPRESSION_LIST_JSON).entries;
+    let windows = format!(
+        "\u{feff}{}",
+        SES_SUPPRESSION_LIST_JSON.replace('\n', "\r\n")
+    );
+    let (first, second) = (
+        SES_SUPPRESSION_LIST_JSON.replace("b@", "a@"),
+        SES_SUPPRESSION_LIST_JSON.replace("a@", "b@"),
+    );
     let second = second.replace("BOUNCE", "COMPLAINT");
     let texts = [
         format!("{first}{second}"),
         format!("\u{feff}{first}\u{feff}{second}"),
         format!("[{first},{second}]"),
-        format!("```json\n{SES}```\n"),
+        format!("```json\n{SES_SUPPRESSION_LIST_JSON}```\n"),
         windows.clone(),
     ];
     let mut files = texts.map(String::into_bytes).to_vec();
     files.push(windows.encode_utf16().flat_map(u16::to_le_bytes).collect());
-    files.push(SES.encode_utf16().flat_map(u16::to_be_bytes).collect());
+    files.push(
+        SES_SUPPRESSION_LIST_JSON
+            .encode_utf16()
+            .flat_map(u16::to_be_bytes)
+            .collect(),
+    );
     for file in files {
-        let imported = import(&file, Options::default()).unwrap();
+        let imported = parse_suppression_list(&file, ImportOptions::default()).unwrap();
         assert_eq!(
             imported.entries,
             expected,
@@ -157,24 +176,37 @@ fn import_is_independent_of_encoding_and_layout() {
             String::from_utf8_lossy(&file)
         );
     }
-    assert!(read("[]").entries.is_empty());
-    assert_eq!(causes(&read("[Export]\nemail\na@x.example")), [Manual]);
+    assert!(import_valid_text("[]").entries.is_empty());
+    assert_eq!(
+        entry_causes(&import_valid_text("[Export]\nemail\na@x.example")),
+        [Manual]
+    );
 }
 
 #[test]
 fn missing_page_produces_a_warning() {
-    let first = SES.replacen('{', r#"{"NextToken": "abc","#, 1);
-    assert!(warns(&read(&first), "other pages"));
-    assert!(read(&(first + SES)).warnings.is_empty());
-    let page = postmark_bounce("HardBounce", true).replace("Count\":1", "Count\":2");
-    assert!(warns(&read(&page), "other pages"));
-    assert!(read(&page.repeat(2)).warnings.is_empty());
+    let first = SES_SUPPRESSION_LIST_JSON.replacen('{', r#"{"NextToken": "abc","#, 1);
+    assert!(has_warning_containing(
+        &import_valid_text(&first),
+        "other pages"
+    ));
+    assert!(
+        import_valid_text(&(first + SES_SUPPRESSION_LIST_JSON))
+            .warnings
+            .is_empty()
+    );
+    let page = postmark_bounce_json("HardBounce", true).replace("Count\":1", "Count\":2");
+    assert!(has_warning_containing(
+        &import_valid_text(&page),
+        "other pages"
+    ));
+    assert!(import_valid_text(&page.repeat(2)).warnings.is_empty());
 }
 
 #[test]
 fn errors_include_the_position() {
     let broken = "[\r\n{\"email\": \"a@x.example\"}\r\n{}]";
-    let error = import(broken.as_bytes(), Options::default())
+    let error = parse_suppression_list(broken.as_bytes(), ImportOptions::default())
         .unwrap_err()
         .to_string();
     assert!(
@@ -182,7 +214,9 @@ fn errors_include_the_position() {
         "{error}"
     );
     let text = r#"["a@x.example", "bob", {"errors": []}]"#;
-    let invalid = import(text.as_bytes(), Options::default()).unwrap().invalid;
+    let invalid = parse_suppression_list(text.as_bytes(), ImportOptions::default())
+        .unwrap()
+        .invalid;
     assert!(
         invalid[0].starts_with("record 2: \"bob\" is not"),
         "{invalid:?}"

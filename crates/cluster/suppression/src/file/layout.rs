@@ -5,17 +5,17 @@ use unicode_normalization::UnicodeNormalization;
 
 use super::dates;
 use super::error::ImportError;
-use super::text::Rows;
-use crate::entry::{Cause, clean_text, normalize_address};
+use super::text::CsvRows;
+use crate::entry::{SuppressionCause, normalize_address, sanitize_single_line};
 
 /// Maximum number of lines searched for the start of the CSV table. Titles and export details take
 /// only a few.
-pub(super) const HEAD_LINES_MAX: usize = 100;
+pub(super) const TABLE_SEARCH_LINES_MAX: usize = 100;
 /// Candidate CSV separators. If two yield the same number of columns, the later one wins.
-const SEPARATORS: &[u8] = b"|\t;,";
+const CSV_SEPARATORS: &[u8] = b"|\t;,";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Column {
+pub(super) enum ImportColumn {
     Address,
     Tenant,
     Cause,
@@ -27,7 +27,8 @@ pub(super) enum Column {
     Event,
     Actor,
     Note,
-    /// Used as the creation time if the row has no other.
+    /// The column with the time of the bounce. Used as the entry's creation time if the row has no
+    /// other.
     BouncedAt,
     /// A column whose presence suggests a Postmark bounce list, although other lists may have it
     /// too.
@@ -37,33 +38,33 @@ pub(super) enum Column {
 }
 
 /// Header names for each column, normalized by `normalize_keyword`, in order of preference.
-const COLUMN_HEADER_NAMES: [(Column, &str); 14] = [
+const COLUMN_HEADER_NAMES: [(ImportColumn, &str); 14] = [
     (
-        Column::Address,
+        ImportColumn::Address,
         "emailaddress email emailaddresses emails recipientemail emailadresse recipient mail address",
     ),
-    (Column::Tenant, "tenant"),
-    (Column::Cause, "cause"),
-    (Column::Reason, "suppressionreason reason type"),
-    (Column::Status, "status"),
-    (Column::Origin, "origin"),
+    (ImportColumn::Tenant, "tenant"),
+    (ImportColumn::Cause, "cause"),
+    (ImportColumn::Reason, "suppressionreason reason type"),
+    (ImportColumn::Status, "status"),
+    (ImportColumn::Origin, "origin"),
     (
-        Column::Created,
+        ImportColumn::Created,
         "created createdat lastupdatetime dateadded added date timestamp",
     ),
     (
-        Column::Expires,
+        ImportColumn::Expires,
         "expires expiresat expiry expirydate expiration expirationdate until ends end",
     ),
-    (Column::Event, "eventid"),
-    (Column::Actor, "actor"),
-    (Column::Note, "note notes comment description"),
-    (Column::BouncedAt, "bouncedat"),
-    (Column::BounceMarker, "typecode bouncedat"),
-    (Column::Inactive, "inactive"),
+    (ImportColumn::Event, "eventid"),
+    (ImportColumn::Actor, "actor"),
+    (ImportColumn::Note, "note notes comment description"),
+    (ImportColumn::BouncedAt, "bouncedat"),
+    (ImportColumn::BounceMarker, "typecode bouncedat"),
+    (ImportColumn::Inactive, "inactive"),
 ];
 
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     pub(super) separator: u8,
     /// Number of title lines above the table, not counting the header row.
     pub(super) title_lines: usize,
@@ -72,21 +73,25 @@ pub(super) struct Layout {
     pub(super) width: usize,
     /// Header names that match no known column.
     pub(super) ignored: Vec<String>,
-    columns: Vec<(Column, usize)>,
+    columns: Vec<(ImportColumn, usize)>,
 }
 
 /// A function that maps known columns to cell indexes, given the table's first row. Returns `None`
 /// if it finds no address column.
-type ColumnDetector = fn(&StringRecord) -> Option<Vec<(Column, usize)>>;
+type ColumnDetector = fn(&StringRecord) -> Option<Vec<(ImportColumn, usize)>>;
 
-impl Layout {
-    fn new(row: &StringRecord, columns: Vec<(Column, usize)>, has_header: bool) -> Layout {
+impl TableLayout {
+    fn new(
+        row: &StringRecord,
+        columns: Vec<(ImportColumn, usize)>,
+        has_header: bool,
+    ) -> TableLayout {
         let ignored = (0..row.len())
             .filter(|at| has_header && columns.iter().all(|(_, known)| known != at))
-            .map(|at| clean_text(&row[at]))
+            .map(|at| sanitize_single_line(&row[at]))
             .filter(|name| !name.is_empty())
             .collect();
-        Layout {
+        TableLayout {
             separator: b',',
             title_lines: 0,
             has_header,
@@ -98,20 +103,20 @@ impl Layout {
 
     /// Builds a layout from a JSON object's field names. Returns `None` if there is no address
     /// field.
-    pub(super) fn from_field_names(names: &StringRecord) -> Option<Layout> {
-        Some(Layout::new(names, columns_by_name(names)?, true))
+    pub(super) fn from_field_names(names: &StringRecord) -> Option<TableLayout> {
+        Some(TableLayout::new(names, columns_by_name(names)?, true))
     }
 
-    pub(super) fn find(text: &str) -> Result<Layout, ImportError> {
+    pub(super) fn detect(text: &str) -> Result<TableLayout, ImportError> {
         if text.trim().is_empty() {
             return Err(ImportError::Empty);
         }
-        let lines: Vec<&str> = text.lines().take(HEAD_LINES_MAX).collect();
+        let lines: Vec<&str> = text.lines().take(TABLE_SEARCH_LINES_MAX).collect();
         let declared = lines[0]
             .trim_matches('"')
             .strip_prefix("sep=")
             .filter(|rest| rest.len() == 1);
-        let separators = declared.map_or(SEPARATORS, str::as_bytes);
+        let separators = declared.map_or(CSV_SEPARATORS, str::as_bytes);
         let at_line = |number: usize, has_header: bool| {
             let columns: ColumnDetector = if has_header {
                 columns_by_name
@@ -119,12 +124,12 @@ impl Layout {
                 columns_by_content
             };
             let layouts = separators.iter().filter_map(|&separator| {
-                let rows = Rows::new(lines[number], separator, 0).ok()?;
+                let rows = CsvRows::new(lines[number], separator, 0).ok()?;
                 let (_, row) = rows.iter().next()?;
-                Some(Layout {
+                Some(TableLayout {
                     separator,
                     title_lines: number,
-                    ..Layout::new(&row, columns(&row)?, has_header)
+                    ..TableLayout::new(&row, columns(&row)?, has_header)
                 })
             });
             layouts.max_by_key(|layout| layout.width)
@@ -148,13 +153,13 @@ impl Layout {
     }
 
     /// Returns the trimmed cell, or an empty string if the file or row lacks the column.
-    pub(super) fn cell<'a>(&self, row: &'a StringRecord, column: Column) -> &'a str {
+    pub(super) fn cell<'a>(&self, row: &'a StringRecord, column: ImportColumn) -> &'a str {
         let found = self.columns.iter().find(|(known, _)| *known == column);
         found.and_then(|(_, at)| row.get(*at)).unwrap_or("").trim()
     }
 }
 
-fn columns_by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
+fn columns_by_name(row: &StringRecord) -> Option<Vec<(ImportColumn, usize)>> {
     let cells: Vec<String> = row.iter().map(normalize_keyword).collect();
     let mut columns = Vec::new();
     for (column, names) in COLUMN_HEADER_NAMES {
@@ -165,19 +170,19 @@ fn columns_by_name(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
         });
         columns.extend(at.map(|at| (column, at)));
     }
-    (columns.first()?.0 == Column::Address).then_some(columns)
+    (columns.first()?.0 == ImportColumn::Address).then_some(columns)
 }
 
-fn columns_by_content(row: &StringRecord) -> Option<Vec<(Column, usize)>> {
+fn columns_by_content(row: &StringRecord) -> Option<Vec<(ImportColumn, usize)>> {
     let mut addresses = (0..row.len()).filter(|at| normalize_address(&row[*at]).is_ok());
-    let mut columns = vec![(Column::Address, addresses.next()?)];
+    let mut columns = vec![(ImportColumn::Address, addresses.next()?)];
     let reason = row.iter().position(|cell| parse_cause(cell).is_some());
-    columns.extend(reason.map(|at| (Column::Reason, at)));
+    columns.extend(reason.map(|at| (ImportColumn::Reason, at)));
     // Without a header, do not treat a plain number as a date, since it could mean anything.
     let created = row
         .iter()
         .position(|cell| cell.trim().parse::<f64>().is_err() && dates::is_date(cell.trim()));
-    columns.extend(created.map(|at| (Column::Created, at)));
+    columns.extend(created.map(|at| (ImportColumn::Created, at)));
     addresses.next().is_none().then_some(columns)
 }
 
@@ -190,14 +195,16 @@ pub(super) fn normalize_keyword(text: &str) -> String {
 }
 
 /// Parses a cause from Postroad's or a provider's name for it.
-pub(super) fn parse_cause(text: &str) -> Option<Cause> {
+pub(super) fn parse_cause(text: &str) -> Option<SuppressionCause> {
     match normalize_keyword(text).as_str() {
-        "manual" | "manualsuppression" | "manuallydeactivated" => Some(Cause::Manual),
-        "bounce" | "bounced" | "hardbounce" | "invalid" | "bademailaddress" => Some(Cause::Bounce),
-        "complaint" | "complained" | "spamcomplaint" | "spamreport" | "spam" => {
-            Some(Cause::Complaint)
+        "manual" | "manualsuppression" | "manuallydeactivated" => Some(SuppressionCause::Manual),
+        "bounce" | "bounced" | "hardbounce" | "invalid" | "bademailaddress" => {
+            Some(SuppressionCause::Bounce)
         }
-        "unsubscribe" | "unsubscribed" => Some(Cause::Unsubscribe),
+        "complaint" | "complained" | "spamcomplaint" | "spamreport" | "spam" => {
+            Some(SuppressionCause::Complaint)
+        }
+        "unsubscribe" | "unsubscribed" => Some(SuppressionCause::Unsubscribe),
         _ => None,
     }
 }

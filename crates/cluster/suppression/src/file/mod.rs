@@ -14,8 +14,8 @@ mod layout;
 mod tests;
 mod text;
 
-pub use dates::DateOrder;
+pub use dates::DayMonthOrder;
 pub use error::ImportError;
-pub use export::{escape_cell, export};
-pub use import::{Import, Options, import};
+pub use export::{escape_cell, export_csv};
+pub use import::{ImportOptions, ImportResult, parse_suppression_list};
 pub use json::JsonError;

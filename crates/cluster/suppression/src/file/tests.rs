@@ -1,9 +1,9 @@
 //! Tests with files as written by providers and spreadsheets.
 
-use super::{DateOrder, Options, export, import};
-use crate::entry::{Cause, Entry, format_time};
+use super::{DayMonthOrder, ImportOptions, export_csv, parse_suppression_list};
+use crate::entry::{SuppressionCause, SuppressionEntry, format_rfc3339};
 
-const SHOP_TENANT_OPTIONS: Options<'static> = Options {
+const SHOP_TENANT_OPTIONS: ImportOptions<'static> = ImportOptions {
     tenant: "shop",
     only_this_tenant: true,
     cause: None,
@@ -11,8 +11,11 @@ const SHOP_TENANT_OPTIONS: Options<'static> = Options {
     encoding: None,
 };
 
-fn read(bytes: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
-    let found = import(bytes, options).map_err(|error| error.to_string())?;
+fn import_entries(
+    bytes: &[u8],
+    options: ImportOptions<'_>,
+) -> Result<Vec<SuppressionEntry>, String> {
+    let found = parse_suppression_list(bytes, options).map_err(|error| error.to_string())?;
     found
         .invalid
         .into_iter()
@@ -22,7 +25,7 @@ fn read(bytes: &[u8], options: Options<'_>) -> Result<Vec<Entry>, String> {
 
 #[test]
 fn provider_reasons_map_to_causes() {
-    use Cause::{Bounce, Complaint, Manual, Unsubscribe};
+    use SuppressionCause::{Bounce, Complaint, Manual, Unsubscribe};
     for (name, causes, created) in [
         ("ses", vec![Bounce, Complaint], None),
         ("sendgrid", vec![Bounce, Bounce], Some(1_706_724_000_000)),
@@ -36,7 +39,7 @@ fn provider_reasons_map_to_causes() {
             "{}/../../../tests/examples/suppression/{name}.csv",
             env!("CARGO_MANIFEST_DIR")
         );
-        let entries = read(&std::fs::read(path).unwrap(), SHOP_TENANT_OPTIONS).unwrap();
+        let entries = import_entries(&std::fs::read(path).unwrap(), SHOP_TENANT_OPTIONS).unwrap();
         assert_eq!(
             entries.iter().map(|entry| entry.cause).collect::<Vec<_>>(),
             causes,
@@ -49,7 +52,7 @@ fn provider_reasons_map_to_causes() {
 #[test]
 fn import_is_independent_of_encoding_and_layout() {
     let plain = "email,created,note\na@x.example,2024-02-01,\"Müller,;\"\"M\"\"\"\nb@x.example,2024-01-31,\n";
-    let expected = read(plain.as_bytes(), SHOP_TENANT_OPTIONS).unwrap();
+    let expected = import_entries(plain.as_bytes(), SHOP_TENANT_OPTIONS).unwrap();
     assert_eq!((expected.len(), &*expected[0].note), (2, "Müller,;\"M\""));
     let separated = |by: &str| {
         plain
@@ -85,7 +88,7 @@ fn import_is_independent_of_encoding_and_layout() {
     );
     for file in files {
         assert_eq!(
-            read(&file, SHOP_TENANT_OPTIONS).as_ref(),
+            import_entries(&file, SHOP_TENANT_OPTIONS).as_ref(),
             Ok(&expected),
             "{}",
             String::from_utf8_lossy(&file)
@@ -130,7 +133,7 @@ fn errors_include_the_line_number() {
         ),
     ];
     for (file, expected) in cases {
-        let error = read(file, SHOP_TENANT_OPTIONS).unwrap_err();
+        let error = import_entries(file, SHOP_TENANT_OPTIONS).unwrap_err();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -138,7 +141,7 @@ fn errors_include_the_line_number() {
 #[test]
 fn ignored_column_produces_a_warning() {
     let warnings = |file: &str| {
-        import(file.as_bytes(), SHOP_TENANT_OPTIONS)
+        parse_suppression_list(file.as_bytes(), SHOP_TENANT_OPTIONS)
             .unwrap()
             .warnings
     };
@@ -151,13 +154,13 @@ fn ignored_column_produces_a_warning() {
 
 #[test]
 fn options_resolve_ambiguity_and_the_longest_entry_wins() {
-    let options = Options {
-        cause: Some(Cause::Complaint),
-        date_order: Some(DateOrder::DayFirst),
+    let options = ImportOptions {
+        cause: Some(SuppressionCause::Complaint),
+        date_order: Some(DayMonthOrder::DayFirst),
         encoding: Some("windows-1251"),
         ..SHOP_TENANT_OPTIONS
     };
-    let entries = read(
+    let entries = import_entries(
         b"email,until\n\xff@x.example,2/1/30\n\xdf@x.example,1/2/30",
         options,
     )
@@ -165,10 +168,10 @@ fn options_resolve_ambiguity_and_the_longest_entry_wins() {
     assert_eq!(entries.len(), 1);
     assert_eq!(
         (&*entries[0].address, entries[0].cause),
-        ("я@x.example", Cause::Complaint)
+        ("я@x.example", SuppressionCause::Complaint)
     );
     assert_eq!(
-        format_time(entries[0].expires_ms.unwrap()),
+        format_rfc3339(entries[0].expires_ms.unwrap()),
         "2030-02-01T00:00:00Z"
     );
 }
@@ -176,17 +179,17 @@ fn options_resolve_ambiguity_and_the_longest_entry_wins() {
 #[test]
 fn an_export_has_no_formula_and_imports_again() {
     for note in ["=1+1", "'=1", "'tis", "a;=1", "a;\"@b\", ü", "-1"] {
-        let entries = [Entry {
+        let entries = [SuppressionEntry {
             tenant: "shop".into(),
             address: "+49@x.example".into(),
-            cause: Cause::Bounce,
+            cause: SuppressionCause::Bounce,
             event: Some("3-12-0".parse().unwrap()),
             actor: "@ann".into(),
             note: note.into(),
             created_ms: Some(1_000),
             expires_ms: Some(2_000),
         }];
-        let text = export(&entries).unwrap();
+        let text = export_csv(&entries).unwrap();
         for cell in text.split([',', ';', '\n']) {
             assert!(
                 !cell
@@ -195,10 +198,13 @@ fn an_export_has_no_formula_and_imports_again() {
                 "{text}"
             );
         }
-        assert_eq!(read(text.as_bytes(), SHOP_TENANT_OPTIONS).unwrap(), entries);
+        assert_eq!(
+            import_entries(text.as_bytes(), SHOP_TENANT_OPTIONS).unwrap(),
+            entries
+        );
     }
     assert!(
-        read(export(&[]).unwrap().as_bytes(), SHOP_TENANT_OPTIONS)
+        import_entries(export_csv(&[]).unwrap().as_bytes(), SHOP_TENANT_OPTIONS)
             .unwrap()
             .is_empty()
     );

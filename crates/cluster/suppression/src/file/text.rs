@@ -2,15 +2,15 @@
 
 use csv::StringRecord;
 use encoding_rs::{Encoding, UTF_8, UTF_16BE, UTF_16LE, WINDOWS_1252};
-use util::text::{ByteOrder, Utf16};
+use util::text::{ByteOrder, Utf16Text};
 
 use super::error::ImportError;
 
 /// Number of bytes inspected to detect UTF-16 without a byte order mark: a line or two.
-const SNIFF_BYTES: usize = 200;
+const UTF16_SNIFF_BYTES: usize = 200;
 
 /// Magic numbers of file formats that users mistake for CSV.
-const OTHER_FORMATS: [(&[u8], &str); 5] = [
+const UNSUPPORTED_FORMAT_MAGICS: [(&[u8], &str); 5] = [
     (b"PK\x03\x04", "a workbook or a ZIP archive"),
     (b"\xd0\xcf\x11\xe0", "an Excel workbook"),
     (b"\x1f\x8b", "compressed with gzip"),
@@ -20,7 +20,7 @@ const OTHER_FORMATS: [(&[u8], &str); 5] = [
 
 /// Decodes the file to text with LF line endings. Also returns whether the encoding was guessed.
 pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool), ImportError> {
-    if let Some((_, format)) = OTHER_FORMATS
+    if let Some((_, format)) = UNSUPPORTED_FORMAT_MAGICS
         .iter()
         .find(|(start, _)| bytes.starts_with(start))
     {
@@ -29,7 +29,7 @@ pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool)
     let encoding = match label {
         Some(label) => Encoding::for_label(label.as_bytes())
             .ok_or_else(|| ImportError::UnknownEncoding(label.to_owned()))?,
-        None => detect(bytes),
+        None => detect_encoding(bytes),
     };
     // A byte order mark overrides the encoding.
     let (text, used, is_malformed) = encoding.decode(bytes);
@@ -47,8 +47,8 @@ pub(super) fn decode(bytes: &[u8], label: Option<&str>) -> Result<(String, bool)
     Ok((text, label.is_none() && used == WINDOWS_1252))
 }
 
-fn detect(bytes: &[u8]) -> &'static Encoding {
-    match Utf16::detect(bytes, SNIFF_BYTES).map(Utf16::byte_order) {
+fn detect_encoding(bytes: &[u8]) -> &'static Encoding {
+    match Utf16Text::detect(bytes, UTF16_SNIFF_BYTES).map(Utf16Text::byte_order) {
         Some(ByteOrder::LittleEndian) => UTF_16LE,
         Some(ByteOrder::BigEndian) => UTF_16BE,
         None if std::str::from_utf8(bytes).is_ok() => UTF_8,
@@ -57,20 +57,20 @@ fn detect(bytes: &[u8]) -> &'static Encoding {
 }
 
 /// CSV text that has been preprocessed and can be iterated as rows with line numbers.
-pub(super) struct Rows {
+pub(super) struct CsvRows {
     text: String,
     separator: u8,
     lines_before: usize,
 }
 
-impl Rows {
+impl CsvRows {
     /// Preprocesses text for the CSV reader. Drops spaces before an opening quote, and rejects an
     /// unclosed quote, which would swallow the following rows.
     pub(super) fn new(
         source: &str,
         separator: u8,
         lines_before: usize,
-    ) -> Result<Rows, ImportError> {
+    ) -> Result<CsvRows, ImportError> {
         let ends_cell = |c: char| c == '\n' || c == char::from(separator);
         let mut text = String::with_capacity(source.len());
         let (mut line, mut at_start, mut opened) = (lines_before + 1, true, None);
@@ -94,7 +94,7 @@ impl Rows {
         }
         match opened {
             Some(line) => Err(ImportError::UnclosedQuote(line)),
-            None => Ok(Rows {
+            None => Ok(CsvRows {
                 text,
                 separator,
                 lines_before,

@@ -9,12 +9,13 @@ use events::Reason;
 use message::Reply;
 use proto::v1;
 use smtp::client::{
-    FailureScope, NextHop, Outcome, RecipientOutcome, Stage, Verdict, reason_from_reply,
+    DeliveryVerdict, FailureScope, NextHopKind, RecipientOutcome, Stage, TransactionOutcome,
+    reason_from_reply,
 };
 
 /// Returns a rejection that would also apply to further transactions: the host is closing the
 /// connection, or rejects this relay.
-pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutcome> {
+pub(crate) fn session_wide_rejection(outcome: &TransactionOutcome) -> Option<&RecipientOutcome> {
     let all = &outcome.recipients;
     let closes = |one: &&RecipientOutcome| one.reply.as_ref().is_some_and(|it| it.code == 421);
     let refuses_relay = all.iter().all(|one| one.scope == FailureScope::Setup);
@@ -26,11 +27,12 @@ pub(crate) fn session_wide_rejection(outcome: &Outcome) -> Option<&RecipientOutc
 /// Returns the numbers of the `open` recipients that need another transaction. The set is always
 /// smaller than `open`, which guarantees termination.
 pub(crate) fn remaining_recipients(
-    outcome: &Outcome,
+    outcome: &TransactionOutcome,
     open: &[v1::HandoutRecipient],
 ) -> HashSet<u32> {
     let all = &outcome.recipients;
-    let is_lost = |one: &RecipientOutcome| one.verdict == Verdict::Deferred && one.reply.is_none();
+    let is_lost =
+        |one: &RecipientOutcome| one.verdict == DeliveryVerdict::Deferred && one.reply.is_none();
     // An ambiguous result or a lost connection ends the attempt. An item that may have been
     // delivered must be settled now, because it could be returned to the queue while waiting for a
     // connection.
@@ -40,7 +42,9 @@ pub(crate) fn remaining_recipients(
     }
     // If the host accepted no recipient, a shorter list would not help (RFC 5321 section
     // 4.5.3.1.10).
-    let any_delivered = all.iter().any(|one| one.verdict == Verdict::Delivered);
+    let any_delivered = all
+        .iter()
+        .any(|one| one.verdict == DeliveryVerdict::Delivered);
     let is_remaining = |n: &usize| {
         all.get(*n)
             .is_none_or(|one| any_delivered && is_too_many_recipients(one))
@@ -56,9 +60,9 @@ fn is_too_many_recipients(outcome: &RecipientOutcome) -> bool {
         let has_code =
             matches!(reply.code, 452 | 552) && reply.enhanced.is_none_or(|code| code.subject == 5);
         (has_code || outcome.scope == FailureScope::Session)
-            && reason_from_reply(reply, Stage::Rcpt, NextHop::Mx) != Reason::Mailbox
+            && reason_from_reply(reply, Stage::Rcpt, NextHopKind::Mx) != Reason::Mailbox
     };
     outcome.stage == Stage::Rcpt
-        && outcome.verdict == Verdict::Deferred
+        && outcome.verdict == DeliveryVerdict::Deferred
         && outcome.reply.as_ref().is_some_and(indicates_limit)
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 /// Maximum number of hosts in each of the two caches (TLS seen, BDAT failed), at about 50 bytes per
 /// host. A full cache is cleared.
-const HOSTS_MAX: usize = 100_000;
+const CACHED_HOSTS_MAX: usize = 100_000;
 /// How long to use DATA for a host after BDAT failed. Each retry of BDAT may delay a message.
 const BDAT_RETRY_DELAY: Duration = Duration::from_secs(24 * 3600);
 
@@ -20,21 +20,21 @@ pub(crate) struct HostCapabilityCache {
 }
 
 impl HostCapabilityCache {
-    pub(crate) fn note_tls(&self, host: SocketAddr) {
+    pub(crate) fn record_tls_support(&self, host: SocketAddr) {
         let mut hosts = self.with_tls.lock();
-        if hosts.len() >= HOSTS_MAX {
+        if hosts.len() >= CACHED_HOSTS_MAX {
             hosts.clear();
         }
         hosts.insert(host);
     }
 
-    pub(crate) fn had_tls(&self, host: SocketAddr) -> bool {
+    pub(crate) fn supported_tls_before(&self, host: SocketAddr) -> bool {
         self.with_tls.lock().contains(&host)
     }
 
-    pub(crate) fn note_failed_chunking(&self, host: SocketAddr, now: Instant) {
+    pub(crate) fn record_bdat_failure(&self, host: SocketAddr, now: Instant) {
         let mut hosts = self.without_chunking.lock();
-        if hosts.len() >= HOSTS_MAX {
+        if hosts.len() >= CACHED_HOSTS_MAX {
             hosts.clear();
         }
         hosts.insert(host, now + BDAT_RETRY_DELAY);

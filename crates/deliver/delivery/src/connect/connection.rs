@@ -10,9 +10,11 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, Bytes, BytesMut};
-use net::io_error::cause;
+use net::io_error::message_without_os_code;
 use resource::{CaBundle, TlsPolicy};
-use smtp::client::{Answer, Config, Failure, Outcome, Output, Question, Session, Stage};
+use smtp::client::{
+    Answer, Config, Output, Question, Session, SessionFailure, Stage, TransactionOutcome,
+};
 use smtp::extension::Extensions;
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -24,12 +26,12 @@ use tokio_util::io::poll_read_buf;
 use crate::attempt::AttemptInfo;
 use crate::clock::now;
 use crate::connect::hello;
-use crate::connect::login::Login;
-use crate::connect::tls::{ClientCertificate, NextHopTls, TlsConnection};
+use crate::connect::login::ResolvedLogin;
+use crate::connect::tls::{ClientCertificate, NextHopTls, TlsStreamWithDescription};
 use crate::route::Hop;
 
 /// Read buffer size. Enough for a full pipeline of replies.
-const READ_BYTES: usize = 4 * 1024;
+const READ_BUFFER_BYTES: usize = 4 * 1024;
 /// Output is buffered up to this size, so that a small message and its final dot go out in one
 /// write.
 const WRITE_BUFFER_BYTES: usize = 32 * 1024;
@@ -44,13 +46,14 @@ const PLAINTEXT_FALLBACK_MAX: Duration = Duration::from_secs(60);
 
 /// An event from the SMTP session that the caller must handle.
 #[derive(Debug)]
-pub(crate) enum Event {
-    /// The SMTP session needs input from the caller, who supplies it now or later with `answer`.
+pub(crate) enum SmtpSessionEvent {
+    /// The SMTP session needs input from the caller, who supplies it now or later with
+    /// `answer_session_question`.
     Ask(Question),
     /// A transaction completed.
-    Done(Outcome),
+    Done(TransactionOutcome),
     /// The session ended without a transaction.
-    Broken(Failure),
+    Broken(SessionFailure),
     /// The host accepted STARTTLS. The caller must call [`Connection::start_tls`].
     StartTls,
     /// The caller's `interrupt` future completed.
@@ -80,14 +83,14 @@ pub(crate) struct Connection {
     /// Why the connection uses plaintext, if that is worth reporting. Otherwise empty.
     pub(crate) plaintext_reason: &'static str,
     /// The credentials used to authenticate.
-    pub(crate) login: Option<Login>,
+    pub(crate) login: Option<ResolvedLogin>,
     /// Whether to keep writes out of trace logs, because they may contain a password.
     redact_writes: bool,
     /// Whether this connection has delivered a message.
     pub(crate) has_delivered: bool,
 }
 
-/// Omits the buffers, which may contain a password.
+/// Formats only the remote host. The buffers are omitted because they may contain a password.
 impl fmt::Debug for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut fields = f.debug_struct("Connection");
@@ -97,7 +100,7 @@ impl fmt::Debug for Connection {
 
 /// Why a connection could not be established, with a human-readable message.
 #[derive(Debug)]
-pub(crate) enum OpenError {
+pub(crate) enum OpenConnectionError {
     /// The host is unreachable.
     Unreachable(String),
     /// The host was reached, but the TLS handshake failed.
@@ -122,22 +125,22 @@ impl Connection {
         hop: Hop,
         config: Arc<Config>,
         connect: Duration,
-        login: Option<&Login>,
+        login: Option<&ResolvedLogin>,
         tls: &NextHopTls,
-    ) -> Result<Connection, OpenError> {
+    ) -> Result<Connection, OpenConnectionError> {
         let start = now();
         let socket = match tokio::time::timeout(connect, TcpStream::connect(hop.address)).await {
             Ok(Ok(socket)) => socket,
             Ok(Err(error)) => {
-                return Err(OpenError::Unreachable(format!(
+                return Err(OpenConnectionError::Unreachable(format!(
                     "cannot connect to {} [{}]: {}",
                     hop.host,
                     hop.address,
-                    cause(&error)
+                    message_without_os_code(&error)
                 )));
             }
             Err(_) => {
-                return Err(OpenError::Unreachable(format!(
+                return Err(OpenConnectionError::Unreachable(format!(
                     "cannot connect to {} [{}]: no answer for {connect:?}",
                     hop.host, hop.address
                 )));
@@ -147,15 +150,20 @@ impl Connection {
         // only costs speed.
         let _ = socket.set_nodelay(true);
         let write_timeout = config.timeouts.block;
-        let connect_ms = millis(now() - start);
+        let connect_ms = saturating_millis(now() - start);
         let redact_writes = config.login.is_some();
         let config = hello::with_local_address(&socket, config);
         let (session, socket, tls) = match hop.tls {
             TlsPolicy::Implicit => {
                 let client_certificate = login.and_then(|login| login.certificate.as_ref());
                 let secured = tls.handshake(&hop, client_certificate, socket).await;
-                let (socket, tls) = secured.map_err(|error| OpenError::Tls(error.to_string()))?;
-                (Session::over_tls(config, now()), Either::Right(socket), tls)
+                let (socket, tls) =
+                    secured.map_err(|error| OpenConnectionError::Tls(error.to_string()))?;
+                (
+                    Session::with_implicit_tls(config, now()),
+                    Either::Right(socket),
+                    tls,
+                )
             }
             _ => {
                 let session = Session::new(config, now());
@@ -183,7 +191,7 @@ impl Connection {
     }
 
     /// The first non-SMTP line that the peer sent. Log it, but never show it to tenants.
-    pub(crate) fn unexpected_line(&self) -> Option<&str> {
+    pub(crate) fn first_non_smtp_line(&self) -> Option<&str> {
         self.session.non_reply_line()
     }
 
@@ -199,7 +207,7 @@ impl Connection {
 
     /// Returns whether content is sent with BDAT (RFC 3030).
     pub(crate) fn uses_bdat(&self) -> bool {
-        self.session.uses_chunks()
+        self.session.uses_bdat()
     }
 
     /// Returns whether command pipelining failed on this connection. See
@@ -208,8 +216,8 @@ impl Connection {
         self.session.pipelining_failed()
     }
 
-    /// Performs the TLS handshake after [`Event::StartTls`]. Unread plaintext is discarded
-    /// (RFC 3207 section 4.2).
+    /// Performs the TLS handshake after [`SmtpSessionEvent::StartTls`]. Unread plaintext is
+    /// discarded (RFC 3207 section 4.2).
     pub(crate) async fn start_tls(mut self, tls: &NextHopTls) -> Result<Connection, StartTlsError> {
         self.flush().await;
         self.read_buffer.clear();
@@ -218,11 +226,11 @@ impl Connection {
         };
         let client_certificate = self.login.as_ref();
         let client_certificate = client_certificate.and_then(|login| login.certificate.as_ref());
-        let (socket, facts): TlsConnection =
+        let (socket, facts): TlsStreamWithDescription =
             tls.handshake(&self.hop, client_certificate, socket).await?;
         self.socket = Either::Right(socket);
         self.tls = facts;
-        self.session.answer(Answer::Secured, now());
+        self.session.handle_answer(Answer::Secured, now());
         Ok(self)
     }
 
@@ -233,20 +241,20 @@ impl Connection {
             tls_failure: self.tls_failure.clone(),
             plaintext_reason: self.plaintext_reason,
             dsn: self.session.extensions().dsn,
-            ..AttemptInfo::for_hop(&self.hop, self.connect_ms, millis(now() - start))
+            ..AttemptInfo::for_hop(&self.hop, self.connect_ms, saturating_millis(now() - start))
         }
     }
 
     /// Returns whether TLS caused a failure: at STARTTLS or right after the handshake, which is
     /// when some hosts reject it.
-    pub(crate) fn is_tls_failure(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_tls_failure(&self, failure: &SessionFailure) -> bool {
         let soon = failure.stage <= Stage::Hello && failure.reply.is_none();
-        failure.stage == Stage::StartTls || self.session.is_secured() && soon
+        failure.stage == Stage::StartTls || self.session.is_tls_active() && soon
     }
 
     /// Returns whether the session failed right after this relay presented its certificate. That is
     /// how a TLS 1.3 server rejects one.
-    pub(crate) fn is_client_certificate_rejection(&self, failure: &Failure) -> bool {
+    pub(crate) fn is_client_certificate_rejection(&self, failure: &SessionFailure) -> bool {
         let client_certificate = self.login.as_ref();
         let client_certificate = client_certificate.and_then(|login| login.certificate.as_ref());
         client_certificate.is_some_and(ClientCertificate::was_presented)
@@ -260,39 +268,39 @@ impl Connection {
     }
 
     /// Passes the caller's answer to the SMTP session's pending question.
-    pub(crate) fn answer(&mut self, answer: Answer) {
-        self.session.answer(answer, now());
+    pub(crate) fn answer_session_question(&mut self, answer: Answer) {
+        self.session.handle_answer(answer, now());
     }
 
     /// Drives the session until it produces an event, or until `interrupt` completes while it is
     /// waiting.
-    pub(crate) async fn next(&mut self, interrupt: impl Future<Output = ()>) -> Event {
+    pub(crate) async fn next(&mut self, interrupt: impl Future<Output = ()>) -> SmtpSessionEvent {
         tokio::pin!(interrupt);
         loop {
-            match self.session.drain() {
+            match self.session.next_output() {
                 Output::Write(bytes) => self.write(bytes).await,
                 Output::Ask(question) => {
                     self.redact_writes = false;
-                    return Event::Ask(question);
+                    return SmtpSessionEvent::Ask(question);
                 }
-                Output::Done(outcome) => return Event::Done(outcome),
-                Output::Broken(failure) => return Event::Broken(failure),
-                Output::StartTls => return Event::StartTls,
+                Output::Done(outcome) => return SmtpSessionEvent::Done(outcome),
+                Output::Broken(failure) => return SmtpSessionEvent::Broken(failure),
+                Output::StartTls => return SmtpSessionEvent::StartTls,
                 Output::Close => {
                     self.flush().await;
-                    return Event::Closed;
+                    return SmtpSessionEvent::Closed;
                 }
                 Output::Wait(until) => {
                     if !self.write_buffer.is_empty() {
                         self.flush().await;
                         continue;
                     }
-                    self.read_buffer.reserve(READ_BYTES);
+                    self.read_buffer.reserve(READ_BUFFER_BYTES);
                     tokio::select! {
                         biased;
                         read_result = self.socket.read_buf(&mut self.read_buffer) => self.handle_read(read_result),
-                        () = tokio::time::sleep_until(until.into()) => self.session.tick(now()),
-                        () = &mut interrupt => return Event::Interrupted,
+                        () = tokio::time::sleep_until(until.into()) => self.session.check_timeout(now()),
+                        () = &mut interrupt => return SmtpSessionEvent::Interrupted,
                     }
                 }
             }
@@ -309,10 +317,11 @@ impl Connection {
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => self
                 .session
                 .connection_lost("the next hop closed the connection", now()),
-            Ok(_) => self.feed_session(),
-            Err(error) => self
-                .session
-                .connection_lost(&format!("the connection broke: {}", cause(&error)), now()),
+            Ok(_) => self.pass_input_to_session(),
+            Err(error) => self.session.connection_lost(
+                &format!("the connection broke: {}", message_without_os_code(&error)),
+                now(),
+            ),
         }
     }
 
@@ -330,7 +339,7 @@ impl Connection {
 
     /// Flushes the write buffer if it is more than half full. Call this before a time-sensitive
     /// decision, so that a slow write cannot make the decision stale.
-    pub(crate) async fn flush_if_long(&mut self) {
+    pub(crate) async fn flush_if_half_full(&mut self) {
         if self.write_buffer.len() > WRITE_BUFFER_BYTES / 2 {
             self.flush().await;
         }
@@ -353,8 +362,10 @@ impl Connection {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 self.read_final_replies().await;
-                self.session
-                    .connection_lost(&format!("the connection broke: {}", cause(&error)), now());
+                self.session.connection_lost(
+                    &format!("the connection broke: {}", message_without_os_code(&error)),
+                    now(),
+                );
             }
             Err(_) => self
                 .session
@@ -371,7 +382,7 @@ impl Connection {
     async fn write_while_reading(&mut self, mut bytes: BytesMut) -> std::io::Result<()> {
         let mut reads = true;
         while !bytes.is_empty() {
-            self.read_buffer.reserve(READ_BYTES);
+            self.read_buffer.reserve(READ_BUFFER_BYTES);
             let (socket, read) = (&mut self.socket, &mut self.read_buffer);
             let step = poll_fn(|cx| {
                 let written = Pin::new(&mut *socket).poll_write(cx, &bytes);
@@ -392,7 +403,7 @@ impl Connection {
                 // The host may still accept data after closing its side. If not, the write fails.
                 Poll::Ready(Ok(0) | Err(_)) => reads = false,
                 Poll::Ready(Ok(_)) => {
-                    self.feed_session();
+                    self.pass_input_to_session();
                     if self.session.is_closed() {
                         return Ok(());
                     }
@@ -412,10 +423,10 @@ impl Connection {
     async fn read_final_replies(&mut self) {
         let read_replies = async {
             loop {
-                self.read_buffer.reserve(READ_BYTES);
+                self.read_buffer.reserve(READ_BUFFER_BYTES);
                 match self.socket.read_buf(&mut self.read_buffer).await {
                     Ok(0) | Err(_) => return,
-                    Ok(_) => self.feed_session(),
+                    Ok(_) => self.pass_input_to_session(),
                 }
                 if self.session.is_closed() {
                     return;
@@ -426,7 +437,7 @@ impl Connection {
     }
 
     /// Passes the read buffer to the session.
-    fn feed_session(&mut self) {
+    fn pass_input_to_session(&mut self) {
         let bytes = self.read_buffer.split().freeze();
         tracing::trace!(hop = %self.hop.address, bytes = %bytes.escape_ascii(), "received");
         self.session.feed(bytes, now());
@@ -434,6 +445,6 @@ impl Connection {
 }
 
 /// Converts a duration to whole milliseconds, saturating.
-pub(crate) fn millis(time: Duration) -> u32 {
+pub(crate) fn saturating_millis(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }

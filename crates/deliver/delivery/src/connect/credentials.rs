@@ -7,7 +7,7 @@ use sasl::Secret;
 
 /// A username and password or, for an OAuth 2.0 client, the sending mailbox and the client secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Credential {
+pub struct SmartHostCredential {
     /// The username, unless the smart host's config overrides it.
     pub username: String,
     /// The password, or the client secret if there is no password.
@@ -20,7 +20,7 @@ pub struct Credential {
     pub certificate: Option<CertificateBody>,
 }
 
-impl Credential {
+impl SmartHostCredential {
     /// Returns the secret for OAuth token requests.
     pub(crate) fn client_secret(&self) -> &Secret {
         self.client_secret.as_ref().unwrap_or(&self.password)
@@ -30,16 +30,16 @@ impl Credential {
 /// All credentials, keyed by `<namespace>/<secret>` as smart hosts reference them. On each change,
 /// the provider sends a new set over the channel passed to [`crate::run`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Credentials(HashMap<String, Credential>);
+pub struct CredentialsBySecretName(HashMap<String, SmartHostCredential>);
 
-impl Credentials {
+impl CredentialsBySecretName {
     /// Adds a credential for the smart hosts that reference `name`.
-    pub fn insert(&mut self, name: String, credential: Credential) {
+    pub fn insert(&mut self, name: String, credential: SmartHostCredential) {
         self.0.insert(name, credential);
     }
 
     /// Returns the credential with this name.
-    pub fn get(&self, name: &str) -> Option<&Credential> {
+    pub fn get(&self, name: &str) -> Option<&SmartHostCredential> {
         self.0.get(name)
     }
 }
@@ -50,8 +50,8 @@ mod tests {
 
     #[test]
     fn no_output_shows_a_password() {
-        let mut all = Credentials::default();
-        let credential = Credential {
+        let mut all = CredentialsBySecretName::default();
+        let credential = SmartHostCredential {
             username: "relay".into(),
             password: "hunter2".into(),
             client_secret: Some("hunter3".into()),

@@ -14,16 +14,16 @@ use tokio::net::TcpStream;
 const LOCAL_ADDRESS_PLACEHOLDER: Host = Host::Literal(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
 /// Whether the missing-hostname warning has been logged.
-static WARNED: AtomicBool = AtomicBool::new(false);
+static MISSING_HOSTNAME_WARNED: AtomicBool = AtomicBool::new(false);
 
 /// Returns the EHLO name for the current catalog.
-pub(crate) fn host(process: &ProcessHostnames, catalog: Option<&Catalog>) -> Host {
+pub(crate) fn ehlo_host_name(process: &ProcessHostnames, catalog: Option<&Catalog>) -> Host {
     let hostname = process.for_delivery(catalog);
     let domain = Domain::parse(hostname.name).ok();
     if let Some(domain) = domain.filter(|_| hostname.qualified) {
         return Host::Domain(domain);
     }
-    if !WARNED.swap(true, Ordering::Relaxed) {
+    if !MISSING_HOSTNAME_WARNED.swap(true, Ordering::Relaxed) {
         tracing::warn!(
             hostname = hostname.name,
             "this relay has no name that other servers know, so EHLO says its address, for which some refuse mail; set --hostname, or \
@@ -53,14 +53,17 @@ mod tests {
     #[tokio::test]
     async fn unqualified_hostname_uses_address_literal() {
         for (listen, literal) in [("127.0.0.1:0", "[127.0.0.1]"), ("[::1]:0", "[IPv6:::1]")] {
-            // A machine may have no IPv6.
+            // Skip this case if the machine has no IPv6 loopback address.
             let Ok(listener) = tokio::net::TcpListener::bind(listen).await else {
                 continue;
             };
             let address = listener.local_addr().unwrap();
             let socket = TcpStream::connect(address).await.unwrap();
             let ehlo_for = |name: &str| {
-                let config = Config::new(host(&ProcessHostnames::explicit(name), None));
+                let config = Config::new(ehlo_host_name(
+                    &ProcessHostnames::from_explicit_name(name),
+                    None,
+                ));
                 with_local_address(&socket, Arc::new(config))
                     .host
                     .to_string()

@@ -5,19 +5,19 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use message::BodyVerifier;
-use message::mime::Rewriter;
+use message::mime::MimeRewriter;
 use rpc::{CallError, QueueClient};
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
-use crate::content::form::{ConversionStats, MessageForm};
+use crate::content::form::{ConvertedMessageInfo, MessageConversion};
 
 /// Chunk size in bytes for large bodies: the maximum that one Fetch RPC returns.
-const FETCH_BYTES: u32 = 1024 * 1024;
+const BODY_FETCH_CHUNK_BYTES: u32 = 1024 * 1024;
 
 /// Why a message body cannot be read now. The item is deferred.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BodyError {
+pub(crate) enum BodyReadError {
     #[error("the body cannot be read from the queue: {0}")]
     Fetch(#[from] CallError),
     #[error("the queue's body ends at {offset} of {size} octets")]
@@ -30,34 +30,34 @@ pub(crate) enum BodyError {
 pub(crate) struct BodyReader {
     /// Verifies the body's digest. `None` if the leased item has no digest.
     check: Option<BodyVerifier>,
-    into_form: MessageForm,
-    transform: Transform,
+    form: MessageConversion,
+    transform: ChunkTransform,
     offset: u64,
     size: u64,
     started: Instant,
 }
 
 /// The transformation applied to each chunk.
-enum Transform {
+enum ChunkTransform {
     Whole,
-    Rewrite(Option<Box<Rewriter>>),
+    Rewrite(Option<Box<MimeRewriter>>),
 }
 
 impl BodyReader {
-    pub(crate) fn new(work: &DeliveryItem, form: &MessageForm) -> BodyReader {
+    pub(crate) fn new(work: &DeliveryItem, form: &MessageConversion) -> BodyReader {
         let message = work.handout.message.as_ref();
         let size = message.map_or(0, |message| message.size);
         let digest = message.and_then(proto::body_digest);
         let (form, transform) = match form {
-            MessageForm::Whole => (MessageForm::Whole, Transform::Whole),
-            MessageForm::Converted(plan, _) => (
-                MessageForm::Converted(plan.clone(), ConversionStats::default()),
-                Transform::Rewrite(Some(Box::new(Rewriter::new(plan.clone())))),
+            MessageConversion::Whole => (MessageConversion::Whole, ChunkTransform::Whole),
+            MessageConversion::Converted(plan, _) => (
+                MessageConversion::Converted(plan.clone(), ConvertedMessageInfo::default()),
+                ChunkTransform::Rewrite(Some(Box::new(MimeRewriter::new(plan.clone())))),
             ),
         };
         BodyReader {
             check: digest.map(BodyVerifier::new),
-            into_form: form,
+            form,
             transform,
             offset: 0,
             size,
@@ -70,20 +70,20 @@ impl BodyReader {
         &mut self,
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<(Bytes, bool), BodyError> {
+    ) -> Result<(Bytes, bool), BodyReadError> {
         let inline = &work.handout.body;
         let bytes = if !inline.is_empty() || self.size == 0 {
             inline.clone()
         } else {
             let length = u32::try_from(self.size - self.offset)
                 .unwrap_or(u32::MAX)
-                .min(FETCH_BYTES);
+                .min(BODY_FETCH_CHUNK_BYTES);
             queue
-                .fetch(work.shard, work.item.message, self.offset, length)
+                .fetch_body_range(work.shard, work.item.message, self.offset, length)
                 .await?
         };
         if bytes.is_empty() && self.offset < self.size {
-            return Err(BodyError::Truncated {
+            return Err(BodyReadError::Truncated {
                 offset: self.offset,
                 size: self.size,
             });
@@ -94,23 +94,24 @@ impl BodyReader {
         }
         self.offset += bytes.len() as u64;
         let sent = match &mut self.transform {
-            Transform::Whole => bytes,
-            Transform::Rewrite(rewriter) => rewrite(rewriter, &bytes, last),
+            ChunkTransform::Whole => bytes,
+            ChunkTransform::Rewrite(rewriter) => convert_chunk(rewriter, &bytes, last),
         };
-        if let MessageForm::Converted(_, written) = &mut self.into_form {
+        if let MessageConversion::Converted(_, written) = &mut self.form {
             written.bytes += sent.len() as u64;
             written.eight_bit |= !sent.is_ascii();
         }
         Ok((sent, last))
     }
 
-    /// Returns the output form. Its size and 8-bit flag are complete once the whole body is read.
-    pub(crate) fn into_form(self) -> MessageForm {
-        self.into_form
+    /// Consumes the reader and returns whether the message was sent unchanged or converted. The
+    /// converted size and 8-bit flag are accurate only after the whole body was read.
+    pub(crate) fn into_form(self) -> MessageConversion {
+        self.form
     }
 
     /// Verifies that the data read matches the size and digest accepted by the edge node.
-    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), BodyError> {
+    pub(crate) fn check(&self, work: &DeliveryItem) -> Result<(), BodyReadError> {
         let digest_matches = self.check.as_ref().is_some_and(BodyVerifier::is_valid);
         if digest_matches && self.offset == self.size {
             return Ok(());
@@ -118,11 +119,11 @@ impl BodyReader {
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
         tracing::error!(item = %work.item, shard = work.shard, octets = self.offset, seconds = (now() - self.started).as_secs(),
             "the body does not have the digest that it was accepted with: it is not sent; check the queue nodes' disks");
-        Err(BodyError::DigestMismatch)
+        Err(BodyReadError::DigestMismatch)
     }
 }
 
-fn rewrite(rewriter: &mut Option<Box<Rewriter>>, chunk: &[u8], last: bool) -> Bytes {
+fn convert_chunk(rewriter: &mut Option<Box<MimeRewriter>>, chunk: &[u8], last: bool) -> Bytes {
     let Some(mut now) = rewriter.take() else {
         return Bytes::new();
     };

@@ -7,32 +7,32 @@
 
 use std::sync::Arc;
 
-use message::mime::{Analyzer, ContentScan, ConversionPlan, NextHopSupport};
+use message::mime::{ContentScan, ConversionAnalyzer, ConversionPlan, NextHopSupport};
 use rpc::QueueClient;
 use smtp::client::Transaction;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::{BodyError, BodyReader};
+use crate::content::body::{BodyReadError, BodyReader};
 
 /// Whether and how a message is converted for sending.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) enum MessageForm {
+pub(crate) enum MessageConversion {
     /// Sent unchanged.
     #[default]
     Whole,
     /// Converted according to a plan.
-    Converted(Arc<ConversionPlan>, ConversionStats),
+    Converted(Arc<ConversionPlan>, ConvertedMessageInfo),
 }
 
 /// Properties of a converted message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ConversionStats {
+pub(crate) struct ConvertedMessageInfo {
     pub(crate) bytes: u64,
     /// Whether 8-bit bytes remain, in signed or encrypted content or a non-ASCII address.
     pub(crate) eight_bit: bool,
 }
 
-impl MessageForm {
+impl MessageConversion {
     /// Chooses the form of an unsigned message for a next hop with the given capabilities.
     ///
     /// # Errors
@@ -41,7 +41,7 @@ impl MessageForm {
         queue: &QueueClient,
         work: &DeliveryItem,
         support: NextHopSupport,
-    ) -> Result<MessageForm, BodyError> {
+    ) -> Result<MessageConversion, BodyReadError> {
         let takes_all = support.eight_bit && support.utf8_header;
         // The queue does not record whether a body has long lines. An inline body can be checked
         // here, but a larger one must be fetched and analyzed.
@@ -49,16 +49,19 @@ impl MessageForm {
         if !inline.is_empty() {
             let mut scan = ContentScan::default();
             scan.push(inline);
-            if scan.is_acceptable(takes_all && message::mime::has_utf8_header(inline)) {
-                return Ok(MessageForm::Whole);
+            if scan.can_send_unconverted(takes_all && message::mime::has_utf8_header(inline)) {
+                return Ok(MessageConversion::Whole);
             }
         }
-        let Some(plan) = analyze_body(queue, work, Analyzer::for_next_hop(support)).await? else {
-            return Ok(MessageForm::Whole);
+        let Some(plan) =
+            plan_conversion_with_analyzer(queue, work, ConversionAnalyzer::for_next_hop(support))
+                .await?
+        else {
+            return Ok(MessageConversion::Whole);
         };
         let mut body = BodyReader::new(
             work,
-            &MessageForm::Converted(plan, ConversionStats::default()),
+            &MessageConversion::Converted(plan, ConvertedMessageInfo::default()),
         );
         while !body.next(queue, work).await?.1 {}
         Ok(body.into_form())
@@ -67,7 +70,7 @@ impl MessageForm {
     /// Updates the transaction's size, 8BITMIME and SMTPUTF8 parameters to match the converted
     /// message.
     pub(crate) fn update_transaction(&self, transaction: &mut Transaction) {
-        if let MessageForm::Converted(_, written) = self {
+        if let MessageConversion::Converted(_, written) = self {
             transaction.size = written.bytes;
             transaction.envelope.eight_bit = written.eight_bit;
             transaction.envelope.smtputf8 &= written.eight_bit;
@@ -75,7 +78,8 @@ impl MessageForm {
     }
 }
 
-/// Reads a message and plans its conversion. Returns `None` if none is needed or allowed.
+/// Reads a message and plans its MIME conversion for a next hop with the capabilities in `support`.
+/// Returns `None` if no conversion is needed or allowed.
 ///
 /// # Errors
 /// The body is currently unreadable.
@@ -83,16 +87,16 @@ pub(crate) async fn plan_conversion(
     queue: &QueueClient,
     work: &DeliveryItem,
     support: NextHopSupport,
-) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
-    analyze_body(queue, work, Analyzer::new(support)).await
+) -> Result<Option<Arc<ConversionPlan>>, BodyReadError> {
+    plan_conversion_with_analyzer(queue, work, ConversionAnalyzer::new(support)).await
 }
 
-async fn analyze_body(
+async fn plan_conversion_with_analyzer(
     queue: &QueueClient,
     work: &DeliveryItem,
-    mut analyzer: Analyzer,
-) -> Result<Option<Arc<ConversionPlan>>, BodyError> {
-    let mut body = BodyReader::new(work, &MessageForm::Whole);
+    mut analyzer: ConversionAnalyzer,
+) -> Result<Option<Arc<ConversionPlan>>, BodyReadError> {
+    let mut body = BodyReader::new(work, &MessageConversion::Whole);
     let mut last = false;
     while !last {
         let bytes;
@@ -102,7 +106,7 @@ async fn analyze_body(
     // A plan made from a corrupt read would damage the message.
     body.check(work)?;
     let plan = analyzer.finish();
-    if !plan.is_needed() {
+    if !plan.changes_message() {
         return Ok(None);
     }
     metrics::counter!("postroad_messages_converted_total").increment(1);

@@ -4,11 +4,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use lease::sharing::{RewrittenFields, SignatureForms};
+use lease::signature_sharing::{RewrittenFields, SharedSignatureCache};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::content::form::MessageForm;
+use crate::content::form::MessageConversion;
 use crate::content::header_edit::HeaderEdit;
 
 /// The result of signing a message.
@@ -19,7 +19,7 @@ pub(crate) struct SigningResult {
     /// Selectors of the keys that signed.
     pub(crate) selectors: Vec<String>,
     /// The form in which the message was signed and must be sent.
-    pub(crate) form: MessageForm,
+    pub(crate) form: MessageConversion,
     /// Whether to defer the message because it must be signed and no key is available.
     pub(crate) must_defer: bool,
 }
@@ -27,10 +27,12 @@ pub(crate) struct SigningResult {
 /// One message's lazily computed signatures: one per header edit and set of fields that the next
 /// hop rewrites.
 #[derive(Debug, Default)]
-pub(crate) struct Signature(Mutex<HashMap<HeaderEdit, SignatureForms<OnceCell<SigningResult>>>>);
+pub(crate) struct MessageSignatures(
+    Mutex<HashMap<HeaderEdit, SharedSignatureCache<OnceCell<SigningResult>>>>,
+);
 
-impl Signature {
-    pub(crate) fn slot(
+impl MessageSignatures {
+    pub(crate) fn result_cell_for(
         &self,
         edit: &HeaderEdit,
         rewritten: &RewrittenFields,
@@ -38,6 +40,6 @@ impl Signature {
         let mut all = self.0.lock();
         all.entry(edit.clone())
             .or_default()
-            .slot_excluding(rewritten)
+            .entry_excluding_fields(rewritten)
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use feedback::{Disposition, FeedbackMessage, ReturnPaths};
+use feedback::{FeedbackDisposition, FeedbackMessage, ReturnPathService};
 use message::feedback::{is_feedback_address, return_path_field};
 use message::{Mailbox, ReversePath};
 use resource::Catalog;
@@ -11,8 +11,8 @@ use rpc::QueueClient;
 use tokio::sync::Semaphore;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::{BodyError, BodyReader};
-use crate::content::form::MessageForm;
+use crate::content::body::{BodyReadError, BodyReader};
+use crate::content::form::MessageConversion;
 use crate::live_config::LiveConfig;
 
 /// Maximum bounces and complaints processed concurrently. Each holds up to 1 MiB and searches the
@@ -21,7 +21,7 @@ const MAX_CONCURRENT_REPORTS: usize = 4;
 
 /// Signs return paths and processes late bounces and complaints.
 pub(crate) struct FeedbackHandler {
-    paths: ReturnPaths,
+    paths: ReturnPathService,
     permits: Semaphore,
     configured: Arc<LiveConfig>,
     queue: QueueClient,
@@ -29,9 +29,9 @@ pub(crate) struct FeedbackHandler {
 
 /// Why a message to a feedback address cannot be processed now.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+pub(crate) enum FeedbackProcessingError {
     #[error(transparent)]
-    Body(#[from] BodyError),
+    Body(#[from] BodyReadError),
     #[error(transparent)]
     Receive(#[from] feedback::ReceiveError),
 }
@@ -39,7 +39,7 @@ pub(crate) enum ReadError {
 impl FeedbackHandler {
     pub(crate) fn new(configured: Arc<LiveConfig>, queue: QueueClient) -> FeedbackHandler {
         FeedbackHandler {
-            paths: ReturnPaths::default(),
+            paths: ReturnPathService::default(),
             permits: Semaphore::new(MAX_CONCURRENT_REPORTS),
             configured,
             queue,
@@ -70,15 +70,15 @@ impl FeedbackHandler {
     }
 
     /// Processes a message sent to a feedback address and returns its disposition.
-    pub(crate) async fn read(
+    pub(crate) async fn process_message(
         &self,
         catalog: &Catalog,
         work: &DeliveryItem,
         recipient: &Mailbox,
-    ) -> Result<Disposition, ReadError> {
+    ) -> Result<FeedbackDisposition, FeedbackProcessingError> {
         let _permit = self.permits.acquire().await;
         // The first chunk covers everything that is parsed of a bounce or complaint.
-        let (content, _) = BodyReader::new(work, &MessageForm::Whole)
+        let (content, _) = BodyReader::new(work, &MessageConversion::Whole)
             .next(&self.queue, work)
             .await?;
         let incoming = FeedbackMessage {
@@ -90,13 +90,19 @@ impl FeedbackHandler {
             now_ms: work.handout.cluster_time_ms,
             node: &self.configured.config.name,
         };
-        Ok(self.paths.receive(&self.queue, catalog, &incoming).await?)
+        Ok(self
+            .paths
+            .process_returned_mail(&self.queue, catalog, &incoming)
+            .await?)
     }
 }
 
 /// Returns the item's recipient if it is a feedback address. Edge nodes queue such a recipient as a
 /// separate message.
-pub(crate) fn feedback_address(catalog: &Catalog, work: &DeliveryItem) -> Option<Mailbox> {
+pub(crate) fn recipient_if_feedback_address(
+    catalog: &Catalog,
+    work: &DeliveryItem,
+) -> Option<Mailbox> {
     catalog.return_path_tenant(work.destination())?;
     let [only] = &work.handout.recipients[..] else {
         return None;

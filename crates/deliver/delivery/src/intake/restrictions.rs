@@ -7,12 +7,12 @@ use message::Mailbox;
 use proto::v1;
 use resource::{CAUGHT_TENANT_PREFIX, Catalog, RecipientDisposition, Target};
 
-use crate::attempt::{AttemptInfo, DeliveryItem, TEXT_BYTES_MAX};
+use crate::attempt::{AttemptInfo, DeliveryItem, REPLY_TEXT_BYTES_MAX};
 use crate::route::Hop;
 
 /// The address that replaces some recipients in an attempt.
 #[derive(Debug)]
-pub(crate) struct Redirect {
+pub(crate) struct RecipientRedirect {
     to: String,
     /// Numbers of the recipients that the redirect address replaces.
     recipients: HashSet<u32>,
@@ -20,14 +20,14 @@ pub(crate) struct Redirect {
 
 /// Adds the redirect address to the result text of each redirected recipient, for the history and
 /// for bounces.
-pub(crate) fn annotate_redirected(
-    redirect: Option<&Redirect>,
+pub(crate) fn add_redirect_notes(
+    redirect: Option<&RecipientRedirect>,
     mut results: Vec<v1::RecipientResult>,
 ) -> Vec<v1::RecipientResult> {
     for result in &mut results {
         let redirect = redirect.filter(|it| it.recipients.contains(&result.recipient));
         let to = redirect.map(|it| it.to.as_str());
-        events::append_redirect_note(&mut result.text, to, TEXT_BYTES_MAX);
+        events::append_redirect_note(&mut result.text, to, REPLY_TEXT_BYTES_MAX);
     }
     results
 }
@@ -45,7 +45,10 @@ pub(crate) enum RestrictedRoute {
     Nobody(Vec<v1::RecipientResult>),
 }
 
-fn disposition_of(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> RecipientDisposition {
+fn recipient_disposition(
+    catalog: &Catalog,
+    recipient: &v1::HandoutRecipient,
+) -> RecipientDisposition {
     match Mailbox::parse(&recipient.address, true) {
         Ok(address) => catalog.recipient_disposition(&address),
         // An invalid address cannot be sent to. The error is reported when the transaction is
@@ -56,8 +59,11 @@ fn disposition_of(catalog: &Catalog, recipient: &v1::HandoutRecipient) -> Recipi
 
 /// Returns whether `hop` is the inbox server configured in `delivery.catch`, which captures mail
 /// instead of delivering it.
-pub(crate) fn is_inbox(catalog: &Catalog, hop: &Hop) -> bool {
-    !hop.smart_host && catalog.inbox().is_some_and(|inbox| hop.is_at(inbox))
+pub(crate) fn is_catch_inbox(catalog: &Catalog, hop: &Hop) -> bool {
+    !hop.smart_host
+        && catalog
+            .catch_inbox_server()
+            .is_some_and(|inbox| hop.matches_target(inbox))
 }
 
 /// Returns the header field to prepend for `hop`: the tenant field for the `delivery.catch` inbox,
@@ -70,12 +76,13 @@ pub(crate) fn inbox_header_field(
     hop: &Hop,
     work: &DeliveryItem,
 ) -> Option<Vec<u8>> {
-    if is_inbox(catalog, hop) {
+    if is_catch_inbox(catalog, hop) {
         return Some(format!("{CAUGHT_TENANT_PREFIX}{}\r\n", work.tenant()).into_bytes());
     }
     let mut recipients = work.handout.recipients.iter();
-    let is_caught = catalog.inbox().is_some()
-        && recipients.any(|one| disposition_of(catalog, one) == RecipientDisposition::Caught);
+    let is_caught = catalog.catch_inbox_server().is_some()
+        && recipients
+            .any(|one| recipient_disposition(catalog, one) == RecipientDisposition::Caught);
     (!is_caught).then(Vec::new)
 }
 
@@ -84,7 +91,7 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     let recipients = &work.handout.recipients;
     let each: Vec<(u32, RecipientDisposition)> = recipients
         .iter()
-        .map(|one| (one.recipient, disposition_of(catalog, one)))
+        .map(|one| (one.recipient, recipient_disposition(catalog, one)))
         .collect();
     if each
         .iter()
@@ -102,7 +109,9 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
         RecipientDisposition::Redirected(to) if is_odd_turn || !any_allowed => Some(to.to_string()),
         _ => None,
     });
-    let inbox = catalog.inbox().filter(|_| is_odd_turn || !any_allowed);
+    let inbox = catalog
+        .catch_inbox_server()
+        .filter(|_| is_odd_turn || !any_allowed);
     let is_sent_now = |reach: &RecipientDisposition| match reach {
         RecipientDisposition::Open => redirect.is_none() && inbox.is_none(),
         RecipientDisposition::Caught => inbox.is_some(),
@@ -115,7 +124,8 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
         .map(|(n, _)| *n)
         .collect();
     let text = "allowed and redirected recipients take turns; this one waits for the next attempt";
-    let mut results = work.results_for_all(&AttemptInfo::default().deferred("4.3.0", text));
+    let mut results =
+        work.results_for_all(&AttemptInfo::default().local_deferral_result("4.3.0", text));
     for result in &mut results {
         let closed = |(number, reach): &(u32, RecipientDisposition)| {
             *number == result.recipient && *reach == RecipientDisposition::Bounce
@@ -130,7 +140,7 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     if open.is_empty() {
         return RestrictedRoute::Nobody(results);
     }
-    work.retain_pending(&open, &results);
+    work.keep_recipients_pending(&open, &results);
     if let Some(inbox) = inbox {
         return RestrictedRoute::Inbox(inbox.clone());
     }
@@ -144,10 +154,10 @@ pub(crate) fn apply_restrictions(catalog: &Catalog, work: &mut DeliveryItem) -> 
     let mut numbers = work.handout.recipients.iter().map(|one| one.recipient);
     let first: HashSet<u32> = numbers.next().into_iter().collect();
     work.merged_recipients = numbers.collect();
-    work.retain_pending(&first, &results);
+    work.keep_recipients_pending(&first, &results);
     let (_, domain) = to.rsplit_once('@').unwrap_or_default();
     let domain = domain.to_owned();
-    work.redirect = Some(Redirect {
+    work.redirect = Some(RecipientRedirect {
         to,
         recipients: open,
     });

@@ -6,8 +6,14 @@ use std::collections::{HashMap, HashSet};
 use proto::v1;
 use resource::Catalog;
 use rpc::QueueClient;
-use suppression::{Cause, Checker, DAY_MS, Entry, PendingLookup, Status, SuppressionTable};
-use suppression::{RULE_ACTOR, automatic_address, clean_text, may_auto_suppress, normalize_tenant};
+use suppression::{
+    AUTOMATIC_ACTOR_NAME, auto_suppressible_address, may_auto_suppress, normalize_tenant,
+    sanitize_single_line,
+};
+use suppression::{
+    DAY_MS, PendingSuppressionLookup, SuppressionCause, SuppressionChecker, SuppressionEntry,
+    SuppressionStatus, SuppressionTable,
+};
 
 use crate::attempt::{AttemptInfo, DeliveryItem};
 
@@ -16,17 +22,18 @@ use crate::attempt::{AttemptInfo, DeliveryItem};
 ///
 /// The list applies only to the tenant's outgoing mail. Inbound mail is exempt, as are DSNs: a
 /// sender must learn of a failure, and a suppressed DSN could not be reported.
-pub(crate) fn screen_recipients(
-    checker: &Checker,
+pub(crate) fn find_possibly_suppressed_recipients(
+    checker: &SuppressionChecker,
     work: &mut DeliveryItem,
-) -> Vec<(u32, PendingLookup)> {
+) -> Vec<(u32, PendingSuppressionLookup)> {
     let message = work.handout.message.as_ref();
     if message.is_none_or(|message| message.is_report || !message.has_principal) {
         return Vec::new();
     }
     let (mut lookups, mut unlisted) = (Vec::new(), Default::default());
     for one in &work.handout.recipients {
-        let lookup = checker.screen_into(work.tenant(), &one.address, &mut unlisted);
+        let lookup =
+            checker.check_cache_tracking_misses(work.tenant(), &one.address, &mut unlisted);
         lookups.extend(lookup.map(|lookup| (one.recipient, lookup)));
     }
     work.screened_keys = unlisted;
@@ -35,19 +42,19 @@ pub(crate) fn screen_recipients(
 
 /// Returns whether a recipient was suppressed while the item waited on this node, such as for a
 /// rate limit. The item must then be released and screened again.
-pub(crate) fn is_newly_suppressed(checker: &Checker, work: &DeliveryItem) -> bool {
-    !work.is_delivered_in_part() && checker.is_listed_since(&work.screened_keys)
+pub(crate) fn is_newly_suppressed(checker: &SuppressionChecker, work: &DeliveryItem) -> bool {
+    !work.is_delivered_in_part() && checker.is_any_newly_listed(&work.screened_keys)
 }
 
 /// Fails suppressed recipients and defers those whose status is unknown. The others stay pending.
-pub(crate) async fn apply(
-    checker: &Checker,
+pub(crate) async fn remove_suppressed_recipients(
+    checker: &SuppressionChecker,
     work: &mut DeliveryItem,
-    lookups: Vec<(u32, PendingLookup)>,
+    lookups: Vec<(u32, PendingSuppressionLookup)>,
 ) {
-    let (numbers, lookups): (Vec<u32>, Vec<PendingLookup>) = lookups.into_iter().unzip();
-    let statuses = checker.confirm(&lookups).await;
-    let statuses: HashMap<u32, Status> = numbers.into_iter().zip(statuses).collect();
+    let (numbers, lookups): (Vec<u32>, Vec<PendingSuppressionLookup>) = lookups.into_iter().unzip();
+    let statuses = checker.confirm_with_queue(&lookups).await;
+    let statuses: HashMap<u32, SuppressionStatus> = numbers.into_iter().zip(statuses).collect();
     let (mut open, mut results) = (HashSet::new(), Vec::new());
     for recipient in work.handout.recipients.iter().map(|one| one.recipient) {
         if let Some(result) = statuses.get(&recipient).and_then(result_for_status) {
@@ -60,28 +67,28 @@ pub(crate) async fn apply(
             open.insert(recipient);
         }
     }
-    work.retain_pending(&open, &results);
+    work.keep_recipients_pending(&open, &results);
 }
 
-fn result_for_status(status: &Status) -> Option<v1::RecipientResult> {
+fn result_for_status(status: &SuppressionStatus) -> Option<v1::RecipientResult> {
     let (label, result) = match status {
-        Status::Clear => ("clear", None),
-        Status::Suppressed(entry) => {
+        SuppressionStatus::Clear => ("clear", None),
+        SuppressionStatus::Suppressed(entry) => {
             let result = v1::RecipientResult {
                 verdict: v1::Verdict::Failed.into(),
                 // RFC 3463 X.7.1: delivery not authorized.
                 enhanced: "5.7.1".to_owned(),
-                text: entry.explanation(),
+                text: entry.bounce_explanation(),
                 suppressed: true,
                 ..Default::default()
             };
             ("suppressed", Some(result))
         }
-        Status::Unknown => {
+        SuppressionStatus::Unknown => {
             let text = "the suppression list cannot be checked, because a shard of the queue does not answer; see `postroad status`";
             (
                 "unknown",
-                Some(AttemptInfo::default().deferred("4.3.0", text)),
+                Some(AttemptInfo::default().local_deferral_result("4.3.0", text)),
             )
         }
     };
@@ -96,25 +103,30 @@ pub(crate) fn entry_for_reply_rule(
     work: &DeliveryItem,
     recipient: u32,
     note: &str,
-) -> Option<Entry> {
-    let address = work.address_of(recipient);
+) -> Option<SuppressionEntry> {
+    let address = work.recipient_address(recipient);
     let has_sender = !work.handout.message.as_ref()?.return_path.is_empty();
     let now_ms = work.handout.cluster_time_ms;
-    (has_sender && may_auto_suppress(catalog, address)).then_some(Entry {
+    (has_sender && may_auto_suppress(catalog, address)).then_some(SuppressionEntry {
         tenant: normalize_tenant(work.tenant()).ok()?,
-        address: automatic_address(address)?,
-        cause: Cause::Bounce,
+        address: auto_suppressible_address(address)?,
+        cause: SuppressionCause::Bounce,
         event: None,
-        actor: RULE_ACTOR.to_owned(),
-        note: clean_text(note),
+        actor: AUTOMATIC_ACTOR_NAME.to_owned(),
+        note: sanitize_single_line(note),
         created_ms: Some(now_ms),
-        expires_ms: Some(now_ms + u64::from(catalog.suppression().days) * DAY_MS),
+        expires_ms: Some(now_ms + u64::from(catalog.suppression_settings().days) * DAY_MS),
     })
 }
 
 /// Adds an entry to the suppression list. If that fails, the next rejection adds it.
-pub(crate) async fn add(queue: QueueClient, entry: Entry) {
-    let added = async { SuppressionTable::open(&queue).await?.merge(&[entry]).await };
+pub(crate) async fn add_to_suppression_list(queue: QueueClient, entry: SuppressionEntry) {
+    let added = async {
+        SuppressionTable::open(&queue)
+            .await?
+            .merge_entries(&[entry])
+            .await
+    };
     if let Err(error) = added.await {
         tracing::warn!(%error, "a reply rule could not add a recipient to the suppression list");
     }

@@ -1,8 +1,9 @@
-//! Identifies a message that crashes this node.
+//! Identifies a message that crashes this delivery node.
 //!
-//! A crash costs every leased item an attempt, so that count does not identify the cause. Items
-//! that have lost an attempt are therefore parsed one at a time, while a marker file names the
-//! current message. If the next process finds the file, it asks the queue to hold that message.
+//! A crash makes every leased item lose a delivery attempt, so the count of lost attempts does not
+//! identify the cause. Items that have lost an attempt are therefore parsed one at a time, while a
+//! marker file names the current message. If the next process finds the file, it asks the queue to
+//! hold that message.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::attempt::DeliveryItem;
 
-const MARKER_FILE: &str = "suspect";
+const CRASH_MARKER_FILE_NAME: &str = "suspect";
 /// Number of attempts lost to crashes from which a message is also tracked as a possible crash
 /// cause during its SMTP transaction. A transaction takes far longer than parsing, so an unrelated
 /// crash is more likely to coincide with it.
@@ -29,7 +30,7 @@ pub(crate) struct CrashTracker {
     /// Held while a message suspected of causing a crash is parsed. Never held while waiting for
     /// the network.
     parse_lock: tokio::sync::Mutex<()>,
-    activity: Mutex<Activity>,
+    activity: Mutex<SuspectActivity>,
 }
 
 /// A message that may have crashed a delivery node, and the number of consecutive attempts that its
@@ -50,16 +51,16 @@ impl From<&DeliveryItem> for CrashSuspect {
 }
 
 #[derive(Default)]
-struct Activity {
+struct SuspectActivity {
     parsing: Option<Ulid>,
     sending: Vec<Ulid>,
     is_stopping: bool,
 }
 
-impl Activity {
+impl SuspectActivity {
     /// Returns the message that a crash would be blamed on. If several are in transactions, none is
     /// blamed.
-    fn blamed(&self) -> Option<Ulid> {
+    fn message_to_blame(&self) -> Option<Ulid> {
         let first = self.sending.first().copied();
         let only = first.filter(|first| self.sending.iter().all(|other| other == first));
         self.parsing.or(only).filter(|_| !self.is_stopping)
@@ -71,7 +72,7 @@ struct ParsingGuard<'a>(&'a CrashTracker);
 
 impl Drop for ParsingGuard<'_> {
     fn drop(&mut self) {
-        self.0.update(|activity| activity.parsing = None);
+        self.0.update_activity(|activity| activity.parsing = None);
     }
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct SendingGuard(Arc<CrashTracker>, Ulid);
 
 impl Drop for SendingGuard {
     fn drop(&mut self) {
-        self.0.update(|activity| {
+        self.0.update_activity(|activity| {
             if let Some(at) = activity.sending.iter().position(|id| *id == self.1) {
                 activity.sending.swap_remove(at);
             }
@@ -94,7 +95,7 @@ impl CrashTracker {
     /// known.
     pub(crate) fn open(directory: &Path, instance_id: &str) -> (Arc<CrashTracker>, Option<Ulid>) {
         let suspects = CrashTracker {
-            path: directory.join(MARKER_FILE),
+            path: directory.join(CRASH_MARKER_FILE_NAME),
             instance_id: instance_id.to_owned(),
             parse_lock: tokio::sync::Mutex::new(()),
             activity: Mutex::default(),
@@ -109,7 +110,11 @@ impl CrashTracker {
     /// Runs a future that parses a message. If the message has lost attempts before, it is named in
     /// the crash marker file under a lock, but only during each poll. A slow fetch therefore
     /// neither delays other such messages nor is blamed for a crash.
-    pub(crate) async fn parse<T>(&self, suspect: CrashSuspect, step: impl Future<Output = T>) -> T {
+    pub(crate) async fn track_parsing<T>(
+        &self,
+        suspect: CrashSuspect,
+        step: impl Future<Output = T>,
+    ) -> T {
         if suspect.lost_attempts == 0 {
             return step.await;
         }
@@ -117,7 +122,7 @@ impl CrashTracker {
         loop {
             {
                 let _turn = self.parse_lock.lock().await;
-                self.update(|activity| activity.parsing = Some(suspect.message));
+                self.update_activity(|activity| activity.parsing = Some(suspect.message));
                 let _parsing = ParsingGuard(self);
                 if let Poll::Ready(output) = futures::poll!(step.as_mut()) {
                     return output;
@@ -130,24 +135,27 @@ impl CrashTracker {
 
     /// Records that a message suspected of causing a crash is in an SMTP transaction. Keep the
     /// returned guard until the transaction ends.
-    pub(crate) fn begin_sending(self: &Arc<Self>, suspect: CrashSuspect) -> Option<SendingGuard> {
+    pub(crate) fn track_transaction(
+        self: &Arc<Self>,
+        suspect: CrashSuspect,
+    ) -> Option<SendingGuard> {
         if suspect.lost_attempts < TRACK_TRANSACTION_AFTER_LOST_ATTEMPTS {
             return None;
         }
-        self.update(|activity| activity.sending.push(suspect.message));
+        self.update_activity(|activity| activity.sending.push(suspect.message));
         Some(SendingGuard(self.clone(), suspect.message))
     }
 
     /// Stops blaming messages, because the node may be killed while it drains.
-    pub(crate) fn stop(&self) {
-        self.update(|activity| activity.is_stopping = true);
+    pub(crate) fn stop_blaming(&self) {
+        self.update_activity(|activity| activity.is_stopping = true);
     }
 
-    fn update(&self, change: impl FnOnce(&mut Activity)) {
+    fn update_activity(&self, change: impl FnOnce(&mut SuspectActivity)) {
         let mut activity = self.activity.lock();
-        let before = activity.blamed();
+        let before = activity.message_to_blame();
         change(&mut activity);
-        let after = activity.blamed();
+        let after = activity.message_to_blame();
         if after != before {
             self.write(after);
         }
@@ -183,7 +191,11 @@ mod tests {
     /// Returns the number of the test message that a restart would now blame for a crash.
     fn blamed(directory: &Path, instance_id: &str) -> Option<u128> {
         let copy = tempfile::tempdir().unwrap();
-        fs::copy(directory.join(MARKER_FILE), copy.path().join(MARKER_FILE)).ok()?;
+        fs::copy(
+            directory.join(CRASH_MARKER_FILE_NAME),
+            copy.path().join(CRASH_MARKER_FILE_NAME),
+        )
+        .ok()?;
         let found = CrashTracker::open(copy.path(), instance_id).1;
         assert_eq!(
             CrashTracker::open(copy.path(), instance_id).1,
@@ -203,7 +215,9 @@ mod tests {
             (1, "another boot", None),
         ] {
             let step = async { blamed(directory.path(), instance_id) };
-            let found = suspects.parse(suspect(1, lost_attempts), step).await;
+            let found = suspects
+                .track_parsing(suspect(1, lost_attempts), step)
+                .await;
             assert_eq!(found, wanted);
             assert_eq!(blamed(directory.path(), "boot"), None);
         }
@@ -215,11 +229,11 @@ mod tests {
         let (suspects, _) = CrashTracker::open(directory.path(), "boot");
         let found = || blamed(directory.path(), "boot");
         let (answer, fetch) = tokio::sync::oneshot::channel::<()>();
-        let mut slow = pin!(suspects.parse(suspect(1, 1), fetch.map(|_| found())));
+        let mut slow = pin!(suspects.track_parsing(suspect(1, 1), fetch.map(|_| found())));
         assert!(futures::poll!(slow.as_mut()).is_pending());
         assert_eq!(found(), None);
 
-        let other = suspects.parse(suspect(2, 1), async { found() });
+        let other = suspects.track_parsing(suspect(2, 1), async { found() });
         assert_eq!(other.now_or_never(), Some(Some(2)));
         answer.send(()).unwrap();
         assert_eq!(slow.await, Some(1));
@@ -230,14 +244,14 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (suspects, _) = CrashTracker::open(directory.path(), "boot");
         let found = || blamed(directory.path(), "boot");
-        assert!(suspects.begin_sending(suspect(1, 1)).is_none());
-        let first = suspects.begin_sending(suspect(2, 2));
+        assert!(suspects.track_transaction(suspect(1, 1)).is_none());
+        let first = suspects.track_transaction(suspect(2, 2));
         assert_eq!(found(), Some(2));
-        let _second = suspects.begin_sending(suspect(3, 2));
+        let _second = suspects.track_transaction(suspect(3, 2));
         assert_eq!(found(), None);
         drop(first);
         assert_eq!(found(), Some(3));
-        suspects.stop();
+        suspects.stop_blaming();
         assert_eq!(found(), None);
     }
 }

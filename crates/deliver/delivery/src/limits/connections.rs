@@ -13,7 +13,7 @@ pub(crate) struct ConnectionLimiter {
     open: AtomicU32,
     /// Set when a next hop is waiting because the node is at its limit. Idle connections then
     /// close.
-    pub(crate) starved: AtomicBool,
+    pub(crate) has_waiting_next_hop: AtomicBool,
     configured: Arc<LiveConfig>,
     /// Channel that starts one connection worker per message. Its length is bounded by the
     /// connection limit.
@@ -27,26 +27,26 @@ impl ConnectionLimiter {
     ) -> ConnectionLimiter {
         ConnectionLimiter {
             open: AtomicU32::new(0),
-            starved: AtomicBool::new(false),
+            has_waiting_next_hop: AtomicBool::new(false),
             configured,
             worker_requests,
         }
     }
 
-    pub(crate) fn count(&self) -> u32 {
+    pub(crate) fn open_count(&self) -> u32 {
         self.open.load(Ordering::Relaxed)
     }
 
     /// Starts a worker for a connection that `next_hop` has already counted. If the node is at its
     /// connection limit, undoes that count and leaves the next hop waiting.
-    pub(crate) fn start(&self, next_hop: &Arc<NextHopQueue>) {
+    pub(crate) fn start_connection(&self, next_hop: &Arc<NextHopQueue>) {
         let limit = u32::try_from(self.configured.settings().connections).unwrap_or(u32::MAX);
         if self.open.load(Ordering::Relaxed) >= limit {
-            self.starved.store(true, Ordering::Relaxed);
+            self.has_waiting_next_hop.store(true, Ordering::Relaxed);
             return next_hop.cancel_connection_reservation();
         }
         self.open.fetch_add(1, Ordering::Relaxed);
-        // The receiver lives as long as the node.
+        // Ignore the send error. It can only occur when the node is shutting down.
         let _ = self.worker_requests.send(next_hop.clone());
     }
 

@@ -20,48 +20,49 @@ use proto::v1;
 use resource::Catalog;
 use tokio::sync::Notify;
 
-pub(crate) use flow::{Flow, LeaseCapacity, Seat};
+pub(crate) use flow::{LeaseCapacity, LeaseCapacityGuard, TenantProviderFlow};
 pub(crate) use provider::Provider;
-pub(crate) use rules::{EffectiveLimits, Rules};
+pub(crate) use rules::{EffectiveLimits, LimitRules};
 
 use crate::route::resolve::RouteKey;
 
 /// Maximum throttling signals waiting to be sent to the allocator of cluster-wide limits. Further
 /// signals pause only this node.
-const SIGNALS_MAX: usize = 1_000;
+const PENDING_THROTTLE_SIGNALS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Limits {
-    rules: Mutex<Arc<Rules>>,
+pub(crate) struct ClusterLimitState {
+    rules: Mutex<Arc<LimitRules>>,
     /// The rules' revision, so that a next hop can check for changes without locking.
-    revision: AtomicU64,
+    rules_revision: AtomicU64,
     providers: Mutex<HashMap<Arc<str>, Arc<Provider>>>,
     signals: Mutex<Vec<v1::ProviderSignal>>,
-    nodes: AtomicU32,
+    delivery_node_count: AtomicU32,
     pub(crate) capacity: Arc<LeaseCapacity>,
     /// A pseudo-provider that covers mail to all providers. Pool limits, tenant limits and manual
     /// pauses apply to it.
-    all_providers: OnceLock<Arc<Provider>>,
+    catch_all_provider: OnceLock<Arc<Provider>>,
     /// Notified when this node should send a new demand report to the allocator of cluster-wide
     /// limits.
     pub(crate) report_needed: Notify,
 }
 
-impl Limits {
-    pub(crate) fn rules(&self) -> Arc<Rules> {
+impl ClusterLimitState {
+    pub(crate) fn rules(&self) -> Arc<LimitRules> {
         self.rules.lock().clone()
     }
 
-    pub(crate) fn revision(&self) -> u64 {
-        self.revision.load(Ordering::Acquire)
+    pub(crate) fn rules_revision(&self) -> u64 {
+        self.rules_revision.load(Ordering::Acquire)
     }
 
-    pub(crate) fn update_rules(&self, change: impl FnOnce(&mut Rules)) {
+    pub(crate) fn update_rules(&self, change: impl FnOnce(&mut LimitRules)) {
         let mut rules = self.rules.lock();
         let changed = Arc::make_mut(&mut rules);
         change(changed);
         changed.revision += 1;
-        self.revision.store(changed.revision, Ordering::Release);
+        self.rules_revision
+            .store(changed.revision, Ordering::Release);
     }
 
     pub(crate) fn apply_catalog(&self, catalog: &Catalog) {
@@ -69,23 +70,23 @@ impl Limits {
     }
 
     /// Returns the number of delivery nodes, as reported by the queue.
-    pub(crate) fn nodes(&self) -> u32 {
-        self.nodes.load(Ordering::Relaxed).max(1)
+    pub(crate) fn delivery_node_count(&self) -> u32 {
+        self.delivery_node_count.load(Ordering::Relaxed).max(1)
     }
 
-    pub(crate) fn set_nodes(&self, nodes: u32) {
-        self.nodes.store(nodes, Ordering::Relaxed);
+    pub(crate) fn set_delivery_node_count(&self, nodes: u32) {
+        self.delivery_node_count.store(nodes, Ordering::Relaxed);
     }
 
     /// Returns the provider that runs a route's hosts.
-    pub(crate) fn provider(&self, via: &RouteKey) -> Arc<Provider> {
-        let key = provider::key(via);
+    pub(crate) fn provider_for_route(&self, via: &RouteKey) -> Arc<Provider> {
+        let key = provider::provider_key_for_route(via);
         let mut providers = self.providers.lock();
         let new = || Arc::new(Provider::new(key.clone(), via, self.capacity.clone()));
         providers.entry(key.clone()).or_insert_with(new).clone()
     }
 
-    pub(crate) fn all_providers(&self) -> &Arc<Provider> {
+    pub(crate) fn catch_all_provider(&self) -> &Arc<Provider> {
         let new = || {
             Provider::new(
                 "*".into(),
@@ -93,11 +94,11 @@ impl Limits {
                 self.capacity.clone(),
             )
         };
-        self.all_providers.get_or_init(|| Arc::new(new()))
+        self.catch_all_provider.get_or_init(|| Arc::new(new()))
     }
 
     /// Returns the known providers and smart hosts, which have their own metric labels.
-    pub(crate) fn named_providers(&self) -> Vec<Arc<Provider>> {
+    pub(crate) fn providers_with_own_metrics(&self) -> Vec<Arc<Provider>> {
         let providers = self.providers.lock();
         let named = providers
             .values()
@@ -106,9 +107,10 @@ impl Limits {
     }
 
     /// Removes providers that no next hop and no paused queue lane refers to.
-    pub(crate) fn forget_unused(&self) {
-        self.all_providers().prune_flows();
-        let is_used = |one: &Arc<Provider>| !one.prune_flows() || Arc::strong_count(one) > 1;
+    pub(crate) fn evict_unused_providers(&self) {
+        self.catch_all_provider().remove_unused_flows();
+        let is_used =
+            |one: &Arc<Provider>| !one.remove_unused_flows() || Arc::strong_count(one) > 1;
         self.providers
             .lock()
             .retain(|_, provider| is_used(provider));
@@ -122,13 +124,13 @@ impl Limits {
             self.update_rules(|rules| rules.pause_locally(&signal, until));
         }
         let mut signals = self.signals.lock();
-        if signals.len() < SIGNALS_MAX {
+        if signals.len() < PENDING_THROTTLE_SIGNALS_MAX {
             signals.push(signal);
         }
         self.report_needed.notify_one();
     }
 
-    pub(crate) fn take_signals(&self) -> Vec<v1::ProviderSignal> {
+    pub(crate) fn take_throttle_signals(&self) -> Vec<v1::ProviderSignal> {
         std::mem::take(&mut self.signals.lock())
     }
 }

@@ -6,21 +6,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use lease::Lane;
-use pacing::RATE_WINDOW;
+use pacing::RATE_ESTIMATION_WINDOW;
 use parking_lot::Mutex;
 use resource::{SmartHost, Target, TlsPolicy};
 
-use super::flow::{Flow, LeaseCapacity};
+use super::flow::{LeaseCapacity, TenantProviderFlow};
 use crate::route::resolve::RouteKey;
 
 /// How long the backlog size that the queue reports with a leased item stays valid, unless the
 /// item's lane is paused.
-const BACKLOG_TTL: Duration = Duration::from_secs(30);
+const REPORTED_BACKLOG_TTL: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(crate) struct Provider {
-    /// The key that identifies the provider on all nodes. [`pacing::provider_name`] extracts the
-    /// display name from it.
+    /// The key that identifies the provider on all nodes. [`pacing::provider_name_from_key`]
+    /// extracts the display name from it.
     pub(crate) provider_key: Arc<str>,
     /// Whether this is a known provider or a smart host. There are few, so each has its own
     /// metrics.
@@ -32,9 +32,9 @@ pub(crate) struct Provider {
 #[derive(Debug, Default)]
 struct ProviderState {
     /// Leased-item accounting for this provider, by tenant, with one entry per traffic class.
-    flows: HashMap<Arc<str>, Vec<Arc<Flow>>>,
+    flows: HashMap<Arc<str>, Vec<Arc<TenantProviderFlow>>>,
     /// Counts of accepted messages, in one-second buckets.
-    accepted: VecDeque<(Instant, u32)>,
+    accepted_per_second: VecDeque<(Instant, u32)>,
     /// Number of items waiting in the queue and when that figure expires, by shard and destination.
     backlog: HashMap<(u32, Arc<str>), (u64, Instant)>,
 }
@@ -46,19 +46,19 @@ fn key_with_hash(name: &str, identity: &str) -> String {
     format!("{}#{tag}", name.trim_end_matches('.').to_ascii_lowercase())
 }
 
-fn account_description(host: &SmartHost) -> String {
+fn smart_host_account_identity(host: &SmartHost) -> String {
     let login = host.login.as_ref();
     let credential = login.map_or("", |login| &login.credential);
     let username = login.and_then(|login| login.username.as_deref());
     let (target, username) = (&host.target, username.unwrap_or_default());
     let mut account = format!("{} {} {credential} {username}", target.host, target.port);
-    account.extend(host.limits_scope());
+    account.extend(host.tenant_for_limit_key());
     account
 }
 
 /// Describes a target for use in a provider key, including its TLS and LMTP settings. A rejection
 /// caused by one tenant's settings must not slow down another tenant's mail to the same server.
-fn server_description(target: &Target) -> String {
+fn target_identity(target: &Target) -> String {
     match (target.tls, target.lmtp) {
         (TlsPolicy::Opportunistic, false) => target.to_string(),
         (tls, lmtp) => format!("{target} {tls:?} {lmtp}"),
@@ -68,10 +68,13 @@ fn server_description(target: &Target) -> String {
 /// Returns a smart host's limit key. Each account has its own limits, as does each tenant without a
 /// login.
 pub(super) fn smart_host_key(host: &SmartHost) -> String {
-    key_with_hash(&host.target.host.to_string(), &account_description(host))
+    key_with_hash(
+        &host.target.host.to_string(),
+        &smart_host_account_identity(host),
+    )
 }
 
-pub(super) fn key(via: &RouteKey) -> Arc<str> {
+pub(super) fn provider_key_for_route(via: &RouteKey) -> Arc<str> {
     let (first, all): (Option<String>, Vec<String>) = match via {
         RouteKey::Mx(domain) => (None, vec![domain.clone()]),
         RouteKey::Site(site) => match &site.provider {
@@ -80,11 +83,11 @@ pub(super) fn key(via: &RouteKey) -> Arc<str> {
         },
         RouteKey::Fixed(targets) => (
             targets.first().map(|target| target.host.to_string()),
-            targets.iter().map(server_description).collect(),
+            targets.iter().map(target_identity).collect(),
         ),
         RouteKey::SmartHosts(hosts) => (
             hosts.first().map(|host| host.target.host.to_string()),
-            hosts.iter().map(account_description).collect(),
+            hosts.iter().map(smart_host_account_identity).collect(),
         ),
     };
     let name = first.as_ref().or(all.first()).map_or("", |name| name);
@@ -99,7 +102,7 @@ impl Provider {
     ) -> Provider {
         Provider {
             provider_key,
-            has_own_metrics: via.provider().is_some() || !via.smart_hosts().is_empty(),
+            has_own_metrics: via.known_provider_name().is_some() || !via.smart_hosts().is_empty(),
             capacity,
             state: Mutex::default(),
         }
@@ -107,17 +110,22 @@ impl Provider {
 
     /// Returns the provider's display name.
     pub(crate) fn name(&self) -> &str {
-        pacing::provider_name(&self.provider_key)
+        pacing::provider_name_from_key(&self.provider_key)
     }
 
-    /// Returns the flow for a tenant and traffic class, creating it if needed.
-    pub(crate) fn flow(self: &Arc<Provider>, tenant: &str, class: &str) -> Arc<Flow> {
+    /// Returns the object that accounts for the items leased for this provider, tenant and traffic
+    /// class, creating it if needed.
+    pub(crate) fn get_or_create_flow(
+        self: &Arc<Provider>,
+        tenant: &str,
+        class: &str,
+    ) -> Arc<TenantProviderFlow> {
         let mut state = self.state.lock();
         let mut known = state.flows.get(tenant).into_iter().flatten();
         if let Some(flow) = known.find(|flow| *flow.class == *class) {
             return flow.clone();
         }
-        let flow = Arc::new(Flow::new(
+        let flow = Arc::new(TenantProviderFlow::new(
             tenant.into(),
             class.into(),
             self.capacity.clone(),
@@ -127,33 +135,33 @@ impl Provider {
         flow
     }
 
-    pub(crate) fn flows(&self) -> Vec<Arc<Flow>> {
+    pub(crate) fn flows(&self) -> Vec<Arc<TenantProviderFlow>> {
         let state = self.state.lock();
         state.flows.values().flatten().cloned().collect()
     }
 
     /// Records that the provider accepted a message.
-    pub(crate) fn accepted(&self, now: Instant) {
-        let accepted = &mut self.state.lock().accepted;
+    pub(crate) fn record_accepted_message(&self, now: Instant) {
+        let accepted = &mut self.state.lock().accepted_per_second;
         match accepted.back_mut() {
             Some((since, count)) if now < *since + Duration::from_secs(1) => *count += 1,
             _ => {
-                accepted.retain(|(since, _)| now < *since + RATE_WINDOW);
+                accepted.retain(|(since, _)| now < *since + RATE_ESTIMATION_WINDOW);
                 accepted.push_back((now, 1));
             }
         }
     }
 
-    /// Returns the number of messages accepted within [`RATE_WINDOW`].
-    pub(crate) fn recently_accepted(&self, now: Instant) -> u32 {
+    /// Returns the number of messages accepted within [`RATE_ESTIMATION_WINDOW`].
+    pub(crate) fn recently_accepted_count(&self, now: Instant) -> u32 {
         let state = self.state.lock();
-        let groups = state.accepted.iter();
-        let recent = groups.filter(|(since, _)| now < *since + RATE_WINDOW);
+        let groups = state.accepted_per_second.iter();
+        let recent = groups.filter(|(since, _)| now < *since + RATE_ESTIMATION_WINDOW);
         recent.map(|(_, count)| count).sum()
     }
 
     /// Records a destination's backlog on a shard. `ttl` overrides how long the figure stays valid.
-    pub(crate) fn note_backlog(
+    pub(crate) fn record_queue_backlog(
         &self,
         (shard, destination): (u32, &str),
         items: u64,
@@ -161,7 +169,7 @@ impl Provider {
         now: Instant,
     ) {
         if self.has_own_metrics && items > 0 {
-            let until = now + ttl.unwrap_or(BACKLOG_TTL);
+            let until = now + ttl.unwrap_or(REPORTED_BACKLOG_TTL);
             let backlog = &mut self.state.lock().backlog;
             backlog.insert((shard, destination.into()), (items, until));
         }
@@ -169,21 +177,22 @@ impl Provider {
 
     /// Clears the recorded backlog of a lane's shard and destination. The queue reports it again
     /// with the next leased item.
-    pub(crate) fn forget_backlog(&self, lane: &Lane) {
+    pub(crate) fn clear_queue_backlog(&self, lane: &Lane) {
         let backlog = &mut self.state.lock().backlog;
         backlog.remove(&(lane.shard, lane.destination.clone()));
     }
 
     /// Returns the number of items waiting in the queue for this provider, as last reported with
     /// leased items.
-    pub(crate) fn backlog(&self, now: Instant) -> u64 {
+    pub(crate) fn queue_backlog_items(&self, now: Instant) -> u64 {
         let backlog = &mut self.state.lock().backlog;
         backlog.retain(|_, (_, until)| now < *until);
         backlog.values().map(|(items, _)| items).sum()
     }
 
-    /// Removes unused flows. Returns `true` if none remain.
-    pub(super) fn prune_flows(&self) -> bool {
+    /// Removes the per-tenant accounting entries that no leased item or paused lane refers to.
+    /// Returns `true` if none remain.
+    pub(super) fn remove_unused_flows(&self) -> bool {
         let flows = &mut self.state.lock().flows;
         flows.retain(|_, of_tenant| {
             of_tenant.retain(|flow| Arc::strong_count(flow) > 1);
@@ -200,7 +209,7 @@ mod tests {
     #[test]
     fn targets_with_different_settings_are_throttled_separately() {
         let key_of = |tls, lmtp| {
-            key(&RouteKey::Fixed(vec![Target {
+            provider_key_for_route(&RouteKey::Fixed(vec![Target {
                 host: resource::Host::Name("mail.test".into()),
                 port: 25,
                 tls,

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lease::{Pause, PauseCause};
+use lease::{LeasePause, LeasePauseCause};
 use parking_lot::Mutex;
 use proto::v1::{ReserveRecipientsRequest, ReserveRecipientsResponse};
 use resource::SmartHost;
@@ -17,11 +17,11 @@ use crate::clock::now;
 
 /// A node reserves the daily quota divided by this value at once. At most thirty such batches
 /// expire unused per day, which is 1.5% of the limit. Small quotas are counted exactly.
-const RESERVATION_DIVISOR: u32 = 2_000;
+const QUOTA_BATCHES_PER_DAY: u32 = 2_000;
 /// Reserved recipients that are unused after this long count as used.
-const RESERVATION_TTL: Duration = Duration::from_secs(50 * 60);
-/// Retry interval while the queue is unavailable.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const QUOTA_RESERVATION_TTL: Duration = Duration::from_secs(50 * 60);
+/// Delay before a quota reservation is requested again while the queue is unavailable.
+const RESERVATION_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Maximum time before an exhausted quota is checked again.
 const EXHAUSTED_RECHECK_MAX: Duration = Duration::from_secs(3600);
 /// Bytes of hash in an account name, enough to avoid collisions.
@@ -29,32 +29,32 @@ const NAME_HASH_BYTES: usize = 16;
 
 /// The daily recipient limit of one account at a smart host.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Quota {
+pub(crate) struct DailyRecipientQuota {
     /// A hash of host and login.
     account: Arc<str>,
     recipients: u32,
 }
 
-impl Quota {
+impl DailyRecipientQuota {
     /// Returns a smart host's quota, or `None` if it has none. The same login at the same host is
     /// one account, regardless of port. Without a login, the pool and each tenant count separately.
-    pub(crate) fn for_host(host: &SmartHost) -> Option<Quota> {
+    pub(crate) fn for_host(host: &SmartHost) -> Option<DailyRecipientQuota> {
         let recipients = host.limits.recipients_per_day?;
         let login = host.login.as_ref();
         let credential = login.map_or("", |login| &*login.credential);
         let username = login.and_then(|login| login.username.as_deref());
-        let username = username.or(host.limits_scope()).unwrap_or_default();
+        let username = username.or(host.tenant_for_limit_key()).unwrap_or_default();
         let account = format!("{}\0{credential}\0{username}", host.target.host);
         let name = sha256(account.as_bytes());
         let name = data_encoding::HEXLOWER.encode(&name[..NAME_HASH_BYTES]);
-        Some(Quota {
+        Some(DailyRecipientQuota {
             account: name.into(),
             recipients,
         })
     }
 }
 
-/// This node's reservation state for one account.
+/// The part of one smart host account's daily recipient quota that this node has reserved.
 #[derive(Debug, Default)]
 struct QuotaReservation {
     /// Recipients reserved but not yet used.
@@ -66,10 +66,10 @@ struct QuotaReservation {
 }
 
 impl QuotaReservation {
-    fn take(&mut self, wanted: u32, now: Instant) -> u32 {
+    fn take_recipients(&mut self, wanted: u32, now: Instant) -> u32 {
         if self
             .reserved_at
-            .is_none_or(|at| now >= at + RESERVATION_TTL)
+            .is_none_or(|at| now >= at + QUOTA_RESERVATION_TTL)
         {
             self.remaining = 0;
         }
@@ -81,32 +81,37 @@ impl QuotaReservation {
 
 /// This node's reservations for all accounts with a quota.
 #[derive(Debug, Default)]
-pub(crate) struct Quotas {
+pub(crate) struct QuotaReservations {
     /// Reservation state by quota. The key includes the daily limit, so a raised limit takes effect
     /// immediately.
-    accounts: Mutex<HashMap<Quota, QuotaReservation>>,
+    accounts: Mutex<HashMap<DailyRecipientQuota, QuotaReservation>>,
     /// Held during a reservation request, so that one connection requests for all waiting ones.
     reservation_lock: tokio::sync::Mutex<()>,
 }
 
-impl Quotas {
+impl QuotaReservations {
     /// Takes up to `wanted` recipients from the quota. Returns 0 if none are available and the mail
     /// must wait.
-    pub(crate) async fn take(&self, quota: &Quota, wanted: u32, queue: &QueueClient) -> u32 {
-        let mut taken = self.take_reserved(quota, wanted);
+    pub(crate) async fn take_recipients(
+        &self,
+        quota: &DailyRecipientQuota,
+        wanted: u32,
+        queue: &QueueClient,
+    ) -> u32 {
+        let mut taken = self.take_from_local_reservation(quota, wanted);
         if taken == wanted {
             return taken;
         }
         let _turn = self.reservation_lock.lock().await;
-        taken += self.take_reserved(quota, wanted - taken);
-        if taken == wanted || self.exhaustion_backoff(quota).is_some() {
+        taken += self.take_from_local_reservation(quota, wanted - taken);
+        if taken == wanted || self.backoff_if_exhausted(quota).is_some() {
             return taken;
         }
         let wanted = wanted - taken;
-        let request = queue.reserve_recipients(ReserveRecipientsRequest {
+        let request = queue.reserve_recipient_quota(ReserveRecipientsRequest {
             account: quota.account.to_string(),
             limit: quota.recipients,
-            wanted: wanted.max(quota.recipients / RESERVATION_DIVISOR),
+            wanted: wanted.max(quota.recipients / QUOTA_BATCHES_PER_DAY),
         });
         let answer = request.await;
         if let Err(error) = &answer {
@@ -117,18 +122,18 @@ impl Quotas {
         }
         let mut accounts = self.accounts.lock();
         let account = accounts.entry(quota.clone()).or_default();
-        apply_reservation(account, quota.recipients, answer, now(), unix_ms());
-        taken + account.take(wanted, now())
+        apply_reservation_response(account, quota.recipients, answer, now(), unix_ms());
+        taken + account.take_recipients(wanted, now())
     }
 
-    fn take_reserved(&self, quota: &Quota, wanted: u32) -> u32 {
+    fn take_from_local_reservation(&self, quota: &DailyRecipientQuota, wanted: u32) -> u32 {
         let mut accounts = self.accounts.lock();
         let account = accounts.get_mut(quota);
-        account.map_or(0, |account| account.take(wanted, now()))
+        account.map_or(0, |account| account.take_recipients(wanted, now()))
     }
 
     /// Returns recipients that the host did not accept to the quota.
-    pub(crate) fn refund(&self, quota: &Quota, recipients: u32) {
+    pub(crate) fn refund_recipients(&self, quota: &DailyRecipientQuota, recipients: u32) {
         if let Some(account) = self.accounts.lock().get_mut(quota) {
             account.remaining = account.remaining.saturating_add(recipients);
             if recipients > 0 {
@@ -138,19 +143,19 @@ impl Quotas {
     }
 
     /// Returns the remaining backoff if the quota is exhausted or unavailable.
-    pub(crate) fn exhaustion_backoff(&self, quota: &Quota) -> Option<Pause> {
+    pub(crate) fn backoff_if_exhausted(&self, quota: &DailyRecipientQuota) -> Option<LeasePause> {
         let accounts = self.accounts.lock();
         let (until, reason) = accounts.get(quota)?.exhausted.as_ref()?;
         let time = until.checked_duration_since(now())?;
-        (!time.is_zero()).then(|| Pause {
+        (!time.is_zero()).then(|| LeasePause {
             duration: time,
-            cause: PauseCause::Asked,
+            cause: LeasePauseCause::Asked,
             text: reason.clone(),
         })
     }
 }
 
-fn apply_reservation(
+fn apply_reservation_response(
     account: &mut QuotaReservation,
     limit: u32,
     answer: Result<ReserveRecipientsResponse, CallError>,
@@ -177,7 +182,7 @@ fn apply_reservation(
                 "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and the queue cannot count them: \
                  {error}"
             );
-            Some((now + RETRY_INTERVAL, text.into()))
+            Some((now + RESERVATION_RETRY_INTERVAL, text.into()))
         }
     };
 }
@@ -204,11 +209,17 @@ mod tests {
             })
         };
         let mut account = QuotaReservation::default();
-        assert_eq!(account.take(1, now), 0);
-        apply_reservation(&mut account, 1_000, granted(10), now, 0);
-        assert_eq!((account.take(4, now), account.take(9, now)), (4, 6));
-        apply_reservation(&mut account, 1_000, granted(10), now, 0);
-        assert_eq!(account.take(4, now + HOUR), 0);
+        assert_eq!(account.take_recipients(1, now), 0);
+        apply_reservation_response(&mut account, 1_000, granted(10), now, 0);
+        assert_eq!(
+            (
+                account.take_recipients(4, now),
+                account.take_recipients(9, now)
+            ),
+            (4, 6)
+        );
+        apply_reservation_response(&mut account, 1_000, granted(10), now, 0);
+        assert_eq!(account.take_recipients(4, now + HOUR), 0);
     }
 
     #[test]
@@ -220,7 +231,7 @@ mod tests {
                 more_at_ms: unix_ms + hours * 3_600_000,
                 ..Default::default()
             };
-            apply_reservation(&mut account, 500, Ok(answer), now, unix_ms);
+            apply_reservation_response(&mut account, 500, Ok(answer), now, unix_ms);
             let (until, reason) = account.exhausted.clone().expect("it is closed");
             assert_eq!(until - now, waits);
             let expected = format!(
@@ -257,15 +268,16 @@ mod tests {
             recipient_domains: Default::default(),
             owner: None,
         };
-        let quota_for =
-            |name, port, credential| Quota::for_host(&host(name, port, credential)).unwrap();
+        let quota_for = |name, port, credential| {
+            DailyRecipientQuota::for_host(&host(name, port, credential)).unwrap()
+        };
         let own = quota_for("smtp.test", 587, "shop/a");
         assert_eq!(own, quota_for("smtp.test", 465, "shop/a"));
         assert_ne!(own, quota_for("smtp.test", 587, "shop/b"));
         assert_ne!(own, quota_for("other.test", 587, "shop/a"));
         assert_eq!(own.account.len(), 2 * NAME_HASH_BYTES);
         let without_login = |owner: Option<&str>| {
-            Quota::for_host(&SmartHost {
+            DailyRecipientQuota::for_host(&SmartHost {
                 login: None,
                 owner: owner.map(Into::into),
                 ..host("smtp.test", 25, "")

@@ -4,9 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pacing::{LONG_PAUSE_THRESHOLD, hourly_rate, millis};
+use pacing::{LONG_PAUSE_THRESHOLD, millis_rounded_up, strictest_hourly_rate};
 use proto::v1;
-use resource::pacing::{Pacing, SharedLimits};
+use resource::pacing::{PacingConfig, SharedLimits};
 use resource::{Catalog, SmartHost};
 
 use super::provider::{Provider, smart_host_key};
@@ -24,15 +24,15 @@ struct Throttle {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Rules {
+pub(crate) struct LimitRules {
     pub(super) revision: u64,
-    pub(crate) pacing: Arc<Pacing>,
+    pub(crate) pacing: Arc<PacingConfig>,
     pool: Option<v1::SharedLimit>,
     tenants: Arc<HashMap<String, v1::SharedLimit>>,
     /// Tenants whose mail for one destination may take different routes.
     routed_by_sender: Arc<HashSet<Arc<str>>>,
     /// Manual pauses, with their end times on this node's clock.
-    manual_pause_count: Vec<(v1::ManualPause, Option<Instant>)>,
+    manual_pauses: Vec<(v1::ManualPause, Option<Instant>)>,
     /// Throttles by provider key.
     throttles: HashMap<String, Vec<Throttle>>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct Rules {
 /// The effective limits for one next hop.
 #[derive(Debug)]
 pub(crate) struct EffectiveLimits {
-    pub(crate) rules: Arc<Rules>,
+    pub(crate) rules: Arc<LimitRules>,
     pub(crate) limits: Vec<v1::SharedLimit>,
     pub(crate) slow_start: bool,
     /// Set if the provider is throttling. Nothing may start before this time.
@@ -57,15 +57,15 @@ impl EffectiveLimits {
 
     /// Returns whether connections to the next hop count against a cluster-wide limit, so that the
     /// allocator must grant them.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub(crate) fn needs_connection_grants(&self) -> bool {
         !self.limits.is_empty() || self.throttled_until.is_some()
     }
 
     /// Returns whether each of a tenant's messages needs a rate-limit permit.
-    pub(crate) fn is_metered(&self, tenant: &str) -> bool {
+    pub(crate) fn needs_rate_permit(&self, tenant: &str) -> bool {
         self.per_hour.is_some()
             || self.throttled_until.is_some()
-            || self.rules.tenant(tenant).is_some()
+            || self.rules.tenant_limit(tenant).is_some()
     }
 
     pub(crate) fn is_paused(&self, now: Instant) -> bool {
@@ -73,14 +73,14 @@ impl EffectiveLimits {
     }
 }
 
-fn cross_provider(limit: v1::SharedLimit) -> v1::SharedLimit {
+fn mark_as_cross_provider(limit: v1::SharedLimit) -> v1::SharedLimit {
     v1::SharedLimit {
         is_wide: true,
         ..limit
     }
 }
 
-fn limit(key: String, field: String, limits: SharedLimits) -> Option<v1::SharedLimit> {
+fn build_shared_limit(key: String, field: String, limits: SharedLimits) -> Option<v1::SharedLimit> {
     (!limits.is_none()).then_some(v1::SharedLimit {
         key,
         field,
@@ -106,28 +106,34 @@ fn smart_host_field(host: &SmartHost) -> String {
     format!("limits of the smart host, or those of its provider; entry {entry} in {place}")
 }
 
-impl Rules {
+impl LimitRules {
     pub(super) fn apply_catalog(&mut self, catalog: &Catalog) {
-        self.pacing = catalog.pacing().clone();
-        let (pool, limits) = catalog.pool_limits();
+        self.pacing = catalog.rate_limit_settings().clone();
+        let (pool, limits) = catalog.pool_name_and_limits();
         let field = format!("spec.poolLimits of the DeliveryPool {pool}");
-        self.pool = limit(format!("pool {pool}"), field, limits).map(cross_provider);
+        self.pool =
+            build_shared_limit(format!("pool {pool}"), field, limits).map(mark_as_cross_provider);
         let tenants = self.pacing.tenants().filter_map(|(name, tenant)| {
             let field = format!("spec.pacing.tenants[{name}].limits of the RelayCluster");
-            let limit = limit(format!("tenant {name}"), field, tenant.limits)?;
-            Some((name.to_string(), cross_provider(limit)))
+            let limit = build_shared_limit(format!("tenant {name}"), field, tenant.limits)?;
+            Some((name.to_string(), mark_as_cross_provider(limit)))
         });
         self.tenants = Arc::new(tenants.collect());
         self.routed_by_sender = Arc::new(catalog.tenants_routed_by_sender());
     }
 
     /// Applies pauses and throttles from the allocator. `unix_ms` is this node's wall clock.
-    pub(crate) fn apply_restrictions(&mut self, all: v1::Restrictions, now: Instant, unix_ms: u64) {
+    pub(crate) fn apply_pauses_and_throttles(
+        &mut self,
+        all: v1::Restrictions,
+        now: Instant,
+        unix_ms: u64,
+    ) {
         let end = |pause: &v1::ManualPause| {
             let left = Duration::from_millis(pause.until_ms.saturating_sub(unix_ms));
             now.checked_add(left).filter(|_| pause.until_ms > 0)
         };
-        self.manual_pause_count = (all.pauses.iter())
+        self.manual_pauses = (all.pauses.iter())
             .map(|pause| (pause.clone(), end(pause)))
             .collect();
         let before = std::mem::take(&mut self.throttles).into_values().flatten();
@@ -138,7 +144,10 @@ impl Rules {
         for local in before.filter(|one| one.is_local && now < one.until) {
             let confirms =
                 |one: &Throttle| one.throttle.tenant == local.throttle.tenant && now < one.until;
-            if !self.throttles_of(&local.throttle.provider).any(confirms) {
+            if !self
+                .throttles_for_provider(&local.throttle.provider)
+                .any(confirms)
+            {
                 self.add_throttle(local.throttle, local.until, true);
             }
         }
@@ -172,19 +181,19 @@ impl Rules {
         });
     }
 
-    fn throttles_of(&self, key: &str) -> impl Iterator<Item = &Throttle> {
+    fn throttles_for_provider(&self, key: &str) -> impl Iterator<Item = &Throttle> {
         self.throttles.get(key).into_iter().flatten()
     }
 
     /// Returns whether any listed pause has expired.
     pub(crate) fn has_expired_pauses(&self, now: Instant) -> bool {
         let mut throttles = self.throttles.values().flatten();
-        let mut ends = self.manual_pause_count.iter().filter_map(|(_, end)| *end);
+        let mut ends = self.manual_pauses.iter().filter_map(|(_, end)| *end);
         throttles.any(|one| one.is_local && now >= one.until) || ends.any(|end| now >= end)
     }
 
-    pub(crate) fn expire(&mut self, now: Instant) {
-        (self.manual_pause_count).retain(|(_, end)| end.is_none_or(|end| now < end));
+    pub(crate) fn remove_expired_pauses(&mut self, now: Instant) {
+        (self.manual_pauses).retain(|(_, end)| end.is_none_or(|end| now < end));
         self.throttles.retain(|_, all| {
             all.retain(|one| !one.is_local || now < one.until);
             !all.is_empty()
@@ -193,11 +202,11 @@ impl Rules {
 
     /// Returns the number of manual pauses.
     pub(crate) fn manual_pause_count(&self) -> usize {
-        self.manual_pause_count.len()
+        self.manual_pauses.len()
     }
 
-    pub(crate) fn listed_pauses(&self) -> Vec<v1::ManualPause> {
-        self.manual_pause_count
+    pub(crate) fn cloned_manual_pauses(&self) -> Vec<v1::ManualPause> {
+        self.manual_pauses
             .iter()
             .map(|(pause, _)| pause.clone())
             .collect()
@@ -205,27 +214,27 @@ impl Rules {
 
     /// Returns `Some` if a pool or tenant limit applies across all providers, with its hourly rate
     /// if any.
-    pub(crate) fn global_limit(&self, tenant: &str) -> Option<Option<u32>> {
-        let mut limits = self.pool.iter().chain(self.tenant(tenant)).peekable();
+    pub(crate) fn cross_provider_hourly_limit(&self, tenant: &str) -> Option<Option<u32>> {
+        let mut limits = self.pool.iter().chain(self.tenant_limit(tenant)).peekable();
         limits.peek()?;
-        Some(limits.filter_map(hourly_rate).min())
+        Some(limits.filter_map(strictest_hourly_rate).min())
     }
 
     /// Returns the current provider throttles with their remaining time, for resending after the
     /// allocator of cluster-wide limits has changed.
     pub(crate) fn current_throttles(&self, now: Instant) -> Vec<v1::Throttle> {
         let left = |one: &Throttle| v1::Throttle {
-            paused_ms: millis(one.until.saturating_duration_since(now)),
+            paused_ms: millis_rounded_up(one.until.saturating_duration_since(now)),
             ..one.throttle.clone()
         };
         self.throttles.values().flatten().map(left).collect()
     }
 
-    pub(crate) fn tenant(&self, tenant: &str) -> Option<&v1::SharedLimit> {
+    pub(crate) fn tenant_limit(&self, tenant: &str) -> Option<&v1::SharedLimit> {
         self.tenants.get(tenant)
     }
 
-    pub(crate) fn limits_tenants(&self) -> bool {
+    pub(crate) fn has_tenant_limits(&self) -> bool {
         !self.tenants.is_empty()
     }
 
@@ -238,11 +247,13 @@ impl Rules {
     }
 
     pub(crate) fn effective_limits(
-        self: Arc<Rules>,
+        self: Arc<LimitRules>,
         via: &RouteKey,
         provider: &Provider,
     ) -> EffectiveLimits {
-        let known = via.provider().and_then(|name| self.pacing.provider(name));
+        let known = via
+            .known_provider_name()
+            .and_then(|name| self.pacing.provider(name));
         let mut limits = Vec::new();
         limits.extend(known.and_then(|known| {
             let (name, path) = (&known.name, "spec.pacing.providers");
@@ -251,7 +262,7 @@ impl Rules {
             } else {
                 format!("the built-in limits of {name}; {path} of the RelayCluster replaces them")
             };
-            limit(format!("provider {name}"), field, known.limits)
+            build_shared_limit(format!("provider {name}"), field, known.limits)
         }));
         // Mail may go to any of the smart hosts, so all of their limits apply.
         let smart_hosts = via.smart_hosts().iter().map(|host| v1::SharedLimit {
@@ -263,16 +274,21 @@ impl Rules {
             per_hour: host.limits.messages_per_hour.unwrap_or(0),
             is_wide: false,
         });
-        limits.extend(smart_hosts.filter(|one| one.connections > 0 || hourly_rate(one).is_some()));
+        limits.extend(
+            smart_hosts.filter(|one| one.connections > 0 || strictest_hourly_rate(one).is_some()),
+        );
         limits.extend(self.pool.clone());
         limits.sort_by(|one, other| other.key.cmp(&one.key));
         limits.dedup_by(|one, other| one.key == other.key);
         let provider_wide = || {
-            let throttles = self.throttles_of(&provider.provider_key);
+            let throttles = self.throttles_for_provider(&provider.provider_key);
             throttles.filter(|one| one.throttle.tenant.is_empty())
         };
         let learned = provider_wide().map(|one| one.throttle.per_hour);
-        let rates = limits.iter().filter_map(hourly_rate).chain(learned);
+        let rates = limits
+            .iter()
+            .filter_map(strictest_hourly_rate)
+            .chain(learned);
         EffectiveLimits {
             per_hour: rates.filter(|rate| *rate > 0).min(),
             throttled_until: provider_wide().map(|one| one.until).max(),
@@ -285,7 +301,7 @@ impl Rules {
 
     /// Whether any mail is paused.
     pub(crate) fn has_pauses(&self) -> bool {
-        !self.manual_pause_count.is_empty() || !self.throttles.is_empty()
+        !self.manual_pauses.is_empty() || !self.throttles.is_empty()
     }
 
     /// Returns the pause that keeps this mail in the queue. An empty `destination`, `tenant` or
@@ -298,12 +314,12 @@ impl Rules {
     ) -> Option<v1::Constraint> {
         match self.longest_manual_pause(provider.name(), (destination, tenant, class), now) {
             Some((pause, end)) => Some(manual_pause_constraint(pause, end.map(|end| end - now))),
-            None => self.provider_pause(provider, tenant, LONG_PAUSE_THRESHOLD, now),
+            None => self.provider_requested_pause(provider, tenant, LONG_PAUSE_THRESHOLD, now),
         }
     }
 
     /// Returns a manual pause that applies to this mail regardless of its route.
-    pub(crate) fn lane_pause(
+    pub(crate) fn route_independent_pause(
         &self,
         mail: (&str, &str, &str),
         now: Instant,
@@ -325,13 +341,13 @@ impl Rules {
                 && ["", class].contains(&&*pause.class)
                 && end.is_none_or(|end| now < end)
         };
-        let pauses = self.manual_pause_count.iter().filter(fits);
+        let pauses = self.manual_pauses.iter().filter(fits);
         pauses.max_by_key(|(_, end)| (end.is_none(), *end))
     }
 
     /// Returns a provider-requested pause that is specific to the tenant or has more than
     /// `min_remaining` remaining.
-    pub(crate) fn provider_pause(
+    pub(crate) fn provider_requested_pause(
         &self,
         provider: &Provider,
         tenant: &str,
@@ -342,7 +358,9 @@ impl Rules {
             "" => one.until > now + min_remaining,
             paused => paused == tenant && one.until > now,
         };
-        let throttles = self.throttles_of(&provider.provider_key).filter(holds);
+        let throttles = self
+            .throttles_for_provider(&provider.provider_key)
+            .filter(holds);
         let Throttle {
             throttle: requested,
             until,
@@ -360,7 +378,7 @@ impl Rules {
                 requested.reply
             ),
             set_by: format!("reply rule {}", requested.rule),
-            left_ms: millis(*until - now).into(),
+            left_ms: millis_rounded_up(*until - now).into(),
             per_hour: 0,
         })
     }

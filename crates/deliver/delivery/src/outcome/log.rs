@@ -17,7 +17,7 @@ pub(crate) fn log_results(
     let arrived_ms = message.map_or(0, |message| message.arrived_ms);
     let seconds = seconds_since(arrived_ms);
     for result in results {
-        let to = work.address_of(result.recipient);
+        let to = work.recipient_address(result.recipient);
         let outcome = match result.verdict() {
             v1::Verdict::Delivered => "delivered",
             v1::Verdict::Failed => "failed",
@@ -33,7 +33,8 @@ pub(crate) fn log_results(
             tls = result.tls,
             dkim = result.dkim_selectors.join(","),
             reply = %detail.redact_reply(&format_reply(result), to),
-            // Counted as in `queue list`: includes failed connections and this attempt.
+            // Count attempts as `postroad queue list` does: include this attempt and those that
+            // could not connect.
             tries = work.handout.attempts + work.handout.unreached + 1,
             delay_seconds = seconds,
             "{outcome}"

@@ -11,8 +11,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures::FutureExt;
-use lease::outcomes::{self, Admission, SettleFollowUp, Stores};
-use lease::{FENCE_TIMEOUT, ItemId, LeasedItems, Stage, StopReason};
+use lease::outcomes::{self, AttemptAdmission, LeaseAndJournalAccess, SettleFollowUp};
+use lease::{AttemptStage, AttemptStopReason, ItemId, LEASE_CONFIRMATION_TIMEOUT, LeasedItems};
 use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
 use tokio::sync::{Notify, mpsc};
@@ -20,23 +20,23 @@ use tokio_util::sync::CancellationToken;
 
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, NoticeSender};
+use crate::notice::{LeaseCommandSender, LeaseTaskCommand};
 use crate::outcome::journal::{Error, Journal, JournalStorage};
 use crate::route::Hop;
 
 /// Owns the leased items and the journal, and sends their results to the queue.
-pub(crate) struct Outcomes {
+pub(crate) struct DeliveryResultReporter {
     leased: Mutex<LeasedItems>,
     journal: Mutex<Journal>,
     /// Notified when enough flow-control credit has been freed to send it back to the queue.
     pub(crate) credit_available: Notify,
     configured: Arc<LiveConfig>,
     draining: CancellationToken,
-    notices: NoticeSender,
+    notices: LeaseCommandSender,
     settles: mpsc::UnboundedSender<v1::SettleRequest>,
 }
 
-impl Stores for &Outcomes {
+impl LeaseAndJournalAccess for &DeliveryResultReporter {
     type Journal = Journal;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
@@ -48,16 +48,21 @@ impl Stores for &Outcomes {
     }
 }
 
-impl Outcomes {
+impl DeliveryResultReporter {
     pub(crate) fn new(
         journal: Journal,
         configured: Arc<LiveConfig>,
         draining: CancellationToken,
-        notices: NoticeSender,
+        notices: LeaseCommandSender,
         settles: mpsc::UnboundedSender<v1::SettleRequest>,
-    ) -> Outcomes {
-        let leased = LeasedItems::new(configured.config.fence_after.min(FENCE_TIMEOUT));
-        Outcomes {
+    ) -> DeliveryResultReporter {
+        let leased = LeasedItems::new(
+            configured
+                .config
+                .fence_after
+                .min(LEASE_CONFIRMATION_TIMEOUT),
+        );
+        DeliveryResultReporter {
             leased: Mutex::new(leased),
             journal: Mutex::new(journal),
             credit_available: Notify::new(),
@@ -74,37 +79,37 @@ impl Outcomes {
     }
 
     /// Returns whether delivery of an item may be attempted. If not, releases its lease.
-    pub(crate) fn admit(&self, item: ItemId) -> bool {
-        match outcomes::admit(&mut &*self, item, self.draining.is_cancelled()) {
-            Admission::Admitted => true,
-            Admission::Released(release) => {
-                self.submit(release);
+    pub(crate) fn admit_or_release(&self, item: ItemId) -> bool {
+        match outcomes::admit_attempt(&mut &*self, item, self.draining.is_cancelled()) {
+            AttemptAdmission::Admitted => true,
+            AttemptAdmission::Released(release) => {
+                self.enqueue_settle_request(release);
                 false
             }
         }
     }
 
     /// Finishes an attempt: logs the results, journals them and sends them to the queue.
-    pub(crate) fn finish(
+    pub(crate) fn finish_attempt(
         &self,
         work: DeliveryItem,
         results: Vec<v1::RecipientResult>,
         hop: Option<&Hop>,
     ) {
-        record_metrics(&results);
-        log::log_results(&work, &results, hop, self.configured.log_addresses());
+        record_result_metrics(&results);
+        log::log_results(&work, &results, hop, self.configured.address_log_detail());
         let results = work.settle_request(0, 0, results);
-        self.submit(outcomes::finish_attempt(&mut &*self, work.item, results));
+        self.enqueue_settle_request(outcomes::finish_attempt(&mut &*self, work.item, results));
     }
 
     /// Defers an item that was offered to no host.
-    pub(crate) fn defer_untried(&self, work: DeliveryItem, enhanced: &str, text: &str) {
-        let result = AttemptInfo::default().deferred(enhanced, text);
+    pub(crate) fn defer_without_attempt(&self, work: DeliveryItem, enhanced: &str, text: &str) {
+        let result = AttemptInfo::default().local_deferral_result(enhanced, text);
         let results = work.results_for_all(&v1::RecipientResult {
             never_reached: true,
             ..result
         });
-        self.finish(work, results, None);
+        self.finish_attempt(work, results, None);
     }
 
     /// Runs a step of an item's attempt. If it panics, the item is deferred and `None` is returned.
@@ -125,22 +130,24 @@ impl Outcomes {
         };
         let result = |recipient: &u32| v1::RecipientResult {
             recipient: *recipient,
-            ..panic_result()
+            ..deferral_for_panic()
         };
         let deferral = v1::SettleRequest {
             shard: held.shard,
             item: Some(item.to_wire()),
-            results: crate::outcome::reason::classify_remaining(
+            results: crate::outcome::reason::fill_missing_failure_reasons(
                 held.recipients.iter().map(result).collect(),
             ),
             ..Default::default()
         };
         let stage = held.stage;
         drop(leased);
-        self.submit(match stage {
-            Stage::Queued | Stage::Sending => outcomes::finish_attempt(&mut &*self, item, deferral),
-            Stage::PastDot => outcomes::finish_in_doubt_attempt(&mut &*self, item),
-            Stage::Settling => None,
+        self.enqueue_settle_request(match stage {
+            AttemptStage::Queued | AttemptStage::Sending => {
+                outcomes::finish_attempt(&mut &*self, item, deferral)
+            }
+            AttemptStage::PastDot => outcomes::finish_in_doubt_attempt(&mut &*self, item),
+            AttemptStage::Settling => None,
         });
     }
 
@@ -148,20 +155,20 @@ impl Outcomes {
     pub(crate) fn finish_on_shutdown(&self) {
         let last = outcomes::prepare_shutdown(&mut &*self);
         for request in last.releases.into_iter().chain(last.in_doubt) {
-            record_metrics(&request.results);
-            self.submit(Some(request));
+            record_result_metrics(&request.results);
+            self.enqueue_settle_request(Some(request));
         }
     }
 
     /// Sends results to the queue, journaling them first if a restart could otherwise resend the
     /// message.
     pub(crate) fn send_results(&self, request: v1::SettleRequest) {
-        self.submit(Some(outcomes::journal_results(&mut &*self, request)));
+        self.enqueue_settle_request(Some(outcomes::journal_results(&mut &*self, request)));
     }
 
     /// Sends results recovered from the journal. The shard's lease session waits for them.
-    pub(crate) fn send_recovered(&self, request: v1::SettleRequest) {
-        self.submit(Some(request));
+    pub(crate) fn send_recovered_results(&self, request: v1::SettleRequest) {
+        self.enqueue_settle_request(Some(request));
     }
 
     /// Handles the queue's response to a settle request. Returns a follow-up request, if any.
@@ -176,7 +183,7 @@ impl Outcomes {
                 was_recovered: true,
             } => {
                 self.notices
-                    .send(LeaseNotice::RecoveredResultSettled(shard));
+                    .send(LeaseTaskCommand::RecoveredResultSettled(shard));
             }
             SettleFollowUp::Over {
                 was_recovered: false,
@@ -186,13 +193,13 @@ impl Outcomes {
     }
 
     /// Abandons an attempt. Releases the item, or forgets it if its lease was revoked.
-    pub(crate) fn abandon(&self, item: ItemId, stop: StopReason) {
-        self.submit(outcomes::abandon_attempt(&mut &*self, item, stop));
+    pub(crate) fn abandon_attempt(&self, item: ItemId, stop: AttemptStopReason) {
+        self.enqueue_settle_request(outcomes::abandon_attempt(&mut &*self, item, stop));
     }
 
     /// Releases a lease. No attempt is counted and the item is due immediately.
-    pub(crate) fn release(&self, shard: u32, item: ItemId, token: u64, session: u64) {
-        self.submit(Some(outcomes::release_request(
+    pub(crate) fn release_lease(&self, shard: u32, item: ItemId, token: u64, session: u64) {
+        self.enqueue_settle_request(Some(outcomes::release_request(
             shard,
             item,
             (token, session),
@@ -200,14 +207,14 @@ impl Outcomes {
     }
 
     /// Removes an item from the journal.
-    pub(crate) fn forget(&self, item: ItemId) {
+    pub(crate) fn remove_from_journal(&self, item: ItemId) {
         outcomes::remove_from_journal(&mut &*self, item);
     }
 
     /// Queues a settle request, which is retried until the queue responds.
-    fn submit(&self, request: Option<v1::SettleRequest>) {
+    fn enqueue_settle_request(&self, request: Option<v1::SettleRequest>) {
         if let Some(request) = request {
-            // The receiver lives as long as the node.
+            // Ignore the send error. It can only occur when the node is shutting down.
             let _ = self.settles.send(request);
         }
     }
@@ -238,13 +245,14 @@ impl<M: JournalStorage> outcomes::Journal for Journal<M> {
 }
 
 /// Returns the deferral for a delivery attempt that panicked.
-pub(crate) fn panic_result() -> v1::RecipientResult {
+pub(crate) fn deferral_for_panic() -> v1::RecipientResult {
     // RFC 3463 X.3.0: other mail system status.
-    AttemptInfo::default().deferred("4.3.0", "internal error in the delivery node; see its log")
+    AttemptInfo::default()
+        .local_deferral_result("4.3.0", "internal error in the delivery node; see its log")
 }
 
 /// Updates the metrics for an attempt's results.
-fn record_metrics(results: &[v1::RecipientResult]) {
+fn record_result_metrics(results: &[v1::RecipientResult]) {
     let longest = results.iter().map(|result| result.total_ms).max();
     if let Some(ms) = longest {
         metrics::histogram!("postroad_attempt_seconds").record(f64::from(ms) / 1000.0);
@@ -275,19 +283,20 @@ fn record_metrics(results: &[v1::RecipientResult]) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Config;
+    use crate::DeliveryNodeConfig;
 
     #[tokio::test]
     async fn panic_defers_item_and_stays_ambiguous_after_final_dot() {
         let directory = tempfile::tempdir().unwrap();
         let configured = Arc::new(LiveConfig {
-            config: Config::new("n", Default::default(), directory.path()),
+            config: DeliveryNodeConfig::new("n", Default::default(), directory.path()),
             catalog: tokio::sync::watch::channel(None).1,
         });
         let (journal, _) = Journal::open(directory.path()).unwrap();
-        let notices = NoticeSender(mpsc::unbounded_channel().0);
+        let notices = LeaseCommandSender(mpsc::unbounded_channel().0);
         let (settles, mut settled) = mpsc::unbounded_channel();
-        let node = Outcomes::new(journal, configured, Default::default(), notices, settles);
+        let node =
+            DeliveryResultReporter::new(journal, configured, Default::default(), notices, settles);
         let handout = v1::Handout {
             token: 7,
             session: 1,
@@ -298,7 +307,7 @@ mod tests {
             let message = message::Ulid::nil();
             let (item, now) = (ItemId { message, number }, crate::clock::now());
             node.leased().open_session(0, 1, now);
-            node.leased().accept_handout(item, 0, 1, &handout);
+            node.leased().register_lease_grant(item, 0, 1, &handout);
             if is_past_dot {
                 let if_lost = v1::SettleRequest {
                     item: Some(item.to_wire()),

@@ -1,24 +1,27 @@
-//! Classifies delivery failures for events.
+//! Assigns a reason (unknown recipient, policy, connection and so on) to each delivery failure, for
+//! history events and webhooks.
 
 use events::Reason;
 use message::{EnhancedCode, Reply};
 use proto::v1;
-use smtp::client::{FailureScope, NextHop, RecipientOutcome, Stage, Verdict, reason_from_reply};
+use smtp::client::{
+    DeliveryVerdict, FailureScope, NextHopKind, RecipientOutcome, Stage, reason_from_reply,
+};
 
 /// Returns the reason class of a rejection in a transaction with `recipients` recipients, or 0 if
 /// there was none.
-pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) -> u32 {
+pub(crate) fn failure_reason_code(outcome: &RecipientOutcome, recipients: usize) -> u32 {
     let refusal = outcome
         .reply
         .as_ref()
-        .filter(|_| outcome.verdict != Verdict::Delivered);
+        .filter(|_| outcome.verdict != DeliveryVerdict::Delivered);
     let Some(reply) = refusal else { return 0 };
     // Treat the next hop as a configured host only for rejections of this relay's setup, since the
     // rules specific to configured hosts cover only those.
     let hop = if outcome.scope == FailureScope::Setup {
-        NextHop::Declared
+        NextHopKind::Declared
     } else {
-        NextHop::Mx
+        NextHopKind::Mx
     };
     match reason_from_reply(reply, outcome.stage, hop) {
         // The reply does not say which recipient is unknown, and the others must not be suppressed.
@@ -29,8 +32,9 @@ pub(crate) fn classify_outcome(outcome: &RecipientOutcome, recipients: usize) ->
     }
 }
 
-/// Classifies the remaining failures: rejected sessions and locally generated results.
-pub(crate) fn classify_remaining(
+/// Sets the failure reason of each result that has none yet: sessions that the host rejected, and
+/// results that this node generated.
+pub(crate) fn fill_missing_failure_reasons(
     mut results: Vec<v1::RecipientResult>,
 ) -> Vec<v1::RecipientResult> {
     for result in &mut results {
@@ -49,7 +53,7 @@ fn classify_outside_transaction(result: &v1::RecipientResult) -> Reason {
             enhanced,
             text: result.text.clone().into(),
         };
-        return reason_from_reply(&reply, Stage::Greeting, NextHop::Mx);
+        return reason_from_reply(&reply, Stage::Greeting, NextHopKind::Mx);
     }
     match enhanced.map(|code| (code.class, code.subject, code.detail)) {
         Some((_, 1, 2 | 10) | (5, 4, 4)) => Reason::UnknownDomain,

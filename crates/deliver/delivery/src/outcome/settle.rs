@@ -9,7 +9,7 @@ use proto::v1;
 use rpc::{QueueClient, SettleOutcome};
 use tokio::sync::mpsc;
 
-use crate::outcome::Outcomes;
+use crate::outcome::DeliveryResultReporter;
 
 /// Number of settled items at which their flow-control credit is returned to the queue immediately,
 /// rather than at the next timer tick.
@@ -17,9 +17,9 @@ const CREDIT_FLUSH_THRESHOLD: u32 = 64;
 
 /// Settles requests until the channel closes and all are answered. The queue client batches
 /// concurrent requests and retries them.
-pub(crate) async fn run(
+pub(crate) async fn run_settle_task(
     queue: QueueClient,
-    outcomes: Arc<Outcomes>,
+    outcomes: Arc<DeliveryResultReporter>,
     mut requests: mpsc::UnboundedReceiver<v1::SettleRequest>,
 ) {
     let mut open = FuturesUnordered::new();
@@ -37,7 +37,7 @@ pub(crate) async fn run(
 
 async fn send_until_answered(
     queue: &QueueClient,
-    outcomes: &Outcomes,
+    outcomes: &DeliveryResultReporter,
     mut request: v1::SettleRequest,
 ) {
     let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
@@ -45,10 +45,10 @@ async fn send_until_answered(
     };
     loop {
         let outcome = queue.settle(request.clone()).await;
-        record_outcome(item, &request, outcome);
+        count_and_log_settle_outcome(item, &request, outcome);
         let release = request.release;
         let next = outcomes.handle_settle_response(request);
-        if !release && outcomes.leased().freed_items() >= CREDIT_FLUSH_THRESHOLD {
+        if !release && outcomes.leased().freed_item_credit() >= CREDIT_FLUSH_THRESHOLD {
             outcomes.credit_available.notify_one();
         }
         match next {
@@ -58,7 +58,7 @@ async fn send_until_answered(
     }
 }
 
-fn record_outcome(item: ItemId, request: &v1::SettleRequest, outcome: SettleOutcome) {
+fn count_and_log_settle_outcome(item: ItemId, request: &v1::SettleRequest, outcome: SettleOutcome) {
     let label = match outcome {
         SettleOutcome::Applied => "applied",
         SettleOutcome::AlreadyTerminal => "already_terminal",

@@ -7,35 +7,35 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
-use lease::{ItemId, Pause, StopReason};
+use lease::{AttemptStopReason, ItemId, LeasePause};
 use parking_lot::Mutex;
 use proto::v1;
 
 use crate::attempt::DeliveryItem;
 use crate::clock::now;
-use crate::lifecycle::Lifecycle;
+use crate::lifecycle::NodeLifecycle;
 use crate::limits::connections::ConnectionLimiter;
-use crate::limits::parking::Parking;
+use crate::limits::parking::LanePauser;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, NoticeSender};
-use crate::outcome::Outcomes;
+use crate::notice::{LeaseCommandSender, LeaseTaskCommand};
+use crate::outcome::DeliveryResultReporter;
 use crate::route;
-use crate::route::lookup::SiteResolver;
-use crate::route::next_hop::{Enqueued, NextHopQueue};
-use crate::route::next_hops::NextHops;
+use crate::route::lookup::MxSiteResolver;
+use crate::route::next_hop::{EnqueueOutcome, NextHopQueue};
+use crate::route::next_hops::NextHopRegistry;
 use crate::route::resolve::RouteKey;
-use crate::route::site::SiteCache;
+use crate::route::site::MxHostSetCache;
 
 /// Assigns routed items to next-hop queues and starts connections.
-pub(crate) struct Dispatcher {
+pub(crate) struct NextHopDispatcher {
     pub(crate) configured: Arc<LiveConfig>,
-    pub(crate) lifecycle: Lifecycle,
-    pub(crate) notices: NoticeSender,
-    pub(crate) outcomes: Arc<Outcomes>,
-    pub(crate) next_hops: Arc<NextHops>,
-    pub(crate) sites: Arc<SiteCache>,
-    pub(crate) lookup: Arc<SiteResolver>,
-    pub(crate) parking: Arc<Parking>,
+    pub(crate) lifecycle: NodeLifecycle,
+    pub(crate) notices: LeaseCommandSender,
+    pub(crate) outcomes: Arc<DeliveryResultReporter>,
+    pub(crate) next_hops: Arc<NextHopRegistry>,
+    pub(crate) sites: Arc<MxHostSetCache>,
+    pub(crate) lookup: Arc<MxSiteResolver>,
+    pub(crate) parking: Arc<LanePauser>,
     pub(crate) connections: Arc<ConnectionLimiter>,
     /// Items waiting for an MX lookup, by domain.
     pub(crate) pending_lookups: Mutex<HashMap<String, Vec<DeliveryItem>>>,
@@ -44,21 +44,21 @@ pub(crate) struct Dispatcher {
     pub(crate) shards: AtomicU32,
 }
 
-impl Dispatcher {
+impl NextHopDispatcher {
     /// Enqueues an item at the next hop for the route `via`.
-    pub(crate) fn route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
+    pub(crate) fn enqueue_by_route(self: &Arc<Self>, work: DeliveryItem, via: RouteKey) {
         let domain = match &via {
             RouteKey::Mx(domain) if route::parse_address_literal(domain).is_none() => domain,
-            _ => return self.enqueue_at(work, &self.next_hops.get(via)),
+            _ => return self.enqueue_at_next_hop(work, &self.next_hops.get(via)),
         };
-        if let Some(site) = self.sites.fresh(domain, now()) {
-            return self.enqueue_at(work, &self.next_hops.get(RouteKey::Site(site)));
+        if let Some(site) = self.sites.get_if_fresh(domain, now()) {
+            return self.enqueue_at_next_hop(work, &self.next_hops.get(RouteKey::Site(site)));
         }
         // If the domain's last MX lookup found no hosts, queue the item at the domain's own next
         // hop. Its next connection attempt repeats the lookup.
         let own = self.next_hops.get_existing(&via);
-        if let Some(next_hop) = own.filter(|_| self.sites.latest(domain).is_none()) {
-            return self.enqueue_at(work, &next_hop);
+        if let Some(next_hop) = own.filter(|_| self.sites.get_even_if_stale(domain).is_none()) {
+            return self.enqueue_at_next_hop(work, &next_hop);
         }
         match self.pending_lookups.lock().entry(domain.clone()) {
             Entry::Occupied(waiting) => return waiting.into_mut().push(work),
@@ -66,13 +66,13 @@ impl Dispatcher {
         };
         self.lifecycle
             .tasks
-            .spawn(self.clone().look_up(domain.clone()));
+            .spawn(self.clone().resolve_and_enqueue_waiting(domain.clone()));
     }
 
-    async fn look_up(self: Arc<Self>, domain: String) {
+    async fn resolve_and_enqueue_waiting(self: Arc<Self>, domain: String) {
         let next_hop = self.resolve_next_hop(&domain).await;
         let waiting = self.pending_lookups.lock().remove(&domain);
-        self.reroute(waiting.unwrap_or_default(), &next_hop);
+        self.move_items_to_next_hop(waiting.unwrap_or_default(), &next_hop);
     }
 
     /// Resolves a domain and returns its next-hop queue.
@@ -80,7 +80,7 @@ impl Dispatcher {
         let found = self
             .lifecycle
             .draining
-            .run_until_cancelled(self.lookup.resolve_site(domain))
+            .run_until_cancelled(self.lookup.resolve_mx_and_tls_policy(domain))
             .await;
         let Some(site) = found.flatten() else {
             // No MX hosts were found. Use the domain's own next-hop queue, which reports the lookup
@@ -90,7 +90,7 @@ impl Dispatcher {
         };
         let next_hop = self.next_hops.get(RouteKey::Site(Arc::new(site)));
         if let RouteKey::Site(site) = &next_hop.route {
-            self.sites.remember(domain, site.clone(), now());
+            self.sites.insert(domain, site.clone(), now());
         }
         next_hop
     }
@@ -105,36 +105,42 @@ impl Dispatcher {
         let RouteKey::Site(site) = via else {
             return Some(work);
         };
-        let Some(latest) = self.sites.superseding(&work.recipient_domain(), site) else {
+        let Some(latest) = self.sites.get_if_superseded(&work.recipient_domain(), site) else {
             return Some(work);
         };
-        self.reroute(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
+        self.move_items_to_next_hop(vec![work], &self.next_hops.get(RouteKey::Site(latest)));
         None
     }
 
-    pub(crate) fn reroute(&self, items: Vec<DeliveryItem>, next_hop: &Arc<NextHopQueue>) {
+    pub(crate) fn move_items_to_next_hop(
+        &self,
+        items: Vec<DeliveryItem>,
+        next_hop: &Arc<NextHopQueue>,
+    ) {
         for work in items {
-            if self.outcomes.admit(work.item) {
-                self.enqueue_at(work, next_hop);
+            if self.outcomes.admit_or_release(work.item) {
+                self.enqueue_at_next_hop(work, next_hop);
             }
         }
     }
 
-    fn enqueue_at(&self, work: DeliveryItem, next_hop: &Arc<NextHopQueue>) {
+    fn enqueue_at_next_hop(&self, work: DeliveryItem, next_hop: &Arc<NextHopQueue>) {
         let destination = work.destination();
         let shards = self.shards.load(Ordering::Relaxed);
-        if let Some(items) = next_hop.window_update(destination, shards, now()) {
-            self.notices
-                .send(LeaseNotice::Window(destination.to_string(), items));
+        if let Some(items) = next_hop.update_lease_window(destination, shards, now()) {
+            self.notices.send(LeaseTaskCommand::SetItemWindow(
+                destination.to_string(),
+                items,
+            ));
         }
         match next_hop.enqueue(work, now()) {
-            Enqueued::Waits => {}
-            Enqueued::Connect => self.connections.start(next_hop),
-            Enqueued::Dead(work, left) => {
-                self.report_backoff(next_hop, work.destination(), &left);
+            EnqueueOutcome::Waits => {}
+            EnqueueOutcome::NeedsConnection => self.connections.start_connection(next_hop),
+            EnqueueOutcome::Dead(work, left) => {
+                self.report_backoff_to_queue(next_hop, work.destination(), &left);
                 self.defer_for_backoff(next_hop, *work, &left);
             }
-            Enqueued::Surplus(surplus) => self.parking.park(next_hop, *surplus),
+            EnqueueOutcome::Excess(surplus) => self.parking.release_excess_item(next_hop, *surplus),
         }
     }
 
@@ -145,23 +151,31 @@ impl Dispatcher {
         &self,
         next_hop: &NextHopQueue,
         work: DeliveryItem,
-        pause: &Pause,
+        pause: &LeasePause,
     ) {
         if !self.has_alternate_routes(&next_hop.route) {
-            return self.outcomes.abandon(work.item, StopReason::Fenced);
+            return self
+                .outcomes
+                .abandon_attempt(work.item, AttemptStopReason::Fenced);
         }
-        next_hop.track_unattempted(&work);
+        next_hop.mark_for_retry_on_recovery(&work);
         // RFC 3463 X.4.1: no answer from host.
-        self.outcomes.defer_untried(work, "4.4.1", &pause.text);
+        self.outcomes
+            .defer_without_attempt(work, "4.4.1", &pause.text);
     }
 
     /// Tells the queue that a destination is in backoff, unless some of its mail may take another
     /// route.
-    pub(crate) fn report_backoff(&self, next_hop: &NextHopQueue, destination: &str, pause: &Pause) {
+    pub(crate) fn report_backoff_to_queue(
+        &self,
+        next_hop: &NextHopQueue,
+        destination: &str,
+        pause: &LeasePause,
+    ) {
         if !self.has_alternate_routes(&next_hop.route) {
             let destination = destination.to_owned();
             self.notices
-                .send(LeaseNotice::Busy(destination, pause.clone()));
+                .send(LeaseTaskCommand::Busy(destination, pause.clone()));
         }
     }
 
@@ -174,33 +188,41 @@ impl Dispatcher {
 
     /// Returns paused or excess items to the queue, resumes paused lanes, and starts connections as
     /// limits allow. Runs several times a second and whenever pauses change.
-    pub(crate) fn maintain(&self, now: Instant) {
+    pub(crate) fn enforce_limits_and_pauses(&self, now: Instant) {
         if self.lifecycle.draining.is_cancelled() {
             // A closing connection may have requeued its item.
-            self.release_waiting();
+            self.release_waiting_items();
         }
         // Clear the flag. Next hops that still wait for the node's connection limit set it again
         // below.
-        self.connections.starved.store(false, Ordering::Relaxed);
-        let active = self.next_hops.active.prune(now);
-        let withdrawn = self.outcomes.leased().withdrawn();
+        self.connections
+            .has_waiting_next_hop
+            .store(false, Ordering::Relaxed);
+        let active = self.next_hops.active.remove_inactive(now);
+        let withdrawn = self.outcomes.leased().waiting_withdrawn_items();
         for next_hop in &active {
             if !withdrawn.is_empty() {
-                for work in next_hop.take_items(&withdrawn) {
-                    self.outcomes.abandon(work.item, StopReason::Fenced);
+                for work in next_hop.remove_waiting_items(&withdrawn) {
+                    self.outcomes
+                        .abandon_attempt(work.item, AttemptStopReason::Fenced);
                 }
             }
             for surplus in next_hop.take_excess_items(now) {
-                self.parking.park(next_hop, surplus);
+                self.parking.release_excess_item(next_hop, surplus);
             }
-            (0..next_hop.wake_connections(now)).for_each(|_| self.connections.start(next_hop));
+            (0..next_hop.wake_and_reserve_connections(now))
+                .for_each(|_| self.connections.start_connection(next_hop));
         }
-        if self.connections.starved.load(Ordering::Relaxed) {
+        if self
+            .connections
+            .has_waiting_next_hop
+            .load(Ordering::Relaxed)
+        {
             active
                 .iter()
                 .for_each(|next_hop| next_hop.wake_idle_connections());
         }
-        self.parking.wake_lanes(now);
+        self.parking.resume_ready_lanes(now);
     }
 
     /// Returns the items on this node that are waiting for a rate limit.
@@ -219,10 +241,11 @@ impl Dispatcher {
     }
 
     /// Releases all items that no connection has started.
-    pub(crate) fn release_waiting(&self) {
+    pub(crate) fn release_waiting_items(&self) {
         let next_hops = self.next_hops.all();
         for work in next_hops.iter().flat_map(|next_hop| next_hop.drain()) {
-            self.outcomes.abandon(work.item, StopReason::Fenced);
+            self.outcomes
+                .abandon_attempt(work.item, AttemptStopReason::Fenced);
         }
     }
 }

@@ -7,33 +7,33 @@ use dns::{MxAnswer, MxHost, Resolver};
 use resource::MtaSts;
 use tokio::sync::Semaphore;
 
-use crate::limits::Limits;
+use crate::limits::ClusterLimitState;
 use crate::live_config::LiveConfig;
 use crate::route::resolve;
-use crate::route::site::Site;
-use crate::route::sts::StsPolicies;
+use crate::route::site::MxHostSet;
+use crate::route::sts::MtaStsPolicyManager;
 use crate::route::tls_requirements;
 
 /// Maximum concurrent lookups. Each uses a socket.
 const MAX_CONCURRENT_LOOKUPS: usize = 500;
 
 /// Resolves domains to their MX hosts and TLS requirements.
-pub(crate) struct SiteResolver {
+pub(crate) struct MxSiteResolver {
     configured: Arc<LiveConfig>,
     resolver: Resolver,
-    policies: Arc<StsPolicies>,
-    limits: Arc<Limits>,
+    policies: Arc<MtaStsPolicyManager>,
+    limits: Arc<ClusterLimitState>,
     permits: Semaphore,
 }
 
-impl SiteResolver {
+impl MxSiteResolver {
     pub(crate) fn new(
         configured: Arc<LiveConfig>,
         resolver: Resolver,
-        policies: Arc<StsPolicies>,
-        limits: Arc<Limits>,
-    ) -> SiteResolver {
-        SiteResolver {
+        policies: Arc<MtaStsPolicyManager>,
+        limits: Arc<ClusterLimitState>,
+    ) -> MxSiteResolver {
+        MxSiteResolver {
             configured,
             resolver,
             policies,
@@ -43,7 +43,7 @@ impl SiteResolver {
     }
 
     /// Returns a domain's MX hosts and TLS requirements, or `None` if DNS yields no host.
-    pub(crate) async fn resolve_site(&self, domain: &str) -> Option<Site> {
+    pub(crate) async fn resolve_mx_and_tls_policy(&self, domain: &str) -> Option<MxHostSet> {
         let settings = self.configured.settings();
         let permit = self.permits.acquire().await;
         let (answer, is_secure) = resolve::lookup_mx(&self.resolver, domain, settings.dane).await;
@@ -56,7 +56,7 @@ impl SiteResolver {
             }],
             MxAnswer::Null | MxAnswer::NoDomain | MxAnswer::TempFail(_) => return None,
         };
-        let mut site = Site::new(hosts, &self.limits.rules().pacing);
+        let mut site = MxHostSet::new(hosts, &self.limits.rules().pacing);
         let port = self.configured.config.smtp_port;
         let published = if is_secure {
             tls_requirements::lookup_tlsa(&self.resolver, domain, &site.hosts, port).await

@@ -20,21 +20,21 @@ use dns::{AddressAnswer, MxAnswer, MxHost};
 use resource::{SmartHostLogin, Target, TlsPolicy};
 use tls_policy::TlsRequirement;
 
-use crate::limits::quota::Quota;
+use crate::limits::quota::DailyRecipientQuota;
 
 /// Maximum addresses tried per connection attempt, across all hosts. RFC 5321 section 5.1 asks for
 /// "at least two". Few enough that unresponsive hosts are given up within minutes.
-const ADDRESSES_MAX: usize = 8;
+const ADDRESSES_PER_ROUTE_MAX: usize = 8;
 /// Minimum addresses kept per host when a route cannot hold all addresses: one per address family.
 const ADDRESSES_PER_HOST_MIN: usize = 2;
-const _: () = assert!(ADDRESSES_PER_HOST_MIN <= ADDRESSES_MAX);
+const _: () = assert!(ADDRESSES_PER_HOST_MIN <= ADDRESSES_PER_ROUTE_MAX);
 
 /// Placeholder for the domain in errors about hosts that several domains share; see
-/// [`RouteError::for_domain`]. It cannot occur in a real name.
-pub(crate) const ANY_DOMAIN: &str = "\0";
+/// [`RouteError::with_domain_filled_in`]. It cannot occur in a real name.
+pub(crate) const DOMAIN_PLACEHOLDER: &str = "\0";
 
 /// RFC 3463 X.4.6: routing loop detected.
-const LOOP_STATUS: &str = "5.4.6";
+const ROUTING_LOOP_STATUS_CODE: &str = "5.4.6";
 
 /// One host address to connect to, with its delivery settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub(crate) struct Hop {
     /// The only sender address that the host accepts, if restricted.
     pub(crate) sender: Option<Arc<str>>,
     /// The host's daily recipient limit, if any.
-    pub(crate) quota: Option<Quota>,
+    pub(crate) quota: Option<DailyRecipientQuota>,
     /// The host's recipient limit per transaction, if any.
     pub(crate) recipients_per_message: Option<u32>,
     /// Header fields that the host rewrites.
@@ -89,7 +89,7 @@ impl Hop {
     }
 
     /// Applies the domain's TLS requirement to an MX host.
-    pub(crate) fn demand(&mut self, demand: &TlsRequirement) {
+    pub(crate) fn apply_tls_requirement(&mut self, demand: &TlsRequirement) {
         self.tls_requirement = demand.clone();
         self.tls = match demand {
             TlsRequirement::Nothing | TlsRequirement::Testing { .. } => TlsPolicy::Opportunistic,
@@ -99,7 +99,7 @@ impl Hop {
     }
 
     /// Returns whether the hop has the name and port of a configured target.
-    pub(crate) fn is_at(&self, target: &Target) -> bool {
+    pub(crate) fn matches_target(&self, target: &Target) -> bool {
         target.port == self.address.port()
             && target.host.to_string().trim_end_matches('.') == self.host
     }
@@ -115,28 +115,26 @@ impl Hop {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     /// The hops in order of preference.
-    pub(crate) build_route: Vec<Hop>,
+    pub(crate) hops: Vec<Hop>,
     /// Whether every eligible host is included. Only then is a permanent rejection by all hops
     /// final; otherwise a skipped host might still accept the mail.
     pub(crate) is_complete: bool,
 }
 
 impl Route {
-    /// Builds a route of at most [`ADDRESSES_MAX`] hops. Includes as many hosts as fit, so that one
-    /// host's many addresses do not crowd out the others.
+    /// Builds a route of at most [`ADDRESSES_PER_ROUTE_MAX`] hops. Includes as many hosts as fit,
+    /// so that one host's many addresses do not crowd out the others.
     pub(crate) fn from_hosts(mut eligible_hosts: Vec<Vec<Hop>>) -> Route {
         eligible_hosts.retain(|host| !host.is_empty());
-        let each = (ADDRESSES_MAX / eligible_hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
-        let (mut build_route, mut is_complete) = (Vec::new(), true);
+        let each =
+            (ADDRESSES_PER_ROUTE_MAX / eligible_hosts.len().max(1)).max(ADDRESSES_PER_HOST_MIN);
+        let (mut hops, mut is_complete) = (Vec::new(), true);
         for host in eligible_hosts {
-            let room = ADDRESSES_MAX - build_route.len();
+            let room = ADDRESSES_PER_ROUTE_MAX - hops.len();
             is_complete &= room > 0;
-            build_route.extend(host.into_iter().take(each.min(room)));
+            hops.extend(host.into_iter().take(each.min(room)));
         }
-        Route {
-            build_route,
-            is_complete,
-        }
+        Route { hops, is_complete }
     }
 }
 
@@ -179,20 +177,20 @@ impl RouteError {
     }
 
     /// Returns a copy with the domain placeholder replaced by `domain`.
-    pub(crate) fn for_domain(&self, domain: &str) -> RouteError {
+    pub(crate) fn with_domain_filled_in(&self, domain: &str) -> RouteError {
         RouteError {
-            text: self.text.replace(ANY_DOMAIN, domain),
+            text: self.text.replace(DOMAIN_PLACEHOLDER, domain),
             ..*self
         }
     }
 
     /// Returns whether the error is a mail loop back to this relay.
     pub(crate) fn is_loop(&self) -> bool {
-        self.enhanced == LOOP_STATUS
+        self.enhanced == ROUTING_LOOP_STATUS_CODE
     }
 
     /// Builds the error for a formerly configured domain whose MX still points to this relay.
-    pub(crate) fn undeclared(domain: &str) -> RouteError {
+    pub(crate) fn domain_no_longer_declared(domain: &str) -> RouteError {
         let text = format!(
             "the MX of {domain} leads back to this relay, and no target is declared for it; declare the domain with its mail \
              server as a target, or let its MX name that server"
@@ -204,7 +202,7 @@ impl RouteError {
     }
 
     /// Builds the error for a domain whose hosts currently have no address.
-    fn unreachable_now(text: String) -> RouteError {
+    fn no_host_address_yet(text: String) -> RouteError {
         // RFC 3463 X.4.4: unable to route.
         RouteError {
             enhanced: "4.4.4",
@@ -255,7 +253,7 @@ pub(crate) fn route_to_literal(
 
 /// Returns the hosts to resolve from a domain's MX response. `own` lists this relay's lower-case
 /// names, which are never routed to.
-pub(crate) fn hosts(
+pub(crate) fn select_eligible_mx_hosts(
     domain: &str,
     answer: MxAnswer,
     own: &[String],
@@ -268,7 +266,7 @@ pub(crate) fn hosts(
                 .iter()
                 .find(|host| own.contains(&host.host))
                 .map(|host| host.preference);
-            let eligible_hosts = preferred_hosts(eligible_hosts, own_preference);
+            let eligible_hosts = hosts_preferred_over_self(eligible_hosts, own_preference);
             let backup = own_preference.is_some();
             if eligible_hosts.is_empty() {
                 Err(loop_error(domain))
@@ -307,7 +305,7 @@ pub(crate) fn hosts(
 /// Builds a route from MX hosts and their addresses, preserving the host order. `backup` means that
 /// this relay is a backup MX for the hosts (see [`EligibleHosts`]). `truncated` means that further,
 /// less preferred hosts were not looked up.
-pub(crate) fn hops(
+pub(crate) fn route_from_mx_addresses(
     domain: &str,
     found: Vec<(MxHost, AddressAnswer)>,
     port: u16,
@@ -339,7 +337,7 @@ pub(crate) fn hops(
         }
     }
     let route = Route::from_hosts(eligible_hosts);
-    if !route.build_route.is_empty() {
+    if !route.hops.is_empty() {
         let is_complete = route.is_complete && !truncated && lookup_failed.is_none();
         return Ok(Route {
             is_complete,
@@ -351,10 +349,10 @@ pub(crate) fn hops(
         None if is_best => loop_error(domain),
         // A backup MX keeps the mail until the preferred hosts are back, including their DNS
         // records.
-        None if backup || own_preference.is_some() => RouteError::unreachable_now(format!(
+        None if backup || own_preference.is_some() => RouteError::no_host_address_yet(format!(
             "no mail host of {domain} that is better than this relay has an address now"
         )),
-        None if truncated => RouteError::unreachable_now(format!(
+        None if truncated => RouteError::no_host_address_yet(format!(
             "the first mail hosts of {domain} have no address, and it has too many to look at all"
         )),
         // RFC 3463 X.4.4: unable to route.
@@ -364,7 +362,7 @@ pub(crate) fn hops(
 
 /// Keeps only hosts preferred over this relay: "all MX records with a preference value equal to or
 /// greater than ours MUST be discarded" (RFC 5321 section 5.1).
-fn preferred_hosts(mut eligible_hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
+fn hosts_preferred_over_self(mut eligible_hosts: Vec<MxHost>, own: Option<u16>) -> Vec<MxHost> {
     if let Some(own) = own {
         eligible_hosts.retain(|host| host.preference < own);
     }
@@ -375,7 +373,7 @@ fn loop_error(domain: &str) -> RouteError {
     let text = format!(
         "mail for {domain} loops back to this relay: it is the domain's best MX and has no route for it"
     );
-    RouteError::permanent(LOOP_STATUS, text)
+    RouteError::permanent(ROUTING_LOOP_STATUS_CODE, text)
 }
 
 #[cfg(test)]

@@ -7,33 +7,33 @@ use std::time::Instant;
 use parking_lot::Mutex;
 
 use crate::clock::now;
-use crate::limits::Limits;
+use crate::limits::ClusterLimitState;
 use crate::live_config::LiveConfig;
-use crate::notice::{LeaseNotice, NoticeSender};
+use crate::notice::{LeaseCommandSender, LeaseTaskCommand};
 use crate::route::next_hop::{ActiveNextHops, NextHopQueue};
 use crate::route::resolve::RouteKey;
 
 /// Number of deferred items retried as probes when the cause of their deferral may be gone. One
 /// would do, but it may have been removed from the queue.
-const PROBE_ITEMS: usize = 5;
+const PROBE_RETRY_ITEM_COUNT: usize = 5;
 
 /// All next-hop queues of a node, by route.
-pub(crate) struct NextHops {
+pub(crate) struct NextHopRegistry {
     /// The next hops that have mail or connections.
     pub(crate) active: Arc<ActiveNextHops>,
     by_route: Mutex<HashMap<RouteKey, Arc<NextHopQueue>>>,
     configured: Arc<LiveConfig>,
-    limits: Arc<Limits>,
-    notices: NoticeSender,
+    limits: Arc<ClusterLimitState>,
+    notices: LeaseCommandSender,
 }
 
-impl NextHops {
+impl NextHopRegistry {
     pub(crate) fn new(
         configured: Arc<LiveConfig>,
-        limits: Arc<Limits>,
-        notices: NoticeSender,
-    ) -> NextHops {
-        NextHops {
+        limits: Arc<ClusterLimitState>,
+        notices: LeaseCommandSender,
+    ) -> NextHopRegistry {
+        NextHopRegistry {
             active: Arc::default(),
             by_route: Mutex::default(),
             configured,
@@ -72,7 +72,10 @@ impl NextHops {
     }
 
     /// Returns the next hops whose route matches a predicate.
-    pub(crate) fn matching(&self, is_chosen: impl Fn(&RouteKey) -> bool) -> Vec<Arc<NextHopQueue>> {
+    pub(crate) fn matching_routes(
+        &self,
+        is_chosen: impl Fn(&RouteKey) -> bool,
+    ) -> Vec<Arc<NextHopQueue>> {
         let all = self.by_route.lock();
         let matching = all.iter().filter(|(via, _)| is_chosen(via));
         matching.map(|(_, next_hop)| next_hop.clone()).collect()
@@ -80,11 +83,12 @@ impl NextHops {
 
     /// Ends backoffs and retries a few probe items at next hops whose credentials changed.
     pub(crate) fn retry_after_credential_change(&self, is_changed: impl Fn(&str) -> bool) {
-        for next_hop in self.matching(|via| via.credentials().any(&is_changed)) {
+        for next_hop in self.matching_routes(|via| via.credential_secret_names().any(&is_changed)) {
             for destination in next_hop.reset_backoff() {
                 self.notices.end_backoff(&destination);
             }
-            self.notices.retry(next_hop.take_unattempted(PROBE_ITEMS));
+            self.notices
+                .retry_items_now(next_hop.take_unattempted_items(PROBE_RETRY_ITEM_COUNT));
         }
     }
 
@@ -92,23 +96,26 @@ impl NextHops {
     /// number of pauses.
     pub(crate) fn retry_after_unpause(&self, before: usize) {
         if self.limits.rules().manual_pause_count() < before {
-            for next_hop in self.matching(|via| !via.smart_hosts().is_empty()) {
-                self.notices.retry(next_hop.take_unattempted(PROBE_ITEMS));
+            for next_hop in self.matching_routes(|via| !via.smart_hosts().is_empty()) {
+                self.notices
+                    .retry_items_now(next_hop.take_unattempted_items(PROBE_RETRY_ITEM_COUNT));
             }
         }
     }
 
     /// Evicts next hops and destinations unused since `since`, along with their learned connection
     /// and lease limits.
-    pub(crate) fn forget_unused(&self, since: Instant) {
+    pub(crate) fn evict_unused(&self, since: Instant) {
         let mut destinations = Vec::new();
         self.by_route.lock().retain(|_, next_hop| {
-            destinations.append(&mut next_hop.forget_unused(since));
-            !next_hop.unused_since(since)
+            destinations.append(&mut next_hop.evict_unused_destinations(since));
+            !next_hop.is_unused_since(since)
         });
         for destination in destinations {
-            self.notices
-                .send(LeaseNotice::Window(destination, lease::WINDOW_DEFAULT));
+            self.notices.send(LeaseTaskCommand::SetItemWindow(
+                destination,
+                lease::LEASE_WINDOW_DEFAULT_ITEMS,
+            ));
         }
     }
 }

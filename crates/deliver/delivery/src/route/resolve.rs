@@ -10,24 +10,24 @@ use futures::stream::FuturesOrdered;
 use resource::{Dane, Host, SmartHost, SmartHostLimits, Target};
 use tls_policy::TlsRequirement;
 
-use crate::limits::quota::Quota;
+use crate::limits::quota::DailyRecipientQuota;
 use crate::route::family;
-use crate::route::site::Site;
+use crate::route::site::MxHostSet;
 use crate::route::tls_requirements;
 use crate::route::{self, Hop, Route, RouteError};
 
 /// Maximum MX hosts looked up per domain. A zone may list hundreds, but a few without an address
 /// must not hide a good one.
-const HOSTS_MAX: usize = 32;
+const MX_HOSTS_LOOKED_UP_MAX: usize = 32;
 
 /// How a next hop is reached.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RouteKey {
     /// Route by the DNS records of this domain, or to this address literal. Once MX hosts are
-    /// found, the mail moves to a `Site` route.
+    /// found, the mail moves to a `MxHostSet` route.
     Mx(String),
     /// Route to a resolved set of MX hosts, which several domains may share.
-    Site(Arc<Site>),
+    Site(Arc<MxHostSet>),
     /// Route to these configured servers, in order.
     Fixed(Vec<Target>),
     /// The first of these smart hosts that accepts the mail.
@@ -41,7 +41,7 @@ impl RouteKey {
     }
 
     /// Returns the name of the known mailbox provider that runs the route's hosts, if any.
-    pub(crate) fn provider(&self) -> Option<&str> {
+    pub(crate) fn known_provider_name(&self) -> Option<&str> {
         match self {
             RouteKey::Site(site) => site.provider.as_deref(),
             _ => None,
@@ -66,13 +66,13 @@ impl RouteKey {
     }
 
     /// Returns the host names for display, in order of preference.
-    pub(crate) fn hosts(&self) -> Vec<String> {
+    pub(crate) fn host_names(&self) -> Vec<String> {
         match self {
             RouteKey::Mx(domain) => vec![domain.clone()],
             RouteKey::Site(site) => site
                 .hosts
                 .iter()
-                .take(HOSTS_MAX)
+                .take(MX_HOSTS_LOOKED_UP_MAX)
                 .map(|mx| mx.host.clone())
                 .collect(),
             RouteKey::Fixed(targets) => targets.iter().map(ToString::to_string).collect(),
@@ -83,7 +83,7 @@ impl RouteKey {
     }
 
     /// Returns the names of the Secrets used to log in on this route.
-    pub(crate) fn credentials(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn credential_secret_names(&self) -> impl Iterator<Item = &str> {
         let hosts = self.smart_hosts();
         let logins = hosts.iter().filter_map(|host| host.login.as_ref());
         logins.map(|login| &*login.credential)
@@ -93,13 +93,13 @@ impl RouteKey {
 /// Formats the route as a list of host names, for logs.
 impl fmt::Display for RouteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.hosts().join(", "))
+        f.write_str(&self.host_names().join(", "))
     }
 }
 
 /// This relay's own names and addresses, for loop detection.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OwnIdentity {
+pub(crate) struct OwnNamesAndAddresses {
     /// The lower-case names of the relay's nodes.
     pub(crate) names: Vec<String>,
     /// The addresses of the relay's nodes, on any port.
@@ -108,24 +108,24 @@ pub(crate) struct OwnIdentity {
     pub(crate) listen: Vec<SocketAddr>,
 }
 
-impl OwnIdentity {
+impl OwnNamesAndAddresses {
     /// Returns whether a connection to this address and port would reach this relay.
-    fn matches(&self, ip: IpAddr, port: u16) -> bool {
+    fn is_own_endpoint(&self, ip: IpAddr, port: u16) -> bool {
         let ip = ip.to_canonical();
         let here = |at: &SocketAddr| {
-            at.port() == port && (at.ip() == ip || at.ip().is_unspecified() && is_local(ip))
+            at.port() == port && (at.ip() == ip || at.ip().is_unspecified() && is_local_address(ip))
         };
         self.addresses.contains(&ip) || self.listen.iter().any(here)
     }
 }
 
 /// Returns whether an address is local, by trying to bind to it.
-fn is_local(ip: IpAddr) -> bool {
+fn is_local_address(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// The result of resolving a next hop.
-pub(crate) enum Resolution {
+pub(crate) enum RouteResolution {
     Route(Route),
     /// This domain has MX hosts, so its mail must be moved to the next-hop queue for those hosts.
     Site(String),
@@ -145,58 +145,72 @@ pub(crate) async fn lookup_mx(resolver: &Resolver, domain: &str, dane: Dane) -> 
 }
 
 /// Resolves a route to its hops, in order of preference. Error texts may contain
-/// [`route::ANY_DOMAIN`].
+/// [`route::DOMAIN_PLACEHOLDER`].
 pub(crate) async fn resolve_hops(
     via: &RouteKey,
     resolver: &Resolver,
-    own: &OwnIdentity,
+    own: &OwnNamesAndAddresses,
     port: u16,
     ipv4_only: bool,
     dane: Dane,
-) -> Result<Resolution, RouteError> {
+) -> Result<RouteResolution, RouteError> {
     let usable = |host: &str, ips| {
-        family::usable_addresses(host, ips, ipv4_only, |ip| own.matches(ip, port))
+        family::usable_addresses(host, ips, ipv4_only, |ip| own.is_own_endpoint(ip, port))
     };
     let route = match via {
         RouteKey::Mx(destination) => match route::parse_address_literal(destination) {
             Some(ip) => {
                 usable(destination, vec![ip])
                     .map_err(|error| RouteError::temporary(error.to_string()))?;
-                route::route_to_literal(destination, ip, port, |ip| own.matches(ip, port))
+                route::route_to_literal(destination, ip, port, |ip| own.is_own_endpoint(ip, port))
             }
             None => match lookup_mx(resolver, destination, dane).await.0 {
                 MxAnswer::Hosts(_) | MxAnswer::NoMx => {
-                    return Ok(Resolution::Site(destination.clone()));
+                    return Ok(RouteResolution::Site(destination.clone()));
                 }
                 // The remaining responses have no hosts, so this only produces the error.
-                answer => route::hosts(destination, answer, &own.names, &mut rand::rng())
-                    .map(|_| Route::from_hosts(Vec::new())),
+                answer => route::select_eligible_mx_hosts(
+                    destination,
+                    answer,
+                    &own.names,
+                    &mut rand::rng(),
+                )
+                .map(|_| Route::from_hosts(Vec::new())),
             },
         },
         RouteKey::Site(site) => resolve_mx_hosts(site, resolver, own, port, usable).await,
         RouteKey::Fixed(targets) => {
-            let hosts: Vec<_> = targets.iter().cloned().map(without_login).collect();
-            resolve_configured(&hosts, false, resolver, usable).await
+            let hosts: Vec<_> = targets
+                .iter()
+                .cloned()
+                .map(smart_host_without_login)
+                .collect();
+            resolve_configured_servers(&hosts, false, resolver, usable).await
         }
-        RouteKey::SmartHosts(hosts) => resolve_configured(hosts, true, resolver, usable).await,
+        RouteKey::SmartHosts(hosts) => {
+            resolve_configured_servers(hosts, true, resolver, usable).await
+        }
     };
-    route.map(Resolution::Route)
+    route.map(RouteResolution::Route)
 }
 
 async fn resolve_mx_hosts(
-    site: &Site,
+    site: &MxHostSet,
     resolver: &Resolver,
-    own: &OwnIdentity,
+    own: &OwnNamesAndAddresses,
     port: u16,
     usable: impl Fn(&str, Vec<IpAddr>) -> Result<Vec<IpAddr>, family::Ipv6OnlyHost>,
 ) -> Result<Route, RouteError> {
-    let (domain, answer) = (route::ANY_DOMAIN, MxAnswer::Hosts(site.hosts.clone()));
+    let (domain, answer) = (
+        route::DOMAIN_PLACEHOLDER,
+        MxAnswer::Hosts(site.hosts.clone()),
+    );
     let route::EligibleHosts {
         eligible_hosts: mut hosts,
         is_backup_mx: backup,
-    } = route::hosts(domain, answer, &own.names, &mut rand::rng())?;
-    let truncated = hosts.len() > HOSTS_MAX;
-    hosts.truncate(HOSTS_MAX);
+    } = route::select_eligible_mx_hosts(domain, answer, &own.names, &mut rand::rng())?;
+    let truncated = hosts.len() > MX_HOSTS_LOOKED_UP_MAX;
+    hosts.truncate(MX_HOSTS_LOOKED_UP_MAX);
     let lookup = |host: MxHost| async {
         let answer = match route::parse_mx_address(&host.host) {
             Some(ip) => AddressAnswer::Found(vec![ip]),
@@ -217,9 +231,9 @@ async fn resolve_mx_hosts(
         .collect::<FuturesOrdered<_>>()
         .collect()
         .await;
-    let is_own = |ip| own.matches(ip, port);
+    let is_own = |ip| own.is_own_endpoint(ip, port);
     let excluded = exclude_by_tls_policy(site, &mut found, is_own);
-    let route = route::hops(domain, found, port, backup, truncated, is_own);
+    let route = route::route_from_mx_addresses(domain, found, port, backup, truncated, is_own);
     let mut route = route.map_err(|no| {
         if excluded.contains(&no.text) {
             RouteError::tls_policy_excludes_all(no.text)
@@ -227,17 +241,17 @@ async fn resolve_mx_hosts(
             no
         }
     })?;
-    for hop in &mut route.build_route {
-        hop.demand(site.tls_requirement(&hop.host));
+    for hop in &mut route.hops {
+        hop.apply_tls_requirement(site.tls_requirement(&hop.host));
     }
     Ok(route)
 }
 
-/// Marks hosts excluded by the site's TLS policy as unreachable (RFC 8461 section 8.4) and returns
-/// the reasons. This relay's own address is kept to determine which hosts are preferred over it,
-/// and is never connected to.
+/// Marks the MX hosts that the domain's TLS policy excludes as unreachable (RFC 8461 section 8.4)
+/// and returns the reasons. This relay's own address is kept to determine which hosts are preferred
+/// over it, and is never connected to.
 fn exclude_by_tls_policy(
-    site: &Site,
+    site: &MxHostSet,
     found: &mut [(MxHost, AddressAnswer)],
     is_own: impl Fn(IpAddr) -> bool,
 ) -> Vec<String> {
@@ -247,7 +261,7 @@ fn exclude_by_tls_policy(
         let is_ours =
             matches!(answer, AddressAnswer::Found(ips) if ips.iter().any(|ip| is_own(*ip)));
         if let Some(reason) =
-            tls_requirements::exclusion_reason(&mx.host, demand).filter(|_| !is_ours)
+            tls_requirements::host_exclusion_reason(&mx.host, demand).filter(|_| !is_ours)
         {
             tls_requirements::record_policy_result(demand, false);
             *answer = AddressAnswer::TempFail(reason.clone());
@@ -258,7 +272,7 @@ fn exclude_by_tls_policy(
 }
 
 /// Represents a configured inbound target as a smart host without a login.
-fn without_login(target: Target) -> SmartHost {
+fn smart_host_without_login(target: Target) -> SmartHost {
     SmartHost {
         target,
         login: None,
@@ -273,7 +287,7 @@ fn without_login(target: Target) -> SmartHost {
 
 /// Resolves configured servers. A lookup failure is a config error, so it always defers and never
 /// bounces.
-async fn resolve_configured(
+async fn resolve_configured_servers(
     servers: &[SmartHost],
     smart_host: bool,
     resolver: &Resolver,
@@ -307,7 +321,7 @@ async fn resolve_configured(
             smart_host,
             login: server.login.clone(),
             sender: server.sender.clone(),
-            quota: Quota::for_host(server),
+            quota: DailyRecipientQuota::for_host(server),
             recipients_per_message: server.limits.recipients_per_message,
             rewrites: server.rewrites.clone(),
             single_signature: server.single_signature,
@@ -328,7 +342,7 @@ async fn resolve_configured(
     let all_found = hosts.iter().all(|host| !host.is_empty());
     let route = Route::from_hosts(hosts);
     // RFC 3463 X.4.3: directory server failure.
-    if route.build_route.is_empty() {
+    if route.hops.is_empty() {
         Err(RouteError {
             permanent: false,
             enhanced: "4.4.3",
@@ -349,12 +363,13 @@ mod tests {
 
     #[test]
     fn own_listening_sockets_are_detected() {
-        let listening = |at: &str| OwnIdentity {
+        let listening = |at: &str| OwnNamesAndAddresses {
             listen: vec![at.parse().expect("an address")],
-            ..OwnIdentity::default()
+            ..OwnNamesAndAddresses::default()
         };
-        let is =
-            |own: &OwnIdentity, ip: &str, port| own.matches(ip.parse().expect("an address"), port);
+        let is = |own: &OwnNamesAndAddresses, ip: &str, port| {
+            own.is_own_endpoint(ip.parse().expect("an address"), port)
+        };
         let everywhere = listening("0.0.0.0:25");
         assert!(is(&everywhere, "127.0.0.1", 25) && is(&everywhere, "127.0.0.9", 25));
         assert!(is(&everywhere, "::ffff:127.0.0.1", 25));
@@ -362,9 +377,9 @@ mod tests {
         assert!(!is(&everywhere, "192.0.2.1", 25), "another machine");
         let one = listening("127.0.0.1:25");
         assert!(is(&one, "127.0.0.1", 25) && !is(&one, "127.0.0.2", 25));
-        let with_address = OwnIdentity {
+        let with_address = OwnNamesAndAddresses {
             addresses: vec!["192.0.2.1".parse().expect("an address")],
-            ..OwnIdentity::default()
+            ..OwnNamesAndAddresses::default()
         };
         assert!(is(&with_address, "192.0.2.1", 25));
     }

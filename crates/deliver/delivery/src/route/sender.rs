@@ -3,12 +3,12 @@
 use rpc::QueueClient;
 
 use crate::attempt::DeliveryItem;
-use crate::content::body::BodyError;
+use crate::content::body::BodyReadError;
 use crate::content::dkim;
 
 /// Returns whether the sender is an authorized client or the queue itself. Anyone can claim the
 /// tenant's domain in mail to one of its inbound domains.
-pub(crate) fn is_trusted(work: &DeliveryItem) -> bool {
+pub(crate) fn has_trusted_sender(work: &DeliveryItem) -> bool {
     let message = work.handout.message.as_ref();
     message.is_some_and(|message| message.has_principal || message.is_report)
 }
@@ -22,8 +22,8 @@ pub(crate) fn is_trusted(work: &DeliveryItem) -> bool {
 pub(crate) async fn sending_domain(
     queue: &QueueClient,
     work: &DeliveryItem,
-) -> Result<Option<String>, BodyError> {
-    let header = dkim::read_header(queue, work).await?;
+) -> Result<Option<String>, BodyReadError> {
+    let header = dkim::read_original_header(queue, work).await?;
     let author = header.and_then(|header| header.author_domain().ok());
     Ok(author.or_else(|| return_path_domain(work)))
 }

@@ -8,18 +8,18 @@ use std::time::{Duration, Instant};
 
 use dns::MxHost;
 use parking_lot::Mutex;
-use resource::pacing::Pacing;
+use resource::pacing::PacingConfig;
 use tls_policy::TlsRequirement;
 
 /// How long a destination's MX hosts are reused without asking the DNS resolver, which has its own
 /// TTL-based cache.
-const CACHE_TTL: Duration = Duration::from_secs(10);
+const MX_CACHE_TTL: Duration = Duration::from_secs(10);
 /// Maximum destinations cached, at about 100 bytes each. Further ones are looked up every time.
-const DESTINATIONS_MAX: usize = 500_000;
+const CACHED_DESTINATIONS_MAX: usize = 500_000;
 
 /// A set of MX hosts, with the TLS requirements of the domains that use it.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Site {
+pub(crate) struct MxHostSet {
     /// The hosts, sorted by preference and name. Never empty.
     pub(crate) hosts: Vec<MxHost>,
     /// The known mailbox provider that runs all of the hosts, if any.
@@ -28,7 +28,7 @@ pub(crate) struct Site {
     pub(crate) tls_requirements: Vec<TlsRequirement>,
 }
 
-impl Hash for Site {
+impl Hash for MxHostSet {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.hosts.iter().for_each(|mx| mx.host.hash(state));
         self.tls_requirements
@@ -37,14 +37,15 @@ impl Hash for Site {
     }
 }
 
-impl Site {
+impl MxHostSet {
     /// Creates a site (a set of MX hosts). It belongs to a known provider only if all hosts do.
     /// Otherwise anyone could list their own host next to Gmail's, trigger Gmail's throttling and
     /// use up its connection limit. Records under `.invalid`, which Microsoft uses for domain
     /// verification, are ignored for this check.
-    pub(crate) fn new(mut hosts: Vec<MxHost>, pacing: &Pacing) -> Site {
+    pub(crate) fn new(mut hosts: Vec<MxHost>, pacing: &PacingConfig) -> MxHostSet {
         hosts.sort_by(|a, b| (a.preference, &a.host).cmp(&(b.preference, &b.host)));
-        // Normalize preferences to ranks, so that domains with different numbers share the site.
+        // Replace the MX preference values with ranks, so that domains with the same hosts in the
+        // same order compare equal.
         let groups = hosts.chunk_by_mut(|a, b| a.preference == b.preference);
         for (rank, group) in (0..=u16::MAX).zip(groups) {
             group.iter_mut().for_each(|mx| mx.preference = rank);
@@ -53,14 +54,14 @@ impl Site {
         let mut names = real.map(|mx| pacing.provider_for_host(&mx.host).map(|one| &one.name));
         let first = names.next().flatten();
         let provider = first.filter(|_| names.all(|name| name == first)).cloned();
-        Site {
+        MxHostSet {
             hosts,
             provider,
             tls_requirements: Vec::new(),
         }
     }
 
-    /// Returns the TLS requirement for one of the site's hosts.
+    /// Returns the TLS requirement for the MX host named `host`.
     pub(crate) fn tls_requirement(&self, host: &str) -> &TlsRequirement {
         let mut each = self.hosts.iter().zip(&self.tls_requirements);
         let found = each.find(|(mx, _)| mx.host == host);
@@ -69,40 +70,40 @@ impl Site {
 }
 
 #[derive(Debug)]
-struct CachedSite {
-    site: Arc<Site>,
+struct CachedMxHostSet {
+    site: Arc<MxHostSet>,
     resolved_at: Instant,
     /// False after a failed attempt or a manual retry, which forces a new lookup.
     is_valid: bool,
-    /// Whether the last lookup found no host. Mail routed earlier must still meet the site's TLS
-    /// requirements.
+    /// Whether the last lookup found no MX host. Mail routed earlier must still meet the TLS
+    /// requirements of the cached hosts.
     has_no_hosts: bool,
 }
 
 /// Caches the MX hosts and TLS requirements of recently used destinations.
 #[derive(Debug, Default)]
-pub(crate) struct SiteCache(Mutex<HashMap<Arc<str>, CachedSite>>);
+pub(crate) struct MxHostSetCache(Mutex<HashMap<Arc<str>, CachedMxHostSet>>);
 
-impl SiteCache {
-    /// Returns a destination's cached site, if it is fresh enough to skip the lookup.
-    pub(crate) fn fresh(&self, destination: &str, now: Instant) -> Option<Arc<Site>> {
+impl MxHostSetCache {
+    /// Returns a destination's cached MX hosts, if they are recent enough to skip the DNS lookup.
+    pub(crate) fn get_if_fresh(&self, destination: &str, now: Instant) -> Option<Arc<MxHostSet>> {
         let all = self.0.lock();
         let found = all.get(destination)?;
-        (found.is_valid && now < found.resolved_at + CACHE_TTL).then(|| found.site.clone())
+        (found.is_valid && now < found.resolved_at + MX_CACHE_TTL).then(|| found.site.clone())
     }
 
-    /// Forces a new lookup for a destination and returns its cached site.
-    pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<Site>> {
+    /// Forces a new DNS lookup for a destination and returns its previously cached MX hosts.
+    pub(crate) fn invalidate(&self, destination: &str) -> Option<Arc<MxHostSet>> {
         let mut all = self.0.lock();
         let found = all.get_mut(destination)?;
         found.is_valid = false;
         Some(found.site.clone())
     }
 
-    pub(crate) fn remember(&self, destination: &str, site: Arc<Site>, now: Instant) {
+    pub(crate) fn insert(&self, destination: &str, site: Arc<MxHostSet>, now: Instant) {
         let mut all = self.0.lock();
-        if all.len() < DESTINATIONS_MAX || all.contains_key(destination) {
-            let found = CachedSite {
+        if all.len() < CACHED_DESTINATIONS_MAX || all.contains_key(destination) {
+            let found = CachedMxHostSet {
                 site,
                 resolved_at: now,
                 is_valid: true,
@@ -112,16 +113,21 @@ impl SiteCache {
         }
     }
 
-    /// Returns the site found by a destination's last lookup.
-    pub(crate) fn latest(&self, destination: &str) -> Option<Arc<Site>> {
+    /// Returns the MX hosts found by a destination's last lookup, however old, or `None` if it
+    /// found none.
+    pub(crate) fn get_even_if_stale(&self, destination: &str) -> Option<Arc<MxHostSet>> {
         let all = self.0.lock();
         let found = all.get(destination).filter(|found| !found.has_no_hosts);
         found.map(|found| found.site.clone())
     }
 
-    /// Returns the destination's latest site, if it differs from `routed` and either has TLS
-    /// requirements.
-    pub(crate) fn superseding(&self, destination: &str, routed: &Site) -> Option<Arc<Site>> {
+    /// Returns the destination's latest MX host set if it differs from `routed`, the set that an
+    /// item was routed to, and at least one of the two has TLS requirements.
+    pub(crate) fn get_if_superseded(
+        &self,
+        destination: &str,
+        routed: &MxHostSet,
+    ) -> Option<Arc<MxHostSet>> {
         let all = self.0.lock();
         let latest = &all.get(destination)?.site;
         let has_demands =
@@ -137,8 +143,11 @@ impl SiteCache {
         }
     }
 
-    /// Returns the destinations whose site matches a predicate.
-    pub(crate) fn destinations(&self, is_chosen: impl Fn(&Site) -> bool) -> Vec<Arc<str>> {
+    /// Returns the destinations whose cached MX hosts match a predicate.
+    pub(crate) fn destinations_matching(
+        &self,
+        is_chosen: impl Fn(&MxHostSet) -> bool,
+    ) -> Vec<Arc<str>> {
         let all = self.0.lock();
         let chosen = all
             .iter()
@@ -146,7 +155,7 @@ impl SiteCache {
         chosen.map(|(destination, _)| destination.clone()).collect()
     }
 
-    pub(crate) fn forget_unused(&self, since: Instant) {
+    pub(crate) fn evict_resolved_before(&self, since: Instant) {
         self.0.lock().retain(|_, found| found.resolved_at >= since);
     }
 }
@@ -155,12 +164,12 @@ impl SiteCache {
 mod tests {
     use super::*;
 
-    fn site(records: &[(u16, &str)]) -> Site {
+    fn site(records: &[(u16, &str)]) -> MxHostSet {
         let host = |(preference, host): &(u16, &str)| MxHost {
             preference: *preference,
             host: (*host).to_owned(),
         };
-        Site::new(records.iter().map(host).collect(), &Pacing::default())
+        MxHostSet::new(records.iter().map(host).collect(), &PacingConfig::default())
     }
 
     #[test]

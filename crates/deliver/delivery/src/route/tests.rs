@@ -7,20 +7,20 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("an address")
 }
 
-fn mx(list: &[(u16, &str)]) -> MxAnswer {
+fn mx_answer(list: &[(u16, &str)]) -> MxAnswer {
     MxAnswer::from_records(
         list.iter()
             .map(|(preference, host)| (*preference, host.to_string())),
     )
 }
 
-fn is_own(address: IpAddr) -> bool {
+fn is_own_address(address: IpAddr) -> bool {
     address == ip("192.0.2.99")
 }
 
-fn host_names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
+fn eligible_host_names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
-    hosts("d.example", answer, &["us.example".into()], &mut random)
+    select_eligible_mx_hosts("d.example", answer, &["us.example".into()], &mut random)
         .map(|found| {
             found
                 .eligible_hosts
@@ -35,21 +35,24 @@ fn host_names(answer: MxAnswer) -> Result<Vec<String>, (bool, &'static str)> {
 fn mx_response_maps_to_hosts_or_error() {
     let ok = |list: &[&str]| Ok(list.iter().map(|name| name.to_string()).collect());
     let table = [
-        (mx(&[(20, "b"), (10, "a")]), ok(&["a", "b"])),
+        (mx_answer(&[(20, "b"), (10, "a")]), ok(&["a", "b"])),
         (MxAnswer::NoMx, ok(&["d.example"])),
         (MxAnswer::Null, Err((true, "5.1.10"))),
         (MxAnswer::NoDomain, Err((true, "5.1.2"))),
         (MxAnswer::TempFail("SERVFAIL".into()), Err((false, "4.4.3"))),
         // This relay is a backup MX, so only the preferred host remains.
         (
-            mx(&[(10, "a"), (20, "us.example"), (20, "c"), (30, "d")]),
+            mx_answer(&[(10, "a"), (20, "us.example"), (20, "c"), (30, "d")]),
             ok(&["a"]),
         ),
         // This relay is the primary MX, so the mail would loop.
-        (mx(&[(10, "us.example"), (20, "b")]), Err((true, "5.4.6"))),
+        (
+            mx_answer(&[(10, "us.example"), (20, "b")]),
+            Err((true, "5.4.6")),
+        ),
     ];
     for (answer, expected) in table {
-        assert_eq!(host_names(answer.clone()), expected, "{answer:?}");
+        assert_eq!(eligible_host_names(answer.clone()), expected, "{answer:?}");
     }
 }
 
@@ -61,9 +64,9 @@ fn hops_keep_host_order_and_stop_at_own_address() {
     };
     let found = |list: &[&str]| AddressAnswer::Found(list.iter().map(|text| ip(text)).collect());
     let backup = |list: Vec<(MxHost, AddressAnswer)>, backup| {
-        hops("d.example", list, 25, backup, false, is_own)
+        route_from_mx_addresses("d.example", list, 25, backup, false, is_own_address)
             .map(|route| {
-                let hops = route.build_route.into_iter();
+                let hops = route.hops.into_iter();
                 hops.map(|hop| format!("{} {}", hop.host, hop.address))
                     .collect::<Vec<_>>()
             })
@@ -139,11 +142,18 @@ fn resolved_hosts(counts: &[Option<u8>]) -> Vec<(MxHost, AddressAnswer)> {
 #[test]
 fn route_spreads_addresses_and_tracks_completeness() {
     let route_for = |counts: &[Option<u8>], cut| {
-        let route = hops("d.example", resolved_hosts(counts), 25, false, cut, is_own);
+        let route = route_from_mx_addresses(
+            "d.example",
+            resolved_hosts(counts),
+            25,
+            false,
+            cut,
+            is_own_address,
+        );
         let per_host = |route: Route| {
             let of_host = |n: usize| {
                 let name = format!("mx{n}");
-                let hops = route.build_route.iter();
+                let hops = route.hops.iter();
                 hops.filter(|hop| hop.host == name).count()
             };
             let each: Vec<_> = (0..counts.len()).map(of_host).collect();
@@ -157,8 +167,8 @@ fn route_spreads_addresses_and_tracks_completeness() {
     let nine = [1; 9].map(Some);
     /// Address count per host, whether the host list was truncated, expected hops per host, and
     /// whether the route is complete.
-    type Case<'a> = (&'a [Option<u8>], bool, &'a [usize], bool);
-    let table: &[Case<'_>] = &[
+    type RouteTestCase<'a> = (&'a [Option<u8>], bool, &'a [usize], bool);
+    let table: &[RouteTestCase<'_>] = &[
         (&[many], false, &[8], true),
         (&[many, Some(1)], false, &[4, 1], true),
         (&[many, many, many], false, &[2, 2, 2], true),
@@ -196,9 +206,8 @@ fn an_mx_record_may_name_an_address() {
 #[test]
 fn address_literals_are_parsed_and_checked_for_loops() {
     let to = |address: &str| {
-        let hops = route_to_literal("[x]", ip(address), 25, is_own);
-        hops.map(|route| route.build_route.len())
-            .map_err(|no| no.enhanced)
+        let hops = route_to_literal("[x]", ip(address), 25, is_own_address);
+        hops.map(|route| route.hops.len()).map_err(|no| no.enhanced)
     };
     assert_eq!(to("192.0.2.1"), Ok(1));
     assert_eq!(to("192.0.2.99"), Err("5.4.6"));

@@ -1,17 +1,17 @@
 //! Determines a domain's TLS requirements for each MX host. They are resolved with the MX records
-//! and are part of the [`Site`](crate::route::site::Site), so domains with different requirements
-//! never share a queue or connection.
+//! and are part of the [`Site`](crate::route::site::MxHostSet), so domains with different
+//! requirements never share a queue or connection.
 
 use std::sync::Arc;
 
-use dns::{HostTlsa, MxHost, Resolver};
+use dns::{HostTlsaAnswer, MxHost, Resolver};
 use futures::future::join_all;
 use resource::DeliverySettings;
 use tls_policy::dane::{Dane, Tlsa};
 use tls_policy::sts::{Mode, Policy};
 use tls_policy::{TlsRequirement, TlsaStatus};
 
-use crate::route::ANY_DOMAIN;
+use crate::route::DOMAIN_PLACEHOLDER;
 
 /// Maximum hosts per domain whose TLSA records are looked up. Further hosts get no mail, because
 /// they may have TLSA records.
@@ -37,12 +37,12 @@ async fn lookup_host_tlsa(resolver: &Resolver, domain: &str, host: &str, port: u
         return TlsaStatus::Nothing;
     }
     match resolver.host_tlsa(host, port).await {
-        HostTlsa::Absent | HostTlsa::Insecure => TlsaStatus::Nothing,
-        HostTlsa::TempFail(error) => {
+        HostTlsaAnswer::Absent | HostTlsaAnswer::Insecure => TlsaStatus::Nothing,
+        HostTlsaAnswer::TempFail(error) => {
             tracing::debug!(host, error, "the TLSA lookup failed");
             TlsaStatus::Unknown
         }
-        HostTlsa::Secure { base, records } => {
+        HostTlsaAnswer::Secure { base, records } => {
             let records = records.into_iter().map(|one| Tlsa {
                 usage: one.usage,
                 selector: one.selector,
@@ -98,11 +98,12 @@ pub(crate) fn requirements_for_hosts(
     }
 }
 
-/// Returns why a host is excluded from delivery, if it is. The text may contain [`ANY_DOMAIN`].
-pub(crate) fn exclusion_reason(host: &str, requirement: &TlsRequirement) -> Option<String> {
+/// Returns why a host is excluded from delivery, if it is. The text may contain
+/// [`DOMAIN_PLACEHOLDER`].
+pub(crate) fn host_exclusion_reason(host: &str, requirement: &TlsRequirement) -> Option<String> {
     match requirement {
         TlsRequirement::Unlisted => Some(format!(
-            "the MTA-STS policy of {ANY_DOMAIN} does not list its MX host {host}, and no listed host has an address; the domain's \
+            "the MTA-STS policy of {DOMAIN_PLACEHOLDER} does not list its MX host {host}, and no listed host has an address; the domain's \
              administrator must correct the policy or the MX records"
         )),
         TlsRequirement::Unknown => Some(format!(

@@ -4,36 +4,36 @@ use std::time::{Duration, Instant};
 
 use proto::v1::Verdict;
 
-use crate::support::remote::{Action, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// A flooding host must not be read and buffered until the write timeout.
 #[tokio::test]
 async fn flooding_host_is_disconnected_quickly() {
-    const REPLY_TIMEOUT: Duration = Duration::from_secs(15);
-    // Larger than the socket buffers at both ends combined.
+    const SMTP_REPLY_TIMEOUT: Duration = Duration::from_secs(15);
+    // Size of the test message, chosen to exceed the socket buffers at both ends combined.
     const BODY_BYTES: usize = 16 << 20;
     let mut env = TestEnv::new().await;
     let flood = |verb: &str, _| match verb {
-        "CONTENT" => Action::Flood,
-        _ => Action::Normal,
+        "CONTENT" => ServerAction::Flood,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", flood).await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
-        settings.reply_timeout = REPLY_TIMEOUT;
+        settings.reply_timeout = SMTP_REPLY_TIMEOUT;
     }
     let node = env.start_node(config).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(BODY_BYTES / line.len());
     let begun = Instant::now();
     let id = env.queue.append("d.test", &["a"], body);
-    let results = env.queue.results(id, 0).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     let took = begun.elapsed();
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text.contains("has no end"), "{results:?}");
-    assert!(took < REPLY_TIMEOUT / 2, "{took:?}");
-    assert_eq!(remote.count("CONTENT"), 1);
+    assert!(took < SMTP_REPLY_TIMEOUT / 2, "{took:?}");
+    assert_eq!(remote.step_count("CONTENT"), 1);
     node.shut_down().await;
 }
 
@@ -41,11 +41,11 @@ async fn flooding_host_is_disconnected_quickly() {
 async fn delivery_does_not_wait_for_quit_reply() {
     let mut env = TestEnv::new().await;
     let silent = |verb: &str, nth| match (verb, nth) {
-        ("QUIT", 0) => Action::Hang,
-        _ => Action::Normal,
+        ("QUIT", 0) => ServerAction::Hang,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", silent).await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.idle_timeout = Duration::from_millis(50);
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
@@ -54,11 +54,17 @@ async fn delivery_does_not_wait_for_quit_reply() {
     for number in 0..2 {
         let begun = Instant::now();
         let id = env.queue.append("d.test", &["a"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let took = begun.elapsed();
-        assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
-        eventually("QUIT", || (remote.count("QUIT") > number).then_some(())).await;
+        assert!(
+            took < smtp::limits::QUIT_REPLY_TIMEOUT / 2,
+            "{number}: {took:?}"
+        );
+        eventually("QUIT", || {
+            (remote.step_count("QUIT") > number).then_some(())
+        })
+        .await;
     }
     node.shut_down().await;
 }
@@ -67,15 +73,15 @@ async fn delivery_does_not_wait_for_quit_reply() {
 /// timeout.
 #[tokio::test]
 async fn item_arriving_at_idle_timeout_is_not_delayed() {
-    const IDLE: Duration = Duration::from_millis(20);
+    const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_millis(20);
     let mut env = TestEnv::new().await;
     let silent = |verb: &str, _| match verb {
-        "QUIT" => Action::Hang,
-        _ => Action::Normal,
+        "QUIT" => ServerAction::Hang,
+        _ => ServerAction::Normal,
     };
     env.start_mx_host("d.test", silent).await;
-    let mut config = env.config();
-    config.idle_timeout = IDLE;
+    let mut config = env.node_config();
+    config.idle_timeout = CONNECTION_IDLE_TIMEOUT;
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
@@ -83,11 +89,14 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
     for number in 0..40 {
         let begun = Instant::now();
         let id = env.queue.append("d.test", &["a"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let took = begun.elapsed();
-        assert!(took < smtp::limits::QUIT_TIMEOUT / 2, "{number}: {took:?}");
-        tokio::time::sleep(IDLE - Duration::from_millis(number % 10)).await;
+        assert!(
+            took < smtp::limits::QUIT_REPLY_TIMEOUT / 2,
+            "{number}: {took:?}"
+        );
+        tokio::time::sleep(CONNECTION_IDLE_TIMEOUT - Duration::from_millis(number % 10)).await;
     }
     node.shut_down().await;
 }
@@ -95,25 +104,27 @@ async fn item_arriving_at_idle_timeout_is_not_delayed() {
 #[tokio::test]
 async fn broken_pipelining_falls_back_to_single_commands() {
     let mut env = TestEnv::new().await;
-    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    let remote = env
+        .start_mx_host("d.test", |_, _| ServerAction::Normal)
+        .await;
     remote.state.lock().drops_pipelined = true;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for name in ["a", "b"] {
         let id = env.queue.append("d.test", &[name], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
     // Expect two connections: the first detects the broken PIPELINING, and the second delivers both
     // messages.
-    assert_eq!(remote.count("CONNECT"), 2);
-    assert_eq!(remote.accepted().len(), 2);
+    assert_eq!(remote.step_count("CONNECT"), 2);
+    assert_eq!(remote.accepted_messages().len(), 2);
     node.shut_down().await;
 }
 
 /// The reply "503 nested MAIL command" must not bounce the second message.
 #[tokio::test]
 async fn one_message_per_connection_host_gets_all_mail() {
-    deliver_one_each(1, 4, |_, _| Action::Normal).await;
+    assert_delivery_one_message_per_connection(1, 4, |_, _| ServerAction::Normal).await;
 }
 
 /// A message rejected by two used connections in a row must still be retried instead of bounced.
@@ -122,24 +133,24 @@ async fn message_rejected_on_two_used_connections_is_retried() {
     let full = |verb: &str, nth: usize| match (verb, nth) {
         // Delay the first two final replies, so that two connections each deliver one message
         // concurrently.
-        ("DOT", 0 | 1) => Action::Late(Duration::from_millis(100)),
+        ("DOT", 0 | 1) => ServerAction::Late(Duration::from_millis(100)),
         // Reject the next two connections, so that the worker whose message is rejected cannot
         // reconnect.
         ("CONNECT", 2 | 3) => reply_with("421 4.7.0 too many connections"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
-    deliver_one_each(2, 3, full).await;
+    assert_delivery_one_message_per_connection(2, 3, full).await;
 }
 
-async fn deliver_one_each(
+async fn assert_delivery_one_message_per_connection(
     connections: usize,
     messages: usize,
-    script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+    script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
 ) {
     let mut env = TestEnv::new().await;
     let remote = env.start_mx_host("d.test", script).await;
     remote.state.lock().one_message_per_connection = true;
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.idle_timeout = Duration::from_secs(10);
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = connections;
@@ -148,9 +159,9 @@ async fn deliver_one_each(
     let ids: Vec<_> = (0..messages).map(append).collect();
     let node = env.start_node(config).await;
     for id in ids {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
-    assert_eq!(remote.accepted().len(), messages);
+    assert_eq!(remote.accepted_messages().len(), messages);
     node.shut_down().await;
 }

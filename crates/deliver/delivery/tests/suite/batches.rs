@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use proto::v1::Verdict::{Deferred, Delivered, Failed};
 
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 use crate::support::{TEST_TIMEOUT, TestEnv, eventually, verdicts};
 
-const BODY: &str = "Subject: x\r\n\r\nx\r\n";
+const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nx\r\n";
 const FIVE_RECIPIENTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const TWO_RECIPIENT_SMART_HOST: &str =
     "{host: one.test, port: PORT, tls: Opportunistic, limits: {recipientsPerMessage: 2}}";
@@ -22,8 +22,8 @@ async fn env_with_smart_hosts(smart_hosts: &str) -> TestEnv {
 }
 
 /// Returns the concatenated recipient local parts of each transaction that `remote` accepted.
-fn batches(remote: &FakeSmtpServer) -> Vec<String> {
-    let taken = remote.accepted();
+fn recipients_per_transaction(remote: &FakeSmtpServer) -> Vec<String> {
+    let taken = remote.accepted_messages();
     let each = taken.iter().map(|one| one.to.concat());
     each.map(|to| to.replace("@d.test", "")).collect()
 }
@@ -42,17 +42,20 @@ async fn a_refused_batch_does_not_hold_up_the_next_ones() {
             if at == verb && nth < times {
                 reply_with(reply)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         let remote = env.start_host("one.test", script).await;
         let node = env.start_node(env.long_timeout_config()).await;
-        let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
-        let results = env.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
+        let results = env.queue.wait_for_results(id, 0).await;
         let expected = [first, first, Delivered, Delivered, Delivered];
         assert_eq!(verdicts(&results), expected, "{reply}: {results:?}");
-        assert_eq!(batches(&remote), ["ab", "cd", "e"][times.min(1)..]);
-        assert_eq!(remote.count("EHLO"), 1, "{reply}");
+        assert_eq!(
+            recipients_per_transaction(&remote),
+            ["ab", "cd", "e"][times.min(1)..]
+        );
+        assert_eq!(remote.step_count("EHLO"), 1, "{reply}");
         node.shut_down().await;
     }
 }
@@ -62,15 +65,15 @@ async fn account_rejection_applies_to_all_batches() {
     let mut env = env_with_smart_hosts(TWO_RECIPIENT_SMART_HOST).await;
     let script = |verb: &str, _: usize| match verb {
         "DOT" => reply_with("550 5.4.5 Daily user sending limit exceeded"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred; 5]);
     assert!(results.iter().all(|one| one.code == 550), "{results:?}");
-    assert_eq!(remote.count("MAIL"), 1);
+    assert_eq!(remote.step_count("MAIL"), 1);
     node.shut_down().await;
 }
 
@@ -81,16 +84,18 @@ async fn the_second_host_gets_every_deferred_batch() {
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("DOT", 1) => reply_with("554 5.6.0 refused"),
         ("DOT", _) => reply_with("451 4.3.0 try later"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     env.start_host("one.test", script).await;
-    let second = env.start_host("two.test", |_, _| Action::Normal).await;
+    let second = env
+        .start_host("two.test", |_, _| ServerAction::Normal)
+        .await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     let expected = [Delivered, Delivered, Failed, Failed, Delivered];
     assert_eq!(verdicts(&results), expected, "{results:?}");
-    assert_eq!(batches(&second), ["abe"]);
+    assert_eq!(recipients_per_transaction(&second), ["abe"]);
     node.shut_down().await;
 }
 
@@ -99,13 +104,15 @@ async fn each_recipient_counts_once_against_the_daily_limit() {
     let mut env =
         env_with_smart_hosts(&TWO_RECIPIENT_SMART_HOST.replace("2}", "2, recipientsPerDay: 3}"))
             .await;
-    let remote = env.start_host("one.test", |_, _| Action::Normal).await;
+    let remote = env
+        .start_host("one.test", |_, _| ServerAction::Normal)
+        .await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     let expected = [Delivered, Delivered, Delivered, Deferred, Deferred];
     assert_eq!(verdicts(&results), expected, "{results:?}");
-    assert_eq!(batches(&remote), ["ab", "c"]);
+    assert_eq!(recipients_per_transaction(&remote), ["ab", "c"]);
     node.shut_down().await;
 }
 
@@ -113,8 +120,8 @@ async fn each_recipient_counts_once_against_the_daily_limit() {
 async fn journal_marks_only_in_flight_batch_ambiguous() {
     let mut env = env_with_smart_hosts(TWO_RECIPIENT_SMART_HOST).await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
-        ("DOT", 1) => Action::Hang,
-        _ => Action::Normal,
+        ("DOT", 1) => ServerAction::Hang,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
     let mut config = env.long_timeout_config();
@@ -122,14 +129,15 @@ async fn journal_marks_only_in_flight_batch_ambiguous() {
     (settings.final_reply_timeout, settings.drain_timeout) =
         (2 * TEST_TIMEOUT, Duration::from_millis(300));
     let node = env.start_node(config).await;
-    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
+    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
     eventually("the second dot", || {
-        (remote.count("DOT") == 2).then_some(())
+        (remote.step_count("DOT") == 2).then_some(())
     })
     .await;
-    // Shutdown settles the journaled results.
+    // Shut down while the second batch awaits its reply. The node then reports the results stored
+    // in its crash journal.
     node.shut_down().await;
-    let results = env.queue.results(id, 0).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     let expected = [Delivered, Delivered, Deferred, Deferred, Deferred];
     assert_eq!(verdicts(&results), expected, "{results:?}");
     let in_doubt: Vec<bool> = results.iter().map(|one| one.ambiguous).collect();
@@ -141,14 +149,14 @@ async fn ambiguous_batch_ends_the_attempt() {
     let mut env = env_with_smart_hosts(TWO_RECIPIENT_SMART_HOST).await;
     let script = |verb: &str, _: usize| match verb {
         "DOT" => reply_with("354 go on"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("one.test", script).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &FIVE_RECIPIENTS, SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     let in_doubt: Vec<bool> = results.iter().map(|one| one.ambiguous).collect();
     assert_eq!(in_doubt, [true, true, false, false, false], "{results:?}");
-    assert_eq!(remote.count("MAIL"), 1);
+    assert_eq!(remote.step_count("MAIL"), 1);
     node.shut_down().await;
 }

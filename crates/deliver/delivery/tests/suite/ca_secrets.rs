@@ -16,10 +16,14 @@ async fn missing_target_ca_secret_defers_without_connecting() {
     );
     let chain = env.ca.issue("mx.shop.test");
     let host = env.start_host("mx.shop.test", Some(&chain)).await;
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     let expected = Waits("4.3.5", &["default/company is missing", "caSecretName"]);
-    expected.check("missing", &env.send("shop.test").await, &host);
-    assert_eq!(host.count("EHLO"), 0);
+    expected.assert_matches(
+        "missing",
+        &env.send_and_get_result("shop.test").await,
+        &host,
+    );
+    assert_eq!(host.step_count("EHLO"), 0);
     node.shut_down().await;
 }
 
@@ -35,13 +39,21 @@ async fn unverified_tls_does_not_need_pool_ca_secret() {
     }
     env.publish_policy("strict.test", "enforce", "mx.strict.test")
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.settings.as_mut().unwrap().ca = Some("mail/company".into());
     let node = env.base.start_node(config).await;
     let sent = DeliveredOverTls("certificate not checked");
-    sent.check("plain", &env.send("plain.test").await, &hosts[0]);
+    sent.assert_matches(
+        "plain",
+        &env.send_and_get_result("plain.test").await,
+        &hosts[0],
+    );
     let deferred = Waits("4.3.5", &["mail/company is missing"]);
-    deferred.check("strict", &env.send("strict.test").await, &hosts[1]);
+    deferred.assert_matches(
+        "strict",
+        &env.send_and_get_result("strict.test").await,
+        &hosts[1],
+    );
     node.shut_down().await;
 }
 
@@ -55,13 +67,21 @@ async fn an_mta_sts_exception_relaxes_the_policy_of_that_domain_only() {
         env.publish_policy(domain, "enforce", "mx.partner.test")
             .await;
     }
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.settings.as_mut().unwrap().mta_sts_exceptions =
         Arc::new([Arc::<str>::from("partner.test")]);
     let node = env.base.start_node(config).await;
     let deferred = Waits("4.7.5", &["expired"]);
-    deferred.check("enforced", &env.send("sub.partner.test").await, &host);
+    deferred.assert_matches(
+        "enforced",
+        &env.send_and_get_result("sub.partner.test").await,
+        &host,
+    );
     let sent = DeliveredOverTls("MTA-STS testing would fail: certificate not valid");
-    sent.check("relaxed", &env.send("partner.test").await, &host);
+    sent.assert_matches(
+        "relaxed",
+        &env.send_and_get_result("partner.test").await,
+        &host,
+    );
     node.shut_down().await;
 }

@@ -1,16 +1,16 @@
 //! Tests how TLSA records affect delivery.
 
-use delivery::Config;
+use delivery::DeliveryNodeConfig;
 use dns::{Answer, Tlsa};
 use resource::Dane;
 
-use crate::support::chains::{Ca, Chain};
+use crate::support::chains::{TestCa, TestCertChain};
 use crate::support::policies::ExpectedDelivery::{self, Clear, DeliveredOverTls, Waits};
 use crate::support::policies::TlsPolicyEnv;
 
 const DANE_ERROR_PREFIX: &str = "DANE forbids delivery to";
-const DANE_VERIFIED: ExpectedDelivery = DeliveredOverTls("certificate checked, DANE");
-const DANE_MISMATCH: ExpectedDelivery = Waits(
+const EXPECT_DANE_VERIFIED: ExpectedDelivery = DeliveredOverTls("certificate checked, DANE");
+const EXPECT_DANE_MISMATCH: ExpectedDelivery = Waits(
     "4.7.5",
     &[DANE_ERROR_PREFIX, "matches none of its TLSA records"],
 );
@@ -21,7 +21,7 @@ pub struct DaneCase {
     pub domain: String,
     pub host: String,
     /// The host's certificate chain, or `None` if it does not offer STARTTLS.
-    pub chain: Option<Chain>,
+    pub chain: Option<TestCertChain>,
     /// The TLSA records. `None` makes the lookup fail.
     pub records: Option<Vec<Tlsa>>,
     pub expected: ExpectedDelivery,
@@ -29,17 +29,18 @@ pub struct DaneCase {
 
 pub fn dane_cases() -> Vec<DaneCase> {
     // No node trusts this CA.
-    let ca = Ca::new("private");
+    let ca = TestCa::new("private");
     let host = |label: &str| format!("mx-{label}.signed.test");
     let own = |label: &str| ca.issue(&host(label));
-    let case = |label: &str, chain: Chain, (usage, selector, matching), expected| DaneCase {
-        domain: format!("{label}.signed.test"),
-        host: host(label),
-        records: Some(vec![chain.tlsa(usage, selector, matching)]),
-        chain: Some(chain),
-        expected,
-    };
-    let other = Ca::new("other").issue("else.test");
+    let case =
+        |label: &str, chain: TestCertChain, (usage, selector, matching), expected| DaneCase {
+            domain: format!("{label}.signed.test"),
+            host: host(label),
+            records: Some(vec![chain.tlsa_record(usage, selector, matching)]),
+            chain: Some(chain),
+            expected,
+        };
+    let other = TestCa::new("other").issue("else.test");
     let with_records = |records: &[Tlsa], situation| DaneCase {
         records: Some(records.to_vec()),
         ..situation
@@ -51,20 +52,25 @@ pub fn dane_cases() -> Vec<DaneCase> {
     let (ee, ta) = ((3, 1, 1), (2, 0, 1));
     let no_starttls = Waits("4.7.4", &[DANE_ERROR_PREFIX, "does not offer STARTTLS"]);
     let (rolling, agile) = (own("rollover"), own("agility"));
-    let both = [other.tlsa(3, 1, 1), rolling.tlsa(3, 1, 1)];
-    let weak = [other.tlsa(3, 1, 2), agile.tlsa(3, 1, 1)];
+    let both = [other.tlsa_record(3, 1, 1), rolling.tlsa_record(3, 1, 1)];
+    let weak = [other.tlsa_record(3, 1, 2), agile.tlsa_record(3, 1, 1)];
     vec![
-        case("ee", own("ee"), ee, DANE_VERIFIED),
+        case("ee", own("ee"), ee, EXPECT_DANE_VERIFIED),
         case(
             "ee-whole",
-            own("ee-whole").over_tls12(),
+            own("ee-whole").with_tls12_only(),
             (3, 0, 2),
-            DANE_VERIFIED,
+            EXPECT_DANE_VERIFIED,
         ),
-        case("ee-any", ca.issue_expired("else.test"), ee, DANE_VERIFIED),
+        case(
+            "ee-any",
+            ca.issue_expired("else.test"),
+            ee,
+            EXPECT_DANE_VERIFIED,
+        ),
         with_records(
-            &[other.tlsa(3, 1, 1)],
-            case("ee-other", own("ee-other"), ee, DANE_MISMATCH),
+            &[other.tlsa_record(3, 1, 1)],
+            case("ee-other", own("ee-other"), ee, EXPECT_DANE_MISMATCH),
         ),
         case(
             "ee-copy",
@@ -74,18 +80,18 @@ pub fn dane_cases() -> Vec<DaneCase> {
         ),
         case(
             "ee-copy12",
-            own("ee-copy12").with_wrong_key().over_tls12(),
+            own("ee-copy12").with_wrong_key().with_tls12_only(),
             ee,
             Waits("4.7.5", &[DANE_ERROR_PREFIX]),
         ),
-        with_records(&both, case("rollover", rolling, ee, DANE_VERIFIED)),
-        with_records(&weak, case("agility", agile, ee, DANE_MISMATCH)),
-        case("ta", own("ta"), ta, DANE_VERIFIED),
+        with_records(&both, case("rollover", rolling, ee, EXPECT_DANE_VERIFIED)),
+        with_records(&weak, case("agility", agile, ee, EXPECT_DANE_MISMATCH)),
+        case("ta", own("ta"), ta, EXPECT_DANE_VERIFIED),
         case(
             "ta-domain",
             ca.issue("ta-domain.signed.test"),
             (2, 1, 1),
-            DANE_VERIFIED,
+            EXPECT_DANE_VERIFIED,
         ),
         case(
             "ta-name",
@@ -103,8 +109,8 @@ pub fn dane_cases() -> Vec<DaneCase> {
             Waits("4.7.5", &[DANE_ERROR_PREFIX, "expired"]),
         ),
         with_records(
-            &[other.tlsa(2, 0, 1)],
-            case("ta-other", own("ta-other"), ta, DANE_MISMATCH),
+            &[other.tlsa_record(2, 0, 1)],
+            case("ta-other", own("ta-other"), ta, EXPECT_DANE_MISMATCH),
         ),
         without_starttls(case("stripped", own("stripped"), ee, no_starttls)),
         case(
@@ -143,8 +149,8 @@ pub fn dane_cases() -> Vec<DaneCase> {
     ]
 }
 
-pub fn dane_config(env: &TlsPolicyEnv) -> Config {
-    let mut config = env.config();
+pub fn config_with_dane_enabled(env: &TlsPolicyEnv) -> DeliveryNodeConfig {
+    let mut config = env.node_config();
     config.settings.as_mut().unwrap().dane = Dane::TrustResolver;
     config
 }
@@ -155,26 +161,29 @@ fn set_tlsa(env: &TlsPolicyEnv, host: &str, records: Option<Vec<Tlsa>>) {
         Some(records) if records.is_empty() => Answer::NoDomain,
         Some(records) => Answer::Found(records),
     };
-    let name = format!("_{}._tcp.{host}", env.base.port);
+    let name = format!("_{}._tcp.{host}", env.base.free_loopback_port);
     env.base.dns.set_tlsa(&name, answer);
 }
 
 async fn env_with_signed_zone() -> TlsPolicyEnv {
     let env = TlsPolicyEnv::new().await;
-    env.base.dns.set_secure("signed.test", true);
+    env.base.dns.set_dnssec_signed("signed.test", true);
     env
 }
 
 #[tokio::test]
 async fn tlsa_records_and_certificate_determine_outcome() {
     let mut env = env_with_signed_zone().await;
-    let node = env.base.start_node(dane_config(&env)).await;
+    let node = env.base.start_node(config_with_dane_enabled(&env)).await;
     for one in dane_cases() {
         env.base.set_mx(&one.domain, &[(10, &one.host)]);
         set_tlsa(&env, &one.host, one.records);
         let remote = env.start_host(&one.host, one.chain.as_ref()).await;
-        one.expected
-            .check(&one.domain, &env.send(&one.domain).await, &remote);
+        one.expected.assert_matches(
+            &one.domain,
+            &env.send_and_get_result(&one.domain).await,
+            &remote,
+        );
     }
     node.shut_down().await;
 }
@@ -184,8 +193,12 @@ async fn tlsa_is_ignored_when_dane_is_disabled() {
     let mut env = env_with_signed_zone().await;
     set_tlsa(&env, "a.signed.test", None);
     let remote = env.start_host("a.signed.test", None).await;
-    let node = env.base.start_node(env.config()).await;
-    Clear("taken").check("disabled", &env.send("a.signed.test").await, &remote);
+    let node = env.base.start_node(env.node_config()).await;
+    Clear("taken").assert_matches(
+        "disabled",
+        &env.send_and_get_result("a.signed.test").await,
+        &remote,
+    );
     node.shut_down().await;
 }
 
@@ -198,34 +211,58 @@ async fn host_with_failed_tlsa_lookup_is_skipped() {
     );
     let chain = env.ca.issue("else.test");
     set_tlsa(&env, "one.signed.test", None);
-    set_tlsa(&env, "two.signed.test", Some(vec![chain.tlsa(3, 1, 1)]));
+    set_tlsa(
+        &env,
+        "two.signed.test",
+        Some(vec![chain.tlsa_record(3, 1, 1)]),
+    );
     let one = env.start_host("one.signed.test", Some(&chain)).await;
     let two = env.start_host("two.signed.test", Some(&chain)).await;
-    let node = env.base.start_node(dane_config(&env)).await;
-    DANE_VERIFIED.check("second", &env.send("signed.test").await, &two);
-    assert_eq!(one.count("CONNECT"), 0);
+    let node = env.base.start_node(config_with_dane_enabled(&env)).await;
+    EXPECT_DANE_VERIFIED.assert_matches(
+        "second",
+        &env.send_and_get_result("signed.test").await,
+        &two,
+    );
+    assert_eq!(one.step_count("CONNECT"), 0);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn dane_takes_precedence_over_mta_sts() {
     let mut env = env_with_signed_zone().await;
-    let node = env.base.start_node(dane_config(&env)).await;
-    let other = Ca::new("private").issue("else.test");
+    let node = env.base.start_node(config_with_dane_enabled(&env)).await;
+    let other = TestCa::new("private").issue("else.test");
     // `a.signed.test` is its own implicit MX host. It meets its MTA-STS policy but not its TLSA
     // record, so the mail is deferred.
     let chain = env.ca.issue("a.signed.test");
     env.publish_policy("a.signed.test", "enforce", "a.signed.test")
         .await;
-    set_tlsa(&env, "a.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
+    set_tlsa(
+        &env,
+        "a.signed.test",
+        Some(vec![other.tlsa_record(3, 1, 1)]),
+    );
     let remote = env.start_host("a.signed.test", Some(&chain)).await;
-    DANE_MISMATCH.check("a", &env.send("a.signed.test").await, &remote);
+    EXPECT_DANE_MISMATCH.assert_matches(
+        "a",
+        &env.send_and_get_result("a.signed.test").await,
+        &remote,
+    );
     // `b.signed.test` meets its TLSA record but not its MTA-STS policy, so the mail is delivered.
     env.publish_policy("b.signed.test", "enforce", "b.signed.test")
         .await;
-    set_tlsa(&env, "b.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
+    set_tlsa(
+        &env,
+        "b.signed.test",
+        Some(vec![other.tlsa_record(3, 1, 1)]),
+    );
     let remote = env.start_host("b.signed.test", Some(&other)).await;
-    DANE_VERIFIED.check("b", &env.send("b.signed.test").await, &remote);
+    EXPECT_DANE_VERIFIED.assert_matches(
+        "b",
+        &env.send_and_get_result("b.signed.test").await,
+        &remote,
+    );
     node.shut_down().await;
 }
 
@@ -233,13 +270,24 @@ async fn dane_takes_precedence_over_mta_sts() {
 async fn signed_and_unsigned_domains_share_no_connection() {
     let mut env = env_with_signed_zone().await;
     let other = env.ca.issue("else.test");
-    set_tlsa(&env, "mx.signed.test", Some(vec![other.tlsa(3, 1, 1)]));
+    set_tlsa(
+        &env,
+        "mx.signed.test",
+        Some(vec![other.tlsa_record(3, 1, 1)]),
+    );
     let remote = env.start_host("mx.signed.test", None).await;
     env.base.set_mx("plain.test", &[(10, "mx.signed.test")]);
     env.base.set_mx("signed.test", &[(10, "mx.signed.test")]);
-    let node = env.base.start_node(dane_config(&env)).await;
-    Clear("taken").check("plain", &env.send("plain.test").await, &remote);
-    assert_eq!(env.send("signed.test").await.enhanced, "4.7.4");
-    assert_eq!(remote.count("MAIL"), 1);
+    let node = env.base.start_node(config_with_dane_enabled(&env)).await;
+    Clear("taken").assert_matches(
+        "plain",
+        &env.send_and_get_result("plain.test").await,
+        &remote,
+    );
+    assert_eq!(
+        env.send_and_get_result("signed.test").await.enhanced,
+        "4.7.4"
+    );
+    assert_eq!(remote.step_count("MAIL"), 1);
     node.shut_down().await;
 }

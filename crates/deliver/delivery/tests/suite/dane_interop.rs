@@ -9,7 +9,7 @@ use std::time::Duration;
 use dns::{MxAnswer, Resolver};
 use tokio::process::{Child, Command};
 
-use crate::dane::{DaneCase, dane_cases, dane_config};
+use crate::dane::{DaneCase, config_with_dane_enabled, dane_cases};
 use crate::support::TEST_TIMEOUT;
 use crate::support::policies::{ExpectedDelivery, TlsPolicyEnv};
 use crate::support::remote::FakeSmtpServer;
@@ -19,10 +19,10 @@ use crate::support::remote::FakeSmtpServer;
 const UNBOUND_ADDRESS: &str = "127.0.53.1";
 const KNOT_ADDRESS: &str = "127.0.53.2";
 /// An unsigned zone whose parent publishes a DS record for it, so DNSSEC validation fails.
-const BOGUS_ZONE: &str = "_tcp.mx-bogus.signed.test";
+const DNSSEC_BOGUS_ZONE: &str = "_tcp.mx-bogus.signed.test";
 
 /// Returns the zone file for `name`, with the MX, A and TLSA records of the test cases.
-fn zone_file(name: &str, all: &[(DaneCase, FakeSmtpServer)], port: u16) -> String {
+fn build_zone_file(name: &str, all: &[(DaneCase, FakeSmtpServer)], port: u16) -> String {
     let mut text = format!(
         "$ORIGIN {name}.\n$TTL 60\n@ SOA ns hostmaster 1 3600 600 86400 60\n@ NS ns\nns A {KNOT_ADDRESS}\n"
     );
@@ -39,7 +39,7 @@ fn zone_file(name: &str, all: &[(DaneCase, FakeSmtpServer)], port: u16) -> Strin
             let digest = "0".repeat(64);
             writeln!(
                 text,
-                "{BOGUS_ZONE}. NS ns\n{BOGUS_ZONE}. DS 1 13 2 {digest}"
+                "{DNSSEC_BOGUS_ZONE}. NS ns\n{DNSSEC_BOGUS_ZONE}. DS 1 13 2 {digest}"
             )
             .unwrap();
         }
@@ -85,8 +85,8 @@ async fn start_name_servers(
         started.unwrap_or_else(|error| panic!("{program}: {error}"))
     };
     let place = dir.display();
-    for name in ["signed.test", "plain.test", BOGUS_ZONE] {
-        write(&format!("{name}.zone"), zone_file(name, all, port));
+    for name in ["signed.test", "plain.test", DNSSEC_BOGUS_ZONE] {
+        write(&format!("{name}.zone"), build_zone_file(name, all, port));
     }
     write(
         "knot.conf",
@@ -94,7 +94,7 @@ async fn start_name_servers(
             "server:\n  listen: {KNOT_ADDRESS}@{port}\n  rundir: {place}\ndatabase:\n  storage: {place}\n\
              log:\n- target: stderr\n  any: warning\npolicy:\n- id: manual\n  manual: on\n\
              template:\n- id: default\n  storage: {place}\n\
-             zone:\n- domain: plain.test\n- domain: {BOGUS_ZONE}\n- domain: signed.test\n  dnssec-signing: on\n  dnssec-policy: manual\n"
+             zone:\n- domain: plain.test\n- domain: {DNSSEC_BOGUS_ZONE}\n- domain: signed.test\n  dnssec-signing: on\n  dnssec-policy: manual\n"
         ),
     );
     let generate = [
@@ -114,7 +114,7 @@ async fn start_name_servers(
          do-not-query-localhost: no\n trust-anchor-signaling: no\n local-zone: \".\" refuse\n local-zone: \"test.\" transparent\n \
          trust-anchor: \"{ds}\"\n"
     );
-    for zone in ["signed.test", "plain.test", BOGUS_ZONE, "."] {
+    for zone in ["signed.test", "plain.test", DNSSEC_BOGUS_ZONE, "."] {
         writeln!(
             unbound,
             "stub-zone:\n name: \"{zone}\"\n stub-addr: {KNOT_ADDRESS}@{port}"
@@ -160,14 +160,14 @@ async fn postfix_verifies_the_same_hosts() {
         let remote = all.start_host(&one.host, one.chain.as_ref()).await;
         hosts.push((one, remote));
     }
-    let (dir, port) = (tempfile::tempdir().unwrap(), all.base.port);
+    let (dir, port) = (tempfile::tempdir().unwrap(), all.base.free_loopback_port);
     let _servers = start_name_servers(dir.path(), &hosts, port).await;
     all.base.resolver =
         wait_for_name_server(SocketAddr::new(UNBOUND_ADDRESS.parse().unwrap(), 53)).await;
-    let node = all.base.start_node(dane_config(&all)).await;
+    let node = all.base.start_node(config_with_dane_enabled(&all)).await;
     for (one, remote) in &hosts {
-        let result = all.send(&one.domain).await;
-        one.expected.check(&one.domain, &result, remote);
+        let result = all.send_and_get_result(&one.domain).await;
+        one.expected.assert_matches(&one.domain, &result, remote);
         let script = format!(
             "mount --bind resolv.conf /etc/resolv.conf && MAIL_CONFIG=$PWD posttls-finger -c -l dane -L summary {}:{port}",
             one.domain

@@ -10,17 +10,17 @@ use rand::{RngExt, SeedableRng};
 
 use crate::support::TestEnv;
 use crate::support::log::LogCapture;
-use crate::support::remote::{AcceptedMessage, Action, reply_with};
+use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
 
-const SIGNATURE_PREFIX: &[u8] = b"DKIM-Signature: ";
+const DKIM_SIGNATURE_PREFIX: &[u8] = b"DKIM-Signature: ";
 
-fn accept_all(_: &str, _: usize) -> Action {
-    Action::Normal
+fn accept_all_commands(_: &str, _: usize) -> ServerAction {
+    ServerAction::Normal
 }
 
 /// Returns keys of both algorithms for `shop.example`, owned by the default tenant. `wait.example`
 /// has none, and its mail is deferred.
-fn keys() -> Arc<SigningKeys> {
+fn sample_signing_keys() -> Arc<SigningKeys> {
     let mut keys = SigningKeys::default();
     for (selector, algorithm) in [
         ("r1", &rcgen::PKCS_RSA_SHA256),
@@ -28,7 +28,7 @@ fn keys() -> Arc<SigningKeys> {
     ] {
         let made = rcgen::KeyPair::generate_for(algorithm).unwrap();
         let key = SigningKey::from_pem(selector, &made.serialize_der()).unwrap();
-        assert!(keys.add("default", "shop.example", key));
+        assert!(keys.add_key("default", "shop.example", key));
     }
     keys.add_domain("default", "wait.example", MissingKeyPolicy::Defer);
     keys.add_domain("default", "send.example", MissingKeyPolicy::SendUnsigned);
@@ -37,10 +37,10 @@ fn keys() -> Arc<SigningKeys> {
 }
 
 /// Splits a message into its leading DKIM-Signature fields and the rest.
-fn split_signatures(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
+fn split_off_dkim_signatures(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
     let mut rest = &taken.body[..];
     let mut fields = Vec::new();
-    while rest.starts_with(SIGNATURE_PREFIX) {
+    while rest.starts_with(DKIM_SIGNATURE_PREFIX) {
         let end = rest
             .windows(3)
             .position(|w| w[..2] == *b"\r\n" && w[2] != b'\t');
@@ -54,7 +54,7 @@ fn split_signatures(taken: &AcceptedMessage) -> (Vec<&[u8]>, &[u8]) {
 #[tokio::test]
 async fn signatures_are_prepended_without_changing_message() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
+    env.keys = sample_signing_keys();
     let mut random = rand::rngs::SmallRng::seed_from_u64(7);
     let pieces = [
         "\r\n",
@@ -75,17 +75,17 @@ async fn signatures_are_prepended_without_changing_message() {
             "Received: x\r\n\tby y\r\nFrom: Shop, Inc. <a@shop.example>\r\nX-N: {n}\r\n\r\n"
         );
         text.extend((0..count).map(|_| pieces[random.random_range(0..pieces.len())]));
-        // The edge node guarantees that a message ends with CRLF.
+        // End the message with CRLF, as the edge node guarantees for all queued mail.
         text.push_str("\r\n");
         if n == 39 {
             text.push_str(&"a line of a large message \r\n".repeat(100_000));
         }
-        let remote = env.start_mx_host(&domain, accept_all).await;
+        let remote = env.start_mx_host(&domain, accept_all_commands).await;
         let id = env.queue.append(&domain, &["b"], Bytes::from(text.clone()));
         sent.push((remote, id, text));
     }
     // Signing 40 messages at once can outlast the suite's short timeouts on a busy machine.
-    let mut config = env.config();
+    let mut config = env.node_config();
     let settings = config.settings.as_mut().unwrap();
     let timeout = std::time::Duration::from_secs(10);
     settings.connect_timeout = timeout;
@@ -93,11 +93,11 @@ async fn signatures_are_prepended_without_changing_message() {
     settings.final_reply_timeout = timeout;
     let node = env.start_node(config).await;
     for (remote, id, text) in sent {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         assert_eq!(results[0].dkim_selectors, ["r1", "e1"]);
-        let taken = remote.accepted().remove(0);
-        let (fields, rest) = split_signatures(&taken);
+        let taken = remote.accepted_messages().remove(0);
+        let (fields, rest) = split_off_dkim_signatures(&taken);
         assert_eq!(fields.len(), 2);
         assert!(
             rest == text.as_bytes(),
@@ -111,8 +111,8 @@ async fn signatures_are_prepended_without_changing_message() {
 #[tokio::test]
 async fn only_the_tenants_own_domain_in_from_is_signed() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
-    let remote = env.start_mx_host("a.test", accept_all).await;
+    env.keys = sample_signing_keys();
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
     let unsigned = [
         "From: a@else.example\r\n\r\nx\r\n",
         "From: a@other.example\r\n\r\nx\r\n",
@@ -127,7 +127,7 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
         .map(|text| env.queue.append("a.test", &["b"], *text))
         .collect();
     // Mail from another tenant with this tenant's domain in From must not be signed.
-    ids.push(env.queue.append_with(
+    ids.push(env.queue.append_customized(
         "a.test",
         &["b"],
         "From: a@shop.example\r\n\r\nx\r\n",
@@ -136,7 +136,7 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
         },
     ));
     // Unauthenticated inbound mail with the tenant's domain in From must not be signed.
-    ids.push(env.queue.append_with(
+    ids.push(env.queue.append_customized(
         "a.test",
         &["b"],
         "From: a@shop.example\r\n\r\nx\r\n",
@@ -144,15 +144,15 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
             handout.message.as_mut().unwrap().has_principal = false;
         },
     ));
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for id in ids {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         assert!(results[0].dkim_selectors.is_empty());
     }
-    for taken in remote.accepted() {
+    for taken in remote.accepted_messages() {
         assert!(
-            !taken.body.starts_with(SIGNATURE_PREFIX),
+            !taken.body.starts_with(DKIM_SIGNATURE_PREFIX),
             "{}",
             taken.body.escape_ascii()
         );
@@ -164,31 +164,33 @@ async fn only_the_tenants_own_domain_in_from_is_signed() {
 #[tokio::test]
 async fn a_missing_signature_is_logged_with_its_reason() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
-    let (lines, _log) = LogCapture::begin();
-    env.start_mx_host("a.test", accept_all).await;
+    env.keys = sample_signing_keys();
+    let (lines, _log) = LogCapture::start_capturing();
+    env.start_mx_host("a.test", accept_all_commands).await;
     let append = |from: &str, attempts, has_principal| {
         let text = format!("{from}Subject: x\r\n\r\nx\r\n");
-        env.queue.append_with("a.test", &["b"], text, |handout| {
-            handout.attempts = attempts;
-            handout.message.as_mut().unwrap().has_principal = has_principal;
-        })
+        env.queue
+            .append_customized("a.test", &["b"], text, |handout| {
+                handout.attempts = attempts;
+                handout.message.as_mut().unwrap().has_principal = has_principal;
+            })
     };
     let ids = [
         append("From: a@else.example\r\n", 0, true),
         append("From: a@send.example\r\n", 0, true),
         append("", 0, true),
-        // Not logged: a retry, unauthenticated mail, and a signed message.
+        // These three messages must not be logged as unsigned: a retry, unauthenticated mail, and a
+        // message that is signed.
         append("", 1, true),
         append("", 0, false),
         append("From: a@shop.example\r\n", 0, true),
     ];
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for id in ids {
-        env.queue.results(id, 0).await;
+        env.queue.wait_for_results(id, 0).await;
     }
     node.shut_down().await;
-    let log = lines.text();
+    let log = lines.captured_text();
     let unsigned_lines = log
         .lines()
         .filter(|line| line.contains("without a DKIM signature"));
@@ -206,39 +208,39 @@ async fn a_missing_signature_is_logged_with_its_reason() {
 #[tokio::test]
 async fn missing_key_defers_when_signing_is_required() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
-    let remote = env.start_mx_host("a.test", accept_all).await;
+    env.keys = sample_signing_keys();
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
     let waits = env
         .queue
         .append("a.test", &["b"], "From: a@wait.example\r\n\r\nx\r\n");
     let goes = env
         .queue
         .append("a.test", &["c"], "From: a@shop.example\r\n\r\nx\r\n");
-    let node = env.start_node(env.config()).await;
-    let results = env.queue.results(waits, 0).await;
+    let node = env.start_node(env.node_config()).await;
+    let results = env.queue.wait_for_results(waits, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
     assert!(results[0].text == "dkim key missing" && results[0].never_reached);
-    // The connection still serves the next item.
-    let results = env.queue.results(goes, 0).await;
+    // After the deferral, the connection must still deliver the next message.
+    let results = env.queue.wait_for_results(goes, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    assert_eq!(remote.accepted().len(), 1);
+    assert_eq!(remote.accepted_messages().len(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn the_declared_size_counts_the_signatures() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
+    env.keys = sample_signing_keys();
     let body = "From: a@shop.example\r\n\r\nx\r\n";
     let offer = format!("250-remote.test\r\n250 SIZE {}", body.len() + 10);
     let script = move |verb: &str, _: usize| match verb {
         "EHLO" => reply_with(&offer),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     env.start_mx_host("a.test", script).await;
     let id = env.queue.append("a.test", &["b"], body);
-    let node = env.start_node(env.config()).await;
-    let results = env.queue.results(id, 0).await;
+    let node = env.start_node(env.node_config()).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].enhanced, "5.3.4", "{results:?}");
     node.shut_down().await;
 }
@@ -248,8 +250,8 @@ async fn the_declared_size_counts_the_signatures() {
 #[tokio::test]
 async fn dsn_is_signed_for_its_from_domain() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
-    let remote = env.start_mx_host("a.test", accept_all).await;
+    env.keys = sample_signing_keys();
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
     let report = |from: &str, tenant: &'static str, is_report| {
         let text = format!("From: Mail Delivery System <postmaster@{from}>\r\n\r\nx\r\n");
         let adjust = move |handout: &mut proto::v1::Handout| {
@@ -257,7 +259,7 @@ async fn dsn_is_signed_for_its_from_domain() {
             message.tenant = tenant.into();
             (message.has_principal, message.is_report) = (false, is_report);
         };
-        env.queue.append_with("a.test", &["b"], text, adjust)
+        env.queue.append_customized("a.test", &["b"], text, adjust)
     };
     let sent = [
         (report("shop.example", "default", true), "shop.example"),
@@ -268,43 +270,46 @@ async fn dsn_is_signed_for_its_from_domain() {
         // Unauthenticated mail that only looks like a DSN is not signed.
         (report("shop.example", "default", false), ""),
     ];
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (id, domain) in sent {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let signed = results[0].dkim_selectors.len();
         assert_eq!(signed, if domain.is_empty() { 0 } else { 2 }, "{domain}");
     }
-    for taken in remote.accepted() {
-        let (fields, _) = split_signatures(&taken);
+    for taken in remote.accepted_messages() {
+        let (fields, _) = split_off_dkim_signatures(&taken);
         let names = |field: &&[u8]| field.windows(15).any(|w| w == b"d=shop.example;");
         assert!(fields.iter().all(names), "{}", taken.body.escape_ascii());
     }
     node.shut_down().await;
 }
 
-/// DSNs must be signed like other mail from the same domains.
+/// A DSN from a domain that a wildcard covers must be signed with the wildcard's DKIM keys, like
+/// other mail from that domain.
 #[tokio::test]
 async fn dsn_is_signed_with_wildcard_keys() {
     let mut env = TestEnv::new().await;
     let mut keys = SigningKeys::default();
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
-    assert!(keys.add("default", "*.shop.example", key));
+    assert!(keys.add_key("default", "*.shop.example", key));
     env.keys = Arc::new(keys);
-    let remote = env.start_mx_host("a.test", accept_all).await;
-    let node = env.start_node(env.config()).await;
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
+    let node = env.start_node(env.node_config()).await;
     for from in ["mx.shop.example", "shop.example"] {
         let text = format!("From: Mail Delivery System <postmaster@{from}>\r\n\r\nx\r\n");
-        let id = env.queue.append_with("a.test", &["b"], text, |handout| {
-            let message = handout.message.as_mut().unwrap();
-            (message.has_principal, message.is_report) = (false, true);
-        });
-        let results = env.queue.results(id, 0).await;
+        let id = env
+            .queue
+            .append_customized("a.test", &["b"], text, |handout| {
+                let message = handout.message.as_mut().unwrap();
+                (message.has_principal, message.is_report) = (false, true);
+            });
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].dkim_selectors, ["e1"], "{from}");
     }
-    for taken in remote.accepted() {
-        let (fields, _) = split_signatures(&taken);
+    for taken in remote.accepted_messages() {
+        let (fields, _) = split_off_dkim_signatures(&taken);
         let names = fields[0].windows(15).any(|w| w == b"d=shop.example;");
         assert!(names, "{}", taken.body.escape_ascii());
     }
@@ -320,18 +325,18 @@ metadata: {name: out}
 spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, provider: PROVIDER}]}}
 ";
     let text = "From: a@shop.example\r\nDate: Thu, 1 Jan 2026 00:00:00 +0000\r\nMessage-ID: <1@shop.example>\r\nSubject: x\r\n\r\nx\r\n";
-    let keys = keys();
+    let keys = sample_signing_keys();
     for (provider, is_signed, count) in [("AmazonSES", false, 1), ("SendGrid", true, 2)] {
         let mut env = TestEnv::new().await;
         env.keys = keys.clone();
         env.load_manifests(&pool.replace("PROVIDER", provider));
-        let remote = env.start_host("one.test", accept_all).await;
-        let node = env.start_node(env.config()).await;
+        let remote = env.start_host("one.test", accept_all_commands).await;
+        let node = env.start_node(env.node_config()).await;
         let id = env.queue.append("a.test", &["b"], text);
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-        let taken = remote.accepted().remove(0);
-        let (fields, _) = split_signatures(&taken);
+        let taken = remote.accepted_messages().remove(0);
+        let (fields, _) = split_off_dkim_signatures(&taken);
         assert_eq!(fields.len(), count);
         for field in fields {
             let field = String::from_utf8_lossy(field).to_lowercase();
@@ -347,30 +352,31 @@ spec: {egress: {smartHosts: [{host: one.test, port: PORT, tls: Opportunistic, pr
 }
 
 #[tokio::test]
-async fn items_of_one_message_with_different_owners_share_no_signature() {
+async fn signature_is_not_shared_across_tenants_or_senders() {
     let mut env = TestEnv::new().await;
-    env.keys = keys();
-    let remote = env.start_mx_host("a.test", accept_all).await;
+    env.keys = sample_signing_keys();
+    let remote = env.start_mx_host("a.test", accept_all_commands).await;
     let text = "From: a@shop.example\r\n\r\nx\r\n";
     // Queue all items before the node starts, so that it leases them at the same time.
     let id = env.queue.append("a.test", &["own"], text);
     for (number, tenant, has_principal) in [(1, "other", true), (2, "default", false)] {
-        env.queue.append_with("a.test", &["b"], text, |handout| {
-            let item = handout.item.as_mut().unwrap();
-            item.message = Bytes::copy_from_slice(&id.to_bytes());
-            item.number = number;
-            let message = handout.message.as_mut().unwrap();
-            message.tenant = tenant.into();
-            message.has_principal = has_principal;
-        });
+        env.queue
+            .append_customized("a.test", &["b"], text, |handout| {
+                let item = handout.item.as_mut().unwrap();
+                item.message = Bytes::copy_from_slice(&id.to_bytes());
+                item.number = number;
+                let message = handout.message.as_mut().unwrap();
+                message.tenant = tenant.into();
+                message.has_principal = has_principal;
+            });
     }
-    let node = env.start_node(env.config()).await;
-    env.queue.results(id, 2).await;
-    assert_eq!(remote.accepted().len(), 3);
-    for taken in remote.accepted() {
+    let node = env.start_node(env.node_config()).await;
+    env.queue.wait_for_results(id, 2).await;
+    assert_eq!(remote.accepted_messages().len(), 3);
+    for taken in remote.accepted_messages() {
         let is_own = taken.to == ["own@a.test"];
         assert_eq!(
-            taken.body.starts_with(SIGNATURE_PREFIX),
+            taken.body.starts_with(DKIM_SIGNATURE_PREFIX),
             is_own,
             "{:?}",
             taken.to

@@ -12,11 +12,11 @@ use mail_auth::common::verify::DomainKey;
 use mail_parser::{MessageParser, MimeHeaders};
 use proto::v1::Verdict;
 
-use crate::support::remote::{AcceptedMessage, Action, reply_with};
+use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
 use crate::support::{TEST_TIMEOUT, TestEnv};
 
 /// EHLO replies, and whether each includes 8BITMIME and SMTPUTF8.
-const EHLO_REPLIES: [(&str, bool, bool); 3] = [
+const EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS: [(&str, bool, bool); 3] = [
     ("250-remote.test\r\n250 SIZE", false, false),
     ("250-remote.test\r\n250-SIZE\r\n250 8BITMIME", true, false),
     (
@@ -28,11 +28,11 @@ const EHLO_REPLIES: [(&str, bool, bool); 3] = [
 const LINE_BYTES_MAX: usize = 998;
 
 /// Returns a test environment that signs mail from `shop.example`, and the key's parsed DNS record.
-async fn world() -> (TestEnv, DomainKey) {
+async fn env_with_dkim_key() -> (TestEnv, DomainKey) {
     let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
     let key = SigningKey::from_pem("e", &made.serialize_der()).unwrap();
     let mut keys = SigningKeys::default();
-    assert!(keys.add("default", "shop.example", key));
+    assert!(keys.add_key("default", "shop.example", key));
     let mut world = TestEnv::new().await;
     world.keys = Arc::new(keys);
     let public = base64(made.public_key_raw());
@@ -46,8 +46,8 @@ pub fn base64(bytes: &[u8]) -> String {
 }
 
 /// Returns a config with timeouts long enough for a busy machine.
-fn long_timeout_config(world: &TestEnv) -> delivery::Config {
-    let mut config = world.config();
+fn long_timeout_config(world: &TestEnv) -> delivery::DeliveryNodeConfig {
+    let mut config = world.node_config();
     if let Some(settings) = &mut config.settings {
         (settings.reply_timeout, settings.final_reply_timeout) = (TEST_TIMEOUT, TEST_TIMEOUT);
     }
@@ -128,7 +128,10 @@ fn decoded_text(message: &[u8]) -> Vec<String> {
 }
 
 /// Verifies our leading DKIM signature and returns the message after it.
-pub async fn verify_signature<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -> &'a [u8] {
+pub async fn assert_valid_dkim_and_strip<'a>(
+    taken: &'a AcceptedMessage,
+    key: &DomainKey,
+) -> &'a [u8] {
     let message = AuthenticatedMessage::parse(&taken.body).unwrap();
     let signature = &message.dkim_headers[0].header;
     assert_eq!(signature.d, "shop.example");
@@ -147,13 +150,15 @@ pub async fn verify_signature<'a>(taken: &'a AcceptedMessage, key: &DomainKey) -
 
 #[tokio::test]
 async fn every_mail_arrives_readable_with_valid_signatures() {
-    let (mut world, key) = world().await;
+    let (mut world, key) = env_with_dkim_key().await;
     let mut sent = Vec::new();
-    for (number, (offer, eight_bit, utf8)) in EHLO_REPLIES.into_iter().enumerate() {
+    for (number, (offer, eight_bit, utf8)) in
+        EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS.into_iter().enumerate()
+    {
         let domain = format!("d{number}.test");
         let script = move |verb: &str, _: usize| match verb {
             "EHLO" => reply_with(offer),
-            _ => Action::Normal,
+            _ => ServerAction::Normal,
         };
         let remote = world.start_mx_host(&domain, script).await;
         for from in ["shop.example", "else.example"] {
@@ -161,7 +166,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
                 let text = text.replace("FROM", from);
                 let id = world
                     .queue
-                    .append_with(&domain, &["b"], text.clone(), |handout| {
+                    .append_customized(&domain, &["b"], text.clone(), |handout| {
                         let message = handout.message.as_mut().unwrap();
                         message.eight_bit = !text.is_ascii();
                         message.smtputf8 = name == "header";
@@ -180,7 +185,7 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
     }
     let node = world.start_node(long_timeout_config(&world)).await;
     for (remote, (eight_bit, utf8), id, from, name, text, sealed) in sent {
-        let results = world.queue.results(id, 0).await;
+        let results = world.queue.wait_for_results(id, 0).await;
         let case = format!("{name} from {from}, 8BITMIME {eight_bit}, SMTPUTF8 {utf8}");
         assert_eq!(
             results[0].verdict(),
@@ -192,10 +197,14 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
             let text = String::from_utf8_lossy(&taken.body);
             marks.iter().all(|mark| text.contains(mark))
         };
-        let taken = remote.accepted().into_iter().find(is_it).expect(&case);
+        let taken = remote
+            .accepted_messages()
+            .into_iter()
+            .find(is_it)
+            .expect(&case);
         let is_ours = from == "shop.example";
         let after = if is_ours {
-            verify_signature(&taken, &key).await
+            assert_valid_dkim_and_strip(&taken, &key).await
         } else {
             &taken.body[..]
         };
@@ -229,10 +238,10 @@ async fn every_mail_arrives_readable_with_valid_signatures() {
 /// A large message is converted as a stream and signed in its converted form.
 #[tokio::test]
 async fn large_message_is_converted_while_streaming() {
-    let (mut world, key) = world().await;
+    let (mut world, key) = env_with_dkim_key().await;
     let remote = world.start_mx_host("a.test", |verb, _| match verb {
-        "EHLO" => reply_with(EHLO_REPLIES[0].0),
-        _ => Action::Normal,
+        "EHLO" => reply_with(EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS[0].0),
+        _ => ServerAction::Normal,
     });
     let remote = remote.await;
     let line = "Gr\u{f6}\u{df}e aus dem Norden, und noch viele Worte mehr".repeat(10) + "\r\n";
@@ -250,16 +259,16 @@ async fn large_message_is_converted_while_streaming() {
         .map(|text| world.queue.append("a.test", &["b"], text));
     let node = world.start_node(long_timeout_config(&world)).await;
     for id in ids {
-        let results = world.queue.results(id, 0).await;
+        let results = world.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     }
     node.shut_down().await;
     let (signed, plain): (Vec<_>, Vec<_>) = remote
-        .accepted()
+        .accepted_messages()
         .into_iter()
         .partition(|taken| taken.body.starts_with(b"DKIM"));
     assert!(plain[0].body == ascii, "octets were changed");
-    let after = verify_signature(&signed[0], &key).await;
+    let after = assert_valid_dkim_and_strip(&signed[0], &key).await;
     assert!(after.is_ascii());
     let message = MessageParser::default().parse(after).unwrap();
     assert!(
@@ -270,10 +279,10 @@ async fn large_message_is_converted_while_streaming() {
 
 #[tokio::test]
 async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
-    let (mut world, _) = world().await;
+    let (mut world, _) = env_with_dkim_key().await;
     let remote = world.start_mx_host("a.test", |verb, _| match verb {
-        "EHLO" => reply_with(EHLO_REPLIES[2].0),
-        _ => Action::Normal,
+        "EHLO" => reply_with(EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS[2].0),
+        _ => ServerAction::Normal,
     });
     let remote = remote.await;
     let row = "a cell;".repeat(300) + "\r\n";
@@ -288,10 +297,10 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
     );
     let id = world.queue.append("a.test", &["b"], text.clone());
     let node = world.start_node(long_timeout_config(&world)).await;
-    let results = world.queue.results(id, 0).await;
+    let results = world.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     node.shut_down().await;
-    let after = remote.accepted().remove(0).body;
+    let after = remote.accepted_messages().remove(0).body;
     assert!(
         decoded_text(&after) == decoded_text(text.as_bytes()),
         "a text was changed"
@@ -307,33 +316,36 @@ async fn long_lines_of_large_unsigned_mail_keep_their_text_and_signed_parts() {
 /// only UTF-8.
 #[tokio::test]
 async fn non_utf8_header_is_always_converted() {
-    let (mut world, _) = world().await;
+    let (mut world, _) = env_with_dkim_key().await;
     let script = |verb: &str, _: usize| match verb {
-        "EHLO" => reply_with(EHLO_REPLIES[2].0),
-        _ => Action::Normal,
+        "EHLO" => reply_with(EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS[2].0),
+        _ => ServerAction::Normal,
     };
     let remote = world.start_mx_host("a.test", script).await;
     let text = b"Received: by x\r\nFrom: a@else.example\r\nSubject: Gr\xf6\xdfe\r\n\r\nx\r\n";
     let id = world.queue.append("a.test", &["b"], &text[..]);
     let node = world.start_node(long_timeout_config(&world)).await;
-    world.queue.results(id, 0).await;
+    world.queue.wait_for_results(id, 0).await;
     node.shut_down().await;
-    let taken = remote.accepted().remove(0);
+    let taken = remote.accepted_messages().remove(0);
     assert_eq!(decoded_text(&taken.body)[0], "Gr\u{f6}\u{df}e");
 }
 
-/// Unlike a header field, an envelope address cannot be converted.
+/// A non-ASCII recipient address must bounce if the host lacks SMTPUTF8, because an envelope
+/// address, unlike a header field, cannot be converted.
 #[tokio::test]
 async fn non_ascii_recipient_bounces_without_smtputf8() {
-    let (mut world, _) = world().await;
-    world.start_mx_host("a.test", |_, _| Action::Normal).await;
+    let (mut world, _) = env_with_dkim_key().await;
+    world
+        .start_mx_host("a.test", |_, _| ServerAction::Normal)
+        .await;
     let text = "From: J\u{fc}rgen <j\u{fc}rgen@shop.example>\r\n\r\nx\r\n";
     let to_ascii = world.queue.append("a.test", &["b"], text);
     let to_utf8 = world.queue.append("a.test", &["j\u{fc}rgen"], text);
     let node = world.start_node(long_timeout_config(&world)).await;
-    let results = world.queue.results(to_ascii, 0).await;
+    let results = world.queue.wait_for_results(to_ascii, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    let results = world.queue.results(to_utf8, 0).await;
+    let results = world.queue.wait_for_results(to_utf8, 0).await;
     assert_eq!(
         (results[0].verdict(), &*results[0].enhanced),
         (Verdict::Failed, "5.6.7")

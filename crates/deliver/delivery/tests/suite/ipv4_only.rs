@@ -6,7 +6,7 @@ use dns::AddressAnswer;
 use proto::v1::Verdict;
 
 use crate::support::TestEnv;
-use crate::support::remote::Action;
+use crate::support::remote::ServerAction;
 
 #[tokio::test]
 async fn ipv6_is_skipped_and_ipv6_only_hosts_are_deferred() {
@@ -14,14 +14,16 @@ async fn ipv6_is_skipped_and_ipv6_only_hosts_are_deferred() {
         let mut env = TestEnv::new().await;
         let six = IpAddr::from(Ipv6Addr::LOCALHOST);
         // Binding may fail, because the machine may have no IPv6.
-        let listener = TcpListener::bind((six, env.port)).ok();
-        let four = env.start_mx_host("both.test", |_, _| Action::Normal).await;
+        let listener = TcpListener::bind((six, env.free_loopback_port)).ok();
+        let four = env
+            .start_mx_host("both.test", |_, _| ServerAction::Normal)
+            .await;
         let both = AddressAnswer::Found(vec![six, four.address.ip()]);
         env.dns.set_addresses("mx.both.test", both);
         env.set_mx("six.test", &[(10, "mx.six.test")]);
         let only = AddressAnswer::Found(vec![six]);
         env.dns.set_addresses("mx.six.test", only);
-        let mut config = env.config();
+        let mut config = env.node_config();
         // Enable IPv4-only delivery through either the startup flag or the pool's settings.
         config.ipv4_only = flag;
         if let Some(settings) = &mut config.settings {
@@ -29,12 +31,12 @@ async fn ipv6_is_skipped_and_ipv6_only_hosts_are_deferred() {
         }
         let node = env.start_node(config).await;
         let id = env.queue.append("both.test", &["a"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-        assert_eq!(four.accepted().len(), 1);
+        assert_eq!(four.accepted_messages().len(), 1);
         for domain in ["six.test", "[IPv6:::1]"] {
             let id = env.queue.append(domain, &["a"], "x\r\n");
-            let results = env.queue.results(id, 0).await;
+            let results = env.queue.wait_for_results(id, 0).await;
             assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
             let expected = "has only IPv6 addresses, and this node sends over IPv4 only";
             assert!(results[0].text.contains(expected), "{results:?}");

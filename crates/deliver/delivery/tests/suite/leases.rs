@@ -6,12 +6,12 @@ use std::time::Duration;
 use message::Ulid;
 use proto::v1::Verdict;
 
-use crate::support::remote::Action;
+use crate::support::remote::ServerAction;
 use crate::support::{TestEnv, eventually};
 
 /// Asserts that both recipients of a message were settled as ambiguous deferrals.
-async fn assert_ambiguous(env: &TestEnv, message: Ulid) {
-    let results = env.queue.results(message, 0).await;
+async fn assert_ambiguous_deferrals(env: &TestEnv, message: Ulid) {
+    let results = env.queue.wait_for_results(message, 0).await;
     let got: Vec<_> = results
         .iter()
         .map(|result| (result.recipient, result.verdict(), result.ambiguous))
@@ -23,20 +23,20 @@ async fn assert_ambiguous(env: &TestEnv, message: Ulid) {
 }
 
 #[tokio::test]
-async fn fenced_node_sends_no_final_dot() {
+async fn node_that_lost_its_leases_sends_no_final_dot() {
     let mut env = TestEnv::new().await;
     // Delay the reply to DATA until after the node's lease session has timed out.
     let late = Duration::from_millis(900);
     let remote = env
         .start_mx_host("d.test", move |verb, _| {
             if verb == "DATA" {
-                Action::Late(late)
+                ServerAction::Late(late)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(500));
     if let Some(settings) = &mut config.settings {
@@ -44,20 +44,20 @@ async fn fenced_node_sends_no_final_dot() {
     }
     let node = env.start_node(config).await;
     let id = env.queue.append("d.test", &["a"], "x\r\n");
-    eventually("DATA", || (remote.count("DATA") == 1).then_some(())).await;
+    eventually("DATA", || (remote.step_count("DATA") == 1).then_some(())).await;
     env.queue.state.lock().ignores_sessions = true;
     eventually("handed back", || {
         env.queue.state.lock().released.contains(&id).then_some(())
     })
     .await;
-    assert_eq!(remote.count("DOT"), 0);
+    assert_eq!(remote.step_count("DOT"), 0);
     assert!(
         !*node.ready.borrow(),
         "a node without lease sessions is not ready"
     );
     assert!(env.queue.state.lock().settled.is_empty());
     node.shut_down().await;
-    assert!(remote.accepted().is_empty());
+    assert!(remote.accepted_messages().is_empty());
 }
 
 #[tokio::test]
@@ -67,16 +67,19 @@ async fn broken_stream_reattaches_with_leased_items() {
     let remote = env
         .start_mx_host("d.test", move |verb, _| {
             if verb == "DOT" {
-                Action::Late(late)
+                ServerAction::Late(late)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a"], "x\r\n");
-    eventually("past the dot", || (remote.count("DOT") == 1).then_some(())).await;
-    env.queue.break_stream();
+    eventually("past the dot", || {
+        (remote.step_count("DOT") == 1).then_some(())
+    })
+    .await;
+    env.queue.break_lease_stream();
     let again = eventually("reattached", || {
         env.queue.state.lock().reattached.first().cloned()
     })
@@ -91,14 +94,14 @@ async fn broken_stream_reattaches_with_leased_items() {
         [(bytes::Bytes::copy_from_slice(&id.to_bytes()), true)]
     );
     assert_eq!(
-        env.queue.results(id, 0).await[0].verdict(),
+        env.queue.wait_for_results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
     // A further message is delivered, which shows that the new stream has its own flow-control
     // credit.
     let id = env.queue.append("d.test", &["a"], "x\r\n");
     assert_eq!(
-        env.queue.results(id, 0).await[0].verdict(),
+        env.queue.wait_for_results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
     assert_eq!(
@@ -112,17 +115,19 @@ async fn broken_stream_reattaches_with_leased_items() {
 #[tokio::test]
 async fn restarted_node_settles_journal_first() {
     let mut env = TestEnv::new().await;
-    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
+    let remote = env
+        .start_mx_host("d.test", |_, _| ServerAction::Normal)
+        .await;
     let silent = env
         .start_mx_host("silent.test", |verb, _| {
             if verb == "DOT" {
-                Action::Hang
+                ServerAction::Hang
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.final_reply_timeout = Duration::from_secs(60);
     }
@@ -131,7 +136,7 @@ async fn restarted_node_settles_journal_first() {
     let delivered = env.queue.append("d.test", &["a"], "x\r\n");
     let unknown = env.queue.append("silent.test", &["a", "b"], "x\r\n");
     eventually("sent", || {
-        (remote.accepted().len() == 1 && silent.count("DOT") == 1).then_some(())
+        (remote.accepted_messages().len() == 1 && silent.step_count("DOT") == 1).then_some(())
     })
     .await;
     // Give the node time to write the first message's result to its journal.
@@ -144,16 +149,16 @@ async fn restarted_node_settles_journal_first() {
     env.queue.state.lock().ignores_settles = false;
 
     let again = env
-        .start_node(delivery::Config {
+        .start_node(delivery::DeliveryNodeConfig {
             data_dir: data,
             ..config
         })
         .await;
     assert_eq!(
-        env.queue.results(delivered, 0).await[0].verdict(),
+        env.queue.wait_for_results(delivered, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    assert_ambiguous(&env, unknown).await;
+    assert_ambiguous_deferrals(&env, unknown).await;
     {
         let state = env.queue.state.lock();
         let open = state.opens.last().unwrap();
@@ -168,7 +173,7 @@ async fn restarted_node_settles_journal_first() {
             "what is settled is not claimed"
         );
     }
-    assert_eq!(remote.accepted().len(), 1, "nothing is sent twice");
+    assert_eq!(remote.accepted_messages().len(), 1, "nothing is sent twice");
     again.shut_down().await;
 }
 
@@ -179,17 +184,17 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
     let mut env = TestEnv::new().await;
     let silent = env
         .start_mx_host("silent.test", |verb, _| match verb {
-            "DOT" => Action::Hang,
-            _ => Action::Normal,
+            "DOT" => ServerAction::Hang,
+            _ => ServerAction::Normal,
         })
         .await;
     let before_dot = env
         .start_mx_host("slow.test", |verb, _| match verb {
-            "DATA" => Action::Hang,
-            _ => Action::Normal,
+            "DATA" => ServerAction::Hang,
+            _ => ServerAction::Normal,
         })
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
         settings.final_reply_timeout = Duration::from_secs(60);
@@ -199,7 +204,7 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
     let unknown = env.queue.append("silent.test", &["a", "b"], "x\r\n");
     let unsent = env.queue.append("slow.test", &["a"], "x\r\n");
     eventually("begun", || {
-        (silent.count("DOT") == 1 && before_dot.count("DATA") == 1).then_some(())
+        (silent.step_count("DOT") == 1 && before_dot.step_count("DATA") == 1).then_some(())
     })
     .await;
     let left = tokio::time::Instant::now();
@@ -208,7 +213,7 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
         left.elapsed() < Duration::from_secs(10),
         "it waits for the answers of the queue, not of the hosts"
     );
-    assert_ambiguous(&env, unknown).await;
+    assert_ambiguous_deferrals(&env, unknown).await;
     let state = env.queue.state.lock();
     assert_eq!(state.settled.len(), 1);
     assert_eq!(state.released, [unsent]);
@@ -217,10 +222,12 @@ async fn drain_timeout_settles_items_past_dot_as_ambiguous() {
 /// Flow-control hints for thousands of destinations must not overflow a new lease stream. Otherwise
 /// the stream would be reopened forever and no keepalive would get through.
 #[tokio::test]
-async fn reconnect_succeeds_with_thousands_of_hints() {
-    const DESTINATIONS: usize = 2_000;
+async fn reconnect_succeeds_with_thousands_of_backoffs() {
+    const DESTINATION_COUNT: usize = 2_000;
     let mut env = TestEnv::new().await;
-    let remote = env.start_mx_host("shop.test", |_, _| Action::Normal).await;
+    let remote = env
+        .start_mx_host("shop.test", |_, _| ServerAction::Normal)
+        .await;
     let declared = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
@@ -232,8 +239,9 @@ kind: DeliveryPool
 metadata: {name: out, namespace: t}
 spec: {egress: {smartHost: {host: gone.test}}}
 ";
-    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared.into())]).unwrap();
-    let mut config = env.config();
+    env.catalog =
+        resource::compile_files_to_catalog(vec![("t.yaml".into(), declared.into())]).unwrap();
+    let mut config = env.node_config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(200), Duration::from_secs(3));
     let node = env.start_node(config).await;
@@ -242,18 +250,21 @@ spec: {egress: {smartHost: {host: gone.test}}}
     // backoff to the queue for every new destination.
     while backoff_hints() == 0 {
         let id = env.queue.append("first.test", &["a"], "x\r\n");
-        env.queue.results(id, 0).await;
+        env.queue.wait_for_results(id, 0).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    for number in 0..DESTINATIONS {
+    for number in 0..DESTINATION_COUNT {
         let domain = format!("d{number}.test");
         env.queue.append(&domain, &["a"], "x\r\n");
     }
-    eventually("told", || (backoff_hints() >= DESTINATIONS).then_some(())).await;
+    eventually("told", || {
+        (backoff_hints() >= DESTINATION_COUNT).then_some(())
+    })
+    .await;
     let before = backoff_hints();
-    env.queue.break_stream();
+    env.queue.break_lease_stream();
     eventually("told again", || {
-        (backoff_hints() >= before + DESTINATIONS).then_some(())
+        (backoff_hints() >= before + DESTINATION_COUNT).then_some(())
     })
     .await;
     // Wait longer than `fence_after` to show that keepalives still get through.
@@ -265,9 +276,9 @@ spec: {egress: {smartHost: {host: gone.test}}}
     }
     let id = env.queue.append("shop.test", &["a"], "x\r\n");
     assert_eq!(
-        env.queue.results(id, 0).await[0].verdict(),
+        env.queue.wait_for_results(id, 0).await[0].verdict(),
         Verdict::Delivered
     );
-    assert_eq!(remote.accepted().len(), 1);
+    assert_eq!(remote.accepted_messages().len(), 1);
     node.shut_down().await;
 }

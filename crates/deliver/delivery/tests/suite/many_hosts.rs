@@ -7,7 +7,7 @@ use dns::AddressAnswer;
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 
 /// Creates MX records for `domain`, with `mx0` most preferred. Returns the host names.
 fn create_mx_records(env: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
@@ -18,18 +18,18 @@ fn create_mx_records(env: &TestEnv, domain: &str, hosts: usize) -> Vec<String> {
 }
 
 /// Makes all hosts but the last perform `action` at `verb`. The last one behaves normally.
-async fn bad_hosts_then_good(
+async fn start_bad_hosts_and_last_good_host(
     env: &mut TestEnv,
     names: &[String],
     verb: &'static str,
-    action: Action,
+    action: ServerAction,
 ) -> [FakeSmtpServer; 2] {
     let (last, names) = names.split_last().unwrap();
     let script = move |at: &str, _: usize| {
         if at == verb {
             action.clone()
         } else {
-            Action::Normal
+            ServerAction::Normal
         }
     };
     let bad = env.start_host(&names[0], script).await;
@@ -37,7 +37,7 @@ async fn bad_hosts_then_good(
         let at = AddressAnswer::Found(vec![bad.address.ip()]);
         env.dns.set_addresses(name, at);
     }
-    let good = env.start_host(last, |_, _| Action::Normal).await;
+    let good = env.start_host(last, |_, _| ServerAction::Normal).await;
     [bad, good]
 }
 
@@ -45,24 +45,24 @@ async fn bad_hosts_then_good(
 const EHLO_WITH_SMALL_SIZE_LIMIT: &str = "250-remote.test\r\n250 SIZE 14";
 
 /// Sends a message of more than 14 bytes to `domain` and returns its result.
-async fn send(env: &TestEnv, domain: &str) -> RecipientResult {
+async fn send_and_get_result(env: &TestEnv, domain: &str) -> RecipientResult {
     let id = env.queue.append(domain, &["a"], "Subject: long\r\n\r\n");
-    env.queue.results(id, 0).await.remove(0)
+    env.queue.wait_for_results(id, 0).await.remove(0)
 }
 
 #[tokio::test]
 async fn second_host_is_tried_despite_many_addresses_of_first() {
     let mut env = TestEnv::new().await;
     let names = create_mx_records(&env, "d.test", 2);
-    let good = env.start_host(&names[1], |_, _| Action::Normal).await;
+    let good = env.start_host(&names[1], |_, _| ServerAction::Normal).await;
     // Give the preferred host eight addresses on which nothing listens.
     let unreachable = (1..=8).map(|last| IpAddr::from([127, 0, 1, last]));
     let unreachable = AddressAnswer::Found(unreachable.collect());
     env.dns.set_addresses(&names[0], unreachable);
-    let node = env.start_node(env.config()).await;
-    let result = send(&env, "d.test").await;
+    let node = env.start_node(env.node_config()).await;
+    let result = send_and_get_result(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    assert_eq!(good.accepted().len(), 1);
+    assert_eq!(good.accepted_messages().len(), 1);
     node.shut_down().await;
 }
 
@@ -70,26 +70,28 @@ async fn second_host_is_tried_despite_many_addresses_of_first() {
 async fn hosts_without_addresses_are_skipped() {
     let mut env = TestEnv::new().await;
     let names = create_mx_records(&env, "d.test", 9);
-    let good = env.start_host(&names[8], |_, _| Action::Normal).await;
-    // If there are too many hosts to look up, the mail is deferred.
+    let good = env.start_host(&names[8], |_, _| ServerAction::Normal).await;
+    // Also create a domain with too many MX hosts to look up, whose mail must be deferred, and one
+    // whose hosts all lack an address, whose mail must bounce.
     create_mx_records(&env, "many.test", 100);
     create_mx_records(&env, "none.test", 9);
-    let node = env.start_node(env.config()).await;
-    let result = send(&env, "d.test").await;
+    let node = env.start_node(env.node_config()).await;
+    let result = send_and_get_result(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Delivered, "{result:?}");
-    assert_eq!(good.accepted().len(), 1);
+    assert_eq!(good.accepted_messages().len(), 1);
     for (domain, verdict, enhanced) in [
         ("many.test", Verdict::Deferred, "4.4.4"),
         ("none.test", Verdict::Failed, "5.4.4"),
     ] {
-        let result = send(&env, domain).await;
+        let result = send_and_get_result(&env, domain).await;
         assert_eq!(result.verdict(), verdict, "{result:?}");
         assert_eq!(result.enhanced, enhanced, "{domain}");
     }
     node.shut_down().await;
 }
 
-/// The ninth host would accept the message, but does not fit in the route.
+/// Eight MX hosts reject the message. A ninth would accept it but exceeds the limit on addresses
+/// per attempt, so the message must be deferred and not bounced.
 #[tokio::test]
 async fn rejection_defers_while_a_host_is_untried() {
     let mut env = TestEnv::new().await;
@@ -99,15 +101,19 @@ async fn rejection_defers_while_a_host_is_untried() {
         ("greets.test", "CONNECT", "554 no mail here", "4.3.2"),
     ] {
         let names = create_mx_records(&env, domain, 9);
-        let remotes = bad_hosts_then_good(&mut env, &names, verb, reply_with(line)).await;
+        let remotes =
+            start_bad_hosts_and_last_good_host(&mut env, &names, verb, reply_with(line)).await;
         cases.push((domain, enhanced, remotes));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (domain, enhanced, [bad, good]) in cases {
-        let result = send(&env, domain).await;
+        let result = send_and_get_result(&env, domain).await;
         assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
         assert_eq!(result.enhanced, enhanced, "{domain}");
-        assert_eq!((bad.count("CONNECT"), good.count("CONNECT")), (8, 0));
+        assert_eq!(
+            (bad.step_count("CONNECT"), good.step_count("CONNECT")),
+            (8, 0)
+        );
     }
     node.shut_down().await;
 }
@@ -117,7 +123,7 @@ async fn rejection_defers_while_a_host_is_untried() {
 async fn size_limit_defers_while_another_host_lookup_fails() {
     let mut env = TestEnv::new().await;
     let names = create_mx_records(&env, "d.test", 2);
-    bad_hosts_then_good(
+    start_bad_hosts_and_last_good_host(
         &mut env,
         &names,
         "EHLO",
@@ -126,8 +132,8 @@ async fn size_limit_defers_while_another_host_lookup_fails() {
     .await;
     let unknown = AddressAnswer::TempFail("SERVFAIL".into());
     env.dns.set_addresses(&names[1], unknown);
-    let node = env.start_node(env.config()).await;
-    let result = send(&env, "d.test").await;
+    let node = env.start_node(env.node_config()).await;
+    let result = send_and_get_result(&env, "d.test").await;
     assert_eq!(result.verdict(), Verdict::Deferred, "{result:?}");
     assert_eq!(result.enhanced, "4.3.4");
     node.shut_down().await;

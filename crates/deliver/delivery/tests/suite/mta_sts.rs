@@ -1,14 +1,14 @@
 //! Tests how MTA-STS policies affect delivery, and which policy host responses are valid.
 
 use dns::{Answer, Resolver};
-use net::sts::fetch;
-use net::tls::TlsClients;
+use net::sts::fetch_policy;
+use net::tls::TlsClientConfigs;
 use resource::MtaSts;
 
-use crate::support::chains::Ca;
+use crate::support::chains::TestCa;
 use crate::support::policies::ExpectedDelivery::{Clear, DeliveredOverTls, Waits};
-use crate::support::policies::{TlsPolicyEnv, ok_response, policy};
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::policies::{TlsPolicyEnv, http_ok_response, mta_sts_policy_text};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 
 const STS_ERROR_PREFIX: &str = "the domain's MTA-STS policy forbids delivery to this host: ";
 const ENFORCED_TLS_DESCRIPTION: &str = "certificate checked, MTA-STS enforce";
@@ -16,7 +16,7 @@ const ENFORCED_TLS_DESCRIPTION: &str = "certificate checked, MTA-STS enforce";
 #[tokio::test]
 async fn policy_mode_patterns_and_certificate_determine_outcome() {
     let mut env = TlsPolicyEnv::new().await;
-    let (ca, other) = (&env.ca, Ca::new("unknown"));
+    let (ca, other) = (&env.ca, TestCa::new("unknown"));
     // Each case has the domain's label, the policy's mode and MX pattern, the certificate chain of
     // `mx.LABEL.test`, and the expected outcome.
     let situations = [
@@ -116,14 +116,14 @@ async fn policy_mode_patterns_and_certificate_determine_outcome() {
         ),
         ("none", "none", "else.test", None, Clear("taken")),
     ];
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     for (label, mode, pattern, chain, expected) in situations {
         let (domain, host) = (format!("{label}.test"), format!("mx.{label}.test"));
         env.base.set_mx(&domain, &[(10, &host)]);
         env.publish_policy(&domain, mode, pattern).await;
         let remote = env.start_host(&host, chain.as_ref()).await;
-        let result = env.send(&domain).await;
-        expected.check(label, &result, &remote);
+        let result = env.send_and_get_result(&domain).await;
+        expected.assert_matches(label, &result, &remote);
         assert!(!result.text.contains("tls: Encrypted"), "{result:?}");
     }
     node.shut_down().await;
@@ -132,14 +132,14 @@ async fn policy_mode_patterns_and_certificate_determine_outcome() {
 #[tokio::test]
 async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
     let mut env = TlsPolicyEnv::new().await;
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     let tricks = [
         ("CONNECT", reply_with("554 5.7.1 go away")),
         ("EHLO", reply_with("502 5.5.1 say HELO")),
         ("STARTTLS", reply_with("454 4.7.0 not now")),
         ("STARTTLS", reply_with("554 5.7.0 never")),
-        ("STARTTLS", Action::Disconnect),
-        ("TLS", Action::Disconnect),
+        ("STARTTLS", ServerAction::Disconnect),
+        ("TLS", ServerAction::Disconnect),
     ];
     for (n, (at, what)) in tricks.into_iter().enumerate() {
         let (domain, host) = (format!("d{n}.test"), format!("mx.d{n}.test"));
@@ -149,14 +149,14 @@ async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
             if verb == at {
                 what.clone()
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
-        let acceptor = Some(env.ca.issue(&host).acceptor());
+        let acceptor = Some(env.ca.issue(&host).tls_acceptor());
         let remote =
             FakeSmtpServer::start_with_tls(env.base.allocate_address(&host), acceptor, script)
                 .await;
-        let result = env.send(&domain).await;
+        let result = env.send_and_get_result(&domain).await;
         assert_eq!(
             result.verdict(),
             proto::v1::Verdict::Deferred,
@@ -167,7 +167,7 @@ async fn pre_tls_replies_cause_no_downgrade_or_bounce() {
             n > 0,
             "{n}: {result:?}"
         );
-        assert_eq!(remote.count("MAIL"), 0, "{n}");
+        assert_eq!(remote.step_count("MAIL"), 0, "{n}");
     }
     node.shut_down().await;
 }
@@ -187,13 +187,17 @@ async fn hosts_failing_the_policy_are_skipped() {
     let good = env
         .start_host("two.a.test", Some(&env.ca.issue("two.a.test")))
         .await;
-    let node = env.base.start_node(env.config()).await;
-    DeliveredOverTls(ENFORCED_TLS_DESCRIPTION).check("a.test", &env.send("a.test").await, &good);
+    let node = env.base.start_node(env.node_config()).await;
+    DeliveredOverTls(ENFORCED_TLS_DESCRIPTION).assert_matches(
+        "a.test",
+        &env.send_and_get_result("a.test").await,
+        &good,
+    );
     assert_eq!(
         (
-            forged.count("CONNECT"),
-            clear.count("EHLO"),
-            clear.count("MAIL")
+            forged.step_count("CONNECT"),
+            clear.step_count("EHLO"),
+            clear.step_count("MAIL")
         ),
         (0, 1, 0)
     );
@@ -207,15 +211,15 @@ async fn ip_certificate_is_rejected_for_invalid_host_name() {
     env.base.set_mx("a.test", &[(10, "mx-.a.test")]);
     env.publish_policy("a.test", "enforce", "*.a.test").await;
     let address = env.base.allocate_address("mx-.a.test");
-    let acceptor = env.ca.issue(&address.ip().to_string()).acceptor();
+    let acceptor = env.ca.issue(&address.ip().to_string()).tls_acceptor();
     let remote =
-        FakeSmtpServer::start_with_tls(address, Some(acceptor), |_, _| Action::Normal).await;
-    let node = env.base.start_node(env.config()).await;
+        FakeSmtpServer::start_with_tls(address, Some(acceptor), |_, _| ServerAction::Normal).await;
+    let node = env.base.start_node(env.node_config()).await;
     let waits = Waits(
         "4.7.5",
         &[STS_ERROR_PREFIX, "no certificate can have its name"],
     );
-    waits.check("a.test", &env.send("a.test").await, &remote);
+    waits.assert_matches("a.test", &env.send_and_get_result("a.test").await, &remote);
     node.shut_down().await;
 }
 
@@ -224,8 +228,12 @@ async fn a_domain_without_mx_records_has_its_policy_too() {
     let mut env = TlsPolicyEnv::new().await;
     env.publish_policy("a.test", "enforce", "a.test").await;
     let remote = env.start_host("a.test", None).await;
-    let node = env.base.start_node(env.config()).await;
-    Waits("4.7.4", &[STS_ERROR_PREFIX]).check("a.test", &env.send("a.test").await, &remote);
+    let node = env.base.start_node(env.node_config()).await;
+    Waits("4.7.4", &[STS_ERROR_PREFIX]).assert_matches(
+        "a.test",
+        &env.send_and_get_result("a.test").await,
+        &remote,
+    );
     node.shut_down().await;
 }
 
@@ -251,18 +259,21 @@ async fn policy_applies_only_to_its_announced_domain() {
         .publish_policy("missing.test", "enforce", "else.test")
         .await;
     missing.set_response("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     for domain in [
         "sub.parent.test",
         "twice.test",
         "failing.test",
         "missing.test",
     ] {
-        let remote = env.base.start_mx_host(domain, |_, _| Action::Normal).await;
-        Clear("taken").check(domain, &env.send(domain).await, &remote);
+        let remote = env
+            .base
+            .start_mx_host(domain, |_, _| ServerAction::Normal)
+            .await;
+        Clear("taken").assert_matches(domain, &env.send_and_get_result(domain).await, &remote);
     }
     assert_eq!(
-        [twice, failing, missing].map(|host| host.fetches()),
+        [twice, failing, missing].map(|host| host.fetch_count()),
         [0, 0, 1]
     );
     node.shut_down().await;
@@ -275,9 +286,9 @@ async fn no_policy_fetch_for_configured_targets_or_when_disabled() {
         let host = env.publish_policy("a.test", "enforce", "else.test").await;
         let remote = env
             .base
-            .start_mx_host("a.test", |_, _| Action::Normal)
+            .start_mx_host("a.test", |_, _| ServerAction::Normal)
             .await;
-        let mut config = env.config();
+        let mut config = env.node_config();
         if is_declared {
             env.base.load_manifests(
                 "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {name: a}\n\
@@ -287,8 +298,8 @@ async fn no_policy_fetch_for_configured_targets_or_when_disabled() {
             config.settings.as_mut().unwrap().mta_sts = MtaSts::Disabled
         }
         let node = env.base.start_node(config).await;
-        Clear("taken").check("a.test", &env.send("a.test").await, &remote);
-        assert_eq!(host.fetches(), 0);
+        Clear("taken").assert_matches("a.test", &env.send_and_get_result("a.test").await, &remote);
+        assert_eq!(host.fetch_count(), 0);
         node.shut_down().await;
     }
 }
@@ -296,22 +307,28 @@ async fn no_policy_fetch_for_configured_targets_or_when_disabled() {
 #[tokio::test]
 async fn policy_fetch_rejects_invalid_responses() {
     let mut env = TlsPolicyEnv::new().await;
-    let tls = TlsClients::new(env.config().tls_ca.as_deref()).unwrap();
-    let (resolver, port) = (Resolver::scripted(env.base.dns.clone()), env.base.port);
-    let direct = net::http::Proxies::default();
+    let tls = TlsClientConfigs::new(env.node_config().tls_ca.as_deref()).unwrap();
+    let (resolver, port) = (
+        Resolver::scripted(env.base.dns.clone()),
+        env.base.free_loopback_port,
+    );
+    let direct = net::http::ProxyConfig::default();
     let host = env.publish_policy("a.test", "enforce", "mx.a.test").await;
-    let found = fetch("a.test", &resolver, &direct, &tls, port)
+    let found = fetch_policy("a.test", &resolver, &direct, &tls, port)
         .await
         .unwrap();
-    assert_eq!(found.to_string(), policy("enforce", "mx.a.test"));
+    assert_eq!(
+        found.to_string(),
+        mta_sts_policy_text("enforce", "mx.a.test")
+    );
     let request = host.requests.lock()[0].clone();
     assert!(
         request.starts_with("GET /.well-known/mta-sts.txt HTTP/1.1\r\nhost: mta-sts.a.test\r\n"),
         "{request}"
     );
 
-    let text = policy("enforce", "mx.a.test");
-    let good = ok_response(&text);
+    let text = mta_sts_policy_text("enforce", "mx.a.test");
+    let good = http_ok_response(&text);
     let moved = "301 Moved\r\nLocation: https://mta-sts.a.test/other";
     // Each case has the HTTP response, whether the error is permanent, and a substring of the error
     // message.
@@ -321,38 +338,38 @@ async fn policy_fetch_rejects_invalid_responses() {
         (good.replace("200 OK", "503 Busy"), false, "503"),
         (good.replace("text/plain", "text/html"), true, "text/plain"),
         (
-            ok_response(&(text.clone() + &"x: y\r\n".repeat(11_000))),
+            http_ok_response(&(text.clone() + &"x: y\r\n".repeat(11_000))),
             true,
             "more than 65536 octets",
         ),
         (good[..good.len() - 4].to_owned(), false, "cut short"),
-        (ok_response("<html>"), true, "version: STSv1"),
+        (http_ok_response("<html>"), true, "version: STSv1"),
         ("220 mail\r\n".to_owned(), true, "not HTTP"),
         (String::new(), false, "without an answer"),
     ];
     for (n, (answer, is_permanent, part)) in answers.into_iter().enumerate() {
         host.set_response(&answer);
-        let error = fetch("a.test", &resolver, &direct, &tls, port)
+        let error = fetch_policy("a.test", &resolver, &direct, &tls, port)
             .await
             .unwrap_err();
         assert_eq!(!error.is_temporary(), is_permanent, "{error:?}");
         assert!(error.to_string().contains(part), "{error:?}");
-        assert_eq!(host.fetches(), n + 2);
+        assert_eq!(host.fetch_count(), n + 2);
     }
     let chains = [
         ("b.test", env.ca.issue("b.test")),
         ("c.test", env.ca.issue_expired("mta-sts.c.test")),
-        ("d.test", Ca::new("unknown").issue("mta-sts.d.test")),
+        ("d.test", TestCa::new("unknown").issue("mta-sts.d.test")),
     ];
     for (domain, chain) in chains {
-        let host = env.policy_host(domain, &chain, &good).await;
-        let error = fetch(domain, &resolver, &direct, &tls, port)
+        let host = env.start_policy_server(domain, &chain, &good).await;
+        let error = fetch_policy(domain, &resolver, &direct, &tls, port)
             .await
             .unwrap_err();
         assert!(
             !error.is_temporary() && error.to_string().contains("certificate"),
             "{error:?}"
         );
-        assert_eq!(host.fetches(), 0);
+        assert_eq!(host.fetch_count(), 0);
     }
 }

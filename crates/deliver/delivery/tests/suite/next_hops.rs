@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::remote::{Action, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{SHORT_REPLY_TIMEOUT, TestEnv};
 
 /// Summarizes a result: verdict, `?` if ambiguous, `-` if no host was offered the mail, and the
 /// code.
-fn summarize(result: &RecipientResult) -> String {
+fn summarize_result(result: &RecipientResult) -> String {
     let verdict = match result.verdict() {
         Verdict::Delivered => "delivered",
         Verdict::Deferred => "deferred",
@@ -42,9 +42,10 @@ async fn host_behavior_at_each_command_maps_to_result() {
         ("DATA", reply_with("451 4.3.0 busy"), "deferred 451"),
         ("DOT", reply_with("452 4.3.1 full"), "deferred 452"),
         ("MAIL", reply_with("421 4.3.2 closing"), "deferred 421"),
-        // After the final dot, the outcome is ambiguous.
-        ("DOT", Action::Disconnect, "deferred? 0"),
-        ("DOT", Action::Hang, "deferred? 0"),
+        // If the host disconnects or hangs after the final dot, the message may have been
+        // delivered, so the deferral is marked ambiguous.
+        ("DOT", ServerAction::Disconnect, "deferred? 0"),
+        ("DOT", ServerAction::Hang, "deferred? 0"),
     ];
     // The host disconnects or hangs. If that happens before MAIL, the result is marked as never
     // having reached a host.
@@ -55,8 +56,8 @@ async fn host_behavior_at_each_command_maps_to_result() {
         ("RCPT", "deferred 0"),
         ("DATA", "deferred 0"),
     ] {
-        table.push((verb, Action::Disconnect, expected));
-        table.push((verb, Action::Hang, expected));
+        table.push((verb, ServerAction::Disconnect, expected));
+        table.push((verb, ServerAction::Hang, expected));
     }
     let mut appended = Vec::new();
     for (number, (verb, action, expected)) in table.into_iter().enumerate() {
@@ -67,7 +68,7 @@ async fn host_behavior_at_each_command_maps_to_result() {
                 if at == verb {
                     action.clone()
                 } else {
-                    Action::Normal
+                    ServerAction::Normal
                 }
             })
             .await;
@@ -79,16 +80,16 @@ async fn host_behavior_at_each_command_maps_to_result() {
             remote,
         ));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (case, expected, id, remote) in appended {
-        let results = env.queue.results(id, 0).await;
-        let got: Vec<_> = results.iter().map(summarize).collect();
+        let results = env.queue.wait_for_results(id, 0).await;
+        let got: Vec<_> = results.iter().map(summarize_result).collect();
         assert_eq!(got, [expected], "{case}: {results:?}");
         if case.starts_with("RCPT ") && expected == "failed 550" {
             // The reply is kept verbatim, because a DSN quotes it (RFC 3464 2.3.6).
             assert_eq!(results[0].text, "5.1.1 nobody");
         }
-        assert!(remote.accepted().is_empty(), "{case}");
+        assert!(remote.accepted_messages().is_empty(), "{case}");
         assert!(
             !results[0].remote_host.is_empty() && !results[0].text.is_empty(),
             "{case}: {results:?}"
@@ -106,8 +107,8 @@ async fn early_failure_fails_over_to_next_host() {
         ("MAIL", reply_with("421 closing")),
     ];
     for verb in ["CONNECT", "EHLO", "MAIL", "RCPT", "DATA"] {
-        cases.push((verb, Action::Disconnect));
-        cases.push((verb, Action::Hang));
+        cases.push((verb, ServerAction::Disconnect));
+        cases.push((verb, ServerAction::Hang));
     }
     let mut appended = Vec::new();
     for (number, (verb, action)) in cases.into_iter().enumerate() {
@@ -119,11 +120,11 @@ async fn early_failure_fails_over_to_next_host() {
             if at == verb {
                 action.clone()
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-        let remote = env.start_host(&second, |_, _| Action::Normal).await;
+        let remote = env.start_host(&second, |_, _| ServerAction::Normal).await;
         appended.push((
             case,
             env.queue.append(&domain, &["a"], "x\r\n"),
@@ -131,16 +132,16 @@ async fn early_failure_fails_over_to_next_host() {
             second,
         ));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (case, id, remote, second) in appended {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(
-            summarize(&results[0]),
+            summarize_result(&results[0]),
             "delivered 250",
             "{case}: {results:?}"
         );
         assert_eq!(results[0].remote_host, second, "{case}");
-        assert_eq!(remote.accepted().len(), 1, "{case}");
+        assert_eq!(remote.accepted_messages().len(), 1, "{case}");
     }
     node.shut_down().await;
 }
@@ -157,7 +158,7 @@ async fn dns_failures_map_to_distinct_status_codes() {
         "mx.dark.test",
         dns::AddressAnswer::Found(vec!["127.0.0.250".parse().unwrap()]),
     );
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let table = [
         ("nowhere.test", "failed- 0", "5.1.2"),
         ("null.test", "failed- 0", "5.1.10"),
@@ -168,10 +169,10 @@ async fn dns_failures_map_to_distinct_status_codes() {
     ];
     for (domain, expected, enhanced) in table {
         let id = env.queue.append(domain, &["a", "b"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let got: Vec<_> = results
             .iter()
-            .map(|result| (result.recipient, summarize(result)))
+            .map(|result| (result.recipient, summarize_result(result)))
             .collect();
         assert_eq!(
             got,
@@ -190,14 +191,14 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
         .start_mx_host("d.test", |verb, nth| match (verb, nth) {
             ("RCPT", 1) => reply_with("550 5.1.1 nobody"),
             ("RCPT", 2) => reply_with("450 4.2.2 full"),
-            _ => Action::Normal,
+            _ => ServerAction::Normal,
         })
         .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let body = "Subject: x\r\n\r\n.dots\r\n..more\r\n";
     let id = env.queue.append("d.test", &["a", "b", "c", "d..e."], body);
-    let results = env.queue.results(id, 0).await;
-    let got: Vec<_> = results.iter().map(summarize).collect();
+    let results = env.queue.wait_for_results(id, 0).await;
+    let got: Vec<_> = results.iter().map(summarize_result).collect();
     assert_eq!(
         got,
         [
@@ -207,7 +208,7 @@ async fn several_recipients_share_a_transaction_and_each_has_its_result() {
             "delivered 250"
         ]
     );
-    let taken = remote.accepted();
+    let taken = remote.accepted_messages();
     assert_eq!(taken[0].to, ["a@d.test", "d..e.@d.test"]);
     assert_eq!(taken[0].from, "sender@example.com");
     assert_eq!(taken[0].body, body.as_bytes());
@@ -219,37 +220,39 @@ async fn greylisting_is_passed_at_the_second_attempt() {
     let mut env = TestEnv::new().await;
     let greylist = |verb: &str, nth| match (verb, nth) {
         ("RCPT", 0) => reply_with("450 4.7.1 come back later"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", greylist).await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a"], "x\r\n");
     assert_eq!(
-        summarize(&env.queue.results(id, 0).await[0]),
+        summarize_result(&env.queue.wait_for_results(id, 0).await[0]),
         "deferred 450"
     );
-    env.queue.requeue(id);
+    env.queue.lease_again(id);
     assert_eq!(
-        summarize(&env.queue.results(id, 1).await[0]),
+        summarize_result(&env.queue.wait_for_results(id, 1).await[0]),
         "delivered 250"
     );
-    assert_eq!(remote.accepted().len(), 1);
+    assert_eq!(remote.accepted_messages().len(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn connections_are_reused_and_limited() {
-    const MESSAGES: usize = 400;
-    const PER_CONNECTION: usize = 50;
+    const MESSAGE_COUNT: usize = 400;
+    const MESSAGES_PER_CONNECTION: usize = 50;
     let mut env = TestEnv::new().await;
-    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
-    let mut config = env.config();
+    let remote = env
+        .start_mx_host("d.test", |_, _| ServerAction::Normal)
+        .await;
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 3;
-        settings.messages_per_connection = PER_CONNECTION;
+        settings.messages_per_connection = MESSAGES_PER_CONNECTION;
     }
     let node = env.start_node(config).await;
-    let ids: Vec<_> = (0..MESSAGES)
+    let ids: Vec<_> = (0..MESSAGE_COUNT)
         .map(|n| {
             env.queue
                 .append("d.test", &["a"], format!("n: {n}\r\n\r\n"))
@@ -257,23 +260,23 @@ async fn connections_are_reused_and_limited() {
         .collect();
     for id in &ids {
         assert_eq!(
-            summarize(&env.queue.results(*id, 0).await[0]),
+            summarize_result(&env.queue.wait_for_results(*id, 0).await[0]),
             "delivered 250"
         );
     }
-    assert_eq!(remote.accepted().len(), MESSAGES);
+    assert_eq!(remote.accepted_messages().len(), MESSAGE_COUNT);
     {
         let seen = remote.state.lock();
         assert!(seen.peak_connections <= 3, "{}", seen.peak_connections);
         assert!(
-            seen.connections <= MESSAGES / PER_CONNECTION + 3,
+            seen.connections <= MESSAGE_COUNT / MESSAGES_PER_CONNECTION + 3,
             "{} connections",
             seen.connections
         );
         let busiest = (0..seen.connections)
             .map(|c| seen.accepted.iter().filter(|t| t.connection == c).count())
             .max();
-        assert!(busiest <= Some(PER_CONNECTION));
+        assert!(busiest <= Some(MESSAGES_PER_CONNECTION));
     }
     node.shut_down().await;
 }
@@ -286,55 +289,59 @@ async fn closed_reused_connection_is_replaced_without_deferral() {
     let remote = env
         .start_mx_host("d.test", |verb, nth| {
             if (verb, nth) == ("MAIL", 1) {
-                Action::Disconnect
+                ServerAction::Disconnect
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for _ in 0..2 {
         let id = env.queue.append("d.test", &["a"], "x\r\n");
         assert_eq!(
-            summarize(&env.queue.results(id, 0).await[0]),
+            summarize_result(&env.queue.wait_for_results(id, 0).await[0]),
             "delivered 250"
         );
     }
-    assert_eq!(remote.accepted().len(), 2);
+    assert_eq!(remote.accepted_messages().len(), 2);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn large_body_is_fetched_in_ranges_and_verified() {
     let mut env = TestEnv::new().await;
-    let remote = env.start_mx_host("d.test", |_, _| Action::Normal).await;
-    let node = env.start_node(env.config()).await;
+    let remote = env
+        .start_mx_host("d.test", |_, _| ServerAction::Normal)
+        .await;
+    let node = env.start_node(env.node_config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     let body = line.repeat(3_000_000 / line.len());
     let id = env.queue.append("d.test", &["a"], body.clone());
     assert_eq!(
-        summarize(&env.queue.results(id, 0).await[0]),
+        summarize_result(&env.queue.wait_for_results(id, 0).await[0]),
         "delivered 250"
     );
-    assert!(remote.accepted()[0].body == body.as_bytes());
+    assert!(remote.accepted_messages()[0].body == body.as_bytes());
     // Expect six fetches: three ranges, each read once to plan the MIME conversion and once for
     // sending.
     assert_eq!(env.queue.state.lock().fetches, 6);
-    // Planning the conversion detects the large body's corruption, so it is never offered to a
-    // host.
+    // Queue a small and a large body with a wrong digest. Both must be deferred. The large one
+    // fails while its MIME conversion is planned, so it is never offered to a host.
     for (body, expected) in [
         ("small\r\n".to_string(), "deferred 0"),
         (body, "deferred- 0"),
     ] {
-        let id = env.queue.append_with("d.test", &["a"], body, |handout| {
-            handout.message.as_mut().unwrap().digest = bytes::Bytes::from_static(&[0; 16]);
-        });
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summarize(&results[0]), expected, "{results:?}");
+        let id = env
+            .queue
+            .append_customized("d.test", &["a"], body, |handout| {
+                handout.message.as_mut().unwrap().digest = bytes::Bytes::from_static(&[0; 16]);
+            });
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(summarize_result(&results[0]), expected, "{results:?}");
         assert!(results[0].text.contains("damaged"), "{results:?}");
     }
     assert_eq!(
-        remote.accepted().len(),
+        remote.accepted_messages().len(),
         1,
         "no final dot for a damaged body"
     );
@@ -342,18 +349,18 @@ async fn large_body_is_fetched_in_ranges_and_verified() {
 }
 
 #[tokio::test]
-async fn dead_site_backoff_is_reported_to_queue() {
+async fn backoff_from_unavailable_host_is_reported_to_queue() {
     let mut env = TestEnv::new().await;
     let remote = env
         .start_mx_host("d.test", |verb, _| {
             if verb == "CONNECT" {
                 reply_with("421 4.3.2 not today")
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         })
         .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let ids: Vec<_> = (0..30)
         .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
@@ -363,7 +370,7 @@ async fn dead_site_backoff_is_reported_to_queue() {
         (state.settled.len() + state.released.len() >= ids.len()).then_some(())
     })
     .await;
-    let tried = remote.count("CONNECT");
+    let tried = remote.step_count("CONNECT");
     assert!(tried < ids.len(), "{tried} connections for a dead next hop");
     let hint = env.queue.state.lock().busy[0].clone();
     assert_eq!(hint.destination, "d.test");
@@ -385,13 +392,13 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
     let mut env = TestEnv::new().await;
     let slow = |verb: &str, _| {
         if verb == "DOT" {
-            Action::Late(SHORT_REPLY_TIMEOUT / 2)
+            ServerAction::Late(SHORT_REPLY_TIMEOUT / 2)
         } else {
-            Action::Normal
+            ServerAction::Normal
         }
     };
     let remote = env.start_mx_host("d.test", slow).await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.connections_per_site = 1;
     }
@@ -399,7 +406,7 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
     let ids: Vec<_> = (0..5)
         .map(|_| env.queue.append("d.test", &["a"], "x\r\n"))
         .collect();
-    crate::support::eventually("begun", || (remote.count("DOT") == 1).then_some(())).await;
+    crate::support::eventually("begun", || (remote.step_count("DOT") == 1).then_some(())).await;
     let left = tokio::time::Instant::now();
     node.shut_down().await;
     assert!(
@@ -408,6 +415,9 @@ async fn a_leaving_node_finishes_what_is_begun_and_hands_back_the_rest() {
     );
     let state = env.queue.state.lock();
     assert_eq!((state.settled.len(), state.released.len()), (1, 4));
-    assert_eq!(summarize(&state.settled[0].results[0]), "delivered 250");
+    assert_eq!(
+        summarize_result(&state.settled[0].results[0]),
+        "delivered 250"
+    );
     assert!(ids.iter().skip(1).all(|id| state.released.contains(id)));
 }

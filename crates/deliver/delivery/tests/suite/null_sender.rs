@@ -3,9 +3,9 @@
 use proto::v1::Verdict::{self, Deferred, Delivered, Failed};
 
 use crate::support::TestEnv;
-use crate::support::remote::{AcceptedMessage, Action, FakeSmtpServer, reply_with};
+use crate::support::remote::{AcceptedMessage, FakeSmtpServer, ServerAction, reply_with};
 
-const MANIFESTS: &str = "\
+const POOL_AND_DOMAIN_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
 metadata: {name: out}
@@ -20,21 +20,28 @@ spec: {domain: shop.example, outbound: {networks: [10.0.0.0/8]}}
 const NULL_SENDER_REJECTION: &str = "501 Invalid MAIL FROM address provided";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Origin {
+enum MessageOrigin {
     Queue,
     Client,
     Unauthenticated,
 }
 
-async fn smart_host() -> (TestEnv, FakeSmtpServer) {
+async fn env_with_smart_host() -> (TestEnv, FakeSmtpServer) {
     let mut env = TestEnv::new().await;
-    env.load_manifests(MANIFESTS);
-    let remote = env.start_host("one.test", |_, _| Action::Normal).await;
+    env.load_manifests(POOL_AND_DOMAIN_YAML);
+    let remote = env
+        .start_host("one.test", |_, _| ServerAction::Normal)
+        .await;
     (env, remote)
 }
 
 /// Makes the host send `reply` at `step`, for the null sender only or for all senders.
-fn refuse(remote: &FakeSmtpServer, step: &'static str, reply: &'static str, only_null: bool) {
+fn set_rejection_rule(
+    remote: &FakeSmtpServer,
+    step: &'static str,
+    reply: &'static str,
+    only_null: bool,
+) {
     let mut seen = remote.state.lock();
     seen.verbs.clear();
     seen.rules = Some(Box::new(move |verb: &str, taken: &AcceptedMessage| {
@@ -42,26 +49,28 @@ fn refuse(remote: &FakeSmtpServer, step: &'static str, reply: &'static str, only
     }));
 }
 
-async fn send(env: &TestEnv, origin: Origin, from: &str) -> Verdict {
+async fn send_with_null_sender(env: &TestEnv, origin: MessageOrigin, from: &str) -> Verdict {
     let text = format!("From: {from}\r\n\r\nx\r\n");
-    let id = env.queue.append_with("d.test", &["a"], text, |handout| {
-        let message = handout.message.as_mut().unwrap();
-        message.return_path = Default::default();
-        message.is_report = origin == Origin::Queue;
-        message.has_principal = origin == Origin::Client;
-    });
-    env.queue.results(id, 0).await[0].verdict()
+    let id = env
+        .queue
+        .append_customized("d.test", &["a"], text, |handout| {
+            let message = handout.message.as_mut().unwrap();
+            message.return_path = Default::default();
+            message.is_report = origin == MessageOrigin::Queue;
+            message.has_principal = origin == MessageOrigin::Client;
+        });
+    env.queue.wait_for_results(id, 0).await[0].verdict()
 }
 
 #[tokio::test]
 async fn rejected_bounce_is_resent_from_its_author_address() {
-    let (env, remote) = smart_host().await;
+    let (env, remote) = env_with_smart_host().await;
     let node = env.start_node(env.long_timeout_config()).await;
     assert_eq!(
-        send(&env, Origin::Queue, "postmaster@relay.test").await,
+        send_with_null_sender(&env, MessageOrigin::Queue, "postmaster@relay.test").await,
         Delivered
     );
-    assert_eq!(remote.accepted()[0].from, "");
+    assert_eq!(remote.accepted_messages()[0].from, "");
     for (step, reply) in [
         ("MAIL", NULL_SENDER_REJECTION),
         ("RCPT", "554 5.7.1 <>: Sender address rejected"),
@@ -74,10 +83,15 @@ async fn rejected_bounce_is_resent_from_its_author_address() {
             "554 5.2.0 STOREDRV.Submission.Exception:SendAsDeniedException",
         ),
     ] {
-        refuse(&remote, step, reply, true);
-        let verdict = send(&env, Origin::Queue, "Mail <postmaster@relay.test>").await;
-        assert_eq!((verdict, remote.count("MAIL")), (Delivered, 2), "{reply}");
-        let taken = remote.accepted().pop().unwrap();
+        set_rejection_rule(&remote, step, reply, true);
+        let verdict =
+            send_with_null_sender(&env, MessageOrigin::Queue, "Mail <postmaster@relay.test>").await;
+        assert_eq!(
+            (verdict, remote.step_count("MAIL")),
+            (Delivered, 2),
+            "{reply}"
+        );
+        let taken = remote.accepted_messages().pop().unwrap();
         assert_eq!(taken.from, "postmaster@relay.test");
         assert!(taken.body.starts_with(b"Auto-Submitted: "));
     }
@@ -86,22 +100,26 @@ async fn rejected_bounce_is_resent_from_its_author_address() {
 
 #[tokio::test]
 async fn only_the_tenants_own_address_replaces_the_null_sender() {
-    let (env, remote) = smart_host().await;
-    refuse(&remote, "MAIL", NULL_SENDER_REJECTION, true);
+    let (env, remote) = env_with_smart_host().await;
+    set_rejection_rule(&remote, "MAIL", NULL_SENDER_REJECTION, true);
     let node = env.start_node(env.long_timeout_config()).await;
     for (origin, from, expected) in [
-        (Origin::Unauthenticated, "ceo@shop.example", Failed),
-        (Origin::Client, "victim@else.example", Failed),
+        (MessageOrigin::Unauthenticated, "ceo@shop.example", Failed),
+        (MessageOrigin::Client, "victim@else.example", Failed),
         (
-            Origin::Client,
+            MessageOrigin::Client,
             "a@shop.example, victim@else.example",
             Failed,
         ),
-        (Origin::Client, "nobody", Failed),
-        (Origin::Client, "MAILER-DAEMON@host.shop.example", Delivered),
+        (MessageOrigin::Client, "nobody", Failed),
+        (
+            MessageOrigin::Client,
+            "MAILER-DAEMON@host.shop.example",
+            Delivered,
+        ),
     ] {
         assert_eq!(
-            send(&env, origin, from).await,
+            send_with_null_sender(&env, origin, from).await,
             expected,
             "{origin:?} {from}"
         );
@@ -111,7 +129,7 @@ async fn only_the_tenants_own_address_replaces_the_null_sender() {
 
 #[tokio::test]
 async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
-    let (env, remote) = smart_host().await;
+    let (env, remote) = env_with_smart_host().await;
     let node = env.start_node(env.long_timeout_config()).await;
     for (step, reply, verdict, transactions) in [
         ("MAIL", NULL_SENDER_REJECTION, Failed, 2),
@@ -119,10 +137,10 @@ async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
         ("DOT", "554 5.6.0 malformed content", Failed, 1),
         ("MAIL", "451 4.3.0 try later", Deferred, 1),
     ] {
-        refuse(&remote, step, reply, false);
-        let got = send(&env, Origin::Queue, "postmaster@relay.test").await;
+        set_rejection_rule(&remote, step, reply, false);
+        let got = send_with_null_sender(&env, MessageOrigin::Queue, "postmaster@relay.test").await;
         assert_eq!(
-            (got, remote.count("MAIL")),
+            (got, remote.step_count("MAIL")),
             (verdict, transactions),
             "{reply}"
         );
@@ -134,17 +152,19 @@ async fn the_sender_is_replaced_once_and_only_if_it_may_be_the_cause() {
 async fn the_next_host_is_offered_the_null_sender_again() {
     let mut env = TestEnv::new().await;
     let both = "}, {host: two.test, port: PORT, tls: Opportunistic}]}}";
-    env.load_manifests(&MANIFESTS.replacen("}]}}", both, 1));
+    env.load_manifests(&POOL_AND_DOMAIN_YAML.replacen("}]}}", both, 1));
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 0) => reply_with(NULL_SENDER_REJECTION),
-        ("MAIL", _) => Action::Disconnect,
-        _ => Action::Normal,
+        ("MAIL", _) => ServerAction::Disconnect,
+        _ => ServerAction::Normal,
     };
     env.start_host("one.test", script).await;
-    let second = env.start_host("two.test", |_, _| Action::Normal).await;
+    let second = env
+        .start_host("two.test", |_, _| ServerAction::Normal)
+        .await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let verdict = send(&env, Origin::Queue, "postmaster@relay.test").await;
+    let verdict = send_with_null_sender(&env, MessageOrigin::Queue, "postmaster@relay.test").await;
     assert_eq!(verdict, Delivered);
-    assert_eq!(second.accepted()[0].from, "");
+    assert_eq!(second.accepted_messages()[0].from, "");
     node.shut_down().await;
 }

@@ -1,12 +1,12 @@
-//! Tests the history fields of results: the rejection's reason class, and whether the host was a
-//! smart host.
+//! Tests the fields of delivery results that feed the message history: the rejection's reason
+//! class, and whether the host was a smart host.
 
 use events::Reason;
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 
-const ROUTES: &str = "\
+const SMART_HOST_AND_TARGET_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
 metadata: {name: out}
@@ -21,15 +21,15 @@ spec: {domain: own.test, inbound: {targets: [{host: two.test, port: PORT}]}}
 #[tokio::test]
 async fn inbound_target_is_not_marked_as_smart_host() {
     let mut env = TestEnv::new().await;
-    env.load_manifests(ROUTES);
+    env.load_manifests(SMART_HOST_AND_TARGET_YAML);
     for host in ["one.test", "two.test"] {
-        env.start_host(host, |_: &str, _: usize| Action::Normal)
+        env.start_host(host, |_: &str, _: usize| ServerAction::Normal)
             .await;
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (domain, smart_host) in [("else.test", true), ("own.test", false)] {
         let id = env.queue.append(domain, &["a"], "x\r\n");
-        let result = env.queue.results(id, 0).await.remove(0);
+        let result = env.queue.wait_for_results(id, 0).await.remove(0);
         assert_eq!(
             (result.code, result.smart_host, result.reason),
             (250, smart_host, 0)
@@ -55,13 +55,13 @@ async fn unknown_recipient_reason_requires_rcpt_reply() {
             if at == verb {
                 reply_with(line)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         env.start_mx_host("d.test", script).await;
-        let node = env.start_node(env.config()).await;
+        let node = env.start_node(env.node_config()).await;
         let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].reason, reason as u32, "{verb}: {results:?}");
         node.shut_down().await;
     }

@@ -1,26 +1,26 @@
-//! Tests next hops that reject this relay's setup rather than the message: what is deferred, and
-//! who is affected by the backoff.
+//! Tests next hops that reject this relay's configuration (login, TLS, IP address) rather than the
+//! message: which mail is deferred, and which tenants the backoff affects.
 
 use std::time::Duration;
 
 use message::Ulid;
 use proto::v1::{RecipientResult, Verdict};
 
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// Routes `d.test` to a configured target.
-const TARGET_MANIFEST: &str = "\
+const INBOUND_TARGET_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: declared}
 spec: {domain: d.test, inbound: {targets: [{host: next.test, port: PORT}]}}
 ";
 
-async fn declared() -> TestEnv {
+async fn env_with_inbound_target() -> TestEnv {
     let mut env = TestEnv::new().await;
-    let declared = TARGET_MANIFEST.replace("PORT", &env.port.to_string());
-    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
+    let declared = INBOUND_TARGET_YAML.replace("PORT", &env.free_loopback_port.to_string());
+    env.catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), declared)]).unwrap();
     env
 }
 
@@ -28,10 +28,10 @@ fn append_for_tenant(env: &TestEnv, domain: &str, tenant: &str) -> Ulid {
     let change = |handout: &mut proto::v1::Handout| {
         handout.message.as_mut().unwrap().tenant = tenant.into();
     };
-    env.queue.append_with(domain, &["a"], "x\r\n", change)
+    env.queue.append_customized(domain, &["a"], "x\r\n", change)
 }
 
-fn summarize(result: &RecipientResult) -> (Verdict, u32, &str) {
+fn verdict_and_codes(result: &RecipientResult) -> (Verdict, u32, &str) {
     (result.verdict(), result.code, &result.enhanced)
 }
 
@@ -68,20 +68,24 @@ async fn setup_rejection_by_configured_target_defers() {
         ("DOT", "554 5.7.1 spam", (Verdict::Failed, 554, "5.7.1")),
     ];
     for (verb, line, expected) in table {
-        let mut env = declared().await;
+        let mut env = env_with_inbound_target().await;
         let script = move |at: &str, _: usize| {
             if at == verb {
                 reply_with(line)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         env.start_host("next.test", script).await;
-        let node = env.start_node(env.config()).await;
+        let node = env.start_node(env.node_config()).await;
         let id = env.queue.append("d.test", &["a"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summarize(&results[0]), expected, "{line}: {results:?}");
-        // The reply is kept verbatim.
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(
+            verdict_and_codes(&results[0]),
+            expected,
+            "{line}: {results:?}"
+        );
+        // Check that the result quotes the host's reply verbatim.
         assert!(line.ends_with(&results[0].text), "{line}: {results:?}");
         node.shut_down().await;
     }
@@ -89,26 +93,29 @@ async fn setup_rejection_by_configured_target_defers() {
 
 #[tokio::test]
 async fn backoff_starts_when_all_tenants_are_rejected() {
-    let mut env = declared().await;
+    let mut env = env_with_inbound_target().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 1..) => reply_with("535 5.7.8 wrong password"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("next.test", script).await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let busy = || env.queue.state.lock().busy.len();
     env.queue
-        .results(append_for_tenant(&env, "d.test", "two"), 0)
+        .wait_for_results(append_for_tenant(&env, "d.test", "two"), 0)
         .await;
     // One tenant's rejections, however many, cause no backoff for others.
     for _ in 0..7 {
         let id = append_for_tenant(&env, "d.test", "one");
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summarize(&results[0]), (Verdict::Deferred, 535, "4.7.8"));
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(
+            verdict_and_codes(&results[0]),
+            (Verdict::Deferred, 535, "4.7.8")
+        );
     }
-    assert_eq!((remote.count("MAIL"), busy()), (8, 0));
+    assert_eq!((remote.step_count("MAIL"), busy()), (8, 0));
     let id = append_for_tenant(&env, "d.test", "two");
-    env.queue.results(id, 0).await;
+    env.queue.wait_for_results(id, 0).await;
     eventually("held back", || (busy() > 0).then_some(())).await;
     let id = append_for_tenant(&env, "d.test", "four");
     eventually("handed back", || {
@@ -116,7 +123,7 @@ async fn backoff_starts_when_all_tenants_are_rejected() {
         state.released.contains(&id).then_some(())
     })
     .await;
-    assert_eq!(remote.count("MAIL"), 9);
+    assert_eq!(remote.step_count("MAIL"), 9);
     node.shut_down().await;
 }
 
@@ -132,10 +139,10 @@ async fn waiting_items_do_not_inherit_other_results() {
         let mut env = TestEnv::new().await;
         let script = move |verb: &str, _: usize| match verb {
             "MAIL" => reply_with(line),
-            _ => Action::Normal,
+            _ => ServerAction::Normal,
         };
         env.start_mx_host("d.test", script).await;
-        let mut config = env.config();
+        let mut config = env.node_config();
         if let Some(settings) = &mut config.settings {
             settings.connections_per_site = 1;
         }
@@ -159,19 +166,19 @@ async fn waiting_items_do_not_inherit_other_results() {
 
 #[tokio::test]
 async fn message_verdict_resets_setup_rejection_count() {
-    let mut env = declared().await;
+    let mut env = env_with_inbound_target().await;
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("MAIL", 2) => reply_with("550 5.7.1 not this sender"),
         ("MAIL", _) => reply_with("530 5.7.0 Authentication required"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("next.test", script).await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for tenant in ["one", "two", "three", "four", "five"] {
         let id = append_for_tenant(&env, "d.test", tenant);
-        env.queue.results(id, 0).await;
+        env.queue.wait_for_results(id, 0).await;
     }
-    assert_eq!(remote.count("MAIL"), 5);
+    assert_eq!(remote.step_count("MAIL"), 5);
     assert!(env.queue.state.lock().busy.is_empty());
     node.shut_down().await;
 }
@@ -184,11 +191,11 @@ async fn host_with_low_connection_limit_gets_all_mail() {
 }
 
 async fn check_connection_limited_host(full_at_mail: bool) {
-    const MESSAGES: usize = 100;
+    const MESSAGE_COUNT: usize = 100;
     let mut env = TestEnv::new().await;
     let slow = |verb: &str, _: usize| match verb {
-        "DOT" => Action::Late(Duration::from_millis(10)),
-        _ => Action::Normal,
+        "DOT" => ServerAction::Late(Duration::from_millis(10)),
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", slow).await;
     {
@@ -196,13 +203,17 @@ async fn check_connection_limited_host(full_at_mail: bool) {
         (seen.max_connections, seen.reject_excess_at_mail) = (Some(2), full_at_mail);
     }
     let append = |_| env.queue.append("d.test", &["a"], "x\r\n");
-    let ids: Vec<_> = (0..MESSAGES).map(append).collect();
-    let node = env.start_node(env.config()).await;
+    let ids: Vec<_> = (0..MESSAGE_COUNT).map(append).collect();
+    let node = env.start_node(env.node_config()).await;
     for id in ids {
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summarize(&results[0]).0, Verdict::Delivered, "{results:?}");
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(
+            verdict_and_codes(&results[0]).0,
+            Verdict::Delivered,
+            "{results:?}"
+        );
     }
-    assert_eq!(remote.accepted().len(), MESSAGES);
+    assert_eq!(remote.accepted_messages().len(), MESSAGE_COUNT);
     let refused = remote.state.lock().rejected_connections;
     assert!((1..30).contains(&refused), "{refused} connections too many");
     assert!(env.queue.state.lock().busy.is_empty());
@@ -231,7 +242,7 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
             if at == verb {
                 reply_with(line)
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         let both = [
@@ -248,11 +259,15 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
             both,
         ));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (line, expected_connections, id, both) in cases {
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summarize(&results[0]).0, Verdict::Deferred, "{line}");
-        let connections = both.iter().map(|remote| remote.count("CONNECT"));
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(
+            verdict_and_codes(&results[0]).0,
+            Verdict::Deferred,
+            "{line}"
+        );
+        let connections = both.iter().map(|remote| remote.step_count("CONNECT"));
         assert_eq!(connections.sum::<usize>(), expected_connections, "{line}");
     }
     node.shut_down().await;
@@ -260,7 +275,7 @@ async fn deferral_applies_to_all_addresses_of_a_host() {
 
 #[tokio::test]
 async fn ipv6_rejection_falls_back_to_ipv4() {
-    const REPLIES: [(&str, Verdict); 3] = [
+    const IPV6_REPLIES_AND_VERDICTS: [(&str, Verdict); 3] = [
         (
             "550 5.7.25 the sending address has no PTR record",
             Verdict::Delivered,
@@ -269,37 +284,45 @@ async fn ipv6_rejection_falls_back_to_ipv4() {
         ("451 4.7.1 greylisted", Verdict::Deferred),
     ];
     let mut env = TestEnv::new().await;
-    let six = std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), env.port);
+    let six =
+        std::net::SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), env.free_loopback_port);
     if tokio::net::TcpListener::bind(six).await.is_err() {
-        // This machine has no IPv6.
+        // Skip the test, because this machine has no IPv6.
         return;
     }
     let script = |verb: &str, nth: usize| match verb {
-        "DOT" => reply_with(REPLIES[nth].0),
+        "DOT" => reply_with(IPV6_REPLIES_AND_VERDICTS[nth].0),
         // Handle the two recipients of the final message, which follows one single-recipient
-        // message per entry of `REPLIES`.
-        "RCPT" if nth == REPLIES.len() => reply_with("550 5.1.1 nobody"),
-        "RCPT" if nth > REPLIES.len() => reply_with(REPLIES[0].0),
-        _ => Action::Normal,
+        // message per entry of `IPV6_REPLIES_AND_VERDICTS`.
+        "RCPT" if nth == IPV6_REPLIES_AND_VERDICTS.len() => reply_with("550 5.1.1 nobody"),
+        "RCPT" if nth > IPV6_REPLIES_AND_VERDICTS.len() => {
+            reply_with(IPV6_REPLIES_AND_VERDICTS[0].0)
+        }
+        _ => ServerAction::Normal,
     };
     let remote = FakeSmtpServer::start(six, script).await;
-    let node = env.start_node(env.config()).await;
-    for (number, (line, verdict)) in REPLIES.into_iter().enumerate() {
+    let node = env.start_node(env.node_config()).await;
+    for (number, (line, verdict)) in IPV6_REPLIES_AND_VERDICTS.into_iter().enumerate() {
         let domain = format!("d{number}.test");
-        let four = env.start_mx_host(&domain, |_, _| Action::Normal).await;
+        let four = env
+            .start_mx_host(&domain, |_, _| ServerAction::Normal)
+            .await;
         let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
         env.dns.set_addresses(&format!("mx.{domain}"), found);
         let id = env.queue.append(&domain, &["a"], "x\r\n");
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), verdict, "{line}: {results:?}");
-        assert_eq!(remote.count("DOT"), number + 1, "{line}");
+        assert_eq!(remote.step_count("DOT"), number + 1, "{line}");
     }
-    // One recipient is unknown. The other is rejected only because of the sending address.
-    let four = env.start_mx_host("each.test", |_, _| Action::Normal).await;
+    // Send to two recipients. The IPv6 host rejects the first as unknown, which is final, and the
+    // second because of the sending address, so that one is delivered over IPv4.
+    let four = env
+        .start_mx_host("each.test", |_, _| ServerAction::Normal)
+        .await;
     let found = dns::AddressAnswer::Found(vec![six.ip(), four.address.ip()]);
     env.dns.set_addresses("mx.each.test", found);
     let id = env.queue.append("each.test", &["nobody", "b"], "x\r\n");
-    let results = env.queue.results(id, 0).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     let verdicts = [Verdict::Failed, Verdict::Delivered];
     assert_eq!(
         [0, 1].map(|n| results[n].verdict()),

@@ -10,13 +10,15 @@ use proto::v1::Verdict;
 
 use crate::support::eventually;
 use crate::support::policies::ExpectedDelivery::{Clear, DeliveredOverTls, Waits};
-use crate::support::policies::{BODY, TlsPolicyEnv, ok_response, policy};
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::policies::{
+    SAMPLE_MESSAGE, TlsPolicyEnv, http_ok_response, mta_sts_policy_text,
+};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn accept_all(_: &str, _: usize) -> Action {
-    Action::Normal
+fn accept_all_commands(_: &str, _: usize) -> ServerAction {
+    ServerAction::Normal
 }
 
 fn now_ms() -> u64 {
@@ -26,16 +28,19 @@ fn now_ms() -> u64 {
 
 /// Stores a policy as if another node had fetched it `hours` ago, with ID 1 and a lifetime of one
 /// day.
-fn store_policy(env: &TlsPolicyEnv, domain: &str, hours: u64) {
+fn put_policy_in_queue(env: &TlsPolicyEnv, domain: &str, hours: u64) {
     let at = now_ms() - hours * HOUR_MS;
-    let value = format!("1 {at}\n{}", policy("enforce", &format!("mx.{domain}")));
+    let value = format!(
+        "1 {at}\n{}",
+        mta_sts_policy_text("enforce", &format!("mx.{domain}"))
+    );
     let records = &mut env.base.queue.state.lock().records;
     records.insert(format!("mta-sts/{domain}").into(), (value.into(), 0));
 }
 
 /// Returns the domain's MTA-STS policy as stored in the queue, with its expiry time in Unix
 /// milliseconds.
-fn stored_policy(env: &TlsPolicyEnv, domain: &str) -> Option<(String, u64)> {
+fn policy_stored_in_queue(env: &TlsPolicyEnv, domain: &str) -> Option<(String, u64)> {
     let records = &env.base.queue.state.lock().records;
     let (value, expires_ms) = records.get(format!("mta-sts/{domain}").as_bytes())?;
     Some((String::from_utf8(value.to_vec()).unwrap(), *expires_ms))
@@ -60,9 +65,9 @@ async fn two_domains_that_share_a_host_each_have_their_own_policy() {
             .await;
         env.publish_policy("strict-too.test", "enforce", "*.shared.test")
             .await;
-        let node = env.base.start_node(env.config()).await;
+        let node = env.base.start_node(env.node_config()).await;
         for domain in ["open.test", "strict.test", "open.test"] {
-            let result = env.send(domain).await;
+            let result = env.send_and_get_result(domain).await;
             let (verdict, tls) = match (domain, has_certificate) {
                 ("open.test", _) => (Verdict::Delivered, "certificate not checked"),
                 (_, true) => (Verdict::Delivered, "MTA-STS enforce"),
@@ -74,10 +79,14 @@ async fn two_domains_that_share_a_host_each_have_their_own_policy() {
             );
         }
         if has_certificate {
-            env.send("strict-too.test").await;
+            env.send_and_get_result("strict-too.test").await;
         }
         // Connections are reused, and shared by domains with the same TLS requirements.
-        let connections: Vec<usize> = remote.accepted().iter().map(|one| one.connection).collect();
+        let connections: Vec<usize> = remote
+            .accepted_messages()
+            .iter()
+            .map(|one| one.connection)
+            .collect();
         assert_eq!(
             connections,
             if has_certificate {
@@ -98,37 +107,41 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     // One deferral makes the node look the domain up again; then slow mail of another domain keeps
     // the only connection busy.
     let script = move |verb: &str, nth| match (verb, nth) {
-        ("RCPT", 0) => Action::Late(Duration::from_millis(300)),
+        ("RCPT", 0) => ServerAction::Late(Duration::from_millis(300)),
         ("DOT", 0) => reply_with("451 4.3.0 later"),
-        ("DOT", _) if busy.load(Ordering::Relaxed) => Action::Late(Duration::from_millis(100)),
-        _ => Action::Normal,
+        ("DOT", _) if busy.load(Ordering::Relaxed) => {
+            ServerAction::Late(Duration::from_millis(100))
+        }
+        _ => ServerAction::Normal,
     };
     let remote = env.base.start_mx_host("a.test", script).await;
     env.base.set_mx("b.test", &[(10, "mx.a.test")]);
-    let mut config = env.config();
+    let mut config = env.node_config();
     let settings = config.settings.as_mut().unwrap();
     (settings.connections_per_site, settings.reply_timeout) = (1, Duration::from_secs(5));
     let node = env.base.start_node(config).await;
-    let first = env.base.queue.append("a.test", &["first"], BODY);
+    let first = env.base.queue.append("a.test", &["first"], SAMPLE_MESSAGE);
     eventually("the first message", || {
-        (remote.count("RCPT") == 1).then_some(())
+        (remote.step_count("RCPT") == 1).then_some(())
     })
     .await;
     let arriving = |domain, at| {
-        env.base.queue.append_with(domain, &["a"], BODY, |handout| {
-            handout.message.as_mut().unwrap().arrived_ms = at;
-        })
+        env.base
+            .queue
+            .append_customized(domain, &["a"], SAMPLE_MESSAGE, |handout| {
+                handout.message.as_mut().unwrap().arrived_ms = at;
+            })
     };
     let others: Vec<_> = (1..=12).map(|at| arriving("b.test", at)).collect();
     let waiting = arriving("a.test", 100);
-    env.base.queue.results(first, 0).await;
+    env.base.queue.wait_for_results(first, 0).await;
 
     env.publish_policy("a.test", "enforce", "mx.a.test").await;
-    assert_eq!(env.send("a.test").await.enhanced, "4.7.4");
+    assert_eq!(env.send_and_get_result("a.test").await.enhanced, "4.7.4");
     is_busy.store(false, Ordering::Relaxed);
     for id in others {
         assert_eq!(
-            env.base.queue.results(id, 0).await[0].verdict(),
+            env.base.queue.wait_for_results(id, 0).await[0].verdict(),
             Verdict::Delivered
         );
     }
@@ -141,7 +154,7 @@ async fn new_policy_applies_to_mail_queued_for_plaintext() {
     .await;
     assert!(
         remote
-            .accepted()
+            .accepted_messages()
             .iter()
             .all(|taken| taken.to == ["a@b.test"])
     );
@@ -156,9 +169,13 @@ async fn second_node_uses_stored_policy_when_fetch_is_blocked() {
     let real = env
         .start_host("mx.a.test", Some(&env.ca.issue("mx.a.test")))
         .await;
-    let node = env.base.start_node(env.config()).await;
-    DeliveredOverTls("MTA-STS enforce").check("first", &env.send("a.test").await, &real);
-    let (_, expires_ms) = eventually("the copy", || stored_policy(&env, "a.test")).await;
+    let node = env.base.start_node(env.node_config()).await;
+    DeliveredOverTls("MTA-STS enforce").assert_matches(
+        "first",
+        &env.send_and_get_result("a.test").await,
+        &real,
+    );
+    let (_, expires_ms) = eventually("the copy", || policy_stored_in_queue(&env, "a.test")).await;
     assert!(expires_ms.abs_diff(now_ms() + 24 * HOUR_MS) < 60_000);
     node.shut_down().await;
 
@@ -167,43 +184,64 @@ async fn second_node_uses_stored_policy_when_fetch_is_blocked() {
         .dns
         .set_addresses("mta-sts.a.test", AddressAnswer::NoDomain);
     let forged = env.start_host("mx.a.test", None).await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.data_dir = env.base.dir.path().join("second");
     let node = env.base.start_node(config).await;
-    Waits("4.7.4", &["MTA-STS"]).check("second", &env.send("a.test").await, &forged);
-    assert_eq!(host.fetches(), 1);
+    Waits("4.7.4", &["MTA-STS"]).assert_matches(
+        "second",
+        &env.send_and_get_result("a.test").await,
+        &forged,
+    );
+    assert_eq!(host.fetch_count(), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn stored_policy_applies_until_expiry_and_is_refreshed() {
     let mut env = TlsPolicyEnv::new().await;
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     let waits = Waits("4.7.4", &["MTA-STS"]);
 
-    let remote = env.base.start_mx_host("expired.test", accept_all).await;
-    store_policy(&env, "expired.test", 25);
-    Clear("taken").check("expired", &env.send("expired.test").await, &remote);
+    let remote = env
+        .base
+        .start_mx_host("expired.test", accept_all_commands)
+        .await;
+    put_policy_in_queue(&env, "expired.test", 25);
+    Clear("taken").assert_matches(
+        "expired",
+        &env.send_and_get_result("expired.test").await,
+        &remote,
+    );
 
-    let remote = env.base.start_mx_host("unfetched.test", accept_all).await;
-    store_policy(&env, "unfetched.test", 1);
+    let remote = env
+        .base
+        .start_mx_host("unfetched.test", accept_all_commands)
+        .await;
+    put_policy_in_queue(&env, "unfetched.test", 1);
     let host = env
         .publish_policy("unfetched.test", "none", "else.test")
         .await;
     host.set_response("HTTP/1.1 500 Broken\r\nContent-Length: 0\r\n\r\n");
     env.set_sts_txt_record("unfetched.test", "2");
-    waits.check("unfetched", &env.send("unfetched.test").await, &remote);
-    assert_eq!(host.fetches(), 1);
+    waits.assert_matches(
+        "unfetched",
+        &env.send_and_get_result("unfetched.test").await,
+        &remote,
+    );
+    assert_eq!(host.fetch_count(), 1);
 
-    let remote = env.base.start_mx_host("old.test", accept_all).await;
-    store_policy(&env, "old.test", 13);
+    let remote = env
+        .base
+        .start_mx_host("old.test", accept_all_commands)
+        .await;
+    put_policy_in_queue(&env, "old.test", 13);
     env.publish_policy("old.test", "enforce", "mx.old.test")
         .await;
     env.base.dns.set_txt("_mta-sts.old.test", Answer::NoDomain);
-    waits.check("old", &env.send("old.test").await, &remote);
+    waits.assert_matches("old", &env.send_and_get_result("old.test").await, &remote);
     let is_renewed = |(_, expires_ms): &(String, u64)| *expires_ms > now_ms() + 23 * HOUR_MS;
     eventually("renewed", || {
-        stored_policy(&env, "old.test").filter(is_renewed)
+        policy_stored_in_queue(&env, "old.test").filter(is_renewed)
     })
     .await;
     node.shut_down().await;
@@ -212,16 +250,20 @@ async fn stored_policy_applies_until_expiry_and_is_refreshed() {
 #[tokio::test]
 async fn changed_policy_id_triggers_refetch() {
     let mut env = TlsPolicyEnv::new().await;
-    let remote = env.base.start_mx_host("a.test", accept_all).await;
+    let remote = env.base.start_mx_host("a.test", accept_all_commands).await;
     let host = env.publish_policy("a.test", "enforce", "mx.a.test").await;
-    let node = env.base.start_node(env.config()).await;
-    Waits("4.7.4", &["MTA-STS"]).check("before", &env.send("a.test").await, &remote);
-    host.set_response(&ok_response(&policy("none", "mx.a.test")));
+    let node = env.base.start_node(env.node_config()).await;
+    Waits("4.7.4", &["MTA-STS"]).assert_matches(
+        "before",
+        &env.send_and_get_result("a.test").await,
+        &remote,
+    );
+    host.set_response(&http_ok_response(&mta_sts_policy_text("none", "mx.a.test")));
     env.set_sts_txt_record("a.test", "2");
-    Clear("taken").check("after", &env.send("a.test").await, &remote);
+    Clear("taken").assert_matches("after", &env.send_and_get_result("a.test").await, &remote);
     let is_new = |(value, _): &(String, u64)| value.contains("mode: none");
     eventually("the new copy", || {
-        stored_policy(&env, "a.test").filter(is_new)
+        policy_stored_in_queue(&env, "a.test").filter(is_new)
     })
     .await;
     node.shut_down().await;
@@ -230,27 +272,29 @@ async fn changed_policy_id_triggers_refetch() {
 #[tokio::test]
 async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
     let mut env = TlsPolicyEnv::new().await;
-    env.base.start_mx_host("open.test", accept_all).await;
+    env.base
+        .start_mx_host("open.test", accept_all_commands)
+        .await;
     env.base.set_mx("strict.test", &[(10, "mx.strict.test")]);
     env.start_host("mx.strict.test", Some(&env.ca.issue("mx.strict.test")))
         .await;
     let host = env
         .publish_policy("strict.test", "enforce", "mx.strict.test")
         .await;
-    let node = env.base.start_node(env.config()).await;
+    let node = env.base.start_node(env.node_config()).await;
     let domains = ["open.test", "strict.test"].repeat(50);
     let ids: Vec<_> = domains
         .iter()
-        .map(|to| env.base.queue.append(to, &["a"], BODY))
+        .map(|to| env.base.queue.append(to, &["a"], SAMPLE_MESSAGE))
         .collect();
     for id in ids {
         assert_eq!(
-            env.base.queue.results(id, 0).await[0].verdict(),
+            env.base.queue.wait_for_results(id, 0).await[0].verdict(),
             Verdict::Delivered
         );
     }
     assert_eq!(
-        (host.fetches(), env.base.queue.state.lock().record_reads),
+        (host.fetch_count(), env.base.queue.state.lock().record_reads),
         (1, 2)
     );
     node.shut_down().await;
@@ -260,10 +304,14 @@ async fn many_messages_cost_one_read_for_each_domain_and_one_fetch() {
 async fn policy_applies_when_queue_cannot_store_it() {
     let mut env = TlsPolicyEnv::new().await;
     env.base.queue.state.lock().refuses_records = true;
-    let remote = env.base.start_mx_host("a.test", accept_all).await;
+    let remote = env.base.start_mx_host("a.test", accept_all_commands).await;
     env.publish_policy("a.test", "enforce", "mx.a.test").await;
-    let node = env.base.start_node(env.config()).await;
-    Waits("4.7.4", &["MTA-STS"]).check("a.test", &env.send("a.test").await, &remote);
+    let node = env.base.start_node(env.node_config()).await;
+    Waits("4.7.4", &["MTA-STS"]).assert_matches(
+        "a.test",
+        &env.send_and_get_result("a.test").await,
+        &remote,
+    );
     node.shut_down().await;
 }
 
@@ -273,16 +321,16 @@ async fn starttls_downgrade_is_noted_in_result() {
     let chain = env.ca.issue("mx.a.test");
     let script = |verb: &str, nth| match (verb, nth) {
         ("EHLO", 2) => reply_with("250 remote.test"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     env.base.set_mx("a.test", &[(10, "mx.a.test")]);
     let address = env.base.allocate_address("mx.a.test");
-    FakeSmtpServer::start_with_tls(address, Some(chain.acceptor()), script).await;
-    let mut config = env.config();
+    FakeSmtpServer::start_with_tls(address, Some(chain.tls_acceptor()), script).await;
+    let mut config = env.node_config();
     config.settings.as_mut().unwrap().messages_per_connection = 1;
     let node = env.base.start_node(config).await;
-    assert_eq!(env.send("a.test").await.text, "2.0.0 taken");
+    assert_eq!(env.send_and_get_result("a.test").await.text, "2.0.0 taken");
     let text = "2.0.0 taken (sent in clear: the host offered STARTTLS before and no longer does)";
-    assert_eq!(env.send("a.test").await.text, text);
+    assert_eq!(env.send_and_get_result("a.test").await.text, text);
     node.shut_down().await;
 }

@@ -3,13 +3,14 @@
 use proto::v1::{RecipientResult, Verdict};
 
 use crate::support::TestEnv;
-use crate::support::remote::{Action, FakeSmtpServer, reply_with};
+use crate::support::remote::{FakeSmtpServer, ServerAction, reply_with};
 
-/// Starts hosts in order of preference, each performing an action at one command.
+/// Starts one MX host of `domain` per entry of `scripts`, in order of preference. Each host
+/// performs the entry's action at the entry's SMTP command.
 async fn start_mx_hosts(
     env: &mut TestEnv,
     domain: &str,
-    scripts: &[(&'static str, Action)],
+    scripts: &[(&'static str, ServerAction)],
 ) -> Vec<FakeSmtpServer> {
     let names: Vec<_> = (0..scripts.len())
         .map(|n| format!("mx{n}.{domain}"))
@@ -23,7 +24,7 @@ async fn start_mx_hosts(
             if at == verb {
                 action.clone()
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         remotes.push(env.start_host(name, script).await);
@@ -31,7 +32,7 @@ async fn start_mx_hosts(
     remotes
 }
 
-fn summarize(results: &[RecipientResult]) -> Vec<(Verdict, u32, &str)> {
+fn verdicts_codes_and_hosts(results: &[RecipientResult]) -> Vec<(Verdict, u32, &str)> {
     let host = |result: &RecipientResult| match result.remote_host.split_once('.') {
         Some(("mx0", _)) => "first",
         Some(("mx1", _)) => "second",
@@ -60,18 +61,26 @@ async fn deferral_fails_over_to_next_host() {
     {
         let domain = format!("d{number}.test");
         let case = format!("{verb} {action:?}");
-        let remotes =
-            start_mx_hosts(&mut env, &domain, &[(verb, action), ("", Action::Normal)]).await;
+        let remotes = start_mx_hosts(
+            &mut env,
+            &domain,
+            &[(verb, action), ("", ServerAction::Normal)],
+        )
+        .await;
         let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, id, remotes));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (case, id, remotes) in cases {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let second = (Verdict::Delivered, 250, "second");
-        assert_eq!(summarize(&results), [second; 2], "{case}: {results:?}");
-        assert_eq!(remotes[0].count("MAIL"), 1, "{case}");
-        assert_eq!(remotes[1].accepted().len(), 1, "{case}");
+        assert_eq!(
+            verdicts_codes_and_hosts(&results),
+            [second; 2],
+            "{case}: {results:?}"
+        );
+        assert_eq!(remotes[0].step_count("MAIL"), 1, "{case}");
+        assert_eq!(remotes[1].accepted_messages().len(), 1, "{case}");
     }
     node.shut_down().await;
 }
@@ -87,7 +96,7 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
         "refused.test",
         &[
             ("RCPT", reply_with("550 5.1.1 nobody")),
-            ("", Action::Normal),
+            ("", ServerAction::Normal),
         ],
     )
     .await;
@@ -95,7 +104,7 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
     let broken = start_mx_hosts(
         &mut env,
         "broken.test",
-        &[("MAIL", busy()), ("MAIL", Action::Disconnect)],
+        &[("MAIL", busy()), ("MAIL", ServerAction::Disconnect)],
     )
     .await;
     // One recipient gets a 5xx and one a 4xx. Only the latter goes to the next host, and both
@@ -107,63 +116,78 @@ async fn each_host_is_tried_once_and_5xx_is_final() {
     let first = |verb: &str, nth| match (verb, nth) {
         ("RCPT", 0) => reply_with("550 5.1.1 nobody"),
         ("RCPT", 1) => reply_with("450 4.2.0 later"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     env.start_host("mx0.mixed.test", first).await;
     let mixed = env
-        .start_host("mx1.mixed.test", |_, _| Action::Normal)
+        .start_host("mx1.mixed.test", |_, _| ServerAction::Normal)
         .await;
     // One recipient is accepted, so the attempt ends and the other is deferred.
     env.set_mx("part.test", &[(1, "mx0.part.test"), (2, "mx1.part.test")]);
     let first = |verb: &str, nth| match (verb, nth) {
         ("RCPT", 1) => reply_with("450 4.2.0 later"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     env.start_host("mx0.part.test", first).await;
-    let part = env.start_host("mx1.part.test", |_, _| Action::Normal).await;
+    let part = env
+        .start_host("mx1.part.test", |_, _| ServerAction::Normal)
+        .await;
 
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let results = |domain: &'static str| {
         let id = env.queue.append(domain, &["a", "b"], "x\r\n");
-        env.queue.results(id, 0)
+        env.queue.wait_for_results(id, 0)
     };
-    // Repeat to show that deferrals cause no backoff.
+    // Send seven messages to the hosts that always defer, to show that such deferrals start no
+    // backoff.
     for _ in 0..7 {
         let got = results("busy.test").await;
-        assert_eq!(summarize(&got), [(Verdict::Deferred, 451, "second"); 2]);
+        assert_eq!(
+            verdicts_codes_and_hosts(&got),
+            [(Verdict::Deferred, 451, "second"); 2]
+        );
     }
     assert_eq!(
-        (all_busy[0].count("MAIL"), all_busy[1].count("MAIL")),
+        (
+            all_busy[0].step_count("MAIL"),
+            all_busy[1].step_count("MAIL")
+        ),
         (7, 7)
     );
     let got = results("refused.test").await;
-    assert_eq!(summarize(&got), [(Verdict::Failed, 550, "first"); 2]);
-    assert_eq!(refused[1].count("CONNECT"), 0);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Failed, 550, "first"); 2]
+    );
+    assert_eq!(refused[1].step_count("CONNECT"), 0);
     let got = results("broken.test").await;
-    assert_eq!(summarize(&got), [(Verdict::Deferred, 451, "first"); 2]);
-    assert_eq!(broken[1].count("MAIL"), 1);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Deferred, 451, "first"); 2]
+    );
+    assert_eq!(broken[1].step_count("MAIL"), 1);
     let got = results("mixed.test").await;
     let expected = [
         (Verdict::Failed, 550, "first"),
         (Verdict::Delivered, 250, "second"),
     ];
-    assert_eq!(summarize(&got), expected);
-    assert_eq!(mixed.accepted()[0].to, ["b@mixed.test"]);
+    assert_eq!(verdicts_codes_and_hosts(&got), expected);
+    assert_eq!(mixed.accepted_messages()[0].to, ["b@mixed.test"]);
     let got = results("part.test").await;
     let expected = [
         (Verdict::Delivered, 250, "first"),
         (Verdict::Deferred, 450, "first"),
     ];
-    assert_eq!(summarize(&got), expected);
-    assert_eq!(part.count("CONNECT"), 0);
+    assert_eq!(verdicts_codes_and_hosts(&got), expected);
+    assert_eq!(part.step_count("CONNECT"), 0);
     node.shut_down().await;
 }
 
 /// Starts two servers with the same script, as the two addresses of one host.
-async fn at_two_addresses(
+async fn start_host_with_two_addresses(
     env: &mut TestEnv,
     host: &str,
-    script: impl Fn(&str, usize) -> Action + Clone + Send + Sync + 'static,
+    script: impl Fn(&str, usize) -> ServerAction + Clone + Send + Sync + 'static,
 ) -> [FakeSmtpServer; 2] {
     let both = [
         env.start_host(host, script.clone()).await,
@@ -193,7 +217,7 @@ async fn message_reply_applies_to_all_addresses_of_a_host() {
             if at == verb {
                 action.clone()
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         let (domain, alone) = (format!("d{number}.test"), format!("alone{number}.test"));
@@ -201,26 +225,31 @@ async fn message_reply_applies_to_all_addresses_of_a_host() {
             &domain,
             &[(1, &format!("mx0.{domain}")), (2, &format!("mx1.{domain}"))],
         );
-        let first = at_two_addresses(&mut env, &format!("mx0.{domain}"), script.clone()).await;
+        let first =
+            start_host_with_two_addresses(&mut env, &format!("mx0.{domain}"), script.clone()).await;
         let second = env
-            .start_host(&format!("mx1.{domain}"), |_, _| Action::Normal)
+            .start_host(&format!("mx1.{domain}"), |_, _| ServerAction::Normal)
             .await;
         let id = env.queue.append(&domain, &["a"], "x\r\n");
         env.set_mx(&alone, &[(1, &format!("mx0.{alone}"))]);
-        let only = at_two_addresses(&mut env, &format!("mx0.{alone}"), script).await;
+        let only = start_host_with_two_addresses(&mut env, &format!("mx0.{alone}"), script).await;
         let waits = env.queue.append(&alone, &["a"], "x\r\n");
         cases.push((case, id, first, second, waits, only));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (case, id, first, second, waits, only) in cases {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let expected = [(Verdict::Delivered, 250, "second")];
-        assert_eq!(summarize(&results), expected, "{case}: {results:?}");
-        assert_eq!(second.accepted().len(), 1, "{case}");
-        let results = env.queue.results(waits, 0).await;
+        assert_eq!(
+            verdicts_codes_and_hosts(&results),
+            expected,
+            "{case}: {results:?}"
+        );
+        assert_eq!(second.accepted_messages().len(), 1, "{case}");
+        let results = env.queue.wait_for_results(waits, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Deferred, "{case}");
         for host in [first, only] {
-            let mail_counts = host.iter().map(|remote| remote.count("MAIL"));
+            let mail_counts = host.iter().map(|remote| remote.step_count("MAIL"));
             assert_eq!(mail_counts.sum::<usize>(), 1, "{case}");
         }
     }
@@ -232,13 +261,14 @@ async fn unreachable_address_fails_over_within_host() {
     let mut env = TestEnv::new().await;
     let unreachable: std::net::IpAddr = "127.0.0.250".parse().unwrap();
     let mut cases = Vec::new();
-    // The first address is unreachable, rejects the session or disconnects.
+    // In each case the host's first address is unreachable, rejects the session or disconnects. Its
+    // second address must get the message.
     for (number, (verb, action)) in [
-        ("", Action::Normal),
+        ("", ServerAction::Normal),
         ("CONNECT", reply_with("554 5.7.1 not from there")),
-        ("CONNECT", Action::Disconnect),
-        ("MAIL", Action::Disconnect),
-        ("DATA", Action::Disconnect),
+        ("CONNECT", ServerAction::Disconnect),
+        ("MAIL", ServerAction::Disconnect),
+        ("DATA", ServerAction::Disconnect),
     ]
     .into_iter()
     .enumerate()
@@ -250,11 +280,11 @@ async fn unreachable_address_fails_over_within_host() {
             if at == verb {
                 action.clone()
             } else {
-                Action::Normal
+                ServerAction::Normal
             }
         };
         let bad = env.start_host(&host, script).await;
-        let good = env.start_host(&host, |_, _| Action::Normal).await;
+        let good = env.start_host(&host, |_, _| ServerAction::Normal).await;
         let first = if verb.is_empty() {
             unreachable
         } else {
@@ -265,12 +295,16 @@ async fn unreachable_address_fails_over_within_host() {
         let id = env.queue.append(&domain, &["a"], "x\r\n");
         cases.push((verb, id, good));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (verb, id, good) in cases {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let expected = [(Verdict::Delivered, 250, "first")];
-        assert_eq!(summarize(&results), expected, "{verb}: {results:?}");
-        assert_eq!(good.accepted().len(), 1, "{verb}");
+        assert_eq!(
+            verdicts_codes_and_hosts(&results),
+            expected,
+            "{verb}: {results:?}"
+        );
+        assert_eq!(good.accepted_messages().len(), 1, "{verb}");
     }
     node.shut_down().await;
 }
@@ -283,16 +317,19 @@ async fn host_counts_as_tried_after_one_address() {
     env.set_mx("d.test", &[(1, "mx0.d.test")]);
     let plain = |verb: &str, _: usize| match verb {
         "EHLO" => reply_with("250-remote.test\r\n250 SIZE 14"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_host("mx0.d.test", plain).await;
     let ips = vec!["127.0.0.250".parse().unwrap(), remote.address.ip()];
     env.dns
         .set_addresses("mx0.d.test", dns::AddressAnswer::Found(ips));
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a"], "Subject: long\r\n\r\n");
-    let results = env.queue.results(id, 0).await;
-    assert_eq!(summarize(&results), [(Verdict::Failed, 0, "first")]);
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(
+        verdicts_codes_and_hosts(&results),
+        [(Verdict::Failed, 0, "first")]
+    );
     assert_eq!(results[0].enhanced, "5.3.4");
     node.shut_down().await;
 }
@@ -301,12 +338,12 @@ async fn host_counts_as_tried_after_one_address() {
 async fn size_limit_bounces_only_if_all_hosts_have_it() {
     let mut env = TestEnv::new().await;
     let plain = || ("EHLO", reply_with("250-remote.test\r\n250 SIZE 14"));
-    let one = start_mx_hosts(&mut env, "one.test", &[plain(), ("", Action::Normal)]).await;
+    let one = start_mx_hosts(&mut env, "one.test", &[plain(), ("", ServerAction::Normal)]).await;
     let none = start_mx_hosts(&mut env, "none.test", &[plain(), plain()]).await;
     let dead = start_mx_hosts(
         &mut env,
         "dead.test",
-        &[plain(), ("CONNECT", Action::Disconnect)],
+        &[plain(), ("CONNECT", ServerAction::Disconnect)],
     )
     .await;
     let later = start_mx_hosts(
@@ -315,30 +352,46 @@ async fn size_limit_bounces_only_if_all_hosts_have_it() {
         &[("MAIL", reply_with("451 busy")), plain()],
     )
     .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let send = |domain: &'static str, body: &'static str| {
         let id = env.queue.append(domain, &["a"], body);
-        env.queue.results(id, 0)
+        env.queue.wait_for_results(id, 0)
     };
     let body = "Subject: long\r\n\r\n";
     let got = send("one.test", body).await;
-    assert_eq!(summarize(&got), [(Verdict::Delivered, 250, "second")]);
-    assert_eq!(one[0].count("MAIL"), 0);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Delivered, 250, "second")]
+    );
+    assert_eq!(one[0].step_count("MAIL"), 0);
     let got = send("none.test", body).await;
-    assert_eq!(summarize(&got), [(Verdict::Failed, 0, "second")]);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Failed, 0, "second")]
+    );
     assert_eq!(got[0].enhanced, "5.3.4");
-    assert_eq!(none[1].count("CONNECT"), 1);
-    // A host that was unreachable or deferred may still accept the message later.
+    assert_eq!(none[1].step_count("CONNECT"), 1);
+    // If one host's size limit is too low but the other was unreachable or deferred, the message
+    // must be deferred, not bounced.
     let got = send("dead.test", body).await;
-    assert_eq!(summarize(&got), [(Verdict::Deferred, 0, "first")]);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Deferred, 0, "first")]
+    );
     assert_eq!(got[0].enhanced, "4.3.4");
-    assert_eq!(dead[1].count("CONNECT"), 1);
+    assert_eq!(dead[1].step_count("CONNECT"), 1);
     let got = send("later.test", body).await;
-    assert_eq!(summarize(&got), [(Verdict::Deferred, 451, "first")]);
-    assert_eq!(later[1].count("CONNECT"), 1);
-    // A small enough message is accepted by any host.
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Deferred, 451, "first")]
+    );
+    assert_eq!(later[1].step_count("CONNECT"), 1);
+    // Check that the same hosts accept a message that is within their size limit.
     let got = send("none.test", "Subject: x\r\n\r\n").await;
-    assert_eq!(summarize(&got), [(Verdict::Delivered, 250, "first")]);
+    assert_eq!(
+        verdicts_codes_and_hosts(&got),
+        [(Verdict::Delivered, 250, "first")]
+    );
     node.shut_down().await;
 }
 
@@ -348,20 +401,20 @@ async fn rejection_during_content_is_reported() {
     let remote = env
         .start_mx_host("d.test", |verb, _| match verb {
             "CONTENT" => reply_with("552 5.3.4 too big for us"),
-            _ => Action::Normal,
+            _ => ServerAction::Normal,
         })
         .await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let line = format!("{}\r\n", "x".repeat(70));
     // Sizes range from one write to many fetches. The host closes without reading the rest.
     for size in [20 << 10, 200 << 10, 6 << 20] {
         let body = line.repeat(size / line.len());
         let id = env.queue.append("d.test", &["a"], body);
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let got = (results[0].verdict(), results[0].code);
         assert_eq!(got, (Verdict::Failed, 552), "{size}: {results:?}");
         assert_eq!(results[0].enhanced, "5.3.4");
     }
-    assert_eq!(remote.count("CONTENT"), 3);
+    assert_eq!(remote.step_count("CONTENT"), 3);
     node.shut_down().await;
 }

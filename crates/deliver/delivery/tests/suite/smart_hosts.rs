@@ -2,10 +2,10 @@
 
 use proto::v1::Verdict::{Deferred, Delivered};
 
-use crate::support::remote::{Action, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{TestEnv, verdicts};
 
-const BODY: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
+const SAMPLE_MESSAGE: &str = "From: <ann@shop.example>\r\n\r\nbody\r\n";
 
 const TENANT_SMART_HOST_MANIFEST: &str = "\
 apiVersion: postroad.dev/v1alpha1
@@ -25,27 +25,36 @@ spec:
       - {host: two.test, port: PORT, tls: Opportunistic}
 ";
 
-fn accept_all(_: &str, _: usize) -> Action {
-    Action::Normal
+fn accept_all_commands(_: &str, _: usize) -> ServerAction {
+    ServerAction::Normal
 }
 
 #[tokio::test]
 async fn unreadable_header_defers_instead_of_using_another_route() {
     let mut env = TestEnv::new().await;
     env.load_manifests(TENANT_SMART_HOST_MANIFEST);
-    let provider = env.start_host("one.test", accept_all).await;
-    let mx = env.start_mx_host("d.test", accept_all).await;
+    let provider = env.start_host("one.test", accept_all_commands).await;
+    let mx = env.start_mx_host("d.test", accept_all_commands).await;
     let node = env.start_node(env.long_timeout_config()).await;
     env.queue.state.lock().failing_fetches = 1;
-    let large = format!("{BODY}{}", "a line of a large message\r\n".repeat(40_000));
+    let large = format!(
+        "{SAMPLE_MESSAGE}{}",
+        "a line of a large message\r\n".repeat(40_000)
+    );
     let id = env.queue.append("d.test", &["a"], large);
-    let results = env.queue.results(id, 0).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred], "{results:?}");
     assert_eq!(results[0].enhanced, "4.3.0");
-    env.queue.requeue(id);
-    let results = env.queue.results(id, 1).await;
+    env.queue.lease_again(id);
+    let results = env.queue.wait_for_results(id, 1).await;
     assert_eq!(verdicts(&results), [Delivered], "{results:?}");
-    assert_eq!((provider.accepted().len(), mx.accepted().len()), (1, 0));
+    assert_eq!(
+        (
+            provider.accepted_messages().len(),
+            mx.accepted_messages().len()
+        ),
+        (1, 0)
+    );
     node.shut_down().await;
 }
 
@@ -53,20 +62,20 @@ async fn unreadable_header_defers_instead_of_using_another_route() {
 async fn recipients_beyond_the_daily_limit_go_to_the_second_host() {
     let mut env = TestEnv::new().await;
     env.load_manifests(DAILY_QUOTA_MANIFEST);
-    let first = env.start_host("one.test", accept_all).await;
-    let second = env.start_host("two.test", accept_all).await;
+    let first = env.start_host("one.test", accept_all_commands).await;
+    let second = env.start_host("two.test", accept_all_commands).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &["a", "b", "c"], BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &["a", "b", "c"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Delivered, Delivered, Deferred]);
     assert_eq!(results[2].enhanced, "4.4.5");
     env.queue.retry_deferred(id, &results);
-    let results = env.queue.results(id, 1).await;
+    let results = env.queue.wait_for_results(id, 1).await;
     assert_eq!(verdicts(&results), [Delivered], "{results:?}");
-    let next = env.queue.append("d.test", &["d"], BODY);
-    let results = env.queue.results(next, 0).await;
+    let next = env.queue.append("d.test", &["d"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(next, 0).await;
     assert_eq!(verdicts(&results), [Delivered], "{results:?}");
-    let (first, second) = (first.accepted(), second.accepted());
+    let (first, second) = (first.accepted_messages(), second.accepted_messages());
     assert_eq!((first.len(), second.len()), (1, 2));
     assert_eq!(first[0].to, ["a@d.test", "b@d.test"]);
     assert_eq!(second[0].to, ["c@d.test"]);
@@ -88,10 +97,15 @@ fn shared_host_manifests(pool_limits: &str, tenant_limits: &str) -> String {
 
 async fn assert_another_tenant_is_delivered(env: &TestEnv) {
     for _ in 0..3 {
-        let id = env.queue.append_with("d.test", &["x"], BODY, |handout| {
-            handout.message.as_mut().unwrap().tenant = "other".into();
-        });
-        assert_eq!(verdicts(&env.queue.results(id, 0).await), [Delivered]);
+        let id = env
+            .queue
+            .append_customized("d.test", &["x"], SAMPLE_MESSAGE, |handout| {
+                handout.message.as_mut().unwrap().tenant = "other".into();
+            });
+        assert_eq!(
+            verdicts(&env.queue.wait_for_results(id, 0).await),
+            [Delivered]
+        );
     }
 }
 
@@ -102,13 +116,16 @@ async fn a_tenants_rate_for_a_shared_smart_host_limits_only_its_own_mail() {
         "messagesPerSecond: 100",
         "messagesPerHour: 1",
     ));
-    let host = env.start_host("one.test", accept_all).await;
+    let host = env.start_host("one.test", accept_all_commands).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let first = env.queue.append("d.test", &["first"], BODY);
-    assert_eq!(verdicts(&env.queue.results(first, 0).await), [Delivered]);
-    env.queue.append("d.test", &["second"], BODY);
+    let first = env.queue.append("d.test", &["first"], SAMPLE_MESSAGE);
+    assert_eq!(
+        verdicts(&env.queue.wait_for_results(first, 0).await),
+        [Delivered]
+    );
+    env.queue.append("d.test", &["second"], SAMPLE_MESSAGE);
     assert_another_tenant_is_delivered(&env).await;
-    assert_eq!(host.accepted().len(), 4);
+    assert_eq!(host.accepted_messages().len(), 4);
     node.shut_down().await;
 }
 
@@ -121,12 +138,15 @@ async fn tenant_smart_host_pause_does_not_affect_other_tenants() {
     env.load_manifests(&format!("{}---\n{rule}", shared_host_manifests("", "")));
     let refuses_first = |verb: &str, seen| match (verb, seen) {
         ("MAIL", 0) => reply_with("451 4.7.0 busy"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let _host = env.start_host("one.test", refuses_first).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &["first"], BODY);
-    assert_eq!(verdicts(&env.queue.results(id, 0).await), [Deferred]);
+    let id = env.queue.append("d.test", &["first"], SAMPLE_MESSAGE);
+    assert_eq!(
+        verdicts(&env.queue.wait_for_results(id, 0).await),
+        [Deferred]
+    );
     assert_another_tenant_is_delivered(&env).await;
     node.shut_down().await;
 }

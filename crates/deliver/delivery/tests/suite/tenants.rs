@@ -4,18 +4,18 @@ use std::sync::Arc;
 
 use delivery::{SigningKey, SigningKeys};
 use proto::v1::Verdict::{Deferred, Delivered};
-use resource::{Catalog, Documents};
+use resource::{Catalog, ConfigDocumentStore};
 
-use crate::support::remote::{Action, reply_with};
+use crate::support::remote::{ServerAction, reply_with};
 use crate::support::{TestEnv, verdicts};
 
-const BODY: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
+const SAMPLE_MESSAGE: &str = "From: <sender@example.com>\r\n\r\nbody\r\n";
 
-fn accept_all(_: &str, _: usize) -> Action {
-    Action::Normal
+fn accept_all_commands(_: &str, _: usize) -> ServerAction {
+    ServerAction::Normal
 }
 
-fn resource(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
+fn resource_yaml(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
     format!(
         "---\napiVersion: postroad.dev/v1alpha1\nkind: {kind}\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {{{spec}}}\n"
     )
@@ -26,33 +26,38 @@ fn smart_host_manifest(more: &str) -> String {
     let spec = format!(
         "domain: example.com, outbound: {{smartHosts: [{{host: one.test, port: PORT{more}}}]}}"
     );
-    resource("RelayDomain", "default", "shop", &spec)
+    resource_yaml("RelayDomain", "default", "shop", &spec)
 }
 
-fn catalog(text: String) -> Catalog {
-    resource::load_dir(vec![("t.yaml".into(), text)]).unwrap()
+fn catalog_from_yaml(text: String) -> Catalog {
+    resource::compile_files_to_catalog(vec![("t.yaml".into(), text)]).unwrap()
 }
 
 #[tokio::test]
 async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
-    const REMOVED_MS: u64 = 1_000_000;
-    let domain = |namespace, name, spec| resource("RelayDomain", namespace, name, spec);
+    const DOMAINS_REMOVED_AT_MS: u64 = 1_000_000;
+    let domain = |namespace, name, spec| resource_yaml("RelayDomain", namespace, name, spec);
     let kept = domain("default", "all", "domain: '*.shop.example', outbound: {}")
         + &domain("other", "pay", "domain: pay.shop.example, inbound: {}");
     let removed = domain("default", "old", "domain: old.example, outbound: {}")
         + &domain("other", "was", "domain: was.shop.example, inbound: {}");
     let mut env = TestEnv::new().await;
-    env.catalog = catalog(kept.clone()).carry_over_from(&catalog(kept + &removed), REMOVED_MS);
+    env.catalog = catalog_from_yaml(kept.clone())
+        .carry_over_from(&catalog_from_yaml(kept + &removed), DOMAINS_REMOVED_AT_MS);
     let mut keys = SigningKeys::default();
     for domain in ["*.shop.example", "old.example"] {
         let made = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         let key = SigningKey::from_pem("e1", &made.serialize_der()).unwrap();
-        assert!(keys.add("default", domain, key));
+        assert!(keys.add_key("default", domain, key));
     }
     env.keys = Arc::new(keys);
-    env.start_mx_host("a.test", accept_all).await;
+    env.start_mx_host("a.test", accept_all_commands).await;
     let node = env.start_node(env.long_timeout_config()).await;
-    let (before, after, late) = (REMOVED_MS - 1, REMOVED_MS + 1, 2 * REMOVED_MS);
+    let (before, after, late) = (
+        DOMAINS_REMOVED_AT_MS - 1,
+        DOMAINS_REMOVED_AT_MS + 1,
+        2 * DOMAINS_REMOVED_AT_MS,
+    );
     // Each case has the From domain, the envelope sender's domain (empty for a bounce), the arrival
     // time, and whether the message is signed.
     for (author, sender, arrived_ms, is_signed) in [
@@ -63,7 +68,8 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         ("was.shop.example", "eu.shop.example", after, true),
         ("old.example", "eu.shop.example", before, true),
         ("old.example", "eu.shop.example", after, false),
-        // Accepted by an edge node that had not yet seen the removal.
+        // This message arrived just after its domain was removed, at an edge node that had not yet
+        // seen the removal, so it is still signed.
         ("old.example", "old.example", after, true),
         ("old.example", "old.example", late, false),
         ("eu.shop.example", "", late, true),
@@ -71,15 +77,17 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
         ("old.example", "", late, false),
     ] {
         let text = format!("From: x@{author}\r\n\r\nx\r\n");
-        let id = env.queue.append_with("a.test", &["b"], text, |handout| {
-            let message = handout.message.as_mut().unwrap();
-            message.arrived_ms = arrived_ms;
-            message.is_report = sender.is_empty();
-            if !message.is_report {
-                message.return_path = format!("x@{sender}");
-            }
-        });
-        let result = env.queue.results(id, 0).await.remove(0);
+        let id = env
+            .queue
+            .append_customized("a.test", &["b"], text, |handout| {
+                let message = handout.message.as_mut().unwrap();
+                message.arrived_ms = arrived_ms;
+                message.is_report = sender.is_empty();
+                if !message.is_report {
+                    message.return_path = format!("x@{sender}");
+                }
+            });
+        let result = env.queue.wait_for_results(id, 0).await.remove(0);
         assert_eq!(result.verdict(), Delivered);
         let signed = !result.dkim_selectors.is_empty();
         assert_eq!(signed, is_signed, "{author} from {sender} at {arrived_ms}");
@@ -90,12 +98,13 @@ async fn a_key_signs_only_what_its_tenant_owned_at_acceptance() {
 #[tokio::test]
 async fn smart_host_sender_in_another_tenants_domain_defers() {
     let mut env = TestEnv::new().await;
-    let provider = env.start_host("one.test", accept_all).await;
+    let provider = env.start_host("one.test", accept_all_commands).await;
     // Apply the resources separately, so that no validation sees both.
-    let mut documents = Documents::default();
+    let mut documents = ConfigDocumentStore::default();
     for text in [
-        smart_host_manifest(", sender: ceo@bank.example").replace("PORT", &env.port.to_string()),
-        resource(
+        smart_host_manifest(", sender: ceo@bank.example")
+            .replace("PORT", &env.free_loopback_port.to_string()),
+        resource_yaml(
             "RelayDomain",
             "bank",
             "bank",
@@ -109,19 +118,19 @@ async fn smart_host_sender_in_another_tenants_domain_defers() {
             []
         );
     }
-    env.catalog = documents.catalog(&Catalog::default());
+    env.catalog = documents.build_catalog(&Catalog::default());
     let node = env.start_node(env.long_timeout_config()).await;
-    let id = env.queue.append("d.test", &["a"], BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(verdicts(&results), [Deferred]);
     assert!(results[0].text.contains("another tenant"), "{results:?}");
-    assert_eq!(provider.count("MAIL"), 0);
+    assert_eq!(provider.step_count("MAIL"), 0);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn next_hop_networks_exempts_only_pool_smart_hosts() {
-    let cluster = resource(
+    let cluster = resource_yaml(
         "RelayCluster",
         "default",
         "c",
@@ -132,16 +141,22 @@ async fn next_hop_networks_exempts_only_pool_smart_hosts() {
     for (route, verdict) in [
         (String::new(), Deferred),
         (smart_host_manifest(""), Deferred),
-        (resource("RelayDomain", "default", "d", target), Deferred),
-        (resource("DeliveryPool", "default", "out", pool), Delivered),
+        (
+            resource_yaml("RelayDomain", "default", "d", target),
+            Deferred,
+        ),
+        (
+            resource_yaml("DeliveryPool", "default", "out", pool),
+            Delivered,
+        ),
     ] {
         let mut env = TestEnv::new().await;
         env.load_manifests(&format!("{cluster}{route}"));
         env.set_mx("d.test", &[(10, "one.test")]);
-        let server = env.start_host("one.test", accept_all).await;
+        let server = env.start_host("one.test", accept_all_commands).await;
         let node = env.start_node(env.long_timeout_config()).await;
-        let id = env.queue.append("d.test", &["a"], BODY);
-        let results = env.queue.results(id, 0).await;
+        let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
         if verdict == Deferred {
             assert!(results[0].text.contains("nextHopNetworks"), "{results:?}");
@@ -165,28 +180,28 @@ async fn loop_detection_blocks_own_cluster_but_not_others() {
         (String::new(), "EHLO"),
         (smart_host_manifest(""), "EHLO"),
         (smart_host_manifest(""), "HELO"),
-        (resource("RelayDomain", "default", "d", target), "EHLO"),
+        (resource_yaml("RelayDomain", "default", "d", target), "EHLO"),
     ];
     for (cluster_id, verdict) in clusters {
         for (route, known_verb) in routes.clone() {
             let mut env = TestEnv::new().await;
             env.load_manifests(&route);
             env.set_mx("d.test", &[(10, "one.test")]);
-            let mark = message::RelayMark::new(&cluster_id);
+            let mark = message::LoopDetectionMarker::new(&cluster_id);
             let hello = format!("250 one.test greets relay.test {}", mark.as_str());
             let script = move |verb: &str, _: usize| match verb {
                 _ if verb == known_verb => reply_with(&hello),
                 "EHLO" => reply_with("502 unknown command"),
-                _ => Action::Normal,
+                _ => ServerAction::Normal,
             };
             let server = env.start_host("one.test", script).await;
             let node = env.start_node(env.long_timeout_config()).await;
-            let id = env.queue.append("d.test", &["a"], BODY);
-            let results = env.queue.results(id, 0).await;
+            let id = env.queue.append("d.test", &["a"], SAMPLE_MESSAGE);
+            let results = env.queue.wait_for_results(id, 0).await;
             assert_eq!(verdicts(&results), [verdict], "{route}: {results:?}");
             if verdict == Deferred {
                 assert_eq!(results[0].enhanced, "4.4.6", "{route}");
-                assert_eq!(server.count("MAIL"), 0, "{route}");
+                assert_eq!(server.step_count("MAIL"), 0, "{route}");
             }
             node.shut_down().await;
         }

@@ -4,35 +4,39 @@ use std::time::Duration;
 
 use proto::v1::Verdict;
 
-use crate::support::remote::{Action, reply_with};
-use crate::support::{Certificate, TestEnv};
+use crate::support::remote::{ServerAction, reply_with};
+use crate::support::{SelfSignedCert, TestEnv};
 
-const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
+const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nbody\r\n";
 
-fn accept_all(_: &str, _: usize) -> Action {
-    Action::Normal
+fn accept_all_commands(_: &str, _: usize) -> ServerAction {
+    ServerAction::Normal
 }
 
 #[tokio::test]
 async fn opportunistic_tls_accepts_any_certificate() {
     let mut env = TestEnv::new().await;
     let remote = env
-        .start_tls_mx_host("a.test", &Certificate::self_signed("else.test"), accept_all)
+        .start_tls_mx_host(
+            "a.test",
+            &SelfSignedCert::self_signed("else.test"),
+            accept_all_commands,
+        )
         .await;
     let large = format!("Subject: x\r\n\r\n{}", "0123456789\r\n".repeat(200_000));
     let ids = [
-        env.queue.append("a.test", &["a"], BODY),
+        env.queue.append("a.test", &["a"], SAMPLE_MESSAGE),
         env.queue.append("a.test", &["b"], large.clone()),
     ];
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for id in ids {
-        let results = env.queue.results(id, 0).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
         let tls = &results[0].tls;
         assert!(tls.starts_with("TLSv1.3 TLS_"), "{tls}");
         assert!(tls.ends_with(", certificate not checked"), "{tls}");
     }
-    let mut taken = remote.accepted();
+    let mut taken = remote.accepted_messages();
     taken.sort_by_key(|taken| taken.body.len());
     assert!(taken.iter().all(|taken| taken.tls));
     assert_eq!(taken[1].body, large.as_bytes());
@@ -41,43 +45,48 @@ async fn opportunistic_tls_accepts_any_certificate() {
 
 #[tokio::test]
 async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
-    // Ways in which the host fails to establish TLS.
+    // Each case is one way in which the host fails to establish TLS: the SMTP step and the host's
+    // action there.
     for (at, action) in [
         // The host advertises STARTTLS, then rejects the command or disconnects.
         ("STARTTLS", reply_with("421 4.7.0 TLS not available")),
-        ("STARTTLS", Action::Disconnect),
+        ("STARTTLS", ServerAction::Disconnect),
         // The host accepts STARTTLS, then disconnects.
-        ("TLS", Action::Disconnect),
+        ("TLS", ServerAction::Disconnect),
         // The host completes the handshake, then disconnects.
-        ("EHLO", Action::Disconnect),
+        ("EHLO", ServerAction::Disconnect),
     ] {
         let mut env = TestEnv::new().await;
         let second = at == "EHLO";
         let remote = env
             .start_tls_mx_host(
                 "a.test",
-                &Certificate::self_signed("mx.a.test"),
+                &SelfSignedCert::self_signed("mx.a.test"),
                 move |verb, nth| {
-                    // To fail after the handshake, act on the second EHLO, since the first one is sent
-                    // in plaintext.
+                    // To fail after the handshake, act on the second EHLO, since the first one is
+                    // sent in plaintext.
                     if verb == at && nth == usize::from(second) {
                         action.clone()
                     } else {
-                        Action::Normal
+                        ServerAction::Normal
                     }
                 },
             )
             .await;
-        let node = env.start_node(env.config()).await;
+        let node = env.start_node(env.node_config()).await;
         for (name, tls) in [("a", false), ("b", true)] {
-            let id = env.queue.append("a.test", &[name], BODY);
-            let results = env.queue.results(id, 0).await;
+            let id = env.queue.append("a.test", &[name], SAMPLE_MESSAGE);
+            let results = env.queue.wait_for_results(id, 0).await;
             assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
             assert_eq!(!results[0].tls.is_empty(), tls, "{at}, {name}");
         }
-        let taken: Vec<bool> = remote.accepted().iter().map(|taken| taken.tls).collect();
+        let taken: Vec<bool> = remote
+            .accepted_messages()
+            .iter()
+            .map(|taken| taken.tls)
+            .collect();
         assert_eq!(
-            (remote.count("STARTTLS"), taken),
+            (remote.step_count("STARTTLS"), taken),
             (2, vec![false, true]),
             "{at}"
         );
@@ -88,18 +97,18 @@ async fn failed_handshake_falls_back_to_plaintext_for_one_connection() {
 #[tokio::test]
 async fn defers_when_host_requires_unsupported_tls_version() {
     // A fatal `protocol_version` alert, the only response from a host limited to TLS 1.0.
-    const ALERT: &str = "\x15\x03\x01\x00\x02\x02\x46";
+    const TLS_PROTOCOL_VERSION_ALERT: &str = "\x15\x03\x01\x00\x02\x02\x46";
     for refuses_at in ["EHLO", "MAIL", "RCPT"] {
         let mut env = TestEnv::new().await;
         let remote = env
             .start_tls_mx_host(
                 "a.test",
-                &Certificate::self_signed("mx.a.test"),
+                &SelfSignedCert::self_signed("mx.a.test"),
                 move |verb, nth| {
-                    // Accept the first EHLO, which precedes STARTTLS, so that only the plaintext retry
-                    // is rejected.
+                    // Accept the first EHLO, which precedes STARTTLS, so that only the plaintext
+                    // retry is rejected.
                     match verb {
-                        "TLS" => reply_with(ALERT),
+                        "TLS" => reply_with(TLS_PROTOCOL_VERSION_ALERT),
                         "EHLO" if refuses_at == verb && nth > 0 => {
                             reply_with("530 5.7.0 Must issue a STARTTLS command first")
                         }
@@ -109,14 +118,14 @@ async fn defers_when_host_requires_unsupported_tls_version() {
                         _ if refuses_at == verb && verb != "EHLO" => {
                             reply_with("550 5.7.1 Encryption required")
                         }
-                        _ => Action::Normal,
+                        _ => ServerAction::Normal,
                     }
                 },
             )
             .await;
-        let id = env.queue.append("a.test", &["a"], BODY);
-        let node = env.start_node(env.config()).await;
-        let results = env.queue.results(id, 0).await;
+        let id = env.queue.append("a.test", &["a"], SAMPLE_MESSAGE);
+        let node = env.start_node(env.node_config()).await;
+        let results = env.queue.wait_for_results(id, 0).await;
         let result = &results[0];
         assert_eq!(
             result.verdict(),
@@ -131,7 +140,7 @@ async fn defers_when_host_requires_unsupported_tls_version() {
         ] {
             assert!(result.text.contains(part), "{refuses_at}: {result:?}");
         }
-        assert!(remote.accepted().is_empty());
+        assert!(remote.accepted_messages().is_empty());
         node.shut_down().await;
     }
 }
@@ -142,18 +151,18 @@ async fn rejected_starttls_continues_on_same_connection() {
     let remote = env
         .start_tls_mx_host(
             "a.test",
-            &Certificate::self_signed("mx.a.test"),
+            &SelfSignedCert::self_signed("mx.a.test"),
             |verb, _| match verb {
                 "STARTTLS" => reply_with("454 4.7.0 no TLS today"),
-                _ => Action::Normal,
+                _ => ServerAction::Normal,
             },
         )
         .await;
-    let id = env.queue.append("a.test", &["a"], BODY);
-    let node = env.start_node(env.config()).await;
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("a.test", &["a"], SAMPLE_MESSAGE);
+    let node = env.start_node(env.node_config()).await;
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    assert_eq!(remote.count("CONNECT"), 1);
+    assert_eq!(remote.step_count("CONNECT"), 1);
     node.shut_down().await;
 }
 
@@ -161,23 +170,27 @@ async fn rejected_starttls_continues_on_same_connection() {
 async fn tls_connection_is_reused() {
     let mut env = TestEnv::new().await;
     let remote = env
-        .start_tls_mx_host("a.test", &Certificate::self_signed("mx.a.test"), accept_all)
+        .start_tls_mx_host(
+            "a.test",
+            &SelfSignedCert::self_signed("mx.a.test"),
+            accept_all_commands,
+        )
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.idle_timeout = Duration::from_secs(10);
     let node = env.start_node(config).await;
     for name in ["a", "b", "c"] {
-        let id = env.queue.append("a.test", &[name], BODY);
-        env.queue.results(id, 0).await;
+        let id = env.queue.append("a.test", &[name], SAMPLE_MESSAGE);
+        env.queue.wait_for_results(id, 0).await;
     }
-    assert_eq!(remote.count("CONNECT"), 1);
+    assert_eq!(remote.step_count("CONNECT"), 1);
     node.shut_down().await;
 }
 
 #[tokio::test]
 async fn encrypted_mode_accepts_any_certificate_but_not_plaintext() {
     let mut env = TestEnv::new().await;
-    let port = env.port;
+    let port = env.free_loopback_port;
     let domain = |name: &str| {
         format!(
             "apiVersion: postroad.dev/v1alpha1\nkind: RelayDomain\nmetadata: {{name: {name}}}\nspec: {{domain: {name}.test, inbound: \
@@ -185,36 +198,38 @@ async fn encrypted_mode_accepts_any_certificate_but_not_plaintext() {
         )
     };
     let declared = ["any", "clear", "broken"].map(domain).concat();
-    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
-    let other = Certificate::self_signed("else.test");
-    let any = env.start_tls_mx_host("any.test", &other, accept_all).await;
-    let clear = env.start_mx_host("clear.test", accept_all).await;
+    env.catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), declared)]).unwrap();
+    let other = SelfSignedCert::self_signed("else.test");
+    let any = env
+        .start_tls_mx_host("any.test", &other, accept_all_commands)
+        .await;
+    let clear = env.start_mx_host("clear.test", accept_all_commands).await;
     let broken = env
         .start_tls_mx_host("broken.test", &other, |verb, _| match verb {
-            "TLS" => Action::Disconnect,
-            _ => Action::Normal,
+            "TLS" => ServerAction::Disconnect,
+            _ => ServerAction::Normal,
         })
         .await;
-    let node = env.start_node(env.config()).await;
-    let id = env.queue.append("any.test", &["a"], BODY);
-    let results = env.queue.results(id, 0).await;
+    let node = env.start_node(env.node_config()).await;
+    let id = env.queue.append("any.test", &["a"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
-    assert!(any.accepted()[0].tls);
+    assert!(any.accepted_messages()[0].tls);
     for (domain, remote, enhanced) in [
         ("clear.test", clear, "4.7.4"),
         ("broken.test", broken, "4.7.5"),
     ] {
-        let id = env.queue.append(domain, &["a"], BODY);
-        let results = env.queue.results(id, 0).await;
+        let id = env.queue.append(domain, &["a"], SAMPLE_MESSAGE);
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
         assert_eq!(results[0].enhanced, enhanced, "{results:?}");
-        assert_eq!(remote.count("MAIL"), 0);
+        assert_eq!(remote.step_count("MAIL"), 0);
     }
     node.shut_down().await;
 }
 
 /// Relay domains whose targets require TLS, plus `off.test`, which disables it.
-const RELAY_DOMAINS: &str = "\
+const TLS_TARGET_DOMAINS_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: required}
@@ -244,36 +259,38 @@ spec: {domain: off.test, inbound: {targets: [{host: mx.off.test, port: PORT, tls
 #[tokio::test]
 async fn required_tls_verifies_certificate_and_never_falls_back() {
     let mut env = TestEnv::new().await;
-    let declared = RELAY_DOMAINS.replace("PORT", &env.port.to_string());
-    env.catalog = resource::load_dir(vec![("t.yaml".into(), declared)]).unwrap();
-    let known = Certificate::self_signed("mx.required.test");
+    let declared = TLS_TARGET_DOMAINS_YAML.replace("PORT", &env.free_loopback_port.to_string());
+    env.catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), declared)]).unwrap();
+    let known = SelfSignedCert::self_signed("mx.required.test");
     let right = env
-        .start_tls_mx_host("required.test", &known, accept_all)
+        .start_tls_mx_host("required.test", &known, accept_all_commands)
         .await;
     // The certificate is trusted but names another host.
     let wrong = env
-        .start_tls_mx_host("wrong.test", &known, accept_all)
+        .start_tls_mx_host("wrong.test", &known, accept_all_commands)
         .await;
     let unknown = env
         .start_tls_mx_host(
             "unknown.test",
-            &Certificate::self_signed("mx.unknown.test"),
-            accept_all,
+            &SelfSignedCert::self_signed("mx.unknown.test"),
+            accept_all_commands,
         )
         .await;
-    let clear = env.start_mx_host("clear.test", accept_all).await;
-    let off = env.start_tls_mx_host("off.test", &known, accept_all).await;
+    let clear = env.start_mx_host("clear.test", accept_all_commands).await;
+    let off = env
+        .start_tls_mx_host("off.test", &known, accept_all_commands)
+        .await;
     let ca = env.dir.path().join("ca.pem");
     std::fs::write(&ca, known.0.cert.pem()).unwrap();
-    let mut config = env.config();
+    let mut config = env.node_config();
     config.tls_ca = Some(ca);
     let node = env.start_node(config).await;
 
-    let id = env.queue.append("required.test", &["a"], BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("required.test", &["a"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");
     assert!(results[0].tls.ends_with(", certificate checked"));
-    assert!(right.accepted()[0].tls);
+    assert!(right.accepted_messages()[0].tls);
     for (domain, remote, enhanced, expected_text) in [
         (
             "wrong.test",
@@ -289,16 +306,16 @@ async fn required_tls_verifies_certificate_and_never_falls_back() {
         ),
         ("clear.test", clear, "4.7.4", "does not offer STARTTLS"),
     ] {
-        let id = env.queue.append(domain, &["a"], BODY);
-        let results = env.queue.results(id, 0).await;
+        let id = env.queue.append(domain, &["a"], SAMPLE_MESSAGE);
+        let results = env.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Deferred, "{results:?}");
         assert_eq!(results[0].enhanced, enhanced, "{results:?}");
         assert!(results[0].text.contains(expected_text), "{results:?}");
-        assert_eq!(remote.count("MAIL"), 0);
+        assert_eq!(remote.step_count("MAIL"), 0);
     }
-    let id = env.queue.append("off.test", &["a"], BODY);
-    let results = env.queue.results(id, 0).await;
+    let id = env.queue.append("off.test", &["a"], SAMPLE_MESSAGE);
+    let results = env.queue.wait_for_results(id, 0).await;
     assert_eq!(results[0].tls, "", "{results:?}");
-    assert_eq!(off.count("STARTTLS"), 0);
+    assert_eq!(off.step_count("STARTTLS"), 0);
     node.shut_down().await;
 }

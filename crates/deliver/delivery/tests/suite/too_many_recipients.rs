@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use proto::v1::RecipientResult;
 
-use crate::support::remote::{AcceptedMessage, Action, reply_with};
+use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
 use crate::support::{TestEnv, eventually};
 
 /// Formats each result as verdict and reply code, with `?` if the result is ambiguous.
-fn summaries(results: &[RecipientResult]) -> Vec<String> {
+fn summarize_results(results: &[RecipientResult]) -> Vec<String> {
     let word = |result: &RecipientResult| {
         let ambiguous = if result.ambiguous { "?" } else { "" };
         format!("{:?}{ambiguous} {}", result.verdict(), result.code)
@@ -19,24 +19,27 @@ fn summaries(results: &[RecipientResult]) -> Vec<String> {
 
 /// Returns a script that replies with `line` to the given RCPT commands, counted across
 /// transactions, and accepts everything else.
-fn reject_rcpts(numbers: &'static [usize], line: &'static str) -> impl Fn(&str, usize) -> Action {
+fn reject_rcpts(
+    numbers: &'static [usize],
+    line: &'static str,
+) -> impl Fn(&str, usize) -> ServerAction {
     move |verb, nth| {
         if verb == "RCPT" && numbers.contains(&nth) {
             reply_with(line)
         } else {
-            Action::Normal
+            ServerAction::Normal
         }
     }
 }
 
 const TOO_MANY_RECIPIENTS_REPLY: &str = "452 4.5.3 too many recipients";
-const BODY: &str = "Subject: x\r\n\r\n.\r\n";
+const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\n.\r\n";
 
 #[tokio::test]
 async fn excess_recipients_are_sent_at_once_on_same_connection() {
     let mut env = TestEnv::new().await;
-    // Two recipients per transaction: a b | c d | e. Some hosts omit the enhanced code, and some
-    // use the obsolete 552.
+    // Each host accepts two recipients per transaction, so five recipients need three transactions.
+    // The hosts differ in their reply: some omit the enhanced code, and some use the obsolete 552.
     let mut remotes = Vec::new();
     for (number, line) in [
         TOO_MANY_RECIPIENTS_REPLY,
@@ -56,23 +59,31 @@ async fn excess_recipients_are_sent_at_once_on_same_connection() {
             .start_mx_host(&domain, reject_rcpts(&[2, 3, 4, 7], line))
             .await;
         let to = ["a", "b", "c", "d", "e"];
-        let id = env.queue.append(&domain, &to, BODY);
+        let id = env.queue.append(&domain, &to, SAMPLE_MESSAGE);
         remotes.push((domain, remote, id));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (domain, remote, id) in remotes {
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summaries(&results), ["Delivered 250"; 5], "{results:?}");
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(
+            summarize_results(&results),
+            ["Delivered 250"; 5],
+            "{results:?}"
+        );
         let numbers: Vec<_> = results.iter().map(|result| result.recipient).collect();
         assert_eq!(numbers, [0, 1, 2, 3, 4]);
-        let taken = remote.accepted();
+        let taken = remote.accepted_messages();
         let at = format!("@{domain}");
         let to = |taken: &AcceptedMessage| taken.to.join(" ").replace(&at, "");
         let to: Vec<_> = taken.iter().map(to).collect();
         assert_eq!(to, ["a b", "c d", "e"]);
         assert!(taken.iter().all(|taken| taken.connection == 0));
-        assert!(taken.iter().all(|taken| taken.body == BODY.as_bytes()));
-        assert_eq!(remote.count("EHLO"), 1);
+        assert!(
+            taken
+                .iter()
+                .all(|taken| taken.body == SAMPLE_MESSAGE.as_bytes())
+        );
+        assert_eq!(remote.step_count("EHLO"), 1);
     }
     assert_eq!(env.queue.state.lock().settled.len(), 6);
     node.shut_down().await;
@@ -109,7 +120,7 @@ async fn remaining_recipients_are_deferred_without_progress() {
             ["Delivered 250", "Deferred 450", "Deferred 450"],
             1,
         ),
-        // No recipient was accepted.
+        // The first transaction accepts no recipient, so no second one is started.
         (
             &[0, 1, 2],
             TOO_MANY_RECIPIENTS_REPLY,
@@ -126,11 +137,11 @@ async fn remaining_recipients_are_deferred_without_progress() {
         let id = env.queue.append(&domain, &["a", "b", "c"], "x\r\n");
         cases.push((id, remote, expected, transactions));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (id, remote, expected, transactions) in cases {
-        let results = env.queue.results(id, 0).await;
-        assert_eq!(summaries(&results), expected, "{results:?}");
-        assert_eq!(remote.count("MAIL"), transactions, "{results:?}");
+        let results = env.queue.wait_for_results(id, 0).await;
+        assert_eq!(summarize_results(&results), expected, "{results:?}");
+        assert_eq!(remote.step_count("MAIL"), transactions, "{results:?}");
     }
     node.shut_down().await;
 }
@@ -148,9 +159,9 @@ async fn second_transaction_failure_keeps_first_result() {
         ("MAIL", reply_with("550 5.7.1 not you"), "Deferred 550"),
         ("DATA", reply_with("451 4.3.0 busy"), "Deferred 451"),
         ("DOT", reply_with("554 5.7.1 spam"), "Failed 554"),
-        ("MAIL", Action::Disconnect, "Deferred 0"),
-        ("DATA", Action::Hang, "Deferred 0"),
-        ("DOT", Action::Disconnect, "Deferred? 0"),
+        ("MAIL", ServerAction::Disconnect, "Deferred 0"),
+        ("DATA", ServerAction::Hang, "Deferred 0"),
+        ("DOT", ServerAction::Disconnect, "Deferred? 0"),
     ];
     let mut cases = Vec::new();
     for (number, (verb, action, expected)) in table.into_iter().enumerate() {
@@ -163,20 +174,20 @@ async fn second_transaction_failure_keeps_first_result() {
         let script = move |at: &str, nth: usize| match (at, nth) {
             ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
             (at, 1) if at == verb => action.clone(),
-            _ => Action::Normal,
+            _ => ServerAction::Normal,
         };
         let remote = env.start_host(&first, script).await;
-        let other = env.start_host(&second, |_, _| Action::Normal).await;
+        let other = env.start_host(&second, |_, _| ServerAction::Normal).await;
         let id = env.queue.append(&domain, &["a", "b"], "x\r\n");
         cases.push((case, expected, id, remote, other));
     }
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     for (case, expected, id, remote, other) in cases {
-        let results = env.queue.results(id, 0).await;
-        let got = summaries(&results);
+        let results = env.queue.wait_for_results(id, 0).await;
+        let got = summarize_results(&results);
         assert_eq!(got, ["Delivered 250", expected], "{case}: {results:?}");
-        assert_eq!(remote.accepted().len(), 1, "{case}");
-        assert_eq!(other.count("CONNECT"), 0, "{case}");
+        assert_eq!(remote.accepted_messages().len(), 1, "{case}");
+        assert_eq!(other.step_count("CONNECT"), 0, "{case}");
     }
     assert!(env.queue.state.lock().released.is_empty());
     node.shut_down().await;
@@ -188,35 +199,41 @@ async fn no_second_transaction_after_data_failure() {
     let script = |verb: &str, nth: usize| match (verb, nth) {
         ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
         ("DATA", _) => reply_with("451 4.3.0 busy"),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     };
     let remote = env.start_mx_host("d.test", script).await;
-    let node = env.start_node(env.config()).await;
+    let node = env.start_node(env.node_config()).await;
     let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
-    let results = env.queue.results(id, 0).await;
-    assert_eq!(summaries(&results), ["Deferred 451", "Deferred 452"]);
-    assert_eq!(remote.count("MAIL"), 1);
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(
+        summarize_results(&results),
+        ["Deferred 451", "Deferred 452"]
+    );
+    assert_eq!(remote.step_count("MAIL"), 1);
     node.shut_down().await;
 }
 
 /// Returns a script that accepts one recipient, then performs `action` at `verb` in the second
 /// transaction.
-fn accept_one_recipient_then(verb: &'static str, action: Action) -> impl Fn(&str, usize) -> Action {
+fn accept_one_recipient_then(
+    verb: &'static str,
+    action: ServerAction,
+) -> impl Fn(&str, usize) -> ServerAction {
     move |at, nth| match (at, nth) {
         ("RCPT", 1) => reply_with(TOO_MANY_RECIPIENTS_REPLY),
         (at, 1) if at == verb => action.clone(),
-        _ => Action::Normal,
+        _ => ServerAction::Normal,
     }
 }
 
 #[tokio::test]
-async fn fencing_during_second_transaction_settles_first() {
+async fn lease_loss_in_second_transaction_keeps_first_result() {
     let mut env = TestEnv::new().await;
-    let late = Action::Late(Duration::from_millis(2_500));
+    let late = ServerAction::Late(Duration::from_millis(2_500));
     let remote = env
         .start_mx_host("d.test", accept_one_recipient_then("DATA", late))
         .await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     (config.keepalive_interval, config.fence_after) =
         (Duration::from_millis(100), Duration::from_millis(1_500));
     if let Some(settings) = &mut config.settings {
@@ -224,11 +241,11 @@ async fn fencing_during_second_transaction_settles_first() {
     }
     let node = env.start_node(config).await;
     let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
-    eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
+    eventually("DATA", || (remote.step_count("DATA") == 2).then_some(())).await;
     env.queue.state.lock().ignores_sessions = true;
-    let results = env.queue.results(id, 0).await;
-    assert_eq!(summaries(&results), ["Delivered 250", "Deferred 0"]);
-    assert_eq!(remote.count("DOT"), 1, "no second one");
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(summarize_results(&results), ["Delivered 250", "Deferred 0"]);
+    assert_eq!(remote.step_count("DOT"), 1, "no second one");
     assert!(env.queue.state.lock().released.is_empty());
     node.shut_down().await;
 }
@@ -240,11 +257,11 @@ async fn crash_during_second_transaction_recovers_first_result() {
     for (verb, expected) in [("DATA", "Deferred 452"), ("DOT", "Deferred? 0")] {
         let domain = format!("{}.test", verb.to_lowercase());
         let remote = env
-            .start_mx_host(&domain, accept_one_recipient_then(verb, Action::Hang))
+            .start_mx_host(&domain, accept_one_recipient_then(verb, ServerAction::Hang))
             .await;
         cases.push((verb, domain, remote, expected));
     }
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
         settings.final_reply_timeout = Duration::from_secs(60);
@@ -256,7 +273,7 @@ async fn crash_during_second_transaction_recovers_first_result() {
         sent.push((verb, remote, id, expected));
     }
     for (verb, remote, ..) in &sent {
-        eventually(verb, || (remote.count(verb) == 2).then_some(())).await;
+        eventually(verb, || (remote.step_count(verb) == 2).then_some(())).await;
     }
     // Simulate a crash: only the node's files survive.
     let data = env.dir.path().join("data-after");
@@ -264,16 +281,16 @@ async fn crash_during_second_transaction_recovers_first_result() {
     std::fs::copy(config.data_dir.join("journal"), data.join("journal")).unwrap();
     node.task.abort();
     let again = env
-        .start_node(delivery::Config {
+        .start_node(delivery::DeliveryNodeConfig {
             data_dir: data,
             ..config
         })
         .await;
     for (verb, remote, id, expected) in sent {
-        let results = env.queue.results(id, 0).await;
-        let got = summaries(&results);
+        let results = env.queue.wait_for_results(id, 0).await;
+        let got = summarize_results(&results);
         assert_eq!(got, ["Delivered 250", expected], "{verb}: {results:?}");
-        assert_eq!(remote.accepted().len(), 1, "{verb}");
+        assert_eq!(remote.accepted_messages().len(), 1, "{verb}");
     }
     again.shut_down().await;
 }
@@ -281,18 +298,21 @@ async fn crash_during_second_transaction_recovers_first_result() {
 #[tokio::test]
 async fn drain_timeout_settles_first_transaction() {
     let mut env = TestEnv::new().await;
-    let script = accept_one_recipient_then("DATA", Action::Hang);
+    let script = accept_one_recipient_then("DATA", ServerAction::Hang);
     let remote = env.start_mx_host("d.test", script).await;
-    let mut config = env.config();
+    let mut config = env.node_config();
     if let Some(settings) = &mut config.settings {
         settings.reply_timeout = Duration::from_secs(60);
         settings.drain_timeout = Duration::from_millis(300);
     }
     let node = env.start_node(config).await;
     let id = env.queue.append("d.test", &["a", "b"], "x\r\n");
-    eventually("DATA", || (remote.count("DATA") == 2).then_some(())).await;
+    eventually("DATA", || (remote.step_count("DATA") == 2).then_some(())).await;
     node.shut_down().await;
-    let results = env.queue.results(id, 0).await;
-    assert_eq!(summaries(&results), ["Delivered 250", "Deferred 452"]);
+    let results = env.queue.wait_for_results(id, 0).await;
+    assert_eq!(
+        summarize_results(&results),
+        ["Delivered 250", "Deferred 452"]
+    );
     assert!(env.queue.state.lock().released.is_empty());
 }

@@ -1,12 +1,12 @@
 //! Classifies the diagnostic of a failed recipient.
 
-use events::{Feedback, Reason};
+use events::{BounceOrComplaint, Reason};
 use message::EnhancedCode;
 
-use super::{exempt_from_suppression, one_line};
+use super::{exempt_from_suppression, to_truncated_line};
 
 /// Local parts of addresses that a bounce names as its author or as a contact.
-const ROLE_NAMES: &[&str] = &["abuse", "mailer-daemon", "postmaster", "support"];
+const ROLE_LOCAL_PARTS: &[&str] = &["abuse", "mailer-daemon", "postmaster", "support"];
 
 /// Hints about a rejection, taken from the text around its diagnostic.
 #[derive(Clone, Copy, Default)]
@@ -23,29 +23,29 @@ pub(super) struct DiagnosticContext {
 ///
 /// The remote server's reply takes precedence. The `stated` status is only the reporting server's
 /// summary: Sendmail uses 5.1.1 for any 550, and Exim uses 5.0.0 for everything.
-pub(super) fn describe(
+pub(super) fn classify_diagnostic(
     text: &str,
     stated: Option<EnhancedCode>,
     recipient: &str,
     context: DiagnosticContext,
-) -> Feedback {
-    let text = one_line(text);
+) -> BounceOrComplaint {
+    let text = to_truncated_line(text);
     // Exchange Online writes its own summary, an arrow, and then the reply.
     let after_arrow = text
         .rsplit_once("->")
-        .and_then(|(_, rest)| find_reply(rest));
-    let (code, reply) = match after_arrow.or_else(|| find_reply(&text)) {
+        .and_then(|(_, rest)| find_smtp_reply(rest));
+    let (code, reply) = match after_arrow.or_else(|| find_smtp_reply(&text)) {
         Some((code, reply)) => (code, &reply[3..]),
         None => (0, &*text),
     };
-    let quoted = find_status(reply);
+    let quoted = find_enhanced_status(reply);
     let is_bad_address =
         |status: &EnhancedCode| matches!((status.subject, status.detail), (1, 1 | 3 | 6));
     let deciding = quoted.or(stated.filter(|status| code == 0 || !is_bad_address(status)));
     let enhanced = deciding
         .map(|status| status.to_string())
         .unwrap_or_default();
-    let reason = match smtp::client::reason(code, &enhanced, reply) {
+    let reason = match smtp::client::classify_rejection(code, &enhanced, reply) {
         // The IP address in "connection refused" is the remote server's, not ours.
         Reason::Reputation if code == 0 && reply.to_lowercase().contains("connection refused") => {
             Reason::Connection
@@ -55,14 +55,14 @@ pub(super) fn describe(
     let statuses = || [quoted, stated].into_iter().flatten();
     let specific = statuses().find(|status| status.subject != 0);
     let status = specific.or(quoted).or(stated);
-    let mut detail = Feedback {
+    let mut detail = BounceOrComplaint {
         status: status
             .map(|status| status.to_string())
             .unwrap_or_default()
             .into(),
         reason: Some(reason),
         text: text.clone(),
-        ..Feedback::default()
+        ..BounceOrComplaint::default()
     };
     let is_temporary = code / 100 == 4 || statuses().any(|status| status.class == 4);
     // Status subject 2 (X.2.X) implies that the mailbox exists.
@@ -79,7 +79,7 @@ pub(super) fn describe(
 }
 
 /// Returns the first 4xx or 5xx reply code in `text`, and the text from that code on.
-pub(super) fn find_reply(text: &str) -> Option<(u16, &str)> {
+pub(super) fn find_smtp_reply(text: &str) -> Option<(u16, &str)> {
     let bytes = text.as_bytes();
     (0..bytes.len().saturating_sub(2)).find_map(|at| {
         let [b'4' | b'5', b'0'..=b'7', b'0'..=b'9', after @ ..] = &bytes[at..] else {
@@ -104,14 +104,14 @@ pub(super) fn find_reply(text: &str) -> Option<(u16, &str)> {
 }
 
 /// Returns the first enhanced status code in `text` that is not a success (2.x.x).
-pub(super) fn find_status(text: &str) -> Option<EnhancedCode> {
+pub(super) fn find_enhanced_status(text: &str) -> Option<EnhancedCode> {
     text.split(|c: char| !c.is_ascii_alphanumeric() && c != '.')
         .filter_map(|word| EnhancedCode::parse(word.trim_end_matches('.')))
         .find(|status| status.class != 2)
 }
 
 /// Returns the words of `text` that look like email addresses, in lower case.
-pub(super) fn addresses(text: &str) -> impl Iterator<Item = String> {
+pub(super) fn find_email_addresses(text: &str) -> impl Iterator<Item = String> {
     text.split(|c: char| c.is_whitespace() || "<>()[]\",;:".contains(c))
         .filter_map(|word| {
             let (local, domain) = word.split_once('@')?;
@@ -126,14 +126,14 @@ pub(super) fn addresses(text: &str) -> impl Iterator<Item = String> {
 }
 
 /// Whether an address (lower case) is that of a role, such as `postmaster`.
-pub(super) fn is_role(address: &str) -> bool {
+pub(super) fn is_role_address(address: &str) -> bool {
     address
         .split_once('@')
-        .is_some_and(|(local, _)| ROLE_NAMES.contains(&local))
+        .is_some_and(|(local, _)| ROLE_LOCAL_PARTS.contains(&local))
 }
 
 /// Whether a reply is about another address, such as the target of a forward or the sender.
 fn names_only_others(reply: &str, recipient: &str) -> bool {
-    let named: Vec<String> = addresses(reply).collect();
-    named.iter().any(|one| !is_role(one)) && !named.iter().any(|one| one == recipient)
+    let named: Vec<String> = find_email_addresses(reply).collect();
+    named.iter().any(|one| !is_role_address(one)) && !named.iter().any(|one| one == recipient)
 }

@@ -8,9 +8,9 @@ use mail_parser::decoders::quoted_printable::quoted_printable_decode;
 use mail_parser::{HeaderName, MessageParser, MimeHeaders};
 
 /// Maximum multipart nesting depth. A bounce or complaint has one level, and gateways add another.
-const DEPTH_MAX: usize = 3;
+const MULTIPART_DEPTH_MAX: usize = 3;
 /// Maximum parts read per multipart. A standard bounce or complaint has three.
-const PARTS_MAX: usize = 8;
+const PARTS_PER_MULTIPART_MAX: usize = 8;
 
 /// A block of header fields.
 #[derive(Default)]
@@ -24,7 +24,7 @@ pub(super) struct HeaderFields {
 impl HeaderFields {
     /// Parses the header fields in `text`, up to the first empty line.
     pub(super) fn parse(text: &str) -> HeaderFields {
-        let block = format!("{}\n\n", split_header(text).0);
+        let block = format!("{}\n\n", split_header_and_body(text).0);
         let parser = MessageParser::new()
             .with_mime_headers()
             .header_text(HeaderName::Subject)
@@ -63,7 +63,7 @@ impl HeaderFields {
 }
 
 /// A leaf (non-multipart) MIME part.
-pub(super) struct Part {
+pub(super) struct MimePart {
     /// The part's media type in lower case, such as `text/plain`.
     pub(super) media_type: String,
     /// The part's decoded body, with LF line endings.
@@ -72,21 +72,21 @@ pub(super) struct Part {
 
 /// Returns the header and leaf parts of a possibly truncated message. An attached message is one
 /// part.
-pub(super) fn split(message: &[u8]) -> (HeaderFields, Vec<Part>) {
-    let (text, mut found) = (to_text(message), Vec::new());
-    collect(&text, 0, &mut found);
+pub(super) fn split_into_mime_parts(message: &[u8]) -> (HeaderFields, Vec<MimePart>) {
+    let (text, mut found) = (to_text_with_lf_endings(message), Vec::new());
+    collect_leaf_parts(&text, 0, &mut found);
     (HeaderFields::parse(&text), found)
 }
 
-fn collect(entity: &str, depth: usize, found: &mut Vec<Part>) {
-    let (header, body) = split_header(entity);
+fn collect_leaf_parts(entity: &str, depth: usize, found: &mut Vec<MimePart>) {
+    let (header, body) = split_header_and_body(entity);
     let fields = HeaderFields::parse(header);
     let mut media_type = fields.media_type.clone();
-    if media_type.starts_with("multipart/") && depth < DEPTH_MAX {
+    if media_type.starts_with("multipart/") && depth < MULTIPART_DEPTH_MAX {
         let boundary = fields.boundary.as_deref();
         let parts = boundary.map_or_else(Vec::new, |boundary| split_multipart(body, boundary));
-        for part in parts.iter().take(PARTS_MAX) {
-            collect(part, depth + 1, found);
+        for part in parts.iter().take(PARTS_PER_MULTIPART_MAX) {
+            collect_leaf_parts(part, depth + 1, found);
         }
         if !parts.is_empty() {
             return;
@@ -106,8 +106,8 @@ fn collect(entity: &str, depth: usize, found: &mut Vec<Part>) {
         "quoted-printable" => quoted_printable_decode(body.as_bytes()),
         _ => None,
     };
-    let text = to_text(decoded.as_deref().unwrap_or(body.as_bytes()));
-    found.push(Part { media_type, text });
+    let text = to_text_with_lf_endings(decoded.as_deref().unwrap_or(body.as_bytes()));
+    found.push(MimePart { media_type, text });
 }
 
 /// Splits a multipart body at `boundary` (RFC 2046 section 5.1.1).
@@ -132,13 +132,13 @@ fn split_multipart<'a>(body: &'a str, boundary: &str) -> Vec<&'a str> {
     parts
 }
 
-fn split_header(text: &str) -> (&str, &str) {
+fn split_header_and_body(text: &str) -> (&str, &str) {
     match text.strip_prefix('\n') {
         Some(body) => ("", body),
         None => text.split_once("\n\n").unwrap_or((text, "")),
     }
 }
 
-fn to_text(bytes: &[u8]) -> String {
+fn to_text_with_lf_endings(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).replace("\r\n", "\n")
 }

@@ -6,18 +6,21 @@ use std::collections::BTreeSet;
 use message::EnhancedCode;
 
 use super::notice::BounceText;
-use super::{ADDRESSES_MAX, Failure, address, diagnostic, keyword, one_line, strip_type_prefix};
+use super::{
+    ADDRESSES_PER_REPORT_MAX, Failure, diagnostic, first_word_lowercase, parse_address_field,
+    strip_type_prefix, to_truncated_line,
+};
 
 /// The parsed delivery status fields of a bounce.
 #[derive(Default)]
 pub(super) struct DeliveryStatus {
     reporter: String,
-    pub(super) recipients: Vec<RecipientFields>,
+    pub(super) recipients: Vec<RecipientStatusFields>,
 }
 
 /// The delivery status fields for one recipient of a bounce.
 #[derive(Default)]
-pub(super) struct RecipientFields {
+pub(super) struct RecipientStatusFields {
     recipient: Option<String>,
     original: Option<String>,
     action: Option<String>,
@@ -27,7 +30,7 @@ pub(super) struct RecipientFields {
 
 /// The delivery outcome that a bounce's status fields report for a recipient.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
+pub(super) enum ReportedOutcome {
     Failed,
     /// Delayed, delivered or relayed.
     NotFailed,
@@ -37,30 +40,30 @@ pub(super) enum Outcome {
 /// Parses a `message/delivery-status` part.
 pub(super) fn parse(text: &str) -> DeliveryStatus {
     let mut status = DeliveryStatus::default();
-    let mut current = RecipientFields::default();
+    let mut current = RecipientStatusFields::default();
     // Name of the last field, to which a folded continuation line is appended.
     let mut last_field = String::new();
     let mut follows_blank = false;
     for line in text.lines() {
-        if status.recipients.len() + 1 >= ADDRESSES_MAX {
+        if status.recipients.len() + 1 >= ADDRESSES_PER_REPORT_MAX {
             break;
         }
         let (name, value) = line.split_once(':').unwrap_or_default();
         let name = name.trim().to_ascii_lowercase();
         let is_blank = line.trim().is_empty();
-        if current.ends_before(&name, follows_blank) {
+        if current.line_starts_next_recipient(&name, follows_blank) {
             status.recipients.push(std::mem::take(&mut current));
         }
         follows_blank = is_blank;
-        if let Some(field) = current.field(&name) {
+        if let Some(field) = current.field_by_name_mut(&name) {
             *field = Some(value.trim().to_owned());
             last_field = name;
-        } else if is_blank || starts_field(line) {
+        } else if is_blank || line_starts_field(line) {
             if name == "reporting-mta" {
                 status.reporter = strip_type_prefix(value).to_owned();
             }
             last_field.clear();
-        } else if let Some(Some(value)) = current.field(&last_field) {
+        } else if let Some(Some(value)) = current.field_by_name_mut(&last_field) {
             value.extend([" ", line.trim()]);
         }
     }
@@ -72,13 +75,13 @@ pub(super) fn parse(text: &str) -> DeliveryStatus {
 /// 5` by accident, so only fields next to a recipient count.
 pub(super) fn parse_in_text(text: &str) -> DeliveryStatus {
     let mut status = parse(text);
-    status.recipients.retain(RecipientFields::has_address);
+    status.recipients.retain(RecipientStatusFields::has_address);
     status
 }
 
 /// Returns whether `line` starts a new field. Some servers do not indent a reply's continuation
 /// lines, which begin with the reply code.
-fn starts_field(line: &str) -> bool {
+fn line_starts_field(line: &str) -> bool {
     let is_name = |name: &str| name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
     line.starts_with(|c: char| c.is_ascii_alphabetic())
         && line
@@ -88,38 +91,41 @@ fn starts_field(line: &str) -> bool {
 
 impl DeliveryStatus {
     /// Returns the failed recipients. Missing diagnostics are taken from `notice`.
-    pub(super) fn failures(&self, notice: &BounceText) -> Vec<Failure> {
+    pub(super) fn failed_recipients(&self, notice: &BounceText) -> Vec<Failure> {
         let failed = || {
             self.recipients
                 .iter()
-                .filter(|one| one.outcome() == Outcome::Failed)
+                .filter(|one| one.outcome() == ReportedOutcome::Failed)
         };
         let addresses: Vec<String> = self
             .recipients
             .iter()
-            .map(RecipientFields::lowercase_address)
+            .map(RecipientStatusFields::lowercase_address)
             .collect();
         let addresses: BTreeSet<&str> = addresses.iter().map(String::as_str).collect();
-        let sections = notice.sections(&addresses);
+        let sections = notice.sections_by_recipient(&addresses);
         let reporter = match self.reporter.as_str() {
-            "" => notice.reporter(),
-            reporter => one_line(reporter),
+            "" => notice.reporter_domain(),
+            reporter => to_truncated_line(reporter),
         };
-        let failure = |fields: &RecipientFields| {
+        let failure = |fields: &RecipientStatusFields| {
             let key = fields.lowercase_address();
             let section = sections.get(key.as_str());
-            let stated = EnhancedCode::parse(&keyword(value(&fields.status)));
-            let text = match (strip_type_prefix(value(&fields.diagnostic)), section) {
+            let stated = EnhancedCode::parse(&first_word_lowercase(value_or_empty(&fields.status)));
+            let text = match (
+                strip_type_prefix(value_or_empty(&fields.diagnostic)),
+                section,
+            ) {
                 ("", Some(section)) => section.diagnostic.as_str(),
                 (text, _) => text,
             };
             let context = section.map(|section| section.context).unwrap_or_default();
-            let mut detail = diagnostic::describe(text, stated, &key, context);
+            let mut detail = diagnostic::classify_diagnostic(text, stated, &key, context);
             detail.reporter = reporter.clone();
-            let original = address(value(&fields.original));
+            let original = parse_address_field(value_or_empty(&fields.original));
             Failure {
                 recipient: match &fields.recipient {
-                    Some(recipient) => address(recipient),
+                    Some(recipient) => parse_address_field(recipient),
                     None => original.clone(),
                 },
                 original,
@@ -130,17 +136,17 @@ impl DeliveryStatus {
     }
 }
 
-impl RecipientFields {
-    pub(super) fn outcome(&self) -> Outcome {
-        match keyword(value(&self.action)).as_str() {
-            "failed" | "failure" | "expired" => Outcome::Failed,
-            "" if value(&self.status).starts_with("5.") => Outcome::Failed,
-            "" => Outcome::Unknown,
-            _ => Outcome::NotFailed,
+impl RecipientStatusFields {
+    pub(super) fn outcome(&self) -> ReportedOutcome {
+        match first_word_lowercase(value_or_empty(&self.action)).as_str() {
+            "failed" | "failure" | "expired" => ReportedOutcome::Failed,
+            "" if value_or_empty(&self.status).starts_with("5.") => ReportedOutcome::Failed,
+            "" => ReportedOutcome::Unknown,
+            _ => ReportedOutcome::NotFailed,
         }
     }
 
-    fn field(&mut self, name: &str) -> Option<&mut Option<String>> {
+    fn field_by_name_mut(&mut self, name: &str) -> Option<&mut Option<String>> {
         Some(match name {
             "final-recipient" => &mut self.recipient,
             "original-recipient" => &mut self.original,
@@ -153,7 +159,7 @@ impl RecipientFields {
 
     /// Whether a line with this field name belongs to the next recipient. A blank line alone does
     /// not end the fields: the diagnostic may still follow.
-    fn ends_before(&mut self, name: &str, follows_blank: bool) -> bool {
+    fn line_starts_next_recipient(&mut self, name: &str, follows_blank: bool) -> bool {
         let is_complete = self.has_address() && self.action.is_some() && self.status.is_some();
         // The next recipient may begin with an address field that this one lacks.
         let may_start = match name {
@@ -161,7 +167,10 @@ impl RecipientFields {
             "final-recipient" => follows_blank,
             _ => false,
         };
-        is_complete && may_start || self.field(name).is_some_and(|field| field.is_some())
+        is_complete && may_start
+            || self
+                .field_by_name_mut(name)
+                .is_some_and(|field| field.is_some())
     }
 
     fn has_address(&self) -> bool {
@@ -171,11 +180,12 @@ impl RecipientFields {
     /// Returns the recipient's address in lower case, or an empty string if it has no valid
     /// address.
     fn lowercase_address(&self) -> String {
-        let found = address(value(&self.recipient)).or_else(|| address(value(&self.original)));
+        let found = parse_address_field(value_or_empty(&self.recipient))
+            .or_else(|| parse_address_field(value_or_empty(&self.original)));
         found.map_or_else(String::new, |one| one.to_string().to_lowercase())
     }
 }
 
-fn value(field: &Option<String>) -> &str {
+fn value_or_empty(field: &Option<String>) -> &str {
     field.as_deref().unwrap_or_default()
 }

@@ -5,7 +5,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 
-const POSTFIX: &str = "Content-Description: Delivery report
+const POSTFIX_BOUNCE_PART: &str = "Content-Description: Delivery report
 Content-Type: message/delivery-status
 
 Reporting-MTA: dns; mx.else.example
@@ -22,7 +22,7 @@ Final-Recipient: rfc822; slow@else.example
 Action: delayed
 Status: 4.4.1
 ";
-const EXIM: &str = "Content-type: message/delivery-status
+const EXIM_BOUNCE_PART: &str = "Content-type: message/delivery-status
 
 Reporting-MTA: dns; mx.else.example
 
@@ -31,7 +31,7 @@ Final-Recipient: rfc822;bob@else.example
 Status: 5.0.0
 Diagnostic-Code: smtp; 550-5.2.2 over quota
 ";
-const EXCHANGE: &str = "Content-Type: multipart/alternative; differences=Content-Type;
+const EXCHANGE_BOUNCE_PARTS: &str = "Content-Type: multipart/alternative; differences=Content-Type;
 \tboundary=\"outer-2\"
 
 --outer-2
@@ -49,7 +49,7 @@ Action: Failed
 Status: 5.1.10
 Diagnostic-Code: smtp;550 5.1.10 RESOLVER.ADR.RecipientNotFound; Recipient not found
 ";
-const GMAIL: &str = "Content-Type: multipart/related; boundary=inner
+const GMAIL_BOUNCE_PARTS: &str = "Content-Type: multipart/related; boundary=inner
 
 --inner
 Content-Type: image/png
@@ -69,7 +69,7 @@ Action: failed (gave up)
 Status: 4.1.1 (temporary)
 Diagnostic-Code: smtp; 450 4.1.1 user unknown
 ";
-const GLOBAL: &str = "Content-Type: message/global-delivery-status
+const UTF8_BOUNCE_PART: &str = "Content-Type: message/global-delivery-status
 Content-Transfer-Encoding: quoted-printable
 
 Reporting-MTA: dns; mx.else.example
@@ -78,7 +78,7 @@ Final-Recipient: utf-8; j\\x{F6}rg@b=C3=BCcher.example
 Action: failed
 Status: 5.1.1
 ";
-const ARF: &str = "Content-Type: message/feedback-report
+const ARF_COMPLAINT_PART: &str = "Content-Type: message/feedback-report
 
 Feedback-Type: Abuse
 User-Agent: Loop/1.0
@@ -88,7 +88,7 @@ Original-Rcpt-To: <bob@else.example>
 Original-Rcpt-To: redacted
 ";
 
-fn message(middle: &str) -> String {
+fn wrap_in_multipart_report(middle: &str) -> String {
     let text = format!(
         "Content-Type: multipart/report;\n\tboundary=\"outer\"\n\n--outer\n\nThis is a report.\n--outer\n{middle}\n--outer\n\
          Content-Type: message/rfc822\n\nAuthentication-Results: mx; spf=pass smtp.mailfrom=third@b.example;\n\
@@ -98,7 +98,7 @@ fn message(middle: &str) -> String {
 }
 
 fn parse(middle: &str) -> Report {
-    Report::parse(message(middle).as_bytes())
+    Report::parse(wrap_in_multipart_report(middle).as_bytes())
 }
 
 fn mailbox(text: &str) -> Mailbox {
@@ -109,11 +109,11 @@ fn mailbox(text: &str) -> Mailbox {
 fn failures_of_common_servers_are_read() {
     let (bob, unknown) = ("bob@else.example", Reason::UnknownRecipient);
     for (sample, recipient, status, reason) in [
-        (POSTFIX, bob, "5.1.1", unknown),
-        (EXIM, bob, "5.2.2", Reason::Mailbox),
-        (EXCHANGE, "Bob@else.example", "5.1.10", unknown),
-        (GMAIL, bob, "4.1.1", Reason::Other),
-        (GLOBAL, "jörg@bücher.example", "5.1.1", unknown),
+        (POSTFIX_BOUNCE_PART, bob, "5.1.1", unknown),
+        (EXIM_BOUNCE_PART, bob, "5.2.2", Reason::Mailbox),
+        (EXCHANGE_BOUNCE_PARTS, "Bob@else.example", "5.1.10", unknown),
+        (GMAIL_BOUNCE_PARTS, bob, "4.1.1", Reason::Other),
+        (UTF8_BOUNCE_PART, "jörg@bücher.example", "5.1.1", unknown),
     ] {
         let Report::Bounce(Bounce { failures, .. }) = parse(sample) else {
             panic!("{sample}")
@@ -128,19 +128,20 @@ fn failures_of_common_servers_are_read() {
 
 #[test]
 fn base64_and_large_returned_message_parse_identically() {
-    let (header, body) = POSTFIX.split_once("\n\n").unwrap();
+    let (header, body) = POSTFIX_BOUNCE_PART.split_once("\n\n").unwrap();
     let body = data_encoding::BASE64_MIME
         .encode(body.as_bytes())
         .replace('\r', "");
     let encoded = format!("{header}\nContent-Transfer-Encoding: BASE64\n\n{body}");
-    assert_eq!(parse(&encoded), parse(POSTFIX));
-    let large = message(POSTFIX).replace("Hello", &"x".repeat(REPORT_BYTES_MAX));
-    assert_eq!(Report::parse(large.as_bytes()), parse(POSTFIX));
+    assert_eq!(parse(&encoded), parse(POSTFIX_BOUNCE_PART));
+    let large = wrap_in_multipart_report(POSTFIX_BOUNCE_PART)
+        .replace("Hello", &"x".repeat(REPORT_BYTES_MAX));
+    assert_eq!(Report::parse(large.as_bytes()), parse(POSTFIX_BOUNCE_PART));
 }
 
 #[test]
 fn a_complaint_gives_recipients_and_return_paths() {
-    let Report::Complaint(found) = parse(ARF) else {
+    let Report::Complaint(found) = parse(ARF_COMPLAINT_PART) else {
         panic!("it is no complaint")
     };
     assert_eq!(found.recipients, ["bob@else.example", "redacted"]);
@@ -156,12 +157,15 @@ fn a_complaint_gives_recipients_and_return_paths() {
 #[test]
 fn complaints_keep_every_recipient_and_feedback_type() {
     let both = &["bob@else.example", "redacted"][..];
-    let opt_out = ARF
+    let opt_out = ARF_COMPLAINT_PART
         .replace("Abuse", "opt-out")
         .replace("Original-Rcpt-To", "Removal-Recipient");
     for (report, status) in [
-        (ARF.to_owned(), "abuse"),
-        (ARF.replace("Abuse", "abuse (spam button)"), "abuse"),
+        (ARF_COMPLAINT_PART.to_owned(), "abuse"),
+        (
+            ARF_COMPLAINT_PART.replace("Abuse", "abuse (spam button)"),
+            "abuse",
+        ),
         (opt_out, "opt-out"),
     ] {
         let Report::Complaint(found) = parse(&report) else {
@@ -190,21 +194,24 @@ fn address_in_display_name_or_comment_is_not_the_recipient() {
         "rfc822; (bob@else.example) eve@else.example",
         "rfc822; \"bob@else.example\" <eve@else.example>",
     ] {
-        assert_eq!(address(value), None, "{value}");
+        assert_eq!(parse_address_field(value), None, "{value}");
     }
-    let twice = address("rfc822; bob@else.example <bob@else.example>");
+    let twice = parse_address_field("rfc822; bob@else.example <bob@else.example>");
     assert_eq!(twice, Some(mailbox("bob@else.example")));
 }
 
 #[test]
 fn other_mail_is_neither_bounce_nor_complaint() {
     for middle in [
-        EXIM.replace("failed", "delayed"),
-        EXIM.replace("failed", "delivered"),
-        ARF.replace("Abuse", "not-spam"),
-        ARF.replace("Abuse", "auth-failure"),
-        format!("Content-Type: message/rfc822\n\n{EXIM}"),
-        format!("\n{}\n--outer\n{EXIM}", "x".repeat(REPORT_BYTES_MAX)),
+        EXIM_BOUNCE_PART.replace("failed", "delayed"),
+        EXIM_BOUNCE_PART.replace("failed", "delivered"),
+        ARF_COMPLAINT_PART.replace("Abuse", "not-spam"),
+        ARF_COMPLAINT_PART.replace("Abuse", "auth-failure"),
+        format!("Content-Type: message/rfc822\n\n{EXIM_BOUNCE_PART}"),
+        format!(
+            "\n{}\n--outer\n{EXIM_BOUNCE_PART}",
+            "x".repeat(REPORT_BYTES_MAX)
+        ),
         "Content-Type: message/rfc822\n\n".repeat(8_000),
     ] {
         assert_eq!(parse(&middle), Report::Other, "{middle:.300}");
@@ -213,7 +220,15 @@ fn other_mail_is_neither_bounce_nor_complaint() {
 
 #[test]
 fn damaged_reports_give_bounded_plain_text() {
-    let samples = [POSTFIX, EXIM, EXCHANGE, GMAIL, GLOBAL, ARF].map(message);
+    let samples = [
+        POSTFIX_BOUNCE_PART,
+        EXIM_BOUNCE_PART,
+        EXCHANGE_BOUNCE_PARTS,
+        GMAIL_BOUNCE_PARTS,
+        UTF8_BOUNCE_PART,
+        ARF_COMPLAINT_PART,
+    ]
+    .map(wrap_in_multipart_report);
     let long = "é".repeat(400);
     let pieces = [
         "\n",
@@ -242,7 +257,7 @@ fn damaged_reports_give_bounded_plain_text() {
                 _ => bytes = [&bytes[..at], piece, &bytes[at..]].concat(),
             }
         }
-        let details: Vec<Feedback> = match Report::parse(&bytes) {
+        let details: Vec<BounceOrComplaint> = match Report::parse(&bytes) {
             Report::Bounce(bounce) => {
                 let bob = "bob@else.example";
                 let in_text = bounce.failures_in_text(&[bob].into(), Some(bob));

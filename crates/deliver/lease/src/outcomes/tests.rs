@@ -5,11 +5,11 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use super::*;
-use crate::leased::tests::{handout, item_id, now};
-use crate::{FENCE_TIMEOUT, HandoutOutcome, KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX};
+use crate::leased::tests::{item_id, now, sample_handout};
+use crate::{KEEPALIVE_INTERVAL, LEASE_CONFIRMATION_TIMEOUT, LEASED_ITEMS_MAX, LeaseGrantOutcome};
 
 /// An in-memory journal and the items of lease session 5.
-struct Node {
+struct FakeDeliveryNode {
     leased: LeasedItems,
     journal: BTreeMap<ItemId, v1::SettleRequest>,
     now: Instant,
@@ -42,7 +42,7 @@ impl Journal for BTreeMap<ItemId, v1::SettleRequest> {
     }
 }
 
-impl Stores for Node {
+impl LeaseAndJournalAccess for FakeDeliveryNode {
     type Journal = BTreeMap<ItemId, v1::SettleRequest>;
 
     fn leased(&mut self) -> impl DerefMut<Target = LeasedItems> {
@@ -54,19 +54,23 @@ impl Stores for Node {
     }
 }
 
-impl Node {
+impl FakeDeliveryNode {
     /// Creates a node with items 1 to `count` in a transaction, under token 7.
-    fn with_items_in_transaction(count: u32) -> Node {
+    fn with_items_in_transaction(count: u32) -> FakeDeliveryNode {
         let now = now();
-        let mut leased = LeasedItems::new(FENCE_TIMEOUT);
+        let mut leased = LeasedItems::new(LEASE_CONFIRMATION_TIMEOUT);
         leased.open_session(0, 5, now);
         for number in 1..=count {
-            let taken =
-                leased.accept_handout(item_id(number), 0, 1, &handout(number, 7, 5, &[0, 1]));
-            assert_eq!(taken, HandoutOutcome::New);
-            assert_eq!(leased.begin(item_id(number), now), Ok(()));
+            let taken = leased.register_lease_grant(
+                item_id(number),
+                0,
+                1,
+                &sample_handout(number, 7, 5, &[0, 1]),
+            );
+            assert_eq!(taken, LeaseGrantOutcome::New);
+            assert_eq!(leased.begin_transaction(item_id(number), now), Ok(()));
         }
-        Node {
+        FakeDeliveryNode {
             leased,
             journal: BTreeMap::new(),
             now,
@@ -95,7 +99,7 @@ const PARTLY_DELIVERED: [v1::Verdict; 2] = [v1::Verdict::Delivered, v1::Verdict:
 
 #[test]
 fn item_is_journaled_from_final_dot_until_settled() {
-    let mut node = Node::with_items_in_transaction(1);
+    let mut node = FakeDeliveryNode::with_items_in_transaction(1);
     let now = node.now;
     let grant = prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now);
     assert_eq!(grant, Ok((7, 5)));
@@ -126,21 +130,24 @@ fn item_is_journaled_from_final_dot_until_settled() {
 
 #[test]
 fn fenced_final_dot_is_not_journaled() {
-    let mut node = Node::with_items_in_transaction(1);
-    let late = node.now + FENCE_TIMEOUT;
+    let mut node = FakeDeliveryNode::with_items_in_transaction(1);
+    let late = node.now + LEASE_CONFIRMATION_TIMEOUT;
     let held_back = prepare_final_dot(
         &mut node,
         item_id(1),
         settle_request(1, &ALL_DEFERRED),
         late,
     );
-    assert_eq!(held_back, Err(FinalDotError::Stop(StopReason::Fenced)));
+    assert_eq!(
+        held_back,
+        Err(FinalDotError::Stop(AttemptStopReason::Fenced))
+    );
     assert!(node.journal.is_empty());
 }
 
 #[test]
 fn shutdown_releases_only_items_before_final_dot() {
-    let mut node = Node::with_items_in_transaction(2);
+    let mut node = FakeDeliveryNode::with_items_in_transaction(2);
     let now = node.now;
     prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now).unwrap();
     let last = prepare_shutdown(&mut node);
@@ -153,22 +160,22 @@ fn shutdown_releases_only_items_before_final_dot() {
 
 #[test]
 fn next_host_clears_journal_and_requires_live_session() {
-    let mut node = Node::with_items_in_transaction(1);
+    let mut node = FakeDeliveryNode::with_items_in_transaction(1);
     let now = node.now;
     prepare_final_dot(&mut node, item_id(1), settle_request(1, &ALL_DEFERRED), now).unwrap();
     assert_eq!(begin_next_host(&mut node, item_id(1), now), Ok(()));
     assert!(node.journal.is_empty());
-    let late = now + FENCE_TIMEOUT + Duration::from_secs(1);
+    let late = now + LEASE_CONFIRMATION_TIMEOUT + Duration::from_secs(1);
     assert_eq!(
         begin_next_host(&mut node, item_id(1), late),
-        Err(StopReason::Fenced)
+        Err(AttemptStopReason::Fenced)
     );
 }
 
 #[test]
 fn recovered_results_are_flagged_when_settled() {
-    let mut node = Node::with_items_in_transaction(0);
-    let mut leases = Leases::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX);
+    let mut node = FakeDeliveryNode::with_items_in_transaction(0);
+    let mut leases = LeaseManager::new(KEEPALIVE_INTERVAL, LEASED_ITEMS_MAX);
     let (got, unknown) = (
         settle_request(1, &PARTLY_DELIVERED),
         settle_request(2, &ALL_DEFERRED),
@@ -197,16 +204,19 @@ fn recovered_results_are_flagged_when_settled() {
 
 #[test]
 fn results_are_settled_when_another_transaction_may_not_begin() {
-    let mut node = Node::with_items_in_transaction(1);
+    let mut node = FakeDeliveryNode::with_items_in_transaction(1);
     let (now, part) = (node.now, settle_request(1, &PARTLY_DELIVERED));
     let more = TransactionEnd::Answered {
         has_more_recipients: true,
     };
     for (at, expected) in [
-        (now, NextStep::NextTransaction),
-        (now + FENCE_TIMEOUT, NextStep::Settle),
+        (now, StepAfterTransaction::NextTransaction),
+        (
+            now + LEASE_CONFIRMATION_TIMEOUT,
+            StepAfterTransaction::Settle,
+        ),
     ] {
-        let next = after_transaction(
+        let next = step_after_transaction(
             &mut node,
             item_id(1),
             more,

@@ -2,9 +2,9 @@
 //! class).
 
 use super::*;
-use crate::parks::PENDING_PARKS_MAX;
+use crate::lane::PENDING_PARKS_MAX;
 
-fn lane(shard: u32, tenant: &str) -> Lane {
+fn bulk_lane(shard: u32, tenant: &str) -> Lane {
     Lane {
         shard,
         destination: "big.example".into(),
@@ -14,8 +14,8 @@ fn lane(shard: u32, tenant: &str) -> Lane {
 }
 
 impl Harness {
-    fn busy_hints(&mut self, address: &str, room: usize) -> Vec<v1::DestinationBusy> {
-        let hints = self.leases.take_hints(address, room, self.now);
+    fn take_busy_hints(&mut self, address: &str, room: usize) -> Vec<v1::DestinationBusy> {
+        let hints = self.leases.take_flow_control_hints(address, room, self.now);
         let unwrap_busy = |effect: Effect| match effect {
             Effect::Send(_, Request::Busy(busy)) => busy,
             other => panic!("{other:?}"),
@@ -33,15 +33,17 @@ fn park_is_sent_once_to_shard_leader_only() {
     ];
     harness.leases.set_topology(&leaders, 2);
     harness.link(OTHER_QUEUE_ADDRESS);
-    let full = Pause {
+    let full = LeasePause {
         text: "enough in hand".into(),
-        ..pause(2 * SECOND)
+        ..unreachable_pause(2 * SECOND)
     };
-    harness.leases.set_lane_pause(lane(1, "news"), Some(full));
     harness
         .leases
-        .set_lane_pause(lane(9, "news"), Some(pause(SECOND)));
-    assert!(harness.busy_hints(QUEUE_ADDRESS, 9).is_empty());
+        .set_lane_pause(bulk_lane(1, "news"), Some(full));
+    harness
+        .leases
+        .set_lane_pause(bulk_lane(9, "news"), Some(unreachable_pause(SECOND)));
+    assert!(harness.take_busy_hints(QUEUE_ADDRESS, 9).is_empty());
     let expected = v1::DestinationBusy {
         destination: "big.example".into(),
         for_ms: 2_000,
@@ -53,10 +55,10 @@ fn park_is_sent_once_to_shard_leader_only() {
             class: "bulk".into(),
         }),
     };
-    assert_eq!(harness.busy_hints(OTHER_QUEUE_ADDRESS, 9), [expected]);
-    assert!(harness.leases.links[OTHER_QUEUE_ADDRESS].parks.is_empty());
+    assert_eq!(harness.take_busy_hints(OTHER_QUEUE_ADDRESS, 9), [expected]);
+    assert!(harness.leases.streams[OTHER_QUEUE_ADDRESS].parks.is_empty());
     harness.link(OTHER_QUEUE_ADDRESS);
-    assert!(harness.busy_hints(OTHER_QUEUE_ADDRESS, 9).is_empty());
+    assert!(harness.take_busy_hints(OTHER_QUEUE_ADDRESS, 9).is_empty());
 }
 
 #[test]
@@ -64,25 +66,33 @@ fn latest_lane_hint_wins_and_waits_for_capacity() {
     let mut harness = Harness::open();
     harness
         .leases
-        .set_lane_pause(lane(0, "news"), Some(pause(SECOND)));
-    harness.leases.set_lane_pause(lane(0, "shop"), None);
-    harness.leases.set_lane_pause(lane(0, "news"), None);
+        .set_lane_pause(bulk_lane(0, "news"), Some(unreachable_pause(SECOND)));
+    harness.leases.set_lane_pause(bulk_lane(0, "shop"), None);
+    harness.leases.set_lane_pause(bulk_lane(0, "news"), None);
     harness
         .leases
-        .set_lane_pause(lane(0, "shop"), Some(pause(3 * SECOND)));
-    assert_eq!(harness.hints(1), ["busy big.example 0 answers"]);
-    assert_eq!(harness.hints(9), ["busy big.example 3000 answers"]);
+        .set_lane_pause(bulk_lane(0, "shop"), Some(unreachable_pause(3 * SECOND)));
+    assert_eq!(
+        harness.take_hint_descriptions(1),
+        ["busy big.example 0 answers"]
+    );
+    assert_eq!(
+        harness.take_hint_descriptions(9),
+        ["busy big.example 3000 answers"]
+    );
 }
 
 #[test]
 fn pending_lane_pauses_are_bounded_and_leave_room_for_resumes() {
     let mut harness = Harness::open();
     for n in 0..=PENDING_PARKS_MAX {
-        let lane = lane(0, &n.to_string());
-        harness.leases.set_lane_pause(lane, Some(pause(SECOND)));
+        let lane = bulk_lane(0, &n.to_string());
+        harness
+            .leases
+            .set_lane_pause(lane, Some(unreachable_pause(SECOND)));
     }
-    harness.leases.set_lane_pause(lane(0, "news"), None);
-    let busy_hints = harness.busy_hints(QUEUE_ADDRESS, usize::MAX);
-    assert_eq!(busy_hints.len(), PENDING_PARKS_MAX + 1);
-    assert_eq!(busy_hints[PENDING_PARKS_MAX].for_ms, 0);
+    harness.leases.set_lane_pause(bulk_lane(0, "news"), None);
+    let take_busy_hints = harness.take_busy_hints(QUEUE_ADDRESS, usize::MAX);
+    assert_eq!(take_busy_hints.len(), PENDING_PARKS_MAX + 1);
+    assert_eq!(take_busy_hints[PENDING_PARKS_MAX].for_ms, 0);
 }

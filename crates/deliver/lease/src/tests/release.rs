@@ -2,18 +2,21 @@
 
 use super::*;
 
-/// The first `OpenSession` commits but its response is lost, so a deferral under the old grant is
-/// rejected. The second still claims the item, which would stay leased until its deadline unless
-/// released.
+/// The first `OpenSession` commits but its response is lost, so a deferral under the old lease
+/// grant is rejected. The second `OpenSession` still claims the item, which would stay leased until
+/// its deadline unless released.
 #[test]
 fn finished_item_kept_by_new_session_is_released() {
     let mut harness = Harness::open();
     harness.receive(handout_event(1, 7));
     harness
         .leased
-        .pass_dot(item_id(1), harness.now)
+        .authorize_final_dot(item_id(1), harness.now)
         .expect("live");
-    assert_eq!(harness.advance(FENCE_TIMEOUT), ["open [1@7!]"]);
+    assert_eq!(
+        harness.advance_clock(LEASE_CONFIRMATION_TIMEOUT),
+        ["open [1@7!]"]
+    );
     harness.leased.begin_settle(item_id(1), false);
     harness.leased.handle_settle_ack(item_id(1), 7);
     assert_eq!(
@@ -56,15 +59,26 @@ fn withdrawal_blocks_new_transactions_only() {
     };
     harness.receive(handout_event(1, 7));
     harness.receive(handout_event(2, 7));
-    harness.leased.begin(item_id(2), harness.now).expect("live");
+    harness
+        .leased
+        .begin_transaction(item_id(2), harness.now)
+        .expect("live");
     assert_eq!(harness.receive(withdraw(1, 7)), [""; 0]);
     assert_eq!(harness.receive(withdraw(2, 7)), [""; 0]);
-    assert_eq!(harness.leased.withdrawn(), [item_id(1)].into());
     assert_eq!(
-        harness.leased.begin(item_id(1), harness.now),
-        Err(StopReason::Fenced)
+        harness.leased.waiting_withdrawn_items(),
+        [item_id(1)].into()
     );
-    assert!(harness.leased.pass_dot(item_id(2), harness.now).is_ok());
+    assert_eq!(
+        harness.leased.begin_transaction(item_id(1), harness.now),
+        Err(AttemptStopReason::Fenced)
+    );
+    assert!(
+        harness
+            .leased
+            .authorize_final_dot(item_id(2), harness.now)
+            .is_ok()
+    );
     assert!(!harness.leased.is_withdrawn(item_id(2)));
 
     assert_eq!(harness.receive(withdraw(3, 9)), ["release 3@9"]);

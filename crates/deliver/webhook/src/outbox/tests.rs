@@ -5,11 +5,11 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::response::Verdict::*;
+use crate::response::ResponseClass::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn id(index: u64) -> EventId {
+fn event_id(index: u64) -> EventId {
     EventId {
         index,
         ..EventId::default()
@@ -17,10 +17,10 @@ fn id(index: u64) -> EventId {
 }
 
 /// Builds the event at `index`. Events 2n and 2n + 1 belong to the same message.
-fn event(index: u64) -> Arc<Event> {
+fn event_at_index(index: u64) -> Arc<Event> {
     let message = format!("{:026}", index / 2).parse().unwrap();
     Arc::new(Event {
-        id: id(index),
+        id: event_id(index),
         message,
         ..Event::default()
     })
@@ -34,28 +34,35 @@ struct RunStats {
 }
 
 /// Sends the events 1 to `count`, and checks the order and the cursor at every step.
-fn run(count: u64, mut receiver: impl FnMut(&[u64], &RunStats) -> Verdict) -> RunStats {
+fn simulate_sending(
+    count: u64,
+    mut receiver: impl FnMut(&[u64], &RunStats) -> ResponseClass,
+) -> RunStats {
     let start = Instant::now();
-    let mut outbox = Outbox::new(id(0), 100, Duration::ZERO);
+    let mut outbox = Outbox::new(event_id(0), 100, Duration::ZERO);
     let mut run = RunStats::default();
     let mut done = HashSet::from([0]);
     let mut checked = 0;
     while checked < count {
         assert!(run.requests < 100_000, "stuck after event {checked}");
         let now = start + run.elapsed;
-        if outbox.has_room() {
+        if outbox.needs_more_events() {
             let from = outbox.read_position().index;
             let to = count.min(from + 256);
-            outbox.push((from + 1..=to).map(event).collect(), id(to), now);
+            outbox.push(
+                (from + 1..=to).map(event_at_index).collect(),
+                event_id(to),
+                now,
+            );
         }
-        match outbox.step(now) {
-            Step::Wait(_) => panic!("events are pending"),
-            Step::SetAside(event) => {
+        match outbox.next_step(now) {
+            SendStep::Wait(_) => panic!("events are pending"),
+            SendStep::SetAside(event) => {
                 run.dead_letters.push(event.id.index);
                 done.insert(event.id.index);
                 outbox.on_dead_letter_result(true);
             }
-            Step::Send(batch) => {
+            SendStep::Send(batch) => {
                 let batch: Vec<u64> = batch.iter().map(|event| event.id.index).collect();
                 let verdict = receiver(&batch, &run);
                 if verdict == Accepted {
@@ -68,29 +75,35 @@ fn run(count: u64, mut receiver: impl FnMut(&[u64], &RunStats) -> Verdict) -> Ru
                 run.elapsed += outbox.on_response(verdict);
             }
         }
-        let cursor = outbox.cursor().index;
+        let cursor = outbox.committable_position().index;
         assert!((checked..=cursor).all(|index| done.contains(&index)));
         checked = cursor;
     }
     run
 }
 
-fn fail_if(fails: bool, verdict: Verdict) -> Verdict {
+fn verdict_if_else_accepted(fails: bool, verdict: ResponseClass) -> ResponseClass {
     if fails { verdict } else { Accepted }
 }
 
 #[test]
 fn a_batch_waits_to_fill_and_is_retried_unchanged() {
     let now = Instant::now();
-    let mut outbox = Outbox::new(id(0), 3, SECOND);
-    outbox.push(vec![], id(4), now);
-    outbox.push(vec![event(5)], id(6), now);
-    assert_eq!(outbox.cursor(), id(4));
-    assert_eq!(outbox.step(now), Step::Wait(Some(now + SECOND)));
-    assert_eq!(outbox.step(now + SECOND), Step::Send(vec![event(5)]));
+    let mut outbox = Outbox::new(event_id(0), 3, SECOND);
+    outbox.push(vec![], event_id(4), now);
+    outbox.push(vec![event_at_index(5)], event_id(6), now);
+    assert_eq!(outbox.committable_position(), event_id(4));
+    assert_eq!(outbox.next_step(now), SendStep::Wait(Some(now + SECOND)));
+    assert_eq!(
+        outbox.next_step(now + SECOND),
+        SendStep::Send(vec![event_at_index(5)])
+    );
     outbox.on_response(Unavailable);
-    outbox.push(vec![event(7)], id(7), now);
-    assert_eq!(outbox.step(now + SECOND), Step::Send(vec![event(5)]));
+    outbox.push(vec![event_at_index(7)], event_id(7), now);
+    assert_eq!(
+        outbox.next_step(now + SECOND),
+        SendStep::Send(vec![event_at_index(5)])
+    );
 }
 
 #[test]
@@ -99,8 +112,8 @@ fn outage_causes_no_dead_letters_and_backlog_drains_quickly() {
     for seed in 0..20 {
         for verdict in [Refused, Unavailable] {
             let mut rng = StdRng::seed_from_u64(seed);
-            let run = run(5_000, |_, run| {
-                fail_if(run.elapsed < outage || rng.random_bool(0.3), verdict)
+            let run = simulate_sending(5_000, |_, run| {
+                verdict_if_else_accepted(run.elapsed < outage || rng.random_bool(0.3), verdict)
             });
             assert!(run.dead_letters.is_empty(), "seed {seed}");
             assert!(run.requests < 200, "seed {seed}: {}", run.requests);
@@ -112,8 +125,8 @@ fn outage_causes_no_dead_letters_and_backlog_drains_quickly() {
 #[test]
 fn one_broken_server_of_two_makes_no_dead_letters() {
     for phase in [0, 1] {
-        let run = run(500, |_, run| {
-            fail_if(run.requests < 30 || run.requests & 1 == phase, Refused)
+        let run = simulate_sending(500, |_, run| {
+            verdict_if_else_accepted(run.requests < 30 || run.requests & 1 == phase, Refused)
         });
         assert!(run.dead_letters.is_empty());
     }
@@ -124,11 +137,11 @@ fn only_poison_events_become_dead_letters() {
     let poison = [1, 40, 41, 42, 44, 333, 499];
     for noise in [0.0, 0.3] {
         let mut rng = StdRng::seed_from_u64(1);
-        let run = run(500, |batch, _| {
+        let run = simulate_sending(500, |batch, _| {
             if batch.iter().any(|index| poison.contains(index)) {
                 Refused
             } else {
-                fail_if(rng.random_bool(noise), Unavailable)
+                verdict_if_else_accepted(rng.random_bool(noise), Unavailable)
             }
         });
         assert_eq!(run.dead_letters, poison);
@@ -137,7 +150,9 @@ fn only_poison_events_become_dead_letters() {
 
 #[test]
 fn batches_shrink_to_receiver_size_limit() {
-    let run = run(3_000, |batch, _| fail_if(batch.len() > 30, TooLarge));
+    let run = simulate_sending(3_000, |batch, _| {
+        verdict_if_else_accepted(batch.len() > 30, TooLarge)
+    });
     assert!(run.dead_letters.is_empty() && run.elapsed.is_zero());
     assert!(run.requests < 200, "{}", run.requests);
 }
@@ -145,14 +160,20 @@ fn batches_shrink_to_receiver_size_limit() {
 #[test]
 fn a_dead_letter_that_cannot_be_stored_is_sent_again() {
     let now = Instant::now();
-    let mut outbox = Outbox::new(id(0), 1, SECOND);
-    outbox.push(vec![event(1), event(2)], id(2), now);
-    while let Step::Send(batch) = outbox.step(now) {
-        outbox.on_response(fail_if(batch == [event(1)], Refused));
+    let mut outbox = Outbox::new(event_id(0), 1, SECOND);
+    outbox.push(vec![event_at_index(1), event_at_index(2)], event_id(2), now);
+    while let SendStep::Send(batch) = outbox.next_step(now) {
+        outbox.on_response(verdict_if_else_accepted(
+            batch == [event_at_index(1)],
+            Refused,
+        ));
     }
     outbox.on_dead_letter_result(false);
-    assert_eq!(outbox.cursor(), id(0));
-    assert_eq!(outbox.step(now), Step::Send(vec![event(1)]));
+    assert_eq!(outbox.committable_position(), event_id(0));
+    assert_eq!(
+        outbox.next_step(now),
+        SendStep::Send(vec![event_at_index(1)])
+    );
     outbox.on_response(Accepted);
-    assert_eq!(outbox.cursor(), id(2));
+    assert_eq!(outbox.committable_position(), event_id(2));
 }

@@ -7,26 +7,27 @@ use mail_auth::dkim::Canonicalization;
 use memchr::memchr;
 
 /// Bytes buffered before hashing, because a hash call per line costs more than the copy.
-const BUFFER_BYTES: usize = 8 * 1024;
+const HASH_BUFFER_BYTES: usize = 8 * 1024;
 
 /// One hasher for each canonicalization that a message's signatures use.
 #[derive(Default)]
 pub(crate) struct BodyHashers(Vec<BodyHasher>);
 
-/// The result of [`BodyHashers`].
+/// The finished body hashes from [`BodyHashers`], one for each canonicalization that a message's
+/// signatures use.
 pub(crate) struct BodyHashes(Vec<HashedBody>);
 
 /// How much of the body a matching hash covers.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Coverage {
+pub(crate) enum BodyCoverage {
     Whole,
     Prefix,
 }
 
 impl BodyHashers {
-    /// Requests the hash of the first `length` canonical bytes, or of the whole body. Must be
-    /// called before the first chunk.
-    pub(crate) fn request(&mut self, form: Canonicalization, length: Option<u64>) {
+    /// Requests the hash of the first `length` bytes of the canonical body, or of the whole body if
+    /// `length` is `None`. Must be called before any body data is pushed.
+    pub(crate) fn request_hash(&mut self, form: Canonicalization, length: Option<u64>) {
         let found = self.0.iter().position(|hasher| hasher.form == form);
         let index = found.unwrap_or_else(|| {
             self.0.push(BodyHasher::new(form));
@@ -50,21 +51,22 @@ impl BodyHashers {
 }
 
 impl BodyHashes {
-    /// Compares a requested hash with `expected`. Returns `None` if they differ.
-    pub(crate) fn check(
+    /// Compares the body hash for `form` and `length` with `expected`. Returns how much of the body
+    /// the hash covers, or `None` if the hashes differ.
+    pub(crate) fn compare_hash(
         &self,
         form: Canonicalization,
         length: Option<u64>,
         expected: &[u8],
-    ) -> Option<Coverage> {
+    ) -> Option<BodyCoverage> {
         let body = self.0.iter().find(|body| body.form == form)?;
         // Some signers compute `l=` before canonicalization, so it can exceed the canonical length.
         let (hash, coverage) = match length.filter(|length| *length < body.length) {
             Some(length) => {
                 let (_, hash) = body.prefixes.iter().find(|(one, _)| *one == length)?;
-                (hash, Coverage::Prefix)
+                (hash, BodyCoverage::Prefix)
             }
-            None => (&body.hash, Coverage::Whole),
+            None => (&body.hash, BodyCoverage::Whole),
         };
         (hash.as_ref() == expected).then_some(coverage)
     }
@@ -100,7 +102,8 @@ struct HashWriter {
     context: Context,
     buffer: Vec<u8>,
     bytes_hashed: u64,
-    /// The prefix lengths that are not reached yet, the shortest last.
+    /// The requested body prefix lengths (`l=`), in bytes, that hashing has not reached yet. The
+    /// shortest is last.
     lengths: Vec<u64>,
     prefixes: Vec<(u64, Digest)>,
 }
@@ -115,7 +118,7 @@ impl BodyHasher {
             has_content: false,
             sink: HashWriter {
                 context: Context::new(&SHA256),
-                buffer: Vec::with_capacity(BUFFER_BYTES),
+                buffer: Vec::with_capacity(HASH_BUFFER_BYTES),
                 bytes_hashed: 0,
                 lengths: Vec::new(),
                 prefixes: Vec::new(),
@@ -145,7 +148,8 @@ impl BodyHasher {
         if self.pending_cr {
             self.write_content(b"\r");
         }
-        // An empty body canonicalizes to CRLF under simple, and to nothing under relaxed.
+        // An empty body becomes CRLF under simple canonicalization, and stays empty under relaxed
+        // canonicalization.
         if self.has_content || self.form == Canonicalization::Simple {
             self.sink.write(b"\r\n");
         }
@@ -198,8 +202,8 @@ impl BodyHasher {
 
 impl HashWriter {
     fn write(&mut self, bytes: &[u8]) {
-        for part in bytes.chunks(BUFFER_BYTES) {
-            if self.buffer.len() + part.len() > BUFFER_BYTES {
+        for part in bytes.chunks(HASH_BUFFER_BYTES) {
+            if self.buffer.len() + part.len() > HASH_BUFFER_BYTES {
                 self.flush();
             }
             self.buffer.extend_from_slice(part);

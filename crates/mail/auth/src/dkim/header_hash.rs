@@ -10,7 +10,7 @@ use super::signature::Signature;
 use crate::header::Field;
 
 /// Header fields indexed by name, so that hashing does not search the header for each signed name.
-pub(super) struct FieldIndex<'a> {
+pub(super) struct HeaderFieldIndex<'a> {
     fields: &'a [Field<'a>],
     /// Field positions by lower-case name, from top to bottom.
     positions: HashMap<Vec<u8>, Vec<usize>>,
@@ -26,14 +26,14 @@ pub(super) struct UnsignedFields {
     pub(super) content_type: bool,
 }
 
-impl<'a> FieldIndex<'a> {
-    pub(super) fn new(fields: &'a [Field<'a>]) -> FieldIndex<'a> {
+impl<'a> HeaderFieldIndex<'a> {
+    pub(super) fn new(fields: &'a [Field<'a>]) -> HeaderFieldIndex<'a> {
         let mut places: HashMap<Vec<u8>, Vec<usize>> = HashMap::new();
         for (place, field) in fields.iter().enumerate() {
             let name = field.name.to_ascii_lowercase();
             places.entry(name).or_default().push(place);
         }
-        FieldIndex {
+        HeaderFieldIndex {
             fields,
             positions: places,
         }
@@ -98,12 +98,12 @@ fn canonicalize_field(field: &Field<'_>, value: &[u8], form: Canonicalization, o
             out.extend_from_slice(&field.whole[..field.whole.len() - field.value.len()]);
             out.extend_from_slice(value);
         }
-        Canonicalization::Relaxed => append_relaxed(field.name, value, out),
+        Canonicalization::Relaxed => append_relaxed_field(field.name, value, out),
     }
 }
 
 /// Appends a field in relaxed form: unfolded, with whitespace collapsed and trimmed.
-pub(super) fn append_relaxed(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
+pub(super) fn append_relaxed_field(name: &[u8], value: &[u8], out: &mut Vec<u8>) {
     out.extend(name.iter().map(u8::to_ascii_lowercase));
     out.push(b':');
     let words = value.split(|byte| matches!(byte, b' ' | b'\t'));

@@ -5,21 +5,22 @@ use aws_lc_rs::signature::{
     ED25519, RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY, UnparsedPublicKey,
 };
 
-use super::tags::{TagListError, Tags, base64};
-use crate::text::escaped;
+use super::tags::{TagList, TagListError, decode_base64};
+use crate::text::percent_escape;
 
 /// Minimum RSA key size in bits (RFC 8301 section 3.2).
 const RSA_BITS_MIN: usize = 1024;
-/// Maximum RSA key size in bits: twice what RFC 8301 requires, and the library's limit.
+/// Maximum RSA key size in bits: twice what RFC 8301 requires verifiers to support, and the limit
+/// of the cryptographic library.
 const RSA_BITS_MAX: usize = 8192;
 /// Size of an Ed25519 key in bytes (RFC 8463 section 4.2).
-const ED25519_BYTES: usize = 32;
+const ED25519_KEY_BYTES: usize = 32;
 /// Maximum bytes of an unknown key type quoted in an error.
 const QUOTED_TYPE_BYTES_MAX: usize = 20;
 // DER tags.
-const INTEGER: u8 = 0x02;
-const BIT_STRING: u8 = 0x03;
-const SEQUENCE: u8 = 0x30;
+const DER_TAG_INTEGER: u8 = 0x02;
+const DER_TAG_BIT_STRING: u8 = 0x03;
+const DER_TAG_SEQUENCE: u8 = 0x30;
 
 /// The signature algorithm of a key. Both use SHA-256.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ pub enum KeyType {
 
 /// A DKIM public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Key {
+pub struct DkimPublicKey {
     /// The key's algorithm.
     pub kind: KeyType,
     /// Size in bits: that of the RSA modulus, or 256 for Ed25519.
@@ -80,20 +81,20 @@ pub enum KeyRecordError {
     TooLong(usize),
 }
 
-impl Key {
+impl DkimPublicKey {
     /// Parses a DKIM TXT record.
     ///
     /// # Errors
     /// Fails if the record cannot verify any signature.
-    pub fn parse(record: &[u8]) -> Result<Key, KeyRecordError> {
+    pub fn parse(record: &[u8]) -> Result<DkimPublicKey, KeyRecordError> {
         let text = String::from_utf8_lossy(record);
-        let tags = Tags::parse(&text).map_err(KeyRecordError::Syntax)?;
+        let tags = TagList::parse(&text).map_err(KeyRecordError::Syntax)?;
         if tags.get("v").is_some_and(|version| version != "DKIM1") {
             return Err(KeyRecordError::UnknownVersion);
         }
         let data = match tags.get("p").ok_or(KeyRecordError::MissingKey)? {
             "" => return Err(KeyRecordError::Revoked),
-            data => base64(data).ok_or(KeyRecordError::Unreadable)?,
+            data => decode_base64(data).ok_or(KeyRecordError::Unreadable)?,
         };
         if tags.list_contains("s", "email") == Some(false)
             && tags.list_contains("s", "*") == Some(false)
@@ -110,14 +111,16 @@ impl Key {
                 bits if bits > RSA_BITS_MAX => return Err(KeyRecordError::TooLong(bits)),
                 bits => (KeyType::Rsa, bits),
             },
-            "ed25519" if data.len() == ED25519_BYTES => (KeyType::Ed25519, 8 * ED25519_BYTES),
+            "ed25519" if data.len() == ED25519_KEY_BYTES => {
+                (KeyType::Ed25519, 8 * ED25519_KEY_BYTES)
+            }
             "ed25519" => return Err(KeyRecordError::Unreadable),
             other => {
-                let other = escaped(other.as_bytes(), QUOTED_TYPE_BYTES_MAX, &[]);
+                let other = percent_escape(other.as_bytes(), QUOTED_TYPE_BYTES_MAX, &[]);
                 return Err(KeyRecordError::UnknownType(other));
             }
         };
-        Ok(Key {
+        Ok(DkimPublicKey {
             kind,
             bits,
             testing: tags.list_contains("t", "y") == Some(true),
@@ -145,12 +148,12 @@ impl Key {
 /// Returns the RSA modulus size from a SubjectPublicKeyInfo, which nearly all domains publish, or a
 /// bare RSAPublicKey, which the RFC specifies.
 fn modulus_bits(der: &[u8]) -> Option<usize> {
-    let (mut key, _) = parse_der_element(der, SEQUENCE)?;
-    if let Some((_algorithm, rest)) = parse_der_element(key, SEQUENCE) {
-        let (bits, _) = parse_der_element(rest, BIT_STRING)?;
-        (key, _) = parse_der_element(bits.strip_prefix(&[0])?, SEQUENCE)?;
+    let (mut key, _) = parse_der_element(der, DER_TAG_SEQUENCE)?;
+    if let Some((_algorithm, rest)) = parse_der_element(key, DER_TAG_SEQUENCE) {
+        let (bits, _) = parse_der_element(rest, DER_TAG_BIT_STRING)?;
+        (key, _) = parse_der_element(bits.strip_prefix(&[0])?, DER_TAG_SEQUENCE)?;
     }
-    let (modulus, _) = parse_der_element(key, INTEGER)?;
+    let (modulus, _) = parse_der_element(key, DER_TAG_INTEGER)?;
     let first = modulus.iter().position(|byte| *byte != 0)?;
     Some(8 * (modulus.len() - first) - modulus[first].leading_zeros() as usize)
 }

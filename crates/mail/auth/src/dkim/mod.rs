@@ -26,12 +26,12 @@ use dns::{Answer, Resolver};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::header::Field;
-use crate::text::shared_labels;
-use crate::{LOOKUP_ABORTED, Outcome, timeout_reason};
-use body_hash::{BodyHashers, BodyHashes, Coverage};
-use header_hash::{FieldIndex, UnsignedFields};
-pub use inspect::{Inspection, inspect};
-pub use key::{Key, KeyRecordError, KeyType};
+use crate::text::common_suffix_label_count;
+use crate::{LOOKUP_ABORTED_REASON, Outcome, timeout_reason};
+use body_hash::{BodyCoverage, BodyHashers, BodyHashes};
+use header_hash::{HeaderFieldIndex, UnsignedFields};
+pub use inspect::{SignatureInspection, inspect_signatures};
+pub use key::{DkimPublicKey, KeyRecordError, KeyType};
 use signature::Signature;
 pub use signature::SignatureError;
 pub use tags::TagListError;
@@ -39,10 +39,10 @@ pub use tags::TagListError;
 /// Maximum signatures verified per message; each costs a lookup and a pass over the header. Mail
 /// signed with two algorithms by a provider, a list and a forwarder has six. Signatures relevant to
 /// DMARC take priority.
-pub const SIGNATURES_MAX: usize = 10;
+pub const VERIFIED_SIGNATURES_MAX: usize = 10;
 /// Maximum key records tried per selector. There should be only one (RFC 6376 section 3.6.2.2), but
 /// a key rotation may leave two.
-pub(crate) const KEYS_MAX: usize = 3;
+pub(crate) const KEYS_PER_SELECTOR_MAX: usize = 3;
 
 /// The verification result of one DKIM signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct DkimResult {
 }
 
 impl DkimResult {
-    fn unidentified() -> DkimResult {
+    fn without_signature_tags() -> DkimResult {
         DkimResult {
             outcome: Outcome::Neutral,
             domain: None,
@@ -110,18 +110,21 @@ impl DkimVerifier {
     ) -> DkimVerifier {
         let (mut read, mut skipped) = (Vec::new(), 0);
         for (place, field) in fields.iter().enumerate() {
-            if !field.is(b"dkim-signature") {
+            if !field.has_name(b"dkim-signature") {
                 continue;
             }
-            let (result, signature) = signature::parse_field(field.value, now);
+            let (result, signature) = signature::parse_signature_field(field.value, now);
             // Rank the signatures in case there are too many. DMARC alignment is not known yet, so
             // prefer signing domains that share the most labels with a From domain.
             let signer = result.domain.as_deref().unwrap_or_default();
-            let shared = authors.iter().map(|author| shared_labels(signer, author));
+            let shared = authors
+                .iter()
+                .map(|author| common_suffix_label_count(signer, author));
             let rank = (signature.is_err(), Reverse(shared.max()));
             read.push((rank, place, result, signature));
-            if read.len() > SIGNATURES_MAX {
-                // Drop the last of the lowest-ranked signatures.
+            if read.len() > VERIFIED_SIGNATURES_MAX {
+                // Too many signatures: drop the lowest-ranked one, or the last in header order if
+                // several rank equally.
                 let least = (0..read.len()).max_by_key(|at| read[*at].0);
                 drop(read.remove(least.unwrap_or(0)));
                 skipped += 1;
@@ -131,12 +134,12 @@ impl DkimVerifier {
         if read.is_empty() {
             return signatures;
         }
-        let index = FieldIndex::new(fields);
+        let index = HeaderFieldIndex::new(fields);
         for (_, place, result, signature) in read {
             signatures.signatures.push(match signature {
                 Err(error) => (result.with_error(error), None),
                 Ok(signature) => {
-                    body.request(signature.body_canonicalization, signature.length);
+                    body.request_hash(signature.body_canonicalization, signature.length);
                     let (header_hash, unsigned) = index.hash(&signature, place);
                     let pending = PendingSignature {
                         records: spawn_key_lookup(
@@ -154,7 +157,7 @@ impl DkimVerifier {
         }
         if skipped > 0 {
             let reason = format!("signatures that were not verified: {skipped}");
-            let rest = DkimResult::unidentified().with_outcome(Outcome::Policy, reason);
+            let rest = DkimResult::without_signature_tags().with_outcome(Outcome::Policy, reason);
             signatures.signatures.push((rest, None));
         }
         signatures
@@ -188,7 +191,7 @@ impl PendingSignature {
     async fn verify(self, mut result: DkimResult, body: &BodyHashes) -> DkimResult {
         let signature = &self.signature;
         // Check the body first: a mismatch fails regardless of the key lookup.
-        let coverage = body.check(
+        let coverage = body.compare_hash(
             signature.body_canonicalization,
             signature.length,
             &signature.body_hash,
@@ -197,14 +200,15 @@ impl PendingSignature {
             return result.with_error(SignatureError::BodyHashMismatch);
         };
         let answer = self.records.await;
-        let records = match answer.unwrap_or_else(|_| Answer::TempFail(LOOKUP_ABORTED.into())) {
-            Answer::Found(records) => records,
-            Answer::NoRecords | Answer::NoDomain => Vec::new(),
-            Answer::TempFail(reason) => return result.with_outcome(Outcome::TempError, reason),
-        };
+        let records =
+            match answer.unwrap_or_else(|_| Answer::TempFail(LOOKUP_ABORTED_REASON.into())) {
+                Answer::Found(records) => records,
+                Answer::NoRecords | Answer::NoDomain => Vec::new(),
+                Answer::TempFail(reason) => return result.with_outcome(Outcome::TempError, reason),
+            };
         let mut failure = (Outcome::PermError, "its key is not published".to_owned());
-        for record in records.iter().take(KEYS_MAX) {
-            let unfit = match Key::parse(record) {
+        for record in records.iter().take(KEYS_PER_SELECTOR_MAX) {
+            let unfit = match DkimPublicKey::parse(record) {
                 Err(fault) => fault.to_string(),
                 Ok(key) if key.kind != signature.kind => "its key is of another type".into(),
                 Ok(key) if key.strict && signature.for_subdomain => {
@@ -221,11 +225,11 @@ impl PendingSignature {
                 }
                 // RFC 6376 section 8.2: an `l=` limit combined with an unsigned Content-Type lets
                 // an attacker replace all visible content.
-                Ok(_) if coverage == Coverage::Prefix && self.unsigned.content_type => {
+                Ok(_) if coverage == BodyCoverage::Prefix && self.unsigned.content_type => {
                     let reason = "neither the end of the body nor its Content-Type is signed";
                     return result.with_outcome(Outcome::Policy, reason);
                 }
-                Ok(_) if coverage == Coverage::Prefix => {
+                Ok(_) if coverage == BodyCoverage::Prefix => {
                     return result.with_outcome(Outcome::Pass, "the end of the body is not signed");
                 }
                 Ok(_) => {

@@ -14,11 +14,11 @@ use mail_auth::dkim::{Canonicalization, Signature};
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::body_hash;
-use super::header_hash::append_relaxed;
+use super::header_hash::append_relaxed_field;
 
 /// Fields that are oversigned, that is, listed once more than they occur (RFC 6376 section 8.15).
 /// Adding one later breaks the signature, so a reader cannot be shown a different From or Subject.
-const OVERSIGNED: [&str; 10] = [
+const OVERSIGNED_FIELDS: [&str; 10] = [
     "From",
     "To",
     "Cc",
@@ -37,7 +37,7 @@ const OVERSIGNED_IF_PRESENT: [&str; 2] = ["Date", "Message-ID"];
 /// Header fields that are signed only as often as they occur, because mailing lists may add them
 /// (RFC 6376 section 5.4.1). RFC 8058 section 4 requires signing the two unsubscribe fields.
 /// Feedback loops ignore the last three unless they are signed.
-const SIGNED: [&str; 12] = [
+const SIGNED_IF_PRESENT_FIELDS: [&str; 12] = [
     "Sender",
     "List-Id",
     "List-Help",
@@ -51,13 +51,14 @@ const SIGNED: [&str; 12] = [
     "CFBL-Address",
     "CFBL-Feedback-ID",
 ];
-/// Maximum instances of one signed field. A message with more is not ordinary mail.
-const INSTANCES_MAX: usize = 32;
+/// Maximum number of times that one header field to be DKIM-signed may occur in a message. A
+/// message with more is not ordinary mail.
+const FIELD_OCCURRENCES_MAX: usize = 32;
 
-/// A field that would be signed occurs too often.
+/// Error returned when a header field that DKIM would sign occurs too often in the message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("a header field occurs more than {INSTANCES_MAX} times")]
-pub struct TooManyInstances;
+#[error("a header field occurs more than {FIELD_OCCURRENCES_MAX} times")]
+pub struct TooManyFieldOccurrences;
 
 /// The cryptographic library could not compute a signature.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +69,7 @@ pub struct SignError(mail_auth::Error);
 #[derive(Clone, Debug, Default)]
 pub struct SignedFields {
     names: Vec<String>,
-    canonical: Vec<u8>,
+    canonical_bytes: Vec<u8>,
 }
 
 impl SignedFields {
@@ -78,17 +79,17 @@ impl SignedFields {
     ///
     /// # Errors
     /// A selected field occurs more than 32 times.
-    pub fn select<'a>(
+    pub fn select_from_header<'a>(
         header: impl DoubleEndedIterator<Item = (&'a [u8], &'a [u8])> + Clone,
         extra: &[Arc<str>],
         excluded: &[Arc<str>],
-    ) -> Result<SignedFields, TooManyInstances> {
+    ) -> Result<SignedFields, TooManyFieldOccurrences> {
         let mut selected = SignedFields::default();
         let mut seen: Vec<&str> = excluded.iter().map(|name| &**name).collect();
-        let standard = OVERSIGNED
+        let standard = OVERSIGNED_FIELDS
             .into_iter()
             .chain(OVERSIGNED_IF_PRESENT)
-            .chain(SIGNED);
+            .chain(SIGNED_IF_PRESENT_FIELDS);
         let standard = standard.map(|name| -> &str { name });
         for name in standard.chain(extra.iter().map(|name| &**name)) {
             // Skip excluded and duplicate names. A verifier would read a repeated name as another
@@ -101,14 +102,16 @@ impl SignedFields {
             // RFC 6376 section 5.4.2: instances are signed from the bottom up.
             for (field, value) in header.clone().rev() {
                 if field.eq_ignore_ascii_case(name.as_bytes()) {
-                    append_relaxed(field, value, &mut selected.canonical);
+                    append_relaxed_field(field, value, &mut selected.canonical_bytes);
                     count += 1;
                 }
             }
-            if count > INSTANCES_MAX {
-                return Err(TooManyInstances);
+            if count > FIELD_OCCURRENCES_MAX {
+                return Err(TooManyFieldOccurrences);
             }
-            if OVERSIGNED.contains(&name) || count > 0 && OVERSIGNED_IF_PRESENT.contains(&name) {
+            if OVERSIGNED_FIELDS.contains(&name)
+                || count > 0 && OVERSIGNED_IF_PRESENT.contains(&name)
+            {
                 count += 1;
             }
             selected.names.extend((0..count).map(|_| name.to_owned()));
@@ -122,8 +125,8 @@ impl SignedFields {
     }
 
     /// Returns the fields in relaxed form (RFC 6376 section 3.4.2), in the order of their names.
-    pub fn canonical(&self) -> &[u8] {
-        &self.canonical
+    pub fn canonical_bytes(&self) -> &[u8] {
+        &self.canonical_bytes
     }
 }
 
@@ -189,7 +192,7 @@ impl SigningKey {
     /// # Errors
     /// The input has no private key, or the key is unsuitable for DKIM.
     pub fn from_pem(selector: impl Into<String>, pem: &[u8]) -> Result<SigningKey, KeyError> {
-        SigningKey::new(selector, &keys::private_key(pem)?)
+        SigningKey::new(selector, &keys::parse_private_key(pem)?)
     }
 
     /// Creates a signing key from a private key.
@@ -200,7 +203,7 @@ impl SigningKey {
         private.check_for_dkim()?;
         let der = private.pkcs8();
         // The library's error details about the key are deliberately dropped.
-        let key = match private.kind() {
+        let key = match private.algorithm() {
             KeyAlgorithm::Ed25519 => {
                 Ed25519Key::from_pkcs8_maybe_unchecked_der(der).map(DkimKey::Ed25519)
             }
@@ -247,7 +250,7 @@ impl SigningKey {
             ..Signature::default()
         };
         let input = SigningInput {
-            fields: &fields.canonical,
+            fields: &fields.canonical_bytes,
             signature: &signature,
         };
         signature.b = self.key.sign(input).map_err(SignError)?;

@@ -2,7 +2,7 @@
 
 use mail_auth::dkim::Canonicalization;
 
-use super::tags::{TagListError, Tags, base64};
+use super::tags::{TagList, TagListError, decode_base64};
 use super::{DkimResult, KeyType};
 use crate::{Outcome, text};
 
@@ -94,45 +94,45 @@ impl SignatureError {
 
 /// Parses a signature field into its identifying tags, as far as they are readable, and the
 /// signature. `now` is in seconds since the Unix epoch.
-pub(super) fn parse_field(
+pub(super) fn parse_signature_field(
     value: &[u8],
     now: u64,
 ) -> (DkimResult, Result<Signature, SignatureError>) {
     let value = String::from_utf8_lossy(value);
-    let tags = match Tags::parse(&value) {
+    let tags = match TagList::parse(&value) {
         Ok(tags) => tags,
-        Err(error) => return (DkimResult::unidentified(), Err(error.into())),
+        Err(error) => return (DkimResult::without_signature_tags(), Err(error.into())),
     };
     let start = |data: &str| {
         let packed = data.chars().filter(char::is_ascii_graphic);
         packed.take(SIGNATURE_PREFIX_CHARS).collect::<String>()
     };
-    let algorithm = |name: &str| text::printable(name.as_bytes(), ALGORITHM_BYTES_MAX);
+    let algorithm = |name: &str| text::to_printable_ascii(name.as_bytes(), ALGORITHM_BYTES_MAX);
     let named = DkimResult {
-        domain: tags.get("d").and_then(text::domain),
-        selector: tags.get("s").and_then(selector),
+        domain: tags.get("d").and_then(text::normalize_domain),
+        selector: tags.get("s").and_then(normalize_selector),
         algorithm: tags.get("a").map(algorithm),
         signature: tags.get("b").map(start),
-        ..DkimResult::unidentified()
+        ..DkimResult::without_signature_tags()
     };
     let signature = parse_signature_tags(&tags, &named, now);
     (named, signature)
 }
 
 /// Normalizes a selector. Signers use characters in selectors that domains do not allow.
-pub(crate) fn selector(written: &str) -> Option<String> {
+pub(crate) fn normalize_selector(written: &str) -> Option<String> {
     let plain = written
         .bytes()
         .all(|byte| byte.is_ascii_graphic() && byte != b'\\');
     if plain {
         text::is_valid_dns_name(written).then(|| written.to_ascii_lowercase())
     } else {
-        text::domain(written)
+        text::normalize_domain(written)
     }
 }
 
 fn parse_signature_tags(
-    tags: &Tags<'_>,
+    tags: &TagList<'_>,
     named: &DkimResult,
     now: u64,
 ) -> Result<Signature, SignatureError> {
@@ -141,7 +141,7 @@ fn parse_signature_tags(
         let read = |digits| text::parse_number(digits).ok_or(SignatureError::InvalidNumber);
         tags.get(name).map(read).transpose()
     };
-    let decoded = |name: &str| base64(required(name)?).ok_or(SignatureError::InvalidBase64);
+    let decoded = |name: &str| decode_base64(required(name)?).ok_or(SignatureError::InvalidBase64);
     if required("v")? != "1" {
         return Err(SignatureError::UnknownVersion);
     }
@@ -157,10 +157,10 @@ fn parse_signature_tags(
     let identity = match tags.get("i") {
         Some(identity) => identity
             .rsplit_once('@')
-            .and_then(|(_, at)| text::domain(at)),
+            .and_then(|(_, at)| text::normalize_domain(at)),
         None => Some(domain.clone()),
     };
-    let identity = identity.filter(|identity| text::is_within(identity, domain));
+    let identity = identity.filter(|identity| text::is_same_or_subdomain(identity, domain));
     let identity = identity.ok_or(SignatureError::ForeignIdentity)?;
     let fields = required("h")?.to_ascii_lowercase();
     if tags.list_contains("h", "from") != Some(true) {

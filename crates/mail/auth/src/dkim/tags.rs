@@ -18,10 +18,10 @@ pub enum TagListError {
 
 /// Trimmed tag values by name.
 #[derive(Debug)]
-pub(crate) struct Tags<'a>(HashMap<&'a str, &'a str>);
+pub(crate) struct TagList<'a>(HashMap<&'a str, &'a str>);
 
-impl<'a> Tags<'a> {
-    pub(crate) fn parse(text: &'a str) -> Result<Tags<'a>, TagListError> {
+impl<'a> TagList<'a> {
+    pub(crate) fn parse(text: &'a str) -> Result<TagList<'a>, TagListError> {
         let mut tags = HashMap::new();
         for tag in text.split(';').filter(|tag| !tag.trim_ascii().is_empty()) {
             let (name, value) = tag.split_once('=').ok_or(TagListError::MissingValue)?;
@@ -29,7 +29,7 @@ impl<'a> Tags<'a> {
                 return Err(TagListError::Duplicate);
             }
         }
-        Ok(Tags(tags))
+        Ok(TagList(tags))
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&'a str> {
@@ -45,7 +45,7 @@ impl<'a> Tags<'a> {
 }
 
 /// Decodes base64, ignoring whitespace.
-pub(super) fn base64(value: &str) -> Option<Vec<u8>> {
+pub(super) fn decode_base64(value: &str) -> Option<Vec<u8>> {
     let mut packed = value.as_bytes().to_vec();
     packed.retain(|byte| !byte.is_ascii_whitespace());
     STANDARD_PAD_INDIFFERENT.decode(packed).ok()

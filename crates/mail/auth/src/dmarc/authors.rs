@@ -25,7 +25,7 @@ pub(crate) struct AuthorDomains {
 impl AuthorDomains {
     pub(crate) fn from_fields(fields: &[Field<'_>]) -> AuthorDomains {
         let mut authors = AuthorDomains::default();
-        for field in fields.iter().filter(|field| field.is(b"from")) {
+        for field in fields.iter().filter(|field| field.has_name(b"from")) {
             authors.from_field_count += 1;
             authors.add_from_field(field.value);
         }
@@ -34,21 +34,24 @@ impl AuthorDomains {
 
     fn add_from_field(&mut self, value: &[u8]) {
         // Use two parsers: `author::domains` finds the domains of invalid addresses, and
-        // `author::from_addresses` finds every address in a malformed mailbox.
-        let domains = author::domains(value);
-        let addresses = author::from_addresses(&[b"From:", value].concat());
+        // `author::parse_from_field_addresses` finds every address in a malformed mailbox.
+        let domains = author::address_list_domains(value);
+        let addresses = author::parse_from_field_addresses(&[b"From:", value].concat());
         for domain in domains.iter().flatten() {
-            self.add(domain);
+            self.add_domain(domain);
         }
         for mailbox in addresses.iter().flatten() {
             if let Host::Domain(domain) = mailbox.host() {
-                self.add(domain.as_str());
+                self.add_domain(domain.as_str());
             }
         }
         let text = String::from_utf8_lossy(value);
         let joined = strip_comments_and_dot_spacing(&text);
-        for domain in author::domains(joined.as_bytes()).iter().flatten() {
-            self.add(domain);
+        for domain in author::address_list_domains(joined.as_bytes())
+            .iter()
+            .flatten()
+        {
+            self.add_domain(domain);
         }
         // An invalid local part alone does not make the domain ambiguous, and such addresses exist.
         let in_doubt = addresses.iter().any(Option::is_none)
@@ -59,13 +62,13 @@ impl AuthorDomains {
             // even in quotes and comments.
             for text in [&*text, &joined] {
                 for domain in text.split('@').skip(1).filter_map(leading_domain) {
-                    self.add(&domain);
+                    self.add_domain(&domain);
                 }
             }
         }
     }
 
-    fn add(&mut self, domain: &str) {
+    fn add_domain(&mut self, domain: &str) {
         if self.domains.iter().any(|known| known == domain) {
             return;
         }
@@ -141,5 +144,5 @@ fn has_encoded_local_part(text: &str) -> bool {
 fn leading_domain(text: &str) -> Option<String> {
     let mut words = text.split(|c: char| !c.is_alphanumeric() && !matches!(c, '.' | '-' | '_'));
     let word = words.find(|word| !word.is_empty())?;
-    text::domain(word.trim_matches(['.', '-', '_']))
+    text::normalize_domain(word.trim_matches(['.', '-', '_']))
 }

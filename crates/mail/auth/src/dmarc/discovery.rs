@@ -3,13 +3,13 @@
 use dns::Resolver;
 
 use super::{Policy, Record, RecordError};
-use crate::DEADLINE;
-use crate::tree_walk::{Lookups, TreeWalk};
+use crate::DNS_CHECK_TIMEOUT;
+use crate::tree_walk::{DmarcTreeWalker, TreeWalkResult};
 
 /// The result of DMARC policy discovery for an author domain. Each `domain` omits the `_dmarc.`
 /// prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Discovery {
+pub enum PolicyDiscovery {
     /// A valid record was found.
     Found {
         /// The domain that publishes the record: the author's domain, its organizational domain or
@@ -42,22 +42,26 @@ pub enum Discovery {
     TempFail(String),
 }
 
-/// Finds the record for mail from `domain`, in lower-case A-labels, within [`DEADLINE`].
-pub async fn discover(resolver: &Resolver, domain: &str) -> Discovery {
-    let lookups = Lookups::new(resolver, DEADLINE);
+/// Finds the DMARC record and policy for mail from `domain`, within [`DNS_CHECK_TIMEOUT`]. `domain`
+/// must be lower-case A-labels.
+pub async fn discover_policy(resolver: &Resolver, domain: &str) -> PolicyDiscovery {
+    let lookups = DmarcTreeWalker::new(resolver, DNS_CHECK_TIMEOUT);
     let walk = lookups.walk(domain).await;
-    Discovery::from_walk(&lookups, &walk).await
+    PolicyDiscovery::from_walk(&lookups, &walk).await
 }
 
-/// Returns what [`discover`] would find if `domain` had no record of its own.
-pub async fn discover_inherited(resolver: &Resolver, domain: &str) -> Discovery {
-    let lookups = Lookups::new(resolver, DEADLINE);
+/// Returns what [`discover_policy`] would find if `domain` had no record of its own.
+pub async fn discover_inherited_policy(resolver: &Resolver, domain: &str) -> PolicyDiscovery {
+    let lookups = DmarcTreeWalker::new(resolver, DNS_CHECK_TIMEOUT);
     let walk = lookups.walk_parents(domain).await;
-    Discovery::from_walk(&lookups, &walk).await
+    PolicyDiscovery::from_walk(&lookups, &walk).await
 }
 
-impl Discovery {
-    pub(crate) async fn from_walk(lookups: &Lookups, walk: &TreeWalk) -> Discovery {
+impl PolicyDiscovery {
+    pub(crate) async fn from_walk(
+        lookups: &DmarcTreeWalker,
+        walk: &TreeWalkResult,
+    ) -> PolicyDiscovery {
         let author = walk.start.as_str();
         let at = |name: &str| walk.records.iter().find(|(domain, _)| domain == name);
         let chosen = match (at(author), walk.organizational_domain()) {
@@ -65,16 +69,18 @@ impl Discovery {
             // If the organizational domain has no record, use the last record of the tree walk,
             // which is that of the public suffix domain.
             (None, Ok(organization)) => at(&organization).or(walk.records.last()),
-            (None, Err(error)) => return Discovery::TempFail(error.to_string()),
+            (None, Err(error)) => return PolicyDiscovery::TempFail(error.to_string()),
         };
         let Some((domain, text)) = chosen.cloned() else {
             let duplicated = walk.duplicated.clone();
-            return duplicated.map_or(Discovery::Missing, |domain| Discovery::Several { domain });
+            return duplicated.map_or(PolicyDiscovery::Missing, |domain| {
+                PolicyDiscovery::Several { domain }
+            });
         };
         let record = match Record::parse(text.as_bytes()) {
             Ok(record) => record,
             Err(fault) => {
-                return Discovery::Invalid {
+                return PolicyDiscovery::Invalid {
                     domain,
                     text,
                     fault,
@@ -86,7 +92,7 @@ impl Discovery {
         } else {
             subdomain_policy(lookups, &record, author).await
         };
-        Discovery::Found {
+        PolicyDiscovery::Found {
             domain,
             text,
             record,
@@ -95,13 +101,13 @@ impl Discovery {
     }
 }
 
-async fn subdomain_policy(lookups: &Lookups, record: &Record, subdomain: &str) -> Policy {
+async fn subdomain_policy(lookups: &DmarcTreeWalker, record: &Record, subdomain: &str) -> Policy {
     let existing = record.subdomain_policy.unwrap_or(record.policy);
     let nonexistent = record.nonexistent_policy.unwrap_or(existing);
     if existing == nonexistent {
         return existing;
     }
-    match lookups.exists(subdomain).await {
+    match lookups.domain_exists(subdomain).await {
         Some(true) => existing,
         Some(false) => nonexistent,
         // A failed lookup must never cause a rejection.

@@ -16,11 +16,11 @@ pub use crate::alignment::AlignmentChecker;
 use crate::dkim::DkimResult;
 use crate::spf::SpfResult;
 use crate::tree_walk::parse_tag;
-pub use crate::tree_walk::{LookupError, is_record, tags};
-use crate::{ALIGNMENT_UNDECIDED, Outcome};
+pub use crate::tree_walk::{LookupError, is_dmarc_record, split_dmarc_tags};
+use crate::{ALIGNMENT_UNDECIDED_REASON, Outcome};
 pub use authors::AUTHOR_DOMAINS_MAX;
 pub(crate) use authors::AuthorDomains;
-pub use discovery::{Discovery, discover, discover_inherited};
+pub use discovery::{PolicyDiscovery, discover_inherited_policy, discover_policy};
 pub use mail_auth::dmarc::Alignment;
 pub use record::{Record, RecordError, RecordWarning};
 
@@ -90,31 +90,31 @@ impl DmarcResult {
     /// Evaluates DMARC for one author domain (RFC 9989 section 5.3).
     pub(crate) async fn evaluate(
         author: String,
-        found: Discovery,
+        found: PolicyDiscovery,
         spf: &SpfResult,
         dkim: &[DkimResult],
         checker: &mut AlignmentChecker,
     ) -> DmarcResult {
         let (mut published, mut disposition) = (None, Policy::None);
         let (outcome, reason) = match found {
-            Discovery::Missing => (Outcome::None, None),
-            Discovery::TempFail(reason) => (Outcome::TempError, Some(reason)),
-            Discovery::Several { domain } => {
+            PolicyDiscovery::Missing => (Outcome::None, None),
+            PolicyDiscovery::TempFail(reason) => (Outcome::TempError, Some(reason)),
+            PolicyDiscovery::Several { domain } => {
                 let reason = format!("{domain} has more than one DMARC record");
                 (Outcome::PermError, Some(reason))
             }
-            Discovery::Invalid { domain, fault, .. } => {
+            PolicyDiscovery::Invalid { domain, fault, .. } => {
                 let reason = format!("in the DMARC record of {domain}, {fault}");
                 (Outcome::PermError, Some(reason))
             }
-            Discovery::Found { record, policy, .. } => {
+            PolicyDiscovery::Found { record, policy, .. } => {
                 published = Some(policy);
-                let outcome = authenticate(&author, &record, spf, dkim, checker).await;
+                let outcome = check_aligned_pass(&author, &record, spf, dkim, checker).await;
                 if outcome == Outcome::Fail {
                     disposition = effective_policy(policy, &record);
                 }
                 let reason =
-                    (outcome == Outcome::TempError).then(|| ALIGNMENT_UNDECIDED.to_owned());
+                    (outcome == Outcome::TempError).then(|| ALIGNMENT_UNDECIDED_REASON.to_owned());
                 (outcome, reason)
             }
         };
@@ -142,7 +142,7 @@ impl DmarcResult {
 
 /// Returns `Pass` if SPF or DKIM passed for a domain aligned with `author`, `TempError` if a failed
 /// lookup leaves that undecided, and `Fail` otherwise.
-async fn authenticate(
+async fn check_aligned_pass(
     author: &str,
     record: &Record,
     spf: &SpfResult,
@@ -156,7 +156,8 @@ async fn authenticate(
         }
     }
     checks.retain(|(outcome, ..)| matches!(outcome, Outcome::Pass | Outcome::TempError));
-    // Try passes first, starting with those that need no lookup.
+    // Check the SPF and DKIM results that passed first. Among them, start with those for the From
+    // domain itself, which need no DNS lookup.
     checks.sort_by_key(|(outcome, domain, _)| (*outcome != Outcome::Pass, *domain != author));
     let mut result = Outcome::Fail;
     for (outcome, domain, mode) in checks {

@@ -2,7 +2,7 @@
 
 use super::{Alignment, Policy};
 use crate::text;
-use crate::tree_walk::{is_record, parse_tag, psd, tags};
+use crate::tree_walk::{is_dmarc_record, parse_psd_tag, parse_tag, split_dmarc_tags};
 
 /// A parsed DMARC record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,7 +15,8 @@ pub struct Record {
     pub nonexistent_policy: Option<Policy>,
     /// Whether the domain owner is testing and wants the next less strict policy applied (`t=y`).
     pub testing: bool,
-    /// The domain is a public suffix: its subdomains have other owners (`psd=y`).
+    /// Whether the domain is a public suffix, whose subdomains belong to other organizations
+    /// (`psd=y`).
     pub public_suffix: bool,
     /// The percentage of failing messages that get the policy (`pct=`). The rest get the next less
     /// strict policy. RFC 9989 dropped this RFC 7489 tag, but domains still rely on it.
@@ -50,7 +51,7 @@ pub enum RecordWarning {
     /// `t` is invalid.
     #[error("t is neither y nor n, and counts as n")]
     Testing,
-    /// `psd` is invalid.
+    /// `parse_psd_tag` is invalid.
     #[error("psd is not one of y, n and u, and counts as u")]
     PublicSuffix,
     /// `pct` is invalid.
@@ -70,11 +71,11 @@ impl Record {
     /// # Errors
     /// Returns the reason if receivers would ignore the whole record.
     pub fn parse(text: &[u8]) -> Result<Record, RecordError> {
-        if !is_record(text) {
+        if !is_dmarc_record(text) {
             return Err(RecordError::MissingVersion);
         }
         let text = String::from_utf8_lossy(text);
-        let tags: Vec<(String, &str)> = tags(&text).collect();
+        let tags: Vec<(String, &str)> = split_dmarc_tags(&text).collect();
         let get = |name: &str| {
             let found = tags.iter().find(|(known, _)| known == name);
             found.map(|(_, value)| *value)
@@ -136,7 +137,7 @@ impl Record {
             testing: get("t")
                 .and_then(|value| parse_tag("t", value))
                 .is_some_and(|tag| tag.t),
-            public_suffix: psd(&text) == Some(true),
+            public_suffix: parse_psd_tag(&text) == Some(true),
             percent,
             dkim,
             spf,

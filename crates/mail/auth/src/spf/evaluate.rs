@@ -8,16 +8,18 @@ use futures::future::{BoxFuture, join_all};
 use tokio::time::{Instant, timeout_at};
 
 use super::macros::{DomainSpec, MacroValues};
-use super::record::{Mechanism, Prefixes, Record};
-use super::{LOOKUPS_MAX, MX_RECORDS_MAX, SpfError, SpfResult, VOID_LOOKUPS_MAX, is_record};
-use crate::iprev::{NAMES_MAX, addresses_in_family};
+use super::record::{CidrPrefixLengths, Mechanism, Record};
+use super::{
+    DNS_LOOKUPS_MAX, MX_RECORDS_MAX, SpfError, SpfResult, VOID_LOOKUPS_MAX, is_spf_record,
+};
+use crate::iprev::{PTR_NAMES_MAX, addresses_in_family};
 use crate::{Outcome, text};
 
 /// Maximum bytes of an invalid term quoted in an error; enough to find it in the record.
 const TERM_BYTES_MAX: usize = 80;
 
 /// An SPF result and the term that produced it.
-type Decision = (Outcome, Option<String>);
+type OutcomeAndMatchedTerm = (Outcome, Option<String>);
 
 /// The state of one SPF evaluation, across all included and redirected records.
 pub(super) struct Evaluation<'a> {
@@ -25,7 +27,7 @@ pub(super) struct Evaluation<'a> {
     client: IpAddr,
     helo: &'a str,
     /// The client's forward-confirmed names, once looked up.
-    names: Option<Vec<String>>,
+    client_ptr_names: Option<Vec<String>>,
     /// Timeout for looking up the client's names.
     ptr_timeout: Duration,
     /// The identity being checked, and the lookup counters.
@@ -45,9 +47,9 @@ impl<'a> Evaluation<'a> {
             resolver,
             client,
             helo,
-            names: None,
-            // The client's name servers must not use up the budget, or a forger could force a
-            // temperror and bypass DMARC.
+            client_ptr_names: None,
+            // Give reverse lookups only half of the SPF timeout. The client controls those name
+            // servers, so a forger could otherwise force a temperror and bypass DMARC.
             ptr_timeout: limit / 2,
             spf,
         }
@@ -57,18 +59,18 @@ impl<'a> Evaluation<'a> {
     pub(super) fn check_host<'b>(
         &'b mut self,
         domain: &'b str,
-    ) -> BoxFuture<'b, Result<Decision, SpfError>> {
+    ) -> BoxFuture<'b, Result<OutcomeAndMatchedTerm, SpfError>> {
         Box::pin(async move {
-            let Some(written) = self.record(domain).await? else {
+            let Some(written) = self.fetch_spf_record(domain).await? else {
                 return Ok((Outcome::None, None));
             };
             self.spf.record.get_or_insert_with(|| written.clone());
             let record = Record::parse(&written).map_err(|term| SpfError::Syntax {
                 domain: domain.to_owned(),
-                term: text::escaped(term.as_bytes(), TERM_BYTES_MAX, &[]),
+                term: text::percent_escape(term.as_bytes(), TERM_BYTES_MAX, &[]),
             })?;
             for directive in &record.directives {
-                if self.matches(&directive.mechanism, domain).await? {
+                if self.matches_mechanism(&directive.mechanism, domain).await? {
                     return Ok((directive.outcome, Some(directive.term.to_owned())));
                 }
             }
@@ -82,12 +84,12 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Fetches the SPF record of `domain` (RFC 7208 sections 4.4 and 4.5).
-    async fn record(&self, domain: &str) -> Result<Option<String>, SpfError> {
-        let Some(name) = query_name(domain) else {
+    async fn fetch_spf_record(&self, domain: &str) -> Result<Option<String>, SpfError> {
+        let Some(name) = escape_query_name(domain) else {
             return Ok(None);
         };
         let mut records = records_or_error(self.resolver.txt(&name).await)?;
-        records.retain(|text| is_record(text));
+        records.retain(|text| is_spf_record(text));
         match records.as_slice() {
             [] => Ok(None),
             [text] => Ok(Some(String::from_utf8_lossy(text).into_owned())),
@@ -102,7 +104,7 @@ impl<'a> Evaluation<'a> {
         &mut self,
         target: &DomainSpec<'_>,
         domain: &str,
-    ) -> Result<Decision, SpfError> {
+    ) -> Result<OutcomeAndMatchedTerm, SpfError> {
         let target = self.expand_target(Some(target), domain).await?;
         let decision = self.check_host(&target).await?;
         match decision {
@@ -112,7 +114,11 @@ impl<'a> Evaluation<'a> {
     }
 
     /// Returns whether a mechanism matches the client (RFC 7208 section 5).
-    async fn matches(&mut self, mechanism: &Mechanism<'_>, domain: &str) -> Result<bool, SpfError> {
+    async fn matches_mechanism(
+        &mut self,
+        mechanism: &Mechanism<'_>,
+        domain: &str,
+    ) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
         Ok(match mechanism {
             Mechanism::All => true,
@@ -122,7 +128,7 @@ impl<'a> Evaluation<'a> {
             }
             Mechanism::A(target, prefixes) => {
                 let target = self.expand_target(target.as_ref(), domain).await?;
-                let Some(name) = query_name(&target) else {
+                let Some(name) = escape_query_name(&target) else {
                     return Ok(false);
                 };
                 let all =
@@ -136,12 +142,14 @@ impl<'a> Evaluation<'a> {
             }
             Mechanism::Ptr(target) => {
                 let target = self.expand_target(target.as_ref(), domain).await?;
-                let names = self.names().await;
-                names.iter().any(|name| text::is_within(name, &target))
+                let names = self.client_ptr_names().await;
+                names
+                    .iter()
+                    .any(|name| text::is_same_or_subdomain(name, &target))
             }
             Mechanism::Exists(target) => {
                 let target = self.expand_target(Some(target), domain).await?;
-                let Some(name) = query_name(&target) else {
+                let Some(name) = escape_query_name(&target) else {
                     return Ok(false);
                 };
                 // RFC 7208 section 5.7: `exists` always queries A records, even for an IPv6 client.
@@ -156,9 +164,13 @@ impl<'a> Evaluation<'a> {
     ///
     /// An MX host without an address in the client's IP family does not count as a void lookup.
     /// Otherwise every IPv6 client would fail at a domain with three IPv4-only hosts.
-    async fn matches_mx(&mut self, domain: String, prefixes: Prefixes) -> Result<bool, SpfError> {
+    async fn matches_mx(
+        &mut self,
+        domain: String,
+        prefixes: CidrPrefixLengths,
+    ) -> Result<bool, SpfError> {
         let (resolver, client) = (self.resolver, self.client);
-        let Some(name) = query_name(&domain) else {
+        let Some(name) = escape_query_name(&domain) else {
             return Ok(false);
         };
         let hosts = self.count_void_lookup(resolver.mx_records(&name).await)?;
@@ -179,7 +191,8 @@ impl<'a> Evaluation<'a> {
                     return Ok(true);
                 }
                 Ok(_) => {}
-                // Keep going, so that the result does not depend on record order.
+                // Remember the lookup error but try the remaining MX hosts, so that the result does
+                // not depend on record order.
                 Err(problem) => unmatched = Err(problem),
             }
         }
@@ -193,7 +206,7 @@ impl<'a> Evaluation<'a> {
         domain: &str,
     ) -> Result<String, SpfError> {
         self.spf.lookups += 1;
-        if self.spf.lookups > LOOKUPS_MAX {
+        if self.spf.lookups > DNS_LOOKUPS_MAX {
             return Err(SpfError::TooManyLookups);
         }
         let Some(target) = target else {
@@ -203,8 +216,14 @@ impl<'a> Evaluation<'a> {
         if target.needs_ptr_name() {
             // RFC 7208 section 7.3: for the `p` macro, prefer the domain itself, then a subdomain
             // of it, then any validated name.
-            let rank = |name: &&String| (*name != domain, !text::is_within(name, domain));
-            name = self.names().await.iter().min_by_key(rank).cloned();
+            let rank =
+                |name: &&String| (*name != domain, !text::is_same_or_subdomain(name, domain));
+            name = self
+                .client_ptr_names()
+                .await
+                .iter()
+                .min_by_key(rank)
+                .cloned();
         }
         Ok(target.expand(&MacroValues {
             sender: &self.spf.sender,
@@ -218,23 +237,23 @@ impl<'a> Evaluation<'a> {
     /// Returns the client's forward-confirmed names, skipping failed lookups (RFC 7208 section
     /// 5.5). Missing names are not void lookups, because the client's network publishes them, not
     /// the domain.
-    async fn names(&mut self) -> &[String] {
-        if self.names.is_none() {
+    async fn client_ptr_names(&mut self) -> &[String] {
+        if self.client_ptr_names.is_none() {
             let (resolver, client) = (self.resolver, self.client);
             let end = Instant::now() + self.ptr_timeout;
             let answer = timeout_at(end, resolver.ptr(client)).await;
             let mut names =
                 records_or_error(answer.unwrap_or(Answer::NoRecords)).unwrap_or_default();
-            names.truncate(NAMES_MAX);
+            names.truncate(PTR_NAMES_MAX);
             let confirm = |name: String| async move {
                 let answer = timeout_at(end, addresses_in_family(resolver, &name, client)).await;
                 let all = records_or_error(answer.ok()?).ok()?;
                 all.contains(&client).then_some(name)
             };
             let confirmed = join_all(names.into_iter().map(confirm)).await;
-            self.names = Some(confirmed.into_iter().flatten().collect());
+            self.client_ptr_names = Some(confirmed.into_iter().flatten().collect());
         }
-        self.names.as_deref().unwrap_or_default()
+        self.client_ptr_names.as_deref().unwrap_or_default()
     }
 
     /// Returns the records of an answer, counting an empty one as a void lookup.
@@ -258,6 +277,6 @@ fn records_or_error<T>(answer: Answer<T>) -> Result<Vec<T>, SpfError> {
 }
 
 /// Escapes backslashes in `name` for the resolver. Returns `None` if the name is invalid.
-fn query_name(name: &str) -> Option<String> {
+fn escape_query_name(name: &str) -> Option<String> {
     text::is_valid_dns_name(name).then(|| name.replace('\\', "\\\\"))
 }

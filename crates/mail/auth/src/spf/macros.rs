@@ -8,9 +8,9 @@ use mail_auth::spf::{Macro, Variable, Variables};
 use crate::text::{self, NAME_BYTES_MAX};
 
 /// The letters of macros in domains; `c`, `r` and `t` are for explanations only.
-const DOMAIN_LETTERS: &str = "slodiphv";
-const ALL_LETTERS: &str = "slodiphvcrt";
-const DELIMITERS: &str = ".-+,/_=";
+const DOMAIN_MACRO_LETTERS: &str = "slodiphv";
+const ALL_MACRO_LETTERS: &str = "slodiphvcrt";
+const MACRO_DELIMITERS: &str = ".-+,/_=";
 
 /// The values that macros expand to.
 #[derive(Debug)]
@@ -27,10 +27,10 @@ pub(super) struct MacroValues<'a> {
 
 /// A `domain-spec`: a domain that may contain macros.
 #[derive(Debug)]
-pub(super) struct DomainSpec<'a>(Vec<Piece<'a>>);
+pub(super) struct DomainSpec<'a>(Vec<MacroStringPart<'a>>);
 
 #[derive(Debug)]
-enum Piece<'a> {
+enum MacroStringPart<'a> {
     Literal(&'a str),
     /// `%%`, `%_` or `%-`.
     Escape(&'static str),
@@ -40,15 +40,15 @@ enum Piece<'a> {
 
 /// Returns whether `text` is a valid `macro-string`, as the value of an unknown modifier must be.
 pub(super) fn is_macro_string(text: &str) -> bool {
-    parse_macro_string(text, ALL_LETTERS).is_some()
+    parse_macro_string(text, ALL_MACRO_LETTERS).is_some()
 }
 
 impl<'a> DomainSpec<'a> {
     /// Parses a `domain-spec`, which must end in a macro or a top-level label (RFC 7208 section
     /// 7.1).
     pub(super) fn parse(text: &'a str) -> Option<DomainSpec<'a>> {
-        let pieces = parse_macro_string(text, DOMAIN_LETTERS)?;
-        if let Piece::Literal(end) = pieces.last()? {
+        let pieces = parse_macro_string(text, DOMAIN_MACRO_LETTERS)?;
+        if let MacroStringPart::Literal(end) = pieces.last()? {
             let (_, top) = end.strip_suffix('.').unwrap_or(end).rsplit_once('.')?;
             let is_top = top.chars().all(|c| c.is_ascii_alphanumeric() || c == '-')
                 && !top.chars().all(|c| c.is_ascii_digit())
@@ -66,7 +66,7 @@ impl<'a> DomainSpec<'a> {
     pub(super) fn needs_ptr_name(&self) -> bool {
         self.0
             .iter()
-            .any(|piece| matches!(piece, Piece::Macro(one) if one.needs_ptr()))
+            .any(|piece| matches!(piece, MacroStringPart::Macro(one) if one.needs_ptr()))
     }
 
     /// Expands the macros to a lower-case name without a trailing dot. The result may be invalid.
@@ -76,9 +76,9 @@ impl<'a> DomainSpec<'a> {
         // of macros.
         for piece in self.0.iter().rev() {
             match piece {
-                Piece::Literal(text) => name.insert_str(0, text),
-                Piece::Escape(text) => name.insert_str(0, text),
-                Piece::Macro(one) => name.insert_str(0, &values.expand(one)),
+                MacroStringPart::Literal(text) => name.insert_str(0, text),
+                MacroStringPart::Escape(text) => name.insert_str(0, text),
+                MacroStringPart::Macro(one) => name.insert_str(0, &values.expand(one)),
             }
             if name.len() > NAME_BYTES_MAX + ".".len() {
                 break;
@@ -93,22 +93,22 @@ impl<'a> DomainSpec<'a> {
     }
 }
 
-fn parse_macro_string<'a>(mut text: &'a str, letters: &str) -> Option<Vec<Piece<'a>>> {
+fn parse_macro_string<'a>(mut text: &'a str, letters: &str) -> Option<Vec<MacroStringPart<'a>>> {
     let mut pieces = Vec::new();
     while !text.is_empty() {
         let Some(rest) = text.strip_prefix('%') else {
             let (literal, rest) = text.split_at(text.find('%').unwrap_or(text.len()));
-            pieces.push(Piece::Literal(literal));
+            pieces.push(MacroStringPart::Literal(literal));
             text = rest;
             continue;
         };
         let (piece, rest) = match rest.split_at_checked(1)? {
-            ("%", rest) => (Piece::Escape("%"), rest),
-            ("_", rest) => (Piece::Escape(" "), rest),
-            ("-", rest) => (Piece::Escape("%20"), rest),
+            ("%", rest) => (MacroStringPart::Escape("%"), rest),
+            ("_", rest) => (MacroStringPart::Escape(" "), rest),
+            ("-", rest) => (MacroStringPart::Escape("%20"), rest),
             ("{", rest) => {
                 let (inner, rest) = rest.split_once('}')?;
-                (Piece::Macro(parse_macro(inner, letters)?), rest)
+                (MacroStringPart::Macro(parse_macro(inner, letters)?), rest)
             }
             _ => return None,
         };
@@ -125,7 +125,7 @@ fn parse_macro(inner: &str, letters: &str) -> Option<Macro> {
     let rest = transformers.trim_start_matches(|c: char| c.is_ascii_digit());
     let count = text::parse_number(&transformers[..transformers.len() - rest.len()]);
     let delimiters = rest.strip_prefix(['r', 'R']).unwrap_or(rest);
-    if count == Some(0) || !delimiters.chars().all(|c| DELIMITERS.contains(c)) {
+    if count == Some(0) || !delimiters.chars().all(|c| MACRO_DELIMITERS.contains(c)) {
         return None;
     }
     Macro::parse(format!("%{{{inner}}}").as_bytes()).ok()

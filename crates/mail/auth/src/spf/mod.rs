@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use dns::Resolver;
 
-use crate::{DEADLINE, Outcome, text, timeout_reason};
+use crate::{DNS_CHECK_TIMEOUT, Outcome, text, timeout_reason};
 use evaluate::Evaluation;
 
 /// Maximum DNS-querying terms per evaluation (RFC 7208 section 4.6.4).
-pub const LOOKUPS_MAX: u32 = 10;
+pub const DNS_LOOKUPS_MAX: u32 = 10;
 /// Maximum lookups per evaluation that return no records (RFC 7208 section 4.6.4).
 pub const VOID_LOOKUPS_MAX: u32 = 2;
 /// Maximum MX records per `mx` mechanism (RFC 7208 section 4.6.4).
@@ -66,8 +66,8 @@ pub enum SpfError {
         /// The term, in printable ASCII.
         term: String,
     },
-    /// The evaluation needs more than [`LOOKUPS_MAX`] DNS-querying terms.
-    #[error("the SPF record needs more than {LOOKUPS_MAX} DNS lookups")]
+    /// The evaluation needs more than [`DNS_LOOKUPS_MAX`] DNS-querying terms.
+    #[error("the SPF record needs more than {DNS_LOOKUPS_MAX} DNS lookups")]
     TooManyLookups,
     /// More than [`VOID_LOOKUPS_MAX`] lookups returned no records.
     #[error("more than {VOID_LOOKUPS_MAX} DNS lookups of the SPF record find nothing")]
@@ -100,7 +100,7 @@ impl SpfResult {
         } else {
             local
         };
-        let domain = text::domain(domain).unwrap_or_else(|| domain.to_owned());
+        let domain = text::normalize_domain(domain).unwrap_or_else(|| domain.to_owned());
         SpfResult {
             outcome: Outcome::None,
             sender: format!("{local}@{domain}"),
@@ -113,7 +113,7 @@ impl SpfResult {
         }
     }
 
-    pub(crate) fn with_problem(mut self, problem: SpfError) -> SpfResult {
+    pub(crate) fn with_error(mut self, problem: SpfError) -> SpfResult {
         self.outcome = match problem {
             SpfError::Dns(_) => Outcome::TempError,
             _ => Outcome::PermError,
@@ -124,12 +124,12 @@ impl SpfResult {
 }
 
 /// Whether a TXT record is meant for SPF (RFC 7208 section 4.5).
-pub fn is_record(text: &[u8]) -> bool {
+pub fn is_spf_record(text: &[u8]) -> bool {
     let version = text.split(|byte| *byte == b' ').next();
     version.is_some_and(|version| version.eq_ignore_ascii_case(b"v=spf1"))
 }
 
-/// Evaluates SPF for `sender`, which is `local@domain` or a domain, within [`DEADLINE`].
+/// Evaluates SPF for `sender`, which is `local@domain` or a domain, within [`DNS_CHECK_TIMEOUT`].
 pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str) -> SpfResult {
     let client = client.to_canonical();
     check_with_timeout(
@@ -137,7 +137,7 @@ pub async fn check(resolver: &Resolver, client: IpAddr, helo: &str, sender: &str
         client,
         helo,
         SpfResult::for_sender(sender),
-        DEADLINE,
+        DNS_CHECK_TIMEOUT,
     )
     .await
 }
@@ -150,7 +150,8 @@ pub(crate) async fn check_with_timeout(
     limit: Duration,
 ) -> SpfResult {
     // RFC 7208 section 4.3: an address literal or a single label has no record.
-    let Some(domain) = text::domain(&spf.domain).filter(|domain| domain.contains('.')) else {
+    let Some(domain) = text::normalize_domain(&spf.domain).filter(|domain| domain.contains('.'))
+    else {
         return spf;
     };
     let mut evaluation = Evaluation::new(resolver, client, helo, spf, limit);
@@ -161,8 +162,8 @@ pub(crate) async fn check_with_timeout(
             (spf.outcome, spf.matched) = decision;
             spf
         }
-        Ok(Err(problem)) => spf.with_problem(problem),
-        Err(_) => spf.with_problem(SpfError::Dns(timeout_reason(
+        Ok(Err(problem)) => spf.with_error(problem),
+        Err(_) => spf.with_error(SpfError::Dns(timeout_reason(
             &format!("SPF of {domain}"),
             limit,
         ))),

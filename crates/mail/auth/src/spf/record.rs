@@ -26,21 +26,21 @@ pub(super) struct Directive<'a> {
 pub(super) enum Mechanism<'a> {
     All,
     Include(DomainSpec<'a>),
-    A(Option<DomainSpec<'a>>, Prefixes),
-    Mx(Option<DomainSpec<'a>>, Prefixes),
+    A(Option<DomainSpec<'a>>, CidrPrefixLengths),
+    Mx(Option<DomainSpec<'a>>, CidrPrefixLengths),
     Ptr(Option<DomainSpec<'a>>),
-    Ip(IpAddr, Prefixes),
+    Ip(IpAddr, CidrPrefixLengths),
     Exists(DomainSpec<'a>),
 }
 
 /// CIDR prefix lengths for IPv4 and IPv6.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Prefixes {
+pub(super) struct CidrPrefixLengths {
     v4: u32,
     v6: u32,
 }
 
-impl Prefixes {
+impl CidrPrefixLengths {
     pub(super) fn same_network(self, one: IpAddr, other: IpAddr) -> bool {
         match (one, other) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
@@ -106,24 +106,36 @@ fn parse_directive(term: &str) -> Option<Directive<'_>> {
     let (name, rest) = rest.split_at(rest.find([':', '/']).unwrap_or(rest.len()));
     let mechanism = match name.to_ascii_lowercase().as_str() {
         "all" if rest.is_empty() => Mechanism::All,
-        "include" => Mechanism::Include(parse_target(rest)??),
-        "exists" => Mechanism::Exists(parse_target(rest)??),
-        "ptr" => Mechanism::Ptr(parse_target(rest)?),
+        "include" => Mechanism::Include(parse_optional_domain_spec(rest)??),
+        "exists" => Mechanism::Exists(parse_optional_domain_spec(rest)??),
+        "ptr" => Mechanism::Ptr(parse_optional_domain_spec(rest)?),
         name @ ("a" | "mx") => {
             let (rest, v6) = split_cidr_prefix(rest, "//", Ipv6Addr::BITS)?;
             let (rest, v4) = split_cidr_prefix(rest, "/", Ipv4Addr::BITS)?;
             match name {
-                "a" => Mechanism::A(parse_target(rest)?, Prefixes { v4, v6 }),
-                _ => Mechanism::Mx(parse_target(rest)?, Prefixes { v4, v6 }),
+                "a" => Mechanism::A(
+                    parse_optional_domain_spec(rest)?,
+                    CidrPrefixLengths { v4, v6 },
+                ),
+                _ => Mechanism::Mx(
+                    parse_optional_domain_spec(rest)?,
+                    CidrPrefixLengths { v4, v6 },
+                ),
             }
         }
         "ip4" => {
             let (address, v4) = split_cidr_prefix(rest.strip_prefix(':')?, "/", Ipv4Addr::BITS)?;
-            Mechanism::Ip(IpAddr::V4(address.parse().ok()?), Prefixes { v4, v6: 0 })
+            Mechanism::Ip(
+                IpAddr::V4(address.parse().ok()?),
+                CidrPrefixLengths { v4, v6: 0 },
+            )
         }
         "ip6" => {
             let (address, v6) = split_cidr_prefix(rest.strip_prefix(':')?, "/", Ipv6Addr::BITS)?;
-            Mechanism::Ip(IpAddr::V6(address.parse().ok()?), Prefixes { v4: 0, v6 })
+            Mechanism::Ip(
+                IpAddr::V6(address.parse().ok()?),
+                CidrPrefixLengths { v4: 0, v6 },
+            )
         }
         _ => return None,
     };
@@ -135,7 +147,7 @@ fn parse_directive(term: &str) -> Option<Directive<'_>> {
 }
 
 /// Parses an optional `:domain` suffix. The outer `None` is a syntax error.
-fn parse_target(text: &str) -> Option<Option<DomainSpec<'_>>> {
+fn parse_optional_domain_spec(text: &str) -> Option<Option<DomainSpec<'_>>> {
     match text {
         "" => Some(None),
         _ => DomainSpec::parse(text.strip_prefix(':')?).map(Some),

@@ -1,7 +1,7 @@
 //! ARC validation of chains that are sealed in the test.
 
 use auth::Outcome;
-use auth::arc::{ArcFailure, ArcResult, LOOKUPS_MAX};
+use auth::arc::{ArcFailure, ArcResult, KEY_LOOKUPS_MAX};
 use dns::Answer;
 use mail_auth::arc::{ArcSealer, Set};
 use mail_auth::common::crypto::{Sha256, SigningKey};
@@ -14,19 +14,19 @@ use rand::{RngExt, SeedableRng};
 use crate::bounds::randomly_corrupted;
 use crate::field::assert_well_formed;
 use crate::support::{
-    Fixture, LIST_IP, MESSAGE, SHOP_SIGNER, dkim_outcomes, ed25519, ed25519_record, ip, rsa,
-    verify_in_chunks,
+    MAILING_LIST_IP, SAMPLE_MESSAGE, SHOP_SIGNER, VerifierFixture, dkim_outcomes,
+    ed25519_dkim_record, ed25519_signing_key, parse_ip, rsa_signing_key, verify_in_chunks,
 };
 
 /// Adds an ARC set to `message`, given the sealer's verdict on the sets that it already has.
-fn seal_with(
+fn add_arc_set(
     key: impl SigningKey<Hasher = Sha256>,
     (selector, domain): (&str, &str),
     form: Canonicalization,
     verdict: DkimResult,
     message: &str,
 ) -> String {
-    fn borrowed<'a, T>(field: &'a Header<'a, T>) -> Header<'a, &'a T> {
+    fn borrow_header<'a, T>(field: &'a Header<'a, T>) -> Header<'a, &'a T> {
         Header {
             name: field.name,
             value: field.value,
@@ -38,9 +38,9 @@ fn seal_with(
     let mut chain = ArcOutput::default().with_result(verdict);
     for (index, seal) in parsed.as_headers.iter().enumerate() {
         chain = chain.with_set(Set {
-            seal: borrowed(seal),
-            signature: borrowed(&parsed.ams_headers[index]),
-            results: borrowed(&parsed.aar_headers[index]),
+            seal: borrow_header(seal),
+            signature: borrow_header(&parsed.ams_headers[index]),
+            results: borrow_header(&parsed.aar_headers[index]),
         });
     }
     let sealer = ArcSealer::from_key(key)
@@ -53,9 +53,9 @@ fn seal_with(
 }
 
 /// Adds an ARC set by `list.example`.
-fn seal(message: &str) -> String {
-    seal_with(
-        rsa(),
+fn add_list_arc_set(message: &str) -> String {
+    add_arc_set(
+        rsa_signing_key(),
         ("rsa", "list.example"),
         Relaxed,
         DkimResult::Pass,
@@ -63,19 +63,20 @@ fn seal(message: &str) -> String {
     )
 }
 
-/// Returns a message that its author's domain sealed, and that a list changed and sealed again.
+/// Returns a message with two ARC sets: the author's domain sealed it, and then a mailing list
+/// changed it and sealed it again.
 fn message_with_two_arc_sets() -> String {
-    let first = seal_with(
-        ed25519(),
+    let first = add_arc_set(
+        ed25519_signing_key(),
         ("ed", "shop.example"),
         Simple,
         DkimResult::None,
-        &SHOP_SIGNER.sign(MESSAGE),
+        &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
     );
-    seal(&(first.replace("Subject: ", "Subject: [list] ") + "-- \r\nThe list\r\n"))
+    add_list_arc_set(&(first.replace("Subject: ", "Subject: [list] ") + "-- \r\nThe list\r\n"))
 }
 
-fn pass(sets: usize, sealer: &str) -> ArcResult {
+fn arc_pass_result(sets: usize, sealer: &str) -> ArcResult {
     ArcResult::Pass {
         sets,
         sealer: sealer.into(),
@@ -84,34 +85,37 @@ fn pass(sets: usize, sealer: &str) -> ArcResult {
 
 #[tokio::test]
 async fn message_without_arc_fields_gets_no_arc_result() {
-    let results = Fixture::new()
-        .verify_forwarded(&SHOP_SIGNER.sign(MESSAGE))
+    let results = VerifierFixture::new()
+        .verify_forwarded(&SHOP_SIGNER.sign(SAMPLE_MESSAGE))
         .await;
     assert_eq!(results.arc, ArcResult::None);
-    assert!(!results.field("mx.example").contains("\tarc="));
+    assert!(!results.to_header_field("mx.example").contains("\tarc="));
 }
 
 #[tokio::test]
 async fn intact_chain_passes_at_any_chunk_size() {
-    let world = Fixture::new();
-    let simple = seal_with(
-        ed25519(),
+    let world = VerifierFixture::new();
+    let simple = add_arc_set(
+        ed25519_signing_key(),
         ("ed", "shop.example"),
         Simple,
         DkimResult::None,
-        &SHOP_SIGNER.sign(MESSAGE),
+        &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
     );
     for (message, expected) in [
-        (simple, pass(1, "shop.example")),
+        (simple, arc_pass_result(1, "shop.example")),
         // Relaxed canonicalization drops trailing whitespace-only lines.
-        (seal(MESSAGE) + " \r\n", pass(1, "list.example")),
+        (
+            add_list_arc_set(SAMPLE_MESSAGE) + " \r\n",
+            arc_pass_result(1, "list.example"),
+        ),
         (
             format!("Received: x\r\n{}", message_with_two_arc_sets()),
-            pass(2, "list.example"),
+            arc_pass_result(2, "list.example"),
         ),
     ] {
         for chunk_size in [1, 7, usize::MAX] {
-            let begun = world.verifier.begin(ip(LIST_IP), "h", None);
+            let begun = world.verifier.begin(parse_ip(MAILING_LIST_IP), "h", None);
             assert_eq!(
                 verify_in_chunks(begun, message.as_bytes(), chunk_size)
                     .await
@@ -124,20 +128,23 @@ async fn intact_chain_passes_at_any_chunk_size() {
 
 #[tokio::test]
 async fn arc_is_reported_but_does_not_change_the_disposition() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let results = world.verify_forwarded(&message_with_two_arc_sets()).await;
     assert_well_formed(&results);
-    let field = results.field("mx.example");
+    let field = results.to_header_field("mx.example");
     let line = "\tarc=pass (i=2 d=list.example) smtp.remote-ip=198.51.100.7;\r\n";
     assert!(field.contains(line), "{field}");
     assert_eq!(dkim_outcomes(&results), [Outcome::Fail]);
     assert!(results.rejection_text().is_some());
 
     let results = world
-        .verify_forwarded(&format!("ARC-Seal: x\r\n{}", SHOP_SIGNER.sign(MESSAGE)))
+        .verify_forwarded(&format!(
+            "ARC-Seal: x\r\n{}",
+            SHOP_SIGNER.sign(SAMPLE_MESSAGE)
+        ))
         .await;
     assert_well_formed(&results);
-    let field = results.field("mx.example");
+    let field = results.to_header_field("mx.example");
     assert!(
         field.contains("\tarc=fail reason=\"the chain is malformed\""),
         "{field}"
@@ -149,7 +156,7 @@ async fn arc_is_reported_but_does_not_change_the_disposition() {
 async fn tampering_fails_with_a_reason() {
     use ArcFailure::*;
 
-    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
+    let (world, message) = (VerifierFixture::new(), message_with_two_arc_sets());
     let (signature, results) = (
         "ARC-Message-Signature: i=2;",
         "ARC-Authentication-Results: i=1;",
@@ -187,8 +194,8 @@ async fn tampering_fails_with_a_reason() {
         let results = world.verify_forwarded(&message.replacen(from, to, 1)).await;
         assert_eq!(results.arc, ArcResult::Fail(expected), "{to}");
     }
-    let broken = seal_with(
-        rsa(),
+    let broken = add_arc_set(
+        rsa_signing_key(),
         ("rsa", "list.example"),
         Relaxed,
         DkimResult::None,
@@ -202,12 +209,15 @@ async fn tampering_fails_with_a_reason() {
 
 #[tokio::test]
 async fn chain_fails_without_the_key_of_an_older_seal() {
-    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
+    let (world, message) = (VerifierFixture::new(), message_with_two_arc_sets());
     let record = |text: String| Answer::Found(vec![text.into_bytes()]);
     for (answer, expected) in [
         (Answer::NoDomain, ArcFailure::NoKey),
         (record("v=DKIM1; p=".into()), ArcFailure::NoKey),
-        (record(ed25519_record() + "; s=tlsrpt"), ArcFailure::NoKey),
+        (
+            record(ed25519_dkim_record() + "; s=tlsrpt"),
+            ArcFailure::NoKey,
+        ),
         (Answer::TempFail("SERVFAIL".into()), ArcFailure::Dns),
     ] {
         world.zone.set_txt("ed._domainkey.shop.example", answer);
@@ -220,18 +230,18 @@ async fn chain_fails_without_the_key_of_an_older_seal() {
 
 #[tokio::test]
 async fn lookups_and_retained_bytes_are_bounded() {
-    let world = Fixture::new();
-    world.verify_forwarded(MESSAGE).await;
+    let world = VerifierFixture::new();
+    world.verify_forwarded(SAMPLE_MESSAGE).await;
     let baseline = world.zone.query_count();
-    let mut message = MESSAGE.to_owned();
-    for sets in 1..=LOOKUPS_MAX + 1 {
+    let mut message = SAMPLE_MESSAGE.to_owned();
+    for sets in 1..=KEY_LOOKUPS_MAX + 1 {
         let selector = format!("s{sets}");
         world.publish_txt(
             &format!("{selector}._domainkey.list.example"),
-            &[&ed25519_record()],
+            &[&ed25519_dkim_record()],
         );
-        message = seal_with(
-            ed25519(),
+        message = add_arc_set(
+            ed25519_signing_key(),
             (&selector, "list.example"),
             Relaxed,
             DkimResult::Pass,
@@ -239,8 +249,8 @@ async fn lookups_and_retained_bytes_are_bounded() {
         );
         let before = world.zone.query_count();
         let result = world.verify_forwarded(&message).await.arc;
-        let expected = if sets <= LOOKUPS_MAX {
-            (pass(sets, "list.example"), sets)
+        let expected = if sets <= KEY_LOOKUPS_MAX {
+            (arc_pass_result(sets, "list.example"), sets)
         } else {
             (ArcResult::Fail(ArcFailure::TooLarge), 0)
         };
@@ -250,12 +260,12 @@ async fn lookups_and_retained_bytes_are_bounded() {
         );
     }
     let long = "x".repeat(70_000);
-    let unsigned = seal(&format!("X-Long: {long}\r\n{MESSAGE}"));
+    let unsigned = add_list_arc_set(&format!("X-Long: {long}\r\n{SAMPLE_MESSAGE}"));
     assert_eq!(
         world.verify_forwarded(&unsigned).await.arc,
-        pass(1, "list.example")
+        arc_pass_result(1, "list.example")
     );
-    let signed = seal(&MESSAGE.replace("Your order", &long));
+    let signed = add_list_arc_set(&SAMPLE_MESSAGE.replace("Your order", &long));
     assert_eq!(
         world.verify_forwarded(&signed).await.arc,
         ArcResult::Fail(ArcFailure::TooLarge)
@@ -264,14 +274,15 @@ async fn lookups_and_retained_bytes_are_bounded() {
 
 #[tokio::test]
 async fn randomly_corrupted_chains_do_not_panic() {
-    let (world, message) = (Fixture::new(), message_with_two_arc_sets());
+    let (world, message) = (VerifierFixture::new(), message_with_two_arc_sets());
     let mut random = SmallRng::seed_from_u64(8617);
     for _ in 0..1_000 {
         let message = randomly_corrupted(&message, &mut random);
-        let begun = world.verifier.begin(ip(LIST_IP), "h", None);
+        let begun = world.verifier.begin(parse_ip(MAILING_LIST_IP), "h", None);
         let results = verify_in_chunks(begun, &message, random.random_range(1..40)).await;
         assert_well_formed(&results);
-        // A panic in the library would abort the task.
+        // The result must not be `Aborted`, which would mean that `mail-auth` panicked in the
+        // validation task.
         assert_ne!(results.arc, ArcResult::Fail(ArcFailure::Aborted));
     }
 }

@@ -3,35 +3,41 @@
 use std::time::{Duration, Instant};
 
 use auth::Outcome;
-use auth::dkim::SIGNATURES_MAX;
+use auth::dkim::VERIFIED_SIGNATURES_MAX;
 use dns::Answer;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::field::assert_well_formed;
 use crate::support::{
-    Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, dkim_outcomes, ip, rsa_record,
-    verify_in_chunks,
+    SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, TestSigner, VerifierFixture, dkim_outcomes,
+    parse_ip, rsa_dkim_record, verify_in_chunks,
 };
 
 /// Time limit for verifying one message. Generous for a busy machine, but exceeded by quadratic
 /// work.
-const TIME_LIMIT: Duration = Duration::from_secs(3);
+const VERIFY_TIME_LIMIT: Duration = Duration::from_secs(3);
 
 #[tokio::test]
 async fn signature_limit_keeps_the_aligned_signature() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let foreign = TestSigner {
         domain: "list.example",
         ..SHOP_SIGNER
     }
-    .field(MESSAGE);
-    world.verify_forwarded(MESSAGE).await;
+    .signature_field(SAMPLE_MESSAGE);
+    world.verify_forwarded(SAMPLE_MESSAGE).await;
     let unsigned = world.zone.query_count();
-    let message = foreign.repeat(50) + &SHOP_SIGNER.field(MESSAGE) + &foreign.repeat(49) + MESSAGE;
+    let message = foreign.repeat(50)
+        + &SHOP_SIGNER.signature_field(SAMPLE_MESSAGE)
+        + &foreign.repeat(49)
+        + SAMPLE_MESSAGE;
     let results = world.verify_forwarded(&message).await;
-    assert_eq!(world.zone.query_count(), 2 * unsigned + SIGNATURES_MAX);
-    let mut expected = vec![Outcome::Pass; SIGNATURES_MAX];
+    assert_eq!(
+        world.zone.query_count(),
+        2 * unsigned + VERIFIED_SIGNATURES_MAX
+    );
+    let mut expected = vec![Outcome::Pass; VERIFIED_SIGNATURES_MAX];
     expected.push(Outcome::Policy);
     assert_eq!(dkim_outcomes(&results), expected);
     assert_eq!(results.dmarc().outcome, Outcome::Pass);
@@ -39,7 +45,7 @@ async fn signature_limit_keeps_the_aligned_signature() {
 
 #[tokio::test]
 async fn many_fields_and_deep_nesting_are_fast() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let fields: String = (0..10_000)
         .map(|number| format!("X-{number}: a\r\n"))
         .collect();
@@ -57,10 +63,13 @@ async fn many_fields_and_deep_nesting_are_fast() {
     };
     let nested: String = (0..500).map(part).collect();
     for message in [
-        fields.clone() + &SHOP_SIGNER.sign(MESSAGE),
-        greedy.repeat(9) + &fields + &"To: a\r\n".repeat(10_000) + &SHOP_SIGNER.sign(MESSAGE),
+        fields.clone() + &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+        greedy.repeat(9)
+            + &fields
+            + &"To: a\r\n".repeat(10_000)
+            + &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
         SHOP_SIGNER.sign(&format!(
-            "Content-Type: multipart/mixed; boundary=0\r\n{MESSAGE}{nested}"
+            "Content-Type: multipart/mixed; boundary=0\r\n{SAMPLE_MESSAGE}{nested}"
         )),
     ] {
         let start = Instant::now();
@@ -68,7 +77,7 @@ async fn many_fields_and_deep_nesting_are_fast() {
             world.verify_forwarded(&message).await.dmarc().outcome,
             Outcome::Pass
         );
-        assert!(start.elapsed() < TIME_LIMIT);
+        assert!(start.elapsed() < VERIFY_TIME_LIMIT);
     }
     for unit in [
         "(",
@@ -86,13 +95,13 @@ async fn many_fields_and_deep_nesting_are_fast() {
             &message.as_bytes()[8..],
             "mx.example"
         ));
-        assert!(start.elapsed() < TIME_LIMIT, "{unit}");
+        assert!(start.elapsed() < VERIFY_TIME_LIMIT, "{unit}");
     }
 }
 
 #[tokio::test]
 async fn the_longest_field_is_within_its_limit() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let name = |number: usize| {
         format!(
             "{}{number}.example",
@@ -109,19 +118,21 @@ async fn the_longest_field_is_within_its_limit() {
         message += &format!("From: a@{name}\r\n");
     }
     let sender = message::Mailbox::parse(&format!("a@{}", name(0)), false).unwrap();
-    let begun = world.verifier.begin(ip(SHOP_IP), &name(1), Some(&sender));
+    let begun = world
+        .verifier
+        .begin(parse_ip(SHOP_SERVER_IP), &name(1), Some(&sender));
     let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
-    assert!(results.field("mx.example").len() > auth::FIELD_BYTES_MAX / 2);
+    assert!(results.to_header_field("mx.example").len() > auth::FIELD_BYTES_MAX / 2);
     assert_well_formed(&results);
 }
 
 /// Returns `text` with a few bytes randomly replaced, removed or inserted.
 pub fn randomly_corrupted(text: &str, random: &mut SmallRng) -> Vec<u8> {
-    const SIGNS: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
+    const CORRUPTION_BYTES: &[u8] = b" \t\r\n;=:/%{}()\"\\<>@.,-019r\0\xc3\xbc\xff";
     let mut bytes = text.as_bytes().to_vec();
     for _ in 0..random.random_range(0..4) {
         let at = random.random_range(0..bytes.len());
-        let sign = SIGNS[random.random_range(0..SIGNS.len())];
+        let sign = CORRUPTION_BYTES[random.random_range(0..CORRUPTION_BYTES.len())];
         match random.random_range(0..3) {
             0 => bytes[at] = sign,
             1 => bytes.insert(at, sign),
@@ -133,15 +144,15 @@ pub fn randomly_corrupted(text: &str, random: &mut SmallRng) -> Vec<u8> {
 
 #[tokio::test]
 async fn corrupted_messages_and_records_do_not_panic() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let mut random = SmallRng::seed_from_u64(7208);
     let signed = TestSigner {
         selector: "rsa",
         with_length: true,
         ..SHOP_SIGNER
     }
-    .sign(MESSAGE);
-    let key = rsa_record();
+    .sign(SAMPLE_MESSAGE);
+    let key = rsa_dkim_record();
     let records = [
         (
             "mx.shop.example",
@@ -162,12 +173,14 @@ async fn corrupted_messages_and_records_do_not_panic() {
             );
         }
         let message = randomly_corrupted(&signed, &mut random);
-        let begun = world.verifier.begin(ip(SHOP_IP), "mx.shop.example", None);
+        let begun = world
+            .verifier
+            .begin(parse_ip(SHOP_SERVER_IP), "mx.shop.example", None);
         let results = verify_in_chunks(begun, &message, random.random_range(1..40)).await;
         assert_well_formed(&results);
         seen.extend([
             ("spf", results.spf().outcome),
-            ("dkim", results.dkim_outcome()),
+            ("dkim", results.best_dkim_outcome()),
         ]);
         let id = randomly_corrupted(" (a (b)) \"mx.example\"; none", &mut random);
         assert!(

@@ -2,7 +2,7 @@
 //! forwarders.
 
 use auth::Outcome::{self, Fail, Neutral, Pass, PermError, Policy, TempError};
-use auth::dkim::{Key, KeyRecordError, KeyType};
+use auth::dkim::{DkimPublicKey, KeyRecordError, KeyType};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mail_auth::dkim::Canonicalization::{Relaxed, Simple};
@@ -10,8 +10,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::support::{
-    Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, dkim_outcomes, ed25519_record, ip,
-    rsa_record, verify_in_chunks,
+    SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, TestSigner, VerifierFixture, dkim_outcomes,
+    ed25519_dkim_record, parse_ip, rsa_dkim_record, verify_in_chunks,
 };
 
 /// The Ed25519 key record from RFC 8463 appendix A.2.
@@ -23,13 +23,15 @@ const RFC6376_RSA_RECORD: &str = "v=DKIM1; p=MIGfMA0GCSqGSIb3DQEBAQUAA4GNADCBiQK
 
 /// Returns the test message with its body already in relaxed canonical form, because the signer
 /// computes `l=` from the body as given.
-fn canonical_message() -> String {
-    MESSAGE.replace("is  on", "is on").replace("way. ", "way.")
+fn message_with_canonical_body() -> String {
+    SAMPLE_MESSAGE
+        .replace("is  on", "is on")
+        .replace("way. ", "way.")
 }
 
 #[tokio::test]
 async fn rfc_example_messages_pass() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     world.publish_txt("brisbane._domainkey.example.com", &[RFC6376_RSA_RECORD]);
     world.publish_txt(
         "brisbane._domainkey.football.example.com",
@@ -57,8 +59,8 @@ async fn rfc_example_messages_pass() {
 
 #[tokio::test]
 async fn in_transit_changes_break_only_affected_signatures() {
-    let world = Fixture::new();
-    let mut signed = MESSAGE.to_owned();
+    let world = VerifierFixture::new();
+    let mut signed = SAMPLE_MESSAGE.to_owned();
     for (form, with_length) in [(Relaxed, true), (Relaxed, false), (Simple, false)] {
         for selector in ["rsa", "ed"] {
             let signing = TestSigner {
@@ -68,11 +70,11 @@ async fn in_transit_changes_break_only_affected_signatures() {
                 ..SHOP_SIGNER
             };
             let given = if with_length {
-                canonical_message()
+                message_with_canonical_body()
             } else {
-                MESSAGE.into()
+                SAMPLE_MESSAGE.into()
             };
-            signed.insert_str(0, &signing.field(&given));
+            signed.insert_str(0, &signing.signature_field(&given));
         }
     }
     let re_encoded = signed
@@ -130,7 +132,7 @@ async fn in_transit_changes_break_only_affected_signatures() {
 
 #[tokio::test]
 async fn any_body_verifies_at_any_chunk_size() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let mut random = SmallRng::seed_from_u64(6376);
     let long = "x".repeat(9_000);
     let parts = [
@@ -162,11 +164,11 @@ async fn any_body_verifies_at_any_chunk_size() {
                 form,
                 ..SHOP_SIGNER
             }
-            .field(&given)
+            .signature_field(&given)
         });
         message.insert_str(0, &fields.concat());
         for piece in [1, 2, 3, random.random_range(4..20_000), usize::MAX] {
-            let begun = world.verifier.begin(ip(SHOP_IP), "h", None);
+            let begun = world.verifier.begin(parse_ip(SHOP_SERVER_IP), "h", None);
             let results = verify_in_chunks(begun, message.as_bytes(), piece).await;
             assert_eq!(
                 dkim_outcomes(&results),
@@ -179,8 +181,8 @@ async fn any_body_verifies_at_any_chunk_size() {
 }
 
 #[tokio::test]
-async fn one_pass_serves_signatures_of_different_lengths() {
-    let (world, mut message) = (Fixture::new(), canonical_message());
+async fn signatures_with_different_body_lengths_all_pass() {
+    let (world, mut message) = (VerifierFixture::new(), message_with_canonical_body());
     for lines in [1, 700, 5_000] {
         message = TestSigner {
             with_length: true,
@@ -197,7 +199,7 @@ async fn one_pass_serves_signatures_of_different_lengths() {
         with_length: true,
         ..SHOP_SIGNER
     }
-    .sign(MESSAGE);
+    .sign(SAMPLE_MESSAGE);
     assert_eq!(
         dkim_outcomes(&world.verify_forwarded(&too_long).await),
         [Pass]
@@ -206,7 +208,7 @@ async fn one_pass_serves_signatures_of_different_lengths() {
 
 #[tokio::test]
 async fn invalid_signature_gives_specific_reason() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let good = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
     for (from, to, outcome, expected_reason) in [
         ("v=1", "v=1", Fail, "body"),
@@ -224,7 +226,10 @@ async fn invalid_signature_gives_specific_reason() {
         ("v=1", "v=1; x=1700000000", Fail, "expired"),
         ("v=1", "v=1; x=1799999900", Fail, "body"),
     ] {
-        let message = format!("DKIM-Signature: {}\r\n{MESSAGE}", good.replace(from, to));
+        let message = format!(
+            "DKIM-Signature: {}\r\n{SAMPLE_MESSAGE}",
+            good.replace(from, to)
+        );
         let found = world.verify_forwarded(&message).await.dkim.remove(0);
         assert_eq!(found.outcome, outcome, "{to}");
         assert!(found.reason.unwrap().contains(expected_reason), "{to}");
@@ -233,8 +238,12 @@ async fn invalid_signature_gives_specific_reason() {
 
 #[tokio::test]
 async fn outcome_depends_on_published_key() {
-    let (world, name) = (Fixture::new(), "ed._domainkey.shop.example");
-    let (signed, own, rsa) = (SHOP_SIGNER.sign(MESSAGE), ed25519_record(), rsa_record());
+    let (world, name) = (VerifierFixture::new(), "ed._domainkey.shop.example");
+    let (signed, own, rsa) = (
+        SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+        ed25519_dkim_record(),
+        rsa_dkim_record(),
+    );
     for (records, outcome) in [
         (&["v=DKIM1; p="][..], PermError),
         (&[rsa.as_str()], PermError),
@@ -257,7 +266,7 @@ async fn outcome_depends_on_published_key() {
         selector: "gone",
         ..SHOP_SIGNER
     }
-    .sign(MESSAGE);
+    .sign(SAMPLE_MESSAGE);
     assert_eq!(
         dkim_outcomes(&world.verify_forwarded(&unpublished).await),
         [PermError]
@@ -266,12 +275,13 @@ async fn outcome_depends_on_published_key() {
 
 #[test]
 fn parses_key_records() {
-    let read =
-        |record: &str| Key::parse(record.as_bytes()).map(|key| (key.kind, key.bits, key.testing));
+    let read = |record: &str| {
+        DkimPublicKey::parse(record.as_bytes()).map(|key| (key.kind, key.bits, key.testing))
+    };
     let short = [&[0x30, 72, 2, 65, 0][..], &[0xff; 64], &[2, 3, 1, 0, 1]].concat();
     let with = |tags: &str| format!("{RFC6376_RSA_RECORD}; {tags}");
     for (record, expected) in [
-        (rsa_record(), Ok((KeyType::Rsa, 2048, false))),
+        (rsa_dkim_record(), Ok((KeyType::Rsa, 2048, false))),
         (
             with("t=s : y; s=*; h=sha1:sha256;"),
             Ok((KeyType::Rsa, 1024, true)),

@@ -4,20 +4,21 @@ use std::time::{Duration, Instant};
 
 use auth::Outcome::{self, Fail, Pass, PermError, TempError};
 use auth::dmarc::{Policy, Record};
-use auth::{Results, Verifier};
+use auth::{AuthResults, Verifier};
 use dns::Resolver;
 use message::Mailbox;
 
 use crate::support::{
-    Fixture, LIST_IP, MESSAGE, SHOP_IP, SHOP_SIGNER, TestSigner, ip, verify_in_chunks,
+    MAILING_LIST_IP, SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, TestSigner, VerifierFixture,
+    parse_ip, verify_in_chunks,
 };
 
 const DMARC_RECORD_NAME: &str = "_dmarc.shop.example";
-const PASSED: (Outcome, Policy) = (Pass, Policy::None);
-const REFUSED: (Outcome, Policy) = (Fail, Policy::Reject);
-const UNDECIDED: (Outcome, Policy) = (TempError, Policy::None);
+const DMARC_PASS: (Outcome, Policy) = (Pass, Policy::None);
+const DMARC_FAIL_REJECT: (Outcome, Policy) = (Fail, Policy::Reject);
+const DMARC_TEMPERROR: (Outcome, Policy) = (TempError, Policy::None);
 
-fn verdict(results: Results) -> (Outcome, Policy) {
+fn outcome_and_disposition(results: AuthResults) -> (Outcome, Policy) {
     assert_eq!(
         results.rejection_text().is_some(),
         results.disposition() == Policy::Reject
@@ -26,38 +27,86 @@ fn verdict(results: Results) -> (Outcome, Policy) {
 }
 
 #[tokio::test]
-async fn one_aligned_pass_is_enough() {
-    let world = Fixture::new();
+async fn dmarc_passes_with_aligned_spf_or_dkim() {
+    let world = VerifierFixture::new();
     let by = |domain| {
         TestSigner {
             domain,
             ..SHOP_SIGNER
         }
-        .sign(MESSAGE)
+        .sign(SAMPLE_MESSAGE)
     };
     let list = "owner@list.example";
     for (tags, client, sender, message, expected) in [
-        ("", SHOP_IP, "a@shop.example", MESSAGE.into(), PASSED),
-        ("", SHOP_IP, "", MESSAGE.into(), PASSED),
-        ("aspf=s", SHOP_IP, "", MESSAGE.into(), REFUSED),
-        ("", SHOP_IP, list, MESSAGE.into(), REFUSED),
-        ("", LIST_IP, "a@shop.example", MESSAGE.into(), REFUSED),
-        ("adkim=s", LIST_IP, list, by("shop.example"), PASSED),
-        ("", LIST_IP, list, by("mail.shop.example"), PASSED),
-        ("adkim=s", LIST_IP, list, by("mail.shop.example"), REFUSED),
-        ("", LIST_IP, list, by("list.example"), REFUSED),
+        (
+            "",
+            SHOP_SERVER_IP,
+            "a@shop.example",
+            SAMPLE_MESSAGE.into(),
+            DMARC_PASS,
+        ),
+        ("", SHOP_SERVER_IP, "", SAMPLE_MESSAGE.into(), DMARC_PASS),
+        (
+            "aspf=s",
+            SHOP_SERVER_IP,
+            "",
+            SAMPLE_MESSAGE.into(),
+            DMARC_FAIL_REJECT,
+        ),
+        (
+            "",
+            SHOP_SERVER_IP,
+            list,
+            SAMPLE_MESSAGE.into(),
+            DMARC_FAIL_REJECT,
+        ),
+        (
+            "",
+            MAILING_LIST_IP,
+            "a@shop.example",
+            SAMPLE_MESSAGE.into(),
+            DMARC_FAIL_REJECT,
+        ),
+        (
+            "adkim=s",
+            MAILING_LIST_IP,
+            list,
+            by("shop.example"),
+            DMARC_PASS,
+        ),
+        (
+            "",
+            MAILING_LIST_IP,
+            list,
+            by("mail.shop.example"),
+            DMARC_PASS,
+        ),
+        (
+            "adkim=s",
+            MAILING_LIST_IP,
+            list,
+            by("mail.shop.example"),
+            DMARC_FAIL_REJECT,
+        ),
+        (
+            "",
+            MAILING_LIST_IP,
+            list,
+            by("list.example"),
+            DMARC_FAIL_REJECT,
+        ),
         (
             "pct=0",
-            LIST_IP,
+            MAILING_LIST_IP,
             list,
-            MESSAGE.into(),
+            SAMPLE_MESSAGE.into(),
             (Fail, Policy::Quarantine),
         ),
     ] {
         world.publish_txt(DMARC_RECORD_NAME, &[&format!("v=DMARC1; p=reject; {tags}")]);
         let results = world.verify(client, sender, &message).await;
         assert_eq!(
-            verdict(results),
+            outcome_and_disposition(results),
             expected,
             "{tags} {client} {sender} {message}"
         );
@@ -66,7 +115,7 @@ async fn one_aligned_pass_is_enough() {
 
 #[tokio::test]
 async fn author_record_overrides_organizational_record() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     world.publish_txt(
         DMARC_RECORD_NAME,
         &["v=spf1 -all", "v=DMARC1; p=reject; sp=quarantine"],
@@ -77,8 +126,8 @@ async fn author_record_overrides_organizational_record() {
     world.publish_txt("_dmarc.bad.shop.example", &["v=DMARC1; p=refuse"]);
     world.publish_txt("_dmarc.xn--bcher-kva.example", &["v=DMARC1; p=reject"]);
     for (domain, expected) in [
-        ("SHOP.example", REFUSED),
-        ("b\u{fc}cher.example", REFUSED),
+        ("SHOP.example", DMARC_FAIL_REJECT),
+        ("b\u{fc}cher.example", DMARC_FAIL_REJECT),
         ("a.own.shop.example", (Fail, Policy::Quarantine)),
         ("own.shop.example", (Fail, Policy::None)),
         ("two.shop.example", (Fail, Policy::Quarantine)),
@@ -87,9 +136,9 @@ async fn author_record_overrides_organizational_record() {
         ("other.example", (Outcome::None, Policy::None)),
     ] {
         let results = world
-            .verify_forwarded(&MESSAGE.replace("shop.example", domain))
+            .verify_forwarded(&SAMPLE_MESSAGE.replace("shop.example", domain))
             .await;
-        assert_eq!(verdict(results), expected, "{domain}");
+        assert_eq!(outcome_and_disposition(results), expected, "{domain}");
     }
 }
 
@@ -135,39 +184,51 @@ fn invalid_record_tags_fall_back_to_defaults() {
 
 #[tokio::test]
 async fn malformed_from_cannot_bypass_policy() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     world.publish_txt("_dmarc.list.example", &["v=DMARC1; p=reject"]);
     let many: String = (0..8)
         .map(|number| format!("a@{number}.example, "))
         .collect();
     let many = format!("From: {many}a@shop.example");
     for (header, expected) in [
-        ("From: \"a@shop.example\" <a@list.example>", PASSED),
-        ("From: a@list.example, a@shop.example", REFUSED),
-        ("From: a@shop.example\r\nFrom: a@list.example", REFUSED),
+        ("From: \"a@shop.example\" <a@list.example>", DMARC_PASS),
+        ("From: a@list.example, a@shop.example", DMARC_FAIL_REJECT),
+        (
+            "From: a@shop.example\r\nFrom: a@list.example",
+            DMARC_FAIL_REJECT,
+        ),
         (
             "From: a@list.example\r\nno field\r\nFROM : a@shop.example",
-            REFUSED,
+            DMARC_FAIL_REJECT,
         ),
-        ("From: <a@shop.example> <a@list.example>", REFUSED),
-        ("From: Shop\r\n <a..b@shop.example.>", REFUSED),
-        ("From: Group: a@shop.example;", REFUSED),
-        ("From: a@shop . example", REFUSED),
-        ("From: a@shop(a (b)).\r\n example", REFUSED),
-        ("From: <a@list.example .shop.example>", REFUSED),
-        ("From: a@shop.example..", REFUSED),
-        ("From: <a@shop.example\u{1}>", REFUSED),
-        ("From: a@\"shop.example\"", REFUSED),
-        ("From: \"a@shop.example\"", REFUSED),
-        ("From: <a..b@shop.example!> <a@list.example>", REFUSED),
-        ("From\r\n : <a@shop.example> <a@list.example>", REFUSED),
+        ("From: <a@shop.example> <a@list.example>", DMARC_FAIL_REJECT),
+        ("From: Shop\r\n <a..b@shop.example.>", DMARC_FAIL_REJECT),
+        ("From: Group: a@shop.example;", DMARC_FAIL_REJECT),
+        ("From: a@shop . example", DMARC_FAIL_REJECT),
+        ("From: a@shop(a (b)).\r\n example", DMARC_FAIL_REJECT),
+        ("From: <a@list.example .shop.example>", DMARC_FAIL_REJECT),
+        ("From: a@shop.example..", DMARC_FAIL_REJECT),
+        ("From: <a@shop.example\u{1}>", DMARC_FAIL_REJECT),
+        ("From: a@\"shop.example\"", DMARC_FAIL_REJECT),
+        ("From: \"a@shop.example\"", DMARC_FAIL_REJECT),
+        (
+            "From: <a..b@shop.example!> <a@list.example>",
+            DMARC_FAIL_REJECT,
+        ),
+        (
+            "From\r\n : <a@shop.example> <a@list.example>",
+            DMARC_FAIL_REJECT,
+        ),
         (
             "From: <=?utf-8?q?a=40shop.example=00?=@list.example>",
             (PermError, Policy::None),
         ),
-        ("From: \"a@shop.example\" <a..b@list.example>", PASSED),
-        ("From: =?utf-8?q?A?= <a..b@list.example>", PASSED),
-        ("From: A. Smith (a@shop.example) <a@list.example>", PASSED),
+        ("From: \"a@shop.example\" <a..b@list.example>", DMARC_PASS),
+        ("From: =?utf-8?q?A?= <a..b@list.example>", DMARC_PASS),
+        (
+            "From: A. Smith (a@shop.example) <a@list.example>",
+            DMARC_PASS,
+        ),
         (many.as_str(), (PermError, Policy::Reject)),
         (
             "From: a@list.example\r\nFrom: Shop",
@@ -177,12 +238,12 @@ async fn malformed_from_cannot_bypass_policy() {
         ("To: a@shop.example", (PermError, Policy::None)),
     ] {
         let results = world.verify_forwarded(&format!("{header}\r\n\r\n")).await;
-        let reports_pass = results.field("mx.example").contains("dmarc=pass");
-        assert_eq!(verdict(results), expected, "{header}");
-        assert_eq!(reports_pass, expected == PASSED, "{header}");
+        let reports_pass = results.to_header_field("mx.example").contains("dmarc=pass");
+        assert_eq!(outcome_and_disposition(results), expected, "{header}");
+        assert_eq!(reports_pass, expected == DMARC_PASS, "{header}");
     }
     let refusal = world
-        .verify_forwarded(MESSAGE)
+        .verify_forwarded(SAMPLE_MESSAGE)
         .await
         .rejection_text()
         .unwrap();
@@ -195,60 +256,74 @@ async fn dns_failures_neither_reject_nor_help_forgers() {
         domain: "list.example",
         ..SHOP_SIGNER
     }
-    .sign(MESSAGE);
+    .sign(SAMPLE_MESSAGE);
     for (failing, sender, message, expected) in [
         (
             DMARC_RECORD_NAME,
             "a@list.example",
-            MESSAGE.into(),
-            UNDECIDED,
+            SAMPLE_MESSAGE.into(),
+            DMARC_TEMPERROR,
         ),
-        ("shop.example", "a@shop.example", MESSAGE.into(), UNDECIDED),
         (
             "shop.example",
             "a@shop.example",
-            SHOP_SIGNER.sign(MESSAGE),
-            PASSED,
+            SAMPLE_MESSAGE.into(),
+            DMARC_TEMPERROR,
+        ),
+        (
+            "shop.example",
+            "a@shop.example",
+            SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+            DMARC_PASS,
         ),
         (
             "ed._domainkey.shop.example",
             "a@list.example",
-            SHOP_SIGNER.sign(MESSAGE),
-            UNDECIDED,
+            SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+            DMARC_TEMPERROR,
         ),
-        ("list.example", "a@list.example", MESSAGE.into(), REFUSED),
+        (
+            "list.example",
+            "a@list.example",
+            SAMPLE_MESSAGE.into(),
+            DMARC_FAIL_REJECT,
+        ),
         (
             "ed._domainkey.list.example",
             "a@list.example",
             by_list,
-            REFUSED,
+            DMARC_FAIL_REJECT,
         ),
     ] {
-        let world = Fixture::new();
+        let world = VerifierFixture::new();
         world.fail_txt_lookup(failing);
-        let results = world.verify(LIST_IP, sender, &message).await;
-        assert!(!results.field("mx.example").contains("192.0.2.53"));
-        assert_eq!(verdict(results), expected, "{failing}");
+        let results = world.verify(MAILING_LIST_IP, sender, &message).await;
+        assert!(!results.to_header_field("mx.example").contains("192.0.2.53"));
+        assert_eq!(outcome_and_disposition(results), expected, "{failing}");
     }
 }
 
 #[tokio::test]
 async fn only_dkim_decides_when_client_address_is_unknown() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     for (sender, message, expected) in [
-        ("a@shop.example", SHOP_SIGNER.sign(MESSAGE), PASSED),
-        ("a@shop.example", MESSAGE.into(), UNDECIDED),
-        ("a@list.example", MESSAGE.into(), REFUSED),
+        (
+            "a@shop.example",
+            SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+            DMARC_PASS,
+        ),
+        ("a@shop.example", SAMPLE_MESSAGE.into(), DMARC_TEMPERROR),
+        ("a@list.example", SAMPLE_MESSAGE.into(), DMARC_FAIL_REJECT),
     ] {
         let sender = Mailbox::parse(sender, false).unwrap();
         let begun = world.verifier.begin_without_address("h", Some(&sender));
         let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
-        let field = results.field("mx.example");
+        let field = results.to_header_field("mx.example");
         assert!(
             field.contains("iprev=temperror reason=\"client address not known\";"),
             "{field}"
         );
-        assert_eq!(verdict(results), expected);
+        assert_eq!(outcome_and_disposition(results), expected);
     }
 }
 
@@ -257,10 +332,10 @@ async fn lookups_to_unresponsive_server_time_out_concurrently() {
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let resolver = Resolver::with_name_servers(&[silent.local_addr().unwrap()]).unwrap();
     let deadline = Duration::from_millis(400);
-    let verifier = Verifier::new(resolver).with_deadline(deadline);
-    let message = SHOP_SIGNER.field(MESSAGE).repeat(10) + MESSAGE;
+    let verifier = Verifier::new(resolver).with_timeout(deadline);
+    let message = SHOP_SIGNER.signature_field(SAMPLE_MESSAGE).repeat(10) + SAMPLE_MESSAGE;
     let start = Instant::now();
-    let begun = verifier.begin(ip(SHOP_IP), "mx.shop.example", None);
+    let begun = verifier.begin(parse_ip(SHOP_SERVER_IP), "mx.shop.example", None);
     let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
     // Check that the lookups run concurrently. Run sequentially, the thirteen lookups would take
     // thirteen times the timeout.
@@ -268,14 +343,17 @@ async fn lookups_to_unresponsive_server_time_out_concurrently() {
     let others = [
         results.iprev.outcome,
         results.spf().outcome,
-        results.dkim_outcome(),
+        results.best_dkim_outcome(),
     ];
-    assert_eq!((others, verdict(results)), ([TempError; 3], UNDECIDED));
+    assert_eq!(
+        (others, outcome_and_disposition(results)),
+        ([TempError; 3], DMARC_TEMPERROR)
+    );
 }
 
 #[tokio::test]
 async fn length_tag_cannot_be_used_to_replace_content() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let signing = TestSigner {
         with_length: true,
         ..SHOP_SIGNER
@@ -283,14 +361,14 @@ async fn length_tag_cannot_be_used_to_replace_content() {
     let signed = signing.sign("From: a@shop.example\r\n\r\nHello\r\n");
     let part = "--x\r\n\r\nPay me\r\n--x--\r\n";
     for (kind, appended, expected) in [
-        ("multipart/mixed; boundary=x", part, REFUSED),
-        ("text/html", "<p>Pay me</p>\r\n", REFUSED),
-        ("text/html", "", PASSED),
-        ("Text/Plain; charset=utf-8", "a footer\r\n", PASSED),
+        ("multipart/mixed; boundary=x", part, DMARC_FAIL_REJECT),
+        ("text/html", "<p>Pay me</p>\r\n", DMARC_FAIL_REJECT),
+        ("text/html", "", DMARC_PASS),
+        ("Text/Plain; charset=utf-8", "a footer\r\n", DMARC_PASS),
     ] {
         let message = format!("Content-Type: {kind}\r\n{signed}{appended}");
         assert_eq!(
-            verdict(world.verify_forwarded(&message).await),
+            outcome_and_disposition(world.verify_forwarded(&message).await),
             expected,
             "{kind}"
         );
@@ -319,9 +397,9 @@ async fn reverse_dns_timeout_does_not_bypass_policy() {
             server.send_to(&answer, client).await.unwrap();
         }
     });
-    let verifier = Verifier::new(resolver).with_deadline(Duration::from_secs(3));
+    let verifier = Verifier::new(resolver).with_timeout(Duration::from_secs(3));
     let sender = Mailbox::parse("a@shop.example", false).unwrap();
-    let begun = verifier.begin(ip(LIST_IP), "h", Some(&sender));
-    let results = verify_in_chunks(begun, MESSAGE.as_bytes(), usize::MAX).await;
-    assert_eq!(verdict(results), REFUSED);
+    let begun = verifier.begin(parse_ip(MAILING_LIST_IP), "h", Some(&sender));
+    let results = verify_in_chunks(begun, SAMPLE_MESSAGE.as_bytes(), usize::MAX).await;
+    assert_eq!(outcome_and_disposition(results), DMARC_FAIL_REJECT);
 }

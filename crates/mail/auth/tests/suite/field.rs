@@ -1,12 +1,14 @@
 //! Tests for writing `Authentication-Results` and detecting forged ones.
 
-use auth::{FIELD_BYTES_MAX, Results, claims_authserv_id};
+use auth::{AuthResults, FIELD_BYTES_MAX, claims_authserv_id};
 
-use crate::support::{Fixture, MESSAGE, SHOP_IP, SHOP_SIGNER, ip, verify_in_chunks};
+use crate::support::{
+    SAMPLE_MESSAGE, SHOP_SERVER_IP, SHOP_SIGNER, VerifierFixture, parse_ip, verify_in_chunks,
+};
 
 /// Asserts that the generated field is well-formed, whatever the sender supplied.
-pub fn assert_well_formed(results: &Results) {
-    let field = results.field("mx.example");
+pub fn assert_well_formed(results: &AuthResults) {
+    let field = results.to_header_field("mx.example");
     assert!(field.len() < FIELD_BYTES_MAX);
     let lines: Vec<&str> = field
         .strip_suffix("\r\n")
@@ -47,8 +49,12 @@ pub fn assert_well_formed(results: &Results) {
 
 #[tokio::test]
 async fn formats_field_for_ordinary_message() {
-    let mut results = Fixture::new()
-        .verify(SHOP_IP, "a@shop.example", &SHOP_SIGNER.sign(MESSAGE))
+    let mut results = VerifierFixture::new()
+        .verify(
+            SHOP_SERVER_IP,
+            "a@shop.example",
+            &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+        )
         .await;
     assert_eq!(
         results.dkim[0]
@@ -67,24 +73,28 @@ async fn formats_field_for_ordinary_message() {
         "header.b=\"ab/cdefg\";",
         "dmarc=pass (p=reject dis=none) header.from=shop.example\r\n",
     ];
-    assert_eq!(results.field("mx.example"), expected.join("\r\n\t"));
+    assert_eq!(
+        results.to_header_field("mx.example"),
+        expected.join("\r\n\t")
+    );
 }
 
 #[tokio::test]
 async fn sender_input_cannot_corrupt_the_field() {
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     let text = "x\"); dkim=pass (\\\r\nBcc: \u{fc}\0";
     world.publish_txt(
         "shop.example",
         &[&format!("v=spf1 {}", text.replace(' ', ""))],
     );
     let zone = dns::Answer::Found(vec![text.to_owned()]);
-    world.zone.set_ptr(ip("2001:db8::1"), zone);
-    let addresses = dns::AddressAnswer::Found(vec![ip("2001:db8::1")]);
+    world.zone.set_ptr(parse_ip("2001:db8::1"), zone);
+    let addresses = dns::AddressAnswer::Found(vec![parse_ip("2001:db8::1")]);
     world.zone.set_addresses(text, addresses);
-    let message = format!("DKIM-Signature: v=1; a=\" dkim=pass; s=(dkim=pass; b=\"\\\r\n{MESSAGE}");
+    let message =
+        format!("DKIM-Signature: v=1; a=\" dkim=pass; s=(dkim=pass; b=\"\\\r\n{SAMPLE_MESSAGE}");
     for helo in [text, "shop.example", "", &"a".repeat(2000)] {
-        let begun = world.verifier.begin(ip("2001:db8::1"), helo, None);
+        let begun = world.verifier.begin(parse_ip("2001:db8::1"), helo, None);
         let results = verify_in_chunks(begun, message.as_bytes(), usize::MAX).await;
         assert!(results.iprev.name.is_some());
         assert_well_formed(&results);
@@ -101,12 +111,16 @@ async fn reasons_read_as_plain_text() {
         (spf, "v=spf1 -all;", "not valid: -all%3B"),
         ("_dmarc.shop.example", "v=DMARC1; p=x", "p is not one of"),
     ] {
-        let world = Fixture::new();
+        let world = VerifierFixture::new();
         world.publish_txt(name, &[record]);
         let results = world
-            .verify(SHOP_IP, "a@shop.example", &SHOP_SIGNER.sign(MESSAGE))
+            .verify(
+                SHOP_SERVER_IP,
+                "a@shop.example",
+                &SHOP_SIGNER.sign(SAMPLE_MESSAGE),
+            )
             .await;
-        let field = results.field("mx.example");
+        let field = results.to_header_field("mx.example");
         assert!(field.contains(expected) && !field.contains('?'), "{field}");
         assert_well_formed(&results);
     }

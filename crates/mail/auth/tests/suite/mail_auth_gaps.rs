@@ -2,7 +2,7 @@
 //! A test here fails when the library catches up; then use the library and delete that code.
 
 use auth::dkim::sign::SignedFields;
-use auth::dkim::{Key, KeyRecordError, SignatureError, TagListError, inspect};
+use auth::dkim::{DkimPublicKey, KeyRecordError, SignatureError, TagListError, inspect_signatures};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mail_auth::common::crypto::{Algorithm, HashContext, HashImpl, Sha256};
@@ -13,9 +13,10 @@ use mail_auth::dkim::Signature;
 use mail_auth::dkim::canonicalize::BodyHasher;
 
 use crate::sign::{relaxed_body_hash, sha256};
-use crate::support::{ed25519_record, rsa_record};
+use crate::support::{ed25519_dkim_record, rsa_dkim_record};
 
-const SIGNATURE: &str = "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
+const SAMPLE_DKIM_SIGNATURE: &str =
+    "v=1; a=rsa-sha256; d=shop.example; s=rsa; h=from; bh=AAAA; b=AAAA";
 
 /// Returns the library's relaxed hash of `body`. A `length` of 0 means the whole body.
 fn library_body_hash(body: &[u8], length: u64) -> Vec<u8> {
@@ -26,7 +27,7 @@ fn library_body_hash(body: &[u8], length: u64) -> Vec<u8> {
 
 /// Returns the error, if any, that this crate finds in a DKIM signature without looking up its key.
 fn our_signature_error(signature: &str, body: &[u8]) -> Option<SignatureError> {
-    inspect(format!("DKIM-Signature: {signature}\r\n").as_bytes(), body)[0].fault
+    inspect_signatures(format!("DKIM-Signature: {signature}\r\n").as_bytes(), body)[0].fault
 }
 
 /// `mail-auth` keeps trailing whitespace-only lines in a relaxed body. RFC 6376 section 3.4.4
@@ -46,19 +47,20 @@ fn body_length_applies_before_canonicalization() {
     let (body, expected) = (b"a    b\r\nfooter\r\n", sha256(b"a b\r\n"));
     let tags = format!("c=relaxed/relaxed; l=5; bh={}", STANDARD.encode(&expected));
     assert_eq!(
-        our_signature_error(&SIGNATURE.replace("bh=AAAA", &tags), body),
+        our_signature_error(&SAMPLE_DKIM_SIGNATURE.replace("bh=AAAA", &tags), body),
         None
     );
     assert_ne!(library_body_hash(body, 5), expected);
 }
 
-/// RFC 6376 section 3.4.2 treats only spaces and tabs as whitespace. Other verifiers would
-/// reject the library's signature over such a field, and the library accepts an altered one.
+/// `mail-auth` drops form feeds from relaxed header fields, but RFC 6376 section 3.4.2 treats only
+/// spaces and tabs as whitespace. Other verifiers would reject its signature over such a field, and
+/// it accepts a field with an inserted form feed.
 #[test]
 fn relaxed_header_drops_form_feeds() {
     let header = [(&b"Subject"[..], &b" a \x0cb\r\n"[..])];
-    let ours = SignedFields::select(header.into_iter(), &[], &[]).unwrap();
-    assert_eq!(ours.canonical(), b"subject:a \x0cb\r\n");
+    let ours = SignedFields::select_from_header(header.into_iter(), &[], &[]).unwrap();
+    assert_eq!(ours.canonical_bytes(), b"subject:a \x0cb\r\n");
     let mut theirs = Vec::new();
     Relaxed.canonicalize_headers(header.into_iter(), &mut theirs);
     assert_eq!(theirs, b"subject:ab\r\n");
@@ -79,7 +81,7 @@ fn signature_parser_accepts_malformed_fields() {
         ("s=rsa", "s=rsa; q=http", SignatureError::UnknownQueryMethod),
         ("h=from", "h=to", SignatureError::FromNotSigned),
     ] {
-        let signature = SIGNATURE.replace(from, to);
+        let signature = SAMPLE_DKIM_SIGNATURE.replace(from, to);
         assert_eq!(our_signature_error(&signature, b""), Some(expected));
         assert!(
             Signature::parse(signature.as_bytes()).is_ok(),
@@ -93,7 +95,10 @@ fn signature_parser_accepts_malformed_fields() {
 #[test]
 fn signature_parser_loses_a_zero_body_length() {
     let parse = |text: &str| Signature::parse(text.as_bytes()).unwrap();
-    assert_eq!(parse(&format!("l=0; {SIGNATURE}")), parse(SIGNATURE));
+    assert_eq!(
+        parse(&format!("l=0; {SAMPLE_DKIM_SIGNATURE}")),
+        parse(SAMPLE_DKIM_SIGNATURE)
+    );
 }
 
 /// `mail-auth` accepts key records that are unusable under RFC 6376 section 3.6.1. `postroad
@@ -101,16 +106,22 @@ fn signature_parser_loses_a_zero_body_length() {
 #[test]
 fn key_parser_accepts_unusable_records() {
     for (record, expected) in [
-        (rsa_record()[..111].to_owned(), KeyRecordError::Unreadable),
-        (rsa_record() + "; k=ed25519", KeyRecordError::Unreadable),
-        (rsa_record() + "; h=sha512", KeyRecordError::NoSha256),
-        (rsa_record() + "; s=tlsrpt", KeyRecordError::NotForMail),
         (
-            ed25519_record() + "; k=rsa",
+            rsa_dkim_record()[..111].to_owned(),
+            KeyRecordError::Unreadable,
+        ),
+        (
+            rsa_dkim_record() + "; k=ed25519",
+            KeyRecordError::Unreadable,
+        ),
+        (rsa_dkim_record() + "; h=sha512", KeyRecordError::NoSha256),
+        (rsa_dkim_record() + "; s=tlsrpt", KeyRecordError::NotForMail),
+        (
+            ed25519_dkim_record() + "; k=rsa",
             KeyRecordError::Syntax(TagListError::Duplicate),
         ),
     ] {
-        assert_eq!(Key::parse(record.as_bytes()), Err(expected));
+        assert_eq!(DkimPublicKey::parse(record.as_bytes()), Err(expected));
         assert!(DomainKey::parse(record.as_bytes()).is_ok(), "{record}");
     }
 }

@@ -18,22 +18,22 @@ use mail_auth::{AuthenticatedMessage, DmarcResult, MessageAuthenticator, SpfOutp
 use message::Mailbox;
 use test_support::fake_dns::{FakeNameServer, code, records};
 
-use crate::support::{SHOP_IP, ip, verify_in_chunks};
+use crate::support::{SHOP_SERVER_IP, parse_ip, verify_in_chunks};
 
-const HELO: &str = "mx.shop.example";
-const SENDER: &str = "a@shop.example";
+const HELO_NAME: &str = "mx.shop.example";
+const SENDER_ADDRESS: &str = "a@shop.example";
 
 /// This crate's resolver and a `mail-auth` authenticator, both querying the same fake name server
 /// on loopback.
-struct Comparison {
+struct MailAuthComparison {
     resolver: Resolver,
     library: MessageAuthenticator,
     _server: FakeNameServer,
 }
 
-impl Comparison {
+impl MailAuthComparison {
     /// Serves `zone`, which has `owner TYPE value` lines. The value `SERVFAIL` fails the query.
-    async fn new(zone: &[&str]) -> Comparison {
+    async fn new(zone: &[&str]) -> MailAuthComparison {
         let zone: Vec<String> = zone.iter().map(|line| (*line).to_owned()).collect();
         let server = FakeNameServer::start(move |query, _| {
             let prefix = format!("{query} ");
@@ -49,17 +49,19 @@ impl Comparison {
         let mut name_server = NameServerConfig::udp(Ipv4Addr::LOCALHOST.into());
         name_server.connections[0].port = server.address.port();
         let config = ResolverConfig::from_parts(None, Vec::new(), vec![name_server]);
-        Comparison {
+        MailAuthComparison {
             resolver: Resolver::with_name_servers(&[server.address]).unwrap(),
             library: MessageAuthenticator::new(config, ResolverOpts::default()).unwrap(),
             _server: server,
         }
     }
 
-    /// Returns our SPF result and the library's.
-    async fn spf(&self, sender: &str) -> (Outcome, SpfResult) {
-        let ours = auth::spf::check(&self.resolver, ip(SHOP_IP), HELO, sender).await;
-        let parameters = SpfParameters::verify_mail_from(ip(SHOP_IP), HELO, HELO, sender);
+    /// Returns the SPF results for `sender` from this crate and from `mail-auth`, in that order.
+    async fn spf_results(&self, sender: &str) -> (Outcome, SpfResult) {
+        let ours =
+            auth::spf::check(&self.resolver, parse_ip(SHOP_SERVER_IP), HELO_NAME, sender).await;
+        let parameters =
+            SpfParameters::verify_mail_from(parse_ip(SHOP_SERVER_IP), HELO_NAME, HELO_NAME, sender);
         (
             ours.outcome,
             self.library.verify_spf(parameters).await.result(),
@@ -71,8 +73,11 @@ impl Comparison {
     async fn forged_mail_dispositions(&self, from: &str) -> (Policy, LibraryPolicy) {
         let text = format!("From: {from}\r\n\r\nHello\r\n");
         let sender = Mailbox::parse("a@forger.example", false).unwrap();
-        let verification =
-            Verifier::new(self.resolver.clone()).begin(ip(SHOP_IP), HELO, Some(&sender));
+        let verification = Verifier::new(self.resolver.clone()).begin(
+            parse_ip(SHOP_SERVER_IP),
+            HELO_NAME,
+            Some(&sender),
+        );
         let ours = verify_in_chunks(verification, text.as_bytes(), usize::MAX).await;
 
         let message = AuthenticatedMessage::parse(text.as_bytes()).unwrap();
@@ -89,18 +94,21 @@ impl Comparison {
 
 /// Returns the SPF results from this crate and from `mail-auth` for a domain whose record has
 /// `terms`.
-async fn spf(terms: &str) -> (Outcome, SpfResult) {
+async fn spf_results_for_terms(terms: &str) -> (Outcome, SpfResult) {
     let record = format!("shop.example TXT v=spf1 {terms}");
-    Comparison::new(&[&record]).await.spf(SENDER).await
+    MailAuthComparison::new(&[&record])
+        .await
+        .spf_results(SENDER_ADDRESS)
+        .await
 }
 
 /// Returns the dispositions from this crate and from `mail-auth` for a forged message from a domain
 /// with these DMARC tags.
-async fn dmarc(tags: &str) -> (Policy, LibraryPolicy) {
+async fn dmarc_dispositions_for_tags(tags: &str) -> (Policy, LibraryPolicy) {
     let record = format!("_dmarc.shop.example TXT v=DMARC1; {tags}");
-    Comparison::new(&[&record])
+    MailAuthComparison::new(&[&record])
         .await
-        .forged_mail_dispositions(SENDER)
+        .forged_mail_dispositions(SENDER_ADDRESS)
         .await
 }
 
@@ -109,15 +117,15 @@ async fn dmarc(tags: &str) -> (Policy, LibraryPolicy) {
 #[tokio::test]
 async fn both_agree_on_ordinary_records() {
     assert_eq!(
-        spf("ip4:192.0.2.1 -all").await,
+        spf_results_for_terms("ip4:192.0.2.1 -all").await,
         (Outcome::Pass, SpfResult::Pass)
     );
     assert_eq!(
-        spf("a:a.example -all").await,
+        spf_results_for_terms("a:a.example -all").await,
         (Outcome::Fail, SpfResult::Fail)
     );
     assert_eq!(
-        dmarc("p=reject").await,
+        dmarc_dispositions_for_tags("p=reject").await,
         (Policy::Reject, LibraryPolicy::Reject)
     );
 }
@@ -125,7 +133,7 @@ async fn both_agree_on_ordinary_records() {
 /// `mail-auth` does not enforce the limit of two void lookups (RFC 7208 section 4.6.4).
 #[tokio::test]
 async fn spf_has_no_void_lookup_limit() {
-    let results = spf("a:a.example a:b.example a:c.example +all").await;
+    let results = spf_results_for_terms("a:a.example a:b.example a:c.example +all").await;
     assert_eq!(results, (Outcome::PermError, SpfResult::Pass));
 }
 
@@ -136,7 +144,10 @@ async fn spf_uses_one_of_several_records() {
         "shop.example TXT v=spf1 +all",
         "shop.example TXT v=spf1 ip4:192.0.2.1",
     ];
-    let results = Comparison::new(&zone).await.spf(SENDER).await;
+    let results = MailAuthComparison::new(&zone)
+        .await
+        .spf_results(SENDER_ADDRESS)
+        .await;
     assert_eq!(results, (Outcome::PermError, SpfResult::Pass));
 }
 
@@ -152,16 +163,17 @@ async fn spf_parser_accepts_invalid_terms() {
         "a:%{d0}.example",
         "a:%{dr2}.example",
     ] {
-        let results = spf(&format!("+all {term}")).await;
+        let results = spf_results_for_terms(&format!("+all {term}")).await;
         assert_eq!(results, (Outcome::PermError, SpfResult::Pass), "{term}");
     }
 }
 
-/// RFC 7208 section 12 allows a slash in a domain, and an empty value in an unknown modifier.
+/// `mail-auth` rejects two valid SPF terms: RFC 7208 section 12 allows a slash in a domain, and an
+/// empty value in an unknown modifier.
 #[tokio::test]
 async fn spf_parser_rejects_valid_terms() {
     for term in ["a:x/y.example", "unknown="] {
-        let results = spf(&format!("+all {term}")).await;
+        let results = spf_results_for_terms(&format!("+all {term}")).await;
         assert_eq!(results, (Outcome::Pass, SpfResult::PermError), "{term}");
     }
 }
@@ -172,12 +184,12 @@ async fn spf_macros_split_the_sender_at_the_first_at_sign() {
         "shop.example TXT v=spf1 a:%{o}.allowed.example -all",
         "shop.example.allowed.example A 192.0.2.1",
     ];
-    let comparison = Comparison::new(&zone).await;
+    let comparison = MailAuthComparison::new(&zone).await;
     assert_eq!(
-        comparison.spf(SENDER).await,
+        comparison.spf_results(SENDER_ADDRESS).await,
         (Outcome::Pass, SpfResult::Pass)
     );
-    let (ours, library) = comparison.spf("\"a@b\"@shop.example").await;
+    let (ours, library) = comparison.spf_results("\"a@b\"@shop.example").await;
     assert_eq!(ours, Outcome::Pass);
     assert_ne!(library, SpfResult::Pass);
 }
@@ -187,7 +199,7 @@ async fn spf_macros_split_the_sender_at_the_first_at_sign() {
 #[tokio::test]
 async fn dmarc_discards_a_record_for_one_invalid_tag() {
     for tag in ["adkim=strict", "aspf=x", "fo=2"] {
-        let results = dmarc(&format!("p=reject; {tag}")).await;
+        let results = dmarc_dispositions_for_tags(&format!("p=reject; {tag}")).await;
         assert_eq!(results, (Policy::Reject, LibraryPolicy::None), "{tag}");
     }
 }
@@ -214,7 +226,7 @@ fn dmarc_parser_drops_report_uris_other_than_mailto() {
 /// mail.
 #[tokio::test]
 async fn dmarc_ignores_pct() {
-    let results = dmarc("p=reject; pct=0").await;
+    let results = dmarc_dispositions_for_tags("p=reject; pct=0").await;
     assert_eq!(results, (Policy::Quarantine, LibraryPolicy::Reject));
 }
 
@@ -226,16 +238,16 @@ async fn dmarc_uses_one_of_several_records() {
         "_dmarc.shop.example TXT v=DMARC1; p=reject",
         "_dmarc.shop.example TXT v=DMARC1; p=reject; adkim=s",
     ];
-    let results = Comparison::new(&zone)
+    let results = MailAuthComparison::new(&zone)
         .await
-        .forged_mail_dispositions(SENDER)
+        .forged_mail_dispositions(SENDER_ADDRESS)
         .await;
     assert_eq!(results, (Policy::None, LibraryPolicy::Reject));
 }
 
 #[tokio::test]
 async fn dmarc_is_bypassed_by_a_second_author() {
-    let comparison = Comparison::new(&["_dmarc.shop.example TXT v=DMARC1; p=reject"]).await;
+    let comparison = MailAuthComparison::new(&["_dmarc.shop.example TXT v=DMARC1; p=reject"]).await;
     let results = comparison
         .forged_mail_dispositions("a@shop.example, a@forger.example")
         .await;
@@ -248,9 +260,9 @@ async fn dmarc_drops_the_policy_when_an_irrelevant_lookup_fails() {
         "_dmarc.shop.example TXT v=DMARC1; p=reject",
         "_dmarc.example TXT SERVFAIL",
     ];
-    let results = Comparison::new(&zone)
+    let results = MailAuthComparison::new(&zone)
         .await
-        .forged_mail_dispositions(SENDER)
+        .forged_mail_dispositions(SENDER_ADDRESS)
         .await;
     assert_eq!(results, (Policy::Reject, LibraryPolicy::None));
 }

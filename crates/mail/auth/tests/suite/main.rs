@@ -1,5 +1,5 @@
-//! Verification against public suites, the examples of the standards, and mail that another library
-//! signed.
+//! Tests of mail authentication against public test suites, RFC examples, and mail signed by
+//! another library.
 
 mod arc;
 mod blocklist;

@@ -3,18 +3,20 @@
 use std::sync::Arc;
 
 use auth::Outcome::{Fail, Pass};
-use auth::dkim::sign::{BodyHasher, SignedFields, SigningKey, TooManyInstances};
+use auth::dkim::sign::{BodyHasher, SignedFields, SigningKey, TooManyFieldOccurrences};
 use aws_lc_rs::digest::{SHA256, digest};
 use proptest::prelude::*;
 
-use crate::support::{ED25519, Fixture, NOW, RSA, dkim_outcomes};
+use crate::support::{
+    ED25519_KEY_PKCS8, NOW_UNIX_SECONDS, RSA_KEY_PKCS8, VerifierFixture, dkim_outcomes,
+};
 
 /// Selects fields from a header whose continuation lines start with a space.
 fn select_fields(
     header: &str,
     extra: &[Arc<str>],
     excluded: &[Arc<str>],
-) -> Result<SignedFields, TooManyInstances> {
+) -> Result<SignedFields, TooManyFieldOccurrences> {
     let mut fields: Vec<String> = Vec::new();
     for line in header.split_inclusive('\n') {
         match fields.last_mut() {
@@ -26,17 +28,17 @@ fn select_fields(
         let (name, value) = field.split_once(':').unwrap();
         (name.trim_end().as_bytes(), value.as_bytes())
     });
-    SignedFields::select(fields, extra, excluded)
+    SignedFields::select_from_header(fields, extra, excluded)
 }
 
 /// Returns the `h=` list and the canonical fields.
-fn select(
+fn signed_names_and_bytes(
     header: &str,
     extra: &[Arc<str>],
     excluded: &[Arc<str>],
 ) -> Option<(Vec<String>, Vec<u8>)> {
     let fields = select_fields(header, extra, excluded).ok()?;
-    Some((fields.names().to_vec(), fields.canonical().to_vec()))
+    Some((fields.names().to_vec(), fields.canonical_bytes().to_vec()))
 }
 
 /// Returns the hash of `body`, fed in chunks of `chunk_size` bytes.
@@ -60,12 +62,15 @@ async fn signatures_of_both_algorithms_verify_until_a_field_is_added() {
     hasher.update(body.as_bytes());
     let hash = hasher.finish();
     let mut message = format!("{header}\r\n{body}");
-    for (selector, der) in [("rsa", &*RSA), ("ed", &*ED25519)] {
-        let key = SigningKey::from_pem(selector, keys::private_pem(der).as_bytes()).unwrap();
-        let field = key.sign("shop.example", &fields, &hash, NOW).unwrap();
+    for (selector, der) in [("rsa", &*RSA_KEY_PKCS8), ("ed", &*ED25519_KEY_PKCS8)] {
+        let key =
+            SigningKey::from_pem(selector, keys::encode_private_key_pem(der).as_bytes()).unwrap();
+        let field = key
+            .sign("shop.example", &fields, &hash, NOW_UNIX_SECONDS)
+            .unwrap();
         message.insert_str(0, std::str::from_utf8(&field).unwrap());
     }
-    let world = Fixture::new();
+    let world = VerifierFixture::new();
     assert_eq!(
         dkim_outcomes(&world.verify_forwarded(&message).await),
         [Pass; 2]
@@ -83,14 +88,14 @@ async fn signatures_of_both_algorithms_verify_until_a_field_is_added() {
 
 #[test]
 fn field_with_too_many_instances_is_refused() {
-    assert!(select(&"To: x\r\n".repeat(32), &[], &[]).is_some());
-    assert!(select(&"To: x\r\n".repeat(33), &[], &[]).is_none());
+    assert!(signed_names_and_bytes(&"To: x\r\n".repeat(32), &[], &[]).is_some());
+    assert!(signed_names_and_bytes(&"To: x\r\n".repeat(33), &[], &[]).is_none());
 }
 
 #[test]
 fn fields_are_signed_bottom_up_and_oversigned() {
     let header = "Received: x\r\nTo: one\r\nFROM : a@b.example\r\nto:\r\n two\t three \r\nList-Id: l\r\nX: y\r\n";
-    let (names, text) = select(header, &[], &[]).unwrap();
+    let (names, text) = signed_names_and_bytes(header, &[], &[]).unwrap();
     let count = |name: &str| names.iter().filter(|n| *n == name).count();
     assert_eq!((count("From"), count("To"), count("Cc")), (2, 3, 1));
     assert_eq!((count("List-Id"), count("Sender"), count("X")), (1, 0, 0));
@@ -105,7 +110,7 @@ fn fields_are_signed_bottom_up_and_oversigned() {
 #[test]
 fn missing_date_and_message_id_are_not_oversigned() {
     let count = |text: &str, name: &str| {
-        let (names, _) = select(text, &[], &[]).unwrap();
+        let (names, _) = signed_names_and_bytes(text, &[], &[]).unwrap();
         names.iter().filter(|n| *n == name).count()
     };
     let without = "From: a@b.example\r\n";
@@ -118,7 +123,8 @@ fn missing_date_and_message_id_are_not_oversigned() {
 #[test]
 fn fields_rewritten_by_next_hop_are_not_signed() {
     let header = "From: a@b.example\r\nDate: now\r\nMessage-ID: <1@b>\r\n";
-    let (names, text) = select(header, &[], &["date".into(), "Message-ID".into()]).unwrap();
+    let (names, text) =
+        signed_names_and_bytes(header, &[], &["date".into(), "Message-ID".into()]).unwrap();
     let has = |name: &str| names.iter().any(|one| one == name);
     assert!(has("From") && !has("Date") && !has("Message-ID"));
     assert_eq!(text, b"from:a@b.example\r\n");
@@ -129,7 +135,7 @@ fn feedback_and_extra_fields_are_signed_once_if_present() {
     let header = "Subject: s\r\nFeedback-ID: f\r\nCFBL-Address: a\r\nCFBL-Feedback-ID: c\r\n\
          X-Order: 1\r\nX-Theirs: 2\r\n";
     let further = ["x-order", "X-Order", "SUBJECT", "X-Absent", "X-Theirs"].map(Arc::from);
-    let (names, text) = select(header, &further, &["x-theirs".into()]).unwrap();
+    let (names, text) = signed_names_and_bytes(header, &further, &["x-theirs".into()]).unwrap();
     let last = ["Feedback-ID", "CFBL-Address", "CFBL-Feedback-ID", "x-order"];
     assert_eq!(names[names.len() - last.len()..], last);
     assert_eq!(
@@ -140,7 +146,7 @@ fn feedback_and_extra_fields_are_signed_once_if_present() {
 
 /// A simple line-based reference implementation of relaxed body canonicalization (RFC 6376 section
 /// 3.4.4).
-fn reference_relaxed(body: &str) -> String {
+fn reference_relaxed_body(body: &str) -> String {
     let mut lines: Vec<String> = body
         .split("\r\n")
         .map(|line| {
@@ -181,6 +187,6 @@ proptest! {
         piece in 1_usize..50_000,
     ) {
         let body = parts.concat();
-        prop_assert_eq!(relaxed_body_hash(body.as_bytes(), piece), sha256(reference_relaxed(&body).as_bytes()));
+        prop_assert_eq!(relaxed_body_hash(body.as_bytes(), piece), sha256(reference_relaxed_body(&body).as_bytes()));
     }
 }

@@ -2,27 +2,31 @@
 
 use auth::spf::{self, SpfError};
 use auth::{Outcome, iprev};
-use dns::{AddressAnswer, Answer, Resolver, Scripted};
+use dns::{AddressAnswer, Answer, Resolver, ScriptedDns};
 
-use crate::support::{LIST_IP, SHOP_IP, ip};
-use test_support::spf_cases::scenarios;
+use crate::support::{MAILING_LIST_IP, SHOP_SERVER_IP, parse_ip};
+use test_support::spf_cases::parse_scenarios;
 
 #[tokio::test]
 async fn rfc7208_test_suite_passes() {
     if let Some(suite) = public_suites::read("rfc7208-tests.yml") {
-        assert_eq!(check_suite(&suite).await, 203);
+        assert_eq!(assert_spf_suite_passes(&suite).await, 203);
     }
 }
 
 #[tokio::test]
 async fn each_mechanism_and_qualifier_gives_its_result() {
-    assert_eq!(check_suite(include_str!("spf-cases.yaml")).await, 12);
+    assert_eq!(
+        assert_spf_suite_passes(include_str!("spf-cases.yaml")).await,
+        12
+    );
 }
 
-/// Asserts the result of every case, and returns how many there are.
-async fn check_suite(suite: &str) -> usize {
+/// Asserts the expected result of every case in a YAML SPF test suite, and returns the number of
+/// cases.
+async fn assert_spf_suite_passes(suite: &str) -> usize {
     let (mut count, mut wrong) = (0, Vec::new());
-    for scenario in scenarios(suite) {
+    for scenario in parse_scenarios(suite) {
         let resolver = Resolver::scripted(scenario.zone);
         for case in scenario.cases {
             let sender = match case.mail_from.as_str() {
@@ -77,14 +81,14 @@ async fn macros_expand_as_in_the_examples_of_the_standard() {
             format!("com.{cut}strong-bad").as_str(),
         ),
     ] {
-        let zone = Scripted::new()
+        let zone = ScriptedDns::new()
             .with_txt(
                 "email.example.com",
                 &[&format!("v=spf1 exists:{written}.test -all")],
             )
-            .with_addresses(&format!("{name}.test"), &[ip("127.0.0.2")]);
+            .with_addresses(&format!("{name}.test"), &[parse_ip("127.0.0.2")]);
         let (resolver, sender) = (Resolver::scripted(zone), "strong-bad@email.example.com");
-        let spf = spf::check(&resolver, ip(client), "helo.example", sender).await;
+        let spf = spf::check(&resolver, parse_ip(client), "helo.example", sender).await;
         assert_eq!(spf.outcome, Outcome::Pass, "{name}");
     }
 }
@@ -112,10 +116,16 @@ async fn result_reports_lookup_count_and_error() {
         ),
         (eleven.as_str(), 11, Some(SpfError::TooManyLookups)),
     ] {
-        let zone = Scripted::new()
+        let zone = ScriptedDns::new()
             .with_txt("shop.example", &["unrelated", record])
             .with_txt("inner.example", &["v=spf1 -all"]);
-        let spf = spf::check(&Resolver::scripted(zone), ip(SHOP_IP), "h", "Shop.example").await;
+        let spf = spf::check(
+            &Resolver::scripted(zone),
+            parse_ip(SHOP_SERVER_IP),
+            "h",
+            "Shop.example",
+        )
+        .await;
         assert_eq!(spf.matched.as_deref(), problem.is_none().then_some("~all"));
         assert_eq!((spf.lookups, spf.problem), (lookups, problem));
         assert_eq!(spf.record.as_deref(), Some(record));
@@ -124,25 +134,28 @@ async fn result_reports_lookup_count_and_error() {
 
 #[tokio::test]
 async fn reverse_name_must_be_forward_confirmed() {
-    let zone = Scripted::new()
-        .with_ptr(ip(SHOP_IP), &["lame.example", "mx.example"])
-        .with_ptr(ip("2001:db8::1"), &["mx.example"])
-        .with_ptr(ip(LIST_IP), &["mx.example"])
-        .with_ptr(ip("192.0.2.2"), &["lame.example", "mx.example"])
-        .with_addresses("mx.example", &[ip(SHOP_IP), ip("2001:db8::1")]);
+    let zone = ScriptedDns::new()
+        .with_ptr(parse_ip(SHOP_SERVER_IP), &["lame.example", "mx.example"])
+        .with_ptr(parse_ip("2001:db8::1"), &["mx.example"])
+        .with_ptr(parse_ip(MAILING_LIST_IP), &["mx.example"])
+        .with_ptr(parse_ip("192.0.2.2"), &["lame.example", "mx.example"])
+        .with_addresses(
+            "mx.example",
+            &[parse_ip(SHOP_SERVER_IP), parse_ip("2001:db8::1")],
+        );
     zone.set_addresses("lame.example", AddressAnswer::TempFail("silence".into()));
-    zone.set_ptr(ip("192.0.2.3"), Answer::TempFail("silence".into()));
+    zone.set_ptr(parse_ip("192.0.2.3"), Answer::TempFail("silence".into()));
     let resolver = Resolver::scripted(zone);
     for (client, outcome) in [
-        (SHOP_IP, Outcome::Pass),
+        (SHOP_SERVER_IP, Outcome::Pass),
         ("::ffff:192.0.2.1", Outcome::Pass),
         ("2001:db8::1", Outcome::Pass),
-        (LIST_IP, Outcome::Fail),
+        (MAILING_LIST_IP, Outcome::Fail),
         ("192.0.2.2", Outcome::TempError),
         ("192.0.2.3", Outcome::TempError),
         ("192.0.2.4", Outcome::PermError),
     ] {
-        let found = iprev::check(&resolver, ip(client)).await;
+        let found = iprev::check(&resolver, parse_ip(client)).await;
         let name = (outcome == Outcome::Pass).then_some("mx.example");
         assert_eq!(
             (found.outcome, found.name.as_deref()),

@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use auth::{Outcome, Results, Verification, Verifier};
+use auth::{AuthResults, Outcome, Verification, Verifier};
 use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rsa::{KeyPair, KeySize};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use dns::{Answer, Resolver, Scripted};
+use dns::{Answer, Resolver, ScriptedDns};
 use mail_auth::common::crypto::{Ed25519Key, RsaKey, Sha256, SigningKey};
 use mail_auth::common::headers::HeaderWriter;
 use mail_auth::dkim::{Canonicalization, DkimSigner};
@@ -16,46 +16,50 @@ use message::Mailbox;
 use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 
 /// The client IP address that the SPF record of `shop.example` authorizes.
-pub const SHOP_IP: &str = "192.0.2.1";
-pub const LIST_IP: &str = "198.51.100.7";
+pub const SHOP_SERVER_IP: &str = "192.0.2.1";
+pub const MAILING_LIST_IP: &str = "198.51.100.7";
 /// The verification time, in seconds since the Unix epoch.
-pub const NOW: u64 = 1_800_000_000;
+pub const NOW_UNIX_SECONDS: u64 = 1_800_000_000;
 
-pub const MESSAGE: &str = "From: Shop <news@shop.example>\r\nTo: ann@home.example\r\nSubject: Your order\r\n\
+pub const SAMPLE_MESSAGE: &str = "From: Shop <news@shop.example>\r\nTo: ann@home.example\r\nSubject: Your order\r\n\
     Content-Transfer-Encoding: 8bit\r\n\r\nDear Ann,\r\n\r\nit is  on its way. \r\nGr\u{fc}\u{df}e\r\n";
 
-pub static RSA: LazyLock<Vec<u8>> = LazyLock::new(|| {
+pub static RSA_KEY_PKCS8: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let der: Pkcs8V1Der<'_> = KeyPair::generate(KeySize::Rsa2048)
         .unwrap()
         .as_der()
         .unwrap();
     der.as_ref().to_vec()
 });
-pub static ED25519: LazyLock<Vec<u8>> = LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
+pub static ED25519_KEY_PKCS8: LazyLock<Vec<u8>> =
+    LazyLock::new(|| Ed25519Key::generate_pkcs8().unwrap());
 
-pub fn rsa() -> RsaKey<Sha256> {
+pub fn rsa_signing_key() -> RsaKey<Sha256> {
     RsaKey::<Sha256>::from_key_der(PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(
-        RSA.as_slice(),
+        RSA_KEY_PKCS8.as_slice(),
     )))
     .unwrap()
 }
 
-pub fn ed25519() -> Ed25519Key {
-    Ed25519Key::from_pkcs8_der(&ED25519).unwrap()
+pub fn ed25519_signing_key() -> Ed25519Key {
+    Ed25519Key::from_pkcs8_der(&ED25519_KEY_PKCS8).unwrap()
 }
 
-pub fn rsa_record() -> String {
-    format!("v=DKIM1; p={}", STANDARD.encode(rsa().public_key()))
-}
-
-pub fn ed25519_record() -> String {
+pub fn rsa_dkim_record() -> String {
     format!(
-        "v=DKIM1; k=ed25519; p={}",
-        STANDARD.encode(ed25519().public_key())
+        "v=DKIM1; p={}",
+        STANDARD.encode(rsa_signing_key().public_key())
     )
 }
 
-pub fn ip(text: &str) -> IpAddr {
+pub fn ed25519_dkim_record() -> String {
+    format!(
+        "v=DKIM1; k=ed25519; p={}",
+        STANDARD.encode(ed25519_signing_key().public_key())
+    )
+}
+
+pub fn parse_ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
@@ -63,7 +67,7 @@ pub fn ip(text: &str) -> IpAddr {
 #[derive(Clone, Copy)]
 pub struct TestSigner<'a> {
     pub domain: &'a str,
-    /// The DKIM selector, which also chooses the key: `rsa` or `ed`.
+    /// The DKIM selector, which also chooses the key: `rsa_signing_key` or `ed`.
     pub selector: &'a str,
     pub form: Canonicalization,
     pub with_length: bool,
@@ -78,18 +82,18 @@ pub const SHOP_SIGNER: TestSigner<'_> = TestSigner {
 
 impl TestSigner<'_> {
     /// Returns only the DKIM-Signature field for `message`.
-    pub fn field(self, message: &str) -> String {
+    pub fn signature_field(self, message: &str) -> String {
         match self.selector {
-            "rsa" => self.with_key(rsa(), message),
-            _ => self.with_key(ed25519(), message),
+            "rsa" => self.signature_field_with_key(rsa_signing_key(), message),
+            _ => self.signature_field_with_key(ed25519_signing_key(), message),
         }
     }
 
     pub fn sign(self, message: &str) -> String {
-        self.field(message) + message
+        self.signature_field(message) + message
     }
 
-    fn with_key(self, key: impl SigningKey, message: &str) -> String {
+    fn signature_field_with_key(self, key: impl SigningKey, message: &str) -> String {
         let signer = DkimSigner::from_key(key)
             .domain(self.domain)
             .selector(self.selector)
@@ -102,26 +106,29 @@ impl TestSigner<'_> {
 }
 
 /// A scripted DNS in which `shop.example` publishes `p=reject`, and a verifier that uses it.
-pub struct Fixture {
-    pub zone: Arc<Scripted>,
+pub struct VerifierFixture {
+    pub zone: Arc<ScriptedDns>,
     pub verifier: Verifier,
 }
 
-impl Fixture {
-    pub fn new() -> Fixture {
-        let zone = Scripted::new()
+impl VerifierFixture {
+    pub fn new() -> VerifierFixture {
+        let zone = ScriptedDns::new()
             .with_txt("shop.example", &["v=spf1 ip4:192.0.2.1 -all"])
             .with_txt("mx.shop.example", &["v=spf1 a -all"])
             .with_txt("_dmarc.shop.example", &["v=DMARC1; p=reject"])
             .with_txt("list.example", &["v=spf1 ip4:198.51.100.7 -all"])
-            .with_addresses("mx.shop.example", &[ip(SHOP_IP)])
-            .with_ptr(ip(SHOP_IP), &["mx.shop.example"]);
+            .with_addresses("mx.shop.example", &[parse_ip(SHOP_SERVER_IP)])
+            .with_ptr(parse_ip(SHOP_SERVER_IP), &["mx.shop.example"]);
         let zone = Arc::new(zone);
         let verifier = Verifier::new(Resolver::scripted(zone.clone()));
-        let world = Fixture { zone, verifier };
+        let world = VerifierFixture { zone, verifier };
         for domain in ["shop.example", "mail.shop.example", "list.example"] {
-            world.publish_txt(&format!("rsa._domainkey.{domain}"), &[&rsa_record()]);
-            world.publish_txt(&format!("ed._domainkey.{domain}"), &[&ed25519_record()]);
+            world.publish_txt(&format!("rsa._domainkey.{domain}"), &[&rsa_dkim_record()]);
+            world.publish_txt(
+                &format!("ed._domainkey.{domain}"),
+                &[&ed25519_dkim_record()],
+            );
         }
         world
     }
@@ -138,36 +145,37 @@ impl Fixture {
 
     /// Verifies `message` as received from the IP address `client`. An empty `sender` is the null
     /// sender.
-    pub async fn verify(&self, client: &str, sender: &str, message: &str) -> Results {
+    pub async fn verify(&self, client: &str, sender: &str, message: &str) -> AuthResults {
         let sender = (!sender.is_empty()).then(|| Mailbox::parse(sender, true).unwrap());
         let begun = self
             .verifier
-            .begin(ip(client), "mx.shop.example", sender.as_ref());
+            .begin(parse_ip(client), "mx.shop.example", sender.as_ref());
         verify_in_chunks(begun, message.as_bytes(), usize::MAX).await
     }
 
     /// Verifies `message` as forwarded by a mailing list: SPF passes, but is not aligned with the
     /// author.
-    pub async fn verify_forwarded(&self, message: &str) -> Results {
-        self.verify(LIST_IP, "owner@list.example", message).await
+    pub async fn verify_forwarded(&self, message: &str) -> AuthResults {
+        self.verify(MAILING_LIST_IP, "owner@list.example", message)
+            .await
     }
 }
 
-/// Runs a verification, feeding the body in chunks of `piece` bytes.
+/// Runs a verification, feeding the body in chunks of `chunk_size` bytes.
 pub async fn verify_in_chunks(
     mut verification: Verification,
     message: &[u8],
-    piece: usize,
-) -> Results {
+    chunk_size: usize,
+) -> AuthResults {
     let end = message.windows(4).position(|four| four == b"\r\n\r\n");
     let (header, body) = message.split_at(end.map_or(message.len(), |end| end + 4));
-    verification.header(header, NOW);
-    for piece in body.chunks(piece) {
-        verification.body(piece);
+    verification.process_header(header, NOW_UNIX_SECONDS);
+    for chunk_size in body.chunks(chunk_size) {
+        verification.body(chunk_size);
     }
     verification.finish().await
 }
 
-pub fn dkim_outcomes(results: &Results) -> Vec<Outcome> {
+pub fn dkim_outcomes(results: &AuthResults) -> Vec<Outcome> {
     results.dkim.iter().map(|dkim| dkim.outcome).collect()
 }

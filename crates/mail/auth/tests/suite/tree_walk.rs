@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use auth::Outcome::{self, Fail, Pass, TempError};
-use auth::dmarc::{self, Discovery, Policy};
+use auth::dmarc::{self, Policy, PolicyDiscovery};
 use dns::Resolver;
 use mail_auth::common::parse::TxtRecordParser;
 use mail_auth::dmarc::verify::DmarcParameters;
@@ -20,59 +20,75 @@ use mail_auth::{
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{Fixture, SHOP_IP};
+use crate::support::{SHOP_SERVER_IP, VerifierFixture};
 
-type Verdict = (Outcome, Policy);
+type OutcomeAndDisposition = (Outcome, Policy);
 
-const PASSED: Verdict = (Pass, Policy::None);
-const REFUSED: Verdict = (Fail, Policy::Reject);
-const QUARANTINED: Verdict = (Fail, Policy::Quarantine);
-const FAILED_NO_ACTION: Verdict = (Fail, Policy::None);
-const UNDECIDED: Verdict = (TempError, Policy::None);
-const FORGER: &str = "forger.test";
+const DMARC_PASS: OutcomeAndDisposition = (Pass, Policy::None);
+const DMARC_FAIL_REJECT: OutcomeAndDisposition = (Fail, Policy::Reject);
+const DMARC_FAIL_QUARANTINE: OutcomeAndDisposition = (Fail, Policy::Quarantine);
+const DMARC_FAIL_NO_ACTION: OutcomeAndDisposition = (Fail, Policy::None);
+const DMARC_TEMPERROR: OutcomeAndDisposition = (TempError, Policy::None);
+const FORGER_DOMAIN: &str = "forger.test";
 
-fn with_records(records: &[(&str, &str)]) -> Fixture {
-    let world = Fixture::new();
+fn fixture_with_dmarc_records(records: &[(&str, &str)]) -> VerifierFixture {
+    let world = VerifierFixture::new();
     for (domain, tags) in records {
         world.publish_txt(&format!("_dmarc.{domain}"), &[&format!("v=DMARC1; {tags}")]);
     }
     world
 }
 
-fn message(author: &str) -> String {
+fn message_from_domain(author: &str) -> String {
     format!("From: a@{author}\r\n\r\nHello\r\n")
 }
 
 /// Returns the DMARC verdict for mail from `author` that passes SPF for `sender`.
-async fn verdict(world: &Fixture, author: &str, sender: &str) -> Verdict {
+async fn dmarc_verdict(
+    world: &VerifierFixture,
+    author: &str,
+    sender: &str,
+) -> OutcomeAndDisposition {
     world.publish_txt(sender, &["v=spf1 +all"]);
-    let (sender, message) = (format!("a@{sender}"), message(author));
-    let results = world.verify(SHOP_IP, &sender, &message).await;
+    let (sender, message) = (format!("a@{sender}"), message_from_domain(author));
+    let results = world.verify(SHOP_SERVER_IP, &sender, &message).await;
     (results.dmarc().outcome, results.disposition())
 }
 
 #[tokio::test]
-async fn tags_choose_the_policy() {
+async fn t_np_and_sp_tags_select_the_dmarc_policy() {
     for (tags, author, expected) in [
-        ("p=reject; t=y", "bank.test", QUARANTINED),
-        ("p=reject; t=n", "bank.test", REFUSED),
-        ("p=quarantine; T=Y", "bank.test", FAILED_NO_ACTION),
-        ("p=reject; t=y; pct=0", "bank.test", QUARANTINED),
-        ("p=none; np=reject", "bank.test", FAILED_NO_ACTION),
-        ("p=none; np=reject", "ghost.bank.test", REFUSED),
-        ("p=none; np=reject; t=y", "ghost.bank.test", QUARANTINED),
-        ("p=none; np=reject", "real.bank.test", FAILED_NO_ACTION),
-        ("p=none; sp=reject", "ghost.bank.test", REFUSED),
+        ("p=reject; t=y", "bank.test", DMARC_FAIL_QUARANTINE),
+        ("p=reject; t=n", "bank.test", DMARC_FAIL_REJECT),
+        ("p=quarantine; T=Y", "bank.test", DMARC_FAIL_NO_ACTION),
+        ("p=reject; t=y; pct=0", "bank.test", DMARC_FAIL_QUARANTINE),
+        ("p=none; np=reject", "bank.test", DMARC_FAIL_NO_ACTION),
+        ("p=none; np=reject", "ghost.bank.test", DMARC_FAIL_REJECT),
+        (
+            "p=none; np=reject; t=y",
+            "ghost.bank.test",
+            DMARC_FAIL_QUARANTINE,
+        ),
+        ("p=none; np=reject", "real.bank.test", DMARC_FAIL_NO_ACTION),
+        ("p=none; sp=reject", "ghost.bank.test", DMARC_FAIL_REJECT),
         // Lookups of `down.bank.test` fail, so its existence is unknown and the less strict policy
         // applies.
-        ("p=quarantine; np=reject", "down.bank.test", QUARANTINED),
-        ("p=reject; np=quarantine", "down.bank.test", QUARANTINED),
+        (
+            "p=quarantine; np=reject",
+            "down.bank.test",
+            DMARC_FAIL_QUARANTINE,
+        ),
+        (
+            "p=reject; np=quarantine",
+            "down.bank.test",
+            DMARC_FAIL_QUARANTINE,
+        ),
     ] {
-        let world = with_records(&[("bank.test", tags)]);
+        let world = fixture_with_dmarc_records(&[("bank.test", tags)]);
         world.publish_txt("real.bank.test", &["no address, but it exists"]);
-        world.zone.set_failing("down.bank.test", true);
+        world.zone.set_lookups_failing("down.bank.test", true);
         assert_eq!(
-            verdict(&world, author, FORGER).await,
+            dmarc_verdict(&world, author, FORGER_DOMAIN).await,
             expected,
             "{tags} {author}"
         );
@@ -80,26 +96,26 @@ async fn tags_choose_the_policy() {
 }
 
 #[tokio::test]
-async fn records_mark_the_boundaries_of_organizations() {
-    let world = with_records(&[
+async fn psd_tag_determines_the_organizational_domain() {
+    let world = fixture_with_dmarc_records(&[
         ("co.test", "p=quarantine; psd=y"),
         ("bank.co.test", "p=reject"),
         ("lab.bank.co.test", "p=none; psd=n"),
         ("mail.club.test", "p=reject"),
     ]);
     for (author, sender, expected) in [
-        ("bank.co.test", "out.bank.co.test", PASSED),
-        ("bank.co.test", "other.co.test", REFUSED),
-        ("bank.co.test", "lab.bank.co.test", REFUSED),
-        ("a.lab.bank.co.test", "bank.co.test", FAILED_NO_ACTION),
-        ("a.new.co.test", "b.new.co.test", PASSED),
-        ("a.new.co.test", "other.co.test", QUARANTINED),
-        ("co.test", "bank.co.test", QUARANTINED),
-        ("a.mail.club.test", "b.mail.club.test", PASSED),
-        ("a.mail.club.test", "club.test", REFUSED),
+        ("bank.co.test", "out.bank.co.test", DMARC_PASS),
+        ("bank.co.test", "other.co.test", DMARC_FAIL_REJECT),
+        ("bank.co.test", "lab.bank.co.test", DMARC_FAIL_REJECT),
+        ("a.lab.bank.co.test", "bank.co.test", DMARC_FAIL_NO_ACTION),
+        ("a.new.co.test", "b.new.co.test", DMARC_PASS),
+        ("a.new.co.test", "other.co.test", DMARC_FAIL_QUARANTINE),
+        ("co.test", "bank.co.test", DMARC_FAIL_QUARANTINE),
+        ("a.mail.club.test", "b.mail.club.test", DMARC_PASS),
+        ("a.mail.club.test", "club.test", DMARC_FAIL_REJECT),
     ] {
         assert_eq!(
-            verdict(&world, author, sender).await,
+            dmarc_verdict(&world, author, sender).await,
             expected,
             "{author} {sender}"
         );
@@ -109,19 +125,40 @@ async fn records_mark_the_boundaries_of_organizations() {
 #[tokio::test]
 async fn failed_lookup_matters_only_if_result_depends_on_it() {
     for (failing, author, sender, expected) in [
-        ("forger.test", "bank.test", FORGER, REFUSED),
-        ("test", "a.bank.test", FORGER, REFUSED),
-        ("test", "bank.test", "out.bank.test", PASSED),
-        ("test", "club.test", FORGER, UNDECIDED),
-        ("out.bank.test", "bank.test", "out.bank.test", UNDECIDED),
-        ("bank.test", "a.own.bank.test", FORGER, UNDECIDED),
-        ("bank.test", "own.bank.test", FORGER, REFUSED),
-        ("bank.test", "own.bank.test", "own.bank.test", PASSED),
-        ("bank.test", "own.bank.test", "out.bank.test", UNDECIDED),
+        ("forger.test", "bank.test", FORGER_DOMAIN, DMARC_FAIL_REJECT),
+        ("test", "a.bank.test", FORGER_DOMAIN, DMARC_FAIL_REJECT),
+        ("test", "bank.test", "out.bank.test", DMARC_PASS),
+        ("test", "club.test", FORGER_DOMAIN, DMARC_TEMPERROR),
+        (
+            "out.bank.test",
+            "bank.test",
+            "out.bank.test",
+            DMARC_TEMPERROR,
+        ),
+        (
+            "bank.test",
+            "a.own.bank.test",
+            FORGER_DOMAIN,
+            DMARC_TEMPERROR,
+        ),
+        (
+            "bank.test",
+            "own.bank.test",
+            FORGER_DOMAIN,
+            DMARC_FAIL_REJECT,
+        ),
+        ("bank.test", "own.bank.test", "own.bank.test", DMARC_PASS),
+        (
+            "bank.test",
+            "own.bank.test",
+            "out.bank.test",
+            DMARC_TEMPERROR,
+        ),
     ] {
-        let world = with_records(&[("bank.test", "p=reject"), ("own.bank.test", "p=reject")]);
+        let world =
+            fixture_with_dmarc_records(&[("bank.test", "p=reject"), ("own.bank.test", "p=reject")]);
         world.fail_txt_lookup(&format!("_dmarc.{failing}"));
-        let found = verdict(&world, author, sender).await;
+        let found = dmarc_verdict(&world, author, sender).await;
         assert_eq!(found, expected, "{failing} {author} {sender}");
     }
 }
@@ -129,13 +166,13 @@ async fn failed_lookup_matters_only_if_result_depends_on_it() {
 #[tokio::test]
 async fn a_long_name_costs_eight_queries_and_keeps_its_policy() {
     for labels in [6, 7, 100] {
-        let world = with_records(&[("bank.test", "p=reject")]);
+        let world = fixture_with_dmarc_records(&[("bank.test", "p=reject")]);
         let author = "a.".repeat(labels) + "bank.test";
-        let found = dmarc::discover(&Resolver::scripted(world.zone.clone()), &author).await;
+        let found = dmarc::discover_policy(&Resolver::scripted(world.zone.clone()), &author).await;
         assert!(
             matches!(
                 found,
-                Discovery::Found {
+                PolicyDiscovery::Found {
                     policy: Policy::Reject,
                     ..
                 }
@@ -175,8 +212,8 @@ impl<V: Clone> ResolverCache<Box<str>, V> for StaticCache<V> {
 /// Compares DMARC results with those of mail-auth on random DNS trees. Every name exists, because
 /// mail-auth's cache cannot represent a nonexistent name.
 #[tokio::test]
-async fn random_trees_give_the_results_of_mail_auth() {
-    const DOMAINS: [&str; 9] = [
+async fn dmarc_matches_mail_auth_on_random_dns_trees() {
+    const TEST_TREE_DOMAINS: [&str; 9] = [
         "test",
         "co.test",
         "bank.co.test",
@@ -187,7 +224,7 @@ async fn random_trees_give_the_results_of_mail_auth() {
         "d.c.b.a.eu.bank.co.test",
         "f.e.d.c.b.a.eu.bank.co.test",
     ];
-    fn pick<'a>(random: &mut SmallRng, all: &[&'a str]) -> &'a str {
+    fn pick_random<'a>(random: &mut SmallRng, all: &[&'a str]) -> &'a str {
         all[random.random_range(0..all.len())]
     }
     // mail-auth requires a name server. This local socket is never queried.
@@ -206,24 +243,24 @@ async fn random_trees_give_the_results_of_mail_auth() {
     let mut random = SmallRng::seed_from_u64(9989);
     let mut seen = std::collections::HashSet::new();
     for _ in 0..100 {
-        let world = Fixture::new();
+        let world = VerifierFixture::new();
         let mut texts = StaticCache {
             by_name: HashMap::new(),
             otherwise: Txt::Error(mail_auth::Error::Dns(DnsError::InvalidRecordType)),
         };
         let mut zone = Vec::new();
-        for domain in DOMAINS {
+        for domain in TEST_TREE_DOMAINS {
             world.publish_txt(domain, &["v=spf1 +all"]);
             if random.random_range(0..3) != 0 {
                 continue;
             }
             let text = [
                 "v=DMARC1",
-                pick(&mut random, &["; p=none", "; p=quarantine", "; p=reject"]),
-                pick(&mut random, &["", "; sp=none", "; sp=reject"]),
-                pick(&mut random, &["", "; np=quarantine"]),
-                pick(&mut random, &["", "; psd=u", "; psd=y", "; psd=n"]),
-                pick(&mut random, &["", "", "; t=y", "; aspf=s"]),
+                pick_random(&mut random, &["; p=none", "; p=quarantine", "; p=reject"]),
+                pick_random(&mut random, &["", "; sp=none", "; sp=reject"]),
+                pick_random(&mut random, &["", "; np=quarantine"]),
+                pick_random(&mut random, &["", "; psd=u", "; psd=y", "; psd=n"]),
+                pick_random(&mut random, &["", "", "; t=y", "; aspf=s"]),
             ]
             .concat();
             world.publish_txt(&format!("_dmarc.{domain}"), &[&text]);
@@ -233,10 +270,11 @@ async fn random_trees_give_the_results_of_mail_auth() {
             zone.push((domain, text));
         }
         for _ in 0..20 {
-            // mail-auth does not walk from a top-level domain.
-            let author = pick(&mut random, &DOMAINS[1..]);
-            let sender = pick(&mut random, &DOMAINS[1..]);
-            let text = message(author);
+            // Exclude the top-level domain (the first entry), because `mail-auth` does not start a
+            // DMARC tree walk there.
+            let author = pick_random(&mut random, &TEST_TREE_DOMAINS[1..]);
+            let sender = pick_random(&mut random, &TEST_TREE_DOMAINS[1..]);
+            let text = message_from_domain(author);
             let parsed = AuthenticatedMessage::parse(text.as_bytes()).unwrap();
             let spf = SpfOutput::new(sender.to_owned()).with_result(SpfResult::Pass);
             let parameters = Parameters::new(DmarcParameters::new(&parsed, &[], sender, &spf))
@@ -244,14 +282,16 @@ async fn random_trees_give_the_results_of_mail_auth() {
                 .with_ipv4_cache(&addresses);
             let output = other.verify_dmarc(parameters).await;
             let expected = match (output.result(), output.policy()) {
-                (DmarcResult::Pass, _) => PASSED,
+                (DmarcResult::Pass, _) => DMARC_PASS,
                 (DmarcResult::None, _) => (Outcome::None, Policy::None),
-                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Reject) => REFUSED,
-                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Quarantine) => QUARANTINED,
-                (DmarcResult::Fail(_), _) => FAILED_NO_ACTION,
+                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Reject) => DMARC_FAIL_REJECT,
+                (DmarcResult::Fail(_), mail_auth::dmarc::Policy::Quarantine) => {
+                    DMARC_FAIL_QUARANTINE
+                }
+                (DmarcResult::Fail(_), _) => DMARC_FAIL_NO_ACTION,
                 unexpected => panic!("{unexpected:?}"),
             };
-            let found = verdict(&world, author, sender).await;
+            let found = dmarc_verdict(&world, author, sender).await;
             assert_eq!(found, expected, "{author} {sender} {zone:?}");
             seen.insert(found);
         }

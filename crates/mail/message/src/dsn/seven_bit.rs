@@ -5,7 +5,7 @@ use std::fmt::Write;
 /// Maximum line length in bytes, excluding CRLF (RFC 5322 section 2.1.1).
 const LINE_BYTES_MAX: usize = 998;
 /// Preferred maximum line width (RFC 5322 section 2.1.1).
-const COLUMNS: usize = 76;
+const FOLD_LINE_CHARS: usize = 76;
 /// Maximum payload characters of an encoded word, which is limited to 75 with its delimiters
 /// (RFC 2047 section 2).
 const ENCODED_WORD_CHARS_MAX: usize = 60;
@@ -35,7 +35,7 @@ pub(super) fn is_seven_bit_clean(content: &[u8]) -> bool {
 
 /// Encodes `text` as space-separated encoded words (RFC 2047), never splitting a character.
 /// Decoders ignore the spaces.
-pub(super) fn encoded_words(text: &str) -> String {
+pub(super) fn to_encoded_words(text: &str) -> String {
     let mut words = vec![String::new()];
     for c in text.chars() {
         let mut encoded = String::new();
@@ -58,7 +58,7 @@ pub(super) fn encoded_words(text: &str) -> String {
 }
 
 /// Writes a header field, folding between words. Words too long for a line are split.
-pub(super) fn write_field<'a>(
+pub(super) fn write_folded_field<'a>(
     out: &mut String,
     name: &str,
     words: impl IntoIterator<Item = &'a str>,
@@ -68,7 +68,7 @@ pub(super) fn write_field<'a>(
     for mut word in words {
         while !word.is_empty() {
             let (piece, after) = word.split_at(word.floor_char_boundary(WORD_BYTES_MAX));
-            if column + 1 + piece.len() > COLUMNS && !first {
+            if column + 1 + piece.len() > FOLD_LINE_CHARS && !first {
                 out.push_str("\r\n");
                 column = 0;
             }
@@ -83,19 +83,19 @@ pub(super) fn write_field<'a>(
 
 /// Encodes an address as `utf-8-addr-xtext` (RFC 6533 section 3), for use after `utf-8;` in a 7-bit
 /// part.
-pub(super) fn encode_address(text: &str) -> String {
-    escape(text, |c| c.is_ascii_graphic() && !"\\+=".contains(c))
+pub(super) fn encode_utf8_addr_xtext(text: &str) -> String {
+    escape_code_points(text, |c| c.is_ascii_graphic() && !"\\+=".contains(c))
 }
 
 /// Escapes non-ASCII characters in remote text as `\x{HEX}`.
 pub(super) fn escape_non_ascii(text: &str) -> String {
-    escape(text, |c| c.is_ascii())
+    escape_code_points(text, |c| c.is_ascii())
 }
 
-fn escape(text: &str, stays: impl Fn(char) -> bool) -> String {
+fn escape_code_points(text: &str, is_literal: impl Fn(char) -> bool) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
-        if stays(c) {
+        if is_literal(c) {
             out.push(c);
         } else {
             let _ = write!(out, "\\x{{{:02X}}}", u32::from(c));
@@ -124,7 +124,7 @@ mod tests {
     fn fields_fold_between_words_and_split_long_words() {
         let written = |words: &[&str]| {
             let mut out = String::new();
-            write_field(&mut out, "Name", words.iter().copied());
+            write_folded_field(&mut out, "Name", words.iter().copied());
             out
         };
         assert_eq!(written(&["a", "b"]), "Name: a b\r\n");
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn non_ascii_is_escaped_as_code_points() {
         assert_eq!(
-            encode_address("ü+a=b@x.example"),
+            encode_utf8_addr_xtext("ü+a=b@x.example"),
             "\\x{FC}\\x{2B}a\\x{3D}b@x.example"
         );
         assert_eq!(

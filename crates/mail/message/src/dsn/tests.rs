@@ -4,7 +4,7 @@ use mail_parser::{MessageParser, MimeHeaders};
 
 use super::*;
 
-fn recipient(address: &str) -> ReportedRecipient<'_> {
+fn sample_failed_recipient(address: &str) -> ReportedRecipient<'_> {
     ReportedRecipient {
         address,
         original: "",
@@ -17,7 +17,10 @@ fn recipient(address: &str) -> ReportedRecipient<'_> {
     }
 }
 
-fn report<'a>(recipients: &'a [ReportedRecipient<'a>], original_header: &'a [u8]) -> Dsn<'a> {
+fn sample_bounce<'a>(
+    recipients: &'a [ReportedRecipient<'a>],
+    original_header: &'a [u8],
+) -> Dsn<'a> {
     Dsn {
         action: DsnAction::Failed,
         reporting_mta: "mx.example.org",
@@ -37,13 +40,13 @@ fn report<'a>(recipients: &'a [ReportedRecipient<'a>], original_header: &'a [u8]
 fn dsn_includes_envid_orcpt_and_requested_content() {
     let recipients = [ReportedRecipient {
         original: "rfc822;bob@old.example",
-        ..recipient("a@example.net")
+        ..sample_failed_recipient("a@example.net")
     }];
     let compose = |content| {
         let composed = Dsn {
             original_content: Some(content),
             envelope_id: "order 7",
-            ..report(&recipients, b"Subject: hi\r\n\r\n")
+            ..sample_bounce(&recipients, b"Subject: hi\r\n\r\n")
         }
         .compose();
         String::from_utf8(composed.bytes).unwrap()
@@ -65,11 +68,11 @@ fn composes_relayed_dsn() {
     let recipients = [ReportedRecipient {
         status: EnhancedCode::new(2, 6, 0),
         reply: Some((250, "ok")),
-        ..recipient("a@example.net")
+        ..sample_failed_recipient("a@example.net")
     }];
     let composed = Dsn {
         action: DsnAction::Relayed,
-        ..report(&recipients, b"")
+        ..sample_bounce(&recipients, b"")
     }
     .compose();
     let text = String::from_utf8(composed.bytes).unwrap();
@@ -79,8 +82,8 @@ fn composes_relayed_dsn() {
 
 #[test]
 fn bounce_is_seven_bit_with_text_and_status_parts() {
-    let recipients = [recipient("a@example.net")];
-    let composed = report(&recipients, b"Subject: hi\r\n\r\n").compose();
+    let recipients = [sample_failed_recipient("a@example.net")];
+    let composed = sample_bounce(&recipients, b"Subject: hi\r\n\r\n").compose();
     let text = String::from_utf8(composed.bytes).unwrap();
     assert!(!composed.smtputf8 && text.is_ascii());
     for line in [
@@ -112,7 +115,7 @@ fn bounce_is_seven_bit_with_text_and_status_parts() {
 }
 
 /// Parses a DSN with an independent parser and returns each part's type and decoded text.
-fn parse_parts(composed: &ComposedDsn) -> Vec<(String, String)> {
+fn parse_mime_parts(composed: &ComposedDsn) -> Vec<(String, String)> {
     let message = MessageParser::default().parse(&composed.bytes).unwrap();
     let parts = message.parts[1..].iter().map(|part| {
         let kind = part.content_type().unwrap();
@@ -123,7 +126,8 @@ fn parse_parts(composed: &ComposedDsn) -> Vec<(String, String)> {
     parts.collect()
 }
 
-/// A DSN that requires 8BITMIME is lost if the sender's host does not support it.
+/// A DSN is always 7-bit with short lines, because one that required 8BITMIME would be lost if the
+/// sender's host did not support that extension.
 #[test]
 fn dsn_is_seven_bit_with_short_lines_for_any_input() {
     let recipients = [ReportedRecipient {
@@ -131,16 +135,16 @@ fn dsn_is_seven_bit_with_short_lines_for_any_input() {
             550,
             "5.1.1 Größe überschritten, Postfach von Jürgen ist voll",
         )),
-        ..recipient("jürgen@example.net")
+        ..sample_failed_recipient("jürgen@example.net")
     }];
     let long = format!("X-Long: {}\r\n", "y".repeat(2000));
     let header = format!("Subject: Grüße\r\nFrom: Käthe <k@example.com>\r\n{long}");
-    let composed = report(&recipients, header.as_bytes()).compose();
+    let composed = sample_bounce(&recipients, header.as_bytes()).compose();
     assert!(!composed.smtputf8 && composed.bytes.is_ascii());
     let lines = composed.bytes.split(|b| *b == b'\n');
     assert!(lines.map(<[u8]>::len).max().unwrap() <= 100);
 
-    let parts = parse_parts(&composed);
+    let parts = parse_mime_parts(&composed);
     let kinds: Vec<&str> = parts.iter().map(|(kind, _)| kind.as_str()).collect();
     assert_eq!(
         kinds,
@@ -165,11 +169,11 @@ fn dsn_is_seven_bit_with_short_lines_for_any_input() {
 
 #[test]
 fn dsn_references_original_and_states_queue_time() {
-    let recipients = [recipient("a@example.net")];
+    let recipients = [sample_failed_recipient("a@example.net")];
     let of = |header: &[u8], days: u64| {
         let report = Dsn {
             now_millis: 1_700_000_000_000 + days * 86_400_000,
-            ..report(&recipients, header)
+            ..sample_bounce(&recipients, header)
         };
         String::from_utf8(report.compose().bytes).unwrap()
     };
@@ -227,8 +231,8 @@ fn dsn_references_original_and_states_queue_time() {
 
 #[test]
 fn invalid_utf8_header_bytes_are_preserved() {
-    let recipients = [recipient("a@example.net")];
-    let composed = report(&recipients, b"Subject: Gr\xfc\xdfe\r\nX: a\0b\rc\r\n").compose();
+    let recipients = [sample_failed_recipient("a@example.net")];
+    let composed = sample_bounce(&recipients, b"Subject: Gr\xfc\xdfe\r\nX: a\0b\rc\r\n").compose();
     let text = String::from_utf8(composed.bytes).unwrap();
     assert!(text.is_ascii() && !text.contains('\0'));
     assert!(text.contains("\r\n\r\nSubject: Gr=FC=DFe\r\nX: a=00b=0Dc\r\n"));
@@ -237,10 +241,10 @@ fn invalid_utf8_header_bytes_are_preserved() {
 
 #[test]
 fn only_non_ascii_return_path_requires_smtputf8() {
-    let recipients = [recipient("ü@example.net")];
+    let recipients = [sample_failed_recipient("ü@example.net")];
     let composed = Dsn {
         return_path: "ö@example.com",
-        ..report(&recipients, b"")
+        ..sample_bounce(&recipients, b"")
     }
     .compose();
     let text = String::from_utf8(composed.bytes).unwrap();
@@ -255,11 +259,11 @@ fn delay_dsn_has_retry_deadline_and_class_four() {
         reason: "no host answers",
         will_retry_until_millis: Some(1_700_400_000_000),
         last_attempt_millis: None,
-        ..recipient("a@example.net")
+        ..sample_failed_recipient("a@example.net")
     }];
     let composed = Dsn {
         action: DsnAction::Delayed,
-        ..report(&recipients, b"")
+        ..sample_bounce(&recipients, b"")
     }
     .compose();
     let text = String::from_utf8(composed.bytes).unwrap();
@@ -272,9 +276,9 @@ fn delay_dsn_has_retry_deadline_and_class_four() {
 
 #[test]
 fn long_header_block_is_truncated_at_line_boundary() {
-    let recipients = [recipient("a@example.net")];
+    let recipients = [sample_failed_recipient("a@example.net")];
     let header = "X-Long: 0123456789\r\n".repeat(5000);
-    let composed = report(&recipients, header.as_bytes()).compose();
+    let composed = sample_bounce(&recipients, header.as_bytes()).compose();
     let text = String::from_utf8(composed.bytes).unwrap();
     assert!(text.len() < RETURNED_HEADER_BYTES_MAX + 4096);
     assert!(text.contains("0123456789\r\n\r\n--=_"));
@@ -284,9 +288,9 @@ fn long_header_block_is_truncated_at_line_boundary() {
 fn bidi_characters_in_remote_reply_are_replaced() {
     let recipients = [ReportedRecipient {
         reply: Some((550, "no\u{202e}such\u{2028}user")),
-        ..recipient("a@example.net")
+        ..sample_failed_recipient("a@example.net")
     }];
-    let bytes = report(&recipients, b"").compose().bytes;
+    let bytes = sample_bounce(&recipients, b"").compose().bytes;
     let message = MessageParser::default().parse(&bytes).unwrap();
     let text = message.body_text(0).unwrap();
     assert!(text.contains("no such user"), "{text}");
@@ -294,8 +298,8 @@ fn bidi_characters_in_remote_reply_are_replaced() {
 
 #[test]
 fn address_is_escaped_in_text_part_and_exact_in_status_part() {
-    let recipients = [recipient("a\u{202e}b@example.net")];
-    let bytes = report(&recipients, b"").compose().bytes;
+    let recipients = [sample_failed_recipient("a\u{202e}b@example.net")];
+    let bytes = sample_bounce(&recipients, b"").compose().bytes;
     let message = MessageParser::default().parse(&bytes).unwrap();
     let text = message.body_text(0).unwrap();
     assert!(text.contains(r"<a\u202eb@example.net>"), "{text}");

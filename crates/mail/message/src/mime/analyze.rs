@@ -1,7 +1,9 @@
 //! The first pass of MIME conversion, which determines what must be converted.
 
-use crate::mime::encode::Encoder;
-use crate::mime::entity::{BodyKind, Charset, Encoding, Entity, ProtectedContentSearch};
+use crate::mime::encode::BodyEncoder;
+use crate::mime::entity::{
+    BodyKind, CharsetDeclaration, Entity, ProtectedContentSearch, TransferEncoding,
+};
 use crate::mime::header::{self, HeaderChange, needs_conversion};
 use crate::mime::parser::{MimeParser, Visitor};
 use crate::mime::scan::ContentScan;
@@ -9,45 +11,47 @@ use crate::mime::{HEADER_GROWTH_BYTES, HEADER_GROWTH_FACTOR, NextHopSupport};
 
 /// Number of leading bytes in which a text may declare its charset (HTML: "within the first 1024
 /// bytes").
-const PROLOGUE_BYTES: usize = 1024;
+const CHARSET_SNIFF_BYTES: usize = 1024;
 
 /// The conversion to apply to a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum BodyConversion {
     /// Encode as quoted-printable, optionally declaring a charset.
     QuotedPrintable(Option<&'static str>),
     Base64(Option<&'static str>),
     /// Repair an existing but invalid encoding.
-    Repair(Encoding),
+    Repair(TransferEncoding),
     /// Convert a broken structure to quoted-printable plain text in this charset.
     AsText(Option<&'static str>),
     /// Replace 8-bit bytes with `?`, in a preamble, an epilogue or uuencoded data.
     Mask,
 }
 
-impl Action {
-    pub(crate) fn encoder(self) -> Encoder {
+impl BodyConversion {
+    pub(crate) fn encoder(self) -> BodyEncoder {
         match self {
-            Action::QuotedPrintable(_) | Action::AsText(_) => Encoder::quoted_printable(),
-            Action::Base64(_) => Encoder::base64(),
-            Action::Repair(Encoding::Base64) => Encoder::repaired_base64(),
-            Action::Repair(_) => Encoder::repaired_quoted_printable(),
-            Action::Mask => Encoder::masked(),
+            BodyConversion::QuotedPrintable(_) | BodyConversion::AsText(_) => {
+                BodyEncoder::quoted_printable()
+            }
+            BodyConversion::Base64(_) => BodyEncoder::base64(),
+            BodyConversion::Repair(TransferEncoding::Base64) => BodyEncoder::base64_repairer(),
+            BodyConversion::Repair(_) => BodyEncoder::quoted_printable_repairer(),
+            BodyConversion::Mask => BodyEncoder::ascii_mask(),
         }
     }
 
-    pub(crate) fn change(self) -> HeaderChange {
+    pub(crate) fn header_change(self) -> HeaderChange {
         let (encoding, charset) = match self {
-            Action::QuotedPrintable(charset) | Action::AsText(charset) => {
+            BodyConversion::QuotedPrintable(charset) | BodyConversion::AsText(charset) => {
                 (Some("quoted-printable"), charset)
             }
-            Action::Base64(charset) => (Some("base64"), charset),
-            Action::Repair(_) | Action::Mask => (None, None),
+            BodyConversion::Base64(charset) => (Some("base64"), charset),
+            BodyConversion::Repair(_) | BodyConversion::Mask => (None, None),
         };
         HeaderChange {
             encoding,
             charset,
-            as_text: matches!(self, Action::AsText(_)),
+            as_text: matches!(self, BodyConversion::AsText(_)),
             ..HeaderChange::default()
         }
     }
@@ -59,28 +63,28 @@ pub struct ConversionPlan {
     pub(crate) support: NextHopSupport,
     /// The conversion of each body that needs one, keyed by the sequence number of the parser event
     /// that starts the body.
-    pub(crate) actions: Vec<(u32, Action)>,
-    is_needed: bool,
+    pub(crate) actions: Vec<(u32, BodyConversion)>,
+    changes_message: bool,
     pub(crate) is_ascii: bool,
     /// Whether 8-bit bytes are also removed from addresses and broken MIME structures. See
-    /// [`Analyzer::for_next_hop`].
+    /// [`ConversionAnalyzer::for_next_hop`].
     pub(crate) forces_ascii: bool,
     /// Whether the plan treats the body as one unit without parts, as parsed by
-    /// [`MimeParser::flat`].
+    /// [`MimeParser::without_parts`].
     pub(crate) is_flat: bool,
 }
 
 impl ConversionPlan {
     /// Returns whether the message changes. If not, it either needs no conversion or must not be
     /// converted, and is sent as is.
-    pub fn is_needed(&self) -> bool {
-        self.is_needed
+    pub fn changes_message(&self) -> bool {
+        self.changes_message
     }
 }
 
 /// Incrementally analyzes a message and builds its conversion plan.
 #[derive(Debug)]
-pub struct Analyzer {
+pub struct ConversionAnalyzer {
     parser: MimeParser,
     builder: PlanBuilder,
     /// A parallel analysis that ignores parts, used if the structure turns out to be ambiguous.
@@ -88,11 +92,11 @@ pub struct Analyzer {
     message_bytes: u64,
 }
 
-impl Analyzer {
+impl ConversionAnalyzer {
     /// Creates an analyzer for next hops with the given support. Keeps 8-bit bytes if removing them
     /// would change an address or hide parts from the reader.
-    pub fn new(support: NextHopSupport) -> Analyzer {
-        Analyzer {
+    pub fn new(support: NextHopSupport) -> ConversionAnalyzer {
+        ConversionAnalyzer {
             parser: MimeParser::default(),
             builder: PlanBuilder::new(support, false),
             flat: None,
@@ -102,17 +106,17 @@ impl Analyzer {
 
     /// Creates an analyzer for one known next hop. If that hop is 7-bit only, 8-bit bytes are also
     /// removed from addresses and broken structures, unless they are signed or encrypted.
-    pub fn for_next_hop(support: NextHopSupport) -> Analyzer {
+    pub fn for_next_hop(support: NextHopSupport) -> ConversionAnalyzer {
         if support.eight_bit {
-            return Analyzer::new(support);
+            return ConversionAnalyzer::new(support);
         }
-        Analyzer {
+        ConversionAnalyzer {
             builder: PlanBuilder::new(support, true),
             flat: Some(Box::new((
-                MimeParser::flat(),
+                MimeParser::without_parts(),
                 PlanBuilder::new(support, true),
             ))),
-            ..Analyzer::new(support)
+            ..ConversionAnalyzer::new(support)
         }
     }
 
@@ -127,13 +131,15 @@ impl Analyzer {
 
     /// Ends the message and returns its plan.
     pub fn finish(self) -> ConversionPlan {
-        if let Some(plan) = self.builder.plan(self.parser, self.message_bytes) {
+        if let Some(plan) = self.builder.into_plan(self.parser, self.message_bytes) {
             return plan;
         }
         let Some((walk, findings)) = self.flat.map(|flat| *flat) else {
             return ConversionPlan::default();
         };
-        let plan = findings.plan(walk, self.message_bytes).unwrap_or_default();
+        let plan = findings
+            .into_plan(walk, self.message_bytes)
+            .unwrap_or_default();
         ConversionPlan {
             is_flat: true,
             ..plan
@@ -143,17 +149,17 @@ impl Analyzer {
 
 /// The type of content currently being analyzed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Body {
+enum ContentKind {
     Beside,
     /// The preamble of a multipart that is neither signed nor encrypted.
     Preamble,
     NoParts,
     Opaque,
     Protected,
-    Text(Charset),
+    Text(CharsetDeclaration),
     Fields,
     Other,
-    Encoded(Encoding),
+    Encoded(TransferEncoding),
 }
 
 #[derive(Debug)]
@@ -161,9 +167,9 @@ struct PlanBuilder {
     support: NextHopSupport,
     forces_ascii: bool,
     events: u32,
-    body: Body,
+    body: ContentKind,
     stats: BodyStats,
-    actions: Vec<(u32, Action)>,
+    actions: Vec<(u32, BodyConversion)>,
     is_needed: bool,
     /// Whether the output will contain 8-bit bytes.
     output_has_eight_bit: bool,
@@ -179,7 +185,7 @@ impl PlanBuilder {
             support,
             forces_ascii,
             events: 0,
-            body: Body::Beside,
+            body: ContentKind::Beside,
             stats: BodyStats::default(),
             actions: Vec::new(),
             is_needed: false,
@@ -190,7 +196,7 @@ impl PlanBuilder {
     }
 
     /// Builds the plan. Returns `None` if the message is ambiguous or exceeds a limit.
-    fn plan(mut self, mut walk: MimeParser, message_bytes: u64) -> Option<ConversionPlan> {
+    fn into_plan(mut self, mut walk: MimeParser, message_bytes: u64) -> Option<ConversionPlan> {
         walk.finish(&mut self);
         let growth_max = HEADER_GROWTH_FACTOR * message_bytes + HEADER_GROWTH_BYTES;
         if walk.is_ambiguous() || self.header_growth > growth_max {
@@ -199,7 +205,7 @@ impl PlanBuilder {
         Some(ConversionPlan {
             support: self.support,
             actions: self.actions,
-            is_needed: self.is_needed,
+            changes_message: self.is_needed,
             is_ascii: !self.output_has_eight_bit,
             forces_ascii: self.forces_ascii,
             is_flat: false,
@@ -208,28 +214,28 @@ impl PlanBuilder {
 }
 
 impl Visitor for PlanBuilder {
-    fn entity(&mut self, entity: &Entity, fields: &[u8], _: Option<&[u8]>) {
+    fn on_entity_start(&mut self, entity: &Entity, fields: &[u8], _: Option<&[u8]>) {
         self.events += 1;
         self.stats = BodyStats::default();
-        let is_copied = entity.is_copied(self.forces_ascii);
+        let is_copied = entity.is_copied_verbatim(self.forces_ascii);
         self.body = match (&entity.kind, entity.encoding) {
-            _ if is_copied => Body::Protected,
-            (BodyKind::ProtectedBody, _) => Body::Protected,
+            _ if is_copied => ContentKind::Protected,
+            (BodyKind::ProtectedBody, _) => ContentKind::Protected,
             (
                 BodyKind::Multipart {
                     protected_parts: 0, ..
                 },
                 _,
-            ) => Body::Preamble,
-            (BodyKind::NoParts, _) => Body::NoParts,
-            (BodyKind::Opaque, _) => Body::Opaque,
-            (BodyKind::Text(charset), Encoding::None) => Body::Text(*charset),
-            (BodyKind::Fields, Encoding::None) => Body::Fields,
-            (_, Encoding::None) => Body::Other,
-            (_, encoding) => Body::Encoded(encoding),
+            ) => ContentKind::Preamble,
+            (BodyKind::NoParts, _) => ContentKind::NoParts,
+            (BodyKind::Opaque, _) => ContentKind::Opaque,
+            (BodyKind::Text(charset), TransferEncoding::None) => ContentKind::Text(*charset),
+            (BodyKind::Fields, TransferEncoding::None) => ContentKind::Fields,
+            (_, TransferEncoding::None) => ContentKind::Other,
+            (_, encoding) => ContentKind::Encoded(encoding),
         };
         self.growth_if_encoded = match self.body {
-            Body::Beside | Body::Protected | Body::Encoded(_) => 0,
+            ContentKind::Beside | ContentKind::Protected | ContentKind::Encoded(_) => 0,
             _ => header::growth_if_encoded(fields) as u64,
         };
         if is_copied || !needs_conversion(fields, self.support) {
@@ -241,66 +247,75 @@ impl Visitor for PlanBuilder {
             forces_ascii: self.forces_ascii,
             ..HeaderChange::default()
         };
-        header::rewrite(fields, self.support, change, &mut after);
+        header::rewrite_header_block(fields, self.support, change, &mut after);
         self.header_growth += after.len().saturating_sub(fields.len()) as u64;
         self.is_needed |= after != fields;
         self.output_has_eight_bit |= !after.is_ascii();
     }
 
-    fn preamble_or_epilogue(&mut self) {
+    fn on_preamble_or_epilogue(&mut self) {
         self.events += 1;
         self.stats = BodyStats::default();
-        if self.body != Body::Preamble {
-            self.body = Body::Beside;
+        if self.body != ContentKind::Preamble {
+            self.body = ContentKind::Beside;
         }
     }
 
-    fn text(&mut self, bytes: &[u8]) {
-        let prologue = self.body == Body::Text(Charset::MaybeInBody);
+    fn on_body_bytes(&mut self, bytes: &[u8]) {
+        let prologue = self.body == ContentKind::Text(CharsetDeclaration::MaybeInBody);
         self.stats.push(bytes, prologue);
-        if self.body == Body::Opaque {
+        if self.body == ContentKind::Opaque {
             self.stats.protected_search.push(bytes);
         }
     }
 
-    fn end(&mut self, in_place: bool) {
+    fn on_body_end(&mut self, in_place: bool) {
         let measure = std::mem::take(&mut self.stats);
-        let eight_bit = measure.scan.eight_bit();
-        let must_convert = !measure.scan.is_acceptable(self.support.eight_bit);
+        let eight_bit = measure.scan.has_eight_bit();
+        let must_convert = !measure.scan.can_send_unconverted(self.support.eight_bit);
         let encode = |charset| {
             if measure.is_shorter_in_base64() {
-                Action::Base64(charset)
+                BodyConversion::Base64(charset)
             } else {
-                Action::QuotedPrintable(charset)
+                BodyConversion::QuotedPrintable(charset)
             }
         };
         let has_refused_bytes = eight_bit && !self.support.eight_bit;
-        let body = std::mem::replace(&mut self.body, Body::Beside);
+        let body = std::mem::replace(&mut self.body, ContentKind::Beside);
         let action = match body {
-            Body::Protected => None,
-            Body::Beside | Body::Preamble if in_place => must_convert.then_some(Action::Mask),
+            ContentKind::Protected => None,
+            ContentKind::Beside | ContentKind::Preamble if in_place => {
+                must_convert.then_some(BodyConversion::Mask)
+            }
             // This is the preamble of a signed multipart whose boundary never appeared. Any of the
             // text may be signed, so leave it unchanged.
-            Body::Beside => None,
-            // Clients that find no part display all of this text, so it must not be masked.
-            Body::Preamble | Body::NoParts | Body::Opaque => (has_refused_bytes
-                && !measure.protected_search.found)
-                .then(|| Action::AsText(measure.charset(Charset::Missing))),
-            Body::Encoded(Encoding::Uuencode) => has_refused_bytes.then_some(Action::Mask),
-            Body::Encoded(encoding) => must_convert.then_some(Action::Repair(encoding)),
+            ContentKind::Beside => None,
+            // No MIME parts were found. Mail clients then display this whole text, so encode it as
+            // plain text instead of replacing its 8-bit bytes with `?`.
+            ContentKind::Preamble | ContentKind::NoParts | ContentKind::Opaque => {
+                (has_refused_bytes && !measure.protected_search.found).then(|| {
+                    BodyConversion::AsText(measure.charset_to_declare(CharsetDeclaration::Missing))
+                })
+            }
+            ContentKind::Encoded(TransferEncoding::Uuencode) => {
+                has_refused_bytes.then_some(BodyConversion::Mask)
+            }
+            ContentKind::Encoded(encoding) => {
+                must_convert.then_some(BodyConversion::Repair(encoding))
+            }
             _ if !must_convert => None,
-            Body::Text(charset) => Some(encode(measure.charset(charset))),
-            Body::Fields => Some(Action::QuotedPrintable(None)),
-            Body::Other => Some(encode(None)),
+            ContentKind::Text(charset) => Some(encode(measure.charset_to_declare(charset))),
+            ContentKind::Fields => Some(BodyConversion::QuotedPrintable(None)),
+            ContentKind::Other => Some(encode(None)),
         };
         match action {
             None => self.output_has_eight_bit |= eight_bit,
             Some(action) => {
                 self.is_needed = true;
-                if action.change().encoding.is_some() {
+                if action.header_change().encoding.is_some() {
                     self.header_growth += self.growth_if_encoded;
                 }
-                if body == Body::Preamble && action.change().as_text {
+                if body == ContentKind::Preamble && action.header_change().as_text {
                     // Apply the action to the multipart's header too, which is the event just
                     // before its preamble.
                     self.actions.push((self.events - 1, action));
@@ -310,7 +325,7 @@ impl Visitor for PlanBuilder {
         }
     }
 
-    fn delimiter(&mut self, _: &[u8], _: &[u8]) {}
+    fn on_delimiter(&mut self, _: &[u8], _: &[u8]) {}
 }
 
 /// Statistics about a body's bytes, used to choose its encoding and charset.
@@ -334,8 +349,8 @@ impl BodyStats {
         let escaped =
             |byte: &&u8| !matches!(byte, b'\t' | b'\r' | b'\n' | b' '..=b'<' | b'>'..=b'~');
         self.escaped += bytes.iter().filter(escaped).count() as u64;
-        if prologue && self.prologue.len() < PROLOGUE_BYTES {
-            let room = bytes.len().min(PROLOGUE_BYTES - self.prologue.len());
+        if prologue && self.prologue.len() < CHARSET_SNIFF_BYTES {
+            let room = bytes.len().min(CHARSET_SNIFF_BYTES - self.prologue.len());
             self.prologue.extend_from_slice(&bytes[..room]);
         }
         if self.is_not_utf8 {
@@ -376,17 +391,17 @@ impl BodyStats {
     }
 
     /// Returns the charset to declare, or `None` if none is needed.
-    fn charset(&self, declared: Charset) -> Option<&'static str> {
+    fn charset_to_declare(&self, declared: CharsetDeclaration) -> Option<&'static str> {
         let names = |word: &[u8]| {
             let mut all = self.prologue.windows(word.len());
             all.any(|one| one.eq_ignore_ascii_case(word))
         };
         let is_known = match declared {
-            Charset::Declared => true,
-            Charset::Missing => false,
-            Charset::MaybeInBody => names(b"charset") || names(b"encoding="),
+            CharsetDeclaration::Declared => true,
+            CharsetDeclaration::Missing => false,
+            CharsetDeclaration::MaybeInBody => names(b"charset") || names(b"encoding="),
         };
-        if is_known || !self.scan.eight_bit() {
+        if is_known || !self.scan.has_eight_bit() {
             return None;
         }
         let is_utf8 = !self.is_not_utf8 && self.partial_char.is_empty();

@@ -4,21 +4,21 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-/// Maximum width of an encoded line.
-const COLUMNS: usize = 76;
+/// Maximum length in characters of a quoted-printable or base64 line.
+const ENCODED_LINE_CHARS_MAX: usize = 76;
 /// Input bytes per line of base64.
-const BASE64_LINE_BYTES: usize = COLUMNS / 4 * 3;
-pub(crate) const HEXADECIMAL: &[u8; 16] = b"0123456789ABCDEF";
+const BASE64_LINE_BYTES: usize = ENCODED_LINE_CHARS_MAX / 4 * 3;
+pub(crate) const HEX_DIGITS: &[u8; 16] = b"0123456789ABCDEF";
 
 /// Writes a byte as `=XX`.
-pub(crate) fn escape(byte: u8, out: &mut Vec<u8>) {
-    let digit = |value: u8| HEXADECIMAL[usize::from(value & 15)];
+pub(crate) fn write_hex_escape(byte: u8, out: &mut Vec<u8>) {
+    let digit = |value: u8| HEX_DIGITS[usize::from(value & 15)];
     out.extend_from_slice(&[b'=', digit(byte >> 4), digit(byte)]);
 }
 
 /// Encodes all of `content` as quoted-printable.
 pub(crate) fn quoted_printable(content: &[u8]) -> String {
-    let (mut encoder, mut out) = (Encoder::quoted_printable(), Vec::new());
+    let (mut encoder, mut out) = (BodyEncoder::quoted_printable(), Vec::new());
     encoder.push(content, &mut out);
     encoder.finish(&mut out);
     // The encoder writes only ASCII.
@@ -27,7 +27,7 @@ pub(crate) fn quoted_printable(content: &[u8]) -> String {
 
 /// A streaming encoder for a body.
 #[derive(Debug)]
-pub(crate) enum Encoder {
+pub(crate) enum BodyEncoder {
     /// Quoted-printable. `pending` is a space, tab or CR whose encoding depends on the next byte.
     QuotedPrintable {
         column: usize,
@@ -53,43 +53,43 @@ pub(crate) enum Encoder {
     },
 }
 
-impl Encoder {
-    pub(crate) fn quoted_printable() -> Encoder {
-        Encoder::QuotedPrintable {
+impl BodyEncoder {
+    pub(crate) fn quoted_printable() -> BodyEncoder {
+        BodyEncoder::QuotedPrintable {
             column: 0,
             pending: None,
         }
     }
 
-    pub(crate) fn base64() -> Encoder {
-        Encoder::Base64 {
+    pub(crate) fn base64() -> BodyEncoder {
+        BodyEncoder::Base64 {
             line: Vec::with_capacity(BASE64_LINE_BYTES),
             any: false,
         }
     }
 
-    pub(crate) fn repaired_quoted_printable() -> Encoder {
-        Encoder::RepairedQuotedPrintable {
+    pub(crate) fn quoted_printable_repairer() -> BodyEncoder {
+        BodyEncoder::RepairedQuotedPrintable {
             column: 0,
             since_equals: 3,
         }
     }
 
-    pub(crate) fn repaired_base64() -> Encoder {
-        Encoder::RepairedBase64 { column: 0 }
+    pub(crate) fn base64_repairer() -> BodyEncoder {
+        BodyEncoder::RepairedBase64 { column: 0 }
     }
 
-    pub(crate) fn masked() -> Encoder {
-        Encoder::AsciiMask { column: 0 }
+    pub(crate) fn ascii_mask() -> BodyEncoder {
+        BodyEncoder::AsciiMask { column: 0 }
     }
 
     pub(crate) fn push(&mut self, text: &[u8], out: &mut Vec<u8>) {
         match self {
-            Encoder::QuotedPrintable { column, pending } => {
+            BodyEncoder::QuotedPrintable { column, pending } => {
                 let mut rest = text;
                 while let Some((byte, after)) = rest.split_first() {
                     let run = if pending.is_none() {
-                        literal_prefix_len(rest, COLUMNS - 1 - *column)
+                        literal_prefix_len(rest, ENCODED_LINE_CHARS_MAX - 1 - *column)
                     } else {
                         0
                     };
@@ -98,38 +98,38 @@ impl Encoder {
                         *column += run;
                         rest = &rest[run..];
                     } else {
-                        encode_byte(*byte, column, pending, out);
+                        encode_quoted_printable_byte(*byte, column, pending, out);
                         rest = after;
                     }
                 }
             }
-            Encoder::Base64 { line, any } => {
+            BodyEncoder::Base64 { line, any } => {
                 let mut rest = text;
                 while line.len() + rest.len() >= BASE64_LINE_BYTES {
                     let (now, after) = rest.split_at(BASE64_LINE_BYTES - line.len());
                     line.extend_from_slice(now);
-                    base64_line(line, any, out);
+                    flush_base64_line(line, any, out);
                     rest = after;
                 }
                 line.extend_from_slice(rest);
             }
-            Encoder::RepairedQuotedPrintable {
+            BodyEncoder::RepairedQuotedPrintable {
                 column,
                 since_equals,
             } => {
                 for byte in text {
-                    repair_byte(*byte, column, since_equals, out);
+                    repair_quoted_printable_byte(*byte, column, since_equals, out);
                 }
             }
-            Encoder::RepairedBase64 { column } => {
+            BodyEncoder::RepairedBase64 { column } => {
                 for byte in text.iter().filter(|byte| (1..128).contains(*byte)) {
                     let ends = matches!(byte, b'\r' | b'\n');
-                    if *byte == b'-' && matches!(*column, 0 | COLUMNS) {
+                    if *byte == b'-' && matches!(*column, 0 | ENCODED_LINE_CHARS_MAX) {
                         // A hyphen is not base64, and could start a boundary at the beginning of a
                         // line.
                         continue;
                     }
-                    if *column == COLUMNS && !ends {
+                    if *column == ENCODED_LINE_CHARS_MAX && !ends {
                         out.extend_from_slice(b"\r\n");
                         *column = 0;
                     }
@@ -137,7 +137,7 @@ impl Encoder {
                     out.push(*byte);
                 }
             }
-            Encoder::AsciiMask { column } => {
+            BodyEncoder::AsciiMask { column } => {
                 for byte in text {
                     if *column == crate::mime::LINE_BYTES_MAX && *byte != b'\r' {
                         // Break the overlong line. The leading space keeps the remainder from
@@ -155,23 +155,23 @@ impl Encoder {
     /// Flushes pending output at the end of the body.
     pub(crate) fn finish(self, out: &mut Vec<u8>) {
         match self {
-            Encoder::QuotedPrintable {
+            BodyEncoder::QuotedPrintable {
                 mut column,
                 pending: Some(byte),
             } => write_escaped_with_break(byte, &mut column, out),
-            Encoder::Base64 { mut line, mut any } if !line.is_empty() => {
-                base64_line(&mut line, &mut any, out);
+            BodyEncoder::Base64 { mut line, mut any } if !line.is_empty() => {
+                flush_base64_line(&mut line, &mut any, out);
             }
             _ => {}
         }
     }
 }
 
-fn base64_line(line: &mut Vec<u8>, any: &mut bool, out: &mut Vec<u8>) {
+fn flush_base64_line(line: &mut Vec<u8>, any: &mut bool, out: &mut Vec<u8>) {
     if std::mem::replace(any, true) {
         out.extend_from_slice(b"\r\n");
     }
-    let mut chars = [0; COLUMNS];
+    let mut chars = [0; ENCODED_LINE_CHARS_MAX];
     // Cannot fail: the buffer fits exactly one full line.
     if let Ok(count) = STANDARD.encode_slice(&line, &mut chars) {
         out.extend_from_slice(&chars[..count]);
@@ -189,7 +189,12 @@ fn literal_prefix_len(text: &[u8], room: usize) -> usize {
     near[..end.unwrap_or(near.len())].trim_ascii_end().len()
 }
 
-fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut Vec<u8>) {
+fn encode_quoted_printable_byte(
+    byte: u8,
+    column: &mut usize,
+    pending: &mut Option<u8>,
+    out: &mut Vec<u8>,
+) {
     match pending.take() {
         Some(b'\r') if byte == b'\n' => {
             out.extend_from_slice(b"\r\n");
@@ -199,7 +204,7 @@ fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut
         // Write a space or tab literally only if no line ending follows, because some servers strip
         // trailing whitespace.
         Some(space @ (b' ' | b'\t')) if byte != b'\r' => {
-            soft_break(1, column, out);
+            soft_break_if_needed(1, column, out);
             out.push(space);
         }
         Some(other) => write_escaped_with_break(other, column, out),
@@ -208,9 +213,11 @@ fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut
     match byte {
         b' ' | b'\t' | b'\r' => *pending = Some(byte),
         // The hyphen would start the next line, where it could form a boundary.
-        b'-' if *column == COLUMNS - 1 => write_escaped_with_break(byte, column, out),
+        b'-' if *column == ENCODED_LINE_CHARS_MAX - 1 => {
+            write_escaped_with_break(byte, column, out)
+        }
         b'!'..=b'~' if byte != b'=' => {
-            soft_break(1, column, out);
+            soft_break_if_needed(1, column, out);
             out.push(byte);
         }
         _ => write_escaped_with_break(byte, column, out),
@@ -218,14 +225,14 @@ fn encode_byte(byte: u8, column: &mut usize, pending: &mut Option<u8>, out: &mut
 }
 
 fn write_escaped_with_break(byte: u8, column: &mut usize, out: &mut Vec<u8>) {
-    soft_break(3, column, out);
-    escape(byte, out);
+    soft_break_if_needed(3, column, out);
+    write_hex_escape(byte, out);
 }
 
 /// Inserts a soft line break unless `chars` more characters fit. One column is reserved for the
 /// `=`.
-fn soft_break(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
-    if *column + chars > COLUMNS - 1 {
+fn soft_break_if_needed(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
+    if *column + chars > ENCODED_LINE_CHARS_MAX - 1 {
         out.extend_from_slice(b"=\r\n");
         *column = 0;
     }
@@ -234,7 +241,12 @@ fn soft_break(chars: usize, column: &mut usize, out: &mut Vec<u8>) {
 
 /// Repairs one byte of quoted-printable. `since_equals` counts characters since the last `=`, so
 /// that escapes are not split.
-fn repair_byte(byte: u8, column: &mut usize, since_equals: &mut usize, out: &mut Vec<u8>) {
+fn repair_quoted_printable_byte(
+    byte: u8,
+    column: &mut usize,
+    since_equals: &mut usize,
+    out: &mut Vec<u8>,
+) {
     let ends = matches!(byte, b'\r' | b'\n');
     // Break only near the SMTP line limit; lines that merely exceed 76 columns stay intact.
     let breaks = *column >= crate::mime::LINE_BYTES_MAX - 10 && *since_equals > 2 && !ends;
@@ -248,7 +260,7 @@ fn repair_byte(byte: u8, column: &mut usize, since_equals: &mut usize, out: &mut
         *since_equals = if byte == b'=' { 0 } else { *since_equals };
         *since_equals = since_equals.saturating_add(1);
     } else {
-        escape(byte, out);
+        write_hex_escape(byte, out);
         *column += 3;
         *since_equals = 3;
     }
@@ -260,7 +272,7 @@ mod tests {
 
     use super::*;
 
-    fn encoded(mut encoder: Encoder, body: &[u8], piece: usize) -> String {
+    fn encode_in_chunks(mut encoder: BodyEncoder, body: &[u8], piece: usize) -> String {
         let mut out = Vec::new();
         body.chunks(piece)
             .for_each(|one| encoder.push(one, &mut out));
@@ -290,43 +302,49 @@ mod tests {
             piece in 1..100_usize,
         ) {
             let content = pieces.concat();
-            let text = encoded(Encoder::quoted_printable(), &content, piece);
+            let text = encode_in_chunks(BodyEncoder::quoted_printable(), &content, piece);
             prop_assert_eq!(decode(&text), &content[..]);
             let at_once = quoted_printable(&content);
             prop_assert_eq!(decode(&at_once), &content[..]);
             prop_assert!(!at_once.contains('\0'));
             for line in text.split("\r\n") {
-                prop_assert!(line.len() <= COLUMNS && !line.ends_with([' ', '\t']), "{:?}", line);
+                prop_assert!(line.len() <= ENCODED_LINE_CHARS_MAX && !line.ends_with([' ', '\t']), "{:?}", line);
                 prop_assert!(line.is_ascii() && !line.contains(['\r', '\n']));
             }
-            let text = encoded(Encoder::base64(), &content, piece);
-            prop_assert!(text.split("\r\n").all(|line| line.len() <= COLUMNS));
+            let text = encode_in_chunks(BodyEncoder::base64(), &content, piece);
+            prop_assert!(text.split("\r\n").all(|line| line.len() <= ENCODED_LINE_CHARS_MAX));
             prop_assert_eq!(STANDARD.decode(text.replace("\r\n", "")).unwrap(), content);
         }
     }
 
     #[test]
     fn invalid_encoded_bodies_are_repaired_minimally() {
-        let quoted = Encoder::repaired_quoted_printable;
+        let quoted = BodyEncoder::quoted_printable_repairer;
         let right = "a =3D b=\r\n c\r\n";
-        assert_eq!(encoded(quoted(), right.as_bytes(), 3), right);
+        assert_eq!(encode_in_chunks(quoted(), right.as_bytes(), 3), right);
         assert_eq!(
-            encoded(quoted(), "\u{fc}=3D\r\n".as_bytes(), 1),
+            encode_in_chunks(quoted(), "\u{fc}=3D\r\n".as_bytes(), 1),
             "=C3=BC=3D\r\n"
         );
         let long = "=3Dxy".repeat(1000);
-        let text = encoded(quoted(), long.as_bytes(), 100);
+        let text = encode_in_chunks(quoted(), long.as_bytes(), 100);
         assert_eq!(decode(&text), "=xy".repeat(1000).as_bytes());
         assert!(
             text.split("\r\n")
                 .all(|line| line.len() <= crate::mime::LINE_BYTES_MAX)
         );
 
-        let repair_base64 = Encoder::repaired_base64;
+        let repair_base64 = BodyEncoder::base64_repairer;
         let right = format!("{}\r\nQUJD\r\n", "QUJD".repeat(19));
-        assert_eq!(encoded(repair_base64(), right.as_bytes(), 5), right);
-        let text = encoded(repair_base64(), "QU\u{fc}JD".repeat(1000).as_bytes(), 77);
+        assert_eq!(
+            encode_in_chunks(repair_base64(), right.as_bytes(), 5),
+            right
+        );
+        let text = encode_in_chunks(repair_base64(), "QU\u{fc}JD".repeat(1000).as_bytes(), 77);
         assert_eq!(text.replace("\r\n", ""), "QUJD".repeat(1000));
-        assert!(text.split("\r\n").all(|line| line.len() <= COLUMNS));
+        assert!(
+            text.split("\r\n")
+                .all(|line| line.len() <= ENCODED_LINE_CHARS_MAX)
+        );
     }
 }

@@ -2,15 +2,16 @@
 
 use memchr::memmem;
 
-use crate::header::{Field, fields};
+use crate::header::{Field, split_fields};
 use crate::mime::BOUNDARY_BYTES_MAX;
 use crate::mime::field::parameters::{self, Parameter};
 
 /// Fields with a signature over the body (RFC 6376, RFC 8617).
-const SIGNATURES: [&[u8]; 3] = [b"DKIM-Signature", b"ARC-Message-Signature", b"ARC-Seal"];
+const SIGNATURE_FIELD_NAMES: [&[u8]; 3] =
+    [b"DKIM-Signature", b"ARC-Message-Signature", b"ARC-Seal"];
 
 /// Media types, or their suffixes, that indicate signed or encrypted content.
-const PROTECTED_TYPES: [&[u8]; 5] = [
+const SIGNED_OR_ENCRYPTED_MEDIA_TYPES: [&[u8]; 5] = [
     b"multipart/signed",
     b"multipart/encrypted",
     b"pkcs7-mime",
@@ -19,7 +20,7 @@ const PROTECTED_TYPES: [&[u8]; 5] = [
 ];
 
 /// Aliases of US-ASCII. The C library reports `ansi_x3.4-1968` in the default locale.
-const ASCII: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "646"];
+const US_ASCII_ALIASES: [&str; 5] = ["us-ascii", "ansi_x3.4-1968", "ascii", "iso646-us", "646"];
 
 /// The context in which a header block appears.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,7 +57,7 @@ pub(crate) enum BodyKind {
     /// A message (message/rfc822, message/global).
     Message,
     /// A text body, with whether its charset is declared.
-    Text(Charset),
+    Text(CharsetDeclaration),
     /// Machine-readable report fields. Programs read them without decoding, so they must stay as
     /// legible as possible.
     Fields,
@@ -68,7 +69,7 @@ pub(crate) enum BodyKind {
 
 /// Whether a text part declares its charset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Charset {
+pub(crate) enum CharsetDeclaration {
     /// The header declares a charset.
     Declared,
     /// No charset or US-ASCII is declared, and the body cannot declare one.
@@ -79,7 +80,7 @@ pub(crate) enum Charset {
 
 /// How a body is encoded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Encoding {
+pub(crate) enum TransferEncoding {
     /// No encoding (7bit, 8bit, binary), or an unknown one, which mail clients treat the same way.
     None,
     QuotedPrintable,
@@ -92,13 +93,13 @@ pub(crate) enum Encoding {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Entity {
     pub(crate) kind: BodyKind,
-    pub(crate) encoding: Encoding,
+    pub(crate) encoding: TransferEncoding,
     pub(crate) is_message: bool,
 }
 
 impl Entity {
     /// Returns whether both the header and the body are copied without conversion.
-    pub(crate) fn is_copied(&self, forces_ascii: bool) -> bool {
+    pub(crate) fn is_copied_verbatim(&self, forces_ascii: bool) -> bool {
         self.kind == BodyKind::Protected || self.kind == BodyKind::Opaque && !forces_ascii
     }
 
@@ -110,22 +111,22 @@ impl Entity {
             encoding,
             is_message,
         };
-        if place == HeaderContext::Protected || is_message && is_signed(block) {
-            return Some(of(BodyKind::Protected, Encoding::None));
+        if place == HeaderContext::Protected || is_message && has_dkim_or_arc_signature(block) {
+            return Some(of(BodyKind::Protected, TransferEncoding::None));
         }
         if place == HeaderContext::Unstructured {
             let mut search = ProtectedContentSearch::default();
-            let types = fields(block).filter(|field| field.is(b"Content-Type"));
+            let types = split_fields(block).filter(|field| field.has_name(b"Content-Type"));
             types.for_each(|field| search.push(field.value));
             let kind = if search.found {
                 BodyKind::ProtectedBody
             } else {
                 BodyKind::Opaque
             };
-            return Some(of(kind, Encoding::None));
+            return Some(of(kind, TransferEncoding::None));
         }
         let one = |name: &[u8]| {
-            let mut all = fields(block).filter(|field| field.is(name));
+            let mut all = split_fields(block).filter(|field| field.has_name(name));
             let first = all.next().map_or(&b""[..], |field| field.value);
             let first = first.trim_ascii();
             let same = |other: Field<'_>| other.value.trim_ascii() == first;
@@ -135,12 +136,12 @@ impl Entity {
         let encoding = one(b"Content-Transfer-Encoding")?;
         let encoding = encoding.to_ascii_lowercase();
         let mut words = encoding.split(|b| !(b.is_ascii_alphanumeric() || *b == b'-'));
-        // Some senders quote the value.
+        // Take the first word of Content-Transfer-Encoding, because some senders quote the value.
         let encoding = match words.find(|word| !word.is_empty()).unwrap_or_default() {
-            b"quoted-printable" => Encoding::QuotedPrintable,
-            b"base64" => Encoding::Base64,
-            b"x-uuencode" | b"x-uue" | b"uuencode" | b"uue" => Encoding::Uuencode,
-            _ => Encoding::None,
+            b"quoted-printable" => TransferEncoding::QuotedPrintable,
+            b"base64" => TransferEncoding::Base64,
+            b"x-uuencode" | b"x-uue" | b"uuencode" | b"uue" => TransferEncoding::Uuencode,
+            _ => TransferEncoding::None,
         };
         let is_multipart = media_type.starts_with("multipart/");
         let kind = match media_type.split_once('/') {
@@ -150,20 +151,20 @@ impl Entity {
                 BodyKind::Opaque
             }
             _ if media_type.is_empty() && place == HeaderContext::Digest => BodyKind::Message,
-            None => BodyKind::Text(Charset::Missing),
+            None => BodyKind::Text(CharsetDeclaration::Missing),
             Some(("multipart", subtype)) => classify_multipart(subtype, &parameters),
             Some(("message", "rfc822" | "global" | "news")) => BodyKind::Message,
             // A message fragment, or a reference to an external body.
             Some(("message", "partial" | "external-body")) => BodyKind::Opaque,
             Some(("message", _)) => BodyKind::Fields,
             Some(("application", "pkcs7-mime" | "x-pkcs7-mime")) => BodyKind::ProtectedBody,
-            Some(("text", subtype)) => BodyKind::Text(charset(subtype, &parameters)),
+            Some(("text", subtype)) => BodyKind::Text(classify_charset(subtype, &parameters)),
             Some(_) => BodyKind::Other,
         };
         Some(match (kind, encoding) {
-            (kind, Encoding::None) => of(kind, encoding),
+            (kind, TransferEncoding::None) => of(kind, encoding),
             // A multipart cannot be encoded (RFC 2045 section 6.4), so the label is ignored.
-            (kind @ BodyKind::Multipart { .. }, _) => of(kind, Encoding::None),
+            (kind @ BodyKind::Multipart { .. }, _) => of(kind, TransferEncoding::None),
             (BodyKind::Message, _) => of(BodyKind::Other, encoding),
             (kind, _) => of(kind, encoding),
         })
@@ -172,8 +173,12 @@ impl Entity {
 
 /// Returns whether the header block has a DKIM or ARC signature, which changing the message would
 /// break.
-pub fn is_signed(block: &[u8]) -> bool {
-    fields(block).any(|field| SIGNATURES.iter().any(|name| field.is(name)))
+pub fn has_dkim_or_arc_signature(block: &[u8]) -> bool {
+    split_fields(block).any(|field| {
+        SIGNATURE_FIELD_NAMES
+            .iter()
+            .any(|name| field.has_name(name))
+    })
 }
 
 /// Looks for any sign of signed or encrypted content in text whose structure is unknown.
@@ -187,14 +192,16 @@ pub(crate) struct ProtectedContentSearch {
 
 impl ProtectedContentSearch {
     /// Number of bytes kept between chunks. Must exceed the length of the longest searched name.
-    const TAIL_BYTES: usize = 32;
+    const CHUNK_OVERLAP_BYTES: usize = 32;
 
     pub(crate) fn push(&mut self, text: &[u8]) {
         self.tail.extend(text.iter().map(u8::to_ascii_lowercase));
-        let mut names = SIGNATURES.iter().chain(&PROTECTED_TYPES);
+        let mut names = SIGNATURE_FIELD_NAMES
+            .iter()
+            .chain(&SIGNED_OR_ENCRYPTED_MEDIA_TYPES);
         self.found |=
             names.any(|name| memmem::find(&self.tail, &name.to_ascii_lowercase()).is_some());
-        let searched = self.tail.len().saturating_sub(Self::TAIL_BYTES);
+        let searched = self.tail.len().saturating_sub(Self::CHUNK_OVERLAP_BYTES);
         self.tail.drain(..searched);
     }
 }
@@ -236,17 +243,17 @@ fn classify_multipart(subtype: &str, parameters: &[Parameter]) -> BodyKind {
     }
 }
 
-fn charset(subtype: &str, parameters: &[Parameter]) -> Charset {
+fn classify_charset(subtype: &str, parameters: &[Parameter]) -> CharsetDeclaration {
     let named = |one: &Parameter| one.name.trim_end_matches('*') == "charset";
     let declared = parameters.iter().find(|one| named(one));
     let is_ascii = |one: &Parameter| {
         let names = |name: &&str| one.value.eq_ignore_ascii_case(name.as_bytes());
-        ASCII.iter().any(names)
+        US_ASCII_ALIASES.iter().any(names)
     };
     match declared {
-        Some(one) if !one.value.is_empty() && !is_ascii(one) => Charset::Declared,
-        None if subtype != "plain" => Charset::MaybeInBody,
-        _ => Charset::Missing,
+        Some(one) if !one.value.is_empty() && !is_ascii(one) => CharsetDeclaration::Declared,
+        None if subtype != "plain" => CharsetDeclaration::MaybeInBody,
+        _ => CharsetDeclaration::Missing,
     }
 }
 
@@ -267,33 +274,39 @@ mod tests {
         ] {
             assert_eq!(read(sealed).unwrap().kind, BodyKind::Protected, "{sealed}");
         }
-        assert!(!is_signed(b"Subject: x\r\n DKIM-Signature: y\r\n"));
+        assert!(!has_dkim_or_arc_signature(
+            b"Subject: x\r\n DKIM-Signature: y\r\n"
+        ));
     }
 
     #[test]
     fn detects_charset_and_encoding_of_text() {
         for (block, charset, encoding) in [
-            ("", Charset::Missing, Encoding::None),
-            ("Content-Type: text\r\n", Charset::Missing, Encoding::None),
+            ("", CharsetDeclaration::Missing, TransferEncoding::None),
+            (
+                "Content-Type: text\r\n",
+                CharsetDeclaration::Missing,
+                TransferEncoding::None,
+            ),
             (
                 "Content-Type: text/plain; charset=\"us-ascii\"\r\nContent-Transfer-Encoding: 8-bit\r\n",
-                Charset::Missing,
-                Encoding::None,
+                CharsetDeclaration::Missing,
+                TransferEncoding::None,
             ),
             (
                 "Content-Type: text/plain; charset=ANSI_X3.4-1968; boundary=b\r\nContent-Transfer-Encoding: \"base64\"\r\n",
-                Charset::Missing,
-                Encoding::Base64,
+                CharsetDeclaration::Missing,
+                TransferEncoding::Base64,
             ),
             (
                 "content-type: TEXT/HTML\r\ncontent-transfer-encoding: Quoted-Printable;\r\n",
-                Charset::MaybeInBody,
-                Encoding::QuotedPrintable,
+                CharsetDeclaration::MaybeInBody,
+                TransferEncoding::QuotedPrintable,
             ),
             (
                 "Content-Type: text/html; CHARSET=latin1\r\nContent-Transfer-Encoding: BASE64\r\n",
-                Charset::Declared,
-                Encoding::Base64,
+                CharsetDeclaration::Declared,
+                TransferEncoding::Base64,
             ),
         ] {
             let found = read(block).unwrap();

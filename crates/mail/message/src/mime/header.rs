@@ -1,6 +1,6 @@
 //! Rewrites header blocks for a next hop that does not accept them as they are.
 
-use crate::header::fields;
+use crate::header::split_fields;
 use crate::mime::field;
 use crate::mime::scan::ContentScan;
 use crate::mime::{LINE_BYTES_MAX, NextHopSupport};
@@ -27,7 +27,7 @@ pub(crate) struct HeaderChange {
 pub(crate) fn needs_conversion(text: &[u8], support: NextHopSupport) -> bool {
     let mut scan = ContentScan::default();
     scan.push(text);
-    scan.long_line() || scan.eight_bit() && !(support.utf8_header && is_utf8(text))
+    scan.saw_long_line() || scan.has_eight_bit() && !(support.utf8_header && is_utf8(text))
 }
 
 /// Returns whether `text` is valid UTF-8, the only charset that SMTPUTF8 covers (RFC 6532). Next
@@ -37,43 +37,45 @@ fn is_utf8(text: &[u8]) -> bool {
 }
 
 /// Returns the header block of a message, without the blank line.
-pub(crate) fn block(message: &[u8]) -> &[u8] {
+pub(crate) fn header_block(message: &[u8]) -> &[u8] {
     let end = memchr::memmem::find(message, b"\r\n\r\n");
     &message[..end.map_or(message.len(), |end| end + 2)]
 }
 
 /// Returns whether the message's header block is valid UTF-8, as SMTPUTF8 requires.
 pub fn has_utf8_header(message: &[u8]) -> bool {
-    is_utf8(block(message))
+    is_utf8(header_block(message))
 }
 
 /// Writes the converted header block, without the blank line.
-pub(crate) fn rewrite(
+pub(crate) fn rewrite_header_block(
     block: &[u8],
     support: NextHopSupport,
     change: HeaderChange,
     out: &mut Vec<u8>,
 ) {
     let (mut typed, mut encoded, mut versioned) = (false, false, false);
-    for one in fields(block) {
-        versioned |= one.is(b"MIME-Version");
-        let is_type = one.is(b"Content-Type");
-        if one.is(b"Content-Transfer-Encoding") {
+    for one in split_fields(block) {
+        versioned |= one.has_name(b"MIME-Version");
+        let is_type = one.has_name(b"Content-Type");
+        if one.has_name(b"Content-Transfer-Encoding") {
             let again = std::mem::replace(&mut encoded, true);
             match change.encoding {
                 Some(_) if again => {}
-                Some(encoding) => encoding_field(encoding, out),
+                Some(encoding) => write_transfer_encoding_field(encoding, out),
                 None if change.is_ascii && announces_eight_bits(one.value) => {
-                    encoding_field("7bit", out);
+                    write_transfer_encoding_field("7bit", out);
                 }
                 // Replace 8-bit bytes with `?` instead of encoding them. An encoded word could
                 // change which transfer encoding a mail client sees.
-                None if needs_conversion(one.whole, support) => mask(one.whole, out),
+                None if needs_conversion(one.whole, support) => {
+                    mask_eight_bit_bytes(one.whole, out)
+                }
                 None => out.extend_from_slice(one.whole),
             }
         } else if is_type && change.as_text {
             out.extend_from_slice(b"X-Original-");
-            field::rewrite(one, change.forces_ascii, out);
+            field::rewrite_to_seven_bit(one, change.forces_ascii, out);
         } else if let (true, Some(charset)) = (is_type, change.charset) {
             if !std::mem::replace(&mut typed, true) {
                 field::parameters::write(one, Some(charset), out);
@@ -81,11 +83,11 @@ pub(crate) fn rewrite(
         } else if !needs_conversion(one.whole, support) {
             out.extend_from_slice(one.whole);
         } else if one.name.is_ascii() {
-            field::rewrite(one, change.forces_ascii, out);
+            field::rewrite_to_seven_bit(one, change.forces_ascii, out);
         } else {
             // A non-ASCII field name means an mbox `From ` line. It cannot be encoded, so replace
             // its 8-bit bytes with `?`.
-            mask(one.whole, out);
+            mask_eight_bit_bytes(one.whole, out);
         }
     }
     if change.add_mime_version && !versioned {
@@ -97,12 +99,12 @@ pub(crate) fn rewrite(
         );
     }
     if let (Some(encoding), false) = (change.encoding, encoded) {
-        encoding_field(encoding, out);
+        write_transfer_encoding_field(encoding, out);
     }
 }
 
-/// Upper bound on the bytes that [`rewrite`] adds to a header block for the transfer encoding
-/// and charset.
+/// Upper bound on the bytes that [`rewrite_header_block`] adds to a header block for the transfer
+/// encoding and charset.
 pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
     let longest = HeaderChange {
         encoding: Some("quoted-printable"),
@@ -110,22 +112,22 @@ pub(crate) fn growth_if_encoded(block: &[u8]) -> usize {
         add_mime_version: true,
         ..HeaderChange::default()
     };
-    let content_type = fields(block).find(|field| field.is(b"Content-Type"));
+    let content_type = split_fields(block).find(|field| field.has_name(b"Content-Type"));
     let before = content_type.map_or(&b""[..], |field| field.whole);
     let mut after = Vec::new();
-    rewrite(before, NextHopSupport::default(), longest, &mut after);
+    rewrite_header_block(before, NextHopSupport::default(), longest, &mut after);
     after.len().saturating_sub(before.len())
 }
 
 /// Copies text with `?` for each 8-bit byte.
-fn mask(text: &[u8], out: &mut Vec<u8>) {
+fn mask_eight_bit_bytes(text: &[u8], out: &mut Vec<u8>) {
     out.extend(
         text.iter()
             .map(|byte| if byte.is_ascii() { *byte } else { b'?' }),
     );
 }
 
-fn encoding_field(encoding: &str, out: &mut Vec<u8>) {
+fn write_transfer_encoding_field(encoding: &str, out: &mut Vec<u8>) {
     out.extend_from_slice(format!("Content-Transfer-Encoding: {encoding}\r\n").as_bytes());
 }
 

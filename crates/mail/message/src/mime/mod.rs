@@ -24,7 +24,7 @@
 //!
 //! A message that exceeds the limits below, or that parsers could interpret differently, gets an
 //! empty plan and is sent unchanged. The exception is a next hop without 8-bit support, for which
-//! the body is encoded as a single text ([`Analyzer::for_next_hop`]).
+//! the body is encoded as a single text ([`ConversionAnalyzer::for_next_hop`]).
 
 mod analyze;
 mod encode;
@@ -36,30 +36,31 @@ mod parts;
 mod rewrite;
 mod scan;
 
-pub use analyze::{Analyzer, ConversionPlan};
+pub use analyze::{ConversionAnalyzer, ConversionPlan};
 pub(crate) use encode::quoted_printable;
-pub use entity::is_signed;
+pub use entity::has_dkim_or_arc_signature;
 pub use header::has_utf8_header;
-pub use parts::{Part, Parts};
-pub use rewrite::Rewriter;
+pub use parts::{LeafPart, MessageParts};
+pub use rewrite::MimeRewriter;
 pub use scan::ContentScan;
 
 /// Maximum line length in bytes, excluding CRLF (RFC 5321 section 4.5.3.1.6).
 pub const LINE_BYTES_MAX: usize = 998;
 /// Maximum nesting of multiparts and messages. Real mail has a few levels, and each costs a
 /// comparison for every line that starts with two hyphens.
-pub const DEPTH_MAX: usize = 32;
+pub const NESTING_DEPTH_MAX: usize = 32;
 /// Maximum number of parts, counting preambles and epilogues. Bounds the size of the conversion
 /// plan.
-pub const PARTS_MAX: u32 = 20_000;
+pub const PARTS_PER_MESSAGE_MAX: u32 = 20_000;
 /// Maximum length of a boundary in bytes. RFC 2046 section 5.1.1 allows 70, but some programs use
 /// more.
 pub const BOUNDARY_BYTES_MAX: usize = 250;
 /// Maximum size in bytes of a message's or part's header block, the only data that conversion holds
 /// in memory. An edge node accepts half of this size and then prepends its own header fields.
 pub const HEADER_BYTES_MAX: usize = 2 * crate::limits::HEADER_BYTES_MAX;
-/// Maximum parameters per field. A file name of 255 characters needs about 40 sections.
-pub const PARAMETERS_MAX: usize = 1000;
+/// Maximum number of parameters in one header field. A file name of 255 characters needs about 40,
+/// as RFC 2231 continuation sections.
+pub const PARAMETERS_PER_FIELD_MAX: usize = 1000;
 /// Number of bytes by which conversion may grow a message's headers in total, per byte of the
 /// message. Very short words and parts grow more than tenfold, but real mail does not consist only
 /// of those.

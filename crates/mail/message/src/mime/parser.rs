@@ -4,7 +4,7 @@ use memchr::memchr;
 use memchr::memmem::Finder;
 
 use crate::mime::entity::{BodyKind, Entity, HeaderContext};
-use crate::mime::{DEPTH_MAX, HEADER_BYTES_MAX, LINE_BYTES_MAX, PARTS_MAX};
+use crate::mime::{HEADER_BYTES_MAX, LINE_BYTES_MAX, NESTING_DEPTH_MAX, PARTS_PER_MESSAGE_MAX};
 
 /// Number of bytes of an unterminated line that suffice to rule out a MIME delimiter and to decide
 /// whether the line is a header field.
@@ -14,22 +14,22 @@ const LOOKAHEAD_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 pub(crate) trait Visitor {
     /// Starts a message or part, given its header fields and blank line. `blank` is `None` if the
     /// body starts without one.
-    fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>);
+    fn on_entity_start(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>);
     /// Starts a multipart's preamble or epilogue.
-    fn preamble_or_epilogue(&mut self);
+    fn on_preamble_or_epilogue(&mut self);
     /// Receives bytes of a leaf body, preamble or epilogue.
-    fn text(&mut self, bytes: &[u8]);
-    /// Ends the current text. `in_place` is true for a preamble that is followed by a first part,
-    /// or an epilogue after the closing delimiter.
-    fn end(&mut self, in_place: bool);
+    fn on_body_bytes(&mut self, bytes: &[u8]);
+    /// Ends the current leaf body, preamble or epilogue. `in_place` is true for a preamble that is
+    /// followed by a first part, or an epilogue after the closing delimiter.
+    fn on_body_end(&mut self, in_place: bool);
     /// Receives a delimiter line and the preceding line ending, which belongs to the delimiter
     /// (RFC 2046 section 5.1.1).
-    fn delimiter(&mut self, line_end: &[u8], line: &[u8]);
+    fn on_delimiter(&mut self, line_end: &[u8], line: &[u8]);
 }
 
 /// One nesting level of the MIME tree: a multipart or an attached message.
 #[derive(Debug)]
-struct Level {
+struct NestingLevel {
     /// The multipart's boundary, or empty for an attached message.
     boundary: Vec<u8>,
     is_digest: bool,
@@ -51,7 +51,7 @@ enum ParserState {
 /// The streaming MIME parser.
 #[derive(Debug)]
 pub(crate) struct MimeParser {
-    levels: Vec<Level>,
+    levels: Vec<NestingLevel>,
     state: ParserState,
     /// Context of the header block being read.
     header_context: HeaderContext,
@@ -67,7 +67,7 @@ pub(crate) struct MimeParser {
     parts: u32,
     ambiguous: bool,
     /// Whether the parser descends into signed content and treats attached messages as leaves. See
-    /// [`MimeParser::inspecting`].
+    /// [`MimeParser::for_inspection`].
     inspects: bool,
     finder: Finder<'static>,
 }
@@ -94,7 +94,7 @@ impl Default for MimeParser {
 impl MimeParser {
     /// Creates a parser that reads only the outermost header and treats everything after it as one
     /// body.
-    pub(crate) fn flat() -> MimeParser {
+    pub(crate) fn without_parts() -> MimeParser {
         MimeParser {
             header_context: HeaderContext::Unstructured,
             ..MimeParser::default()
@@ -103,7 +103,7 @@ impl MimeParser {
 
     /// Creates a parser for read-only inspection. It descends into signed content, but not into
     /// attached messages.
-    pub(crate) fn inspecting() -> MimeParser {
+    pub(crate) fn for_inspection() -> MimeParser {
         MimeParser {
             inspects: true,
             ..MimeParser::default()
@@ -119,12 +119,12 @@ impl MimeParser {
     /// Parses the next chunk.
     pub(crate) fn push(&mut self, piece: &[u8], visitor: &mut impl Visitor) {
         if self.rest.is_empty() {
-            let used = self.run(piece, false, visitor);
+            let used = self.parse_input(piece, false, visitor);
             self.rest.extend_from_slice(&piece[used..]);
         } else {
             let mut all = std::mem::take(&mut self.rest);
             all.extend_from_slice(piece);
-            let used = self.run(&all, false, visitor);
+            let used = self.parse_input(&all, false, visitor);
             all.drain(..used);
             self.rest = all;
         }
@@ -133,7 +133,7 @@ impl MimeParser {
     /// Ends the message and emits the remaining events.
     pub(crate) fn finish(&mut self, visitor: &mut impl Visitor) {
         let rest = std::mem::take(&mut self.rest);
-        self.run(&rest, true, visitor);
+        self.parse_input(&rest, true, visitor);
         if self.ambiguous {
             return;
         }
@@ -142,21 +142,21 @@ impl MimeParser {
             && self.head.len() > self.head_line
             && !self.ambiguous
         {
-            self.classify_line(visitor);
+            self.process_header_line(visitor);
         }
         self.finish_open_headers(visitor);
-        visitor.text(std::mem::take(&mut self.held_line_ending));
-        visitor.end(self.is_in_epilogue());
+        visitor.on_body_bytes(std::mem::take(&mut self.held_line_ending));
+        visitor.on_body_end(self.is_in_epilogue());
     }
 
     /// Parses `input` and returns the number of bytes consumed.
-    fn run(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
+    fn parse_input(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
         let mut at = 0;
         while at < input.len() && !self.ambiguous {
             let rest = &input[at..];
             let used = match self.state {
-                ParserState::Header => self.header(rest, visitor),
-                ParserState::Text => self.text(rest, last, visitor),
+                ParserState::Header => self.parse_header_bytes(rest, visitor),
+                ParserState::Text => self.parse_body_bytes(rest, last, visitor),
             };
             if used == 0 {
                 return at;
@@ -166,7 +166,7 @@ impl MimeParser {
         input.len()
     }
 
-    fn header(&mut self, input: &[u8], visitor: &mut impl Visitor) -> usize {
+    fn parse_header_bytes(&mut self, input: &[u8], visitor: &mut impl Visitor) -> usize {
         let line = self.head.len() - self.head_line;
         // If the line may not be a field, consume only enough to decide, and never stop inside a
         // line ending.
@@ -182,7 +182,7 @@ impl MimeParser {
         self.head.extend_from_slice(&near[..used]);
         let long = self.head.len() - self.head_line >= LOOKAHEAD_BYTES_MAX;
         if end.is_some() || long && !self.is_header_line() && !self.head.ends_with(b"\r") {
-            self.classify_line(visitor);
+            self.process_header_line(visitor);
         }
         self.ambiguous |= self.head.len() > HEADER_BYTES_MAX;
         used
@@ -198,14 +198,14 @@ impl MimeParser {
     }
 
     /// Classifies the current header line, once it is complete or long enough.
-    fn classify_line(&mut self, visitor: &mut impl Visitor) {
+    fn process_header_line(&mut self, visitor: &mut impl Visitor) {
         let line = &self.head[self.head_line..];
         if matches!(line, b"\r\n" | b"\n") {
             let blank: &[u8] = if line.len() == 2 { b"\r\n" } else { b"\n" };
             self.head.truncate(self.head_line);
             return self.begin_entity(Some(blank), visitor);
         }
-        let delimiter = delimiter(&self.levels, &mut self.ambiguous, line);
+        let delimiter = match_delimiter(&self.levels, &mut self.ambiguous, line);
         if delimiter.is_none() && self.is_header_line() {
             self.head_line = self.head.len();
             return;
@@ -218,7 +218,7 @@ impl MimeParser {
             }
             None => {
                 self.begin_entity(None, visitor);
-                self.run(&line, true, visitor);
+                self.parse_input(&line, true, visitor);
             }
         }
     }
@@ -246,7 +246,7 @@ impl MimeParser {
             self.ambiguous = true;
             return;
         };
-        visitor.entity(&entity, &head, blank);
+        visitor.on_entity_start(&entity, &head, blank);
         (self.state, self.line_start, self.held_line_ending) = (ParserState::Text, true, b"");
         let level = match &entity.kind {
             BodyKind::Multipart {
@@ -255,8 +255,8 @@ impl MimeParser {
                 protected_parts: sealed_parts,
             } => {
                 self.count_part();
-                visitor.preamble_or_epilogue();
-                Level {
+                visitor.on_preamble_or_epilogue();
+                NestingLevel {
                     boundary: boundary.clone(),
                     is_digest: *is_digest,
                     protected_parts: *sealed_parts,
@@ -266,7 +266,7 @@ impl MimeParser {
             }
             BodyKind::Message if !self.inspects => {
                 (self.state, self.header_context) = (ParserState::Header, HeaderContext::Message);
-                Level {
+                NestingLevel {
                     boundary: Vec::new(),
                     is_digest: false,
                     protected_parts: 0,
@@ -276,17 +276,18 @@ impl MimeParser {
             }
             _ => return,
         };
-        let twice = |open: &Level| !open.boundary.is_empty() && open.boundary == level.boundary;
-        self.ambiguous |= self.levels.len() == DEPTH_MAX || self.levels.iter().any(twice);
+        let twice =
+            |open: &NestingLevel| !open.boundary.is_empty() && open.boundary == level.boundary;
+        self.ambiguous |= self.levels.len() == NESTING_DEPTH_MAX || self.levels.iter().any(twice);
         self.levels.push(level);
     }
 
     fn count_part(&mut self) {
         self.parts += 1;
-        self.ambiguous |= self.parts > PARTS_MAX;
+        self.ambiguous |= self.parts > PARTS_PER_MESSAGE_MAX;
     }
 
-    fn text(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
+    fn parse_body_bytes(&mut self, input: &[u8], last: bool, visitor: &mut impl Visitor) -> usize {
         if self.line_start {
             let hyphens = &input[..input.len().min(2)];
             if b"--".starts_with(hyphens) {
@@ -296,12 +297,12 @@ impl MimeParser {
                     return 0;
                 }
                 let line = &near[..end.unwrap_or(near.len())];
-                if let Some(delimiter) = delimiter(&self.levels, &mut self.ambiguous, line) {
+                if let Some(delimiter) = match_delimiter(&self.levels, &mut self.ambiguous, line) {
                     self.handle_delimiter(delimiter, line, visitor);
                     return line.len();
                 }
             }
-            visitor.text(std::mem::take(&mut self.held_line_ending));
+            visitor.on_body_bytes(std::mem::take(&mut self.held_line_ending));
             self.line_start = false;
         }
         let mut lines = self.finder.find_iter(input).map(|end| end + 1);
@@ -320,7 +321,7 @@ impl MimeParser {
             [.., b'\n'] => b"\n",
             _ => b"",
         };
-        visitor.text(&text[..text.len() - held.len()]);
+        visitor.on_body_bytes(&text[..text.len() - held.len()]);
         (self.held_line_ending, self.line_start) = (held, !held.is_empty());
         used
     }
@@ -336,7 +337,7 @@ impl MimeParser {
 
     /// Returns the index of the innermost multipart level.
     fn innermost_multipart(&self) -> Option<usize> {
-        let is_one = |level: &Level| !level.boundary.is_empty();
+        let is_one = |level: &NestingLevel| !level.boundary.is_empty();
         self.levels.iter().rposition(is_one)
     }
 
@@ -352,17 +353,18 @@ impl MimeParser {
         line: &[u8],
         visitor: &mut impl Visitor,
     ) {
-        // Clients that find only a closing delimiter may display the whole preamble.
+        // A preamble counts as properly ended only if a part follows it. Mail clients that find
+        // only a closing delimiter may display the whole preamble.
         let is_before_parts = self.innermost_multipart() == Some(level) && !is_last;
-        visitor.end(is_before_parts || self.is_in_epilogue());
-        visitor.delimiter(std::mem::take(&mut self.held_line_ending), line);
+        visitor.on_body_end(is_before_parts || self.is_in_epilogue());
+        visitor.on_delimiter(std::mem::take(&mut self.held_line_ending), line);
         self.line_start = true;
         self.levels.truncate(level + 1);
         if is_last {
             self.levels[level].is_closed = true;
             self.state = ParserState::Text;
             self.count_part();
-            visitor.preamble_or_epilogue();
+            visitor.on_preamble_or_epilogue();
             return;
         }
         self.state = ParserState::Header;
@@ -381,7 +383,11 @@ impl MimeParser {
 /// Returns the level whose delimiter `line` is, and whether it is the closing one. Sets `ambiguous`
 /// if the line only starts with a boundary, or opens a part after the closing delimiter; mail
 /// clients disagree on both.
-fn delimiter(levels: &[Level], ambiguous: &mut bool, line: &[u8]) -> Option<(usize, bool)> {
+fn match_delimiter(
+    levels: &[NestingLevel],
+    ambiguous: &mut bool,
+    line: &[u8],
+) -> Option<(usize, bool)> {
     let name = line.strip_prefix(b"--")?.trim_ascii_end();
     let all = levels.iter().enumerate().rev();
     let mut all = all.filter(|(_, level)| !level.boundary.is_empty());
@@ -396,8 +402,9 @@ fn delimiter(levels: &[Level], ambiguous: &mut bool, line: &[u8]) -> Option<(usi
     }
     // Ignore a multipart that is in a signed or encrypted part. Such a part is copied unchanged, so
     // it does not matter where a mail client thinks it ends.
-    let is_open =
-        |level: &Level| !level.is_closed && !(1..=level.protected_parts).contains(&level.parts);
+    let is_open = |level: &NestingLevel| {
+        !level.is_closed && !(1..=level.protected_parts).contains(&level.parts)
+    };
     *ambiguous |= all.any(|(_, level)| is_open(level) && name.starts_with(&level.boundary));
     None
 }

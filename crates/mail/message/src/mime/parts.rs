@@ -1,13 +1,13 @@
 //! The parts of a message that is in memory, for callers that inspect it and change nothing.
 
-use crate::header::fields;
+use crate::header::split_fields;
 use crate::mime::entity::{BodyKind, Entity};
 use crate::mime::field::parameters;
 use crate::mime::parser::{MimeParser, Visitor};
 
 /// A part that is not a multipart. An attached message is one part.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Part {
+pub struct LeafPart {
     /// The type and subtype in lower case, or their default.
     pub media_type: String,
     /// The `charset` parameter in lower case.
@@ -22,21 +22,22 @@ pub struct Part {
 
 /// The parts of a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parts {
+pub struct MessageParts {
     /// The parts that are not multiparts, in message order.
-    pub leaves: Vec<Part>,
+    pub leaves: Vec<LeafPart>,
     /// Whether every multipart has a usable boundary and a closing delimiter.
     pub is_complete: bool,
 }
 
-impl Parts {
+impl MessageParts {
     /// Parses a message into parts. Returns `None` if the structure is ambiguous or exceeds the
     /// limits of this crate.
-    pub fn parse(message: &[u8]) -> Option<Parts> {
-        let (mut walk, mut collector) = (MimeParser::inspecting(), Collector::default());
+    pub fn parse(message: &[u8]) -> Option<MessageParts> {
+        let (mut walk, mut collector) =
+            (MimeParser::for_inspection(), LeafPartCollector::default());
         walk.push(message, &mut collector);
         walk.finish(&mut collector);
-        (!walk.is_ambiguous()).then_some(Parts {
+        (!walk.is_ambiguous()).then_some(MessageParts {
             leaves: collector.leaves,
             // A complete multipart has one preamble and one epilogue.
             is_complete: collector.preambles_and_epilogues == 2 * collector.multiparts,
@@ -45,17 +46,17 @@ impl Parts {
 }
 
 #[derive(Default)]
-struct Collector {
-    leaves: Vec<Part>,
-    current: Option<Part>,
+struct LeafPartCollector {
+    leaves: Vec<LeafPart>,
+    current: Option<LeafPart>,
     multiparts: usize,
     preambles_and_epilogues: usize,
 }
 
-impl Visitor for Collector {
-    fn entity(&mut self, entity: &Entity, header: &[u8], _: Option<&[u8]>) {
+impl Visitor for LeafPartCollector {
+    fn on_entity_start(&mut self, entity: &Entity, header: &[u8], _: Option<&[u8]>) {
         let read = |name: &[u8]| {
-            let field = fields(header).find(|field| field.is(name));
+            let field = split_fields(header).find(|field| field.has_name(name));
             let parsed = field.and_then(|field| parameters::parse(field.value));
             parsed.unwrap_or_default()
         };
@@ -70,7 +71,7 @@ impl Visitor for Collector {
             declared => declared,
         };
         let charset = parameters.iter().find(|one| one.name == "charset");
-        self.current = Some(Part {
+        self.current = Some(LeafPart {
             media_type: media_type.to_owned(),
             charset: charset.map(|one| String::from_utf8_lossy(&one.value).to_ascii_lowercase()),
             transfer_encoding: read(b"Content-Transfer-Encoding").0,
@@ -79,28 +80,28 @@ impl Visitor for Collector {
         });
     }
 
-    fn preamble_or_epilogue(&mut self) {
+    fn on_preamble_or_epilogue(&mut self) {
         self.preambles_and_epilogues += 1;
     }
 
-    fn text(&mut self, bytes: &[u8]) {
+    fn on_body_bytes(&mut self, bytes: &[u8]) {
         if let Some(part) = &mut self.current {
             part.body.extend_from_slice(bytes);
         }
     }
 
-    fn end(&mut self, _: bool) {
+    fn on_body_end(&mut self, _: bool) {
         self.leaves.extend(self.current.take());
     }
 
-    fn delimiter(&mut self, _: &[u8], _: &[u8]) {}
+    fn on_delimiter(&mut self, _: &[u8], _: &[u8]) {}
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const MESSAGE: &str = "DKIM-Signature: v=1\r\nContent-Type: multipart/mixed; boundary=b\r\n\r\n\
+    const SIGNED_MULTIPART_MESSAGE: &str = "DKIM-Signature: v=1\r\nContent-Type: multipart/mixed; boundary=b\r\n\r\n\
         preamble\r\n--b\r\nContent-Type: Text/HTML; charset=\"UTF-8\"\r\n\
         Content-Transfer-Encoding: Base64\r\n\r\nYQ==\r\n\
         --b\r\nContent-Type: message/rfc822\r\nContent-Disposition: attachment\r\n\r\n\
@@ -108,15 +109,15 @@ mod tests {
 
     #[test]
     fn splits_signed_messages_but_not_attached_messages() {
-        let parts = Parts::parse(MESSAGE.as_bytes()).unwrap();
-        let html = Part {
+        let parts = MessageParts::parse(SIGNED_MULTIPART_MESSAGE.as_bytes()).unwrap();
+        let html = LeafPart {
             media_type: "text/html".into(),
             charset: Some("utf-8".into()),
             transfer_encoding: "base64".into(),
             is_attachment: false,
             body: b"YQ==".to_vec(),
         };
-        let attached = Part {
+        let attached = LeafPart {
             media_type: "message/rfc822".into(),
             charset: None,
             transfer_encoding: String::new(),
@@ -130,7 +131,9 @@ mod tests {
     #[test]
     fn a_multipart_needs_a_boundary_and_its_closing_delimiter() {
         for missing in ["--b--\r\n", "; boundary=b"] {
-            let parts = Parts::parse(MESSAGE.replace(missing, "").as_bytes()).unwrap();
+            let parts =
+                MessageParts::parse(SIGNED_MULTIPART_MESSAGE.replace(missing, "").as_bytes())
+                    .unwrap();
             assert!(!parts.is_complete, "{missing}");
         }
     }

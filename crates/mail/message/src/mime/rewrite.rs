@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::mime::analyze::{Action, ConversionPlan};
-use crate::mime::encode::Encoder;
+use crate::mime::analyze::{BodyConversion, ConversionPlan};
+use crate::mime::encode::BodyEncoder;
 use crate::mime::entity::{BodyKind, Entity};
 use crate::mime::header::{self, HeaderChange};
 use crate::mime::parser::{MimeParser, Visitor};
@@ -11,24 +11,24 @@ use crate::mime::parser::{MimeParser, Visitor};
 /// Converts a message according to its `ConversionPlan`. The input may be split into different
 /// chunks than when the plan was built.
 #[derive(Debug)]
-pub struct Rewriter {
+pub struct MimeRewriter {
     parser: MimeParser,
-    writer: Writer,
+    writer: ConvertedOutputWriter,
     /// Whether the output so far ends with a line ending.
     ends_with_newline: bool,
 }
 
-impl Rewriter {
+impl MimeRewriter {
     /// Creates a rewriter for a plan that requires changes.
-    pub fn new(plan: Arc<ConversionPlan>) -> Rewriter {
-        Rewriter {
+    pub fn new(plan: Arc<ConversionPlan>) -> MimeRewriter {
+        MimeRewriter {
             parser: if plan.is_flat {
-                MimeParser::flat()
+                MimeParser::without_parts()
             } else {
                 MimeParser::default()
             },
             ends_with_newline: true,
-            writer: Writer {
+            writer: ConvertedOutputWriter {
                 plan,
                 actions_applied: 0,
                 events: 0,
@@ -67,38 +67,40 @@ impl Rewriter {
 }
 
 #[derive(Debug)]
-struct Writer {
+struct ConvertedOutputWriter {
     plan: Arc<ConversionPlan>,
     /// Number of plan actions already applied.
     actions_applied: usize,
     events: u32,
     /// Encoder for the current body, or `None` to copy it.
-    encoder: Option<Encoder>,
+    encoder: Option<BodyEncoder>,
     out: Vec<u8>,
 }
 
-impl Writer {
+impl ConvertedOutputWriter {
     /// Advances to the next parser event that starts a body, and returns the conversion planned for
     /// that body.
-    fn next_action(&mut self) -> Option<Action> {
+    fn next_body_conversion(&mut self) -> Option<BodyConversion> {
         self.events += 1;
         let next = self.plan.actions.get(self.actions_applied);
         let action = next.filter(|(event, _)| *event == self.events);
         let action = action.map(|(_, action)| *action);
         self.actions_applied += usize::from(action.is_some());
-        self.encoder = action.map(Action::encoder);
+        self.encoder = action.map(BodyConversion::encoder);
         action
     }
 }
 
-impl Visitor for Writer {
-    fn entity(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>) {
-        let action = self.next_action();
-        if entity.is_copied(self.plan.forces_ascii) {
+impl Visitor for ConvertedOutputWriter {
+    fn on_entity_start(&mut self, entity: &Entity, fields: &[u8], blank: Option<&[u8]>) {
+        let action = self.next_body_conversion();
+        if entity.is_copied_verbatim(self.plan.forces_ascii) {
             self.out.extend_from_slice(fields);
             return self.out.extend_from_slice(blank.unwrap_or_default());
         }
-        let change = action.map(Action::change).unwrap_or_default();
+        let change = action
+            .map(BodyConversion::header_change)
+            .unwrap_or_default();
         let is_tree = matches!(entity.kind, BodyKind::Multipart { .. });
         let change = HeaderChange {
             add_mime_version: entity.is_message && (change.encoding.is_some() || is_tree),
@@ -106,28 +108,28 @@ impl Visitor for Writer {
             forces_ascii: self.plan.forces_ascii,
             ..change
         };
-        header::rewrite(fields, self.plan.support, change, &mut self.out);
+        header::rewrite_header_block(fields, self.plan.support, change, &mut self.out);
         self.out.extend_from_slice(blank.unwrap_or(b"\r\n"));
     }
 
-    fn preamble_or_epilogue(&mut self) {
-        self.next_action();
+    fn on_preamble_or_epilogue(&mut self) {
+        self.next_body_conversion();
     }
 
-    fn text(&mut self, bytes: &[u8]) {
+    fn on_body_bytes(&mut self, bytes: &[u8]) {
         match &mut self.encoder {
             None => self.out.extend_from_slice(bytes),
             Some(encoder) => encoder.push(bytes, &mut self.out),
         }
     }
 
-    fn end(&mut self, _: bool) {
+    fn on_body_end(&mut self, _: bool) {
         if let Some(encoder) = self.encoder.take() {
             encoder.finish(&mut self.out);
         }
     }
 
-    fn delimiter(&mut self, line_end: &[u8], line: &[u8]) {
+    fn on_delimiter(&mut self, line_end: &[u8], line: &[u8]) {
         self.out.extend_from_slice(line_end);
         self.out.extend_from_slice(line);
     }

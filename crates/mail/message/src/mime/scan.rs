@@ -10,7 +10,7 @@ const WHOLE_LINE_BYTES_MAX: usize = LINE_BYTES_MAX + 2;
 /// Incrementally scans a message for 8-bit bytes, NUL and overlong lines.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ContentScan {
-    eight_bit: bool,
+    has_eight_bit: bool,
     found_long_line: bool,
     has_nul: bool,
     /// Length of the current line in bytes.
@@ -20,24 +20,24 @@ pub struct ContentScan {
 impl ContentScan {
     /// Scans the next chunk.
     pub fn push(&mut self, piece: &[u8]) {
-        self.eight_bit |= !piece.is_ascii();
+        self.has_eight_bit |= !piece.is_ascii();
         self.found_long_line = self.found_long_line || self.has_long_line(piece);
         self.has_nul = self.has_nul || memchr(0, piece).is_some();
     }
 
     /// Returns whether the content can be sent unchanged, given whether the next hop accepts 8-bit
     /// bytes. Content with NUL (RFC 5322 section 4) or overlong lines always needs conversion.
-    pub fn is_acceptable(&self, eight_bit: bool) -> bool {
-        !self.found_long_line && !self.has_nul && (eight_bit || !self.eight_bit)
+    pub fn can_send_unconverted(&self, eight_bit: bool) -> bool {
+        !self.found_long_line && !self.has_nul && (eight_bit || !self.has_eight_bit)
     }
 
     /// Returns whether any byte is above 127.
-    pub fn eight_bit(&self) -> bool {
-        self.eight_bit
+    pub fn has_eight_bit(&self) -> bool {
+        self.has_eight_bit
     }
 
     /// Returns whether any line exceeds 998 bytes.
-    pub fn long_line(&self) -> bool {
+    pub fn saw_long_line(&self) -> bool {
         self.found_long_line
     }
 
@@ -79,14 +79,18 @@ mod tests {
             for piece in [1, 7, 999, 1000, 1001, 10_000] {
                 let mut scan = ContentScan::default();
                 text.as_bytes().chunks(piece).for_each(|one| scan.push(one));
-                assert_eq!(scan.long_line(), long, "{} in {piece}", text.len());
-                assert!(!scan.eight_bit());
+                assert_eq!(scan.saw_long_line(), long, "{} in {piece}", text.len());
+                assert!(!scan.has_eight_bit());
             }
         }
         let mut scan = ContentScan::default();
         scan.push("a\u{fc}b".as_bytes());
-        assert!(scan.eight_bit() && scan.is_acceptable(true) && !scan.is_acceptable(false));
+        assert!(
+            scan.has_eight_bit()
+                && scan.can_send_unconverted(true)
+                && !scan.can_send_unconverted(false)
+        );
         scan.push(b"a\0b");
-        assert!(!scan.is_acceptable(true));
+        assert!(!scan.can_send_unconverted(true));
     }
 }

@@ -6,8 +6,8 @@ use std::collections::{HashMap, VecDeque};
 use bytes::Bytes;
 use message::header::field_name;
 
-use crate::message::{Message, lines, write_line};
-use crate::refusal;
+use crate::message::{Message, split_lines, write_line};
+use crate::sanitize;
 use crate::types::Error;
 
 #[derive(Debug, Default)]
@@ -32,12 +32,12 @@ impl EditableHeader {
     }
 
     pub fn insert(&mut self, index: usize, name: &[u8], value: &[u8]) -> Result<(), Error> {
-        self.insert_field(index, compose(name, value)?);
+        self.insert_field(index, compose_field(name, value)?);
         Ok(())
     }
 
     pub fn replace(&mut self, occurrence: u32, name: &[u8], value: &[u8]) -> Result<(), Error> {
-        let field = compose(name, value)?;
+        let field = compose_field(name, value)?;
         let named = self.by_name.get(&name.to_ascii_lowercase());
         match named.and_then(|named| named.get(occurrence_index(occurrence))) {
             Some(number) => self.all[*number] = Some(field),
@@ -90,13 +90,13 @@ fn occurrence_index(occurrence: u32) -> usize {
 
 /// Builds exactly one field from any value, by dropping blank lines and indenting continuation
 /// lines (RFC 5322 section 2.2.3).
-fn compose(name: &[u8], value: &[u8]) -> Result<Bytes, Error> {
+fn compose_field(name: &[u8], value: &[u8]) -> Result<Bytes, Error> {
     // A field name must be printable ASCII without a colon (RFC 5322 section 3.6.8).
     if name.is_empty() || !name.iter().all(|b| b.is_ascii_graphic() && *b != b':') {
-        return Err(Error::FieldName(refusal::sanitize_reason(name)));
+        return Err(Error::FieldName(sanitize::sanitize_reason(name)));
     }
     let mut field = [name, b":"].concat();
-    let mut lines = lines(value);
+    let mut lines = split_lines(value);
     write_line(lines.next().unwrap_or_default(), &mut field);
     for line in lines.filter(|line| !line.trim_ascii().is_empty()) {
         if !matches!(line.first(), Some(b' ' | b'\t')) {

@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use message::Reply;
-use milter::{Error, OnFailure, Verdict};
+use milter::{Error, FailurePolicy, Verdict};
 use tokio::net::UnixListener;
 
 use crate::scripted::{
-    BODY_BYTES_MAX, CONTENT, Script, ScriptAction, filter, message_text, milter_at, negotiation,
-    packet,
+    BODY_BYTES_MAX, SAMPLE_MESSAGE, ScriptAction, ScriptedMilter, message_text, milter_config_for,
+    milter_packet, negotiation_packet, run_chain_on_message,
 };
 
-fn script_adding_field(field: &str) -> Script {
-    Script::default().on("E", &[packet(b'h', field), packet(b'a', "")])
+fn script_adding_field(field: &str) -> ScriptedMilter {
+    ScriptedMilter::default()
+        .with_response("E", &[milter_packet(b'h', field), milter_packet(b'a', "")])
 }
 
 #[tokio::test]
@@ -22,13 +23,13 @@ async fn later_milter_sees_earlier_changes_over_unix_socket() {
     let listener = UnixListener::bind(&path).unwrap();
     let serve = async move {
         script_adding_field("B\0b\0")
-            .serve(listener.accept().await.unwrap().0)
+            .serve_connection(listener.accept().await.unwrap().0)
             .await
     };
     let received = tokio::spawn(serve);
     let first = script_adding_field("A\0a\0").start().await.0;
-    let second = milter_at(&format!("unix:{}", path.display()));
-    let filtered = filter(&[first, second], "X: y\r\n\r\n").await;
+    let second = milter_config_for(&format!("unix:{}", path.display()));
+    let filtered = run_chain_on_message(&[first, second], "X: y\r\n\r\n").await;
     assert_eq!(
         message_text(&filtered.message),
         "X: y\r\nA: a\r\nB: b\r\n\r\n"
@@ -38,22 +39,25 @@ async fn later_milter_sees_earlier_changes_over_unix_socket() {
 
 #[tokio::test]
 async fn quarantine_continues_chain_and_rejection_ends_it() {
-    let holds = Script::default().on("E", &[packet(b'q', "a\nvirus\0"), packet(b'a', "")]);
+    let holds = ScriptedMilter::default().with_response(
+        "E",
+        &[milter_packet(b'q', "a\nvirus\0"), milter_packet(b'a', "")],
+    );
     let chain = [
         holds.clone().start().await.0,
         script_adding_field("A\0a\0").start().await.0,
     ];
-    let filtered = filter(&chain, CONTENT).await;
+    let filtered = run_chain_on_message(&chain, SAMPLE_MESSAGE).await;
     let reason = "quarantined by milter one: a virus";
     assert_eq!(filtered.verdict, Verdict::Hold(reason.into()));
     assert!(filtered.changed);
 
-    let rejects = Script::default().on("E", &[packet(b'r', "")]);
+    let rejects = ScriptedMilter::default().with_response("E", &[milter_packet(b'r', "")]);
     let mut chain = Vec::new();
-    for script in [holds, rejects, Script::default()] {
+    for script in [holds, rejects, ScriptedMilter::default()] {
         chain.push(script.start().await.0);
     }
-    let filtered = filter(&chain, CONTENT).await;
+    let filtered = run_chain_on_message(&chain, SAMPLE_MESSAGE).await;
     assert_eq!(filtered.verdict, Verdict::Refuse(Reply::filter_rejected()));
     let words: Vec<_> = filtered.runs.iter().map(|run| run.metric_label()).collect();
     assert_eq!(words, ["hold", "reject"]);
@@ -64,27 +68,27 @@ async fn failure_policy_applies_to_unreachable_milter() {
     let folder = tempfile::tempdir().unwrap();
     for (on_failure, verdict, goes_on) in [
         (
-            OnFailure::Defer,
+            FailurePolicy::Defer,
             Verdict::Refuse(Reply::filter_unavailable()),
             false,
         ),
         (
-            OnFailure::Reject,
+            FailurePolicy::Reject,
             Verdict::Refuse(Reply::filter_failed()),
             false,
         ),
-        (OnFailure::Accept, Verdict::Accept, true),
+        (FailurePolicy::Accept, Verdict::Accept, true),
         (
-            OnFailure::Hold,
+            FailurePolicy::Hold,
             Verdict::Hold("milter one failed".into()),
             true,
         ),
     ] {
-        let mut away = milter_at(&format!("unix:{}/none", folder.path().display()));
+        let mut away = milter_config_for(&format!("unix:{}/none", folder.path().display()));
         away.on_failure = on_failure;
-        let filtered = filter(
+        let filtered = run_chain_on_message(
             &[away, script_adding_field("A\0a\0").start().await.0],
-            CONTENT,
+            SAMPLE_MESSAGE,
         )
         .await;
         assert!(matches!(filtered.runs[0].result, Err(Error::Connect(..))));
@@ -94,76 +98,94 @@ async fn failure_policy_applies_to_unreachable_milter() {
 
 #[tokio::test]
 async fn a_milter_that_breaks_the_protocol_changes_nothing() {
-    let at = |step, sent: Vec<u8>| Script::default().on(step, &[sent]);
+    let at = |step, sent: Vec<u8>| ScriptedMilter::default().with_response(step, &[sent]);
     let at_end = |sent: Vec<u8>| {
         at(
             "E",
-            [packet(b'h', "A\0a\0"), sent, packet(b'a', "")].concat(),
+            [milter_packet(b'h', "A\0a\0"), sent, milter_packet(b'a', "")].concat(),
         )
     };
-    let long = |length| packet(b'h', format!("X\0{}\0", "x".repeat(length)));
-    let half = packet(b'b', vec![b'\n'; BODY_BYTES_MAX as usize / 2 + 1]);
+    let long = |length| milter_packet(b'h', format!("X\0{}\0", "x".repeat(length)));
+    let half = milter_packet(b'b', vec![b'\n'; BODY_BYTES_MAX as usize / 2 + 1]);
     let leaves = vec![
-        ScriptAction::Send(packet(b'h', "A\0a\0")),
+        ScriptAction::Send(milter_packet(b'h', "A\0a\0")),
         ScriptAction::Close,
     ];
     for (script, error) in [
         (
-            Script::default().with_actions("O", vec![ScriptAction::Close]),
+            ScriptedMilter::default().with_actions("O", vec![ScriptAction::Close]),
             "during negotiation",
         ),
         (
-            Script::default().with_actions("E", leaves),
+            ScriptedMilter::default().with_actions("E", leaves),
             "before its verdict",
         ),
-        (at("O", negotiation(1, 0, b"")), "version 1"),
-        (at("O", packet(b'a', "")), "no answer to the negotiation"),
-        (at("O", packet(b'O', "\0\0")), "cut short"),
-        (at("O", b"220 mx.example.org ESMTP\r\n".into()), "oversized"),
-        (at("M", packet(b'h', "A\0a\0")), "before the end"),
-        (at_end(vec![0; 4]), "empty packet"),
-        (at_end(packet(b'?', "")), "unknown kind"),
-        (at_end(packet(b'h', "A\0a")), "without an end"),
-        (at_end(packet(b'h', "A: a\r\nB\0b\0")), "field name"),
-        (at_end(packet(b'y', "250 ok\0")), "no refusal"),
-        (at_end(packet(b'+', "<x@example.org>\0")), "add a recipient"),
+        (at("O", negotiation_packet(1, 0, b"")), "version 1"),
         (
-            at_end(packet(b'-', "<b@example.org>\0")),
+            at("O", milter_packet(b'a', "")),
+            "no answer to the negotiation",
+        ),
+        (at("O", milter_packet(b'O', "\0\0")), "cut short"),
+        (at("O", b"220 mx.example.org ESMTP\r\n".into()), "oversized"),
+        (at("M", milter_packet(b'h', "A\0a\0")), "before the end"),
+        (at_end(vec![0; 4]), "empty packet"),
+        (at_end(milter_packet(b'?', "")), "unknown kind"),
+        (at_end(milter_packet(b'h', "A\0a")), "without an end"),
+        (at_end(milter_packet(b'h', "A: a\r\nB\0b\0")), "field name"),
+        (at_end(milter_packet(b'y', "250 ok\0")), "no refusal"),
+        (
+            at_end(milter_packet(b'+', "<x@example.org>\0")),
+            "add a recipient",
+        ),
+        (
+            at_end(milter_packet(b'-', "<b@example.org>\0")),
             "delete a recipient",
         ),
-        (at_end(packet(b'e', "<>\0")), "change the sender"),
+        (at_end(milter_packet(b'e', "<>\0")), "change the sender"),
         (at_end(long(70_000)), "new header fields"),
         (at_end(long(600_000).repeat(2)), "changes to the header"),
         (at_end(b"\x7f\0\0\0b".into()), "a body"),
         (at_end(half.repeat(2)), "a body"),
         (at_end(half.clone()), "a body"),
     ] {
-        let (filtered, _) = script.run(CONTENT).await;
+        let (filtered, _) = script.filter_message(SAMPLE_MESSAGE).await;
         let message = filtered.runs[0].result.as_ref().unwrap_err().to_string();
         assert!(message.contains(error), "{message}: not {error}");
         assert_eq!(
             filtered.verdict,
             Verdict::Refuse(Reply::filter_unavailable())
         );
-        assert_eq!(message_text(&filtered.message), CONTENT);
+        assert_eq!(message_text(&filtered.message), SAMPLE_MESSAGE);
     }
 }
 
 #[tokio::test]
 async fn only_progress_packets_extend_the_timeout() {
-    const TIMEOUT: Duration = Duration::from_secs(1);
+    const MILTER_TIMEOUT: Duration = Duration::from_secs(1);
     let slowly = |sent: Vec<u8>| async move {
-        let step = [ScriptAction::Sleep(TIMEOUT / 10), ScriptAction::Send(sent)];
+        let step = [
+            ScriptAction::Sleep(MILTER_TIMEOUT / 10),
+            ScriptAction::Send(sent),
+        ];
         let acts = step.iter().cycle().take(30).cloned();
-        let acts = acts.chain([ScriptAction::Send(packet(b'a', ""))]).collect();
-        let (mut milter, _) = Script::default().with_actions("E", acts).start().await;
-        milter.timeout = TIMEOUT;
-        filter(&[milter], CONTENT).await.runs.remove(0).result
+        let acts = acts
+            .chain([ScriptAction::Send(milter_packet(b'a', ""))])
+            .collect();
+        let (mut milter, _) = ScriptedMilter::default()
+            .with_actions("E", acts)
+            .start()
+            .await;
+        milter.timeout = MILTER_TIMEOUT;
+        run_chain_on_message(&[milter], SAMPLE_MESSAGE)
+            .await
+            .runs
+            .remove(0)
+            .result
     };
     let (patient, silent, busy) = tokio::join!(
-        slowly(packet(b'p', "")),
+        slowly(milter_packet(b'p', "")),
         slowly(Vec::new()),
-        slowly(packet(b'h', "A\0a\0"))
+        slowly(milter_packet(b'h', "A\0a\0"))
     );
     assert_eq!(patient.unwrap(), Verdict::Accept);
     assert!(matches!(silent, Err(Error::TimedOut(_))), "{silent:?}");
@@ -173,11 +195,14 @@ async fn only_progress_packets_extend_the_timeout() {
 #[tokio::test]
 async fn milter_that_stops_reading_times_out() {
     let stalls = vec![
-        ScriptAction::Send(negotiation(6, 0xf_f080, b"")),
+        ScriptAction::Send(negotiation_packet(6, 0xf_f080, b"")),
         ScriptAction::Sleep(Duration::from_secs(60)),
     ];
-    let (mut milter, _) = Script::default().with_actions("O", stalls).start().await;
+    let (mut milter, _) = ScriptedMilter::default()
+        .with_actions("O", stalls)
+        .start()
+        .await;
     milter.timeout = Duration::from_millis(300);
-    let filtered = filter(&[milter], &"a line\r\n".repeat(3_000_000)).await;
+    let filtered = run_chain_on_message(&[milter], &"a line\r\n".repeat(3_000_000)).await;
     assert!(matches!(filtered.runs[0].result, Err(Error::TimedOut(_))));
 }

@@ -1,16 +1,17 @@
 //! Tests for the changes that a milter makes to a message.
 
 use bytes::Bytes;
-use milter::{Change, Message, Verdict};
+use milter::{Message, MessageChange, Verdict};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-use crate::scripted::{Script, message_text, packet, packet_with_number};
+use crate::scripted::{ScriptedMilter, message_text, milter_packet, packet_with_number};
 
 async fn apply_milter_changes(content: &str, changes: &[Vec<u8>]) -> String {
-    let script = Script::default().on("E", &[changes.concat(), packet(b'c', "")]);
-    let (filtered, _) = script.run(content).await;
+    let script =
+        ScriptedMilter::default().with_response("E", &[changes.concat(), milter_packet(b'c', "")]);
+    let (filtered, _) = script.filter_message(content).await;
     assert_eq!(filtered.verdict, Verdict::Accept, "{:?}", filtered.runs);
     assert!(filtered.changed);
     message_text(&filtered.message)
@@ -20,7 +21,7 @@ async fn apply_milter_changes(content: &str, changes: &[Vec<u8>]) -> String {
 async fn fields_are_added_inserted_changed_and_deleted() {
     let content = "A: 1\r\nB :x\r\n y\r\na: 2\r\nA: 3\r\n\r\nA: body\r\n";
     let changes = [
-        packet(b'h', "Last\0one\ntwo\0"),
+        milter_packet(b'h', "Last\0one\ntwo\0"),
         packet_with_number(b'i', 0, "First\0f\0"),
         packet_with_number(b'm', 2, "A\0second\0"),
         packet_with_number(b'm', 1, "a\0\0"),
@@ -36,20 +37,23 @@ async fn fields_are_added_inserted_changed_and_deleted() {
 
 #[tokio::test]
 async fn a_body_is_replaced_from_parts_or_from_one_large_packet() {
-    let parts = [packet(b'b', "a\r"), packet(b'b', "\nb\n.\nc\rd")];
+    let parts = [
+        milter_packet(b'b', "a\r"),
+        milter_packet(b'b', "\nb\n.\nc\rd"),
+    ];
     let content = "X: y\r\n\r\nold\r\n";
     let expected = "X: y\r\n\r\na\r\nb\r\n.\r\nc d\r\n";
     assert_eq!(apply_milter_changes(content, &parts).await, expected);
     let large = "a line\r\n".repeat(300_000);
     assert!(
-        apply_milter_changes(content, &[packet(b'b', &large)]).await
+        apply_milter_changes(content, &[milter_packet(b'b', &large)]).await
             == format!("X: y\r\n\r\n{large}")
     );
 }
 
 #[tokio::test]
 async fn added_field_does_not_absorb_headerless_body() {
-    let added = apply_milter_changes(" indented\r\n", &[packet(b'h', "X\0y\0")]).await;
+    let added = apply_milter_changes(" indented\r\n", &[milter_packet(b'h', "X\0y\0")]).await;
     assert_eq!(added, "X: y\r\n\r\n indented\r\n");
 }
 
@@ -57,16 +61,21 @@ async fn added_field_does_not_absorb_headerless_body() {
 async fn every_field_of_the_largest_header_can_be_deleted() {
     let count = message::limits::HEADER_BYTES_MAX / "X:\r\n".len() - 1;
     let content = format!("{}\r\n", "X:\r\n".repeat(count));
-    let unheard = crate::scripted::negotiation(6, 0x20, b"");
+    let unheard = crate::scripted::negotiation_packet(6, 0x20, b"");
     let deletions = (1..=count as u32)
         .rev()
         .map(|n| packet_with_number(b'm', n, "X\0\0"));
-    let packets: Vec<_> = deletions.chain([packet(b'a', "")]).collect();
-    let script = Script::default().on("O", &[unheard]).on("E", &packets);
-    assert_eq!(message_text(&script.run(&content).await.0.message), "\r\n");
+    let packets: Vec<_> = deletions.chain([milter_packet(b'a', "")]).collect();
+    let script = ScriptedMilter::default()
+        .with_response("O", &[unheard])
+        .with_response("E", &packets);
+    assert_eq!(
+        message_text(&script.filter_message(&content).await.0.message),
+        "\r\n"
+    );
 }
 
-fn is_canonical(text: &str) -> bool {
+fn has_only_crlf_line_endings(text: &str) -> bool {
     !text.replace("\r\n", "").contains(['\r', '\n']) && text.ends_with("\r\n")
 }
 
@@ -80,11 +89,11 @@ proptest! {
 
     #[test]
     fn values_cannot_inject_fields_or_bare_line_endings(value in "[\r\n \t.a:]{0,12}", body in "[\r\n.a]{0,12}") {
-        let add = Change::Insert { index: 0, name: "X".into(), value: value.into() };
-        let message = Message::new("Y: z\r\n\r\n".into()).apply(&[add, Change::Body(body.into())]).unwrap();
-        prop_assert!(is_canonical(&message_text(&message)));
+        let add = MessageChange::Insert { index: 0, name: "X".into(), value: value.into() };
+        let message = Message::new("Y: z\r\n\r\n".into()).apply_changes(&[add, MessageChange::Body(body.into())]).unwrap();
+        prop_assert!(has_only_crlf_line_endings(&message_text(&message)));
         prop_assert_eq!(&Message::new(message_text(&message).into()), &message);
-        let without = message.apply(&[Change::Delete { occurrence: 1, name: "X".into() }]).unwrap();
+        let without = message.apply_changes(&[MessageChange::Delete { occurrence: 1, name: "X".into() }]).unwrap();
         prop_assert_eq!(&without.header()[..], b"Y: z\r\n\r\n");
     }
 
@@ -105,12 +114,12 @@ proptest! {
             }
             let (name, value) = (Bytes::from(name), Bytes::from(step.to_string()));
             changes.push(match kind {
-                0 => Change::Add { name, value },
-                1 => Change::Insert { index: number - 1, name, value },
-                2 => Change::Replace { occurrence: number, name, value },
-                _ => Change::Delete { occurrence: number, name },
+                0 => MessageChange::Add { name, value },
+                1 => MessageChange::Insert { index: number - 1, name, value },
+                2 => MessageChange::Replace { occurrence: number, name, value },
+                _ => MessageChange::Delete { occurrence: number, name },
             });
         }
-        prop_assert_eq!(message_text(&message.apply(&changes).unwrap()), format!("{}\r\n", list.concat()));
+        prop_assert_eq!(message_text(&message.apply_changes(&changes).unwrap()), format!("{}\r\n", list.concat()));
     }
 }

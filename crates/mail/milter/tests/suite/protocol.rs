@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use message::Reply;
 use milter::limits::FIELD_BYTES_MAX;
-use milter::{Conversation, Message, Next, Verdict};
+use milter::{Message, MilterConversation, NextIoAction, Verdict};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use crate::scripted::{
-    CONTENT, Script, envelope, message_text, negotiation, packet, packet_with_number, session,
+    SAMPLE_MESSAGE, ScriptedMilter, message_text, milter_packet, negotiation_packet,
+    packet_with_number, sample_envelope, sample_session,
 };
 
 /// Returns the command letters of the received packets, excluding macros.
@@ -20,7 +21,9 @@ fn command_letters(received: &[String]) -> String {
 
 #[tokio::test]
 async fn milter_receives_the_whole_session() {
-    let (filtered, received) = Script::default().run(CONTENT).await;
+    let (filtered, received) = ScriptedMilter::default()
+        .filter_message(SAMPLE_MESSAGE)
+        .await;
     let expected = [
         "O[0, 0, 0, 6, 0, 0, 1, 33, 0, 1f, ff, ff]",
         "DCj|mx.example.org|v|Postroad|_|unknown [192.0.2.1]|{daemon_name}|smtp|{client_addr}|192.0.2.1|\
@@ -50,34 +53,39 @@ async fn milter_receives_the_whole_session() {
         (filtered.verdict, filtered.changed),
         (Verdict::Accept, false)
     );
-    assert_eq!(message_text(&filtered.message), CONTENT);
+    assert_eq!(message_text(&filtered.message), SAMPLE_MESSAGE);
 }
 
 /// A header field that exceeds the packet size rejects the message. It must not count as a milter
 /// failure, which `onFailure: Accept` would let through.
 #[tokio::test]
 async fn field_larger_than_a_packet_is_rejected() {
-    let content = |length: usize| format!("X:{}\r\n{CONTENT}", "a".repeat(length - 4));
-    let (filtered, _) = Script::default().run(&content(FIELD_BYTES_MAX)).await;
+    let content = |length: usize| format!("X:{}\r\n{SAMPLE_MESSAGE}", "a".repeat(length - 4));
+    let (filtered, _) = ScriptedMilter::default()
+        .filter_message(&content(FIELD_BYTES_MAX))
+        .await;
     assert_eq!(filtered.verdict, Verdict::Accept);
 
     let larger = content(FIELD_BYTES_MAX + 1);
-    let (filtered, received) = Script::default().run(&larger).await;
+    let (filtered, received) = ScriptedMilter::default().filter_message(&larger).await;
     let text = "a header field has more than 65535 octets";
     let reply = Reply::header_too_large().with_text(text.to_owned());
     assert_eq!(filtered.verdict, Verdict::Refuse(reply));
     assert_eq!(command_letters(&received), "OCHMRRTQ");
 
-    let without_fields = Script::default().on("O", &[negotiation(6, 0x20, b"")]);
-    let (filtered, _) = without_fields.run(&larger).await;
+    let without_fields =
+        ScriptedMilter::default().with_response("O", &[negotiation_packet(6, 0x20, b"")]);
+    let (filtered, _) = without_fields.filter_message(&larger).await;
     assert_eq!(filtered.verdict, Verdict::Accept);
 }
 
 #[tokio::test]
 async fn negotiated_options_skip_steps_and_replies() {
-    let with = |version, options| Script::default().on("O", &[negotiation(version, options, b"")]);
+    let with = |version, options| {
+        ScriptedMilter::default().with_response("O", &[negotiation_packet(version, options, b"")])
+    };
     assert_eq!(
-        command_letters(&with(2, 0).run(CONTENT).await.1),
+        command_letters(&with(2, 0).filter_message(SAMPLE_MESSAGE).await.1),
         "OCHMRRLLNBEQ"
     );
     let unwanted = [
@@ -91,7 +99,7 @@ async fn negotiated_options_skip_steps_and_replies() {
         (0x200, 'T'),
     ];
     for (option, letter) in unwanted {
-        let (_, received) = with(6, option).run(CONTENT).await;
+        let (_, received) = with(6, option).filter_message(SAMPLE_MESSAGE).await;
         assert_eq!(
             command_letters(&received),
             "OCHMRRTLLNBEQ".replace(letter, "")
@@ -113,8 +121,10 @@ async fn negotiated_options_skip_steps_and_replies() {
         (0x8_0000, "B"),
     ];
     for (option, letter) in unanswered {
-        let script = with(6, option).on(letter, &[]).on("E", &[packet(b'd', "")]);
-        let (filtered, received) = script.run(CONTENT).await;
+        let script = with(6, option)
+            .with_response(letter, &[])
+            .with_response("E", &[milter_packet(b'd', "")]);
+        let (filtered, received) = script.filter_message(SAMPLE_MESSAGE).await;
         assert_eq!(command_letters(&received), "OCHMRRTLLNBEQ");
         assert_eq!(filtered.verdict, Verdict::Discard);
     }
@@ -122,8 +132,11 @@ async fn negotiated_options_skip_steps_and_replies() {
 
 #[tokio::test]
 async fn a_milter_gets_the_macros_that_it_asks_for() {
-    let asked = negotiation(6, 0, b"\0\0\0\x05{auth_authen}, {nothing} {j} {j}\0");
-    let (_, received) = Script::default().on("O", &[asked]).run(CONTENT).await;
+    let asked = negotiation_packet(6, 0, b"\0\0\0\x05{auth_authen}, {nothing} {j} {j}\0");
+    let (_, received) = ScriptedMilter::default()
+        .with_response("O", &[asked])
+        .filter_message(SAMPLE_MESSAGE)
+        .await;
     assert!(received.contains(&"DE{auth_authen}|ann|{j}|mx.example.org|".into()));
 }
 
@@ -133,14 +146,21 @@ async fn leading_space_option_is_honored() {
         (0, "LFrom|a@example.com|", "X: y\r\n"),
         (0x10_0000, "LFrom| a@example.com|", "X:y\r\n"),
     ] {
-        let script = Script::default().on("O", &[negotiation(6, options, b"")]);
-        let script = script.on(
+        let script =
+            ScriptedMilter::default().with_response("O", &[negotiation_packet(6, options, b"")]);
+        let script = script.with_response(
             "E",
-            &[packet_with_number(b'i', 0, "X\0y\0"), packet(b'a', "")],
+            &[
+                packet_with_number(b'i', 0, "X\0y\0"),
+                milter_packet(b'a', ""),
+            ],
         );
-        let (filtered, received) = script.run(CONTENT).await;
+        let (filtered, received) = script.filter_message(SAMPLE_MESSAGE).await;
         assert!(received.contains(&heard_as.into()), "{received:?}");
-        assert_eq!(message_text(&filtered.message), format!("{added}{CONTENT}"));
+        assert_eq!(
+            message_text(&filtered.message),
+            format!("{added}{SAMPLE_MESSAGE}")
+        );
     }
 }
 
@@ -148,20 +168,20 @@ async fn leading_space_option_is_honored() {
 async fn body_is_sent_in_packets_until_skip() {
     let body = "a line\r\n".repeat(20_000);
     let content = format!("X: a\0b\r\n\r\n{body}");
-    let (_, received) = Script::default().run(&content).await;
+    let (_, received) = ScriptedMilter::default().filter_message(&content).await;
     let parts: Vec<&str> = received
         .iter()
         .filter_map(|p| p.strip_prefix('B'))
         .collect();
     assert!(parts.len() == 3 && parts[0].len() == 65_535 && parts.concat() == body);
     assert!(received.contains(&"LX|a b|".into()));
-    let skips = Script::default().on("B", &[packet(b's', "")]);
+    let skips = ScriptedMilter::default().with_response("B", &[milter_packet(b's', "")]);
     assert_eq!(
-        command_letters(&skips.run(&content).await.1),
+        command_letters(&skips.filter_message(&content).await.1),
         "OCHMRRTLNBEQ"
     );
     assert_eq!(
-        command_letters(&Script::default().run("").await.1),
+        command_letters(&ScriptedMilter::default().filter_message("").await.1),
         "OCHMRRTNEQ"
     );
 }
@@ -175,8 +195,9 @@ async fn a_verdict_may_come_at_any_step() {
             (b'r', Verdict::Refuse(Reply::filter_rejected())),
             (b't', Verdict::Refuse(Reply::filter_deferred())),
         ] {
-            let script = Script::default().on(step, &[packet(letter, "")]);
-            let (filtered, received) = script.run(CONTENT).await;
+            let script =
+                ScriptedMilter::default().with_response(step, &[milter_packet(letter, "")]);
+            let (filtered, received) = script.filter_message(SAMPLE_MESSAGE).await;
             assert_eq!(filtered.verdict, verdict);
             assert!(command_letters(&received).ends_with(&format!("{step}Q")));
         }
@@ -184,8 +205,9 @@ async fn a_verdict_may_come_at_any_step() {
 }
 
 async fn smtp_reply_for(step: &'static str, milter_reply: &str) -> String {
-    let script = Script::default().on(step, &[packet(b'y', milter_reply)]);
-    match script.run(CONTENT).await.0.verdict {
+    let script =
+        ScriptedMilter::default().with_response(step, &[milter_packet(b'y', milter_reply)]);
+    match script.filter_message(SAMPLE_MESSAGE).await.0.verdict {
         Verdict::Refuse(reply) => String::from_utf8(reply.to_bytes()).unwrap(),
         other => panic!("{other:?}"),
     }
@@ -222,14 +244,14 @@ async fn one_refused_recipient_refuses_the_message_and_is_named() {
 /// Feeds `input` in chunks of `piece` bytes and returns how the conversation ends, or `None` if it
 /// needs more input.
 fn conversation_outcome(input: &[u8], piece: usize) -> Option<String> {
-    let (envelope, message) = (envelope(), Message::new(Bytes::from(CONTENT)));
-    let session = session(&envelope);
-    let mut conversation = Conversation::new(&session, &message, 100);
+    let (envelope, message) = (sample_envelope(), Message::new(Bytes::from(SAMPLE_MESSAGE)));
+    let session = sample_session(&envelope);
+    let mut conversation = MilterConversation::new(&session, &message, 100);
     let mut pieces = input.chunks(piece);
     loop {
-        match conversation.drain() {
-            Ok(Next::Write(_) | Next::Progress) => {}
-            Ok(Next::Read) => conversation.feed(pieces.next()?),
+        match conversation.next_action() {
+            Ok(NextIoAction::Write(_) | NextIoAction::Progress) => {}
+            Ok(NextIoAction::Read) => conversation.feed(pieces.next()?),
             end => return Some(format!("{end:?}")),
         }
     }
@@ -249,8 +271,8 @@ proptest! {
         packets in vec(("[Ocspadrtyqhimbe+x]", "[\\x00\\x00\\x015a\r\n]{0,12}"), 0..8),
         piece in 1..20_usize,
     ) {
-        let mut input = negotiation(6, options, b"");
-        input.extend(packets.iter().flat_map(|(letter, data)| packet(letter.as_bytes()[0], data)));
+        let mut input = negotiation_packet(6, options, b"");
+        input.extend(packets.iter().flat_map(|(letter, data)| milter_packet(letter.as_bytes()[0], data)));
         prop_assert_eq!(conversation_outcome(&input, piece), conversation_outcome(&input, input.len()));
     }
 }

@@ -7,22 +7,22 @@ use serde::de::Error as _;
 /// Error from parsing a JSON Web Key Set.
 #[derive(Debug, thiserror::Error)]
 #[error("it is no JSON Web Key Set (RFC 7517): {0}")]
-pub struct KeysError(#[from] serde_json::Error);
+pub struct JwksParseError(#[from] serde_json::Error);
 
 /// An issuer's public signing keys. Unsupported key types are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Keys(Vec<Jwk>);
+pub struct IssuerKeySet(Vec<Jwk>);
 
-impl Keys {
+impl IssuerKeySet {
     /// Parses the document at an issuer's `jwks_uri`.
     ///
     /// # Errors
     /// Fails if it is not a JSON Web Key Set.
-    pub fn parse(text: &str) -> Result<Keys, KeysError> {
+    pub fn parse(text: &str) -> Result<IssuerKeySet, JwksParseError> {
         let JwkSet { mut keys } = serde_json::from_str(text)?;
         keys.iter().try_for_each(check_well_formed)?;
         keys.retain(|key| verification_key(key).is_some());
-        Ok(Keys(keys))
+        Ok(IssuerKeySet(keys))
     }
 
     /// Returns whether the set has no usable key.
@@ -31,7 +31,7 @@ impl Keys {
     }
 
     /// Returns the keys named `id`, or all keys if `id` is `None`, each with its algorithm.
-    pub(super) fn candidates(
+    pub(super) fn keys_matching_id(
         &self,
         id: Option<&str>,
     ) -> impl Iterator<Item = (DecodingKey, Algorithm)> {

@@ -7,7 +7,7 @@
 //! Errors never contain any part of a token.
 
 mod keys;
-mod service;
+mod service_account;
 
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -15,8 +15,8 @@ use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation};
 use serde::Deserialize;
 
-pub use keys::{Keys, KeysError};
-pub use service::ServiceAccount;
+pub use keys::{IssuerKeySet, JwksParseError};
+pub use service_account::ServiceAccount;
 
 /// Maximum token size in bytes. Kubernetes tokens have about 1,200, and an SMTP client can send
 /// 12,288 in base64.
@@ -48,7 +48,7 @@ pub enum TokenError {
     /// The token is not valid yet.
     #[error("it is not valid yet")]
     NotYetValid,
-    /// The token's lifetime exceeds [`Requirements::lifetime_max`], given here in seconds.
+    /// The token's lifetime exceeds [`TokenRequirements::lifetime_max`], given here in seconds.
     #[error(
         "it is valid for more than {0} seconds; lower its expirationSeconds, or raise access.maxTokenLifetimeSeconds of the RelayCluster"
     )]
@@ -57,7 +57,7 @@ pub enum TokenError {
 
 /// The requirements that a token must meet.
 #[derive(Clone, Copy, Debug)]
-pub struct Requirements<'a> {
+pub struct TokenRequirements<'a> {
     /// The expected `iss` claim.
     pub issuer: &'a str,
     /// The audience that the `aud` claim must include.
@@ -100,7 +100,11 @@ struct Claims {
 ///
 /// # Errors
 /// See [`TokenError`].
-pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<String, TokenError> {
+pub fn verify(
+    token: &str,
+    keys: &IssuerKeySet,
+    required: TokenRequirements<'_>,
+) -> Result<String, TokenError> {
     if token.len() > TOKEN_BYTES_MAX {
         return Err(TokenError::Malformed);
     }
@@ -119,9 +123,13 @@ pub fn verify(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<St
 }
 
 /// Returns the claims of a token with a valid signature, issuer and audience.
-fn decode(token: &str, keys: &Keys, required: Requirements<'_>) -> Result<Claims, TokenError> {
+fn decode(
+    token: &str,
+    keys: &IssuerKeySet,
+    required: TokenRequirements<'_>,
+) -> Result<Claims, TokenError> {
     let header = Header::parse(token).ok_or(TokenError::Malformed)?;
-    let mut candidates = keys.candidates(header.kid.as_deref()).peekable();
+    let mut candidates = keys.keys_matching_id(header.kid.as_deref()).peekable();
     candidates.peek().ok_or(TokenError::UnknownKey)?;
     let algorithm: Algorithm = header.alg.parse().map_err(|_| TokenError::Signature)?;
 

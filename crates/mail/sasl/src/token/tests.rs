@@ -9,48 +9,50 @@ use serde_json::{Value, json};
 
 use super::*;
 
-const ISSUER: &str = "https://kubernetes.default.svc";
-const SUBJECT: &str = "system:serviceaccount:shop:web";
-const NOW: u64 = 1_800_000_000;
-const DAY: u64 = 86_400;
+const TOKEN_ISSUER: &str = "https://kubernetes.default.svc";
+const TOKEN_SUBJECT: &str = "system:serviceaccount:shop:web";
+const NOW_UNIX_SECONDS: u64 = 1_800_000_000;
+const SECONDS_PER_DAY: u64 = 86_400;
 
-enum Signer {
+enum TestTokenSigner {
     Rsa(RsaKeyPair),
     P256(EcdsaKeyPair),
 }
 
-impl Signer {
-    fn rsa() -> Signer {
-        Signer::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).expect("a key"))
+impl TestTokenSigner {
+    fn generate_rsa() -> TestTokenSigner {
+        TestTokenSigner::Rsa(RsaKeyPair::generate(KeySize::Rsa2048).expect("a key"))
     }
 
-    fn p256() -> Signer {
-        Signer::P256(EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"))
+    fn generate_p256() -> TestTokenSigner {
+        TestTokenSigner::P256(
+            EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING).expect("a key"),
+        )
     }
 
     /// Returns the public key as a JWK.
     fn public_jwk(&self, id: &str) -> Value {
         let text = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
         match self {
-            Signer::Rsa(pair) => {
+            TestTokenSigner::Rsa(pair) => {
                 let public = pair.public_key();
                 let n = public.modulus().big_endian_without_leading_zero();
                 let e = public.exponent().big_endian_without_leading_zero();
                 json!({"kty": "RSA", "use": "sig", "alg": "RS256", "kid": id, "n": text(n), "e": text(e)})
             }
-            Signer::P256(pair) => {
+            TestTokenSigner::P256(pair) => {
                 let (x, y) = pair.public_key().as_ref()[1..].split_at(32);
                 json!({"kty": "EC", "use": "sig", "crv": "P-256", "kid": id, "x": text(x), "y": text(y)})
             }
         }
     }
 
-    fn token(&self, header: &Value, claims: &Value) -> String {
+    fn sign_token(&self, header: &Value, claims: &Value) -> String {
         let text = |value: &Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
         let signed = format!("{}.{}", text(header), text(claims));
         let random = SystemRandom::new();
         let signature = match self {
-            Signer::Rsa(pair) => {
+            TestTokenSigner::Rsa(pair) => {
                 let mut signature = vec![0; pair.public_modulus_len()];
                 let signing = pair.sign(
                     &RSA_PKCS1_SHA256,
@@ -61,7 +63,7 @@ impl Signer {
                 signing.expect("it signs");
                 signature
             }
-            Signer::P256(pair) => {
+            TestTokenSigner::P256(pair) => {
                 let signature = pair.sign(&random, signed.as_bytes());
                 signature.expect("it signs").as_ref().to_vec()
             }
@@ -71,43 +73,46 @@ impl Signer {
 }
 
 /// Returns claims as Kubernetes issues them.
-fn claims() -> Value {
+fn sample_claims() -> Value {
     json!({
-        "aud": ["postroad"], "exp": NOW + 3600, "iat": NOW, "nbf": NOW, "iss": ISSUER, "jti": "1", "sub": SUBJECT,
+        "aud": ["postroad"], "exp": NOW_UNIX_SECONDS + 3600, "iat": NOW_UNIX_SECONDS, "nbf": NOW_UNIX_SECONDS, "iss": TOKEN_ISSUER, "jti": "1", "sub": TOKEN_SUBJECT,
         "kubernetes.io": {"namespace": "shop", "serviceaccount": {"name": "web", "uid": "2"}},
     })
 }
 
-fn verify_test_token(keys: &Keys, token: &str) -> Result<String, TokenError> {
-    let wanted = Requirements {
-        issuer: ISSUER,
+fn verify_test_token(keys: &IssuerKeySet, token: &str) -> Result<String, TokenError> {
+    let wanted = TokenRequirements {
+        issuer: TOKEN_ISSUER,
         audience: "postroad",
-        now: NOW,
-        lifetime_max: DAY,
+        now: NOW_UNIX_SECONDS,
+        lifetime_max: SECONDS_PER_DAY,
     };
     verify(token, keys, wanted)
 }
 
 #[test]
 fn accepts_rsa_and_p256_tokens() {
-    for (signer, algorithm) in [(Signer::rsa(), "RS256"), (Signer::p256(), "ES256")] {
+    for (signer, algorithm) in [
+        (TestTokenSigner::generate_rsa(), "RS256"),
+        (TestTokenSigner::generate_p256(), "ES256"),
+    ] {
         let set =
             json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": "AA"}, signer.public_jwk("a")]});
-        let keys = Keys::parse(&set.to_string()).expect("a set");
+        let keys = IssuerKeySet::parse(&set.to_string()).expect("a set");
         for header in [
             json!({"alg": algorithm, "kid": "a"}),
             json!({"alg": algorithm}),
         ] {
-            let token = signer.token(&header, &claims());
-            assert_eq!(verify_test_token(&keys, &token), Ok(SUBJECT.into()));
+            let token = signer.sign_token(&header, &sample_claims());
+            assert_eq!(verify_test_token(&keys, &token), Ok(TOKEN_SUBJECT.into()));
         }
-        let other = signer.token(&json!({"alg": algorithm, "kid": "b"}), &claims());
+        let other = signer.sign_token(&json!({"alg": algorithm, "kid": "b"}), &sample_claims());
         assert_eq!(
             verify_test_token(&keys, &other),
             Err(TokenError::UnknownKey)
         );
         for lie in ["none", "HS256", "RS512"] {
-            let token = signer.token(&json!({"alg": lie, "kid": "a"}), &claims());
+            let token = signer.sign_token(&json!({"alg": lie, "kid": "a"}), &sample_claims());
             assert_eq!(
                 verify_test_token(&keys, &token),
                 Err(TokenError::Signature),
@@ -119,9 +124,9 @@ fn accepts_rsa_and_p256_tokens() {
 
 #[test]
 fn rejects_wrong_issuer_audience_or_time() {
-    let signer = Signer::p256();
+    let signer = TestTokenSigner::generate_p256();
     let set = json!({"keys": [signer.public_jwk("a")]}).to_string();
-    let keys = Keys::parse(&set).expect("a set");
+    let keys = IssuerKeySet::parse(&set).expect("a set");
     let header = json!({"alg": "ES256", "kid": "a"});
     for (field, value, fault) in [
         (
@@ -135,64 +140,76 @@ fn rejects_wrong_issuer_audience_or_time() {
             Some(TokenError::Audience),
         ),
         ("aud", json!("postroad"), None),
-        ("exp", json!(NOW - 61), Some(TokenError::Expired)),
-        ("exp", json!(NOW - 59), None),
-        ("nbf", json!(NOW + 61), Some(TokenError::NotYetValid)),
+        (
+            "exp",
+            json!(NOW_UNIX_SECONDS - 61),
+            Some(TokenError::Expired),
+        ),
+        ("exp", json!(NOW_UNIX_SECONDS - 59), None),
+        (
+            "nbf",
+            json!(NOW_UNIX_SECONDS + 61),
+            Some(TokenError::NotYetValid),
+        ),
         ("exp", json!("soon"), Some(TokenError::Malformed)),
         ("nbf", json!("soon"), Some(TokenError::Malformed)),
-        ("iss", json!([ISSUER]), Some(TokenError::Malformed)),
+        ("iss", json!([TOKEN_ISSUER]), Some(TokenError::Malformed)),
         ("aud", json!([]), Some(TokenError::Audience)),
         ("aud", json!(["postroad", 1]), Some(TokenError::Malformed)),
     ] {
-        let mut claims = claims();
+        let mut claims = sample_claims();
         claims[field] = value;
-        let checked = verify_test_token(&keys, &signer.token(&header, &claims));
+        let checked = verify_test_token(&keys, &signer.sign_token(&header, &claims));
         assert_eq!(checked.err(), fault, "{field}: {}", claims[field]);
     }
 }
 
 #[test]
 fn rejects_missing_claims_and_unknown_critical_headers() {
-    let signer = Signer::p256();
-    let keys = Keys::parse(&json!({"keys": [signer.public_jwk("a")]}).to_string()).unwrap();
+    let signer = TestTokenSigner::generate_p256();
+    let keys = IssuerKeySet::parse(&json!({"keys": [signer.public_jwk("a")]}).to_string()).unwrap();
     for name in ["iss", "sub", "aud", "exp"] {
-        let mut claims = claims();
+        let mut claims = sample_claims();
         claims.as_object_mut().unwrap().remove(name);
-        let token = signer.token(&json!({"alg": "ES256"}), &claims);
+        let token = signer.sign_token(&json!({"alg": "ES256"}), &claims);
         assert_eq!(
             verify_test_token(&keys, &token),
             Err(TokenError::Malformed),
             "{name}"
         );
     }
-    let token = signer.token(&json!({"alg": "ES256", "crit": ["x"], "x": 1}), &claims());
+    let token = signer.sign_token(
+        &json!({"alg": "ES256", "crit": ["x"], "x": 1}),
+        &sample_claims(),
+    );
     assert_eq!(verify_test_token(&keys, &token), Err(TokenError::Malformed));
 }
 
 #[test]
 fn tries_every_key_and_ignores_the_system_clock() {
-    let signer = Signer::p256();
-    let set = json!({"keys": [Signer::p256().public_jwk("a"), signer.public_jwk("b")]});
-    let keys = Keys::parse(&set.to_string()).unwrap();
+    let signer = TestTokenSigner::generate_p256();
+    let set =
+        json!({"keys": [TestTokenSigner::generate_p256().public_jwk("a"), signer.public_jwk("b")]});
+    let keys = IssuerKeySet::parse(&set.to_string()).unwrap();
     // Use one time in the far past and one in the far future, so that verification would fail if it
     // read the system clock.
     for now in [1_000, 100_000_000_000] {
-        let mut claims = claims();
+        let mut claims = sample_claims();
         (claims["iat"], claims["nbf"], claims["exp"]) = (json!(now), json!(now), json!(now + 600));
-        let required = Requirements {
-            issuer: ISSUER,
+        let required = TokenRequirements {
+            issuer: TOKEN_ISSUER,
             audience: "postroad",
             now,
-            lifetime_max: DAY,
+            lifetime_max: SECONDS_PER_DAY,
         };
-        let token = signer.token(&json!({"alg": "ES256"}), &claims);
-        assert_eq!(verify(&token, &keys, required), Ok(SUBJECT.into()));
+        let token = signer.sign_token(&json!({"alg": "ES256"}), &claims);
+        assert_eq!(verify(&token, &keys, required), Ok(TOKEN_SUBJECT.into()));
     }
 }
 
 #[test]
 fn ignores_unsupported_keys_and_rejects_malformed_ones() {
-    let parse = |key: &Value| Keys::parse(&json!({"keys": [key]}).to_string());
+    let parse = |key: &Value| IssuerKeySet::parse(&json!({"keys": [key]}).to_string());
     for key in [
         json!({"kty": "oct", "k": "c2VjcmV0"}),
         json!({"kty": "EC", "crv": "P-384", "x": "AA", "y": "AA"}),
@@ -214,14 +231,14 @@ fn ignores_unsupported_keys_and_rejects_malformed_ones() {
 
 #[test]
 fn a_changed_token_and_a_password_are_refused() {
-    let signer = Signer::p256();
+    let signer = TestTokenSigner::generate_p256();
     let set = json!({"keys": [signer.public_jwk("a")]}).to_string();
-    let keys = Keys::parse(&set).expect("a set");
+    let keys = IssuerKeySet::parse(&set).expect("a set");
     let header = json!({"alg": "ES256", "kid": "a"});
-    let token = signer.token(&header, &claims());
-    let mut other = claims();
+    let token = signer.sign_token(&header, &sample_claims());
+    let mut other = sample_claims();
     other["sub"] = json!("system:serviceaccount:shop:boss");
-    let other = signer.token(&header, &other);
+    let other = signer.sign_token(&header, &other);
     let (signed, _) = other.rsplit_once('.').expect("a token");
     let (_, signature) = token.rsplit_once('.').expect("a token");
     let forged = format!("{signed}.{signature}");
@@ -236,7 +253,7 @@ fn a_changed_token_and_a_password_are_refused() {
 
 #[test]
 fn parses_only_complete_service_account_subjects() {
-    let found = ServiceAccount::from_subject(SUBJECT).expect("it is one");
+    let found = ServiceAccount::from_subject(TOKEN_SUBJECT).expect("it is one");
     assert_eq!((found.namespace, found.name), ("shop", "web"));
     for other in [
         "ann",
@@ -251,19 +268,35 @@ fn parses_only_complete_service_account_subjects() {
 
 #[test]
 fn rejects_excessive_token_lifetime() {
-    let signer = Signer::p256();
-    let keys = Keys::parse(&json!({"keys": [signer.public_jwk("k")]}).to_string()).unwrap();
-    let too_long = Err(TokenError::TooLongLived(DAY));
+    let signer = TestTokenSigner::generate_p256();
+    let keys = IssuerKeySet::parse(&json!({"keys": [signer.public_jwk("k")]}).to_string()).unwrap();
+    let too_long = Err(TokenError::TooLongLived(SECONDS_PER_DAY));
     for (issued, expires, expected) in [
-        (Some(NOW), NOW + DAY, Ok(SUBJECT.to_owned())),
-        (Some(NOW), NOW + 2 * DAY, too_long.clone()),
-        (Some(NOW - 365 * DAY), NOW + 600, too_long.clone()),
-        (Some(NOW + 365 * DAY), NOW + 366 * DAY, too_long.clone()),
-        (None, NOW + 2 * DAY, too_long),
+        (
+            Some(NOW_UNIX_SECONDS),
+            NOW_UNIX_SECONDS + SECONDS_PER_DAY,
+            Ok(TOKEN_SUBJECT.to_owned()),
+        ),
+        (
+            Some(NOW_UNIX_SECONDS),
+            NOW_UNIX_SECONDS + 2 * SECONDS_PER_DAY,
+            too_long.clone(),
+        ),
+        (
+            Some(NOW_UNIX_SECONDS - 365 * SECONDS_PER_DAY),
+            NOW_UNIX_SECONDS + 600,
+            too_long.clone(),
+        ),
+        (
+            Some(NOW_UNIX_SECONDS + 365 * SECONDS_PER_DAY),
+            NOW_UNIX_SECONDS + 366 * SECONDS_PER_DAY,
+            too_long.clone(),
+        ),
+        (None, NOW_UNIX_SECONDS + 2 * SECONDS_PER_DAY, too_long),
     ] {
-        let mut claims = claims();
+        let mut claims = sample_claims();
         (claims["iat"], claims["exp"]) = (json!(issued), json!(expires));
-        let token = signer.token(&json!({"alg": "ES256", "kid": "k"}), &claims);
+        let token = signer.sign_token(&json!({"alg": "ES256", "kid": "k"}), &claims);
         assert_eq!(verify_test_token(&keys, &token), expected, "{claims}");
     }
 }

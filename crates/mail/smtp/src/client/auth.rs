@@ -16,13 +16,13 @@ use sasl::client::{Credentials, Exchange, MechanismSelection};
 use sasl::{Mechanism, Secret, line};
 
 use crate::client::classify::FailureScope;
-use crate::client::types::{Failure, Stage, Verdict};
-use crate::client::{LOGGED_LINE_BYTES_MAX, Session, Step};
+use crate::client::types::{DeliveryVerdict, SessionFailure, Stage};
+use crate::client::{CommandStep, LOGGED_LINE_BYTES_MAX, Session};
 use crate::limits;
 
 /// Maximum challenges per login, so that a host cannot stall the session. No mechanism needs more
 /// than three.
-const CHALLENGES_MAX: u32 = 8;
+const SASL_CHALLENGES_MAX: u32 = 8;
 
 /// Minimum number of consecutive base64 characters that a server's reply must share with a sent
 /// SASL response to count as quoting it.
@@ -30,16 +30,16 @@ const QUOTE_CHARS_MIN: usize = 8;
 /// Minimum length in bytes of a password that is redacted from replies. A shorter one would match
 /// inside ordinary words.
 const PASSWORD_BYTES_MIN: usize = 4;
-const REDACTED: &str = "(hidden)";
+const REDACTION_PLACEHOLDER: &str = "(hidden)";
 
 /// A login that is in progress or has succeeded.
 #[derive(Debug)]
-pub(super) struct Login {
+pub(super) struct LoginState {
     mechanism: Mechanism,
     /// The mechanism to try if the server rejects `mechanism`.
     fallback: Option<Mechanism>,
     /// The permanent refusal of the first mechanism, while the fallback is in progress.
-    refusal: Option<Failure>,
+    refusal: Option<SessionFailure>,
     exchange: Exchange,
     /// An initial response too long for the AUTH command. It is sent after the first challenge
     /// instead.
@@ -52,19 +52,21 @@ pub(super) struct Login {
 
 impl Session {
     /// Starts authentication if credentials are configured. Called after EHLO and any STARTTLS.
-    pub(super) fn log_in(&mut self) {
+    pub(super) fn start_login_if_configured(&mut self) {
         let Some(credentials) = &self.config.login else {
-            return self.ready();
+            return self.enter_idle_state();
         };
         if !self.tls {
             let text = "the login for this next hop goes over TLS only, and the connection has none; require TLS for it";
-            return self.fail_login(report::NO_TLS, text.into());
+            return self.fail_login(report::TLS_NOT_OFFERED, text.into());
         }
         let (offered, selection) = (&self.extensions.auth, self.config.mechanisms);
-        let mut candidates = credentials.candidates(offered, selection).into_iter();
+        let mut candidates = credentials
+            .candidate_mechanisms(offered, selection)
+            .into_iter();
         let Some(mechanism) = candidates.next() else {
             let text = describe_no_usable_mechanism(credentials, offered, selection);
-            return self.fail_login(report::NO_LOGIN, text);
+            return self.fail_login(report::NEXT_HOP_AUTH_FAILED, text);
         };
         let credentials = credentials.clone();
         let mut login = self.send_auth(mechanism, &credentials);
@@ -81,11 +83,11 @@ impl Session {
     /// Takes the rejection of the first SASL mechanism, to report it if the session ends during the
     /// fallback. Some servers disconnect after a wrong password. Reporting that as a lost
     /// connection would cause an immediate retry.
-    pub(super) fn take_login_refusal(&mut self) -> Option<Failure> {
+    pub(super) fn take_login_refusal(&mut self) -> Option<SessionFailure> {
         self.login.as_mut()?.refusal.take()
     }
 
-    fn send_auth(&mut self, mechanism: Mechanism, credentials: &Credentials) -> Login {
+    fn send_auth(&mut self, mechanism: Mechanism, credentials: &Credentials) -> LoginState {
         let (exchange, initial) = Exchange::new(mechanism, credentials, &self.config.nonce);
         let initial = initial.map(|bytes| line::encode(&bytes));
         let command = format!("AUTH {mechanism}");
@@ -102,7 +104,7 @@ impl Session {
             self.output.extend_from_slice(initial.expose().as_bytes());
         }
         self.end_login_line();
-        Login {
+        LoginState {
             mechanism,
             fallback: None,
             refusal: None,
@@ -115,14 +117,14 @@ impl Session {
 
     fn end_login_line(&mut self) {
         self.output.extend_from_slice(b"\r\n");
-        self.expected.push_back(Step::Auth);
-        self.await_reply();
+        self.expected.push_back(CommandStep::Auth);
+        self.start_reply_timeout();
     }
 
     /// Handles the reply to AUTH or to a SASL response.
-    pub(super) fn login_reply(&mut self, reply: Reply) {
+    pub(super) fn handle_auth_reply(&mut self, reply: Reply) {
         let Some(mut login) = self.login.take() else {
-            return self.ready();
+            return self.enter_idle_state();
         };
         if reply.is_success() {
             return match login.exchange.finish() {
@@ -130,19 +132,19 @@ impl Session {
                     login.refusal = None;
                     login.sent.clear();
                     self.login = Some(login);
-                    self.ready();
+                    self.enter_idle_state();
                 }
-                Err(fault) => self.fail_login(report::NO_LOGIN, fault.to_string()),
+                Err(fault) => self.fail_login(report::NEXT_HOP_AUTH_FAILED, fault.to_string()),
             };
         }
         if !reply.is_intermediate() {
-            return self.login_refused(login, reply);
+            return self.handle_auth_rejection(login, reply);
         }
         login.challenges += 1;
-        if login.challenges > CHALLENGES_MAX {
+        if login.challenges > SASL_CHALLENGES_MAX {
             let text =
                 "the next hop asks for one response after the other, and never ends the login";
-            return self.fail_login(report::PROTOCOL, text.into());
+            return self.fail_login(report::SMTP_PROTOCOL_ERROR, text.into());
         }
         let response = match login.deferred_initial_response.take() {
             Some(initial) => Ok(initial),
@@ -150,7 +152,7 @@ impl Session {
             // needs the content fails.
             None => {
                 let challenge = line::decode(&reply.text).unwrap_or_default();
-                let response = login.exchange.challenge(&challenge);
+                let response = login.exchange.respond_to_challenge(&challenge);
                 response.map(|bytes| line::encode(&bytes))
             }
         };
@@ -161,12 +163,13 @@ impl Session {
                 self.login = Some(login);
                 self.end_login_line();
             }
-            Err(fault) => self.fail_login(report::NO_LOGIN, fault.to_string()),
+            Err(fault) => self.fail_login(report::NEXT_HOP_AUTH_FAILED, fault.to_string()),
         }
     }
 
-    /// Tries the fallback, or ends the session with the more informative refusal.
-    fn login_refused(&mut self, login: Login, reply: Reply) {
+    /// Handles a rejected AUTH: tries the fallback SASL mechanism, or ends the session with the
+    /// more informative of the two mechanisms' rejections.
+    fn handle_auth_rejection(&mut self, login: LoginState, reply: Reply) {
         let code = reply.code;
         let text = redact_credentials(&reply.text, &login.sent, self.config.login.as_ref());
         let failure = self.failure_from_reply(reply.with_text(text), Stage::Auth);
@@ -176,7 +179,7 @@ impl Session {
             // Report the first mechanism's rejection, unless this reply is 534 or 535, the only
             // codes about the credentials (RFC 4954 section 6).
             let first = login.refusal.filter(|_| !matches!(code, 534 | 535));
-            return self.end(first.unwrap_or(failure));
+            return self.end_with_failure(first.unwrap_or(failure));
         };
         let mut next = self.send_auth(mechanism, &credentials);
         next.sent.extend(login.sent);
@@ -186,9 +189,9 @@ impl Session {
 
     /// Ends the session with an authentication failure that needs an administrator's attention.
     fn fail_login(&mut self, enhanced: EnhancedCode, text: String) {
-        self.end(Failure {
+        self.end_with_failure(SessionFailure {
             stage: Stage::Auth,
-            verdict: Verdict::Deferred,
+            verdict: DeliveryVerdict::Deferred,
             scope: FailureScope::Setup,
             reply: None,
             enhanced,
@@ -198,10 +201,19 @@ impl Session {
 
     /// Returns whether the reply means that the login is no longer valid, because a token expired
     /// or the password changed. Only a new session can log in again.
-    pub(super) fn login_expired(&self, step: Step, reply: &Reply, stage: Stage) -> bool {
+    pub(super) fn is_login_expired_reply(
+        &self,
+        step: CommandStep,
+        reply: &Reply,
+        stage: Stage,
+    ) -> bool {
         let can_ask = matches!(
             step,
-            Step::Mail | Step::Rcpt(_) | Step::Data | Step::Chunk | Step::FinalDot
+            CommandStep::Mail
+                | CommandStep::Rcpt(_)
+                | CommandStep::Data
+                | CommandStep::Chunk
+                | CommandStep::FinalDot
         );
         let asks = match reply.code {
             535 => true,
@@ -235,7 +247,7 @@ fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credenti
         Credentials::Token { token, .. } => token.expose(),
     });
     let text = match secret.filter(|secret| secret.len() >= PASSWORD_BYTES_MIN) {
-        Some(secret) => text.replace(secret, REDACTED),
+        Some(secret) => text.replace(secret, REDACTION_PLACEHOLDER),
         None => text.to_owned(),
     };
     let ends_word = |c: char| !(c.is_ascii_alphanumeric() || c == '+' || c == '/');
@@ -243,7 +255,7 @@ fn redact_credentials(text: &str, sent: &[Secret], credentials: Option<&Credenti
     for part in text.split_inclusive(ends_word) {
         let word = part.trim_end_matches(ends_word);
         shown.push_str(if is_quote(word.as_bytes()) {
-            REDACTED
+            REDACTION_PLACEHOLDER
         } else {
             word
         });
@@ -262,7 +274,7 @@ fn describe_no_usable_mechanism(
                 or declare no login"
             .into();
     }
-    let usable = credentials.candidates(offered, MechanismSelection::Any);
+    let usable = credentials.candidate_mechanisms(offered, MechanismSelection::Any);
     let offered = &offered[..offered.floor_char_boundary(LOGGED_LINE_BYTES_MAX)];
     if let (MechanismSelection::Only(only), Some(best)) = (selection, usable.first()) {
         return format!(

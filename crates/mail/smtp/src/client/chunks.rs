@@ -11,8 +11,8 @@ use bytes::Bytes;
 use message::Reply;
 
 use crate::client::types::{Output, Question, Stage};
-use crate::client::{ClientState, Session, Step};
-use crate::dot::Encoder;
+use crate::client::{ClientSessionState, CommandStep, Session};
+use crate::dot::DotStuffer;
 use crate::limits;
 
 /// Maximum length of a BDAT command in bytes.
@@ -24,12 +24,12 @@ pub(super) struct ChunkBuffer {
     pieces: Vec<Bytes>,
     size: usize,
     /// Tracks whether the last line is terminated. No dot-stuffing is applied.
-    lines: Encoder,
+    lines: DotStuffer,
 }
 
 impl ChunkBuffer {
     fn push(&mut self, piece: Bytes) {
-        self.lines.advance(&piece);
+        self.lines.track_unchanged_chunk(&piece);
         self.size += piece.len();
         if !piece.is_empty() {
             self.pieces.push(piece);
@@ -37,14 +37,14 @@ impl ChunkBuffer {
     }
 
     /// Terminates the last line, so that the content is the same as with DATA.
-    fn finish_line(&mut self) {
+    fn terminate_last_line(&mut self) {
         let mut end = Vec::new();
-        self.lines.finish_line(&mut end);
+        self.lines.terminate_last_line(&mut end);
         self.push(end.into());
     }
 
     /// Writes the chunk that completes the message.
-    pub(super) fn write_last(&mut self, out: &mut Vec<u8>) {
+    pub(super) fn write_last_chunk(&mut self, out: &mut Vec<u8>) {
         out.reserve(COMMAND_BYTES_MAX + self.size);
         // Writing to a `Vec` cannot fail.
         let _ = write!(out, "BDAT {} LAST\r\n", self.size);
@@ -57,7 +57,7 @@ impl ChunkBuffer {
 impl Session {
     /// Returns whether content is sent with BDAT. Requires PIPELINING; otherwise each chunk would
     /// wait for a reply, whereas DATA streams.
-    pub fn uses_chunks(&self) -> bool {
+    pub fn uses_bdat(&self) -> bool {
         let allowed = self.config.chunking && !self.config.lmtp;
         allowed && self.extensions.chunking && self.extensions.pipelining
     }
@@ -68,13 +68,13 @@ impl Session {
 
     /// Buffers the content from an `Answer::Body`, and sends a BDAT chunk once enough has
     /// accumulated.
-    pub(super) fn chunk_content(&mut self, bytes: Bytes, last: bool) {
+    pub(super) fn buffer_bdat_content(&mut self, bytes: Bytes, last: bool) {
         let Some(held) = self.chunk_buffer() else {
             return;
         };
         held.push(bytes);
         if last {
-            held.finish_line();
+            held.terminate_last_line();
         }
         if held.size > limits::LAST_CHUNK_BYTES_MAX {
             let size = std::mem::take(&mut held.size);
@@ -82,9 +82,9 @@ impl Session {
             self.send_chunk(size, pieces);
         }
         if last {
-            self.await_chunks()
+            self.await_chunk_replies()
         } else {
-            self.ask_content()
+            self.request_content()
         }
     }
 
@@ -99,33 +99,33 @@ impl Session {
             }
         }
         self.flush();
-        self.expected.push_back(Step::Chunk);
+        self.expected.push_back(CommandStep::Chunk);
     }
 
     /// After the last content, waits for outstanding chunk replies and then asks to send LAST.
-    fn await_chunks(&mut self) {
+    fn await_chunk_replies(&mut self) {
         if self.expected.is_empty() {
-            self.state = ClientState::AwaitingDotConfirmation;
+            self.state = ClientSessionState::AwaitingDotConfirmation;
             self.deadline = self.now + self.config.timeouts.block;
             return self
                 .pending
                 .push_back(Output::Ask(Question::ConfirmFinalDot));
         }
-        self.state = ClientState::AwaitingReply;
-        self.await_reply();
+        self.state = ClientSessionState::AwaitingReply;
+        self.start_reply_timeout();
     }
 
     /// Handles the reply to a BDAT chunk other than the last.
-    pub(super) fn chunk_reply(&mut self, reply: Reply) {
+    pub(super) fn handle_chunk_reply(&mut self, reply: Reply) {
         if !reply.is_success() {
             // RFC 3030 section 2: send no further chunk. End the session, as for a rejection during
             // DATA.
             self.pending
                 .retain(|output| !matches!(output, Output::Write(_)));
-            return self.end(self.failure_from_reply(reply, Stage::Body));
+            return self.end_with_failure(self.failure_from_reply(reply, Stage::Body));
         }
-        if self.state == ClientState::AwaitingReply {
-            self.await_chunks();
+        if self.state == ClientSessionState::AwaitingReply {
+            self.await_chunk_replies();
         }
     }
 
@@ -135,8 +135,8 @@ impl Session {
     /// This happens when a firewall or proxy forwards CHUNKING but does not understand BDAT. The
     /// proxy then reads content as commands, so the session ends and the message is deferred. The
     /// caller may retry with DATA.
-    pub(super) fn bdat_is_unknown(&mut self, step: Step, reply: &Reply) -> bool {
-        matches!(step, Step::Chunk | Step::FinalDot)
+    pub(super) fn bdat_is_unknown(&mut self, step: CommandStep, reply: &Reply) -> bool {
+        matches!(step, CommandStep::Chunk | CommandStep::FinalDot)
             && matches!(reply.code, 500..=504)
             && self.chunk_buffer().is_some()
     }

@@ -12,8 +12,8 @@ mod phrases;
 mod reason;
 mod rules;
 
-pub use reason::{reason, reason_from_reply};
-use rules::RULES;
+pub use reason::{classify_rejection, reason_from_reply};
+use rules::CLASSIFICATION_RULES;
 
 /// Maximum bytes of reply text examined. Replies can be much longer, but the cause comes early.
 const EXAMINED_TEXT_BYTES_MAX: usize = 4096;
@@ -24,7 +24,7 @@ const EXCHANGE_ERROR_PREFIX: &str = "storedrv.";
 
 /// How the next hop was chosen.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum NextHop {
+pub enum NextHopKind {
     /// The recipient's own server, found by MX or address lookup.
     #[default]
     Mx,
@@ -46,22 +46,22 @@ pub enum FailureScope {
 
 impl FailureScope {
     /// Classifies a negative reply.
-    pub fn classify(reply: &Reply, stage: Stage, hop: NextHop) -> FailureScope {
-        let words = ReplyText::normalize(&reply.text, stage);
-        let mut rules = RULES.iter();
+    pub fn classify(reply: &Reply, stage: Stage, hop: NextHopKind) -> FailureScope {
+        let words = NormalizedReplyText::normalize(&reply.text, stage);
+        let mut rules = CLASSIFICATION_RULES.iter();
         let rule = rules.find(|rule| rule.matches(stage, reply, &words, hop));
         rule.map_or(FailureScope::Message, |rule| rule.scope)
     }
 }
 
 /// A rule for classifying replies. An empty list matches anything.
-struct Rule {
+struct ClassificationRule {
     stages: &'static [Stage],
-    codes: CodePattern,
-    enhanced: &'static [StatusPattern],
-    /// The text must contain one of these phrases.
+    codes: ReplyCodePattern,
+    enhanced: &'static [EnhancedCodePattern],
+    /// The reply text must contain one of these phrases.
     phrases: &'static [&'static str],
-    /// The text must also contain one of these phrases.
+    /// The reply text must contain one of these phrases in addition to one of `phrases`.
     and_phrases: &'static [&'static str],
     declared_only: bool,
     scope: FailureScope,
@@ -71,7 +71,7 @@ struct Rule {
     explanation: &'static str,
 }
 
-enum CodePattern {
+enum ReplyCodePattern {
     /// Any 4xx or 5xx code.
     Any,
     Permanent,
@@ -80,21 +80,27 @@ enum CodePattern {
 
 /// A pattern for enhanced status codes. The class is not compared.
 #[derive(PartialEq)]
-enum StatusPattern {
+enum EnhancedCodePattern {
     /// The reply has no enhanced code.
     Absent,
     /// Any code with this subject.
     Subject(u16),
-    /// A subject and an inclusive range of details.
+    /// An enhanced status code's subject, and an inclusive range of its detail values.
     Details(u16, u16, u16),
 }
 
-impl Rule {
-    fn matches(&self, stage: Stage, reply: &Reply, words: &ReplyText, hop: NextHop) -> bool {
+impl ClassificationRule {
+    fn matches(
+        &self,
+        stage: Stage,
+        reply: &Reply,
+        words: &NormalizedReplyText,
+        hop: NextHopKind,
+    ) -> bool {
         let code = match self.codes {
-            CodePattern::Any => true,
-            CodePattern::Permanent => reply.is_permanent(),
-            CodePattern::These(codes) => codes.contains(&reply.code),
+            ReplyCodePattern::Any => true,
+            ReplyCodePattern::Permanent => reply.is_permanent(),
+            ReplyCodePattern::These(codes) => codes.contains(&reply.code),
         };
         code && self.matches_with_any_code(stage, reply, words, hop)
     }
@@ -104,24 +110,24 @@ impl Rule {
         &self,
         stage: Stage,
         reply: &Reply,
-        words: &ReplyText,
-        hop: NextHop,
+        words: &NormalizedReplyText,
+        hop: NextHopKind,
     ) -> bool {
-        let one_of = |phrases: &[&str]| phrases.is_empty() || words.contains_any(phrases);
+        let one_of = |phrases: &[&str]| phrases.is_empty() || words.contains_any_phrase(phrases);
         (self.stages.is_empty() || self.stages.contains(&stage))
             && (self.enhanced.is_empty() || self.enhanced.iter().any(|s| s.matches(reply.enhanced)))
-            && (!self.declared_only || hop == NextHop::Declared)
+            && (!self.declared_only || hop == NextHopKind::Declared)
             && one_of(self.phrases)
             && one_of(self.and_phrases)
     }
 }
 
-impl StatusPattern {
+impl EnhancedCodePattern {
     fn matches(&self, enhanced: Option<EnhancedCode>) -> bool {
         match (self, enhanced) {
-            (StatusPattern::Absent, None) => true,
-            (StatusPattern::Subject(subject), Some(code)) => code.subject == *subject,
-            (StatusPattern::Details(subject, from, to), Some(code)) => {
+            (EnhancedCodePattern::Absent, None) => true,
+            (EnhancedCodePattern::Subject(subject), Some(code)) => code.subject == *subject,
+            (EnhancedCodePattern::Details(subject, from, to), Some(code)) => {
                 code.subject == *subject && (*from..=*to).contains(&code.detail)
             }
             _ => false,
@@ -131,14 +137,14 @@ impl StatusPattern {
 
 /// Reply text normalized to lower-case, space-delimited words. Email addresses, host names and
 /// dotted numbers are dropped, so that `michelo@helo.example` does not match HELO. IP addresses
-/// become [`ReplyText::IP`].
-struct ReplyText(String);
+/// become [`NormalizedReplyText::IP_PLACEHOLDER`].
+struct NormalizedReplyText(String);
 
-impl ReplyText {
+impl NormalizedReplyText {
     /// Placeholder for any IP address, also used in the rule phrases.
-    const IP: &'static str = "192.0.2.1";
+    const IP_PLACEHOLDER: &'static str = "192.0.2.1";
 
-    fn normalize(text: &str, stage: Stage) -> ReplyText {
+    fn normalize(text: &str, stage: Stage) -> NormalizedReplyText {
         let text = text[..text.floor_char_boundary(EXAMINED_TEXT_BYTES_MAX)].to_ascii_lowercase();
         let text = without_local_parts(&text);
         // Once the server has seen the content, a URL in its reply may be the sender's.
@@ -159,7 +165,7 @@ impl ReplyText {
                 let piece = piece.trim_end_matches(['.', ':', '!', '?', '\'']);
                 let address = piece.strip_prefix("ipv6:").unwrap_or(piece);
                 if address.parse::<IpAddr>().is_ok() {
-                    add(ReplyText::IP);
+                    add(NormalizedReplyText::IP_PLACEHOLDER);
                 } else if !is_link
                     && (!piece.contains('.') || piece.starts_with(EXCHANGE_ERROR_PREFIX))
                 {
@@ -169,15 +175,15 @@ impl ReplyText {
                     // Keep block list names that appear in a host name, because some servers reply
                     // with only a link to the block list.
                     let is_list =
-                        |label: &&str| phrases::BLOCK_LISTS.contains(label) || *label == "dbl";
+                        |label: &&str| phrases::BLOCK_LIST_NAMES.contains(label) || *label == "dbl";
                     piece.split('.').filter(is_list).for_each(&mut add);
                 }
             }
         }
-        ReplyText(words)
+        NormalizedReplyText(words)
     }
 
-    fn contains_any(&self, phrases: &[&str]) -> bool {
+    fn contains_any_phrase(&self, phrases: &[&str]) -> bool {
         phrases.iter().any(|phrase| self.contains_phrase(phrase))
     }
 

@@ -3,12 +3,12 @@
 use message::code::report;
 use message::{EnhancedCode, Reply};
 
-use crate::client::classify::{FailureScope, NextHop};
-use crate::client::types::{Failure, RecipientOutcome, Stage, Verdict};
+use crate::client::classify::{FailureScope, NextHopKind};
+use crate::client::types::{DeliveryVerdict, RecipientOutcome, SessionFailure, Stage};
 
 impl Stage {
     /// Returns a phrase for error messages that describes this stage, such as "after MAIL".
-    pub fn describe(self) -> &'static str {
+    pub fn error_phrase(self) -> &'static str {
         match self {
             Stage::Greeting => "before the greeting",
             Stage::Hello => "after EHLO",
@@ -25,61 +25,61 @@ impl Stage {
     }
 }
 
-impl Verdict {
+impl DeliveryVerdict {
     /// Returns the verdict for a rejection. A 5xx reply about the message fails permanently
     /// (RFC 5321 4.2.1), and every other rejection is retried.
-    fn from_rejection(reply: &Reply, scope: FailureScope) -> Verdict {
+    fn from_rejection(reply: &Reply, scope: FailureScope) -> DeliveryVerdict {
         if reply.is_permanent() && scope == FailureScope::Message {
-            Verdict::Failed
+            DeliveryVerdict::Failed
         } else {
-            Verdict::Deferred
+            DeliveryVerdict::Deferred
         }
     }
 
     /// Returns the reply's enhanced code with its class set from the verdict, because class 5 on
     /// deferred mail would signal a permanent failure (RFC 3463 section 2). Defaults to X.0.0
     /// (section 3.1: undefined).
-    fn enhanced(self, reply: &Reply, stage: Stage) -> EnhancedCode {
+    fn enhanced_code_for(self, reply: &Reply, stage: Stage) -> EnhancedCode {
         let class = match self {
-            Verdict::Delivered => 2,
-            Verdict::Deferred => 4,
-            Verdict::Failed => 5,
+            DeliveryVerdict::Delivered => 2,
+            DeliveryVerdict::Deferred => 4,
+            DeliveryVerdict::Failed => 5,
         };
         // Ignore a success code unless the message was delivered.
         match reply.enhanced.filter(|code| code.class != 2 || class == 2) {
             Some(code) => EnhancedCode { class, ..code },
-            None if stage == Stage::Greeting => report::NOT_ACCEPTING,
+            None if stage == Stage::Greeting => report::HOST_NOT_ACCEPTING_MAIL,
             None => EnhancedCode::new(class, 0, 0),
         }
     }
 }
 
-impl Failure {
+impl SessionFailure {
     /// Builds a failure by classifying the next hop's reply.
-    pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHop) -> Failure {
+    pub(super) fn from_reply(reply: Reply, stage: Stage, hop: NextHopKind) -> SessionFailure {
         let scope = if reply.is_success() {
             FailureScope::Session
         } else {
             FailureScope::classify(&reply, stage, hop)
         };
-        Failure::with_scope(reply, stage, scope)
+        SessionFailure::with_scope(reply, stage, scope)
     }
 
     /// Builds a failure from a reply whose scope is already known.
-    pub(super) fn with_scope(reply: Reply, stage: Stage, scope: FailureScope) -> Failure {
-        let verdict = Verdict::from_rejection(&reply, scope);
-        Failure {
+    pub(super) fn with_scope(reply: Reply, stage: Stage, scope: FailureScope) -> SessionFailure {
+        let verdict = DeliveryVerdict::from_rejection(&reply, scope);
+        SessionFailure {
             stage,
             verdict,
             scope,
-            enhanced: verdict.enhanced(&reply, stage),
+            enhanced: verdict.enhanced_code_for(&reply, stage),
             text: reply.text.replace('\n', " "),
             reply: Some(reply),
         }
     }
 
     /// Converts the failure into an outcome for one recipient.
-    pub(super) fn outcome(&self, ambiguous: bool) -> RecipientOutcome {
+    pub(super) fn to_recipient_outcome(&self, ambiguous: bool) -> RecipientOutcome {
         RecipientOutcome {
             verdict: self.verdict,
             scope: self.scope,
@@ -94,14 +94,15 @@ impl Failure {
 
 impl RecipientOutcome {
     /// Builds a recipient's outcome from a reply.
-    pub(super) fn from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
+    pub(super) fn from_reply(reply: &Reply, stage: Stage, hop: NextHopKind) -> RecipientOutcome {
         if !reply.is_success() {
-            return Failure::from_reply(reply.clone(), stage, hop).outcome(false);
+            return SessionFailure::from_reply(reply.clone(), stage, hop)
+                .to_recipient_outcome(false);
         }
         RecipientOutcome {
-            verdict: Verdict::Delivered,
+            verdict: DeliveryVerdict::Delivered,
             scope: FailureScope::Message,
-            enhanced: Verdict::Delivered.enhanced(reply, stage),
+            enhanced: DeliveryVerdict::Delivered.enhanced_code_for(reply, stage),
             text: reply.text.replace('\n', " "),
             reply: Some(reply.clone()),
             stage,

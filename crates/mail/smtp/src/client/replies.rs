@@ -4,44 +4,48 @@
 use message::Reply;
 use message::code::report;
 
-use crate::client::classify::{FailureScope, NextHop};
-use crate::client::types::{Failure, Output, RecipientOutcome, Stage, Tls, Verdict};
-use crate::client::{ClientState, Session, Step};
+use crate::client::classify::{FailureScope, NextHopKind};
+use crate::client::types::{
+    DeliveryVerdict, Output, RecipientOutcome, SessionFailure, Stage, StartTlsPolicy,
+};
+use crate::client::{ClientSessionState, CommandStep, Session};
 use crate::extension::Extensions;
 
 impl Session {
-    pub(super) fn reply(&mut self, reply: Reply) {
+    pub(super) fn handle_reply(&mut self, reply: Reply) {
         let stage = self.stage();
         let Some(step) = self.expected.pop_front() else {
             // An unsolicited reply is an early rejection during content, or else a closing notice.
             // Both end the session.
             self.output.clear();
-            return self.end(self.failure_from_reply(reply, stage));
+            return self.end_with_failure(self.failure_from_reply(reply, stage));
         };
         // RFC 5321 3.8: 421 may answer anything, and the next hop closes after it.
-        if reply.closes_connection() && step != Step::Quit {
-            return self.end(self.failure_from_reply(reply, stage));
+        if reply.closes_connection() && step != CommandStep::Quit {
+            return self.end_with_failure(self.failure_from_reply(reply, stage));
         }
-        self.await_reply();
+        self.start_reply_timeout();
         match step {
-            Step::Greeting => self.greeting_reply(reply),
-            Step::Ehlo | Step::Helo if self.is_own_relay(&reply) => self.fail_routing_loop(),
-            Step::Ehlo => self.ehlo_reply(reply),
-            Step::StartTls => self.starttls_reply(reply),
-            Step::Auth => self.login_reply(reply),
+            CommandStep::Greeting => self.handle_greeting(reply),
+            CommandStep::Ehlo | CommandStep::Helo if self.is_own_relay(&reply) => {
+                self.fail_routing_loop()
+            }
+            CommandStep::Ehlo => self.handle_ehlo_reply(reply),
+            CommandStep::StartTls => self.handle_starttls_reply(reply),
+            CommandStep::Auth => self.handle_auth_reply(reply),
             // A server without EHLO cannot offer STARTTLS.
-            Step::Helo if reply.is_success() && self.required_tls_missing() => {
+            CommandStep::Helo if reply.is_success() && self.required_tls_missing() => {
                 self.fail_tls_required()
             }
-            Step::Helo if reply.is_success() => self.log_in(),
-            Step::Helo => self.end(self.failure_from_reply(reply, stage)),
+            CommandStep::Helo if reply.is_success() => self.start_login_if_configured(),
+            CommandStep::Helo => self.end_with_failure(self.failure_from_reply(reply, stage)),
             // A failed RSET concerns the previous transaction, so retry the new message on another
             // connection.
-            Step::Reset if !reply.is_success() => self.end(Failure {
+            CommandStep::Reset if !reply.is_success() => self.end_with_failure(SessionFailure {
                 stage,
-                verdict: Verdict::Deferred,
+                verdict: DeliveryVerdict::Deferred,
                 scope: FailureScope::Session,
-                enhanced: report::PROTOCOL,
+                enhanced: report::SMTP_PROTOCOL_ERROR,
                 text: format!(
                     "RSET was refused: {} {}",
                     reply.code,
@@ -49,39 +53,40 @@ impl Session {
                 ),
                 reply: None,
             }),
-            Step::Quit => self.close(),
-            _ => self.transaction_reply(step, reply, stage),
+            CommandStep::Quit => self.close(),
+            _ => self.handle_transaction_reply(step, reply, stage),
         }
     }
 
-    fn greeting_reply(&mut self, reply: Reply) {
+    fn handle_greeting(&mut self, reply: Reply) {
         // The standard code is 220, but some servers send 200 or 250.
         if !reply.is_success() {
-            return self.end(self.failure_from_reply(reply, Stage::Greeting));
+            return self.end_with_failure(self.failure_from_reply(reply, Stage::Greeting));
         }
-        self.commands.push_back(Step::Ehlo);
+        self.commands.push_back(CommandStep::Ehlo);
         self.send_commands();
     }
 
-    fn ehlo_reply(&mut self, reply: Reply) {
+    fn handle_ehlo_reply(&mut self, reply: Reply) {
         if reply.is_success() {
             self.extensions = Extensions::parse(&reply);
             self.extensions.pipelining &= self.config.pipelining;
-            if self.extensions.starttls && !self.tls && self.config.tls != Tls::Off {
-                self.commands.push_back(Step::StartTls);
+            if self.extensions.starttls && !self.tls && self.config.tls != StartTlsPolicy::Off {
+                self.commands.push_back(CommandStep::StartTls);
                 return self.send_commands();
             }
             if self.required_tls_missing() {
                 return self.fail_tls_required();
             }
-            return self.log_in();
+            return self.start_login_if_configured();
         }
-        // RFC 5321 3.2: fall back to HELO if EHLO is unsupported. A 4xx reply applies to both.
+        // RFC 5321 3.2: fall back to HELO if the server rejects EHLO permanently. After a 4xx
+        // reply, HELO would fail too.
         if reply.is_permanent() && !self.config.lmtp {
-            self.commands.push_back(Step::Helo);
+            self.commands.push_back(CommandStep::Helo);
             return self.send_commands();
         }
-        self.end(self.failure_from_reply(reply, Stage::Hello));
+        self.end_with_failure(self.failure_from_reply(reply, Stage::Hello));
     }
 
     fn is_own_relay(&self, reply: &Reply) -> bool {
@@ -91,9 +96,9 @@ impl Session {
 
     /// Defers the mail because the route leads back to this relay, which can be corrected.
     fn fail_routing_loop(&mut self) {
-        self.end(Failure {
+        self.end_with_failure(SessionFailure {
             stage: Stage::Hello,
-            verdict: Verdict::Deferred,
+            verdict: DeliveryVerdict::Deferred,
             scope: FailureScope::Session,
             reply: None,
             // RFC 3463 X.4.6: routing loop detected.
@@ -103,142 +108,156 @@ impl Session {
     }
 
     fn required_tls_missing(&self) -> bool {
-        self.config.tls == Tls::Required && !self.tls
+        self.config.tls == StartTlsPolicy::Required && !self.tls
     }
 
-    fn starttls_reply(&mut self, reply: Reply) {
+    fn handle_starttls_reply(&mut self, reply: Reply) {
         if reply.is_success() {
             self.flush();
             self.input.clear();
-            self.state = ClientState::TlsHandshake;
+            self.state = ClientSessionState::TlsHandshake;
             return self.pending.push_back(Output::StartTls);
         }
         // RFC 3207 section 4: the client decides whether to continue without TLS.
         if self.required_tls_missing() {
-            self.end(Failure {
-                verdict: Verdict::Deferred,
-                enhanced: report::NO_TLS,
+            self.end_with_failure(SessionFailure {
+                verdict: DeliveryVerdict::Deferred,
+                enhanced: report::TLS_NOT_OFFERED,
                 ..self.failure_from_reply(reply, Stage::StartTls)
             })
         } else {
-            self.log_in()
+            self.start_login_if_configured()
         }
     }
 
     /// Defers the mail because TLS is required but not offered.
     fn fail_tls_required(&mut self) {
-        self.end(Failure {
+        self.end_with_failure(SessionFailure {
             stage: Stage::StartTls,
-            verdict: Verdict::Deferred,
+            verdict: DeliveryVerdict::Deferred,
             // With credentials configured, this is a setup problem, such as a wrong port.
             scope: match self.config.login {
                 Some(_) => FailureScope::Setup,
                 None => FailureScope::Session,
             },
             reply: None,
-            enhanced: report::NO_TLS,
+            enhanced: report::TLS_NOT_OFFERED,
             text: "TLS is required for this next hop, and it does not offer STARTTLS".into(),
         });
     }
 
     /// Restarts the session with EHLO after the TLS handshake (RFC 3207 section 4.2).
-    pub(super) fn tls_established(&mut self) {
+    pub(super) fn on_tls_established(&mut self) {
         self.tls = true;
         self.extensions = Extensions::default();
-        self.state = ClientState::AwaitingReply;
-        self.commands.push_back(Step::Ehlo);
+        self.state = ClientSessionState::AwaitingReply;
+        self.commands.push_back(CommandStep::Ehlo);
         self.send_commands();
     }
 
-    fn transaction_reply(&mut self, step: Step, reply: Reply, stage: Stage) {
-        if self.login_expired(step, &reply, stage) {
-            return self.end(Failure::with_scope(reply, stage, FailureScope::Setup));
+    fn handle_transaction_reply(&mut self, step: CommandStep, reply: Reply, stage: Stage) {
+        if self.is_login_expired_reply(step, &reply, stage) {
+            return self.end_with_failure(SessionFailure::with_scope(
+                reply,
+                stage,
+                FailureScope::Setup,
+            ));
         }
         if self.bdat_is_unknown(step, &reply) {
-            return self.end(Failure::with_scope(reply, stage, FailureScope::Session));
+            return self.end_with_failure(SessionFailure::with_scope(
+                reply,
+                stage,
+                FailureScope::Session,
+            ));
         }
         let hop = self.config.next_hop;
         let Some(current) = &mut self.current else {
             return;
         };
         match step {
-            Step::Mail if !reply.is_success() => {
-                current
-                    .set_remaining_outcomes(&Failure::from_reply(reply, stage, hop).outcome(false));
+            CommandStep::Mail if !reply.is_success() => {
+                current.set_remaining_outcomes(
+                    &SessionFailure::from_reply(reply, stage, hop).to_recipient_outcome(false),
+                );
                 self.commands.clear();
             }
-            Step::Mail => current.mail_accepted = true,
-            Step::Rcpt(number) if reply.is_success() => current.accept(number),
-            Step::Rcpt(number) => {
+            CommandStep::Mail => current.mail_accepted = true,
+            CommandStep::Rcpt(number) if reply.is_success() => {
+                current.mark_recipient_accepted(number)
+            }
+            CommandStep::Rcpt(number) => {
                 current.set_outcome(
                     number,
-                    Failure::from_reply(reply, stage, hop).outcome(false),
+                    SessionFailure::from_reply(reply, stage, hop).to_recipient_outcome(false),
                 );
             }
-            Step::Data => return self.data_reply(reply),
-            Step::Chunk => return self.chunk_reply(reply),
-            Step::FinalDot => {
+            CommandStep::Data => return self.handle_data_reply(reply),
+            CommandStep::Chunk => return self.handle_chunk_reply(reply),
+            CommandStep::FinalDot => {
                 // RFC 3030 section 2: after a failed BDAT only RSET makes the state of the
                 // transaction known.
                 self.needs_reset = current.chunks.is_some() && !reply.is_success();
-                let outcome = final_outcome(&reply, stage, hop);
+                let outcome = outcome_from_final_reply(&reply, stage, hop);
                 current.set_remaining_outcomes(&outcome);
             }
-            Step::FinalDotFor(number) => {
-                current.set_outcome(number, final_outcome(&reply, stage, hop))
+            CommandStep::FinalDotFor(number) => {
+                current.set_outcome(number, outcome_from_final_reply(&reply, stage, hop))
             }
             _ => {}
         }
         self.advance_transaction(step);
     }
 
-    fn data_reply(&mut self, reply: Reply) {
+    fn handle_data_reply(&mut self, reply: Reply) {
         let hop = self.config.next_hop;
         let Some(current) = &mut self.current else {
             return;
         };
-        match (reply.is_intermediate(), current.accepted().is_empty()) {
-            (true, false) => return self.ask_content(),
+        match (
+            reply.is_intermediate(),
+            current.accepted_recipients().is_empty(),
+        ) {
+            (true, false) => return self.request_content(),
             (true, true) => {
                 // RFC 2920 3.1: the server expects content although it accepted no recipient, so
                 // send only the final dot.
                 self.output.extend_from_slice(b".\r\n");
-                self.expected.push_back(Step::LoneDot);
-                return self.await_reply();
+                self.expected.push_back(CommandStep::LoneDot);
+                return self.start_reply_timeout();
             }
             _ => current.set_remaining_outcomes(
-                &Failure::from_reply(reply, Stage::Data, hop).outcome(false),
+                &SessionFailure::from_reply(reply, Stage::Data, hop).to_recipient_outcome(false),
             ),
         }
         self.needs_reset = current.mail_accepted;
-        self.advance_transaction(Step::Data);
+        self.advance_transaction(CommandStep::Data);
     }
 
     /// Sends the next command after a reply, or finishes the transaction.
-    fn advance_transaction(&mut self, step: Step) {
+    fn advance_transaction(&mut self, step: CommandStep) {
         if !self.expected.is_empty() {
             return;
         }
         let no_recipients = self
             .current
             .as_ref()
-            .is_some_and(|current| current.accepted().is_empty());
-        if let (Step::Rcpt(_), Some(current)) = (step, &self.current)
+            .is_some_and(|current| current.accepted_recipients().is_empty());
+        if let (CommandStep::Rcpt(_), Some(current)) = (step, &self.current)
             && current.chunks.is_some()
         {
             // Unlike DATA, BDAT carries content, so send it only once a recipient is accepted.
             if !no_recipients {
-                return self.ask_content();
+                return self.request_content();
             }
             self.needs_reset = current.mail_accepted;
         }
-        if self.commands.front() == Some(&Step::Data) && no_recipients {
+        if self.commands.front() == Some(&CommandStep::Data) && no_recipients {
             // Without PIPELINING, skip DATA when no recipient was accepted.
             self.commands.clear();
-            self.needs_reset = matches!(step, Step::Rcpt(_));
+            self.needs_reset = matches!(step, CommandStep::Rcpt(_));
         }
         if self.commands.is_empty() {
-            self.finish()
+            self.finish_transaction()
         } else {
             self.send_commands()
         }
@@ -247,7 +266,7 @@ impl Session {
 
 /// Builds the outcome for the reply to the final dot. RFC 5321 defines no 3xx here, so delivery is
 /// then ambiguous.
-fn final_outcome(reply: &Reply, stage: Stage, hop: NextHop) -> RecipientOutcome {
+fn outcome_from_final_reply(reply: &Reply, stage: Stage, hop: NextHopKind) -> RecipientOutcome {
     let outcome = RecipientOutcome::from_reply(reply, stage, hop);
     RecipientOutcome {
         ambiguous: reply.is_intermediate(),

@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 use message::code::report;
-use message::{EnhancedCode, MessageDsn, Reply};
+use message::{EnhancedCode, MessageDsnParams, Reply};
 
 use crate::client::chunks::ChunkBuffer;
-use crate::client::classify::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHopKind};
 use crate::client::types::{
-    Failure, Outcome, Output, Question, RecipientOutcome, Stage, Transaction, Verdict,
+    DeliveryVerdict, Output, Question, RecipientOutcome, SessionFailure, Stage, Transaction,
+    TransactionOutcome,
 };
-use crate::client::{ClientState, Session, Step};
+use crate::client::{ClientSessionState, CommandStep, Session};
 use crate::command::{Command, MailParameters};
-use crate::dot::Encoder;
+use crate::dot::DotStuffer;
 use crate::limits;
 
 /// The transaction in progress.
@@ -21,8 +22,8 @@ pub(super) struct ActiveTransaction {
     /// The outcome of each recipient, or `None` while the outcome is still open (including after an
     /// accepted RCPT).
     results: Vec<Option<RecipientOutcome>>,
-    accepted: Vec<usize>,
-    encoder: Encoder,
+    accepted_recipients: Vec<usize>,
+    encoder: DotStuffer,
     /// Unsent content, if BDAT is used.
     pub(super) chunks: Option<ChunkBuffer>,
     /// Whether MAIL was accepted. The next hop then holds a transaction until it ends or is reset.
@@ -37,8 +38,8 @@ impl ActiveTransaction {
         ActiveTransaction {
             transaction,
             results,
-            accepted: Vec::new(),
-            encoder: Encoder::default(),
+            accepted_recipients: Vec::new(),
+            encoder: DotStuffer::default(),
             chunks: None,
             mail_accepted: false,
             final_dot_sent: false,
@@ -46,13 +47,13 @@ impl ActiveTransaction {
     }
 
     /// Returns the indexes of the recipients that RCPT accepted.
-    pub(super) fn accepted(&self) -> &[usize] {
-        &self.accepted
+    pub(super) fn accepted_recipients(&self) -> &[usize] {
+        &self.accepted_recipients
     }
 
-    pub(super) fn accept(&mut self, recipient: usize) {
+    pub(super) fn mark_recipient_accepted(&mut self, recipient: usize) {
         if self.results[recipient].is_none() {
-            self.accepted.push(recipient);
+            self.accepted_recipients.push(recipient);
         }
     }
 
@@ -66,24 +67,25 @@ impl ActiveTransaction {
         for result in &mut self.results {
             result.get_or_insert_with(|| outcome.clone());
         }
-        self.accepted.clear();
+        self.accepted_recipients.clear();
     }
 
     /// Ends the transaction because the session failed. Without a reply after the final dot,
     /// delivery is ambiguous.
-    pub(super) fn abort(mut self, failure: &Failure) -> Outcome {
+    pub(super) fn abort(mut self, failure: &SessionFailure) -> TransactionOutcome {
         self.set_remaining_outcomes(
-            &failure.outcome(self.final_dot_sent && failure.reply.is_none()),
+            &failure.to_recipient_outcome(self.final_dot_sent && failure.reply.is_none()),
         );
         self.into_outcome()
     }
 
-    pub(super) fn into_outcome(self) -> Outcome {
+    pub(super) fn into_outcome(self) -> TransactionOutcome {
         // A recipient without an outcome was never attempted, so defer it.
         let undecided = || {
-            Failure::from_reply(Reply::try_again(), Stage::Data, NextHop::default()).outcome(false)
+            SessionFailure::from_reply(Reply::try_again(), Stage::Data, NextHopKind::default())
+                .to_recipient_outcome(false)
         };
-        Outcome {
+        TransactionOutcome {
             recipients: self
                 .results
                 .into_iter()
@@ -95,39 +97,39 @@ impl ActiveTransaction {
 
 impl Session {
     /// Starts a transaction, or fails it at once if the next hop cannot accept the message.
-    pub(super) fn begin(&mut self, transaction: Transaction) {
+    pub(super) fn begin_transaction(&mut self, transaction: Transaction) {
         let refused = self.check_preconditions(&transaction);
         let mut current = ActiveTransaction::new(transaction);
         if let Some(failure) = refused {
             self.pending
                 .push_back(Output::Done(current.abort(&failure)));
-            return self.ready();
+            return self.enter_idle_state();
         }
         if std::mem::take(&mut self.needs_reset) {
-            self.commands.push_back(Step::Reset);
+            self.commands.push_back(CommandStep::Reset);
         }
-        self.commands.push_back(Step::Mail);
+        self.commands.push_back(CommandStep::Mail);
         self.commands
-            .extend((0..current.results.len()).map(Step::Rcpt));
-        if self.uses_chunks() {
+            .extend((0..current.results.len()).map(CommandStep::Rcpt));
+        if self.uses_bdat() {
             current.chunks = Some(ChunkBuffer::default())
         } else {
-            self.commands.push_back(Step::Data)
+            self.commands.push_back(CommandStep::Data)
         }
-        current.accepted.reserve(current.results.len());
+        current.accepted_recipients.reserve(current.results.len());
         self.current = Some(current);
-        self.state = ClientState::AwaitingReply;
+        self.state = ClientSessionState::AwaitingReply;
         self.send_commands();
     }
 
     /// Checks the message against the extensions that the next hop advertised. A failure is
     /// permanent, because a retry would find the same extensions.
-    fn check_preconditions(&self, transaction: &Transaction) -> Option<Failure> {
+    fn check_preconditions(&self, transaction: &Transaction) -> Option<SessionFailure> {
         let fail = |enhanced: EnhancedCode, text: &str| {
             let text = text.to_owned();
-            Some(Failure {
+            Some(SessionFailure {
                 stage: Stage::Mail,
-                verdict: Verdict::Failed,
+                verdict: DeliveryVerdict::Failed,
                 scope: FailureScope::Message,
                 reply: None,
                 enhanced,
@@ -149,44 +151,46 @@ impl Session {
                     "the message has {} octets, the next hop takes {max}",
                     transaction.size
                 );
-                fail(report::TOO_LARGE, &text)
+                fail(report::MESSAGE_TOO_LARGE, &text)
             }
             _ => None,
         }
     }
 
-    pub(super) fn command(&self, step: Step) -> Command {
+    pub(super) fn command_for_step(&self, step: CommandStep) -> Command {
         let envelope = self
             .current
             .as_ref()
             .map(|current| &current.transaction.envelope);
         match (step, envelope) {
-            (Step::Ehlo, _) if self.config.lmtp => Command::Lhlo(self.config.host.to_string()),
-            (Step::Ehlo, _) => Command::Ehlo(self.config.host.to_string()),
-            (Step::Helo, _) => Command::Helo(self.config.host.to_string()),
-            (Step::StartTls, _) => Command::StartTls,
-            (Step::Reset, _) => Command::Rset,
-            (Step::Mail, Some(envelope)) => {
+            (CommandStep::Ehlo, _) if self.config.lmtp => {
+                Command::Lhlo(self.config.host.to_string())
+            }
+            (CommandStep::Ehlo, _) => Command::Ehlo(self.config.host.to_string()),
+            (CommandStep::Helo, _) => Command::Helo(self.config.host.to_string()),
+            (CommandStep::StartTls, _) => Command::StartTls,
+            (CommandStep::Reset, _) => Command::Rset,
+            (CommandStep::Mail, Some(envelope)) => {
                 Command::Mail(envelope.return_path.clone(), self.mail_parameters())
             }
-            (Step::Rcpt(number), Some(envelope)) => {
+            (CommandStep::Rcpt(number), Some(envelope)) => {
                 let dsn = envelope.recipient_dsn.get(&number);
                 let dsn = dsn.filter(|_| self.extensions.dsn).cloned();
                 Command::Rcpt(envelope.recipients[number].clone(), dsn.unwrap_or_default())
             }
-            (Step::Data, _) => Command::Data,
-            (Step::Quit, _) => Command::Quit,
+            (CommandStep::Data, _) => Command::Data,
+            (CommandStep::Quit, _) => Command::Quit,
             // These steps only expect replies and are never queued as commands.
             (
-                Step::Greeting
-                | Step::Auth
-                | Step::Chunk
-                | Step::FinalDot
-                | Step::FinalDotFor(_)
-                | Step::LoneDot,
+                CommandStep::Greeting
+                | CommandStep::Auth
+                | CommandStep::Chunk
+                | CommandStep::FinalDot
+                | CommandStep::FinalDotFor(_)
+                | CommandStep::LoneDot,
                 _,
             ) => Command::Noop,
-            (Step::Mail | Step::Rcpt(_), None) => Command::Rset,
+            (CommandStep::Mail | CommandStep::Rcpt(_), None) => Command::Rset,
         }
     }
 
@@ -202,7 +206,7 @@ impl Session {
             dsn: if self.extensions.dsn {
                 transaction.envelope.dsn.clone()
             } else {
-                MessageDsn::default()
+                MessageDsnParams::default()
             },
             // Priority applies only to this relay's queue and is not forwarded.
             priority: None,
@@ -210,25 +214,25 @@ impl Session {
     }
 
     /// Asks the caller for the next piece of message content.
-    pub(super) fn ask_content(&mut self) {
-        self.state = ClientState::Content;
+    pub(super) fn request_content(&mut self) {
+        self.state = ClientSessionState::Content;
         self.deadline = self.now + self.config.timeouts.block;
         self.pending.push_back(Output::Ask(Question::Body));
     }
 
     /// Sends the content from an `Answer::Body`, dot-stuffed for DATA or as chunks for BDAT.
-    pub(super) fn content(&mut self, bytes: Bytes, last: bool) {
+    pub(super) fn send_content(&mut self, bytes: Bytes, last: bool) {
         let Some(current) = &mut self.current else {
             return;
         };
         self.deadline = self.now + self.config.timeouts.block;
         if current.chunks.is_some() {
-            return self.chunk_content(bytes, last);
+            return self.buffer_bdat_content(bytes, last);
         }
         if bytes.len() > limits::COALESCED_CONTENT_BYTES_MAX
             && current.encoder.needs_no_stuffing(&bytes)
         {
-            current.encoder.advance(&bytes);
+            current.encoder.track_unchanged_chunk(&bytes);
             if !self.output.is_empty() {
                 self.pending
                     .push_back(Output::Write(Bytes::from(std::mem::take(&mut self.output))));
@@ -238,8 +242,8 @@ impl Session {
             current.encoder.write(&bytes, &mut self.output);
         }
         if last {
-            current.encoder.finish_line(&mut self.output);
-            self.state = ClientState::AwaitingDotConfirmation;
+            current.encoder.terminate_last_line(&mut self.output);
+            self.state = ClientSessionState::AwaitingDotConfirmation;
             return self
                 .pending
                 .push_back(Output::Ask(Question::ConfirmFinalDot));
@@ -260,32 +264,32 @@ impl Session {
         if self.config.lmtp {
             self.expected.extend(
                 current
-                    .accepted
+                    .accepted_recipients
                     .iter()
-                    .map(|number| Step::FinalDotFor(*number)),
+                    .map(|number| CommandStep::FinalDotFor(*number)),
             )
         } else {
-            self.expected.push_back(Step::FinalDot)
+            self.expected.push_back(CommandStep::FinalDot)
         }
         match &mut current.chunks {
-            Some(held) => held.write_last(&mut self.output),
+            Some(held) => held.write_last_chunk(&mut self.output),
             None => self.output.extend_from_slice(b".\r\n"),
         }
-        self.state = ClientState::AwaitingReply;
-        self.await_reply();
+        self.state = ClientSessionState::AwaitingReply;
+        self.start_reply_timeout();
     }
 
     /// Reports the outcome once all replies have arrived.
-    pub(super) fn finish(&mut self) {
+    pub(super) fn finish_transaction(&mut self) {
         if let Some(current) = self.current.take() {
             self.pending.push_back(Output::Done(current.into_outcome()));
         }
-        self.ready();
+        self.enter_idle_state();
     }
 
-    pub(super) fn ready(&mut self) {
+    pub(super) fn enter_idle_state(&mut self) {
         self.flush();
-        self.state = ClientState::Idle;
+        self.state = ClientSessionState::Idle;
         self.pending.push_back(Output::Ask(Question::Next));
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use message::{EnhancedCode, Envelope, Host, Reply};
 use sasl::client::{Credentials, MechanismSelection};
 
-use crate::client::classify::{FailureScope, NextHop};
+use crate::client::classify::{FailureScope, NextHopKind};
 use crate::limits;
 
 /// Settings for one client connection.
@@ -16,7 +16,7 @@ pub struct Config {
     pub host: Host,
     /// How the next hop was chosen. Some rejections are classified differently for configured
     /// servers.
-    pub next_hop: NextHop,
+    pub next_hop: NextHopKind,
     /// LMTP (RFC 2033): LHLO, and a reply per recipient after the final dot.
     pub lmtp: bool,
     /// Use PIPELINING (RFC 2920) where it is offered.
@@ -24,7 +24,7 @@ pub struct Config {
     /// Use BDAT (RFC 3030) where CHUNKING is offered and PIPELINING is used; never with LMTP.
     pub chunking: bool,
     /// Whether STARTTLS is used.
-    pub tls: Tls,
+    pub tls: StartTlsPolicy,
     /// Credentials for logging in before the first message. They are sent only over TLS, and the
     /// caller must verify the server's certificate.
     pub login: Option<Credentials>,
@@ -35,14 +35,14 @@ pub struct Config {
     /// The marker that this relay's own edge nodes put in their EHLO reply. The session ends if the
     /// server presents it, because looped mail would gain the permissions of the relay's own
     /// address.
-    pub own_mark: Option<message::RelayMark>,
+    pub own_mark: Option<message::LoopDetectionMarker>,
     /// How long each step may take.
     pub timeouts: Timeouts,
 }
 
 /// Whether STARTTLS (RFC 3207) is used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Tls {
+pub enum StartTlsPolicy {
     /// Never use STARTTLS.
     #[default]
     Off,
@@ -57,11 +57,11 @@ impl Config {
     pub fn new(host: Host) -> Config {
         Config {
             host,
-            next_hop: NextHop::default(),
+            next_hop: NextHopKind::default(),
             lmtp: false,
             pipelining: true,
             chunking: false,
-            tls: Tls::Off,
+            tls: StartTlsPolicy::Off,
             login: None,
             mechanisms: MechanismSelection::Any,
             nonce: String::new(),
@@ -84,8 +84,8 @@ pub struct Timeouts {
     pub rcpt: Duration,
     /// Timeout for the reply to DATA.
     pub data: Duration,
-    /// Timeout for sending each block of content, measured from the caller's answer to the next
-    /// request for content.
+    /// Timeout for sending each block of message content, measured from the caller's `Answer::Body`
+    /// until the session asks for the next block.
     pub block: Duration,
     /// Timeout for the reply to the final dot.
     pub final_dot: Duration,
@@ -97,13 +97,13 @@ impl Default for Timeouts {
     fn default() -> Timeouts {
         Timeouts {
             greeting: limits::GREETING_TIMEOUT,
-            hello: limits::HELLO_TIMEOUT,
-            mail: limits::MAIL_TIMEOUT,
-            rcpt: limits::RCPT_TIMEOUT,
-            data: limits::DATA_TIMEOUT,
-            block: limits::BLOCK_TIMEOUT,
+            hello: limits::EHLO_REPLY_TIMEOUT,
+            mail: limits::MAIL_REPLY_TIMEOUT,
+            rcpt: limits::RCPT_REPLY_TIMEOUT,
+            data: limits::DATA_REPLY_TIMEOUT,
+            block: limits::CONTENT_BLOCK_SEND_TIMEOUT,
             final_dot: limits::FINAL_DOT_TIMEOUT,
-            quit: limits::QUIT_TIMEOUT,
+            quit: limits::QUIT_REPLY_TIMEOUT,
         }
     }
 }
@@ -128,9 +128,9 @@ pub enum Output {
     /// any later time.
     Ask(Question),
     /// The transaction's outcome. [`Question::Next`] or [`Output::Close`] follows.
-    Done(Outcome),
+    Done(TransactionOutcome),
     /// The session failed outside a transaction, so pending mail was not attempted.
-    Broken(Failure),
+    Broken(SessionFailure),
     /// Start the TLS handshake, then report success with [`Answer::Secured`] or failure with
     /// [`super::Session::connection_lost`]. The caller must discard any buffered plaintext input,
     /// as the session does.
@@ -181,7 +181,7 @@ pub enum Answer {
 
 /// The result of a transaction.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Outcome {
+pub struct TransactionOutcome {
     /// One outcome per recipient, in envelope order.
     pub recipients: Vec<RecipientOutcome>,
 }
@@ -190,7 +190,7 @@ pub struct Outcome {
 #[derive(Clone, PartialEq, Debug)]
 pub struct RecipientOutcome {
     /// Whether the recipient was delivered, deferred or failed.
-    pub verdict: Verdict,
+    pub verdict: DeliveryVerdict,
     /// What a rejection applies to. If there was no reply, the scope is the session, or the message
     /// if sending it was not attempted.
     pub scope: FailureScope,
@@ -208,7 +208,7 @@ pub struct RecipientOutcome {
 
 /// The delivery result for a recipient.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum DeliveryVerdict {
     /// The next hop accepted the message.
     Delivered,
     /// Delivery failed temporarily and will be retried.
@@ -246,11 +246,12 @@ pub enum Stage {
 
 /// Why a session ended.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Failure {
+pub struct SessionFailure {
     /// The stage at which the session failed.
     pub stage: Stage,
-    /// [`Verdict::Failed`] after a 5xx reply about the message, otherwise [`Verdict::Deferred`].
-    pub verdict: Verdict,
+    /// [`DeliveryVerdict::Failed`] after a 5xx reply about the message, otherwise
+    /// [`DeliveryVerdict::Deferred`].
+    pub verdict: DeliveryVerdict,
     /// What the failure applies to.
     pub scope: FailureScope,
     /// The next hop's reply, if any.

@@ -5,7 +5,7 @@
 /// comments and extra angle brackets.
 ///
 /// Returns `None` if there is no address or a list of them: to pick one would lose the others.
-pub(super) fn split(text: &str) -> Option<(String, &str)> {
+pub(super) fn split_address_and_parameters(text: &str) -> Option<(String, &str)> {
     let last_name_end = text.rfind(" <");
     let mut address = String::new();
     let (mut brackets, mut comments) = (0_usize, 0_usize);
@@ -60,7 +60,8 @@ mod tests {
 
     fn parse_relayed_line(line: impl AsRef<[u8]>) -> Result<String, CommandError> {
         let ours = Host::parse("mx.example.org").unwrap();
-        Command::parse_relayed(line.as_ref(), &ours, false).map(|command| command.to_string())
+        Command::parse_for_relay_client(line.as_ref(), &ours, false)
+            .map(|command| command.to_string())
     }
 
     #[test]

@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use message::{MessageDsn, Notify, RecipientDsn, ReturnContent};
+use message::{DsnNotifyFlags, MessageDsnParams, RecipientDsnParams, ReturnContent};
 
 use super::CommandError;
-use crate::extension::MT_PRIORITY;
+use crate::extension::MT_PRIORITY_KEYWORD;
 
 /// Parameters of MAIL.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -17,7 +17,7 @@ pub struct MailParameters {
     /// SMTPUTF8 (RFC 6531).
     pub smtputf8: bool,
     /// RET and ENVID (RFC 3461).
-    pub dsn: MessageDsn,
+    pub dsn: MessageDsnParams,
     /// MT-PRIORITY (RFC 6710), -9 to 9.
     pub priority: Option<i8>,
 }
@@ -86,7 +86,7 @@ impl MailParameters {
                 });
                 3
             } else if keyword.eq_ignore_ascii_case("ENVID") {
-                let envid = value.filter(|value| MessageDsn::is_valid_envid(value));
+                let envid = value.filter(|value| MessageDsnParams::is_valid_envid(value));
                 parameters.dsn.envid = envid.ok_or(CommandError::BadArguments)?.to_owned();
                 4
             } else if keyword.eq_ignore_ascii_case("AUTH") {
@@ -94,7 +94,7 @@ impl MailParameters {
                 // ignored.
                 value.ok_or(CommandError::BadArguments)?;
                 5
-            } else if keyword.eq_ignore_ascii_case(MT_PRIORITY) {
+            } else if keyword.eq_ignore_ascii_case(MT_PRIORITY_KEYWORD) {
                 // RFC 6710 section 4.1: a repeated MT-PRIORITY parameter gets the same reply as an
                 // invalid value.
                 let first = value.filter(|_| parameters.priority.is_none());
@@ -122,16 +122,17 @@ fn parse_priority(value: &str) -> Option<i8> {
 }
 
 /// Parses the parameters of RCPT (RFC 3461 section 4).
-pub(super) fn parse_rcpt_parameters(text: &str) -> Result<RecipientDsn, CommandError> {
-    let mut dsn = RecipientDsn::default();
+pub(super) fn parse_rcpt_parameters(text: &str) -> Result<RecipientDsnParams, CommandError> {
+    let mut dsn = RecipientDsnParams::default();
     let mut has_original = false;
     for word in text.split_ascii_whitespace() {
         let (keyword, value) = word.split_once('=').unwrap_or((word, ""));
         if keyword.eq_ignore_ascii_case("NOTIFY") && dsn.notify.is_none() {
-            dsn.notify = Some(Notify::parse(value).ok_or(CommandError::BadArguments)?);
+            dsn.notify = Some(DsnNotifyFlags::parse(value).ok_or(CommandError::BadArguments)?);
         } else if keyword.eq_ignore_ascii_case("ORCPT") && !has_original {
             has_original = true;
-            dsn.original = RecipientDsn::parse_orcpt(value).ok_or(CommandError::BadArguments)?;
+            dsn.original =
+                RecipientDsnParams::parse_orcpt(value).ok_or(CommandError::BadArguments)?;
         } else if ["NOTIFY", "ORCPT"].contains(&&*keyword.to_ascii_uppercase()) {
             return Err(CommandError::BadArguments);
         } else {

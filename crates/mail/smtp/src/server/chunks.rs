@@ -12,15 +12,15 @@ use std::time::Instant;
 use bytes::Bytes;
 use message::Reply;
 
-use crate::dot::Decoder;
-use crate::extension::CHUNKING;
+use crate::dot::DotUnstuffer;
+use crate::extension::CHUNKING_KEYWORD;
 use crate::line_ends::LineEndingNormalizer;
-use crate::server::content::Content;
-use crate::server::{Answer, PendingCommand, Question, ServerState, Session, StartTls};
+use crate::server::content::IncomingContent;
+use crate::server::{Answer, PendingCommand, Question, ServerSessionState, Session, StartTls};
 
 /// The arguments of a BDAT command.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Chunk {
+pub(super) struct BdatArguments {
     /// Size in bytes, as sent.
     size: u64,
     last: bool,
@@ -29,7 +29,7 @@ pub(super) struct Chunk {
 /// BDAT state of the message being received.
 #[derive(Debug)]
 pub(super) struct BdatState {
-    current: Chunk,
+    current: BdatArguments,
     /// Bytes of the current chunk not yet received.
     remaining_bytes: u64,
     /// Normalizes line endings. With BDAT this is safe for every client, because no line ending can
@@ -59,9 +59,9 @@ pub(super) fn is_bdat(line: &[u8]) -> bool {
     })
 }
 
-impl Chunk {
+impl BdatArguments {
     /// Parses a BDAT command line: `"BDAT" SP chunk-size [ SP "LAST" ]`.
-    fn parse(line: &[u8]) -> Option<Chunk> {
+    fn parse(line: &[u8]) -> Option<BdatArguments> {
         let mut words = str::from_utf8(line).ok()?.split_ascii_whitespace().skip(1);
         let digits = words.next()?;
         let is_number = digits.bytes().all(|byte| byte.is_ascii_digit());
@@ -71,7 +71,10 @@ impl Chunk {
             Some(word) if word.eq_ignore_ascii_case("LAST") => true,
             Some(_) => return None,
         };
-        words.next().is_none().then_some(Chunk { size, last })
+        words
+            .next()
+            .is_none()
+            .then_some(BdatArguments { size, last })
     }
 }
 
@@ -86,24 +89,24 @@ impl Session {
     /// it.
     pub(super) fn next_chunk_due(&self) -> Option<Instant> {
         let content = self.between_chunks.as_ref()?;
-        Some(content.rate_deadline(&self.config))
+        Some(content.min_rate_deadline(&self.config))
     }
 
-    pub(super) fn bdat(&mut self, line: &[u8]) {
-        let Some(chunk) = Chunk::parse(line) else {
+    pub(super) fn handle_bdat_command(&mut self, line: &[u8]) {
+        let Some(chunk) = BdatArguments::parse(line) else {
             return self.refuse_and_close(Reply::bad_chunk());
         };
-        if let ServerState::Rejected = self.state {
+        if let ServerSessionState::Rejected = self.state {
             return self.refuse_and_close(Reply::bad_sequence());
         }
         if let Some(content) = self.between_chunks.take() {
-            return self.read_chunk(content, chunk);
+            return self.start_reading_chunk(content, chunk);
         }
         let (reply, source) = match &self.envelope {
             _ if self.config.starttls == StartTls::Required && !self.tls => {
                 (Reply::starttls_required(), RejectionSource::Session)
             }
-            _ if self.config.disabled_extensions.contains(&CHUNKING) => {
+            _ if self.config.disabled_extensions.contains(&CHUNKING_KEYWORD) => {
                 (Reply::not_implemented(), RejectionSource::Session)
             }
             None => (Reply::bad_sequence(), RejectionSource::Session),
@@ -113,29 +116,33 @@ impl Session {
             }
             Some(envelope) => {
                 let question = Question::Data(Arc::new(envelope.clone()));
-                return self.ask(PendingCommand::FirstChunk(chunk), question);
+                return self.request_decision(PendingCommand::FirstChunk(chunk), question);
             }
         };
-        self.begin_chunks(chunk, Some((reply, source)));
+        self.begin_bdat_message(chunk, Some((reply, source)));
     }
 
     /// Handles the answer to [`Question::Data`]. The state has been reset to `Command`.
-    pub(super) fn first_chunk_answered(&mut self, chunk: Chunk, answer: Answer) {
+    pub(super) fn first_chunk_answered(&mut self, chunk: BdatArguments, answer: Answer) {
         let refused = match answer {
             Answer::Accept => None,
             Answer::Refuse(reply) => Some((reply, RejectionSource::Known)),
             _ => Some((Reply::try_again(), RejectionSource::Session)),
         };
-        self.begin_chunks(chunk, refused);
+        self.begin_bdat_message(chunk, refused);
     }
 
-    fn begin_chunks(&mut self, chunk: Chunk, refused: Option<(Reply, RejectionSource)>) {
+    fn begin_bdat_message(
+        &mut self,
+        chunk: BdatArguments,
+        refused: Option<(Reply, RejectionSource)>,
+    ) {
         if refused.is_some() {
             self.abort_transaction();
         }
         let (reply, dropped) = refused.unzip();
-        let mut content = Box::new(Content::new(self.now, &self.config));
-        content.decoder = Decoder::for_bdat();
+        let mut content = Box::new(IncomingContent::new(self.now, &self.config));
+        content.decoder = DotUnstuffer::for_bdat();
         content.refused = reply;
         content.chunks = Some(BdatState {
             current: chunk,
@@ -143,22 +150,22 @@ impl Session {
             normalizer: LineEndingNormalizer::for_bdat(),
             dropped,
         });
-        self.read_chunk(content, chunk);
+        self.start_reading_chunk(content, chunk);
     }
 
-    fn read_chunk(&mut self, mut content: Box<Content>, chunk: Chunk) {
-        content.record_input(self.now);
+    fn start_reading_chunk(&mut self, mut content: Box<IncomingContent>, chunk: BdatArguments) {
+        content.record_input_time(self.now);
         if let Some(chunks) = &mut content.chunks {
             (chunks.current, chunks.remaining_bytes) = (chunk, chunk.size);
         }
-        self.state = ServerState::Content(content);
+        self.state = ServerSessionState::Content(content);
         // Process the chunk now, because an empty chunk is complete without further input.
-        self.step_chunk();
+        self.consume_chunk_input();
     }
 
     /// Consumes the available bytes of the current chunk.
-    pub(super) fn step_chunk(&mut self) {
-        let ServerState::Content(content) = &mut self.state else {
+    pub(super) fn consume_chunk_input(&mut self) {
+        let ServerSessionState::Content(content) = &mut self.state else {
             return;
         };
         let Some(chunks) = &mut content.chunks else {
@@ -169,31 +176,31 @@ impl Session {
         chunks.remaining_bytes -= count;
         let (complete, last) = (chunks.remaining_bytes == 0, chunks.current.last);
         if chunks.dropped.is_some() {
-            content.discard(sent.len());
+            content.record_discarded_bytes(sent.len());
         } else {
             content.chunk_bytes += count;
-            self.chunk_content(sent);
+            self.decode_chunk_content(sent);
             if complete && last {
                 self.end_last_line();
             }
         }
-        let ServerState::Content(content) = &self.state else {
+        let ServerSessionState::Content(content) = &self.state else {
             return;
         };
         match content.discard_limit_reply(&self.config) {
             Some(reply) => self.refuse_and_close(reply),
             None if !complete => {}
-            None if last && content.refused.is_none() => self.ask_commit(),
-            None => self.answer_chunk(),
+            None if last && content.refused.is_none() => self.request_commit(),
+            None => self.reply_to_chunk(),
         }
     }
 
-    fn chunk_content(&mut self, sent: Bytes) {
-        let ServerState::Content(content) = &mut self.state else {
+    fn decode_chunk_content(&mut self, sent: Bytes) {
+        let ServerSessionState::Content(content) = &mut self.state else {
             return;
         };
         if let Some(chunks) = &mut content.chunks {
-            let mut piece = chunks.normalizer.run(sent);
+            let mut piece = chunks.normalizer.normalize_chunk(sent);
             self.decode(&mut piece);
         }
     }
@@ -201,19 +208,19 @@ impl Session {
     /// Appends CRLF if the content ends mid-line, because delivery with DATA requires it (RFC 5321
     /// 4.1.1.4).
     fn end_last_line(&mut self) {
-        let ServerState::Content(content) = &self.state else {
+        let ServerSessionState::Content(content) = &self.state else {
             return;
         };
         let chunks = content.chunks.as_ref();
         if chunks.is_some_and(|chunks| chunks.normalizer.is_within_line()) {
-            self.chunk_content(Bytes::from_static(b"\r\n"));
+            self.decode_chunk_content(Bytes::from_static(b"\r\n"));
         }
     }
 
     /// Replies to a fully read chunk that does not lead to a commit.
-    fn answer_chunk(&mut self) {
-        let ServerState::Content(mut content) =
-            std::mem::replace(&mut self.state, ServerState::Command)
+    fn reply_to_chunk(&mut self) {
+        let ServerSessionState::Content(mut content) =
+            std::mem::replace(&mut self.state, ServerSessionState::Command)
         else {
             return;
         };
@@ -225,7 +232,9 @@ impl Session {
         let refused = content.refused.clone();
         chunks.dropped = refused.as_ref().map(|_| RejectionSource::Repeated);
         match (refused, source) {
-            (Some(reply), None | Some(RejectionSource::Session)) => self.refuse(reply),
+            (Some(reply), None | Some(RejectionSource::Session)) => {
+                self.record_and_send_rejection(reply)
+            }
             (Some(reply), Some(RejectionSource::Known)) => self.send_rejection(reply),
             (refused, _) => {
                 let reply = refused.unwrap_or_else(Reply::chunk_ok);
@@ -235,7 +244,7 @@ impl Session {
                 }
             }
         }
-        if !chunk.last && matches!(self.state, ServerState::Command) {
+        if !chunk.last && matches!(self.state, ServerSessionState::Command) {
             self.between_chunks = Some(content);
         }
     }

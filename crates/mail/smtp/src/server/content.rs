@@ -8,15 +8,15 @@ use bytes::Bytes;
 use message::Reply;
 use message::header::HeaderScanner;
 
-use crate::dot::Decoder;
+use crate::dot::DotUnstuffer;
 use crate::limits;
 use crate::server::chunks::BdatState;
-use crate::server::{Answer, Commit, Config, Output, Question, ServerState, Session};
+use crate::server::{Answer, CommitRequest, Config, Output, Question, ServerSessionState, Session};
 
 /// State of the message content being received.
 #[derive(Debug)]
-pub(super) struct Content {
-    pub(super) decoder: Decoder,
+pub(super) struct IncomingContent {
+    pub(super) decoder: DotUnstuffer,
     /// Set if the content arrives with BDAT.
     pub(super) chunks: Option<BdatState>,
     scanner: HeaderScanner,
@@ -37,10 +37,10 @@ pub(super) struct Content {
     last_input: Instant,
 }
 
-impl Content {
-    pub(super) fn new(now: Instant, config: &Config) -> Content {
-        Content {
-            decoder: Decoder::default(),
+impl IncomingContent {
+    pub(super) fn new(now: Instant, config: &Config) -> IncomingContent {
+        IncomingContent {
+            decoder: DotUnstuffer::default(),
             chunks: None,
             scanner: HeaderScanner::new(config.header_bytes_max),
             header_too_large: false,
@@ -55,12 +55,12 @@ impl Content {
     }
 
     /// Records that input arrived.
-    pub(super) fn record_input(&mut self, now: Instant) {
+    pub(super) fn record_input_time(&mut self, now: Instant) {
         self.last_input = now;
     }
 
     /// Records bytes that were discarded unparsed.
-    pub(super) fn discard(&mut self, count: usize) {
+    pub(super) fn record_discarded_bytes(&mut self, count: usize) {
         self.size += count as u64;
         self.discarded += count as u64;
     }
@@ -76,14 +76,14 @@ impl Content {
     }
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
-        (self.last_input + config.timeout).min(self.rate_deadline(config))
+        (self.last_input + config.timeout).min(self.min_rate_deadline(config))
     }
 
     /// Returns the reply that closes the session if the idle timeout or rate deadline has passed.
     pub(super) fn timeout_reply(&self, now: Instant, config: &Config) -> Option<Reply> {
         if now >= self.last_input + config.timeout {
             Some(Reply::timeout())
-        } else if now >= self.rate_deadline(config) {
+        } else if now >= self.min_rate_deadline(config) {
             Some(Reply::too_slow())
         } else {
             None
@@ -91,22 +91,22 @@ impl Content {
     }
 
     /// Returns the time at which the content so far falls below the minimum rate.
-    pub(super) fn rate_deadline(&self, config: &Config) -> Instant {
+    pub(super) fn min_rate_deadline(&self, config: &Config) -> Instant {
         let earned = self.size / config.content_rate_min.max(1);
-        self.begun + limits::CONTENT_GRACE + Duration::from_secs(earned)
+        self.begun + limits::CONTENT_RATE_GRACE_PERIOD + Duration::from_secs(earned)
     }
 
     /// Returns a rejection if the content so far exceeds a limit. All measures only grow, so a
     /// rejected message stays rejected.
-    fn check(&self, config: &Config, submitted: bool) -> Option<Reply> {
+    fn limit_rejection(&self, config: &Config, submitted: bool) -> Option<Reply> {
         if self.header_too_large {
             Some(Reply::header_too_large())
         } else if self.size.max(self.chunk_bytes) > config.message_bytes_max {
             // RFC 1870 6.3: enforce the limit while reading, regardless of the declared size.
             Some(Reply::too_large())
-        } else if self.scanner.received() > config.received_max {
+        } else if self.scanner.received_field_count() > config.received_max {
             Some(Reply::too_many_hops())
-        } else if !submitted && self.decoder.longest_line() > config.text_line_bytes_max {
+        } else if !submitted && self.decoder.longest_line_bytes() > config.text_line_bytes_max {
             Some(Reply::text_line_too_long())
         } else {
             None
@@ -116,14 +116,14 @@ impl Content {
 
 impl Session {
     /// Consumes the available content.
-    pub(super) fn step_content(&mut self) -> bool {
-        if matches!(&self.state, ServerState::Content(content) if content.chunks.is_some()) {
-            self.step_chunk();
+    pub(super) fn consume_content_input(&mut self) -> bool {
+        if matches!(&self.state, ServerSessionState::Content(content) if content.chunks.is_some()) {
+            self.consume_chunk_input();
             return true;
         }
         let sent = std::mem::take(&mut self.input);
         let mut input = match &mut self.normalizer {
-            Some(ends) => ends.run(sent.clone()),
+            Some(ends) => ends.normalize_chunk(sent.clone()),
             None => sent.clone(),
         };
         let Some(ended) = self.decode(&mut input) else {
@@ -140,10 +140,10 @@ impl Session {
     /// Checks content against the limits and passes it to the caller. Returns whether the final dot
     /// was reached, or `None` if the session has ended.
     pub(super) fn decode(&mut self, input: &mut Bytes) -> Option<bool> {
-        let ServerState::Content(content) = &mut self.state else {
+        let ServerSessionState::Content(content) = &mut self.state else {
             return None;
         };
-        let Content {
+        let IncomingContent {
             decoder,
             scanner,
             header_too_large,
@@ -155,7 +155,7 @@ impl Session {
         } = &mut **content;
         let pending = &mut self.pending;
         let before = pending.len();
-        let ended = decoder.run(input, |piece| {
+        let ended = decoder.decode_chunk(input, |piece| {
             *size += piece.len() as u64;
             *header_too_large = *header_too_large || scanner.push(&piece).is_err();
             if refused.is_some() {
@@ -173,7 +173,7 @@ impl Session {
             return None;
         };
         let was_refused = content.refused.is_some();
-        content.refused = content.check(&self.config, self.normalizer.is_some());
+        content.refused = content.limit_rejection(&self.config, self.normalizer.is_some());
         if content.refused.is_some() && !was_refused {
             self.pending.truncate(before);
             self.abort_transaction();
@@ -182,17 +182,17 @@ impl Session {
     }
 
     fn handle_content_progress(&mut self, ended: bool) {
-        let ServerState::Content(content) = &mut self.state else {
+        let ServerSessionState::Content(content) = &mut self.state else {
             return;
         };
         let refused = content.refused.clone();
         match (refused, ended) {
             (Some(reply), true) => {
-                self.state = ServerState::Command;
+                self.state = ServerSessionState::Command;
                 self.waiting_since = self.now;
-                self.refuse(reply);
+                self.record_and_send_rejection(reply);
             }
-            (None, true) => self.ask_commit(),
+            (None, true) => self.request_commit(),
             (_, false) => {
                 if let Some(reply) = content.discard_limit_reply(&self.config) {
                     self.refuse_and_close(reply);
@@ -201,9 +201,9 @@ impl Session {
         }
     }
 
-    pub(super) fn ask_commit(&mut self) {
-        let ServerState::Content(content) =
-            std::mem::replace(&mut self.state, ServerState::Committing)
+    pub(super) fn request_commit(&mut self) {
+        let ServerSessionState::Content(content) =
+            std::mem::replace(&mut self.state, ServerSessionState::Committing)
         else {
             return;
         };
@@ -211,17 +211,18 @@ impl Session {
             return;
         };
         self.flush();
-        self.pending.push_back(Output::Ask(Question::Commit(Commit {
-            envelope: Arc::new(envelope),
-            size: content.size,
-            eight_bit: content.eight_bit,
-            header: content.scanner.finish(),
-        })));
+        self.pending
+            .push_back(Output::Ask(Question::CommitRequest(CommitRequest {
+                envelope: Arc::new(envelope),
+                size: content.size,
+                eight_bit: content.eight_bit,
+                header: content.scanner.finish(),
+            })));
     }
 
     /// Handles the caller's answer to a commit, which always ends the transaction. The state has
     /// been reset to `Command`.
-    pub(super) fn commit_answered(&mut self, answer: Answer) {
+    pub(super) fn handle_commit_result(&mut self, answer: Answer) {
         self.envelope = None;
         match answer {
             Answer::Committed(reply) => {
@@ -231,7 +232,7 @@ impl Session {
             }
             Answer::Refuse(reply) => self.send_rejection(reply),
             // Only a confirmed commit gets a 250.
-            _ => self.refuse(Reply::try_again()),
+            _ => self.record_and_send_rejection(Reply::try_again()),
         }
     }
 }

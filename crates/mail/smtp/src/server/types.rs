@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use message::header::HeaderSummary;
-use message::{Envelope, Host, Mailbox, MessageDsn, RecipientDsn, Reply, ReversePath};
-use sasl::server::Login;
-use sasl::{Mechanism, Verifier};
+use message::{Envelope, Host, Mailbox, MessageDsnParams, RecipientDsnParams, Reply, ReversePath};
+use sasl::server::CredentialCheck;
+use sasl::{Mechanism, ScramVerifier};
 
 use crate::limits;
 
@@ -32,7 +32,8 @@ pub struct Config {
     pub transactions_max: u64,
     /// How long we wait for a command or the next piece of content.
     pub timeout: Duration,
-    /// Minimum average content rate in bytes per second, after [`limits::CONTENT_GRACE`].
+    /// Minimum average content rate in bytes per second, after
+    /// [`limits::CONTENT_RATE_GRACE_PERIOD`].
     pub content_rate_min: u64,
     /// Whether input before the greeting ends the session. To detect such clients, the caller
     /// delays its answer to [`Question::Connect`] and feeds any input that arrives meanwhile.
@@ -41,12 +42,12 @@ pub struct Config {
     /// uses TLS.
     pub starttls: StartTls,
     /// How clients may log in.
-    pub auth: AuthOffer,
+    pub auth: AuthConfig,
     /// Keywords of extensions that are disabled.
     pub disabled_extensions: Vec<&'static str>,
     /// Loop marker for EHLO and HELO replies, so that this relay's delivery nodes do not send mail
     /// back to it.
-    pub mark: Option<message::RelayMark>,
+    pub mark: Option<message::LoopDetectionMarker>,
 }
 
 /// A listener's STARTTLS mode (RFC 3207).
@@ -63,7 +64,7 @@ pub enum StartTls {
 
 /// A listener's AUTH settings (RFC 4954). By default AUTH is not offered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct AuthOffer {
+pub struct AuthConfig {
     /// Mechanisms in the order advertised. Empty disables AUTH.
     pub mechanisms: Vec<Mechanism>,
     /// Allow AUTH without TLS, which exposes passwords to eavesdroppers.
@@ -78,17 +79,17 @@ impl Config {
         Config {
             host,
             message_bytes_max: limits::MESSAGE_BYTES_MAX,
-            recipients_max: message::limits::RECIPIENTS_MAX,
+            recipients_max: message::limits::RECIPIENTS_PER_MESSAGE_MAX,
             text_line_bytes_max: limits::TEXT_LINE_BYTES_MAX,
             header_bytes_max: message::limits::HEADER_BYTES_MAX,
-            received_max: message::limits::RECEIVED_MAX,
-            errors_max: limits::ERRORS_MAX,
-            transactions_max: limits::TRANSACTIONS_MAX,
-            timeout: limits::SERVER_TIMEOUT,
+            received_max: message::limits::RECEIVED_FIELDS_MAX,
+            errors_max: limits::ERRORS_PER_SESSION_MAX,
+            transactions_max: limits::TRANSACTIONS_PER_SESSION_MAX,
+            timeout: limits::SERVER_INPUT_TIMEOUT,
             content_rate_min: limits::CONTENT_RATE_MIN,
             refuse_early_talkers: true,
             starttls: StartTls::Off,
-            auth: AuthOffer::default(),
+            auth: AuthConfig::default(),
             disabled_extensions: Vec::new(),
             mark: None,
         }
@@ -123,19 +124,20 @@ pub enum Question {
     /// Whether to accept the connection. A 421 rejection closes it; any other allows only QUIT
     /// (RFC 5321 3.1).
     Connect,
-    /// Whether to accept a login. Answer [`Login::Verifiers`] with [`Answer::Verifiers`] and the
-    /// others with [`Answer::Accept`], or reject with a reply such as [`Reply::auth_failed`]. After
-    /// a successful login the client may relay ([`super::Session::is_trusted`]).
-    Login(Login),
+    /// Whether to accept a login. Answer [`CredentialCheck::Verifiers`] with [`Answer::Verifiers`]
+    /// and the others with [`Answer::Accept`], or reject with a reply such as
+    /// [`Reply::auth_failed`]. After a successful login the client may relay
+    /// ([`super::Session::is_trusted`]).
+    Login(CredentialCheck),
     /// Whether to accept this sender.
     Mail(MailCommand),
     /// Whether to accept this recipient, with its DSN parameters.
-    Rcpt(Mailbox, RecipientDsn),
+    Rcpt(Mailbox, RecipientDsnParams),
     /// Whether to accept content for this complete envelope. Asked on DATA or the first BDAT.
     Data(Arc<Envelope>),
     /// The content is complete. Commit it, then answer with [`Answer::Committed`],
     /// [`Answer::Refuse`] or [`Answer::CloseSilently`].
-    Commit(Commit),
+    CommitRequest(CommitRequest),
 }
 
 /// MAIL, with its parameters.
@@ -150,7 +152,7 @@ pub struct MailCommand {
     /// SMTPUTF8 (RFC 6531).
     pub smtputf8: bool,
     /// RET and ENVID (RFC 3461).
-    pub dsn: MessageDsn,
+    pub dsn: MessageDsnParams,
     /// The requested MT-PRIORITY (RFC 6710), from -9 to 9. Any client may request one; the caller
     /// decides which priority applies.
     pub priority: Option<i8>,
@@ -158,7 +160,7 @@ pub struct MailCommand {
 
 /// A message whose content is complete.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Commit {
+pub struct CommitRequest {
     /// The sender and recipients.
     pub envelope: Arc<Envelope>,
     /// Total bytes passed with [`Output::Body`].
@@ -172,19 +174,19 @@ pub struct Commit {
 /// The caller's response or instruction to the server session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Answer {
-    /// Accepts any question except [`Question::Commit`] and [`Login::Verifiers`].
+    /// Accepts any question except [`Question::CommitRequest`] and [`CredentialCheck::Verifiers`].
     Accept,
-    /// Answers [`Login::Verifiers`] with the account's password verifiers, or a [`Verifier::decoy`]
-    /// if the account does not exist.
+    /// Answers [`CredentialCheck::Verifiers`] with the account's password verifiers, or a
+    /// [`ScramVerifier::decoy_for_unknown_user`] if the account does not exist.
     Verifiers {
         /// The stored verifiers. Must not be empty.
-        verifiers: Vec<Verifier>,
+        verifiers: Vec<ScramVerifier>,
         /// A fresh random nonce: printable ASCII without a comma.
         nonce: String,
     },
     /// Rejects with this reply. A 421 also closes the session.
     Refuse(Reply),
-    /// Answers [`Question::Commit`]: the message is committed, so send this reply.
+    /// Answers [`Question::CommitRequest`]: the message is committed, so send this reply.
     Committed(Reply),
     /// Closes without a reply, because the outcome is unknown and any reply could be wrong.
     CloseSilently,

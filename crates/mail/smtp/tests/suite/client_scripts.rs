@@ -8,16 +8,17 @@ use message::{Envelope, Host, Mailbox, ReversePath};
 use sasl::Mechanism;
 use sasl::client::{Credentials, MechanismSelection};
 use smtp::client::{
-    Answer, Config, Outcome, Output, Question, RecipientOutcome, Session, Tls, Transaction,
+    Answer, Config, Output, Question, RecipientOutcome, Session, StartTlsPolicy, Transaction,
+    TransactionOutcome,
 };
 
-use crate::common::{ScriptedSession, push_written_lines, run_all_scripts, unescaped};
+use crate::common::{ScriptedSession, push_written_lines, run_all_scripts, script_text_to_bytes};
 
-struct Client {
+struct ScriptedClient {
     session: Session,
     lmtp: bool,
     chunking: bool,
-    tls: Tls,
+    tls: StartTlsPolicy,
     login: Option<Credentials>,
     mechanisms: MechanismSelection,
     started: bool,
@@ -26,7 +27,7 @@ struct Client {
 }
 
 /// Parses a transaction from script syntax: `sender a@b,c@d size=10 8bit utf8`.
-fn transaction(text: &str) -> Transaction {
+fn parse_script_transaction(text: &str) -> Transaction {
     let mut words = text.split(' ');
     let sender = words.next().unwrap();
     let sender = if sender == "<>" { "" } else { sender };
@@ -45,8 +46,8 @@ fn transaction(text: &str) -> Transaction {
             "dsn" => {
                 envelope.dsn.envid = "order+2B7".into();
                 envelope.dsn.returned = Some(message::ReturnContent::Header);
-                let recipient_dsn = message::RecipientDsn {
-                    notify: message::Notify::parse("SUCCESS,FAILURE"),
+                let recipient_dsn = message::RecipientDsnParams {
+                    notify: message::DsnNotifyFlags::parse("SUCCESS,FAILURE"),
                     original: "rfc822;b@old.example".into(),
                 };
                 envelope.recipient_dsn.insert(0, recipient_dsn);
@@ -69,15 +70,15 @@ fn format_outcome(outcome: &RecipientOutcome) -> String {
     )
 }
 
-impl ScriptedSession for Client {
-    fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
+impl ScriptedSession for ScriptedClient {
+    fn apply_script_line(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
         match keyword.trim_end() {
             "lmtp" => self.lmtp = true,
             "chunking" => self.chunking = true,
             "tls:" => {
                 self.tls = match rest {
-                    "opportunistic" => Tls::Opportunistic,
-                    "required" => Tls::Required,
+                    "opportunistic" => StartTlsPolicy::Opportunistic,
+                    "required" => StartTlsPolicy::Required,
                     _ => panic!("{rest}"),
                 }
             }
@@ -87,7 +88,9 @@ impl ScriptedSession for Client {
             "login:" => {
                 let (kind, secret) = rest.split_once(' ').unwrap();
                 let username = "ann".into();
-                let secret = String::from_utf8(unescaped(secret)).unwrap().into();
+                let secret = String::from_utf8(script_text_to_bytes(secret))
+                    .unwrap()
+                    .into();
                 self.login = Some(match kind {
                     "password" => Credentials::Password {
                         username,
@@ -110,15 +113,15 @@ impl ScriptedSession for Client {
                 config.nonce = "c1ient".into();
                 self.session = match keyword.trim_end() {
                     "start" => Session::new(Arc::new(config), now),
-                    _ => Session::over_tls(Arc::new(config), now),
+                    _ => Session::with_implicit_tls(Arc::new(config), now),
                 };
             }
             "lost:" => self.session.connection_lost(rest, now),
             "answer:" => {
                 let (verb, rest) = rest.split_once(' ').unwrap_or((rest, ""));
-                let bytes = Bytes::from(unescaped(rest));
+                let bytes = Bytes::from(script_text_to_bytes(rest));
                 let answer = match verb {
-                    "send" => Answer::Send(Box::new(transaction(rest))),
+                    "send" => Answer::Send(Box::new(parse_script_transaction(rest))),
                     "quit" => Answer::Quit,
                     "body" => Answer::Body { bytes, last: false },
                     "last" => Answer::Body { bytes, last: true },
@@ -127,7 +130,7 @@ impl ScriptedSession for Client {
                     "secured" => Answer::Secured,
                     _ => panic!("{verb}"),
                 };
-                self.session.answer(answer, now);
+                self.session.handle_answer(answer, now);
             }
             _ => return None,
         }
@@ -138,21 +141,21 @@ impl ScriptedSession for Client {
         self.session.feed(Bytes::copy_from_slice(bytes), now);
     }
 
-    fn peer(&self) -> char {
+    fn peer_line_prefix(&self) -> char {
         'S'
     }
 
-    fn drain(&mut self, events: &mut Vec<String>) {
+    fn drain_outputs(&mut self, events: &mut Vec<String>) {
         if !self.started || self.closed {
             return;
         }
         loop {
-            match self.session.drain() {
+            match self.session.next_output() {
                 Output::Write(bytes) => push_written_lines('C', &bytes, events),
                 Output::Ask(Question::Next) => events.push("ask: next".into()),
                 Output::Ask(Question::Body) => events.push("ask: body".into()),
                 Output::Ask(Question::ConfirmFinalDot) => events.push("ask: past dot".into()),
-                Output::Done(Outcome { recipients }) => {
+                Output::Done(TransactionOutcome { recipients }) => {
                     events.extend(
                         recipients
                             .iter()
@@ -174,8 +177,8 @@ impl ScriptedSession for Client {
         self.deadline
     }
 
-    fn tick(&mut self, now: Instant) {
-        self.session.tick(now);
+    fn advance_clock(&mut self, now: Instant) {
+        self.session.check_timeout(now);
     }
 }
 
@@ -192,19 +195,19 @@ fn bdat_timeout_is_not_a_pipelining_failure() {
     ];
     let (mut replies, mut chunks) = (replies.into_iter(), 0);
     let outcome = loop {
-        match session.drain() {
+        match session.next_output() {
             Output::Ask(Question::Next) => {
-                let transaction = transaction("a@example.org b@example.net");
-                session.answer(Answer::Send(Box::new(transaction)), now);
+                let transaction = parse_script_transaction("a@example.org b@example.net");
+                session.handle_answer(Answer::Send(Box::new(transaction)), now);
             }
             Output::Ask(Question::Body) => {
                 chunks += 1;
                 let (bytes, last) = ("a line\r\n".repeat(10_000).into(), chunks == 3);
-                session.answer(Answer::Body { bytes, last }, now);
+                session.handle_answer(Answer::Body { bytes, last }, now);
             }
             Output::Wait(until) => match replies.next() {
                 Some(reply) => session.feed(reply.into(), now),
-                None => session.tick(until),
+                None => session.check_timeout(until),
             },
             Output::Write(_) => {}
             Output::Done(outcome) => break outcome,
@@ -223,11 +226,11 @@ fn client_scripts_match_expected_output() {
     run_all_scripts("client", |now| {
         let config = Arc::new(Config::new(Host::parse("relay.example.org").unwrap()));
         let session = Session::new(config, now);
-        Box::new(Client {
+        Box::new(ScriptedClient {
             session,
             lmtp: false,
             chunking: false,
-            tls: Tls::Off,
+            tls: StartTlsPolicy::Off,
             login: None,
             mechanisms: MechanismSelection::Any,
             started: false,

@@ -8,11 +8,11 @@ use bytes::Bytes;
 use message::{Host, Reply};
 use proptest::prelude::*;
 use sasl::client::Credentials;
-use sasl::server::Login;
-use sasl::{Mechanism, SALT_BYTES, Verifier, line};
+use sasl::server::CredentialCheck;
+use sasl::{Mechanism, SALT_BYTES, ScramVerifier, line};
 use smtp::{client, server};
 
-const SECRET: &str = "hunter2";
+const CORRECT_PASSWORD: &str = "hunter2";
 
 fn server_session(mechanisms: &[Mechanism], now: Instant) -> server::Session {
     let mut config = server::Config::new(Host::parse("mx.example.org").unwrap());
@@ -26,10 +26,10 @@ fn client_session(login: Credentials, now: Instant) -> client::Session {
     let mut config = client::Config::new(Host::parse("c.example").unwrap());
     config.login = Some(login);
     config.nonce = "c1ient".into();
-    client::Session::over_tls(Arc::new(config), now)
+    client::Session::with_implicit_tls(Arc::new(config), now)
 }
 
-fn credentials(mechanism: Mechanism, secret: &str) -> Credentials {
+fn credentials_for(mechanism: Mechanism, secret: &str) -> Credentials {
     let username = "ann".to_owned();
     match mechanism {
         Mechanism::XOAuth2 | Mechanism::OAuthBearer => Credentials::Token {
@@ -44,18 +44,21 @@ fn credentials(mechanism: Mechanism, secret: &str) -> Credentials {
 }
 
 /// Decides a login for the user `ann`, whose password is also her token.
-fn decide(login: Login, verifier: &Verifier) -> server::Answer {
+fn decide_login(login: CredentialCheck, verifier: &ScramVerifier) -> server::Answer {
     assert_eq!(login.username(), "ann");
     let good = match login {
-        Login::Verifiers { .. } => {
+        CredentialCheck::Verifiers { .. } => {
             return server::Answer::Verifiers {
                 verifiers: vec![verifier.clone()],
                 nonce: "s3rver".into(),
             };
         }
-        Login::Password { password, .. } => verifier.verifies(password.expose()),
-        Login::Proven { proven, .. } => proven.is_some(),
-        Login::Token { token, .. } => token.expose() == SECRET,
+        CredentialCheck::Password {
+            expect_password_check: password,
+            ..
+        } => verifier.matches_password(password.expose()),
+        CredentialCheck::Proven { proven, .. } => proven.is_some(),
+        CredentialCheck::Token { token, .. } => token.expose() == CORRECT_PASSWORD,
     };
     if good {
         server::Answer::Accept
@@ -65,17 +68,17 @@ fn decide(login: Login, verifier: &Verifier) -> server::Answer {
 }
 
 /// Runs a login. Returns the client's failure, if any, and whether the server authenticated it.
-fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool) {
+fn run_login(mechanism: Mechanism, secret: &str) -> (Option<client::SessionFailure>, bool) {
     let now = Instant::now();
-    let verifier = Verifier::from_password(SECRET, [1; SALT_BYTES]);
+    let verifier = ScramVerifier::from_password(CORRECT_PASSWORD, [1; SALT_BYTES]);
     let mut server = server_session(&[mechanism], now);
-    let mut client = client_session(credentials(mechanism, secret), now);
+    let mut client = client_session(credentials_for(mechanism, secret), now);
     for _ in 0..20 {
         loop {
             match server.drain() {
                 server::Output::Write(bytes) => client.feed(bytes, now),
                 server::Output::Ask(server::Question::Login(login)) => {
-                    server.answer(decide(login, &verifier), now);
+                    server.answer(decide_login(login, &verifier), now);
                 }
                 server::Output::Ask(_) => server.answer(server::Answer::Accept, now),
                 server::Output::Wait(_) => break,
@@ -83,7 +86,7 @@ fn log_in(mechanism: Mechanism, secret: &str) -> (Option<client::Failure>, bool)
             }
         }
         loop {
-            match client.drain() {
+            match client.next_output() {
                 client::Output::Write(bytes) => server.feed(bytes, now),
                 client::Output::Wait(_) => break,
                 client::Output::Broken(failure) => {
@@ -104,12 +107,16 @@ fn client_and_server_interoperate_for_each_mechanism() {
     // The 4,000-byte wrong secret also covers an initial response that is too long for the AUTH
     // command and is sent on its own line.
     for mechanism in Mechanism::ALL {
-        assert_eq!(log_in(mechanism, SECRET), (None, true), "{mechanism}");
+        assert_eq!(
+            run_login(mechanism, CORRECT_PASSWORD),
+            (None, true),
+            "{mechanism}"
+        );
         for wrong in ["hunter3".to_owned(), "x".repeat(4000)] {
-            let (failure, logged_in) = log_in(mechanism, &wrong);
+            let (failure, logged_in) = run_login(mechanism, &wrong);
             let failure = failure.expect("the password is wrong");
             let what = (failure.stage, failure.scope, failure.verdict);
-            let waits = client::Verdict::Deferred;
+            let waits = client::DeliveryVerdict::Deferred;
             let expected = (client::Stage::Auth, client::FailureScope::Setup, waits);
             assert_eq!(what, expected, "{mechanism}: {failure:?}");
             assert_eq!(failure.reply, Some(Reply::auth_failed()), "{mechanism}");
@@ -119,11 +126,13 @@ fn client_and_server_interoperate_for_each_mechanism() {
 }
 
 /// Generates mostly plausible AUTH lines, all with the same password.
-fn login_line() -> impl Strategy<Value = Vec<u8>> {
+fn any_auth_line() -> impl Strategy<Value = Vec<u8>> {
     let encoded = |text: String| line::encode(text.as_bytes()).expose().to_owned();
-    let plain = encoded(format!("\0ann\0{SECRET}"));
-    let token = encoded(format!("user=ann\x01auth=Bearer {SECRET}\x01\x01"));
-    let secret = encoded(SECRET.into());
+    let plain = encoded(format!("\0ann\0{CORRECT_PASSWORD}"));
+    let token = encoded(format!(
+        "user=ann\x01auth=Bearer {CORRECT_PASSWORD}\x01\x01"
+    ));
+    let secret = encoded(CORRECT_PASSWORD.into());
     let name = prop::sample::select(Mechanism::ALL.map(Mechanism::name).to_vec());
     prop_oneof![
         4 => name.prop_map(|name| format!("AUTH {name}").into_bytes()),
@@ -135,8 +144,8 @@ fn login_line() -> impl Strategy<Value = Vec<u8>> {
         4 => Just(secret.clone().into_bytes()),
         // A secret that starts like a verb.
         2 => Just(format!("mail{secret}").into_bytes()),
-        1 => Just(format!("AUTH {SECRET}").into_bytes()),
-        1 => Just(SECRET.into()),
+        1 => Just(format!("AUTH {CORRECT_PASSWORD}").into_bytes()),
+        1 => Just(CORRECT_PASSWORD.into()),
         1 => Just(b"*".to_vec()),
         1 => Just(b"".to_vec()),
         1 => Just(b"EHLO c.example".to_vec()),
@@ -146,8 +155,8 @@ fn login_line() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-fn answers() -> impl Strategy<Value = Vec<server::Answer>> {
-    let verifier = Verifier::from_password(SECRET, [1; SALT_BYTES]);
+fn any_login_answers() -> impl Strategy<Value = Vec<server::Answer>> {
+    let verifier = ScramVerifier::from_password(CORRECT_PASSWORD, [1; SALT_BYTES]);
     let answer = prop_oneof![
         Just(server::Answer::Accept),
         Just(server::Answer::Refuse(Reply::auth_failed())),
@@ -162,7 +171,7 @@ fn answers() -> impl Strategy<Value = Vec<server::Answer>> {
 
 proptest! {
     #[test]
-    fn server_auth_survives_any_input_and_leaks_no_secret(lines in prop::collection::vec(login_line(), 0..20), answers in answers(), piece in 1..200usize) {
+    fn server_auth_survives_any_input_and_leaks_no_secret(lines in prop::collection::vec(any_auth_line(), 0..20), answers in any_login_answers(), piece in 1..200usize) {
         let now = Instant::now();
         let mut session = server_session(&Mechanism::ALL, now);
         let mut answers = answers.iter().cycle();
@@ -190,7 +199,7 @@ proptest! {
         }
         // Check that the debug output contains the secret neither in plain text nor in base64 at
         // any alignment.
-        for secret in [SECRET, "aHVudGVy", "bnRlcj", "dW50ZXIy"] {
+        for secret in [CORRECT_PASSWORD, "aHVudGVy", "bnRlcj", "dW50ZXIy"] {
             prop_assert!(!shown.contains(secret), "{secret} in {shown}");
         }
     }
@@ -204,26 +213,26 @@ proptest! {
     ], 0..12), mechanism in 0..Mechanism::ALL.len()) {
         let mut now = Instant::now();
         let mechanism = Mechanism::ALL[mechanism];
-        let mut session = client_session(credentials(mechanism, SECRET), now);
+        let mut session = client_session(credentials_for(mechanism, CORRECT_PASSWORD), now);
         let hello = format!("220 mx\r\n250-mx\r\n250 AUTH {mechanism}\r\n");
         let replies = std::iter::once(hello).chain(replies).collect::<String>();
         let mut lines = replies.split_inclusive("\r\n");
         loop {
-            match session.drain() {
+            match session.next_output() {
                 client::Output::Write(_) => {}
                 // The login either succeeds or ends the session with a failure.
                 client::Output::Ask(client::Question::Next) => break,
                 client::Output::Broken(failure) => {
-                    prop_assert_eq!(failure.verdict, client::Verdict::Deferred);
+                    prop_assert_eq!(failure.verdict, client::DeliveryVerdict::Deferred);
                     let shown = format!("{failure:?} {session:?}");
-                    prop_assert!(!shown.contains(SECRET));
+                    prop_assert!(!shown.contains(CORRECT_PASSWORD));
                     break;
                 }
                 client::Output::Wait(until) => match lines.next() {
                     Some(line) => session.feed(Bytes::copy_from_slice(line.as_bytes()), now),
                     None => {
                         now = until;
-                        session.tick(now);
+                        session.check_timeout(now);
                     }
                 },
                 other => prop_assert!(false, "{other:?}"),

@@ -10,20 +10,20 @@ use proptest::prelude::*;
 use smtp::{client, server};
 
 /// Test limits for a line and a header block, in bytes.
-const LINE_BYTES: usize = 40;
-const HEADER_BYTES: usize = 60;
+const TEST_LINE_BYTES_MAX: usize = 40;
+const TEST_HEADER_BYTES_MAX: usize = 60;
 
-fn host(name: &str) -> Host {
+fn parse_host(name: &str) -> Host {
     Host::parse(name).unwrap()
 }
 
 fn new_server_session(now: Instant) -> server::Session {
-    let mut config = server::Config::new(host("mx.example.org"));
+    let mut config = server::Config::new(parse_host("mx.example.org"));
     config.message_bytes_max = 300;
     config.recipients_max = 3;
     // Use limits small enough for the generated dialogues to reach.
-    config.text_line_bytes_max = LINE_BYTES;
-    config.header_bytes_max = HEADER_BYTES;
+    config.text_line_bytes_max = TEST_LINE_BYTES_MAX;
+    config.header_bytes_max = TEST_HEADER_BYTES_MAX;
     config.refuse_early_talkers = false;
     server::Session::new(Arc::new(config), now)
 }
@@ -40,7 +40,11 @@ struct ServerTranscript {
 
 /// Drains the session, accepting everything except some recipients (one in five) and commits (one
 /// in four, as queue full).
-fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: Instant) {
+fn drain_into_transcript(
+    session: &mut server::Session,
+    transcript: &mut ServerTranscript,
+    now: Instant,
+) {
     for _ in 0..100_000 {
         match session.drain() {
             server::Output::Write(bytes) => transcript.replies.extend_from_slice(&bytes),
@@ -50,7 +54,7 @@ fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: 
                 let count = transcript.questions.len();
                 transcript.questions.push(format!("{question:?}"));
                 let answer = match question {
-                    server::Question::Commit(commit) => {
+                    server::Question::CommitRequest(commit) => {
                         assert_eq!(commit.size, transcript.body.len() as u64);
                         assert!(commit.header.size as u64 <= commit.size);
                         transcript
@@ -79,11 +83,11 @@ fn drain(session: &mut server::Session, transcript: &mut ServerTranscript, now: 
     panic!("the session never waits");
 }
 
-fn serve(input: &[u8], pieces: &[usize]) -> ServerTranscript {
+fn run_server_on_input(input: &[u8], pieces: &[usize]) -> ServerTranscript {
     let now = Instant::now();
     let mut session = new_server_session(now);
     let mut transcript = ServerTranscript::default();
-    drain(&mut session, &mut transcript, now);
+    drain_into_transcript(&mut session, &mut transcript, now);
     let mut rest = input;
     for piece in pieces.iter().cycle() {
         if rest.is_empty() || transcript.closed {
@@ -91,14 +95,14 @@ fn serve(input: &[u8], pieces: &[usize]) -> ServerTranscript {
         }
         let (head, tail) = rest.split_at((*piece).min(rest.len()));
         session.feed(Bytes::copy_from_slice(head), now);
-        drain(&mut session, &mut transcript, now);
+        drain_into_transcript(&mut session, &mut transcript, now);
         rest = tail;
     }
     transcript
 }
 
 /// Generates a message near the line and header limits, including dot-stuffed lines.
-fn message() -> impl Strategy<Value = String> {
+fn any_message_dialogue() -> impl Strategy<Value = String> {
     let line = prop_oneof![
         2 => "[.]{0,3}x{36,42}\r\n",
         2 => "h: x{10,40}\r\n",
@@ -112,7 +116,7 @@ fn message() -> impl Strategy<Value = String> {
 }
 
 /// Generates valid and almost valid dialogues.
-fn dialogue() -> impl Strategy<Value = Vec<u8>> {
+fn any_client_dialogue() -> impl Strategy<Value = Vec<u8>> {
     let line = prop_oneof![
         4 => Just("EHLO c.example\r\n".to_owned()),
         8 => Just("MAIL FROM:<a@example.com> SIZE=100\r\n".to_owned()),
@@ -120,7 +124,7 @@ fn dialogue() -> impl Strategy<Value = Vec<u8>> {
         8 => Just("DATA\r\n".to_owned()),
         8 => Just("Received: x\r\n\r\nhello\r\n.\r\n".to_owned()),
         4 => Just(".\r\n".to_owned()),
-        6 => message(),
+        6 => any_message_dialogue(),
         4 => "BDAT [0-9]( LAST)?\r\n[.a]{0,6}(\r\n)?",
         2 => Just("BDAT 7\r\na\r\n.\r\n\rBDAT 2 LAST\r\n\nb".to_owned()),
         2 => Just("RSET\r\n".to_owned()),
@@ -134,16 +138,18 @@ fn dialogue() -> impl Strategy<Value = Vec<u8>> {
 
 /// Sends one message from a client session to a server session. Returns the received content and
 /// the client's verdicts.
-fn relay(
+fn send_client_to_server(
     content: &[u8],
     pieces: usize,
     wire: usize,
     chunking: bool,
-) -> (Vec<u8>, Vec<client::Verdict>) {
+) -> (Vec<u8>, Vec<client::DeliveryVerdict>) {
     let now = Instant::now();
-    let mut server =
-        server::Session::new(Arc::new(server::Config::new(host("mx.example.org"))), now);
-    let mut config = client::Config::new(host("c.example"));
+    let mut server = server::Session::new(
+        Arc::new(server::Config::new(parse_host("mx.example.org"))),
+        now,
+    );
+    let mut config = client::Config::new(parse_host("c.example"));
     config.chunking = chunking;
     let mut client = client::Session::new(Arc::new(config), now);
     let mut envelope = Envelope::new(ReversePath::parse("a@example.com", false).unwrap());
@@ -160,9 +166,9 @@ fn relay(
     let mut connected = false;
     loop {
         loop {
-            match client.drain() {
+            match client.next_output() {
                 client::Output::Write(bytes) => to_server.extend_from_slice(&bytes),
-                client::Output::Ask(client::Question::Next) => client.answer(
+                client::Output::Ask(client::Question::Next) => client.handle_answer(
                     match message.take() {
                         Some(transaction) => client::Answer::Send(Box::new(transaction)),
                         None => client::Answer::Quit,
@@ -171,7 +177,7 @@ fn relay(
                 ),
                 client::Output::Ask(client::Question::Body) => {
                     let bytes = Bytes::copy_from_slice(chunks.next().unwrap_or_default());
-                    client.answer(
+                    client.handle_answer(
                         client::Answer::Body {
                             bytes,
                             last: chunks.peek().is_none(),
@@ -180,7 +186,7 @@ fn relay(
                     );
                 }
                 client::Output::Ask(client::Question::ConfirmFinalDot) => {
-                    client.answer(client::Answer::Proceed, now)
+                    client.handle_answer(client::Answer::Proceed, now)
                 }
                 client::Output::Done(outcome) => {
                     verdicts.extend(outcome.recipients.iter().map(|r| r.verdict))
@@ -203,7 +209,7 @@ fn relay(
                         to_client.extend_from_slice(&bytes);
                     }
                     server::Output::Body(bytes) => got.extend_from_slice(&bytes),
-                    server::Output::Ask(server::Question::Commit(commit)) => {
+                    server::Output::Ask(server::Question::CommitRequest(commit)) => {
                         assert_eq!(commit.size, got.len() as u64);
                         server.answer(server::Answer::Committed(Reply::committed()), now);
                     }
@@ -221,10 +227,10 @@ fn relay(
 
 proptest! {
     #[test]
-    fn packet_boundaries_do_not_affect_the_server(input in dialogue(), pieces in proptest::collection::vec(1..60usize, 1..5)) {
-        let whole = serve(&input, &[input.len().max(1)]);
-        let bytewise = serve(&input, &[1]);
-        let cut = serve(&input, &pieces);
+    fn packet_boundaries_do_not_affect_the_server(input in any_client_dialogue(), pieces in proptest::collection::vec(1..60usize, 1..5)) {
+        let whole = run_server_on_input(&input, &[input.len().max(1)]);
+        let bytewise = run_server_on_input(&input, &[1]);
+        let cut = run_server_on_input(&input, &pieces);
         // Compare everything except the body of an unfinished message, whose emitted length may
         // depend on packet boundaries.
         for other in [bytewise, cut] {
@@ -237,9 +243,9 @@ proptest! {
 
     #[test]
     fn server_survives_arbitrary_input(input in proptest::collection::vec(any::<u8>(), 0..3000), piece in 1..500usize) {
-        serve(&input, &[piece]);
+        run_server_on_input(&input, &[piece]);
         let content = [b"EHLO c\r\nMAIL FROM:<>\r\nRCPT TO:<a@b.example>\r\nDATA\r\n".as_slice(), &input].concat();
-        serve(&content, &[piece]);
+        run_server_on_input(&content, &[piece]);
     }
 
     #[test]
@@ -252,7 +258,7 @@ proptest! {
         Just("220 x\r\n250-x\r\n250-CHUNKING\r\n250 PIPELINING\r\n".to_owned()),
     ], 0..20), piece in 1..50usize) {
         let mut now = Instant::now();
-        let mut config = client::Config::new(host("c.example"));
+        let mut config = client::Config::new(parse_host("c.example"));
         config.chunking = true;
         let mut session = client::Session::new(Arc::new(config), now);
         let mut open = 0;
@@ -261,17 +267,17 @@ proptest! {
         let input = lines.concat().into_bytes();
         let mut pieces = input.chunks(piece);
         while !closed {
-            match session.drain() {
+            match session.next_output() {
                 client::Output::Ask(client::Question::Next) => {
                     let mut envelope = Envelope::new(ReversePath::Null);
                     envelope.recipients = vec![Mailbox::parse("a@b.example", false).unwrap(); 2];
                     open += 1;
-                    session.answer(client::Answer::Send(Box::new(client::Transaction { envelope, size: 1 })), now);
+                    session.handle_answer(client::Answer::Send(Box::new(client::Transaction { envelope, size: 1 })), now);
                 }
                 client::Output::Ask(client::Question::Body) => {
-                    session.answer(client::Answer::Body { bytes: Bytes::from_static(b"x\r\n"), last: true }, now);
+                    session.handle_answer(client::Answer::Body { bytes: Bytes::from_static(b"x\r\n"), last: true }, now);
                 }
-                client::Output::Ask(client::Question::ConfirmFinalDot) => session.answer(client::Answer::Proceed, now),
+                client::Output::Ask(client::Question::ConfirmFinalDot) => session.handle_answer(client::Answer::Proceed, now),
                 client::Output::Done(outcome) => {
                     prop_assert_eq!(outcome.recipients.len(), 2);
                     outcomes += 1;
@@ -281,7 +287,7 @@ proptest! {
                     Some(piece) => session.feed(Bytes::copy_from_slice(piece), now),
                     None => {
                         now = until;
-                        session.tick(now);
+                        session.check_timeout(now);
                     }
                 },
                 client::Output::StartTls => prop_assert!(false),
@@ -295,8 +301,8 @@ proptest! {
     #[test]
     fn content_arrives_unchanged(lines in proptest::collection::vec("[.]{0,2}[a-zA-Z.: é\u{0}]{0,30}\r\n", 0..60), pieces in 1..200usize, wire in 1..200usize, chunking: bool) {
         let content = lines.concat().into_bytes();
-        let (got, verdicts) = relay(&content, pieces, wire, chunking);
-        prop_assert_eq!(verdicts, [client::Verdict::Delivered; 2]);
+        let (got, verdicts) = send_client_to_server(&content, pieces, wire, chunking);
+        prop_assert_eq!(verdicts, [client::DeliveryVerdict::Delivered; 2]);
         prop_assert_eq!(got, content);
     }
 }
@@ -308,8 +314,8 @@ fn large_content_arrives_unchanged() {
         .into_bytes();
     for pieces in [content.len(), 100_000, 1000] {
         for chunking in [false, true] {
-            let (got, verdicts) = relay(&content, pieces, 16_384, chunking);
-            assert!(got == content && verdicts == [client::Verdict::Delivered; 2]);
+            let (got, verdicts) = send_client_to_server(&content, pieces, 16_384, chunking);
+            assert!(got == content && verdicts == [client::DeliveryVerdict::Delivered; 2]);
         }
     }
 }
@@ -335,34 +341,34 @@ fn ignoring_backpressure_closes_the_session() {
     assert_eq!(session.drain(), server::Output::Close);
 }
 
-fn client(now: Instant) -> client::Session {
-    client::Session::new(Arc::new(client::Config::new(host("c.example"))), now)
+fn new_client_session(now: Instant) -> client::Session {
+    client::Session::new(Arc::new(client::Config::new(parse_host("c.example"))), now)
 }
 
 /// A next hop that sends endless input is disconnected with bounded memory, even if the caller
-/// keeps feeding input without calling `drain`.
+/// keeps feeding input without calling `drain_into_transcript`.
 #[test]
 fn flooding_next_hop_is_closed_with_bounded_memory() {
     let now = Instant::now();
-    let mut session = client(now);
+    let mut session = new_client_session(now);
     let piece = Bytes::from(vec![b'x'; 4096]);
     let taken = (0..1000).take_while(|_| {
         session.feed(piece.clone(), now);
         !session.is_closed()
     });
     assert!(taken.count() * piece.len() <= smtp::limits::REPLY_INPUT_BYTES_MAX);
-    assert!(matches!(session.drain(), client::Output::Broken(_)));
-    assert_eq!(session.drain(), client::Output::Close);
+    assert!(matches!(session.next_output(), client::Output::Broken(_)));
+    assert_eq!(session.next_output(), client::Output::Close);
 }
 
 #[test]
 fn replies_to_long_pipeline_can_be_fed_before_draining() {
     let now = Instant::now();
-    let mut session = client(now);
+    let mut session = new_client_session(now);
     let talk = |session: &mut client::Session, input: &str| {
         session.feed(Bytes::copy_from_slice(input.as_bytes()), now);
         loop {
-            match session.drain() {
+            match session.next_output() {
                 client::Output::Write(_) => {}
                 other => return other,
             }
@@ -374,7 +380,7 @@ fn replies_to_long_pipeline_can_be_fed_before_draining() {
     let mut envelope = Envelope::new(ReversePath::Null);
     envelope.recipients = vec![Mailbox::parse("b@example.org", false).unwrap(); 1000];
     let transaction = client::Transaction { envelope, size: 1 };
-    session.answer(client::Answer::Send(Box::new(transaction)), now);
+    session.handle_answer(client::Answer::Send(Box::new(transaction)), now);
     assert!(matches!(talk(&mut session, ""), client::Output::Wait(_)));
     // One reply for MAIL and one for each RCPT.
     let reply = Bytes::from(format!("250 2.1.5 {}\r\n", "x".repeat(490)));

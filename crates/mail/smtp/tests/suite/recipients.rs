@@ -4,26 +4,29 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use message::{Envelope, Host, Notify};
+use message::{DsnNotifyFlags, Envelope, Host};
 use smtp::server::{Answer, Config, Output, Question, Session};
 
-use crate::smuggling::run_untrusted;
+use crate::smuggling::run_untrusted_session;
 
-const START: &str = "EHLO c\r\nMAIL FROM:<a@example.com>\r\n";
+const EHLO_AND_MAIL_COMMANDS: &str = "EHLO c\r\nMAIL FROM:<a@example.com>\r\n";
 
 /// Runs a transaction with the given RCPT commands. Returns the server's replies, the number of
 /// recipients that the session asked its caller to approve, and the committed envelope.
-fn transaction(commands: &str) -> (String, usize, Arc<Envelope>) {
+fn run_transaction_with_rcpts(commands: &str) -> (String, usize, Arc<Envelope>) {
     let now = Instant::now();
     let mut config = Config::new(Host::parse("mx.example.org").unwrap());
     (config.recipients_max, config.refuse_early_talkers) = (2, false);
     let mut session = Session::new(Arc::new(config), now);
-    session.feed(Bytes::from(format!("{START}{commands}DATA\r\n.\r\n")), now);
+    session.feed(
+        Bytes::from(format!("{EHLO_AND_MAIL_COMMANDS}{commands}DATA\r\n.\r\n")),
+        now,
+    );
     let (mut replies, mut rcpt_questions) = (String::new(), 0);
     loop {
         match session.drain() {
             Output::Write(bytes) => replies.push_str(&String::from_utf8_lossy(&bytes)),
-            Output::Ask(Question::Commit(commit)) => {
+            Output::Ask(Question::CommitRequest(commit)) => {
                 return (replies, rcpt_questions, commit.envelope);
             }
             Output::Ask(question) => {
@@ -37,7 +40,7 @@ fn transaction(commands: &str) -> (String, usize, Arc<Envelope>) {
 
 #[test]
 fn each_rcpt_is_accepted_and_the_recipient_is_listed_once() {
-    let (replies, rcpt_questions, envelope) = transaction(
+    let (replies, rcpt_questions, envelope) = run_transaction_with_rcpts(
         "RCPT TO:<B@example.org>\r\n\
          RCPT TO:<b@example.org> NOTIFY=FAILURE ORCPT=rfc822;one@example.org\r\n\
          RCPT TO:<b@EXAMPLE.org> NOTIFY=SUCCESS ORCPT=rfc822;two@example.org\r\n\
@@ -51,7 +54,7 @@ fn each_rcpt_is_accepted_and_the_recipient_is_listed_once() {
     assert_eq!(recipients, ["B@example.org", "b@example.org"]);
     assert_eq!(envelope.recipient_dsn.len(), 1);
     let dsn = &envelope.recipient_dsn[&1];
-    assert_eq!(dsn.notify, Notify::parse("SUCCESS,FAILURE"));
+    assert_eq!(dsn.notify, DsnNotifyFlags::parse("SUCCESS,FAILURE"));
     assert_eq!(dsn.original, "rfc822;one@example.org");
 }
 
@@ -59,7 +62,10 @@ fn each_rcpt_is_accepted_and_the_recipient_is_listed_once() {
 fn repeated_recipients_are_limited() {
     for (count, closes) in [(1000, false), (2000, true)] {
         let commands = "RCPT TO:<b@example.org>\r\n".repeat(count);
-        let (replies, _) = run_untrusted(format!("{START}{commands}").as_bytes(), 4096);
+        let (replies, _) = run_untrusted_session(
+            format!("{EHLO_AND_MAIL_COMMANDS}{commands}").as_bytes(),
+            4096,
+        );
         assert_eq!(replies.ends_with("too many errors\r\n"), closes);
     }
 }

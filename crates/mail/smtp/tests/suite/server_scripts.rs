@@ -5,13 +5,13 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use message::{EnhancedCode, Host, Reply};
-use sasl::server::Login;
-use sasl::{Mechanism, SALT_BYTES, Verifier};
+use sasl::server::CredentialCheck;
+use sasl::{Mechanism, SALT_BYTES, ScramVerifier};
 use smtp::server::{Answer, Config, Output, Question, Session, StartTls};
 
-use crate::common::{ScriptedSession, escape, push_written_lines, run_all_scripts};
+use crate::common::{ScriptedSession, escape_line_endings, push_written_lines, run_all_scripts};
 
-struct Server {
+struct ScriptedServer {
     session: Session,
     config: Config,
     started: bool,
@@ -24,7 +24,7 @@ struct Server {
     closed: bool,
 }
 
-fn reply(text: &str) -> Reply {
+fn parse_script_reply(text: &str) -> Reply {
     let (code, rest) = text.split_once(' ').unwrap();
     let (enhanced, rest) = rest.split_once(' ').unwrap();
     Reply::new(
@@ -34,14 +34,21 @@ fn reply(text: &str) -> Reply {
     )
 }
 
-fn format_login(login: &Login) -> String {
+fn format_login(login: &CredentialCheck) -> String {
     match login {
-        Login::Password { username, password } => {
+        CredentialCheck::Password {
+            username,
+            expect_password_check: password,
+        } => {
             format!("password {} of {username}", password.expose())
         }
-        Login::Verifiers { username } => format!("verifiers of {username}"),
-        Login::Proven { username, proven } => format!("{username} proven {}", proven.is_some()),
-        Login::Token { username, token } => format!("token {} of {username}", token.expose()),
+        CredentialCheck::Verifiers { username } => format!("verifiers of {username}"),
+        CredentialCheck::Proven { username, proven } => {
+            format!("{username} proven {}", proven.is_some())
+        }
+        CredentialCheck::Token { username, token } => {
+            format!("token {} of {username}", token.expose())
+        }
     }
 }
 
@@ -61,7 +68,7 @@ fn format_question(question: &Question) -> String {
         ),
         Question::Rcpt(mailbox, _) => format!("rcpt <{mailbox}> to {}", mailbox.destination()),
         Question::Data(envelope) => format!("data for {:?}", envelope.recipients),
-        Question::Commit(commit) => format!(
+        Question::CommitRequest(commit) => format!(
             "commit <{}> to {:?}, {} octets, header {}, message-id {:?}",
             commit.envelope.return_path,
             commit.envelope.recipients,
@@ -72,8 +79,8 @@ fn format_question(question: &Question) -> String {
     }
 }
 
-impl ScriptedSession for Server {
-    fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
+impl ScriptedSession for ScriptedServer {
+    fn apply_script_line(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()> {
         match keyword.trim_end() {
             "config:" => {
                 let (key, value) = rest.split_once('=').unwrap();
@@ -101,8 +108,8 @@ impl ScriptedSession for Server {
                 self.session = Session::new(Arc::new(self.config.clone()), now);
             }
             "auto" => self.auto = true,
-            "trust" => self.session.trust(),
-            "expect_login" => self.session.expect_login(),
+            "trust" => self.session.allow_relay_without_login(),
+            "expect_login" => self.session.enable_lenient_parsing(),
             "start" => self.started = true,
             "start_over_tls" => {
                 self.session = Session::over_tls(Arc::new(self.config.clone()), now);
@@ -115,10 +122,10 @@ impl ScriptedSession for Server {
                 let answer = match verb {
                     "accept" => Answer::Accept,
                     "verifiers" => Answer::Verifiers {
-                        verifiers: vec![Verifier::from_password(rest, [1; SALT_BYTES])],
+                        verifiers: vec![ScramVerifier::from_password(rest, [1; SALT_BYTES])],
                         nonce: "s3rver".into(),
                     },
-                    "refuse" => Answer::Refuse(reply(rest)),
+                    "refuse" => Answer::Refuse(parse_script_reply(rest)),
                     "committed" => Answer::Committed(Reply::queued_as(rest)),
                     "close" => Answer::CloseSilently,
                     "secured" => Answer::Secured,
@@ -138,11 +145,11 @@ impl ScriptedSession for Server {
         self.session.feed(Bytes::copy_from_slice(bytes), now);
     }
 
-    fn peer(&self) -> char {
+    fn peer_line_prefix(&self) -> char {
         'C'
     }
 
-    fn drain(&mut self, events: &mut Vec<String>) {
+    fn drain_outputs(&mut self, events: &mut Vec<String>) {
         if !self.started || self.closed {
             return;
         }
@@ -159,7 +166,7 @@ impl ScriptedSession for Server {
         loop {
             match self.session.drain() {
                 Output::Write(bytes) => push_written_lines('S', &bytes, events),
-                Output::Ask(Question::Commit(_)) if self.auto => {
+                Output::Ask(Question::CommitRequest(_)) if self.auto => {
                     events.push("commit".into());
                     self.session
                         .answer(Answer::Committed(Reply::queued_as("ID")), self.now);
@@ -168,7 +175,7 @@ impl ScriptedSession for Server {
                 Output::Ask(question) => {
                     events.push(format!("ask: {}", format_question(&question)))
                 }
-                Output::Body(bytes) => events.push(format!("body {}", escape(&bytes))),
+                Output::Body(bytes) => events.push(format!("body {}", escape_line_endings(&bytes))),
                 Output::Forget => events.push("forget".into()),
                 Output::StartTls => events.push("starttls".into()),
                 Output::Wait(until) => return self.deadline = Some(until),
@@ -184,7 +191,7 @@ impl ScriptedSession for Server {
         self.deadline
     }
 
-    fn tick(&mut self, now: Instant) {
+    fn advance_clock(&mut self, now: Instant) {
         self.now = now;
         self.session.tick(now);
     }
@@ -195,7 +202,7 @@ fn server_scripts_match_expected_output() {
     run_all_scripts("server", |now| {
         let config = Config::new(Host::parse("mx.example.org").unwrap());
         let session = Session::new(Arc::new(config.clone()), now);
-        Box::new(Server {
+        Box::new(ScriptedServer {
             session,
             config,
             started: false,

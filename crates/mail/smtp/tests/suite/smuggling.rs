@@ -11,7 +11,7 @@ use proptest::test_runner::RngSeed;
 use smtp::server::{Answer, Config, Output, Question, Session};
 
 /// Feeds `input` to a server session. Returns the replies and the content of each commit.
-pub fn run_untrusted(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
+pub fn run_untrusted_session(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
     run_session(Session::new(Arc::new(config), now), now, input, piece)
@@ -19,11 +19,11 @@ pub fn run_untrusted(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
 
 /// Feeds `input` to a server session whose client may relay. Returns the replies and the content of
 /// each commit.
-pub fn run_trusted(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
+pub fn run_trusted_session(input: &[u8], piece: usize) -> (String, Vec<Vec<u8>>) {
     let now = Instant::now();
     let config = Config::new(Host::parse("mx.example.org").unwrap());
     let mut session = Session::new(Arc::new(config), now);
-    session.trust();
+    session.allow_relay_without_login();
     run_session(session, now, input, piece)
 }
 
@@ -40,7 +40,7 @@ fn run_session(
             Output::Write(bytes) => replies.extend_from_slice(&bytes),
             Output::Body(bytes) => body.extend_from_slice(&bytes),
             Output::Forget => body.clear(),
-            Output::Ask(Question::Commit(_)) => {
+            Output::Ask(Question::CommitRequest(_)) => {
                 commits.push(std::mem::take(&mut body));
                 session.answer(Answer::Committed(Reply::committed()), now);
             }
@@ -56,7 +56,7 @@ fn run_session(
     (String::from_utf8(replies).unwrap(), commits)
 }
 
-fn dialogue(end: &str) -> Vec<u8> {
+fn smuggling_dialogue(end: &str) -> Vec<u8> {
     let transaction = "MAIL FROM:<a@example.com>\r\nRCPT TO:<b@example.org>\r\nDATA\r\n";
     format!("EHLO c\r\n{transaction}hello{end}{transaction}smuggled\r\n.\r\nQUIT\r\n").into_bytes()
 }
@@ -82,7 +82,7 @@ fn bare_line_ending_terminators_close_the_session() {
     ];
     for end in ends {
         for piece in [1, 2, 3, 7, 4096] {
-            let (replies, commits) = run_untrusted(&dialogue(end), piece);
+            let (replies, commits) = run_untrusted_session(&smuggling_dialogue(end), piece);
             assert!(
                 commits.is_empty(),
                 "{end:?} in pieces of {piece}: {commits:?}"
@@ -106,7 +106,7 @@ fn terminators_with_extra_bytes_are_content() {
         ".\r\n",
     ] {
         for piece in [1, 2, 3, 7, 4096] {
-            let (_, commits) = run_untrusted(&dialogue(end), piece);
+            let (_, commits) = run_untrusted_session(&smuggling_dialogue(end), piece);
             assert_eq!(commits.len(), 1, "{end:?} in pieces of {piece}");
             let content = String::from_utf8_lossy(&commits[0]);
             assert!(
@@ -119,7 +119,7 @@ fn terminators_with_extra_bytes_are_content() {
 
 #[test]
 fn valid_terminator_separates_two_messages() {
-    let (_, commits) = run_untrusted(&dialogue("\r\n.\r\n"), 4096);
+    let (_, commits) = run_untrusted_session(&smuggling_dialogue("\r\n.\r\n"), 4096);
     assert_eq!(commits, [b"hello\r\n".to_vec(), b"smuggled\r\n".to_vec()]);
 }
 
@@ -137,9 +137,9 @@ proptest! {
         ends in proptest::collection::vec(prop_oneof![Just("\r"), Just("\n"), Just("."), Just("\r\n"), Just("x")], 0..9),
         piece in 1..9_usize,
     ) {
-        let input = dialogue(&ends.concat());
-        let (_, commits) = run_trusted(&input, input.len());
-        prop_assert_eq!(&run_trusted(&input, piece).1, &commits);
+        let input = smuggling_dialogue(&ends.concat());
+        let (_, commits) = run_trusted_session(&input, input.len());
+        prop_assert_eq!(&run_trusted_session(&input, piece).1, &commits);
         let strict = memchr::memmem::find_iter(&input, b"\r\n.\r\n").count();
         prop_assert!(commits.len() <= strict, "{:?}", commits);
         for content in commits {

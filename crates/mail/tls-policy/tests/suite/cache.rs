@@ -7,7 +7,7 @@ use tls_policy::sts::{Policy, Record};
 
 const DAY_MS: u64 = 86_400_000;
 
-fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
+fn sample_fetched_policy(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
     let text = format!(
         "version: STSv1\nmode: {mode}\nmx: a.test\nmax_age: {}",
         days * 86_400
@@ -19,12 +19,12 @@ fn fetched(id: &str, at_ms: u64, mode: &str, days: u64) -> FetchedPolicy {
 
 fn entry_with_policy(mode: &str, days: u64) -> PolicyCacheEntry {
     let mut cached = PolicyCacheEntry::default();
-    cached.replace(fetched("1", 0, mode, days));
+    cached.store_fetched_policy(sample_fetched_policy("1", 0, mode, days));
     cached
 }
 
 /// Returns `None` if no policy fetch is due, or else whether mail must wait for the fetch.
-fn due(cached: &PolicyCacheEntry, id: Option<&str>, now_ms: u64) -> Option<bool> {
+fn due_fetch_blocks_mail(cached: &PolicyCacheEntry, id: Option<&str>, now_ms: u64) -> Option<bool> {
     let record = id.map(|id| Record { id: id.into() });
     cached
         .due_fetch(record.as_ref(), now_ms)
@@ -33,8 +33,14 @@ fn due(cached: &PolicyCacheEntry, id: Option<&str>, now_ms: u64) -> Option<bool>
 
 #[test]
 fn a_policy_is_fetched_for_a_new_id_and_renewed_before_it_expires() {
-    assert_eq!(due(&PolicyCacheEntry::default(), None, 0), None);
-    assert_eq!(due(&PolicyCacheEntry::default(), Some("1"), 0), Some(true));
+    assert_eq!(
+        due_fetch_blocks_mail(&PolicyCacheEntry::default(), None, 0),
+        None
+    );
+    assert_eq!(
+        due_fetch_blocks_mail(&PolicyCacheEntry::default(), Some("1"), 0),
+        Some(true)
+    );
     let week = entry_with_policy("enforce", 7);
     for (id, now, expected) in [
         (Some("1"), DAY_MS - 1, None),
@@ -45,26 +51,42 @@ fn a_policy_is_fetched_for_a_new_id_and_renewed_before_it_expires() {
         (Some("1"), 7 * DAY_MS, Some(true)),
         (None, 7 * DAY_MS, None),
     ] {
-        assert_eq!(due(&week, id, now), expected, "{id:?} at {now}");
+        assert_eq!(
+            due_fetch_blocks_mail(&week, id, now),
+            expected,
+            "{id:?} at {now}"
+        );
     }
     assert_eq!(
-        due(&entry_with_policy("enforce", 1), Some("1"), DAY_MS / 2),
+        due_fetch_blocks_mail(&entry_with_policy("enforce", 1), Some("1"), DAY_MS / 2),
         Some(false)
     );
-    assert_eq!(due(&entry_with_policy("none", 7), None, DAY_MS), None);
+    assert_eq!(
+        due_fetch_blocks_mail(&entry_with_policy("none", 7), None, DAY_MS),
+        None
+    );
 }
 
 #[test]
 fn a_failed_fetch_keeps_the_policy_and_is_not_repeated_at_once() {
     let mut cached = entry_with_policy("enforce", 7);
-    cached.record_failure("2".into(), 10);
-    assert_eq!(due(&cached, Some("2"), 9 + BACK_OFF_MS), None);
-    assert_eq!(due(&cached, Some("2"), 10 + BACK_OFF_MS), Some(true));
-    assert_eq!(due(&cached, Some("3"), 11), Some(true));
-    assert!(cached.current(7 * DAY_MS - 1).is_some() && cached.current(7 * DAY_MS).is_none());
+    cached.record_fetch_failure("2".into(), 10);
+    assert_eq!(
+        due_fetch_blocks_mail(&cached, Some("2"), 9 + BACK_OFF_MS),
+        None
+    );
+    assert_eq!(
+        due_fetch_blocks_mail(&cached, Some("2"), 10 + BACK_OFF_MS),
+        Some(true)
+    );
+    assert_eq!(due_fetch_blocks_mail(&cached, Some("3"), 11), Some(true));
+    assert!(
+        cached.unexpired_policy(7 * DAY_MS - 1).is_some()
+            && cached.unexpired_policy(7 * DAY_MS).is_none()
+    );
     assert!(
         entry_with_policy("enforce", 0)
-            .current(LIFETIME_MS_MIN - 1)
+            .unexpired_policy(LIFETIME_MS_MIN - 1)
             .is_some()
     );
 }
@@ -73,13 +95,13 @@ fn a_failed_fetch_keeps_the_policy_and_is_not_repeated_at_once() {
 fn stored_policy_is_adopted_only_if_newer() {
     let mut cached = PolicyCacheEntry::default();
     for (id, at_ms, expected) in [("a", 5, "a"), ("b", 4, "a"), ("c", 6, "c")] {
-        let stored = fetched(id, at_ms, "enforce", 1);
+        let stored = sample_fetched_policy(id, at_ms, "enforce", 1);
         assert_eq!(
             FetchedPolicy::decode(stored.encode().as_bytes()).as_ref(),
             Some(&stored)
         );
-        cached.adopt(stored);
-        assert_eq!(cached.current(10).unwrap().id, expected);
+        cached.adopt_if_newer(stored);
+        assert_eq!(cached.unexpired_policy(10).unwrap().id, expected);
     }
     assert_eq!(FetchedPolicy::decode(b"1 x\nversion: STSv1"), None);
 }

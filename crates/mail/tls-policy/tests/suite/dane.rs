@@ -12,7 +12,7 @@ use tls_policy::{TlsRequirement, TlsaStatus};
 
 type TestCertificate = CertifiedIssuer<'static, KeyPair>;
 
-fn issue(name: &str, is_ca: bool, by: Option<&TestCertificate>) -> TestCertificate {
+fn issue_certificate(name: &str, is_ca: bool, by: Option<&TestCertificate>) -> TestCertificate {
     let mut params = CertificateParams::new([name.to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, name);
     if is_ca {
@@ -25,7 +25,7 @@ fn issue(name: &str, is_ca: bool, by: Option<&TestCertificate>) -> TestCertifica
     }
 }
 
-fn tlsa(usage: u8, selector: u8, matching: u8, data: &[u8]) -> Tlsa {
+fn tlsa_record(usage: u8, selector: u8, matching: u8, data: &[u8]) -> Tlsa {
     Tlsa {
         usage,
         selector,
@@ -35,10 +35,10 @@ fn tlsa(usage: u8, selector: u8, matching: u8, data: &[u8]) -> Tlsa {
 }
 
 fn tlsa_for_certificate(usage: u8, certificate: &TestCertificate) -> Tlsa {
-    tlsa(usage, 0, 1, digest(&SHA256, certificate.der()).as_ref())
+    tlsa_record(usage, 0, 1, digest(&SHA256, certificate.der()).as_ref())
 }
 
-fn verify(records: &[Tlsa], chain: &[&TestCertificate]) -> Result<(), DaneMismatch> {
+fn verify_chain(records: &[Tlsa], chain: &[&TestCertificate]) -> Result<(), DaneMismatch> {
     let chain: Vec<CertificateDer> = chain.iter().map(|one| one.der().clone()).collect();
     let now = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
     let dane = Dane::new("mx.a.test", "a.test", records.to_vec()).unwrap();
@@ -47,43 +47,43 @@ fn verify(records: &[Tlsa], chain: &[&TestCertificate]) -> Result<(), DaneMismat
 
 #[test]
 fn an_issuer_counts_only_with_a_valid_chain_to_it() {
-    let root = issue("root.test", true, None);
-    let middle = issue("middle.test", true, Some(&root));
-    let own = issue("*.a.test", false, Some(&middle));
+    let root = issue_certificate("root.test", true, None);
+    let middle = issue_certificate("middle.test", true, Some(&root));
+    let own = issue_certificate("*.a.test", false, Some(&middle));
     let by_root = [tlsa_for_certificate(2, &root)];
-    assert_eq!(verify(&by_root, &[&own, &root, &middle]), Ok(()));
+    assert_eq!(verify_chain(&by_root, &[&own, &root, &middle]), Ok(()));
     assert_eq!(
-        verify(&[tlsa_for_certificate(2, &middle)], &[&own, &middle]),
+        verify_chain(&[tlsa_for_certificate(2, &middle)], &[&own, &middle]),
         Ok(())
     );
     assert_eq!(
-        verify(&by_root, &[&own, &middle]),
+        verify_chain(&by_root, &[&own, &middle]),
         Err(DaneMismatch::NoMatch)
     );
     assert_eq!(
-        verify(&[tlsa(2, 0, 0, root.der())], &[&own, &middle]),
+        verify_chain(&[tlsa_record(2, 0, 0, root.der())], &[&own, &middle]),
         Ok(())
     );
 
-    let impostor = issue("root.test", true, None);
-    let customer = issue("else.test", false, Some(&root));
+    let impostor = issue_certificate("root.test", true, None);
+    let customer = issue_certificate("else.test", false, Some(&root));
     for issuer in [&impostor, &customer] {
-        let forged = issue("mx.a.test", false, Some(issuer));
-        let found = verify(&by_root, &[&forged, issuer, &root]);
+        let forged = issue_certificate("mx.a.test", false, Some(issuer));
+        let found = verify_chain(&by_root, &[&forged, issuer, &root]);
         assert!(matches!(found, Err(DaneMismatch::Chain(_))), "{found:?}");
     }
 }
 
 #[test]
 fn each_usage_matches_only_its_chain_position() {
-    let root = issue("root.test", true, None);
-    let own = issue("mx.a.test", false, Some(&root));
+    let root = issue_certificate("root.test", true, None);
+    let own = issue_certificate("mx.a.test", false, Some(&root));
     for record in [
         tlsa_for_certificate(3, &root),
         tlsa_for_certificate(2, &own),
     ] {
         assert_eq!(
-            verify(&[record], &[&own, &root]),
+            verify_chain(&[record], &[&own, &root]),
             Err(DaneMismatch::NoMatch)
         );
     }
@@ -91,14 +91,20 @@ fn each_usage_matches_only_its_chain_position() {
 
 #[test]
 fn valid_stronger_digest_supersedes_weaker_of_same_kind() {
-    let own = issue("else.test", false, None);
-    let beside = |other| verify(&[tlsa_for_certificate(3, &own), other], &[&own]);
-    assert_eq!(beside(tlsa(3, 0, 2, &[0; 64])), Err(DaneMismatch::NoMatch));
-    assert_eq!(beside(tlsa(3, 0, 2, &[0; 63])), Ok(()));
-    assert_eq!(beside(tlsa(3, 1, 2, &[0; 64])), Ok(()));
+    let own = issue_certificate("else.test", false, None);
+    let beside = |other| verify_chain(&[tlsa_for_certificate(3, &own), other], &[&own]);
     assert_eq!(
-        verify(
-            &[tlsa(3, 0, 0, own.der()), tlsa(3, 0, 2, &[0; 64])],
+        beside(tlsa_record(3, 0, 2, &[0; 64])),
+        Err(DaneMismatch::NoMatch)
+    );
+    assert_eq!(beside(tlsa_record(3, 0, 2, &[0; 63])), Ok(()));
+    assert_eq!(beside(tlsa_record(3, 1, 2, &[0; 64])), Ok(()));
+    assert_eq!(
+        verify_chain(
+            &[
+                tlsa_record(3, 0, 0, own.der()),
+                tlsa_record(3, 0, 2, &[0; 64])
+            ],
             &[&own]
         ),
         Ok(())
@@ -116,7 +122,7 @@ fn records_of_other_kinds_are_unusable() {
         (3, 1, 1, 31),
         (3, 1, 0, 0),
     ] {
-        let record = tlsa(usage, selector, matching, &vec![0; length]);
+        let record = tlsa_record(usage, selector, matching, &vec![0; length]);
         assert_eq!(
             Dane::new("mx.a.test", "a.test", vec![record.clone()]),
             None,
@@ -127,14 +133,14 @@ fn records_of_other_kinds_are_unusable() {
 
 #[test]
 fn requirements_differ_by_domain_only_for_dane_ta() {
-    let of = |domain, usage| Dane::new("mx.test", domain, vec![tlsa(usage, 1, 1, &[0; 32])]);
+    let of = |domain, usage| Dane::new("mx.test", domain, vec![tlsa_record(usage, 1, 1, &[0; 32])]);
     assert_eq!(of("a.test", 3), of("b.test", 3));
     assert_ne!(of("a.test", 2), of("b.test", 2));
 }
 
 #[test]
 fn dane_takes_precedence_over_mta_sts() {
-    let dane = Dane::new("mx.test", "a.test", vec![tlsa(3, 1, 1, &[0; 32])]).unwrap();
+    let dane = Dane::new("mx.test", "a.test", vec![tlsa_record(3, 1, 1, &[0; 32])]).unwrap();
     let of = |tlsa, mode: &str, mx: &str| {
         let text = format!("version: STSv1\nmode: {mode}\nmx: {mx}\nmax_age: 1");
         TlsRequirement::for_host(

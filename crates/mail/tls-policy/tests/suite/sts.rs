@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tls_policy::sts::{Mode, Policy, Record, RecordError, matches};
+use tls_policy::sts::{Mode, Policy, Record, RecordError, matches_mx_pattern};
 
 #[test]
 fn exactly_one_valid_record_announces_a_policy() {
@@ -74,6 +74,10 @@ fn a_wildcard_stands_for_one_label() {
         ("*.a.test", "mx.aa.test", false),
         ("*.a.test", "mx\\.a.test", false),
     ] {
-        assert_eq!(matches(pattern, host), is_match, "{pattern} {host}");
+        assert_eq!(
+            matches_mx_pattern(pattern, host),
+            is_match,
+            "{pattern} {host}"
+        );
     }
 }

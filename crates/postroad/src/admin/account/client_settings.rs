@@ -6,7 +6,7 @@ use std::fmt::Write;
 use sasl::Secret;
 use serde_json::{Value, json};
 
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 
 /// The default port if the server is given without one (RFC 6409).
 const SUBMISSION_PORT: &str = "587";
@@ -47,7 +47,7 @@ impl ClientSettings<'_> {
             ("sender", &senders.join(", ")),
         ] {
             // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "{name:<12}{}", sanitize(value));
+            let _ = writeln!(text, "{name:<12}{}", sanitize_for_terminal(value));
         }
         if self.password.is_some() {
             text.push_str("\nThe password is shown only this once.\n");
@@ -56,7 +56,7 @@ impl ClientSettings<'_> {
     }
 
     /// Returns the settings as JSON.
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let (host, port) = self.host_and_port();
         json!({ "host": host, "port": port.parse::<u16>().ok(), "encryption": "STARTTLS",
                 "username": self.username, "password": self.password.map(Secret::expose),
@@ -87,7 +87,7 @@ mod tests {
                 password: Some(&password),
                 senders: &senders,
             };
-            (shown.to_text(), shown.json())
+            (shown.to_text(), shown.to_json())
         };
         let (lines, json) = shown(
             "[::1]:2525",

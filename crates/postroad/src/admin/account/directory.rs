@@ -11,41 +11,41 @@ use prost::Message;
 use resource::document::AccountBody;
 use resource::{CompiledResources, DocumentKey, DocumentKind, declares_account, declares_nothing};
 
-use super::text::YamlEdit;
+use super::yaml_edit::YamlEdit;
 use crate::failure::Failure;
 use crate::resource_dir;
 use crate::secret_files::SecretReader;
 
 /// The YAML document separator.
-const DOCUMENT_SEPARATOR: &str = "---";
+const YAML_DOCUMENT_SEPARATOR: &str = "---";
 /// Mask for the permission bits that a new file copies from its directory or from the file it
 /// replaces, so that the same users can read it.
-const FILE_MODE: u32 = 0o666;
+const COPIED_PERMISSIONS_MASK: u32 = 0o666;
 /// How long to wait for other commands that are changing the directory. Each takes under a second.
-const LOCK_WAIT: Duration = Duration::from_secs(60);
+const DIRECTORY_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// A loaded and compiled resource directory.
-pub struct Directory {
+pub struct AccountFileDirectory {
     path: PathBuf,
-    /// Name and text of each file.
+    /// The name and text of each resource file in the directory.
     texts: Vec<(String, String)>,
     compiled: CompiledResources,
     _lock: Option<File>,
 }
 
-impl Directory {
+impl AccountFileDirectory {
     /// Reads and compiles the directory.
     ///
     /// # Errors
     /// The directory is unreadable or invalid.
-    pub fn read(path: &Path) -> Result<Directory, Failure> {
-        let (texts, notes) = resource_dir::read_texts(path).map_err(Failure::failed)?;
-        let (compiled, faults) = compile(path, texts.clone())?;
+    pub fn read(path: &Path) -> Result<AccountFileDirectory, Failure> {
+        let (texts, notes) = resource_dir::read_resource_texts(path).map_err(Failure::failed)?;
+        let (compiled, faults) = compile_resource_files(path, texts.clone())?;
         for fault in notes.into_iter().chain(faults) {
             eprintln!("postroad: warning: {fault}");
         }
-        Ok(Directory {
+        Ok(AccountFileDirectory {
             path: path.into(),
             texts,
             compiled,
@@ -57,25 +57,25 @@ impl Directory {
     /// to prevent lost updates.
     ///
     /// # Errors
-    /// As for [`Directory::read`], or another process holds the lock for too long.
-    pub fn lock(path: &Path) -> Result<Directory, Failure> {
+    /// The directory is unreadable or invalid, or another process holds the lock for too long.
+    pub fn lock(path: &Path) -> Result<AccountFileDirectory, Failure> {
         // Ignore errors: `read` reports a directory that cannot be opened, and some file systems
         // have no locks.
         let lock = File::open(path).ok().filter(|_| path.is_dir());
-        let until = Instant::now() + LOCK_WAIT;
+        let until = Instant::now() + DIRECTORY_LOCK_TIMEOUT;
         while let Some(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
             if Instant::now() >= until {
                 return Err(Failure::Failed(format!(
                     "nothing was changed: another process has locked {} for {} s; try again when it has ended",
                     path.display(),
-                    LOCK_WAIT.as_secs()
+                    DIRECTORY_LOCK_TIMEOUT.as_secs()
                 )));
             }
             std::thread::sleep(LOCK_RETRY_PAUSE);
         }
-        Ok(Directory {
+        Ok(AccountFileDirectory {
             _lock: lock,
-            ..Directory::read(path)?
+            ..AccountFileDirectory::read(path)?
         })
     }
 
@@ -106,7 +106,7 @@ impl Directory {
     /// inline verifier.
     pub fn password_secret_name(&self, key: &DocumentKey) -> Option<&str> {
         let mut accounts = self.compiled.accounts.iter();
-        let is_account = |one: &&resource::AccountFile| {
+        let is_account = |one: &&resource::AccountPasswordFile| {
             (one.namespace.as_str(), one.name.as_str()) == (&*key.namespace, &*key.name)
         };
         accounts
@@ -121,7 +121,7 @@ impl Directory {
     pub fn add_file(&self, name: &str, text: &str) -> Result<PathBuf, Failure> {
         let mut texts = self.texts.clone();
         texts.push((name.into(), text.into()));
-        compile(&self.path, texts)?;
+        compile_resource_files(&self.path, texts)?;
         let file = self.path.join(name);
         let mut options = File::options();
         options.write(true).create_new(true).mode(0o600);
@@ -138,7 +138,7 @@ impl Directory {
                     "{file} is there already, and is not overwritten; give the account another name, or remove that file"
                 )))
             }
-            Err(error) => Err(cannot_write(&file, &error)),
+            Err(error) => Err(write_failure(&file, &error)),
         }
     }
 
@@ -163,14 +163,16 @@ impl Directory {
             }
         }
         for (n, (name, text)) in self.texts.iter().enumerate() {
-            if let Some(changed) = change_account(text, key, change) {
+            if let Some(changed) = edit_account_yaml(text, key, change) {
                 let mut texts = self.texts.clone();
                 texts[n].1.clone_from(&changed);
-                if compile(&self.path, texts).is_ok_and(|(new, _)| new.documents == expected) {
+                if compile_resource_files(&self.path, texts)
+                    .is_ok_and(|(new, _)| new.documents == expected)
+                {
                     let file = self.path.join(name);
-                    return match write(&file, &changed) {
+                    return match replace_or_delete_file(&file, &changed) {
                         Ok(()) => Ok(file),
-                        Err(error) => Err(cannot_write(&file, &error)),
+                        Err(error) => Err(write_failure(&file, &error)),
                     };
                 }
             }
@@ -185,22 +187,22 @@ impl Directory {
 
 /// Compiles the files, including accounts with password files. Also returns any problems with the
 /// password files.
-fn compile(
+fn compile_resource_files(
     path: &Path,
     texts: Vec<(String, String)>,
 ) -> Result<(CompiledResources, Vec<String>), Failure> {
-    let mut compiled = resource_dir::compile(path, texts).map_err(Failure::failed)?;
-    // The verifiers are only compared locally, so any constant salt works.
+    let mut compiled = resource_dir::compile_texts(path, texts).map_err(Failure::failed)?;
+    // The password verifiers are only compared within this process, so any constant salt works.
     let found = SecretReader::new(path, b"").read(&mut compiled);
     Ok((compiled, found.faults))
 }
 
 /// Applies `change` to the YAML document that declares the account. Returns `None` if there is no
 /// such document or the change does not apply.
-fn change_account(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Option<String> {
+fn edit_account_yaml(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Option<String> {
     let mut documents = vec![String::new()];
     for line in text.split_inclusive('\n') {
-        if line.starts_with(DOCUMENT_SEPARATOR) {
+        if line.starts_with(YAML_DOCUMENT_SEPARATOR) {
             documents.push(String::new());
         }
         if let Some(last) = documents.last_mut() {
@@ -215,11 +217,11 @@ fn change_account(text: &str, key: &DocumentKey, change: &YamlEdit<'_>) -> Optio
 
 /// Replaces a file atomically. Deletes the file if it no longer declares anything, because nodes
 /// treat an empty file as an accident.
-fn write(file: &Path, text: &str) -> io::Result<()> {
+fn replace_or_delete_file(file: &Path, text: &str) -> io::Result<()> {
     // Change a symlink's target, not the link.
     let (link, file) = (file, file.canonicalize()?);
     if declares_nothing(text) {
-        // Nodes reject a directory with a dangling link.
+        // Remove the symlink too, because nodes reject a resource directory with a dangling link.
         if link.is_symlink() {
             fs::remove_file(link)?;
         }
@@ -239,13 +241,15 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
 /// Copies permissions and ownership from `template`. This command is often run as root, while nodes
 /// run as another user.
 fn copy_ownership_and_mode(file: &File, template: &fs::Metadata) -> io::Result<()> {
-    file.set_permissions(fs::Permissions::from_mode(template.mode() & FILE_MODE))?;
+    file.set_permissions(fs::Permissions::from_mode(
+        template.mode() & COPIED_PERMISSIONS_MASK,
+    ))?;
     // Only root may change the owner. Other users usually are the owner already.
     let _ = fchown(file, Some(template.uid()), Some(template.gid()));
     Ok(())
 }
 
-fn cannot_write(file: &Path, error: &io::Error) -> Failure {
+fn write_failure(file: &Path, error: &io::Error) -> Failure {
     Failure::Failed(format!("cannot write {}: {error}", file.display()))
 }
 
@@ -267,7 +271,7 @@ mod tests {
 
     fn remove(dir: &Path, name: &str, change: &YamlEdit<'_>) {
         let key = DocumentKey::new(DocumentKind::SubmissionAccount, "default", name);
-        let directory = Directory::lock(dir).unwrap();
+        let directory = AccountFileDirectory::lock(dir).unwrap();
         directory.edit_account(&key, change, None).unwrap();
     }
 
@@ -296,6 +300,12 @@ mod tests {
         fs::write(&target, account(1)).unwrap();
         std::os::unix::fs::symlink(target, dir.path().join("app.yaml")).unwrap();
         remove(dir.path(), "app1", &|_| Some(String::new()));
-        assert_eq!(Directory::read(dir.path()).unwrap().accounts().count(), 0);
+        assert_eq!(
+            AccountFileDirectory::read(dir.path())
+                .unwrap()
+                .accounts()
+                .count(),
+            0
+        );
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client_settings.rs  formats the SMTP settings for an application
-//! text.rs             generates and edits an account's YAML
+//! yaml_edit.rs             generates and edits an account's YAML
 //! directory.rs        reads and writes the files
 //! rollout.rs          checks whether running nodes have applied a change
 //! ```
@@ -10,17 +10,17 @@
 mod client_settings;
 mod directory;
 mod rollout;
-mod text;
+mod yaml_edit;
 
 use std::path::Path;
 
 use resource::document::AccountBody;
 use resource::encode::{self, AccountSecret, ResourceId};
 use resource::{DocumentKey, DocumentKind, SubmissionAccountSpec};
-use sasl::{Secret, Verifier};
+use sasl::{ScramVerifier, Secret};
 use serde_json::{Value, json};
 
-use super::table::{sanitize, table};
+use super::table::{sanitize_for_terminal, table};
 use super::{password, print_json};
 use crate::failure::Failure;
 use crate::first_start;
@@ -28,9 +28,9 @@ use crate::settings::{
     AccountAdd, AccountCommand, AccountList, AccountNamed, AccountPassword, Output,
 };
 use client_settings::ClientSettings;
-use directory::Directory;
+use directory::AccountFileDirectory;
 use rollout::RolloutStatus;
-use text::NewAccount;
+use yaml_edit::NewAccount;
 
 /// The namespace that is omitted from account file names.
 const DEFAULT_NAMESPACE: &str = "default";
@@ -43,9 +43,9 @@ const DEFAULT_UP_ADDRESS: &str = "127.0.0.1:2525";
 /// Exit code 1 if the change fails or a running node does not apply it, 2 for invalid usage.
 pub async fn run(command: AccountCommand) -> Result<(), Failure> {
     match command {
-        AccountCommand::Add(settings) => add(&settings).await,
+        AccountCommand::Add(settings) => add_account(&settings).await,
         AccountCommand::Password(settings) => change_password(&settings).await,
-        AccountCommand::List(settings) => list(&settings),
+        AccountCommand::List(settings) => list_accounts(&settings),
         AccountCommand::Suspend(account) => set_suspended(&account, true).await,
         AccountCommand::Resume(account) => set_suspended(&account, false).await,
         AccountCommand::Remove(account) => remove(&account).await,
@@ -57,7 +57,7 @@ fn account_key(namespace: &str, name: &str) -> DocumentKey {
 }
 
 /// Returns the new password, and whether it was generated and so must be printed.
-fn new_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
+fn read_or_generate_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
     if from_stdin {
         Ok((password::from_stdin()?, false))
     } else {
@@ -65,10 +65,10 @@ fn new_password(from_stdin: bool) -> Result<(Secret, bool), Failure> {
     }
 }
 
-async fn add(settings: &AccountAdd) -> Result<(), Failure> {
+async fn add_account(settings: &AccountAdd) -> Result<(), Failure> {
     let (namespace, name) = (&settings.namespace, &settings.name);
-    let (password, is_new) = new_password(settings.password_stdin)?;
-    let verifier = Verifier::from_password(password.expose(), rand::random()).to_string();
+    let (password, is_new) = read_or_generate_password(settings.password_stdin)?;
+    let verifier = ScramVerifier::from_password(password.expose(), rand::random()).to_string();
     let account = NewAccount {
         namespace,
         name,
@@ -87,18 +87,18 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
         validate_account(settings, &verifier)?;
         match settings.output {
             Output::Json => {
-                let mut all = client_settings.json();
-                all["resource"] = account.json();
+                let mut all = client_settings.to_json();
+                all["resource"] = account.to_json();
                 print_json(&all);
             }
             Output::Table => {
-                print!("{}", account.yaml());
+                print!("{}", account.to_yaml());
                 eprint!("{}", client_settings.to_text());
             }
         }
         return Ok(());
     };
-    let directory = Directory::lock(dir)?;
+    let directory = AccountFileDirectory::lock(dir)?;
     if directory.account(&account_key(namespace, name)).is_ok() {
         return Err(Failure::Failed(format!(
             "account {name} of namespace {namespace} exists already; `postroad account password` gives it a further password"
@@ -109,17 +109,17 @@ async fn add(settings: &AccountAdd) -> Result<(), Failure> {
         // A dot separates name and namespace unambiguously, because neither contains one.
         other => format!("account-{name}.{other}.yaml"),
     };
-    let file = directory.add_file(&file, &account.yaml())?;
+    let file = directory.add_file(&file, &account.to_yaml())?;
     drop(directory);
     let rollout = RolloutStatus::wait(dir, settings.wait.seconds).await;
     print_result(settings.output, &rollout, &file, name, &client_settings);
-    eprintln!("\n{}", certificate_note(&settings.data));
+    eprintln!("\n{}", self_signed_certificate_warning(&settings.data));
     rollout.into_result()
 }
 
 /// Returns a warning that, once an account exists, `postroad up` offers STARTTLS with a self-signed
 /// certificate, which breaks clients that verify certificates.
-pub(super) fn certificate_note(data: &Path) -> String {
+pub(super) fn self_signed_certificate_warning(data: &Path) -> String {
     format!(
         "Logins need TLS, so the relay offers STARTTLS to all clients once it has an account.\n\
          Without --tls, `postroad up` uses a self-signed certificate, which it writes to\n  {}\n\
@@ -131,7 +131,7 @@ pub(super) fn certificate_note(data: &Path) -> String {
 }
 
 /// The account that `postroad init` writes.
-pub(super) struct FirstAccount {
+pub(super) struct InitialAccount {
     pub file_name: String,
     pub yaml: String,
     pub username: String,
@@ -140,9 +140,9 @@ pub(super) struct FirstAccount {
 }
 
 /// Builds an account that may send as any address of `domain`. Writes nothing.
-pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
+pub(super) fn build_initial_account(name: &str, domain: &str) -> InitialAccount {
     let password = password::generate();
-    let verifier = Verifier::from_password(password.expose(), rand::random()).to_string();
+    let verifier = ScramVerifier::from_password(password.expose(), rand::random()).to_string();
     let senders = [domain.to_owned()];
     let username = format!("{name}@{DEFAULT_NAMESPACE}");
     let account = NewAccount {
@@ -158,9 +158,9 @@ pub(super) fn first_account(name: &str, domain: &str) -> FirstAccount {
         password: Some(&password),
         senders: &senders,
     };
-    FirstAccount {
+    InitialAccount {
         file_name: format!("account-{name}.yaml"),
-        yaml: account.yaml(),
+        yaml: account.to_yaml(),
         settings: client_settings.to_text(),
         username,
     }
@@ -181,7 +181,7 @@ fn validate_account(settings: &AccountAdd, verifier: &str) -> Result<(), Failure
         generation: 0,
     };
     let secret = AccountSecret::default();
-    let checked = encode::submission_account(named, &spec, &secret);
+    let checked = encode::encode_submission_account(named, &spec, &secret);
     checked.map(drop).map_err(|faults| {
         let texts: Vec<String> = faults.iter().map(ToString::to_string).collect();
         Failure::Failed(texts.join("\n"))
@@ -200,7 +200,7 @@ fn print_result(
     let file = file.display();
     match output {
         Output::Json => {
-            let mut all = client_settings.json();
+            let mut all = client_settings.to_json();
             all["file"] = file.to_string().into();
             all["in_effect"] = rollout.is_confirmed().into();
             print_json(&all);
@@ -217,11 +217,11 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     let account = &settings.account;
     let (dir, name) = (&account.files, &account.name);
     // Read the password before taking the lock, because typing may be slow.
-    let (password, is_new) = new_password(settings.password_stdin)?;
-    let directory = Directory::lock(dir)?;
+    let (password, is_new) = read_or_generate_password(settings.password_stdin)?;
+    let directory = AccountFileDirectory::lock(dir)?;
     let key = account_key(&account.namespace, name);
     if let Some(secret) = directory.password_secret_name(&key) {
-        let dir = dir.join(crate::secret_files::SECRETS).join(secret);
+        let dir = dir.join(crate::secret_files::SECRETS_DIR_NAME).join(secret);
         return Err(Failure::Failed(format!(
             "the password of account {name} lies in {}: write the new one into the file password there, and the previous one into \
              previousPassword for as long as applications use it",
@@ -230,7 +230,7 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     }
     let before = directory.account(&key)?;
     if settings.drop_previous {
-        return drop_previous(directory, &key, &before, settings).await;
+        return drop_previous_password(directory, &key, &before, settings).await;
     }
     let drop_previous_command = format!(
         "postroad account password {name} --namespace {} -f {} --drop-previous",
@@ -242,15 +242,15 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
             "account {name} has two passwords already, and applications may still use the older one; withdraw it first: {drop_previous_command}"
         )));
     }
-    let newest: Option<Verifier> = before.verifiers.first().and_then(|one| one.parse().ok());
+    let newest: Option<ScramVerifier> = before.verifiers.first().and_then(|one| one.parse().ok());
     // Reuse the salt: challenge-response clients can use either password only if both are hashed
     // the same way.
     let salt = newest.and_then(|one| one.salt());
     let salt = salt.unwrap_or_else(rand::random);
-    let verifier = Verifier::from_password(password.expose(), salt).to_string();
+    let verifier = ScramVerifier::from_password(password.expose(), salt).to_string();
     let mut wanted = before.clone();
     wanted.verifiers.insert(0, verifier.clone());
-    let change = |text: &str| text::with_verifier(text, &before.verifiers, &verifier);
+    let change = |text: &str| yaml_edit::with_verifier(text, &before.verifiers, &verifier);
     let file = directory.edit_account(&key, &change, Some(&wanted))?;
     drop(directory);
     let rollout = RolloutStatus::wait(dir, account.wait.seconds).await;
@@ -269,8 +269,8 @@ async fn change_password(settings: &AccountPassword) -> Result<(), Failure> {
     rollout.into_result()
 }
 
-async fn drop_previous(
-    directory: Directory,
+async fn drop_previous_password(
+    directory: AccountFileDirectory,
     key: &DocumentKey,
     before: &AccountBody,
     settings: &AccountPassword,
@@ -279,7 +279,7 @@ async fn drop_previous(
     if let Some(former) = dropped {
         let mut wanted = before.clone();
         wanted.verifiers.truncate(1);
-        let change = |text: &str| text::without_verifier(text, former);
+        let change = |text: &str| yaml_edit::without_verifier(text, former);
         directory.edit_account(key, &change, Some(&wanted))?;
     }
     drop(directory);
@@ -302,8 +302,8 @@ async fn drop_previous(
     rollout.into_result()
 }
 
-fn list(settings: &AccountList) -> Result<(), Failure> {
-    let directory = Directory::read(&settings.files)?;
+fn list_accounts(settings: &AccountList) -> Result<(), Failure> {
+    let directory = AccountFileDirectory::read(&settings.files)?;
     if settings.output == Output::Json {
         let all: Vec<Value> = directory.accounts().map(|(key, body)| {
             json!({ "namespace": &*key.namespace, "name": &*key.name, "username": body.username,
@@ -314,14 +314,14 @@ fn list(settings: &AccountList) -> Result<(), Failure> {
     }
     let rows: Vec<Vec<String>> = directory
         .accounts()
-        .map(|(key, body)| row(key, &body))
+        .map(|(key, body)| account_table_row(key, &body))
         .collect();
     let heading = ["ACCOUNT", "USER NAME", "SENDERS", "STATE"];
     print!("{}", table(&heading, &rows));
     Ok(())
 }
 
-fn row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
+fn account_table_row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
     let state = match (body.suspended, body.verifiers.len()) {
         (true, _) => "suspended",
         (false, 0 | 1) => "active",
@@ -329,14 +329,14 @@ fn row(key: &DocumentKey, body: &AccountBody) -> Vec<String> {
     };
     vec![
         format!("{}/{}", key.namespace, key.name),
-        sanitize(&body.username),
-        sanitize(&body.senders.join(", ")),
+        sanitize_for_terminal(&body.username),
+        sanitize_for_terminal(&body.senders.join(", ")),
         state.into(),
     ]
 }
 
 async fn set_suspended(account: &AccountNamed, suspended: bool) -> Result<(), Failure> {
-    let directory = Directory::lock(&account.files)?;
+    let directory = AccountFileDirectory::lock(&account.files)?;
     let key = account_key(&account.namespace, &account.name);
     let before = directory.account(&key)?;
     let (state, description) = if suspended {
@@ -352,7 +352,7 @@ async fn set_suspended(account: &AccountNamed, suspended: bool) -> Result<(), Fa
             suspended,
             ..before
         };
-        let change = |text: &str| text::with_state(text, state);
+        let change = |text: &str| yaml_edit::with_state(text, state);
         directory.edit_account(&key, &change, Some(&wanted))?;
     }
     drop(directory);
@@ -371,7 +371,7 @@ async fn set_suspended(account: &AccountNamed, suspended: bool) -> Result<(), Fa
 }
 
 async fn remove(account: &AccountNamed) -> Result<(), Failure> {
-    let directory = Directory::lock(&account.files)?;
+    let directory = AccountFileDirectory::lock(&account.files)?;
     let key = account_key(&account.namespace, &account.name);
     directory.account(&key)?;
     let file = directory.edit_account(&key, &|_| Some(String::new()), None)?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::resource_dir::socket::{self, NotInEffect};
 
@@ -53,7 +53,11 @@ impl RolloutStatus<'_> {
         let Some(Err(error)) = self.nodes else {
             return Ok(());
         };
-        let lines: Vec<String> = error.to_string().lines().map(sanitize).collect();
+        let lines: Vec<String> = error
+            .to_string()
+            .lines()
+            .map(sanitize_for_terminal)
+            .collect();
         Err(Failure::Failed(format!(
             "the change is saved in {} but is not in effect: {}",
             self.dir.display(),

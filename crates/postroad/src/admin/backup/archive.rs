@@ -10,9 +10,9 @@ use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 
-const VERSION: u64 = 1;
-const MANIFEST: &str = "manifest.json";
-pub const SUPPRESSIONS: &str = "suppressions.csv";
+const FORMAT_VERSION: u64 = 1;
+const MANIFEST_FILE: &str = "manifest.json";
+pub const SUPPRESSIONS_FILE: &str = "suppressions.csv";
 /// The top-level folders of a backup archive, one per backed-up directory.
 pub const PARTS: [&str; 6] = ["files", "tls", "seal", "ca", "up-tls", "up-seal"];
 /// Names of files that identify a directory as the data directory of `postroad up` or of a queue
@@ -24,7 +24,7 @@ pub const ENTRY_BYTES_MAX: u64 = 512 << 20;
 pub const TOTAL_BYTES_MAX: u64 = 1 << 30;
 
 /// File contents by path in the archive, without the manifest.
-pub type Contents = BTreeMap<PathBuf, Vec<u8>>;
+pub type ArchiveFiles = BTreeMap<PathBuf, Vec<u8>>;
 
 /// The reason that an archive was rejected.
 #[derive(Debug, thiserror::Error)]
@@ -63,14 +63,14 @@ impl Read for CountingReader<'_> {
 /// packed.
 pub fn write(
     out: impl Write,
-    contents: &Contents,
+    contents: &ArchiveFiles,
     now_ms: u64,
     mut on_progress: impl FnMut(usize),
 ) -> io::Result<()> {
     let manifest = json!({
-        "version": VERSION,
+        "version": FORMAT_VERSION,
         "postroad": crate::VERSION,
-        "created": suppression::format_time(now_ms),
+        "created": suppression::format_rfc3339(now_ms),
         "entries": contents.len(),
     });
     let mut archive = tar::Builder::new(GzEncoder::new(out, Compression::default()));
@@ -84,7 +84,7 @@ pub fn write(
         header
     };
     let manifest = manifest.to_string().into_bytes();
-    archive.append_data(&mut header(&manifest), MANIFEST, manifest.as_slice())?;
+    archive.append_data(&mut header(&manifest), MANIFEST_FILE, manifest.as_slice())?;
     for (path, bytes) in contents {
         let reader = CountingReader {
             bytes,
@@ -96,7 +96,7 @@ pub fn write(
 }
 
 /// Reads and checks the whole archive.
-pub fn read(input: impl Read) -> Result<Contents, ArchiveError> {
+pub fn read(input: impl Read) -> Result<ArchiveFiles, ArchiveError> {
     let mut input = GzDecoder::new(input).take(TOTAL_BYTES_MAX);
     let contents = read_entries(&mut input).and_then(|contents| {
         // The gzip checksum is verified only at the end of the stream.
@@ -109,16 +109,17 @@ pub fn read(input: impl Read) -> Result<Contents, ArchiveError> {
     contents
 }
 
-fn read_entries(input: impl Read) -> Result<Contents, ArchiveError> {
+fn read_entries(input: impl Read) -> Result<ArchiveFiles, ArchiveError> {
     let mut archive = tar::Archive::new(input);
-    let (mut contents, mut expected) = (Contents::new(), None);
+    let (mut contents, mut expected) = (ArchiveFiles::new(), None);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let path = entry.path()?.into_owned();
-        if expected.is_none() && path != Path::new(MANIFEST) {
+        if expected.is_none() && path != Path::new(MANIFEST_FILE) {
             return Err(ArchiveError::Manifest);
         }
-        let is_new = expected.is_none() || (is_allowed(&path) && !contents.contains_key(&path));
+        let is_new =
+            expected.is_none() || (is_allowed_entry_path(&path) && !contents.contains_key(&path));
         if !is_new || !entry.header().entry_type().is_file() {
             return Err(ArchiveError::Unexpected(path));
         }
@@ -128,7 +129,7 @@ fn read_entries(input: impl Read) -> Result<Contents, ArchiveError> {
         let mut bytes = Vec::new();
         entry.read_to_end(&mut bytes)?;
         if expected.is_none() {
-            expected = Some(entry_count(&bytes)?);
+            expected = Some(parse_manifest_entry_count(&bytes)?);
         } else {
             contents.insert(path, bytes);
         }
@@ -139,10 +140,10 @@ fn read_entries(input: impl Read) -> Result<Contents, ArchiveError> {
     Ok(contents)
 }
 
-fn entry_count(manifest: &[u8]) -> Result<u64, ArchiveError> {
+fn parse_manifest_entry_count(manifest: &[u8]) -> Result<u64, ArchiveError> {
     let manifest: Value = serde_json::from_slice(manifest).map_err(|_| ArchiveError::Manifest)?;
     match manifest["version"].as_u64() {
-        Some(VERSION) => manifest["entries"].as_u64().ok_or(ArchiveError::Manifest),
+        Some(FORMAT_VERSION) => manifest["entries"].as_u64().ok_or(ArchiveError::Manifest),
         Some(other) => Err(ArchiveError::Version(other)),
         None => Err(ArchiveError::Manifest),
     }
@@ -150,9 +151,9 @@ fn entry_count(manifest: &[u8]) -> Result<u64, ArchiveError> {
 
 /// Returns whether `path` may be in a backup. Node identity files may not: a node restored without
 /// its log would forget its Raft votes.
-fn is_allowed(path: &Path) -> bool {
+fn is_allowed_entry_path(path: &Path) -> bool {
     let is_plain = |component: Component| matches!(component, Component::Normal(_));
-    path == Path::new(SUPPRESSIONS)
+    path == Path::new(SUPPRESSIONS_FILE)
         || (path.components().all(is_plain)
             && path.components().count() > 1
             && PARTS.iter().any(|part| path.starts_with(part))
@@ -166,11 +167,16 @@ mod tests {
     use super::*;
 
     /// Builds an archive with a manifest and one empty entry, without validating the entry's path.
-    fn archive(version: u64, path: &str, kind: EntryType, size: u64) -> Vec<u8> {
+    fn unvalidated_test_archive(version: u64, path: &str, kind: EntryType, size: u64) -> Vec<u8> {
         let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::fast()));
         let manifest = json!({ "version": version, "entries": 1 }).to_string();
         for (path, kind, size, bytes) in [
-            (MANIFEST, Regular, manifest.len() as u64, manifest.as_str()),
+            (
+                MANIFEST_FILE,
+                Regular,
+                manifest.len() as u64,
+                manifest.as_str(),
+            ),
             (path, kind, size, ""),
         ] {
             let mut header = tar::Header::new_gnu();
@@ -185,7 +191,8 @@ mod tests {
 
     #[test]
     fn progress_counts_every_byte_in_steps() {
-        let contents = Contents::from([(PathBuf::from(SUPPRESSIONS), vec![b'a'; 100_000])]);
+        let contents =
+            ArchiveFiles::from([(PathBuf::from(SUPPRESSIONS_FILE), vec![b'a'; 100_000])]);
         let (mut packed, mut steps) = (Vec::<u8>::new(), Vec::<usize>::new());
         write(&mut packed, &contents, 0, |count| steps.push(count)).unwrap();
         assert_eq!(steps.iter().sum::<usize>(), 100_000);
@@ -199,7 +206,7 @@ mod tests {
             let error = read(bytes.as_slice()).unwrap_err().to_string();
             assert!(error.contains(reason), "{error}");
         };
-        let mut good = archive(1, "files/a", Regular, 0);
+        let mut good = unvalidated_test_archive(1, "files/a", Regular, 0);
         assert_eq!(read(good.as_slice()).unwrap().len(), 1);
         for path in [
             "files/../a",
@@ -208,14 +215,23 @@ mod tests {
             "queue-1/log",
             "files/q/IDENTITY",
         ] {
-            refused(archive(1, path, Regular, 0), "does not belong");
+            refused(
+                unvalidated_test_archive(1, path, Regular, 0),
+                "does not belong",
+            );
         }
-        refused(archive(1, "files/a", Symlink, 0), "does not belong");
         refused(
-            archive(1, "files/a", Regular, ENTRY_BYTES_MAX + 1),
+            unvalidated_test_archive(1, "files/a", Symlink, 0),
+            "does not belong",
+        );
+        refused(
+            unvalidated_test_archive(1, "files/a", Regular, ENTRY_BYTES_MAX + 1),
             "larger than 512 MiB",
         );
-        refused(archive(2, "files/a", Regular, 0), "format 2");
+        refused(
+            unvalidated_test_archive(2, "files/a", Regular, 0),
+            "format 2",
+        );
         let checksum = good.len() - 8;
         good[checksum] ^= 1;
         refused(good, "damaged");

@@ -23,7 +23,7 @@ struct BackupFolder {
 
 /// Connects to the queue, but never falls back to a running `postroad dev`, whose suppression lists
 /// do not belong with the keys in `--data`.
-fn connect(flags: &Connection) -> Result<QueueClient, Failure> {
+fn connect_without_dev_fallback(flags: &Connection) -> Result<QueueClient, Failure> {
     if super::data_dir(flags) != flags.data.as_path() {
         return Err(Failure::Unreachable(format!(
             "{} does not exist, and only `postroad dev` runs here; give the --data of the relay",

@@ -5,12 +5,12 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::Path;
 
-use suppression::file::{self, Options};
+use suppression::file::{self, ImportOptions};
 use util::clock::unix_ms;
 
-use super::archive::{self, ArchiveError, Contents, SUPPRESSIONS};
-use super::{backup_folders, connect};
-use crate::admin::table::sanitize;
+use super::archive::{self, ArchiveError, ArchiveFiles, SUPPRESSIONS_FILE};
+use super::{backup_folders, connect_without_dev_fallback};
+use crate::admin::table::sanitize_for_terminal;
 use crate::admin::{new_file, suppress};
 use crate::failure::Failure;
 use crate::settings::Restore;
@@ -20,7 +20,7 @@ pub async fn run(flags: Restore) -> Result<(), Failure> {
         .map_err(ArchiveError::Io)
         .and_then(archive::read)
         .map_err(|error| {
-            let error = sanitize(&error.to_string());
+            let error = sanitize_for_terminal(&error.to_string());
             Failure::Failed(format!("cannot restore {}: {error}", flags.file.display()))
         })?;
     if flags.suppressions {
@@ -31,7 +31,7 @@ pub async fn run(flags: Restore) -> Result<(), Failure> {
 }
 
 /// Restores the archive's files. Checks every destination before writing the first file.
-fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
+fn restore_files(flags: &Restore, contents: &ArchiveFiles) -> Result<(), Failure> {
     let (mut missing, mut summary) = (BTreeMap::new(), Vec::new());
     for part in backup_folders(&flags.directories, &flags.connection.data) {
         let (description, flag) = (part.description, part.flag);
@@ -50,7 +50,7 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
         })?;
         let before = missing.len();
         for &(name, bytes) in &files {
-            if !is_missing(&dir, name, bytes)? {
+            if !needs_restoring(&dir, name, bytes)? {
                 continue;
             }
             // Two archive folders can map to the same file if one directory is inside another, such
@@ -61,7 +61,7 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
                 return Err(Failure::Failed(format!(
                     "nothing was restored: two different files would be written to {}; give \
                      {flag} another directory",
-                    sanitize(&path.display().to_string())
+                    sanitize_for_terminal(&path.display().to_string())
                 )));
             }
         }
@@ -87,7 +87,7 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
     }
     println!("- Start the relay. Queue nodes of a new cluster need a new --cluster-id.");
     println!("- If the nodes run without -f, run `postroad apply -f DIR`.");
-    if contents.contains_key(Path::new(SUPPRESSIONS)) {
+    if contents.contains_key(Path::new(SUPPRESSIONS_FILE)) {
         println!(
             "- The suppression lists are not restored yet. Before applications send mail, repeat \
              this command with --suppressions; the relay must be running."
@@ -97,10 +97,10 @@ fn restore_files(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
 }
 
 /// Whether the file has to be written. An identical file is accepted, so a restore can be repeated.
-fn is_missing(dir: &Path, name: &Path, bytes: &[u8]) -> Result<bool, Failure> {
+fn needs_restoring(dir: &Path, name: &Path, bytes: &[u8]) -> Result<bool, Failure> {
     let path = dir.join(name);
     let refuse = |reason: &str| {
-        let path = sanitize(&path.display().to_string());
+        let path = sanitize_for_terminal(&path.display().to_string());
         Failure::Failed(format!("nothing was restored: {path}: {reason}"))
     };
     match path.symlink_metadata() {
@@ -121,25 +121,26 @@ fn is_missing(dir: &Path, name: &Path, bytes: &[u8]) -> Result<bool, Failure> {
     }
 }
 
-async fn restore_suppressions(flags: &Restore, contents: &Contents) -> Result<(), Failure> {
-    let Some(csv) = contents.get(Path::new(SUPPRESSIONS)) else {
+async fn restore_suppressions(flags: &Restore, contents: &ArchiveFiles) -> Result<(), Failure> {
+    let Some(csv) = contents.get(Path::new(SUPPRESSIONS_FILE)) else {
         println!("This backup holds no suppressed addresses; nothing was changed.");
         return Ok(());
     };
     let fail = |text: &str| {
         Failure::Failed(format!(
-            "nothing was restored: {SUPPRESSIONS}: {}",
-            sanitize(text)
+            "nothing was restored: {SUPPRESSIONS_FILE}: {}",
+            sanitize_for_terminal(text)
         ))
     };
-    let options = Options {
+    let options = ImportOptions {
         tenant: "default",
         only_this_tenant: false,
         cause: None,
         date_order: None,
         encoding: None,
     };
-    let found = file::import(csv, options).map_err(|error| fail(&error.to_string()))?;
+    let found =
+        file::parse_suppression_list(csv, options).map_err(|error| fail(&error.to_string()))?;
     if let Some(row) = found.invalid.first() {
         return Err(fail(&format!(
             "{row}; unpack the file and use `postroad suppress import --skip-invalid`"
@@ -148,7 +149,11 @@ async fn restore_suppressions(flags: &Restore, contents: &Contents) -> Result<()
     let (total, now) = (found.entries.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
-    let imported = suppress::merge(&connect(&flags.connection)?, &mut entries).await?;
+    let imported = suppress::merge_entries(
+        &connect_without_dev_fallback(&flags.connection)?,
+        &mut entries,
+    )
+    .await?;
     println!(
         "Restored the suppression lists: {imported} imported, {} already on the list, {} expired",
         entries.len() - imported,

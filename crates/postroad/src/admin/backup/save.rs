@@ -8,16 +8,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use rpc::QueueClient;
-use suppression::{Entry, SuppressionTable, file};
+use suppression::{SuppressionEntry, SuppressionTable, file};
 use util::clock::unix_ms;
 
 use super::archive::{
-    self, Contents, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS, TOTAL_BYTES_MAX,
+    self, ArchiveFiles, ENTRY_BYTES_MAX, NODE_MARKER_FILES, SUPPRESSIONS_FILE, TOTAL_BYTES_MAX,
 };
-use super::{backup_folders, connect};
-use crate::admin::progress::Progress;
+use super::{backup_folders, connect_without_dev_fallback};
+use crate::admin::progress::ProgressLine;
 use crate::admin::suppress;
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::input;
 use crate::settings::Backup;
@@ -39,7 +39,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             "{name} already exists; choose another name"
         )));
     }
-    let (mut contents, mut summary) = (Contents::new(), Vec::new());
+    let (mut contents, mut summary) = (ArchiveFiles::new(), Vec::new());
     let mut remaining_bytes = TOTAL_BYTES_MAX;
     for part in backup_folders(&flags.directories, &flags.connection.data) {
         let is_absent = |dir: &Path| part.flag == "--data" && matches!(dir.try_exists(), Ok(false));
@@ -56,7 +56,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             continue;
         };
         if contains_queue_data(dir) {
-            return Err(cannot_save(
+            return Err(backup_failure(
                 dir,
                 "it holds queue data; name another directory",
             ));
@@ -71,7 +71,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
         let count = contents.len() - before;
         if count == 0 && part.flag != "--data" {
             let reason = format!("it holds no files; check {}", part.flag);
-            return Err(cannot_save(dir, reason));
+            return Err(backup_failure(dir, reason));
         }
         summary.push(format!(
             "Saved {}: {count} file(s) from {}",
@@ -88,14 +88,14 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
         let hint = |_: &Failure| {
             eprintln!("postroad: cannot read the suppression lists; --no-suppressions omits them");
         };
-        let client = connect(&flags.connection).inspect_err(hint)?;
+        let client = connect_without_dev_fallback(&flags.connection).inspect_err(hint)?;
         let count = add_suppressions(&client, &mut contents)
             .await
             .inspect_err(hint)?;
         summary.push(format!("Saved the suppression lists: {count} address(es)"));
-        for writer in client.config().writers_and_nodes().await?.writers {
+        for writer in client.config_client().writers_and_nodes().await?.writers {
             if writer.documents > 0 && !writer.name.starts_with(INTERNAL_WRITER_PREFIX) {
-                let (count, writer) = (writer.documents, sanitize(&writer.name));
+                let (count, writer) = (writer.documents, sanitize_for_terminal(&writer.name));
                 summary.push(applied_config_note(&format!(
                     "{count} document(s) of the writer `{writer}`"
                 )));
@@ -107,7 +107,7 @@ pub async fn run(flags: Backup) -> Result<(), Failure> {
             "found nothing to back up; check -f and --data",
         ));
     }
-    write_atomically(&flags.file, &contents)
+    write_archive_atomically(&flags.file, &contents)
         .map_err(|error| Failure::Failed(format!("cannot write {name}: {error}")))?;
     println!("{}", summary.join("\n"));
     println!("Wrote {name}. It holds private keys and passwords: encrypt it before you store it.");
@@ -123,22 +123,25 @@ fn applied_config_note(what: &str) -> String {
     )
 }
 
-async fn add_suppressions(client: &QueueClient, contents: &mut Contents) -> Result<usize, Failure> {
-    if suppress::own_tenant(client).is_some() {
+async fn add_suppressions(
+    client: &QueueClient,
+    contents: &mut ArchiveFiles,
+) -> Result<usize, Failure> {
+    if suppress::tenant_restriction(client).is_some() {
         return Err(Failure::usage(
             "a backup covers all tenants; use an admin certificate",
         ));
     }
     let lists = SuppressionTable::open(client).await?;
-    let progress = RefCell::new(Progress::start("Reading suppressed addresses", None));
-    let count_and_keep = |_: &Entry| {
+    let progress = RefCell::new(ProgressLine::start("Reading suppressed addresses", None));
+    let count_and_keep = |_: &SuppressionEntry| {
         progress.borrow_mut().advance(1);
         true
     };
     let entries = lists.list(None, count_and_keep, usize::MAX).await?;
     if !entries.is_empty() {
-        let csv = file::export(&entries).map_err(Failure::failed)?;
-        contents.insert(SUPPRESSIONS.into(), csv.into_bytes());
+        let csv = file::export_csv(&entries).map_err(Failure::failed)?;
+        contents.insert(SUPPRESSIONS_FILE.into(), csv.into_bytes());
     }
     Ok(entries.len())
 }
@@ -152,20 +155,22 @@ fn contains_queue_data(dir: &Path) -> bool {
 fn collect_files(
     dir: &Path,
     name: &Path,
-    contents: &mut Contents,
+    contents: &mut ArchiveFiles,
     remaining_bytes: &mut u64,
 ) -> Result<(), Failure> {
-    for entry in fs::read_dir(dir).map_err(|error| cannot_save(dir, error))? {
-        let entry = entry.map_err(|error| cannot_save(dir, error))?;
+    for entry in fs::read_dir(dir).map_err(|error| backup_failure(dir, error))? {
+        let entry = entry.map_err(|error| backup_failure(dir, error))?;
         let (path, name) = (entry.path(), name.join(entry.file_name()));
-        let metadata = path.metadata().map_err(|error| cannot_save(&path, error))?;
+        let metadata = path
+            .metadata()
+            .map_err(|error| backup_failure(&path, error))?;
         if metadata.is_file() {
             *remaining_bytes = remaining_bytes
                 .checked_sub(metadata.len())
-                .ok_or_else(|| cannot_save(&path, archive::ArchiveError::TooLarge))?;
-            let file = File::open(&path).map_err(|error| cannot_save(&path, error))?;
+                .ok_or_else(|| backup_failure(&path, archive::ArchiveError::TooLarge))?;
+            let file = File::open(&path).map_err(|error| backup_failure(&path, error))?;
             let bytes = input::read(&file, ENTRY_BYTES_MAX);
-            contents.insert(name, bytes.map_err(|error| cannot_save(&path, error))?);
+            contents.insert(name, bytes.map_err(|error| backup_failure(&path, error))?);
         } else if metadata.is_dir() && !path.ends_with(".git") && !contains_queue_data(&path) {
             collect_files(&path, &name, contents, remaining_bytes)?;
         } else {
@@ -178,13 +183,13 @@ fn collect_files(
     Ok(())
 }
 
-fn cannot_save(path: &Path, error: impl Display) -> Failure {
+fn backup_failure(path: &Path, error: impl Display) -> Failure {
     Failure::Failed(format!("cannot back up {}: {error}", path.display()))
 }
 
 /// Writes the archive to a temporary file, and renames it only after it passes the checks of
 /// `restore`.
-fn write_atomically(path: &Path, contents: &Contents) -> io::Result<()> {
+fn write_archive_atomically(path: &Path, contents: &ArchiveFiles) -> io::Result<()> {
     let temporary = path.with_file_name(format!(".postroad-{}.tmp", uuid::Uuid::new_v4()));
     let file = File::options()
         .write(true)
@@ -193,7 +198,7 @@ fn write_atomically(path: &Path, contents: &Contents) -> io::Result<()> {
         .open(&temporary)?;
     let finish = || -> io::Result<()> {
         let total: usize = contents.values().map(Vec::len).sum();
-        let mut progress = Progress::start("Compressing bytes", Some(total));
+        let mut progress = ProgressLine::start("Compressing bytes", Some(total));
         archive::write(&file, contents, unix_ms(), |count| progress.advance(count))?;
         file.sync_all()?;
         archive::read(File::open(&temporary)?).map_err(io::Error::other)?;

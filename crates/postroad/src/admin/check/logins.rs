@@ -26,7 +26,7 @@ pub fn domain_smart_hosts(
             .as_ref()
             .filter(|outbound| has_own(outbound))?;
         let (tenant, domain) = (&body.tenant, Some(body.domain.as_str()));
-        match catalog.route_from(UNDECLARED_DOMAIN, u64::MAX, tenant, domain) {
+        match catalog.route_for_sender(UNDECLARED_DOMAIN, u64::MAX, tenant, domain) {
             Route::SmartHosts(hosts) => Some((body.domain.clone(), describe_smart_hosts(&hosts))),
             _ => None,
         }
@@ -65,13 +65,13 @@ pub fn describe_smart_hosts(hosts: &[SmartHost]) -> String {
     format!("{title} {}", hosts.join(", then "))
 }
 
-fn senders(account: &Account) -> Vec<String> {
-    account.senders().map(ToString::to_string).collect()
+fn allowed_senders(account: &Account) -> Vec<String> {
+    account.sender_patterns().map(ToString::to_string).collect()
 }
 
 /// Describes an account as text.
-pub fn account(account: &Account) -> String {
-    let senders = senders(account).join(", ");
+pub fn describe_account(account: &Account) -> String {
+    let senders = allowed_senders(account).join(", ");
     let caveat = match (account.suspended, account.verifiers.is_empty()) {
         (true, _) => "; it is suspended",
         (_, true) => "; it has no password yet",
@@ -86,7 +86,7 @@ pub fn account(account: &Account) -> String {
 /// Describes an account as JSON.
 pub fn account_json(account: &Account) -> Value {
     json!({ "username": &*account.username, "tenant": &*account.tenant, "class": &*account.class,
-            "senders": senders(account), "suspended": account.suspended, "passwords": account.verifiers.len(),
+            "senders": allowed_senders(account), "suspended": account.suspended, "passwords": account.verifiers.len(),
             "networks": account.networks.iter().map(ToString::to_string).collect::<Vec<_>>(),
             "messages_per_hour": account.messages_per_hour, "recipients_per_hour": account.recipients_per_hour })
 }

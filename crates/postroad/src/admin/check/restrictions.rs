@@ -6,7 +6,7 @@ use resource::{CompiledResources, DocumentKind};
 use serde_json::{Value, json};
 
 /// The RelayCluster's settings, which are empty if none is declared.
-pub fn cluster(compiled: &CompiledResources) -> ClusterBody {
+pub fn cluster_settings(compiled: &CompiledResources) -> ClusterBody {
     let mut documents = compiled.documents.iter();
     let cluster = documents.find(|one| one.key.kind == DocumentKind::RelayCluster);
     let body = cluster.and_then(|one| ClusterBody::decode(&*one.body).ok());
@@ -14,12 +14,12 @@ pub fn cluster(compiled: &CompiledResources) -> ClusterBody {
 }
 
 /// Returns the RelayCluster's `delivery.redirectTo` address, if it is set.
-pub fn redirect_to(cluster: &ClusterBody) -> Option<&str> {
+pub fn redirect_address(cluster: &ClusterBody) -> Option<&str> {
     Some(cluster.redirect_to.as_str()).filter(|to| !to.is_empty())
 }
 
 /// Returns the RelayCluster's `delivery.catch` inbox address as JSON, or null if it is not set.
-pub fn catch_json(cluster: &ClusterBody) -> Value {
+pub fn catch_inbox_json(cluster: &ClusterBody) -> Value {
     let inbox = cluster.catch.as_ref();
     inbox.map_or(
         Value::Null,
@@ -41,7 +41,7 @@ pub fn describe_restrictions(cluster: &ClusterBody) -> Option<String> {
             "{which} goes to the inbox at {host} port {port} (delivery.catch)"
         ));
     }
-    match (cluster.only_to.is_empty(), redirect_to(cluster)) {
+    match (cluster.only_to.is_empty(), redirect_address(cluster)) {
         (true, None) => None,
         (true, Some(to)) => Some(format!(
             "all mail is redirected to {to} (delivery.redirectTo)"
@@ -85,10 +85,10 @@ mod tests {
                 "a.example (delivery.onlyTo); all other mail is redirected to qa@b.example",
             ),
         ] {
-            let lines = summary::lines(&compile(delivery), &[]);
+            let lines = summary::summary_lines(&compile(delivery), &[]);
             assert!(lines[1].contains(expected), "{lines:?}");
         }
-        let json = summary::json(&compile(both), &[], &[]);
+        let json = summary::summary_json(&compile(both), &[], &[]);
         assert_eq!(json["only_to"][0], "a.example");
         assert_eq!(json["redirect_to"], "qa@b.example");
     }

@@ -1,18 +1,18 @@
 //! Describes webhooks (EventSinks) for `postroad check` and `postroad get`.
 
-use resource::Sink;
+use resource::WebhookSettings;
 use serde_json::{Value, json};
 
-fn kinds(sink: &Sink) -> Vec<&'static str> {
+fn event_kind_names(sink: &WebhookSettings) -> Vec<&'static str> {
     sink.kinds.iter().map(|kind| kind.as_str()).collect()
 }
 
 /// Describes an EventSink as text.
-pub fn describe_sink(sink: &Sink) -> String {
+pub fn describe_sink(sink: &WebhookSettings) -> String {
     let kinds = if sink.kinds.is_empty() {
         "all".to_owned()
     } else {
-        kinds(sink).join(", ")
+        event_kind_names(sink).join(", ")
     };
     let mut tenants = if sink.all_tenants {
         "all tenants".to_owned()
@@ -34,8 +34,8 @@ pub fn describe_sink(sink: &Sink) -> String {
 }
 
 /// Describes an EventSink as JSON.
-pub fn to_json(sink: &Sink) -> Value {
+pub fn to_json(sink: &WebhookSettings) -> Value {
     json!({ "namespace": sink.namespace, "name": sink.name, "url": sink.url, "all_tenants": sink.all_tenants,
-            "events": kinds(sink), "classes": sink.classes, "batch_events": sink.batch_events,
+            "events": event_kind_names(sink), "classes": sink.classes, "batch_events": sink.batch_events,
             "batch_seconds": sink.batch_seconds, "suspended": sink.suspended })
 }

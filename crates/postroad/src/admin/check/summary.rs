@@ -2,72 +2,80 @@
 
 use std::collections::BTreeMap;
 
-use resource::dkim::record_name;
-use resource::pacing::{Pacing, SharedLimits};
+use resource::dkim::dns_record_name;
+use resource::pacing::{PacingConfig, SharedLimits};
 use resource::{
-    Catalog, CompiledResources, Dane, DeliverySettings, EVERY_DOMAIN, EdgeSettings, MtaSts, Route,
-    Target, TlsPolicy, Verification,
+    Catalog, CompiledResources, Dane, DeliverySettings, EdgeSettings, MATCH_ALL_WILDCARD, MtaSts,
+    Route, Target, TlsPolicy, Verification,
 };
 use serde_json::{Value, json};
 
 use super::{SigningKeyInfo, filters, logins, restrictions, sinks};
-use crate::admin::table::{format_size, format_span};
+use crate::admin::table::{format_size, format_time_span};
 
 /// A domain that is never declared, used to look up the default route.
 pub(super) const UNDECLARED_DOMAIN: &str = "other.invalid";
 
 /// Returns the summary as JSON.
-pub fn json(
+pub fn summary_json(
     compiled: &CompiledResources,
     signing: &[SigningKeyInfo<'_>],
     warnings: &[String],
 ) -> Value {
-    let catalog = compiled.catalog();
-    let senders = catalog.senders().map(|(domain, network, principal)| {
-        json!({ "domain": domain, "network": network.to_string(),
+    let catalog = compiled.to_catalog();
+    let senders = catalog
+        .permitted_sender_networks()
+        .map(|(domain, network, principal)| {
+            json!({ "domain": domain, "network": network.to_string(),
                 "tenant": &*principal.tenant, "class": &*principal.class })
-    });
+        });
     let receivers = catalog.inbound_domains().map(|(domain, inbound)| {
         json!({ "domain": domain, "tenant": &*inbound.tenant, "next_hop": describe_next_hop(&catalog, domain),
                 "verification": inbound.verification })
     });
     let keys = signing.iter().map(|one| {
         let (domain, selector) = (&one.key.domain, &one.key.selector);
-        json!({ "domain": domain, "selector": selector, "record_name": record_name(selector, domain),
-                "record": one.public.record() })
+        json!({ "domain": domain, "selector": selector, "record_name": dns_record_name(selector, domain),
+                "record": one.public.to_txt_record() })
     });
     let domain_routes = logins::domain_smart_hosts(compiled, &catalog).into_iter();
     let domain_routes =
         domain_routes.map(|(domain, route)| json!({ "domain": domain, "next_hop": route }));
-    let retry = catalog.retry();
-    let (events, suppression) = (catalog.events(), catalog.suppression());
+    let retry = catalog.retry_schedule();
+    let (events, suppression) = (
+        catalog.event_history_settings(),
+        catalog.suppression_settings(),
+    );
     let events = json!({ "days": events.days, "max_share": events.max_share_percent });
     let suppression = json!({ "automatic": suppression.automatic, "days": suppression.days });
-    let sinks: Vec<Value> = catalog.sinks().map(|sink| sinks::to_json(sink)).collect();
-    let return_paths = BTreeMap::from_iter(catalog.return_paths());
-    let cluster = restrictions::cluster(compiled);
+    let sinks: Vec<Value> = catalog
+        .event_sinks()
+        .map(|sink| sinks::to_json(sink))
+        .collect();
+    let return_paths = BTreeMap::from_iter(catalog.return_path_domains());
+    let cluster = restrictions::cluster_settings(compiled);
     json!({
-        "only_to": cluster.declared_only_to(), "redirect_to": restrictions::redirect_to(&cluster),
-        "catch": restrictions::catch_json(&cluster),
+        "only_to": cluster.declared_only_to(), "redirect_to": restrictions::redirect_address(&cluster),
+        "catch": restrictions::catch_inbox_json(&cluster),
         "inbound_domains": catalog.domain_and_network_counts().0, "receivers": receivers.collect::<Vec<_>>(),
         "senders": senders.collect::<Vec<_>>(), "warnings": warnings,
         "other_domains": describe_next_hop(&catalog, UNDECLARED_DOMAIN),
         "smart_hosts_of_domains": domain_routes.collect::<Vec<_>>(),
         "accounts": catalog.accounts().map(|account| logins::account_json(account)).collect::<Vec<_>>(),
-        "resolvers": catalog.resolvers().iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "resolvers": catalog.dns_servers().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "retry": { "first_seconds": retry.initial_delay.as_secs(), "max_seconds": retry.max_delay.as_secs(),
                    "give_up_after_seconds": retry.give_up_after.as_secs(),
                    "delay_notice_after_seconds": retry.delay_notice_after.map(|after| after.as_secs()) },
         "signing_keys": keys.collect::<Vec<_>>(), "hostname": catalog.hostname(),
         "events": events, "suppression": suppression, "sinks": sinks, "return_paths": return_paths,
-        "pacing": pacing_json(catalog.pacing()),
-        "log_addresses": format!("{:?}", catalog.log_addresses()),
-        "edge": compiled.edge.as_ref().map(|edge| edge_json(edge, catalog.edge_hostname())),
-        "delivery": compiled.delivery.as_ref().map(|pool| delivery_json(pool, catalog.delivery_hostname())),
+        "pacing": pacing_json(catalog.rate_limit_settings()),
+        "log_addresses": format!("{:?}", catalog.address_log_detail()),
+        "edge": compiled.edge.as_ref().map(|edge| edge_pool_json(edge, catalog.edge_hostname())),
+        "delivery": compiled.delivery.as_ref().map(|pool| delivery_pool_json(pool, catalog.delivery_hostname())),
     })
 }
 
-fn edge_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
+fn edge_pool_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
     json!({ "hostname": hostname, "postmaster": edge.postmaster.as_deref(),
             "client_address": edge.client_address,
             "listeners": edge.listeners.iter().map(logins::listener_json).collect::<Vec<_>>(),
@@ -80,7 +88,7 @@ fn edge_json(edge: &EdgeSettings, hostname: Option<&str>) -> Value {
             "connections_per_source": edge.connections_per_source, "drain_seconds": edge.drain_timeout.as_secs() })
 }
 
-fn delivery_json(pool: &DeliverySettings, hostname: Option<&str>) -> Value {
+fn delivery_pool_json(pool: &DeliverySettings, hostname: Option<&str>) -> Value {
     json!({ "hostname": hostname, "ipv4_only": pool.ipv4_only, "connections": pool.connections,
             "mta_sts": pool.mta_sts, "dane": pool.dane, "ca": pool.ca.as_deref(),
             "mta_sts_exceptions": pool.mta_sts_exceptions.iter().map(|one| &**one).collect::<Vec<_>>(),
@@ -95,8 +103,9 @@ fn limits_json(limits: SharedLimits) -> Value {
     json!({ "connections": limits.connections, "messages_per_second": limits.per_second, "messages_per_hour": limits.per_hour })
 }
 
-/// Returns the effective pacing config as JSON, including built-in providers and rules.
-fn pacing_json(pacing: &Pacing) -> Value {
+/// Returns the effective config of delivery rate limits and reply rules as JSON, including the
+/// built-in providers and rules.
+fn pacing_json(pacing: &PacingConfig) -> Value {
     let providers = pacing.providers().map(|one| {
         let mx: Vec<&str> = one.mx.iter().map(|suffix| &**suffix).collect();
         json!({ "name": &*one.name, "mx": mx, "limits": limits_json(one.limits),
@@ -106,7 +115,7 @@ fn pacing_json(pacing: &Pacing) -> Value {
         let limits = limits_json(one.limits);
         json!({ "name": name, "weight": one.weight, "limits": limits })
     });
-    let replies = pacing.rules().iter().map(|rule| {
+    let replies = pacing.reply_rules().iter().map(|rule| {
         let pause = rule.pause.as_secs();
         json!({ "name": &*rule.name, "action": rule.action, "pause_seconds": pause, "built_in": rule.built_in })
     });
@@ -115,15 +124,17 @@ fn pacing_json(pacing: &Pacing) -> Value {
 }
 
 /// Returns the summary as text lines. Pools and timings appear only if they are declared.
-pub fn lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Vec<String> {
-    let catalog = compiled.catalog();
+pub fn summary_lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Vec<String> {
+    let catalog = compiled.to_catalog();
     let (inbound, networks) = catalog.domain_and_network_counts();
     let mut lines = vec![format!(
         "good: takes mail to {inbound} domain(s), and from {networks} network(s) and {} account(s) of the domains that may send",
         catalog.accounts().count()
     )];
     let mut add_line = |text: String| lines.push(format!("  {text}"));
-    if let Some(rule) = restrictions::describe_restrictions(&restrictions::cluster(compiled)) {
+    if let Some(rule) =
+        restrictions::describe_restrictions(&restrictions::cluster_settings(compiled))
+    {
         add_line(format!("{rule}; the routes below apply after that"));
     }
     for (domain, inbound) in catalog.inbound_domains() {
@@ -145,11 +156,11 @@ pub fn lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Ve
         add_line(format!("mail from @{domain} to these goes to {route}"));
     }
     for account in catalog.accounts() {
-        add_line(logins::account(account));
+        add_line(logins::describe_account(account));
     }
-    for (domain, network, principal) in catalog.senders() {
+    for (domain, network, principal) in catalog.permitted_sender_networks() {
         let sender_description = match domain {
-            EVERY_DOMAIN => "from every domain that no other namespace declares".to_owned(),
+            MATCH_ALL_WILDCARD => "from every domain that no other namespace declares".to_owned(),
             domain => format!("as @{domain}"),
         };
         add_line(format!(
@@ -162,26 +173,28 @@ pub fn lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Ve
             "mail from {} is signed with selector {}, whose TXT record {} must be: {}",
             key.domain,
             key.selector,
-            record_name(&key.selector, &key.domain),
-            public.record()
+            dns_record_name(&key.selector, &key.domain),
+            public.to_txt_record()
         ));
     }
-    for (sender, domain) in catalog.return_paths() {
+    for (sender, domain) in catalog.return_path_domains() {
         add_line(format!(
             "mail from {sender} gets a return path at {domain}, whose MX record must point to this relay"
         ));
     }
-    for sink in catalog.sinks() {
+    for sink in catalog.event_sinks() {
         add_line(sinks::describe_sink(sink));
     }
-    if compiled.has_cluster() {
-        cluster(&catalog).into_iter().for_each(&mut add_line);
-        describe_pacing(catalog.pacing())
+    if compiled.has_relay_cluster() {
+        describe_cluster(&catalog)
+            .into_iter()
+            .for_each(&mut add_line);
+        describe_pacing(catalog.rate_limit_settings())
             .into_iter()
             .for_each(&mut add_line);
     }
     if let Some(edge) = &compiled.edge {
-        add_line(describe_edge(edge, catalog.edge_hostname()));
+        add_line(describe_edge_pool(edge, catalog.edge_hostname()));
         edge.block_lists
             .iter()
             .map(filters::describe_block_list)
@@ -192,20 +205,23 @@ pub fn lines(compiled: &CompiledResources, signing: &[SigningKeyInfo<'_>]) -> Ve
             .for_each(&mut add_line);
     }
     if let Some(pool) = &compiled.delivery {
-        add_line(describe_delivery(pool, catalog.delivery_hostname()));
+        add_line(describe_delivery_pool(pool, catalog.delivery_hostname()));
     }
     lines
 }
 
-fn cluster(catalog: &Catalog) -> Vec<String> {
-    let retry = catalog.retry();
+fn describe_cluster(catalog: &Catalog) -> Vec<String> {
+    let retry = catalog.retry_schedule();
     let ms = |time: std::time::Duration| time.as_millis() as u64;
     let notice = match retry.delay_notice_after {
-        Some(after) => format!("senders hear of a delay after {}", format_span(ms(after))),
+        Some(after) => format!(
+            "senders hear of a delay after {}",
+            format_time_span(ms(after))
+        ),
         None => "senders do not hear of delays".into(),
     };
     let resolvers: Vec<String> = catalog
-        .resolvers()
+        .dns_servers()
         .iter()
         .map(ToString::to_string)
         .collect();
@@ -221,20 +237,20 @@ fn cluster(catalog: &Catalog) -> Vec<String> {
     vec![
         format!(
             "{name}; name servers: {resolvers}; addresses in logs: {:?}",
-            catalog.log_addresses()
+            catalog.address_log_detail()
         ),
         format!(
             "deferred mail is tried again after {}, at last every {}, and returned after {}; {notice}",
-            format_span(ms(retry.initial_delay)),
-            format_span(ms(retry.max_delay)),
-            format_span(ms(retry.give_up_after))
+            format_time_span(ms(retry.initial_delay)),
+            format_time_span(ms(retry.max_delay)),
+            format_time_span(ms(retry.give_up_after))
         ),
     ]
 }
 
-/// Describes the pacing settings that differ from the built-in providers and rules.
-fn describe_pacing(pacing: &Pacing) -> Vec<String> {
-    let built_in = Pacing::default();
+/// Describes the delivery rate limits and reply rules that differ from the built-in ones.
+fn describe_pacing(pacing: &PacingConfig) -> Vec<String> {
+    let built_in = PacingConfig::default();
     let mut lines = Vec::new();
     for one in pacing.providers() {
         if built_in.provider(&one.name) == Some(one) {
@@ -256,7 +272,7 @@ fn describe_pacing(pacing: &Pacing) -> Vec<String> {
             one.weight, one.limits
         ));
     }
-    for rule in pacing.rules().iter().filter(|rule| !rule.built_in) {
+    for rule in pacing.reply_rules().iter().filter(|rule| !rule.built_in) {
         let pause = match rule.pause.as_secs() {
             0 => String::new(),
             seconds => format!(", with a pause of {seconds} s"),
@@ -264,13 +280,13 @@ fn describe_pacing(pacing: &Pacing) -> Vec<String> {
         let action = rule.action;
         lines.push(format!("reply rule {}: {action:?}{pause}", rule.name));
     }
-    if !pacing.rules().iter().any(|rule| rule.built_in) {
+    if !pacing.reply_rules().iter().any(|rule| rule.built_in) {
         lines.push("no built-in reply rule applies".into());
     }
     lines
 }
 
-fn describe_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
+fn describe_edge_pool(edge: &EdgeSettings, hostname: Option<&str>) -> String {
     let mut parts = Vec::new();
     parts.extend(hostname.map(|name| format!("called {name}")));
     parts.extend(
@@ -288,7 +304,10 @@ fn describe_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
         parts.push(format!("proxies in {}", proxies.join(", ")));
     }
     if !edge.disabled_extensions.is_empty() {
-        let names = edge.disabled_extensions.iter().map(|one| one.keyword());
+        let names = edge
+            .disabled_extensions
+            .iter()
+            .map(|one| one.ehlo_keyword());
         parts.push(format!(
             "do not offer {}",
             names.collect::<Vec<_>>().join(", ")
@@ -310,7 +329,7 @@ fn describe_edge(edge: &EdgeSettings, hostname: Option<&str>) -> String {
     format!("edge nodes: {}", parts.join("; "))
 }
 
-fn describe_delivery(pool: &DeliverySettings, hostname: Option<&str>) -> String {
+fn describe_delivery_pool(pool: &DeliverySettings, hostname: Option<&str>) -> String {
     let mut parts = Vec::new();
     parts.extend(hostname.map(|name| format!("called {name}")));
     if pool.ipv4_only {
@@ -352,7 +371,7 @@ fn describe_next_hop(catalog: &Catalog, domain: &str) -> String {
     }
 }
 
-/// Formats a target with its non-default TLS settings.
+/// Formats a next-hop host with its non-default TLS settings.
 pub(super) fn describe_target(target: &Target) -> String {
     let tls = match target.tls {
         TlsPolicy::Opportunistic => "",
@@ -386,7 +405,7 @@ metadata: {name: out}
 spec: {poolLimits: {messagesPerHour: 50000}}
 ";
 
-    const FILTER_RESOURCES: &str = "\
+    const FILTER_RESOURCES_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -409,8 +428,8 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
     #[test]
     fn verification_filters_and_tls_policies_are_shown() {
         let compiled =
-            resource::compile_dir(vec![("a.yaml".into(), FILTER_RESOURCES.into())]).unwrap();
-        let summary = lines(&compiled, &[]).join("\n");
+            resource::compile_dir(vec![("a.yaml".into(), FILTER_RESOURCES_YAML.into())]).unwrap();
+        let summary = summary_lines(&compiled, &[]).join("\n");
         for line in [
             "mail to @shop.example goes to a.test:25; DMARC is enforced",
             "write Authentication-Results as mx.shop.example",
@@ -421,7 +440,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
         ] {
             assert!(summary.contains(line), "{summary}\n  without\n{line}");
         }
-        let all = json(&compiled, &[], &[]);
+        let all = summary_json(&compiled, &[], &[]);
         assert_eq!(all["receivers"][0]["verification"], "Enforce");
         assert_eq!(all["edge"]["milters"][0]["on_failure"], "Hold");
         assert_eq!(all["edge"]["block_lists"][1]["answers"][1], "127.0.0.3");
@@ -431,7 +450,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
     #[test]
     fn text_shows_declared_pacing_and_json_shows_all() {
         let compiled = resource::compile_dir(vec![("a.yaml".into(), DIR.into())]).unwrap();
-        let summary = lines(&compiled, &[]).join("\n");
+        let summary = summary_lines(&compiled, &[]).join("\n");
         for line in [
             "provider partner (MX hosts under mx.partner.example): 1 connection, 10 messages a second; 20 message(s) a connection",
             "tenant shop: weight 3, no limit",
@@ -442,7 +461,7 @@ spec: {mtaSts: Disabled, dane: TrustResolver}
             assert!(summary.contains(line), "{summary}\n  without\n{line}");
         }
         assert!(!summary.contains("gmail"), "{summary}");
-        let all = json(&compiled, &[], &[]);
+        let all = summary_json(&compiled, &[], &[]);
         assert_eq!(all["delivery"]["pool_limits"]["messages_per_hour"], 50_000);
         assert_eq!(all["pacing"]["replies"][0]["action"], "PauseProvider");
         let providers = all["pacing"]["providers"].as_array().unwrap();

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use prost::Message;
 use resource::document::{
-    AccountBody, CaBundleBody, ClusterBody, DomainBody, LimitsBody, OutboundBody, PacingBody,
-    RecipientsBody, SharedLimitsBody, SinkBody, SmartHostBody, TargetBody,
+    AccountBody, CaBundleBody, ClusterBody, DomainBody, EventSinkBody, HourlyLimitsBody,
+    MailServerBody, OutboundBody, PacingBody, RecipientCheckBody, SharedLimitsBody, SmartHostBody,
 };
-use resource::{DocumentKey, ReplyAction, Sink, Verification, apex, domain_of_key};
+use resource::{
+    DocumentKey, ReplyAction, Verification, WebhookSettings, domain_of_key, strip_wildcard_prefix,
+};
 use serde_json::{Value, json};
 
 use crate::admin::check::{restrictions, sinks};
@@ -26,18 +28,19 @@ impl SignedDomains {
     ) -> SignedDomains {
         let all: Vec<DocumentKey> = documents.filter_map(|key| key.parse().ok()).collect();
         let named = all.iter().filter_map(|key| domain_of_key(key, &all));
-        let domain = |key: &DocumentKey| {
+        let summarize_domain = |key: &DocumentKey| {
             let body = DomainBody::decode(&**bodies.get(&key.to_string())?).ok()?;
             Some((body.tenant, body.domain))
         };
-        SignedDomains(named.filter_map(domain).collect())
+        SignedDomains(named.filter_map(summarize_domain).collect())
     }
 
     /// Returns whether the domain has a signing key. A wildcard without its own keys uses those of
     /// its parent domain.
-    fn has_key(&self, tenant: &str, domain: &str) -> bool {
-        let has = |domain: &str| self.0.contains(&(tenant.into(), domain.into()));
-        has(domain) || has(apex(domain))
+    fn has_signing_key(&self, tenant: &str, summarize_domain: &str) -> bool {
+        let has =
+            |summarize_domain: &str| self.0.contains(&(tenant.into(), summarize_domain.into()));
+        has(summarize_domain) || has(strip_wildcard_prefix(summarize_domain))
     }
 }
 
@@ -48,10 +51,10 @@ pub fn summarize_document(key: &str, body: &[u8], signed: &SignedDomains) -> Val
         Some("RelayDomain") => DomainBody::decode(body)
             .ok()
             .map(|body| domain(body, signed)),
-        Some("RelayCluster") => ClusterBody::decode(body).ok().map(cluster),
-        Some("SubmissionAccount") => AccountBody::decode(body).ok().map(account),
-        Some("EventSink") => sink(key, body),
-        Some("CaBundle") => CaBundleBody::decode(body).ok().map(ca_bundle),
+        Some("RelayCluster") => ClusterBody::decode(body).ok().map(summarize_cluster),
+        Some("SubmissionAccount") => AccountBody::decode(body).ok().map(summarize_account),
+        Some("EventSink") => summarize_event_sink(key, body),
+        Some("CaBundle") => CaBundleBody::decode(body).ok().map(summarize_ca_bundle),
         Some("EdgePool" | "DeliveryPool") => {
             let spec = serde_json::from_slice::<Value>(body).ok();
             spec.map(|spec| json!({ "says": "settings of nodes without a pool of their own", "body": spec }))
@@ -61,13 +64,13 @@ pub fn summarize_document(key: &str, body: &[u8], signed: &SignedDomains) -> Val
     description.unwrap_or_else(|| json!({ "says": format!("{} octets that this program cannot read", body.len()), "body": null }))
 }
 
-fn sink(key: &str, body: &[u8]) -> Option<Value> {
+fn summarize_event_sink(key: &str, body: &[u8]) -> Option<Value> {
     let key: DocumentKey = key.parse().ok()?;
-    let sink = Sink::from_body(&key, SinkBody::decode(body).ok()?).ok()?;
+    let sink = WebhookSettings::from_body(&key, EventSinkBody::decode(body).ok()?).ok()?;
     Some(json!({ "says": sinks::describe_sink(&sink), "body": sinks::to_json(&sink) }))
 }
 
-fn ca_bundle(body: CaBundleBody) -> Value {
+fn summarize_ca_bundle(body: CaBundleBody) -> Value {
     let certificates = body
         .certificates
         .iter()
@@ -76,7 +79,7 @@ fn ca_bundle(body: CaBundleBody) -> Value {
     json!({ "says": format!("trusts {}", subjects.join(", ")), "body": { "subjects": subjects } })
 }
 
-fn target(target: &TargetBody) -> String {
+fn describe_target(target: &MailServerBody) -> String {
     let tls = match (target.tls, target.any_certificate) {
         (0, _) => "",
         (1, _) => " (tls Off)",
@@ -99,7 +102,7 @@ fn target(target: &TargetBody) -> String {
 fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
     // Look up the key before restoring a retired (no longer declared) domain's former name, so that
     // such a domain never shows a key.
-    let has_key = signed.has_key(&body.tenant, &body.domain);
+    let has_key = signed.has_signing_key(&body.tenant, &body.domain);
     let retired = body.retired.take();
     let is_retired = retired.is_some();
     if let Some(former) = retired {
@@ -113,14 +116,14 @@ fn domain(mut body: DomainBody, signed: &SignedDomains) -> Value {
         );
     }
     let inbound = body.inbound.as_ref().map(|inbound| {
-        let targets: Vec<String> = inbound.targets.iter().map(target).collect();
+        let targets: Vec<String> = inbound.targets.iter().map(describe_target).collect();
         let route = if targets.is_empty() {
 "by MX".to_owned()
 } else {
 targets.join(", ")
 };
-        let known = recipients(inbound.recipients.as_ref());
-        let verification = Verification::from_number(inbound.verification);
+        let known = describe_recipient_validation(inbound.recipients.as_ref());
+        let verification = Verification::from_wire_number(inbound.verification);
         let verified = match verification {
             Verification::Off => ", not verified",
             Verification::Report => "",
@@ -135,7 +138,7 @@ targets.join(", ")
 } else {
 outbound.networks.join(" ")
 };
-        let smart_hosts: Vec<String> = outbound.smart_hosts.iter().map(smart_host).collect();
+        let smart_hosts: Vec<String> = outbound.smart_hosts.iter().map(describe_smart_host).collect();
         let by = if smart_hosts.is_empty() {
 String::new()
 } else {
@@ -146,12 +149,12 @@ format!(", by {}", smart_hosts.join(" or "))
             signing_status(outbound, has_key),
             outbound.class
         ));
-        let return_path = Some(&outbound.return_path_domain).filter(|domain| !domain.is_empty());
-        summary.extend(return_path.map(|domain| format!("return path at {domain}")));
+        let return_path = Some(&outbound.return_path_domain).filter(|summarize_domain| !summarize_domain.is_empty());
+        summary.extend(return_path.map(|summarize_domain| format!("return path at {summarize_domain}")));
         let signing = outbound.signing();
         json!({ "class": outbound.class, "networks": outbound.networks, "sign": signing.sign,
                 "defer_unsigned": signing.defer_unsigned, "has_key": has_key, "smart_hosts": smart_hosts,
-                "limits": limits(outbound.limits.as_ref()), "return_path_domain": return_path,
+                "limits": hourly_limits_json(outbound.limits.as_ref()), "return_path_domain": return_path,
                 "sign_headers": outbound.sign_headers })
     });
     json!({ "says": summary.join("; "),
@@ -160,7 +163,7 @@ format!(", by {}", smart_hosts.join(" or "))
 }
 
 /// Describes recipient validation as text (empty if any address is accepted) and as JSON.
-fn recipients(body: Option<&RecipientsBody>) -> (String, Value) {
+fn describe_recipient_validation(body: Option<&RecipientCheckBody>) -> (String, Value) {
     match body {
         None => (String::new(), json!({ "mode": "Any" })),
         Some(body) if body.mode == 1 => (
@@ -189,8 +192,12 @@ fn signing_status(outbound: &OutboundBody, has_key: bool) -> &'static str {
     }
 }
 
-fn smart_host(body: &SmartHostBody) -> String {
-    let mut at = body.target.as_ref().map(target).unwrap_or_default();
+fn describe_smart_host(body: &SmartHostBody) -> String {
+    let mut at = body
+        .target
+        .as_ref()
+        .map(describe_target)
+        .unwrap_or_default();
     if !body.recipient_domains.is_empty() {
         at += &format!(" for {}", body.recipient_domains.join(", "));
     }
@@ -207,14 +214,14 @@ fn smart_host(body: &SmartHostBody) -> String {
     }
 }
 
-fn limits(body: Option<&LimitsBody>) -> Value {
+fn hourly_limits_json(body: Option<&HourlyLimitsBody>) -> Value {
     let nonzero = |limit: u32| (limit > 0).then_some(limit);
     let body = body.cloned().unwrap_or_default();
     json!({ "messages_per_hour": nonzero(body.messages_per_hour), "recipients_per_hour": nonzero(body.recipients_per_hour) })
 }
 
 /// Describes an account. Password verifiers are never shown.
-fn account(body: AccountBody) -> Value {
+fn summarize_account(body: AccountBody) -> Value {
     let caveat = match (body.suspended, body.verifiers.is_empty()) {
         (true, _) => ", suspended",
         (_, true) => ", without a password yet",
@@ -227,11 +234,11 @@ fn account(body: AccountBody) -> Value {
     );
     json!({ "says": summary, "body": {
         "username": body.username, "senders": body.senders, "class": body.class, "networks": body.networks,
-        "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": limits(body.limits.as_ref()) } })
+        "suspended": body.suspended, "passwords": body.verifiers.len(), "limits": hourly_limits_json(body.limits.as_ref()) } })
 }
 
 /// Returns the limits as JSON. `null` means unset, and 0 means no limit.
-fn shared_limits(body: Option<SharedLimitsBody>) -> Value {
+fn shared_limits_json(body: Option<SharedLimitsBody>) -> Value {
     let body = body.unwrap_or_default();
     json!({ "connections": body.connections, "messages_per_second": body.messages_per_second,
             "messages_per_hour": body.messages_per_hour })
@@ -239,20 +246,20 @@ fn shared_limits(body: Option<SharedLimitsBody>) -> Value {
 
 /// Describes the cluster's overrides of the built-in delivery rate limits and reply rules, as text
 /// and as JSON.
-fn pacing(body: &PacingBody) -> (String, Value) {
+fn describe_pacing(body: &PacingBody) -> (String, Value) {
     let nonzero = |number: u32| (number > 0).then_some(number);
     let providers = body.providers.iter().map(|one| {
-        json!({ "name": one.name, "mx": one.mx, "limits": shared_limits(one.limits),
+        json!({ "name": one.name, "mx": one.mx, "limits": shared_limits_json(one.limits),
                 "messages_per_connection": nonzero(one.messages_per_connection) })
     });
     let tenants = body.tenants.iter().map(|one| {
-        let limits = shared_limits(one.limits);
+        let limits = shared_limits_json(one.limits);
         json!({ "name": one.name, "weight": one.weight, "limits": limits })
     });
     let replies = body.replies.iter().map(|one| {
         let provider = (!one.provider.is_empty()).then_some(&one.provider);
         json!({ "name": one.name, "provider": provider, "codes": one.codes, "enhanced": one.enhanced, "text": one.text,
-                "action": ReplyAction::from_number(one.action), "pause_seconds": nonzero(one.pause_seconds) })
+                "action": ReplyAction::from_wire_number(one.action), "pause_seconds": nonzero(one.pause_seconds) })
     });
     let mut summary = format!(
         "; pacing: {} provider(s), {} tenant(s), {} reply rule(s)",
@@ -268,15 +275,19 @@ fn pacing(body: &PacingBody) -> (String, Value) {
     (summary, all)
 }
 
-fn cluster(body: ClusterBody) -> Value {
+fn summarize_cluster(body: ClusterBody) -> Value {
     let reached = restrictions::describe_restrictions(&body)
         .map_or_else(String::new, |rule| format!("; {rule}"));
-    let redirect_to = restrictions::redirect_to(&body).map(str::to_owned);
+    let redirect_to = restrictions::redirect_address(&body).map(str::to_owned);
     let (only_to, catch) = (
         body.declared_only_to().to_vec(),
-        restrictions::catch_json(&body),
+        restrictions::catch_inbox_json(&body),
     );
-    let (paced, pacing) = body.pacing.as_ref().map(pacing).unwrap_or_default();
+    let (paced, pacing) = body
+        .pacing
+        .as_ref()
+        .map(describe_pacing)
+        .unwrap_or_default();
     let retry = body.retry.unwrap_or_default();
     let notice = match retry.delay_notice_after_hours {
         0 => "no notice of a delay".to_owned(),
@@ -368,7 +379,7 @@ spec:
 
     #[test]
     fn document_summaries_are_accurate() {
-        let verifier = sasl::Verifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
+        let verifier = sasl::ScramVerifier::from_password("p", [1; sasl::SALT_BYTES]).to_string();
         let text = DIR.replace("VERIFIER", &verifier);
         let compiled = compile_dir(vec![("a.yaml".into(), text)]).unwrap();
         let documents = compiled.documents.iter();

@@ -8,15 +8,18 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use events::{Counts, Detail, Dimension, Event, EventId, Filter, Kind, ReportQuery, Table};
+use events::{
+    Event, EventCounts, EventDetail, EventFilter, EventId, EventKind, ReportDimension, ReportQuery,
+    ReportTable,
+};
 use message::Ulid;
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HistoryClient};
 
 use super::text::format_time;
-use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
-use crate::admin::progress::Progress;
-use crate::settings::history::Column;
+use super::{CATCH_UP_PAUSE, EVENTS_PER_READ_MAX, HOUR_MS};
+use crate::admin::progress::ProgressLine;
+use crate::settings::history::ReportGrouping;
 
 /// Maximum cached queue items, about 40 MB. The cache is cleared when full.
 const CACHED_ITEMS_MAX: usize = 250_000;
@@ -28,14 +31,14 @@ pub struct Principal(Arc<str>);
 
 impl Principal {
     /// Returns the user name and the tenant, if the principal is an account.
-    fn account(&self) -> Option<(&str, &str)> {
+    fn user_name_and_tenant(&self) -> Option<(&str, &str)> {
         self.0.strip_prefix("account ")?.split_once(" of ")
     }
 
     /// Returns whether the principal is the account `name`. The `@TENANT` suffix of a default user
     /// name may be omitted.
     pub fn is_account(&self, name: &str) -> bool {
-        self.account().is_some_and(|(user, tenant)| {
+        self.user_name_and_tenant().is_some_and(|(user, tenant)| {
             let (user, name) = (user.to_lowercase(), name.to_lowercase());
             user == name || user == format!("{name}@{tenant}")
         })
@@ -43,7 +46,7 @@ impl Principal {
 }
 
 /// Reads history events together with the authenticated sender (principal) of each event's message.
-pub struct AccountReader {
+pub struct AccountEventReader {
     history: HistoryClient,
     /// Principals by queue ID and item number. `None` means that the `accepted` event is not in the
     /// history.
@@ -51,7 +54,7 @@ pub struct AccountReader {
     has_warned: Cell<bool>,
 }
 
-impl AccountReader {
+impl AccountEventReader {
     /// A reader with an empty cache.
     pub fn new(history: HistoryClient) -> Self {
         Self {
@@ -65,25 +68,29 @@ impl AccountReader {
     pub async fn read(
         &self,
         after: EventId,
-        filter: &Filter,
+        filter: &EventFilter,
         wait: Duration,
     ) -> Result<(Vec<(Event, Principal)>, EventId), CallError> {
-        // Reading the `accepted` events too saves a search for each message.
+        // Also read the `accepted` events, which record the sending account. This saves a history
+        // search for each message.
         let mut wider = filter.clone();
-        if !wider.kinds.is_empty() && !wider.kinds.contains(&Kind::Accepted) {
-            wider.kinds.push(Kind::Accepted);
+        if !wider.kinds.is_empty() && !wider.kinds.contains(&EventKind::Accepted) {
+            wider.kinds.push(EventKind::Accepted);
         }
-        let page = self.history.read(after, &wider, PAGE_EVENTS, wait).await?;
+        let page = self
+            .history
+            .read_events(after, &wider, EVENTS_PER_READ_MAX, wait)
+            .await?;
         let mut found = Vec::new();
         for event in page.events {
             if self.cache.borrow().len() >= CACHED_ITEMS_MAX {
                 self.cache.borrow_mut().clear();
             }
             self.cache_principal(&event);
-            if event.kind == Kind::Gap {
+            if event.kind == EventKind::HistoryGap {
                 found.push((event, Principal::default()));
             } else if filter.kinds.is_empty() || filter.kinds.contains(&event.kind) {
-                let principal = self.principal(&event).await?;
+                let principal = self.look_up_principal(&event).await?;
                 found.push((event, principal));
             }
         }
@@ -91,23 +98,27 @@ impl AccountReader {
     }
 
     fn cache_principal(&self, event: &Event) {
-        if let Detail::Acceptance(acceptance) = &event.detail {
+        if let EventDetail::AcceptanceDetails(acceptance) = &event.detail {
             let principal = Principal(acceptance.principal.clone());
             let key = (event.message, event.item);
             self.cache.borrow_mut().insert(key, Some(principal));
         }
     }
 
-    async fn principal(&self, event: &Event) -> Result<Principal, CallError> {
+    async fn look_up_principal(&self, event: &Event) -> Result<Principal, CallError> {
         let key = (event.message, event.item);
         let is_cached = self.cache.borrow().contains_key(&key);
         if !is_cached {
-            let filter = Filter {
+            let filter = EventFilter {
                 message: Some(event.message),
-                kinds: vec![Kind::Accepted],
-                ..Filter::default()
+                kinds: vec![EventKind::Accepted],
+                ..EventFilter::default()
             };
-            for accepted in self.history.find(&filter, HISTORY_EVENTS_MAX).await? {
+            for accepted in self
+                .history
+                .find_events(&filter, HISTORY_EVENTS_MAX)
+                .await?
+            {
                 self.cache_principal(&accepted);
             }
         }
@@ -124,33 +135,34 @@ impl AccountReader {
 }
 
 /// Builds a statistics report that filters or groups by account. `by` replaces `query.by`.
-pub async fn report(
+pub async fn build_report_by_account(
     history: HistoryClient,
     query: &ReportQuery,
-    by: &[Column],
+    by: &[ReportGrouping],
     account: Option<&str>,
-) -> Result<Table, CallError> {
-    // A regular report supplies the covered time span and its gaps.
+) -> Result<ReportTable, CallError> {
+    // Run a report without accounts first, to get the time span that the history covers and its
+    // gaps.
     let coverage = ReportQuery {
-        group_by: vec![Dimension::Tenant],
+        group_by: vec![ReportDimension::Tenant],
         ..query.clone()
     };
-    let mut table = history.report(&coverage).await?;
-    let filter = Filter {
+    let mut table = history.aggregate_events(&coverage).await?;
+    let filter = EventFilter {
         tenant: query.tenant.clone(),
         recipient: query.domain.as_ref().map(|domain| format!("@{domain}")),
         classes: query.class.iter().cloned().collect(),
         since_ms: query.since_ms / HOUR_MS * HOUR_MS,
         until_ms: query.until_ms.next_multiple_of(HOUR_MS),
-        ..Filter::default()
+        ..EventFilter::default()
     };
-    let reader = AccountReader::new(history.clone());
-    let mut rows: BTreeMap<Vec<String>, Counts> = BTreeMap::new();
-    let mut progress = Progress::start("Reading events", None);
-    table.total = Counts::default();
-    for shard in history.shards().await? {
-        let end = history.seek(shard, u64::MAX).await?;
-        let mut cursor = history.seek(shard, filter.since_ms).await?;
+    let reader = AccountEventReader::new(history.clone());
+    let mut rows: BTreeMap<Vec<String>, EventCounts> = BTreeMap::new();
+    let mut progress = ProgressLine::start("Reading events", None);
+    table.total = EventCounts::default();
+    for shard in history.shard_numbers().await? {
+        let end = history.cursor_at_time(shard, u64::MAX).await?;
+        let mut cursor = history.cursor_at_time(shard, filter.since_ms).await?;
         while cursor < end {
             let (events, next) = reader.read(cursor, &filter, Duration::ZERO).await?;
             if next == cursor {
@@ -159,28 +171,40 @@ pub async fn report(
             cursor = next;
             progress.advance(events.len());
             for (event, principal) in events {
-                if event.kind != Kind::Gap && account.is_none_or(|it| principal.is_account(it)) {
-                    let key = by.iter().map(|column| cell(*column, &event, &principal));
-                    rows.entry(key.collect()).or_default().add(&event);
-                    table.total.add(&event);
+                if event.kind != EventKind::HistoryGap
+                    && account.is_none_or(|it| principal.is_account(it))
+                {
+                    let key = by
+                        .iter()
+                        .map(|column| group_key_for_column(*column, &event, &principal));
+                    rows.entry(key.collect()).or_default().count_event(&event);
+                    table.total.count_event(&event);
                 }
             }
         }
     }
     table.rows = rows.into_iter().collect();
-    table.keep_top(query.top);
+    table.sort_and_keep_top_rows(query.top);
     Ok(table)
 }
 
-fn cell(column: Column, event: &Event, principal: &Principal) -> String {
+fn group_key_for_column(column: ReportGrouping, event: &Event, principal: &Principal) -> String {
     let hour = || format_time(event.time_ms / HOUR_MS * HOUR_MS);
     match column {
-        Column::Account => principal.account().unwrap_or_default().0.to_owned(),
-        Column::Stored(Dimension::Domain) => event.domain().to_ascii_lowercase(),
-        Column::Stored(Dimension::Tenant) => event.tenant.to_string(),
-        Column::Stored(Dimension::Class) => event.class.to_string(),
-        Column::Stored(Dimension::Day) => hour().chars().take_while(|c| *c != 'T').collect(),
-        Column::Stored(Dimension::Hour) => hour(),
+        ReportGrouping::Account => principal
+            .user_name_and_tenant()
+            .unwrap_or_default()
+            .0
+            .to_owned(),
+        ReportGrouping::Stored(ReportDimension::Domain) => {
+            event.recipient_domain().to_ascii_lowercase()
+        }
+        ReportGrouping::Stored(ReportDimension::Tenant) => event.tenant.to_string(),
+        ReportGrouping::Stored(ReportDimension::Class) => event.class.to_string(),
+        ReportGrouping::Stored(ReportDimension::Day) => {
+            hour().chars().take_while(|c| *c != 'T').collect()
+        }
+        ReportGrouping::Stored(ReportDimension::Hour) => hour(),
     }
 }
 

@@ -4,40 +4,40 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use events::{Event, EventId, Filter, Kind};
+use events::{Event, EventFilter, EventId, EventKind};
 use futures::future::{select_all, try_join_all};
 use rpc::CallError;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX, HistoryClient};
 
-use super::accounts::AccountReader;
-use super::text::{format_detail, format_time, or_fallback};
-use super::{CATCH_UP_PAUSE, HOUR_MS, PAGE_EVENTS};
+use super::accounts::AccountEventReader;
+use super::text::{format_event_detail, format_time, non_empty_or};
+use super::{CATCH_UP_PAUSE, EVENTS_PER_READ_MAX, HOUR_MS};
 use crate::admin::connect;
-use crate::admin::names::{self, Selection};
-use crate::admin::table::sanitize;
+use crate::admin::names::{self, MailSelection};
+use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::out;
 use crate::settings::Output;
 use crate::settings::history::Log;
 
 /// Number of events shown when neither `--since` nor `--limit` is given: a few screens.
-const LIMIT_DEFAULT: usize = 100;
+const DEFAULT_EVENT_LIMIT: usize = 100;
 
 /// Prints past events, and with `--follow` new ones.
 pub async fn run(settings: Log) -> Result<(), Failure> {
     let (has_start, by_account) = (settings.search.since.is_some(), settings.account.is_some());
     let limit = settings
         .limit
-        .or((!has_start && !by_account).then_some(LIMIT_DEFAULT));
+        .or((!has_start && !by_account).then_some(DEFAULT_EVENT_LIMIT));
     if limit.is_some_and(|limit| limit > HISTORY_EVENTS_MAX) {
         return Err(Failure::Usage(format!(
             "--limit can be at most {HISTORY_EVENTS_MAX}; --since without --limit shows all events"
         )));
     }
-    let mut filter = Filter {
+    let mut filter = EventFilter {
         kinds: settings.result,
         classes: settings.class,
-        ..super::filter(settings.search)?
+        ..super::event_filter_from_flags(settings.search)?
     };
     if by_account && !has_start {
         let end_ms = Some(filter.until_ms).filter(|&until_ms| until_ms > 0);
@@ -48,23 +48,23 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
         eprintln!("these are the events since {since}; use --since for more");
     }
     let client = connect(&settings.connection)?;
-    let printer = Printer {
+    let printer = EventPrinter {
         filter,
         history: client.history(),
         account: settings
             .account
-            .map(|name| (name, AccountReader::new(client.history()))),
+            .map(|name| (name, AccountEventReader::new(client.history()))),
         output: settings.output,
         has_printed: Cell::new(false),
         outage_reported: Cell::new(false),
     };
     // Record each shard's current end position. It separates past events from new ones, so that
     // none is skipped or printed twice.
-    let ends = printer.seek(u64::MAX).await?;
+    let ends = printer.shard_cursors_at(u64::MAX).await?;
     match limit {
         Some(0) => {}
         Some(limit) => {
-            let mut events = printer.history.find(&printer.filter, limit).await?;
+            let mut events = printer.history.find_events(&printer.filter, limit).await?;
             if events.len() == limit && settings.limit.is_none() {
                 eprintln!("these are the newest {limit} events; use --since or --limit for more");
             }
@@ -75,7 +75,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     }
     if !printer.has_printed.get() || printer.filter.classes.len() > 1 {
         let recipient = printer.filter.recipient.as_deref();
-        let selection = Selection {
+        let selection = MailSelection {
             tenant: printer.filter.tenant.as_deref(),
             classes: &printer.filter.classes,
             destination: recipient.and_then(|to| to.strip_prefix('@')),
@@ -86,7 +86,7 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     if settings.follow {
         let followers = ends
             .into_iter()
-            .map(|cursor| Box::pin(printer.follow(cursor)));
+            .map(|cursor| Box::pin(printer.follow_shard(cursor)));
         return select_all(followers).await.0;
     }
     if !printer.has_printed.get() {
@@ -95,11 +95,11 @@ pub async fn run(settings: Log) -> Result<(), Failure> {
     Ok(())
 }
 
-struct Printer {
+struct EventPrinter {
     history: HistoryClient,
-    filter: Filter,
+    filter: EventFilter,
     /// The account name given with `--account`, and the reader that finds each event's account.
-    account: Option<(String, AccountReader)>,
+    account: Option<(String, AccountEventReader)>,
     output: Output,
     has_printed: Cell<bool>,
     /// Whether the user has been warned about the current queue outage.
@@ -107,20 +107,20 @@ struct Printer {
 }
 
 /// One shard's past events that remain to be printed.
-struct Backlog {
+struct UnprintedEvents {
     page: VecDeque<Event>,
     next: EventId,
     end: EventId,
 }
 
-impl Printer {
+impl EventPrinter {
     /// Returns each shard's history cursor at `time_ms`, in shard order.
-    async fn seek(&self, time_ms: u64) -> Result<Vec<EventId>, CallError> {
-        let shards = self.history.shards().await?;
+    async fn shard_cursors_at(&self, time_ms: u64) -> Result<Vec<EventId>, CallError> {
+        let shards = self.history.shard_numbers().await?;
         try_join_all(
             shards
                 .into_iter()
-                .map(|shard| self.history.seek(shard, time_ms)),
+                .map(|shard| self.history.cursor_at_time(shard, time_ms)),
         )
         .await
     }
@@ -134,40 +134,47 @@ impl Printer {
         let Some((name, reader)) = &self.account else {
             let page = self
                 .history
-                .read(after, &self.filter, PAGE_EVENTS, wait)
+                .read_events(after, &self.filter, EVENTS_PER_READ_MAX, wait)
                 .await?;
             return Ok((page.events, page.next));
         };
         let (mut events, next) = reader.read(after, &self.filter, wait).await?;
-        events.retain(|(event, principal)| event.kind == Kind::Gap || principal.is_account(name));
+        events.retain(|(event, principal)| {
+            event.kind == EventKind::HistoryGap || principal.is_account(name)
+        });
         Ok((events.into_iter().map(|(event, _)| event).collect(), next))
     }
 
     /// Prints the past events of all shards up to the cursors `ends`, merged by time.
     async fn print_until(&self, ends: &[EventId]) -> Result<(), CallError> {
-        let starts = self.seek(self.filter.since_ms).await?;
+        let starts = self.shard_cursors_at(self.filter.since_ms).await?;
         let spans = starts.into_iter().zip(ends);
         let mut shards: Vec<_> = spans
-            .map(|(next, &end)| Backlog {
+            .map(|(next, &end)| UnprintedEvents {
                 page: VecDeque::new(),
                 next,
                 end,
             })
             .collect();
-        try_join_all(shards.iter_mut().map(|shard| self.refill(shard))).await?;
-        while !out::is_closed() {
+        try_join_all(
+            shards
+                .iter_mut()
+                .map(|shard| self.read_next_page_if_empty(shard)),
+        )
+        .await?;
+        while !out::is_stdout_closed() {
             let left = shards.iter_mut().filter(|shard| !shard.page.is_empty());
             let Some(oldest) = left.min_by_key(|shard| shard.page[0].time_ms) else {
                 break;
             };
             self.print(&oldest.page[0]);
             oldest.page.pop_front();
-            self.refill(oldest).await?;
+            self.read_next_page_if_empty(oldest).await?;
         }
         Ok(())
     }
 
-    async fn refill(&self, shard: &mut Backlog) -> Result<(), CallError> {
+    async fn read_next_page_if_empty(&self, shard: &mut UnprintedEvents) -> Result<(), CallError> {
         while shard.page.is_empty() && shard.next < shard.end {
             let (events, next) = self.read(shard.next, Duration::ZERO).await?;
             if next == shard.next {
@@ -183,8 +190,8 @@ impl Printer {
     }
 
     /// Prints a shard's new events until stdout is closed. Keeps retrying during a queue outage.
-    async fn follow(&self, mut cursor: EventId) -> Result<(), Failure> {
-        while !out::is_closed() {
+    async fn follow_shard(&self, mut cursor: EventId) -> Result<(), Failure> {
+        while !out::is_stdout_closed() {
             match self.read(cursor, HISTORY_WAIT_MAX).await {
                 Ok((events, next)) => {
                     self.outage_reported.set(false);
@@ -193,7 +200,10 @@ impl Printer {
                 }
                 Err(error @ CallError::TimedOut { .. }) => {
                     if !self.outage_reported.replace(true) {
-                        eprintln!("postroad: {}; still trying", sanitize(&error.to_string()));
+                        eprintln!(
+                            "postroad: {}; still trying",
+                            sanitize_for_terminal(&error.to_string())
+                        );
                     }
                 }
                 Err(error) => return Err(error.into()),
@@ -206,24 +216,27 @@ impl Printer {
         self.has_printed.set(true);
         match self.output {
             Output::Json => println!("{}", event.to_json()),
-            Output::Table => println!("{}", sanitize(line(event).trim_end())),
+            Output::Table => println!(
+                "{}",
+                sanitize_for_terminal(format_event_line(event).trim_end())
+            ),
         }
     }
 }
 
-fn line(event: &Event) -> String {
+fn format_event_line(event: &Event) -> String {
     let mut line = format!("{}  {:11}  ", format_time(event.time_ms), event.kind);
-    if event.kind != Kind::Gap {
+    if event.kind != EventKind::HistoryGap {
         line += &format!(
             "{}  {} -> {}  ",
             event.message,
-            or_fallback(&event.sender, "<>"),
+            non_empty_or(&event.sender, "<>"),
             event.recipient
         );
     }
     if let Some(attempt) = event.attempt().filter(|attempt| !attempt.host.is_empty()) {
         line += &format!("{}: ", attempt.host);
     }
-    line += &format_detail(event);
+    line += &format_event_detail(event);
     line
 }

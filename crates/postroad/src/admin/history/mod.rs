@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use events::Filter;
+use events::EventFilter;
 use util::clock::unix_ms;
 
 use crate::failure::Failure;
-use crate::settings::Moment;
+use crate::settings::TimeArgument;
 use crate::settings::history::Search;
 
 mod accounts;
@@ -18,28 +18,31 @@ pub mod trace;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Maximum events per history read. One page of every shard may be in memory at once.
-const PAGE_EVENTS: usize = 1_000;
+const EVENTS_PER_READ_MAX: usize = 1_000;
 /// Delay after reading from a replica that lags behind the previously queried one.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(200);
 
 /// Builds the event filter from the command-line search flags.
-pub fn filter(search: Search) -> Result<Filter, Failure> {
-    let (since_ms, until_ms) = time_span(search.since, search.until)?;
-    Ok(Filter {
+pub fn event_filter_from_flags(search: Search) -> Result<EventFilter, Failure> {
+    let (since_ms, until_ms) = time_range_unix_ms(search.since, search.until)?;
+    Ok(EventFilter {
         recipient: search.to,
         sender: search.from,
         tenant: search.tenant,
         since_ms,
         until_ms,
-        ..Filter::default()
+        ..EventFilter::default()
     })
 }
 
 /// Converts `--since` and `--until` to Unix milliseconds. 0 means unbounded.
-pub fn time_span(since: Option<Moment>, until: Option<Moment>) -> Result<(u64, u64), Failure> {
+pub fn time_range_unix_ms(
+    since: Option<TimeArgument>,
+    until: Option<TimeArgument>,
+) -> Result<(u64, u64), Failure> {
     let now = unix_ms();
-    let since_ms = since.map_or(0, |since| since.at_ms(now));
-    let until_ms = until.map(|until| until.at_ms(now));
+    let since_ms = since.map_or(0, |since| since.to_unix_ms(now));
+    let until_ms = until.map(|until| until.to_unix_ms(now));
     if since_ms > now {
         return Err(Failure::usage(
             "--since lies in the future; a time without an offset is in UTC",

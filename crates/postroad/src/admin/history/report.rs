@@ -3,21 +3,21 @@
 use std::cmp::Reverse;
 use std::fmt::Display;
 
-use events::{Counts, Dimension, Event, Kind, Reason, ReportQuery, Table};
+use events::{Event, EventCounts, EventKind, Reason, ReportDimension, ReportQuery, ReportTable};
 use serde_json::{Value, json};
 use suppression::file::escape_cell;
 
 use super::accounts;
-use super::text::{format_detail, format_duration, format_time, or_fallback};
-use crate::admin::names::{self, Selection};
-use crate::admin::table::{sanitize, table};
+use super::text::{format_duration, format_event_detail, format_time, non_empty_or};
+use crate::admin::names::{self, MailSelection};
+use crate::admin::table::{sanitize_for_terminal, table};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::history::{Column, Report, ReportOutput};
+use crate::settings::history::{Report, ReportGrouping, ReportOutput};
 
 /// Number of rows in a table grouped by domain when `--top` is not given: one screen.
-const TOP_DEFAULT: usize = 50;
-const PERCENTILES: [f64; 3] = [50.0, 95.0, 99.0];
+const DEFAULT_TOP_DOMAIN_ROWS: usize = 50;
+const LATENCY_PERCENTILES: [f64; 3] = [50.0, 95.0, 99.0];
 
 /// Prints the report.
 pub async fn run(settings: Report) -> Result<(), Failure> {
@@ -35,14 +35,15 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
             "--by repeats a column; name each column once",
         ));
     }
-    let (since_ms, until_ms) = super::time_span(Some(settings.since), settings.until)?;
-    let is_long = output == ReportOutput::Table && by.contains(&Column::Stored(Dimension::Domain));
+    let (since_ms, until_ms) = super::time_range_unix_ms(Some(settings.since), settings.until)?;
+    let is_long = output == ReportOutput::Table
+        && by.contains(&ReportGrouping::Stored(ReportDimension::Domain));
     let top = settings
         .top
-        .unwrap_or(if is_long { TOP_DEFAULT } else { 0 });
+        .unwrap_or(if is_long { DEFAULT_TOP_DOMAIN_ROWS } else { 0 });
     let stored = by.iter().filter_map(|column| match column {
-        Column::Stored(dimension) => Some(*dimension),
-        Column::Account => None,
+        ReportGrouping::Stored(dimension) => Some(*dimension),
+        ReportGrouping::Account => None,
     });
     let query = ReportQuery {
         group_by: stored.collect(),
@@ -54,13 +55,13 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
         top,
     };
     let client = connect(&settings.connection)?;
-    let mut report = if account.is_some() || by.contains(&Column::Account) {
-        accounts::report(client.history(), &query, &by, account.as_deref()).await?
+    let mut report = if account.is_some() || by.contains(&ReportGrouping::Account) {
+        accounts::build_report_by_account(client.history(), &query, &by, account.as_deref()).await?
     } else {
-        client.history().report(&query).await?
+        client.history().aggregate_events(&query).await?
     };
-    if report.total.events() == 0 {
-        let selection = Selection {
+    if report.total.total_events() == 0 {
+        let selection = MailSelection {
             tenant: query.tenant.as_deref(),
             classes: query.class.as_slice(),
             destination: query.domain.as_deref(),
@@ -70,19 +71,23 @@ pub async fn run(settings: Report) -> Result<(), Failure> {
     }
     sort_by_time(&by, &mut report);
     match output {
-        ReportOutput::Table => print!("{}{}", to_table(&by, &report), notes(&query, &report)),
+        ReportOutput::Table => print!(
+            "{}{}",
+            to_table(&by, &report),
+            missing_data_notes(&query, &report)
+        ),
         ReportOutput::Json => print_json(&to_json(&by, &report)),
         ReportOutput::Csv => {
             print!("{}", to_csv(&by, &report).map_err(Failure::failed)?);
-            eprint!("{}", notes(&query, &report));
+            eprint!("{}", missing_data_notes(&query, &report));
         }
     }
     Ok(())
 }
 
-/// Puts the oldest period first, if the report has periods.
-pub fn sort_by_time(by: &[impl PartialEq<Dimension>], report: &mut Table) {
-    for dimension in [Dimension::Day, Dimension::Hour] {
+/// Sorts the report's rows oldest first, if they are grouped by day or hour.
+pub fn sort_by_time(by: &[impl PartialEq<ReportDimension>], report: &mut ReportTable) {
+    for dimension in [ReportDimension::Day, ReportDimension::Hour] {
         if let Some(at) = by.iter().position(|by| *by == dimension) {
             report
                 .rows
@@ -92,20 +97,24 @@ pub fn sort_by_time(by: &[impl PartialEq<Dimension>], report: &mut Table) {
 }
 
 /// A percentile of the time from acceptance to delivery; `-` if nothing was delivered.
-pub fn format_latency_percentile(counts: &Counts, percent: f64) -> String {
+pub fn format_latency_percentile(counts: &EventCounts, percent: f64) -> String {
     let ms = counts.latency.percentile_ms(percent);
     ms.map_or("-".into(), format_duration)
 }
 
-fn has_more(report: &Table) -> bool {
-    let shown: u64 = report.rows.iter().map(|(_, counts)| counts.events()).sum();
-    shown < report.total.events()
+fn has_omitted_rows(report: &ReportTable) -> bool {
+    let shown: u64 = report
+        .rows
+        .iter()
+        .map(|(_, counts)| counts.total_events())
+        .sum();
+    shown < report.total.total_events()
 }
 
 /// Returns notes about data missing from the report.
-pub fn notes(query: &ReportQuery, report: &Table) -> String {
+pub fn missing_data_notes(query: &ReportQuery, report: &ReportTable) -> String {
     let mut text = String::new();
-    if has_more(report) {
+    if has_omitted_rows(report) {
         text += &format!(
             "Only the top {} rows are listed; --top 0 lists all.\n",
             query.top
@@ -118,35 +127,42 @@ pub fn notes(query: &ReportQuery, report: &Table) -> String {
         );
     }
     for gap in &report.gaps {
-        text += &format!("gap: {}\n", sanitize(&format_detail(gap)));
+        text += &format!(
+            "gap: {}\n",
+            sanitize_for_terminal(&format_event_detail(gap))
+        );
     }
     text
 }
 
-fn to_table(by: &[impl Display], report: &Table) -> String {
+fn to_table(by: &[impl Display], report: &ReportTable) -> String {
     // Rare event kinds get a column only if they occur.
-    let mut kinds = Kind::ALL.to_vec();
-    kinds.retain(|kind| *kind <= Kind::Expired || report.total.by_kind(*kind) > 0);
+    let mut kinds = EventKind::ALL.to_vec();
+    kinds.retain(|kind| *kind <= EventKind::Expired || report.total.count_for_kind(*kind) > 0);
     let names = by
         .iter()
         .map(ToString::to_string)
         .chain(kinds.iter().map(|kind| kind.as_str().to_owned()));
     let mut heading: Vec<String> = names.map(|name| name.to_uppercase()).collect();
-    heading.extend(PERCENTILES.map(|percent| format!("P{percent}")));
+    heading.extend(LATENCY_PERCENTILES.map(|percent| format!("P{percent}")));
     heading.push("BOUNCE REASONS".into());
 
-    let row = |mut cells: Vec<String>, counts: &Counts| {
+    let row = |mut cells: Vec<String>, counts: &EventCounts| {
         cells.resize(by.len(), String::new());
-        cells.extend(kinds.iter().map(|kind| counts.by_kind(*kind).to_string()));
-        cells.extend(PERCENTILES.map(|percent| format_latency_percentile(counts, percent)));
-        cells.push(bounce_reasons(counts));
+        cells.extend(
+            kinds
+                .iter()
+                .map(|kind| counts.count_for_kind(*kind).to_string()),
+        );
+        cells.extend(LATENCY_PERCENTILES.map(|percent| format_latency_percentile(counts, percent)));
+        cells.push(format_bounce_reasons(counts));
         cells
     };
     let mut rows = Vec::new();
     for (key, counts) in &report.rows {
         rows.push(row(
             key.iter()
-                .map(|value| sanitize(or_fallback(value, "-")))
+                .map(|value| sanitize_for_terminal(non_empty_or(value, "-")))
                 .collect(),
             counts,
         ));
@@ -162,32 +178,37 @@ fn to_table(by: &[impl Display], report: &Table) -> String {
 }
 
 /// The bounce reasons that occur, the most frequent first.
-pub fn top_reasons(counts: &Counts) -> Vec<Reason> {
+pub fn bounce_reasons_by_frequency(counts: &EventCounts) -> Vec<Reason> {
     let mut reasons = Reason::ALL.to_vec();
-    reasons.retain(|reason| counts.bounced(*reason) > 0);
-    reasons.sort_by_key(|reason| Reverse(counts.bounced(*reason)));
+    reasons.retain(|reason| counts.bounces_with_reason(*reason) > 0);
+    reasons.sort_by_key(|reason| Reverse(counts.bounces_with_reason(*reason)));
     reasons
 }
 
-fn bounce_reasons(counts: &Counts) -> String {
-    let reasons = top_reasons(counts);
+fn format_bounce_reasons(counts: &EventCounts) -> String {
+    let reasons = bounce_reasons_by_frequency(counts);
     let named = reasons
         .iter()
-        .map(|reason| format!("{reason} {}", counts.bounced(*reason)));
+        .map(|reason| format!("{reason} {}", counts.bounces_with_reason(*reason)));
     named.collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the counts and latency percentiles of a report row, with the column names that JSON and
 /// CSV share.
-fn row_values(counts: &Counts) -> Vec<(String, Option<u64>)> {
-    let kinds = Kind::ALL.into_iter().filter(|kind| *kind != Kind::Gap);
+fn row_values(counts: &EventCounts) -> Vec<(String, Option<u64>)> {
+    let kinds = EventKind::ALL
+        .into_iter()
+        .filter(|kind| *kind != EventKind::HistoryGap);
     kinds
-        .map(|kind| (kind.to_string(), Some(counts.by_kind(kind))))
-        .chain([("corrected".to_owned(), Some(counts.corrected()))])
-        .chain(
-            Reason::ALL.map(|reason| (format!("bounced_{reason}"), Some(counts.bounced(reason)))),
-        )
-        .chain(PERCENTILES.map(|percent| {
+        .map(|kind| (kind.to_string(), Some(counts.count_for_kind(kind))))
+        .chain([("corrected".to_owned(), Some(counts.superseded_failures()))])
+        .chain(Reason::ALL.map(|reason| {
+            (
+                format!("bounced_{reason}"),
+                Some(counts.bounces_with_reason(reason)),
+            )
+        }))
+        .chain(LATENCY_PERCENTILES.map(|percent| {
             (
                 format!("p{percent}_ms"),
                 counts.latency.percentile_ms(percent),
@@ -196,8 +217,8 @@ fn row_values(counts: &Counts) -> Vec<(String, Option<u64>)> {
         .collect()
 }
 
-fn to_json(by: &[Column], report: &Table) -> Value {
-    let object = |key: &[String], counts: &Counts| {
+fn to_json(by: &[ReportGrouping], report: &ReportTable) -> Value {
+    let object = |key: &[String], counts: &EventCounts| {
         let key = by
             .iter()
             .zip(key)
@@ -210,7 +231,7 @@ fn to_json(by: &[Column], report: &Table) -> Value {
     let gaps: Value = report.gaps.iter().map(Event::to_json).collect();
     let mut all = json!({
         "since": format_time(report.since_ms), "until": format_time(report.until_ms), "total": object(&[], &report.total),
-        "more": has_more(report), "gaps": gaps,
+        "more": has_omitted_rows(report), "gaps": gaps,
     });
     all["rows"] = report
         .rows
@@ -222,7 +243,7 @@ fn to_json(by: &[Column], report: &Table) -> Value {
 
 /// Formats the report as CSV. Grouping keys are escaped, so that a spreadsheet does not run them as
 /// formulas.
-pub fn to_csv(by: &[impl Display], report: &Table) -> std::io::Result<String> {
+pub fn to_csv(by: &[impl Display], report: &ReportTable) -> std::io::Result<String> {
     let mut writer = csv::Writer::from_writer(Vec::new());
     let names = row_values(&report.total).into_iter().map(|(name, _)| name);
     writer.write_record(by.iter().map(ToString::to_string).chain(names))?;
@@ -232,7 +253,7 @@ pub fn to_csv(by: &[impl Display], report: &Table) -> std::io::Result<String> {
             .map(|(_, figure)| figure.map(|n| n.to_string()).unwrap_or_default());
         writer.write_record(
             key.iter()
-                .map(|value| escape_cell(&sanitize(value)))
+                .map(|value| escape_cell(&sanitize_for_terminal(value)))
                 .chain(figures),
         )?;
     }
@@ -252,27 +273,27 @@ mod tests {
             ("-a,\"b", "\"'-a,\"\"b\""),
             ("a\x1b[H\nb", "a?[H b"),
         ] {
-            let report = Table {
-                rows: vec![(vec![key.into()], Counts::default())],
-                ..Table::default()
+            let report = ReportTable {
+                rows: vec![(vec![key.into()], EventCounts::default())],
+                ..ReportTable::default()
             };
-            let csv = to_csv(&[Dimension::Class], &report).unwrap();
+            let csv = to_csv(&[ReportDimension::Class], &report).unwrap();
             assert!(csv.contains(&format!("p99_ms\n{cell},0,")), "{csv}");
-            assert!(!to_table(&[Dimension::Class], &report).contains('\x1b'));
+            assert!(!to_table(&[ReportDimension::Class], &report).contains('\x1b'));
         }
     }
 
     #[test]
     fn notes_mention_missing_data() {
-        let mut report = Table::default();
-        assert_eq!(notes(&ReportQuery::default(), &report), "");
-        report.total.add(&Event::default());
+        let mut report = ReportTable::default();
+        assert_eq!(missing_data_notes(&ReportQuery::default(), &report), "");
+        report.total.count_event(&Event::default());
         report.since_ms = 1;
         report.gaps.push(Event {
-            detail: events::Detail::Gap(events::Gap::default()),
+            detail: events::EventDetail::HistoryGap(events::HistoryGap::default()),
             ..Event::default()
         });
-        let text = notes(&ReportQuery::default(), &report);
+        let text = missing_data_notes(&ReportQuery::default(), &report);
         for words in ["--top 0", "retention", "shard 0 are missing"] {
             assert!(text.contains(words), "{text}");
         }

@@ -1,9 +1,9 @@
-//! Formats the parts of an event as text. Callers must replace control characters with `plain`
-//! before printing.
+//! Formats the parts of a history event as text. Callers must replace control characters with
+//! `sanitize` before printing.
 
-use events::{Attempt, Detail, Event};
+use events::{DeliveryAttempt, Event, EventDetail};
 
-use crate::admin::table::format_span;
+use crate::admin::table::format_time_span;
 
 /// Formats Unix milliseconds as RFC 3339 in UTC, to the second.
 pub fn format_time(ms: u64) -> String {
@@ -16,7 +16,7 @@ pub fn format_future_time(at_ms: u64, now_ms: u64) -> String {
     format!(
         "{} (in {})",
         format_time(at_ms),
-        format_span(at_ms.saturating_sub(now_ms))
+        format_time_span(at_ms.saturating_sub(now_ms))
     )
 }
 
@@ -25,18 +25,18 @@ pub fn format_duration(ms: u64) -> String {
     match ms {
         0..1_000 => format!("{ms}ms"),
         1_000..10_000 => format!("{:.1}s", ms as f64 / 1_000.0),
-        _ => format_span(ms),
+        _ => format_time_span(ms),
     }
 }
 
 /// The text, or `fallback` if it is empty.
-pub fn or_fallback<'a>(text: &'a str, fallback: &'a str) -> &'a str {
+pub fn non_empty_or<'a>(text: &'a str, fallback: &'a str) -> &'a str {
     if text.is_empty() { fallback } else { text }
 }
 
 /// Returns the host's reply, or the error if there was none.
-pub fn format_reply(attempt: &Attempt) -> String {
-    let Attempt {
+pub fn format_reply(attempt: &DeliveryAttempt) -> String {
+    let DeliveryAttempt {
         code,
         enhanced,
         text,
@@ -50,25 +50,25 @@ pub fn format_reply(attempt: &Attempt) -> String {
 }
 
 /// Describes an event's details, excluding its kind.
-pub fn format_detail(event: &Event) -> String {
+pub fn format_event_detail(event: &Event) -> String {
     match &event.detail {
-        Detail::None => String::new(),
-        Detail::Acceptance(it) if it.is_dsn => "a delivery report of this relay".into(),
-        Detail::Acceptance(it) => it.principal.to_string(),
-        Detail::Attempt(it) if it.supersedes_failure => {
+        EventDetail::None => String::new(),
+        EventDetail::AcceptanceDetails(it) if it.is_dsn => "a delivery report of this relay".into(),
+        EventDetail::AcceptanceDetails(it) => it.principal.to_string(),
+        EventDetail::Attempt(it) if it.supersedes_failure => {
             format!("{} (replaces the earlier failure)", format_reply(it))
         }
-        Detail::Attempt(it) => format_reply(it),
-        Detail::Action { actor, reason } => {
+        EventDetail::Attempt(it) => format_reply(it),
+        EventDetail::Action { actor, reason } => {
             let colon = if reason.is_empty() { "" } else { ": " };
-            format!("by {}{colon}{reason}", or_fallback(actor, "the relay"))
+            format!("by {}{colon}{reason}", non_empty_or(actor, "the relay"))
         }
-        Detail::Feedback(it) => format!(
+        EventDetail::Feedback(it) => format!(
             "{} reported: {}",
-            or_fallback(&it.reporter, "a host"),
-            or_fallback(&it.text, &it.status)
+            non_empty_or(&it.reporter, "a host"),
+            non_empty_or(&it.text, &it.status)
         ),
-        Detail::Gap(it) => {
+        EventDetail::HistoryGap(it) => {
             let since = match it.since_ms {
                 0 => String::new(),
                 ms => format!(" from {}", format_time(ms)),

@@ -5,17 +5,17 @@
 
 use std::collections::BTreeMap;
 
-use events::{Detail, Event, Filter, Kind};
+use events::{Event, EventDetail, EventFilter, EventKind};
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, Verdict};
 use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
-use super::text::{format_detail, format_duration, format_reply, format_time, or_fallback};
+use super::text::{format_duration, format_event_detail, format_reply, format_time, non_empty_or};
 use crate::admin::item;
-use crate::admin::table::{sanitize, table};
+use crate::admin::table::{sanitize_for_terminal, table};
 
-const HEADING: [&str; 8] = [
+const EVENT_TABLE_COLUMNS: [&str; 8] = [
     "TIME", "EVENT", "NODE", "HOST", "ADDRESS", "TLS", "TOOK", "DETAIL",
 ];
 
@@ -23,7 +23,7 @@ const HEADING: [&str; 8] = [
 pub struct Timeline {
     message: Ulid,
     /// The recipients, keyed by queue item number and address.
-    recipients: BTreeMap<(u32, String), Recipient>,
+    recipients: BTreeMap<(u32, String), RecipientHistory>,
     /// Gap events, which mark spans of missing history that may hide events of this message.
     pub gaps: Vec<Event>,
     /// The message has more events than one search returns.
@@ -33,8 +33,8 @@ pub struct Timeline {
 /// The status and events of a message for one recipient.
 pub struct RecipientTrace<'a> {
     pub address: &'a str,
-    /// The name of the deciding event's kind, or `describe_pending`, `sending`, `held` or
-    /// `unknown`.
+    /// The recipient's status: the kind of the event that determines it, or else "waiting",
+    /// "sending", "held" or "unknown".
     pub status: &'static str,
     pub verdict: String,
     /// Whether the events start with the `Accepted` event.
@@ -43,7 +43,7 @@ pub struct RecipientTrace<'a> {
 }
 
 #[derive(Default)]
-struct Recipient {
+struct RecipientHistory {
     events: Vec<Event>,
     /// The recipient's queue item, while delivery is still pending.
     queued: Option<ItemSummary>,
@@ -56,10 +56,10 @@ impl Timeline {
         let truncated = events.len() >= HISTORY_EVENTS_MAX;
         let (mut gaps, events): (Vec<_>, Vec<_>) = events
             .into_iter()
-            .partition(|event| event.kind == Kind::Gap);
+            .partition(|event| event.kind == EventKind::HistoryGap);
         let accepted_ms = events.first().map_or(0, |event| event.accepted_ms);
         gaps.retain(|gap| gap.time_ms >= accepted_ms);
-        let mut recipients: BTreeMap<_, Recipient> = BTreeMap::new();
+        let mut recipients: BTreeMap<_, RecipientHistory> = BTreeMap::new();
         for event in events {
             let key = (event.item, event.recipient.to_string());
             recipients.entry(key).or_default().events.push(event);
@@ -73,7 +73,7 @@ impl Timeline {
     }
 
     /// Adds the queue's current state for the recipients that match the filter.
-    pub fn with_queue_state(mut self, response: &ShowResponse, filter: &Filter) -> Timeline {
+    pub fn with_queue_state(mut self, response: &ShowResponse, filter: &EventFilter) -> Timeline {
         for recipient in &response.recipients {
             let Some(item) = response
                 .items
@@ -113,26 +113,26 @@ impl Timeline {
     /// Returns whether every recipient has an `Accepted` event and either a final event or a queue
     /// item.
     pub fn is_complete(&self) -> bool {
-        let is_known =
-            |it: &Recipient| it.has_start() && (it.outcome().is_some() || it.queued.is_some());
+        let is_known = |it: &RecipientHistory| {
+            it.starts_with_accepted_event() && (it.outcome_event().is_some() || it.queued.is_some())
+        };
         !self.is_empty() && self.recipients.values().all(is_known)
     }
 
-    /// Returns the overall outcome in the queue's terms: `delivered`, `failed`, `dropped` or
-    /// `unknown`.
+    /// Returns the message's overall outcome: "delivered", "failed", "dropped" or "unknown".
     pub fn overall_outcome(&self) -> &'static str {
         let ends = self
             .recipients
             .values()
             .filter_map(|it| it.events.iter().rfind(|event| event.kind.is_final()));
-        let kinds: Vec<Kind> = ends.map(|event| event.kind).collect();
+        let kinds: Vec<EventKind> = ends.map(|event| event.kind).collect();
         if !self.is_complete() || kinds.len() < self.recipients.len() {
             "unknown"
-        } else if kinds.contains(&Kind::Dropped) {
+        } else if kinds.contains(&EventKind::Dropped) {
             "dropped"
         } else if kinds
             .iter()
-            .all(|kind| matches!(kind, Kind::Delivered | Kind::Relayed))
+            .all(|kind| matches!(kind, EventKind::Delivered | EventKind::Relayed))
         {
             "delivered"
         } else {
@@ -140,8 +140,8 @@ impl Timeline {
         }
     }
 
-    fn state(&self) -> &'static str {
-        let waits = |it: &Recipient| it.queued.is_some() && it.outcome().is_none();
+    fn queued_or_finished(&self) -> &'static str {
+        let waits = |it: &RecipientHistory| it.queued.is_some() && it.outcome_event().is_none();
         if self.recipients.values().any(waits) {
             "queued"
         } else {
@@ -150,12 +150,12 @@ impl Timeline {
     }
 
     /// Formats the heading: the message's queue ID, state, sender and Message-ID.
-    pub fn heading(&self) -> String {
-        let mut text = format!("message {} ({})\n", self.message, self.state());
+    pub fn format_heading(&self) -> String {
+        let mut text = format!("message {} ({})\n", self.message, self.queued_or_finished());
         if let Some(first) = self.recipients.values().find_map(|it| it.events.first()) {
             let (sender, id) = (
                 item::sender(&first.sender),
-                sanitize(or_fallback(&first.message_id, "none")),
+                sanitize_for_terminal(non_empty_or(&first.message_id, "none")),
             );
             text += &format!("from {sender}, Message-ID {id}\n");
         }
@@ -163,14 +163,14 @@ impl Timeline {
     }
 
     /// Returns each recipient's status and events, ordered by queue item and address.
-    pub fn traces(&self) -> Vec<RecipientTrace<'_>> {
+    pub fn recipient_traces(&self) -> Vec<RecipientTrace<'_>> {
         let traces = self.recipients.iter().map(|((_, address), recipient)| {
-            let (status, verdict) = recipient.verdict();
+            let (status, verdict) = recipient.status_and_explanation();
             RecipientTrace {
                 address,
                 status,
                 verdict,
-                has_start: recipient.has_start(),
+                has_start: recipient.starts_with_accepted_event(),
                 events: &recipient.events,
             }
         });
@@ -181,19 +181,19 @@ impl Timeline {
     pub fn format_recipients(&self) -> String {
         let mut text = String::new();
         for ((_, address), recipient) in &self.recipients {
-            let (status, verdict) = recipient.verdict();
+            let (status, verdict) = recipient.status_and_explanation();
             text += &format!(
                 "\n{}: {status}. {}\n",
-                sanitize(address),
-                sanitize(&verdict)
+                sanitize_for_terminal(address),
+                sanitize_for_terminal(&verdict)
             );
-            if !recipient.has_start() {
+            if !recipient.starts_with_accepted_event() {
                 text += "  Its first steps are not available.\n";
             }
             let rows: Vec<_> = recipient.events.iter().map(event_row).collect();
             if !rows.is_empty() {
                 text.extend(
-                    table(&HEADING, &rows)
+                    table(&EVENT_TABLE_COLUMNS, &rows)
                         .lines()
                         .flat_map(|line| ["  ", line, "\n"]),
                 );
@@ -205,7 +205,10 @@ impl Timeline {
             );
         }
         for gap in &self.gaps {
-            text += &format!("\ngap: {}\n", sanitize(&format_detail(gap)));
+            text += &format!(
+                "\ngap: {}\n",
+                sanitize_for_terminal(&format_event_detail(gap))
+            );
         }
         text
     }
@@ -214,31 +217,31 @@ impl Timeline {
     pub fn to_json(&self) -> Value {
         let list = |events: &[Event]| events.iter().map(Event::to_json).collect::<Value>();
         let recipients = self.recipients.iter().map(|((item, address), recipient)| {
-            let (status, verdict) = recipient.verdict();
+            let (status, verdict) = recipient.status_and_explanation();
             json!({ "item": item, "address": address, "status": status, "verdict": verdict,
                     "redirected_to": recipient.redirected_to(), "events": list(&recipient.events) })
         });
         json!({
-            "message": self.message.to_string(), "state": self.state(), "recipients": recipients.collect::<Value>(),
+            "message": self.message.to_string(), "state": self.queued_or_finished(), "recipients": recipients.collect::<Value>(),
             "gaps": list(&self.gaps), "truncated": self.truncated,
         })
     }
 }
 
-impl Recipient {
-    fn has_start(&self) -> bool {
+impl RecipientHistory {
+    fn starts_with_accepted_event(&self) -> bool {
         self.events
             .first()
-            .is_some_and(|event| event.kind == Kind::Accepted)
+            .is_some_and(|event| event.kind == EventKind::Accepted)
     }
 
     /// Returns the event that determines the status. A late bounce or complaint outranks the next
     /// hop's 250, even if it was recorded first.
-    fn outcome(&self) -> Option<&Event> {
+    fn outcome_event(&self) -> Option<&Event> {
         let feedback = self
             .events
             .iter()
-            .rfind(|event| matches!(event.kind, Kind::LateBounce | Kind::Complained));
+            .rfind(|event| matches!(event.kind, EventKind::LateBounce | EventKind::Complained));
         feedback.or_else(|| self.events.iter().rfind(|event| event.kind.is_final()))
     }
 
@@ -249,8 +252,8 @@ impl Recipient {
     }
 
     /// Returns the recipient's one-word status and a sentence that explains it.
-    fn verdict(&self) -> (&'static str, String) {
-        let (status, mut sentence) = match (self.outcome(), &self.queued) {
+    fn status_and_explanation(&self) -> (&'static str, String) {
+        let (status, mut sentence) = match (self.outcome_event(), &self.queued) {
             (Some(event), _) => (event.kind.as_str(), describe_outcome(event)),
             (None, Some(queued)) => describe_pending(queued, self.events.is_empty()),
             (None, None) => (
@@ -277,7 +280,7 @@ impl Recipient {
 
 fn describe_pending(queued: &ItemSummary, without_steps: bool) -> (&'static str, String) {
     let (due, expires) = (
-        format_time(item::due_ms(queued)),
+        format_time(item::next_attempt_unix_ms(queued)),
         format_time(queued.expires_ms),
     );
     let (status, mut sentence) = match queued.state.as_str() {
@@ -286,7 +289,7 @@ fn describe_pending(queued: &ItemSummary, without_steps: bool) -> (&'static str,
             "sending",
             format!(
                 "It is being delivered by {}.",
-                or_fallback(&queued.node, "a delivery node")
+                non_empty_or(&queued.node, "a delivery node")
             ),
         ),
         _ => (
@@ -294,7 +297,8 @@ fn describe_pending(queued: &ItemSummary, without_steps: bool) -> (&'static str,
             format!("The next attempt is due at {due}, and it expires at {expires}."),
         ),
     };
-    // A backoff from a host produces no event, so take the reason from the queue item.
+    // Backing off from a host records no history event, so take the reason for the delay from the
+    // queue item.
     if without_steps || !queued.paused.is_empty() {
         sentence += &format!(" Reason: {}.", item::reason(queued));
     }
@@ -303,50 +307,50 @@ fn describe_pending(queued: &ItemSummary, without_steps: bool) -> (&'static str,
 
 fn describe_outcome(event: &Event) -> String {
     let attempt = event.attempt().cloned().unwrap_or_default();
-    let host = or_fallback(&attempt.host, "the next hop");
+    let host = non_empty_or(&attempt.host, "the next hop");
     let after = format_duration(event.time_ms.saturating_sub(event.accepted_ms));
     match event.kind {
         // Feedback mail (bounces and complaints) to a return path domain, which the relay consumed
         // instead of forwarding.
-        Kind::Delivered if attempt.host.is_empty() && &*event.class == "feedback" => {
+        EventKind::Delivered if attempt.host.is_empty() && &*event.class == "feedback" => {
             format!("The relay did not send it on: {}.", format_reply(&attempt))
         }
-        Kind::Delivered => match attempt.redirected_to() {
+        EventKind::Delivered => match attempt.redirected_to() {
             Some(to) => format!("The server of {to} ({host}) took it after {after}."),
             None => format!("The recipient's server ({host}) took it after {after}."),
         },
-        Kind::Relayed => {
+        EventKind::Relayed => {
             let id = attempt
-                .provider_id()
+                .provider_message_id()
                 .map(|id| format!(" as {id}"))
                 .unwrap_or_default();
             format!("The smart host ({host}) took it{id}; its log shows whether it arrived.")
         }
-        Kind::Bounced => format!(
+        EventKind::Bounced => format!(
             "It will not be tried again: {}.",
             format_reply(&attempt).trim_end_matches('.')
         ),
-        Kind::Expired => format!("The relay gave up after {after}."),
-        Kind::Suppressed => {
+        EventKind::Expired => format!("The relay gave up after {after}."),
+        EventKind::Suppressed => {
             "It was not sent, because the address is on the suppression list.".into()
         }
-        Kind::LateBounce => "The next hop took it, but a failure report came back.".into(),
-        Kind::Complained => "It arrived, and the recipient reported it as unwanted.".into(),
-        _ => format!("It was {} {}.", event.kind, format_detail(event)),
+        EventKind::LateBounce => "The next hop took it, but a failure report came back.".into(),
+        EventKind::Complained => "It arrived, and the recipient reported it as unwanted.".into(),
+        _ => format!("It was {} {}.", event.kind, format_event_detail(event)),
     }
 }
 
 /// The host, address, TLS and duration of an event's connection. Unknown parts are empty.
 pub fn connection_details(event: &Event) -> (&str, &str, &str, String) {
     match &event.detail {
-        Detail::Acceptance(it) if !it.is_dsn => (
+        EventDetail::AcceptanceDetails(it) if !it.is_dsn => (
             "",
             &*it.client_address,
-            or_fallback(&it.tls, "none"),
+            non_empty_or(&it.tls, "none"),
             String::new(),
         ),
-        Detail::Attempt(it) if !it.host.is_empty() => {
-            let tls = or_fallback(&it.tls, if it.code == 0 { "" } else { "none" });
+        EventDetail::Attempt(it) if !it.host.is_empty() => {
+            let tls = non_empty_or(&it.tls, if it.code == 0 { "" } else { "none" });
             (
                 &*it.host,
                 &*it.address,
@@ -360,7 +364,7 @@ pub fn connection_details(event: &Event) -> (&str, &str, &str, String) {
 
 fn event_row(event: &Event) -> Vec<String> {
     let (host, address, tls, took) = connection_details(event);
-    let (time, detail) = (format_time(event.time_ms), format_detail(event));
+    let (time, detail) = (format_time(event.time_ms), format_event_detail(event));
     let cells: [&str; 8] = [
         &time,
         event.kind.as_str(),
@@ -371,16 +375,18 @@ fn event_row(event: &Event) -> Vec<String> {
         &took,
         &detail,
     ];
-    cells.map(|cell| sanitize(or_fallback(cell, "-"))).into()
+    cells
+        .map(|cell| sanitize_for_terminal(non_empty_or(cell, "-")))
+        .into()
 }
 
 #[cfg(test)]
 mod tests {
-    use events::{Attempt, Gap};
+    use events::{DeliveryAttempt, HistoryGap};
 
     use super::*;
 
-    fn event(kind: Kind) -> Event {
+    fn sample_event(kind: EventKind) -> Event {
         Event {
             kind,
             accepted_ms: 5_000,
@@ -390,7 +396,7 @@ mod tests {
 
     #[test]
     fn status_is_unknown_without_final_event() {
-        use Kind::*;
+        use EventKind::*;
         for (kinds, status, ending) in [
             ([Accepted, Deferred, Deferred], "unknown", "unknown"),
             ([Accepted, Deferred, Expired], "expired", "failed"),
@@ -398,7 +404,7 @@ mod tests {
             ([Accepted, LateBounce, Relayed], "late_bounce", "delivered"),
             ([Accepted, Held, Dropped], "dropped", "dropped"),
         ] {
-            let timeline = Timeline::new(Ulid::nil(), kinds.map(event).into());
+            let timeline = Timeline::new(Ulid::nil(), kinds.map(sample_event).into());
             assert_eq!(timeline.to_json()["recipients"][0]["status"], status);
             assert_eq!(timeline.overall_outcome(), ending);
         }
@@ -409,12 +415,12 @@ mod tests {
         let sentence = |host: &str| {
             describe_outcome(&Event {
                 class: "feedback".into(),
-                detail: Detail::Attempt(Attempt {
+                detail: EventDetail::Attempt(DeliveryAttempt {
                     host: host.into(),
                     text: "recorded as a complaint".into(),
-                    ..Attempt::default()
+                    ..DeliveryAttempt::default()
                 }),
-                ..event(Kind::Delivered)
+                ..sample_event(EventKind::Delivered)
             })
         };
         assert_eq!(
@@ -428,12 +434,12 @@ mod tests {
     fn only_gaps_after_the_acceptance_are_shown() {
         let gap = |time_ms| Event {
             time_ms,
-            detail: Detail::Gap(Gap::default()),
-            ..event(Kind::Gap)
+            detail: EventDetail::HistoryGap(HistoryGap::default()),
+            ..sample_event(EventKind::HistoryGap)
         };
         let text = Timeline::new(
             Ulid::nil(),
-            vec![gap(1_000), event(Kind::Accepted), gap(9_000)],
+            vec![gap(1_000), sample_event(EventKind::Accepted), gap(9_000)],
         )
         .format_recipients();
         assert_eq!(text.matches("gap: ").count(), 1, "{text}");
@@ -446,12 +452,12 @@ mod tests {
     #[test]
     fn control_characters_are_escaped_in_all_fields() {
         let bad = || std::sync::Arc::<str>::from("\x1b[2J\u{9b}\r\nforged");
-        let detail = Detail::Attempt(Attempt {
+        let detail = EventDetail::Attempt(DeliveryAttempt {
             host: bad(),
             address: bad(),
             tls: bad(),
             text: bad(),
-            ..Attempt::default()
+            ..DeliveryAttempt::default()
         });
         let bounce = Event {
             recipient: bad(),
@@ -459,10 +465,10 @@ mod tests {
             message_id: bad(),
             node: bad(),
             detail,
-            ..event(Kind::Bounced)
+            ..sample_event(EventKind::Bounced)
         };
         let timeline = Timeline::new(Ulid::nil(), vec![bounce]);
-        for text in [timeline.heading(), timeline.format_recipients()] {
+        for text in [timeline.format_heading(), timeline.format_recipients()] {
             assert!(
                 text.contains("?[2J?  forged") && !text.contains(['\x1b', '\u{9b}', '\r']),
                 "{text:?}"

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use events::{Event, Filter, Kind};
+use events::{Event, EventFilter, EventKind};
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::Ulid;
 use rpc::QueueClient;
 use rpc::client::HISTORY_EVENTS_MAX;
 use serde_json::{Value, json};
 
-use super::text::format_detail;
+use super::text::format_event_detail;
 use super::timeline::Timeline;
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::history::Trace;
@@ -20,15 +20,17 @@ use crate::settings::{MessageSelector, Output};
 /// Events searched for each wanted message: more than one recipient gets in five days of retries.
 const EVENTS_PER_MESSAGE: usize = 200;
 /// Timelines fetched at once. Queue nodes run only a few searches at a time.
-const CONCURRENCY: usize = 4;
+const CONCURRENT_TIMELINE_FETCHES: usize = 4;
 /// Delay before searching the history again, because events are written shortly after the queue
 /// changes.
-const HISTORY_LAG: Duration = Duration::from_millis(200);
+const HISTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The result of a search.
+/// The messages that a search of the event history found, and the gaps in the history that may hide
+/// others.
 #[derive(Default)]
 struct SearchResult {
-    /// Pairs of acceptance time (0 if unknown) and message id.
+    /// The matching messages, as pairs of acceptance time (Unix milliseconds, 0 if unknown) and
+    /// queue ID.
     messages: Vec<(u64, Ulid)>,
     gaps: Vec<Event>,
     /// Whether more messages may match than were returned.
@@ -40,7 +42,7 @@ struct SearchResult {
 /// # Errors
 /// Code 1 if no message matches.
 pub async fn run(settings: Trace) -> Result<(), Failure> {
-    let filter = super::filter(settings.search)?;
+    let filter = super::event_filter_from_flags(settings.search)?;
     let client = connect(&settings.connection)?;
     let id = settings.id.as_deref().map(events::trim_angle_brackets);
     let SearchResult {
@@ -58,11 +60,11 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
             ..SearchResult::default()
         },
         _ => {
-            let filter = Filter {
+            let filter = EventFilter {
                 message_id: id.map(str::to_owned),
                 ..filter.clone()
             };
-            search(&client, &filter, settings.limit as usize).await?
+            search_messages(&client, &filter, settings.limit as usize).await?
         }
     };
     let fetches = stream::iter(messages).map(|(since_ms, message)| {
@@ -70,7 +72,7 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
         fetch_timeline(
             &client,
             message,
-            Filter {
+            EventFilter {
                 message: Some(message),
                 since_ms,
                 until_ms: 0,
@@ -78,7 +80,10 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
             },
         )
     });
-    let timelines: Vec<Timeline> = fetches.buffered(CONCURRENCY).try_collect().await?;
+    let timelines: Vec<Timeline> = fetches
+        .buffered(CONCURRENT_TIMELINE_FETCHES)
+        .try_collect()
+        .await?;
     let (empty, timelines): (Vec<_>, Vec<_>) = timelines.into_iter().partition(Timeline::is_empty);
     gaps.extend(empty.into_iter().flat_map(|timeline| timeline.gaps));
 
@@ -89,12 +94,12 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     } else {
         let mut parts: Vec<String> = timelines
             .iter()
-            .map(|it| format!("{}{}", it.heading(), it.format_recipients()))
+            .map(|it| format!("{}{}", it.format_heading(), it.format_recipients()))
             .collect();
         parts.extend(gaps.iter().map(|gap| {
             format!(
                 "A gap may hide messages: {}\n",
-                sanitize(&format_detail(gap))
+                sanitize_for_terminal(&format_event_detail(gap))
             )
         }));
         print!("{}", parts.join("\n"));
@@ -114,19 +119,19 @@ pub async fn run(settings: Trace) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn search(
+async fn search_messages(
     client: &QueueClient,
-    filter: &Filter,
+    filter: &EventFilter,
     limit: usize,
 ) -> Result<SearchResult, Failure> {
     let wanted = (limit * EVENTS_PER_MESSAGE).min(HISTORY_EVENTS_MAX);
-    let events = client.history().find(filter, wanted).await?;
+    let events = client.history().find_events(filter, wanted).await?;
     let mut found = SearchResult {
         more: events.len() == wanted,
         ..SearchResult::default()
     };
     for event in events.into_iter().rev() {
-        if event.kind == Kind::Gap {
+        if event.kind == EventKind::HistoryGap {
             found.gaps.insert(0, event);
         } else if let Some((since_ms, _)) = found
             .messages
@@ -147,19 +152,22 @@ async fn search(
 async fn fetch_timeline(
     client: &QueueClient,
     message: Ulid,
-    filter: Filter,
+    filter: EventFilter,
 ) -> Result<Timeline, Failure> {
     let history = client.history();
-    let timeline = Timeline::new(message, history.find(&filter, HISTORY_EVENTS_MAX).await?);
+    let timeline = Timeline::new(
+        message,
+        history.find_events(&filter, HISTORY_EVENTS_MAX).await?,
+    );
     if timeline.is_complete() {
         return Ok(timeline);
     }
-    let response = client.admin().show(message).await?;
+    let response = client.admin_client().message_details(message).await?;
     let timeline = timeline.with_queue_state(&response, &filter);
     if timeline.is_complete() || !response.found {
         return Ok(timeline);
     }
-    tokio::time::sleep(HISTORY_LAG).await;
-    let events = history.find(&filter, HISTORY_EVENTS_MAX).await?;
+    tokio::time::sleep(HISTORY_RETRY_DELAY).await;
+    let events = history.find_events(&filter, HISTORY_EVENTS_MAX).await?;
     Ok(Timeline::new(message, events).with_queue_state(&response, &filter))
 }

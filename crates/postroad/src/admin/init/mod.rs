@@ -1,8 +1,8 @@
 //! `postroad init`: writes a first directory of resources, with a DKIM key and an account.
 
-mod answers;
 pub mod from_settings;
-mod text;
+mod inputs;
+mod templates;
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -10,35 +10,35 @@ use std::path::Path;
 use ::doctor::Record;
 use resource::DkimAlgorithm;
 
-use super::account::{self, FirstAccount};
+use super::account::{self, InitialAccount};
 use super::table::shell_quote;
 use super::{dkim, new_file};
 use crate::failure::Failure;
 use crate::resource_dir;
-use crate::secret_files::{PASSWORD, SECRETS, USERNAME};
-use crate::settings::{DATA_DEFAULT, Init, SELECTOR_DEFAULT};
-use answers::InitInputs;
+use crate::secret_files::{PASSWORD, SECRETS_DIR_NAME, USERNAME_FILE};
+use crate::settings::{DEFAULT_DATA_DIR, DEFAULT_DKIM_SELECTOR, Init};
+use inputs::InitInputs;
 
 /// Runs `postroad init`. Writes nothing until all inputs are collected and valid.
 pub fn run(settings: &Init) -> Result<(), Failure> {
     let dir = settings.directory.as_path();
-    require_empty(dir)?;
-    let answers = answers::collect(settings)?;
-    let account = account::first_account(&answers.account, &answers.domain);
-    let mut files = text::resources(&answers);
+    require_empty_dir(dir)?;
+    let answers = inputs::collect_inputs(settings)?;
+    let account = account::build_initial_account(&answers.account, &answers.domain);
+    let mut files = templates::resource_files(&answers);
     files.push((account.file_name.clone(), account.yaml.clone()));
-    resource_dir::compile(dir, files.clone()).map_err(Failure::usage)?;
+    resource_dir::compile_texts(dir, files.clone()).map_err(Failure::usage)?;
     let record = write(dir, &answers, &files).map_err(|error| {
         let dir = dir.display();
         Failure::failed(format!("{error}; {dir} may be incomplete"))
     })?;
     println!("Wrote {}.", dir.display());
-    print_records(&answers, &record);
+    print_dns_records(&answers, &record);
     print_next_steps(dir, &answers, &account);
     Ok(())
 }
 
-fn require_empty(dir: &Path) -> Result<(), Failure> {
+fn require_empty_dir(dir: &Path) -> Result<(), Failure> {
     let shown = dir.display();
     match dir.read_dir().map(|mut entries| entries.next().is_none()) {
         Ok(true) => Ok(()),
@@ -54,10 +54,18 @@ fn require_empty(dir: &Path) -> Result<(), Failure> {
 /// first, so that no resource refers to a missing one.
 fn write(dir: &Path, answers: &InitInputs, files: &[(String, String)]) -> Result<Record, Failure> {
     let (domain, algorithm) = (&answers.domain, DkimAlgorithm::RSA2048);
-    let key = dkim::write_key(dir, text::DKIM_SECRET, SELECTOR_DEFAULT, domain, algorithm)?;
+    let key = dkim::generate_and_write_key(
+        dir,
+        templates::DKIM_SECRET_NAME,
+        DEFAULT_DKIM_SELECTOR,
+        domain,
+        algorithm,
+    )?;
     if let Some(smart_host) = &answers.smart_host {
-        let secret = dir.join(SECRETS).join(text::PROVIDER_SECRET);
-        new_file::write(&secret.join(USERNAME), &smart_host.username)?;
+        let secret = dir
+            .join(SECRETS_DIR_NAME)
+            .join(templates::PROVIDER_SECRET_NAME);
+        new_file::write(&secret.join(USERNAME_FILE), &smart_host.username)?;
         new_file::write(&secret.join(PASSWORD), smart_host.password.expose())?;
     }
     for (name, text) in files {
@@ -66,7 +74,7 @@ fn write(dir: &Path, answers: &InitInputs, files: &[(String, String)]) -> Result
     Ok(key.record)
 }
 
-fn print_records(answers: &InitInputs, dkim: &Record) {
+fn print_dns_records(answers: &InitInputs, dkim: &Record) {
     let (domain, hostname) = (&answers.domain, &answers.hostname);
     println!("\nPublish these DNS records:\n\n{dkim}");
     let dmarc = Record::txt(&format!("_dmarc.{domain}"), "v=DMARC1; p=none");
@@ -83,13 +91,16 @@ fn print_records(answers: &InitInputs, dkim: &Record) {
     }
 }
 
-fn print_next_steps(dir: &Path, answers: &InitInputs, account: &FirstAccount) {
+fn print_next_steps(dir: &Path, answers: &InitInputs, account: &InitialAccount) {
     let (domain, username) = (&answers.domain, &account.username);
     println!(
         "\nYour application's SMTP settings:\n\n{}",
         account.settings
     );
-    println!("{}", account::certificate_note(Path::new(DATA_DEFAULT)));
+    println!(
+        "{}",
+        account::self_signed_certificate_warning(Path::new(DEFAULT_DATA_DIR))
+    );
     let dir = shell_quote(&dir.to_string_lossy());
     println!("\nStart the relay:\n\n  postroad up -f {dir}");
     println!("\nThen, in another terminal, check the DNS records and send a message:\n");

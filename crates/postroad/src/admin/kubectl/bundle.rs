@@ -11,13 +11,13 @@ use flate2::write::GzEncoder;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::cluster::{self, Cluster, OPERATOR_PODS, array, name};
-use super::{PROGRAM, redact};
+use super::cluster::{self, KubectlCluster, OPERATOR_POD_SELECTOR_FLAG, array_or_empty, name};
+use super::{PLUGIN_PROGRAM_NAME, redact};
 use crate::failure::Failure;
 use crate::settings::Bundle;
 
-/// Kinds for which all objects in the relay's namespace are collected.
-const NAMESPACE_KINDS: [&str; 9] = [
+/// Kubernetes kinds for which the support bundle includes all objects in the relay's namespace.
+const KINDS_COLLECTED_BY_NAMESPACE: [&str; 9] = [
     "relayclusters.postroad.dev",
     "edgepools.postroad.dev",
     "queuepools.postroad.dev",
@@ -28,8 +28,9 @@ const NAMESPACE_KINDS: [&str; 9] = [
     "dkimkeys.postroad.dev",
     "events",
 ];
-/// Kinds for which only objects with the relay's label are collected, as for pods.
-const LABELLED_KINDS: [&str; 5] = [
+/// Kubernetes kinds for which the support bundle includes only the objects that have the relay's
+/// label.
+const KINDS_COLLECTED_BY_LABEL: [&str; 5] = [
     "deployments",
     "services",
     "persistentvolumeclaims",
@@ -38,7 +39,7 @@ const LABELLED_KINDS: [&str; 5] = [
 ];
 /// The `postroad` subcommands whose output is included in the support bundle. None of them lists
 /// messages.
-const COMMANDS: [&str; 4] = ["status", "members list", "queue groups", "config status"];
+const BUNDLED_SUBCOMMANDS: [&str; 4] = ["status", "members list", "queue groups", "config status"];
 
 /// Writes the archive.
 ///
@@ -46,8 +47,8 @@ const COMMANDS: [&str; 4] = ["status", "members list", "queue groups", "config s
 /// The API server cannot be reached, or the file exists or cannot be written.
 pub async fn run(settings: Bundle) -> Result<(), Failure> {
     let Bundle { kube, out, tail } = settings;
-    let cluster = Cluster::new(kube).await?;
-    let relay = cluster.relay().await?;
+    let cluster = KubectlCluster::new(kube).await?;
+    let relay = cluster.relay_cluster_name().await?;
     let cannot_write = |error: io::Error| {
         Failure::Failed(format!(
             "cannot write {}: {error}; choose another --out",
@@ -55,14 +56,15 @@ pub async fn run(settings: Bundle) -> Result<(), Failure> {
         ))
     };
     let file = File::create_new(&out).map_err(cannot_write)?;
-    let collector = Collector {
+    let collector = SupportBundleWriter {
         cluster: &cluster,
         tail,
         archive: tar::Builder::new(GzEncoder::new(file, Compression::default())),
         missing: Vec::new(),
     };
     let missing = collector.collect(&relay).await.map_err(|error| {
-        // A truncated archive is of no use, and the first error is the one to report.
+        // Remove the truncated archive. Ignore a failure to do so, and report the original write
+        // error.
         let _ = std::fs::remove_file(&out);
         cannot_write(error)
     })?;
@@ -76,63 +78,77 @@ pub async fn run(settings: Bundle) -> Result<(), Failure> {
     Ok(())
 }
 
-struct Collector<'a> {
-    cluster: &'a Cluster,
+struct SupportBundleWriter<'a> {
+    cluster: &'a KubectlCluster,
     tail: u32,
     archive: tar::Builder<GzEncoder<File>>,
     missing: Vec<String>,
 }
 
-impl Collector<'_> {
+impl SupportBundleWriter<'_> {
     /// Writes the archive. Returns the entries that could not be collected, with the reasons.
     async fn collect(mut self, relay: &str) -> io::Result<Vec<String>> {
         let cluster = self.cluster;
         let namespace = cluster.namespace.as_str();
-        self.add("plugin-version.txt", Ok(crate::VERSION.into()))?;
-        self.add(
+        self.add_redacted_file("plugin-version.txt", Ok(crate::VERSION.into()))?;
+        self.add_redacted_file(
             "kubernetes-version.txt",
-            cluster.run(namespace, &["version"]).await,
+            cluster.run_kubectl(namespace, &["version"]).await,
         )?;
-        for command in COMMANDS {
+        for command in BUNDLED_SUBCOMMANDS {
             let file = format!("queue/{}.json", command.replace(' ', "-"));
-            self.add(&file, run_plugin_command(cluster, relay, command).await)?;
+            self.add_redacted_file(&file, run_plugin_command(cluster, relay, command).await)?;
         }
-        for kind in NAMESPACE_KINDS {
-            self.objects("relay", namespace, &[kind]).await?;
+        for kind in KINDS_COLLECTED_BY_NAMESPACE {
+            self.add_kubernetes_objects("relay", namespace, &[kind])
+                .await?;
         }
         let selector = format!("--selector=postroad.dev/cluster={relay}");
-        for kind in LABELLED_KINDS {
-            self.objects("relay", namespace, &[kind, &selector]).await?;
+        for kind in KINDS_COLLECTED_BY_LABEL {
+            self.add_kubernetes_objects("relay", namespace, &[kind, &selector])
+                .await?;
         }
-        self.pods("relay", namespace, &selector).await?;
-        self.pods("operator", &cluster.operator_namespace, OPERATOR_PODS)
+        self.add_pods_and_logs("relay", namespace, &selector)
             .await?;
+        self.add_pods_and_logs(
+            "operator",
+            &cluster.operator_namespace,
+            OPERATOR_POD_SELECTOR_FLAG,
+        )
+        .await?;
         if !self.missing.is_empty() {
-            self.add("missing.txt", Ok(self.missing.join("\n")))?;
+            self.add_redacted_file("missing.txt", Ok(self.missing.join("\n")))?;
         }
         self.archive.into_inner()?.finish()?.sync_all()?;
         Ok(self.missing)
     }
 
-    async fn objects(
+    async fn add_kubernetes_objects(
         &mut self,
         folder: &str,
         namespace: &str,
         get_args: &[&str],
     ) -> io::Result<Vec<Value>> {
-        let listed = self.cluster.list(namespace, get_args).await;
+        let listed = self.cluster.list_objects(namespace, get_args).await;
         let objects = listed.as_deref().unwrap_or_default().to_vec();
         let text = listed.map(|objects| Value::Array(objects).to_string());
-        self.add(&format!("{folder}/{}.json", get_args[0]), text)?;
+        self.add_redacted_file(&format!("{folder}/{}.json", get_args[0]), text)?;
         Ok(objects)
     }
 
     /// Collects pods and their logs, including those from before a restart.
-    async fn pods(&mut self, folder: &str, namespace: &str, selector: &str) -> io::Result<()> {
+    async fn add_pods_and_logs(
+        &mut self,
+        folder: &str,
+        namespace: &str,
+        selector: &str,
+    ) -> io::Result<()> {
         let tail = format!("--tail={}", self.tail);
-        let pods = self.objects(folder, namespace, &["pods", selector]).await?;
+        let pods = self
+            .add_kubernetes_objects(folder, namespace, &["pods", selector])
+            .await?;
         for pod in &pods {
-            let mut statuses = array(&pod["status"]["containerStatuses"]).iter();
+            let mut statuses = array_or_empty(&pod["status"]["containerStatuses"]).iter();
             let mut logs = vec![("log", "--previous=false")];
             if statuses.any(|status| status["restartCount"].as_u64() > Some(0)) {
                 logs.push(("previous.log", "--previous"));
@@ -140,18 +156,22 @@ impl Collector<'_> {
             for (ending, flag) in logs {
                 let log = self
                     .cluster
-                    .run(namespace, &["logs", name(pod), &tail, flag])
+                    .run_kubectl(namespace, &["logs", name(pod), &tail, flag])
                     .await;
-                self.add(&format!("{folder}/logs/{}.{ending}", name(pod)), log)?;
+                self.add_redacted_file(&format!("{folder}/logs/{}.{ending}", name(pod)), log)?;
             }
         }
         Ok(())
     }
 
     /// Redacts and appends a file. All content must go through this method.
-    fn add(&mut self, file: &str, content: Result<String, Failure>) -> io::Result<()> {
+    fn add_redacted_file(
+        &mut self,
+        file: &str,
+        content: Result<String, Failure>,
+    ) -> io::Result<()> {
         let text = match content {
-            Ok(text) => message::escape::lines(&redact::redact_file(&text)).into_owned(),
+            Ok(text) => message::escape::multi_line(&redact::redact_file(&text)).into_owned(),
             Err(failure) => {
                 self.missing.push(format!("{file}: {failure}"));
                 return Ok(());
@@ -171,15 +191,15 @@ impl Collector<'_> {
 /// Runs one of the plugin's own commands and returns its output. Ignores the exit code, because
 /// `status` fails for an unhealthy queue but still prints its output.
 async fn run_plugin_command(
-    cluster: &Cluster,
+    cluster: &KubectlCluster,
     relay: &str,
     words: &str,
 ) -> Result<String, Failure> {
     let mut command = Command::new(std::env::current_exe().map_err(Failure::failed)?);
     command
-        .arg0(PROGRAM)
+        .arg0(PLUGIN_PROGRAM_NAME)
         .args(words.split(' '))
-        .args(cluster::flags(&cluster.kube))
+        .args(cluster::kubectl_flags(&cluster.kube))
         .args(["--output=json", "--relay", relay])
         .args(["--namespace", &cluster.namespace])
         .args(["--operator-namespace", &cluster.operator_namespace])

@@ -5,22 +5,22 @@ use std::process::Stdio;
 use serde_json::Value;
 use tokio::process::Command;
 
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 use crate::settings::Kube;
 
 /// The operator's default namespace. All namespaces are never searched, because anyone could label
 /// a pod like the operator and receive the user's token.
-const OPERATOR_NAMESPACE: &str = "postroad-system";
-pub const OPERATOR_PODS: &str = "--selector=app.kubernetes.io/name=postroad-operator";
+const DEFAULT_OPERATOR_NAMESPACE: &str = "postroad-system";
+pub const OPERATOR_POD_SELECTOR_FLAG: &str = "--selector=app.kubernetes.io/name=postroad-operator";
 /// Timeout flag for kubectl, which has none by default. A minute is enough for a long log over a
 /// slow link.
-const REQUEST_TIMEOUT: &str = "--request-timeout=60s";
+const REQUEST_TIMEOUT_FLAG: &str = "--request-timeout=60s";
 /// Advice shown when the API server denies access to the operator's gateway, through which the
 /// kubectl plugin reaches the queue.
 pub const GATEWAY_ROLE_ADVICE: &str = "ask for the Role RELEASE-operator-gateway in the operator's namespace, or correct --operator-namespace";
 
-pub struct Cluster {
+pub struct KubectlCluster {
     pub kube: Kube,
     /// The kubeconfig, reduced to the chosen context. It holds credentials.
     pub config: Value,
@@ -36,19 +36,24 @@ pub struct OperatorPod {
     pub service_account: String,
 }
 
-impl Cluster {
-    pub async fn new(kube: Kube) -> Result<Cluster, Failure> {
+impl KubectlCluster {
+    pub async fn new(kube: Kube) -> Result<KubectlCluster, Failure> {
         let view = ["config", "view", "--minify", "--raw", "--output=json"];
-        let config = parse(&output(kubectl(&kube).args(view)).await?)?;
+        let config = parse(&output(kubectl_command(&kube).args(view)).await?)?;
         let of_context = config["contexts"][0]["context"]["namespace"].as_str();
-        let namespace = kube.namespace.as_deref().filter(|name| !name.is_empty());
+        let namespace = kube
+            .namespace
+            .as_deref()
+            .filter(|object_name| !object_name.is_empty());
         let operator_namespace = kube
             .operator_namespace
             .as_deref()
-            .filter(|name| !name.is_empty());
-        Ok(Cluster {
+            .filter(|object_name| !object_name.is_empty());
+        Ok(KubectlCluster {
             namespace: namespace.or(of_context).unwrap_or("default").to_owned(),
-            operator_namespace: operator_namespace.unwrap_or(OPERATOR_NAMESPACE).to_owned(),
+            operator_namespace: operator_namespace
+                .unwrap_or(DEFAULT_OPERATOR_NAMESPACE)
+                .to_owned(),
             kube,
             config,
         })
@@ -57,33 +62,41 @@ impl Cluster {
     /// Pins the current kubeconfig context for later calls. Otherwise `kubectl config use-context`
     /// could cause this cluster's token to be sent to another cluster.
     pub fn pin_context(&mut self) {
-        if let Some(name) = self.config["contexts"][0]["name"].as_str() {
-            self.kube.context = Some(name.to_owned());
+        if let Some(object_name) = self.config["contexts"][0]["name"].as_str() {
+            self.kube.context = Some(object_name.to_owned());
         }
     }
 
     /// Runs kubectl and returns its output.
-    pub async fn run(&self, namespace: &str, arguments: &[&str]) -> Result<String, Failure> {
-        let mut command = kubectl(&self.kube);
-        command.args([REQUEST_TIMEOUT, "--namespace", namespace]);
+    pub async fn run_kubectl(
+        &self,
+        namespace: &str,
+        arguments: &[&str],
+    ) -> Result<String, Failure> {
+        let mut command = kubectl_command(&self.kube);
+        command.args([REQUEST_TIMEOUT_FLAG, "--namespace", namespace]);
         output(command.args(arguments)).await
     }
 
     /// The objects that `kubectl get` lists.
-    pub async fn list(&self, namespace: &str, get_args: &[&str]) -> Result<Vec<Value>, Failure> {
+    pub async fn list_objects(
+        &self,
+        namespace: &str,
+        get_args: &[&str],
+    ) -> Result<Vec<Value>, Failure> {
         let arguments = [["get", "--output=json"].as_slice(), get_args].concat();
-        let list = parse(&self.run(namespace, &arguments).await?)?;
-        Ok(array(&list["items"]).to_vec())
+        let list = parse(&self.run_kubectl(namespace, &arguments).await?)?;
+        Ok(array_or_empty(&list["items"]).to_vec())
     }
 
     /// Returns the RelayCluster's name: from `--relay`, or else the only one in the namespace, or
     /// else the default name.
-    pub async fn relay(&self) -> Result<String, Failure> {
+    pub async fn relay_cluster_name(&self) -> Result<String, Failure> {
         if let Some(relay) = &self.kube.relay {
             return Ok(relay.clone());
         }
         let relays = match self
-            .list(&self.namespace, &["relayclusters.postroad.dev"])
+            .list_objects(&self.namespace, &["relayclusters.postroad.dev"])
             .await
         {
             // The user need not have permission to list RelayClusters; fall back to the default
@@ -105,12 +118,17 @@ impl Cluster {
         }
     }
 
-    pub async fn operator(&self) -> Result<OperatorPod, Failure> {
+    pub async fn find_operator_pod(&self) -> Result<OperatorPod, Failure> {
         let pods = self
-            .list(&self.operator_namespace, &["pods", OPERATOR_PODS])
+            .list_objects(
+                &self.operator_namespace,
+                &["pods", OPERATOR_POD_SELECTOR_FLAG],
+            )
             .await;
-        let pods = pods.map_err(|failure| with_advice(failure, GATEWAY_ROLE_ADVICE))?;
-        let found = pods.iter().find_map(|pod| gateway(pod, &self.namespace));
+        let pods = pods.map_err(|failure| with_rbac_advice(failure, GATEWAY_ROLE_ADVICE))?;
+        let found = pods
+            .iter()
+            .find_map(|pod| ready_gateway_pod(pod, &self.namespace));
         found.ok_or_else(|| {
             Failure::Unreachable(format!(
                 "namespace {} has no ready operator with a gateway for namespace {}; \
@@ -122,10 +140,10 @@ impl Cluster {
 }
 
 /// Returns the pod's gateway if the pod is ready and watches the relay's namespace.
-fn gateway(pod: &Value, namespace: &str) -> Option<OperatorPod> {
+fn ready_gateway_pod(pod: &Value, namespace: &str) -> Option<OperatorPod> {
     let ready = find_by_field(&pod["status"]["conditions"], "type", "Ready")?["status"] == "True";
     let container = find_by_field(&pod["spec"]["containers"], "name", "operator")?;
-    let mut arguments = array(&container["args"]).iter();
+    let mut arguments = array_or_empty(&container["args"]).iter();
     let watched = arguments.find_map(|flag| flag.as_str()?.strip_prefix("--watch-namespace="));
     let not_terminating = pod["metadata"]["deletionTimestamp"].is_null();
     let operator = OperatorPod {
@@ -137,12 +155,14 @@ fn gateway(pod: &Value, namespace: &str) -> Option<OperatorPod> {
         .then_some(operator)
 }
 
-pub fn array(value: &Value) -> &[Value] {
+pub fn array_or_empty(value: &Value) -> &[Value] {
     value.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 pub fn find_by_field<'a>(list: &'a Value, key: &str, value: &str) -> Option<&'a Value> {
-    array(list).iter().find(|entry| entry[key] == value)
+    array_or_empty(list)
+        .iter()
+        .find(|entry| entry[key] == value)
 }
 
 pub fn name(object: &Value) -> &str {
@@ -150,27 +170,27 @@ pub fn name(object: &Value) -> &str {
 }
 
 /// The flags that are passed on to kubectl.
-pub fn flags(kube: &Kube) -> Vec<String> {
+pub fn kubectl_flags(kube: &Kube) -> Vec<String> {
     let all = [
         ("kubeconfig", &kube.kubeconfig),
         ("context", &kube.context),
         ("token", &kube.token),
     ];
     all.into_iter()
-        .filter_map(|(name, value)| Some(format!("--{name}={}", value.as_ref()?)))
+        .filter_map(|(object_name, value)| Some(format!("--{object_name}={}", value.as_ref()?)))
         .collect()
 }
 
-pub fn kubectl(kube: &Kube) -> Command {
+pub fn kubectl_command(kube: &Kube) -> Command {
     let mut command = Command::new("kubectl");
     command
-        .args(flags(kube))
+        .args(kubectl_flags(kube))
         .stdin(Stdio::null())
         .kill_on_drop(true);
     command
 }
 
-pub fn cannot_start(error: std::io::Error) -> Failure {
+pub fn kubectl_start_failure(error: std::io::Error) -> Failure {
     Failure::Unreachable(format!("cannot start kubectl: {error}; it must be in PATH"))
 }
 
@@ -183,7 +203,7 @@ pub fn classify_kubectl_error(stderr: &[u8]) -> Failure {
         .lines()
         .rfind(|line| !line.starts_with("See 'kubectl"))
         .unwrap_or("it ended without a message");
-    let text = format!("kubectl: {}", sanitize(last));
+    let text = format!("kubectl: {}", sanitize_for_terminal(last));
     let signs = ["Unable to connect", "The connection to", "lost connection"];
     if signs.iter().any(|sign| last.contains(sign)) {
         Failure::Unreachable(text)
@@ -193,7 +213,7 @@ pub fn classify_kubectl_error(stderr: &[u8]) -> Failure {
 }
 
 /// Appends advice to an RBAC error.
-pub fn with_advice(failure: Failure, advice: &str) -> Failure {
+pub fn with_rbac_advice(failure: Failure, advice: &str) -> Failure {
     match failure {
         Failure::Failed(text) if text.contains("forbidden") => {
             Failure::Failed(format!("{text}; {advice}"))
@@ -203,11 +223,11 @@ pub fn with_advice(failure: Failure, advice: &str) -> Failure {
 }
 
 async fn output(command: &mut Command) -> Result<String, Failure> {
-    let output = command.output().await.map_err(cannot_start)?;
-    if output.status.success() {
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    let run_for_stdout = command.output().await.map_err(kubectl_start_failure)?;
+    if run_for_stdout.status.success() {
+        Ok(String::from_utf8_lossy(&run_for_stdout.stdout).into_owned())
     } else {
-        Err(classify_kubectl_error(&output.stderr))
+        Err(classify_kubectl_error(&run_for_stdout.stderr))
     }
 }
 
@@ -232,8 +252,8 @@ mod tests {
             }]},
             "status": {"conditions": [{"type": "Ready", "status": "True"}]},
         });
-        assert_eq!(gateway(&pod, "mail").unwrap().port, 9091);
-        assert!(gateway(&pod, "shop").is_none());
+        assert_eq!(ready_gateway_pod(&pod, "mail").unwrap().port, 9091);
+        assert!(ready_gateway_pod(&pod, "shop").is_none());
         for field in [
             "/metadata/deletionTimestamp",
             "/status/conditions/0/status",
@@ -241,7 +261,7 @@ mod tests {
         ] {
             let mut pod = pod.clone();
             *pod.pointer_mut(field).unwrap() = json!("other");
-            assert!(gateway(&pod, "mail").is_none(), "{field}");
+            assert!(ready_gateway_pod(&pod, "mail").is_none(), "{field}");
         }
     }
 }

@@ -16,12 +16,12 @@ use std::sync::OnceLock;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches};
-use rpc::client::Gateway;
+use rpc::client::GatewayConnection;
 use rpc::{CallError, QueueClient};
 
-use super::table::sanitize;
-use crate::failure::{CHECK_CONNECTION, Failure};
-use crate::settings::{Cli, Connection, DATA_DEFAULT, Kube};
+use super::table::sanitize_for_terminal;
+use crate::failure::{Failure, QUEUE_UNREACHABLE_ADVICE};
+use crate::settings::{Cli, Connection, DEFAULT_DATA_DIR, Kube};
 
 pub mod bundle;
 mod cluster;
@@ -30,31 +30,34 @@ mod renewal;
 mod token;
 mod tunnel;
 
-use cluster::Cluster;
-use renewal::Renewal;
+use cluster::KubectlCluster;
+use renewal::TunnelAndTokenRenewer;
 use tunnel::Tunnel;
 
 /// The name under which kubectl finds the plugin.
-pub const PROGRAM: &str = "kubectl-postroad";
+pub const PLUGIN_PROGRAM_NAME: &str = "kubectl-postroad";
 
 /// The kubectl plugin's Kubernetes flags. Set once, before the command starts.
-static FLAGS: OnceLock<Kube> = OnceLock::new();
-static CLIENT: OnceLock<QueueClient> = OnceLock::new();
+static KUBE_FLAGS: OnceLock<Kube> = OnceLock::new();
+static GATEWAY_QUEUE_CLIENT: OnceLock<QueueClient> = OnceLock::new();
 
 /// Returns the queue client that connects through the operator's gateway, if this command uses the
 /// gateway.
-pub(super) fn client() -> Option<QueueClient> {
-    CLIENT.get().cloned()
+pub(super) fn gateway_queue_client() -> Option<QueueClient> {
+    GATEWAY_QUEUE_CLIENT.get().cloned()
 }
 
 /// The tenant that `--as-tenant` names.
-pub fn as_tenant() -> Option<String> {
-    FLAGS.get()?.as_tenant.clone()
+pub fn as_tenant_flag() -> Option<String> {
+    KUBE_FLAGS.get()?.as_tenant.clone()
 }
 
 /// The plugin's flags that kubectl needs to reach the same cluster as the same user.
 pub(super) fn flags() -> Vec<String> {
-    FLAGS.get().map(cluster::flags).unwrap_or_default()
+    KUBE_FLAGS
+        .get()
+        .map(cluster::kubectl_flags)
+        .unwrap_or_default()
 }
 
 /// The plugin-specific part of the command line.
@@ -67,14 +70,14 @@ pub struct Plugin {
 
 impl Plugin {
     /// Returns the CLI definition with the global Kubernetes flags of [`Kube`] added.
-    pub fn command() -> Command {
-        let kube = Kube::augment_args(Command::new(PROGRAM));
+    pub fn cli_definition() -> Command {
+        let kube = Kube::augment_args(Command::new(PLUGIN_PROGRAM_NAME));
         let flags = kube.get_arguments().cloned();
         let flags = flags.map(|flag| flag.global(true).help_heading("Kubernetes"));
         Cli::command().bin_name("kubectl postroad").args(flags)
     }
 
-    /// Builds the plugin settings from the arguments that [`Plugin::command`] parsed.
+    /// Builds the plugin settings from the arguments that [`Plugin::cli_definition`] parsed.
     pub fn new(matches: &ArgMatches) -> Result<Plugin, clap::Error> {
         let kube = Kube::from_arg_matches(matches)?;
         let renews = matches.subcommand_name() == Some("console");
@@ -94,14 +97,14 @@ impl Plugin {
         let names_queue = typed("queue") || typed("pki") || typed("data");
         if names_cluster && names_queue {
             let text = "--queue, --pki and --data name a queue directly and cannot be used with the Kubernetes flags";
-            return Err(Plugin::command().error(ErrorKind::ArgumentConflict, text));
+            return Err(Plugin::cli_definition().error(ErrorKind::ArgumentConflict, text));
         }
         let connection = Connection::from_arg_matches(matches)?;
         // `suppress import --dry-run` reads only its file.
         let offline = matches!(matches.try_get_one::<bool>("offline"), Ok(Some(true)));
         let direct = names_queue
             || !connection.queue.is_empty()
-            || connection.data != Path::new(DATA_DEFAULT)
+            || connection.data != Path::new(DEFAULT_DATA_DIR)
             || connection.data.join("up.json").exists();
         Ok(Plugin {
             kube,
@@ -115,45 +118,54 @@ impl Plugin {
         self,
         command: impl Future<Output = Result<(), Failure>>,
     ) -> Result<(), Failure> {
-        FLAGS.get_or_init(|| self.kube.clone());
+        KUBE_FLAGS.get_or_init(|| self.kube.clone());
         if !self.uses_gateway {
             return command.await;
         }
-        let mut cluster = Cluster::new(self.kube).await?;
+        let mut cluster = KubectlCluster::new(self.kube).await?;
         if self.renews {
             cluster.pin_context();
         }
         // Get the user's token first, because a credential plugin may need the terminal.
         let own = token::user_token(&cluster).await?;
-        let relay = format!("{}/{}", cluster.namespace, cluster.relay().await?);
-        let operator = cluster.operator().await?;
+        let relay = format!(
+            "{}/{}",
+            cluster.namespace,
+            cluster.relay_cluster_name().await?
+        );
+        let operator = cluster.find_operator_pod().await?;
         let is_own_token = own.is_some();
         let token = match own {
             Some(token) => token,
             None => token::create(&cluster, &operator).await?,
         };
-        let mut gateway = Gateway::new(Gateway::NO_PORT, &relay, &token)
-            .map_err(|error| Failure::Usage(error.to_string()))?;
+        let mut gateway =
+            GatewayConnection::new(GatewayConnection::CLOSED_PORT_SENTINEL, &relay, &token)
+                .map_err(|error| Failure::Usage(error.to_string()))?;
         if let Some(tenant) = &cluster.kube.as_tenant {
             gateway
-                .set_tenant(tenant)
+                .restrict_to_tenant(tenant)
                 .map_err(|error| Failure::Usage(error.to_string()))?;
         }
         let tunnel = Tunnel::open(&cluster, &operator).await?;
         gateway.set_port(tunnel.port);
-        let client = CLIENT.get_or_init(|| QueueClient::via_gateway(gateway.clone()));
+        let client = GATEWAY_QUEUE_CLIENT.get_or_init(|| QueueClient::via_gateway(gateway.clone()));
         let work = async {
-            // Check for a rejection first. The command would otherwise wait for the topology and
-            // report a timeout.
-            match client.admin().access_error(Gateway::ANY_NODE).await {
+            // Check first whether the gateway rejects this user. The command would otherwise wait
+            // for the queue's topology and report a timeout.
+            match client
+                .admin_client()
+                .probe_read_access(GatewayConnection::ANY_NODE_ADDRESS)
+                .await
+            {
                 Some(CallError::Declined { text } | CallError::Forbidden { text }) => {
-                    Err(Failure::Failed(sanitize(&text)))
+                    Err(Failure::Failed(sanitize_for_terminal(&text)))
                 }
                 _ => command.await,
             }
         };
         let outcome = if self.renews {
-            let renewal = Renewal {
+            let renewal = TunnelAndTokenRenewer {
                 cluster: &cluster,
                 gateway: &gateway,
                 client,
@@ -164,9 +176,10 @@ impl Plugin {
             tunnel.run_while_open(work).await
         };
         outcome.map_err(|failure| match failure {
-            Failure::Unreachable(text) => Failure::Unreachable(
-                text.replace(CHECK_CONNECTION, "see `kubectl describe queuepools`"),
-            ),
+            Failure::Unreachable(text) => Failure::Unreachable(text.replace(
+                QUEUE_UNREACHABLE_ADVICE,
+                "see `kubectl describe queuepools`",
+            )),
             other => other,
         })
     }
@@ -187,15 +200,15 @@ mod tests {
     use super::*;
 
     fn parse(line: &str) -> Result<Plugin, clap::Error> {
-        let words = std::iter::once(PROGRAM).chain(line.split(' '));
-        let matches = Plugin::command().try_get_matches_from(words)?;
+        let words = std::iter::once(PLUGIN_PROGRAM_NAME).chain(line.split(' '));
+        let matches = Plugin::cli_definition().try_get_matches_from(words)?;
         Cli::from_arg_matches(&matches)?;
         Plugin::new(&matches)
     }
 
     #[test]
     fn plugin_flags_work_with_every_command() {
-        Plugin::command().debug_assert();
+        Plugin::cli_definition().debug_assert();
         for line in [
             "-n mail queue list",
             "queue list -n mail",

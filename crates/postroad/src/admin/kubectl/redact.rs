@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-const HIDDEN: &str = "(hidden)";
+const HIDDEN_PLACEHOLDER: &str = "(hidden)";
 const ADDRESS: &str = "(address)";
 /// Fields whose text is hidden whatever it looks like: addresses may lack a domain, people type
 /// passwords as user names, and a webhook's URL may hold a token.
@@ -16,35 +16,38 @@ const PRIVATE_FIELDS: [&str; 6] = [
     "url",
 ];
 /// Characters, besides white space, that end an unquoted local part.
-const DELIMITERS: &str = "<>()[],;:\"";
+const LOCAL_PART_DELIMITERS: &str = "<>()[],;:\"";
 
 /// Redacts a JSON document, or a log of JSON or text lines.
 pub fn redact_file(content: &str) -> String {
     if let Ok(document) = serde_json::from_str(content) {
-        return format!("{:#}\n", json(document));
+        return format!("{:#}\n", redact_json(document));
     }
     let lines = content
         .lines()
         .map(|line| match serde_json::from_str(line) {
-            Ok(record) => json(record).to_string(),
+            Ok(record) => redact_json(record).to_string(),
             // A plain-text log does not show where a user name ends, so drop the rest of the line.
             Err(_) => match line.split_once("username=") {
-                Some((before, _)) => format!("{}username={HIDDEN}", without_addresses(before)),
-                None => without_addresses(line),
+                Some((before, _)) => format!(
+                    "{}username={HIDDEN_PLACEHOLDER}",
+                    redact_mail_addresses(before)
+                ),
+                None => redact_mail_addresses(line),
             },
         });
     // Redact private keys after joining the lines, because a PEM key spans several.
     keys::redact_keys(&lines.collect::<Vec<_>>().join("\n")).into_owned() + "\n"
 }
 
-fn json(value: Value) -> Value {
+fn redact_json(value: Value) -> Value {
     match value {
-        Value::String(text) => without_addresses(&keys::redact_keys(&text)).into(),
-        Value::Array(items) => items.into_iter().map(json).collect(),
+        Value::String(text) => redact_mail_addresses(&keys::redact_keys(&text)).into(),
+        Value::Array(items) => items.into_iter().map(redact_json).collect(),
         Value::Object(fields) => {
             let fields = fields.into_iter().map(|(name, mut value)| {
-                hide_private(&name, &mut value);
-                (without_addresses(&name), json(value))
+                redact_field_if_private(&name, &mut value);
+                (redact_mail_addresses(&name), redact_json(value))
             });
             Value::Object(fields.collect())
         }
@@ -52,13 +55,13 @@ fn json(value: Value) -> Value {
     }
 }
 
-fn hide_private(field: &str, value: &mut Value) {
+fn redact_field_if_private(field: &str, value: &mut Value) {
     match (field, value) {
         // kubectl, the operator and other tools keep copies of whole objects in annotations.
         ("annotations" | "podAnnotations", Value::Object(annotations)) => {
             for (name, value) in annotations {
                 if !name.starts_with("postroad.dev/") || name.ends_with("/last-declared") {
-                    hide(value);
+                    redact_all_strings(value);
                 }
             }
         }
@@ -70,7 +73,7 @@ fn hide_private(field: &str, value: &mut Value) {
                 }
                 for part in ["command", "args"] {
                     if let Some(words) = container.get_mut(part) {
-                        hide(words);
+                        redact_all_strings(words);
                     }
                 }
             }
@@ -79,24 +82,24 @@ fn hide_private(field: &str, value: &mut Value) {
             variables
                 .iter_mut()
                 .filter_map(|one| one.get_mut("value"))
-                .for_each(hide);
+                .for_each(redact_all_strings);
         }
-        (field, value) if PRIVATE_FIELDS.contains(&field) => hide(value),
+        (field, value) if PRIVATE_FIELDS.contains(&field) => redact_all_strings(value),
         _ => {}
     }
 }
 
 /// Hides every string, and keeps structure and numbers.
-fn hide(value: &mut Value) {
+fn redact_all_strings(value: &mut Value) {
     match value {
-        Value::String(text) => *text = HIDDEN.into(),
-        Value::Array(items) => items.iter_mut().for_each(hide),
-        Value::Object(fields) => fields.values_mut().for_each(hide),
+        Value::String(text) => *text = HIDDEN_PLACEHOLDER.into(),
+        Value::Array(items) => items.iter_mut().for_each(redact_all_strings),
+        Value::Object(fields) => fields.values_mut().for_each(redact_all_strings),
         _ => {}
     }
 }
 
-fn without_addresses(text: &str) -> String {
+fn redact_mail_addresses(text: &str) -> String {
     // Decode `%40`, because SMTP replies may quote addresses inside URLs.
     let text = text.replace("%40", "@");
     let mut parts = text.split('@');
@@ -119,9 +122,10 @@ fn without_addresses(text: &str) -> String {
 /// Returns the start of the local part at the end of `text`.
 fn local_part_start(text: &str) -> usize {
     let Some(quoted) = text.strip_suffix('"') else {
-        let in_atom = |c: char| !c.is_ascii_whitespace() && !DELIMITERS.contains(c);
+        let in_atom = |c: char| !c.is_ascii_whitespace() && !LOCAL_PART_DELIMITERS.contains(c);
         let start = text.trim_end_matches(in_atom).len();
-        // A local part may contain `=`, so only known field names of text logs are kept.
+        // Keep a leading `from=` or `to=`, which are log field names. Any other `=` may belong to
+        // the address's local part.
         let field = ["from=", "to="]
             .into_iter()
             .find(|field| text[start..].starts_with(field));
@@ -201,7 +205,7 @@ mod tests {
             std::time::SystemTime::now(),
             std::time::Duration::from_secs(60),
         );
-        let key = rpc::pki::make_ca("test", now, life).unwrap().key;
+        let key = rpc::pki::generate_ca("test", now, life).unwrap().key;
         for content in [format!("error: {key}"), json!({"error": key}).to_string()] {
             let redacted = redact_file(&content);
             let mut body = key.lines().filter(|line| !line.starts_with('-'));

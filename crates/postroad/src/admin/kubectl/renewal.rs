@@ -4,33 +4,33 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use rpc::client::Gateway;
+use rpc::client::GatewayConnection;
 use rpc::{CallError, QueueClient};
 use tokio::time::sleep;
 
-use super::cluster::Cluster;
+use super::cluster::KubectlCluster;
 use super::token;
 use super::tunnel::Tunnel;
 use crate::failure::Failure;
 
 /// Delay between attempts to reopen the port-forward. Each makes a few API server requests.
-const REOPEN_PAUSE: Duration = Duration::from_secs(3);
+const TUNNEL_REOPEN_DELAY: Duration = Duration::from_secs(3);
 /// Interval between token checks, and so roughly how long an expired token stays in use.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay after a token renewal. Limits how often a user with revoked permissions is asked to log
 /// in.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(60);
+const DELAY_AFTER_TOKEN_RENEWAL: Duration = Duration::from_secs(60);
 
-pub struct Renewal<'a> {
-    pub cluster: &'a Cluster,
-    pub gateway: &'a Gateway,
+pub struct TunnelAndTokenRenewer<'a> {
+    pub cluster: &'a KubectlCluster,
+    pub gateway: &'a GatewayConnection,
     pub client: &'a QueueClient,
     /// Whether the first token was the user's own. A renewal never switches to a ServiceAccount,
     /// which may have more permissions.
     pub is_own_token: bool,
 }
 
-impl Renewal<'_> {
+impl TunnelAndTokenRenewer<'_> {
     /// Runs `work` while renewing the tunnel and token, then closes the tunnel.
     pub async fn run_with_renewal(
         &self,
@@ -54,16 +54,17 @@ impl Renewal<'_> {
     async fn keep_tunnel_open(&self, tunnel: &mut Option<Tunnel>) -> Infallible {
         loop {
             if let Some(open) = tunnel.as_mut() {
-                let error = open.ended().await;
+                let error = open.wait_until_ended().await;
                 // Stop using the old port: another process could bind it and would then receive the
                 // token.
-                self.gateway.set_port(Gateway::NO_PORT);
+                self.gateway
+                    .set_port(GatewayConnection::CLOSED_PORT_SENTINEL);
                 *tunnel = None;
                 eprintln!(
                     "postroad: the port-forward to the operator ended ({error}); reopening it"
                 );
             }
-            sleep(REOPEN_PAUSE).await;
+            sleep(TUNNEL_REOPEN_DELAY).await;
             match self.open_tunnel().await {
                 Ok(open) => {
                     self.gateway.set_port(open.port);
@@ -77,13 +78,17 @@ impl Renewal<'_> {
 
     /// Looks up the operator again, because the previous pod may be gone, and opens a tunnel.
     async fn open_tunnel(&self) -> Result<Tunnel, Failure> {
-        Tunnel::open(self.cluster, &self.cluster.operator().await?).await
+        Tunnel::open(self.cluster, &self.cluster.find_operator_pod().await?).await
     }
 
     async fn keep_token_valid(&self) -> Infallible {
         loop {
-            sleep(CHECK_INTERVAL).await;
-            let refusal = self.client.admin().access_error(Gateway::ANY_NODE).await;
+            sleep(TOKEN_CHECK_INTERVAL).await;
+            let refusal = self
+                .client
+                .admin_client()
+                .probe_read_access(GatewayConnection::ANY_NODE_ADDRESS)
+                .await;
             if matches!(
                 refusal,
                 Some(CallError::Declined { .. } | CallError::Forbidden { .. })
@@ -91,16 +96,16 @@ impl Renewal<'_> {
                 if let Err(error) = self.renew_token().await {
                     eprintln!("postroad: cannot renew the token: {error}");
                 }
-                sleep(RENEWAL_PAUSE).await;
+                sleep(DELAY_AFTER_TOKEN_RENEWAL).await;
             }
         }
     }
 
     async fn renew_token(&self) -> Result<(), Failure> {
         // This request also makes kubectl refresh an OIDC token in the kubeconfig.
-        let operator = self.cluster.operator().await?;
+        let operator = self.cluster.find_operator_pod().await?;
         let token = if self.is_own_token {
-            let reread = Cluster::new(self.cluster.kube.clone()).await?;
+            let reread = KubectlCluster::new(self.cluster.kube.clone()).await?;
             let token = token::user_token(&reread).await?;
             token.ok_or_else(|| Failure::failed("the kubeconfig no longer provides one"))?
         } else {

@@ -5,16 +5,18 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-use rpc::client::Gateway;
+use rpc::client::GatewayConnection;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
-use super::cluster::{Cluster, OperatorPod, array, find_by_field, with_advice};
+use super::cluster::{
+    KubectlCluster, OperatorPod, array_or_empty, find_by_field, with_rbac_advice,
+};
 use crate::failure::Failure;
 
 /// Returns the user's own token, or `None` if the user has a client certificate or requested a
 /// ServiceAccount.
-pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
+pub async fn user_token(cluster: &KubectlCluster) -> Result<Option<String>, Failure> {
     let user = &cluster.config["users"][0]["user"];
     if cluster.kube.service_account.is_some() {
         return Ok(None);
@@ -45,7 +47,7 @@ pub async fn user_token(cluster: &Cluster) -> Result<Option<String>, Failure> {
 }
 
 /// Creates a ServiceAccount token that is valid for the gateway but not for the API server.
-pub async fn create(cluster: &Cluster, operator: &OperatorPod) -> Result<String, Failure> {
+pub async fn create(cluster: &KubectlCluster, operator: &OperatorPod) -> Result<String, Failure> {
     let (namespace, account) = match &cluster.kube.service_account {
         Some(account) => (
             cluster
@@ -60,18 +62,24 @@ pub async fn create(cluster: &Cluster, operator: &OperatorPod) -> Result<String,
             format!("{}-kubectl", operator.service_account),
         ),
     };
-    let create = ["create", "token", "--audience", Gateway::AUDIENCE, &account];
+    let create = [
+        "create",
+        "token",
+        "--audience",
+        GatewayConnection::TOKEN_AUDIENCE,
+        &account,
+    ];
     let advice = "the gateway needs a token: name a ServiceAccount that you may create one for with --service-account, or give --token";
-    let token = cluster.run(namespace, &create).await;
+    let token = cluster.run_kubectl(namespace, &create).await;
     Ok(token
-        .map_err(|failure| with_advice(failure, advice))?
+        .map_err(|failure| with_rbac_advice(failure, advice))?
         .trim()
         .to_owned())
 }
 
 /// Resolves a path from the kubeconfig. Such paths are relative to the kubeconfig file, and
 /// `kubectl config view` prints them unresolved.
-fn resolve_kubeconfig_path(cluster: &Cluster, path: &str) -> PathBuf {
+fn resolve_kubeconfig_path(cluster: &KubectlCluster, path: &str) -> PathBuf {
     let listed = env::var_os("KUBECONFIG").filter(|list| !list.is_empty());
     let files: Vec<PathBuf> = match (&cluster.kube.kubeconfig, listed) {
         (Some(file), _) => vec![file.into()],
@@ -87,7 +95,7 @@ fn resolve_kubeconfig_path(cluster: &Cluster, path: &str) -> PathBuf {
 /// Runs a kubeconfig credential plugin and returns its token, or `None` if it returns only a client
 /// certificate.
 async fn run_credential_plugin(
-    cluster: &Cluster,
+    cluster: &KubectlCluster,
     plugin: &Value,
 ) -> Result<Option<String>, Failure> {
     let program = plugin["command"].as_str().unwrap_or_default();
@@ -101,8 +109,12 @@ async fn run_credential_plugin(
     } else {
         Command::new(program)
     };
-    command.args(array(&plugin["args"]).iter().filter_map(Value::as_str));
-    let variables = array(&plugin["env"]).iter();
+    command.args(
+        array_or_empty(&plugin["args"])
+            .iter()
+            .filter_map(Value::as_str),
+    );
+    let variables = array_or_empty(&plugin["env"]).iter();
     command.envs(variables.filter_map(|one| one["name"].as_str().zip(one["value"].as_str())));
     let interactive = plugin["interactiveMode"] != "Never" && std::io::stdin().is_terminal();
     if !interactive {
@@ -112,7 +124,7 @@ async fn run_credential_plugin(
         "apiVersion": plugin["apiVersion"], "kind": "ExecCredential", "spec": {"interactive": interactive},
     });
     if plugin["provideClusterInfo"].as_bool() == Some(true) {
-        request["spec"]["cluster"] = cluster_info(cluster)?;
+        request["spec"]["cluster"] = exec_credential_cluster_info(cluster)?;
     }
     command.env("KUBERNETES_EXEC_INFO", request.to_string());
     // Inherit stderr, because the plugin may print login instructions.
@@ -132,12 +144,12 @@ async fn run_credential_plugin(
     }
 }
 
-fn cluster_info(cluster: &Cluster) -> Result<Value, Failure> {
+fn exec_credential_cluster_info(cluster: &KubectlCluster) -> Result<Value, Failure> {
     let declared = &cluster.config["clusters"][0]["cluster"];
     let mut info = declared.clone();
     if let Some(file) = declared["certificate-authority"].as_str() {
-        let pem =
-            keys::read_limited(&resolve_kubeconfig_path(cluster, file)).map_err(Failure::failed)?;
+        let pem = keys::read_with_size_limit(&resolve_kubeconfig_path(cluster, file))
+            .map_err(Failure::failed)?;
         info["certificate-authority-data"] = json!(keys::base64::encode(&pem));
     }
     if let Some(found) = find_by_field(
@@ -155,10 +167,10 @@ mod tests {
     use super::*;
     use crate::settings::Kube;
 
-    async fn token_of(user: Value) -> Result<Option<String>, Failure> {
+    async fn token_for_kubeconfig_user(user: Value) -> Result<Option<String>, Failure> {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("token"), "\u{feff}abc\r\n").unwrap();
-        let cluster = Cluster {
+        let cluster = KubectlCluster {
             kube: Kube {
                 kubeconfig: Some(dir.path().join("config").display().to_string()),
                 ..Kube::default()
@@ -170,7 +182,7 @@ mod tests {
         user_token(&cluster).await
     }
 
-    fn plugin(script: &str, status: Value) -> Value {
+    fn user_with_credential_plugin(script: &str, status: Value) -> Value {
         let answer = json!({"status": status}).to_string();
         json!({"exec": {"command": "sh", "args": ["-c", script], "env": [{"name": "ANSWER", "value": answer}]}})
     }
@@ -184,9 +196,12 @@ mod tests {
             json!({"token": "abc"}),
             json!({"tokenFile": "token"}),
             json!({"auth-provider": {"config": {"id-token": "abc"}}}),
-            plugin(PRINT_CREDENTIAL_SCRIPT, json!({"token": "abc"})),
+            user_with_credential_plugin(PRINT_CREDENTIAL_SCRIPT, json!({"token": "abc"})),
         ] {
-            assert_eq!(token_of(user).await, Ok(Some("abc".into())));
+            assert_eq!(
+                token_for_kubeconfig_user(user).await,
+                Ok(Some("abc".into()))
+            );
         }
     }
 
@@ -196,20 +211,29 @@ mod tests {
     async fn only_a_client_certificate_falls_back_to_the_service_account() {
         for user in [
             json!({"client-certificate": "a.crt"}),
-            plugin(
+            user_with_credential_plugin(
                 PRINT_CREDENTIAL_SCRIPT,
                 json!({"clientCertificateData": "a"}),
             ),
         ] {
-            assert_eq!(token_of(user).await, Ok(None));
+            assert_eq!(token_for_kubeconfig_user(user).await, Ok(None));
         }
         for (user, cause) in [
             (json!({"tokenFile": "missing"}), "tokenFile"),
             (json!({"token": "abc", "as": "bob"}), "impersonates"),
-            (plugin("exit 7", json!({})), "exit status: 7"),
-            (plugin("echo hello", json!({})), "no ExecCredential"),
+            (
+                user_with_credential_plugin("exit 7", json!({})),
+                "exit status: 7",
+            ),
+            (
+                user_with_credential_plugin("echo hello", json!({})),
+                "no ExecCredential",
+            ),
         ] {
-            let error = token_of(user).await.unwrap_err().to_string();
+            let error = token_for_kubeconfig_user(user)
+                .await
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(cause), "{error}");
         }
     }

@@ -8,11 +8,12 @@ use tokio::process::Child;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinHandle;
 
-use super::cluster::{self, Cluster, GATEWAY_ROLE_ADVICE, OperatorPod};
+use super::cluster::{self, GATEWAY_ROLE_ADVICE, KubectlCluster, OperatorPod};
 use crate::failure::Failure;
 
-/// How long kubectl may take to listen. It needs a few requests to the API server.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for `kubectl port-forward` to start listening, which takes a few requests to the API
+/// server.
+const PORT_FORWARD_OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The exit status that a shell reports for a process killed by SIGTERM.
 const SIGTERM_EXIT_CODE: i32 = 128 + 15;
 
@@ -23,9 +24,9 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    pub async fn open(cluster: &Cluster, operator: &OperatorPod) -> Result<Tunnel, Failure> {
+    pub async fn open(cluster: &KubectlCluster, operator: &OperatorPod) -> Result<Tunnel, Failure> {
         let terminate = signal(SignalKind::terminate()).map_err(Failure::failed)?;
-        let mut child = cluster::kubectl(&cluster.kube)
+        let mut child = cluster::kubectl_command(&cluster.kube)
             .args(["port-forward", "--address=127.0.0.1", "--namespace"])
             .arg(&cluster.operator_namespace)
             .arg(format!("pod/{}", operator.pod))
@@ -33,18 +34,18 @@ impl Tunnel {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .map_err(cluster::cannot_start)?;
+            .map_err(cluster::kubectl_start_failure)?;
         let mut lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-        let kubectl = tokio::spawn(supervise(child, terminate));
+        let kubectl = tokio::spawn(wait_for_kubectl_exit(child, terminate));
         let announced = async {
             while let Ok(Some(line)) = lines.next_line().await {
-                if let Some(port) = local_port(&line) {
+                if let Some(port) = parse_forwarded_port(&line) {
                     return Some(port);
                 }
             }
             None
         };
-        let announced = tokio::time::timeout(OPEN_TIMEOUT, announced).await;
+        let announced = tokio::time::timeout(PORT_FORWARD_OPEN_TIMEOUT, announced).await;
         match announced {
             Ok(Some(port)) => {
                 // Keep draining stdout: kubectl prints a line for each connection, and would exit
@@ -54,14 +55,14 @@ impl Tunnel {
             }
             Ok(None) => {
                 let failure = kubectl.await.unwrap_or_else(Failure::failed);
-                Err(cluster::with_advice(failure, GATEWAY_ROLE_ADVICE))
+                Err(cluster::with_rbac_advice(failure, GATEWAY_ROLE_ADVICE))
             }
             Err(_) => {
-                stop(kubectl).await;
+                stop_kubectl(kubectl).await;
                 Err(Failure::Unreachable(format!(
                     "the port-forward to pod {} did not open within {} s; check that `kubectl port-forward` works in this cluster",
                     operator.pod,
-                    OPEN_TIMEOUT.as_secs()
+                    PORT_FORWARD_OPEN_TIMEOUT.as_secs()
                 )))
             }
         }
@@ -75,19 +76,19 @@ impl Tunnel {
     ) -> Result<(), Failure> {
         let outcome = tokio::select! {
             outcome = work => outcome,
-            cause = self.ended() => return Err(tunnel_lost_error(cause)),
+            cause = self.wait_until_ended() => return Err(tunnel_lost_error(cause)),
         };
         self.close().await;
         outcome
     }
 
     /// Waits for kubectl to end, and returns why. After that the tunnel must only be dropped.
-    pub async fn ended(&mut self) -> Failure {
+    pub async fn wait_until_ended(&mut self) -> Failure {
         (&mut self.kubectl).await.unwrap_or_else(Failure::failed)
     }
 
     pub async fn close(self) {
-        stop(self.kubectl).await;
+        stop_kubectl(self.kubectl).await;
     }
 }
 
@@ -99,7 +100,7 @@ fn tunnel_lost_error(cause: Failure) -> Failure {
 
 /// Waits for kubectl to exit and returns the reason. On SIGTERM, kills kubectl and exits this
 /// process. Ctrl-C reaches kubectl through the process group.
-async fn supervise(child: Child, mut terminate: Signal) -> Failure {
+async fn wait_for_kubectl_exit(child: Child, mut terminate: Signal) -> Failure {
     let output = tokio::select! {
         output = child.wait_with_output() => Some(output),
         Some(()) = terminate.recv() => None,
@@ -111,13 +112,13 @@ async fn supervise(child: Child, mut terminate: Signal) -> Failure {
     }
 }
 
-async fn stop(kubectl: JoinHandle<Failure>) {
+async fn stop_kubectl(kubectl: JoinHandle<Failure>) {
     kubectl.abort();
     // Wait for the aborted task, so that the kubectl child has been killed on return.
     let _ = kubectl.await;
 }
 
-fn local_port(line: &str) -> Option<u16> {
+fn parse_forwarded_port(line: &str) -> Option<u16> {
     let rest = line.strip_prefix("Forwarding from 127.0.0.1:")?;
     rest.split_once(' ')?.0.parse().ok()
 }

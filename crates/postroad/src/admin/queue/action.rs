@@ -6,10 +6,10 @@ use std::io::{BufRead, IsTerminal, Write};
 use proto::v1::{ActResponse, AdminAction, ItemRef, ItemSummary};
 use serde_json::json;
 
-use super::{find, pending_action};
-use crate::admin::progress::Progress;
-use crate::admin::table::{format_size, sanitize};
-use crate::admin::{actor, connect, print_json};
+use super::{find_items, pending_action};
+use crate::admin::progress::ProgressLine;
+use crate::admin::table::{format_size, sanitize_for_terminal};
+use crate::admin::{admin_user_name, connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
@@ -17,7 +17,7 @@ use crate::settings::{self, Output};
 const ACT_ITEMS_MAX: usize = 1_000_000;
 
 /// Number of queue items processed between updates of the progress line: a few calls to the queue.
-const STEP_ITEMS: usize = 5_000;
+const ITEMS_PER_PROGRESS_STEP: usize = 5_000;
 
 /// Maximum destinations named in the confirmation prompt.
 const DESTINATIONS_SHOWN_MAX: usize = 3;
@@ -32,7 +32,7 @@ pub struct ActionWording {
     pub unaffected: &'static str,
 }
 
-pub fn words(action: AdminAction) -> ActionWording {
+pub fn action_wording(action: AdminAction) -> ActionWording {
     let (verb, done, marked, missing) = match action {
         AdminAction::Hold => (
             "hold",
@@ -67,11 +67,11 @@ pub fn words(action: AdminAction) -> ActionWording {
 /// # Errors
 /// Exit code 2 without a selection, or if confirmation is needed and there is no terminal.
 pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), Failure> {
-    let words = words(action);
-    check_selection(words.verb, settings.filter.has_conditions(), settings.all)?;
+    let words = action_wording(action);
+    require_filter_or_all(words.verb, settings.filter.has_conditions(), settings.all)?;
     let client = connect(&settings.connection)?;
-    let admin = client.admin();
-    let (items, more) = find(&client, &settings.filter, ACT_ITEMS_MAX).await?;
+    let admin = client.admin_client();
+    let (items, more) = find_items(&client, &settings.filter, ACT_ITEMS_MAX).await?;
     if more {
         return Err(Failure::Failed(format!(
             "more than {ACT_ITEMS_MAX} items match; use a narrower filter"
@@ -83,11 +83,11 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         confirm(words.verb, &items)?;
     }
     let refs: Vec<ItemRef> = items.iter().filter_map(|item| item.item.clone()).collect();
-    let mut progress = Progress::start("Updating items", Some(refs.len()));
+    let mut progress = ProgressLine::start("Updating items", Some(refs.len()));
     let mut answer = ActResponse::default();
-    for step in refs.chunks(STEP_ITEMS) {
+    for step in refs.chunks(ITEMS_PER_PROGRESS_STEP) {
         let part = admin
-            .apply_action(action, step.to_vec(), &actor(), &settings.reason)
+            .apply_action(action, step.to_vec(), &admin_user_name(), &settings.reason)
             .await?;
         answer.done += part.done;
         answer.marked += part.marked;
@@ -96,7 +96,8 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
         progress.advance(step.len());
     }
     drop(progress);
-    let done = pending_action::count_done(&admin, action, &items, &answer.marked_items).await;
+    let done =
+        pending_action::count_completed_actions(&admin, action, &items, &answer.marked_items).await;
     answer.done += done;
     answer.marked = answer.marked.saturating_sub(done);
     match settings.output {
@@ -109,7 +110,7 @@ pub async fn run(action: AdminAction, settings: settings::Action) -> Result<(), 
 }
 
 /// Requires either a selection or `--all`. Giving both is ambiguous.
-fn check_selection(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
+fn require_filter_or_all(verb: &str, narrows: bool, all: bool) -> Result<(), Failure> {
     match (narrows, all) {
         (true, false) | (false, true) => Ok(()),
         (false, false) => Err(Failure::usage(format!(
@@ -174,7 +175,7 @@ fn confirmation_text(verb: &str, items: &[ItemSummary]) -> String {
         "{verb} {} item(s) to {} destination(s) ({}), {}",
         items.len(),
         destinations.len(),
-        sanitize(&named),
+        sanitize_for_terminal(&named),
         format_size(total_bytes)
     )
 }
@@ -186,14 +187,16 @@ mod tests {
     #[test]
     fn requires_exactly_one_of_selection_and_all() {
         assert!(
-            check_selection("drop", true, false).is_ok()
-                && check_selection("drop", false, true).is_ok()
+            require_filter_or_all("drop", true, false).is_ok()
+                && require_filter_or_all("drop", false, true).is_ok()
         );
         for (both, text) in [
             (false, "say which items to drop"),
             (true, "leave out --all"),
         ] {
-            let error = check_selection("drop", both, both).unwrap_err().to_string();
+            let error = require_filter_or_all("drop", both, both)
+                .unwrap_err()
+                .to_string();
             assert!(error.contains(text), "{error}");
         }
     }
@@ -213,7 +216,7 @@ mod tests {
             AdminAction::Drop,
         ];
         for action in all {
-            let words = words(action);
+            let words = action_wording(action);
             let text = format_result(&words, &answer);
             let lines: Vec<&str> = text.lines().collect();
             assert!(

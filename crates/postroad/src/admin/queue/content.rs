@@ -5,24 +5,27 @@ use std::io::{self, IsTerminal};
 
 use bytes::Bytes;
 use proto::Ulid;
-use rpc::client::ContentReader;
+use rpc::client::QueuedMessageReader;
 use rpc::{CallError, QueueClient};
 
-use crate::admin::actor;
+use crate::admin::admin_user_name;
 use crate::failure::Failure;
 use crate::out;
 
 /// Prints a message: escaped on a terminal, and byte for byte elsewhere.
-pub(super) async fn print(client: &QueueClient, message: Ulid) -> Result<(), Failure> {
-    let Some(reader) = client.read_content(message, actor()).await? else {
+pub(super) async fn print_content(client: &QueueClient, message: Ulid) -> Result<(), Failure> {
+    let Some(reader) = client
+        .open_message_reader(message, admin_user_name())
+        .await?
+    else {
         return Err(Failure::Failed(format!(
             "{message} is not in the queue; only waiting mail has content. \
              `postroad trace {message}` shows what happened to it"
         )));
     };
     let mut source = ContentStream::new(reader, io::stdout().is_terminal());
-    while !out::is_closed()
-        && let Some(chunk) = source.chunk().await?
+    while !out::is_stdout_closed()
+        && let Some(chunk) = source.next_chunk().await?
     {
         out::write_raw(&chunk);
     }
@@ -31,19 +34,19 @@ pub(super) async fn print(client: &QueueClient, message: Ulid) -> Result<(), Fai
 
 /// A reader of a queued message's content, either raw or escaped for safe display.
 pub struct ContentStream {
-    reader: ContentReader,
+    reader: QueuedMessageReader,
     escaper: Option<Escaper>,
 }
 
 impl ContentStream {
-    pub fn new(reader: ContentReader, escaped: bool) -> ContentStream {
+    pub fn new(reader: QueuedMessageReader, escaped: bool) -> ContentStream {
         let escaper = escaped.then(Escaper::default);
         ContentStream { reader, escaper }
     }
 
     /// Returns the next chunk of content, or `None` at the end.
-    pub async fn chunk(&mut self) -> Result<Option<Bytes>, CallError> {
-        let Some(chunk) = self.reader.chunk().await? else {
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, CallError> {
+        let Some(chunk) = self.reader.next_chunk().await? else {
             return Ok(self.escaper.take().map(|escaper| escaper.finish().into()));
         };
         Ok(Some(match &mut self.escaper {
@@ -65,22 +68,24 @@ impl Escaper {
         self.pending.extend_from_slice(chunk);
         let can_start = |byte: &u8| !matches!(*byte, b'\n' | 0x80..=0xbf);
         let end = self.pending.iter().rposition(can_start).unwrap_or(0);
-        let text = escape(&self.pending[..end]);
+        let text = escape_for_terminal(&self.pending[..end]);
         self.pending.drain(..end);
         text
     }
 
     fn finish(self) -> String {
-        escape(&self.pending)
+        escape_for_terminal(&self.pending)
     }
 }
 
 /// Escapes bytes for display: CRLF becomes a line feed, control characters are escaped, and invalid
 /// UTF-8 becomes `\xNN`.
-fn escape(bytes: &[u8]) -> String {
+fn escape_for_terminal(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for part in bytes.utf8_chunks() {
-        text.push_str(&message::escape::lines(&part.valid().replace("\r\n", "\n")));
+        text.push_str(&message::escape::multi_line(
+            &part.valid().replace("\r\n", "\n"),
+        ));
         for byte in part.invalid() {
             let _ = write!(text, "\\x{byte:02x}");
         }

@@ -12,10 +12,10 @@ use rpc::client::AdminClient;
 
 /// How long to wait for delivery nodes to release leased items that have a pending hold or drop.
 /// Nodes check four times a second.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const LEASE_RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
+const ITEM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum concurrent item lookups.
-const CONCURRENCY: usize = 16;
+const CONCURRENT_ITEM_LOOKUPS: usize = 16;
 
 #[derive(Debug, PartialEq, Eq)]
 enum ActionProgress {
@@ -29,7 +29,7 @@ enum ActionProgress {
 
 /// Counts the items in `marked` (leased when the action was requested) on which the action has
 /// since taken effect. `listed` is the items' state before the action.
-pub async fn count_done(
+pub async fn count_completed_actions(
     admin: &AdminClient,
     action: AdminAction,
     listed: &[ItemSummary],
@@ -38,27 +38,29 @@ pub async fn count_done(
     let waiting = listed.iter().filter(|item| item.state == "Waiting");
     let waiting: HashSet<&ItemRef> = waiting.filter_map(|item| item.item.as_ref()).collect();
     if !matches!(action, AdminAction::Hold | AdminAction::Drop) {
-        // Items that wait for a rate limit are already due.
+        // For a release or retry, count the items listed as waiting as done: they wait only for a
+        // rate limit, so they are already due.
         return marked.iter().filter(|item| waiting.contains(item)).count() as u32;
     }
-    let deadline = Instant::now() + RELEASE_TIMEOUT;
+    let deadline = Instant::now() + LEASE_RELEASE_TIMEOUT;
     let (mut pending, mut done) = (marked.to_vec(), 0);
     while !pending.is_empty() && Instant::now() < deadline {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(ITEM_POLL_INTERVAL).await;
         let lookups = stream::iter(std::mem::take(&mut pending)).map(|item| async move {
             let response = match proto::ulid(&item.message) {
-                Some(message) => admin.show(message).await.ok(),
+                Some(message) => admin.message_details(message).await.ok(),
                 None => None,
             };
             (item, response)
         });
-        let mut lookups = lookups.buffer_unordered(CONCURRENCY);
+        let mut lookups = lookups.buffer_unordered(CONCURRENT_ITEM_LOOKUPS);
         while let Some((item, response)) = lookups.next().await {
-            // The action is already stored, so a failed lookup only makes the counts less exact.
+            // Stop at a failed lookup. The queue has already stored the admin action, so this only
+            // makes the printed counts less exact.
             let Some(response) = response else {
                 return done;
             };
-            match progress(action, &item, waiting.contains(&item), &response) {
+            match action_progress(action, &item, waiting.contains(&item), &response) {
                 ActionProgress::Done => done += 1,
                 ActionProgress::Pending => pending.push(item),
                 ActionProgress::Missed => {}
@@ -68,7 +70,7 @@ pub async fn count_done(
     done
 }
 
-fn progress(
+fn action_progress(
     action: AdminAction,
     id: &ItemRef,
     was_waiting: bool,
@@ -105,7 +107,7 @@ mod tests {
                 finished: ending.into(),
                 ..ShowResponse::default()
             };
-            progress(action, &ItemRef::default(), was_waiting, &response)
+            action_progress(action, &ItemRef::default(), was_waiting, &response)
         };
         assert_eq!(
             ended(AdminAction::Drop, false, "dropped"),

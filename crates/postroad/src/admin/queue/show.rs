@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use events::Filter;
+use events::EventFilter;
 use proto::Ulid;
 use proto::v1::{ItemSummary, ShowResponse, ShownRecipient};
 use rpc::client::HISTORY_EVENTS_MAX;
@@ -11,14 +11,16 @@ use serde_json::{Value, json};
 use util::clock::unix_ms;
 
 use crate::admin::history::timeline::Timeline;
-use crate::admin::item::{self, attempt_count, due_ms, format_item_number, reason, sender};
-use crate::admin::table::{format_relative_time, format_size, sanitize};
+use crate::admin::item::{
+    self, attempt_count, format_item_number, next_attempt_unix_ms, reason, sender,
+};
+use crate::admin::table::{format_relative_time, format_size, sanitize_for_terminal};
 use crate::admin::{connect, print_json};
 use crate::failure::Failure;
 use crate::settings::{self, Output};
 
 /// Timeout for the event history query, so that a slow history does not hold up the output.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
+const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shows a message.
 ///
@@ -28,10 +30,10 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     let message = settings.message.message;
     if settings.content {
-        return super::content::print(&client, message).await;
+        return super::content::print_content(&client, message).await;
     }
-    let mut response = client.admin().show(message).await?;
-    let timeline = timeline(&client, message, &response).await;
+    let mut response = client.admin_client().message_details(message).await?;
+    let timeline = fetch_timeline(&client, message, &response).await;
     if !response.found && response.finished.is_empty() {
         let Some(timeline) = &timeline else {
             return Err(Failure::Failed(format!(
@@ -61,19 +63,19 @@ pub async fn run(settings: settings::Show) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn timeline(
+async fn fetch_timeline(
     client: &QueueClient,
     message: Ulid,
     response: &ShowResponse,
 ) -> Option<Timeline> {
-    let filter = Filter {
+    let filter = EventFilter {
         message: Some(message),
-        ..Filter::default()
+        ..EventFilter::default()
     };
     let history = client.history();
     let events = match tokio::time::timeout(
-        HISTORY_TIMEOUT,
-        history.find(&filter, HISTORY_EVENTS_MAX),
+        HISTORY_QUERY_TIMEOUT,
+        history.find_events(&filter, HISTORY_EVENTS_MAX),
     )
     .await
     {
@@ -94,7 +96,7 @@ async fn timeline(
 fn print_message(message: Ulid, response: &ShowResponse) {
     println!("message {message}");
     if !response.finished.is_empty() {
-        println!("finished: {}", sanitize(&response.finished));
+        println!("finished: {}", sanitize_for_terminal(&response.finished));
     }
     let now = unix_ms();
     if let Some(first) = response.items.first() {
@@ -102,34 +104,40 @@ fn print_message(message: Ulid, response: &ShowResponse) {
         println!("size     {}", format_size(first.size));
         println!(
             "tenant   {}, class {}",
-            sanitize(&first.tenant),
-            sanitize(&first.class)
+            sanitize_for_terminal(&first.tenant),
+            sanitize_for_terminal(&first.class)
         );
         println!("arrived  {}", format_relative_time(first.arrived_ms, now));
         println!("expires  {}", format_relative_time(first.expires_ms, now));
     }
     if let Some(origin) = &response.origin {
-        let (address, helo) = (sanitize(&origin.client_address), sanitize(&origin.helo));
+        let (address, helo) = (
+            sanitize_for_terminal(&origin.client_address),
+            sanitize_for_terminal(&origin.helo),
+        );
         println!(
             "client   {address}, helo {helo}, by {}",
-            sanitize(&origin.edge)
+            sanitize_for_terminal(&origin.edge)
         );
     }
     for item in &response.items {
         println!(
             "\nitem {} to {}: {}, {} tries{}; {}",
             format_item_number(item.item.as_ref()),
-            sanitize(&item.destination),
+            sanitize_for_terminal(&item.destination),
             item.state,
             attempt_count(item),
             match item.state.as_str() {
-                "Waiting" => format!(", due {}", format_relative_time(due_ms(item), now)),
+                "Waiting" => format!(
+                    ", due {}",
+                    format_relative_time(next_attempt_unix_ms(item), now)
+                ),
                 _ => String::new(),
             },
-            sanitize(&reason(item))
+            sanitize_for_terminal(&reason(item))
         );
         for recipient in recipients_of(item, response) {
-            println!("  {}", recipient_line(recipient));
+            println!("  {}", format_recipient_line(recipient));
         }
     }
 }
@@ -143,8 +151,8 @@ fn recipients_of<'a>(
     all.filter(move |recipient| recipient.item.as_ref().map(|item| item.number) == number)
 }
 
-fn recipient_line(recipient: &ShownRecipient) -> String {
-    let address = sanitize(&recipient.address);
+fn format_recipient_line(recipient: &ShownRecipient) -> String {
+    let address = sanitize_for_terminal(&recipient.address);
     match &recipient.result {
         None => format!("{address}: not tried yet"),
         Some(result) => {
@@ -154,7 +162,7 @@ fn recipient_line(recipient: &ShownRecipient) -> String {
                 0 => String::new(),
                 code => format!("{code} "),
             };
-            // A next hop's own enhanced code is already part of its text.
+            // Omit the enhanced status code if the reply text already starts with it.
             let enhanced = if result.text.starts_with(&result.enhanced) {
                 String::new()
             } else {
@@ -163,15 +171,15 @@ fn recipient_line(recipient: &ShownRecipient) -> String {
             let by = match result.remote_host.as_str() {
                 "" => String::new(),
                 host if result.never_reached && result.code > 0 => {
-                    format!(", {} takes no connection", sanitize(host))
+                    format!(", {} takes no connection", sanitize_for_terminal(host))
                 }
-                host => format!(" by {}", sanitize(host)),
+                host => format!(" by {}", sanitize_for_terminal(host)),
             };
             format!(
                 "{address}: {}{by}: {code}{}{}",
                 verdict.replace("verdict_", ""),
-                sanitize(&enhanced),
-                sanitize(&result.text)
+                sanitize_for_terminal(&enhanced),
+                sanitize_for_terminal(&result.text)
             )
         }
     }
@@ -196,7 +204,7 @@ fn message_json(message: Ulid, response: &ShowResponse) -> Value {
     });
     let items = response.items.iter().map(|item| {
         let recipients = recipients_of(item, response).map(|recipient| recipient.address.clone());
-        item::json(&ItemSummary {
+        item::to_json(&ItemSummary {
             recipients: recipients.collect(),
             ..item.clone()
         })

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use net::tls::{CertificateRejection, TlsClients};
+use net::tls::{CertificateRejection, TlsClientConfigs};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 
 use crate::failure::Failure;
 
 /// Read timeout during the TLS handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The server name and trust settings for TLS.
 pub struct TlsSettings {
@@ -32,7 +32,7 @@ impl TlsSettings {
         socket: &TcpStream,
         ca: Option<&Path>,
     ) -> Result<TlsSettings, Failure> {
-        let clients = TlsClients::new(ca).map_err(Failure::failed)?;
+        let clients = TlsClientConfigs::new(ca).map_err(Failure::failed)?;
         let peer = socket.peer_addr().map_err(Failure::failed)?;
         let host = server.rsplit_once(':').map_or(server, |(host, _)| host);
         let host = host.trim_matches(['[', ']']).to_owned();
@@ -48,17 +48,17 @@ impl TlsSettings {
 }
 
 /// A plaintext or TLS stream.
-pub enum Stream {
+pub enum MaybeTlsStream {
     Clear(TcpStream),
     Secured(Box<StreamOwned<ClientConnection, TcpStream>>),
 }
 
-impl Stream {
+impl MaybeTlsStream {
     /// Returns the underlying socket, for setting timeouts.
     pub fn socket(&self) -> &TcpStream {
         match self {
-            Stream::Clear(socket) => socket,
-            Stream::Secured(stream) => &stream.sock,
+            MaybeTlsStream::Clear(socket) => socket,
+            MaybeTlsStream::Secured(stream) => &stream.sock,
         }
     }
 
@@ -66,20 +66,20 @@ impl Stream {
     ///
     /// # Errors
     /// The handshake fails. The error includes advice.
-    pub fn into_tls(self, tls: &TlsSettings) -> Result<Stream, String> {
+    pub fn into_tls(self, tls: &TlsSettings) -> Result<MaybeTlsStream, String> {
         let mut socket = match self {
-            Stream::Clear(socket) => socket,
+            MaybeTlsStream::Clear(socket) => socket,
             secured => return Ok(secured),
         };
-        let secured = || -> io::Result<Stream> {
-            socket.set_read_timeout(Some(HANDSHAKE_TIMEOUT))?;
+        let secured = || -> io::Result<MaybeTlsStream> {
+            socket.set_read_timeout(Some(TLS_HANDSHAKE_TIMEOUT))?;
             let connection = ClientConnection::new(tls.config.clone(), tls.name.clone());
             let mut connection = connection.map_err(io::Error::other)?;
             while connection.is_handshaking() {
                 connection.complete_io(&mut socket)?;
             }
             let stream = StreamOwned::new(connection, socket);
-            Ok(Stream::Secured(Box::new(stream)))
+            Ok(MaybeTlsStream::Secured(Box::new(stream)))
         };
         secured().map_err(|error| {
             let cause = CertificateRejection::from_io_error(&error)
@@ -91,27 +91,27 @@ impl Stream {
     }
 }
 
-impl Read for Stream {
+impl Read for MaybeTlsStream {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         match self {
-            Stream::Clear(socket) => socket.read(buffer),
-            Stream::Secured(stream) => stream.read(buffer),
+            MaybeTlsStream::Clear(socket) => socket.read(buffer),
+            MaybeTlsStream::Secured(stream) => stream.read(buffer),
         }
     }
 }
 
-impl Write for Stream {
+impl Write for MaybeTlsStream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self {
-            Stream::Clear(socket) => socket.write(bytes),
-            Stream::Secured(stream) => stream.write(bytes),
+            MaybeTlsStream::Clear(socket) => socket.write(bytes),
+            MaybeTlsStream::Secured(stream) => stream.write(bytes),
         }
     }
 
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Stream::Clear(socket) => socket.flush(),
-            Stream::Secured(stream) => stream.flush(),
+            MaybeTlsStream::Clear(socket) => socket.flush(),
+            MaybeTlsStream::Secured(stream) => stream.flush(),
         }
     }
 }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use serde_json::{Value, json};
 use util::clock::unix_ms;
-use webhook::stored::{CURSOR_PREFIX, Cursor, DEAD_LETTER_PREFIX, OWNER_KEY, Owner, Shard};
+use webhook::stored::{
+    CURSOR_KEY_PREFIX, Cursor, DEAD_LETTER_PREFIX, LEASE_RECORD_KEY, LeaseRecord, ShardRecords,
+};
 
 use crate::admin::print_json;
-use crate::admin::table::{format_span, sanitize, table};
+use crate::admin::table::{format_time_span, sanitize_for_terminal, table};
 use crate::failure::Failure;
 use crate::settings::Output;
 
@@ -20,7 +22,7 @@ const BEHIND_AFTER_MS: u64 = 120_000;
 
 /// One webhook's status, summed over the shards.
 #[derive(Default)]
-pub struct Summary {
+pub struct WebhookSummary {
     pub sent: u64,
     pub lag_ms: u64,
     pub dead_letters: usize,
@@ -30,8 +32,8 @@ pub struct Summary {
     unowned: bool,
 }
 
-impl Summary {
-    fn add(&mut self, cursor: Cursor, owner: Option<&Owner>, now_ms: u64) {
+impl WebhookSummary {
+    fn add_shard_cursor(&mut self, cursor: Cursor, owner: Option<&LeaseRecord>, now_ms: u64) {
         self.sent += cursor.sent;
         self.suspended |= cursor.suspended;
         if cursor.oldest_ms != 0 {
@@ -46,13 +48,13 @@ impl Summary {
         self.nodes.extend(owner.map(|owner| owner.node.clone()));
     }
 
-    pub fn state(&self) -> &'static str {
+    pub fn state_label(&self) -> &'static str {
         match self {
-            Summary {
+            WebhookSummary {
                 suspended: true, ..
             } => "suspended",
-            Summary { unowned: true, .. } => "unowned",
-            Summary {
+            WebhookSummary { unowned: true, .. } => "unowned",
+            WebhookSummary {
                 problem: Some(_), ..
             } => "failing",
             _ if self.lag_ms > BEHIND_AFTER_MS => "behind",
@@ -62,33 +64,35 @@ impl Summary {
 }
 
 /// Returns the webhooks that a delivery node has started, by `NAMESPACE/NAME`.
-pub async fn summaries(shards: &[Shard]) -> Result<BTreeMap<String, Summary>, Failure> {
+pub async fn fetch_webhook_summaries(
+    shards: &[ShardRecords],
+) -> Result<BTreeMap<String, WebhookSummary>, Failure> {
     let reads = shards.iter().map(|shard| async move {
         tokio::try_join!(
-            shard.get::<Owner>(OWNER_KEY),
-            shard.list::<Cursor>(CURSOR_PREFIX),
+            shard.get::<LeaseRecord>(LEASE_RECORD_KEY),
+            shard.list::<Cursor>(CURSOR_KEY_PREFIX),
             shard.list::<()>(DEAD_LETTER_PREFIX)
         )
     });
-    let mut sinks = BTreeMap::<String, Summary>::new();
+    let mut sinks = BTreeMap::<String, WebhookSummary>::new();
     for (owner, cursors, letters) in try_join_all(reads).await? {
         let owner = owner.map(|owner| owner.value);
         for cursor in cursors.into_iter().filter(|cursor| cursor.expires_ms == 0) {
-            let name = &cursor.key[CURSOR_PREFIX.len()..];
+            let name = &cursor.key[CURSOR_KEY_PREFIX.len()..];
             let prefix = format!("{DEAD_LETTER_PREFIX}{name}/");
             let sink = sinks.entry(name.to_owned()).or_default();
             sink.dead_letters += letters
                 .iter()
                 .filter(|letter| letter.key.starts_with(&prefix))
                 .count();
-            sink.add(cursor.value, owner.as_ref(), unix_ms());
+            sink.add_shard_cursor(cursor.value, owner.as_ref(), unix_ms());
         }
     }
     Ok(sinks)
 }
 
-pub(super) async fn run(shards: &[Shard], output: Output) -> Result<(), Failure> {
-    let sinks = summaries(shards).await?;
+pub(super) async fn run(shards: &[ShardRecords], output: Output) -> Result<(), Failure> {
+    let sinks = fetch_webhook_summaries(shards).await?;
     match output {
         Output::Json => print_json(&sinks.iter().map(to_json).collect::<Value>()),
         Output::Table if sinks.is_empty() => {
@@ -108,10 +112,10 @@ pub(super) async fn run(shards: &[Shard], output: Output) -> Result<(), Failure>
     Ok(())
 }
 
-fn to_json((name, sink): (&String, &Summary)) -> Value {
+fn to_json((name, sink): (&String, &WebhookSummary)) -> Value {
     json!({
         "name": name,
-        "state": sink.state(),
+        "state": sink.state_label(),
         "lag_ms": sink.lag_ms,
         "sent": sink.sent,
         "dead_letters": sink.dead_letters,
@@ -120,13 +124,13 @@ fn to_json((name, sink): (&String, &Summary)) -> Value {
     })
 }
 
-fn to_row((name, sink): (&String, &Summary)) -> Vec<String> {
+fn to_row((name, sink): (&String, &WebhookSummary)) -> Vec<String> {
     vec![
-        sanitize(name),
-        sink.state().to_owned(),
-        format_span(sink.lag_ms),
+        sanitize_for_terminal(name),
+        sink.state_label().to_owned(),
+        format_time_span(sink.lag_ms),
         sink.sent.to_string(),
         sink.dead_letters.to_string(),
-        sanitize(sink.problem.as_deref().unwrap_or_default()),
+        sanitize_for_terminal(sink.problem.as_deref().unwrap_or_default()),
     ]
 }

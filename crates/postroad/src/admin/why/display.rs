@@ -2,23 +2,26 @@
 
 use proto::v1::{Constraint, ConstraintKind, SharedLimit};
 use serde_json::{Value, json};
-use suppression::{Entry, format_time};
+use suppression::{SuppressionEntry, format_rfc3339};
 
-use super::finding::{DelayFinding, Forecast, RateSource};
-use crate::admin::history::text::{format_future_time, or_fallback};
-use crate::admin::table::{format_span, sanitize};
+use super::finding::{DelayFinding, QueueDrainForecast, RateSource};
+use crate::admin::history::text::{format_future_time, non_empty_or};
+use crate::admin::table::{format_time_span, sanitize_for_terminal};
 
 /// Formats one line per label. Hosts and replies are untrusted, so each value goes through
-/// [`sanitize`].
-pub fn labelled_lines(lines: &[(&str, String)]) -> String {
-    let mut text = String::new();
+/// [`sanitize_for_terminal`].
+pub fn format_labelled_lines(lines: &[(&str, String)]) -> String {
+    let mut format_finding = String::new();
     for (label, value) in lines {
-        text += &format!("{label}: {}\n", sanitize(or_fallback(value, "-")));
+        format_finding += &format!(
+            "{label}: {}\n",
+            sanitize_for_terminal(non_empty_or(value, "-"))
+        );
     }
-    text
+    format_finding
 }
 
-const RETRY_FIELD: &str = "spec.retry of the RelayCluster";
+const RETRY_SETTING_NAME: &str = "spec.retry of the RelayCluster";
 
 /// Formats a finding as nine labelled lines. If the destination has several routes, a line with
 /// this route's senders comes first.
@@ -30,7 +33,7 @@ pub fn text(finding: &DelayFinding, now: u64) -> String {
                 let at = format_future_time(at.max(now), now);
                 format!("the next retry at {at}; `postroad queue retry` makes the mail due now")
             });
-            (RETRY_FIELD.to_owned(), next.unwrap_or_default())
+            (RETRY_SETTING_NAME.to_owned(), next.unwrap_or_default())
         }
         (None, None) => Default::default(),
     };
@@ -40,40 +43,42 @@ pub fn text(finding: &DelayFinding, now: u64) -> String {
         all.push(("Mail from", finding.senders.join(", ")));
     }
     all.extend([
-        ("Provider", provider(finding)),
+        ("Provider", describe_provider(finding)),
         ("Held by", describe_cause(finding)),
         ("Set by", set_by),
         ("Until", describe_constraint_end),
         ("Last error", last_error.unwrap_or_default()),
-        ("Limits", limits(finding)),
+        ("Limits", describe_limits(finding)),
         ("Now", describe_activity(finding)),
-        ("Waiting", describe_waiting(finding)),
+        ("Waiting", describe_waiting_mail(finding)),
         ("Empty", describe_forecast(finding, now)),
     ]);
-    labelled_lines(&all)
+    format_labelled_lines(&all)
 }
 
 /// Formats the output line for a suppression entry that covers the queried address.
-pub fn suppression(entry: &Entry) -> String {
+pub fn format_suppression(entry: &SuppressionEntry) -> String {
     let (address, tenant, cause) = (&entry.address, &entry.tenant, entry.cause.as_str());
-    let end = entry.expires_ms.map_or("it is removed".into(), format_time);
-    let text = format!(
+    let end = entry
+        .expires_ms
+        .map_or("it is removed".into(), format_rfc3339);
+    let format_finding = format!(
         "{address} is on the suppression list of tenant {tenant} ({cause}) until {end}, so that \
          tenant's mail to it is not sent; see `postroad suppress remove`"
     );
-    labelled_lines(&[("Suppressed", text)])
+    format_labelled_lines(&[("Suppressed", format_finding)])
 }
 
-pub fn suppression_json(entry: &Entry) -> Value {
+pub fn suppression_json(entry: &SuppressionEntry) -> Value {
     json!({
         "tenant": entry.tenant, "address": entry.address, "cause": entry.cause.as_str(),
         "expires_ms": entry.expires_ms,
     })
 }
 
-fn provider(finding: &DelayFinding) -> String {
+fn describe_provider(finding: &DelayFinding) -> String {
     let names = finding.providers.join(", ");
-    let names = or_fallback(&names, "unknown");
+    let names = non_empty_or(&names, "unknown");
     if finding.hosts.is_empty() {
         names.to_owned()
     } else {
@@ -105,12 +110,12 @@ pub fn describe_cause(finding: &DelayFinding) -> String {
             (None, None) => "nothing".into(),
         };
     };
-    let text = or_fallback(&binding.text, kind_name(binding));
+    let format_finding = non_empty_or(&binding.text, constraint_kind_name(binding));
     let (bound, involved) = (finding.constrained_nodes, finding.involved_nodes);
     if bound < involved {
-        format!("{text} (on {bound} of {involved} delivery nodes)")
+        format!("{format_finding} (on {bound} of {involved} delivery nodes)")
     } else {
-        text.to_owned()
+        format_finding.to_owned()
     }
 }
 
@@ -118,7 +123,7 @@ fn until(binding: &Constraint, now: u64) -> String {
     if binding.left_ms > 0 {
         return format_future_time(now.saturating_add(binding.left_ms), now);
     }
-    let text = match binding.kind() {
+    let format_finding = match binding.kind() {
         ConstraintKind::Paused => "it is resumed with `postroad resume`",
         ConstraintKind::HostsDown => "a host takes mail again",
         ConstraintKind::NoAllocator => "the control group has a leader; see `postroad status`",
@@ -128,91 +133,91 @@ fn until(binding: &Constraint, now: u64) -> String {
         }
         ConstraintKind::ProviderPause | ConstraintKind::Unspecified => "no end is known",
     };
-    text.to_owned()
+    format_finding.to_owned()
 }
 
-fn limits(finding: &DelayFinding) -> String {
+fn describe_limits(finding: &DelayFinding) -> String {
     if finding.responding_nodes == 0 {
         return "unknown".into();
     }
     let all: Vec<String> = finding.limits.iter().filter_map(limit).collect();
-    or_fallback(&all.join("; "), "none").to_owned()
+    non_empty_or(&all.join("; "), "none").to_owned()
 }
 
 /// Formats a cluster-wide rate or connection limit. Returns `None` if all its values are unlimited.
-fn limit(limit: &SharedLimit) -> Option<String> {
+fn limit(format_limit: &SharedLimit) -> Option<String> {
     let numbers = [
-        (limit.connections, "connection(s)"),
-        (limit.per_second, "a second"),
-        (limit.per_minute, "a minute"),
-        (limit.per_hour, "an hour"),
+        (format_limit.connections, "connection(s)"),
+        (format_limit.per_second, "a second"),
+        (format_limit.per_minute, "a minute"),
+        (format_limit.per_hour, "an hour"),
     ];
     let set = numbers.into_iter().filter(|(number, _)| *number > 0);
     let set: Vec<String> = set
         .map(|(number, unit)| format!("{number} {unit}"))
         .collect();
-    let field = match limit.field.as_str() {
+    let field = match format_limit.field.as_str() {
         "" => String::new(),
         field => format!(" ({field})"),
     };
-    (!set.is_empty()).then(|| format!("{}: {}{field}", limit.key, set.join(", ")))
+    (!set.is_empty()).then(|| format!("{}: {}{field}", format_limit.key, set.join(", ")))
 }
 
 fn describe_activity(finding: &DelayFinding) -> String {
     if finding.responding_nodes == 0 {
         return "unknown".into();
     }
-    let mut text = format!(
+    let mut format_finding = format!(
         "{} connection(s), {:.1} messages a second, on {} delivery node(s)",
         finding.connections,
         finding.measured_per_second(),
         finding.responding_nodes
     );
     if finding.unresponsive_nodes > 0 {
-        text += &format!("; {} more did not answer", finding.unresponsive_nodes);
+        format_finding += &format!("; {} more did not answer", finding.unresponsive_nodes);
     }
-    text
+    format_finding
 }
 
-fn describe_waiting(finding: &DelayFinding) -> String {
+fn describe_waiting_mail(finding: &DelayFinding) -> String {
     let least = |is_cut: bool| if is_cut { "at least " } else { "" };
     let (count, destination) = (finding.waiting, &finding.request.destination);
-    let mut text = format!(
+    let mut format_finding = format!(
         "{}{count} message(s) for {destination}",
         least(finding.is_sampled)
     );
     if finding.has_all_tenants {
-        text += ", of all tenants and classes";
+        format_finding += ", of all tenants and classes";
     }
     if finding.held > 0 {
-        text += &format!("; {} more are held until they are released", finding.held);
+        format_finding += &format!("; {} more are held until they are released", finding.held);
     }
     if finding.provider_waiting > count {
         let (least, all) = (least(finding.is_lower_bound), finding.provider_waiting);
-        text += &format!("; {least}{all} for all domains of this provider");
+        format_finding += &format!("; {least}{all} for all domains of this provider");
     }
-    text
+    format_finding
 }
 
 fn describe_forecast(finding: &DelayFinding, now: u64) -> String {
     let after = |pause_ms: u64| match pause_ms {
         0 => String::new(),
-        ms => format!(", after a pause of {}", format_span(ms)),
+        ms => format!(", after a pause of {}", format_time_span(ms)),
     };
-    let text = match finding.forecast() {
-        Forecast::Empty => return "now".into(),
-        Forecast::NoNode => return "unknown, as no delivery node answered".into(),
-        Forecast::BlockedIndefinitely => {
+    let format_finding = match finding.forecast() {
+        QueueDrainForecast::Empty => return "now".into(),
+        QueueDrainForecast::NoNode => return "unknown, as no delivery node answered".into(),
+        QueueDrainForecast::BlockedIndefinitely => {
             return "unknown, as delivery is stopped and that has no end yet".into();
         }
-        Forecast::Failing => return "unknown, as attempts fail".into(),
-        Forecast::NoRate { pause_ms } => {
+        QueueDrainForecast::Failing => return "unknown, as attempts fail".into(),
+        QueueDrainForecast::NoRate { pause_ms } => {
             format!(
                 "unknown{}: no rate is declared, and none is measured now",
                 after(pause_ms)
             )
         }
-        Forecast::In {
+        QueueDrainForecast::In {
             total_ms,
             pause_ms,
             per_hour,
@@ -226,22 +231,22 @@ fn describe_forecast(finding: &DelayFinding, now: u64) -> String {
             },
             format_future_time(now.saturating_add(total_ms), now),
             after(pause_ms),
-            basis_name(basis),
-            rate(per_hour)
+            rate_source_name(basis),
+            format_rate(per_hour)
         ),
     };
-    format!("{text}; deferred mail waits for its own retry time")
+    format!("{format_finding}; deferred mail waits for its own retry time")
 }
 
 /// Formats a rate: per second with at most one decimal if that is at least 1, otherwise per hour.
-fn rate(per_hour: u64) -> String {
+fn format_rate(per_hour: u64) -> String {
     match per_hour {
         0..3_600 => format!("{per_hour} an hour"),
         _ => format!("{} a second", (per_hour as f64 / 360.0).round() / 10.0),
     }
 }
 
-fn basis_name(basis: RateSource) -> &'static str {
+fn rate_source_name(basis: RateSource) -> &'static str {
     match basis {
         RateSource::Constraint => "allowed",
         RateSource::Measured => "measured",
@@ -249,7 +254,7 @@ fn basis_name(basis: RateSource) -> &'static str {
     }
 }
 
-fn kind_name(constraint: &Constraint) -> &'static str {
+fn constraint_kind_name(constraint: &Constraint) -> &'static str {
     match constraint.kind() {
         ConstraintKind::Unspecified => "other",
         ConstraintKind::Paused => "paused",
@@ -267,32 +272,32 @@ pub fn to_json(finding: &DelayFinding, now: u64) -> Value {
     let constraint = finding.binding.as_ref().map(|binding| {
         let until_ms = (binding.left_ms > 0).then_some(now.saturating_add(binding.left_ms));
         json!({
-            "kind": kind_name(binding), "text": binding.text, "set_by": binding.set_by, "until_ms": until_ms,
+            "kind": constraint_kind_name(binding), "text": binding.text, "set_by": binding.set_by, "until_ms": until_ms,
             "per_hour": binding.per_hour, "nodes": finding.constrained_nodes,
         })
     });
     let retry = finding.failures.as_ref().map(|failed| {
         json!({
-            "kind": "retry", "text": failed.last_error, "set_by": RETRY_FIELD,
+            "kind": "retry", "text": failed.last_error, "set_by": RETRY_SETTING_NAME,
             "until_ms": failed.next_try_ms, "per_hour": 0, "nodes": 0,
         })
     });
     let constraint = constraint.or(retry);
     let last_error = finding.failures.as_ref().map(|failed| &failed.last_error);
-    let one = |limit: &SharedLimit| {
+    let one = |format_limit: &SharedLimit| {
         json!({
-            "key": limit.key, "field": limit.field, "connections": limit.connections,
-            "per_second": limit.per_second, "per_minute": limit.per_minute, "per_hour": limit.per_hour,
+            "key": format_limit.key, "field": format_limit.field, "connections": format_limit.connections,
+            "per_second": format_limit.per_second, "per_minute": format_limit.per_minute, "per_hour": format_limit.per_hour,
         })
     };
     let limits: Vec<Value> = finding.limits.iter().map(one).collect();
     let empty_ms = match finding.forecast() {
-        Forecast::Empty => Some(now),
-        Forecast::In { total_ms, .. } => Some(now.saturating_add(total_ms)),
-        Forecast::NoNode
-        | Forecast::BlockedIndefinitely
-        | Forecast::Failing
-        | Forecast::NoRate { .. } => None,
+        QueueDrainForecast::Empty => Some(now),
+        QueueDrainForecast::In { total_ms, .. } => Some(now.saturating_add(total_ms)),
+        QueueDrainForecast::NoNode
+        | QueueDrainForecast::BlockedIndefinitely
+        | QueueDrainForecast::Failing
+        | QueueDrainForecast::NoRate { .. } => None,
     };
     json!({
         "destination": finding.request.destination, "providers": finding.providers, "hosts": finding.hosts,

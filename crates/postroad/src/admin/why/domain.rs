@@ -5,26 +5,26 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use events::Kind;
+use events::EventKind;
 use futures::{StreamExt, TryStreamExt, stream};
 use proto::WAITING_FOR_LIMIT;
 use proto::v1::{DestinationSummary, ItemFilter, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 
-use super::CONCURRENCY;
-use super::finding::{DelayFinding, Failures};
-use crate::admin::item::{attempt_count, due_ms};
+use super::CONCURRENT_QUERIES_MAX;
+use super::finding::{DelayFinding, FailedAttemptSummary};
+use crate::admin::item::{attempt_count, next_attempt_unix_ms};
 use crate::failure::Failure;
 use crate::settings::pacing::Why;
 
 /// Maximum queue items read to explain a domain's delays: ten pages.
-pub const ITEMS_MAX: usize = 10_000;
+pub const ITEMS_READ_MAX: usize = 10_000;
 /// Maximum (tenant, sender domain) pairs whose route is queried: two rounds of concurrent requests.
-const SENDERS_MAX: usize = 2 * CONCURRENCY;
+const QUERIED_SENDERS_MAX: usize = 2 * CONCURRENT_QUERIES_MAX;
 /// Maximum recent deferral events searched to find the most recently deferred item.
-const EVENTS_MAX: usize = 100;
+const DEFERRAL_EVENTS_SEARCHED_MAX: usize = 100;
 /// Timeout for the event history query, so that a slow history does not hold up the output.
-const HISTORY_TIMEOUT: Duration = Duration::from_secs(2);
+const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Builds the request that asks the delivery nodes what delays this item's route.
 pub fn why_request(item: &ItemSummary, class: &str) -> WhyRequest {
@@ -42,7 +42,7 @@ fn sender_domain(item: &ItemSummary) -> &str {
 }
 
 /// Up to `limit` unfinished items of the chosen tenant and class, and whether there may be more.
-pub async fn list(
+pub async fn list_unfinished_items(
     client: &QueueClient,
     destination: &str,
     settings: &Why,
@@ -53,7 +53,10 @@ pub async fn list(
         tenant: settings.tenant.clone().unwrap_or_default(),
         ..ItemFilter::default()
     };
-    let (mut items, more) = client.admin().list(&filter, limit).await?;
+    let (mut items, more) = client
+        .admin_client()
+        .list_queue_items(&filter, limit)
+        .await?;
     let class = settings.class.as_ref();
     items.retain(|item| item.state != "Settled" && class.is_none_or(|class| *class == item.class));
     Ok((items, more))
@@ -61,7 +64,7 @@ pub async fn list(
 
 /// Returns one finding per route of the domain's mail, the route with the most items first. Never
 /// empty.
-pub async fn explain(
+pub async fn explain_delays_by_route(
     client: &QueueClient,
     destination: &str,
     settings: &Why,
@@ -71,7 +74,7 @@ pub async fn explain(
     // Skip the listing if the destination has no queued mail, because a listing without matches
     // scans the whole queue.
     let (items, more) = if queued.iter().any(|one| one.destination == destination) {
-        list(client, destination, settings, limit).await?
+        list_unfinished_items(client, destination, settings, limit).await?
     } else {
         (Vec::new(), false)
     };
@@ -83,7 +86,7 @@ pub async fn explain(
     }
     let mut senders: Vec<Vec<&ItemSummary>> = senders.into_values().collect();
     senders.sort_by_key(|items| Reverse(items.len()));
-    let firsts = senders.iter().take(SENDERS_MAX);
+    let firsts = senders.iter().take(QUERIED_SENDERS_MAX);
     let mut requests: Vec<WhyRequest> = firsts.map(|all| why_request(all[0], class)).collect();
     if requests.is_empty() {
         requests.push(WhyRequest {
@@ -97,7 +100,10 @@ pub async fn explain(
         let answer = client.explain_delay(request.clone()).await?;
         Ok::<_, Failure>(DelayFinding::new(&request, &answer, queued))
     });
-    let answers: Vec<DelayFinding> = questions.buffered(CONCURRENCY).try_collect().await?;
+    let answers: Vec<DelayFinding> = questions
+        .buffered(CONCURRENT_QUERIES_MAX)
+        .try_collect()
+        .await?;
 
     let routes = group_by_route(answers, senders);
     let has_several = routes.len() > 1;
@@ -106,12 +112,12 @@ pub async fn explain(
     for (mut finding, items) in routes {
         finding.has_all_tenants = false;
         if is_narrowed {
-            finding.narrow_to(&items, more);
+            finding.restrict_counts_to(&items, more);
         }
         if has_several {
             finding.senders = describe_senders(&items);
         }
-        finding.failures = failures(client, &items).await;
+        finding.failures = summarize_failed_attempts(client, &items).await;
         let mut paused = items.iter().filter(|item| !item.paused.is_empty());
         finding.paused = paused.next().map(|item| item.paused.clone());
         findings.push(finding);
@@ -119,8 +125,8 @@ pub async fn explain(
     Ok(findings)
 }
 
-/// Groups the senders whose responses describe the same route. A sender that was not queried joins
-/// its tenant's first route, or else the route with the most items.
+/// Groups the senders whose delivery node responses describe the same route. A sender that was not
+/// queried joins its tenant's first route, or else the route with the most queue items.
 fn group_by_route(
     answers: Vec<DelayFinding>,
     senders: Vec<Vec<&ItemSummary>>,
@@ -154,11 +160,14 @@ fn describe_senders(items: &[&ItemSummary]) -> Vec<String> {
     let mut all: Vec<String> = items.iter().map(describe).collect();
     all.sort();
     all.dedup();
-    all.truncate(SENDERS_MAX);
+    all.truncate(QUERIED_SENDERS_MAX);
     all
 }
 
-async fn failures(client: &QueueClient, items: &[&ItemSummary]) -> Option<Failures> {
+async fn summarize_failed_attempts(
+    client: &QueueClient,
+    items: &[&ItemSummary],
+) -> Option<FailedAttemptSummary> {
     let has_failed = |item: &&ItemSummary| {
         let is_error = !item.reason.is_empty() && !item.reason.starts_with(WAITING_FOR_LIMIT);
         is_error && item.state != "Held" && attempt_count(item) > 0
@@ -168,29 +177,35 @@ async fn failures(client: &QueueClient, items: &[&ItemSummary]) -> Option<Failur
     // history is consulted below only if the errors differ.
     let mut last = *failed.iter().max_by_key(|item| item.arrived_ms)?;
     if failed.iter().any(|item| item.reason != last.reason) {
-        last = last_deferred(client, &failed).await.unwrap_or(last);
+        last = most_recently_deferred_item(client, &failed)
+            .await
+            .unwrap_or(last);
     }
     let waiting = failed.iter().filter(|item| item.state == "Waiting");
-    Some(Failures {
+    Some(FailedAttemptSummary {
         items: failed.len() as u64,
         last_error: last.reason.clone(),
-        next_try_ms: waiting.map(|item| due_ms(item)).min(),
+        next_try_ms: waiting.map(|item| next_attempt_unix_ms(item)).min(),
     })
 }
 
 /// The item with the latest deferral in the history. The queue keeps no times of attempts.
-async fn last_deferred<'a>(
+async fn most_recently_deferred_item<'a>(
     client: &QueueClient,
     items: &[&'a ItemSummary],
 ) -> Option<&'a ItemSummary> {
-    let filter = events::Filter {
+    let filter = events::EventFilter {
         recipient: Some(format!("@{}", items.first()?.destination)),
-        kinds: vec![Kind::Deferred],
+        kinds: vec![EventKind::Deferred],
         since_ms: items.iter().map(|item| item.arrived_ms).min()?,
-        ..events::Filter::default()
+        ..events::EventFilter::default()
     };
     let history = client.history();
-    let events = tokio::time::timeout(HISTORY_TIMEOUT, history.find(&filter, EVENTS_MAX)).await;
+    let events = tokio::time::timeout(
+        HISTORY_QUERY_TIMEOUT,
+        history.find_events(&filter, DEFERRAL_EVENTS_SEARCHED_MAX),
+    )
+    .await;
     events.ok()?.ok()?.iter().rev().find_map(|event| {
         let message = proto::ulid_bytes(event.message);
         let mut items = items.iter().copied();

@@ -11,9 +11,10 @@ use proto::v1::{
 
 /// Length in seconds of the window over which a node counts `NodeExplanation.accepted`.
 const ACCEPTED_WINDOW_SECONDS: u64 = 10;
-const HOUR_SECONDS: u64 = 3_600;
+const SECONDS_PER_HOUR: u64 = 3_600;
 
-/// The delivery status of one destination's provider.
+/// What delays mail to one destination: the limits, constraints and backlog of its mailbox
+/// provider, merged from all delivery nodes.
 #[derive(Clone, Debug, Default)]
 pub struct DelayFinding {
     pub request: WhyRequest,
@@ -48,14 +49,14 @@ pub struct DelayFinding {
     pub is_lower_bound: bool,
     /// The senders that this finding covers, if the destination's mail takes several routes.
     pub senders: Vec<String>,
-    pub failures: Option<Failures>,
+    pub failures: Option<FailedAttemptSummary>,
     /// Why the queue is not leasing some items, as last reported by the delivery nodes.
     pub paused: Option<String>,
 }
 
 /// The waiting items whose last attempt failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Failures {
+pub struct FailedAttemptSummary {
     pub items: u64,
     pub last_error: String,
     /// When the next item is due, in Unix milliseconds. `None` if all are currently being
@@ -63,9 +64,9 @@ pub struct Failures {
     pub next_try_ms: Option<u64>,
 }
 
-/// When the provider's queue will be empty.
+/// An estimate of when all queued mail for a mailbox provider will have been sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Forecast {
+pub enum QueueDrainForecast {
     Empty,
     /// No delivery node answered.
     NoNode,
@@ -117,13 +118,17 @@ impl DelayFinding {
             found.involved_nodes += usize::from(node.in_hand > 0 || node.binding.is_some());
             found.connections += u64::from(node.connections);
             found.measured_per_hour +=
-                u64::from(node.accepted) * (HOUR_SECONDS / ACCEPTED_WINDOW_SECONDS);
+                u64::from(node.accepted) * (SECONDS_PER_HOUR / ACCEPTED_WINDOW_SECONDS);
             found.is_lower_bound |= node.more_destinations;
         }
 
         let constraints = answer.nodes.iter().filter_map(|node| node.binding.as_ref());
         let constraints: Vec<&Constraint> = constraints.collect();
-        if let Some(binding) = constraints.iter().copied().min_by_key(|one| rank(one)) {
+        if let Some(binding) = constraints
+            .iter()
+            .copied()
+            .min_by_key(|one| restrictiveness_sort_key(one))
+        {
             found.constrained_nodes = constraints
                 .iter()
                 .filter(|one| one.kind == binding.kind)
@@ -146,7 +151,7 @@ impl DelayFinding {
     }
 
     /// Restricts the counts to `items`. `more` means that not all items were read.
-    pub fn narrow_to(&mut self, items: &[&ItemSummary], more: bool) {
+    pub fn restrict_counts_to(&mut self, items: &[&ItemSummary], more: bool) {
         let others = self.provider_waiting - self.waiting;
         self.held = items.iter().filter(|item| item.state == "Held").count() as u64;
         self.waiting = items.len() as u64 - self.held;
@@ -163,7 +168,7 @@ impl DelayFinding {
 
     /// Combines a destination's routes into one finding: the first delayed route, with the total
     /// counts.
-    pub fn total(routes: &[DelayFinding]) -> DelayFinding {
+    pub fn combine_routes(routes: &[DelayFinding]) -> DelayFinding {
         let mut all = routes.iter();
         let first = all.find(|one| one.binding.is_some() || one.failures.is_some());
         let first = first.or(routes.first()).cloned().unwrap_or_default();
@@ -177,29 +182,32 @@ impl DelayFinding {
 
     /// Returns the provider's current acceptance rate in messages per second.
     pub fn measured_per_second(&self) -> f64 {
-        self.measured_per_hour as f64 / HOUR_SECONDS as f64
+        self.measured_per_hour as f64 / SECONDS_PER_HOUR as f64
     }
 
     /// Estimates the time to drain: the remaining pause plus the backlog at the best known rate.
-    pub fn forecast(&self) -> Forecast {
+    pub fn forecast(&self) -> QueueDrainForecast {
         if self.responding_nodes == 0 {
-            return Forecast::NoNode;
+            return QueueDrainForecast::NoNode;
         }
         if self.provider_waiting == 0 && !self.is_lower_bound {
-            return Forecast::Empty;
+            return QueueDrainForecast::Empty;
         }
         if (self.failures.as_ref()).is_some_and(|failed| failed.items >= self.waiting) {
-            return Forecast::Failing;
+            return QueueDrainForecast::Failing;
         }
         let pause_ms = match self.blocking_constraint().map(|stop| stop.left_ms) {
-            Some(0) => return Forecast::BlockedIndefinitely,
+            Some(0) => return QueueDrainForecast::BlockedIndefinitely,
             left => left.unwrap_or(0),
         };
-        let Some((per_hour, basis)) = self.rate() else {
-            return Forecast::NoRate { pause_ms };
+        let Some((per_hour, basis)) = self.best_known_rate_per_hour() else {
+            return QueueDrainForecast::NoRate { pause_ms };
         };
-        let sending_ms = self.provider_waiting.saturating_mul(HOUR_SECONDS * 1_000) / per_hour;
-        Forecast::In {
+        let sending_ms = self
+            .provider_waiting
+            .saturating_mul(SECONDS_PER_HOUR * 1_000)
+            / per_hour;
+        QueueDrainForecast::In {
             total_ms: pause_ms.saturating_add(sending_ms),
             pause_ms,
             per_hour,
@@ -222,11 +230,11 @@ impl DelayFinding {
     }
 
     /// Returns the best known nonzero rate in messages per hour, and its source.
-    fn rate(&self) -> Option<(u64, RateSource)> {
+    fn best_known_rate_per_hour(&self) -> Option<(u64, RateSource)> {
         let allowed = self.binding.as_ref().map_or(0, |binding| binding.per_hour);
         let declared = self.limits.iter().flat_map(|limit| {
             [
-                u64::from(limit.per_second) * HOUR_SECONDS,
+                u64::from(limit.per_second) * SECONDS_PER_HOUR,
                 u64::from(limit.per_minute) * 60,
                 u64::from(limit.per_hour),
             ]
@@ -243,7 +251,7 @@ impl DelayFinding {
 
 /// Returns a constraint's sort key, where the lowest is the most restrictive. Orders by kind, with
 /// unknown kinds last, then by longest duration.
-fn rank(constraint: &Constraint) -> (bool, i32, Reverse<(bool, u64)>) {
+fn restrictiveness_sort_key(constraint: &Constraint) -> (bool, i32, Reverse<(bool, u64)>) {
     let unknown = constraint.kind() == ConstraintKind::Unspecified;
     let lasts = (constraint.left_ms == 0, constraint.left_ms);
     (unknown, constraint.kind, Reverse(lasts))

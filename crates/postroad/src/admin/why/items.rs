@@ -3,18 +3,18 @@
 use proto::v1::{ItemSummary, ShowResponse};
 use serde_json::{Value, json};
 
-use super::display::{self, labelled_lines};
+use super::display::{self, format_labelled_lines};
 use super::finding::DelayFinding;
-use crate::admin::history::text::{format_future_time, or_fallback};
+use crate::admin::history::text::{format_future_time, non_empty_or};
 use crate::admin::item::{
-    self, attempt_count, due_ms, format_item_number, format_message_id, reason,
+    self, attempt_count, format_item_number, format_message_id, next_attempt_unix_ms, reason,
 };
 use crate::failure::Failure;
 use crate::settings::MessageSelector;
 
 /// An item's stage of delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub enum DeliveryStage {
     Held,
     /// The item was deferred, and its retry time has not come.
     Deferred,
@@ -24,33 +24,33 @@ pub enum Stage {
     Settled,
 }
 
-impl Stage {
-    pub fn of_item(item: &ItemSummary, now: u64) -> Stage {
+impl DeliveryStage {
+    pub fn of_item(item: &ItemSummary, now: u64) -> DeliveryStage {
         // An item that was never tried has no retry time, even if the queue's clock is ahead of
         // ours.
         let was_tried = attempt_count(item) > 0 || !item.reason.is_empty();
         match item.state.as_str() {
-            "Held" => Stage::Held,
-            "Leased" => Stage::Leased,
-            "Settled" => Stage::Settled,
-            _ if !item.limit.is_empty() && !item.node.is_empty() => Stage::Due,
-            _ if was_tried && item.due_ms > now => Stage::Deferred,
-            _ => Stage::Due,
+            "Held" => DeliveryStage::Held,
+            "Leased" => DeliveryStage::Leased,
+            "Settled" => DeliveryStage::Settled,
+            _ if !item.limit.is_empty() && !item.node.is_empty() => DeliveryStage::Due,
+            _ if was_tried && item.due_ms > now => DeliveryStage::Deferred,
+            _ => DeliveryStage::Due,
         }
     }
 
     /// Returns whether the delivery nodes must be queried to explain the wait.
     pub fn depends_on_provider(self) -> bool {
-        matches!(self, Stage::Due | Stage::Leased)
+        matches!(self, DeliveryStage::Due | DeliveryStage::Leased)
     }
 
     fn name(self) -> &'static str {
         match self {
-            Stage::Held => "held",
-            Stage::Deferred => "deferred",
-            Stage::Due => "due",
-            Stage::Leased => "leased",
-            Stage::Settled => "settled",
+            DeliveryStage::Held => "held",
+            DeliveryStage::Deferred => "deferred",
+            DeliveryStage::Due => "due",
+            DeliveryStage::Leased => "leased",
+            DeliveryStage::Settled => "settled",
         }
     }
 }
@@ -92,7 +92,7 @@ pub fn select_items(
 
 /// Describes a message that has left the queue.
 pub fn describe_finished(id: &str, ending: &str) -> String {
-    labelled_lines(&[
+    format_labelled_lines(&[
         ("Message", id.to_owned()),
         (
             "State",
@@ -114,8 +114,8 @@ pub fn text(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Str
         "Item",
         format!("{id} to {destination}, tenant {tenant}, class {class}"),
     )];
-    match Stage::of_item(item, now) {
-        Stage::Held => all.extend([
+    match DeliveryStage::of_item(item, now) {
+        DeliveryStage::Held => all.extend([
             ("State", "held".to_owned()),
             ("Held by", format!("a hold on this item: {}", reason(item))),
             (
@@ -123,7 +123,7 @@ pub fn text(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Str
                 format!("it is released with `postroad queue release {id}`"),
             ),
         ]),
-        Stage::Deferred => all.extend([
+        DeliveryStage::Deferred => all.extend([
             (
                 "State",
                 format!("deferred, tried {} time(s)", attempt_count(item)),
@@ -137,40 +137,40 @@ pub fn text(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Str
                 "Until",
                 format!(
                     "{}; `postroad queue retry {id}` makes it due now",
-                    format_future_time(due_ms(item), now)
+                    format_future_time(next_attempt_unix_ms(item), now)
                 ),
             ),
         ]),
-        Stage::Settled => all.extend([
+        DeliveryStage::Settled => all.extend([
             ("State", format!("settled; {}", reason(item))),
             ("Held by", "nothing".to_owned()),
         ]),
-        Stage::Leased => {
-            let node = or_fallback(&item.node, "a delivery node");
+        DeliveryStage::Leased => {
+            let node = non_empty_or(&item.node, "a delivery node");
             all.push((
                 "State",
                 format!("in an attempt at {node}, or waiting for its turn there"),
             ));
         }
-        Stage::Due if item.paused.is_empty() => {
+        DeliveryStage::Due if item.paused.is_empty() => {
             all.push(("State", format!("due; {}", reason(item))))
         }
-        Stage::Due => all.push((
+        DeliveryStage::Due => all.push((
             "State",
             format!("due, but no delivery node takes it now: {}", item.paused),
         )),
     }
-    let mut text = labelled_lines(&all);
+    let mut describe_item = format_labelled_lines(&all);
     if let Some(finding) = finding {
-        text += &display::text(finding, now);
+        describe_item += &display::text(finding, now);
     }
-    text
+    describe_item
 }
 
 /// Returns the item's JSON as in `queue list`, plus its stage and the finding.
 pub fn to_json(item: &ItemSummary, finding: Option<&DelayFinding>, now: u64) -> Value {
-    let mut all = item::json(item);
-    all["stage"] = json!(Stage::of_item(item, now).name());
+    let mut all = item::to_json(item);
+    all["stage"] = json!(DeliveryStage::of_item(item, now).name());
     all["why"] = finding.map_or(Value::Null, |finding| display::to_json(finding, now));
     all
 }
@@ -184,14 +184,14 @@ mod tests {
 
     const ID: &str = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
 
-    fn named(suffix: &str) -> MessageSelector {
+    fn message_selector(suffix: &str) -> MessageSelector {
         format!("{ID}{suffix}").parse().unwrap()
     }
 
-    fn queued(state: &str, reason: &str, due_ms: u64) -> ItemSummary {
+    fn queued_item(state: &str, reason: &str, due_ms: u64) -> ItemSummary {
         ItemSummary {
             item: Some(ItemRef {
-                message: ulid_bytes(named("").message),
+                message: ulid_bytes(message_selector("").message),
                 number: 1,
             }),
             destination: "example.com".into(),
@@ -207,14 +207,18 @@ mod tests {
 
     #[test]
     fn an_unknown_message_fails_and_a_finished_one_does_not() {
-        let unknown = select_items(&ShowResponse::default(), named(""), None, None).unwrap_err();
+        let unknown =
+            select_items(&ShowResponse::default(), message_selector(""), None, None).unwrap_err();
         assert!(unknown.to_string().contains("does not know"), "{unknown}");
         let done = ShowResponse {
             found: true,
             finished: "delivered".into(),
             ..ShowResponse::default()
         };
-        assert_eq!(select_items(&done, named(""), None, None), Ok(Vec::new()));
+        assert_eq!(
+            select_items(&done, message_selector(""), None, None),
+            Ok(Vec::new())
+        );
         assert!(describe_finished(ID, "delivered").contains("\nState: finished: delivered;"));
     }
 
@@ -222,30 +226,30 @@ mod tests {
     fn number_tenant_and_class_choose_items() {
         let found = ShowResponse {
             found: true,
-            items: vec![queued("Waiting", "", 0)],
+            items: vec![queued_item("Waiting", "", 0)],
             ..ShowResponse::default()
         };
         assert_eq!(
-            select_items(&found, named(".1"), Some("shop"), Some("bulk")).unwrap(),
+            select_items(&found, message_selector(".1"), Some("shop"), Some("bulk")).unwrap(),
             found.items
         );
-        assert!(select_items(&found, named(".2"), None, None).is_err());
-        assert!(select_items(&found, named(""), Some("bank"), None).is_err());
-        assert!(select_items(&found, named(""), None, Some("default")).is_err());
+        assert!(select_items(&found, message_selector(".2"), None, None).is_err());
+        assert!(select_items(&found, message_selector(""), Some("bank"), None).is_err());
+        assert!(select_items(&found, message_selector(""), None, Some("default")).is_err());
     }
 
     #[test]
     fn only_due_and_leased_items_depend_on_their_provider() {
         for (item, depends) in [
-            (queued("Held", "by eve", 0), false),
-            (queued("Settled", "", 0), false),
-            (queued("Waiting", "451 later", 2_000), false),
-            (queued("Waiting", "451 later", 1_000), true),
-            (queued("Waiting", "", 2_000), true),
-            (queued("Leased", "451 later", 2_000), true),
+            (queued_item("Held", "by eve", 0), false),
+            (queued_item("Settled", "", 0), false),
+            (queued_item("Waiting", "451 later", 2_000), false),
+            (queued_item("Waiting", "451 later", 1_000), true),
+            (queued_item("Waiting", "", 2_000), true),
+            (queued_item("Leased", "451 later", 2_000), true),
         ] {
             assert_eq!(
-                Stage::of_item(&item, 1_000).depends_on_provider(),
+                DeliveryStage::of_item(&item, 1_000).depends_on_provider(),
                 depends,
                 "{item:?}"
             );
@@ -254,7 +258,7 @@ mod tests {
 
     #[test]
     fn deferred_item_shows_reply_retry_time_and_setting() {
-        let item = queued("Waiting", "451 later\r\nUntil: \x1b[2J", 300_000);
+        let item = queued_item("Waiting", "451 later\r\nUntil: \x1b[2J", 300_000);
         let expected = format!(
             "Item: {ID}.1 to example.com, tenant shop, class bulk\n\
              State: deferred, tried 1 time(s)\n\
@@ -270,14 +274,17 @@ mod tests {
     fn remaining_stages_describe_the_item_state() {
         let leased = ItemSummary {
             node: "delivery-1".into(),
-            ..queued("Leased", "", 0)
+            ..queued_item("Leased", "", 0)
         };
         let parked = ItemSummary {
             paused: "421 busy".into(),
-            ..queued("Waiting", "", 0)
+            ..queued_item("Waiting", "", 0)
         };
-        let settled = queued("Settled", "its sender is told", 0);
-        let (held, due) = (queued("Held", "held by eve", 0), queued("Waiting", "", 0));
+        let settled = queued_item("Settled", "its sender is told", 0);
+        let (held, due) = (
+            queued_item("Held", "held by eve", 0),
+            queued_item("Waiting", "", 0),
+        );
         for (item, part) in [
             (&held, "held by eve\nUntil: it is released"),
             (&settled, "its sender is told\nHeld by: nothing\n"),

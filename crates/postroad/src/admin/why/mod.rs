@@ -12,14 +12,14 @@ use futures::{StreamExt, TryStreamExt, stream};
 use proto::v1::{DestinationSummary, ItemSummary, WhyRequest};
 use rpc::QueueClient;
 use serde_json::{Value, json};
-use suppression::{Entry, SuppressionTable};
+use suppression::{SuppressionEntry, SuppressionTable};
 use util::clock::unix_ms;
 
-use super::names::{self, Selection};
-use super::table::sanitize;
+use super::names::{self, MailSelection};
+use super::table::sanitize_for_terminal;
 use super::{connect, print_json};
 use crate::failure::Failure;
-use crate::settings::pacing::{Subject, Why};
+use crate::settings::pacing::{Why, WhyCommandTarget};
 use crate::settings::{MessageSelector, Output};
 
 mod display;
@@ -31,10 +31,11 @@ mod overview;
 mod tests;
 
 use finding::DelayFinding;
-use items::Stage;
+use items::DeliveryStage;
 
-/// Maximum concurrent requests. Each waits up to two seconds for an unresponsive node.
-const CONCURRENCY: usize = 8;
+/// Maximum concurrent requests to the queue. Each may wait up to two seconds for an unresponsive
+/// delivery node.
+const CONCURRENT_QUERIES_MAX: usize = 8;
 
 /// Runs `postroad why`.
 ///
@@ -44,11 +45,11 @@ pub async fn run(settings: Why) -> Result<(), Failure> {
     let client = connect(&settings.connection)?;
     match &settings.subject {
         None => overview::run(&client, &settings).await,
-        Some(Subject::Message(named)) => message(&client, *named, &settings).await,
-        Some(Subject::Destination(name)) => {
+        Some(WhyCommandTarget::Message(named)) => message(&client, *named, &settings).await,
+        Some(WhyCommandTarget::Destination(name)) => {
             explain_destination(&client, name, None, &settings).await
         }
-        Some(Subject::Address {
+        Some(WhyCommandTarget::Address {
             address,
             destination: name,
         }) => explain_destination(&client, name, Some(address), &settings).await,
@@ -63,7 +64,7 @@ pub struct DelayCause {
 
 /// Asks the delivery nodes what delays mail to `destination`, on the route of `item` or else the
 /// default route. Does not read the queue's items.
-pub async fn delay_cause(
+pub async fn query_delay_cause(
     client: &QueueClient,
     destination: &str,
     item: Option<&ItemSummary>,
@@ -84,8 +85,8 @@ pub async fn delay_cause(
     })
 }
 
-fn selection<'a>(settings: &'a Why, destination: Option<&'a str>) -> Selection<'a> {
-    Selection {
+fn selection_from_flags<'a>(settings: &'a Why, destination: Option<&'a str>) -> MailSelection<'a> {
+    MailSelection {
         tenant: settings.tenant.as_deref(),
         classes: settings.class.as_slice(),
         destination,
@@ -99,17 +100,19 @@ async fn explain_destination(
     address: Option<&str>,
     settings: &Why,
 ) -> Result<(), Failure> {
-    let queued = client.admin().summary(0).await?.destinations;
-    let routes = domain::explain(client, name, settings, &queued, domain::ITEMS_MAX).await?;
-    let total = DelayFinding::total(&routes);
+    let queued = client.admin_client().queue_summary(0).await?.destinations;
+    let routes =
+        domain::explain_delays_by_route(client, name, settings, &queued, domain::ITEMS_READ_MAX)
+            .await?;
+    let total = DelayFinding::combine_routes(&routes);
     if total.waiting + total.held == 0 {
-        names::warn_about_unknown_names(client, selection(settings, Some(name))).await;
+        names::warn_about_unknown_names(client, selection_from_flags(settings, Some(name))).await;
         if !name.contains(['.', ':']) {
             eprintln!("postroad: if you meant a message: an id has 26 letters and digits");
         }
     }
     let suppressed = match address {
-        Some(address) => suppressions(client, address, settings).await?,
+        Some(address) => find_suppressions(client, address, settings).await?,
         None => Vec::new(),
     };
     let now = unix_ms();
@@ -124,7 +127,7 @@ async fn explain_destination(
         return Ok(());
     }
     for entry in &suppressed {
-        print!("{}", display::suppression(entry));
+        print!("{}", display::format_suppression(entry));
     }
     let blocks: Vec<String> = routes.iter().map(|one| display::text(one, now)).collect();
     print!("{}", blocks.join("\n"));
@@ -133,29 +136,33 @@ async fn explain_destination(
 
 /// Returns the suppression entries that cover an address, from the selected tenant's list or else
 /// from all tenants' lists.
-async fn suppressions(
+async fn find_suppressions(
     client: &QueueClient,
     address: &str,
     settings: &Why,
-) -> Result<Vec<Entry>, Failure> {
+) -> Result<Vec<SuppressionEntry>, Failure> {
     // An invalid address cannot be on a list.
     let Ok(address) = suppression::normalize_address(address) else {
         return Ok(Vec::new());
     };
-    if !client.records().available() {
+    if !client.records_client().is_supported() {
         return Ok(Vec::new());
     }
     let tenants = match &settings.tenant {
         Some(tenant) => vec![tenant.clone()],
-        None => names::tenants(client).await.unwrap_or_else(|| {
+        None => names::fetch_tenant_names(client).await.unwrap_or_else(|| {
             let default = resource::DEFAULT_NAMESPACE;
             eprintln!("postroad: warning: only the suppression list of the tenant {default} was searched; name another with --tenant");
             vec![default.to_owned()]
         }),
     };
     let lists = SuppressionTable::open(client).await?;
-    let lookups = stream::iter(&tenants).map(|tenant| lists.covering(tenant, &address));
-    let found: Vec<Vec<Entry>> = lookups.buffered(CONCURRENCY).try_collect().await?;
+    let lookups =
+        stream::iter(&tenants).map(|tenant| lists.entries_covering_address(tenant, &address));
+    let found: Vec<Vec<SuppressionEntry>> = lookups
+        .buffered(CONCURRENT_QUERIES_MAX)
+        .try_collect()
+        .await?;
     Ok(found.into_iter().flatten().collect())
 }
 
@@ -164,20 +171,24 @@ async fn message(
     named: MessageSelector,
     settings: &Why,
 ) -> Result<(), Failure> {
-    let found = client.admin().show(named.message).await?;
+    let found = client.admin_client().message_details(named.message).await?;
     let (tenant, class) = (settings.tenant.as_deref(), settings.class.as_deref());
     let chosen = items::select_items(&found, named, tenant, class)?;
     let now = unix_ms();
-    let needs_query = |item: &ItemSummary| Stage::of_item(item, now).depends_on_provider();
+    let needs_query = |item: &ItemSummary| DeliveryStage::of_item(item, now).depends_on_provider();
     // Fetch the queue summary once for all items, because it reads every destination of every
     // shard.
     let queued = if chosen.iter().any(needs_query) {
-        client.admin().summary(0).await?.destinations
+        client.admin_client().queue_summary(0).await?.destinations
     } else {
         Vec::new()
     };
-    let queries = stream::iter(&chosen).map(|item| query_provider(client, item, &queued, now));
-    let findings: Vec<Option<DelayFinding>> = queries.buffered(CONCURRENCY).try_collect().await?;
+    let queries =
+        stream::iter(&chosen).map(|item| query_provider_delay(client, item, &queued, now));
+    let findings: Vec<Option<DelayFinding>> = queries
+        .buffered(CONCURRENT_QUERIES_MAX)
+        .try_collect()
+        .await?;
     let (id, explained) = (named.message.to_string(), chosen.iter().zip(&findings));
     if settings.output == Output::Json {
         let all: Vec<Value> = explained
@@ -187,7 +198,7 @@ async fn message(
     } else if chosen.is_empty() {
         print!(
             "{}",
-            items::describe_finished(&id, &sanitize(&found.finished))
+            items::describe_finished(&id, &sanitize_for_terminal(&found.finished))
         );
     } else {
         let all: Vec<String> = explained
@@ -200,13 +211,13 @@ async fn message(
 
 /// Queries the delivery nodes about an item's provider. Returns `None` if the item waits for
 /// something else.
-async fn query_provider(
+async fn query_provider_delay(
     client: &QueueClient,
     item: &ItemSummary,
     queued: &[DestinationSummary],
     now: u64,
 ) -> Result<Option<DelayFinding>, Failure> {
-    if !Stage::of_item(item, now).depends_on_provider() {
+    if !DeliveryStage::of_item(item, now).depends_on_provider() {
         return Ok(None);
     }
     let request = domain::why_request(item, &item.class);

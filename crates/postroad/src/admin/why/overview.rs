@@ -9,26 +9,27 @@ use serde_json::{Value, json};
 use util::clock::unix_ms;
 
 use super::finding::DelayFinding;
-use super::{CONCURRENCY, display, domain, selection};
-use crate::admin::table::{sanitize, table, truncate_text};
+use super::{CONCURRENT_QUERIES_MAX, display, domain, selection_from_flags};
+use crate::admin::table::{sanitize_for_terminal, table, truncate_text};
 use crate::admin::{names, print_json};
 use crate::failure::Failure;
 use crate::settings::Output;
 use crate::settings::pacing::Why;
 
 /// Maximum domains explained. Each may cost a scan of the queue.
-const DOMAINS_MAX: usize = 10;
+const EXPLAINED_DOMAINS_MAX: usize = 10;
 /// Maximum items read per domain: one page.
-const ITEMS_MAX: usize = 1_000;
+const ITEMS_READ_PER_DOMAIN_MAX: usize = 1_000;
 /// Maximum characters of a delay's cause in the table. `postroad why DOMAIN` shows the full text.
 const CAUSE_CHARS_MAX: usize = 160;
 
 pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
-    let queued = client.admin().summary(0).await?.destinations;
+    let queued = client.admin_client().queue_summary(0).await?.destinations;
     let largest_destinations: Vec<String> = if settings.tenant.is_some() || settings.class.is_some()
     {
         // Count from a listing, because the queue summary is not broken down by tenant or class.
-        let (items, _) = domain::list(client, "", settings, domain::ITEMS_MAX).await?;
+        let (items, _) =
+            domain::list_unfinished_items(client, "", settings, domain::ITEMS_READ_MAX).await?;
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
         for item in items {
             *counts.entry(item.destination).or_default() += 1;
@@ -43,15 +44,28 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
         with_mail.map(|one| one.destination.clone()).collect()
     };
     if largest_destinations.is_empty() {
-        names::warn_about_unknown_names(client, selection(settings, None)).await;
+        names::warn_about_unknown_names(client, selection_from_flags(settings, None)).await;
     }
-    let questions = stream::iter(largest_destinations.iter().take(DOMAINS_MAX))
-        .map(|name| domain::explain(client, name, settings, &queued, ITEMS_MAX));
-    let routes: Vec<Vec<DelayFinding>> = questions.buffered(CONCURRENCY).try_collect().await?;
+    let questions =
+        stream::iter(largest_destinations.iter().take(EXPLAINED_DOMAINS_MAX)).map(|name| {
+            domain::explain_delays_by_route(
+                client,
+                name,
+                settings,
+                &queued,
+                ITEMS_READ_PER_DOMAIN_MAX,
+            )
+        });
+    let routes: Vec<Vec<DelayFinding>> = questions
+        .buffered(CONCURRENT_QUERIES_MAX)
+        .try_collect()
+        .await?;
     let mut findings: Vec<DelayFinding> = routes.into_iter().flatten().collect();
     findings.sort_by_key(|one| Reverse(one.waiting + one.held));
     let (more, now) = (
-        largest_destinations.len().saturating_sub(DOMAINS_MAX),
+        largest_destinations
+            .len()
+            .saturating_sub(EXPLAINED_DOMAINS_MAX),
         unix_ms(),
     );
     if settings.output == Output::Json {
@@ -63,7 +77,7 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
     } else if findings.is_empty() {
         println!("no mail is waiting");
     } else {
-        let rows: Vec<Vec<String>> = findings.iter().map(row).collect();
+        let rows: Vec<Vec<String>> = findings.iter().map(finding_table_row).collect();
         let heading = ["DESTINATION", "WAITING", "HELD", "PROVIDER", "HELD BY"];
         print!("{}", table(&heading, &rows));
         if more > 0 {
@@ -73,15 +87,15 @@ pub async fn run(client: &QueueClient, settings: &Why) -> Result<(), Failure> {
     Ok(())
 }
 
-fn row(finding: &DelayFinding) -> Vec<String> {
+fn finding_table_row(finding: &DelayFinding) -> Vec<String> {
     let more = if finding.is_sampled { "+" } else { "" };
     vec![
-        sanitize(&finding.request.destination),
+        sanitize_for_terminal(&finding.request.destination),
         format!("{}{more}", finding.waiting),
         finding.held.to_string(),
-        sanitize(&finding.providers.join(", ")),
+        sanitize_for_terminal(&finding.providers.join(", ")),
         truncate_text(
-            &sanitize(&display::describe_cause(finding)),
+            &sanitize_for_terminal(&display::describe_cause(finding)),
             CAUSE_CHARS_MAX,
         ),
     ]

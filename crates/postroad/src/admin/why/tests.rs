@@ -13,7 +13,7 @@ use super::finding::DelayFinding;
 
 /// Builds the response of a delivery node that holds mail for gmail, which is limited to 10
 /// messages a second.
-fn node(accepted: u32) -> NodeExplanation {
+fn gmail_node_explanation(accepted: u32) -> NodeExplanation {
     NodeExplanation {
         provider: "gmail".into(),
         hosts: vec!["mx1.google.com".into(), "mx2.google.com".into()],
@@ -31,7 +31,7 @@ fn node(accepted: u32) -> NodeExplanation {
     }
 }
 
-fn constrained_node(
+fn constrained_node_explanation(
     kind: ConstraintKind,
     left_ms: u64,
     per_hour: u32,
@@ -45,7 +45,7 @@ fn constrained_node(
             left_ms,
             per_hour,
         }),
-        ..node(accepted)
+        ..gmail_node_explanation(accepted)
     }
 }
 
@@ -85,8 +85,8 @@ fn assert_output_contains(finding: &DelayFinding, parts: &[&str]) {
 #[test]
 fn rate_limit_is_the_cause_and_determines_forecast() {
     let finding = finding_for(&why_response(vec![
-        constrained_node(Rate, 0, 36_000, 50),
-        constrained_node(Rate, 0, 36_000, 48),
+        constrained_node_explanation(Rate, 0, 36_000, 50),
+        constrained_node_explanation(Rate, 0, 36_000, 48),
     ]));
     assert_eq!(
         text(&finding, 0),
@@ -108,7 +108,7 @@ fn rate_limit_is_the_cause_and_determines_forecast() {
 
 #[test]
 fn forecast_uses_measured_rate_without_constraint() {
-    let mut finding = finding_for(&why_response(vec![node(25)]));
+    let mut finding = finding_for(&why_response(vec![gmail_node_explanation(25)]));
     let rate = "(in 40m 0s), at the measured rate of 2.5 a second";
     assert_output_contains(&finding, &["Held by: nothing\nSet by: -\nUntil: -\n", rate]);
     (finding.waiting, finding.provider_waiting) = (0, 0);
@@ -119,15 +119,15 @@ fn forecast_uses_measured_rate_without_constraint() {
 fn most_restrictive_constraint_wins_and_idle_nodes_are_ignored() {
     let idle = NodeExplanation {
         in_hand: 0,
-        ..node(0)
+        ..gmail_node_explanation(0)
     };
-    let mut newer = constrained_node(Rate, 0, 0, 0);
+    let mut newer = constrained_node_explanation(Rate, 0, 0, 0);
     newer.binding.as_mut().unwrap().kind = 0;
     let nodes = vec![
         newer,
-        constrained_node(Connections, 0, 0, 10),
-        constrained_node(HostsDown, 0, 0, 0),
-        node(0),
+        constrained_node_explanation(Connections, 0, 0, 10),
+        constrained_node_explanation(HostsDown, 0, 0, 0),
+        gmail_node_explanation(0),
         idle,
     ];
     // One node's hosts are down, but another node delivers, so there is still a drain forecast.
@@ -140,7 +140,7 @@ fn most_restrictive_constraint_wins_and_idle_nodes_are_ignored() {
 
 #[test]
 fn forecast_adds_pause_and_uses_lowest_declared_rate() {
-    let mut longer = constrained_node(ProviderPause, 600_000, 0, 0);
+    let mut longer = constrained_node_explanation(ProviderPause, 600_000, 0, 0);
     longer.limits.push(SharedLimit {
         key: "pool default".into(),
         per_minute: 50,
@@ -151,13 +151,16 @@ fn forecast_adds_pause_and_uses_lowest_declared_rate() {
         "(spec.pacing); pool default: 50 a minute\n",
         "(in 2h 10m), after a pause of 10m 0s, at the declared rate of 3000 an hour",
     ];
-    let nodes = vec![constrained_node(ProviderPause, 1_000, 0, 0), longer];
+    let nodes = vec![
+        constrained_node_explanation(ProviderPause, 1_000, 0, 0),
+        longer,
+    ];
     assert_output_contains(&finding_for(&why_response(nodes)), &parts);
 }
 
 #[test]
 fn expiry_of_learned_rate_is_not_a_pause() {
-    let finding = finding_for(&why_response(vec![constrained_node(
+    let finding = finding_for(&why_response(vec![constrained_node_explanation(
         SlowedDown, 900_000, 6_000, 0,
     )]));
     assert_output_contains(
@@ -168,7 +171,9 @@ fn expiry_of_learned_rate_is_not_a_pause() {
 
 #[test]
 fn no_forecast_for_indefinite_pause_or_unknown_rate() {
-    let endless = finding_for(&why_response(vec![constrained_node(Paused, 0, 0, 50)]));
+    let endless = finding_for(&why_response(vec![constrained_node_explanation(
+        Paused, 0, 0, 50,
+    )]));
     assert_output_contains(
         &endless,
         &[
@@ -178,7 +183,7 @@ fn no_forecast_for_indefinite_pause_or_unknown_rate() {
     );
     assert_eq!(to_json(&endless, 0)["empty_ms"], Value::Null);
 
-    let mut unlimited = constrained_node(Paused, 60_000, 0, 0);
+    let mut unlimited = constrained_node_explanation(Paused, 60_000, 0, 0);
     unlimited.limits.clear();
     let parts = [
         "Limits: none\n",
@@ -205,7 +210,7 @@ fn output_notes_incomplete_counts() {
     let mut finding = finding_for(&WhyResponse {
         more_destinations: true,
         silent_nodes: 1,
-        ..why_response(vec![node(10)])
+        ..why_response(vec![gmail_node_explanation(10)])
     });
     finding.has_all_tenants = true;
     finding.held = 3;
@@ -220,7 +225,7 @@ fn output_notes_incomplete_counts() {
 
 #[test]
 fn control_characters_in_replies_are_escaped() {
-    let mut hostile = constrained_node(ProviderPause, 1_000, 0, 0);
+    let mut hostile = constrained_node_explanation(ProviderPause, 1_000, 0, 0);
     hostile.hosts = vec!["mx\u{202e}".into()];
     hostile.binding.as_mut().unwrap().text = "421\nEmpty: now\x1b[2J".into();
     let parts = ["(hosts: mx?)", "Held by: 421 Empty: now?[2J\n"];

@@ -6,32 +6,34 @@ use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
-use webhook::stored::{Action, DeadLetter, Shard};
+use web::{FormParams, Page, StatusTone};
+use webhook::stored::{Action, DeadLetter, ShardRecords};
 
-use crate::admin::sink::list::{Summary, summaries};
+use crate::admin::sink::list::{WebhookSummary, fetch_webhook_summaries};
 use crate::admin::sink::{list_dead_letters, send_request, send_request_to_all, webhook_shards};
-use crate::admin::table::format_span;
-use crate::console::Console;
-use crate::console::page::{respond, shell_quote, status, with_read_timeout};
-use crate::console::reports::paging::paged;
+use crate::admin::table::format_time_span;
+use crate::console::ConsoleState;
+use crate::console::page::{
+    http_status_for_failure, page_response, shell_quote, with_read_timeout,
+};
+use crate::console::reports::paging::paginate_rows;
 use crate::failure::Failure;
-use crate::settings::Moment;
+use crate::settings::TimeArgument;
 
-const PATH: &str = "/applications/webhook";
+const WEBHOOK_PAGE_PATH: &str = "/applications/webhook";
 
-fn link(name: &str) -> String {
-    web::url(PATH, &[("name", name)])
+fn webhook_page_url(name: &str) -> String {
+    web::url_with_query(WEBHOOK_PAGE_PATH, &[("name", name)])
 }
 
-fn state_badge(sink: &Summary) -> Markup {
-    let tone = match sink.state() {
-        "ok" => Tone::Good,
-        "suspended" => Tone::Neutral,
-        "behind" => Tone::Warn,
-        _ => Tone::Bad,
+fn state_badge(sink: &WebhookSummary) -> Markup {
+    let tone = match sink.state_label() {
+        "ok" => StatusTone::Good,
+        "suspended" => StatusTone::Neutral,
+        "behind" => StatusTone::Warn,
+        _ => StatusTone::Bad,
     };
-    web::badge(tone, sink.state())
+    web::badge(tone, sink.state_label())
 }
 
 pub fn empty_state() -> Markup {
@@ -40,21 +42,27 @@ pub fn empty_state() -> Markup {
 }
 
 /// Renders the table of all webhooks.
-pub async fn list(console: &Console, params: &Params) -> Result<Markup, Failure> {
+pub async fn render_webhook_table(
+    console: &ConsoleState,
+    params: &FormParams,
+) -> Result<Markup, Failure> {
     let shards = webhook_shards(&console.client).await?;
-    let sinks: Vec<(String, Summary)> = summaries(&shards).await?.into_iter().collect();
+    let sinks: Vec<(String, WebhookSummary)> = fetch_webhook_summaries(&shards)
+        .await?
+        .into_iter()
+        .collect();
     if sinks.is_empty() {
         return Ok(empty_state());
     }
-    let (shown, pager) = paged(&sinks, params, "webhooks", "/applications");
+    let (shown, pager) = paginate_rows(&sinks, params, "webhooks", "/applications");
     let rows = html! {
         @for (name, sink) in shown {
             tr {
-                td { a href=(link(name)) { (name) } }
+                td { a href=(webhook_page_url(name)) { (name) } }
                 td { (state_badge(sink)) }
-                td.num { (format_span(sink.lag_ms)) }
+                td.num { (format_time_span(sink.lag_ms)) }
                 td.num { (web::format_number(sink.sent)) }
-                td.num { a href=(link(name)) { (web::format_number(sink.dead_letters as u64)) } }
+                td.num { a href=(webhook_page_url(name)) { (web::format_number(sink.dead_letters as u64)) } }
                 td.wide { (sink.problem.as_deref().unwrap_or_default()) }
             }
         }
@@ -70,48 +78,61 @@ pub async fn list(console: &Console, params: &Params) -> Result<Markup, Failure>
     Ok(html! { (web::table("Webhooks", &headings, rows)) (pager) })
 }
 
-async fn find(console: &Console, name: &str) -> Result<(Vec<Shard>, Summary), Failure> {
+async fn find_webhook(
+    console: &ConsoleState,
+    name: &str,
+) -> Result<(Vec<ShardRecords>, WebhookSummary), Failure> {
     let shards = webhook_shards(&console.client).await?;
-    let sink = summaries(&shards).await?.remove(name).ok_or_else(|| {
-        Failure::usage("There is no such webhook. The page Applications lists those that run.")
-    })?;
+    let sink = fetch_webhook_summaries(&shards)
+        .await?
+        .remove(name)
+        .ok_or_else(|| {
+            Failure::usage("There is no such webhook. The page Applications lists those that run.")
+        })?;
     Ok((shards, sink))
 }
 
-fn page(name: &str) -> Page {
+fn webhook_page_layout(name: &str) -> Page {
     let command = format!("postroad sink dead-letters {}", shell_quote(name));
     Page::new("Webhook", "/applications").command(command)
 }
 
-pub async fn show(State(console): State<Console>, uri: Uri) -> Response {
-    let params = Params::from_uri(&uri);
+pub async fn show_webhook(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    let params = FormParams::from_uri(&uri);
     let name = params.get("name").unwrap_or_default();
-    let content = with_read_timeout(details(&console, name, &params, outcome(&params))).await;
-    respond(&console, page(name), content)
+    let content = with_read_timeout(render_webhook_details(
+        &console,
+        name,
+        &params,
+        outcome_notice(&params),
+    ))
+    .await;
+    page_response(&console, webhook_page_layout(name), content)
 }
 
-fn outcome(params: &Params) -> Markup {
+fn outcome_notice(params: &FormParams) -> Markup {
     let text = match params.get("done") {
         Some("test") => "The receiver accepted the test event.",
         Some("replay") => "The events will be sent again. The lag shows the progress.",
         Some("redeliver") => "The dead letters were sent again.",
         _ => return html! {},
     };
-    web::notice(Tone::Good, html! { (text) })
+    web::notice(StatusTone::Good, html! { (text) })
 }
 
-async fn details(
-    console: &Console,
+async fn render_webhook_details(
+    console: &ConsoleState,
     name: &str,
-    params: &Params,
+    params: &FormParams,
     notice: Markup,
 ) -> Result<Markup, Failure> {
-    let (shards, sink) = find(console, name).await?;
-    // Reading all dead letters is bounded, because delivery nodes limit their number in each shard.
+    let (shards, sink) = find_webhook(console, name).await?;
+    // Reading all dead letters is affordable, because delivery nodes limit their number per webhook
+    // and shard.
     let found = list_dead_letters(&shards, name).await?;
     let newest_first = found.into_iter().rev();
     let dead: Vec<DeadLetter> = newest_first.map(|(_, letter)| letter.value).collect();
-    let (shown, pager) = paged(&dead, params, "page", &link(name));
+    let (shown, pager) = paginate_rows(&dead, params, "page", &webhook_page_url(name));
     let since = params.get("since").unwrap_or("1h");
     let replay = html! {
         label { "Send again since" input name="since" size="20" value=(since) required; }
@@ -122,7 +143,7 @@ async fn details(
         dl.facts {
             dt { "Name" } dd { (name) }
             dt { "State" } dd { (state_badge(&sink)) }
-            dt { "Lag" } dd { (format_span(sink.lag_ms)) }
+            dt { "Lag" } dd { (format_time_span(sink.lag_ms)) }
             dt { "Events sent" } dd { (web::format_number(sink.sent)) }
             @if let Some(problem) = &sink.problem { dt { "Problem" } dd { (problem) } }
         }
@@ -146,7 +167,7 @@ async fn details(
 
 fn form(name: &str, action: &str, fields: Markup) -> Markup {
     html! {
-        form.toolbar method="post" action=(PATH) {
+        form.toolbar method="post" action=(WEBHOOK_PAGE_PATH) {
             input type="hidden" name="name" value=(name);
             input type="hidden" name="do" value=(action);
             (fields)
@@ -180,13 +201,16 @@ fn dead_letter_table(shown: &[DeadLetter]) -> Markup {
     )
 }
 
-fn parse_action(form: &Params, now: u64) -> Result<Action, Failure> {
-    match form.get("do") {
+fn parse_action(render_action_form: &FormParams, now: u64) -> Result<Action, Failure> {
+    match render_action_form.get("do") {
         Some("test") => Ok(Action::Test(())),
         Some("redeliver") => Ok(Action::Redeliver(())),
         Some("replay") => {
-            let since = form.get("since").unwrap_or_default().parse::<Moment>();
-            let since_ms = since.map_err(Failure::usage)?.at_ms(now);
+            let since = render_action_form
+                .get("since")
+                .unwrap_or_default()
+                .parse::<TimeArgument>();
+            let since_ms = since.map_err(Failure::usage)?.to_unix_ms(now);
             if since_ms > now {
                 return Err(Failure::usage(
                     "The start lies in the future. Enter an earlier time.",
@@ -198,9 +222,13 @@ fn parse_action(form: &Params, now: u64) -> Result<Action, Failure> {
     }
 }
 
-async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Failure> {
-    let action = parse_action(form, unix_ms())?;
-    let (shards, _) = find(console, name).await?;
+async fn perform_action(
+    console: &ConsoleState,
+    name: &str,
+    render_action_form: &FormParams,
+) -> Result<(), Failure> {
+    let action = parse_action(render_action_form, unix_ms())?;
+    let (shards, _) = find_webhook(console, name).await?;
     match action {
         // `shards` is not empty, because the webhook was found in one.
         Action::Test(()) => send_request(&shards[0], name, action).await.map(drop),
@@ -210,17 +238,26 @@ async fn perform(console: &Console, name: &str, form: &Params) -> Result<(), Fai
     }
 }
 
-pub async fn act(State(console): State<Console>, body: Bytes) -> Response {
-    let form = Params::parse(&body);
-    let name = form.get("name").unwrap_or_default();
-    let Err(failure) = perform(&console, name, &form).await else {
-        let fields = [("name", name), ("done", form.get("do").unwrap_or_default())];
-        return Redirect::to(&web::url(PATH, &fields)).into_response();
+pub async fn handle_action_form(State(console): State<ConsoleState>, body: Bytes) -> Response {
+    let render_action_form = FormParams::parse(&body);
+    let name = render_action_form.get("name").unwrap_or_default();
+    let Err(failure) = perform_action(&console, name, &render_action_form).await else {
+        let fields = [
+            ("name", name),
+            ("done", render_action_form.get("do").unwrap_or_default()),
+        ];
+        return Redirect::to(&web::url_with_query(WEBHOOK_PAGE_PATH, &fields)).into_response();
     };
-    let status = status(&failure);
-    let notice = web::notice(Tone::Bad, html! { (failure.to_string()) });
-    let content = with_read_timeout(details(&console, name, &form, notice)).await;
-    respond(&console, page(name).status(status), content)
+    let status = http_status_for_failure(&failure);
+    let notice = web::notice(StatusTone::Bad, html! { (failure.to_string()) });
+    let content = with_read_timeout(render_webhook_details(
+        &console,
+        name,
+        &render_action_form,
+        notice,
+    ))
+    .await;
+    page_response(&console, webhook_page_layout(name).status(status), content)
 }
 
 #[cfg(test)]
@@ -229,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_replay_needs_a_start_in_the_past() {
-        let action = |text: &str| parse_action(&Params::parse(text.as_bytes()), 100_000);
+        let action = |text: &str| parse_action(&FormParams::parse(text.as_bytes()), 100_000);
         assert!(matches!(
             action("do=replay&since=1m"),
             Ok(Action::Replay(40_000))

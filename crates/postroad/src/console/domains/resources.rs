@@ -7,16 +7,17 @@ use bytes::Bytes;
 use prost::Message;
 use resource::document::{AccountBody, DomainBody};
 use resource::{
-    Catalog, CompiledResources, DocumentKey, DocumentKind, Documents, apex, domain_of_key,
+    Catalog, CompiledResources, ConfigDocumentStore, DocumentKey, DocumentKind, domain_of_key,
+    strip_wildcard_prefix,
 };
 
-use crate::admin::get::read_bodies;
-use crate::admin::suppress::own_tenant;
-use crate::console::{Console, page};
+use crate::admin::get::read_document_bodies;
+use crate::admin::suppress::tenant_restriction;
+use crate::console::{ConsoleState, page};
 use crate::failure::Failure;
 
 /// The parts of the config that the pages display.
-pub struct Resources {
+pub struct DeclaredResources {
     pub catalog: Catalog,
     /// The declared domains, sorted by domain name. Excludes retired domains, which remain only for
     /// queued mail.
@@ -30,8 +31,8 @@ pub struct Resources {
 
 /// Returns the resource directory to read. It holds all tenants' resources, so this is `None` for a
 /// tenant.
-pub fn directory(console: &Console) -> Option<&Path> {
-    let is_admin = own_tenant(&console.client).is_none();
+pub fn admin_resource_dir(console: &ConsoleState) -> Option<&Path> {
+    let is_admin = tenant_restriction(&console.client).is_none();
     console.files.as_deref().filter(|_| is_admin)
 }
 
@@ -43,51 +44,51 @@ pub async fn run_blocking<T: Send + 'static>(
     joined.map_err(Failure::failed)?
 }
 
-impl Resources {
-    pub async fn read(console: &Console) -> Result<Resources, Failure> {
-        if let Some(dir) = directory(console).map(Path::to_owned) {
+impl DeclaredResources {
+    pub async fn read(console: &ConsoleState) -> Result<DeclaredResources, Failure> {
+        if let Some(dir) = admin_resource_dir(console).map(Path::to_owned) {
             let work = move || {
                 let compiled = crate::resource_dir::compile_dir(&dir);
                 let (compiled, _) = compiled.map_err(Failure::failed)?;
-                Ok(Resources::from_files(&compiled))
+                Ok(DeclaredResources::from_files(&compiled))
             };
             return run_blocking(work).await;
         }
-        if own_tenant(&console.client).is_some() {
+        if tenant_restriction(&console.client).is_some() {
             let bodies =
-                page::with_read_timeout(console.client.config().tenant_resources()).await?;
+                page::with_read_timeout(console.client.config_client().tenant_resources()).await?;
             let keys: Vec<String> = bodies.keys().cloned().collect();
-            return run_blocking(move || Ok(Resources::from_queue(&keys, bodies))).await;
+            return run_blocking(move || Ok(DeclaredResources::from_queue(&keys, bodies))).await;
         }
-        // Request the status first: it fails immediately if rejected, whereas the watch would keep
-        // retrying.
-        let view = page::with_read_timeout(console.client.config().status()).await?;
+        // Request the config status before watching the config: the status call fails at once if
+        // access is denied, whereas the watch would keep retrying.
+        let view = page::with_read_timeout(console.client.config_client().status()).await?;
         let bodies = if view.documents.is_empty() {
             BTreeMap::new()
         } else {
-            page::with_read_timeout(read_bodies(&console.client)).await?
+            page::with_read_timeout(read_document_bodies(&console.client)).await?
         };
         let keys: Vec<String> = view.documents.into_iter().map(|one| one.key).collect();
-        run_blocking(move || Ok(Resources::from_queue(&keys, bodies))).await
+        run_blocking(move || Ok(DeclaredResources::from_queue(&keys, bodies))).await
     }
 
-    pub fn from_files(compiled: &CompiledResources) -> Resources {
+    pub fn from_files(compiled: &CompiledResources) -> DeclaredResources {
         let documents = compiled.documents.iter();
         let bodies = documents.map(|one| (one.key.clone(), one.body.clone()));
         let keys = compiled.keys.iter();
         let keys =
             keys.map(|one| DocumentKey::new(DocumentKind::DkimKey, &one.namespace, &one.name));
-        Resources::new(compiled.catalog(), &bodies.collect(), keys.collect())
+        DeclaredResources::new(compiled.to_catalog(), &bodies.collect(), keys.collect())
     }
 
     /// Builds the resources from the queue's config documents. `keys` also lists encrypted
     /// documents, whose bodies only delivery nodes receive.
-    fn from_queue(keys: &[String], bodies: BTreeMap<String, Bytes>) -> Resources {
+    fn from_queue(keys: &[String], bodies: BTreeMap<String, Bytes>) -> DeclaredResources {
         let bodies: BTreeMap<DocumentKey, Bytes> = bodies
             .into_iter()
             .filter_map(|(key, body)| Some((key.parse::<DocumentKey>().ok()?, body)))
             .collect();
-        let mut documents = Documents::default();
+        let mut documents = ConfigDocumentStore::default();
         // Ignore invalid documents here. Nodes report them, and `postroad config status` shows
         // them.
         let _ = documents.apply_changes(bodies.clone(), []);
@@ -95,8 +96,8 @@ impl Resources {
             .iter()
             .filter_map(|key| key.parse::<DocumentKey>().ok());
         let keys = keys.filter(|key| key.kind == DocumentKind::DkimKey);
-        Resources::new(
-            documents.catalog(&Catalog::default()),
+        DeclaredResources::new(
+            documents.build_catalog(&Catalog::default()),
             &bodies,
             keys.collect(),
         )
@@ -106,38 +107,38 @@ impl Resources {
         catalog: Catalog,
         bodies: &BTreeMap<DocumentKey, Bytes>,
         dkim_keys: Vec<DocumentKey>,
-    ) -> Resources {
-        let mut domains = decode_all::<DomainBody>(bodies, DocumentKind::RelayDomain);
+    ) -> DeclaredResources {
+        let mut domains = decode_documents_of_kind::<DomainBody>(bodies, DocumentKind::RelayDomain);
         domains.retain(|(_, body)| body.retired.is_none());
         domains.sort_by(|a, b| a.1.domain.cmp(&b.1.domain));
         let webhooks = bodies
             .keys()
             .filter(|key| key.kind == DocumentKind::EventSink);
-        Resources {
+        DeclaredResources {
             catalog,
             webhooks: webhooks.cloned().collect(),
             domains,
-            accounts: decode_all(bodies, DocumentKind::SubmissionAccount),
+            accounts: decode_documents_of_kind(bodies, DocumentKind::SubmissionAccount),
             dkim_keys,
         }
     }
 
     /// Returns the DKIM selectors of a declared domain. A wildcard domain without keys uses those
     /// of its parent domain.
-    pub fn selectors(&self, declared: &str) -> Vec<String> {
-        let Some(key) = self.key_of(declared) else {
+    pub fn dkim_selectors(&self, declared: &str) -> Vec<String> {
+        let Some(key) = self.domain_document_key(declared) else {
             return Vec::new();
         };
-        let own = self.own_selectors(key);
-        match self.key_of(apex(declared)) {
+        let own = self.own_dkim_selectors(key);
+        match self.domain_document_key(strip_wildcard_prefix(declared)) {
             Some(parent) if own.is_empty() && parent.namespace == key.namespace => {
-                self.own_selectors(parent)
+                self.own_dkim_selectors(parent)
             }
             _ => own,
         }
     }
 
-    fn key_of(&self, declared: &str) -> Option<&DocumentKey> {
+    fn domain_document_key(&self, declared: &str) -> Option<&DocumentKey> {
         let found = self
             .domains
             .iter()
@@ -145,7 +146,7 @@ impl Resources {
         found.map(|(key, _)| key)
     }
 
-    fn own_selectors(&self, domain: &DocumentKey) -> Vec<String> {
+    fn own_dkim_selectors(&self, domain: &DocumentKey) -> Vec<String> {
         let prefix = format!("{}-", domain.name);
         let selector = |key: &DocumentKey| {
             let selector = key.name.strip_prefix(prefix.as_str())?;
@@ -158,7 +159,7 @@ impl Resources {
     }
 }
 
-fn decode_all<T: Message + Default>(
+fn decode_documents_of_kind<T: Message + Default>(
     bodies: &BTreeMap<DocumentKey, Bytes>,
     kind: DocumentKind,
 ) -> Vec<(DocumentKey, T)> {
@@ -198,13 +199,13 @@ spec: {domain: hr.example, outbound: {}}
         let bodies = documents.map(|one| (one.key.to_string(), one.body.clone()));
         let keys = ["DkimKey/default/shop-s1", "DkimKey/other/hr-s2"].map(String::from);
         for resources in [
-            Resources::from_files(&compiled),
-            Resources::from_queue(&keys, bodies.collect()),
+            DeclaredResources::from_files(&compiled),
+            DeclaredResources::from_queue(&keys, bodies.collect()),
         ] {
             assert_eq!(resources.domains.len(), 3);
-            assert_eq!(resources.selectors("shop.example"), ["s1"]);
-            assert_eq!(resources.selectors("*.shop.example"), ["s1"]);
-            assert!(resources.selectors("hr.example").is_empty());
+            assert_eq!(resources.dkim_selectors("shop.example"), ["s1"]);
+            assert_eq!(resources.dkim_selectors("*.shop.example"), ["s1"]);
+            assert!(resources.dkim_selectors("hr.example").is_empty());
         }
     }
 }

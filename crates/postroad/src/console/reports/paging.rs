@@ -1,18 +1,26 @@
 //! Splits a list that is already in memory into pages.
 
 use maud::{Markup, html};
-use web::Params;
+use web::FormParams;
 
 /// Rows on one page.
-pub const PAGE_ROWS: usize = 50;
+pub const ROWS_PER_PAGE: usize = 50;
 
 /// Returns the rows of the page selected by the query field `name`, and links to the adjacent
 /// pages. `link` is the list's URL without that field.
-pub fn paged<'a, T>(rows: &'a [T], params: &Params, name: &str, link: &str) -> (&'a [T], Markup) {
-    let last = rows.len().div_ceil(PAGE_ROWS).max(1);
+pub fn paginate_rows<'a, T>(
+    rows: &'a [T],
+    params: &FormParams,
+    name: &str,
+    link: &str,
+) -> (&'a [T], Markup) {
+    let last = rows.len().div_ceil(ROWS_PER_PAGE).max(1);
     let requested = params.get(name).and_then(|text| text.parse::<usize>().ok());
     let page = requested.unwrap_or(1).clamp(1, last);
-    let (start, end) = ((page - 1) * PAGE_ROWS, rows.len().min(page * PAGE_ROWS));
+    let (start, end) = (
+        (page - 1) * ROWS_PER_PAGE,
+        rows.len().min(page * ROWS_PER_PAGE),
+    );
     let separator = if link.contains('?') { '&' } else { '?' };
     let href = |page: usize| format!("{link}{separator}{name}={page}");
     let links = html! {
@@ -40,11 +48,16 @@ mod tests {
             ("page=2", 50, 50, "page=3"),
             ("page=18446744073709551615", 100, 20, "page=2"),
         ] {
-            let (shown, links) = paged(&rows, &Params::parse(query.as_bytes()), "page", "/a?b=c");
+            let (shown, links) = paginate_rows(
+                &rows,
+                &FormParams::parse(query.as_bytes()),
+                "page",
+                "/a?b=c",
+            );
             assert_eq!((shown[0], shown.len()), (first, length), "{query}");
             assert!(links.0.contains(&format!("/a?b=c&amp;{link}")), "{query}");
         }
-        let (shown, links) = paged(&rows[..0], &Params::default(), "page", "/a");
+        let (shown, links) = paginate_rows(&rows[..0], &FormParams::default(), "page", "/a");
         assert!(shown.is_empty() && links.0.is_empty());
     }
 }

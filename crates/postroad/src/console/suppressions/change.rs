@@ -5,36 +5,41 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
-use suppression::file::{self, Options};
+use suppression::file::{self, ImportOptions};
 use suppression::{
-    Cause, DAY_MS, Entry, SuppressionTable, TEXT_BYTES_MAX, clean_text, normalize_tenant,
+    DAY_MS, SuppressionCause, SuppressionEntry, SuppressionTable, TEXT_BYTES_MAX, normalize_tenant,
+    sanitize_single_line,
 };
 use util::clock::unix_ms;
-use web::{Page, Params, Tone};
+use web::{FormParams, Page, StatusTone};
 
-use crate::admin::suppress::{actor, merge, normalize, own_tenant, put_all};
-use crate::console::Console;
+use crate::admin::suppress::{
+    author_name, merge_entries, normalize_address_arg, put_entries, tenant_restriction,
+};
+use crate::console::ConsoleState;
 use crate::console::domains::resources::run_blocking;
-use crate::console::page::{respond, status};
+use crate::console::page::{http_status_for_failure, page_response};
 use crate::failure::Failure;
-use crate::settings::suppress::DAYS_MAX;
+use crate::settings::suppress::SUPPRESSION_DAYS_MAX;
 
 /// Maximum import problems listed on the page: one screen.
 const PROBLEMS_SHOWN_MAX: usize = 20;
 /// Names of the query parameters that carry an import's result counts.
-const IMPORT_COUNTS: [&str; 4] = ["imported", "unchanged", "expired", "invalid"];
+const IMPORT_COUNT_PARAMS: [&str; 4] = ["imported", "unchanged", "expired", "invalid"];
 
-pub fn parse_cause(params: &Params) -> Result<Option<Cause>, Failure> {
+pub fn parse_cause(params: &FormParams) -> Result<Option<SuppressionCause>, Failure> {
     let named = |name: &str| {
-        let found = Cause::ALL.into_iter().find(|cause| cause.as_str() == name);
+        let found = SuppressionCause::ALL
+            .into_iter()
+            .find(|cause| cause.as_str() == name);
         found.ok_or_else(|| Failure::usage("Unknown cause. Choose one from the list."))
     };
     params.get("cause").map(named).transpose()
 }
 
-pub fn cause_options(params: &Params) -> Markup {
+pub fn cause_options(params: &FormParams) -> Markup {
     html! {
-        @for name in Cause::ALL.map(Cause::as_str) {
+        @for name in SuppressionCause::ALL.map(SuppressionCause::as_str) {
             option selected[params.get("cause") == Some(name)] { (name) }
         }
     }
@@ -42,7 +47,7 @@ pub fn cause_options(params: &Params) -> Markup {
 
 /// Renders the result notice after a redirect. Uses only known keywords and numbers from the query,
 /// so that a link cannot inject text.
-pub fn outcome_notice(params: &Params) -> Markup {
+pub fn outcome_notice(params: &FormParams) -> Markup {
     let text = match params.get("done") {
         Some("added") => "The address is suppressed.".to_owned(),
         Some("removed") => "The entry was removed. Any entry below still applies.".to_owned(),
@@ -50,53 +55,69 @@ pub fn outcome_notice(params: &Params) -> Markup {
         Some("imported") => {
             let count = |name: &str| params.get(name).and_then(|text| text.parse::<u64>().ok());
             let [new, old, expired, invalid] =
-                IMPORT_COUNTS.map(|name| web::format_number(count(name).unwrap_or(0)));
+                IMPORT_COUNT_PARAMS.map(|name| web::format_number(count(name).unwrap_or(0)));
             format!("{new} imported, {old} already listed, {expired} expired, {invalid} invalid.")
         }
         _ => return html! {},
     };
-    web::notice(Tone::Good, html! { (text) })
+    web::notice(StatusTone::Good, html! { (text) })
 }
 
-fn tenant_of(console: &Console, form: &Params) -> Result<String, Failure> {
-    let own = own_tenant(&console.client);
-    let name = own.as_deref().or(form.get("tenant")).unwrap_or("default");
+fn selected_tenant(console: &ConsoleState, form_params: &FormParams) -> Result<String, Failure> {
+    let own = tenant_restriction(&console.client);
+    let name = own
+        .as_deref()
+        .or(form_params.get("tenant"))
+        .unwrap_or("default");
     normalize_tenant(name).map_err(|error| Failure::Usage(error.to_string()))
 }
 
-fn tenant_field(console: &Console, form: &Params) -> Markup {
-    let name = form.get("tenant").unwrap_or("default");
+fn tenant_field(console: &ConsoleState, form_params: &FormParams) -> Markup {
+    let name = form_params.get("tenant").unwrap_or("default");
     html! {
-        @if own_tenant(&console.client).is_none() {
+        @if tenant_restriction(&console.client).is_none() {
             label { "Tenant" input name="tenant" size="12" value=(name) required; }
         }
     }
 }
 
 /// Redirects to the list of entries that now suppress `address`, with a result notice.
-fn redirect(done: &str, tenant: &str, address: &str) -> Response {
+fn redirect_to_list(done: &str, tenant: &str, address: &str) -> Response {
     let fields = [("done", done), ("tenant", tenant), ("q", address)];
-    Redirect::to(&web::url("/suppressions", &fields)).into_response()
+    Redirect::to(&web::url_with_query("/suppressions", &fields)).into_response()
 }
 
-fn form_page(console: &Console, page: Page, form: Markup, failure: Option<Failure>) -> Response {
+fn form_page_response(
+    console: &ConsoleState,
+    page: Page,
+    form_params: Markup,
+    failure: Option<Failure>,
+) -> Response {
     let Some(failure) = failure else {
-        return respond(console, page, Ok(form));
+        return page_response(console, page, Ok(form_params));
     };
-    let status = status(&failure);
+    let status = http_status_for_failure(&failure);
     let text = failure.to_string();
     let notice = web::notice(
-        Tone::Bad,
+        StatusTone::Bad,
         html! { @for line in text.lines() { p { (line) } } },
     );
-    respond(console, page.status(status), Ok(html! { (notice) (form) }))
+    page_response(
+        console,
+        page.status(status),
+        Ok(html! { (notice) (form_params) }),
+    )
 }
 
-pub async fn add_form(State(console): State<Console>, uri: Uri) -> Response {
-    add_page(&console, &Params::from_uri(&uri), None)
+pub async fn show_add_form(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    add_form_response(&console, &FormParams::from_uri(&uri), None)
 }
 
-fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Response {
+fn add_form_response(
+    console: &ConsoleState,
+    form: &FormParams,
+    failure: Option<Failure>,
+) -> Response {
     let content = html! {
         p.muted {
             "Mail of the tenant to this address is no longer sent. "
@@ -109,7 +130,7 @@ fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Respo
                 label { "Cause" select name="cause" { (cause_options(form)) } }
                 label {
                     "Expires after days"
-                    input type="number" name="days" min="1" max=(DAYS_MAX) placeholder="never"
+                    input type="number" name="days" min="1" max=(SUPPRESSION_DAYS_MAX) placeholder="never"
                         value=[form.get("days")];
                 }
             }
@@ -121,7 +142,7 @@ fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Respo
         }
     };
     let page = Page::new("Suppress an address", "/suppressions");
-    form_page(
+    form_page_response(
         console,
         page.command("postroad suppress add ADDRESS"),
         content,
@@ -129,52 +150,60 @@ fn add_page(console: &Console, form: &Params, failure: Option<Failure>) -> Respo
     )
 }
 
-fn parse_entry(form: &Params, tenant: String, now: u64) -> Result<Entry, Failure> {
-    let note = form.get("note").unwrap_or_default();
+fn parse_entry(
+    form_params: &FormParams,
+    tenant: String,
+    now: u64,
+) -> Result<SuppressionEntry, Failure> {
+    let note = form_params.get("note").unwrap_or_default();
     if note.len() > TEXT_BYTES_MAX {
         return Err(Failure::Usage(format!(
             "Shorten the note to {TEXT_BYTES_MAX} bytes."
         )));
     }
     let expiry = |text: &str| match text.parse::<i64>() {
-        Ok(days @ 1..=DAYS_MAX) => Ok(now + days.unsigned_abs() * DAY_MS),
+        Ok(days @ 1..=SUPPRESSION_DAYS_MAX) => Ok(now + days.unsigned_abs() * DAY_MS),
         _ => Err(Failure::Usage(format!(
-            "Enter 1 to {DAYS_MAX} days, or leave the field empty."
+            "Enter 1 to {SUPPRESSION_DAYS_MAX} days, or leave the field empty."
         ))),
     };
-    Ok(Entry {
+    Ok(SuppressionEntry {
         tenant,
-        address: normalize(form.get("address").unwrap_or_default())?,
-        cause: parse_cause(form)?.unwrap_or_default(),
+        address: normalize_address_arg(form_params.get("address").unwrap_or_default())?,
+        cause: parse_cause(form_params)?.unwrap_or_default(),
         event: None,
-        actor: actor(),
-        note: clean_text(note),
+        actor: author_name(),
+        note: sanitize_single_line(note),
         created_ms: Some(now),
-        expires_ms: form.get("days").map(expiry).transpose()?,
+        expires_ms: form_params.get("days").map(expiry).transpose()?,
     })
 }
 
-pub async fn add(State(console): State<Console>, body: Bytes) -> Response {
-    let form = Params::parse(&body);
-    let added = try_add(&console, &form).await;
-    added.unwrap_or_else(|failure| add_page(&console, &form, Some(failure)))
+pub async fn handle_add_form(State(console): State<ConsoleState>, body: Bytes) -> Response {
+    let form_params = FormParams::parse(&body);
+    let added = try_add(&console, &form_params).await;
+    added.unwrap_or_else(|failure| add_form_response(&console, &form_params, Some(failure)))
 }
 
-async fn try_add(console: &Console, form: &Params) -> Result<Response, Failure> {
-    let entry = parse_entry(form, tenant_of(console, form)?, unix_ms())?;
-    put_all(&console.client, std::slice::from_ref(&entry)).await?;
-    Ok(redirect("added", &entry.tenant, &entry.address))
+async fn try_add(console: &ConsoleState, form_params: &FormParams) -> Result<Response, Failure> {
+    let entry = parse_entry(
+        form_params,
+        selected_tenant(console, form_params)?,
+        unix_ms(),
+    )?;
+    put_entries(&console.client, std::slice::from_ref(&entry)).await?;
+    Ok(redirect_to_list("added", &entry.tenant, &entry.address))
 }
 
-pub async fn remove(State(console): State<Console>, body: Bytes) -> Response {
-    let removed = try_remove(&console, &Params::parse(&body)).await;
+pub async fn remove(State(console): State<ConsoleState>, body: Bytes) -> Response {
+    let removed = try_remove(&console, &FormParams::parse(&body)).await;
     let page = Page::new("Suppressions", "/suppressions");
-    removed.unwrap_or_else(|failure| respond(&console, page, Err(failure)))
+    removed.unwrap_or_else(|failure| page_response(&console, page, Err(failure)))
 }
 
-async fn try_remove(console: &Console, form: &Params) -> Result<Response, Failure> {
-    let tenant = tenant_of(console, form)?;
-    let address = normalize(form.get("address").unwrap_or_default())?;
+async fn try_remove(console: &ConsoleState, form_params: &FormParams) -> Result<Response, Failure> {
+    let tenant = selected_tenant(console, form_params)?;
+    let address = normalize_address_arg(form_params.get("address").unwrap_or_default())?;
     let lists = SuppressionTable::open(&console.client).await?;
     let removed = lists.remove(&tenant, &address).await?;
     let done = if removed.is_some() {
@@ -182,14 +211,18 @@ async fn try_remove(console: &Console, form: &Params) -> Result<Response, Failur
     } else {
         "missing"
     };
-    Ok(redirect(done, &tenant, &address))
+    Ok(redirect_to_list(done, &tenant, &address))
 }
 
-pub async fn import_form(State(console): State<Console>, uri: Uri) -> Response {
-    import_page(&console, &Params::from_uri(&uri), None)
+pub async fn show_import_form(State(console): State<ConsoleState>, uri: Uri) -> Response {
+    import_form_response(&console, &FormParams::from_uri(&uri), None)
 }
 
-fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Response {
+fn import_form_response(
+    console: &ConsoleState,
+    form: &FormParams,
+    failure: Option<Failure>,
+) -> Response {
     let content = html! {
         p.muted {
             "Paste one address per line, rows of a spreadsheet, or CSV or JSON from SES, SendGrid "
@@ -200,7 +233,7 @@ fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Re
                 label.grow {
                     "List"
                     textarea.mono name="list" rows="14" spellcheck="false" required {
-                        (form.all("list").next().unwrap_or_default())
+                        (form.get_all("list").next().unwrap_or_default())
                     }
                 }
             }
@@ -222,7 +255,7 @@ fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Re
         }
     };
     let page = Page::new("Import suppressions", "/suppressions");
-    form_page(
+    form_page_response(
         console,
         page.command("postroad suppress import FILE"),
         content,
@@ -231,21 +264,27 @@ fn import_page(console: &Console, form: &Params, failure: Option<Failure>) -> Re
 }
 
 /// Parses the pasted list. Any warning stops the import unless the user has accepted it.
-fn read_list(form: &Params, tenant: &str) -> Result<file::Import, Failure> {
-    let options = Options {
+fn parse_pasted_list(
+    form_params: &FormParams,
+    tenant: &str,
+) -> Result<file::ImportResult, Failure> {
+    let options = ImportOptions {
         tenant,
         only_this_tenant: true,
-        cause: parse_cause(form)?,
-        ..Options::default()
+        cause: parse_cause(form_params)?,
+        ..ImportOptions::default()
     };
-    let text = form.all("list").next().unwrap_or_default();
-    let found = file::import(text.as_bytes(), options)
+    let text = form_params.get_all("list").next().unwrap_or_default();
+    let found = file::parse_suppression_list(text.as_bytes(), options)
         .map_err(|error| Failure::Usage(error.to_string()))?;
-    let domains = found.entries.iter().filter(|entry| entry.is_domain());
+    let domains = found
+        .entries
+        .iter()
+        .filter(|entry| entry.covers_whole_domain());
     let mut problems = found.warnings.clone();
     problems.extend(domains.map(|entry| format!("{} suppresses a whole domain", entry.address)));
     problems.extend(found.invalid.iter().cloned());
-    if problems.is_empty() || form.get("force").is_some() {
+    if problems.is_empty() || form_params.get("force").is_some() {
         return Ok(found);
     }
     let count = problems.len();
@@ -256,20 +295,20 @@ fn read_list(form: &Params, tenant: &str) -> Result<file::Import, Failure> {
     )))
 }
 
-pub async fn import(State(console): State<Console>, body: Bytes) -> Response {
-    let form = Params::parse(&body);
-    let imported = try_import(&console, &form).await;
-    imported.unwrap_or_else(|failure| import_page(&console, &form, Some(failure)))
+pub async fn handle_import_form(State(console): State<ConsoleState>, body: Bytes) -> Response {
+    let form_params = FormParams::parse(&body);
+    let imported = try_import(&console, &form_params).await;
+    imported.unwrap_or_else(|failure| import_form_response(&console, &form_params, Some(failure)))
 }
 
-async fn try_import(console: &Console, form: &Params) -> Result<Response, Failure> {
-    let tenant = tenant_of(console, form)?;
-    let input = (form.clone(), tenant.clone());
-    let found = run_blocking(move || read_list(&input.0, &input.1)).await?;
+async fn try_import(console: &ConsoleState, form_params: &FormParams) -> Result<Response, Failure> {
+    let tenant = selected_tenant(console, form_params)?;
+    let input = (form_params.clone(), tenant.clone());
+    let found = run_blocking(move || parse_pasted_list(&input.0, &input.1)).await?;
     let (total, invalid, now) = (found.entries.len(), found.invalid.len(), unix_ms());
     let mut entries = found.entries;
     entries.retain(|entry| entry.expires_ms.is_none_or(|end| end > now));
-    let imported = merge(&console.client, &mut entries).await?;
+    let imported = merge_entries(&console.client, &mut entries).await?;
     let counts = [
         imported,
         entries.len() - imported,
@@ -279,19 +318,19 @@ async fn try_import(console: &Console, form: &Params) -> Result<Response, Failur
     let counts = counts.map(|count| count.to_string());
     let mut fields = vec![("done", "imported"), ("tenant", tenant.as_str())];
     fields.extend(
-        IMPORT_COUNTS
+        IMPORT_COUNT_PARAMS
             .into_iter()
             .zip(counts.iter().map(String::as_str)),
     );
-    Ok(Redirect::to(&web::url("/suppressions", &fields)).into_response())
+    Ok(Redirect::to(&web::url_with_query("/suppressions", &fields)).into_response())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn form(text: &str) -> Params {
-        Params::parse(text.as_bytes())
+    fn form(text: &str) -> FormParams {
+        FormParams::parse(text.as_bytes())
     }
 
     #[test]
@@ -301,7 +340,7 @@ mod tests {
         assert_eq!(good.address, "ann@a.example");
         assert_eq!(
             (good.cause, good.expires_ms),
-            (Cause::Bounce, Some(5 + 2 * DAY_MS))
+            (SuppressionCause::Bounce, Some(5 + 2 * DAY_MS))
         );
         assert!(entry("address=@a.example").is_err());
         for wrong in ["days=0", "days=-1", "days=3651", "cause=x"] {
@@ -315,7 +354,7 @@ mod tests {
     #[test]
     fn import_with_warnings_needs_confirmation() {
         let list = "list=address%0D%0Aann@a.example%0D%0A";
-        let read = |rest: &str| read_list(&form(&format!("{list}{rest}")), "shop");
+        let read = |rest: &str| parse_pasted_list(&form(&format!("{list}{rest}")), "shop");
         assert_eq!(read("").unwrap().entries.len(), 1);
         assert!(read("*@b.example").is_err());
         assert!(read("bob@@b.example").is_err());

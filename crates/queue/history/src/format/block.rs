@@ -7,76 +7,85 @@
 
 use std::collections::HashMap;
 
-use events::Kind;
-use events::varint::{Reader, put_bytes, put_varint};
+use events::EventKind;
+use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 use foldhash::fast::RandomState;
 
 use super::hex;
 use super::row::{
-    ACCEPTED, DOMAIN, HOST, INDEX, ITEM, MESSAGE_ID, NODE, NUMBER, NUMBERS, Row, TEXTS, TIME,
+    ACCEPTED_TIME_FIELD, EVENT_NUMBER_FIELD, EVENT_TIME_FIELD, EventRow, FIRST_DETAIL_TEXT_FIELD,
+    ITEM_NUMBER_FIELD, LOG_INDEX_FIELD, MESSAGE_ID_FIELD, NODE_NAME_FIELD, NUMERIC_FIELD_COUNT,
+    RECIPIENT_DOMAIN_FIELD, TEXT_FIELD_COUNT,
 };
-use super::span::Span;
+use super::span::LogEntrySpan;
 
 /// Target number of events per block. A block is extended to the end of the current Raft log entry.
 /// A search decodes a whole block for each hit.
-const BLOCK_EVENTS: usize = 1024;
+const TARGET_EVENTS_PER_BLOCK: usize = 1024;
 /// Maximum ratio of decompressed to compressed size for LZ4. A larger stored length indicates
 /// corruption.
-const EXPANSION_MAX: usize = 256;
+const LZ4_EXPANSION_RATIO_MAX: usize = 256;
 /// Indexes of the text fields whose hex digits are packed separately (see the `hex` module): the
 /// Message-ID and the SMTP reply.
-const HEX_PACKED_FIELDS: [usize; 2] = [MESSAGE_ID, TEXTS - 1];
+const HEX_PACKED_FIELDS: [usize; 2] = [MESSAGE_ID_FIELD, TEXT_FIELD_COUNT - 1];
 
-// Indexes of a block's byte streams. The first `TEXTS` streams hold the distinct values of each
-// text field.
-const MASKS: usize = TEXTS;
-const VALUES: usize = TEXTS + 1;
-const MESSAGES: usize = TEXTS + 2;
-const DIGITS: usize = TEXTS + 3;
-const STREAMS: usize = DIGITS + HEX_PACKED_FIELDS.len();
+// Indexes of a block's byte streams. The first `TEXT_FIELD_COUNT` streams hold the distinct values
+// of each text field.
+const FIELD_MASKS_STREAM: usize = TEXT_FIELD_COUNT;
+const VARINTS_STREAM: usize = TEXT_FIELD_COUNT + 1;
+const MESSAGE_IDS_STREAM: usize = TEXT_FIELD_COUNT + 2;
+const FIRST_HEX_DIGITS_STREAM: usize = TEXT_FIELD_COUNT + 3;
+const STREAM_COUNT: usize = FIRST_HEX_DIGITS_STREAM + HEX_PACKED_FIELDS.len();
 /// Number of low bits in an event's field mask that hold the event kind.
-const KIND_BITS: usize = 5;
+const EVENT_KIND_BIT_COUNT: usize = 5;
 /// The bit in an event's field mask that is set for a message's first event in the block.
-const NEW_MESSAGE: u32 = 1 << 31;
+const NEW_MESSAGE_FLAG: u32 = 1 << 31;
 
 /// Returns the index of the byte stream that stores a text field. Host names often contain the
 /// recipient's domain, so the two share a stream and compress better.
-fn text_stream(field: usize) -> usize {
-    if field == HOST { DOMAIN } else { field }
+fn stream_index_for_text_field(field: usize) -> usize {
+    if field == FIRST_DETAIL_TEXT_FIELD {
+        RECIPIENT_DOMAIN_FIELD
+    } else {
+        field
+    }
 }
 
 fn field_mask_bit(field: usize) -> u32 {
-    1 << (KIND_BITS + field)
+    1 << (EVENT_KIND_BIT_COUNT + field)
 }
 
 /// The earlier events in a block from which an event's fields are predicted, for delta encoding.
-struct Predictor<'r, 'a> {
-    previous: Option<&'r Row<'a>>,
-    same_message: Option<&'r Row<'a>>,
-    same_kind: Option<&'r Row<'a>>,
+struct FieldPredictor<'r, 'a> {
+    previous: Option<&'r EventRow<'a>>,
+    same_message: Option<&'r EventRow<'a>>,
+    same_kind: Option<&'r EventRow<'a>>,
 }
 
-impl<'a> Predictor<'_, 'a> {
+impl<'a> FieldPredictor<'_, 'a> {
     /// Predicts a numeric field, using only the fields of `row` that precede it.
     #[inline]
-    fn number(&self, field: usize, row: &Row<'_>) -> u64 {
-        let field_value = |model: Option<&Row<'_>>| model.map(|model| model.numbers[field]);
+    fn predict_number(&self, field: usize, row: &EventRow<'_>) -> u64 {
+        let field_value = |model: Option<&EventRow<'_>>| model.map(|model| model.numbers[field]);
         match field {
-            INDEX => field_value(self.previous).unwrap_or(0).wrapping_add(1),
-            NUMBER => field_value(self.previous.filter(|model| model.index() == row.index()))
-                .map_or(0, |number| number.wrapping_add(1)),
-            TIME => field_value(self.previous).unwrap_or(0),
-            ACCEPTED => field_value(self.same_message).unwrap_or(row.time_ms()),
-            ITEM => field_value(self.same_message).unwrap_or(0),
+            LOG_INDEX_FIELD => field_value(self.previous).unwrap_or(0).wrapping_add(1),
+            EVENT_NUMBER_FIELD => field_value(
+                self.previous
+                    .filter(|model| model.log_index() == row.log_index()),
+            )
+            .map_or(0, |number| number.wrapping_add(1)),
+            EVENT_TIME_FIELD => field_value(self.previous).unwrap_or(0),
+            ACCEPTED_TIME_FIELD => field_value(self.same_message).unwrap_or(row.time_ms()),
+            ITEM_NUMBER_FIELD => field_value(self.same_message).unwrap_or(0),
             _ => field_value(self.same_kind).unwrap_or(0),
         }
     }
 
     #[inline]
-    fn text(&self, field: usize) -> &'a [u8] {
+    fn predict_text(&self, field: usize) -> &'a [u8] {
         let model = self
             .same_message
-            .filter(|_| field < NODE)
+            .filter(|_| field < NODE_NAME_FIELD)
             .or(self.same_kind);
         model.map_or(&[], |model| model.texts[field])
     }
@@ -84,168 +93,181 @@ impl<'a> Predictor<'_, 'a> {
 
 /// Divides the events of Raft log entries `first..=last` into blocks. The events of one entry stay
 /// in one block.
-pub fn split<'r, 'a>(
+pub fn split_into_blocks<'r, 'a>(
     mut first: u64,
     last: u64,
-    mut rows: &'r [Row<'a>],
-) -> Vec<(Span, &'r [Row<'a>])> {
+    mut rows: &'r [EventRow<'a>],
+) -> Vec<(LogEntrySpan, &'r [EventRow<'a>])> {
     let mut blocks = Vec::new();
     while first <= last {
-        // A short remainder would compress badly, so it joins the last block.
-        let end = if rows.len() > BLOCK_EVENTS * 3 / 2 {
-            rows[BLOCK_EVENTS].index()
+        // Choose the last log entry of this block. A short remainder of events would compress
+        // badly, so it joins the last block.
+        let end = if rows.len() > TARGET_EVENTS_PER_BLOCK * 3 / 2 {
+            rows[TARGET_EVENTS_PER_BLOCK].log_index()
         } else {
             last
         };
-        let (block, rest) = rows.split_at(rows.partition_point(|row| row.index() <= end));
-        blocks.push((Span::from_rows(first, end, block), block));
+        let (block, rest) = rows.split_at(rows.partition_point(|row| row.log_index() <= end));
+        blocks.push((LogEntrySpan::from_rows(first, end, block), block));
         (first, rows) = (end + 1, rest);
     }
     blocks
 }
 
 /// Encodes the events in `rows` as one compressed block and appends it to `out`.
-pub fn encode(span: &Span, rows: &[Row<'_>], out: &mut Vec<u8>) {
-    let mut streams: [Vec<u8>; STREAMS] =
+pub fn encode(span: &LogEntrySpan, rows: &[EventRow<'_>], out: &mut Vec<u8>) {
+    let mut streams: [Vec<u8>; STREAM_COUNT] =
         std::array::from_fn(|_| Vec::with_capacity(16 * rows.len()));
-    let mut known: [HashMap<&[u8], usize, RandomState>; TEXTS] = std::array::from_fn(|_| {
-        HashMap::with_capacity_and_hasher(rows.len() / 2, RandomState::default())
-    });
+    let mut known: [HashMap<&[u8], usize, RandomState>; TEXT_FIELD_COUNT] =
+        std::array::from_fn(|_| {
+            HashMap::with_capacity_and_hasher(rows.len() / 2, RandomState::default())
+        });
     let mut messages = HashMap::with_capacity_and_hasher(rows.len(), RandomState::default());
-    let mut kinds = [None; 1 << KIND_BITS];
+    let mut kinds = [None; 1 << EVENT_KIND_BIT_COUNT];
     for (at, row) in rows.iter().enumerate() {
         let mut mask = row.kind as u32;
         let earlier = messages.insert(row.message, at);
         match earlier {
-            Some(earlier) => put_varint(&mut streams[VALUES], (at - earlier) as u64),
+            Some(earlier) => put_varint(&mut streams[VARINTS_STREAM], (at - earlier) as u64),
             None => {
-                mask |= NEW_MESSAGE;
-                streams[MESSAGES].extend_from_slice(&row.message);
+                mask |= NEW_MESSAGE_FLAG;
+                streams[MESSAGE_IDS_STREAM].extend_from_slice(&row.message);
             }
         }
-        let models = Predictor {
+        let models = FieldPredictor {
             previous: rows[..at].last(),
             same_message: earlier.map(|at| &rows[at]),
             same_kind: kinds[row.kind as usize].replace(row),
         };
         for (field, number) in row.numbers.iter().enumerate() {
-            let difference = number.wrapping_sub(models.number(field, row)) as i64;
+            let difference = number.wrapping_sub(models.predict_number(field, row)) as i64;
             if difference != 0 {
                 mask |= field_mask_bit(field);
                 put_varint(
-                    &mut streams[VALUES],
+                    &mut streams[VARINTS_STREAM],
                     ((difference << 1) ^ (difference >> 63)) as u64,
                 );
             }
         }
         for (field, (text, known)) in row.texts.into_iter().zip(&mut known).enumerate() {
-            if text == models.text(field) {
+            if text == models.predict_text(field) {
                 continue;
             }
-            mask |= field_mask_bit(NUMBERS + field);
-            // An even value is twice the length of a new text; an odd one refers to a known text.
+            mask |= field_mask_bit(NUMERIC_FIELD_COUNT + field);
+            // Encode the text as a varint: an even value is twice the length of a new text, and an
+            // odd value encodes the position of a text seen earlier in the block.
             let next = known.len();
             let position = *known.entry(text).or_insert(next);
             if position == next {
-                put_varint(&mut streams[VALUES], 2 * text.len() as u64);
-                streams[text_stream(field)].extend_from_slice(text);
+                put_varint(&mut streams[VARINTS_STREAM], 2 * text.len() as u64);
+                streams[stream_index_for_text_field(field)].extend_from_slice(text);
             } else {
-                put_varint(&mut streams[VALUES], 2 * position as u64 + 1);
+                put_varint(&mut streams[VARINTS_STREAM], 2 * position as u64 + 1);
             }
         }
-        streams[MASKS].extend_from_slice(&mask.to_le_bytes());
+        streams[FIELD_MASKS_STREAM].extend_from_slice(&mask.to_le_bytes());
     }
-    for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(DIGITS..) {
+    for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(FIRST_HEX_DIGITS_STREAM..) {
         let text = std::mem::take(&mut streams[field]);
         let mut rest = Vec::with_capacity(text.len());
-        hex::pack(&text, &mut rest, &mut streams[digits]);
+        hex::pack_hex_digits(&text, &mut rest, &mut streams[digits]);
         streams[field] = rest;
     }
     span.write(out);
     for stream in &streams {
         put_varint(out, stream.len() as u64);
-        put_bytes(out, &lz4_flex::block::compress(stream));
+        put_length_prefixed_bytes(out, &lz4_flex::block::compress(stream));
     }
 }
 
-/// A decompressed block of events. Decoded `Row`s borrow their text from it.
-pub struct Block {
-    pub span: Span,
-    streams: [Vec<u8>; STREAMS],
+/// A decompressed block of events. Decoded `EventRow`s borrow their text from it.
+pub struct EventBlock {
+    pub span: LogEntrySpan,
+    streams: [Vec<u8>; STREAM_COUNT],
 }
 
-impl Block {
+impl EventBlock {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut from = Reader(bytes);
-        let span = Span::read(&mut from).filter(|span| span.first <= span.last)?;
-        let mut streams: [Vec<u8>; STREAMS] = Default::default();
+        let mut from = VarintReader(bytes);
+        let span = LogEntrySpan::read(&mut from).filter(|span| span.first <= span.last)?;
+        let mut streams: [Vec<u8>; STREAM_COUNT] = Default::default();
         for stream in &mut streams {
-            let (length, compressed): (usize, _) = (from.number_as()?, from.bytes()?);
-            if length > compressed.len() * EXPANSION_MAX {
+            let (length, compressed): (usize, _) =
+                (from.read_varint_as()?, from.read_prefixed_bytes()?);
+            if length > compressed.len() * LZ4_EXPANSION_RATIO_MAX {
                 return None;
             }
             *stream = lz4_flex::block::decompress(compressed, length).ok()?;
         }
-        for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(DIGITS..) {
-            streams[field] = hex::unpack(&streams[field], &streams[digits])?;
+        for (field, digits) in HEX_PACKED_FIELDS.into_iter().zip(FIRST_HEX_DIGITS_STREAM..) {
+            streams[field] = hex::unpack_hex_digits(&streams[field], &streams[digits])?;
         }
         Some(Self { span, streams })
     }
 
-    pub fn rows(&self) -> Option<Vec<Row<'_>>> {
-        let mut streams = self.streams.each_ref().map(|stream| Reader(stream));
-        let mut known: [Vec<&[u8]>; TEXTS] = Default::default();
-        let mut kinds = [None; 1 << KIND_BITS];
-        let mut rows: Vec<Row<'_>> =
-            Vec::with_capacity(self.span.events.min(2 * BLOCK_EVENTS as u64) as usize);
-        while let Some(mask) = streams[MASKS].array().map(u32::from_le_bytes) {
-            let kind = Kind::from_number(mask % (1 << KIND_BITS))?;
-            let (same_message, message) = if mask & NEW_MESSAGE == 0 {
-                let earlier = rows.get(rows.len().checked_sub(streams[VALUES].number_as()?)?)?;
+    pub fn decode_rows(&self) -> Option<Vec<EventRow<'_>>> {
+        let mut streams = self.streams.each_ref().map(|stream| VarintReader(stream));
+        let mut known: [Vec<&[u8]>; TEXT_FIELD_COUNT] = Default::default();
+        let mut kinds = [None; 1 << EVENT_KIND_BIT_COUNT];
+        let mut rows: Vec<EventRow<'_>> =
+            Vec::with_capacity(self.span.events.min(2 * TARGET_EVENTS_PER_BLOCK as u64) as usize);
+        while let Some(mask) = streams[FIELD_MASKS_STREAM]
+            .read_array()
+            .map(u32::from_le_bytes)
+        {
+            let kind = EventKind::from_number(mask % (1 << EVENT_KIND_BIT_COUNT))?;
+            let (same_message, message) = if mask & NEW_MESSAGE_FLAG == 0 {
+                let earlier = rows.get(
+                    rows.len()
+                        .checked_sub(streams[VARINTS_STREAM].read_varint_as()?)?,
+                )?;
                 (Some(earlier), earlier.message)
             } else {
-                (None, streams[MESSAGES].array()?)
+                (None, streams[MESSAGE_IDS_STREAM].read_array()?)
             };
             let same_kind = kinds[kind as usize].replace(rows.len()).map(|at| &rows[at]);
-            let models = Predictor {
+            let models = FieldPredictor {
                 previous: rows.last(),
                 same_message,
                 same_kind,
             };
-            let mut row = Row {
+            let mut row = EventRow {
                 kind,
                 message,
-                ..Row::default()
+                ..EventRow::default()
             };
-            for field in 0..NUMBERS {
+            for field in 0..NUMERIC_FIELD_COUNT {
                 let value = if mask & field_mask_bit(field) == 0 {
                     0
                 } else {
-                    streams[VALUES].number()?
+                    streams[VARINTS_STREAM].read_varint()?
                 };
                 let difference = (value >> 1) ^ (value & 1).wrapping_neg();
-                row.numbers[field] = models.number(field, &row).wrapping_add(difference);
+                row.numbers[field] = models.predict_number(field, &row).wrapping_add(difference);
             }
             for (field, (text, known)) in row.texts.iter_mut().zip(&mut known).enumerate() {
-                if mask & field_mask_bit(NUMBERS + field) == 0 {
-                    *text = models.text(field);
+                if mask & field_mask_bit(NUMERIC_FIELD_COUNT + field) == 0 {
+                    *text = models.predict_text(field);
                     continue;
                 }
-                let value: usize = streams[VALUES].number_as()?;
+                let value: usize = streams[VARINTS_STREAM].read_varint_as()?;
                 if value.is_multiple_of(2) {
-                    *text = streams[text_stream(field)].0.split_off(..value / 2)?;
+                    *text = streams[stream_index_for_text_field(field)]
+                        .0
+                        .split_off(..value / 2)?;
                     known.push(text);
                 } else {
                     *text = known.get(value / 2)?;
                 }
             }
-            if !(rows.last().map_or(self.span.first, Row::index)..=self.span.last)
-                .contains(&row.index())
+            if !(rows.last().map_or(self.span.first, EventRow::log_index)..=self.span.last)
+                .contains(&row.log_index())
             {
                 return None;
             }
             rows.push(row);
         }
-        (Span::from_rows(self.span.first, self.span.last, &rows) == self.span).then_some(rows)
+        (LogEntrySpan::from_rows(self.span.first, self.span.last, &rows) == self.span)
+            .then_some(rows)
     }
 }

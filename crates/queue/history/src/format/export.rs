@@ -1,10 +1,10 @@
 //! The format for sending stored events to a replica that lacks them: one checksummed frame with
 //! the shard number, the sender's retention boundary and the event blocks.
 
-use events::varint::{Reader, put_varint};
+use events::varint::{VarintReader, put_varint};
 
-use super::block::Block;
-use super::frame::{self, Tag};
+use super::block::EventBlock;
+use super::frame::{self, FrameType};
 use super::run::EventRun;
 
 /// The retention boundary of a shard's history: events of Raft log entries up to `index` have
@@ -17,7 +17,7 @@ pub struct RetentionFloor {
 
 /// Events received from another replica, decoded from its export.
 #[derive(Default)]
-pub struct Import {
+pub struct ImportedEvents {
     pub floor: RetentionFloor,
     /// The events, in batches that cover ascending, non-overlapping ranges of Raft log entries.
     pub runs: Vec<EventRun>,
@@ -28,7 +28,7 @@ pub struct Import {
 pub fn encode(shard: u32, floor: RetentionFloor, blocks: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     if floor.index > 0 || !blocks.is_empty() {
-        frame::write(&mut out, Tag::Export, |out| {
+        frame::write(&mut out, FrameType::Export, |out| {
             for number in [shard.into(), floor.index, floor.until_ms] {
                 put_varint(out, number);
             }
@@ -38,23 +38,23 @@ pub fn encode(shard: u32, floor: RetentionFloor, blocks: &[u8]) -> Vec<u8> {
     out
 }
 
-pub fn decode(shard: u32, bytes: &[u8]) -> Option<Import> {
-    let mut import = Import::default();
+pub fn decode(shard: u32, bytes: &[u8]) -> Option<ImportedEvents> {
+    let mut import = ImportedEvents::default();
     if bytes.is_empty() {
         return Some(import);
     }
-    let mut from = Reader(frame::read(bytes, Tag::Export)?);
-    from.number_as().filter(|sent: &u32| *sent == shard)?;
+    let mut from = VarintReader(frame::read(bytes, FrameType::Export)?);
+    from.read_varint_as().filter(|sent: &u32| *sent == shard)?;
     import.floor = RetentionFloor {
-        index: from.number()?,
-        until_ms: from.number()?,
+        index: from.read_varint()?,
+        until_ms: from.read_varint()?,
     };
     while !from.0.is_empty() {
-        let block = Block::decode(from.bytes()?)?;
+        let block = EventBlock::decode(from.read_prefixed_bytes()?)?;
         import.runs.push(EventRun::new(
             block.span.first,
             block.span.last,
-            block.rows()?,
+            block.decode_rows()?,
         ));
     }
     import

@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
-use events::Counter;
-use events::varint::{Reader, put_bytes, put_varint};
+use events::CounterId;
+use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 use foldhash::fast::RandomState;
 
-use super::row::{CLASS, DOMAIN, Row, TENANT};
+use super::row::{EventRow, MAIL_CLASS_FIELD, RECIPIENT_DOMAIN_FIELD, TENANT_FIELD};
 
 pub const HOUR_MS: u64 = 3_600_000;
 pub const DAY_MS: u64 = 24 * HOUR_MS;
@@ -18,7 +18,7 @@ pub const DAY_MS: u64 = 24 * HOUR_MS;
 /// The tenant, class and hour by which event counts are grouped, in addition to the recipient
 /// domain.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub struct Label<'a> {
+pub struct TenantClassHour<'a> {
     pub tenant: &'a [u8],
     pub class: &'a [u8],
     /// Hours since the Unix epoch.
@@ -26,53 +26,60 @@ pub struct Label<'a> {
 }
 
 /// A view of an encoded rollup: event counts by domain, tenant, class and hour.
-pub struct Rollup<'a> {
-    pub labels: Vec<Label<'a>>,
-    domains: Reader<'a>,
+pub struct EventCountRollup<'a> {
+    pub labels: Vec<TenantClassHour<'a>>,
+    for_each_domain: VarintReader<'a>,
 }
 
-impl<'a> Rollup<'a> {
+impl<'a> EventCountRollup<'a> {
     pub fn decode(bytes: &'a [u8]) -> Option<Self> {
-        let mut from = Reader(bytes);
-        let labels = from.list(|from| {
-            Some(Label {
-                tenant: from.bytes()?,
-                class: from.bytes()?,
-                hour: from.number()?,
+        let mut from = VarintReader(bytes);
+        let labels = from.read_list(|from| {
+            Some(TenantClassHour {
+                tenant: from.read_prefixed_bytes()?,
+                class: from.read_prefixed_bytes()?,
+                hour: from.read_varint()?,
             })
         })?;
         Some(Self {
             labels,
-            domains: from,
+            for_each_domain: from,
         })
     }
 
     /// Calls `visit` with each recipient domain and its event counts. Returns `None` if the data is
     /// corrupt or `visit` returns `None`.
-    pub fn domains(&self, mut visit: impl FnMut(&'a [u8], Cells<'a>) -> Option<()>) -> Option<()> {
-        let mut from = self.domains;
+    pub fn domains(
+        &self,
+        mut visit: impl FnMut(&'a [u8], DomainCountCells<'a>) -> Option<()>,
+    ) -> Option<()> {
+        let mut from = self.for_each_domain;
         while !from.0.is_empty() {
-            visit(from.bytes()?, Cells(Reader(from.bytes()?)))?;
+            visit(
+                from.read_prefixed_bytes()?,
+                DomainCountCells(VarintReader(from.read_prefixed_bytes()?)),
+            )?;
         }
         Some(())
     }
 }
 
 /// The encoded event counts of one domain. Each cell holds a label index, a counter ID and a count.
-pub struct Cells<'a>(Reader<'a>);
+pub struct DomainCountCells<'a>(VarintReader<'a>);
 
-impl Cells<'_> {
-    /// Calls `visit` with the label index, counter ID and count of each cell.
+impl DomainCountCells<'_> {
+    /// Calls `visit` with the label (tenant, class and hour) index, counter ID and event count of
+    /// each cell.
     #[inline]
     pub fn for_each_cell(
         mut self,
-        mut visit: impl FnMut(usize, Counter, u64) -> Option<()>,
+        mut visit: impl FnMut(usize, CounterId, u64) -> Option<()>,
     ) -> Option<()> {
         while !self.0.0.is_empty() {
             visit(
-                self.0.number_as()?,
-                Counter(self.0.number_as()?),
-                self.0.number()?,
+                self.0.read_varint_as()?,
+                CounterId(self.0.read_varint_as()?),
+                self.0.read_varint()?,
             )?;
         }
         Some(())
@@ -82,16 +89,19 @@ impl Cells<'_> {
 /// Builds a rollup (event counts by domain, tenant, class and hour) from events or from other
 /// rollups.
 #[derive(Default)]
-pub struct Builder<'a> {
-    labels: HashMap<Label<'a>, u32, RandomState>,
+pub struct RollupBuilder<'a> {
+    labels: HashMap<TenantClassHour<'a>, u32, RandomState>,
     domains: HashMap<Cow<'a, [u8]>, u32, RandomState>,
-    /// Domain (24 bits), label (24) and counter (16) as one sort key, and the count. A segment has
-    /// fewer than 2^24 events.
+    /// The event counts. Each is a sort key that packs the domain index (24 bits), label index (24)
+    /// and counter ID (16), and the count. A segment file has fewer than 2^24 events.
     cells: Vec<(u64, u64)>,
 }
 
 /// Returns the index of `key` in insertion order, adding it to `known` if it is new.
-pub fn intern<K: Eq + std::hash::Hash>(known: &mut HashMap<K, u32, RandomState>, key: K) -> u32 {
+pub fn intern_key<K: Eq + std::hash::Hash>(
+    known: &mut HashMap<K, u32, RandomState>,
+    key: K,
+) -> u32 {
     let next = known.len() as u32;
     *known.entry(key).or_insert(next)
 }
@@ -105,44 +115,48 @@ pub fn keys_by_index<K>(known: HashMap<K, u32, RandomState>) -> Vec<K> {
     keys.into_iter().flatten().collect()
 }
 
-impl<'a> Builder<'a> {
-    pub fn add_row(&mut self, row: &Row<'a>) {
-        let mut domain = Cow::from(row.texts[DOMAIN].get(1..).unwrap_or_default());
+impl<'a> RollupBuilder<'a> {
+    pub fn count_event_row(&mut self, row: &EventRow<'a>) {
+        let mut domain = Cow::from(
+            row.texts[RECIPIENT_DOMAIN_FIELD]
+                .get(1..)
+                .unwrap_or_default(),
+        );
         if domain.iter().any(u8::is_ascii_uppercase) {
             domain.to_mut().make_ascii_lowercase();
         }
-        let domain = intern(&mut self.domains, domain);
-        let label = Label {
-            tenant: row.texts[TENANT],
-            class: row.texts[CLASS],
+        let domain = intern_key(&mut self.domains, domain);
+        let label = TenantClassHour {
+            tenant: row.texts[TENANT_FIELD],
+            class: row.texts[MAIL_CLASS_FIELD],
             hour: row.time_ms() / HOUR_MS,
         };
-        let label = intern(&mut self.labels, label);
-        if let Some(counter) = row.counter() {
-            self.add(domain, label, counter, 1);
+        let label = intern_key(&mut self.labels, label);
+        if let Some(counter) = row.report_counter() {
+            self.add_count(domain, label, counter, 1);
         }
-        if row.corrects() {
-            self.add(domain, label, Counter::CORRECTED, 1);
+        if row.supersedes_failure() {
+            self.add_count(domain, label, CounterId::SUPERSEDED_FAILURES_COUNTER, 1);
         }
     }
 
     pub fn add_rollup(&mut self, bytes: &'a [u8]) -> Option<()> {
-        let rollup = Rollup::decode(bytes)?;
+        let rollup = EventCountRollup::decode(bytes)?;
         let labels: Vec<u32> = rollup
             .labels
             .iter()
-            .map(|label| intern(&mut self.labels, *label))
+            .map(|label| intern_key(&mut self.labels, *label))
             .collect();
         rollup.domains(|domain, cells| {
-            let domain = intern(&mut self.domains, domain.into());
+            let domain = intern_key(&mut self.domains, domain.into());
             cells.for_each_cell(|label, counter, count| {
-                self.add(domain, *labels.get(label)?, counter, count);
+                self.add_count(domain, *labels.get(label)?, counter, count);
                 Some(())
             })
         })
     }
 
-    fn add(&mut self, domain: u32, label: u32, counter: Counter, count: u64) {
+    fn add_count(&mut self, domain: u32, label: u32, counter: CounterId, count: u64) {
         self.cells.push((
             (u64::from(domain) << 40) | (u64::from(label) << 16) | u64::from(counter.0),
             count,
@@ -153,8 +167,8 @@ impl<'a> Builder<'a> {
         let (mut out, mut encoded) = (Vec::new(), Vec::new());
         put_varint(&mut out, self.labels.len() as u64);
         for label in keys_by_index(self.labels) {
-            put_bytes(&mut out, label.tenant);
-            put_bytes(&mut out, label.class);
+            put_length_prefixed_bytes(&mut out, label.tenant);
+            put_length_prefixed_bytes(&mut out, label.class);
             put_varint(&mut out, label.hour);
         }
         let domains = keys_by_index(self.domains);
@@ -166,8 +180,8 @@ impl<'a> Builder<'a> {
                 put_varint(&mut encoded, equal[0].0 & 0xffff);
                 put_varint(&mut encoded, equal.iter().map(|(_, count)| count).sum());
             }
-            put_bytes(&mut out, &domains[(cells[0].0 >> 40) as usize]);
-            put_bytes(&mut out, &encoded);
+            put_length_prefixed_bytes(&mut out, &domains[(cells[0].0 >> 40) as usize]);
+            put_length_prefixed_bytes(&mut out, &encoded);
         }
         out
     }

@@ -3,54 +3,57 @@
 
 use std::sync::Arc;
 
-use events::{Acceptance, Attempt, Counter, Detail, Event, EventId, Feedback, Kind, Reason};
+use events::{
+    AcceptanceDetails, BounceOrComplaint, CounterId, DeliveryAttempt, Event, EventDetail, EventId,
+    EventKind, Reason,
+};
 use message::Ulid;
 
-// Indexes into `Row::numbers`. They are part of the on-disk format.
-pub const INDEX: usize = 0;
-pub const NUMBER: usize = 1;
-pub const TIME: usize = 2;
-pub const ACCEPTED: usize = 3;
-pub const ITEM: usize = 4;
-/// Index of the numeric field that holds the event's `Detail` variant and its boolean flags.
-const FLAGS: usize = 5;
-const REASON: usize = 6;
-pub const NUMBERS: usize = 11;
+// Indexes into `EventRow::numbers`. They are part of the on-disk format.
+pub const LOG_INDEX_FIELD: usize = 0;
+pub const EVENT_NUMBER_FIELD: usize = 1;
+pub const EVENT_TIME_FIELD: usize = 2;
+pub const ACCEPTED_TIME_FIELD: usize = 3;
+pub const ITEM_NUMBER_FIELD: usize = 4;
+/// Index of the numeric field that holds the event's `EventDetail` variant and its boolean flags.
+const DETAIL_FLAGS_FIELD: usize = 5;
+const FAILURE_REASON_FIELD: usize = 6;
+pub const NUMERIC_FIELD_COUNT: usize = 11;
 
-// Indexes into `Row::texts`. They are part of the on-disk format.
-pub const LOCAL_PART: usize = 0;
+// Indexes into `EventRow::texts`. They are part of the on-disk format.
+pub const RECIPIENT_LOCAL_PART_FIELD: usize = 0;
 /// Index of the text field that holds the recipient's domain, including the leading `@`.
-pub const DOMAIN: usize = 1;
-pub const SENDER: usize = 2;
-pub const MESSAGE_ID: usize = 3;
-pub const TENANT: usize = 4;
-pub const CLASS: usize = 5;
-pub const NODE: usize = 6;
+pub const RECIPIENT_DOMAIN_FIELD: usize = 1;
+pub const SENDER_FIELD: usize = 2;
+pub const MESSAGE_ID_FIELD: usize = 3;
+pub const TENANT_FIELD: usize = 4;
+pub const MAIL_CLASS_FIELD: usize = 5;
+pub const NODE_NAME_FIELD: usize = 6;
 /// Index of the first text field of the event's detail. For a delivery attempt it holds the host
 /// name.
-pub const HOST: usize = 7;
-pub const TEXTS: usize = 12;
+pub const FIRST_DETAIL_TEXT_FIELD: usize = 7;
+pub const TEXT_FIELD_COUNT: usize = 12;
 
-// Values and bits of the `FLAGS` field. The low three bits hold the `Detail` variant; the others
-// are booleans.
-const ACCEPTANCE: u64 = 1;
-const ATTEMPT: u64 = 2;
-const ACTION: u64 = 3;
-const FEEDBACK: u64 = 4;
-const VARIANT: u64 = 7;
-const SMART_HOST: u64 = 8;
-const AMBIGUOUS: u64 = 16;
-const CORRECTS: u64 = 32;
-const IS_REPORT: u64 = 64;
+// Values and bits of the `DETAIL_FLAGS_FIELD` field. The low three bits hold the `EventDetail`
+// variant; the others are booleans.
+const ACCEPTANCE_DETAIL_TAG: u64 = 1;
+const ATTEMPT_DETAIL_TAG: u64 = 2;
+const ACTION_DETAIL_TAG: u64 = 3;
+const FEEDBACK_DETAIL_TAG: u64 = 4;
+const DETAIL_TAG_MASK: u64 = 7;
+const SMART_HOST_FLAG: u64 = 8;
+const AMBIGUOUS_RESULT_FLAG: u64 = 16;
+const SUPERSEDES_FAILURE_FLAG: u64 = 32;
+const IS_DSN_FLAG: u64 = 64;
 
 /// One mail event in flat form, as arrays of numbers and borrowed texts. Gap markers are never
 /// stored in this form.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
-pub struct Row<'a> {
-    pub kind: Kind,
+pub struct EventRow<'a> {
+    pub kind: EventKind,
     pub message: [u8; 16],
-    pub numbers: [u64; NUMBERS],
-    pub texts: [&'a [u8]; TEXTS],
+    pub numbers: [u64; NUMERIC_FIELD_COUNT],
+    pub texts: [&'a [u8]; TEXT_FIELD_COUNT],
 }
 
 /// Splits an address before its last `@`.
@@ -59,34 +62,50 @@ pub fn split_address(address: &[u8]) -> (&[u8], &[u8]) {
 }
 
 /// Returns the events whose Raft log index is in `first..=last`. `rows` must be sorted by index.
-pub fn rows_in_range<'r, 'a>(rows: &'r [Row<'a>], first: u64, last: u64) -> &'r [Row<'a>] {
-    let rows = &rows[rows.partition_point(|row| row.index() < first)..];
-    &rows[..rows.partition_point(|row| row.index() <= last)]
+pub fn rows_in_range<'r, 'a>(
+    rows: &'r [EventRow<'a>],
+    first: u64,
+    last: u64,
+) -> &'r [EventRow<'a>] {
+    let rows = &rows[rows.partition_point(|row| row.log_index() < first)..];
+    &rows[..rows.partition_point(|row| row.log_index() <= last)]
 }
 
-fn flatten(detail: &Detail) -> ([u64; NUMBERS - FLAGS], [&str; TEXTS - HOST]) {
+fn flatten_detail(
+    detail: &EventDetail,
+) -> (
+    [u64; NUMERIC_FIELD_COUNT - DETAIL_FLAGS_FIELD],
+    [&str; TEXT_FIELD_COUNT - FIRST_DETAIL_TEXT_FIELD],
+) {
     let flag = |set: bool, bit: u64| if set { bit } else { 0 };
     let number = |reason: &Option<Reason>| reason.map_or(0, |reason| reason as u64);
     match detail {
-        Detail::None | Detail::Gap(_) => Default::default(),
-        Detail::Acceptance(Acceptance {
+        EventDetail::None | EventDetail::HistoryGap(_) => Default::default(),
+        EventDetail::AcceptanceDetails(AcceptanceDetails {
             size,
             client_address,
             principal,
             listener,
             tls,
-            is_dsn: is_report,
+            is_dsn,
         }) => (
-            [ACCEPTANCE | flag(*is_report, IS_REPORT), 0, *size, 0, 0, 0],
+            [
+                ACCEPTANCE_DETAIL_TAG | flag(*is_dsn, IS_DSN_FLAG),
+                0,
+                *size,
+                0,
+                0,
+                0,
+            ],
             [listener, client_address, tls, principal, ""],
         ),
-        Detail::Attempt(it) => {
-            let flags = flag(it.smart_host, SMART_HOST)
-                | flag(it.ambiguous, AMBIGUOUS)
-                | flag(it.supersedes_failure, CORRECTS);
+        EventDetail::Attempt(it) => {
+            let flags = flag(it.smart_host, SMART_HOST_FLAG)
+                | flag(it.ambiguous, AMBIGUOUS_RESULT_FLAG)
+                | flag(it.supersedes_failure, SUPERSEDES_FAILURE_FLAG);
             (
                 [
-                    ATTEMPT | flags,
+                    ATTEMPT_DETAIL_TAG | flags,
                     number(&it.reason),
                     it.duration_ms.into(),
                     it.number.into(),
@@ -96,20 +115,23 @@ fn flatten(detail: &Detail) -> ([u64; NUMBERS - FLAGS], [&str; TEXTS - HOST]) {
                 [&it.host, &it.address, &it.tls, &it.enhanced, &it.text],
             )
         }
-        Detail::Action { actor, reason } => ([ACTION, 0, 0, 0, 0, 0], [actor, "", "", "", reason]),
-        Detail::Feedback(Feedback {
+        EventDetail::Action { actor, reason } => (
+            [ACTION_DETAIL_TAG, 0, 0, 0, 0, 0],
+            [actor, "", "", "", reason],
+        ),
+        EventDetail::Feedback(BounceOrComplaint {
             reporter,
             status,
             text,
             reason,
         }) => (
-            [FEEDBACK, number(reason), 0, 0, 0, 0],
+            [FEEDBACK_DETAIL_TAG, number(reason), 0, 0, 0, 0],
             [reporter, "", "", status, text],
         ),
     }
 }
 
-fn owned(text: &[u8]) -> Arc<str> {
+fn to_arc_str_lossy(text: &[u8]) -> Arc<str> {
     if text.is_empty() {
         Arc::default()
     } else {
@@ -117,14 +139,14 @@ fn owned(text: &[u8]) -> Arc<str> {
     }
 }
 
-impl<'a> Row<'a> {
+impl<'a> EventRow<'a> {
     pub fn new(event: &'a Event) -> Self {
         let mut row = Self {
             kind: event.kind,
             message: event.message.to_bytes(),
             ..Self::default()
         };
-        let (numbers, texts) = flatten(&event.detail);
+        let (numbers, texts) = flatten_detail(&event.detail);
         let common = [
             event.id.index,
             event.id.number.into(),
@@ -132,9 +154,12 @@ impl<'a> Row<'a> {
             event.accepted_ms,
             event.item.into(),
         ];
-        row.numbers[..FLAGS].copy_from_slice(&common);
-        row.numbers[FLAGS..].copy_from_slice(&numbers);
-        (row.texts[LOCAL_PART], row.texts[DOMAIN]) = split_address(event.recipient.as_bytes());
+        row.numbers[..DETAIL_FLAGS_FIELD].copy_from_slice(&common);
+        row.numbers[DETAIL_FLAGS_FIELD..].copy_from_slice(&numbers);
+        (
+            row.texts[RECIPIENT_LOCAL_PART_FIELD],
+            row.texts[RECIPIENT_DOMAIN_FIELD],
+        ) = split_address(event.recipient.as_bytes());
         let common = [
             &event.sender,
             &event.message_id,
@@ -142,43 +167,44 @@ impl<'a> Row<'a> {
             &event.class,
             &event.node,
         ];
-        row.texts[SENDER..HOST].copy_from_slice(&common.map(|text| text.as_bytes()));
-        row.texts[HOST..].copy_from_slice(&texts.map(str::as_bytes));
+        row.texts[SENDER_FIELD..FIRST_DETAIL_TEXT_FIELD]
+            .copy_from_slice(&common.map(|text| text.as_bytes()));
+        row.texts[FIRST_DETAIL_TEXT_FIELD..].copy_from_slice(&texts.map(str::as_bytes));
         row
     }
 
     pub fn event(&self, shard: u32) -> Event {
         Event {
-            id: self.id(shard),
+            id: self.event_id(shard),
             time_ms: self.time_ms(),
             kind: self.kind,
             message: Ulid::from_bytes(self.message),
-            item: self.numbers[ITEM] as u32,
-            recipient: owned(&self.texts[..SENDER].concat()),
-            sender: owned(self.texts[SENDER]),
-            message_id: owned(self.texts[MESSAGE_ID]),
-            tenant: owned(self.texts[TENANT]),
-            class: owned(self.texts[CLASS]),
-            accepted_ms: self.numbers[ACCEPTED],
-            node: owned(self.texts[NODE]),
-            detail: self.detail(),
+            item: self.numbers[ITEM_NUMBER_FIELD] as u32,
+            recipient: to_arc_str_lossy(&self.texts[..SENDER_FIELD].concat()),
+            sender: to_arc_str_lossy(self.texts[SENDER_FIELD]),
+            message_id: to_arc_str_lossy(self.texts[MESSAGE_ID_FIELD]),
+            tenant: to_arc_str_lossy(self.texts[TENANT_FIELD]),
+            class: to_arc_str_lossy(self.texts[MAIL_CLASS_FIELD]),
+            accepted_ms: self.numbers[ACCEPTED_TIME_FIELD],
+            node: to_arc_str_lossy(self.texts[NODE_NAME_FIELD]),
+            detail: self.decode_detail(),
         }
     }
 
-    fn detail(&self) -> Detail {
+    fn decode_detail(&self) -> EventDetail {
         let [.., flags, _, amount, number, code, retry_ms] = self.numbers;
         let [name, address, tls, status, text] =
-            std::array::from_fn(|at| owned(self.texts[HOST + at]));
-        match flags & VARIANT {
-            ACCEPTANCE => Detail::Acceptance(Acceptance {
+            std::array::from_fn(|at| to_arc_str_lossy(self.texts[FIRST_DETAIL_TEXT_FIELD + at]));
+        match flags & DETAIL_TAG_MASK {
+            ACCEPTANCE_DETAIL_TAG => EventDetail::AcceptanceDetails(AcceptanceDetails {
                 size: amount,
                 client_address: address,
                 principal: status,
                 listener: name,
                 tls,
-                is_dsn: flags & IS_REPORT != 0,
+                is_dsn: flags & IS_DSN_FLAG != 0,
             }),
-            ATTEMPT => Detail::Attempt(Attempt {
+            ATTEMPT_DETAIL_TAG => EventDetail::Attempt(DeliveryAttempt {
                 number: number as u32,
                 host: name,
                 address,
@@ -186,56 +212,57 @@ impl<'a> Row<'a> {
                 code: code as u16,
                 enhanced: status,
                 text,
-                reason: self.reason(),
-                smart_host: flags & SMART_HOST != 0,
+                reason: self.failure_reason(),
+                smart_host: flags & SMART_HOST_FLAG != 0,
                 duration_ms: amount as u32,
                 retry_at_ms: retry_ms,
-                ambiguous: flags & AMBIGUOUS != 0,
-                supersedes_failure: self.corrects(),
+                ambiguous: flags & AMBIGUOUS_RESULT_FLAG != 0,
+                supersedes_failure: self.supersedes_failure(),
             }),
-            ACTION => Detail::Action {
+            ACTION_DETAIL_TAG => EventDetail::Action {
                 actor: name,
                 reason: text,
             },
-            FEEDBACK => Detail::Feedback(Feedback {
+            FEEDBACK_DETAIL_TAG => EventDetail::Feedback(BounceOrComplaint {
                 reporter: name,
                 status,
                 text,
-                reason: self.reason(),
+                reason: self.failure_reason(),
             }),
-            _ => Detail::None,
+            _ => EventDetail::None,
         }
     }
 
-    pub fn id(&self, shard: u32) -> EventId {
+    pub fn event_id(&self, shard: u32) -> EventId {
         EventId {
             shard,
-            index: self.index(),
-            number: self.numbers[NUMBER] as u32,
+            index: self.log_index(),
+            number: self.numbers[EVENT_NUMBER_FIELD] as u32,
         }
     }
 
-    pub fn index(&self) -> u64 {
-        self.numbers[INDEX]
+    pub fn log_index(&self) -> u64 {
+        self.numbers[LOG_INDEX_FIELD]
     }
 
     pub fn time_ms(&self) -> u64 {
-        self.numbers[TIME]
+        self.numbers[EVENT_TIME_FIELD]
     }
 
-    pub fn corrects(&self) -> bool {
-        self.numbers[FLAGS] & CORRECTS != 0
+    pub fn supersedes_failure(&self) -> bool {
+        self.numbers[DETAIL_FLAGS_FIELD] & SUPERSEDES_FAILURE_FLAG != 0
     }
 
-    pub fn counter(&self) -> Option<Counter> {
-        Counter::new(
+    pub fn report_counter(&self) -> Option<CounterId> {
+        CounterId::new(
             self.kind,
-            self.reason(),
-            self.time_ms().saturating_sub(self.numbers[ACCEPTED]),
+            self.failure_reason(),
+            self.time_ms()
+                .saturating_sub(self.numbers[ACCEPTED_TIME_FIELD]),
         )
     }
 
-    fn reason(&self) -> Option<Reason> {
-        Reason::from_number(self.numbers[REASON] as u32)
+    fn failure_reason(&self) -> Option<Reason> {
+        Reason::from_number(self.numbers[FAILURE_REASON_FIELD] as u32)
     }
 }

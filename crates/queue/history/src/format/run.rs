@@ -1,12 +1,12 @@
 //! The uncompressed event encoding, used in the write buffer, in each shard's in-memory recent
 //! events and in the journal. Runs of events are joined by concatenation.
 
-use events::Kind;
-use events::varint::{Reader, put_bytes, put_varint};
+use events::EventKind;
+use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 
-use super::frame::{self, Tag};
-use super::row::{Row, rows_in_range};
-use super::span::Span;
+use super::frame::{self, FrameType};
+use super::row::{EventRow, rows_in_range};
+use super::span::LogEntrySpan;
 
 /// Size in bytes up to which adjacent runs of events are joined. A reader at the end of a shard
 /// decodes one whole run, and journal corruption loses one.
@@ -15,31 +15,32 @@ const JOINED_BYTES_MAX: usize = 32 << 10;
 /// All events of a consecutive range of Raft log entries, encoded without compression.
 #[derive(Clone, Debug)]
 pub struct EventRun {
-    pub span: Span,
+    pub span: LogEntrySpan,
     bytes: Vec<u8>,
 }
 
 impl EventRun {
-    pub fn new<'a>(first: u64, last: u64, rows: impl IntoIterator<Item = Row<'a>>) -> Self {
+    pub fn new<'a>(first: u64, last: u64, rows: impl IntoIterator<Item = EventRow<'a>>) -> Self {
         let mut run = Self {
-            span: Span::from_rows(first, last, &[]),
+            span: LogEntrySpan::from_rows(first, last, &[]),
             bytes: Vec::new(),
         };
         run.extend(last, rows);
         run
     }
 
-    /// Returns an empty run that records that the log has reached `last`.
-    pub fn position(last: u64) -> Self {
+    /// Returns a run without events or log entries that only records that the Raft log has reached
+    /// index `last`.
+    pub fn position_marker(last: u64) -> Self {
         Self::new(last + 1, last, [])
     }
 
-    pub fn is_position(&self) -> bool {
+    pub fn is_position_marker(&self) -> bool {
         self.span.first > self.span.last
     }
 
     /// Appends events and extends the run's range to Raft log index `last`.
-    pub fn extend<'a>(&mut self, last: u64, rows: impl IntoIterator<Item = Row<'a>>) {
+    pub fn extend<'a>(&mut self, last: u64, rows: impl IntoIterator<Item = EventRow<'a>>) {
         self.span.last = last;
         for row in rows {
             self.span.add_event(row.time_ms());
@@ -50,7 +51,7 @@ impl EventRun {
                 .for_each(|number| put_varint(&mut self.bytes, *number));
             row.texts
                 .iter()
-                .for_each(|text| put_bytes(&mut self.bytes, text));
+                .for_each(|text| put_length_prefixed_bytes(&mut self.bytes, text));
         }
     }
 
@@ -60,16 +61,16 @@ impl EventRun {
         self.span.last + 1 == first && self.bytes.len() < JOINED_BYTES_MAX
     }
 
-    pub fn join(&mut self, next: &Self) {
+    pub fn append_run(&mut self, next: &Self) {
         self.span = self.span.join(next.span);
         self.bytes.extend_from_slice(&next.bytes);
     }
 
-    pub fn shrink(&mut self) {
+    pub fn shrink_to_fit(&mut self) {
         self.bytes.shrink_to_fit();
     }
 
-    pub fn slice(&self, first: u64, last: u64) -> Self {
+    pub fn slice_by_log_index(&self, first: u64, last: u64) -> Self {
         let rows: Vec<_> = self.rows().collect();
         Self::new(
             first,
@@ -83,19 +84,19 @@ impl EventRun {
         size_of::<Self>() + self.bytes.len()
     }
 
-    pub fn rows(&self) -> impl Iterator<Item = Row<'_>> {
-        let mut from = Reader(&self.bytes);
+    pub fn rows(&self) -> impl Iterator<Item = EventRow<'_>> {
+        let mut from = VarintReader(&self.bytes);
         std::iter::from_fn(move || {
-            let mut row = Row {
-                kind: Kind::from_number(from.number_as()?)?,
-                message: from.array()?,
-                ..Row::default()
+            let mut row = EventRow {
+                kind: EventKind::from_number(from.read_varint_as()?)?,
+                message: from.read_array()?,
+                ..EventRow::default()
             };
             for number in &mut row.numbers {
-                *number = from.number()?;
+                *number = from.read_varint()?;
             }
             for text in &mut row.texts {
-                *text = from.bytes()?;
+                *text = from.read_prefixed_bytes()?;
             }
             Some(row)
         })
@@ -103,7 +104,7 @@ impl EventRun {
 
     /// Appends the run to `out` as a journal record.
     pub fn write(&self, shard: u32, out: &mut Vec<u8>) {
-        frame::write(out, Tag::Run, |out| {
+        frame::write(out, FrameType::Run, |out| {
             put_varint(out, shard.into());
             self.span.write(out);
             out.extend_from_slice(&self.bytes);
@@ -111,13 +112,13 @@ impl EventRun {
     }
 
     /// Returns the intact event runs in a journal file, each with its shard number.
-    pub fn scan(journal: &[u8]) -> impl Iterator<Item = (u32, Self)> {
-        frame::scan(journal, Tag::Run).filter_map(|payload| {
-            let mut from = Reader(payload);
+    pub fn scan_journal(journal: &[u8]) -> impl Iterator<Item = (u32, Self)> {
+        frame::scan_intact_frames(journal, FrameType::Run).filter_map(|payload| {
+            let mut from = VarintReader(payload);
             Some((
-                from.number_as()?,
+                from.read_varint_as()?,
                 Self {
-                    span: Span::read(&mut from)?,
+                    span: LogEntrySpan::read(&mut from)?,
                     bytes: from.0.to_vec(),
                 },
             ))

@@ -9,14 +9,14 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use events::varint::{Reader, put_bytes, put_varint};
+use events::varint::{VarintReader, put_length_prefixed_bytes, put_varint};
 
-use super::frame::{self, Tag};
-use super::row::Row;
-use super::span::Span;
+use super::frame::{self, FrameType};
+use super::row::EventRow;
+use super::span::LogEntrySpan;
 use super::{block, bloom, rollup};
 
-/// The error number of an unreadable sector.
+/// The errno value `EIO`, which reading an unreadable disk sector returns.
 const EIO: i32 = 5;
 
 /// An immutable file of one shard's events. The file name encodes the range of Raft log entries it
@@ -24,14 +24,14 @@ const EIO: i32 = 5;
 #[derive(Debug)]
 pub struct Segment {
     pub shard: u32,
-    pub span: Span,
+    pub span: LogEntrySpan,
     pub size_bytes: u64,
     pub path: PathBuf,
     retired: AtomicBool,
 }
 
 impl Segment {
-    pub fn new(shard: u32, span: Span, size_bytes: u64, path: PathBuf) -> Self {
+    pub fn new(shard: u32, span: LogEntrySpan, size_bytes: u64, path: PathBuf) -> Self {
         Self {
             shard,
             span,
@@ -41,8 +41,8 @@ impl Segment {
         }
     }
 
-    /// Marks the file for deletion once no query uses it.
-    pub fn retire(&self) {
+    /// Marks the segment file for deletion once no query uses it.
+    pub fn mark_for_deletion(&self) {
         self.retired.store(true, Ordering::Relaxed);
     }
 }
@@ -50,7 +50,7 @@ impl Segment {
 impl Drop for Segment {
     fn drop(&mut self) {
         if *self.retired.get_mut() {
-            // Ignore errors: a leftover file is found at the next startup.
+            // Ignore errors: a segment file that is left over is found at the next startup.
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -71,34 +71,35 @@ pub fn is_corruption(error: &io::Error) -> bool {
 
 /// Builds a segment file in memory. Events must be added in consecutive ranges of Raft log entries.
 #[derive(Default)]
-pub struct Builder {
+pub struct SegmentBuilder {
     bytes: Vec<u8>,
     /// The log range of each event block, and the byte offset at which the block ends.
-    blocks: Vec<(Span, usize)>,
+    blocks: Vec<(LogEntrySpan, usize)>,
     filters: Vec<u8>,
     rollups: Vec<Vec<u8>>,
 }
 
-impl Builder {
-    pub fn add_rows(&mut self, first: u64, last: u64, rows: &[Row<'_>]) {
-        let mut rollup = rollup::Builder::default();
-        for (span, rows) in block::split(first, last, rows) {
-            frame::write(&mut self.bytes, Tag::Block, |out| {
+impl SegmentBuilder {
+    pub fn add_rows(&mut self, first: u64, last: u64, rows: &[EventRow<'_>]) {
+        let mut rollup = rollup::RollupBuilder::default();
+        for (span, rows) in block::split_into_blocks(first, last, rows) {
+            frame::write(&mut self.bytes, FrameType::Block, |out| {
                 block::encode(&span, rows, out)
             });
             self.blocks.push((span, self.bytes.len()));
-            put_bytes(&mut self.filters, &bloom::build(rows));
-            rows.iter().for_each(|row| rollup.add_row(row));
+            put_length_prefixed_bytes(&mut self.filters, &bloom::build_bloom_filter(rows));
+            rows.iter().for_each(|row| rollup.count_event_row(row));
         }
         self.rollups.push(rollup.encode());
     }
 
-    /// Copies a segment without decoding its blocks.
+    /// Appends the contents of an existing segment file to the one being built, without decoding
+    /// its event blocks.
     pub fn add_segment(&mut self, segment: &Segment) -> io::Result<()> {
-        let file = SegmentFile::open(segment)?;
+        let file = OpenSegmentFile::open(segment)?;
         for (span, range) in &file.blocks {
-            file.read(range, Tag::Block, |block| {
-                frame::write(&mut self.bytes, Tag::Block, |out| {
+            file.read_frame(range, FrameType::Block, |block| {
+                frame::write(&mut self.bytes, FrameType::Block, |out| {
                     out.extend_from_slice(block)
                 });
                 Some(())
@@ -106,35 +107,42 @@ impl Builder {
             self.blocks.push((*span, self.bytes.len()));
         }
         self.filters
-            .extend(file.read(&file.filters, Tag::Filters, |bytes| Some(bytes.to_vec()))?);
+            .extend(file.read_frame(&file.filters, FrameType::Filters, |bytes| {
+                Some(bytes.to_vec())
+            })?);
         self.rollups
-            .push(file.read(&file.rollup, Tag::Rollup, |bytes| Some(bytes.to_vec()))?);
+            .push(file.read_frame(&file.rollup, FrameType::Rollup, |bytes| {
+                Some(bytes.to_vec())
+            })?);
         Ok(())
     }
 
-    pub fn span(&self) -> Option<Span> {
-        self.blocks.iter().map(|(span, _)| *span).reduce(Span::join)
+    pub fn covered_log_range(&self) -> Option<LogEntrySpan> {
+        self.blocks
+            .iter()
+            .map(|(span, _)| *span)
+            .reduce(LogEntrySpan::join)
     }
 
     /// Returns the log range covered and the bytes of the segment file, or `None` if nothing was
     /// added.
-    pub fn finish(mut self) -> Option<(Span, Vec<u8>)> {
-        let span = self.span()?;
+    pub fn finish(mut self) -> Option<(LogEntrySpan, Vec<u8>)> {
+        let span = self.covered_log_range()?;
         let rollup = if self.rollups.len() == 1 {
             self.rollups.remove(0)
         } else {
-            let mut sum = rollup::Builder::default();
+            let mut sum = rollup::RollupBuilder::default();
             self.rollups
                 .iter()
                 .try_for_each(|rollup| sum.add_rollup(rollup))?;
             sum.encode()
         };
         let mut out = self.bytes;
-        frame::write(&mut out, Tag::Filters, |out| out.extend(self.filters));
+        frame::write(&mut out, FrameType::Filters, |out| out.extend(self.filters));
         let rollup_at = out.len() as u64;
-        frame::write(&mut out, Tag::Rollup, |out| out.extend(rollup));
+        frame::write(&mut out, FrameType::Rollup, |out| out.extend(rollup));
         let directory_at = out.len() as u64;
-        frame::write(&mut out, Tag::Directory, |out| {
+        frame::write(&mut out, FrameType::Directory, |out| {
             put_varint(out, rollup_at);
             put_varint(out, self.blocks.len() as u64);
             for (span, end) in &self.blocks {
@@ -148,15 +156,15 @@ impl Builder {
 }
 
 /// An open segment file, with the byte ranges of its frames.
-pub struct SegmentFile {
+pub struct OpenSegmentFile {
     file: File,
     size_bytes: u64,
-    pub blocks: Vec<(Span, Range<u64>)>,
+    pub blocks: Vec<(LogEntrySpan, Range<u64>)>,
     pub filters: Range<u64>,
     pub rollup: Range<u64>,
 }
 
-impl SegmentFile {
+impl OpenSegmentFile {
     pub fn open(segment: &Segment) -> io::Result<Self> {
         let (file, size_bytes) = (File::open(&segment.path)?, segment.size_bytes);
         let mut trailer = [0; 8];
@@ -171,15 +179,18 @@ impl SegmentFile {
         };
         let mut end = 0;
         let (rollup_at, blocks) =
-            this.read(&(directory_at..size_bytes), Tag::Directory, |bytes| {
-                let mut from = Reader(bytes);
-                let rollup_at = from.number()?;
-                let blocks = from.list(|from| {
-                    let (span, start) = (Span::read(from)?, end);
-                    end = from.number()?;
+            this.read_frame(&(directory_at..size_bytes), FrameType::Directory, |bytes| {
+                let mut from = VarintReader(bytes);
+                let rollup_at = from.read_varint()?;
+                let blocks = from.read_list(|from| {
+                    let (span, start) = (LogEntrySpan::read(from)?, end);
+                    end = from.read_varint()?;
                     Some((span, start..end))
                 })?;
-                let span = blocks.iter().map(|(span, _)| *span).reduce(Span::join)?;
+                let span = blocks
+                    .iter()
+                    .map(|(span, _)| *span)
+                    .reduce(LogEntrySpan::join)?;
                 (span == segment.span).then_some((rollup_at, blocks))
             })?;
         Ok(Self {
@@ -191,10 +202,10 @@ impl SegmentFile {
     }
 
     /// Reads one frame, verifies it and decodes its payload.
-    pub fn read<T>(
+    pub fn read_frame<T>(
         &self,
         range: &Range<u64>,
-        tag: Tag,
+        tag: FrameType,
         decode: impl FnOnce(&[u8]) -> Option<T>,
     ) -> io::Result<T> {
         if range.is_empty() || range.end > self.size_bytes {

@@ -1,26 +1,26 @@
-//! A range of log entries, with a summary of their events.
+//! A range of Raft log entries, with the count and time range of their mail events.
 
 use std::ops::RangeInclusive;
 
-use events::varint::{Reader, put_varint};
+use events::varint::{VarintReader, put_varint};
 
-use super::row::Row;
+use super::row::EventRow;
 
 /// The Raft log entries `first..=last`, with the count and time range of their events. With `first
 /// == last + 1` the span is empty and only marks a position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Span {
+pub struct LogEntrySpan {
     pub first: u64,
     pub last: u64,
     pub events: u64,
-    /// Time of the earliest event; `u64::MAX` without events.
+    /// Time of the earliest event, in ms since the Unix epoch; `u64::MAX` if there are no events.
     pub since_ms: u64,
-    /// Time of the latest event; 0 without events.
+    /// Time of the latest event, in ms since the Unix epoch; 0 if there are no events.
     pub until_ms: u64,
 }
 
-impl Span {
-    pub fn from_rows(first: u64, last: u64, rows: &[Row<'_>]) -> Self {
+impl LogEntrySpan {
+    pub fn from_rows(first: u64, last: u64, rows: &[EventRow<'_>]) -> Self {
         let mut span = Self {
             first,
             last,
@@ -38,7 +38,7 @@ impl Span {
         self.until_ms = self.until_ms.max(time_ms);
     }
 
-    pub fn precedes(&self, next: &Self) -> bool {
+    pub fn directly_precedes(&self, next: &Self) -> bool {
         self.last + 1 == next.first
     }
 
@@ -55,7 +55,7 @@ impl Span {
 
     /// Returns the first and last log index of this span's intersection with `entries`, or `None`
     /// if they are disjoint.
-    pub fn overlap(&self, entries: &RangeInclusive<u64>) -> Option<(u64, u64)> {
+    pub fn intersect_log_range(&self, entries: &RangeInclusive<u64>) -> Option<(u64, u64)> {
         let (first, last) = (
             self.first.max(*entries.start()),
             self.last.min(*entries.end()),
@@ -79,7 +79,7 @@ impl Span {
         ]
     }
 
-    pub fn from_numbers([first, last, events, since_ms, until_ms]: [u64; 5]) -> Option<Self> {
+    pub fn from_array([first, last, events, since_ms, until_ms]: [u64; 5]) -> Option<Self> {
         let valid = (1..=last.checked_add(1)?).contains(&first);
         valid.then_some(Self {
             first,
@@ -96,13 +96,13 @@ impl Span {
             .for_each(|number| put_varint(out, number));
     }
 
-    pub fn read(from: &mut Reader<'_>) -> Option<Self> {
-        Self::from_numbers([
-            from.number()?,
-            from.number()?,
-            from.number()?,
-            from.number()?,
-            from.number()?,
+    pub fn read(from: &mut VarintReader<'_>) -> Option<Self> {
+        Self::from_array([
+            from.read_varint()?,
+            from.read_varint()?,
+            from.read_varint()?,
+            from.read_varint()?,
+            from.read_varint()?,
         ])
     }
 }

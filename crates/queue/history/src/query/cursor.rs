@@ -2,38 +2,39 @@
 
 use std::ops::RangeInclusive;
 
-use events::varint::put_bytes;
-use events::{Event, EventId, Filter};
+use events::varint::put_length_prefixed_bytes;
+use events::{Event, EventFilter, EventId};
 
-use super::source::{QueryError, sources};
+use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
 use crate::format::export::{self, RetentionFloor};
 use crate::format::rollup::DAY_MS;
-use crate::format::span::Span;
+use crate::format::span::LogEntrySpan;
 use crate::format::{block, row};
-use crate::shard::{Gap, ShardHistory};
-use crate::types::{Export, Page};
+use crate::shard::{MissingEventRange, ShardHistory};
+use crate::types::{EventPage, ExportedEvents};
 
 /// Maximum events that one read decodes before it returns a partial result. This limits a read to
 /// about a tenth of a second.
 const READ_EVENTS_MAX: u64 = 256 << 10;
-/// Size in bytes after which an export ends with the current block. Well below the gRPC message
-/// limit.
-const EXPORT_BYTES: usize = 1 << 20;
-/// Event count after which an export ends, since the importer holds events uncompressed.
-const EXPORT_EVENTS: usize = 16 << 10;
+/// Size in bytes after which an export of events to another replica ends with the current block.
+/// Well below the gRPC message limit.
+const EXPORT_SOFT_LIMIT_BYTES: usize = 1 << 20;
+/// Number of events after which an export to another replica ends, since the importer holds events
+/// uncompressed.
+const EXPORT_SOFT_LIMIT_EVENTS: usize = 16 << 10;
 
-fn missing_ranges(shard: &ShardHistory) -> impl Iterator<Item = Gap> {
-    shard.expired().into_iter().chain(shard.gaps())
+fn missing_ranges(shard: &ShardHistory) -> impl Iterator<Item = MissingEventRange> {
+    shard.expired_range().into_iter().chain(shard.gaps())
 }
 
-pub fn read(
+pub fn read_page(
     shard: &ShardHistory,
     after: EventId,
-    filter: &Filter,
+    filter: &EventFilter,
     limit: usize,
-) -> Result<Page, QueryError> {
-    let (mut events, mut next) = scan(shard, after, filter, limit)?;
+) -> Result<EventPage, QueryError> {
+    let (mut events, mut next) = scan_matching_events(shard, after, filter, limit)?;
     let unread = after
         .index
         .saturating_add((after.number == u32::MAX).into());
@@ -48,7 +49,7 @@ pub fn read(
         events.truncate(limit);
         next = events.last().map_or(after, |event| event.id);
     }
-    Ok(Page {
+    Ok(EventPage {
         events,
         next,
         at_end: next >= shard.cursor_after(shard.last),
@@ -57,21 +58,21 @@ pub fn read(
 
 /// Returns up to `limit` stored events after `after` that match `filter`, and the cursor up to
 /// which the result is complete.
-fn scan(
+fn scan_matching_events(
     shard: &ShardHistory,
     after: EventId,
-    filter: &Filter,
+    filter: &EventFilter,
     limit: usize,
 ) -> Result<(Vec<Event>, EventId), QueryError> {
     let keys = BloomKeys::from_filter(filter);
-    let wanted = |span: &Span| {
+    let wanted = |span: &LogEntrySpan| {
         shard.cursor_after(span.last) > after
             && span.overlaps_time(filter.since_ms, filter.until_ms)
     };
     let (mut events, mut decoded) = (Vec::new(), 0);
-    for (_, source) in sources(shard).filter(|(span, _)| wanted(span)) {
+    for (_, source) in event_sources(shard).filter(|(span, _)| wanted(span)) {
         for (span, place) in source
-            .blocks(&keys)?
+            .candidate_blocks(&keys)?
             .iter()
             .filter(|(span, _)| wanted(span))
         {
@@ -79,10 +80,10 @@ fn scan(
                 return Ok((events, after.max(shard.cursor_after(span.first - 1))));
             }
             decoded += span.events;
-            let left_over = place.with_rows(|rows| {
+            let left_over = place.with_decoded_rows(|rows| {
                 let rows = rows
                     .iter()
-                    .filter(|row| row.id(shard.number) > after && keys.may_match(row));
+                    .filter(|row| row.event_id(shard.number) > after && keys.may_match_row(row));
                 let mut found = rows
                     .map(|row| row.event(shard.number))
                     .filter(|event| filter.matches(event));
@@ -104,12 +105,12 @@ fn cursor_before(shard: &ShardHistory, id: EventId) -> EventId {
     }
 }
 
-pub fn seek(shard: &ShardHistory, time_ms: u64) -> Result<EventId, QueryError> {
-    let filter = Filter {
+pub fn cursor_at_time(shard: &ShardHistory, time_ms: u64) -> Result<EventId, QueryError> {
+    let filter = EventFilter {
         since_ms: time_ms,
-        ..Filter::default()
+        ..EventFilter::default()
     };
-    let (events, end) = scan(shard, shard.cursor_after(0), &filter, 1)?;
+    let (events, end) = scan_matching_events(shard, shard.cursor_after(0), &filter, 1)?;
     let stored = events
         .first()
         .map_or(end, |event| cursor_before(shard, event.id));
@@ -117,27 +118,38 @@ pub fn seek(shard: &ShardHistory, time_ms: u64) -> Result<EventId, QueryError> {
     Ok(gap.map_or(stored, |gap| stored.min(shard.cursor_after(gap.first - 1))))
 }
 
-pub fn export(shard: &ShardHistory, entries: &RangeInclusive<u64>) -> Result<Export, QueryError> {
+pub fn export_events(
+    shard: &ShardHistory,
+    entries: &RangeInclusive<u64>,
+) -> Result<ExportedEvents, QueryError> {
     let (mut blocks, mut events, mut next_index) = (Vec::new(), 0, None);
     let mut since_ms = u64::MAX;
-    'sources: for (_, source) in sources(shard).filter(|(span, _)| span.overlap(entries).is_some())
+    'sources: for (_, source) in
+        event_sources(shard).filter(|(span, _)| span.intersect_log_range(entries).is_some())
     {
-        for (span, place) in source.blocks(&BloomKeys::default())? {
-            let Some((first, last)) = span.overlap(entries) else {
+        for (span, place) in source.candidate_blocks(&BloomKeys::default())? {
+            let Some((first, last)) = span.intersect_log_range(entries) else {
                 continue;
             };
             since_ms = since_ms.min(span.since_ms);
             // Limit an export to one day of events, because the importing replica writes it as one
             // segment file, which expires as a whole.
             let too_long = events > 0 && span.until_ms.saturating_sub(since_ms) > DAY_MS;
-            if too_long || blocks.len() >= EXPORT_BYTES || events >= EXPORT_EVENTS {
+            if too_long
+                || blocks.len() >= EXPORT_SOFT_LIMIT_BYTES
+                || events >= EXPORT_SOFT_LIMIT_EVENTS
+            {
                 next_index = Some(first);
                 break 'sources;
             }
-            place.with_rows(|rows| {
+            place.with_decoded_rows(|rows| {
                 let (rows, mut encoded) = (row::rows_in_range(rows, first, last), Vec::new());
-                block::encode(&Span::from_rows(first, last, rows), rows, &mut encoded);
-                put_bytes(&mut blocks, &encoded);
+                block::encode(
+                    &LogEntrySpan::from_rows(first, last, rows),
+                    rows,
+                    &mut encoded,
+                );
+                put_length_prefixed_bytes(&mut blocks, &encoded);
                 events += rows.len();
             })?;
         }
@@ -147,7 +159,7 @@ pub fn export(shard: &ShardHistory, entries: &RangeInclusive<u64>) -> Result<Exp
     } else {
         RetentionFloor::default()
     };
-    Ok(Export {
+    Ok(ExportedEvents {
         bytes: export::encode(shard.number, floor, &blocks),
         next_index,
     })

@@ -4,23 +4,23 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use events::{Event, EventId, Filter};
+use events::{Event, EventFilter, EventId};
 
-use super::source::{QueryError, sources};
+use super::source::{QueryError, event_sources};
 use crate::format::bloom::BloomKeys;
-use crate::format::span::Span;
+use crate::format::span::LogEntrySpan;
 use crate::shard::ShardHistory;
 
 /// Collects the newest `limit` events that match `filter` during a search.
 struct NewestMatches<'a> {
     events: BTreeMap<(u64, EventId), Event>,
-    filter: &'a Filter,
+    filter: &'a EventFilter,
     limit: usize,
 }
 
 impl NewestMatches<'_> {
     /// Returns the time before which events can no longer enter the result.
-    fn since_ms(&self) -> u64 {
+    fn earliest_relevant_ms(&self) -> u64 {
         let oldest = self
             .events
             .first_key_value()
@@ -28,11 +28,11 @@ impl NewestMatches<'_> {
         oldest.map_or(self.filter.since_ms, |((time_ms, _), _)| *time_ms)
     }
 
-    fn wants(&self, span: &Span) -> bool {
-        self.limit > 0 && span.overlaps_time(self.since_ms(), self.filter.until_ms)
+    fn may_have_matches_in(&self, span: &LogEntrySpan) -> bool {
+        self.limit > 0 && span.overlaps_time(self.earliest_relevant_ms(), self.filter.until_ms)
     }
 
-    fn offer(&mut self, event: Event) {
+    fn insert_if_matching(&mut self, event: Event) {
         if self.filter.matches(&event) {
             self.events.insert((event.time_ms, event.id), event);
             if self.events.len() > self.limit {
@@ -42,9 +42,9 @@ impl NewestMatches<'_> {
     }
 }
 
-pub fn find(
+pub fn find_newest_events(
     shards: &[Arc<ShardHistory>],
-    filter: &Filter,
+    filter: &EventFilter,
     limit: usize,
 ) -> Result<Vec<Event>, QueryError> {
     let keys = BloomKeys::from_filter(filter);
@@ -58,22 +58,22 @@ pub fn find(
         shard
             .gaps()
             .iter()
-            .for_each(|gap| newest.offer(gap.event(shard)));
-        all.extend(sources(shard).map(|(span, source)| (span, source, shard.number)));
+            .for_each(|gap| newest.insert_if_matching(gap.event(shard)));
+        all.extend(event_sources(shard).map(|(span, source)| (span, source, shard.number)));
     }
     all.sort_by_key(|(span, ..)| Reverse(span.until_ms));
     for (span, source, shard) in all {
-        if !newest.wants(&span) {
+        if !newest.may_have_matches_in(&span) {
             continue;
         }
-        for (span, place) in source.blocks(&keys)?.iter().rev() {
-            if !newest.wants(span) {
+        for (span, place) in source.candidate_blocks(&keys)?.iter().rev() {
+            if !newest.may_have_matches_in(span) {
                 continue;
             }
-            place.with_rows(|rows| {
-                for row in rows.iter().rev().filter(|row| keys.may_match(row)) {
-                    if row.time_ms() >= newest.since_ms() {
-                        newest.offer(row.event(shard));
+            place.with_decoded_rows(|rows| {
+                for row in rows.iter().rev().filter(|row| keys.may_match_row(row)) {
+                    if row.time_ms() >= newest.earliest_relevant_ms() {
+                        newest.insert_if_matching(row.event(shard));
                     }
                 }
             })?;

@@ -1,4 +1,4 @@
-//! Queries. They run on the caller's thread, on a snapshot of the shards.
+//! Queries of the mail event history. They run on the caller's thread, on a snapshot of the shards.
 
 mod cursor;
 mod find;
@@ -6,7 +6,7 @@ mod matrix;
 mod report;
 mod source;
 
-pub use cursor::{export, read, seek};
-pub use find::find;
-pub use report::report;
+pub use cursor::{cursor_at_time, export_events, read_page};
+pub use find::find_newest_events;
+pub use report::compute_report;
 pub use source::QueryError;

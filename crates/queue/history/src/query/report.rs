@@ -7,33 +7,35 @@ use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 
-use events::{Counter, Dimension, DomainPartition, ReportQuery, Table};
+use events::{CounterId, DomainPartition, ReportDimension, ReportQuery, ReportTable};
 use foldhash::fast::RandomState;
 use util::clock::unix_ms;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::matrix::Matrix;
+use super::matrix::ReportCounterMatrix;
 use super::source::{QueryError, segment_error_mapper};
-use crate::format::frame::Tag;
-use crate::format::rollup::{self, HOUR_MS, Label, Rollup, intern, keys_by_index};
-use crate::format::segment::{SegmentFile, corruption_error};
+use crate::format::frame::FrameType;
+use crate::format::rollup::{
+    self, EventCountRollup, HOUR_MS, TenantClassHour, intern_key, keys_by_index,
+};
+use crate::format::segment::{OpenSegmentFile, corruption_error};
 use crate::shard::ShardHistory;
 use crate::types::{Error, REPORT_ROWS_MAX};
 
 /// The tenant, class and hour that identify a report row. Dimensions that the report is not grouped
 /// by are empty or 0.
-type Group = (Vec<u8>, Vec<u8>, u64);
+type ReportGroupKey = (Vec<u8>, Vec<u8>, u64);
 
 struct ReportAggregator<'a> {
     query: &'a ReportQuery,
     part: DomainPartition,
     hours: Range<u64>,
-    groups: HashMap<Group, u32, RandomState>,
-    /// Index of each row, by group and 128-bit domain hash. Comparing names would cost another
-    /// cache miss.
+    groups: HashMap<ReportGroupKey, u32, RandomState>,
+    /// Index of each report row, keyed by its group (tenant, class and hour) and a 128-bit hash of
+    /// its domain. Comparing domain names would cost another cache miss.
     positions: HashMap<(u32, [u8; 16]), u32, RandomState>,
     keys: Vec<(u32, Box<[u8]>)>,
-    counts: Matrix,
+    counts: ReportCounterMatrix,
 }
 
 fn matches_filter(wanted: Option<&str>, value: &[u8]) -> bool {
@@ -48,14 +50,14 @@ fn format_hour(hour: u64, format: &str) -> String {
 impl ReportAggregator<'_> {
     /// Returns the index of the report group for this tenant, class and hour, or `None` if the
     /// query filters it out.
-    fn group(&mut self, label: &Label<'_>) -> Option<u32> {
+    fn group_index_for_label(&mut self, label: &TenantClassHour<'_>) -> Option<u32> {
         let ReportQuery {
             group_by: by,
             tenant,
             class,
             ..
         } = self.query;
-        // The tenant is compared exactly, because access depends on it.
+        // Compare the tenant case-sensitively, because access control depends on it.
         let wanted = tenant
             .as_ref()
             .is_none_or(|tenant| tenant.as_bytes() == label.tenant)
@@ -68,16 +70,19 @@ impl ReportAggregator<'_> {
                     Vec::new()
                 }
             };
-            let hour = match (by.contains(&Dimension::Hour), by.contains(&Dimension::Day)) {
+            let hour = match (
+                by.contains(&ReportDimension::Hour),
+                by.contains(&ReportDimension::Day),
+            ) {
                 (true, _) => label.hour,
                 (false, true) => label.hour / 24 * 24,
                 (false, false) => 0,
             };
-            intern(
+            intern_key(
                 &mut self.groups,
                 (
-                    text(Dimension::Tenant, label.tenant),
-                    text(Dimension::Class, label.class),
+                    text(ReportDimension::Tenant, label.tenant),
+                    text(ReportDimension::Class, label.class),
                     hour,
                 ),
             )
@@ -85,14 +90,14 @@ impl ReportAggregator<'_> {
     }
 
     /// Adds the counts of an encoded rollup to the report. Returns `None` if the rollup is corrupt.
-    fn add(&mut self, bytes: &[u8]) -> Option<()> {
-        let rollup = Rollup::decode(bytes)?;
+    fn add_rollup(&mut self, bytes: &[u8]) -> Option<()> {
+        let rollup = EventCountRollup::decode(bytes)?;
         let groups: Vec<_> = rollup
             .labels
             .iter()
-            .map(|label| self.group(label))
+            .map(|label| self.group_index_for_label(label))
             .collect();
-        let by_domain = self.query.group_by.contains(&Dimension::Domain);
+        let by_domain = self.query.group_by.contains(&ReportDimension::Domain);
         let wanted = self
             .query
             .domain
@@ -101,7 +106,7 @@ impl ReportAggregator<'_> {
         // Decoding, lookups and additions are separate loops, so that the cache misses of each
         // overlap.
         let mut rows: Vec<(_, &[u8])> = Vec::with_capacity(bytes.len() / 24);
-        let mut additions: Vec<(u32, Counter, u64)> = Vec::with_capacity(bytes.len() / 4);
+        let mut additions: Vec<(u32, CounterId, u64)> = Vec::with_capacity(bytes.len() / 4);
         rollup.domains(|domain, cells| {
             let hash = xxh3_128(domain);
             if !self.part.contains(hash as u64) || !matches_filter(wanted, domain) {
@@ -125,19 +130,19 @@ impl ReportAggregator<'_> {
         })?;
         let positions: Vec<usize> = rows
             .into_iter()
-            .map(|(key, domain)| self.position(key, domain))
+            .map(|(key, domain)| self.find_or_insert_row(key, domain))
             .collect();
         for (row, counter, count) in additions {
             self.counts
-                .increase(positions[row as usize], counter, count);
+                .add_to_counter(positions[row as usize], counter, count);
         }
         Some(())
     }
 
     /// Returns the index of the report row for `key`, adding the row if it is new.
     #[inline]
-    fn position(&mut self, key: (u32, [u8; 16]), domain: &[u8]) -> usize {
-        let at = intern(&mut self.positions, key) as usize;
+    fn find_or_insert_row(&mut self, key: (u32, [u8; 16]), domain: &[u8]) -> usize {
+        let at = intern_key(&mut self.positions, key) as usize;
         if at == self.keys.len() {
             self.keys.push((key.0, domain.into()));
             self.counts.add_row();
@@ -156,45 +161,47 @@ impl ReportAggregator<'_> {
             .iter()
             .filter(|segment| segment.span.overlaps_time(since_ms, until_ms))
         {
-            let file = SegmentFile::open(segment).map_err(segment_error_mapper(segment))?;
-            file.read(&file.rollup, Tag::Rollup, |bytes| self.add(bytes))
-                .map_err(segment_error_mapper(segment))?;
-            self.check_size()?;
+            let file = OpenSegmentFile::open(segment).map_err(segment_error_mapper(segment))?;
+            file.read_frame(&file.rollup, FrameType::Rollup, |bytes| {
+                self.add_rollup(bytes)
+            })
+            .map_err(segment_error_mapper(segment))?;
+            self.check_row_limit()?;
         }
-        let mut tail = rollup::Builder::default();
+        let mut tail = rollup::RollupBuilder::default();
         shard
             .tail
             .iter()
             .flat_map(|run| run.rows())
-            .for_each(|row| tail.add_row(&row));
-        self.add(&tail.encode())
+            .for_each(|row| tail.count_event_row(&row));
+        self.add_rollup(&tail.encode())
             .ok_or_else(|| QueryError::Other(corruption_error().into()))?;
-        self.check_size()
+        self.check_row_limit()
     }
 
     fn merge(&mut self, other: Self) {
         let groups: Vec<u32> = keys_by_index(other.groups)
             .into_iter()
-            .map(|group| intern(&mut self.groups, group))
+            .map(|group| intern_key(&mut self.groups, group))
             .collect();
         for (row, (group, hash)) in keys_by_index(other.positions).into_iter().enumerate() {
-            let at = self.position((groups[group as usize], hash), &other.keys[row].1);
+            let at = self.find_or_insert_row((groups[group as usize], hash), &other.keys[row].1);
             self.counts.merge_row(at, &other.counts, row);
         }
     }
 
-    fn check_size(&self) -> Result<(), QueryError> {
+    fn check_row_limit(&self) -> Result<(), QueryError> {
         if self.keys.len() > REPORT_ROWS_MAX {
             return Err(QueryError::Other(Error::TooManyRows));
         }
         Ok(())
     }
 
-    fn finish(self, table: &mut Table) {
+    fn write_into_table(self, table: &mut ReportTable) {
         let top = self.query.top;
         // Build the key strings only for rows that can be among the `top` largest.
         let mut sizes: Vec<_> = (0..self.keys.len())
-            .map(|row| Reverse(self.counts.accepted(row)))
+            .map(|row| Reverse(self.counts.accepted_count(row)))
             .collect();
         let least = if (1..sizes.len()).contains(&top) {
             sizes.select_nth_unstable(top).1.0
@@ -202,28 +209,30 @@ impl ReportAggregator<'_> {
             0
         };
         let groups = keys_by_index(self.groups);
-        table.total = self.counts.total();
+        table.total = self.counts.total_counts();
         for (row, (group, domain)) in self.keys.into_iter().enumerate() {
-            if self.counts.accepted(row) < least {
+            if self.counts.accepted_count(row) < least {
                 continue;
             }
             let (tenant, class, hour) = &groups[group as usize];
             let key = self.query.group_by.iter().map(|dimension| match dimension {
-                Dimension::Domain => String::from_utf8_lossy(&domain).into(),
-                Dimension::Tenant => String::from_utf8_lossy(tenant).into(),
-                Dimension::Class => String::from_utf8_lossy(class).into(),
-                Dimension::Day => format_hour(*hour, "%Y-%m-%d"),
-                Dimension::Hour => format_hour(*hour, "%Y-%m-%dT%H:00:00Z"),
+                ReportDimension::Domain => String::from_utf8_lossy(&domain).into(),
+                ReportDimension::Tenant => String::from_utf8_lossy(tenant).into(),
+                ReportDimension::Class => String::from_utf8_lossy(class).into(),
+                ReportDimension::Day => format_hour(*hour, "%Y-%m-%d"),
+                ReportDimension::Hour => format_hour(*hour, "%Y-%m-%dT%H:00:00Z"),
             });
-            table.rows.push((key.collect(), self.counts.counts(row)));
+            table
+                .rows
+                .push((key.collect(), self.counts.row_counts(row)));
         }
-        table.keep_top(top);
+        table.sort_and_keep_top_rows(top);
     }
 }
 
 /// Aggregates the shards in two halves, using a second thread if one can be started. Each thread
 /// needs its own table in memory, so at most two are used.
-fn sum_in_halves<'a>(
+fn aggregate_on_two_threads<'a>(
     shards: &[Arc<ShardHistory>],
     sum: impl Fn(&[Arc<ShardHistory>]) -> Result<ReportAggregator<'a>, QueryError> + Sync,
 ) -> Result<ReportAggregator<'a>, QueryError> {
@@ -239,16 +248,16 @@ fn sum_in_halves<'a>(
         let mut whole = sum(first)?;
         let half = helper.join().unwrap_or_else(|panic| resume_unwind(panic))?;
         whole.merge(half);
-        whole.check_size()?;
+        whole.check_row_limit()?;
         Ok(whole)
     })
 }
 
-pub fn report(
+pub fn compute_report(
     shards: &[Arc<ShardHistory>],
     query: &ReportQuery,
     part: DomainPartition,
-) -> Result<Table, QueryError> {
+) -> Result<ReportTable, QueryError> {
     let end = if query.until_ms == 0 {
         u64::MAX
     } else {
@@ -256,12 +265,12 @@ pub fn report(
     };
     let hours = query.since_ms / HOUR_MS..end.div_ceil(HOUR_MS);
     let (since_ms, until_ms) = (hours.start * HOUR_MS, hours.end.saturating_mul(HOUR_MS));
-    let mut table = Table {
+    let mut table = ReportTable {
         since_ms,
         until_ms: until_ms.min(unix_ms()),
-        ..Table::default()
+        ..ReportTable::default()
     };
-    let sum = sum_in_halves(shards, |half| {
+    let sum = aggregate_on_two_threads(shards, |half| {
         let mut sum = ReportAggregator {
             query,
             part,
@@ -269,7 +278,7 @@ pub fn report(
             groups: HashMap::default(),
             positions: HashMap::default(),
             keys: Vec::new(),
-            counts: Matrix::default(),
+            counts: ReportCounterMatrix::default(),
         };
         for shard in half {
             sum.add_shard(shard, since_ms, until_ms)?;
@@ -282,11 +291,11 @@ pub fn report(
             .into_iter()
             .filter(|gap| gap.until_ms >= since_ms && gap.since_ms < until_ms);
         table.gaps.extend(gaps.map(|gap| gap.event(shard)));
-        if let Some(expired) = shard.expired() {
+        if let Some(expired) = shard.expired_range() {
             table.since_ms = table.since_ms.max(expired.until_ms.saturating_add(1));
         }
     }
     table.since_ms = table.since_ms.min(table.until_ms);
-    sum.finish(&mut table);
+    sum.write_into_table(&mut table);
     Ok(table)
 }

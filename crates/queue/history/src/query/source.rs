@@ -6,15 +6,15 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use events::varint::Reader;
+use events::varint::VarintReader;
 
-use crate::format::block::Block;
+use crate::format::block::EventBlock;
 use crate::format::bloom::BloomKeys;
-use crate::format::frame::Tag;
-use crate::format::row::Row;
+use crate::format::frame::FrameType;
+use crate::format::row::EventRow;
 use crate::format::run::EventRun;
-use crate::format::segment::{Segment, SegmentFile, is_corruption};
-use crate::format::span::Span;
+use crate::format::segment::{OpenSegmentFile, Segment, is_corruption};
+use crate::format::span::LogEntrySpan;
 use crate::shard::ShardHistory;
 use crate::types::Error;
 
@@ -44,12 +44,14 @@ pub enum EventSource<'a> {
 
 /// Where a block of events is stored: in a segment file or in memory.
 pub enum BlockLocation<'a> {
-    File(&'a Arc<Segment>, Rc<SegmentFile>, Range<u64>),
+    File(&'a Arc<Segment>, Rc<OpenSegmentFile>, Range<u64>),
     Memory(&'a EventRun),
 }
 
 /// Returns a shard's segment files and then its in-memory event runs, in log order.
-pub fn sources(shard: &ShardHistory) -> impl Iterator<Item = (Span, EventSource<'_>)> {
+pub fn event_sources(
+    shard: &ShardHistory,
+) -> impl Iterator<Item = (LogEntrySpan, EventSource<'_>)> {
     let segments = shard
         .segments
         .iter()
@@ -64,23 +66,26 @@ pub fn sources(shard: &ShardHistory) -> impl Iterator<Item = (Span, EventSource<
 
 impl<'a> EventSource<'a> {
     /// Returns, in log order, the event blocks that the Bloom filters do not rule out for `keys`.
-    pub fn blocks(&self, keys: &BloomKeys) -> Result<Vec<(Span, BlockLocation<'a>)>, QueryError> {
+    pub fn candidate_blocks(
+        &self,
+        keys: &BloomKeys,
+    ) -> Result<Vec<(LogEntrySpan, BlockLocation<'a>)>, QueryError> {
         let segment = match *self {
             Self::Tail(run) => return Ok(vec![(run.span, BlockLocation::Memory(run))]),
             Self::Segment(segment) => segment,
         };
-        let file = Rc::new(SegmentFile::open(segment).map_err(segment_error_mapper(segment))?);
+        let file = Rc::new(OpenSegmentFile::open(segment).map_err(segment_error_mapper(segment))?);
         let wanted = if keys.is_empty() {
             vec![true; file.blocks.len()]
         } else {
             let probe = |bytes: &[u8]| {
-                let mut from = Reader(bytes);
+                let mut from = VarintReader(bytes);
                 file.blocks
                     .iter()
-                    .map(|_| Some(keys.may_be_in(from.bytes()?)))
+                    .map(|_| Some(keys.may_be_in_filter(from.read_prefixed_bytes()?)))
                     .collect()
             };
-            file.read(&file.filters, Tag::Filters, probe)
+            file.read_frame(&file.filters, FrameType::Filters, probe)
                 .map_err(segment_error_mapper(segment))?
         };
         let blocks = file.blocks.iter().zip(wanted).filter(|(_, wanted)| *wanted);
@@ -96,12 +101,15 @@ impl<'a> EventSource<'a> {
 }
 
 impl BlockLocation<'_> {
-    pub fn with_rows<T>(&self, visit: impl FnOnce(&[Row<'_>]) -> T) -> Result<T, QueryError> {
+    pub fn with_decoded_rows<T>(
+        &self,
+        visit: impl FnOnce(&[EventRow<'_>]) -> T,
+    ) -> Result<T, QueryError> {
         match self {
             Self::Memory(run) => Ok(visit(&run.rows().collect::<Vec<_>>())),
             Self::File(segment, file, place) => {
-                let decode = |bytes: &[u8]| Some(visit(&Block::decode(bytes)?.rows()?));
-                file.read(place, Tag::Block, decode)
+                let decode = |bytes: &[u8]| Some(visit(&EventBlock::decode(bytes)?.decode_rows()?));
+                file.read_frame(place, FrameType::Block, decode)
                     .map_err(segment_error_mapper(segment))
             }
         }

@@ -11,18 +11,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use events::{
-    Acceptance, Attempt, Counts, Detail, Dimension, Event, EventId, Feedback, Filter, Kind, Reason,
-    ReportQuery,
+    AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventCounts, EventDetail,
+    EventFilter, EventId, EventKind, Reason, ReportDimension, ReportQuery,
 };
 use message::Ulid;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use util::clock::unix_ms;
 
-use crate::Store;
+use crate::HistoryStore;
 use crate::format::rollup::{DAY_MS, HOUR_MS};
 
-const TIMEOUT: Duration = Duration::from_secs(120);
+const STORE_SYNC_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Randomly generated events of one shard's Raft log, spread over the three days before today.
 struct TestEventLog {
@@ -41,11 +41,11 @@ fn random_text(rng: &mut StdRng) -> Arc<str> {
     }
 }
 
-fn random_detail(rng: &mut StdRng, kind: Kind) -> Detail {
+fn random_detail(rng: &mut StdRng, kind: EventKind) -> EventDetail {
     let reason = Reason::from_number(rng.random_range(0..10));
     match kind {
-        _ if rng.random_bool(0.05) => Detail::None,
-        Kind::Accepted => Detail::Acceptance(Acceptance {
+        _ if rng.random_bool(0.05) => EventDetail::None,
+        EventKind::Accepted => EventDetail::AcceptanceDetails(AcceptanceDetails {
             size: rng.random(),
             client_address: random_text(rng),
             principal: random_text(rng),
@@ -53,17 +53,17 @@ fn random_detail(rng: &mut StdRng, kind: Kind) -> Detail {
             tls: random_text(rng),
             is_dsn: rng.random(),
         }),
-        Kind::Held | Kind::Released | Kind::Dropped => Detail::Action {
+        EventKind::Held | EventKind::Released | EventKind::Dropped => EventDetail::Action {
             actor: random_text(rng),
             reason: random_text(rng),
         },
-        Kind::LateBounce | Kind::Complained => Detail::Feedback(Feedback {
+        EventKind::LateBounce | EventKind::Complained => EventDetail::Feedback(BounceOrComplaint {
             reporter: random_text(rng),
             status: random_text(rng),
             text: random_text(rng),
             reason,
         }),
-        _ => Detail::Attempt(Attempt {
+        _ => EventDetail::Attempt(DeliveryAttempt {
             number: rng.random(),
             host: random_text(rng),
             address: random_text(rng),
@@ -89,7 +89,7 @@ impl TestEventLog {
         for index in 1..=last {
             let time_ms = start_ms + (index - 1) * 3 * DAY_MS / last;
             for number in 0..rng.random_range(0..5) {
-                let kind = Kind::from_number(rng.random_range(1..13)).unwrap();
+                let kind = EventKind::from_number(rng.random_range(1..13)).unwrap();
                 let message = index + rng.random_range(0..20);
                 let domain = [
                     "@a.example",
@@ -127,27 +127,32 @@ impl TestEventLog {
         }
     }
 
-    fn between(&self, first: u64, last: u64) -> &[Event] {
+    fn events_in_log_range(&self, first: u64, last: u64) -> &[Event] {
         let at = |index| self.events.partition_point(|event| event.id.index < index);
         &self.events[at(first)..at(last + 1)]
     }
 
-    fn append(&self, store: &Store, first: u64, last: u64) {
+    fn append_to_store(&self, store: &HistoryStore, first: u64, last: u64) {
         for start in (first..=last).step_by(7) {
             let end = last.min(start + 6);
-            store.append(self.shard, start..=end, self.between(start, end).to_vec());
+            store.append(
+                self.shard,
+                start..=end,
+                self.events_in_log_range(start, end).to_vec(),
+            );
         }
     }
 
     /// Checks that every generated event is either read from the store and counted once, or lies in
     /// a reported range of missing events. Returns the markers of those ranges.
-    fn assert_matches_store(&self, store: &Store) -> Vec<Event> {
-        let read = read_all(store, self.shard, &Filter::default(), 997);
+    fn assert_matches_store(&self, store: &HistoryStore) -> Vec<Event> {
+        let read = read_all_events(store, self.shard, &EventFilter::default(), 997);
         assert!(read.is_sorted_by(|a, b| a.id < b.id));
-        let (gaps, found): (Vec<_>, Vec<_>) =
-            read.into_iter().partition(|event| event.kind == Kind::Gap);
+        let (gaps, found): (Vec<_>, Vec<_>) = read
+            .into_iter()
+            .partition(|event| event.kind == EventKind::HistoryGap);
         let hides = |gap: &Event, event: &Event| {
-            matches!(&gap.detail, Detail::Gap(it) if (it.first_index..=gap.id.index).contains(&event.id.index)
+            matches!(&gap.detail, EventDetail::HistoryGap(it) if (it.first_index..=gap.id.index).contains(&event.id.index)
                 && (it.since_ms..=gap.time_ms).contains(&event.time_ms))
         };
         let kept = self
@@ -155,12 +160,12 @@ impl TestEventLog {
             .iter()
             .filter(|event| !gaps.iter().any(|gap| hides(gap, event)));
         assert!(kept.eq(&found), "events outside {gaps:?} differ");
-        check_report(
+        assert_report_matches_events(
             store,
             &[self.shard],
             &found,
             &ReportQuery {
-                group_by: vec![Dimension::Domain],
+                group_by: vec![ReportDimension::Domain],
                 ..ReportQuery::default()
             },
         );
@@ -168,7 +173,12 @@ impl TestEventLog {
     }
 }
 
-fn read_all(store: &Store, shard: u32, filter: &Filter, limit: usize) -> Vec<Event> {
+fn read_all_events(
+    store: &HistoryStore,
+    shard: u32,
+    filter: &EventFilter,
+    limit: usize,
+) -> Vec<Event> {
     let (mut events, mut cursor) = (
         Vec::new(),
         EventId {
@@ -187,14 +197,22 @@ fn read_all(store: &Store, shard: u32, filter: &Filter, limit: usize) -> Vec<Eve
     }
 }
 
-fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQuery) {
+fn assert_report_matches_events(
+    store: &HistoryStore,
+    shards: &[u32],
+    events: &[Event],
+    query: &ReportQuery,
+) {
     let is =
         |wanted: &Option<String>, value: &str| wanted.as_ref().is_none_or(|wanted| wanted == value);
-    let (mut rows, mut total) = (BTreeMap::<Vec<String>, Counts>::new(), Counts::default());
-    let mut kinds = BTreeMap::<Kind, u64>::new();
+    let (mut rows, mut total) = (
+        BTreeMap::<Vec<String>, EventCounts>::new(),
+        EventCounts::default(),
+    );
+    let mut kinds = BTreeMap::<EventKind, u64>::new();
     for event in events {
         let (domain, hour_ms) = (
-            event.domain().to_ascii_lowercase(),
+            event.recipient_domain().to_ascii_lowercase(),
             event.time_ms / HOUR_MS * HOUR_MS,
         );
         let in_time =
@@ -210,30 +228,33 @@ fn check_report(store: &Store, shards: &[u32], events: &[Event], query: &ReportQ
                     .to_string()
             };
             let key = query.group_by.iter().map(|dimension| match dimension {
-                Dimension::Domain => domain.clone(),
-                Dimension::Tenant => event.tenant.to_string(),
-                Dimension::Class => event.class.to_string(),
-                Dimension::Day => hour()[..10].to_owned(),
-                Dimension::Hour => hour(),
+                ReportDimension::Domain => domain.clone(),
+                ReportDimension::Tenant => event.tenant.to_string(),
+                ReportDimension::Class => event.class.to_string(),
+                ReportDimension::Day => hour()[..10].to_owned(),
+                ReportDimension::Hour => hour(),
             });
-            rows.entry(key.collect()).or_default().add(event);
-            total.add(event);
+            rows.entry(key.collect()).or_default().count_event(event);
+            total.count_event(event);
             *kinds.entry(event.kind).or_default() += 1;
         }
     }
     let mut rows: Vec<_> = rows.into_iter().collect();
     rows.sort_by_key(|(_, counts)| {
-        std::cmp::Reverse((counts.by_kind(Kind::Accepted), counts.events()))
+        std::cmp::Reverse((
+            counts.count_for_kind(EventKind::Accepted),
+            counts.total_events(),
+        ))
     });
     if query.top > 0 {
         rows.truncate(query.top);
     }
-    let table = store.report(shards, query).unwrap();
+    let table = store.compute_report(shards, query).unwrap();
     assert!(table.rows == rows && table.total == total, "{query:?}");
     assert!(
         kinds
             .into_iter()
-            .all(|(kind, count)| table.total.by_kind(kind) == count)
+            .all(|(kind, count)| table.total.count_for_kind(kind) == count)
     );
 }
 

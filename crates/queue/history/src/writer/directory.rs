@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::format::export::RetentionFloor;
-use crate::format::segment::{Builder, Segment, corruption_error, is_corruption};
-use crate::format::span::Span;
-use crate::shared::Shared;
+use crate::format::segment::{Segment, SegmentBuilder, corruption_error, is_corruption};
+use crate::format::span::LogEntrySpan;
+use crate::shared::SharedHistoryState;
 
 // File names and extensions. The trailing digit is the format version. Files with other names are
 // ignored.
-pub const JOURNAL: &str = "journal1";
-const SEGMENT: &str = "segment1";
-const FLOOR: &str = "floor1";
+pub const JOURNAL_FILE_NAME: &str = "journal1";
+const SEGMENT_FILE_EXTENSION: &str = "segment1";
+const RETENTION_FLOOR_FILE_EXTENSION: &str = "floor1";
 /// The name under which each file is written before it is synced and renamed.
-const TEMPORARY: &str = "temporary";
+const TEMP_FILE_NAME: &str = "temporary";
 /// Chunk size in bytes for reading a possibly damaged file. An unreadable sector loses its whole
 /// chunk.
 const SALVAGE_CHUNK_BYTES: usize = 64 << 10;
 
-pub struct Directory {
+pub struct HistoryDirectory {
     pub path: PathBuf,
     /// The highest serial number used in a segment file name. The serial number gives a repaired
     /// segment a different name from the file it replaces.
@@ -39,7 +39,7 @@ fn parse_file_name<const N: usize>(path: &Path, extension: &str) -> Option<(u32,
 
 /// Reads a possibly damaged file, leaving zeros in place of unreadable chunks. A missing file is
 /// treated as empty.
-pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
+pub fn read_damaged_file(path: &Path) -> io::Result<Vec<u8>> {
     let file = match File::open(path) {
         Err(error) if is_corruption(&error) => return Ok(Vec::new()),
         other => other?,
@@ -54,10 +54,10 @@ pub fn salvage(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-impl Directory {
+impl HistoryDirectory {
     /// Loads each shard's retention boundary and segment files into `shared`, and deletes files
     /// that were superseded before a crash.
-    pub fn load(path: &Path, shared: &Shared) -> io::Result<Self> {
+    pub fn load(path: &Path, shared: &SharedHistoryState) -> io::Result<Self> {
         let mut this = Self {
             path: std::path::absolute(path)?,
             serial: 0,
@@ -69,35 +69,39 @@ impl Directory {
         let mut segments = Vec::new();
         for entry in entries {
             let path = entry?.path();
-            if let Some((shard, [index, until_ms])) = parse_file_name(&path, FLOOR) {
+            if let Some((shard, [index, until_ms])) =
+                parse_file_name(&path, RETENTION_FLOOR_FILE_EXTENSION)
+            {
                 let (known, found) = (
-                    shared.shard(shard).floor,
+                    shared.shard_snapshot(shard).floor,
                     RetentionFloor { index, until_ms },
                 );
-                this.remove_floor(shard, known.min(found));
-                shared.update(shard, |shard| {
+                this.remove_retention_floor_file(shard, known.min(found));
+                shared.update_shard(shard, |shard| {
                     shard.floor = known.max(found);
                     shard.last = shard.floor.index;
                 });
-            } else if let Some((shard, [span @ .., serial])) = parse_file_name::<6>(&path, SEGMENT)
-                && let Some(span) = Span::from_numbers(span)
+            } else if let Some((shard, [span @ .., serial])) =
+                parse_file_name::<6>(&path, SEGMENT_FILE_EXTENSION)
+                && let Some(span) = LogEntrySpan::from_array(span)
             {
                 this.serial = this.serial.max(serial);
                 let size_bytes = path.metadata().map_or(0, |metadata| metadata.len());
                 segments.push((Segment::new(shard, span, size_bytes, path), serial));
             }
         }
-        // Of overlapping segments the wider one wins, and then the newer one.
+        // Sort so that, when segment files overlap, the one that covers the wider log range is
+        // kept, and then the newer one.
         segments.sort_by_key(|(segment, serial)| {
             (segment.span.first, Reverse((segment.span.last, *serial)))
         });
         for (segment, _) in segments {
-            shared.update(segment.shard, |shard| {
+            shared.update_shard(segment.shard, |shard| {
                 if segment.span.first > shard.last {
                     shard.last = segment.span.last;
                     shard.segments.push(Arc::new(segment));
                 } else {
-                    segment.retire();
+                    segment.mark_for_deletion();
                 }
             });
         }
@@ -105,7 +109,7 @@ impl Directory {
     }
 
     /// Writes a file atomically and durably, and returns it open at its end.
-    pub fn write(&self, name: &str, bytes: &[u8]) -> io::Result<File> {
+    pub fn write_file_atomically(&self, name: &str, bytes: &[u8]) -> io::Result<File> {
         if !self.path.is_dir() {
             fs::DirBuilder::new()
                 .recursive(true)
@@ -113,7 +117,7 @@ impl Directory {
                 .create(&self.path)?;
             File::open(self.path.join(".."))?.sync_all()?;
         }
-        let temporary = self.path.join(TEMPORARY);
+        let temporary = self.path.join(TEMP_FILE_NAME);
         let directory = File::open(&self.path)?;
         let written = File::create(&temporary).and_then(|mut file| {
             file.write_all(bytes)?;
@@ -125,39 +129,41 @@ impl Directory {
         written.inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 
-    pub fn write_segment(&mut self, shard: u32, builder: Builder) -> io::Result<Segment> {
+    pub fn write_segment(&mut self, shard: u32, builder: SegmentBuilder) -> io::Result<Segment> {
         let (span, bytes) = builder.finish().ok_or_else(corruption_error)?;
         self.serial += 1;
         let numbers = span.numbers().map(|number| number.to_string()).join("-");
-        let name = format!("{shard}-{numbers}-{}.{SEGMENT}", self.serial);
+        let name = format!("{shard}-{numbers}-{}.{SEGMENT_FILE_EXTENSION}", self.serial);
         let segment = Segment::new(shard, span, bytes.len() as u64, self.path.join(&name));
-        self.write(&name, &bytes)
-            .inspect_err(|_| segment.retire())?;
+        self.write_file_atomically(&name, &bytes)
+            .inspect_err(|_| segment.mark_for_deletion())?;
         Ok(segment)
     }
 
-    /// Updates a shard's retention floor. It is stored as the name of an empty file, so it needs no
-    /// space. If it is lost, expired entries appear as a gap.
-    pub fn move_floor(
+    /// Updates a shard's retention boundary (the last log index whose events have expired). It is
+    /// stored as the name of an empty file, so it needs no space. If the file is lost, expired
+    /// events are reported as missing.
+    pub fn update_retention_floor_file(
         &self,
         shard: u32,
         old: RetentionFloor,
         new: RetentionFloor,
     ) -> io::Result<()> {
-        let path = self.floor_path(shard, new);
-        fs::rename(self.floor_path(shard, old), &path).or_else(|_| fs::write(&path, []))
+        let path = self.retention_floor_path(shard, new);
+        fs::rename(self.retention_floor_path(shard, old), &path).or_else(|_| fs::write(&path, []))
     }
 
-    pub fn remove_floor(&self, shard: u32, floor: RetentionFloor) {
-        let _ = fs::remove_file(self.floor_path(shard, floor));
+    pub fn remove_retention_floor_file(&self, shard: u32, floor: RetentionFloor) {
+        let _ = fs::remove_file(self.retention_floor_path(shard, floor));
     }
 
-    fn floor_path(
+    fn retention_floor_path(
         &self,
         shard: u32,
         RetentionFloor { index, until_ms }: RetentionFloor,
     ) -> PathBuf {
-        self.path
-            .join(format!("{shard}-{index}-{until_ms}.{FLOOR}"))
+        self.path.join(format!(
+            "{shard}-{index}-{until_ms}.{RETENTION_FLOOR_FILE_EXTENSION}"
+        ))
     }
 }

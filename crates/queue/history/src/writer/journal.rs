@@ -5,12 +5,13 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::directory::{Directory, JOURNAL};
+use super::directory::{HistoryDirectory, JOURNAL_FILE_NAME};
 use crate::format::run::EventRun;
 use crate::shard::ShardHistory;
 
-/// Pause after a failed rewrite, so that the history does not compete with mail for a failing disk.
-const RETRY_PAUSE: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
+/// Delay before retrying a failed rewrite of the journal, so that the history does not compete with
+/// mail for a failing disk.
+const REWRITE_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 #[derive(Default)]
 pub struct Journal {
@@ -28,7 +29,7 @@ impl Journal {
             self.size_bytes += records.len() as u64;
             self.unsynced = true;
             if let Err(error) = file.write_all(records) {
-                self.fail(&error);
+                self.handle_write_error(&error);
             }
         }
     }
@@ -38,7 +39,7 @@ impl Journal {
         if std::mem::take(&mut self.unsynced)
             && let Some(Err(error)) = self.file.as_ref().map(File::sync_data)
         {
-            self.fail(&error);
+            self.handle_write_error(&error);
         }
         self.file.is_some()
     }
@@ -50,19 +51,22 @@ impl Journal {
     }
 
     pub fn needs_rewrite(&self) -> bool {
-        self.file.is_none() && self.failed.is_none_or(|time| time.elapsed() >= RETRY_PAUSE)
+        self.file.is_none()
+            && self
+                .failed
+                .is_none_or(|time| time.elapsed() >= REWRITE_RETRY_DELAY)
     }
 
-    pub fn rewrite(&mut self, directory: &Directory, shards: &[Arc<ShardHistory>]) {
+    pub fn rewrite(&mut self, directory: &HistoryDirectory, shards: &[Arc<ShardHistory>]) {
         let mut records = Vec::new();
         for shard in shards {
             shard
                 .tail
                 .iter()
                 .for_each(|run| run.write(shard.number, &mut records));
-            EventRun::position(shard.last).write(shard.number, &mut records);
+            EventRun::position_marker(shard.last).write(shard.number, &mut records);
         }
-        match directory.write(JOURNAL, &records) {
+        match directory.write_file_atomically(JOURNAL_FILE_NAME, &records) {
             Ok(file) => {
                 if self.failed.is_some() {
                     tracing::info!("the history's journal is writable again");
@@ -74,11 +78,11 @@ impl Journal {
                     failed: None,
                 };
             }
-            Err(error) => self.fail(&error),
+            Err(error) => self.handle_write_error(&error),
         }
     }
 
-    fn fail(&mut self, error: &io::Error) {
+    fn handle_write_error(&mut self, error: &io::Error) {
         self.close();
         if self.failed.replace(Instant::now()).is_none() {
             tracing::warn!(%error, "the history's journal cannot be written, so a crash would lose recent events; check the disk");

@@ -4,22 +4,22 @@
 use std::io;
 use std::sync::Arc;
 
-use super::Writer;
-use super::directory::salvage;
-use crate::format::block::Block;
-use crate::format::export::{Import, RetentionFloor};
-use crate::format::frame::{self, Tag};
+use super::HistoryWriter;
+use super::directory::read_damaged_file;
+use crate::format::block::EventBlock;
+use crate::format::export::{ImportedEvents, RetentionFloor};
+use crate::format::frame::{self, FrameType};
 use crate::format::run::EventRun;
-use crate::format::segment::{Builder, Segment};
+use crate::format::segment::{Segment, SegmentBuilder};
 
-impl Writer {
-    /// Replaces a damaged segment with segments of its intact blocks. Filters and rollups are
-    /// computed again.
-    pub(super) fn repair(&mut self, segment: Arc<Segment>) -> io::Result<()> {
+impl HistoryWriter {
+    /// Replaces a corrupt segment file with new files that hold its intact event blocks. Their
+    /// Bloom filters and aggregated counts are recomputed.
+    pub(super) fn repair_segment(&mut self, segment: Arc<Segment>) -> io::Result<()> {
         let (shard, span) = (segment.shard, segment.span);
         if !self
             .shared
-            .shard(shard)
+            .shard_snapshot(shard)
             .segments
             .iter()
             .any(|known| Arc::ptr_eq(known, &segment))
@@ -27,10 +27,12 @@ impl Writer {
             return Ok(());
         }
         let mut builders = Vec::new();
-        let (mut builder, mut next) = (Builder::default(), span.first);
-        for block in frame::scan(&salvage(&segment.path)?, Tag::Block).filter_map(Block::decode) {
+        let (mut builder, mut next) = (SegmentBuilder::default(), span.first);
+        for block in frame::scan_intact_frames(&read_damaged_file(&segment.path)?, FrameType::Block)
+            .filter_map(EventBlock::decode)
+        {
             let belongs = block.span.first >= next && block.span.last <= span.last;
-            let Some(rows) = block.rows().filter(|_| belongs) else {
+            let Some(rows) = block.decode_rows().filter(|_| belongs) else {
                 continue;
             };
             if block.span.first > next {
@@ -49,8 +51,8 @@ impl Writer {
             .saturating_sub(saved.iter().map(|segment| segment.span.events).sum());
         tracing::warn!(file = %segment.path.display(), lost, "a history file was damaged, and its readable events were kept; check the disk");
         self.shared.counters.lock().lost_to_damage += lost;
-        self.shared.update(shard, |shard| {
-            shard.replace(std::slice::from_ref(&segment), saved);
+        self.shared.update_shard(shard, |shard| {
+            shard.replace_segments(std::slice::from_ref(&segment), saved);
             shard.record_gap_cause(span.first..=span.last, "a file was damaged");
         });
         Ok(())
@@ -58,8 +60,12 @@ impl Writer {
 
     /// Fills a shard's missing ranges from another replica's export. Returns the number of Raft log
     /// entries that are no longer missing.
-    pub(super) fn import(&mut self, number: u32, import: &Import) -> io::Result<u64> {
-        let shard = self.shared.shard(number);
+    pub(super) fn import_events(
+        &mut self,
+        number: u32,
+        import: &ImportedEvents,
+    ) -> io::Result<u64> {
+        let shard = self.shared.shard_snapshot(number);
         let mut expired = 0;
         // A new replica lacks events from the first log entry on. Treat the range that the peer's
         // retention has removed as expired, not as missing.
@@ -72,31 +78,35 @@ impl Writer {
                 until_ms: gap.until_ms.min(import.floor.until_ms),
             };
             expired = floor.index - shard.floor.index;
-            self.raise_floor(number, floor);
+            self.advance_retention_floor(number, floor);
         }
-        let (entries, events) = self.fill_gaps(number, &import.runs)?;
+        let (entries, events) = self.store_missing_events(number, &import.runs)?;
         self.shared.counters.lock().imported += events;
         Ok(expired + entries)
     }
 
     /// Stores the parts of `runs` that fall in the shard's missing ranges. Returns the number of
     /// log entries and of events stored.
-    pub(super) fn fill_gaps(&mut self, shard: u32, runs: &[EventRun]) -> io::Result<(u64, u64)> {
+    pub(super) fn store_missing_events(
+        &mut self,
+        shard: u32,
+        runs: &[EventRun],
+    ) -> io::Result<(u64, u64)> {
         let (mut entries, mut events) = (0, 0);
-        for mut gap in self.shared.shard(shard).gaps() {
+        for mut gap in self.shared.shard_snapshot(shard).gaps() {
             let mut parts = Vec::new();
             for run in runs {
-                if let Some((first, last)) = run.span.overlap(&gap.entries()) {
-                    parts.push(Arc::new(run.slice(first, last)));
+                if let Some((first, last)) = run.span.intersect_log_range(&gap.log_index_range()) {
+                    parts.push(Arc::new(run.slice_by_log_index(first, last)));
                     gap.first = last + 1;
                 }
             }
-            for consecutive in parts.chunk_by(|a, b| a.span.precedes(&b.span)) {
-                let segment = self.write_runs(shard, consecutive)?;
+            for consecutive in parts.chunk_by(|a, b| a.span.directly_precedes(&b.span)) {
+                let segment = self.write_runs_as_segment(shard, consecutive)?;
                 entries += segment.span.last - segment.span.first + 1;
                 events += segment.span.events;
                 self.shared
-                    .update(shard, |shard| shard.replace(&[], [segment]));
+                    .update_shard(shard, |shard| shard.replace_segments(&[], [segment]));
             }
         }
         Ok((entries, events))

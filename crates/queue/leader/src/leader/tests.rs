@@ -15,12 +15,15 @@ use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request::What as Request;
 use queue::{
-    Command, ItemEnvelope, ItemId, ItemState, MemoryRows, MessageEnvelope, Origin, Rows, Timestamp,
+    Command, ItemEnvelope, ItemId, ItemState, MemoryRows, MessageEnvelope, MessageOrigin, Rows,
+    Timestamp,
 };
 use replica::wire::log::{STATE_MACHINE_VERSION, decode};
 
 use super::*;
-use crate::{AppendKind, BodyCache, Outgoing, RequestId, RouteAction, chunks};
+use crate::{
+    AppendOperation, BodyCache, LeaseRequestRouting, OutgoingLeaseMessage, RequestId, chunks,
+};
 
 mod admin;
 mod clock;
@@ -34,7 +37,7 @@ mod stale_leader;
 mod unreadable;
 
 impl ShardRows for MemoryRows {
-    fn locate(&self, _: u64) -> Option<wal::Location> {
+    fn locate_log_entry(&self, _: u64) -> Option<wal::RecordLocation> {
         None
     }
 }
@@ -55,29 +58,31 @@ struct LeaderHarness {
 }
 
 impl LeaderHarness {
-    /// Creates a ready leader with one stream that has credit for ten items.
+    /// Creates a harness with a ready leader and one Lease stream that has flow-control credit for
+    /// ten items.
     fn new() -> LeaderHarness {
-        let mut harness = LeaderHarness::elected();
-        harness.with_context(|leader, cx| leader.begin(cx));
-        harness.rows.set_shard(queue::ShardState {
+        let mut harness = LeaderHarness::with_unready_leader();
+        harness.with_context(|leader, cx| leader.start_serving(cx));
+        harness.rows.set_shard_state(queue::ShardState {
             version: STATE_MACHINE_VERSION,
-            ..harness.rows.shard()
+            ..harness.rows.shard_state()
         });
         harness
     }
 
-    /// Like `new`, but the leader is not ready yet.
-    fn elected() -> LeaderHarness {
+    /// Creates a harness whose leader is elected but has not started serving, with one Lease stream
+    /// that has flow-control credit for ten items.
+    fn with_unready_leader() -> LeaderHarness {
         let rows = MemoryRows::default();
         let now = Instant::now();
         let config = LeaderConfig {
             group: 1,
             term: 1,
-            policy: Policy {
+            policy: RetryAndDsnPolicy {
                 retry: queue::retry::RetryPolicy::default(),
-                reports: Arc::new(ReportSettings {
-                    reports: resource::DsnSenderDomains::named("queue.example"),
-                    ..ReportSettings::default()
+                reports: Arc::new(DsnSettings {
+                    reports: resource::DsnSenderDomains::with_fixed_domain("queue.example"),
+                    ..DsnSettings::default()
                 }),
             },
             applied: 0,
@@ -85,7 +90,7 @@ impl LeaderHarness {
             seed: 1,
             tickets: Arc::default(),
         };
-        let leader = Leader::elected(config, START_WALL_MS, &[], now);
+        let leader = Leader::new_elected(config, START_WALL_MS, &[], now);
         let mut streams = LeaseStreams::default();
         let hello = v1::LeaseHello {
             node: "delivery-1".into(),
@@ -93,7 +98,7 @@ impl LeaderHarness {
             boot_id: "boot".into(),
             state_machine: STATE_MACHINE_VERSION,
         };
-        streams.connected(1, &hello);
+        streams.register_stream(1, &hello);
         let credit = v1::Credit {
             items: 10,
             bytes: 1 << 20,
@@ -128,7 +133,7 @@ impl LeaderHarness {
     }
 
     /// Applies the pending proposals and returns their commands.
-    fn apply(&mut self) -> Vec<Command> {
+    fn apply_proposals(&mut self) -> Vec<Command> {
         let mut commands = Vec::new();
         for proposal in std::mem::take(&mut self.out.proposals) {
             let facts = decode(&proposal.context, STATE_MACHINE_VERSION).unwrap();
@@ -145,33 +150,35 @@ impl LeaderHarness {
     }
 
     /// Advances time by two batching windows, runs the leader and applies its proposals.
-    fn run(&mut self) -> Vec<Command> {
-        self.now += 2 * BATCH_WINDOW;
-        let environment = Environment {
+    fn run_and_apply(&mut self) -> Vec<Command> {
+        self.now += 2 * PROPOSAL_BATCH_WINDOW;
+        let environment = LeaderEnvironment {
             slept_ms: 0,
             voters_supported_version: self.voters_supported_version,
         };
-        self.with_context(|leader, cx| leader.run(environment, cx));
-        self.apply()
+        self.with_context(|leader, cx| leader.run_pending_work(environment, cx));
+        self.apply_proposals()
     }
 
     fn send_lease_request(&mut self, request: Request) {
-        self.with_context(|leader, cx| leader.lease_request(1, request, cx));
+        self.with_context(|leader, cx| leader.handle_lease_request(1, request, cx));
     }
 
     /// Takes the events sent to the delivery node.
     fn take_events(&mut self) -> Vec<What> {
         let events = self.out.events.drain(..);
         let what = events.filter_map(|(_, outgoing)| match outgoing {
-            Outgoing::Event(event) | Outgoing::Read { event, .. } => event.what,
+            OutgoingLeaseMessage::Event(event) | OutgoingLeaseMessage::Read { event, .. } => {
+                event.what
+            }
         });
         what.collect()
     }
 
     /// Opens a lease session and returns its ID.
     fn open_session(&mut self, sequence: u64) -> u64 {
-        self.send_lease_request(open(sequence));
-        self.apply();
+        self.send_lease_request(open_session_request(sequence));
+        self.apply_proposals();
         let events = self.take_events();
         match &events[..] {
             [.., What::Opened(opened)] if opened.sequence == sequence => opened.session,
@@ -181,20 +188,20 @@ impl LeaderHarness {
 
     /// Appends a message and applies it. If a lease session has credit, the item is leased in the
     /// same log entry.
-    fn append(&mut self, number: u128) -> ItemId {
-        self.append_at(START_WALL_MS, number)
+    fn append_test_message(&mut self, number: u128) -> ItemId {
+        self.append_test_message_at(START_WALL_MS, number)
     }
 
-    fn append_at(&mut self, wall: u64, number: u128) -> ItemId {
+    fn append_test_message_at(&mut self, wall: u64, number: u128) -> ItemId {
         let body = Bytes::from(format!("Subject: {number}\r\n\r\n"));
         let message = Ulid::from_parts(wall, number << 8);
-        let facts = facts(message, &body);
-        let what = AppendKind::Message {
+        let facts = sample_envelope(message, &body);
+        let what = AppendOperation::Message {
             facts: Box::new(facts),
             body,
         };
         self.send_append(what);
-        self.apply();
+        self.apply_proposals();
         ItemId { message, number: 0 }
     }
 
@@ -204,14 +211,14 @@ impl LeaderHarness {
         self.requests
     }
 
-    fn send_append(&mut self, what: AppendKind) -> RequestId {
+    fn send_append(&mut self, what: AppendOperation) -> RequestId {
         let request = self.next_request_id();
-        self.with_context(|leader, cx| leader.append(what, request, false, cx));
+        self.with_context(|leader, cx| leader.handle_append_request(what, request, false, cx));
         request
     }
 
     /// Takes a request's response, asserting that there is at most one.
-    fn take_response(&mut self, request: RequestId) -> Option<Answer> {
+    fn take_response(&mut self, request: RequestId) -> Option<LeaderResponse> {
         let answers = &mut self.out.answers;
         let at = answers.iter().position(|(of, _)| *of == request)?;
         let (_, answer) = answers.remove(at);
@@ -221,7 +228,7 @@ impl LeaderHarness {
 }
 
 /// Returns the envelope and metadata of an unchunked message to one recipient.
-fn facts(message: Ulid, body: &[u8]) -> MessageEnvelope {
+fn sample_envelope(message: Ulid, body: &[u8]) -> MessageEnvelope {
     MessageEnvelope {
         message,
         tenant: "default".into(),
@@ -241,7 +248,7 @@ fn facts(message: Ulid, body: &[u8]) -> MessageEnvelope {
         eight_bit: false,
         smtputf8: false,
         chunks: 0,
-        origin: Origin::default().into(),
+        origin: MessageOrigin::default().into(),
         trace_context: "".into(),
         arrived: Timestamp(START_WALL_MS),
         head: None,
@@ -249,21 +256,22 @@ fn facts(message: Ulid, body: &[u8]) -> MessageEnvelope {
     }
 }
 
-fn append_response(outcome: v1::AppendOutcome) -> Option<Answer> {
-    Some(Answer::Append(outcome, String::new()))
+fn append_response(outcome: v1::AppendOutcome) -> Option<LeaderResponse> {
+    Some(LeaderResponse::Append(outcome, String::new()))
 }
 
-fn open(sequence: u64) -> Request {
+fn open_session_request(sequence: u64) -> Request {
     Request::Open(v1::OpenSession {
         sequence,
         ..Default::default()
     })
 }
 
-/// Builds a Reattach request that lists one held item.
-fn reattach(session: u64, item: ItemId, token: u64) -> Request {
+/// Builds a request to reattach a lease session, in which the node lists one item that it still has
+/// leased.
+fn reattach_request(session: u64, item: ItemId, token: u64) -> Request {
     let held = v1::HeldItem {
-        item: Some(item_ref(item)),
+        item: Some(item_id_to_wire(item)),
         token,
         past_dot: false,
     };
@@ -275,7 +283,7 @@ fn reattach(session: u64, item: ItemId, token: u64) -> Request {
 }
 
 /// Summarizes the events that respond to OpenSession requests.
-fn answers(events: &[What]) -> Vec<String> {
+fn describe_open_responses(events: &[What]) -> Vec<String> {
     let answer = |what: &What| match what {
         What::Opened(opened) => Some(format!("{} opened", opened.sequence)),
         What::NotOpened(refused) => Some(format!("{} not", refused.sequence)),
@@ -288,21 +296,23 @@ fn answers(events: &[What]) -> Vec<String> {
 /// A leader waiting for the retry policy must not busy-loop its state thread.
 #[test]
 fn unready_leader_does_not_busy_loop() {
-    let mut harness = LeaderHarness::elected();
+    let mut harness = LeaderHarness::with_unready_leader();
     harness.now += Duration::from_secs(3);
-    assert!(harness.run().is_empty());
-    let wake = harness.leader.next_wake(&harness.streams, harness.now);
+    assert!(harness.run_and_apply().is_empty());
+    let wake = harness
+        .leader
+        .next_wakeup_time(&harness.streams, harness.now);
     assert!(wake > harness.now, "it is called again at once");
 }
 
 #[test]
 fn each_open_session_request_gets_its_own_response() {
     let mut harness = LeaderHarness::new();
-    harness.send_lease_request(open(1));
-    harness.send_lease_request(open(2));
-    harness.apply();
+    harness.send_lease_request(open_session_request(1));
+    harness.send_lease_request(open_session_request(2));
+    harness.apply_proposals();
     assert_eq!(
-        answers(&harness.take_events()),
+        describe_open_responses(&harness.take_events()),
         ["1 opened", "ended", "2 opened"]
     );
 }
@@ -312,13 +322,13 @@ fn stale_open_request_does_not_end_the_session() {
     let mut harness = LeaderHarness::new();
     let session = harness.open_session(2);
     // Send a request with an older sequence number, as if it had been delayed on an old connection.
-    harness.send_lease_request(open(1));
-    harness.apply();
-    assert_eq!(answers(&harness.take_events()), ["1 not"]);
+    harness.send_lease_request(open_session_request(1));
+    harness.apply_proposals();
+    assert_eq!(describe_open_responses(&harness.take_events()), ["1 not"]);
     let session = queue::LeaseSessionId(session);
     assert!(harness.rows.sessions().get(&session).is_some());
     assert!(
-        harness.streams.for_session(0, session).is_some(),
+        harness.streams.stream_for_session(0, session).is_some(),
         "still its stream"
     );
 }
@@ -326,11 +336,11 @@ fn stale_open_request_does_not_end_the_session() {
 #[test]
 fn failed_open_request_is_reported_to_the_node() {
     let mut harness = LeaderHarness::new();
-    harness.send_lease_request(open(1));
+    harness.send_lease_request(open_session_request(1));
     let lost = harness.out.proposals.remove(0).ticket;
     let LeaderHarness { leader, out, .. } = &mut harness;
     leader.fail_proposal(lost, ProposalFailure::Unknown, "", out);
-    assert_eq!(answers(&harness.take_events()), ["1 not"]);
+    assert_eq!(describe_open_responses(&harness.take_events()), ["1 not"]);
 }
 
 /// If a lease grant is skipped because its session was replaced, the flow-control credit must
@@ -338,19 +348,19 @@ fn failed_open_request_is_reported_to_the_node() {
 #[test]
 fn credit_of_superseded_grant_is_refunded_to_the_stream() {
     let mut harness = LeaderHarness::new();
-    harness.append(1);
+    harness.append_test_message(1);
     harness.open_session(1);
     // Open a second session. This request enters the log before the lease grant to the first
     // session.
-    harness.send_lease_request(open(2));
-    let commands = harness.run();
+    harness.send_lease_request(open_session_request(2));
+    let commands = harness.run_and_apply();
     assert!(matches!(
         commands[..],
         [Command::OpenSession(_), Command::LeaseBatch(_)]
     ));
     let credit = |harness: &mut LeaderHarness| harness.streams.get(1).map(|s| s.credit_items);
     assert_eq!(credit(&mut harness), Some(9), "the grant is not made");
-    harness.run();
+    harness.run_and_apply();
     let is_handout = |what: &What| matches!(what, What::Handout(_));
     assert_eq!(
         harness
@@ -366,18 +376,18 @@ fn credit_of_superseded_grant_is_refunded_to_the_stream() {
 #[test]
 fn version_is_raised_with_voter_support_then_digests_start() {
     let mut harness = LeaderHarness::new();
-    harness.rows.set_shard(queue::ShardState::default());
+    harness.rows.set_shard_state(queue::ShardState::default());
     harness.voters_supported_version = 1;
     let upkeep = |harness: &mut LeaderHarness| {
         harness.now += Duration::from_secs(20);
-        let commands = harness.run();
+        let commands = harness.run_and_apply();
         commands.into_iter().find(|c| c.min_version() > 1)
     };
     assert_eq!(upkeep(&mut harness), None, "one voter's program is older");
     harness.voters_supported_version = 2;
     let raised = upkeep(&mut harness);
     assert_eq!(raised, Some(Command::SetVersion { version: 2 }));
-    assert_eq!(harness.rows.shard().active_version(), 2);
+    assert_eq!(harness.rows.shard_state().active_version(), 2);
     let from = |harness: &mut LeaderHarness| match upkeep(harness) {
         Some(Command::VerifyDigest { from, .. }) => Some(from.to_vec()),
         None => None,
@@ -396,7 +406,7 @@ fn in_flight_chunks_are_limited_across_uploads() {
     let mut harness = LeaderHarness::new();
     let mut requests = Vec::new();
     for upload in 1..=6_u128 {
-        let what = AppendKind::Chunk {
+        let what = AppendOperation::Chunk {
             message: Ulid::from_parts(START_WALL_MS, upload << 8),
             seq: 0,
             data: Bytes::from_static(b"octets"),
@@ -404,8 +414,8 @@ fn in_flight_chunks_are_limited_across_uploads() {
         requests.push(harness.send_append(what));
     }
     assert_eq!(harness.out.proposals.len(), chunks::CHUNKS_IN_FLIGHT_MAX);
-    harness.apply();
-    harness.run();
+    harness.apply_proposals();
+    harness.run_and_apply();
     for request in requests {
         let stored = append_response(v1::AppendOutcome::ChunkStored);
         assert_eq!(harness.take_response(request), stored);
@@ -415,7 +425,7 @@ fn in_flight_chunks_are_limited_across_uploads() {
 /// Proposing lease grants early must not clear the deadline of batched delivery results, which
 /// would delay them by up to five seconds.
 #[test]
-fn early_grants_do_not_delay_batched_settles() {
+fn early_lease_grants_do_not_delay_batched_results() {
     let mut harness = LeaderHarness::new();
     let session = harness.open_session(1);
     let granted =
@@ -423,15 +433,15 @@ fn early_grants_do_not_delay_batched_settles() {
             ItemState::Leased { token, .. } => Some(token),
             _ => None,
         };
-    let first = harness.append(1);
+    let first = harness.append_test_message(1);
     let token = granted(&mut harness, &first).unwrap();
     while harness.streams.get(1).is_some_and(|s| s.credit_items > 0) {
         let next = 2 + u128::from(harness.index);
-        harness.append(next);
+        harness.append_test_message(next);
     }
-    let waits = harness.append(1_000_000);
+    let waits = harness.append_test_message(1_000_000);
     assert_eq!(granted(&mut harness, &waits), None);
-    let settle = queue::SettleItem {
+    let settle = queue::ItemDeliveryReport {
         item: first,
         token,
         session: queue::LeaseSessionId(session),
@@ -442,19 +452,19 @@ fn early_grants_do_not_delay_batched_settles() {
         reports: Vec::new(),
     };
     let request = harness.next_request_id();
-    harness.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
+    harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));
     let credit = v1::Credit {
         items: 1,
         bytes: 1 << 20,
         classes: Vec::new(),
     };
     harness.streams.add_credit(1, &credit);
-    let environment = Environment {
+    let environment = LeaderEnvironment {
         slept_ms: 0,
         voters_supported_version: harness.voters_supported_version,
     };
-    harness.with_context(|leader, cx| leader.run(environment, cx));
-    harness.apply();
+    harness.with_context(|leader, cx| leader.run_pending_work(environment, cx));
+    harness.apply_proposals();
     assert!(
         granted(&mut harness, &waits).is_some(),
         "its grant did not wait"
@@ -464,14 +474,16 @@ fn early_grants_do_not_delay_batched_settles() {
         None,
         "the window is not over"
     );
-    let wake = harness.leader.next_wake(&harness.streams, harness.now);
+    let wake = harness
+        .leader
+        .next_wakeup_time(&harness.streams, harness.now);
     assert!(
-        wake <= harness.now + BATCH_WINDOW,
+        wake <= harness.now + PROPOSAL_BATCH_WINDOW,
         "{:?}",
         wake - harness.now
     );
-    harness.run();
-    let applied = Answer::Settle(v1::SettleOutcome::Applied, String::new());
+    harness.run_and_apply();
+    let applied = LeaderResponse::Settle(v1::SettleOutcome::Applied, String::new());
     assert_eq!(harness.take_response(request), Some(applied));
 }
 
@@ -481,26 +493,30 @@ fn abandon_frees_an_upload_but_not_a_queued_message() {
     let message = Ulid::from_parts(START_WALL_MS, 1 << 8);
     let ask = |harness: &mut LeaderHarness, what| {
         let request = harness.send_append(what);
-        harness.apply();
-        harness.run();
+        harness.apply_proposals();
+        harness.run_and_apply();
         harness.take_response(request)
     };
-    let chunk = AppendKind::Chunk {
+    let chunk = AppendOperation::Chunk {
         message,
         seq: 0,
         data: Bytes::from_static(b"octets"),
     };
     let stored = ask(&mut harness, chunk);
     assert_eq!(stored, append_response(v1::AppendOutcome::ChunkStored));
-    assert_eq!(harness.rows.shard().upload_bytes, 6);
+    assert_eq!(harness.rows.shard_state().upload_bytes, 6);
     let gone = || append_response(v1::AppendOutcome::UploadGone);
-    assert_eq!(ask(&mut harness, AppendKind::Abandon(message)), gone());
-    assert_eq!(harness.rows.shard().upload_bytes, 0);
+    assert_eq!(ask(&mut harness, AppendOperation::Abandon(message)), gone());
+    assert_eq!(harness.rows.shard_state().upload_bytes, 0);
     assert!(harness.rows.uploads().get(&message).is_none());
     assert!(harness.rows.messages().get(&message).is_none());
-    // Repeat the request, as after a lost response.
-    assert_eq!(ask(&mut harness, AppendKind::Abandon(message)), gone());
-    let item = harness.append(2);
-    assert_eq!(ask(&mut harness, AppendKind::Abandon(item.message)), gone());
+    // Repeat the abandon request, as an edge node would after a lost response. The result must be
+    // the same.
+    assert_eq!(ask(&mut harness, AppendOperation::Abandon(message)), gone());
+    let item = harness.append_test_message(2);
+    assert_eq!(
+        ask(&mut harness, AppendOperation::Abandon(item.message)),
+        gone()
+    );
     assert!(harness.rows.messages().get(&item.message).is_some());
 }

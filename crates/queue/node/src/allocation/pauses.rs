@@ -4,15 +4,15 @@ use bytes::Bytes;
 use prost::Message;
 use proto::v1;
 use queue::config::Configuration;
-use resource::document::{PAUSES_KEY, sha256};
+use resource::document::{MANUAL_PAUSES_DOCUMENT_KEY, sha256};
 
-/// Config writer name for the pauses document.
-const WRITER: &str = "postroad-pauses";
+/// The config source (writer) name under which the document of manual delivery pauses is stored.
+const CONFIG_WRITER_NAME: &str = "postroad-pauses";
 /// Maximum number of pauses. A delivery node checks each message against all of them.
-const PAUSES_MAX: usize = 200;
+const MANUAL_PAUSES_MAX: usize = 200;
 /// Maximum bytes in a provider, tenant or class name, as for a domain.
 const NAME_BYTES_MAX: usize = 253;
-/// The actor and the reason are truncated to this many bytes.
+/// The requester's name and the reason of a manual delivery pause are truncated to this many bytes.
 const TEXT_BYTES_MAX: usize = 100;
 
 /// Why a pause request is rejected.
@@ -23,7 +23,7 @@ pub(crate) enum PauseError {
     #[error("a name has at most {NAME_BYTES_MAX} octets")]
     NameTooLong,
     #[error(
-        "there is no room for more pauses (at most {PAUSES_MAX}, in 32 KiB); resume some, or pause \
+        "there is no room for more pauses (at most {MANUAL_PAUSES_MAX}, in 32 KiB); resume some, or pause \
          a whole tenant or class"
     )]
     Full,
@@ -31,7 +31,7 @@ pub(crate) enum PauseError {
 
 /// Returns all stored pauses, including those that expired since the last write.
 pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
-    let stored_document = all.documents().get(PAUSES_KEY);
+    let stored_document = all.documents().get(MANUAL_PAUSES_DOCUMENT_KEY);
     let stored = stored_document
         .and_then(|stored_document| v1::ManualPauses::decode(&*stored_document.document.body).ok());
     stored.unwrap_or_default().pauses
@@ -42,7 +42,7 @@ pub(crate) fn stored_pauses(all: &Configuration) -> Vec<v1::ManualPause> {
 ///
 /// # Errors
 /// Returns a user-facing reason if the request is rejected.
-pub(crate) fn apply_request(
+pub(crate) fn apply_pause_request(
     all: &Configuration,
     request: &v1::PauseRequest,
     now_ms: u64,
@@ -78,19 +78,22 @@ pub(crate) fn apply_request(
     }
     let stored = v1::ManualPauses { pauses };
     let body = Bytes::from(stored.encode_to_vec());
-    if stored.pauses.len() > PAUSES_MAX || body.len() > resource::document::BODY_BYTES_MAX {
+    if stored.pauses.len() > MANUAL_PAUSES_MAX || body.len() > resource::document::BODY_BYTES_MAX {
         return Err(PauseError::Full);
     }
     let mut put = v1::PutConfigCommand {
-        writer: WRITER.to_owned(),
-        expected: all.writers().get(WRITER).map_or(0, |one| one.revision),
+        writer: CONFIG_WRITER_NAME.to_owned(),
+        expected: all
+            .writers()
+            .get(CONFIG_WRITER_NAME)
+            .map_or(0, |one| one.revision),
         ..Default::default()
     };
     if stored.pauses.is_empty() {
-        put.deletes.push(PAUSES_KEY.to_owned())
+        put.deletes.push(MANUAL_PAUSES_DOCUMENT_KEY.to_owned())
     } else {
         put.upserts.push(v1::ConfigDocument {
-            key: PAUSES_KEY.to_owned(),
+            key: MANUAL_PAUSES_DOCUMENT_KEY.to_owned(),
             generation: 0,
             audience: v1::ConfigAudience::Queue.into(),
             sha256: Bytes::copy_from_slice(&sha256(&body)),
@@ -119,7 +122,7 @@ mod tests {
                 for_ms,
                 resume,
             };
-            let (pauses, put) = apply_request(&all, &request, now_ms)?;
+            let (pauses, put) = apply_pause_request(&all, &request, now_ms)?;
             let is_changed = put.is_some();
             if let Some(put) = put {
                 revision += 1;
@@ -143,7 +146,7 @@ mod tests {
                 .to_string()
                 .contains("names no mail")
         );
-        (0..PAUSES_MAX)
+        (0..MANUAL_PAUSES_MAX)
             .for_each(|n| assert!(send_request(&format!("p{n}"), 0, false, 150).is_ok()));
         assert!(
             send_request("one-more", 0, false, 150)

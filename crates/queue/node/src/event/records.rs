@@ -11,29 +11,30 @@ use replica::wire::log::record_to_wire;
 use tokio::sync::{broadcast, oneshot};
 
 /// A Raft log index, and the record keys that the entry at that index added and removed.
-pub type RecordsChanged = (u64, Arc<RecordChanges>);
+pub type IndexedRecordChanges = (u64, Arc<RecordChanges>);
 
-/// A leader's clock at the time of a read.
+/// The shard leader's clock at the time of a read of key-value records, used to decide expiry.
 #[derive(Clone, Copy)]
-pub struct RecordClock {
+pub struct RecordReadTime {
     /// Cluster time.
     pub time: Timestamp,
     /// The offset of cluster time from wall time.
     pub offset: ClockOffset,
 }
 
-impl RecordClock {
+impl RecordReadTime {
     /// Converts a stored record to its wire form, with the expiry in wall time. Returns `None` if
     /// the record has expired.
     pub fn to_wire_if_live(self, key: Bytes, record: &Record) -> Option<v1::Record> {
         record.is_live(self.time).then(|| v1::Record {
-            expires_ms: record.expires.map_or(0, |at| self.offset.to_wall(at)),
+            expires_ms: record.expires.map_or(0, |at| self.offset.to_wall_ms(at)),
             ..record_to_wire(key, record)
         })
     }
 }
 
-/// A call to a shard's leader. A node that does not lead the shard drops it unanswered.
+/// A key-value record request to a shard's leader. A node that does not lead the shard drops it
+/// unanswered.
 pub enum RecordsCall {
     /// Propose a validated batch. The number is the byte quota for one tenant's suppression list in
     /// the shard.
@@ -44,8 +45,8 @@ pub enum RecordsCall {
     /// applied entry and the cluster time.
     Scan(
         v1::ListRecordsRequest,
-        oneshot::Sender<(RecordScan, u64, RecordClock)>,
+        oneshot::Sender<(RecordScan, u64, RecordReadTime)>,
     ),
     /// Subscribe to all further record changes, for as long as this node leads the shard.
-    Subscribe(oneshot::Sender<broadcast::Receiver<RecordsChanged>>),
+    Subscribe(oneshot::Sender<broadcast::Receiver<IndexedRecordChanges>>),
 }

@@ -6,7 +6,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 /// Response handle for one request on an Append stream. Dropping it reports an unknown outcome, so
 /// clients need not wait for the stream to close when a node shuts down.
-pub struct AppendReply {
+pub struct AppendResponder {
     /// The request's id on its stream.
     pub request: u64,
     /// The stream's response channel.
@@ -16,26 +16,36 @@ pub struct AppendReply {
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Drop for AppendReply {
+impl Drop for AppendResponder {
     fn drop(&mut self) {
         if self.permit.is_some() {
-            self.answer(v1::AppendOutcome::Unknown, String::new(), String::new());
+            self.send_and_release_permit(v1::AppendOutcome::Unknown, String::new(), String::new());
         }
     }
 }
 
-impl AppendReply {
+impl AppendResponder {
     /// Sends the response. A closed stream is ignored, since its client retries with the same ID.
     pub fn send(self, outcome: v1::AppendOutcome) {
-        self.send_with(outcome, String::new(), String::new());
+        self.send_with_details(outcome, String::new(), String::new());
     }
 
     /// Sends the response, including the leader's address for a redirect or an error text.
-    pub fn send_with(mut self, outcome: v1::AppendOutcome, leader_address: String, text: String) {
-        self.answer(outcome, leader_address, text);
+    pub fn send_with_details(
+        mut self,
+        outcome: v1::AppendOutcome,
+        leader_address: String,
+        text: String,
+    ) {
+        self.send_and_release_permit(outcome, leader_address, text);
     }
 
-    fn answer(&mut self, outcome: v1::AppendOutcome, leader_address: String, text: String) {
+    fn send_and_release_permit(
+        &mut self,
+        outcome: v1::AppendOutcome,
+        leader_address: String,
+        text: String,
+    ) {
         self.permit = None;
         let _ = self.to.send(v1::AppendAnswer {
             request: self.request,
@@ -46,8 +56,9 @@ impl AppendReply {
     }
 }
 
-/// Response handle for one request on a Settle stream. Behaves like [`AppendReply`] when dropped.
-pub struct SettleReply {
+/// Response handle for one delivery result on a Settle stream. Dropping it without sending a
+/// response reports an unknown outcome to the client.
+pub struct SettleResponder {
     /// The request's id on its stream.
     pub request: u64,
     /// The stream's response channel.
@@ -56,21 +67,21 @@ pub struct SettleReply {
     pub permit: Option<OwnedSemaphorePermit>,
 }
 
-impl Drop for SettleReply {
+impl Drop for SettleResponder {
     fn drop(&mut self) {
         if self.permit.is_some() {
-            self.answer(v1::SettleOutcome::Unknown, String::new());
+            self.send_and_release_permit(v1::SettleOutcome::Unknown, String::new());
         }
     }
 }
 
-impl SettleReply {
+impl SettleResponder {
     /// Sends the response.
     pub fn send(mut self, outcome: v1::SettleOutcome, leader_address: String) {
-        self.answer(outcome, leader_address);
+        self.send_and_release_permit(outcome, leader_address);
     }
 
-    fn answer(&mut self, outcome: v1::SettleOutcome, leader_address: String) {
+    fn send_and_release_permit(&mut self, outcome: v1::SettleOutcome, leader_address: String) {
         self.permit = None;
         let _ = self.to.send(v1::SettleAnswer {
             request: self.request,

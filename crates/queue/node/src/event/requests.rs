@@ -1,6 +1,6 @@
 //! Admin, config and membership requests to a node.
 
-use leader::BodyPiece;
+use leader::BodyExtentLocation;
 use proto::v1;
 use tokio::sync::oneshot;
 
@@ -14,18 +14,18 @@ pub enum ShardRequest {
     Show(v1::ShowRequest, oneshot::Sender<v1::ShowResponse>),
     /// Holds, releases, retries or drops queue items (the `Admin.Act` RPC).
     Act(v1::ActRequest, oneshot::Sender<v1::ActResponse>),
-    /// Another request, restricted to one tenant's mail.
+    /// Wraps a shard request so that it is restricted to the named tenant's mail.
     TenantScoped(String, Box<ShardRequest>),
     /// Looks up where a range of a message body is stored. If this node does not lead the shard,
     /// the response is `Err` with the leader's address.
     Locate(
         v1::FetchRequest,
-        oneshot::Sender<Result<Vec<BodyPiece>, String>>,
+        oneshot::Sender<Result<Vec<BodyExtentLocation>, String>>,
     ),
 }
 
 /// A config write request for the control group's leader.
-pub struct PutCall {
+pub struct ConfigWriteCall {
     /// The config changes.
     pub put: queue::config::ConfigPut,
     /// Receives the response once the write is applied or rejected.
@@ -33,7 +33,7 @@ pub struct PutCall {
 }
 
 /// A request about the nodes of the cluster; answered by the control group's leader.
-pub enum MembersCall {
+pub enum MembershipCall {
     /// Lists the nodes and replica placements (the `Admin.Members` RPC).
     List(oneshot::Sender<v1::MembersResponse>),
     /// Adds a node to the cluster (the `Admin.AddNode` RPC).
@@ -57,5 +57,5 @@ pub enum UpgradeCommand {
     /// Query the upgrade status.
     Status,
     /// Set how the upgrade proceeds.
-    Choose(leader::UpgradeChoice),
+    Choose(leader::UpgradeMode),
 }

@@ -9,40 +9,42 @@ use proto::v1;
 use tonic::Status;
 
 use crate::history_service::handle::History;
-use crate::history_service::peers::{Peer, Peers};
+use crate::history_service::peers::{HistoryPeers, PeerHistoryClient};
 
-/// Initial backoff after a round that left gaps. It doubles while the gaps stay the same.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-/// Maximum backoff. Retries continue because a returning node may have events that all others lack.
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// Initial backoff after an attempt to copy missing history events from peers left some still
+/// missing. It doubles while the missing ranges stay the same.
+const BACKFILL_BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// Maximum backoff between attempts to copy missing history events. Retries continue because a
+/// returning node may have events that all others lack.
+const BACKFILL_BACKOFF_MAX: Duration = Duration::from_secs(300);
 
-type Gaps = Vec<(u32, RangeInclusive<u64>)>;
+type MissingRangesByShard = Vec<(u32, RangeInclusive<u64>)>;
 
 /// State for copying missing history events from peers: the ranges tried in the last round, and
 /// when to retry them.
 #[derive(Default)]
-pub struct Backfill {
-    tried: Gaps,
+pub struct HistoryBackfill {
+    tried: MissingRangesByShard,
     pause: Duration,
     due: Option<Instant>,
 }
 
-impl Backfill {
+impl HistoryBackfill {
     /// Requests every range of missing events from every peer, unless the backoff is still running.
-    pub async fn run(&mut self, history: &History, peers: &Peers) {
-        let wanted = gaps(history);
+    pub async fn run(&mut self, history: &History, peers: &HistoryPeers) {
+        let wanted = missing_event_ranges(history);
         if history.handover_pending.swap(false, Relaxed) || wanted != self.tried {
-            *self = Backfill {
+            *self = HistoryBackfill {
                 tried: wanted,
-                ..Backfill::default()
+                ..HistoryBackfill::default()
             };
         }
         if self.tried.is_empty() || self.due.is_some_and(|due| Instant::now() < due) {
             return;
         }
-        for (node, mut peer) in peers.all() {
-            for (shard, gap) in gaps(history) {
-                match fill(history, &mut peer, shard, gap).await {
+        for (node, mut peer) in peers.clients_for_other_nodes() {
+            for (shard, gap) in missing_event_ranges(history) {
+                match copy_range_from_peer(history, &mut peer, shard, gap).await {
                     Ok(0) => {}
                     Ok(entries) => tracing::info!(
                         shard,
@@ -63,24 +65,30 @@ impl Backfill {
                 }
             }
         }
-        self.pause = (self.pause * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+        self.pause = (self.pause * 2).clamp(BACKFILL_BACKOFF_MIN, BACKFILL_BACKOFF_MAX);
         self.due = Some(Instant::now() + self.pause);
     }
 }
 
-fn gaps(history: &History) -> Gaps {
+fn missing_event_ranges(history: &History) -> MissingRangesByShard {
     let Ok(store) = history.store() else {
-        return Gaps::new();
+        return MissingRangesByShard::new();
     };
-    let hosted = history.hosted().clone();
-    let shard_gaps = |shard: u32| store.gaps(shard).into_iter().map(move |gap| (shard, gap));
+    let hosted = history.hosted_shards().clone();
+    let shard_gaps = |shard: u32| {
+        store
+            .missing_log_ranges(shard)
+            .into_iter()
+            .map(move |gap| (shard, gap))
+    };
     hosted.into_iter().flat_map(shard_gaps).collect()
 }
 
-/// Fills one gap from a peer. Returns the number of entries recovered.
-async fn fill(
+/// Copies one range of missing history events from a peer. Returns the number of Raft log entries
+/// recovered.
+async fn copy_range_from_peer(
     history: &History,
-    peer: &mut Peer,
+    peer: &mut PeerHistoryClient,
     shard: u32,
     gap: RangeInclusive<u64>,
 ) -> Result<u64, Status> {
@@ -95,18 +103,21 @@ async fn fill(
             .into_inner();
         // Record the peer's history start before importing. After the import, the peer may consider
         // its history handed over and leave the cluster.
-        history.start.raise(shard, export.start_index);
+        history.start.raise_start_index(shard, export.start_index);
         let events = export.events;
         if !events.is_empty() {
             filled += history
-                .query(&history.cursors, move |store| store.import(shard, &events))
+                .run_blocking_query(&history.cursors, move |store| {
+                    store.import_events(shard, &events)
+                })
                 .await?;
         }
         match export.next_index {
             Some(next) if next > first => first = next,
             _ => return Ok(filled),
         }
-        // Sleep half of the time, leaving both disks free for mail.
+        // Sleep as long as the copy took, so that both nodes' disks are free for mail half of the
+        // time.
         tokio::time::sleep(began.elapsed()).await;
     }
 }

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 /// Largest forward clock jump that is trusted immediately. The queue uses the same limit for its
 /// own expiries.
 const TRUSTED_JUMP_MAX_MS: u64 = 24 * 60 * 60 * 1000;
-/// How long the node must run after a larger jump before it is trusted.
+/// How long the node must run after a forward clock jump of more than a day before the new time is
+/// trusted for deleting history.
 const JUMP_GRACE_PERIOD: Duration = Duration::from_secs(24 * 60 * 60);
 
 pub struct RetentionClock {
@@ -26,7 +27,7 @@ impl RetentionClock {
         }
     }
 
-    pub fn time_ms(&mut self, wall_ms: u64, now: Instant) -> u64 {
+    pub fn trusted_time_ms(&mut self, wall_ms: u64, now: Instant) -> u64 {
         let (trusted_ms, at) = self.trusted;
         let elapsed = now.saturating_duration_since(at);
         let expected_ms = trusted_ms + elapsed.as_millis() as u64;
@@ -52,29 +53,41 @@ impl RetentionClock {
 mod tests {
     use super::*;
 
-    const START_MS: u64 = 1_760_000_000_000;
+    const START_WALL_TIME_MS: u64 = 1_760_000_000_000;
     const HOUR_MS: u64 = 3_600_000;
-    const AHEAD: u64 = START_MS + 720 * HOUR_MS;
+    const MONTH_AHEAD_MS: u64 = START_WALL_TIME_MS + 720 * HOUR_MS;
 
     #[test]
     fn a_large_jump_counts_only_after_a_day() {
         let start = Instant::now();
-        let mut clock = RetentionClock::new(START_MS, start);
+        let mut clock = RetentionClock::new(START_WALL_TIME_MS, start);
         let mut read = |wall_ms, hours: u64| {
             let elapsed_ms = hours * HOUR_MS;
-            clock.time_ms(
+            clock.trusted_time_ms(
                 wall_ms + elapsed_ms,
                 start + Duration::from_millis(elapsed_ms),
             ) - elapsed_ms
         };
-        assert_eq!(read(AHEAD, 0), START_MS, "a start with a wrong clock");
-        assert_eq!(read(START_MS + HOUR_MS, 1), START_MS + HOUR_MS, "corrected");
-        assert_eq!(read(AHEAD, 2), START_MS + HOUR_MS, "a jump while it runs");
-        assert_eq!(read(AHEAD, 24), START_MS + HOUR_MS);
-        assert_eq!(read(AHEAD, 25), AHEAD);
         assert_eq!(
-            RetentionClock::new(0, start).time_ms(START_MS, start),
-            START_MS
+            read(MONTH_AHEAD_MS, 0),
+            START_WALL_TIME_MS,
+            "a start with a wrong clock"
+        );
+        assert_eq!(
+            read(START_WALL_TIME_MS + HOUR_MS, 1),
+            START_WALL_TIME_MS + HOUR_MS,
+            "corrected"
+        );
+        assert_eq!(
+            read(MONTH_AHEAD_MS, 2),
+            START_WALL_TIME_MS + HOUR_MS,
+            "a jump while it runs"
+        );
+        assert_eq!(read(MONTH_AHEAD_MS, 24), START_WALL_TIME_MS + HOUR_MS);
+        assert_eq!(read(MONTH_AHEAD_MS, 25), MONTH_AHEAD_MS);
+        assert_eq!(
+            RetentionClock::new(0, start).trusted_time_ms(START_WALL_TIME_MS, start),
+            START_WALL_TIME_MS
         );
     }
 }

@@ -7,49 +7,51 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use events::{Event, Kind, Reason};
-use history::Store;
+use events::{Event, EventKind, Reason};
+use history::HistoryStore;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tonic::Status;
 
-use crate::history_service::start::HistoryStart;
+use crate::history_service::start::HistoryStartIndexes;
 
-/// How long a metadata flush waits for the history. After that it goes ahead, and a crash may leave
-/// a gap.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a metadata flush waits for the event history to sync. After that the flush goes ahead,
+/// and a crash may lose recent events.
+const HISTORY_SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a closing node waits for running queries.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const QUERY_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Threads for searches and reports, each of which may take seconds and 100 MB.
-const SEARCH_THREADS: usize = 4;
-/// Threads for cursors and backfill. They are separate so that searches cannot stall webhooks.
-const CURSOR_THREADS: usize = 4;
+const SEARCH_THREAD_COUNT: usize = 4;
+/// Number of threads for reading events by cursor and for copying them between nodes. They are
+/// separate from the search threads so that searches cannot stall webhooks.
+const CURSOR_READ_THREAD_COUNT: usize = 4;
 /// How long a query waits for a thread before it is refused.
-const THREAD_TIMEOUT: Duration = Duration::from_secs(10);
+const QUERY_THREAD_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum concurrent reads. Every webhook and every `log --follow` keeps one waiting per shard.
-pub const READERS_MAX: usize = 16_384;
+pub const CONCURRENT_READERS_MAX: usize = 16_384;
 
 /// How much history a cluster keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HistorySettings {
+pub struct HistoryRetentionSettings {
     /// Number of days to keep events. 0 disables the history.
     pub days: u32,
     /// Maximum percentage of the queue's disk that the history may use.
     pub max_share_percent: u32,
 }
 
-/// How the history is connected to the rest of the program.
+/// The channels that connect the mail event history to the rest of the program: its settings and
+/// its bounce output.
 #[derive(Clone)]
-pub struct HistoryConfig {
+pub struct HistoryChannels {
     /// The settings as they change. Until they are known, events are recorded and deleted only for
     /// lack of space.
-    pub settings: watch::Receiver<Option<HistorySettings>>,
+    pub settings: watch::Receiver<Option<HistoryRetentionSettings>>,
     /// Receives unknown-recipient bounces from the recipient's own mail host, for shards that this
     /// node leads. Works even when the history is disabled.
     pub bounces: Option<mpsc::Sender<Event>>,
 }
 
-impl Default for HistoryConfig {
+impl Default for HistoryChannels {
     fn default() -> Self {
         Self {
             settings: watch::channel(None).1,
@@ -75,15 +77,15 @@ enum StoreUnavailable {
 /// so.
 pub struct History {
     /// The store, or why there is none.
-    store: Mutex<Result<Arc<Store>, StoreUnavailable>>,
+    store: Mutex<Result<Arc<HistoryStore>, StoreUnavailable>>,
     /// The shards of which this node has a replica. The store may also hold the history of former
     /// replicas until other nodes have copied it.
-    hosted: Mutex<BTreeSet<u32>>,
-    pub(crate) config: HistoryConfig,
+    hosted_shards: Mutex<BTreeSet<u32>>,
+    pub(crate) config: HistoryChannels,
     /// Whether the history is enabled. Updated only after the store's retention, because a disabled
     /// store drops events.
     pub(crate) enabled: AtomicBool,
-    pub(crate) start: HistoryStart,
+    pub(crate) start: HistoryStartIndexes,
     /// The latest time that the node's replicas had reached at startup, in Unix milliseconds, or 0
     /// if unknown.
     pub(crate) last_ms: u64,
@@ -102,13 +104,13 @@ impl History {
     /// and `last_ms` the latest time among them, or 0. Blocking.
     pub fn open(
         data: &Path,
-        config: HistoryConfig,
+        config: HistoryChannels,
         shards: u32,
         applied: &BTreeMap<u32, u64>,
         last_ms: u64,
     ) -> Arc<History> {
         let directory = data.join("history");
-        let store = Store::open(&directory)
+        let store = HistoryStore::open(&directory)
             .map(Arc::new)
             .map_err(|error| StoreUnavailable::Open {
                 directory: directory.clone(),
@@ -117,7 +119,7 @@ impl History {
         let changes: Vec<_> = (0..shards).map(|_| watch::Sender::new(())).collect();
         let senders = changes.clone();
         match &store {
-            Ok(store) => store.on_events(move |shard| {
+            Ok(store) => store.add_event_listener(move |shard| {
                 if let Some(sender) = senders.get(shard as usize) {
                     sender.send_replace(());
                 }
@@ -131,15 +133,15 @@ impl History {
         let history = History {
             enabled: AtomicBool::new(on),
             store: Mutex::new(store),
-            hosted: Mutex::default(),
+            hosted_shards: Mutex::default(),
             config,
-            start: HistoryStart::load(data, shards, applied),
+            start: HistoryStartIndexes::load(data, shards, applied),
             last_ms,
             changes,
             handover_pending: AtomicBool::new(false),
-            searches: Arc::new(Semaphore::new(SEARCH_THREADS)),
-            cursors: Arc::new(Semaphore::new(CURSOR_THREADS)),
-            readers: Semaphore::new(READERS_MAX),
+            searches: Arc::new(Semaphore::new(SEARCH_THREAD_COUNT)),
+            cursors: Arc::new(Semaphore::new(CURSOR_READ_THREAD_COUNT)),
+            readers: Semaphore::new(CONCURRENT_READERS_MAX),
         };
         history.start.save();
         for (shard, index) in applied {
@@ -148,25 +150,25 @@ impl History {
         Arc::new(history)
     }
 
-    /// Registers a local replica that continues after entry `applied`. Events missing up to there
-    /// become a gap.
+    /// Registers a local replica that continues after log entry `applied`. Any events up to there
+    /// that the history lacks are recorded as missing.
     pub fn register_replica(&self, shard: u32, applied: u64) {
-        self.hosted().insert(shard);
+        self.hosted_shards().insert(shard);
         if let Ok(store) = self.store() {
-            store.skip_to(shard, applied);
+            store.skip_to_log_index(shard, applied);
         }
     }
 
     /// Unregisters a removed replica. The shard's history is kept until the other replicas have it.
     pub fn unregister_replica(&self, shard: u32) {
-        self.hosted().remove(&shard);
+        self.hosted_shards().remove(&shard);
     }
 
     /// Whether this node has no history of any shard.
     pub fn is_empty(&self) -> bool {
         self.store()
             .ok()
-            .is_none_or(|store| store.shards().is_empty())
+            .is_none_or(|store| store.shard_numbers().is_empty())
     }
 
     /// Whether events are kept.
@@ -174,8 +176,8 @@ impl History {
         self.enabled.load(Ordering::Acquire)
     }
 
-    /// Records all events of these entries.
-    pub fn record(&self, shard: u32, entries: RangeInclusive<u64>, events: Vec<Event>) {
+    /// Records the mail events of the shard's Raft log entries in `entries`.
+    pub fn record_events(&self, shard: u32, entries: RangeInclusive<u64>, events: Vec<Event>) {
         match self.store() {
             Ok(store) => store.append(shard, entries, events),
             Err(_) => metrics::counter!("postroad_events_lost_total", "cause" => "write")
@@ -185,15 +187,18 @@ impl History {
 
     /// Records that the entries up to `index` were applied while the history was disabled.
     pub fn record_skipped_while_disabled(&self, shard: u32, index: u64) {
-        self.start.raise(shard, index);
+        self.start.raise_start_index(shard, index);
     }
 
-    /// Forwards unknown-recipient bounce events to the [`HistoryConfig::bounces`] channel.
+    /// Forwards unknown-recipient bounce events to the [`HistoryChannels::bounces`] channel.
     pub fn forward_bounces(&self, events: &[Event]) {
         let Some(bounces) = &self.config.bounces else {
             return;
         };
-        for event in events.iter().filter(|event| event.kind == Kind::Bounced) {
+        for event in events
+            .iter()
+            .filter(|event| event.kind == EventKind::Bounced)
+        {
             let own_host = event.attempt().filter(|attempt| !attempt.smart_host);
             let unknown =
                 own_host.is_some_and(|attempt| attempt.reason == Some(Reason::UnknownRecipient));
@@ -206,7 +211,11 @@ impl History {
     /// Makes recorded events durable. Call it before a metadata flush: only later entries are
     /// applied again after a crash. Blocking, for a second at most.
     pub fn sync(&self) {
-        if self.is_enabled() && self.store().is_ok_and(|store| !store.sync(SYNC_TIMEOUT)) {
+        if self.is_enabled()
+            && self
+                .store()
+                .is_ok_and(|store| !store.sync(HISTORY_SYNC_TIMEOUT))
+        {
             metrics::counter!("postroad_history_sync_failures_total").increment(1);
         }
     }
@@ -220,7 +229,7 @@ impl History {
         }
         self.start.save();
         let Ok(store) = store else { return true };
-        let deadline = Instant::now() + CLOSE_TIMEOUT;
+        let deadline = Instant::now() + QUERY_DRAIN_TIMEOUT;
         while Arc::strong_count(&store) > 1 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -229,25 +238,25 @@ impl History {
 
     /// Returns the history store, or `Unavailable` if there is none. The result must not be held
     /// across an `await`, because [`History::close`] waits for it.
-    pub(crate) fn store(&self) -> Result<Arc<Store>, Status> {
+    pub(crate) fn store(&self) -> Result<Arc<HistoryStore>, Status> {
         match &*self.store.lock() {
             Ok(store) => Ok(store.clone()),
             Err(error) => Err(Status::unavailable(error.to_string())),
         }
     }
 
-    pub(crate) fn hosted(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        self.hosted.lock()
+    pub(crate) fn hosted_shards(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.hosted_shards.lock()
     }
 
     /// Runs `work` on the store in a blocking thread, limited by the `threads` semaphore.
-    pub(crate) async fn query<T: Send + 'static>(
+    pub(crate) async fn run_blocking_query<T: Send + 'static>(
         &self,
         threads: &Arc<Semaphore>,
-        work: impl FnOnce(&Store) -> Result<T, history::Error> + Send + 'static,
+        work: impl FnOnce(&HistoryStore) -> Result<T, history::Error> + Send + 'static,
     ) -> Result<T, Status> {
         let Ok(Ok(permit)) =
-            tokio::time::timeout(THREAD_TIMEOUT, threads.clone().acquire_owned()).await
+            tokio::time::timeout(QUERY_THREAD_WAIT_TIMEOUT, threads.clone().acquire_owned()).await
         else {
             return Err(Status::resource_exhausted(
                 "the node is busy with other history queries; try again later",

@@ -1,5 +1,5 @@
-//! Deletes the history of a replica that this node gave up, once the other replicas need none of
-//! it.
+//! Deletes the event history of a replica that was removed from this node, once the other replicas
+//! have copied all they need.
 //!
 //! A leaving node stays in the cluster until then, so history survives even if all replicas of a
 //! shard move at once.
@@ -11,27 +11,27 @@ use tokio::task::JoinSet;
 use tonic::Code;
 
 use crate::history_service::handle::History;
-use crate::history_service::peers::Peers;
+use crate::history_service::peers::HistoryPeers;
 
 /// How long the other replicas may make no copy progress before the history is deleted anyway, so
 /// that a node can always leave.
-const STALL_MAX: Duration = Duration::from_secs(300);
+const HANDOVER_STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Tracks other replicas copying the event history of this node's removed replicas: their last
 /// known missing ranges, and since when those are unchanged.
 #[derive(Default)]
-pub struct Handover {
+pub struct HistoryHandover {
     gaps: Vec<v1::EntryRange>,
     since: Option<Instant>,
 }
 
-impl Handover {
-    pub async fn run(&mut self, history: &History, peers: &Peers) {
+impl HistoryHandover {
+    pub async fn run(&mut self, history: &History, peers: &HistoryPeers) {
         let mut retired = history
             .store()
-            .map(|store| store.shards())
+            .map(|store| store.shard_numbers())
             .unwrap_or_default();
-        retired.retain(|shard| !history.hosted().contains(shard));
+        retired.retain(|shard| !history.hosted_shards().contains(shard));
         if retired.is_empty() {
             self.since = None;
             return;
@@ -42,9 +42,10 @@ impl Handover {
         if gaps != self.gaps {
             (self.gaps, self.since) = (gaps, None);
         }
-        let stalled = self.since.get_or_insert_with(Instant::now).elapsed() >= STALL_MAX;
+        let stalled =
+            self.since.get_or_insert_with(Instant::now).elapsed() >= HANDOVER_STALL_TIMEOUT;
         for shard in retired {
-            let missing = missing(&copies, shard);
+            let missing = ranges_missing_on_peers(&copies, shard);
             let needed = if missing.is_empty() {
                 !keeps_none
             } else {
@@ -59,8 +60,9 @@ impl Handover {
                     "the history of a former replica is deleted although other nodes did not copy all of it; check their disks"
                 );
             }
-            // The lock keeps the replica from coming back between the check and the removal.
-            let hosted = history.hosted();
+            // Hold the lock on the hosted shards, so that the replica cannot be re-created between
+            // the check and the removal.
+            let hosted = history.hosted_shards();
             if !hosted.contains(&shard)
                 && let Ok(store) = history.store()
             {
@@ -72,9 +74,9 @@ impl Handover {
 
 /// Queries all peers for their history coverage. Returns the coverage of each replica on the nodes
 /// that respond, and whether any node keeps no history at all.
-async fn query_peer_coverage(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
+async fn query_peer_coverage(peers: &HistoryPeers) -> (Vec<v1::ShardCoverage>, bool) {
     let mut calls = JoinSet::new();
-    for (_, mut peer) in peers.all() {
+    for (_, mut peer) in peers.clients_for_other_nodes() {
         calls.spawn(async move { peer.coverage(v1::CoverageRequest {}).await });
     }
     let (mut copies, mut keeps_none) = (Vec::new(), false);
@@ -92,9 +94,9 @@ async fn query_peer_coverage(peers: &Peers) -> (Vec<v1::ShardCoverage>, bool) {
     (copies, keeps_none)
 }
 
-/// Returns the entry ranges that the shard's replicas lack, including those they have not reached.
-/// Empty only if no replica responded.
-fn missing(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
+/// Returns the ranges of log entries whose events the shard's replicas lack, including entries they
+/// have not reached. Empty only if no replica responded.
+fn ranges_missing_on_peers(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
     let mut missing = Vec::new();
     for copy in copies.iter().filter(|copy| copy.shard == shard) {
         missing.extend_from_slice(&copy.gaps);
@@ -107,10 +109,10 @@ fn missing(copies: &[v1::ShardCoverage], shard: u32) -> Vec<v1::EntryRange> {
 }
 
 async fn has_events_in_ranges(history: &History, shard: u32, ranges: Vec<v1::EntryRange>) -> bool {
-    let found = history.query(&history.cursors, move |store| {
+    let found = history.run_blocking_query(&history.cursors, move |store| {
         for range in ranges {
             if !store
-                .export(shard, range.first..=range.last)?
+                .export_events(shard, range.first..=range.last)?
                 .bytes
                 .is_empty()
             {

@@ -21,4 +21,4 @@ mod service;
 mod start;
 
 pub use budget::DiskSpace;
-pub use handle::{History, HistoryConfig, HistorySettings};
+pub use handle::{History, HistoryChannels, HistoryRetentionSettings};

@@ -4,29 +4,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use events::{Detail, Dimension, DomainPartition, Event, EventId, Filter, ReportQuery};
+use events::{
+    DomainPartition, Event, EventDetail, EventFilter, EventId, ReportDimension, ReportQuery,
+};
 use proto::v1;
 use rpc::client::{HISTORY_EVENTS_MAX, HISTORY_WAIT_MAX};
 use rpc::grpc::history_server;
-use rpc::identity::tenant_scope;
-use rpc::{Permission, Role, require};
+use rpc::identity::request_tenant_scope;
+use rpc::{Role, RpcPermission, require_permission};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::{Request, Response, Status};
 
-use crate::history_service::handle::{History, READERS_MAX};
+use crate::history_service::handle::{CONCURRENT_READERS_MAX, History};
 
 /// Maximum request size in bytes. A filter holds only a few addresses and names, and waiting reads
 /// keep theirs in memory.
 const REQUEST_BYTES_MAX: usize = 32 << 10;
 /// Minimum interval between checks for new events in a long-polling read, so that a filter that
 /// rarely matches costs little.
-const READ_INTERVAL: Duration = Duration::from_millis(100);
+const LONG_POLL_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 impl History {
     /// Returns the History gRPC service, to be served on the node's client port.
-    pub fn service(self: Arc<Self>) -> history_server::HistoryServer<History> {
+    pub fn into_grpc_service(self: Arc<Self>) -> history_server::HistoryServer<History> {
         history_server::HistoryServer::from_arc(self).max_decoding_message_size(REQUEST_BYTES_MAX)
     }
 
@@ -37,10 +39,10 @@ impl History {
                 "the history is turned off; set spec.events.days of the RelayCluster above 0",
             ));
         }
-        let hosted = self.hosted();
+        let hosted = self.hosted_shards();
         match shards.iter().find(|shard| !hosted.contains(*shard)) {
             Some(shard) => {
-                self.changes_of(*shard)?;
+                self.subscribe_to_shard(*shard)?;
                 Err(Status::unavailable(format!(
                     "the node has no replica of shard {shard}"
                 )))
@@ -49,7 +51,7 @@ impl History {
         }
     }
 
-    fn changes_of(&self, shard: u32) -> Result<tokio::sync::watch::Receiver<()>, Status> {
+    fn subscribe_to_shard(&self, shard: u32) -> Result<tokio::sync::watch::Receiver<()>, Status> {
         let unknown = || {
             format!(
                 "shard {shard} does not exist; the queue has {}, numbered from 0",
@@ -63,9 +65,9 @@ impl History {
         Ok(sender.subscribe())
     }
 
-    fn is_shown(&self, event: &Event) -> bool {
+    fn is_visible_to_clients(&self, event: &Event) -> bool {
         match &event.detail {
-            Detail::Gap(gap) => {
+            EventDetail::HistoryGap(gap) => {
                 !self
                     .start
                     .is_before_start(event.id.shard, gap.first_index, event.id.index)
@@ -77,7 +79,7 @@ impl History {
     fn encode(&self, events: &[Event]) -> Vec<v1::Event> {
         events
             .iter()
-            .filter(|event| self.is_shown(event))
+            .filter(|event| self.is_visible_to_clients(event))
             .map(v1::Event::from)
             .collect()
     }
@@ -85,18 +87,18 @@ impl History {
 
 /// Checks that the caller may read the history. Returns the request, and the tenant that the caller
 /// is restricted to, if any.
-fn authorize<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
-    require(&request, Permission::History)?;
-    let tenant = tenant_scope(&request);
+fn authorize_history_request<T>(request: Request<T>) -> Result<(T, Option<String>), Status> {
+    require_permission(&request, RpcPermission::History)?;
+    let tenant = request_tenant_scope(&request);
     Ok((request.into_inner(), tenant))
 }
 
 fn filter_for_tenant(
     filter: Option<v1::EventFilter>,
     tenant: Option<String>,
-) -> Result<Filter, Status> {
+) -> Result<EventFilter, Status> {
     let mut filter =
-        Filter::try_from(filter.unwrap_or_default()).map_err(Status::invalid_argument)?;
+        EventFilter::try_from(filter.unwrap_or_default()).map_err(Status::invalid_argument)?;
     filter.tenant = tenant.or(filter.tenant);
     Ok(filter)
 }
@@ -106,8 +108,8 @@ impl history_server::History for History {
     async fn find(
         &self,
         request: Request<v1::FindEventsRequest>,
-    ) -> Answer<v1::FindEventsResponse> {
-        let (request, tenant) = authorize(request)?;
+    ) -> RpcResult<v1::FindEventsResponse> {
+        let (request, tenant) = authorize_history_request(request)?;
         let (shards, limit) = (request.shards, request.limit as usize);
         let filter = filter_for_tenant(request.filter, tenant)?;
         self.check_shards_available(&shards)?;
@@ -120,8 +122,8 @@ impl history_server::History for History {
         // start of its history) that is filtered out.
         let wanted = limit + self.changes.len();
         let found = self
-            .query(&self.searches, move |store| {
-                store.find(&shards, &filter, wanted)
+            .run_blocking_query(&self.searches, move |store| {
+                store.find_events(&shards, &filter, wanted)
             })
             .await?;
         let mut events = self.encode(&found);
@@ -132,25 +134,25 @@ impl history_server::History for History {
     async fn read(
         &self,
         request: Request<v1::ReadEventsRequest>,
-    ) -> Answer<v1::ReadEventsResponse> {
-        let (request, tenant) = authorize(request)?;
+    ) -> RpcResult<v1::ReadEventsResponse> {
+        let (request, tenant) = authorize_history_request(request)?;
         let filter = filter_for_tenant(request.filter, tenant)?;
         let mut after = EventId::from(request.after.unwrap_or_default());
         let limit = (request.limit as usize).clamp(1, HISTORY_EVENTS_MAX);
         let deadline =
             Instant::now() + Duration::from_millis(request.wait_ms).min(HISTORY_WAIT_MAX);
         let needed = (!request.any_copy).then_some(after.shard);
-        let mut changes = self.changes_of(after.shard)?;
+        let mut changes = self.subscribe_to_shard(after.shard)?;
         let _reader = self.readers.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
-                "the node already serves {READERS_MAX} readers of events; try again later"
+                "the node already serves {CONCURRENT_READERS_MAX} readers of events; try again later"
             ))
         })?;
         loop {
             self.check_shards_available(needed.as_slice())?;
             let (began, filter) = (Instant::now(), filter.clone());
             let page = self
-                .query(&self.cursors, move |store| {
+                .run_blocking_query(&self.cursors, move |store| {
                     store.read(after, &filter, limit)
                 })
                 .await?;
@@ -164,25 +166,27 @@ impl history_server::History for History {
                 }));
             }
             after = page.next;
-            sleep_until(deadline.min(began + READ_INTERVAL)).await;
+            sleep_until(deadline.min(began + LONG_POLL_INTERVAL_MIN)).await;
         }
     }
 
-    async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> Answer<v1::EventId> {
-        let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize(request)?;
+    async fn seek(&self, request: Request<v1::SeekEventsRequest>) -> RpcResult<v1::EventId> {
+        let (v1::SeekEventsRequest { shard, time_ms }, _) = authorize_history_request(request)?;
         self.check_shards_available(&[shard])?;
         let cursor = self
-            .query(&self.cursors, move |store| store.seek(shard, time_ms))
+            .run_blocking_query(&self.cursors, move |store| {
+                store.cursor_at_time(shard, time_ms)
+            })
             .await?;
         Ok(Response::new(cursor.into()))
     }
 
-    async fn report(&self, request: Request<v1::ReportRequest>) -> Answer<v1::ReportResponse> {
-        let (request, tenant) = authorize(request)?;
+    async fn report(&self, request: Request<v1::ReportRequest>) -> RpcResult<v1::ReportResponse> {
+        let (request, tenant) = authorize_history_request(request)?;
         let mut query = ReportQuery::try_from(request.query.unwrap_or_default())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
         query.tenant = tenant.or(query.tenant);
-        if query.group_by.len() > Dimension::ALL.len() {
+        if query.group_by.len() > ReportDimension::ALL.len() {
             return Err(Status::invalid_argument(
                 "the report repeats a column; name each column once",
             ));
@@ -196,13 +200,13 @@ impl history_server::History for History {
         );
         self.check_shards_available(&shards)?;
         let mut table = self
-            .query(&self.searches, move |store| {
-                store.report_part(&shards, &query, part)
+            .run_blocking_query(&self.searches, move |store| {
+                store.compute_report_partition(&shards, &query, part)
             })
             .await?;
-        table.gaps.retain(|gap| self.is_shown(gap));
+        table.gaps.retain(|gap| self.is_visible_to_clients(gap));
         let encoded = self
-            .query(&self.cursors, move |_| Ok(table.to_bytes()))
+            .run_blocking_query(&self.cursors, move |_| Ok(table.to_bytes()))
             .await?;
         Ok(Response::new(v1::ReportResponse {
             table: encoded.into(),
@@ -212,17 +216,17 @@ impl history_server::History for History {
     async fn coverage(
         &self,
         request: Request<v1::CoverageRequest>,
-    ) -> Answer<v1::CoverageResponse> {
-        if require(&request, Permission::History)?.role == Role::Queue {
+    ) -> RpcResult<v1::CoverageResponse> {
+        if require_permission(&request, RpcPermission::History)?.role == Role::Queue {
             self.handover_pending.store(true, Relaxed);
         }
         self.check_shards_available(&[])?;
-        let (store, hosted) = (self.store()?, self.hosted().clone());
+        let (store, hosted) = (self.store()?, self.hosted_shards().clone());
         let shards = hosted.into_iter().map(|shard| v1::ShardCoverage {
             shard,
-            last_index: store.last_index(shard),
+            last_index: store.last_log_index(shard),
             gaps: store
-                .gaps(shard)
+                .missing_log_ranges(shard)
                 .iter()
                 .map(|gap| v1::EntryRange {
                     first: *gap.start(),
@@ -238,19 +242,19 @@ impl history_server::History for History {
     async fn export(
         &self,
         request: Request<v1::ExportEventsRequest>,
-    ) -> Answer<v1::ExportEventsResponse> {
-        require(&request, Permission::Peer)?;
+    ) -> RpcResult<v1::ExportEventsResponse> {
+        require_permission(&request, RpcPermission::Peer)?;
         let v1::ExportEventsRequest { shard, entries } = request.into_inner();
         let v1::EntryRange { first, last } = entries.unwrap_or_default();
         let export = self
-            .query(&self.cursors, move |store| {
-                store.export(shard, first..=last)
+            .run_blocking_query(&self.cursors, move |store| {
+                store.export_events(shard, first..=last)
             })
             .await?;
         Ok(Response::new(v1::ExportEventsResponse {
             events: export.bytes.into(),
             next_index: export.next_index,
-            start_index: self.start.index_for(shard),
+            start_index: self.start.start_index_for_shard(shard),
         }))
     }
 }

@@ -13,16 +13,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 /// For each shard, the index of the last Raft log entry before its event history begins. Stored in
 /// a file with a CRC-32C on the first line, followed by one index per line.
-pub struct HistoryStart {
+pub struct HistoryStartIndexes {
     path: PathBuf,
     indexes: Vec<AtomicU64>,
     unsaved: AtomicBool,
 }
 
-impl HistoryStart {
+impl HistoryStartIndexes {
     /// Loads the start indexes. Without the file, the history starts after `applied`. A corrupt
     /// file yields 0, since an inflated index would hide a gap.
-    pub fn load(data: &Path, shards: u32, applied: &BTreeMap<u32, u64>) -> HistoryStart {
+    pub fn load(data: &Path, shards: u32, applied: &BTreeMap<u32, u64>) -> HistoryStartIndexes {
         let path = data.join("history-start");
         let text = fs::read_to_string(&path);
         let is_new = text
@@ -46,26 +46,26 @@ impl HistoryStart {
         let indexes = indexes
             .map(|index| AtomicU64::new(index.unwrap_or(0)))
             .collect();
-        HistoryStart {
+        HistoryStartIndexes {
             path,
             indexes,
             unsaved: AtomicBool::new(numbers.is_none()),
         }
     }
 
-    pub fn index_for(&self, shard: u32) -> u64 {
+    pub fn start_index_for_shard(&self, shard: u32) -> u64 {
         self.indexes
             .get(shard as usize)
             .map_or(0, |index| index.load(Relaxed))
     }
 
-    /// Returns whether these entries precede the start of the history, so that their gap is
-    /// expected.
+    /// Returns whether the log entries `first..=last` precede the start of the shard's event
+    /// history, so that their events are expected to be missing.
     pub fn is_before_start(&self, shard: u32, first: u64, last: u64) -> bool {
-        first <= 1 && last <= self.index_for(shard)
+        first <= 1 && last <= self.start_index_for_shard(shard)
     }
 
-    pub fn raise(&self, shard: u32, to: u64) {
+    pub fn raise_start_index(&self, shard: u32, to: u64) {
         if self
             .indexes
             .get(shard as usize)
@@ -75,11 +75,11 @@ impl HistoryStart {
         }
     }
 
-    pub fn is_unsaved(&self) -> bool {
+    pub fn has_unsaved_changes(&self) -> bool {
         self.unsaved.load(Relaxed)
     }
 
-    /// Writes the file if it is out of date. Blocking.
+    /// Writes the file of history start indexes if it is out of date. Blocking.
     pub fn save(&self) {
         if self.unsaved.swap(false, Relaxed)
             && let Err(error) = self.write()
@@ -96,7 +96,7 @@ impl HistoryStart {
             .map(|index| format!("{}\n", index.load(Relaxed)))
             .collect();
         let numbers = lines.concat();
-        let text = format!("{}\n{numbers}", checksum(&numbers));
+        let text = format!("{}\n{numbers}", crc32c_hex(&numbers));
         let new = self.path.with_extension("new");
         let mut file = File::create(&new)?;
         file.write_all(text.as_bytes())?;
@@ -106,7 +106,7 @@ impl HistoryStart {
     }
 }
 
-fn checksum(numbers: &str) -> String {
+fn crc32c_hex(numbers: &str) -> String {
     format!("{:08x}", crc32c::crc32c(numbers.as_bytes()))
 }
 
@@ -114,7 +114,7 @@ fn checksum(numbers: &str) -> String {
 /// a mismatch.
 fn verify_checksum(text: &str) -> Option<&str> {
     let (sum, numbers) = text.split_once('\n')?;
-    (sum == checksum(numbers)).then_some(numbers)
+    (sum == crc32c_hex(numbers)).then_some(numbers)
 }
 
 #[cfg(test)]
@@ -125,9 +125,13 @@ mod tests {
     fn no_flipped_bit_moves_the_start_forward() {
         let data = tempfile::tempdir().unwrap();
         let load = || {
-            let start = HistoryStart::load(data.path(), 2, &BTreeMap::from([(0, 120), (1, 4_000)]));
+            let start =
+                HistoryStartIndexes::load(data.path(), 2, &BTreeMap::from([(0, 120), (1, 4_000)]));
             start.save();
-            [start.index_for(0), start.index_for(1)]
+            [
+                start.start_index_for_shard(0),
+                start.start_index_for_shard(1),
+            ]
         };
         assert_eq!([load(), load()], [[120, 4_000]; 2]);
         let path = data.path().join("history-start");

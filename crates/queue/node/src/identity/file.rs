@@ -9,30 +9,30 @@ use std::path::{Path, PathBuf};
 
 use wal::Disk;
 
-use super::{Identity, ParseClusterIdError, StoreState};
+use super::{ParseClusterIdError, StoreIdentity, StoreMembershipState};
 
-const NAME: &str = "IDENTITY";
-const FIRST_LINE: &str = "postroad store identity, version 1";
-/// Maximum bytes read from the identity file. Each peer takes about fifty.
+const IDENTITY_FILE_NAME: &str = "IDENTITY";
+const FORMAT_HEADER_LINE: &str = "postroad store identity, version 1";
+/// Maximum bytes read from the identity file. Each peer's line takes about fifty bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// The data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum DirError {
+pub enum DataDirError {
     /// Another process has locked the data directory.
     #[error("{} is in use by another process; stop that one, or give this one a directory of its own", .0.display())]
     InUse(PathBuf),
-    /// The file exists but is corrupt.
+    /// The identity file exists but is corrupt.
     #[error(
         "{} is damaged: {what}. Do not delete it: a node without its identity would vote twice. Restore it from a copy, \
          or remove this node from the cluster and start it on an empty directory under a new node id",
         path.display()
     )]
     Damaged {
-        /// The file.
+        /// Path of the corrupt identity file.
         path: PathBuf,
         /// How the file is corrupt.
-        what: IdentityDamage,
+        what: IdentityParseError,
     },
     /// An I/O operation failed.
     #[error("{}: {source}", path.display())]
@@ -46,7 +46,7 @@ pub enum DirError {
 
 /// What is wrong with an identity file.
 #[derive(Debug, thiserror::Error)]
-pub enum IdentityDamage {
+pub enum IdentityParseError {
     /// The file is not UTF-8.
     #[error("it is not text")]
     NotText,
@@ -54,7 +54,7 @@ pub enum IdentityDamage {
     #[error("its checksum does not fit")]
     Checksum,
     /// The first line names another format or version.
-    #[error("it begins with {0:?}, this program reads {FIRST_LINE:?}")]
+    #[error("it begins with {0:?}, this program reads {FORMAT_HEADER_LINE:?}")]
     UnknownFormat(String),
     /// The named line is missing.
     #[error("it has no {0}")]
@@ -65,28 +65,28 @@ pub enum IdentityDamage {
     /// The named value is not a number.
     #[error("{0} is no number")]
     NotANumber(&'static str),
-    /// The state is not a known one.
+    /// The identity file's `state` field has an unknown value.
     #[error("its state is {0:?}")]
     UnknownState(String),
     /// A line after the fixed fields does not describe a peer.
     #[error("it says {0:?}")]
     UnexpectedLine(String),
-    /// An incarnation is not hexadecimal.
+    /// An incarnation (the random ID of a data directory) is not hexadecimal.
     #[error("{0:?} is no incarnation")]
     Incarnation(String),
 }
 
 /// An exclusive lock on a data directory. It is released when dropped or when the process exits.
 #[derive(Debug)]
-pub struct Lock {
+pub struct DataDirLock {
     _file: fs::File,
 }
 
-impl Lock {
+impl DataDirLock {
     /// Locks a data directory, creating it if it does not exist.
-    pub fn acquire(dir: &Path) -> Result<Self, DirError> {
+    pub fn acquire(dir: &Path) -> Result<Self, DataDirError> {
         let path = dir.join("LOCK");
-        let io = |source| DirError::Io {
+        let io = |source| DataDirError::Io {
             path: path.clone(),
             source,
         };
@@ -102,17 +102,17 @@ impl Lock {
 
     /// Locks a data directory without writing to it. Works on a file system that was remounted
     /// read-only after an error.
-    pub fn acquire_read_only(dir: &Path) -> Result<Self, DirError> {
+    pub fn acquire_read_only(dir: &Path) -> Result<Self, DataDirError> {
         let path = dir.join("LOCK");
-        let file = fs::File::open(&path).map_err(|source| DirError::Io { path, source })?;
+        let file = fs::File::open(&path).map_err(|source| DataDirError::Io { path, source })?;
         Self::try_lock_file(dir, file)
     }
 
-    fn try_lock_file(dir: &Path, file: fs::File) -> Result<Self, DirError> {
+    fn try_lock_file(dir: &Path, file: fs::File) -> Result<Self, DataDirError> {
         match file.try_lock() {
             Ok(()) => Ok(Self { _file: file }),
-            Err(TryLockError::WouldBlock) => Err(DirError::InUse(dir.to_owned())),
-            Err(TryLockError::Error(source)) => Err(DirError::Io {
+            Err(TryLockError::WouldBlock) => Err(DataDirError::InUse(dir.to_owned())),
+            Err(TryLockError::Error(source)) => Err(DataDirError::Io {
                 path: dir.join("LOCK"),
                 source,
             }),
@@ -120,12 +120,12 @@ impl Lock {
     }
 }
 
-impl Identity {
+impl StoreIdentity {
     /// Reads the identity of a data directory. Returns `None` if the directory is new and has no
     /// identity file.
-    pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DirError> {
-        let path = dir.join(NAME);
-        let io = |source| DirError::Io {
+    pub fn load(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DataDirError> {
+        let path = dir.join(IDENTITY_FILE_NAME);
+        let io = |source| DataDirError::Io {
             path: path.clone(),
             source,
         };
@@ -136,19 +136,19 @@ impl Identity {
         };
         let mut bytes = vec![0; file.size().map_err(io)?.min(MAX_FILE_BYTES) as usize];
         let read = file.read_at(&mut bytes, 0).map_err(io)?;
-        let damaged = |what| DirError::Damaged {
+        let damaged = |what| DataDirError::Damaged {
             path: path.clone(),
             what,
         };
-        let text =
-            std::str::from_utf8(&bytes[..read]).map_err(|_| damaged(IdentityDamage::NotText))?;
+        let text = std::str::from_utf8(&bytes[..read])
+            .map_err(|_| damaged(IdentityParseError::NotText))?;
         parse(text).map(Some).map_err(damaged)
     }
 
     /// Writes the identity so that a crash leaves either the old one or this one, and returns when
     /// it is durable.
-    pub fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DirError> {
-        replace_file_atomically(disk, dir, NAME, serialize(self).as_bytes())
+    pub fn save(&self, disk: &dyn Disk, dir: &Path) -> Result<(), DataDirError> {
+        replace_file_atomically(disk, dir, IDENTITY_FILE_NAME, serialize(self).as_bytes())
     }
 }
 
@@ -159,7 +159,7 @@ pub(super) fn replace_file_atomically(
     dir: &Path,
     name: &str,
     bytes: &[u8],
-) -> Result<(), DirError> {
+) -> Result<(), DataDirError> {
     let (path, temporary) = (dir.join(name), dir.join(format!("{name}.new")));
     let write = || {
         disk.create_dir(dir)?;
@@ -173,17 +173,17 @@ pub(super) fn replace_file_atomically(
         disk.rename(&temporary, &path)?;
         disk.sync_dir(dir)
     };
-    write().map_err(|source| DirError::Io { path, source })
+    write().map_err(|source| DataDirError::Io { path, source })
 }
 
-fn serialize(identity: &Identity) -> String {
+fn serialize(identity: &StoreIdentity) -> String {
     let state = match identity.state {
-        StoreState::Starting => "starting",
-        StoreState::Joining => "joining",
-        StoreState::Member => "member",
+        StoreMembershipState::Starting => "starting",
+        StoreMembershipState::Joining => "joining",
+        StoreMembershipState::Member => "member",
     };
     let mut text = format!(
-        "{FIRST_LINE}\ncluster {}\nnode {}\nincarnation {:032x}\nstate {state}\nshards {}\n",
+        "{FORMAT_HEADER_LINE}\ncluster {}\nnode {}\nincarnation {:032x}\nstate {state}\nshards {}\n",
         identity.cluster, identity.node, identity.incarnation, identity.shards
     );
     for (node, incarnation) in &identity.peer_incarnations {
@@ -195,54 +195,54 @@ fn serialize(identity: &Identity) -> String {
     text
 }
 
-fn parse(text: &str) -> Result<Identity, IdentityDamage> {
+fn parse(text: &str) -> Result<StoreIdentity, IdentityParseError> {
     let body_len = text
         .rfind("crc32c ")
-        .ok_or(IdentityDamage::MissingField("checksum"))?;
+        .ok_or(IdentityParseError::MissingField("checksum"))?;
     let (body, sum) = text.split_at(body_len);
     if sum != format!("crc32c {:08x}\n", crc32c::crc32c(body.as_bytes())) {
-        return Err(IdentityDamage::Checksum);
+        return Err(IdentityParseError::Checksum);
     }
     let mut lines = body.lines();
     let first = lines.next().unwrap_or_default();
-    if first != FIRST_LINE {
-        return Err(IdentityDamage::UnknownFormat(first.to_owned()));
+    if first != FORMAT_HEADER_LINE {
+        return Err(IdentityParseError::UnknownFormat(first.to_owned()));
     }
     let mut field = |name: &'static str| {
         let line = lines
             .next()
             .and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map(str::to_owned)
-            .ok_or(IdentityDamage::MissingField(name))
+            .ok_or(IdentityParseError::MissingField(name))
     };
     let cluster = field("cluster")?.parse()?;
     let node = field("node")?
         .parse()
-        .map_err(|_| IdentityDamage::NotANumber("its node id"))?;
-    let incarnation = hex(&field("incarnation")?)?;
+        .map_err(|_| IdentityParseError::NotANumber("its node id"))?;
+    let incarnation = parse_hex_incarnation(&field("incarnation")?)?;
     let state = match field("state")?.as_str() {
-        "starting" => StoreState::Starting,
-        "joining" => StoreState::Joining,
-        "member" => StoreState::Member,
-        other => return Err(IdentityDamage::UnknownState(other.to_owned())),
+        "starting" => StoreMembershipState::Starting,
+        "joining" => StoreMembershipState::Joining,
+        "member" => StoreMembershipState::Member,
+        other => return Err(IdentityParseError::UnknownState(other.to_owned())),
     };
     let shards = field("shards")?
         .parse()
-        .map_err(|_| IdentityDamage::NotANumber("its number of shards"))?;
+        .map_err(|_| IdentityParseError::NotANumber("its number of shards"))?;
     let mut known = BTreeMap::new();
     for line in lines {
         let peer = line
             .strip_prefix("peer ")
             .and_then(|peer| peer.split_once(' '));
         let (peer, incarnation) =
-            peer.ok_or_else(|| IdentityDamage::UnexpectedLine(line.to_owned()))?;
+            peer.ok_or_else(|| IdentityParseError::UnexpectedLine(line.to_owned()))?;
         known.insert(
             peer.parse()
-                .map_err(|_| IdentityDamage::NotANumber("a peer's id"))?,
-            hex(incarnation)?,
+                .map_err(|_| IdentityParseError::NotANumber("a peer's id"))?,
+            parse_hex_incarnation(incarnation)?,
         );
     }
-    Ok(Identity {
+    Ok(StoreIdentity {
         cluster,
         node,
         incarnation,
@@ -252,8 +252,8 @@ fn parse(text: &str) -> Result<Identity, IdentityDamage> {
     })
 }
 
-fn hex(text: &str) -> Result<u128, IdentityDamage> {
-    u128::from_str_radix(text, 16).map_err(|_| IdentityDamage::Incarnation(text.to_owned()))
+fn parse_hex_incarnation(text: &str) -> Result<u128, IdentityParseError> {
+    u128::from_str_radix(text, 16).map_err(|_| IdentityParseError::Incarnation(text.to_owned()))
 }
 
 #[cfg(test)]
@@ -262,26 +262,26 @@ mod tests {
     use super::*;
     use wal::SimDisk;
 
-    fn identity() -> Identity {
-        let mut identity = Identity::starting(ClusterId([0xab; 16]), 2, 0x1234, 16);
+    fn sample_identity() -> StoreIdentity {
+        let mut identity = StoreIdentity::new_starting(ClusterId([0xab; 16]), 2, 0x1234, 16);
         identity.peer_incarnations = BTreeMap::from([(1, 77), (3, u128::MAX)]);
         identity
     }
 
     #[test]
-    fn identity_round_trips() -> Result<(), IdentityDamage> {
-        let member = Identity {
-            state: StoreState::Member,
-            ..identity()
+    fn identity_round_trips() -> Result<(), IdentityParseError> {
+        let member = StoreIdentity {
+            state: StoreMembershipState::Member,
+            ..sample_identity()
         };
         assert_eq!(parse(&serialize(&member))?, member);
-        assert_eq!(parse(&serialize(&identity()))?, identity());
+        assert_eq!(parse(&serialize(&sample_identity()))?, sample_identity());
         Ok(())
     }
 
     #[test]
     fn any_changed_byte_is_noticed() {
-        let text = serialize(&identity());
+        let text = serialize(&sample_identity());
         for at in 0..text.len() {
             let mut bytes = text.clone().into_bytes();
             bytes[at] ^= 1;
@@ -295,22 +295,22 @@ mod tests {
     }
 
     #[test]
-    fn a_crash_leaves_the_old_identity_or_the_new_one() -> Result<(), DirError> {
+    fn a_crash_leaves_the_old_identity_or_the_new_one() -> Result<(), DataDirError> {
         for crash in 0..12 {
             for seed in 0..20 {
                 let disk = SimDisk::new(1 << 20, seed);
-                identity().save(&disk, "/data".as_ref())?;
-                let member = Identity {
-                    state: StoreState::Member,
-                    ..identity()
+                sample_identity().save(&disk, "/data".as_ref())?;
+                let member = StoreIdentity {
+                    state: StoreMembershipState::Member,
+                    ..sample_identity()
                 };
                 disk.crash_after(crash);
                 let saved = member.save(&disk, "/data".as_ref());
                 disk.restart();
-                let found = Identity::load(&disk, "/data".as_ref())?;
+                let found = StoreIdentity::load(&disk, "/data".as_ref())?;
                 let durable = saved.is_ok();
                 assert!(
-                    found == Some(member) || (!durable && found == Some(identity())),
+                    found == Some(member) || (!durable && found == Some(sample_identity())),
                     "{crash} {seed} {found:?}"
                 );
             }
@@ -319,22 +319,31 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_has_one_owner() -> Result<(), Box<dyn std::error::Error>> {
+    fn data_directory_lock_is_exclusive() -> Result<(), Box<dyn std::error::Error>> {
         let dir = tempfile::tempdir()?;
-        let lock = Lock::acquire(dir.path())?;
-        assert!(matches!(Lock::acquire(dir.path()), Err(DirError::InUse(_))));
+        let lock = DataDirLock::acquire(dir.path())?;
+        assert!(matches!(
+            DataDirLock::acquire(dir.path()),
+            Err(DataDirError::InUse(_))
+        ));
         drop(lock);
-        Lock::acquire(dir.path())?;
+        DataDirLock::acquire(dir.path())?;
         Ok(())
     }
 
     #[test]
     fn peer_with_different_incarnation_is_detected() {
-        assert_eq!(identity().check_incarnation(1, 77), IncarnationCheck::Known);
         assert_eq!(
-            identity().check_incarnation(1, 78),
+            sample_identity().check_incarnation(1, 77),
+            IncarnationCheck::Known
+        );
+        assert_eq!(
+            sample_identity().check_incarnation(1, 78),
             IncarnationCheck::Mismatch
         );
-        assert_eq!(identity().check_incarnation(4, 78), IncarnationCheck::First);
+        assert_eq!(
+            sample_identity().check_incarnation(4, 78),
+            IncarnationCheck::First
+        );
     }
 }

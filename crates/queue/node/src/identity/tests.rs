@@ -2,14 +2,14 @@
 
 use super::*;
 
-const CLUSTER: ClusterId = ClusterId([9; 16]);
-const INITIAL: [u64; 3] = [1, 2, 3];
+const TEST_CLUSTER_ID: ClusterId = ClusterId([9; 16]);
+const INITIAL_NODE_IDS: [u64; 3] = [1, 2, 3];
 
 /// A simulated cluster for bootstrap tests. Holds the introduction of each running node, by node
 /// ID.
 #[derive(Default)]
 struct TestCluster {
-    up: BTreeMap<u64, Introduction>,
+    up: BTreeMap<u64, NodeIntroduction>,
     disks: u128,
 }
 
@@ -17,22 +17,22 @@ impl TestCluster {
     /// Starts a node on an empty directory.
     fn start_node(&mut self, node: u64) {
         self.disks += 1;
-        let identity = Identity::starting(CLUSTER, node, self.disks, 16);
+        let identity = StoreIdentity::new_starting(TEST_CLUSTER_ID, node, self.disks, 16);
         self.up.insert(
             node,
-            Introduction::from_identity(&identity, 3, "1=a:1,2=b:1,3=c:1"),
+            NodeIntroduction::from_identity(&identity, 3, "1=a:1,2=b:1,3=c:1"),
         );
     }
 
-    fn change(&mut self, node: u64, change: impl FnMut(&mut Introduction)) {
+    fn modify_introduction(&mut self, node: u64, change: impl FnMut(&mut NodeIntroduction)) {
         self.up.get_mut(&node).into_iter().for_each(change);
     }
 
     /// Has a node introduce itself to all running nodes and act on the result. A rejection by any
     /// peer ends its bootstrap.
-    fn bootstrap(&mut self, node: u64) -> BootstrapStep {
+    fn run_bootstrap_step(&mut self, node: u64) -> BootstrapStep {
         let own = self.up[&node].clone();
-        let others: BTreeMap<u64, Introduction> = self
+        let others: BTreeMap<u64, NodeIntroduction> = self
             .up
             .iter()
             .filter(|(id, _)| **id != node)
@@ -40,14 +40,14 @@ impl TestCluster {
             .collect();
         if let Some(text) = others
             .values()
-            .find_map(|other| check_introduction(other, &own))
+            .find_map(|other| introduction_rejection_reason(other, &own))
         {
             return BootstrapStep::Refuse { text };
         }
-        let decided = next_bootstrap_step(&own, &INITIAL, &others);
+        let decided = next_bootstrap_step(&own, &INITIAL_NODE_IDS, &others);
         if let BootstrapStep::BecomeMember { known } = &decided {
-            self.change(node, |own: &mut Introduction| {
-                own.state = StoreState::Member;
+            self.modify_introduction(node, |own: &mut NodeIntroduction| {
+                own.state = StoreMembershipState::Member;
                 own.known = known.clone();
             });
         }
@@ -55,29 +55,34 @@ impl TestCluster {
     }
 
     fn becomes_member(&mut self, node: u64) -> bool {
-        matches!(self.bootstrap(node), BootstrapStep::BecomeMember { .. })
+        matches!(
+            self.run_bootstrap_step(node),
+            BootstrapStep::BecomeMember { .. }
+        )
     }
 
     fn expect_refusal(&mut self, node: u64) -> String {
-        match self.bootstrap(node) {
+        match self.run_bootstrap_step(node) {
             BootstrapStep::Refuse { text } => text,
             other => panic!("node {node} is not refused: {other:?}"),
         }
     }
 }
 
-fn three_members() -> TestCluster {
+fn bootstrapped_three_node_cluster() -> TestCluster {
     let mut cluster = TestCluster::default();
-    INITIAL.iter().for_each(|node| cluster.start_node(*node));
-    INITIAL
+    INITIAL_NODE_IDS
+        .iter()
+        .for_each(|node| cluster.start_node(*node));
+    INITIAL_NODE_IDS
         .iter()
         .for_each(|node| assert!(cluster.becomes_member(*node), "node {node}"));
     cluster
 }
 
 #[test]
-fn three_that_start_at_once_become_members() {
-    let cluster = three_members();
+fn three_nodes_started_together_become_members() {
+    let cluster = bootstrapped_three_node_cluster();
     assert_eq!(cluster.up[&2].known, BTreeMap::from([(1, 1), (3, 3)]));
 }
 
@@ -86,14 +91,14 @@ fn bootstrap_waits_for_all_initial_nodes() {
     let mut cluster = TestCluster::default();
     cluster.start_node(1);
     assert_eq!(
-        cluster.bootstrap(1),
+        cluster.run_bootstrap_step(1),
         BootstrapStep::Wait {
             pending_nodes: vec![2, 3]
         }
     );
     cluster.start_node(3);
     assert_eq!(
-        cluster.bootstrap(1),
+        cluster.run_bootstrap_step(1),
         BootstrapStep::Wait {
             pending_nodes: vec![2]
         }
@@ -105,14 +110,16 @@ fn bootstrap_waits_for_all_initial_nodes() {
 #[test]
 fn bootstrap_resumes_after_crash() {
     let mut cluster = TestCluster::default();
-    INITIAL.iter().for_each(|node| cluster.start_node(*node));
+    INITIAL_NODE_IDS
+        .iter()
+        .for_each(|node| cluster.start_node(*node));
     assert!(cluster.becomes_member(1));
     // Node 2 crashes after writing its identity file. It restarts with the same incarnation, which
     // node 1 has already recorded.
     let node = cluster.up.remove(&2);
     assert!(
-        cluster.up[&3].state == StoreState::Starting
-            && cluster.bootstrap(3)
+        cluster.up[&3].state == StoreMembershipState::Starting
+            && cluster.run_bootstrap_step(3)
                 == BootstrapStep::Wait {
                     pending_nodes: vec![2]
                 }
@@ -124,7 +131,7 @@ fn bootstrap_resumes_after_crash() {
 
 #[test]
 fn wiped_directory_with_reused_node_id_is_refused() {
-    let mut cluster = three_members();
+    let mut cluster = bootstrapped_three_node_cluster();
     cluster.start_node(2);
     let text = cluster.expect_refusal(2);
     assert!(
@@ -135,7 +142,7 @@ fn wiped_directory_with_reused_node_id_is_refused() {
     let own = cluster.up[&2].clone();
     let introductions = BTreeMap::from([(1, cluster.up[&1].clone())]);
     assert!(matches!(
-        next_bootstrap_step(&own, &INITIAL, &introductions),
+        next_bootstrap_step(&own, &INITIAL_NODE_IDS, &introductions),
         BootstrapStep::Refuse { .. }
     ));
 }
@@ -143,7 +150,9 @@ fn wiped_directory_with_reused_node_id_is_refused() {
 #[test]
 fn replaced_directory_is_rejected_once_recorded() {
     let mut cluster = TestCluster::default();
-    INITIAL.iter().for_each(|node| cluster.start_node(*node));
+    INITIAL_NODE_IDS
+        .iter()
+        .for_each(|node| cluster.start_node(*node));
     assert!(cluster.becomes_member(1));
     cluster.start_node(3);
     assert!(
@@ -156,9 +165,11 @@ fn replaced_directory_is_rejected_once_recorded() {
 #[test]
 fn a_directory_lost_while_all_are_starting_is_replaced() {
     let mut cluster = TestCluster::default();
-    INITIAL.iter().for_each(|node| cluster.start_node(*node));
+    INITIAL_NODE_IDS
+        .iter()
+        .for_each(|node| cluster.start_node(*node));
     cluster.start_node(3);
-    INITIAL
+    INITIAL_NODE_IDS
         .iter()
         .for_each(|node| assert!(cluster.becomes_member(*node)));
     assert_eq!(cluster.up[&1].known[&3], 4);
@@ -169,7 +180,7 @@ fn an_emptied_directory_waits_while_the_others_are_down() {
     let mut cluster = TestCluster::default();
     cluster.start_node(2);
     assert_eq!(
-        cluster.bootstrap(2),
+        cluster.run_bootstrap_step(2),
         BootstrapStep::Wait {
             pending_nodes: vec![1, 3]
         }
@@ -178,20 +189,20 @@ fn an_emptied_directory_waits_while_the_others_are_down() {
 
 #[test]
 fn members_accept_each_other_after_restart() {
-    let mut cluster = three_members();
-    INITIAL
+    let mut cluster = bootstrapped_three_node_cluster();
+    INITIAL_NODE_IDS
         .iter()
         .for_each(|node| assert!(cluster.becomes_member(*node)));
     // After bootstrap the replication factor is stored in the cluster, so a member's differing
     // command-line flag is ignored.
-    cluster.change(1, |own| own.replication_factor = 5);
+    cluster.modify_introduction(1, |own| own.replication_factor = 5);
     assert!(cluster.becomes_member(2));
 }
 
 #[test]
 fn single_node_bootstraps_alone() {
-    let identity = Identity::starting(CLUSTER, 1, 5, 4);
-    let own = Introduction::from_identity(&identity, 1, "1=a:1");
+    let identity = StoreIdentity::new_starting(TEST_CLUSTER_ID, 1, 5, 4);
+    let own = NodeIntroduction::from_identity(&identity, 1, "1=a:1");
     let decided = next_bootstrap_step(&own, &[1], &BTreeMap::new());
     assert_eq!(
         decided,
@@ -203,13 +214,15 @@ fn single_node_bootstraps_alone() {
 
 #[test]
 fn different_arguments_are_refused_with_both_values() {
-    let refusal_text = |change: fn(&mut Introduction)| {
+    let refusal_text = |change: fn(&mut NodeIntroduction)| {
         let mut cluster = TestCluster::default();
-        INITIAL.iter().for_each(|node| cluster.start_node(*node));
-        cluster.change(3, change);
+        INITIAL_NODE_IDS
+            .iter()
+            .for_each(|node| cluster.start_node(*node));
+        cluster.modify_introduction(3, change);
         let by_three = cluster.expect_refusal(3);
         let own = cluster.up[&1].clone();
-        match next_bootstrap_step(&own, &INITIAL, &cluster.up) {
+        match next_bootstrap_step(&own, &INITIAL_NODE_IDS, &cluster.up) {
             BootstrapStep::Refuse { text } => format!("{by_three} {text}"),
             other => panic!("not refused: {other:?}"),
         }
@@ -226,9 +239,11 @@ fn different_arguments_are_refused_with_both_values() {
 #[test]
 fn wrong_node_at_peer_address_is_refused() {
     let mut cluster = TestCluster::default();
-    INITIAL.iter().for_each(|node| cluster.start_node(*node));
+    INITIAL_NODE_IDS
+        .iter()
+        .for_each(|node| cluster.start_node(*node));
     let introductions = BTreeMap::from([(2, cluster.up[&3].clone())]);
-    let decided = next_bootstrap_step(&cluster.up[&1], &INITIAL, &introductions);
+    let decided = next_bootstrap_step(&cluster.up[&1], &INITIAL_NODE_IDS, &introductions);
     assert!(
         matches!(decided, BootstrapStep::Refuse { text } if text.contains("answered by node 3"))
     );
@@ -236,10 +251,10 @@ fn wrong_node_at_peer_address_is_refused() {
 
 #[test]
 fn unknown_node_is_refused() {
-    let mut cluster = three_members();
+    let mut cluster = bootstrapped_three_node_cluster();
     cluster.start_node(4);
     assert!(cluster.expect_refusal(4).contains("existing"));
-    let decided = next_bootstrap_step(&cluster.up[&4], &INITIAL, &BTreeMap::new());
+    let decided = next_bootstrap_step(&cluster.up[&4], &INITIAL_NODE_IDS, &BTreeMap::new());
     assert!(
         matches!(decided, BootstrapStep::Refuse { text } if text.contains("not in --initial-cluster"))
     );
@@ -247,11 +262,12 @@ fn unknown_node_is_refused() {
 
 #[test]
 fn a_second_store_under_the_same_id_is_refused() {
-    let mut cluster = three_members();
+    let mut cluster = bootstrapped_three_node_cluster();
     let one = cluster.up[&1].clone();
     cluster.start_node(1);
     assert!(
-        check_introduction(&one, &cluster.up[&1]).is_some_and(|text| text.contains("two stores"))
+        introduction_rejection_reason(&one, &cluster.up[&1])
+            .is_some_and(|text| text.contains("two stores"))
     );
-    assert_eq!(check_introduction(&one, &one), None);
+    assert_eq!(introduction_rejection_reason(&one, &one), None);
 }

@@ -8,73 +8,73 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use leader::placement::{PlacementController, ProposalKind, UNRESPONSIVE_AFTER};
-use leader::{KnownVersions, Ticket, UpgradeChoice, UpgradeGate, UpgradeStatus};
+use leader::placement::{ControlProposalKey, NODE_UNRESPONSIVE_THRESHOLD, PlacementController};
+use leader::{ProposalId, SupportedVersions, UpgradeMode, UpgradeStatus, VersionActivationGate};
 use proto::v1;
 use queue::config::{ConfigPut, Configuration, PutRefusal};
 use queue::control::{
-    Cluster, ControlCommand, ControlEffect, ControlState, GroupName, LeadershipPause, NodeRow,
-    Placement, node_of,
+    ClusterParams, ControlCommand, ControlEffect, ControlState, GroupName, GroupPlacement,
+    LeadershipPause, NodeRow, node_of_peer,
 };
-use queue::version::CONFIG_DOCUMENTS;
+use queue::version::CONFIG_DOCUMENTS_VERSION;
 use replica::node::{AckMode, CommittedEntry, Proposal};
-use replica::state::{ConfigRow, GroupState};
+use replica::state::{ConfigRowKind, GroupState};
 use replica::wire::config::put_from_request;
 use replica::wire::log::WireError;
 use replica::wire::{config, control};
-use resource::document::UPGRADE_KEY;
+use resource::document::FORMAT_UPGRADE_DOCUMENT_KEY;
 use tokio::sync::{oneshot, watch};
 
 use super::placement_sync::PlacementSyncError;
-use super::{Health, SeenNodes};
+use super::{HandshakedNodes, NodeHealth};
+use crate::cluster_view::ClusterView;
 use crate::config_broadcaster::ConfigBroadcaster;
-use crate::directory::Directory;
-use crate::event::{MembersCall, PutCall, UpgradeCommand};
+use crate::event::{ConfigWriteCall, MembershipCall, UpgradeCommand};
 
 /// Delay before retrying a proposal with no known outcome.
 const PROPOSAL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Interval between the leader's planning passes. Each scans all groups and nodes on the thread
-/// that also handles mail.
-const PLANNING_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between the control group leader's passes that plan replica placement. Each scans all
+/// groups and nodes on the thread that also handles mail.
+const PLACEMENT_PLANNING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Duration of a leadership pause in milliseconds, unless the node restarts first. Ten minutes is
-/// enough to drain a machine.
+/// How long a node is kept from leading Raft groups after `MoveLeaders`, in milliseconds, unless it
+/// restarts first. Ten minutes is enough to drain a machine.
 const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
 
 type MembersResponseSender = oneshot::Sender<v1::ChangeMembersResponse>;
 
 /// Number of config documents hashed per digest when replicas are checked for consistency. Applying
 /// one digest takes a few milliseconds.
-const DIGEST_ROWS: u32 = 500;
+const DOCUMENTS_PER_DIGEST: u32 = 500;
 
 /// Maximum documents per digest, regardless of what the entry requests.
-const DIGEST_ROWS_MAX: u32 = 2_000;
+const DOCUMENTS_PER_DIGEST_MAX: u32 = 2_000;
 
 /// Delay between two digests of a replica consistency check.
-const DIGEST_PAUSE: Duration = Duration::from_secs(1);
+const DELAY_BETWEEN_DIGESTS: Duration = Duration::from_secs(1);
 
 /// Delay between full replica consistency checks.
-const DIGEST_PASS_INTERVAL: Duration = Duration::from_secs(600);
+const CONSISTENCY_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Delay before a new leader's first replica consistency check.
-const FIRST_DIGEST_PASS_DELAY: Duration = Duration::from_secs(10);
+const FIRST_CONSISTENCY_CHECK_DELAY: Duration = Duration::from_secs(10);
 
-/// Config writer name for the operator's upgrade choice. It is stored as a document, which all
-/// releases preserve.
+/// The config source (writer) name under which the administrator's upgrade setting (wait, hold or
+/// finish) is stored. It is stored as a config document, which all releases preserve.
 const UPGRADE_CONFIG_WRITER: &str = "postroad-upgrade";
 
 /// Settings for creating a control group replica on this node.
 #[derive(Clone)]
-pub struct ControlSettings {
+pub struct ControlGroupSettings {
     /// This node's ID.
     pub own: u64,
     /// Parameters of the cluster that the first leader creates.
-    pub cluster: Cluster,
+    pub cluster: ClusterParams,
     /// The nodes of `--initial-cluster`.
     pub initial_nodes: Vec<u64>,
     /// Node information received in handshakes.
-    pub seen_nodes: SeenNodes,
+    pub seen_nodes: HandshakedNodes,
     /// Source of the IDs (tickets) that identify log proposals. They are unique within the process.
     pub tickets: Arc<AtomicU64>,
     /// Publishes the replica placement instructions for all nodes while this node leads the control
@@ -88,9 +88,10 @@ pub struct ControlSettings {
     pub upgrade_after: Duration,
 }
 
-/// An upgrade choice cannot be stored.
+/// Error returned when the administrator's upgrade setting (wait, hold or finish) cannot be stored
+/// as a config document.
 #[derive(Debug, thiserror::Error)]
-enum ChoiceError {
+enum StoreUpgradeModeError {
     #[error(transparent)]
     Invalid(#[from] WireError),
     #[error(transparent)]
@@ -103,17 +104,17 @@ enum ChoiceError {
     "{} has no leader now and would lose its quorum for good; it is on nodes {}: {}",
     GroupName(*group),
     voters.join(", "),
-    self.advice()
+    self.suggested_fix()
 )]
-struct LeaderlessGroup {
+struct LeaderlessGroupError {
     group: u32,
     voters: Vec<String>,
     /// The voters that do not respond.
     silent: Vec<String>,
 }
 
-impl LeaderlessGroup {
-    fn advice(&self) -> String {
+impl LeaderlessGroupError {
+    fn suggested_fix(&self) -> String {
         if self.silent.is_empty() {
             "all of them answer, so an election is under way; try again in a few seconds".to_owned()
         } else {
@@ -122,10 +123,10 @@ impl LeaderlessGroup {
     }
 }
 
-/// Instructions that the control group's leader sends to every node.
+/// The replica placement instructions that the control group's leader sends to every queue node.
 #[derive(Clone, Debug, Default)]
 pub struct PlacementOrders {
-    /// The request, without sender and receiver.
+    /// The placement request, with its sender and receiver fields unset.
     pub request: v1::SteerRequest,
     /// Peer addresses of the recipients. Includes recently removed nodes, so that they learn of
     /// their removal.
@@ -133,45 +134,45 @@ pub struct PlacementOrders {
 }
 
 /// The local replica of the control group's state machine.
-pub struct Control {
+pub struct ControlGroupReplica {
     rows: GroupState,
     state: ControlState,
-    settings: ControlSettings,
+    settings: ControlGroupSettings,
     leader_term: Option<u64>,
     ready: bool,
     next_planning: Instant,
-    proposed: BTreeMap<ProposalKind, Instant>,
+    proposed: BTreeMap<ControlProposalKey, Instant>,
     wall_ms: u64,
     /// The IDs of proposals that are committed but not yet applied, by log index.
-    committed_tickets: BTreeMap<u64, Ticket>,
+    committed_tickets: BTreeMap<u64, ProposalId>,
     /// Pending membership requests, by proposal ID.
-    pending_member_requests: BTreeMap<Ticket, oneshot::Sender<v1::ChangeMembersResponse>>,
+    pending_member_requests: BTreeMap<ProposalId, oneshot::Sender<v1::ChangeMembersResponse>>,
     /// Pending config writes, by proposal ID.
-    puts: BTreeMap<Ticket, oneshot::Sender<v1::PutConfigResponse>>,
+    puts: BTreeMap<ProposalId, oneshot::Sender<v1::PutConfigResponse>>,
     controller: PlacementController,
-    pass: DigestPass,
-    gate: UpgradeGate,
+    pass: ConsistencyCheckProgress,
+    gate: VersionActivationGate,
     /// Newest state machine version supported by all voters, as of the last check.
     min_voter_version: u32,
 }
 
-impl Control {
-    /// Restores the control group from its rows.
+impl ControlGroupReplica {
+    /// Restores the control group's state machine from its stored rows.
     ///
     /// # Errors
     /// Fails if a row is corrupt, which means this node's data is lost.
     pub fn new(
         rows: GroupState,
-        settings: ControlSettings,
-    ) -> Result<Control, replica::wire::log::WireError> {
+        settings: ControlGroupSettings,
+    ) -> Result<ControlGroupReplica, replica::wire::log::WireError> {
         let state = replica::wire::control::state_from_bytes(&rows.control_state())?;
-        check_version(&state, settings.supported_version)?;
-        let recovered = recover(&rows)?;
+        check_version_supported(&state, settings.supported_version)?;
+        let recovered = load_config_documents(&rows)?;
         settings.config_broadcaster.write(|all| *all = recovered);
-        Ok(Control {
+        Ok(ControlGroupReplica {
             rows,
             state,
-            gate: UpgradeGate::new(settings.upgrade_after),
+            gate: VersionActivationGate::new(settings.upgrade_after),
             min_voter_version: 0,
             settings,
             leader_term: None,
@@ -183,7 +184,7 @@ impl Control {
             pending_member_requests: BTreeMap::new(),
             puts: BTreeMap::new(),
             controller: PlacementController::new(Instant::now()),
-            pass: DigestPass::new(Instant::now()),
+            pass: ConsistencyCheckProgress::new(Instant::now()),
         })
     }
 
@@ -191,19 +192,19 @@ impl Control {
     ///
     /// # Errors
     /// Fails if the rows cannot be decoded.
-    pub fn replace(
+    pub fn restore_from_snapshot(
         &mut self,
         rows: GroupState,
-        directory: &Directory,
+        directory: &ClusterView,
     ) -> Result<(), replica::wire::log::WireError> {
         self.state = replica::wire::control::state_from_bytes(&rows.control_state())?;
-        check_version(&self.state, self.settings.supported_version)?;
-        let recovered = recover(&rows)?;
+        check_version_supported(&self.state, self.settings.supported_version)?;
+        let recovered = load_config_documents(&rows)?;
         self.settings
             .config_broadcaster
             .write(|all| *all = recovered);
         self.rows = rows;
-        self.publish(directory);
+        self.publish_client_addresses(directory);
         Ok(())
     }
 
@@ -224,14 +225,14 @@ impl Control {
 
     fn set_ready(&mut self, ready: bool) {
         self.ready = ready;
-        self.settings.config_broadcaster.set_open(ready);
+        self.settings.config_broadcaster.set_serving_watchers(ready);
         self.controller = PlacementController::new(Instant::now());
-        self.pass = DigestPass::new(Instant::now());
+        self.pass = ConsistencyCheckProgress::new(Instant::now());
     }
 
     /// Records the log indexes of committed proposals.
-    pub fn record_committed_tickets(&mut self, tickets: Vec<(u64, Ticket)>) {
-        let waited = |(_, ticket): &(u64, Ticket)| {
+    pub fn record_committed_tickets(&mut self, tickets: Vec<(u64, ProposalId)>) {
+        let waited = |(_, ticket): &(u64, ProposalId)| {
             self.pending_member_requests.contains_key(ticket) || self.puts.contains_key(ticket)
         };
         let tickets: Vec<_> = tickets.into_iter().filter(waited).collect();
@@ -239,29 +240,29 @@ impl Control {
     }
 
     /// Handles a proposal that was rejected or has an unknown outcome.
-    pub fn on_proposal_failed(&mut self, ticket: Ticket) {
+    pub fn on_proposal_failed(&mut self, ticket: ProposalId) {
         self.pending_member_requests.remove(&ticket);
         self.puts.remove(&ticket);
         self.proposed.clear();
     }
 
-    /// Applies an entry.
-    pub fn apply(
+    /// Applies a committed Raft log entry to the control group's state machine.
+    pub fn apply_entry(
         &mut self,
         entry: &CommittedEntry,
         context: Bytes,
-        directory: &Directory,
-        health: &Health,
+        directory: &ClusterView,
+        health: &NodeHealth,
     ) {
         if entry.index <= self.rows.applied().0 {
             return;
         }
         if !context.is_empty() && entry.kind == wal::EntryKind::Normal {
             match replica::wire::control::decode(&context, self.settings.supported_version) {
-                Ok(ControlCommand::PutConfig(put)) => self.apply_put(entry.index, &put),
+                Ok(ControlCommand::PutConfig(put)) => self.apply_config_write(entry.index, &put),
                 Ok(ControlCommand::VerifyDigest { from, rows }) => {
-                    self.proposed.remove(&ProposalKind::Digest);
-                    self.digest(entry.index, (&from, rows), directory, health);
+                    self.proposed.remove(&ControlProposalKey::Digest);
+                    self.compute_and_compare_digest(entry.index, (&from, rows), directory, health);
                 }
                 Ok(command) => {
                     let effects = self.apply_command(&command, directory, health);
@@ -283,15 +284,15 @@ impl Control {
     }
 
     /// Stores the group's new membership, to be flushed with the entry's index.
-    pub fn members_changed(&mut self, row: Bytes) {
+    pub fn store_raft_membership(&mut self, row: Bytes) {
         self.rows.set_conf_state(row);
     }
 
     fn apply_command(
         &mut self,
         command: &ControlCommand,
-        directory: &Directory,
-        health: &Health,
+        directory: &ClusterView,
+        health: &NodeHealth,
     ) -> Vec<ControlEffect> {
         self.read_creator_note(command);
         let version = self.state.active_version();
@@ -299,7 +300,7 @@ impl Control {
         if self.state.active_version() > version {
             // Allow the next version proposal immediately. A new cluster raises its version in two
             // steps, and its edge nodes use the oldest format until the second.
-            self.proposed.remove(&ProposalKind::Version);
+            self.proposed.remove(&ControlProposalKey::Version);
         }
         for effect in &effects {
             match effect {
@@ -311,23 +312,23 @@ impl Control {
                     );
                 }
                 ControlEffect::Announced { node } => {
-                    self.proposed.remove(&ProposalKind::Announce(*node));
+                    self.proposed.remove(&ControlProposalKey::Announce(*node));
                     if let Some(row) = self.state.nodes.get(node) {
                         directory.set_client_address(*node, &row.client_address);
                     }
                 }
                 ControlEffect::Placed { group } => {
-                    self.proposed.remove(&ProposalKind::Place(*group));
+                    self.proposed.remove(&ControlProposalKey::Place(*group));
                 }
                 ControlEffect::Gone { node } => {
                     tracing::info!(node, "a removed node has given up its last replica");
                 }
-                ControlEffect::Refused { node, reason: why } => {
+                ControlEffect::Refused { node, reason } => {
                     let own = *node == self.settings.own;
                     if own && matches!(command, ControlCommand::AnnounceNode { .. }) {
-                        health.stop_permanently(&why.to_string());
+                        health.stop_permanently(&reason.to_string());
                     } else {
-                        tracing::warn!(node, %why, "the control group refused a change to a node");
+                        tracing::warn!(node, why = %reason, "the control group refused a change to a node");
                     }
                 }
                 ControlEffect::Copies { factor } => {
@@ -344,8 +345,8 @@ impl Control {
         effects
     }
 
-    /// Publishes the nodes' client addresses to the directory.
-    pub fn publish(&self, directory: &Directory) {
+    /// Publishes the nodes' client addresses to this node's shared view of the cluster.
+    pub fn publish_client_addresses(&self, directory: &ClusterView) {
         for (node, row) in &self.state.nodes {
             directory.set_client_address(*node, &row.client_address);
         }
@@ -353,11 +354,16 @@ impl Control {
 
     /// Returns the leader's proposals: cluster creation first, then node announcements, then
     /// replica placement.
-    pub fn run(&mut self, now: Instant, wall_ms: u64, min_voter_version: u32) -> Vec<Proposal> {
+    pub fn plan_proposals(
+        &mut self,
+        now: Instant,
+        wall_ms: u64,
+        min_voter_version: u32,
+    ) -> Vec<Proposal> {
         if !self.ready || self.leader_term.is_none() || now < self.next_planning {
             return Vec::new();
         }
-        self.next_planning = now + PLANNING_INTERVAL;
+        self.next_planning = now + PLACEMENT_PLANNING_INTERVAL;
         self.wall_ms = wall_ms;
         let commands = match self.state.cluster {
             None => {
@@ -365,13 +371,13 @@ impl Control {
                     cluster: self.settings.cluster,
                     initial_nodes: self.settings.initial_nodes.clone(),
                 };
-                vec![(ProposalKind::Create, create)]
+                vec![(ControlProposalKey::Create, create)]
             }
             Some(_) => {
-                self.controller.update_settled(&self.state, now);
-                self.publish_orders(now);
-                let mut commands = self.announcements();
-                commands.extend(self.raise_version(min_voter_version, now));
+                self.controller.update_stable_groups(&self.state, now);
+                self.publish_placement_orders(now);
+                let mut commands = self.node_announcement_commands();
+                commands.extend(self.version_upgrade_command(min_voter_version, now));
                 commands.extend(self.next_digest_command(now));
                 let pending = |what| self.proposed.contains_key(&what);
                 let moves = self
@@ -388,10 +394,10 @@ impl Control {
                 continue;
             }
             self.proposed.insert(what, now);
-            if what == ProposalKind::Create {
-                proposals.push(self.proposal(&self.creator_note()));
+            if what == ControlProposalKey::Create {
+                proposals.push(self.build_proposal(&self.creator_version_note()));
             }
-            proposals.push(self.proposal(&command));
+            proposals.push(self.build_proposal(&command));
         }
         proposals
     }
@@ -405,23 +411,26 @@ impl Control {
     ) {
         if self.leader_term.is_some() {
             match report {
-                Ok(report) => self.controller.record_report(node, report, now),
-                Err(error) => self.controller.record_failure(node, &error),
+                Ok(report) => self.controller.record_node_report(node, report, now),
+                Err(error) => self.controller.record_node_error(node, &error),
             }
         }
     }
 
-    /// Publishes the current orders for all nodes.
-    fn publish_orders(&mut self, now: Instant) {
+    /// Publishes the current replica placement instructions, to be sent to all queue nodes.
+    fn publish_placement_orders(&mut self, now: Instant) {
         let term = self.leader_term.unwrap_or(0);
-        if let Some((request, addresses)) = self.controller.orders(&self.state, term, now) {
+        if let Some((request, addresses)) =
+            self.controller
+                .build_placement_request(&self.state, term, now)
+        {
             let orders = PlacementOrders { request, addresses };
             self.settings.orders.send_replace(Some(Arc::new(orders)));
         }
     }
 
-    fn announcements(&self) -> Vec<(ProposalKind, ControlCommand)> {
-        let mut rows = self.settings.seen_nodes.rows();
+    fn node_announcement_commands(&self) -> Vec<(ControlProposalKey, ControlCommand)> {
+        let mut rows = self.settings.seen_nodes.nodes_by_id();
         rows.extend(self.controller.reported_nodes());
         let state = &self.state;
         rows.values_mut()
@@ -435,12 +444,12 @@ impl Control {
         changed_nodes
             .map(|(node, row)| {
                 let command = ControlCommand::AnnounceNode { node, row };
-                (ProposalKind::Announce(node), command)
+                (ControlProposalKey::Announce(node), command)
             })
             .collect()
     }
 
-    fn proposal(&self, command: &ControlCommand) -> Proposal {
+    fn build_proposal(&self, command: &ControlCommand) -> Proposal {
         Proposal {
             ticket: self.settings.tickets.fetch_add(1, Ordering::Relaxed),
             context: replica::wire::control::encode(command, self.wall_ms),
@@ -451,8 +460,8 @@ impl Control {
     }
 
     /// Returns this replica's ID in the log and metadata store.
-    pub fn replica(&self) -> u32 {
-        self.rows.group()
+    pub fn replica_storage_id(&self) -> u32 {
+        self.rows.group_id()
     }
 
     /// Returns the control group's stored state, so that the caller can flush it and check for
@@ -462,10 +471,10 @@ impl Control {
     }
 }
 
-impl Drop for Control {
+impl Drop for ControlGroupReplica {
     fn drop(&mut self) {
         self.settings.orders.send_replace(None);
-        self.settings.config_broadcaster.set_open(false);
+        self.settings.config_broadcaster.set_serving_watchers(false);
         self.settings
             .config_broadcaster
             .write(|all| *all = Default::default());
@@ -474,34 +483,34 @@ impl Drop for Control {
 
 /// Membership requests to the control group's leader: adding and removing nodes, and moving
 /// leadership.
-impl Control {
-    /// Responds to a request, or returns a proposal and responds when it is applied. `leader` is
-    /// the redirect address.
+impl ControlGroupReplica {
+    /// Handles a membership request. Either responds at once, or returns a proposal and responds
+    /// when it is applied. `leader` is the address to redirect to if this node is not the leader.
     pub fn handle_members_call(
         &mut self,
-        call: MembersCall,
+        call: MembershipCall,
         leader: &str,
         now: Instant,
     ) -> Option<Proposal> {
         // A new leader has no node reports yet. It would treat every node as down, and a leadership
         // pause without a process ID would end at the node's first report. The client retries
         // shortly.
-        let lacks_reports = !matches!(call, MembersCall::List(_) | MembersCall::Add(..))
+        let lacks_reports = !matches!(call, MembershipCall::List(_) | MembershipCall::Add(..))
             && !self.controller.is_warmed_up(now);
         if !self.ready
             || self.leader_term.is_none()
             || self.state.cluster.is_none()
             || lacks_reports
         {
-            not_leader(call, leader);
+            redirect_membership_request(call, leader);
             return None;
         }
         let (command, answer) = match call {
-            MembersCall::List(answer) => {
-                let _ = answer.send(self.list(now));
+            MembershipCall::List(answer) => {
+                let _ = answer.send(self.list_members(now));
                 return None;
             }
-            MembersCall::Add(add, answer) => {
+            MembershipCall::Add(add, answer) => {
                 let command = ControlCommand::AddNode {
                     node: add.node,
                     peer_address: add.peer_address.into(),
@@ -510,14 +519,14 @@ impl Control {
                 };
                 (command, answer)
             }
-            MembersCall::Remove(node, answer) => {
-                if let Err(refusal) = self.check_removable(node, now) {
-                    refuse(answer, refusal.to_string());
+            MembershipCall::Remove(node, answer) => {
+                if let Err(refusal) = self.check_node_removable(node, now) {
+                    reject_membership_request(answer, refusal.to_string());
                     return None;
                 }
                 (ControlCommand::RemoveNode { node }, answer)
             }
-            MembersCall::MoveLeaders(node, answer) => {
+            MembershipCall::MoveLeaders(node, answer) => {
                 let last_report = self.controller.last_report.get(&node);
                 let rest = LeadershipPause {
                     // If the node has not reported, use process ID 0. A node that is down leads
@@ -530,51 +539,53 @@ impl Control {
                     answer,
                 )
             }
-            MembersCall::SetFactor(factor, answer) => {
+            MembershipCall::SetFactor(factor, answer) => {
                 let command = ControlCommand::SetReplicationFactor { factor };
                 // Reject the request until the state machine version supports this command, because
                 // older nodes would halt at the entry.
                 if self.state.active_version() < command.min_version() {
                     let text = "an older program takes part in the control group: bring all queue nodes to one version first";
-                    refuse(answer, text.to_owned());
+                    reject_membership_request(answer, text.to_owned());
                     return None;
                 }
                 (command, answer)
             }
-            MembersCall::Upgrade(request, answer) => {
+            MembershipCall::Upgrade(request, answer) => {
                 return self.handle_upgrade_command(request, answer, now);
             }
         };
-        let proposal = self.proposal(&command);
+        let proposal = self.build_proposal(&command);
         self.pending_member_requests.insert(proposal.ticket, answer);
         Some(proposal)
     }
 
     /// Rejects removing a node if one of its groups has no leader. That group cannot change members
     /// and may be about to lose mail, so an operator must check first.
-    fn check_removable(&self, node: u64, now: Instant) -> Result<(), LeaderlessGroup> {
+    fn check_node_removable(&self, node: u64, now: Instant) -> Result<(), LeaderlessGroupError> {
         if self.state.leaving.contains(&node) {
             return Ok(());
         }
         for (id, placement) in &self.state.groups {
-            if placement.peer_on(node).is_some() && self.controller.leader_of(*id, now).is_none() {
+            if placement.peer_on_node(node).is_some()
+                && self.controller.group_leader_report(*id, now).is_none()
+            {
                 let voters: Vec<String> = placement
                     .voters
                     .iter()
-                    .map(|peer| node_of(*peer).to_string())
+                    .map(|peer| node_of_peer(*peer).to_string())
                     .collect();
                 let silent: Vec<String> = placement
                     .voters
                     .iter()
-                    .map(|peer| node_of(*peer))
+                    .map(|peer| node_of_peer(*peer))
                     .filter(|node| {
                         self.controller
                             .time_since_last_report(*node, now)
-                            .is_none_or(|s| s >= UNRESPONSIVE_AFTER)
+                            .is_none_or(|s| s >= NODE_UNRESPONSIVE_THRESHOLD)
                     })
                     .map(|node| node.to_string())
                     .collect();
-                return Err(LeaderlessGroup {
+                return Err(LeaderlessGroupError {
                     group: *id,
                     voters,
                     silent,
@@ -584,7 +595,8 @@ impl Control {
         Ok(())
     }
 
-    /// Responds to the request that was waiting for entry `index`.
+    /// Responds to the membership request, if any, that was waiting for log entry `index` to be
+    /// applied.
     fn respond_to_waiter(&mut self, index: u64, effects: &[ControlEffect]) {
         let later = self.committed_tickets.split_off(&(index + 1));
         let reached = std::mem::replace(&mut self.committed_tickets, later);
@@ -595,7 +607,9 @@ impl Control {
             return;
         };
         let done = match effect {
-            ControlEffect::Refused { reason: why, .. } => return refuse(answer, why.to_string()),
+            ControlEffect::Refused { reason, .. } => {
+                return reject_membership_request(answer, reason.to_string());
+            }
             ControlEffect::Added { node } if self.state.joining.contains(node) => format!(
                 "node {node} may join: start it with --initial-cluster-state existing; it gets its replicas by itself"
             ),
@@ -626,16 +640,20 @@ impl Control {
 }
 
 /// Handles config writes and persists the resulting rows.
-impl Control {
+impl ControlGroupReplica {
     /// Responds to a config write, or returns a proposal and responds when it is applied. `leader`
     /// is the redirect address.
-    pub fn put(&mut self, call: PutCall, leader: String) -> Option<Proposal> {
+    pub fn handle_config_write(
+        &mut self,
+        call: ConfigWriteCall,
+        leader: String,
+    ) -> Option<Proposal> {
         if !self.ready || self.leader_term.is_none() || self.state.cluster.is_none() {
-            redirect_put(call, leader);
+            redirect_config_write(call, leader);
             return None;
         }
-        let PutCall { put, answer } = call;
-        if self.state.active_version() < CONFIG_DOCUMENTS {
+        let ConfigWriteCall { put, answer } = call;
+        if self.state.active_version() < CONFIG_DOCUMENTS_VERSION {
             let _ = answer.send(v1::PutConfigResponse {
                 outcome: v1::PutConfigOutcome::NotYet.into(),
                 text: "some queue node was not heard of yet, or its program does not know documents: see \
@@ -653,21 +671,21 @@ impl Control {
             let _ = answer.send(put_refusal_response(&reason));
             return None;
         }
-        let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
+        let proposal = self.build_proposal(&ControlCommand::PutConfig(put.into()));
         self.puts.insert(proposal.ticket, answer);
         Some(proposal)
     }
 
     /// Applies the config write in the log entry at `index`, stores the changed documents and
     /// responds to the waiting request.
-    fn apply_put(&mut self, index: u64, put: &ConfigPut) {
+    fn apply_config_write(&mut self, index: u64, put: &ConfigPut) {
         let done = self
             .settings
             .config_broadcaster
             .write(|all| all.apply(index, put));
         let answer = match &done {
             Ok(accepted) => {
-                self.write_rows(&put.writer, &accepted.keys);
+                self.persist_config_changes(&put.writer, &accepted.keys);
                 v1::PutConfigResponse {
                     outcome: v1::PutConfigOutcome::Accepted.into(),
                     revision: accepted.revision,
@@ -688,7 +706,11 @@ impl Control {
         }
     }
 
-    fn write_rows(&mut self, writer: &std::sync::Arc<str>, keys: &[std::sync::Arc<str>]) {
+    fn persist_config_changes(
+        &mut self,
+        writer: &std::sync::Arc<str>,
+        keys: &[std::sync::Arc<str>],
+    ) {
         let rows = &mut self.rows;
         self.settings.config_broadcaster.read(|all| {
             for key in keys {
@@ -696,41 +718,41 @@ impl Control {
                     .documents()
                     .get(key)
                     .map(config::stored_document_to_bytes);
-                rows.set_config(ConfigRow::Document, key, row.as_deref());
+                rows.set_config_row(ConfigRowKind::Document, key, row.as_deref());
             }
             let row = all.writers().get(writer).map(config::writer_to_bytes);
-            rows.set_config(ConfigRow::Writer, writer, row.as_deref());
+            rows.set_config_row(ConfigRowKind::Writer, writer, row.as_deref());
         });
     }
 }
 
 /// Builds the member list (nodes and replica placement) as seen by the control group's leader, for
 /// administrators and the Kubernetes operator.
-impl Control {
+impl ControlGroupReplica {
     /// Builds the response to the `Admin.Members` RPC: all nodes and the placement of each Raft
     /// group.
-    fn list(&self, now: Instant) -> v1::MembersResponse {
+    fn list_members(&self, now: Instant) -> v1::MembersResponse {
         let cluster = self.state.cluster;
         let groups: Vec<v1::MemberGroup> = self
             .state
             .groups
             .iter()
-            .map(|(id, placement)| self.member_group(*id, placement, now))
+            .map(|(id, placement)| self.describe_group(*id, placement, now))
             .collect();
         let mut leads: BTreeMap<u64, u32> = BTreeMap::new();
         for group in &groups {
             *leads.entry(group.leader_node).or_default() += 1;
         }
         let nodes = self.state.nodes.iter();
-        let nodes = nodes.map(|(id, row)| self.member_node(*id, row, &leads, now));
+        let nodes = nodes.map(|(id, row)| self.describe_node(*id, row, &leads, now));
         let mut nodes: Vec<v1::MemberNode> = nodes
             .chain(unannounced_initial_nodes(&self.state))
             .collect();
         nodes.sort_by_key(|node| node.node);
-        let (_, steps) = self.state.placement_map().desired();
+        let (_, steps) = self.state.placement_map().converged_placement();
         let under_way = self.state.groups.iter();
         let under_way = under_way
-            .filter(|(id, placement)| !self.controller.is_settled(**id, placement))
+            .filter(|(id, placement)| !self.controller.is_membership_stable(**id, placement))
             .count();
         v1::MembersResponse {
             not_leader: None,
@@ -743,7 +765,7 @@ impl Control {
         }
     }
 
-    fn member_node(
+    fn describe_node(
         &self,
         node: u64,
         row: &NodeRow,
@@ -759,7 +781,7 @@ impl Control {
         let state = match silence {
             _ if self.state.leaving.contains(&node) => "Leaving",
             _ if self.state.joining.contains(&node) => "Joining",
-            Some(silence) if silence < UNRESPONSIVE_AFTER => "Ready",
+            Some(silence) if silence < NODE_UNRESPONSIVE_THRESHOLD => "Ready",
             _ => "Silent",
         };
         let rest = self.state.leadership_pauses.get(&node);
@@ -777,7 +799,7 @@ impl Control {
             // A joining node that has never reported is not counted as absent.
             silent_ms: match silence {
                 None if self.state.joining.contains(&node) => 0,
-                _ => self.controller.silent_for(node, now).as_millis() as u64,
+                _ => self.controller.node_silence_duration(node, now).as_millis() as u64,
             },
             full: report.is_some_and(|report| report.full),
             rests_ms: rest.map_or(0, |rest| rest.until_ms.saturating_sub(self.wall_ms)),
@@ -785,11 +807,11 @@ impl Control {
         }
     }
 
-    fn member_group(&self, id: u32, placement: &Placement, now: Instant) -> v1::MemberGroup {
+    fn describe_group(&self, id: u32, placement: &GroupPlacement, now: Instant) -> v1::MemberGroup {
         let nodes = |peers: &[u64]| {
             peers
                 .iter()
-                .map(|peer| node_of(*peer))
+                .map(|peer| node_of_peer(*peer))
                 .collect::<Vec<u64>>()
         };
         let mut group = v1::MemberGroup {
@@ -798,7 +820,7 @@ impl Control {
             preferred_leader: placement.leader,
             ..Default::default()
         };
-        let Some((leader, replica)) = self.controller.leader_of(id, now) else {
+        let Some((leader, replica)) = self.controller.group_leader_report(id, now) else {
             return group;
         };
         let members = replica.members.clone().unwrap_or_default();
@@ -820,49 +842,52 @@ impl Control {
 
 /// Detects divergence between control group replicas by comparing digests at the same entry, as for
 /// shards.
-impl Control {
+impl ControlGroupReplica {
     /// Returns the command for the next digest of the replica consistency check, if one is due.
-    fn next_digest_command(&self, now: Instant) -> Option<(ProposalKind, ControlCommand)> {
-        let due = self.state.active_version() >= CONFIG_DOCUMENTS && now >= self.pass.next_at;
+    fn next_digest_command(&self, now: Instant) -> Option<(ControlProposalKey, ControlCommand)> {
+        let due =
+            self.state.active_version() >= CONFIG_DOCUMENTS_VERSION && now >= self.pass.next_at;
         let command = ControlCommand::VerifyDigest {
             from: self.pass.from.as_slice().into(),
-            rows: DIGEST_ROWS,
+            rows: DOCUMENTS_PER_DIGEST,
         };
-        due.then_some((ProposalKind::Digest, command))
+        due.then_some((ControlProposalKey::Digest, command))
     }
 
-    /// Computes the digest that an entry requests and compares it. The node stops if it has
-    /// diverged.
-    fn digest(
+    /// Computes the digest of the control group's state that the log entry at `index` requests, and
+    /// compares it with the other replicas' digests. The node stops if it has diverged.
+    fn compute_and_compare_digest(
         &mut self,
         index: u64,
         (from, rows): (&[u8], u32),
-        directory: &Directory,
-        health: &Health,
+        directory: &ClusterView,
+        health: &NodeHealth,
     ) {
         let state = &self.state;
         let config_broadcaster = &self.settings.config_broadcaster;
-        let (digest, next) = config_broadcaster.read(|all| digest(state, all, from, rows));
+        let (digest, next) =
+            config_broadcaster.read(|all| digest_config_range(state, all, from, rows));
         let group = queue::control::CONTROL_GROUP;
-        let comparison = directory.record_digest(group, index, directory.own_node_id(), digest);
+        let comparison =
+            directory.record_state_digest(group, index, directory.own_node_id(), digest);
         health.handle_digest_comparison(group, &comparison);
         let pause = if next.is_empty() {
-            DIGEST_PASS_INTERVAL
+            CONSISTENCY_CHECK_INTERVAL
         } else {
-            DIGEST_PAUSE
+            DELAY_BETWEEN_DIGESTS
         };
         self.pass.from = next;
         self.pass.next_at = Instant::now() + pause;
     }
 }
 
-/// State machine upgrades: the operator's choice, and when the control group raises its version.
-/// Shards follow it (`directory.allowed`).
-impl Control {
+/// State machine upgrades: the administrator's setting (wait, hold or finish), and when the control
+/// group raises its version. Shards then follow that version.
+impl ControlGroupReplica {
     /// Returns the `Note` command that is proposed before `CreateCluster` to record the creating
     /// program's newest state machine version. A note changes no state, and every release can read
     /// it.
-    fn creator_note(&self) -> ControlCommand {
+    fn creator_version_note(&self) -> ControlCommand {
         ControlCommand::Note {
             actor: UPGRADE_CONFIG_WRITER.into(),
             text: format!("created with version {}", self.settings.supported_version).into(),
@@ -873,24 +898,26 @@ impl Control {
     /// the cluster, since there is then no older version to roll back to. `CreateCluster` alone
     /// does not show that, because a newer program may replay it at any time.
     fn read_creator_note(&mut self, command: &ControlCommand) {
-        if self.state.cluster.is_none() && *command == self.creator_note() {
-            self.gate.cluster_created();
+        if self.state.cluster.is_none() && *command == self.creator_version_note() {
+            self.gate.mark_new_cluster();
         }
     }
 
-    fn stored_upgrade_choice(&self) -> UpgradeChoice {
+    fn stored_upgrade_mode(&self) -> UpgradeMode {
         self.settings.config_broadcaster.read(|all| {
-            let held = all.documents().get(UPGRADE_KEY);
-            held.map_or(UpgradeChoice::Wait, |held| {
-                decode_choice(&held.document.body, self.settings.supported_version)
+            let held = all.documents().get(FORMAT_UPGRADE_DOCUMENT_KEY);
+            held.map_or(UpgradeMode::Wait, |held| {
+                decode_upgrade_mode(&held.document.body, self.settings.supported_version)
             })
         })
     }
 
-    fn known_versions(&self, voters: u32, now: Instant) -> KnownVersions {
+    fn supported_versions(&self, voters: u32, now: Instant) -> SupportedVersions {
         let own = self.settings.supported_version;
-        let (all, behind) = self.controller.known_versions(&self.state, own, now);
-        KnownVersions {
+        let (all, behind) =
+            self.controller
+                .supported_version_and_lagging_nodes(&self.state, own, now);
+        SupportedVersions {
             own,
             voters: voters.min(own),
             all,
@@ -902,27 +929,28 @@ impl Control {
     /// support.
     fn evaluate_upgrade(&mut self, voters: u32, now: Instant) -> UpgradeStatus {
         let (known, choice) = (
-            self.known_versions(voters, now),
-            self.stored_upgrade_choice(),
+            self.supported_versions(voters, now),
+            self.stored_upgrade_mode(),
         );
         self.gate
-            .evaluate(self.state.active_version(), &known, choice, now)
+            .evaluate_upgrade(self.state.active_version(), &known, choice, now)
     }
 
-    fn raise_version(
+    fn version_upgrade_command(
         &mut self,
         voters: u32,
         now: Instant,
-    ) -> Option<(ProposalKind, ControlCommand)> {
+    ) -> Option<(ControlProposalKey, ControlCommand)> {
         self.min_voter_version = voters;
         let UpgradeStatus::Raise(version) = self.evaluate_upgrade(voters, now) else {
             return None;
         };
         let command = ControlCommand::SetVersion { version };
-        (version >= command.min_version()).then_some((ProposalKind::Version, command))
+        (version >= command.min_version()).then_some((ControlProposalKey::Version, command))
     }
 
-    /// Handles an operator's upgrade status query or choice.
+    /// Handles an administrator's request to query the upgrade status or to change the upgrade
+    /// setting (wait, hold or finish).
     fn handle_upgrade_command(
         &mut self,
         command: UpgradeCommand,
@@ -938,7 +966,7 @@ impl Control {
         };
         match self.upgrade_choice_put(choice) {
             Ok(put) => {
-                let proposal = self.proposal(&ControlCommand::PutConfig(put.into()));
+                let proposal = self.build_proposal(&ControlCommand::PutConfig(put.into()));
                 self.pending_member_requests.insert(proposal.ticket, answer);
                 Some(proposal)
             }
@@ -962,14 +990,14 @@ impl Control {
         }
     }
 
-    fn upgrade_choice_put(&self, choice: UpgradeChoice) -> Result<ConfigPut, ChoiceError> {
-        let body = bytes::Bytes::from(encode_choice(choice, self.settings.supported_version));
+    fn upgrade_choice_put(&self, choice: UpgradeMode) -> Result<ConfigPut, StoreUpgradeModeError> {
+        let body = bytes::Bytes::from(encode_upgrade_mode(choice, self.settings.supported_version));
         let writers = |all: &queue::config::Configuration| {
             let writer = all.writers().get(UPGRADE_CONFIG_WRITER);
             writer.map_or(0, |writer| writer.revision)
         };
         let document = v1::ConfigDocument {
-            key: UPGRADE_KEY.to_owned(),
+            key: FORMAT_UPGRADE_DOCUMENT_KEY.to_owned(),
             generation: 0,
             audience: v1::ConfigAudience::Queue.into(),
             sha256: bytes::Bytes::copy_from_slice(&resource::document::sha256(&body)),
@@ -992,21 +1020,21 @@ impl Control {
 }
 
 /// Progress of the replica consistency check, which compares digests of the config documents.
-pub struct DigestPass {
+pub struct ConsistencyCheckProgress {
     from: Vec<u8>,
     next_at: Instant,
 }
 
-impl DigestPass {
-    pub fn new(now: Instant) -> DigestPass {
-        DigestPass {
+impl ConsistencyCheckProgress {
+    pub fn new(now: Instant) -> ConsistencyCheckProgress {
+        ConsistencyCheckProgress {
             from: Vec::new(),
-            next_at: now + FIRST_DIGEST_PASS_DELAY,
+            next_at: now + FIRST_CONSISTENCY_CHECK_DELAY,
         }
     }
 }
 
-fn refuse(answer: MembersResponseSender, refusal: String) {
+fn reject_membership_request(answer: MembersResponseSender, refusal: String) {
     let _ = answer.send(v1::ChangeMembersResponse {
         refusal,
         ..Default::default()
@@ -1014,22 +1042,22 @@ fn refuse(answer: MembersResponseSender, refusal: String) {
 }
 
 /// Redirects a membership request to the leader.
-pub fn not_leader(members_call: MembersCall, leader: &str) {
+pub fn redirect_membership_request(members_call: MembershipCall, leader: &str) {
     let not_leader = Some(v1::NotLeader {
         leader_address: leader.to_owned(),
     });
     match members_call {
-        MembersCall::List(answer) => {
+        MembershipCall::List(answer) => {
             let _ = answer.send(v1::MembersResponse {
                 not_leader,
                 ..Default::default()
             });
         }
-        MembersCall::Add(_, answer)
-        | MembersCall::Remove(_, answer)
-        | MembersCall::MoveLeaders(_, answer)
-        | MembersCall::SetFactor(_, answer)
-        | MembersCall::Upgrade(_, answer) => {
+        MembershipCall::Add(_, answer)
+        | MembershipCall::Remove(_, answer)
+        | MembershipCall::MoveLeaders(_, answer)
+        | MembershipCall::SetFactor(_, answer)
+        | MembershipCall::Upgrade(_, answer) => {
             let _ = answer.send(v1::ChangeMembersResponse {
                 not_leader,
                 ..Default::default()
@@ -1039,7 +1067,7 @@ pub fn not_leader(members_call: MembersCall, leader: &str) {
 }
 
 /// Checks that this release supports the group's active state machine version.
-pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> {
+pub fn check_version_supported(state: &ControlState, known: u32) -> Result<(), WireError> {
     let found = state.active_version();
     if found <= known {
         Ok(())
@@ -1055,16 +1083,16 @@ pub fn check_version(state: &ControlState, known: u32) -> Result<(), WireError> 
 ///
 /// # Errors
 /// Fails if a row is corrupt.
-pub fn recover(rows: &GroupState) -> Result<Configuration, WireError> {
-    let documents = rows.config(ConfigRow::Document);
+pub fn load_config_documents(rows: &GroupState) -> Result<Configuration, WireError> {
+    let documents = rows.config_rows(ConfigRowKind::Document);
     let documents = documents
         .values()
         .map(|row| config::stored_document_from_bytes(row));
-    let writers = rows.config(ConfigRow::Writer);
+    let writers = rows.config_rows(ConfigRowKind::Writer);
     let writers = writers
         .iter()
         .map(|(name, row)| Ok((name.clone(), config::writer_from_bytes(row)?)));
-    Ok(Configuration::recovered(
+    Ok(Configuration::from_stored_rows(
         documents.collect::<Result<Vec<_>, _>>()?,
         writers.collect::<Result<BTreeMap<_, _>, WireError>>()?,
     ))
@@ -1094,7 +1122,7 @@ fn put_refusal_response(reason: &PutRefusal) -> v1::PutConfigResponse {
 }
 
 /// Redirects a config write to the leader.
-pub fn redirect_put(call: PutCall, leader_address: String) {
+pub fn redirect_config_write(call: ConfigWriteCall, leader_address: String) {
     let not_leader = Some(v1::NotLeader { leader_address });
     let _ = call.answer.send(v1::PutConfigResponse {
         not_leader,
@@ -1116,13 +1144,13 @@ fn unannounced_initial_nodes(state: &ControlState) -> impl Iterator<Item = v1::M
 /// Returns the digest of the documents after key `from` and the next cursor, which is empty at the
 /// end. The first digest also covers the group's state, and the last covers the writers. The order
 /// is part of the format.
-fn digest(
+fn digest_config_range(
     state: &ControlState,
     all: &Configuration,
     from: &[u8],
     rows: u32,
 ) -> ([u8; 16], Vec<u8>) {
-    let mut digester = message::Digester::default();
+    let mut digester = message::DigestHasher::default();
     let mut add = |bytes: &[u8]| {
         digester.update(&(bytes.len() as u64).to_be_bytes());
         digester.update(bytes);
@@ -1134,7 +1162,10 @@ fn digest(
     let behind = (Bound::Excluded(&*from), Bound::Unbounded);
     let mut rest = all.documents().range::<str, _>(behind);
     let mut last = Vec::new();
-    for (key, held) in rest.by_ref().take(rows.clamp(1, DIGEST_ROWS_MAX) as usize) {
+    for (key, held) in rest
+        .by_ref()
+        .take(rows.clamp(1, DOCUMENTS_PER_DIGEST_MAX) as usize)
+    {
         add(&config::stored_document_to_bytes(held));
         last = key.as_bytes().to_vec();
     }
@@ -1148,37 +1179,37 @@ fn digest(
     (digester.finish().0, Vec::new())
 }
 
-/// Encodes an administrator's upgrade choice for storage. `finish` includes the version it applies
-/// to, so that the next version waits again.
-fn encode_choice(choice: UpgradeChoice, known: u32) -> String {
+/// Encodes the administrator's upgrade setting (wait, hold or finish) for storage. `finish`
+/// includes the state machine version it applies to, so that the next version waits again.
+fn encode_upgrade_mode(choice: UpgradeMode, known: u32) -> String {
     match choice {
-        UpgradeChoice::Finish => format!("finish {known}"),
-        UpgradeChoice::Wait | UpgradeChoice::Hold => choice.as_str().to_owned(),
+        UpgradeMode::Finish => format!("finish {known}"),
+        UpgradeMode::Wait | UpgradeMode::Hold => choice.as_str().to_owned(),
     }
 }
 
-/// Decodes a stored upgrade choice for a program whose newest state machine version is `known`. A
-/// `finish` without a version applies to version 4.
-fn decode_choice(body: &[u8], known: u32) -> UpgradeChoice {
+/// Decodes the stored upgrade setting (wait, hold or finish) for a program whose newest state
+/// machine version is `known`. A `finish` without a version applies to version 4.
+fn decode_upgrade_mode(body: &[u8], known: u32) -> UpgradeMode {
     let text = std::str::from_utf8(body).unwrap_or_default();
     let (word, version) = text.split_once(' ').unwrap_or((text, "4"));
     let current = version.parse::<u32>().is_ok_and(|version| version >= known);
-    match UpgradeChoice::parse(word.as_bytes()) {
-        UpgradeChoice::Finish if !current => UpgradeChoice::Wait,
+    match UpgradeMode::parse(word.as_bytes()) {
+        UpgradeMode::Finish if !current => UpgradeMode::Wait,
         choice => choice,
     }
 }
 
 #[cfg(test)]
 mod list_tests {
-    use queue::control::{Cluster, ControlCommand};
+    use queue::control::{ClusterParams, ControlCommand};
 
     use super::*;
 
     #[test]
     fn unannounced_initial_nodes_are_listed_as_joining() {
         let mut state = ControlState::default();
-        let cluster = Cluster {
+        let cluster = ClusterParams {
             id: [7; 16],
             shards: 16,
             replication_factor: 3,
@@ -1207,14 +1238,14 @@ mod list_tests {
 #[cfg(test)]
 mod compare_tests {
     use super::*;
-    use queue::config::{Audience, ConfigPut, Document};
+    use queue::config::{ConfigPut, Document, DocumentAudience};
 
     fn config_with_documents(count: usize, body: &str) -> Configuration {
         let mut all = Configuration::default();
         let upserts = (0..count).map(|n| Document {
             key: format!("Kind/a/{n:03}").as_str().into(),
             generation: 0,
-            audience: Audience::All,
+            audience: DocumentAudience::All,
             sha256: [0; 32],
             body: match n {
                 7 => bytes::Bytes::copy_from_slice(body.as_bytes()),
@@ -1237,7 +1268,7 @@ mod compare_tests {
     fn pass(state: &ControlState, all: &Configuration, rows: u32) -> Vec<[u8; 16]> {
         let (mut digests, mut from) = (Vec::new(), Vec::new());
         loop {
-            let (found, next) = digest(state, all, &from, rows);
+            let (found, next) = digest_config_range(state, all, &from, rows);
             digests.push(found);
             assert!(digests.len() < 100, "the pass has no end");
             if next.is_empty() {
@@ -1278,19 +1309,19 @@ mod upgrade_tests {
 
     #[test]
     fn finish_applies_to_one_version_and_hold_to_all() {
-        let finish = encode_choice(UpgradeChoice::Finish, 5);
+        let finish = encode_upgrade_mode(UpgradeMode::Finish, 5);
         for (body, version) in [("finish", 4), (finish.as_str(), 5)] {
             assert_eq!(
-                decode_choice(body.as_bytes(), version),
-                UpgradeChoice::Finish
+                decode_upgrade_mode(body.as_bytes(), version),
+                UpgradeMode::Finish
             );
             assert_eq!(
-                decode_choice(body.as_bytes(), version + 1),
-                UpgradeChoice::Wait
+                decode_upgrade_mode(body.as_bytes(), version + 1),
+                UpgradeMode::Wait
             );
         }
-        let hold = encode_choice(UpgradeChoice::Hold, 4);
-        assert_eq!(decode_choice(hold.as_bytes(), 5), UpgradeChoice::Hold);
+        let hold = encode_upgrade_mode(UpgradeMode::Hold, 4);
+        assert_eq!(decode_upgrade_mode(hold.as_bytes(), 5), UpgradeMode::Hold);
     }
 
     /// Returns the upgrade status that a version 4 replica computes after applying the first
@@ -1299,9 +1330,9 @@ mod upgrade_tests {
         let dir = tempfile::tempdir().unwrap();
         let store = MetadataStore::open(dir.path(), StoreConfig::default()).unwrap();
         let control = |group: u32, known: u32| {
-            let settings = ControlSettings {
+            let settings = ControlGroupSettings {
                 own: 1,
-                cluster: queue::control::Cluster {
+                cluster: queue::control::ClusterParams {
                     id: [1; 16],
                     shards: 1,
                     replication_factor: 1,
@@ -1312,26 +1343,26 @@ mod upgrade_tests {
                 orders: tokio::sync::watch::channel(None).0,
                 config_broadcaster: Default::default(),
                 supported_version: known,
-                upgrade_after: crate::UPGRADE_AFTER,
+                upgrade_after: crate::DEFAULT_UPGRADE_DELAY,
             };
-            Control::new(store.group(group).unwrap(), settings).unwrap()
+            ControlGroupReplica::new(store.load_group_state(group).unwrap(), settings).unwrap()
         };
         let (mut first, mut next) = (control(0, creator), control(1, 4));
-        let directory = Directory::new(1, bytes::Bytes::new(), 1);
+        let directory = ClusterView::new(1, bytes::Bytes::new(), 1);
         first.on_role_change(true, 0, 0);
-        for proposal in first.run(Instant::now(), 0, creator) {
+        for proposal in first.plan_proposals(Instant::now(), 0, creator) {
             let command = replica::wire::control::decode(&proposal.context, 4).unwrap();
-            next.apply_command(&command, &directory, &Health::new());
+            next.apply_command(&command, &directory, &NodeHealth::new());
         }
         assert!(next.state.cluster.is_some());
-        let known = KnownVersions {
+        let known = SupportedVersions {
             own: 4,
             voters: 4,
             all: 4,
             behind: Vec::new(),
         };
         next.gate
-            .evaluate(3, &known, UpgradeChoice::Wait, Instant::now())
+            .evaluate_upgrade(3, &known, UpgradeMode::Wait, Instant::now())
     }
 
     #[test]
@@ -1339,7 +1370,7 @@ mod upgrade_tests {
         assert_eq!(upgrade_status_after_creation_by(4), UpgradeStatus::Raise(4));
         assert_eq!(
             upgrade_status_after_creation_by(3),
-            UpgradeStatus::Waits(crate::UPGRADE_AFTER)
+            UpgradeStatus::Waits(crate::DEFAULT_UPGRADE_DELAY)
         );
     }
 }

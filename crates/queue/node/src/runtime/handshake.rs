@@ -16,36 +16,38 @@ use queue::control::NodeRow;
 use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::watch;
 
-use crate::config::{Config, Error, InitialState};
+use crate::config::{BootstrapMode, Config, Error};
 use crate::identity::{
-    BootstrapStep, ClusterId, Identity, IncarnationCheck, Introduction, Lock, Roster, StoreState,
-    check_introduction, next_bootstrap_step,
+    BootstrapStep, ClusterId, ClusterNodeList, DataDirLock, IncarnationCheck, NodeIntroduction,
+    StoreIdentity, StoreMembershipState, introduction_rejection_reason, next_bootstrap_step,
 };
 use crate::peer::SenderIdentity;
 use wal::RealDisk;
 
-/// Pause between rounds of introductions while a node starts.
+/// Delay between rounds of introductions (identity handshakes) with the other initial nodes during
+/// cluster bootstrap.
 const BOOTSTRAP_RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Initial nodes started together find each other within this time. A longer wait is logged.
 const BOOTSTRAP_LOG_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Interval between introduction rounds once the node is a member.
-const INTRODUCTION_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between rounds of introductions (identity handshakes) with peers once the node is a
+/// cluster member.
+const PEER_HANDSHAKE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a node that responded is skipped. Each introduction costs a TLS handshake, and a
-/// restarted node introduces itself.
-const INTRODUCTION_TTL: Duration = Duration::from_secs(60);
+/// How long a node that responded to an introduction (identity handshake) is not contacted again.
+/// Each introduction costs a TLS handshake, and a restarted node introduces itself.
+const PEER_HANDSHAKE_TTL: Duration = Duration::from_secs(60);
 
-/// Timeout for an introduction.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a peer's response to an introduction (identity handshake).
+const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Exchanges and verifies node identities. Clones share state.
 #[derive(Clone)]
-pub struct Handshake {
-    inner: Arc<Mutex<Inner>>,
-    settings: Arc<Settings>,
-    seen_nodes: SeenNodes,
+pub struct PeerHandshake {
+    inner: Arc<Mutex<HandshakeState>>,
+    settings: Arc<HandshakeSettings>,
+    seen_nodes: HandshakedNodes,
     membership: Arc<watch::Sender<MembershipUpdate>>,
 }
 
@@ -53,29 +55,29 @@ pub struct Handshake {
 #[derive(Clone, Debug, Default)]
 pub struct MembershipUpdate {
     /// The cluster's nodes. Empty until first received.
-    pub roster: Roster,
+    pub roster: ClusterNodeList,
     /// Why the cluster rejects this node, or empty if it does not.
     pub refused: String,
 }
 
-struct Settings {
+struct HandshakeSettings {
     dir: std::path::PathBuf,
     replication_factor: u32,
     initial_cluster: String,
     row: NodeRow,
     process: u64,
-    _lock: Lock,
+    _lock: DataDirLock,
 }
 
-struct Inner {
-    identity: Identity,
+struct HandshakeState {
+    identity: StoreIdentity,
     /// Term of the most recently seen control group leader.
     control_leader_term: u64,
 }
 
-/// Node information received in recent introductions.
+/// The addresses, zones and data directory IDs of nodes, as received in recent identity handshakes.
 #[derive(Clone, Default)]
-pub struct SeenNodes(Arc<Mutex<BTreeMap<u64, NodeRow>>>);
+pub struct HandshakedNodes(Arc<Mutex<BTreeMap<u64, NodeRow>>>);
 
 /// The configured name of the machine, else the kernel's boot id, else empty.
 fn machine_name(config: &Config) -> String {
@@ -86,9 +88,9 @@ fn machine_name(config: &Config) -> String {
     boot_id.unwrap_or_default().trim().to_owned()
 }
 
-impl SeenNodes {
+impl HandshakedNodes {
     /// Returns all nodes' information by ID.
-    pub fn rows(&self) -> BTreeMap<u64, NodeRow> {
+    pub fn nodes_by_id(&self) -> BTreeMap<u64, NodeRow> {
         self.0.lock().clone()
     }
 
@@ -99,7 +101,7 @@ impl SeenNodes {
 
 /// Why a batch of Raft messages from a peer is rejected.
 #[derive(Debug, thiserror::Error)]
-pub enum FrameRefusal {
+pub enum PeerFrameRejection {
     #[error("this frame belongs to another cluster")]
     OtherCluster,
     #[error("this is node {node}, the frame is for node {to}; check the addresses")]
@@ -112,43 +114,48 @@ pub enum FrameRefusal {
     ReusedId(u64),
 }
 
-impl From<FrameRefusal> for tonic::Status {
-    fn from(refusal: FrameRefusal) -> tonic::Status {
+impl From<PeerFrameRejection> for tonic::Status {
+    fn from(refusal: PeerFrameRejection) -> tonic::Status {
         tonic::Status::failed_precondition(refusal.to_string())
     }
 }
 
-impl Handshake {
+impl PeerHandshake {
     /// Locks the data directory and loads its identity, creating one if the directory is new.
     ///
     /// # Errors
     /// Returns [`Error::Identity`] if another process has locked the directory, or if the identity
     /// is corrupt or belongs to another node or cluster.
-    pub fn open(config: &Config) -> Result<Handshake, Error> {
-        let failed = |e: crate::identity::DirError| Error::Identity(e.to_string());
-        let lock = Lock::acquire(&config.dir).map_err(failed)?;
-        let identity = match Identity::load(&RealDisk, &config.dir).map_err(failed)? {
-            Some(identity) if identity.state != StoreState::Starting => {
+    pub fn open(config: &Config) -> Result<PeerHandshake, Error> {
+        let failed = |e: crate::identity::DataDirError| Error::Identity(e.to_string());
+        let lock = DataDirLock::acquire(&config.dir).map_err(failed)?;
+        let identity = match StoreIdentity::load(&RealDisk, &config.dir).map_err(failed)? {
+            Some(identity) if identity.state != StoreMembershipState::Starting => {
                 check_identity_matches_config(identity, config)?
             }
             found => {
                 // A store that is still starting holds no data, so it may switch to joining.
                 let new = || {
                     let incarnation = rand::random();
-                    Identity::starting(config.cluster_id, config.node, incarnation, config.shards)
+                    StoreIdentity::new_starting(
+                        config.cluster_id,
+                        config.node,
+                        incarnation,
+                        config.shards,
+                    )
                 };
                 let mut made = found.map_or_else(
                     || Ok(new()),
                     |found| check_identity_matches_config(found, config),
                 )?;
-                if config.initial_state == InitialState::Existing {
-                    made.state = StoreState::Joining;
+                if config.initial_state == BootstrapMode::Existing {
+                    made.state = StoreMembershipState::Joining;
                 }
                 made.save(&RealDisk, &config.dir).map_err(failed)?;
                 made
             }
         };
-        let seen_nodes = SeenNodes::default();
+        let seen_nodes = HandshakedNodes::default();
         let row = NodeRow {
             incarnation: identity.incarnation.to_be_bytes(),
             peer_address: config.advertise_peer.as_str().into(),
@@ -157,7 +164,7 @@ impl Handshake {
             machine: machine_name(config).into(),
         };
         seen_nodes.insert(config.node, row.clone());
-        let settings = Settings {
+        let settings = HandshakeSettings {
             dir: config.dir.clone(),
             replication_factor: config.replication_factor,
             initial_cluster: canonical_initial_cluster(&config.initial_cluster),
@@ -166,14 +173,14 @@ impl Handshake {
             _lock: lock,
         };
         let news = MembershipUpdate {
-            roster: Roster::load(&RealDisk, &config.dir),
+            roster: ClusterNodeList::load(&RealDisk, &config.dir),
             refused: String::new(),
         };
-        let inner = Inner {
+        let inner = HandshakeState {
             identity,
             control_leader_term: 0,
         };
-        Ok(Handshake {
+        Ok(PeerHandshake {
             inner: Arc::new(Mutex::new(inner)),
             settings: Arc::new(settings),
             seen_nodes,
@@ -181,18 +188,18 @@ impl Handshake {
         })
     }
 
-    /// Returns the node information received in introductions.
-    pub fn seen_nodes(&self) -> SeenNodes {
+    /// Returns the node information received in identity handshakes.
+    pub fn seen_nodes(&self) -> HandshakedNodes {
         self.seen_nodes.clone()
     }
 
-    /// Returns the incarnation of this node's store.
-    pub fn incarnation(&self) -> u128 {
+    /// Returns the incarnation (random ID) of this node's data directory.
+    pub fn store_incarnation(&self) -> u128 {
         self.lock().identity.incarnation
     }
 
-    /// Returns the identity included in every frame this node sends.
-    pub fn sender(&self) -> SenderIdentity {
+    /// Returns the identity included in every batch of Raft messages that this node sends.
+    pub fn sender_identity(&self) -> SenderIdentity {
         let inner = self.lock();
         SenderIdentity {
             cluster_id: Bytes::copy_from_slice(&inner.identity.cluster.0),
@@ -205,17 +212,18 @@ impl Handshake {
     ///
     /// # Errors
     /// Returns [`Error::Refused`] with a message that explains what to do.
-    pub async fn become_member(&self, config: &Config) -> Result<(), Error> {
-        if self.lock().identity.state == StoreState::Member {
+    pub async fn wait_until_member(&self, config: &Config) -> Result<(), Error> {
+        if self.lock().identity.state == StoreMembershipState::Member {
             return Ok(());
         }
-        if self.lock().identity.state == StoreState::Joining {
+        if self.lock().identity.state == StoreMembershipState::Joining {
             return self.wait_to_be_added(config).await;
         }
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
         let mut introductions = BTreeMap::new();
-        // The initial nodes do not start at exactly the same time.
-        let missing = rpc::outage::Outage::new(BOOTSTRAP_LOG_THRESHOLD);
+        // Delay logging about missing peers, because the initial nodes do not start at exactly the
+        // same time.
+        let missing = rpc::outage::OutageTracker::new(BOOTSTRAP_LOG_THRESHOLD);
         loop {
             let own = self.own_introduction();
             match next_bootstrap_step(&own, &initial, &introductions) {
@@ -230,7 +238,7 @@ impl Handshake {
                         let Some(address) = config.initial_cluster.get(&node) else {
                             continue;
                         };
-                        match self.introduce(config, node, address).await {
+                        match self.introduce_to_peer(config, node, address).await {
                             Ok(introduction) => {
                                 introductions.insert(node, introduction);
                             }
@@ -256,13 +264,13 @@ impl Handshake {
         config: &Config,
         known: BTreeMap<u64, u128>,
     ) -> Result<(), Error> {
-        let (config, incarnation) = (config.clone(), self.incarnation());
+        let (config, incarnation) = (config.clone(), self.store_incarnation());
         tokio::task::spawn_blocking(move || super::recover::initialize_log(&config, incarnation))
             .await
             .map_err(|e| Error::Recovered(format!("beginning the log failed: {e}")))??;
         let mut inner = self.lock();
         let mut identity = inner.identity.clone();
-        identity.state = StoreState::Member;
+        identity.state = StoreMembershipState::Member;
         identity.peer_incarnations = known;
         identity
             .save(&RealDisk, &self.settings.dir)
@@ -271,18 +279,18 @@ impl Handshake {
         Ok(())
     }
 
-    /// Periodically introduces this node to its peers. A rejection is logged; that peer drops this
-    /// node's frames.
+    /// Periodically sends this node's identity to its peers. A rejection is logged; the rejecting
+    /// peer drops this node's Raft messages.
     pub async fn run_introductions(self, config: Config) {
         let mut answered: BTreeMap<(u64, String), Instant> = BTreeMap::new();
         loop {
-            answered.retain(|_, at| at.elapsed() < INTRODUCTION_TTL);
-            for other in self.addresses(&config) {
+            answered.retain(|_, at| at.elapsed() < PEER_HANDSHAKE_TTL);
+            for other in self.peer_addresses(&config) {
                 let (node, address) = (other.0, &other.1);
                 if node == config.node || answered.contains_key(&other) {
                     continue;
                 }
-                match self.introduce(&config, node, address).await {
+                match self.introduce_to_peer(&config, node, address).await {
                     Ok(_) => drop(answered.insert(other, Instant::now())),
                     Err(Error::Refused(text)) => {
                         tracing::error!(node, text, "another replica refuses this node");
@@ -290,51 +298,53 @@ impl Handshake {
                     Err(_) => {}
                 }
             }
-            tokio::time::sleep(INTRODUCTION_INTERVAL).await;
+            tokio::time::sleep(PEER_HANDSHAKE_INTERVAL).await;
         }
     }
 
-    async fn introduce(
+    async fn introduce_to_peer(
         &self,
         config: &Config,
         node: u64,
         address: &str,
-    ) -> Result<Introduction, Error> {
+    ) -> Result<NodeIntroduction, Error> {
         let to_error = |text: String| Error::Recovered(text);
-        let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
+        let connector =
+            rpc::tls::QueueTlsConnector::pinned_to_node(config.tls.clone(), &node.to_string());
         let call = async {
             let endpoint =
-                rpc::tls::endpoint(address).map_err(|error| to_error(error.to_string()))?;
+                rpc::tls::grpc_endpoint(address).map_err(|error| to_error(error.to_string()))?;
             let channel = endpoint
                 .connect_with_connector(connector)
                 .await
                 .map_err(|e| to_error(rpc::format_error_chain(&e)))?;
             let mut client = PeerClient::new(channel);
             client
-                .introduce(self.to_wire())
+                .introduce(self.own_introduction_to_wire())
                 .await
                 .map_err(|s| to_error(s.message().to_owned()))
         };
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, call).await;
+        let answer = tokio::time::timeout(PEER_HANDSHAKE_TIMEOUT, call).await;
         let wire = answer
             .map_err(|_| to_error("no answer within 3 s".to_owned()))??
             .into_inner();
         if !wire.refusal.is_empty() {
             return Err(Error::Refused(wire.refusal));
         }
-        let introduction = from_wire(&wire).map_err(|error| to_error(error.to_string()))?;
+        let introduction =
+            introduction_from_wire(&wire).map_err(|error| to_error(error.to_string()))?;
         self.record_seen_node(&introduction, &wire);
         Ok(introduction)
     }
 
     /// Checks a peer's introduction (its identity and bootstrap settings) and returns this node's
     /// own, with `refusal` set if the peer is rejected.
-    pub fn answer_introduction(&self, wire: &v1::Introduction) -> v1::Introduction {
-        let mut own = self.to_wire();
-        match from_wire(wire) {
-            Ok(peer) => match check_introduction(&self.own_introduction(), &peer) {
+    pub fn respond_to_introduction(&self, wire: &v1::Introduction) -> v1::Introduction {
+        let mut own = self.own_introduction_to_wire();
+        match introduction_from_wire(wire) {
+            Ok(peer) => match introduction_rejection_reason(&self.own_introduction(), &peer) {
                 Some(refusal) => own.refusal = refusal,
-                None => match self.removal_refusal(&peer) {
+                None => match self.rejection_if_peer_removed(&peer) {
                     Some(refusal) => own.refusal = refusal,
                     None => self.record_seen_node(&peer, wire),
                 },
@@ -349,20 +359,24 @@ impl Handshake {
     ///
     /// # Errors
     /// Returns the reason for rejection, to be sent back to the sender.
-    pub fn check_frame(&self, name: &str, frame: &v1::PeerFrame) -> Result<(), FrameRefusal> {
+    pub fn validate_peer_frame(
+        &self,
+        name: &str,
+        frame: &v1::PeerFrame,
+    ) -> Result<(), PeerFrameRejection> {
         let inner = self.lock();
         let own = &inner.identity;
         if frame.cluster_id != own.cluster.0[..] {
-            return Err(FrameRefusal::OtherCluster);
+            return Err(PeerFrameRejection::OtherCluster);
         }
         if frame.to_node != own.node {
-            return Err(FrameRefusal::WrongAddress {
+            return Err(PeerFrameRejection::WrongAddress {
                 node: own.node,
                 to: frame.to_node,
             });
         }
         if frame.from_node.to_string() != name {
-            return Err(FrameRefusal::WrongCertificate {
+            return Err(PeerFrameRejection::WrongCertificate {
                 name: name.to_owned(),
                 from: frame.from_node,
             });
@@ -373,17 +387,17 @@ impl Handshake {
             .try_into()
             .map(u128::from_be_bytes)
         else {
-            return Err(FrameRefusal::InvalidIncarnation);
+            return Err(PeerFrameRejection::InvalidIncarnation);
         };
         match own.check_incarnation(frame.from_node, incarnation) {
             IncarnationCheck::Known => Ok(()),
             IncarnationCheck::First | IncarnationCheck::Mismatch => {
-                Err(FrameRefusal::ReusedId(frame.from_node))
+                Err(PeerFrameRejection::ReusedId(frame.from_node))
             }
         }
     }
 
-    fn record_seen_node(&self, introduction: &Introduction, wire: &v1::Introduction) {
+    fn record_seen_node(&self, introduction: &NodeIntroduction, wire: &v1::Introduction) {
         let row = NodeRow {
             incarnation: introduction.incarnation.to_be_bytes(),
             peer_address: wire.peer_address.as_str().into(),
@@ -394,21 +408,21 @@ impl Handshake {
         self.seen_nodes.insert(introduction.node, row);
     }
 
-    fn own_introduction(&self) -> Introduction {
+    fn own_introduction(&self) -> NodeIntroduction {
         let inner = self.lock();
-        Introduction::from_identity(
+        NodeIntroduction::from_identity(
             &inner.identity,
             self.settings.replication_factor,
             &self.settings.initial_cluster,
         )
     }
 
-    fn to_wire(&self) -> v1::Introduction {
+    fn own_introduction_to_wire(&self) -> v1::Introduction {
         let own = self.own_introduction();
         let state = match own.state {
-            StoreState::Starting => v1::StoreState::Starting,
-            StoreState::Joining => v1::StoreState::Joining,
-            StoreState::Member => v1::StoreState::Member,
+            StoreMembershipState::Starting => v1::StoreState::Starting,
+            StoreMembershipState::Joining => v1::StoreState::Joining,
+            StoreMembershipState::Member => v1::StoreState::Member,
         };
         let known = own
             .known
@@ -433,12 +447,15 @@ impl Handshake {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, HandshakeState> {
         self.inner.lock()
     }
 }
 
-fn check_identity_matches_config(identity: Identity, config: &Config) -> Result<Identity, Error> {
+fn check_identity_matches_config(
+    identity: StoreIdentity,
+    config: &Config,
+) -> Result<StoreIdentity, Error> {
     let refuse = |text: String| Err(Error::Identity(text));
     let dir = config.dir.display();
     if identity.cluster != config.cluster_id {
@@ -470,7 +487,7 @@ fn canonical_initial_cluster(initial: &BTreeMap<u64, String>) -> String {
     each.join(",")
 }
 
-/// A malformed introduction.
+/// Error for a malformed introduction (identity handshake message) from a peer.
 #[derive(Debug, thiserror::Error)]
 enum InvalidIntroduction {
     #[error("the {0} of an introduction has not 16 octets")]
@@ -479,7 +496,9 @@ enum InvalidIntroduction {
     NoState,
 }
 
-fn from_wire(wire: &v1::Introduction) -> Result<Introduction, InvalidIntroduction> {
+fn introduction_from_wire(
+    wire: &v1::Introduction,
+) -> Result<NodeIntroduction, InvalidIntroduction> {
     let parse_id = |what: &'static str, bytes: &Bytes| -> Result<[u8; 16], InvalidIntroduction> {
         bytes
             .as_ref()
@@ -493,14 +512,14 @@ fn from_wire(wire: &v1::Introduction) -> Result<Introduction, InvalidIntroductio
             u128::from_be_bytes(parse_id("known incarnation", &k.incarnation)?),
         );
     }
-    Ok(Introduction {
+    Ok(NodeIntroduction {
         cluster: ClusterId(parse_id("cluster id", &wire.cluster_id)?),
         node: wire.node,
         incarnation: u128::from_be_bytes(parse_id("incarnation", &wire.incarnation)?),
         state: match wire.state() {
-            v1::StoreState::Member => StoreState::Member,
-            v1::StoreState::Starting => StoreState::Starting,
-            v1::StoreState::Joining => StoreState::Joining,
+            v1::StoreState::Member => StoreMembershipState::Member,
+            v1::StoreState::Starting => StoreMembershipState::Starting,
+            v1::StoreState::Joining => StoreMembershipState::Joining,
             v1::StoreState::Unspecified => return Err(InvalidIntroduction::NoState),
         },
         known,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use replica::collect::SpaceUsage;
+use replica::collect::LogSpaceUsage;
 use tokio::sync::watch;
 use wal::DiskUsage;
 
@@ -11,24 +11,24 @@ use crate::digests::DigestComparison;
 
 /// Stop state and disk status of a node, shared by all its threads.
 #[derive(Clone)]
-pub struct Health {
-    stopped: Arc<watch::Sender<Option<String>>>,
+pub struct NodeHealth {
+    stop_reason: Arc<watch::Sender<Option<String>>>,
     reopen: Arc<std::sync::atomic::AtomicBool>,
-    quarantined: Arc<std::sync::atomic::AtomicBool>,
-    over_budget: Arc<std::sync::atomic::AtomicBool>,
-    disk: Arc<Mutex<DiskUsage>>,
-    space: Arc<Mutex<SpaceUsage>>,
+    is_quarantined: Arc<std::sync::atomic::AtomicBool>,
+    is_follower_log_over_budget: Arc<std::sync::atomic::AtomicBool>,
+    disk_usage: Arc<Mutex<DiskUsage>>,
+    space: Arc<Mutex<LogSpaceUsage>>,
 }
 
-impl Health {
+impl NodeHealth {
     /// Creates the state of a healthy node.
-    pub fn new() -> Health {
-        Health {
-            stopped: Arc::new(watch::channel(None).0),
+    pub fn new() -> NodeHealth {
+        NodeHealth {
+            stop_reason: Arc::new(watch::channel(None).0),
             reopen: Arc::default(),
-            quarantined: Arc::default(),
-            over_budget: Arc::default(),
-            disk: Arc::default(),
+            is_quarantined: Arc::default(),
+            is_follower_log_over_budget: Arc::default(),
+            disk_usage: Arc::default(),
             space: Arc::default(),
         }
     }
@@ -47,7 +47,7 @@ impl Health {
     }
 
     fn stop(&self, reason: &str, reopens: bool) {
-        self.stopped.send_if_modified(|stopped| {
+        self.stop_reason.send_if_modified(|stopped| {
             let keep_earlier_reason = stopped.is_some() && (reopens || !self.wants_reopen());
             if keep_earlier_reason {
                 return false;
@@ -60,8 +60,8 @@ impl Health {
         });
     }
 
-    /// Acts on a row digest comparison. Returns `true` if this node has diverged, in which case it
-    /// stops and must not restart.
+    /// Acts on a comparison of the replicas' state digests. Returns `true` if this node has
+    /// diverged, in which case it stops and must not restart.
     pub fn handle_digest_comparison(&self, group: u32, comparison: &DigestComparison) -> bool {
         let count = |what| {
             metrics::counter!("postroad_digests_differ_total", "who" => what).increment(1);
@@ -88,7 +88,7 @@ impl Health {
             }
             DigestComparison::OwnDiffers { index, with } => {
                 count("own");
-                self.quarantined
+                self.is_quarantined
                     .store(true, std::sync::atomic::Ordering::Relaxed);
                 self.stop_permanently(&format!(
                     "at entry {index} of group {group} this replica's rows differ from those of nodes {with:?}, which \
@@ -102,9 +102,11 @@ impl Health {
         false
     }
 
-    /// Returns whether the node has diverged and must not restart.
-    pub fn quarantined(&self) -> bool {
-        self.quarantined.load(std::sync::atomic::Ordering::Relaxed)
+    /// Returns whether this node's replica state has diverged from the majority, so the node must
+    /// not restart.
+    pub fn is_quarantined(&self) -> bool {
+        self.is_quarantined
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Returns whether the node should reopen after closing.
@@ -113,52 +115,53 @@ impl Health {
     }
 
     /// Returns the reason the node stopped, or `None` if it is running.
-    pub fn stopped(&self) -> Option<String> {
-        self.stopped.borrow().clone()
+    pub fn stop_reason(&self) -> Option<String> {
+        self.stop_reason.borrow().clone()
     }
 
     /// Watches the stop reason.
-    pub fn watch(&self) -> watch::Receiver<Option<String>> {
-        self.stopped.subscribe()
+    pub fn watch_stop_reason(&self) -> watch::Receiver<Option<String>> {
+        self.stop_reason.subscribe()
     }
 
     /// Records whether the log data that is retained only for lagging followers exceeds its disk
     /// budget.
-    pub fn set_over_budget(&self, over: bool) {
-        self.over_budget
+    pub fn set_follower_log_over_budget(&self, over: bool) {
+        self.is_follower_log_over_budget
             .store(over, std::sync::atomic::Ordering::Relaxed);
     }
 
     /// Returns whether the log data that is retained only for lagging followers exceeds its disk
     /// budget.
-    pub fn over_budget(&self) -> bool {
-        self.over_budget.load(std::sync::atomic::Ordering::Relaxed)
+    pub fn is_follower_log_over_budget(&self) -> bool {
+        self.is_follower_log_over_budget
+            .load(std::sync::atomic::Ordering::Relaxed)
     }
 
     /// Sets the disk usage measured by the log thread.
-    pub fn set_disk(&self, disk: DiskUsage) {
-        *self.disk.lock() = disk;
+    pub fn set_disk_usage(&self, disk: DiskUsage) {
+        *self.disk_usage.lock() = disk;
     }
 
     /// Sets the space usage measured by the garbage collector.
-    pub fn set_space(&self, space: SpaceUsage) {
+    pub fn set_log_space_usage(&self, space: LogSpaceUsage) {
         *self.space.lock() = space;
     }
 
     /// Returns the space usage last measured by the garbage collector.
-    pub fn space(&self) -> SpaceUsage {
+    pub fn log_space_usage(&self) -> LogSpaceUsage {
         *self.space.lock()
     }
 
     /// Returns the disk usage last measured by the log thread.
-    pub fn disk(&self) -> DiskUsage {
-        *self.disk.lock()
+    pub fn disk_usage(&self) -> DiskUsage {
+        *self.disk_usage.lock()
     }
 }
 
-impl Default for Health {
-    fn default() -> Health {
-        Health::new()
+impl Default for NodeHealth {
+    fn default() -> NodeHealth {
+        NodeHealth::new()
     }
 }
 
@@ -170,18 +173,18 @@ mod tests {
     /// installation's request to reopen.
     #[test]
     fn permanent_stop_overrides_reopen() {
-        let health = Health::new();
+        let health = NodeHealth::new();
         health.stop_permanently("fsync");
         health.reopen("no room");
-        assert_eq!(health.stopped().as_deref(), Some("fsync"));
+        assert_eq!(health.stop_reason().as_deref(), Some("fsync"));
         assert!(!health.wants_reopen());
 
-        let health = Health::new();
+        let health = NodeHealth::new();
         health.reopen("no room");
         assert!(health.wants_reopen());
         health.stop_permanently("fsync");
         health.stop_permanently("another");
-        assert_eq!(health.stopped().as_deref(), Some("fsync"));
+        assert_eq!(health.stop_reason().as_deref(), Some("fsync"));
         assert!(!health.wants_reopen());
     }
 }

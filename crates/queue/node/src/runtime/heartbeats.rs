@@ -1,8 +1,8 @@
-//! Coalesces the heartbeats and heartbeat responses of all groups into one frame per node per
-//! interval.
+//! Coalesces the Raft heartbeats and heartbeat responses of all groups into one gRPC message per
+//! node per interval.
 //!
-//! Each frame wakes threads on two nodes, which is most of an idle node's cost. To Raft this looks
-//! like a network that delays and drops messages, which the simulation covers.
+//! Each message wakes threads on two nodes, which is most of an idle node's cost. To Raft this
+//! looks like a network that delays and drops messages, which the simulation covers.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,15 @@ use raft::eraftpb::{Message, MessageType};
 
 /// Buffer for coalescing Raft heartbeats and their responses.
 #[derive(Default)]
-pub struct Heartbeats {
+pub struct HeartbeatBuffer {
     /// The newest heartbeat or heartbeat response for each group and peer.
     held: BTreeMap<(u32, u64), Message>,
 }
 
-impl Heartbeats {
-    /// Takes heartbeats and their responses out of a group's messages.
-    pub fn hold(&mut self, group: u32, messages: &mut Vec<Message>) {
+impl HeartbeatBuffer {
+    /// Moves heartbeats and heartbeat responses from a Raft group's outgoing `messages` into the
+    /// buffer.
+    pub fn extract_heartbeats(&mut self, group: u32, messages: &mut Vec<Message>) {
         use MessageType::{MsgHeartbeat, MsgHeartbeatResponse};
         let waits =
             |m: &mut Message| matches!(m.get_msg_type(), MsgHeartbeat | MsgHeartbeatResponse);
@@ -27,7 +28,7 @@ impl Heartbeats {
     }
 
     /// Takes all buffered heartbeats and responses, each with its Raft group.
-    pub fn take(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
+    pub fn take_buffered(&mut self) -> impl Iterator<Item = (u32, Message)> + use<> {
         let due = std::mem::take(&mut self.held).into_iter();
         due.map(|((group, _), message)| (group, message))
     }
@@ -48,20 +49,20 @@ mod tests {
 
     #[test]
     fn holds_only_newest_heartbeat_per_group_and_peer() {
-        let mut heartbeats = Heartbeats::default();
+        let mut heartbeats = HeartbeatBuffer::default();
         let urgent = [MsgAppend, MsgAppendResponse, MsgRequestVote].map(|kind| message(kind, 2, 0));
         let mut messages = vec![message(MsgHeartbeat, 2, 7), message(MsgHeartbeat, 3, 7)];
         messages.extend(urgent.clone());
-        heartbeats.hold(1, &mut messages);
+        heartbeats.extract_heartbeats(1, &mut messages);
         assert_eq!(messages, urgent);
-        heartbeats.hold(1, &mut vec![message(MsgHeartbeat, 2, 8)]);
-        heartbeats.hold(2, &mut vec![message(MsgHeartbeatResponse, 2, 0)]);
+        heartbeats.extract_heartbeats(1, &mut vec![message(MsgHeartbeat, 2, 8)]);
+        heartbeats.extract_heartbeats(2, &mut vec![message(MsgHeartbeatResponse, 2, 0)]);
 
         let held: Vec<_> = heartbeats
-            .take()
+            .take_buffered()
             .map(|(g, m)| (g, m.to, m.commit))
             .collect();
         assert_eq!(held, [(1, 2, 8), (1, 3, 7), (2, 2, 0)]);
-        assert_eq!(heartbeats.take().count(), 0);
+        assert_eq!(heartbeats.take_buffered().count(), 0);
     }
 }

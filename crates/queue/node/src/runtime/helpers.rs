@@ -6,42 +6,44 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::Health;
+use super::NodeHealth;
 use crate::config::Error;
 
-/// How long shutdown waits for helpers that use the store. Shorter than the overall thread timeout.
+/// How long shutdown waits for helper threads that use the metadata store. Shorter than the overall
+/// thread timeout.
 const HELPER_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The helpers of one node. Cheap to clone.
+/// Tracks one node's background helper threads, so that shutdown can stop them and wait for them.
+/// Cheap to clone.
 #[derive(Clone)]
-pub struct Helpers(Arc<Inner>);
+pub struct HelperThreads(Arc<HelperThreadsState>);
 
-struct Inner {
+struct HelperThreadsState {
     /// Cloned by each running helper thread, so its reference count is the number of running
     /// helpers plus one.
     alive: Arc<()>,
     closing: Arc<AtomicBool>,
-    health: Health,
+    health: NodeHealth,
 }
 
 /// Guard held by a thread or task that uses the store or the log.
-pub struct Helper {
+pub struct HelperGuard {
     _alive: Arc<()>,
     closing: Arc<AtomicBool>,
-    health: Health,
+    health: NodeHealth,
 }
 
-impl Helper {
+impl HelperGuard {
     /// Returns whether the helper should stop because the node is closing or has failed.
     pub fn should_stop(&self) -> bool {
-        self.closing.load(Ordering::Relaxed) || self.health.stopped().is_some()
+        self.closing.load(Ordering::Relaxed) || self.health.stop_reason().is_some()
     }
 }
 
-impl Helpers {
+impl HelperThreads {
     /// Creates an empty set of helpers.
-    pub fn new(health: Health) -> Helpers {
-        Helpers(Arc::new(Inner {
+    pub fn new(health: NodeHealth) -> HelperThreads {
+        HelperThreads(Arc::new(HelperThreadsState {
             alive: Arc::default(),
             closing: Arc::default(),
             health,
@@ -49,8 +51,8 @@ impl Helpers {
     }
 
     /// Returns a guard that counts as a running helper.
-    pub fn helper(&self) -> Helper {
-        Helper {
+    pub fn register_helper(&self) -> HelperGuard {
+        HelperGuard {
             _alive: self.0.alive.clone(),
             closing: self.0.closing.clone(),
             health: self.0.health.clone(),
@@ -58,7 +60,7 @@ impl Helpers {
     }
 
     /// Returns the flag that is set when helpers should stop.
-    pub fn closing(&self) -> Arc<AtomicBool> {
+    pub fn stop_flag(&self) -> Arc<AtomicBool> {
         self.0.closing.clone()
     }
 
@@ -68,7 +70,7 @@ impl Helpers {
     }
 
     /// Blocks until all helpers have stopped. Returns `false` on timeout.
-    pub fn wait(&self) -> bool {
+    pub fn wait_until_stopped(&self) -> bool {
         let until = Instant::now() + HELPER_SHUTDOWN_TIMEOUT;
         while Arc::strong_count(&self.0.alive) > 1 {
             if Instant::now() >= until {
@@ -79,16 +81,17 @@ impl Helpers {
         true
     }
 
-    /// Like [`spawn`], for a thread that uses the store or log and must be awaited on close.
+    /// Spawns a helper thread that uses the metadata store or log, and so must be awaited on close.
+    /// Its panic stops the node.
     ///
     /// # Errors
     /// [`Error::System`] if the thread cannot be created.
     pub fn spawn(
         &self,
         name: &'static str,
-        body: impl FnOnce(&Helper) + Send + 'static,
+        body: impl FnOnce(&HelperGuard) + Send + 'static,
     ) -> Result<(), Error> {
-        let helper = self.helper();
+        let helper = self.register_helper();
         spawn(name, &self.0.health, move || body(&helper)).map(drop)
     }
 }
@@ -100,11 +103,11 @@ impl Helpers {
 /// [`Error::System`] if the thread cannot be created.
 pub fn spawn(
     name: &'static str,
-    health: &Health,
+    health: &NodeHealth,
     body: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>, Error> {
-    struct Guard(&'static str, Health);
-    impl Drop for Guard {
+    struct StopNodeOnPanic(&'static str, NodeHealth);
+    impl Drop for StopNodeOnPanic {
         fn drop(&mut self) {
             if std::thread::panicking() {
                 self.1.stop_permanently(&format!(
@@ -114,7 +117,7 @@ pub fn spawn(
             }
         }
     }
-    let guard = Guard(name, health.clone());
+    let guard = StopNodeOnPanic(name, health.clone());
     let body = move || {
         let _guard = guard;
         body();
@@ -133,23 +136,23 @@ mod tests {
     /// A panicked flush must not silently leave the node with state that is never flushed again.
     #[test]
     fn helper_panic_stops_node() {
-        let health = Health::new();
-        let helpers = Helpers::new(health.clone());
+        let health = NodeHealth::new();
+        let helpers = HelperThreads::new(health.clone());
         helpers
             .spawn("flush", |_| panic!("on purpose"))
             .expect("a thread");
-        assert!(helpers.wait(), "it is over");
-        let reason = health.stopped().expect("it stopped");
+        assert!(helpers.wait_until_stopped(), "it is over");
+        let reason = health.stop_reason().expect("it stopped");
         assert!(reason.contains("the flush thread panicked"), "{reason}");
         assert!(!health.wants_reopen(), "for good");
     }
 
     #[test]
     fn a_node_that_closes_waits_for_its_helpers() {
-        let helpers = Helpers::new(Health::new());
+        let helpers = HelperThreads::new(NodeHealth::new());
         let (done, ended) = (Arc::new(AtomicBool::new(false)), helpers.clone());
         let done_flag = done.clone();
-        let body = move |helper: &Helper| {
+        let body = move |helper: &HelperGuard| {
             while !helper.should_stop() {
                 std::thread::sleep(Duration::from_millis(1));
             }
@@ -158,11 +161,12 @@ mod tests {
         };
         helpers.spawn("sweep", body).expect("a thread");
         ended.close();
-        assert!(ended.wait());
+        assert!(ended.wait_until_stopped());
         assert!(done.load(Ordering::Relaxed));
     }
 
-    /// Every thread of `runtime` is started here, so that none can panic unnoticed.
+    /// Checks that no source file under `runtime` spawns a thread directly. All must use the helper
+    /// functions, so that no thread can panic unnoticed.
     #[test]
     fn no_thread_of_the_runtime_is_started_elsewhere() {
         let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src/runtime");

@@ -8,46 +8,46 @@ use leader::ClockOffset;
 use queue::Rows;
 use tokio::task::JoinHandle;
 
-use super::Threads;
+use super::NodeThreads;
 use super::recover::RecoveredState;
 use crate::config::Config;
-use crate::event::LogEvent;
+use crate::event::LogThreadEvent;
 
 /// Opens the event history of the recovered replicas. Events lost in a crash are restored when the
 /// log entries are applied again. Blocking.
-pub(super) fn open(config: &Config, state: &mut RecoveredState) -> Arc<History> {
+pub(super) fn open_history(config: &Config, state: &mut RecoveredState) -> Arc<History> {
     let applied: BTreeMap<u32, u64> = state
         .shards
         .iter()
         .map(|(group, rows)| (group - 1, rows.applied().0))
         .collect();
-    // Cluster time does not follow forward clock jumps. Use the earlier of cluster time and wall
-    // time.
+    // Take each shard's latest time, as the earlier of cluster time and wall time, because cluster
+    // time does not follow forward clock jumps.
     let times = state.shards.values_mut().map(|rows| {
-        let time = rows.shard().time;
-        ClockOffset::stored(rows).to_wall(time).min(time.0)
+        let time = rows.shard_state().time;
+        ClockOffset::load_stored(rows).to_wall_ms(time).min(time.0)
     });
     let (settings, last_ms) = (config.history.clone(), times.max().unwrap_or(0));
     History::open(&config.dir, settings, config.shards, &applied, last_ms)
 }
 
-impl Threads {
+impl NodeThreads {
     /// Starts the history's background work.
-    pub fn start_history_upkeep(&self, config: &Config) -> JoinHandle<()> {
+    pub fn start_history_maintenance(&self, config: &Config) -> JoinHandle<()> {
         let (log, health) = (self.log.clone(), self.health.clone());
         let disk = move |bytes: u64| {
-            let _ = log.send(LogEvent::HistoryBytes(bytes));
-            let disk = health.disk();
+            let _ = log.send(LogThreadEvent::HistoryBytes(bytes));
+            let disk = health.disk_usage();
             DiskSpace {
                 limit: disk.limit,
-                available: disk.room_for_mail(),
+                available: disk.bytes_until_full(),
             }
         };
         let history = self.history.clone();
         tokio::spawn(history.run_maintenance(
             config.node,
             config.tls.clone(),
-            self.directory.watch(),
+            self.directory.watch_topology(),
             disk,
         ))
     }

@@ -1,7 +1,8 @@
-//! The log thread: the single writer of a device, for all of a node's groups.
+//! The log thread: the only writer of the on-disk Raft log, for all of a node's Raft groups.
 //!
-//! It also releases segments, since only it sees both conditions: all of a segment's entries are
-//! truncated in every group, and the last durable state flush shows no live data in it.
+//! The thread also releases log segments, since only it sees both conditions: all of a segment's
+//! entries are truncated in every group, and the last durable state flush shows no live data in the
+//! segment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU64;
@@ -9,32 +10,35 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use replica::node::FetchEntry;
+use replica::node::EntryToFetch;
 use replica::state::SegmentLiveData;
 use wal::{
-    DiskUsage, Location, LogReader, LogWriter, REMOVED_REPLICA, Segments, WriteError, WriteTask,
+    DiskUsage, LogReader, LogWriter, REMOVED_REPLICA_TRUNCATION_POINT, RecordLocation, Segments,
+    WriteError, WriteTask,
 };
 
-use crate::directory::Directory;
-use crate::event::{LogEvent, Mailboxes, RaftEvent, StateEvent};
+use crate::cluster_view::ClusterView;
+use crate::event::{LogThreadEvent, RaftThreadEvent, StateThreadEvent, ThreadMailboxes};
 use crate::runtime::BodyRepairer;
 
-/// Maximum bytes per call of the writer. About as much accumulates during a flush.
-const WRITE_BYTES_MAX: usize = 4 << 20;
+/// Maximum size in bytes of one batch of log writes. About this much data accumulates during one
+/// disk flush.
+const WRITE_BATCH_BYTES_MAX: usize = 4 << 20;
 
 /// Delay before retrying a log write that found no disk space. Completed deliveries may free log
 /// segments in the meantime.
-const NO_SPACE_PAUSE: Duration = Duration::from_millis(200);
+const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Idle time after which the log writes a durability marker for its last batch.
 const DURABILITY_MARKER_DELAY: Duration = Duration::from_millis(50);
 
-/// Divisor of the disk size that gives the default budget for log retained only for lagging
-/// followers, up to [`LOG_BUDGET_MAX`]. Beyond that a snapshot is cheaper, so long-silent followers
-/// are left behind.
+/// The disk size divided by this number is the default limit on log data retained only for lagging
+/// followers, up to [`LOG_BUDGET_MAX`]. Beyond that limit, sending a snapshot is cheaper, so the
+/// log is truncated without waiting for followers that have long been unresponsive.
 const LOG_BUDGET_DIVISOR: u64 = 10;
 
-/// Upper bound in bytes for the budget from [`LOG_BUDGET_DIVISOR`].
+/// Upper bound in bytes for the default limit on log data retained only for lagging followers. See
+/// [`LOG_BUDGET_DIVISOR`].
 const LOG_BUDGET_MAX: u64 = 20 << 30;
 
 /// Interval between disk usage checks.
@@ -45,12 +49,12 @@ pub struct LogThread {
     pub writer: LogWriter,
     pub reader: LogReader,
     pub segments: Segments,
-    pub mail: Receiver<LogEvent>,
-    pub to: Mailboxes,
-    pub directory: Directory,
-    pub health: super::Health,
+    pub events: Receiver<LogThreadEvent>,
+    pub mailboxes: ThreadMailboxes,
+    pub directory: ClusterView,
+    pub health: super::NodeHealth,
     pub body_repairer: BodyRepairer,
-    /// Live data per segment, as of the last durable state flush.
+    /// The message bodies still in use in each log segment, as of the last durable state flush.
     pub live: BTreeMap<u64, SegmentLiveData>,
     /// The index up to which each replica's state is durable, as of the last durable state flush.
     pub applied: BTreeMap<u32, u64>,
@@ -104,7 +108,7 @@ struct BlockedWrite {
 }
 
 impl LogThread {
-    /// Runs until told to stop, or until the device fails.
+    /// Runs the log thread until it receives a stop event or the disk fails.
     pub fn run(mut self) {
         let mut waiting: VecDeque<WriteTask> = VecDeque::new();
         let mut blocked: Option<BlockedWrite> = None;
@@ -123,18 +127,18 @@ impl LogThread {
                 }
                 None => next_scan.saturating_duration_since(now),
             };
-            match self.mail.recv_timeout(pause) {
+            match self.events.recv_timeout(pause) {
                 Ok(event) => {
                     if !self.handle_event(event, &mut waiting) {
-                        return self.finish(waiting);
+                        return self.flush_on_shutdown(waiting);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            while let Ok(event) = self.mail.try_recv() {
+            while let Ok(event) = self.events.try_recv() {
                 if !self.handle_event(event, &mut waiting) {
-                    return self.finish(waiting);
+                    return self.flush_on_shutdown(waiting);
                 }
             }
             if std::mem::take(&mut self.may_release) {
@@ -161,9 +165,9 @@ impl LogThread {
                 Ok(false) => {
                     let since = blocked.map_or(now, |blocked| blocked.since);
                     if now >= since + self.no_space_timeout {
-                        self.reopen();
+                        self.request_node_reopen();
                     }
-                    let again = now + NO_SPACE_PAUSE;
+                    let again = now + NO_SPACE_RETRY_DELAY;
                     blocked = Some(BlockedWrite {
                         since,
                         retry_at: again,
@@ -177,35 +181,38 @@ impl LogThread {
         }
     }
 
-    fn handle_event(&mut self, event: LogEvent, waiting: &mut VecDeque<WriteTask>) -> bool {
+    fn handle_event(&mut self, event: LogThreadEvent, waiting: &mut VecDeque<WriteTask>) -> bool {
         match event {
-            LogEvent::Write(tasks) => waiting.extend(tasks),
-            LogEvent::Truncated { group, index, term } => {
-                self.segments.set_truncated(group, (index, term));
+            LogThreadEvent::Write(tasks) => waiting.extend(tasks),
+            LogThreadEvent::Truncated { group, index, term } => {
+                self.segments.set_truncation_point(group, (index, term));
                 self.may_release = true;
             }
-            LogEvent::Durable { live, applied } => {
+            LogThreadEvent::Durable { live, applied } => {
                 self.live = live;
                 self.applied = applied;
                 self.may_release = true;
             }
-            LogEvent::ReplicaRemoved(replica) => {
+            LogThreadEvent::ReplicaRemoved(replica) => {
                 waiting.retain(|task| task.group != replica);
-                self.segments.set_truncated(replica, REMOVED_REPLICA);
+                self.segments
+                    .set_truncation_point(replica, REMOVED_REPLICA_TRUNCATION_POINT);
                 self.may_release = true;
             }
-            LogEvent::Fetch { group, id, entries } => self.fetch(group, id, &entries),
-            LogEvent::RepairBody {
+            LogThreadEvent::Fetch { group, id, entries } => {
+                self.fetch_entries_for_follower(group, id, &entries)
+            }
+            LogThreadEvent::RepairBody {
                 replica,
                 index,
                 from,
                 data,
             } => self.rewrite_body(replica, index, from, data),
-            LogEvent::Unpin(pins) => {
+            LogThreadEvent::Unpin(pins) => {
                 pins.into_iter().for_each(|pin| self.segments.unpin(pin));
                 self.may_release = true;
             }
-            LogEvent::Bodies {
+            LogThreadEvent::Bodies {
                 pin_owner: pin_owner_id,
                 replica,
                 bodies,
@@ -223,15 +230,15 @@ impl LogThread {
                 }
                 let _ = reply.send(written);
             }
-            LogEvent::MetadataBytes(bytes) => {
+            LogThreadEvent::MetadataBytes(bytes) => {
                 self.metadata_bytes = bytes;
                 self.segments.set_other_bytes(bytes + self.history_bytes);
             }
-            LogEvent::HistoryBytes(bytes) => {
+            LogThreadEvent::HistoryBytes(bytes) => {
                 self.history_bytes = bytes;
                 self.segments.set_other_bytes(bytes + self.metadata_bytes);
             }
-            LogEvent::Stop => return false,
+            LogThreadEvent::Stop => return false,
         }
         true
     }
@@ -242,7 +249,7 @@ impl LogThread {
         while !waiting.is_empty() {
             let mut bytes = 0;
             let mut batch = Vec::new();
-            while bytes < WRITE_BYTES_MAX
+            while bytes < WRITE_BATCH_BYTES_MAX
                 && let Some(task) = waiting.pop_front()
             {
                 bytes += task
@@ -261,14 +268,18 @@ impl LogThread {
                     }
                     metrics::histogram!("postroad_log_flush_seconds").record(begun.elapsed());
                     metrics::counter!("postroad_log_bytes_total").increment(bytes as u64);
-                    self.to.raft.handle(RaftEvent::Persisted(written));
+                    self.mailboxes
+                        .raft
+                        .send_and_process_inline(RaftThreadEvent::Persisted(written));
                     // Check immediately, or writes before the next scan could use the disk space
                     // reserved for recording delivery results.
                     self.check_disk_full();
                 }
                 Err(WriteError::NoSpace { written, unwritten }) => {
                     if !written.is_empty() {
-                        self.to.raft.handle(RaftEvent::Persisted(written));
+                        self.mailboxes
+                            .raft
+                            .send_and_process_inline(RaftThreadEvent::Persisted(written));
                     }
                     let left = batch
                         .into_iter()
@@ -279,30 +290,33 @@ impl LogThread {
                     }
                     return Ok(false);
                 }
-                Err(e) => return self.failed(e),
+                Err(e) => return self.filter_fatal_error(e),
             }
         }
         Ok(true)
     }
 
-    /// Writes a durability marker and the STATE records that released segments are waiting for.
-    /// These free a full disk, so they are written even while mail is blocked.
+    /// Writes a durability marker for the last batch, and the STATE log records that must be on
+    /// disk before released segments can be freed. These writes free a full disk, so they are made
+    /// even while writes of mail are blocked.
     fn write_durability_marker(&mut self) -> Result<bool, WriteError> {
-        let marked = self.writer.mark_if_idle();
-        marked.map(|()| true).or_else(|e| self.failed(e))
+        let marked = self.writer.write_durability_marker_if_idle();
+        marked
+            .map(|()| true)
+            .or_else(|e| self.filter_fatal_error(e))
     }
 
     /// Reopens the node to drop the writes blocked by a full disk, so that the recovered log can
     /// record delivery results and free space.
-    fn reopen(&self) {
+    fn request_node_reopen(&self) {
         self.health.reopen(
             "the queue's disk is full and mail that was under way stands before the settles that would free it; the \
              mail is dropped (its senders have no answer and try again)",
         );
-        self.to.raft.send(RaftEvent::Stop);
+        self.mailboxes.raft.send(RaftThreadEvent::Stop);
     }
 
-    fn failed(&self, error: WriteError) -> Result<bool, WriteError> {
+    fn filter_fatal_error(&self, error: WriteError) -> Result<bool, WriteError> {
         match error {
             WriteError::NoSpace { .. } => Ok(false),
             WriteError::Fatal(_) => Err(error),
@@ -310,10 +324,10 @@ impl LogThread {
     }
 
     /// Reads entries back for a follower that lags behind the cache.
-    fn fetch(&self, group: u32, id: u64, entries: &[FetchEntry]) {
+    fn fetch_entries_for_follower(&self, group: u32, id: u64, entries: &[EntryToFetch]) {
         let reader = self.reader.clone();
-        let raft = self.to.raft.clone();
-        let mender = self.body_repairer.clone();
+        let raft = self.mailboxes.raft.clone();
+        let repairer = self.body_repairer.clone();
         let entries = entries.to_vec();
         // Use a separate thread so that flushes do not wait for a follower's reads. Each follower
         // has one fetch at a time, which bounds the thread count.
@@ -324,7 +338,7 @@ impl LogThread {
                 let whole = reader
                     .read_entry(entry.location, group, entry.index)
                     .map(|e| (e.context, e.data))
-                    .or_else(|error| mender.fetch_entry_blocking(group, &entry, &error));
+                    .or_else(|error| repairer.fetch_entry_blocking(group, &entry, &error));
                 match whole {
                     Ok((context, data)) => read.push((entry.index, context, data)),
                     Err(error) => {
@@ -338,7 +352,7 @@ impl LogThread {
                     }
                 }
             }
-            raft.send(RaftEvent::Fetched {
+            raft.send(RaftThreadEvent::Fetched {
                 group,
                 id,
                 entries: read,
@@ -348,21 +362,21 @@ impl LogThread {
             // Report an empty result. Raft requests the entries again.
             tracing::warn!(group, %error, "cannot start a thread to read entries for a follower");
             let entries = Vec::new();
-            raft_on_error.send(RaftEvent::Fetched { group, id, entries });
+            raft_on_error.send(RaftThreadEvent::Fetched { group, id, entries });
         }
     }
 
     /// Rewrites a body fetched from another replica, pinning its segment until the durable state
     /// refers to it.
-    fn rewrite_body(&mut self, replica: u32, index: u64, from: Location, data: bytes::Bytes) {
+    fn rewrite_body(&mut self, replica: u32, index: u64, from: RecordLocation, data: bytes::Bytes) {
         match self.write_bodies(replica, &[(index, data)]) {
             Ok(written) => {
                 let Some(to) = written.first().copied() else {
                     return;
                 };
-                let pin = self.body_repairer.next_pin();
+                let pin = self.body_repairer.next_segment_pin_id();
                 self.segments.pin(pin, [to.segment]);
-                let _ = self.to.state.send(StateEvent::BodyRepaired {
+                let _ = self.mailboxes.state.send(StateThreadEvent::BodyRepaired {
                     replica,
                     index,
                     from,
@@ -379,8 +393,8 @@ impl LogThread {
         &mut self,
         replica: u32,
         bodies: &[(u64, bytes::Bytes)],
-    ) -> Result<Vec<Location>, WriteError> {
-        let written = self.writer.write_bodies(replica, bodies);
+    ) -> Result<Vec<RecordLocation>, WriteError> {
+        let written = self.writer.write_snapshot_bodies(replica, bodies);
         self.written_at = Instant::now();
         written
     }
@@ -388,12 +402,12 @@ impl LogThread {
     /// Stops the node if the write error is fatal.
     fn report_if_fatal(&self, error: &WriteError) {
         if let Some(reason) = fatal_stop_reason(error) {
-            self.to.raft.send(RaftEvent::Failed(reason));
+            self.mailboxes.raft.send(RaftThreadEvent::Failed(reason));
         }
     }
 
     fn release_unused_segments(&mut self) {
-        for segment in self.segments.truncatable() {
+        for segment in self.segments.fully_truncated_segment_ids() {
             if self.live.get(&segment).is_none_or(|live| live.count == 0) {
                 self.segments.release(segment);
             }
@@ -410,10 +424,11 @@ impl LogThread {
         metrics::gauge!("postroad_log_kept_for_followers_bytes").set(kept as f64);
         let default_budget = (disk.limit / LOG_BUDGET_DIVISOR).min(LOG_BUDGET_MAX);
         self.health
-            .set_over_budget(kept > self.budget.unwrap_or(default_budget));
+            .set_follower_log_over_budget(kept > self.budget.unwrap_or(default_budget));
     }
 
-    /// Checks whether the disk is full and publishes any change.
+    /// Returns the disk usage. If the disk became full or has room again, logs the change and
+    /// notifies the Raft thread.
     fn check_disk_full(&mut self) -> DiskUsage {
         let disk = self.segments.disk_usage();
         if self.directory.is_own_disk_full() != disk.full {
@@ -432,22 +447,24 @@ impl LogThread {
             }
         }
         if self.directory.is_own_disk_full() != disk.full {
-            self.directory.set_own_full(disk.full);
+            self.directory.set_own_disk_full(disk.full);
             let (node, full) = (self.directory.own_node_id(), disk.full);
-            self.to.raft.send(RaftEvent::Full { node, full });
+            self.mailboxes
+                .raft
+                .send(RaftThreadEvent::Full { node, full });
         }
-        self.health.set_disk(disk);
+        self.health.set_disk_usage(disk);
         disk
     }
 
     /// Writes the remaining tasks before a clean shutdown.
-    fn finish(mut self, mut waiting: VecDeque<WriteTask>) {
+    fn flush_on_shutdown(mut self, mut waiting: VecDeque<WriteTask>) {
         if let Err(error) = self.write(&mut waiting)
             && let Some(reason) = fatal_stop_reason(&error)
         {
             tracing::error!(reason, "the last write failed");
         }
-        let _ = self.writer.mark_if_idle();
+        let _ = self.writer.write_durability_marker_if_idle();
     }
 }
 

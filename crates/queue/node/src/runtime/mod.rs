@@ -1,8 +1,8 @@
 //! Starts and stops the threads and background tasks of a queue node.
 
 mod body_repair;
-mod collect_thread;
 mod control;
+mod gc_thread;
 mod handshake;
 mod health;
 mod heartbeats;
@@ -27,23 +27,25 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
-pub use body_repair::{BodyRepairer, CONCURRENT_FETCHES_MAX, FetchError, digest};
-pub use handshake::{Handshake, SeenNodes};
-pub use health::Health;
-pub use helpers::{Helper, Helpers};
+pub use body_repair::{
+    BodyFetchError, BodyRepairer, CONCURRENT_FETCHES_MAX, fetch_response_digest,
+};
+pub use handshake::{HandshakedNodes, PeerHandshake};
+pub use health::NodeHealth;
+pub use helpers::{HelperGuard, HelperThreads};
 pub use placement_sync::PlacementHandler;
-pub use queries::read_piece;
-pub use snapshots::Snapshots;
+pub use queries::read_body_piece;
+pub use snapshots::SnapshotCoordinator;
 pub use state::track_body_locations;
 
+use crate::cluster_view::ClusterView;
 use crate::config::{Config, Error};
 use crate::config_broadcaster::ConfigBroadcaster;
-use crate::directory::Directory;
-use crate::event::{Mailboxes, RaftEvent};
-use crate::mailbox::{Mailbox, Panicked};
-use crate::peer::Peers;
-use queue::control::group_of;
-use replica::collect::{BodyReader, CollectEvent};
+use crate::event::{RaftThreadEvent, ThreadMailboxes};
+use crate::mailbox::{Mailbox, WorkerPanicked};
+use crate::peer::RaftTransport;
+use queue::control::raft_group_of_replica;
+use replica::collect::{BodyReader, GcThreadEvent};
 
 /// How long shutdown waits for leadership transfers. A transfer takes milliseconds; groups that
 /// miss it hold an election.
@@ -61,63 +63,63 @@ pub enum StopReason {
 
 /// The running threads of a queue node, with the channels and handles used to communicate with
 /// them.
-pub struct Threads {
-    pub mailboxes: Mailboxes,
-    pub directory: Directory,
-    pub health: Health,
+pub struct NodeThreads {
+    pub mailboxes: ThreadMailboxes,
+    pub directory: ClusterView,
+    pub health: NodeHealth,
     pub reader: wal::LogReader,
-    pub peers: Peers,
+    pub peers: RaftTransport,
     pub orders: watch::Receiver<Option<Arc<control::PlacementOrders>>>,
     pub bodies: BodyReader,
     pub body_repairer: BodyRepairer,
     pub history: Arc<crate::history_service::History>,
-    pub log: mpsc::Sender<crate::event::LogEvent>,
-    collect: mpsc::Sender<CollectEvent>,
-    pub snapshots: Snapshots,
+    pub log: mpsc::Sender<crate::event::LogThreadEvent>,
+    collect: mpsc::Sender<GcThreadEvent>,
+    pub snapshots: SnapshotCoordinator,
     pub config_broadcaster: ConfigBroadcaster,
-    helpers: Helpers,
+    helpers: HelperThreads,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Threads {
+impl NodeThreads {
     /// Recovers the Raft log and the metadata store from disk, then starts the node's threads.
     pub async fn start(
         config: &Config,
-        handshake: &Handshake,
+        handshake: &PeerHandshake,
         no_space_timeout: Duration,
-    ) -> Result<Threads, Error> {
+    ) -> Result<NodeThreads, Error> {
         let raft = Mailbox::default();
         let (state, state_mail) = mpsc::channel();
         let (log, log_mail) = mpsc::channel();
         let (applied, applied_mail) = mpsc::channel();
-        let mail = Mailboxes {
+        let mail = ThreadMailboxes {
             state,
             raft,
             applied,
         };
-        let health = Health::new();
+        let health = NodeHealth::new();
         let cluster = bytes::Bytes::copy_from_slice(&config.cluster_id.0);
-        let directory = Directory::new(config.node, cluster, config.shards);
+        let directory = ClusterView::new(config.node, cluster, config.shards);
         directory.set_client_address(config.node, &config.advertise_client);
         directory.set_own_state_machine(config.state_machine);
         if config.upgrade_after.is_zero() {
             // All nodes run this release, so the upgrade needs no delay.
             directory.set_allowed_version(config.state_machine);
         }
-        let (recover_config, incarnation) = (config.clone(), handshake.incarnation());
+        let (recover_config, incarnation) = (config.clone(), handshake.store_incarnation());
         let recovered = tokio::task::spawn_blocking(move || {
             let mut recovered = recover::recover(&recover_config, incarnation)?;
             Ok::<_, Error>((
-                history::open(&recover_config, &mut recovered.state),
+                history::open_history(&recover_config, &mut recovered.state),
                 recovered,
             ))
         })
         .await;
         let (history, recovered) =
-            recovered.map_err(|e| recover::panic_error(config, &e.to_string()))??;
-        let helpers = Helpers::new(health.clone());
-        let stored = Arc::new(recovered.state.store.bodies());
-        let mender = BodyRepairer::new(
+            recovered.map_err(|e| recover::recovery_panic_error(config, &e.to_string()))??;
+        let helpers = HelperThreads::new(health.clone());
+        let stored = Arc::new(recovered.state.store.body_location_index());
+        let repairer = BodyRepairer::new(
             handshake.clone(),
             config.clone(),
             recovered.reader.clone(),
@@ -126,17 +128,17 @@ impl Threads {
         );
         metrics::gauge!("postroad_log_damaged_bodies").set(recovered.damaged.len() as f64);
         for it in &recovered.damaged {
-            mender.report_corrupt(group_of(it.group), it.index, it.location);
+            repairer.report_corrupt(raft_group_of_replica(it.group), it.index, it.location);
         }
         for (group, voters) in &recovered.voters {
             directory.set_voters(*group, voters.clone());
         }
-        let peers = Peers::new(&handshake.sender(), &config.tls, &directory);
-        peers.update(&handshake.addresses(config));
+        let peers = RaftTransport::new(&handshake.sender_identity(), &config.tls, &directory);
+        peers.update_peer_addresses(&handshake.peer_addresses(config));
         let (publish, orders) = watch::channel(None);
-        let control_settings = control::ControlSettings {
+        let control_settings = control::ControlGroupSettings {
             own: config.node,
-            cluster: config.cluster(),
+            cluster: config.initial_cluster_parameters(),
             initial_nodes: config.initial_cluster.keys().copied().collect(),
             seen_nodes: handshake.seen_nodes(),
             tickets: Arc::new(std::sync::atomic::AtomicU64::new(1)),
@@ -149,22 +151,22 @@ impl Threads {
         let segments = recovered.writer.segments();
         let reader = recovered.reader.clone();
         let (collect, collect_mail) = mpsc::channel();
-        let (collect_thread, bodies) = collect_thread::CollectThread::new(
+        let (collect_thread, bodies) = gc_thread::LogGcThread::new(
             &recovered,
             collect_mail,
             mail.clone(),
             health.clone(),
-            mender.clone(),
+            repairer.clone(),
             stored,
         );
-        let snapshots = Snapshots::new(
+        let snapshots = SnapshotCoordinator::new(
             &config.dir,
             reader.clone(),
             mail.raft.clone(),
             peers.clone(),
             health.clone(),
             helpers.clone(),
-            mender.clone(),
+            repairer.clone(),
         );
         let snapshots = snapshots.map_err(|source| Error::System {
             what: format!(
@@ -177,16 +179,16 @@ impl Threads {
         let durable = recovered
             .groups
             .iter()
-            .map(|(id, group)| (*id, store.durable_applied(group.log_group())))
+            .map(|(id, group)| (*id, store.durable_applied_index(group.log_group_id())))
             .collect();
         let raft_thread = raft_thread::RaftThread {
             durable_applied: durable,
             groups: recovered.groups,
             ticks: ticks::TickScheduler::new(Instant::now()),
-            heartbeats: heartbeats::Heartbeats::default(),
+            heartbeats: heartbeats::HeartbeatBuffer::default(),
             applied_updates: applied_mail,
             stopping: false,
-            state_outbox: state_outbox::StateOutbox::new(mail.state.clone()),
+            state_outbox: state_outbox::StateEventBuffer::new(mail.state.clone()),
             led_groups: std::collections::BTreeSet::new(),
             log: log.clone(),
             peers: peers.clone(),
@@ -200,13 +202,13 @@ impl Threads {
             writer: recovered.writer,
             reader: reader.clone(),
             segments,
-            mail: log_mail,
-            to: mail.clone(),
+            events: log_mail,
+            mailboxes: mail.clone(),
             directory: directory.clone(),
             health: health.clone(),
-            body_repairer: mender.clone(),
-            live: recovered.state.store.segments_live(),
-            applied: recovered.state.store.all_applied(),
+            body_repairer: repairer.clone(),
+            live: recovered.state.store.live_data_by_segment(),
+            applied: recovered.state.store.durable_applied_indexes(),
             may_release: true,
             budget: config.retention.log_bytes,
             write_throttle: config
@@ -235,11 +237,11 @@ impl Threads {
             helpers.clone(),
         )?;
         let (header_reader, header_answers) = (bodies.clone(), mail.state.clone());
-        let header_mender = mender.clone();
+        let header_repairer = repairer.clone();
         let (raft_mail, raft_health) = (mail.raft.clone(), health.clone());
         let threads = vec![
             helpers::spawn("raft", &health, move || {
-                if raft_mail.run(raft_thread) == Err(Panicked) {
+                if raft_mail.run_worker_thread(raft_thread) == Err(WorkerPanicked) {
                     raft_health
                         .stop_permanently("Raft panicked; its message stands above in the log");
                 }
@@ -250,13 +252,13 @@ impl Threads {
             helpers::spawn("headers", &health, move || {
                 queries::read_headers(
                     &header_reader,
-                    &header_mender,
+                    &header_repairer,
                     &header_reads,
                     &header_answers,
                 );
             })?,
         ];
-        Ok(Threads {
+        Ok(NodeThreads {
             mailboxes: mail,
             directory,
             health,
@@ -264,7 +266,7 @@ impl Threads {
             peers,
             orders,
             bodies,
-            body_repairer: mender,
+            body_repairer: repairer,
             history,
             log,
             collect,
@@ -278,16 +280,19 @@ impl Threads {
     /// Stops the node's threads and waits for them to exit. If `hand_over` is set, first transfers
     /// Raft leadership to other nodes where possible.
     pub async fn shutdown(self, hand_over: bool) -> Result<StopReason, Error> {
-        if hand_over && self.health.stopped().is_none() {
-            self.mailboxes.raft.send(RaftEvent::HandOver);
+        if hand_over && self.health.stop_reason().is_none() {
+            self.mailboxes.raft.send(RaftThreadEvent::HandOver);
             let until = Instant::now() + LEADERSHIP_TRANSFER_TIMEOUT;
-            while Instant::now() < until && self.directory.leads_any() {
+            while Instant::now() < until && self.directory.leads_any_group() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
-        self.mailboxes.raft.send(RaftEvent::Stop);
-        let _ = self.mailboxes.state.send(crate::event::StateEvent::Stop);
-        let _ = self.collect.send(CollectEvent::Stop);
+        self.mailboxes.raft.send(RaftThreadEvent::Stop);
+        let _ = self
+            .mailboxes
+            .state
+            .send(crate::event::StateThreadEvent::Stop);
+        let _ = self.collect.send(GcThreadEvent::Stop);
         let (threads, snapshots, helpers) = (self.threads, self.snapshots, self.helpers);
         let history = self.history;
         let joined = tokio::task::spawn_blocking(move || {
@@ -296,7 +301,7 @@ impl Threads {
             for thread in threads {
                 let _ = thread.join();
             }
-            let ended = helpers.wait();
+            let ended = helpers.wait_until_stopped();
             history.close() && ended
         });
         let ended = match tokio::time::timeout(THREAD_SHUTDOWN_TIMEOUT, joined).await {
@@ -309,9 +314,9 @@ impl Threads {
             // Exit rather than reopen the log while a thread may still be writing to it.
             let hangs =
                 "its threads do not end: the disk does not answer. Check the device".to_owned();
-            return Err(Error::Stopped(self.health.stopped().unwrap_or(hangs)));
+            return Err(Error::Stopped(self.health.stop_reason().unwrap_or(hangs)));
         }
-        match self.health.stopped() {
+        match self.health.stop_reason() {
             Some(_) if self.health.wants_reopen() => Ok(StopReason::Reopen),
             Some(reason) => Err(Error::Stopped(reason)),
             None => Ok(StopReason::Shutdown),

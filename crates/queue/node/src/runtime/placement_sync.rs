@@ -11,38 +11,38 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use leader::GroupOrder;
+use leader::GroupPlacementOrder;
 use proto::v1;
-use queue::control::{CONTROL_GROUP, Placement};
+use queue::control::{CONTROL_GROUP, GroupPlacement};
 use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::{oneshot, watch};
 use tonic::transport::Channel;
 
-use super::Handshake;
+use super::PeerHandshake;
 use super::control::PlacementOrders;
 use crate::config::Config;
-use crate::event::{Mailboxes, RaftEvent, StateEvent};
-use crate::peer::Peers;
+use crate::event::{RaftThreadEvent, StateThreadEvent, ThreadMailboxes};
+use crate::peer::RaftTransport;
 use crate::peer::{self, PeerError};
 
 /// Interval at which the control group's leader sends replica placements to all nodes. Nodes learn
 /// of a change within this time. Each request is a few kilobytes.
-const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+const PLACEMENT_SYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for a node's response to a placement request. A node that times out is retried at a
 /// later interval.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+const PLACEMENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Handles placement requests from the control group's leader.
 #[derive(Clone)]
 pub struct PlacementHandler {
     /// This node's identity and its known peers.
-    pub handshake: Handshake,
+    pub handshake: PeerHandshake,
     /// Mailboxes of the node's threads.
-    pub mailboxes: Mailboxes,
+    pub mailboxes: ThreadMailboxes,
     /// The streams to other nodes.
-    pub peers: Peers,
-    /// Group leaders and node addresses.
-    pub directory: crate::directory::Directory,
+    pub peers: RaftTransport,
+    /// This node's view of the Raft group leaders and node addresses.
+    pub directory: crate::cluster_view::ClusterView,
     /// This node's message history. A node may leave the cluster only after it has handed its
     /// history over to other nodes.
     pub history: Arc<crate::history_service::History>,
@@ -51,8 +51,8 @@ pub struct PlacementHandler {
 impl PlacementHandler {
     /// Applies a request from the control group's leader and returns this node's status.
     pub async fn handle(&self, name: &str, request: &v1::SteerRequest) -> v1::SteerReport {
-        let mut report = self.handshake.report();
-        if let Err(refusal) = self.handshake.apply_steer_request(name, request) {
+        let mut report = self.handshake.status_report();
+        if let Err(refusal) = self.handshake.apply_placement_request(name, request) {
             report.refusal = refusal.to_string();
             return report;
         }
@@ -63,33 +63,37 @@ impl PlacementHandler {
                 .map(|node| (node.node, f(node)))
                 .collect()
         };
-        self.peers.update(&of(|node| node.peer_address.clone()));
+        self.peers
+            .update_peer_addresses(&of(|node| node.peer_address.clone()));
         self.directory
             .set_nodes(&of(|node| node.client_address.clone()));
         self.directory.set_allowed_version(request.state_machine);
         let orders = request.groups.iter().map(group_order_from_wire).collect();
-        let _ = self.mailboxes.state.send(StateEvent::Orders(orders));
+        let _ = self.mailboxes.state.send(StateThreadEvent::Orders(orders));
         let (to, replicas) = oneshot::channel();
-        self.mailboxes.raft.handle(RaftEvent::Report(to));
-        if let Ok(Ok(replicas)) = tokio::time::timeout(RESPONSE_TIMEOUT, replicas).await {
+        self.mailboxes
+            .raft
+            .send_and_process_inline(RaftThreadEvent::Report(to));
+        if let Ok(Ok(replicas)) = tokio::time::timeout(PLACEMENT_RESPONSE_TIMEOUT, replicas).await {
             report.replicas = replicas;
         }
         report.has_history = !self.history.is_empty();
         report.full = self.directory.is_own_disk_full();
         report.state_machine = self.directory.own_state_machine();
-        (report.clients_state_machine, report.old_clients) = self.directory.client_versions();
+        (report.clients_state_machine, report.old_clients) =
+            self.directory.min_version_and_outdated_clients();
         report
     }
 }
 
-fn group_order_from_wire(wire: &v1::GroupOrder) -> GroupOrder {
-    GroupOrder {
+fn group_order_from_wire(wire: &v1::GroupOrder) -> GroupPlacementOrder {
+    GroupPlacementOrder {
         group: wire.group,
-        placement: Placement {
+        placement: GroupPlacement {
             version: wire.version,
             voters: wire.voters.iter().copied().collect(),
             leader: wire.leader,
-            ..Placement::default()
+            ..GroupPlacement::default()
         },
         settled: wire.settled,
         initial_voters: wire.first.clone(),
@@ -121,7 +125,7 @@ pub async fn run_placement_sync(
                 continue;
             }
             let mut request = now.request.clone();
-            let sender = handler.handshake.sender();
+            let sender = handler.handshake.sender_identity();
             request.from_node = sender.node;
             request.from_incarnation = sender.incarnation;
             request.to_node = *node;
@@ -130,62 +134,67 @@ pub async fn run_placement_sync(
             let task = if node == config.node {
                 tokio::spawn(async move {
                     let report = handler.handle(&node.to_string(), &request).await;
-                    forward_report(&handler, node, began, Ok(report));
+                    forward_node_report(&handler, node, began, Ok(report));
                 })
             } else {
                 let channel = match channels.get(&node) {
                     Some((_, channel)) => Ok(channel.clone()),
-                    None => connect(&config, node, address),
+                    None => connect_to_node(&config, node, address),
                 };
                 if let Ok(channel) = &channel {
                     channels.insert(node, (address.clone(), channel.clone()));
                 }
                 tokio::spawn(async move {
                     let report = match channel {
-                        Ok(channel) => send_request(channel, request).await,
+                        Ok(channel) => send_placement_request(channel, request).await,
                         Err(error) => Err(error),
                     };
-                    forward_report(&handler, node, began, report);
+                    forward_node_report(&handler, node, began, report);
                 })
             };
             in_flight.insert(node, task);
         }
-        tokio::time::sleep(ROUND_INTERVAL).await;
+        tokio::time::sleep(PLACEMENT_SYNC_INTERVAL).await;
     }
 }
 
 /// Why the control group's leader could not get a status report from a node.
 #[derive(Debug, thiserror::Error)]
 pub enum PlacementSyncError {
-    /// No connection can be made.
+    /// The connection to the node could not be set up.
     #[error(transparent)]
     Peer(#[from] PeerError),
-    /// The call failed.
+    /// The gRPC call to the node returned an error status.
     #[error("{}", rpc::client::describe_status(.0))]
     Status(Box<tonic::Status>),
     /// The node did not respond in time.
-    #[error("no answer within {} s", RESPONSE_TIMEOUT.as_secs())]
+    #[error("no answer within {} s", PLACEMENT_RESPONSE_TIMEOUT.as_secs())]
     Timeout,
 }
 
-fn connect(config: &Config, node: u64, address: &str) -> Result<Channel, PlacementSyncError> {
-    let connector = rpc::tls::Connector::to_node(config.tls.clone(), &node.to_string());
-    Ok(peer::endpoint(address)?.connect_with_connector_lazy(connector))
+fn connect_to_node(
+    config: &Config,
+    node: u64,
+    address: &str,
+) -> Result<Channel, PlacementSyncError> {
+    let connector =
+        rpc::tls::QueueTlsConnector::pinned_to_node(config.tls.clone(), &node.to_string());
+    Ok(peer::peer_endpoint(address)?.connect_with_connector_lazy(connector))
 }
 
-async fn send_request(
+async fn send_placement_request(
     channel: Channel,
     request: v1::SteerRequest,
 ) -> Result<v1::SteerReport, PlacementSyncError> {
     let mut client = PeerClient::new(channel);
-    match tokio::time::timeout(RESPONSE_TIMEOUT, client.steer(request)).await {
+    match tokio::time::timeout(PLACEMENT_RESPONSE_TIMEOUT, client.steer(request)).await {
         Ok(Ok(report)) => Ok(report.into_inner()),
         Ok(Err(status)) => Err(PlacementSyncError::Status(Box::new(status))),
         Err(_) => Err(PlacementSyncError::Timeout),
     }
 }
 
-fn forward_report(
+fn forward_node_report(
     handler: &PlacementHandler,
     node: u64,
     sent_at: Instant,
@@ -195,11 +204,11 @@ fn forward_report(
     if let Some(control) = replicas.find(|replica| replica.group == CONTROL_GROUP) {
         handler
             .directory
-            .confirm_control(node, control.term, sent_at);
+            .record_control_replica_term(node, control.term, sent_at);
     }
     let report = report.map(Box::new);
     let _ = handler
         .mailboxes
         .state
-        .send(StateEvent::NodeReport { node, report });
+        .send(StateThreadEvent::NodeReport { node, report });
 }

@@ -14,7 +14,7 @@ const MARKER_FILE: &str = "QUARANTINED";
 ///
 /// # Errors
 /// [`Error::Identity`] with the recorded reason.
-pub fn check(dir: &Path) -> Result<(), Error> {
+pub fn check_not_quarantined(dir: &Path) -> Result<(), Error> {
     let path = dir.join(MARKER_FILE);
     // The content may be corrupt. Only the file's existence matters, so decode the reason lossily.
     match fs::read(&path) {
@@ -52,14 +52,15 @@ mod tests {
     #[test]
     fn quarantine_persists_and_reports_reason() {
         let dir = tempfile::tempdir().expect("a directory");
-        check(dir.path()).expect("nothing is wrong with it");
+        check_not_quarantined(dir.path()).expect("nothing is wrong with it");
         write_marker(dir.path(), "its rows differ from those of nodes [2, 3]");
-        let refused = check(dir.path()).expect_err("it was put aside");
+        let refused = check_not_quarantined(dir.path()).expect_err("it was put aside");
         assert!(refused.to_string().contains("nodes [2, 3]"), "{refused}");
         let mut rotten = b"its rows differ from those of nodes [2, 3]".to_vec();
         rotten[4] ^= 0x80;
         fs::write(dir.path().join(MARKER_FILE), rotten).expect("it is written");
-        let refused = check(dir.path()).expect_err("no text, and put aside all the same");
+        let refused =
+            check_not_quarantined(dir.path()).expect_err("no text, and put aside all the same");
         assert!(refused.to_string().contains("nodes [2, 3]"), "{refused}");
     }
 }

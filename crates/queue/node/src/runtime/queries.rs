@@ -7,23 +7,23 @@ pub mod tenant;
 use std::sync::mpsc::{Receiver, Sender};
 
 use bytes::{Bytes, BytesMut};
-use leader::BodyPiece;
+use leader::BodyExtentLocation;
 use leader::{PendingHeaderRead, ShardRows};
 use proto::v1;
-use queue::view::{self, Filter, MessageDetails, StateName};
+use queue::view::{self, ItemFilter, ItemStateKind, MessageDetails};
 use queue::{Item, ItemId, ItemState, Message, MessageOutcome, RecipientResult, Timestamp};
 use replica::collect::{BodyReadError, BodyReader};
-use replica::wire::log::{message_id, to_item_ref};
+use replica::wire::log::{parse_message_id, to_item_ref};
 
-use crate::event::{ShardRequest, StateEvent};
-use crate::runtime::{BodyRepairer, FetchError};
+use crate::event::{ShardRequest, StateThreadEvent};
+use crate::runtime::{BodyFetchError, BodyRepairer};
 pub use rate_limited::LeaderView;
 
 /// Default number of items or destinations per response.
 const DEFAULT_PAGE_SIZE: usize = 1_000;
 
 impl ShardRequest {
-    /// Returns the shard being queried.
+    /// Returns the ID of the shard that the request queries.
     pub fn shard(&self) -> u32 {
         match self {
             ShardRequest::Summary(r, _) => r.shard,
@@ -37,7 +37,7 @@ impl ShardRequest {
 
     /// Responds with a redirect to the leader. Send errors are ignored because the caller may have
     /// disconnected.
-    pub fn not_leader(self, leader_address: String) {
+    pub fn reply_not_leader(self, leader_address: String) {
         let not_leader = Some(v1::NotLeader {
             leader_address: leader_address.clone(),
         });
@@ -58,7 +58,7 @@ impl ShardRequest {
                 not_leader,
                 ..Default::default()
             })),
-            ShardRequest::TenantScoped(_, question) => question.not_leader(leader_address),
+            ShardRequest::TenantScoped(_, question) => question.reply_not_leader(leader_address),
             ShardRequest::Locate(_, to) => drop(to.send(Err(leader_address))),
         }
     }
@@ -66,12 +66,12 @@ impl ShardRequest {
 
 /// Answers a read-only shard query on its reply channel. Ignores `Act` and `TenantScoped` requests,
 /// which the caller handles.
-pub fn answer(query: ShardRequest, rows: &mut impl ShardRows, leader_view: &LeaderView<'_>) {
+pub fn answer_query(query: ShardRequest, rows: &mut impl ShardRows, leader_view: &LeaderView<'_>) {
     match query {
         ShardRequest::Summary(request, to) => drop(to.send(summary(&request, rows, leader_view))),
         ShardRequest::List(request, to) => drop(to.send(list(&request, rows, leader_view))),
-        ShardRequest::Show(request, to) => drop(to.send(show(&request, rows, leader_view))),
-        ShardRequest::Locate(request, to) => drop(to.send(Ok(locate(&request, rows)))),
+        ShardRequest::Show(request, to) => drop(to.send(show_message(&request, rows, leader_view))),
+        ShardRequest::Locate(request, to) => drop(to.send(Ok(locate_body_range(&request, rows)))),
         ShardRequest::Act(..) | ShardRequest::TenantScoped(..) => {}
     }
 }
@@ -92,7 +92,7 @@ fn summary(
     let from =
         (!request.from.is_empty()).then(|| message::Destination::from_canonical(&request.from));
     let summary = view::summary(rows, from.as_ref(), page_size(request.limit));
-    let limited = live.limited_counts(rows);
+    let limited = live.rate_limited_counts(rows);
     let all_limited: u64 = limited.values().sum();
     let destinations = summary.destinations.iter().map(|(destination, counts)| {
         let limited = limited.get(destination).copied().unwrap_or(0);
@@ -127,8 +127,8 @@ fn list(
     let wire = request.filter.clone().unwrap_or_default();
     let some = |text: String| (!text.is_empty()).then_some(text);
     let time = |ms: u64| (ms > 0).then_some(Timestamp(ms));
-    let filter = Filter {
-        message: message_id(&wire.message).ok(),
+    let filter = ItemFilter {
+        message: parse_message_id(&wire.message).ok(),
         sender: some(wire.sender).map(normalize_address),
         recipient: some(wire.recipient).map(normalize_address),
         destination: some(wire.destination).map(|d| match message::Host::parse(&d) {
@@ -140,21 +140,21 @@ fn list(
             // "Waiting" also matches leased items that are blocked by a rate limit, so this filter
             // is applied after the listing.
             "Waiting" => None,
-            "Leased" => Some(StateName::Leased),
-            "Held" => Some(StateName::Held),
-            "Settled" => Some(StateName::Settled),
+            "Leased" => Some(ItemStateKind::Leased),
+            "Held" => Some(ItemStateKind::Held),
+            "Settled" => Some(ItemStateKind::Settled),
             _ => None,
         },
         arrived_until: time(wire.arrived_until_ms),
         expires_until: time(
             live.leader
                 .clock_offset()
-                .to_cluster(wire.expires_until_ms)
+                .to_cluster_time(wire.expires_until_ms)
                 .0,
         ),
     };
-    let after = replica::wire::log::item_ref(request.after.clone()).ok();
-    let list = view::list(rows, &filter, after, page_size(request.limit));
+    let after = replica::wire::log::item_id_from_wire(request.after.clone()).ok();
+    let list = view::list_items(rows, &filter, after, page_size(request.limit));
     let mut items = Vec::with_capacity(list.items.len());
     for l in &list.items {
         let recipients = l.recipients.iter().map(ToString::to_string).collect();
@@ -190,7 +190,10 @@ fn item_summary(
     live: &LeaderView<'_>,
 ) -> v1::ItemSummary {
     let waits = matches!(item.state, ItemState::Waiting { .. });
-    let pause = live.leader.item_pause(item, message).filter(|_| waits);
+    let pause = live
+        .leader
+        .item_pause_status(item, message)
+        .filter(|_| waits);
     let (paused_until, paused) = pause.unwrap_or_default();
     let (state, due_ms, reason) = match &item.state {
         ItemState::Waiting { due } if item.reason.is_empty() && item.lost_attempts > 0 => {
@@ -216,8 +219,8 @@ fn item_summary(
         return_path: message.return_path.to_string(),
         size: message.size,
         arrived_ms: message.arrived.0,
-        due_ms: offset.to_wall(Timestamp(due_ms)),
-        expires_ms: offset.to_wall(message.expires),
+        due_ms: offset.to_wall_ms(Timestamp(due_ms)),
+        expires_ms: offset.to_wall_ms(message.expires),
         attempts: item.attempts,
         reason,
         recipients: Vec::new(),
@@ -225,10 +228,10 @@ fn item_summary(
         recipient_count: item.recipients_left,
         node: node.unwrap_or_default().to_owned(),
         paused: paused.to_string(),
-        paused_until_ms: offset.to_wall(paused_until),
+        paused_until_ms: offset.to_wall_ms(paused_until),
         limit: String::new(),
     };
-    live.add_limit(id, item, &mut summary);
+    live.add_rate_limit_to_summary(id, item, &mut summary);
     summary
 }
 
@@ -246,15 +249,15 @@ fn deferral_reason(item: &Item, last: Option<&RecipientResult>) -> String {
     }
 }
 
-fn show(
+fn show_message(
     request: &v1::ShowRequest,
     rows: &mut impl ShardRows,
     live: &LeaderView<'_>,
 ) -> v1::ShowResponse {
-    let Ok(id) = message_id(&request.message) else {
+    let Ok(id) = parse_message_id(&request.message) else {
         return v1::ShowResponse::default();
     };
-    match view::show(rows, id) {
+    match view::message_details(rows, id) {
         MessageDetails::Unknown => v1::ShowResponse::default(),
         MessageDetails::Finished(row) => {
             let finished = match row.outcome {
@@ -297,9 +300,13 @@ fn show(
     }
 }
 
-/// Returns the log locations of a body range, or nothing if the message no longer exists.
-fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiece> {
-    let Ok(id) = message_id(&request.message) else {
+/// Returns the log locations of the requested byte range of a message body. The result is empty if
+/// the message no longer exists.
+fn locate_body_range(
+    request: &v1::FetchRequest,
+    rows: &mut impl ShardRows,
+) -> Vec<BodyExtentLocation> {
+    let Ok(id) = parse_message_id(&request.message) else {
         return Vec::new();
     };
     let Some(message) = rows.messages().get(&id) else {
@@ -316,10 +323,10 @@ fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiec
         if length == 0 {
             break;
         }
-        let Some(location) = rows.locate(extent.index) else {
+        let Some(location) = rows.locate_log_entry(extent.index) else {
             return Vec::new();
         };
-        pieces.push(BodyPiece {
+        pieces.push(BodyExtentLocation {
             index: extent.index,
             location,
             offset: extent.offset + skip,
@@ -331,15 +338,15 @@ fn locate(request: &v1::FetchRequest, rows: &mut impl ShardRows) -> Vec<BodyPiec
     pieces
 }
 
-/// Reads a piece of a body. Blocking.
+/// Reads one contiguous piece of a message body from the log. Blocking.
 ///
 /// # Errors
 /// The message has left the queue, or the disk read failed. The error includes the expected
 /// location.
-pub fn read_piece(
+pub fn read_body_piece(
     reader: &BodyReader,
     group: u32,
-    piece: &BodyPiece,
+    piece: &BodyExtentLocation,
 ) -> Result<Bytes, BodyReadError> {
     let (offset, length) = (piece.offset as u32, piece.length as u32);
     reader.read_data(piece.location, group, piece.index, offset, length)
@@ -348,14 +355,14 @@ pub fn read_piece(
 /// Reads a complete body, fetching locally unreadable pieces from another replica.
 fn read_body(
     reader: &BodyReader,
-    mender: &BodyRepairer,
+    repairer: &BodyRepairer,
     group: u32,
-    pieces: &[BodyPiece],
-) -> Result<Bytes, FetchError> {
+    pieces: &[BodyExtentLocation],
+) -> Result<Bytes, BodyFetchError> {
     let mut all = BytesMut::new();
     for piece in pieces {
-        let read = read_piece(reader, group, piece)
-            .or_else(|unread| mender.fetch_piece_blocking(group, piece, &unread))?;
+        let read = read_body_piece(reader, group, piece)
+            .or_else(|unread| repairer.fetch_body_range_blocking(group, piece, &unread))?;
         all.extend_from_slice(&read);
     }
     Ok(all.freeze())
@@ -363,7 +370,7 @@ fn read_body(
 
 /// A request to read a message header for a DSN: the Raft group, the leader's operation that waits
 /// for the header, and the header's location in the log.
-pub type HeaderRead = (u32, PendingHeaderRead, Vec<BodyPiece>);
+pub type HeaderReadRequest = (u32, PendingHeaderRead, Vec<BodyExtentLocation>);
 
 /// Reads message headers sequentially, so that a burst of failures in an old backlog does not spawn
 /// a burst of threads. The queue is bounded by the node's limit on concurrent settle requests.
@@ -372,12 +379,12 @@ pub type HeaderRead = (u32, PendingHeaderRead, Vec<BodyPiece>);
 /// state thread.
 pub fn read_headers(
     reader: &BodyReader,
-    mender: &BodyRepairer,
-    from: &Receiver<HeaderRead>,
-    to: &Sender<StateEvent>,
+    repairer: &BodyRepairer,
+    from: &Receiver<HeaderReadRequest>,
+    to: &Sender<StateThreadEvent>,
 ) {
     while let Ok((group, pending, pieces)) = from.recv() {
-        let header = read_body(reader, mender, group, &pieces).unwrap_or_else(|error| {
+        let header = read_body(reader, repairer, group, &pieces).unwrap_or_else(|error| {
             tracing::warn!(
                 group,
                 error = error.to_string(),
@@ -385,6 +392,6 @@ pub fn read_headers(
             );
             Bytes::new()
         });
-        let _ = to.send(StateEvent::HeaderRead(pending, header));
+        let _ = to.send(StateThreadEvent::HeaderRead(pending, header));
     }
 }

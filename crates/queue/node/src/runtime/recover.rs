@@ -6,13 +6,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use queue::control::{Placement, initial_placements};
+use queue::control::{GroupPlacement, initial_placements};
 
-use super::body_repair::DAMAGED_MAX;
-use crate::config::{Config, Error, InitialState};
-use queue::control::{group_of, log_group, node_of, peer_of};
-use replica::collect::BodyIndex as _;
-use replica::node::{Group, GroupConfig, Membership};
+use super::body_repair::TRACKED_CORRUPT_BODIES_MAX;
+use crate::config::{BootstrapMode, Config, Error};
+use queue::control::{log_group, node_of_peer, peer_id_of_replica, raft_group_of_replica};
+use replica::collect::BodyLocationIndex as _;
+use replica::node::{GroupConfig, Membership, RaftGroup};
 use replica::state::{GroupState, MetadataStore, StoreConfig, StoreError};
 use replica::storage::{CacheBudget, GroupLog, LogGapError};
 use wal::{
@@ -20,14 +20,14 @@ use wal::{
 };
 
 /// Size in bytes of the entry cache shared by all groups on a node.
-const CACHE_BYTES: usize = 64 << 20;
+const ENTRY_CACHE_BYTES: usize = 64 << 20;
 
 /// Number of body location records read per batch when scanning for bodies in missing log segments.
 const SCAN_BATCH_ROWS: usize = 4_096;
 
 /// Reserved replica ID that is recorded as removed to mark a data directory as initialized. No Raft
 /// group uses this ID.
-const INITIALIZED_MARKER: u32 = u32::MAX;
+const INITIALIZED_MARKER_REPLICA_ID: u32 = u32::MAX;
 
 /// The state recovered from disk that the state thread starts with.
 pub struct RecoveredState {
@@ -42,17 +42,17 @@ pub struct RecoveredState {
 }
 
 /// The result of recovering a node.
-pub struct Recovered {
+pub struct RecoveredNode {
     pub writer: LogWriter,
     pub reader: LogReader,
-    pub groups: BTreeMap<u32, Group>,
+    pub groups: BTreeMap<u32, RaftGroup>,
     pub voters: BTreeMap<u32, Vec<u64>>,
     pub state: RecoveredState,
     /// Damaged entries, to be fetched from another replica if needed.
     pub damaged: Vec<DamagedEntry>,
 }
 
-/// Initializes the log of a store that joins the cluster for the first time. Blocking.
+/// Initializes the Raft log of a node that joins the cluster for the first time. Blocking.
 pub fn initialize_log(config: &Config, incarnation: u128) -> Result<(), Error> {
     create_initial_replicas(
         config,
@@ -82,9 +82,9 @@ fn log_config(config: &Config, incarnation: u128) -> LogConfig {
 ///
 /// # Errors
 /// [`Error::Damaged`]: acknowledged data is corrupt or missing. The message says what and where.
-pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
+pub fn recover(config: &Config, incarnation: u128) -> Result<RecoveredNode, Error> {
     open(config, incarnation).map_err(|error| match error {
-        Error::Log(error) if error.is_damage() => Error::Damaged {
+        Error::Log(error) if error.is_data_loss() => Error::Damaged {
             node: config.node,
             source: Box::new(Error::Log(error)),
         },
@@ -100,7 +100,7 @@ pub fn recover(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
 }
 
 /// Builds the error for a panic during recovery. The metadata store may panic on corrupt files.
-pub fn panic_error(config: &Config, panic_message: &str) -> Error {
+pub fn recovery_panic_error(config: &Config, panic_message: &str) -> Error {
     let text = format!(
         "recovery of {} failed ({panic_message}; its message stands above): what is on the disk cannot be used. Keep the directory for \
          inspection, remove this node from the cluster and add a new node id on an empty directory; the other replicas \
@@ -115,9 +115,9 @@ pub fn panic_error(config: &Config, panic_message: &str) -> Error {
 
 /// Opens the metadata before the log, because the applied indexes determine which log damage is
 /// repairable.
-fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
+fn open(config: &Config, incarnation: u128) -> Result<RecoveredNode, Error> {
     let store = MetadataStore::open(&config.dir, StoreConfig::default())?;
-    let replicas = store.replicas()?;
+    let replicas = store.replica_placement_versions()?;
     if replicas.is_empty() {
         return Err(Error::Recovered(format!(
             "{}: the metadata are empty, but this store took part in the cluster: nobody knows what it held. Keep the \
@@ -132,7 +132,9 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
         .collect();
     let here = || made_at.keys().copied();
     let mut log_config = log_config(config, incarnation);
-    log_config.applied = here().map(|id| (id, store.durable_applied(id))).collect();
+    log_config.applied = here()
+        .map(|id| (id, store.durable_applied_index(id)))
+        .collect();
     log_config.replicas = Some(here().collect());
     let dir = config.dir.join("log");
     let (mut writer, reader, mut found) = Log::open(&dir, log_config)?;
@@ -148,17 +150,20 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     found
         .damaged
         .extend(find_bodies_in_missing_segments(&store, &writer)?);
-    let budget = CacheBudget::new(CACHE_BYTES);
+    let budget = CacheBudget::new(ENTRY_CACHE_BYTES);
     let mut groups = BTreeMap::new();
     let mut voters = BTreeMap::new();
     let mut rows = BTreeMap::new();
     for replica in here() {
-        let id = group_of(replica);
-        let state = store.group(replica)?;
+        let id = raft_group_of_replica(replica);
+        let state = store.load_group_state(replica)?;
         let recovered = found.groups.entry(replica).or_default();
-        finish_install(&store, replica, state.applied(), recovered, &mut writer)?;
+        finish_snapshot_install(&store, replica, state.applied(), recovered, &mut writer)?;
         let members = read_membership(&state)?;
-        voters.insert(id, members.voters.iter().map(|p| node_of(*p)).collect());
+        voters.insert(
+            id,
+            members.voters.iter().map(|p| node_of_peer(*p)).collect(),
+        );
         let group = build_raft_group(
             config,
             replica,
@@ -175,9 +180,9 @@ fn open(config: &Config, incarnation: u128) -> Result<Recovered, Error> {
     let gone = replicas.iter().filter(|(_, made_at)| made_at.is_none());
     let gone = gone
         .map(|(id, _)| *id)
-        .filter(|id| *id != INITIALIZED_MARKER)
+        .filter(|id| *id != INITIALIZED_MARKER_REPLICA_ID)
         .collect();
-    Ok(Recovered {
+    Ok(RecoveredNode {
         writer,
         reader,
         groups,
@@ -204,7 +209,7 @@ fn find_bodies_in_missing_segments(
     writer: &LogWriter,
 ) -> Result<Vec<DamagedEntry>, StoreError> {
     let there: BTreeSet<u64> = writer.segments().list().iter().map(|it| it.id).collect();
-    let mut missing = store.segments_live();
+    let mut missing = store.live_data_by_segment();
     missing.retain(|segment, _| !there.contains(segment));
     let mut damaged = Vec::new();
     if missing.is_empty() {
@@ -219,10 +224,10 @@ fn find_bodies_in_missing_segments(
              Check the disk, and find out what removed the file"
         );
     }
-    let bodies = store.bodies();
+    let bodies = store.body_location_index();
     let mut from = (0, 0);
     loop {
-        let rows = bodies.rows(from, SCAN_BATCH_ROWS)?;
+        let rows = bodies.list_locations(from, SCAN_BATCH_ROWS)?;
         let Some(&(replica, index, _)) = rows.last() else {
             return Ok(damaged);
         };
@@ -237,7 +242,7 @@ fn find_bodies_in_missing_segments(
             location,
             is_copy: true,
         }));
-        if damaged.len() >= DAMAGED_MAX {
+        if damaged.len() >= TRACKED_CORRUPT_BODIES_MAX {
             return Ok(damaged);
         }
     }
@@ -254,7 +259,7 @@ fn log_torn_tail(recovered: &wal::RecoveredLog) {
 
 /// Completes an interrupted snapshot install. A crash between installing the rows and resetting the
 /// log leaves a short or conflicting log, which is then reset to the snapshot.
-fn finish_install(
+fn finish_snapshot_install(
     store: &MetadataStore,
     replica: u32,
     applied: (u64, u64),
@@ -263,12 +268,12 @@ fn finish_install(
 ) -> Result<(), Error> {
     // If later entries were applied, the log reset was already durable.
     if store.installed_snapshot(replica)? != Some(applied)
-        || recovered.term_of(applied.0) == Some(applied.1)
+        || recovered.term_at_index(applied.0) == Some(applied.1)
     {
         return Ok(());
     }
     tracing::info!(
-        group = group_of(replica),
+        group = raft_group_of_replica(replica),
         index = applied.0,
         "the installation of a snapshot is completed"
     );
@@ -292,16 +297,17 @@ fn finish_install(
     Ok(())
 }
 
-/// Creates the initial replicas of a new store. All bootstrap nodes compute the same placement. A
-/// node added later gets its replicas from the control group.
+/// Creates the initial Raft replicas in a new node's metadata store. All bootstrap nodes compute
+/// the same placement. A node added later gets its replicas from the control group.
 fn create_initial_replicas(config: &Config, store: &MetadataStore) -> Result<(), Error> {
-    if !store.replicas()?.is_empty() {
+    if !store.replica_placement_versions()?.is_empty() {
         return Ok(());
     }
-    if config.initial_state == InitialState::New {
+    if config.initial_state == BootstrapMode::New {
         let initial: Vec<u64> = config.initial_cluster.keys().copied().collect();
-        for (group, placement) in initial_placements(&initial, &config.cluster()) {
-            if let Some(peer) = placement.peer_on(config.node) {
+        for (group, placement) in initial_placements(&initial, &config.initial_cluster_parameters())
+        {
+            if let Some(peer) = placement.peer_on_node(config.node) {
                 let members = initial_membership(&placement);
                 let row = replica::wire::members::to_bytes(&members);
                 store.create(log_group(group, peer), &row, placement.version)?;
@@ -309,11 +315,11 @@ fn create_initial_replicas(config: &Config, store: &MetadataStore) -> Result<(),
         }
     }
     // Record that the first start is complete, even if all replicas are removed later.
-    Ok(store.mark_removed(INITIALIZED_MARKER)?)
+    Ok(store.mark_replica_removed(INITIALIZED_MARKER_REPLICA_ID)?)
 }
 
 /// Returns a group's initial membership.
-pub fn initial_membership(placement: &Placement) -> Membership {
+pub fn initial_membership(placement: &GroupPlacement) -> Membership {
     Membership {
         voters: placement.voters.iter().copied().collect(),
         ..Membership::default()
@@ -323,7 +329,7 @@ pub fn initial_membership(placement: &Placement) -> Membership {
 fn read_membership(state: &GroupState) -> Result<Membership, Error> {
     let row = state.conf_state();
     replica::wire::members::from_bytes(&row)
-        .map_err(|e| Error::Recovered(format!("group {}: its members: {e}", state.group())))
+        .map_err(|e| Error::Recovered(format!("group {}: its members: {e}", state.group_id())))
 }
 
 fn build_raft_group(
@@ -334,19 +340,19 @@ fn build_raft_group(
     applied: u64,
     reader: &LogReader,
     budget: &Arc<CacheBudget>,
-) -> Result<Group, Error> {
-    let log = GroupLog::recovered(recovered, budget.clone(), |entry| {
+) -> Result<RaftGroup, Error> {
+    let log = GroupLog::from_recovered(recovered, budget.clone(), |entry| {
         let read = reader.read_entry(entry.location, replica, entry.index);
         read.map(|e| (e.context, e.data))
             .map_err(|e| GroupLogError(e.to_string()))
     });
-    let id = group_of(replica);
+    let id = raft_group_of_replica(replica);
     let log = log.map_err(|e| Error::Recovered(format!("group {id}: {}", e.0)))?;
-    let mut group = GroupConfig::new(id, peer_of(config.node, replica), members);
+    let mut group = GroupConfig::new(id, peer_id_of_replica(config.node, replica), members);
     group.log_group = replica;
-    group.limits.silent_ticks = config.retention.silent_ticks();
+    group.limits.silent_ticks = config.retention.max_silence_in_raft_ticks();
     group.carries_mail = replica::wire::log::carries_mail;
-    Ok(Group::new(group, log, recovered.hard_state, applied)?)
+    Ok(RaftGroup::new(group, log, recovered.hard_state, applied)?)
 }
 
 /// Error message for an unusable group log: a gap or an unreadable entry.

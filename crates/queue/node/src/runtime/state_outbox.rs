@@ -3,22 +3,22 @@
 
 use std::sync::mpsc::Sender;
 
-use crate::event::StateEvent;
+use crate::event::StateThreadEvent;
 
 /// Maximum bytes of log entries buffered before they are sent to the state thread. Small relative
 /// to a replica's limit on unapplied bytes, so that a new leader catches up quickly.
 const BUFFERED_BYTES_MAX: u64 = 1 << 20;
 
 /// Buffers events for the state thread, preserving their order.
-pub struct StateOutbox {
-    to: Sender<StateEvent>,
-    buffered: Vec<StateEvent>,
+pub struct StateEventBuffer {
+    to: Sender<StateThreadEvent>,
+    buffered: Vec<StateThreadEvent>,
     buffered_bytes: u64,
 }
 
-impl StateOutbox {
-    pub fn new(to: Sender<StateEvent>) -> StateOutbox {
-        StateOutbox {
+impl StateEventBuffer {
+    pub fn new(to: Sender<StateThreadEvent>) -> StateEventBuffer {
+        StateEventBuffer {
             to,
             buffered: Vec::new(),
             buffered_bytes: 0,
@@ -26,13 +26,13 @@ impl StateOutbox {
     }
 
     /// Sends all buffered events, then `event`.
-    pub fn send(&mut self, event: StateEvent) {
+    pub fn send(&mut self, event: StateThreadEvent) {
         self.buffered.push(event);
         self.flush();
     }
 
     /// Buffers an event with `bytes` of entries until the next send.
-    pub fn buffer(&mut self, event: StateEvent, bytes: u64) {
+    pub fn buffer(&mut self, event: StateThreadEvent, bytes: u64) {
         self.buffered.push(event);
         self.buffered_bytes += bytes;
         if self.buffered_bytes >= BUFFERED_BYTES_MAX {
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn buffered_events_flush_in_order_on_send_or_size_limit() {
         let (to, mailbox) = std::sync::mpsc::channel();
-        let mut outbox = StateOutbox::new(to);
-        let event = |group| StateEvent::Needed { group };
+        let mut outbox = StateEventBuffer::new(to);
+        let event = |group| StateThreadEvent::Needed { group };
         let number = |event| match event {
-            StateEvent::Needed { group } => group,
+            StateThreadEvent::Needed { group } => group,
             _ => 0,
         };
         let received = || mailbox.try_iter().map(number).collect::<Vec<u32>>();

@@ -4,15 +4,15 @@
 
 use std::time::{Duration, Instant};
 
-use replica::node::{ELECTION_TICKS, TICK_MS};
+use replica::node::{ELECTION_TIMEOUT_TICKS, TICK_MS};
 
-const TICK: Duration = Duration::from_millis(TICK_MS);
+const TICK_INTERVAL: Duration = Duration::from_millis(TICK_MS);
 
 /// Ticks per heartbeat interval (200 ms).
 pub const TICKS_PER_HEARTBEAT: usize = 4;
 
 // Two consecutive heartbeats may be lost before a follower campaigns or a leader steps down.
-const _: () = assert!(3 * TICKS_PER_HEARTBEAT < ELECTION_TICKS.start);
+const _: () = assert!(3 * TICKS_PER_HEARTBEAT < ELECTION_TIMEOUT_TICKS.start);
 
 /// Schedules Raft ticks and heartbeats.
 pub struct TickScheduler {
@@ -22,7 +22,7 @@ pub struct TickScheduler {
     deferred: bool,
 }
 
-/// A tick that is due.
+/// The kind of a Raft tick that is due: with or without a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tick {
     Plain,
@@ -40,27 +40,27 @@ impl TickScheduler {
     }
 
     /// Defers the ticks before the next heartbeat.
-    pub fn defer(&mut self) {
+    pub fn defer_until_heartbeat(&mut self) {
         self.deferred = true;
     }
 
     /// Consumes the deferred ticks that are overdue and returns their count.
-    pub fn take_overdue(&mut self, now: Instant) -> usize {
+    pub fn take_overdue_ticks(&mut self, now: Instant) -> usize {
         let before = self.ticks_since_heartbeat;
         while self.deferred_tick_count() > 0 && now >= self.next {
             self.ticks_since_heartbeat += 1;
-            self.next += TICK;
+            self.next += TICK_INTERVAL;
         }
         self.ticks_since_heartbeat - before
     }
 
     /// Consumes the next tick if it is due. After a pause (SIGSTOP, overload), only one tick fires
     /// besides the deferred ones, so that peers can be heard before an election starts.
-    pub fn take_due(&mut self, now: Instant) -> Option<Tick> {
+    pub fn take_due_tick(&mut self, now: Instant) -> Option<Tick> {
         if self.deferred_tick_count() > 0 || now < self.next {
             return None;
         }
-        self.next = now + TICK;
+        self.next = now + TICK_INTERVAL;
         self.ticks_since_heartbeat = (self.ticks_since_heartbeat + 1) % TICKS_PER_HEARTBEAT;
         self.deferred = false;
         Some(match self.ticks_since_heartbeat {
@@ -71,7 +71,7 @@ impl TickScheduler {
 
     /// Returns when the thread must wake if no event arrives.
     pub fn next_wakeup(&self) -> Instant {
-        self.next + TICK * self.deferred_tick_count() as u32
+        self.next + TICK_INTERVAL * self.deferred_tick_count() as u32
     }
 
     fn deferred_tick_count(&self) -> usize {
@@ -91,30 +91,34 @@ mod tests {
     fn scheduler_after_heartbeat() -> (TickScheduler, Instant) {
         let mut ticks = TickScheduler::new(Instant::now());
         for _ in 1..TICKS_PER_HEARTBEAT {
-            assert_eq!(ticks.take_due(ticks.next_wakeup()), Some(Tick::Plain));
+            assert_eq!(ticks.take_due_tick(ticks.next_wakeup()), Some(Tick::Plain));
         }
         let beat = ticks.next_wakeup();
-        assert_eq!(ticks.take_due(beat), Some(Tick::Heartbeat));
+        assert_eq!(ticks.take_due_tick(beat), Some(Tick::Heartbeat));
         (ticks, beat)
     }
 
     #[test]
     fn deferred_ticks_catch_up_without_delaying_heartbeat() {
         let (mut ticks, beat) = scheduler_after_heartbeat();
-        ticks.defer();
-        assert_eq!(ticks.next_wakeup(), beat + 4 * TICK);
-        let event = beat + 5 * TICK / 2;
+        ticks.defer_until_heartbeat();
+        assert_eq!(ticks.next_wakeup(), beat + 4 * TICK_INTERVAL);
+        let event = beat + 5 * TICK_INTERVAL / 2;
         assert_eq!(
-            (ticks.take_overdue(event), ticks.take_due(event)),
+            (ticks.take_overdue_ticks(event), ticks.take_due_tick(event)),
             (2, None)
         );
         let wake = ticks.next_wakeup();
-        assert_eq!(wake, beat + 4 * TICK);
+        assert_eq!(wake, beat + 4 * TICK_INTERVAL);
         assert_eq!(
-            (ticks.take_overdue(wake), ticks.take_due(wake)),
+            (ticks.take_overdue_ticks(wake), ticks.take_due_tick(wake)),
             (1, Some(Tick::Heartbeat))
         );
-        assert_eq!(ticks.next_wakeup(), wake + TICK, "each beat decides anew");
+        assert_eq!(
+            ticks.next_wakeup(),
+            wake + TICK_INTERVAL,
+            "each beat decides anew"
+        );
     }
 
     #[test]
@@ -122,14 +126,20 @@ mod tests {
         for (defers, expected) in [(false, (0, Tick::Plain)), (true, (3, Tick::Heartbeat))] {
             let (mut ticks, beat) = scheduler_after_heartbeat();
             if defers {
-                ticks.defer();
+                ticks.defer_until_heartbeat();
             }
             let now = beat + Duration::from_secs(60);
             assert_eq!(
-                (ticks.take_overdue(now), ticks.take_due(now).unwrap()),
+                (
+                    ticks.take_overdue_ticks(now),
+                    ticks.take_due_tick(now).unwrap()
+                ),
                 expected
             );
-            assert_eq!((ticks.take_overdue(now), ticks.take_due(now)), (0, None));
+            assert_eq!(
+                (ticks.take_overdue_ticks(now), ticks.take_due_tick(now)),
+                (0, None)
+            );
         }
     }
 }

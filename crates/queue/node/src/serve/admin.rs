@@ -2,18 +2,20 @@
 //! query.
 
 use futures::StreamExt;
-use leader::UpgradeChoice;
+use leader::UpgradeMode;
 use proto::v1;
-use queue::control::shard_group;
+use queue::control::raft_group_of_shard;
 use rpc::grpc::admin_server::Admin;
 use rpc::grpc::queue_server::Queue;
-use rpc::identity::tenant_scope;
-use rpc::{Permission, Role, require};
+use rpc::identity::request_tenant_scope;
+use rpc::{Role, RpcPermission, require_permission};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{AppendAnswers, ResponseStream, Services, SettleAnswers};
-use crate::event::{MembersCall, RaftEvent, ShardRequest, StateEvent, UpgradeCommand};
+use super::{AppendResponseStream, GrpcServices, ResponseStream, SettleResponseStream};
+use crate::event::{
+    MembershipCall, RaftThreadEvent, ShardRequest, StateThreadEvent, UpgradeCommand,
+};
 
 /// Maximum bytes returned by one Fetch call.
 const FETCH_BYTES_MAX: u32 = 1 << 20;
@@ -24,20 +26,20 @@ const ACTOR_CHARS_MAX: usize = 512;
 
 /// Timeout for a thread to answer an admin request. Exceeding it means the node is overloaded or
 /// stopping.
-const ANSWER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
+const ADMIN_RESPONSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[tonic::async_trait]
-impl Queue for Services {
-    type AppendStream = AppendAnswers;
+impl Queue for GrpcServices {
+    type AppendStream = AppendResponseStream;
     type LeaseStream = ResponseStream<v1::LeaseEvents>;
-    type SettleStream = SettleAnswers;
+    type SettleStream = SettleResponseStream;
     type WatchTopologyStream = ResponseStream<v1::Topology>;
 
     async fn append(
         &self,
         request: Request<Streaming<v1::AppendFrame>>,
-    ) -> Result<Response<AppendAnswers>, Status> {
-        require(&request, Permission::Append)?;
+    ) -> Result<Response<AppendResponseStream>, Status> {
+        require_permission(&request, RpcPermission::Append)?;
         self.check_running()?;
         Ok(Response::new(
             self.append_stream(request.into_inner().boxed()),
@@ -48,7 +50,7 @@ impl Queue for Services {
         &self,
         request: Request<Streaming<v1::LeaseFrame>>,
     ) -> Result<Response<Self::LeaseStream>, Status> {
-        require(&request, Permission::Lease)?;
+        require_permission(&request, RpcPermission::Lease)?;
         self.check_running()?;
         Ok(Response::new(
             self.lease_stream(request.into_inner().boxed()),
@@ -59,7 +61,7 @@ impl Queue for Services {
         &self,
         request: Request<Streaming<v1::SettleFrame>>,
     ) -> Result<Response<Self::SettleStream>, Status> {
-        require(&request, Permission::Settle)?;
+        require_permission(&request, RpcPermission::Settle)?;
         self.check_running()?;
         Ok(Response::new(
             self.settle_stream(request.into_inner().boxed()),
@@ -70,8 +72,8 @@ impl Queue for Services {
         &self,
         request: Request<v1::FetchRequest>,
     ) -> Result<Response<v1::FetchResponse>, Status> {
-        require(&request, Permission::Fetch)?;
-        self.read_range(request.into_inner())
+        require_permission(&request, RpcPermission::Fetch)?;
+        self.read_body_range(request.into_inner())
             .await
             .map(Response::new)
     }
@@ -80,7 +82,7 @@ impl Queue for Services {
         &self,
         request: Request<v1::ReserveRecipientsRequest>,
     ) -> Result<Response<v1::ReserveRecipientsResponse>, Status> {
-        require(&request, Permission::Lease)?;
+        require_permission(&request, RpcPermission::Lease)?;
         self.check_running()?;
         self.reserve_smart_host_quota(request.into_inner())
             .await
@@ -91,7 +93,7 @@ impl Queue for Services {
         &self,
         request: Request<v1::WatchTopologyRequest>,
     ) -> Result<Response<Self::WatchTopologyStream>, Status> {
-        let peer = require(&request, Permission::WatchTopology)?;
+        let peer = require_permission(&request, RpcPermission::WatchTopology)?;
         let counts = matches!(peer.role, Role::Edge | Role::Delivery);
         let params = request.into_inner();
         let client = counts.then(|| {
@@ -99,7 +101,7 @@ impl Queue for Services {
             let knows = proto::version::state_machine(params.state_machine);
             self.directory.register_client(name, knows)
         });
-        let mut watch = self.directory.watch();
+        let mut watch = self.directory.watch_topology();
         let (to, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             let _client = client;
@@ -117,19 +119,19 @@ impl Queue for Services {
 }
 
 #[tonic::async_trait]
-impl Admin for Services {
+impl Admin for GrpcServices {
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::NodeStatus>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let (to, groups) = oneshot::channel();
-        self.mailboxes.raft.send(RaftEvent::Status(to));
-        let groups = tokio::time::timeout(ANSWER_TIMEOUT, groups).await;
+        self.mailboxes.raft.send(RaftThreadEvent::Status(to));
+        let groups = tokio::time::timeout(ADMIN_RESPONSE_TIMEOUT, groups).await;
         // A stopped node has no groups to report, but still returns why it stopped.
         let groups = groups.ok().and_then(Result::ok).unwrap_or_default();
-        let topology = self.directory.watch().borrow().clone();
-        let (disk, space) = (self.health.disk(), self.health.space());
+        let topology = self.directory.watch_topology().borrow().clone();
+        let (disk, space) = (self.health.disk_usage(), self.health.log_space_usage());
         Ok(Response::new(v1::NodeStatus {
             cluster_id: topology.cluster_id,
             node: self.node,
@@ -142,7 +144,7 @@ impl Admin for Services {
                 used_bytes: disk.used,
                 free_segments: disk.free_segments,
                 full: disk.full,
-                stopped: self.health.stopped().unwrap_or_default(),
+                stopped: self.health.stop_reason().unwrap_or_default(),
                 live_bytes: space.live,
                 dead_bytes: space.dead,
                 collecting_bytes: space.collecting,
@@ -154,28 +156,31 @@ impl Admin for Services {
         &self,
         request: Request<v1::SummaryRequest>,
     ) -> Result<Response<v1::SummaryResponse>, Status> {
-        self.query_mail(request, ShardRequest::Summary).await
+        self.authorize_and_query_shard(request, ShardRequest::Summary)
+            .await
     }
 
     async fn list(
         &self,
         request: Request<v1::ListRequest>,
     ) -> Result<Response<v1::ListResponse>, Status> {
-        self.query_mail(request, ShardRequest::List).await
+        self.authorize_and_query_shard(request, ShardRequest::List)
+            .await
     }
 
     async fn show(
         &self,
         request: Request<v1::ShowRequest>,
     ) -> Result<Response<v1::ShowResponse>, Status> {
-        self.query_mail(request, ShardRequest::Show).await
+        self.authorize_and_query_shard(request, ShardRequest::Show)
+            .await
     }
 
     async fn read_content(
         &self,
         request: Request<v1::ReadContentRequest>,
     ) -> Result<Response<v1::ReadContentResponse>, Status> {
-        let reader = require(&request, Permission::ReadContent)?;
+        let reader = require_permission(&request, RpcPermission::ReadContent)?;
         let params = request.get_ref().clone();
         // A tenant may read exactly the messages in which `Show` finds an item of its own.
         let show = request.map(|params| v1::ShowRequest {
@@ -183,7 +188,7 @@ impl Admin for Services {
             message: params.message,
         });
         let shown = self
-            .query_mail(show, ShardRequest::Show)
+            .authorize_and_query_shard(show, ShardRequest::Show)
             .await?
             .into_inner();
         let size = shown.items.first().map(|item| item.size);
@@ -199,8 +204,9 @@ impl Admin for Services {
             offset: params.offset,
             length: FETCH_BYTES_MAX,
         };
-        let v1::FetchResponse { data, not_leader } = self.read_range(range).await?;
-        // Every range is logged, or a reader could stay unseen by skipping the first byte.
+        let v1::FetchResponse { data, not_leader } = self.read_body_range(range).await?;
+        // Audit-log every byte range. If only the first were logged, a reader could avoid the log
+        // by skipping the first byte.
         if !data.is_empty() {
             let actor: String = params.actor.chars().take(ACTOR_CHARS_MAX).collect();
             tracing::info!(
@@ -223,44 +229,47 @@ impl Admin for Services {
         &self,
         request: Request<v1::ActRequest>,
     ) -> Result<Response<v1::ActResponse>, Status> {
-        self.query_mail(request, ShardRequest::Act).await
+        self.authorize_and_query_shard(request, ShardRequest::Act)
+            .await
     }
 
     async fn members(
         &self,
         request: Request<v1::MembersRequest>,
     ) -> Result<Response<v1::MembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
-        self.members_call(MembersCall::List).await
+        require_permission(&request, RpcPermission::Admin)?;
+        self.send_membership_call(MembershipCall::List).await
     }
 
     async fn add_node(
         &self,
         request: Request<v1::AddNodeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let request = request.into_inner();
-        rpc::tls::endpoint(&request.peer_address)
+        rpc::tls::grpc_endpoint(&request.peer_address)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        self.members_call(|to| MembersCall::Add(request, to)).await
+        self.send_membership_call(|to| MembershipCall::Add(request, to))
+            .await
     }
 
     async fn remove_node(
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let node = request.into_inner().node;
-        self.members_call(|to| MembersCall::Remove(node, to)).await
+        self.send_membership_call(|to| MembershipCall::Remove(node, to))
+            .await
     }
 
     async fn move_leaders(
         &self,
         request: Request<v1::MoveLeadersRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let node = request.into_inner().node;
-        self.members_call(|to| MembersCall::MoveLeaders(node, to))
+        self.send_membership_call(|to| MembershipCall::MoveLeaders(node, to))
             .await
     }
 
@@ -268,14 +277,14 @@ impl Admin for Services {
         &self,
         request: Request<v1::UpgradeRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let params = match request.into_inner().action() {
             v1::UpgradeAction::Unspecified => UpgradeCommand::Status,
-            v1::UpgradeAction::Hold => UpgradeCommand::Choose(UpgradeChoice::Hold),
-            v1::UpgradeAction::Finish => UpgradeCommand::Choose(UpgradeChoice::Finish),
-            v1::UpgradeAction::Resume => UpgradeCommand::Choose(UpgradeChoice::Wait),
+            v1::UpgradeAction::Hold => UpgradeCommand::Choose(UpgradeMode::Hold),
+            v1::UpgradeAction::Finish => UpgradeCommand::Choose(UpgradeMode::Finish),
+            v1::UpgradeAction::Resume => UpgradeCommand::Choose(UpgradeMode::Wait),
         };
-        self.members_call(|to| MembersCall::Upgrade(params, to))
+        self.send_membership_call(|to| MembershipCall::Upgrade(params, to))
             .await
     }
 
@@ -283,20 +292,23 @@ impl Admin for Services {
         &self,
         request: Request<v1::SetReplicationFactorRequest>,
     ) -> Result<Response<v1::ChangeMembersResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         let factor = request.into_inner().replication_factor;
-        self.members_call(|to| MembersCall::SetFactor(factor, to))
+        self.send_membership_call(|to| MembershipCall::SetFactor(factor, to))
             .await
     }
 }
 
-impl Services {
-    /// Reads a range of a body. The caller must have authorized the request.
-    async fn read_range(&self, mut request: v1::FetchRequest) -> Result<v1::FetchResponse, Status> {
+impl GrpcServices {
+    /// Reads a byte range of a message body. The caller must have authorized the request.
+    async fn read_body_range(
+        &self,
+        mut request: v1::FetchRequest,
+    ) -> Result<v1::FetchResponse, Status> {
         request.length = request.length.min(FETCH_BYTES_MAX);
-        let group = shard_group(request.shard);
+        let group = raft_group_of_shard(request.shard);
         let pieces = match self
-            .query(|to| ShardRequest::Locate(request.clone(), to))
+            .query_shard(|to| ShardRequest::Locate(request.clone(), to))
             .await?
         {
             Ok(pieces) => pieces,
@@ -321,13 +333,13 @@ impl Services {
 
     /// Runs a query about queued mail. Authorizes the caller and scopes the query to the caller's
     /// tenant, if any.
-    async fn query_mail<R, T>(
+    async fn authorize_and_query_shard<R, T>(
         &self,
         request: Request<R>,
         make_query: fn(R, oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<Response<T>, Status> {
-        require(&request, Permission::QueuedMail)?;
-        let tenant = tenant_scope(&request);
+        require_permission(&request, RpcPermission::QueuedMail)?;
+        let tenant = request_tenant_scope(&request);
         let scoped = move |to| {
             let make_query = make_query(request.into_inner(), to);
             match tenant {
@@ -335,10 +347,10 @@ impl Services {
                 None => make_query,
             }
         };
-        self.query(scoped).await.map(Response::new)
+        self.query_shard(scoped).await.map(Response::new)
     }
 
-    async fn query<T>(
+    async fn query_shard<T>(
         &self,
         make_query: impl FnOnce(oneshot::Sender<T>) -> ShardRequest,
     ) -> Result<T, Status> {
@@ -356,23 +368,26 @@ impl Services {
         let _ = self
             .mailboxes
             .state
-            .send(StateEvent::ShardRequest(make_query));
+            .send(StateThreadEvent::ShardRequest(make_query));
         await_response(answer).await
     }
 
-    async fn members_call<T>(
+    async fn send_membership_call<T>(
         &self,
-        call: impl FnOnce(oneshot::Sender<T>) -> MembersCall,
+        call: impl FnOnce(oneshot::Sender<T>) -> MembershipCall,
     ) -> Result<Response<T>, Status> {
         self.check_running()?;
         let (to, answer) = oneshot::channel();
-        let _ = self.mailboxes.state.send(StateEvent::Members(call(to)));
+        let _ = self
+            .mailboxes
+            .state
+            .send(StateThreadEvent::Members(call(to)));
         await_response(answer).await.map(Response::new)
     }
 }
 
 pub(super) async fn await_response<T>(answer: oneshot::Receiver<T>) -> Result<T, Status> {
-    match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
+    match tokio::time::timeout(ADMIN_RESPONSE_TIMEOUT, answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) => Err(Status::unavailable("this node is stopping; ask again")),
         Err(_) => Err(Status::deadline_exceeded(

@@ -1,22 +1,27 @@
 //! The Append stream. Responses carry the request ID and may be sent in any order.
 
 use futures::TryStreamExt;
-use leader::AppendKind;
+use leader::AppendOperation;
 use proto::v1;
 use proto::v1::append_request::What;
-use rpc::client::FrameStream;
+use rpc::client::RpcMessageStream;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 
-use super::{APPEND_BYTES_MAX, AppendAnswers, BatchedStream, Services};
-use crate::event::{AppendCall, AppendReply, StateEvent};
+use super::{
+    AppendResponseStream, BatchedResponseStream, GrpcServices, IN_FLIGHT_APPEND_BYTES_MAX,
+};
+use crate::event::{AppendCall, AppendResponder, StateThreadEvent};
 
 /// Bytes charged to each request for admission control, in addition to its body. Covers its pending
 /// rows and tasks.
-const REQUEST_OVERHEAD: usize = 1024;
+const REQUEST_OVERHEAD_BYTES: usize = 1024;
 
-impl Services {
-    pub(super) fn append_stream(&self, frames: FrameStream<v1::AppendFrame>) -> AppendAnswers {
+impl GrpcServices {
+    pub(super) fn append_stream(
+        &self,
+        frames: RpcMessageStream<v1::AppendFrame>,
+    ) -> AppendResponseStream {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
@@ -24,7 +29,7 @@ impl Services {
                 tracing::debug!(%status, "an Append stream ended");
             }
         });
-        BatchedStream {
+        BatchedResponseStream {
             answers,
             frame: |answers| v1::AppendAnswers { answers },
         }
@@ -32,14 +37,14 @@ impl Services {
 
     async fn read_append_requests(
         self,
-        mut frames: FrameStream<v1::AppendFrame>,
+        mut frames: RpcMessageStream<v1::AppendFrame>,
         to: UnboundedSender<v1::AppendAnswer>,
     ) -> Result<(), Status> {
         while let Some(frame) = frames.try_next().await? {
             let mut calls = Vec::with_capacity(frame.requests.len());
             for request in frame.requests {
-                let size =
-                    (REQUEST_OVERHEAD + request_body_len(&request)).min(APPEND_BYTES_MAX) as u32;
+                let size = (REQUEST_OVERHEAD_BYTES + request_body_len(&request))
+                    .min(IN_FLIGHT_APPEND_BYTES_MAX) as u32;
                 let permit = match self.append_permits.clone().try_acquire_many_owned(size) {
                     Ok(permit) => permit,
                     // Stop reading until capacity is available, but forward the requests parsed so
@@ -50,18 +55,18 @@ impl Services {
                         acquired.map_err(|_| Status::unavailable("this node is shutting down"))?
                     }
                 };
-                let reply = AppendReply {
+                let reply = AppendResponder {
                     request: request.request,
                     to: to.clone(),
                     permit: Some(permit),
                 };
-                match AppendKind::from_wire(request.what) {
+                match AppendOperation::from_wire(request.what) {
                     Ok(what) => calls.push(AppendCall {
                         shard: request.shard,
                         kind: what,
                         reply,
                     }),
-                    Err(error) => reply.send_with(
+                    Err(error) => reply.send_with_details(
                         v1::AppendOutcome::Invalid,
                         String::new(),
                         error.to_string(),
@@ -78,7 +83,7 @@ impl Services {
             let _ = self
                 .mailboxes
                 .state
-                .send(StateEvent::Appends(std::mem::take(calls)));
+                .send(StateThreadEvent::Appends(std::mem::take(calls)));
         }
     }
 }

@@ -1,12 +1,12 @@
 //! Reads message bodies from the log, to send them with leased items and to answer Fetch calls.
 
 use bytes::Bytes;
-use leader::{BodyPiece, Outgoing};
-use queue::control::shard_group;
+use leader::{BodyExtentLocation, OutgoingLeaseMessage};
+use queue::control::raft_group_of_shard;
 use replica::collect::BodyReadError;
 
-use super::Services;
-use crate::runtime::FetchError;
+use super::GrpcServices;
+use crate::runtime::BodyFetchError;
 
 /// Maximum body bytes read per blocking task, unless a single body is larger. Batching helps
 /// because spawning the task costs more than reading a small cached body. The limit is needed
@@ -15,11 +15,11 @@ const READ_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a body cannot be served.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum BodyError {
+pub(super) enum ServeBodyError {
     #[error(transparent)]
     Task(#[from] tokio::task::JoinError),
     #[error(transparent)]
-    Fetch(#[from] FetchError),
+    Fetch(#[from] BodyFetchError),
     #[error("it was not read")]
     NotRead,
     #[error("the handout has no message")]
@@ -31,43 +31,45 @@ pub(super) enum BodyError {
 }
 
 /// The result of reading each piece of one body from the local disk.
-pub(super) type ReadPieces = Vec<Result<Bytes, BodyReadError>>;
+pub(super) type PieceReadResults = Vec<Result<Bytes, BodyReadError>>;
 
 /// Returns the next batch of bodies to read for `events`, each with its Raft group.
-pub(super) fn next_reads(events: &[Outgoing]) -> Vec<(u32, Vec<BodyPiece>)> {
+pub(super) fn next_body_read_batch(
+    events: &[OutgoingLeaseMessage],
+) -> Vec<(u32, Vec<BodyExtentLocation>)> {
     let (mut reads, mut bytes) = (Vec::new(), 0);
     for outgoing in events {
-        let Outgoing::Read { event, pieces, .. } = outgoing else {
+        let OutgoingLeaseMessage::Read { event, pieces, .. } = outgoing else {
             continue;
         };
         bytes += pieces.iter().map(|piece| piece.length).sum::<u64>();
         if bytes > READ_BYTES_MAX && !reads.is_empty() {
             break;
         }
-        reads.push((shard_group(event.shard), pieces.clone()));
+        reads.push((raft_group_of_shard(event.shard), pieces.clone()));
     }
     reads
 }
 
-impl Services {
+impl GrpcServices {
     /// Reads one message body, fetching locally unreadable pieces from another replica.
     pub(super) async fn read_body(
         &self,
         group: u32,
-        pieces: Vec<BodyPiece>,
-    ) -> Result<Bytes, BodyError> {
-        let mut read = self.read_pieces(vec![(group, pieces.clone())]).await?;
+        pieces: Vec<BodyExtentLocation>,
+    ) -> Result<Bytes, ServeBodyError> {
+        let mut read = self.read_body_pieces(vec![(group, pieces.clone())]).await?;
         self.assemble_body(group, &pieces, read.remove(0)).await
     }
 
     /// Reads the pieces of several bodies, preserving their order.
-    pub(super) async fn read_pieces(
+    pub(super) async fn read_body_pieces(
         &self,
-        bodies: Vec<(u32, Vec<BodyPiece>)>,
-    ) -> Result<Vec<ReadPieces>, BodyError> {
+        bodies: Vec<(u32, Vec<BodyExtentLocation>)>,
+    ) -> Result<Vec<PieceReadResults>, ServeBodyError> {
         let reader = self.bodies.clone();
-        let body = move |(group, pieces): (u32, Vec<BodyPiece>)| -> ReadPieces {
-            let read = |piece| crate::runtime::read_piece(&reader, group, piece);
+        let body = move |(group, pieces): (u32, Vec<BodyExtentLocation>)| -> PieceReadResults {
+            let read = |piece| crate::runtime::read_body_piece(&reader, group, piece);
             pieces.iter().map(read).collect()
         };
         let read = tokio::task::spawn_blocking(move || bodies.into_iter().map(body).collect());
@@ -78,16 +80,16 @@ impl Services {
     pub(super) async fn assemble_body(
         &self,
         group: u32,
-        pieces: &[BodyPiece],
-        read: ReadPieces,
-    ) -> Result<Bytes, BodyError> {
+        pieces: &[BodyExtentLocation],
+        read: PieceReadResults,
+    ) -> Result<Bytes, ServeBodyError> {
         let mut whole = Vec::with_capacity(read.len());
         for (piece, read) in pieces.iter().zip(read) {
             whole.push(match read {
                 Ok(bytes) => bytes,
                 Err(unread) => {
                     self.body_repairer
-                        .fetch_piece(group, piece, &unread)
+                        .fetch_body_range(group, piece, &unread)
                         .await?
                 }
             });
@@ -101,31 +103,31 @@ impl Services {
 
 #[cfg(test)]
 mod tests {
-    use leader::{HandoutId, HandoutReason};
+    use leader::{ItemSendReason, ItemTransmissionId};
     use proto::v1;
 
     use super::*;
 
-    fn handout(shard: u32, length: u64) -> Outgoing {
-        let location = wal::Location {
+    fn outgoing_with_body_read(shard: u32, length: u64) -> OutgoingLeaseMessage {
+        let location = wal::RecordLocation {
             segment: 1,
             offset: 0,
             context_len: 0,
             data_len: length as u32,
         };
-        Outgoing::Read {
+        OutgoingLeaseMessage::Read {
             event: Box::new(v1::LeaseEvent { shard, what: None }),
-            pieces: vec![BodyPiece {
+            pieces: vec![BodyExtentLocation {
                 index: 1,
                 location,
                 offset: 0,
                 length,
             }],
-            id: HandoutId {
+            id: ItemTransmissionId {
                 stream: 1,
                 term: 1,
                 attachment: 0,
-                reason: HandoutReason::Granted,
+                reason: ItemSendReason::Granted,
                 is_retry: false,
                 bytes: length,
             },
@@ -136,14 +138,18 @@ mod tests {
     fn body_reads_are_batched_in_order_up_to_size_limit() {
         let half = READ_BYTES_MAX / 2;
         let events = [
-            handout(0, half),
-            Outgoing::Event(Box::default()),
-            handout(1, half),
-            handout(2, READ_BYTES_MAX + 1),
-            handout(3, 1),
+            outgoing_with_body_read(0, half),
+            OutgoingLeaseMessage::Event(Box::default()),
+            outgoing_with_body_read(1, half),
+            outgoing_with_body_read(2, READ_BYTES_MAX + 1),
+            outgoing_with_body_read(3, 1),
         ];
-        let groups =
-            |events| -> Vec<u32> { next_reads(events).iter().map(|read| read.0).collect() };
+        let groups = |events| -> Vec<u32> {
+            next_body_read_batch(events)
+                .iter()
+                .map(|read| read.0)
+                .collect()
+        };
         assert_eq!(groups(&events), [1, 2]);
         assert_eq!(groups(&events[3..]), [3]);
         assert_eq!(groups(&events[4..]), [4]);

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use proto::v1;
 use rpc::grpc::config_server::Config;
-use rpc::identity::tenant_scope;
-use rpc::{Permission, Role, require};
+use rpc::identity::request_tenant_scope;
+use rpc::{Role, RpcPermission, require_permission};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use super::{ResponseStream, Services, tenant_resources};
+use super::{GrpcServices, ResponseStream, tenant_resources};
 use crate::config_broadcaster::ConfigBroadcaster;
-use crate::event::{PutCall, StateEvent};
+use crate::event::{ConfigWriteCall, StateThreadEvent};
 
 /// Heartbeat interval of a config watch. A watcher that receives nothing for three intervals tries
 /// another node.
@@ -21,14 +21,14 @@ const WATCH_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const FRAME_BUFFER_SIZE: usize = 2;
 
 #[tonic::async_trait]
-impl Config for Services {
+impl Config for GrpcServices {
     type WatchConfigStream = ResponseStream<v1::ConfigFrame>;
 
     async fn put_config(
         &self,
         request: Request<v1::PutConfigRequest>,
     ) -> Result<Response<v1::PutConfigResponse>, Status> {
-        let caller = require(&request, Permission::PutConfig)?;
+        let caller = require_permission(&request, RpcPermission::PutConfig)?;
         self.check_running()?;
         let put = request.into_inner().put.unwrap_or_default();
         let put = match replica::wire::config::put_from_request(put) {
@@ -43,8 +43,8 @@ impl Config for Services {
         };
         tracing::debug!(who = %caller, writer = %put.writer, upserts = put.upserts.len(), deletes = put.deletes.len(), "PutConfig");
         let (to, answer) = tokio::sync::oneshot::channel();
-        let call = PutCall { put, answer: to };
-        let _ = self.mailboxes.state.send(StateEvent::Put(call));
+        let call = ConfigWriteCall { put, answer: to };
+        let _ = self.mailboxes.state.send(StateThreadEvent::Put(call));
         super::admin::await_response(answer)
             .await
             .map(Response::new)
@@ -54,10 +54,10 @@ impl Config for Services {
         &self,
         request: Request<v1::WatchConfigRequest>,
     ) -> Result<Response<Self::WatchConfigStream>, Status> {
-        let caller = require(&request, Permission::WatchConfig)?;
+        let caller = require_permission(&request, RpcPermission::WatchConfig)?;
         self.check_running()?;
         let request = request.into_inner();
-        check_name(&request.name)?;
+        validate_node_name(&request.name)?;
         let (to, stream) = mpsc::channel(FRAME_BUFFER_SIZE);
         let services = self.clone();
         tokio::spawn(async move {
@@ -78,14 +78,19 @@ impl Config for Services {
         &self,
         request: Request<v1::AckConfigRequest>,
     ) -> Result<Response<v1::AckConfigResponse>, Status> {
-        let caller = require(&request, Permission::AckConfig)?;
+        let caller = require_permission(&request, RpcPermission::AckConfig)?;
         let mut answer = v1::AckConfigResponse::default();
-        if self.config_broadcaster.watch().borrow().is_none() {
+        if self
+            .config_broadcaster
+            .subscribe_revision()
+            .borrow()
+            .is_none()
+        {
             answer.not_leader = Some(self.control_leader_redirect());
         } else {
             answer.unknown = !self
                 .config_broadcaster
-                .acknowledge(caller.role, request.into_inner());
+                .record_config_ack(caller.role, request.into_inner());
         }
         Ok(Response::new(answer))
     }
@@ -94,9 +99,9 @@ impl Config for Services {
         &self,
         request: Request<v1::ConfigStatusRequest>,
     ) -> Result<Response<v1::ConfigStatusResponse>, Status> {
-        require(&request, Permission::PutConfig)?;
+        require_permission(&request, RpcPermission::PutConfig)?;
         self.check_running()?;
-        let answer = match *self.config_broadcaster.watch().borrow() {
+        let answer = match *self.config_broadcaster.subscribe_revision().borrow() {
             Some(_) => self.config_broadcaster.status(request.get_ref()),
             None => v1::ConfigStatusResponse {
                 not_leader: Some(self.control_leader_redirect()),
@@ -110,11 +115,16 @@ impl Config for Services {
         &self,
         request: Request<v1::TenantResourcesRequest>,
     ) -> Result<Response<v1::TenantResourcesResponse>, Status> {
-        require(&request, Permission::TenantResources)?;
+        require_permission(&request, RpcPermission::TenantResources)?;
         self.check_running()?;
-        let tenant = tenant_scope(&request)
+        let tenant = request_tenant_scope(&request)
             .ok_or_else(|| Status::invalid_argument("this call must be limited to a tenant"))?;
-        if self.config_broadcaster.watch().borrow().is_none() {
+        if self
+            .config_broadcaster
+            .subscribe_revision()
+            .borrow()
+            .is_none()
+        {
             return Ok(Response::new(v1::TenantResourcesResponse {
                 not_leader: Some(self.control_leader_redirect()),
                 ..Default::default()
@@ -128,7 +138,7 @@ impl Config for Services {
     }
 }
 
-impl Services {
+impl GrpcServices {
     pub(super) fn control_leader_redirect(&self) -> v1::NotLeader {
         v1::NotLeader {
             leader_address: self.directory.leader_address(queue::control::CONTROL_GROUP),
@@ -136,7 +146,7 @@ impl Services {
     }
 }
 
-fn check_name(name: &str) -> Result<(), Status> {
+fn validate_node_name(name: &str) -> Result<(), Status> {
     let good = |c: char| !c.is_control();
     if name.len() <= rpc::identity::NAME_BYTES_MAX && name.chars().all(good) {
         Ok(())
@@ -155,7 +165,7 @@ async fn stream_config(
     request: &v1::WatchConfigRequest,
     to: &mpsc::Sender<Result<v1::ConfigFrame, Status>>,
 ) -> Option<()> {
-    let mut open = config_broadcaster.watch();
+    let mut open = config_broadcaster.subscribe_revision();
     if open.borrow_and_update().is_none() {
         return Some(());
     }
@@ -167,11 +177,11 @@ async fn stream_config(
     let mut events = vec![event(begin)];
     let mut first = true;
     loop {
-        let mut page = config_broadcaster.page(&cursor, role, whole && first)?;
+        let mut page = config_broadcaster.changes_after(&cursor, role, whole && first)?;
         events.append(&mut page.events);
         cursor = page.cursor;
         if let Some(revision) = page.end {
-            let edges = config_broadcaster.edge_count();
+            let edges = config_broadcaster.edge_node_count();
             let synced = v1::config_event::What::Synced(v1::ConfigSynced { revision, edges });
             events.push(event(synced));
             first = false;

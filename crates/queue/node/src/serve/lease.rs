@@ -6,36 +6,37 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures::TryStreamExt;
-use leader::{Outgoing, StreamId, UnreadableBody};
+use leader::{BodyReadFailure, LeaseStreamId, OutgoingLeaseMessage};
 use prost::Message as _;
 use proto::v1;
 use proto::v1::lease_event::What;
 use proto::v1::lease_request;
-use queue::control::shard_group;
-use rpc::client::FrameStream;
+use queue::control::raft_group_of_shard;
+use rpc::client::RpcMessageStream;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use super::bodies::{BodyError, ReadPieces, next_reads};
-use super::{FRAME_BUFFER_SIZE, ResponseStream, Services};
-use crate::event::{LeaseCall, StateEvent};
+use super::bodies::{PieceReadResults, ServeBodyError, next_body_read_batch};
+use super::{FRAME_BUFFER_SIZE, GrpcServices, ResponseStream};
+use crate::event::{LeaseStreamEvent, StateThreadEvent};
 
 /// Maximum requests per stream waiting for the state thread, each at most 4 MiB. A delivery node
 /// never reaches this: it sends one or two per shard every five seconds, plus one per destination
 /// change.
 const LEASE_REQUESTS_MAX: usize = 1_024;
 
-/// Maximum event bytes per frame, unless a single event is larger. This is a quarter of the gRPC
-/// limit. An oversized frame would end the stream, and would be resent after reconnecting.
+/// Maximum bytes of lease events per gRPC stream message, unless a single event is larger. This is
+/// a quarter of the gRPC limit. An oversized message would end the stream, and would be resent
+/// after reconnecting.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum events per frame.
+/// Maximum number of lease events per gRPC stream message.
 const EVENTS_PER_FRAME: usize = 128;
 
-impl Services {
+impl GrpcServices {
     pub(super) fn lease_stream(
         &self,
-        frames: FrameStream<v1::LeaseFrame>,
+        frames: RpcMessageStream<v1::LeaseFrame>,
     ) -> ResponseStream<v1::LeaseEvents> {
         let (events, answers) = mpsc::channel(FRAME_BUFFER_SIZE);
         tokio::spawn(self.clone().run_lease_stream(frames, events));
@@ -44,7 +45,7 @@ impl Services {
 
     async fn run_lease_stream(
         self,
-        mut frames: FrameStream<v1::LeaseFrame>,
+        mut frames: RpcMessageStream<v1::LeaseFrame>,
         events: mpsc::Sender<Result<v1::LeaseEvents, Status>>,
     ) {
         let Ok(Some(first)) = frames.try_next().await else {
@@ -63,10 +64,10 @@ impl Services {
                 return;
             }
         };
-        let stream: StreamId = self.next_stream.fetch_add(1, Ordering::Relaxed);
+        let stream: LeaseStreamId = self.next_stream.fetch_add(1, Ordering::Relaxed);
         let (to, outgoing) = mpsc::unbounded_channel();
-        self.send_lease_call(stream, LeaseCall::Connected { hello, to });
-        tokio::spawn(self.clone().send_events(outgoing, events));
+        self.send_lease_call(stream, LeaseStreamEvent::Connected { hello, to });
+        tokio::spawn(self.clone().send_lease_events(outgoing, events));
         let waiting = Arc::new(Semaphore::new(LEASE_REQUESTS_MAX));
         self.forward_lease_requests(stream, requests, &waiting)
             .await;
@@ -74,14 +75,14 @@ impl Services {
             self.forward_lease_requests(stream, frame.requests, &waiting)
                 .await;
         }
-        self.send_lease_call(stream, LeaseCall::Disconnected);
+        self.send_lease_call(stream, LeaseStreamEvent::Disconnected);
     }
 
     /// Forwards requests to the state thread. Beyond [`LEASE_REQUESTS_MAX`] the stream is not read,
     /// so HTTP/2 flow control slows the client.
     async fn forward_lease_requests(
         &self,
-        stream: StreamId,
+        stream: LeaseStreamId,
         requests: impl IntoIterator<Item = v1::LeaseRequest>,
         waiting: &Arc<Semaphore>,
     ) {
@@ -93,26 +94,31 @@ impl Services {
             let Ok(permit) = waiting.clone().acquire_owned().await else {
                 return;
             };
-            self.send_lease_call(stream, LeaseCall::Request(request, permit));
+            self.send_lease_call(stream, LeaseStreamEvent::Request(request, permit));
         }
     }
 
-    fn send_lease_call(&self, stream: StreamId, call: LeaseCall) {
-        let _ = self.mailboxes.state.send(StateEvent::Lease(stream, call));
+    fn send_lease_call(&self, stream: LeaseStreamId, call: LeaseStreamEvent) {
+        let _ = self
+            .mailboxes
+            .state
+            .send(StateThreadEvent::Lease(stream, call));
     }
 
-    async fn send_events(
+    async fn send_lease_events(
         self,
-        mut events: mpsc::UnboundedReceiver<Outgoing>,
+        mut events: mpsc::UnboundedReceiver<OutgoingLeaseMessage>,
         to: mpsc::Sender<Result<v1::LeaseEvents, Status>>,
     ) {
         let mut batch = Vec::new();
         while events.recv_many(&mut batch, EVENTS_PER_FRAME).await > 0 {
-            let mut frame = FrameBuilder::default();
+            let mut frame = LeaseEventBatcher::default();
             let (mut waiting, mut read) = (std::mem::take(&mut batch).into_iter(), VecDeque::new());
             while let Some(next) = waiting.as_slice().first() {
-                if matches!(next, Outgoing::Read { .. }) && read.is_empty() {
-                    let bodies = self.read_pieces(next_reads(waiting.as_slice())).await;
+                if matches!(next, OutgoingLeaseMessage::Read { .. }) && read.is_empty() {
+                    let bodies = self
+                        .read_body_pieces(next_body_read_batch(waiting.as_slice()))
+                        .await;
                     read = match bodies {
                         Ok(bodies) => bodies.into_iter().map(Ok).collect(),
                         Err(reason) => VecDeque::from([Err(reason)]),
@@ -145,20 +151,20 @@ impl Services {
     /// notified, and retries or revokes the lease.
     async fn attach_body(
         &self,
-        outgoing: Outgoing,
-        read: &mut VecDeque<Result<ReadPieces, BodyError>>,
+        outgoing: OutgoingLeaseMessage,
+        read: &mut VecDeque<Result<PieceReadResults, ServeBodyError>>,
     ) -> Option<v1::LeaseEvent> {
         let (mut event, pieces, id) = match outgoing {
-            Outgoing::Event(event) => return Some(*event),
-            Outgoing::Read { event, pieces, id } => (event, pieces, id),
+            OutgoingLeaseMessage::Event(event) => return Some(*event),
+            OutgoingLeaseMessage::Read { event, pieces, id } => (event, pieces, id),
         };
         let read = read.pop_front();
         let Some(What::Handout(handout)) = &mut event.what else {
             return Some(*event);
         };
-        let read = match read.unwrap_or(Err(BodyError::NotRead)) {
+        let read = match read.unwrap_or(Err(ServeBodyError::NotRead)) {
             Ok(read) => {
-                self.assemble_body(shard_group(event.shard), &pieces, read)
+                self.assemble_body(raft_group_of_shard(event.shard), &pieces, read)
                     .await
             }
             Err(reason) => Err(reason),
@@ -170,10 +176,10 @@ impl Services {
             }
             Err(error) => {
                 let reason = error.to_string();
-                let item = handout.item.as_ref().and_then(leader::item_id)?;
+                let item = handout.item.as_ref().and_then(leader::item_id_from_wire)?;
                 tracing::warn!(message = %item.message, number = item.number, shard = event.shard, again = id.is_retry, reason,
                     "a body cannot be read for its handout");
-                let what = UnreadableBody {
+                let what = BodyReadFailure {
                     shard: event.shard,
                     item,
                     token: queue::LeaseToken(handout.token),
@@ -181,7 +187,10 @@ impl Services {
                     id,
                     reason,
                 };
-                let _ = self.mailboxes.state.send(StateEvent::Unreadable(what));
+                let _ = self
+                    .mailboxes
+                    .state
+                    .send(StateThreadEvent::Unreadable(what));
                 None
             }
         }
@@ -190,32 +199,34 @@ impl Services {
 
 /// Verifies a body's size and digest against the message metadata in `handout`, which is sent to
 /// the delivery node.
-fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, BodyError> {
+fn verify_body(handout: &v1::Handout, body: bytes::Bytes) -> Result<bytes::Bytes, ServeBodyError> {
     let Some(message) = &handout.message else {
-        return Err(BodyError::NoMessage);
+        return Err(ServeBodyError::NoMessage);
     };
     if body.len() as u64 != message.size {
         let (read, size) = (body.len(), message.size);
-        return Err(BodyError::WrongSize { read, size });
+        return Err(ServeBodyError::WrongSize { read, size });
     }
     if !proto::body_digest(message).is_some_and(|wanted| wanted.matches(&body)) {
         metrics::counter!("postroad_bodies_damaged_total").increment(1);
-        return Err(BodyError::DigestMismatch);
+        return Err(ServeBodyError::DigestMismatch);
     }
     Ok(body)
 }
 
-/// Accumulates events for a stream's next frame.
+/// Accumulates lease events for the next gRPC message on a lease stream.
 #[derive(Default)]
-struct FrameBuilder {
+struct LeaseEventBatcher {
     events: v1::LeaseEvents,
     bytes: usize,
 }
 
-impl FrameBuilder {
-    /// Adds an event. If it does not fit, returns the full frame and starts a new one.
+impl LeaseEventBatcher {
+    /// Adds a lease event to the batch. If the event does not fit, returns the full batch and
+    /// starts a new one.
     fn push(&mut self, event: v1::LeaseEvent) -> Option<v1::LeaseEvents> {
-        // Count the whole event: a hundred long addresses exceed most message bodies.
+        // Count the size of the whole event, not just the body: a hundred long recipient addresses
+        // exceed most message bodies.
         let bytes = event.encoded_len();
         let is_full = self.bytes > 0 && self.bytes + bytes > FRAME_BYTES_MAX;
         let full = is_full.then(|| std::mem::take(self).events);
@@ -262,7 +273,7 @@ mod tests {
             what: Some(What::Handout(handout)),
             ..v1::LeaseEvent::default()
         };
-        let (mut frame, mut frames) = (FrameBuilder::default(), Vec::new());
+        let (mut frame, mut frames) = (LeaseEventBatcher::default(), Vec::new());
         for _ in 0..EVENTS_PER_FRAME {
             frames.extend(frame.push(event.clone()));
         }

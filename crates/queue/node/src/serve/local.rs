@@ -2,28 +2,28 @@
 
 use futures::StreamExt;
 use proto::v1;
-use rpc::client::{FrameStream, LocalNode, OpenStreamResult};
-use rpc::{Permission, Role};
+use rpc::client::{InProcessQueueNode, OpenStreamResult, RpcMessageStream};
+use rpc::{Role, RpcPermission};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::Services;
+use super::GrpcServices;
 
 /// Serves the Append, Lease and Settle streams to in-process clients.
-pub struct LocalServices {
-    pub(crate) services: Services,
+pub struct InProcessServices {
+    pub(crate) services: GrpcServices,
     /// Cancelling this ends all streams, like closing connections. Their tasks would otherwise keep
     /// the store open.
     pub(crate) shutdown: CancellationToken,
 }
 
-impl LocalServices {
+impl InProcessServices {
     /// Serves a stream until the client drops the responses or `shutdown` is cancelled.
     fn open<Q: 'static, A: 'static>(
         &self,
-        (caller, right): (Role, Permission),
-        frames: FrameStream<Q>,
-        serve: impl FnOnce(FrameStream<Q>) -> FrameStream<A>,
+        (caller, right): (Role, RpcPermission),
+        frames: RpcMessageStream<Q>,
+        serve: impl FnOnce(RpcMessageStream<Q>) -> RpcMessageStream<A>,
     ) -> OpenStreamResult<A> {
         if !rpc::role_has_permission(caller, right) {
             let text = format!("a node of role {caller} may not {right:?}");
@@ -40,31 +40,31 @@ impl LocalServices {
     }
 }
 
-impl LocalNode for LocalServices {
-    fn append(
+impl InProcessQueueNode for InProcessServices {
+    fn open_append_stream(
         &self,
         caller: Role,
-        frames: FrameStream<v1::AppendFrame>,
+        frames: RpcMessageStream<v1::AppendFrame>,
     ) -> OpenStreamResult<v1::AppendAnswers> {
         let serve = |frames| self.services.append_stream(frames).boxed();
-        self.open((caller, Permission::Append), frames, serve)
+        self.open((caller, RpcPermission::Append), frames, serve)
     }
 
-    fn lease(
+    fn open_lease_stream(
         &self,
         caller: Role,
-        frames: FrameStream<v1::LeaseFrame>,
+        frames: RpcMessageStream<v1::LeaseFrame>,
     ) -> OpenStreamResult<v1::LeaseEvents> {
         let serve = |frames| self.services.lease_stream(frames).boxed();
-        self.open((caller, Permission::Lease), frames, serve)
+        self.open((caller, RpcPermission::Lease), frames, serve)
     }
 
-    fn settle(
+    fn open_settle_stream(
         &self,
         caller: Role,
-        frames: FrameStream<v1::SettleFrame>,
+        frames: RpcMessageStream<v1::SettleFrame>,
     ) -> OpenStreamResult<v1::SettleAnswers> {
         let serve = |frames| self.services.settle_stream(frames).boxed();
-        self.open((caller, Permission::Settle), frames, serve)
+        self.open((caller, RpcPermission::Settle), frames, serve)
     }
 }

@@ -1,8 +1,8 @@
 //! The gRPC services of a queue node.
 //!
 //! Each long-lived stream has one task, which only parses frames. Pending append data is bounded by
-//! [`APPEND_BYTES_MAX`]. Beyond that, streams are not read and HTTP/2 flow control slows the
-//! client.
+//! [`IN_FLIGHT_APPEND_BYTES_MAX`]. Beyond that, streams are not read and HTTP/2 flow control slows
+//! the client.
 
 mod admin;
 mod append;
@@ -18,7 +18,7 @@ mod reserve;
 mod settle;
 mod tenant_resources;
 
-pub use local::LocalServices;
+pub use local::InProcessServices;
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -28,18 +28,19 @@ use std::task::{Context, Poll, ready};
 use proto::v1;
 use tokio::sync::{Mutex, Semaphore, mpsc};
 
+use crate::cluster_view::ClusterView;
 use crate::config_broadcaster::ConfigBroadcaster;
-use crate::directory::Directory;
-use crate::event::Mailboxes;
-use crate::runtime::{BodyRepairer, Handshake, Health};
+use crate::event::ThreadMailboxes;
+use crate::runtime::{BodyRepairer, NodeHealth, PeerHandshake};
 use replica::collect::BodyReader;
 use wal::LogReader;
 
 /// Maximum bytes of in-flight append requests per node.
-pub const APPEND_BYTES_MAX: usize = 64 << 20;
+pub const IN_FLIGHT_APPEND_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum in-flight settle requests per node. Each has at most 100 results of a kilobyte.
-pub const SETTLES_MAX: usize = 16_384;
+/// Maximum number of in-flight settle requests (reports of delivery results) per node. Each has at
+/// most 100 results of about a kilobyte.
+pub const IN_FLIGHT_SETTLES_MAX: usize = 16_384;
 
 /// Maximum number of responses batched into one gRPC stream message.
 const RESPONSES_PER_FRAME: usize = 256;
@@ -50,12 +51,12 @@ const FRAME_BUFFER_SIZE: usize = 16;
 
 /// State shared by a node's gRPC services.
 #[derive(Clone)]
-pub struct Services {
-    pub(crate) mailboxes: Mailboxes,
-    pub(crate) directory: Directory,
+pub struct GrpcServices {
+    pub(crate) mailboxes: ThreadMailboxes,
+    pub(crate) directory: ClusterView,
     pub(crate) bodies: BodyReader,
     pub(crate) body_repairer: BodyRepairer,
-    pub(crate) health: Health,
+    pub(crate) health: NodeHealth,
     pub(crate) config_broadcaster: ConfigBroadcaster,
     pub(crate) shards: u32,
     pub(crate) node: u64,
@@ -68,39 +69,42 @@ pub struct Services {
     pub(crate) next_stream: Arc<AtomicU64>,
 }
 
-impl Services {
+impl GrpcServices {
     /// Creates the services for a node whose threads are running.
     ///
     /// # Errors
     /// The allocator's thread cannot be started.
     pub fn new(
-        mailboxes: Mailboxes,
-        directory: Directory,
+        mailboxes: ThreadMailboxes,
+        directory: ClusterView,
         bodies: BodyReader,
-        mender: BodyRepairer,
-        health: Health,
+        repairer: BodyRepairer,
+        health: NodeHealth,
         config_broadcaster: ConfigBroadcaster,
         shards: u32,
-    ) -> std::io::Result<Services> {
-        Ok(Services {
+    ) -> std::io::Result<GrpcServices> {
+        Ok(GrpcServices {
             node: directory.own_node_id(),
-            allocation: crate::allocation::spawn(directory.clone(), config_broadcaster.clone())?,
+            allocation: crate::allocation::spawn_allocator_thread(
+                directory.clone(),
+                config_broadcaster.clone(),
+            )?,
             mailboxes,
             directory,
             bodies,
-            body_repairer: mender,
+            body_repairer: repairer,
             health,
             config_broadcaster,
             shards,
-            append_permits: Arc::new(Semaphore::new(APPEND_BYTES_MAX)),
-            settle_permits: Arc::new(Semaphore::new(SETTLES_MAX)),
+            append_permits: Arc::new(Semaphore::new(IN_FLIGHT_APPEND_BYTES_MAX)),
+            settle_permits: Arc::new(Semaphore::new(IN_FLIGHT_SETTLES_MAX)),
             config_write_lock: Arc::default(),
             next_stream: Arc::new(AtomicU64::new(1)),
         })
     }
 
     fn check_running(&self) -> Result<(), tonic::Status> {
-        match self.health.stopped() {
+        match self.health.stop_reason() {
             None => Ok(()),
             Some(reason) => Err(tonic::Status::unavailable(format!(
                 "queue node {} has stopped: {reason}",
@@ -114,18 +118,18 @@ impl Services {
 /// bootstrap requires.
 #[derive(Clone)]
 pub struct PeerServices {
-    pub(crate) handshake: Handshake,
+    pub(crate) handshake: PeerHandshake,
     pub(crate) running: Arc<std::sync::OnceLock<RunningPeerState>>,
 }
 
 /// The parts of the peer services that exist only once the node's threads are running.
 pub struct RunningPeerState {
     /// Mailboxes of the node's threads.
-    pub mailboxes: Mailboxes,
+    pub mailboxes: ThreadMailboxes,
     /// Known nodes and group leaders.
-    pub directory: Directory,
+    pub directory: ClusterView,
     /// The node's health, including the reason if it has stopped.
-    pub health: Health,
+    pub health: NodeHealth,
     /// Handles placement requests from the control group's leader.
     pub placement_handler: crate::runtime::PlacementHandler,
     /// Reads log entries for other replicas.
@@ -133,7 +137,7 @@ pub struct RunningPeerState {
     /// Limits concurrent entry reads for other replicas.
     pub fetch_permits: Arc<Semaphore>,
     /// Receives incoming snapshots.
-    pub snapshots: crate::runtime::Snapshots,
+    pub snapshots: crate::runtime::SnapshotCoordinator,
 }
 
 /// A gRPC response stream fed by a channel.
@@ -141,12 +145,12 @@ pub(crate) type ResponseStream<T> =
     tokio_stream::wrappers::ReceiverStream<Result<T, tonic::Status>>;
 
 /// A gRPC response stream that batches all pending responses into each frame.
-pub struct BatchedStream<T, F> {
+pub struct BatchedResponseStream<T, F> {
     answers: mpsc::UnboundedReceiver<T>,
     frame: fn(Vec<T>) -> F,
 }
 
-impl<T, F> tokio_stream::Stream for BatchedStream<T, F> {
+impl<T, F> tokio_stream::Stream for BatchedResponseStream<T, F> {
     type Item = Result<F, tonic::Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -159,5 +163,5 @@ impl<T, F> tokio_stream::Stream for BatchedStream<T, F> {
     }
 }
 
-type AppendAnswers = BatchedStream<v1::AppendAnswer, v1::AppendAnswers>;
-type SettleAnswers = BatchedStream<v1::SettleAnswer, v1::SettleAnswers>;
+type AppendResponseStream = BatchedResponseStream<v1::AppendAnswer, v1::AppendAnswers>;
+type SettleResponseStream = BatchedResponseStream<v1::SettleAnswer, v1::SettleAnswers>;

@@ -9,32 +9,32 @@ use queue::config::Configuration;
 use replica::wire::config::put_from_request;
 use resource::document::{AccountBody, DocumentKey, DocumentKind, DomainBody};
 use rpc::grpc::pacing_server::Pacing;
-use rpc::{Permission, require};
+use rpc::{RpcPermission, require_permission};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 use util::clock::unix_ms;
 
 use super::admin::await_response;
-use super::{ResponseStream, Services};
+use super::{GrpcServices, ResponseStream};
 use crate::allocation::{AllocatorEvent, pauses};
-use crate::event::{PutCall, StateEvent};
+use crate::event::{ConfigWriteCall, StateThreadEvent};
 
 /// Maximum number of responses buffered while HTTP/2 flow control blocks sending. A delivery node
 /// that falls further behind is disconnected.
-const RESPONSE_BUFFER: usize = 256;
+const BUFFERED_RESPONSES_MAX: usize = 256;
 
 #[tonic::async_trait]
-impl Pacing for Services {
+impl Pacing for GrpcServices {
     type ShareStream = ResponseStream<v1::ShareAnswer>;
 
     async fn share(
         &self,
         request: Request<Streaming<v1::ShareReport>>,
     ) -> Result<Response<Self::ShareStream>, Status> {
-        require(&request, Permission::Lease)?;
+        require_permission(&request, RpcPermission::Lease)?;
         self.check_running()?;
         let stream = self.next_stream.fetch_add(1, Ordering::Relaxed);
-        let (to, answers) = mpsc::channel(RESPONSE_BUFFER);
+        let (to, answers) = mpsc::channel(BUFFERED_RESPONSES_MAX);
         let (events, mut reports) = (self.allocation.clone(), request.into_inner());
         tokio::spawn(async move {
             let _ = events.send(AllocatorEvent::Connected(stream, to)).await;
@@ -50,10 +50,10 @@ impl Pacing for Services {
         &self,
         request: Request<v1::PauseRequest>,
     ) -> Result<Response<v1::PauseResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         self.check_running()?;
         let request = request.into_inner();
-        let mut response = self.store_pause(&request).await?;
+        let mut response = self.store_delivery_pause(&request).await?;
         let is_done = response.not_leader.is_none() && response.refusal.is_empty();
         if let Some(pause) = request
             .pause
@@ -71,7 +71,7 @@ impl Pacing for Services {
         &self,
         request: Request<v1::WhyRequest>,
     ) -> Result<Response<v1::WhyResponse>, Status> {
-        require(&request, Permission::Admin)?;
+        require_permission(&request, RpcPermission::Admin)?;
         self.check_running()?;
         let request = request.into_inner();
         let names = [
@@ -96,7 +96,7 @@ impl Pacing for Services {
         if let Some(names) = &mut answer.names {
             names
                 .classes
-                .extend(self.config_broadcaster.read(outbound_classes));
+                .extend(self.config_broadcaster.read(outbound_traffic_classes));
             names.classes.sort();
             names.classes.dedup();
         }
@@ -106,7 +106,7 @@ impl Pacing for Services {
 
 /// Returns the traffic classes of all accounts and domains. Delivery nodes do not get accounts from
 /// the queue.
-fn outbound_classes(all: &Configuration) -> Vec<String> {
+fn outbound_traffic_classes(all: &Configuration) -> Vec<String> {
     let classes = all.documents().iter().filter_map(|(key, held)| {
         let body = &*held.document.body;
         match key.parse::<DocumentKey>().ok()?.kind {
@@ -118,16 +118,24 @@ fn outbound_classes(all: &Configuration) -> Vec<String> {
     classes.filter(|class| !class.is_empty()).collect()
 }
 
-impl Services {
-    async fn store_pause(&self, request: &v1::PauseRequest) -> Result<v1::PauseResponse, Status> {
+impl GrpcServices {
+    async fn store_delivery_pause(
+        &self,
+        request: &v1::PauseRequest,
+    ) -> Result<v1::PauseResponse, Status> {
         let mut response = v1::PauseResponse::default();
         // Serialize config writes, because each write must name the previous revision.
         let _turn = self.config_write_lock.lock().await;
-        if self.config_broadcaster.watch().borrow().is_none() {
+        if self
+            .config_broadcaster
+            .subscribe_revision()
+            .borrow()
+            .is_none()
+        {
             response.not_leader = Some(self.control_leader_redirect());
             return Ok(response);
         }
-        let decide = |all: &_| pauses::apply_request(all, request, unix_ms());
+        let decide = |all: &_| pauses::apply_pause_request(all, request, unix_ms());
         let put = match self.config_broadcaster.read(decide) {
             Ok((pauses, put)) => {
                 response.pauses = pauses;
@@ -146,7 +154,7 @@ impl Services {
         let _ = self
             .mailboxes
             .state
-            .send(StateEvent::Put(PutCall { put, answer: to }));
+            .send(StateThreadEvent::Put(ConfigWriteCall { put, answer: to }));
         let answer = await_response(answer).await?;
         response.changed = answer.outcome() == v1::PutConfigOutcome::Accepted;
         if !response.changed && answer.not_leader.is_none() {

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use proto::v1;
 use proto::v1::snapshot_chunk::What::Begin;
 use rpc::grpc::peer_server::Peer;
-use rpc::{Permission, require};
+use rpc::{RpcPermission, require_permission};
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status, Streaming};
 use util::LogLimiter;
 
 use super::{PeerServices, ResponseStream, RunningPeerState};
-use crate::event::{RaftEvent, StateEvent};
+use crate::event::{RaftThreadEvent, StateThreadEvent};
 
 /// Minimum interval between log lines about rejected messages from other replicas. A rejected
 /// replica retries ten times per second.
@@ -31,7 +31,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<Streaming<v1::PeerFrame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let identity = require(&request, Permission::Peer)?;
+        let identity = require_permission(&request, RpcPermission::Peer)?;
         if self.running.get().is_none() {
             return Err(Status::unavailable("this node is still starting"));
         }
@@ -48,9 +48,9 @@ impl Peer for PeerServices {
                     () = to.closed() => return,
                 };
                 let Ok(Some(frame)) = frame else { return };
-                if let Err(status) = services.handle_frame(running, &identity.name, frame) {
+                if let Err(status) = services.handle_peer_frame(running, &identity.name, frame) {
                     metrics::counter!("postroad_peer_refused_total").increment(1);
-                    if let Some(withheld) = REJECT_LOG_LIMITER.try_log(Instant::now()) {
+                    if let Some(withheld) = REJECT_LOG_LIMITER.try_acquire(Instant::now()) {
                         tracing::warn!(
                             from = identity.name,
                             error = status.message(),
@@ -72,7 +72,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<Streaming<v1::SnapshotChunk>>,
     ) -> Result<Response<v1::SnapshotStaged>, Status> {
-        let identity = require(&request, Permission::Peer)?;
+        let identity = require_permission(&request, RpcPermission::Peer)?;
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
         };
@@ -84,8 +84,8 @@ impl Peer for PeerServices {
                 "the first chunk must name the sender",
             ));
         };
-        self.handshake.check_frame(&identity.name, &frame)?;
-        if let Some(reason) = running.health.stopped() {
+        self.handshake.validate_peer_frame(&identity.name, &frame)?;
+        if let Some(reason) = running.health.stop_reason() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"
             )));
@@ -105,7 +105,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::Introduction>,
     ) -> Result<Response<v1::Introduction>, Status> {
-        let identity = require(&request, Permission::Peer)?;
+        let identity = require_permission(&request, RpcPermission::Peer)?;
         let introduction = request.into_inner();
         if identity.name != introduction.node.to_string() {
             let text = format!(
@@ -115,7 +115,7 @@ impl Peer for PeerServices {
             return Err(Status::permission_denied(text));
         }
         Ok(Response::new(
-            self.handshake.answer_introduction(&introduction),
+            self.handshake.respond_to_introduction(&introduction),
         ))
     }
 
@@ -123,7 +123,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::SteerRequest>,
     ) -> Result<Response<v1::SteerReport>, Status> {
-        let identity = require(&request, Permission::Peer)?;
+        let identity = require_permission(&request, RpcPermission::Peer)?;
         let request = request.into_inner();
         let report = match self.running.get() {
             Some(running) => {
@@ -135,8 +135,11 @@ impl Peer for PeerServices {
             // The node is waiting to be added to the cluster, and learns of it through this
             // request.
             None => {
-                let mut report = self.handshake.report();
-                if let Err(refusal) = self.handshake.apply_steer_request(&identity.name, &request) {
+                let mut report = self.handshake.status_report();
+                if let Err(refusal) = self
+                    .handshake
+                    .apply_placement_request(&identity.name, &request)
+                {
                     report.refusal = refusal.to_string();
                 }
                 report
@@ -149,7 +152,7 @@ impl Peer for PeerServices {
         &self,
         request: Request<v1::FetchEntryRequest>,
     ) -> Result<Response<v1::FetchEntryResponse>, Status> {
-        let identity = require(&request, Permission::Peer)?;
+        let identity = require_permission(&request, RpcPermission::Peer)?;
         let request = request.into_inner();
         let Some(running) = self.running.get() else {
             return Err(Status::unavailable("this node is still starting"));
@@ -163,8 +166,8 @@ impl Peer for PeerServices {
             from_incarnation: request.from_incarnation,
             ..v1::PeerFrame::default()
         };
-        self.handshake.check_frame(&identity.name, &frame)?;
-        if let Some(reason) = running.health.stopped() {
+        self.handshake.validate_peer_frame(&identity.name, &frame)?;
+        if let Some(reason) = running.health.stop_reason() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"
             )));
@@ -188,7 +191,7 @@ impl PeerServices {
         let ended = |_| Status::unavailable("this node ends");
         let _permit = running.fetch_permits.acquire().await;
         let (reply, in_log) = oneshot::channel();
-        running.mailboxes.raft.send(RaftEvent::Locate {
+        running.mailboxes.raft.send(RaftThreadEvent::Locate {
             group,
             index,
             reply,
@@ -196,7 +199,7 @@ impl PeerServices {
         let mut places = vec![in_log.await.map_err(ended)?];
         if !whole {
             let (reply, kept) = oneshot::channel();
-            let _ = running.mailboxes.state.send(StateEvent::LocateBody {
+            let _ = running.mailboxes.state.send(StateThreadEvent::LocateBody {
                 group,
                 index,
                 reply,
@@ -214,7 +217,7 @@ impl PeerServices {
                     return Ok(v1::FetchEntryResponse {
                         found: true,
                         term: entry.term,
-                        digest: crate::runtime::digest(&context, &entry.data),
+                        digest: crate::runtime::fetch_response_digest(&context, &entry.data),
                         context,
                         data: entry.data,
                     });
@@ -228,14 +231,14 @@ impl PeerServices {
         Ok(v1::FetchEntryResponse::default())
     }
 
-    fn handle_frame(
+    fn handle_peer_frame(
         &self,
         running: &RunningPeerState,
         name: &str,
         frame: v1::PeerFrame,
     ) -> Result<(), Status> {
-        self.handshake.check_frame(name, &frame)?;
-        if let Some(reason) = running.health.stopped() {
+        self.handshake.validate_peer_frame(name, &frame)?;
+        if let Some(reason) = running.health.stop_reason() {
             return Err(Status::unavailable(format!(
                 "this replica node has stopped: {reason}"
             )));
@@ -246,7 +249,7 @@ impl PeerServices {
             frame.full,
             Instant::now(),
         ) {
-            running.mailboxes.raft.send(RaftEvent::Full {
+            running.mailboxes.raft.send(RaftThreadEvent::Full {
                 node: frame.from_node,
                 full: frame.full,
             });
@@ -261,15 +264,17 @@ impl PeerServices {
             let Ok(digest) = <[u8; 16]>::try_from(&found.digest[..]) else {
                 return Err(Status::invalid_argument("a digest of rows has 16 octets"));
             };
-            let judgement =
-                running
-                    .directory
-                    .record_digest(found.group, found.index, frame.from_node, digest);
+            let judgement = running.directory.record_state_digest(
+                found.group,
+                found.index,
+                frame.from_node,
+                digest,
+            );
             if running
                 .health
                 .handle_digest_comparison(found.group, &judgement)
             {
-                running.mailboxes.raft.send(RaftEvent::Stop);
+                running.mailboxes.raft.send(RaftThreadEvent::Stop);
                 let text = "this replica node has stopped: its rows differ from the others'";
                 return Err(Status::unavailable(text));
             }
@@ -281,14 +286,17 @@ impl PeerServices {
         for message in frame.messages {
             let (group, message) = replica::wire::raft::from_wire(message)
                 .map_err(|e| Status::invalid_argument(e.to_string()))?;
-            if queue::control::node_of(message.from) != frame.from_node {
+            if queue::control::node_of_peer(message.from) != frame.from_node {
                 return Err(Status::invalid_argument(
                     "a Raft message names another node than its frame",
                 ));
             }
             messages.push((group, message));
         }
-        running.mailboxes.raft.handle(RaftEvent::Peer(messages));
+        running
+            .mailboxes
+            .raft
+            .send_and_process_inline(RaftThreadEvent::Peer(messages));
         Ok(())
     }
 }

@@ -11,8 +11,8 @@ use tokio::sync::broadcast::{Receiver, error::TryRecvError};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::{ResponseStream, Services};
-use crate::event::{RecordsCall, RecordsChanged};
+use super::{GrpcServices, ResponseStream};
+use crate::event::{IndexedRecordChanges, RecordsCall};
 
 /// Maximum number of responses buffered while HTTP/2 flow control blocks sending. Each holds up to
 /// one page of keys.
@@ -26,7 +26,7 @@ struct RecordWatch {
     to: mpsc::Sender<Result<v1::WatchRecordsResponse, Status>>,
 }
 
-impl Services {
+impl GrpcServices {
     pub(super) fn watch_records(
         &self,
         shard: u32,
@@ -47,12 +47,12 @@ impl Services {
 /// These methods return `None` to end the watch: the watcher disconnected or fell behind, or this
 /// node does not lead the shard.
 impl RecordWatch {
-    async fn run(mut self, services: Services) -> Option<()> {
+    async fn run(mut self, services: GrpcServices) -> Option<()> {
         let feed = services
             .send_records_call(self.shard, RecordsCall::Subscribe)
             .await;
         let not_leader = services
-            .records_leader(self.shard)
+            .shard_leader_redirect(self.shard)
             .filter(|_| feed.is_none());
         let first = v1::WatchRecordsResponse {
             not_leader,
@@ -61,7 +61,7 @@ impl RecordWatch {
         self.to.send(Ok(first)).await.ok()?;
         let mut feed = feed?;
         while let Some(after) = self.listed_up_to.clone() {
-            self.send_page(&services, after, &mut feed).await?;
+            self.send_key_page(&services, after, &mut feed).await?;
         }
         // Drop the services because they keep the node's files open.
         drop(services);
@@ -70,15 +70,15 @@ impl RecordWatch {
                 changed = feed.recv() => changed.ok()?,
                 () = self.to.closed() => return None,
             };
-            self.send_changes(&changes).await?;
+            self.send_key_changes(&changes).await?;
         }
     }
 
-    async fn send_page(
+    async fn send_key_page(
         &mut self,
-        services: &Services,
+        services: &GrpcServices,
         after: Bytes,
-        feed: &mut Receiver<RecordsChanged>,
+        feed: &mut Receiver<IndexedRecordChanges>,
     ) -> Option<()> {
         let request = v1::ListRecordsRequest {
             shard: self.shard,
@@ -86,7 +86,7 @@ impl RecordWatch {
             after,
             limit: 0,
         };
-        let (page, page_index, _) = match services.record_page(request).await {
+        let (page, page_index, _) = match services.read_record_page(request).await {
             Ok(page) => page?,
             Err(status) => {
                 let _ = self.to.send(Err(status)).await;
@@ -96,7 +96,9 @@ impl RecordWatch {
         // Changes up to the page's log index were published before the page was prepared.
         let later = loop {
             match feed.try_recv() {
-                Ok((index, changes)) if index <= page_index => self.send_changes(&changes).await?,
+                Ok((index, changes)) if index <= page_index => {
+                    self.send_key_changes(&changes).await?
+                }
                 Ok((_, changes)) => break Some(changes),
                 Err(TryRecvError::Empty) => break None,
                 Err(TryRecvError::Closed | TryRecvError::Lagged(_)) => return None,
@@ -106,12 +108,12 @@ impl RecordWatch {
         let keys = page.rows.into_iter().map(|(key, _)| key).collect();
         self.send(keys, Vec::new()).await?;
         match later {
-            Some(changes) => self.send_changes(&changes).await,
+            Some(changes) => self.send_key_changes(&changes).await,
             None => Some(()),
         }
     }
 
-    async fn send_changes(&self, changes: &RecordChanges) -> Option<()> {
+    async fn send_key_changes(&self, changes: &RecordChanges) -> Option<()> {
         let (added, removed) = (
             self.filter_listed_keys(&changes.added),
             self.filter_listed_keys(&changes.removed),

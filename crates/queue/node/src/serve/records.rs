@@ -4,27 +4,27 @@
 use bytes::Bytes;
 use proto::limits::RECORD_KEY_MAX;
 use proto::v1;
-use queue::control::shard_group;
+use queue::control::raft_group_of_shard;
 use replica::state::RecordPage;
 use replica::wire::log::batch_from_request;
 use rpc::client::RECORD_GETS_MAX;
 use rpc::grpc::records_server::Records;
-use rpc::identity::tenant_scope;
-use rpc::{Permission, require};
+use rpc::identity::request_tenant_scope;
+use rpc::{RpcPermission, require_permission};
 use tokio::sync::{Semaphore, oneshot};
 use tonic::{Request, Response, Status};
 
-use super::{ResponseStream, Services};
-use crate::event::{RecordClock, RecordsCall, StateEvent};
+use super::{GrpcServices, ResponseStream};
+use crate::event::{RecordReadTime, RecordsCall, StateThreadEvent};
 
 /// Maximum concurrent record reads per process. Excess reads wait here, so that they do not delay
 /// mail.
-const READS_MAX: usize = 8;
+const CONCURRENT_READS_MAX: usize = 8;
 
-static READS: Semaphore = Semaphore::const_new(READS_MAX);
+static READ_PERMITS: Semaphore = Semaphore::const_new(CONCURRENT_READS_MAX);
 
 #[tonic::async_trait]
-impl Records for Services {
+impl Records for GrpcServices {
     type WatchStream = ResponseStream<v1::WatchRecordsResponse>;
 
     async fn write(
@@ -35,7 +35,7 @@ impl Records for Services {
         let scope = self.authorize_records_call(&request, shard)?;
         let request = request.into_inner();
         for write in &request.writes {
-            check_key(scope.as_deref(), &write.key)?;
+            check_key_length_and_scope(scope.as_deref(), &write.key)?;
         }
         if scope.is_some() && !request.events.is_empty() {
             return Err(Status::permission_denied("a tenant may not write events"));
@@ -47,13 +47,14 @@ impl Records for Services {
             .send_records_call(shard, |to| RecordsCall::Write(batch, quota, to))
             .await;
         let answer = answer.unwrap_or_else(|| v1::WriteRecordsResponse {
-            not_leader: self.records_leader(shard),
+            not_leader: self.shard_leader_redirect(shard),
             ..Default::default()
         });
         // Clients learn of a new state machine version shortly before the shards have upgraded to
         // it, so return a retryable error.
         if answer.outcome() == v1::WriteRecordsOutcome::OldFormat
-            && self.directory.allowed_version() >= queue::version::RECORDS
+            && self.directory.allowed_state_machine_version()
+                >= queue::version::KEY_VALUE_RECORDS_VERSION
         {
             return Err(Status::unavailable(answer.text));
         }
@@ -74,18 +75,18 @@ impl Records for Services {
             return Err(Status::invalid_argument(text));
         }
         for key in &mut keys {
-            check_key(scope.as_deref(), key)?;
+            check_key_length_and_scope(scope.as_deref(), key)?;
             // The store caches the key, which would keep the request's whole buffer alive.
             *key = Bytes::copy_from_slice(key);
         }
-        let _permit = READS.acquire().await;
+        let _permit = READ_PERMITS.acquire().await;
         let mut answer = v1::GetRecordsResponse::default();
         match self
             .send_records_call(shard, |to| RecordsCall::Get(keys, to))
             .await
         {
             Some(records) => answer.records = records,
-            None => answer.not_leader = self.records_leader(shard),
+            None => answer.not_leader = self.shard_leader_redirect(shard),
         }
         Ok(Response::new(answer))
     }
@@ -97,10 +98,10 @@ impl Records for Services {
         let shard = request.get_ref().shard;
         let scope = self.authorize_records_call(&request, shard)?;
         let request = request.into_inner();
-        check_key(scope.as_deref(), &request.prefix)?;
-        check_key(None, &request.after)?;
+        check_key_length_and_scope(scope.as_deref(), &request.prefix)?;
+        check_key_length_and_scope(None, &request.after)?;
         let mut answer = v1::ListRecordsResponse::default();
-        match self.record_page(request).await? {
+        match self.read_record_page(request).await? {
             Some((page, _, clock)) => {
                 let rows = page.rows.into_iter();
                 answer.records = rows
@@ -108,7 +109,7 @@ impl Records for Services {
                     .collect();
                 answer.next = page.next.unwrap_or_default();
             }
-            None => answer.not_leader = self.records_leader(shard),
+            None => answer.not_leader = self.shard_leader_redirect(shard),
         }
         Ok(Response::new(answer))
     }
@@ -119,19 +120,19 @@ impl Records for Services {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let scope = self.authorize_records_call(&request, request.get_ref().shard)?;
         let v1::WatchRecordsRequest { shard, prefix } = request.into_inner();
-        check_key(scope.as_deref(), &prefix)?;
+        check_key_length_and_scope(scope.as_deref(), &prefix)?;
         Ok(Response::new(self.watch_records(shard, prefix)))
     }
 }
 
-impl Services {
+impl GrpcServices {
     /// Runs the checks common to all calls. Returns the key prefix that a tenant is confined to.
     fn authorize_records_call<T>(
         &self,
         request: &Request<T>,
         shard: u32,
     ) -> Result<Option<String>, Status> {
-        require(request, Permission::Records)?;
+        require_permission(request, RpcPermission::Records)?;
         self.check_running()?;
         if shard >= self.shards {
             let text = format!(
@@ -140,7 +141,7 @@ impl Services {
             );
             return Err(Status::invalid_argument(text));
         }
-        Ok(tenant_scope(request).map(|tenant| format!("suppression/{tenant}/")))
+        Ok(request_tenant_scope(request).map(|tenant| format!("suppression/{tenant}/")))
     }
 
     /// Sends a call to the state thread. Returns `None` if this node does not lead the shard or is
@@ -151,26 +152,26 @@ impl Services {
         call: impl FnOnce(oneshot::Sender<T>) -> RecordsCall,
     ) -> Option<T> {
         let (to, answer) = oneshot::channel();
-        let _ = self
-            .mailboxes
-            .state
-            .send(StateEvent::Records(shard_group(shard), call(to)));
+        let _ = self.mailboxes.state.send(StateThreadEvent::Records(
+            raft_group_of_shard(shard),
+            call(to),
+        ));
         answer.await.ok()
     }
 
-    pub(super) fn records_leader(&self, shard: u32) -> Option<v1::NotLeader> {
-        let leader_address = self.directory.leader_address(shard_group(shard));
+    pub(super) fn shard_leader_redirect(&self, shard: u32) -> Option<v1::NotLeader> {
+        let leader_address = self.directory.leader_address(raft_group_of_shard(shard));
         Some(v1::NotLeader { leader_address })
     }
 
     /// Reads a page of records, with the applied index and cluster time at which it was read.
     /// Returns `None` if this node does not lead the shard or is stopping, like
-    /// [`Services::send_records_call`].
-    pub(super) async fn record_page(
+    /// [`GrpcServices::send_records_call`].
+    pub(super) async fn read_record_page(
         &self,
         request: v1::ListRecordsRequest,
-    ) -> Result<Option<(RecordPage, u64, RecordClock)>, Status> {
-        let (permit, shard) = (READS.acquire().await, request.shard);
+    ) -> Result<Option<(RecordPage, u64, RecordReadTime)>, Status> {
+        let (permit, shard) = (READ_PERMITS.acquire().await, request.shard);
         let scan = self.send_records_call(shard, |to| RecordsCall::Scan(request, to));
         let Some((scan, index, time)) = scan.await else {
             return Ok(None);
@@ -190,7 +191,7 @@ impl Services {
 }
 
 /// Checks a key or a prefix against the length limit and a tenant's scope.
-fn check_key(scope: Option<&str>, key: &[u8]) -> Result<(), Status> {
+fn check_key_length_and_scope(scope: Option<&str>, key: &[u8]) -> Result<(), Status> {
     if let Some(scope) = scope.filter(|scope| !key.starts_with(scope.as_bytes())) {
         let text = format!("this tenant may use only the records below {scope}");
         return Err(Status::permission_denied(text));

@@ -13,10 +13,10 @@ use tokio::sync::oneshot;
 use tonic::Status;
 use util::clock::unix_ms;
 
-use super::Services;
+use super::GrpcServices;
 use super::admin::await_response;
-use crate::event::{PutCall, StateEvent};
-use crate::recipient_quota::{self, Reservation};
+use crate::event::{ConfigWriteCall, StateThreadEvent};
+use crate::recipient_quota::{self, QuotaReservationResult};
 
 /// The config writer name under which the smart host recipient counters are stored.
 const CONFIG_WRITER_NAME: &str = "postroad-reserved-recipients";
@@ -24,11 +24,11 @@ const CONFIG_WRITER_NAME: &str = "postroad-reserved-recipients";
 const ACCOUNT_BYTES_MAX: usize = 64;
 /// Maximum attempts to store one recipient reservation. The write can conflict with another made
 /// around a leader change.
-const MAX_ATTEMPTS: usize = 3;
+const MAX_RESERVATION_WRITE_ATTEMPTS: usize = 3;
 /// Maximum expired account documents deleted with each write.
 const MAX_DELETES_PER_WRITE: usize = 20;
 
-impl Services {
+impl GrpcServices {
     pub(super) async fn reserve_smart_host_quota(
         &self,
         request: v1::ReserveRecipientsRequest,
@@ -41,12 +41,17 @@ impl Services {
         // Serialize config writes, because each write must name the previous revision.
         let _turn = self.config_write_lock.lock().await;
         let mut last_error = String::new();
-        for _ in 0..MAX_ATTEMPTS {
-            if self.config_broadcaster.watch().borrow().is_none() {
+        for _ in 0..MAX_RESERVATION_WRITE_ATTEMPTS {
+            if self
+                .config_broadcaster
+                .subscribe_revision()
+                .borrow()
+                .is_none()
+            {
                 return Ok(not_leader_response(self.control_leader_redirect()));
             }
             let now_ms = unix_ms();
-            let read = |all: &Configuration| plan_reservation(all, &request, now_ms);
+            let read = |all: &Configuration| plan_recipient_reservation(all, &request, now_ms);
             let (granted, put) = match self.config_broadcaster.read(read) {
                 Ok(chosen) => chosen,
                 Err(more_at_ms) => {
@@ -58,8 +63,8 @@ impl Services {
             };
             let put = put_from_request(put).map_err(|error| Status::internal(error.to_string()))?;
             let (to, answer) = oneshot::channel();
-            let call = PutCall { put, answer: to };
-            let _ = self.mailboxes.state.send(StateEvent::Put(call));
+            let call = ConfigWriteCall { put, answer: to };
+            let _ = self.mailboxes.state.send(StateThreadEvent::Put(call));
             let answer = await_response(answer).await?;
             if let Some(not_leader) = answer.not_leader {
                 return Ok(not_leader_response(not_leader));
@@ -89,7 +94,7 @@ fn not_leader_response(leader: v1::NotLeader) -> v1::ReserveRecipientsResponse {
 ///
 /// # Errors
 /// The quota is exhausted until the returned time.
-fn plan_reservation(
+fn plan_recipient_reservation(
     all: &Configuration,
     request: &v1::ReserveRecipientsRequest,
     now_ms: u64,
@@ -100,8 +105,8 @@ fn plan_reservation(
     let before = held.map_or_else(Default::default, |held| kept(&held.document.body));
     let (granted, after) =
         match recipient_quota::reserve(before, request.limit, request.wanted, now_ms) {
-            Reservation::Some(granted, after) => (granted, after),
-            Reservation::RetryAt(more_at_ms) => return Err(more_at_ms),
+            QuotaReservationResult::Some(granted, after) => (granted, after),
+            QuotaReservationResult::RetryAt(more_at_ms) => return Err(more_at_ms),
         };
     let ours = all.documents().range::<str, _>((
         Bound::Included(RESERVED_RECIPIENTS_PREFIX),
@@ -109,7 +114,8 @@ fn plan_reservation(
     ));
     let ours = ours.take_while(|(key, _)| key.starts_with(RESERVED_RECIPIENTS_PREFIX));
     let over = ours.filter(|(other, held)| {
-        let is_over = || recipient_quota::is_expired(&kept(&held.document.body), now_ms);
+        let is_over =
+            || recipient_quota::all_reservations_expired(&kept(&held.document.body), now_ms);
         ***other != *key && is_over()
     });
     let body = Bytes::from(after.encode_to_vec());
@@ -152,7 +158,7 @@ mod tests {
                 limit: 100,
                 wanted,
             };
-            let (granted, put) = plan_reservation(&all, &request, hour * HOUR_MS).ok()?;
+            let (granted, put) = plan_recipient_reservation(&all, &request, hour * HOUR_MS).ok()?;
             revision += 1;
             all.apply(revision, &put_from_request(put).unwrap())
                 .unwrap();

@@ -2,17 +2,20 @@
 
 use futures::TryStreamExt;
 use proto::v1;
-use queue::{LeaseSessionId, LeaseToken, SettleItem};
-use replica::wire::log::{WireError, item_ref, result_from_wire};
-use rpc::client::FrameStream;
+use queue::{ItemDeliveryReport, LeaseSessionId, LeaseToken};
+use replica::wire::log::{WireError, item_id_from_wire, result_from_wire};
+use rpc::client::RpcMessageStream;
 use tokio::sync::mpsc::{self, UnboundedSender};
 use tonic::Status;
 
-use super::{BatchedStream, Services, SettleAnswers};
-use crate::event::{SettleCall, SettleReply, StateEvent};
+use super::{BatchedResponseStream, GrpcServices, SettleResponseStream};
+use crate::event::{DeliveryResultCall, SettleResponder, StateThreadEvent};
 
-impl Services {
-    pub(super) fn settle_stream(&self, frames: FrameStream<v1::SettleFrame>) -> SettleAnswers {
+impl GrpcServices {
+    pub(super) fn settle_stream(
+        &self,
+        frames: RpcMessageStream<v1::SettleFrame>,
+    ) -> SettleResponseStream {
         let (to, answers) = mpsc::unbounded_channel();
         let services = self.clone();
         tokio::spawn(async move {
@@ -20,7 +23,7 @@ impl Services {
                 tracing::debug!(%status, "a Settle stream ended");
             }
         });
-        BatchedStream {
+        BatchedResponseStream {
             answers,
             frame: |answers| v1::SettleAnswers { answers },
         }
@@ -28,7 +31,7 @@ impl Services {
 
     async fn read_settle_requests(
         self,
-        mut frames: FrameStream<v1::SettleFrame>,
+        mut frames: RpcMessageStream<v1::SettleFrame>,
         to: UnboundedSender<v1::SettleAnswer>,
     ) -> Result<(), Status> {
         while let Some(frame) = frames.try_next().await? {
@@ -40,30 +43,30 @@ impl Services {
                 let (shard, id) = (request.shard, request.request);
                 let item = parse_settle_request(request)
                     .map_err(|e| Status::invalid_argument(e.to_string()))?;
-                calls.push(SettleCall {
+                calls.push(DeliveryResultCall {
                     shard,
                     item,
-                    reply: SettleReply {
+                    reply: SettleResponder {
                         request: id,
                         to: to.clone(),
                         permit: Some(permit),
                     },
                 });
             }
-            let _ = self.mailboxes.state.send(StateEvent::Settles(calls));
+            let _ = self.mailboxes.state.send(StateThreadEvent::Settles(calls));
         }
         Ok(())
     }
 }
 
-fn parse_settle_request(request: v1::SettleRequest) -> Result<SettleItem, WireError> {
+fn parse_settle_request(request: v1::SettleRequest) -> Result<ItemDeliveryReport, WireError> {
     let results = request
         .results
         .into_iter()
         .map(result_from_wire)
         .collect::<Result<_, _>>()?;
-    Ok(SettleItem {
-        item: item_ref(request.item)?,
+    Ok(ItemDeliveryReport {
+        item: item_id_from_wire(request.item)?,
         token: LeaseToken(request.token),
         session: LeaseSessionId(request.session),
         release: request.release,

@@ -9,8 +9,9 @@ use queue::config::{Configuration, Document};
 use resource::document::AccountBody;
 use resource::{DocumentKey, DocumentKind};
 
-/// A page ends once it has this many bytes, far below the size limit of a response.
-const PAGE_BYTES: usize = 256 << 10;
+/// Size in bytes at which a page of tenant resources ends. Far below the size limit of a gRPC
+/// response.
+const RESOURCE_PAGE_BYTES: usize = 256 << 10;
 
 /// Returns a page of the tenant's resources whose keys come after `after`.
 pub(super) fn tenant_resources_page(
@@ -22,10 +23,10 @@ pub(super) fn tenant_resources_page(
     let mut bytes = 0;
     let rest = (Bound::Excluded(after), Bound::Unbounded);
     for (key, held) in all.documents().range::<str, _>(rest) {
-        let Some(body) = visible_body(&held.document, tenant) else {
+        let Some(body) = redacted_body_for_tenant(&held.document, tenant) else {
             continue;
         };
-        if bytes >= PAGE_BYTES {
+        if bytes >= RESOURCE_PAGE_BYTES {
             page.more = true;
             break;
         }
@@ -38,7 +39,7 @@ pub(super) fn tenant_resources_page(
 
 /// Returns a document's body with secrets removed, or `None` if the document is hidden from the
 /// tenant.
-fn visible_body(document: &Document, tenant: &str) -> Option<Bytes> {
+fn redacted_body_for_tenant(document: &Document, tenant: &str) -> Option<Bytes> {
     if document.key.split('/').nth(1) != Some(tenant) {
         return None;
     }
@@ -58,16 +59,16 @@ fn visible_body(document: &Document, tenant: &str) -> Option<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use queue::config::{Audience, ConfigPut};
+    use queue::config::{ConfigPut, DocumentAudience};
 
     use super::*;
 
-    fn configuration(keys: &[&str], body: Vec<u8>) -> Configuration {
+    fn config_with_documents(keys: &[&str], body: Vec<u8>) -> Configuration {
         let body = Bytes::from(body);
         let upserts = keys.iter().map(|key| Document {
             key: (*key).into(),
             generation: 0,
-            audience: Audience::All,
+            audience: DocumentAudience::All,
             sha256: [0; 32],
             body: body.clone(),
         });
@@ -102,7 +103,7 @@ mod tests {
             "SubmissionAccount/bank/a",
             "SubmissionAccount/shop/a",
         ];
-        let all = configuration(&keys, account.encode_to_vec());
+        let all = config_with_documents(&keys, account.encode_to_vec());
         let found = tenant_resources_page(&all, "shop", "").resources;
         let found_keys: Vec<&str> = found.iter().map(|one| one.key.as_str()).collect();
         assert_eq!(found_keys, [keys[1], keys[3], keys[7]]);

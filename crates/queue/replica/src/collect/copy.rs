@@ -3,15 +3,15 @@
 use std::io;
 
 use message::BodyDigest;
-use queue::control::group_of;
-use wal::{Location, LogReader, ReadError, RelocatedEntry};
+use queue::control::raft_group_of_replica;
+use wal::{LogReader, ReadError, RecordLocation, RelocatedEntry};
 
-use super::BodyIndex;
+use super::BodyLocationIndex;
 use crate::state::StoreError;
 
 /// Error from a garbage collection step.
 #[derive(Debug, thiserror::Error)]
-pub enum CollectError {
+pub enum GarbageCollectionError {
     /// Writing the body copies failed. The queue node stops permanently.
     #[error("the collector cannot write its copies: {0}")]
     Write(#[source] io::Error),
@@ -27,11 +27,11 @@ pub enum CollectError {
 /// As [`LogReader::read_entry`].
 pub fn read_verified_body(
     reader: &LogReader,
-    location: Location,
+    location: RecordLocation,
     replica: u32,
     index: u64,
 ) -> Result<RelocatedEntry, ReadError> {
-    let (body, command) = reader.read_body(location, replica, index)?;
+    let (body, command) = reader.read_body_for_relocation(location, replica, index)?;
     match accepted_body_digest(replica, &command) {
         Some(digest) if !matches_digest(digest, &body) => Err(ReadError::Corrupt {
             segment: location.segment,
@@ -42,8 +42,8 @@ pub fn read_verified_body(
     }
 }
 
-/// Returns whether `body` matches the digest `expected`. Most bodies have no separately hashed
-/// head, so their precomputed digest is compared directly.
+/// Returns whether `body` matches the digest `expected`. Most bodies have no head (a leading part
+/// that is stored and hashed separately), so their precomputed digest is compared directly.
 fn matches_digest(expected: BodyDigest, body: &RelocatedEntry) -> bool {
     match expected.head {
         None => expected.content == body.digest,
@@ -51,11 +51,11 @@ fn matches_digest(expected: BodyDigest, body: &RelocatedEntry) -> bool {
     }
 }
 
-/// Returns the digest the edge node computed for this command's entry data: a whole body, or the
-/// head of a body whose content was appended earlier. Returns `None` if the entry carries no
-/// message.
+/// Returns the digest that the edge node computed for the data of this command's log entry. The
+/// data is a whole message body, or the leading part of a body whose remainder was appended earlier
+/// in chunks. Returns `None` if the entry carries no message.
 pub fn accepted_body_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> {
-    if command.is_empty() || group_of(replica) == queue::control::CONTROL_GROUP {
+    if command.is_empty() || raft_group_of_replica(replica) == queue::control::CONTROL_GROUP {
         return None;
     }
     // Ignore undecodable commands: they were applied long ago.
@@ -71,10 +71,10 @@ pub fn accepted_body_digest(replica: u32, command: &[u8]) -> Option<BodyDigest> 
 
 /// Returns whether the body index still maps this entry of `replica` to `location`.
 pub(super) fn is_current_location(
-    index: &dyn BodyIndex,
+    index: &dyn BodyLocationIndex,
     replica: u32,
     entry_index: u64,
-    location: Location,
+    location: RecordLocation,
 ) -> Result<bool, StoreError> {
     Ok(index.locate(replica, entry_index)? == Some(location))
 }

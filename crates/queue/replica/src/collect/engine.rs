@@ -6,15 +6,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use wal::{
-    CollectedWriter, DiskUsage, Location, LogReader, LogWriter, ReadError, RelocatedEntry,
-    SegmentCursor, SegmentInfo, SegmentItem, Segments,
+    DiskUsage, GcSegmentWriter, LogReader, LogWriter, ReadError, RecordLocation, RelocatedEntry,
+    SegmentCursor, SegmentInfo, SegmentScanItem, Segments,
 };
 
-use super::copy::{CollectError, is_current_location, read_verified_body};
-use super::plan::copy_bytes;
-use super::read::SEGMENT_MISSING;
+use super::copy::{GarbageCollectionError, is_current_location, read_verified_body};
+use super::plan::bytes_to_copy;
+use super::read::SEGMENT_MISSING_MESSAGE;
 use super::{
-    BodyIndex, BodyMove, CollectConfig, CollectionChoice, CorruptBody, MoveBatch, Planner,
+    BodyLocationIndex, BodyMove, BodyMoveBatch, CorruptBody, GcPlanner, LogGcConfig,
+    SegmentToCollect,
 };
 use crate::state::SegmentLiveData;
 
@@ -26,21 +27,22 @@ const MAX_ROWS_PER_STEP: usize = 4_096;
 const MAX_RECORDS_PER_STEP: usize = 16_384;
 
 /// The log's garbage collector, owned by one thread.
-pub struct Collector {
-    pub(super) config: CollectConfig,
+pub struct LogGarbageCollector {
+    pub(super) config: LogGcConfig,
     pub(super) segments: Segments,
     pub(super) reader: LogReader,
-    pub(super) writer: CollectedWriter,
-    pub(super) index: Arc<dyn BodyIndex>,
-    planner: Planner,
+    pub(super) writer: GcSegmentWriter,
+    pub(super) index: Arc<dyn BodyLocationIndex>,
+    planner: GcPlanner,
     pub(super) live: BTreeMap<u64, SegmentLiveData>,
     job: Option<CopyJob>,
-    examination: Option<SegmentCheck>,
+    examination: Option<SegmentCheckProgress>,
     /// Source segments whose readable bodies are all copied, each with the sequence number of its
     /// last batch of moves.
     copied: BTreeMap<u64, u64>,
-    /// Segments to verify using the metadata rows that point into them. If a target generation is
-    /// set, their readable bodies are also copied to it.
+    /// Log segments to verify using the metadata rows that point into them, each with an optional
+    /// target generation. If one is set, the segment's readable message bodies are also copied to a
+    /// segment of that generation.
     segments_to_examine: BTreeMap<u64, Option<u32>>,
     /// Source segments that were already verified using their metadata rows. Any body that is still
     /// live in such a segment is corrupt.
@@ -55,23 +57,23 @@ pub struct Collector {
 
 /// Outcome of a garbage collection step.
 #[derive(Debug)]
-pub enum CollectStep {
-    /// There is nothing to do.
+pub enum GcStepOutcome {
+    /// No log segment needs garbage collection.
     Idle,
     /// Progress was made, with nothing for the caller to do.
     Worked {
-        /// Bytes copied.
+        /// Bytes of message bodies copied in this step.
         bytes: u64,
     },
     /// Bodies were copied durably. The caller must update the metadata rows to point to the copies.
-    Moved(MoveBatch),
-    /// Disk space ran out before all bodies were copied. The caller must update the metadata rows
-    /// for those that were.
-    NoRoom(MoveBatch),
+    Moved(BodyMoveBatch),
+    /// Disk space ran out before all message bodies were copied. The caller must update the
+    /// metadata rows of the bodies that were copied.
+    NoRoom(BodyMoveBatch),
     /// The bodies in a segment were verified, using the metadata rows that point into the segment.
     Examined {
         /// Bodies that were readable and were copied.
-        moves: Option<MoveBatch>,
+        moves: Option<BodyMoveBatch>,
         /// Bodies that could not be read.
         damages: Vec<CorruptBody>,
     },
@@ -79,8 +81,8 @@ pub enum CollectStep {
 
 /// Breakdown of the log's disk space, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SpaceUsage {
-    /// Bytes in referenced bodies.
+pub struct LogSpaceUsage {
+    /// Bytes of message bodies that are still referenced.
     pub live: u64,
     /// Bytes in log segments that hold no referenced body.
     pub dead: u64,
@@ -88,19 +90,19 @@ pub struct SpaceUsage {
     pub collecting: u64,
 }
 
-impl Collector {
+impl LogGarbageCollector {
     /// Creates a collector for `log`. `live` is each segment's live data according to the durable
     /// state.
     pub fn new(
-        config: CollectConfig,
+        config: LogGcConfig,
         log: &LogWriter,
         reader: LogReader,
-        index: Arc<dyn BodyIndex>,
+        index: Arc<dyn BodyLocationIndex>,
         live: BTreeMap<u64, SegmentLiveData>,
-    ) -> Collector {
+    ) -> LogGarbageCollector {
         let segments = log.segments();
-        Collector {
-            planner: Planner::new(config.clone(), segments.segment_bytes()),
+        LogGarbageCollector {
+            planner: GcPlanner::new(config.clone(), segments.segment_bytes()),
             config,
             writer: log.gc_writer(),
             segments,
@@ -118,46 +120,46 @@ impl Collector {
         }
     }
 
-    /// Runs one step, copying at most [`CollectConfig::step_bytes`].
+    /// Runs one step, copying at most [`LogGcConfig::step_bytes`].
     ///
     /// # Errors
-    /// Returns a [`CollectError`], after which the replica node must stop.
-    pub fn step(&mut self, now_ms: u64) -> Result<CollectStep, CollectError> {
+    /// Returns a [`GarbageCollectionError`], after which the replica node must stop.
+    pub fn step(&mut self, now_ms: u64) -> Result<GcStepOutcome, GarbageCollectionError> {
         if let Some(job) = self.job.take() {
-            return self.continue_job(job, now_ms);
+            return self.continue_copy_job(job, now_ms);
         }
         if let Some(examination) = self.examination.take() {
-            return self.examine(examination, now_ms);
+            return self.continue_segment_check(examination, now_ms);
         }
         if let Some((segment, generation)) = self.segments_to_examine.pop_first() {
-            self.examination = Some(SegmentCheck {
+            self.examination = Some(SegmentCheckProgress {
                 segment,
                 generation,
                 next_row: (0, 0),
                 corrupt_count: 0,
             });
-            return Ok(CollectStep::Worked { bytes: 0 });
+            return Ok(GcStepOutcome::Worked { bytes: 0 });
         }
         let disk = self.segments.disk_usage();
         let segments = self.segments.list();
         if self.evacuate_corrupt_segment(&segments) {
-            return Ok(CollectStep::Worked { bytes: 0 });
+            return Ok(GcStepOutcome::Worked { bytes: 0 });
         }
         let Some(choice) = self
             .planner
-            .next_segment(now_ms, &segments, &self.live, &disk)
+            .next_segment_to_collect(now_ms, &segments, &self.live, &disk)
         else {
-            return Ok(CollectStep::Idle);
+            return Ok(GcStepOutcome::Idle);
         };
-        self.begin(choice, now_ms);
-        Ok(CollectStep::Worked { bytes: 0 })
+        self.start_copy_job(choice, now_ms);
+        Ok(GcStepOutcome::Worked { bytes: 0 })
     }
 
-    fn begin(&mut self, choice: CollectionChoice, now_ms: u64) {
-        let CollectionChoice { source, generation } = choice;
-        match SegmentCursor::begin(&self.segments, source) {
+    fn start_copy_job(&mut self, choice: SegmentToCollect, now_ms: u64) {
+        let SegmentToCollect { source, generation } = choice;
+        match SegmentCursor::open(&self.segments, source) {
             Ok(Some(walk)) => {
-                self.planner.mark_started(source);
+                self.planner.mark_collection_started(source);
                 self.job = Some(CopyJob {
                     source,
                     generation,
@@ -172,14 +174,18 @@ impl Collector {
         }
     }
 
-    fn continue_job(&mut self, mut job: CopyJob, now_ms: u64) -> Result<CollectStep, CollectError> {
+    fn continue_copy_job(
+        &mut self,
+        mut job: CopyJob,
+        now_ms: u64,
+    ) -> Result<GcStepOutcome, GarbageCollectionError> {
         match self.copy_next_records(&mut job)? {
             None => {
                 self.copied.insert(job.source, self.last_batch_number);
-                Ok(CollectStep::Worked { bytes: 0 })
+                Ok(GcStepOutcome::Worked { bytes: 0 })
             }
-            Some(step @ CollectStep::NoRoom(_)) => {
-                self.planner.mark_finished(job.source);
+            Some(step @ GcStepOutcome::NoRoom(_)) => {
+                self.planner.mark_collection_finished(job.source);
                 self.planner.postpone_for_no_space(job.source, now_ms);
                 Ok(step)
             }
@@ -190,11 +196,11 @@ impl Collector {
         }
     }
 
-    fn examine(
+    fn continue_segment_check(
         &mut self,
-        mut check: SegmentCheck,
+        mut check: SegmentCheckProgress,
         now_ms: u64,
-    ) -> Result<CollectStep, CollectError> {
+    ) -> Result<GcStepOutcome, GarbageCollectionError> {
         if let Some(step) = self.examine_next_rows(&mut check)? {
             self.examination = Some(check);
             return Ok(step);
@@ -206,12 +212,17 @@ impl Collector {
             self.examined.insert(check.segment);
             self.copied.insert(check.segment, self.last_batch_number);
         }
-        Ok(CollectStep::Worked { bytes: 0 })
+        Ok(GcStepOutcome::Worked { bytes: 0 })
     }
 
     /// Records a durable state flush. `number` is the sequence number of the last batch of body
     /// moves that it includes, and `live` is each segment's live data in the flushed state.
-    pub fn on_durable(&mut self, number: u64, live: BTreeMap<u64, SegmentLiveData>, now_ms: u64) {
+    pub fn on_state_flushed(
+        &mut self,
+        number: u64,
+        live: BTreeMap<u64, SegmentLiveData>,
+        now_ms: u64,
+    ) {
         self.live = live;
         self.finish_copied_segments(number, now_ms);
     }
@@ -222,7 +233,7 @@ impl Collector {
             .partition(|(_, last)| *last <= durable);
         self.copied = wait;
         for source in ended.into_keys() {
-            self.planner.mark_finished(source);
+            self.planner.mark_collection_finished(source);
             let left = self.live.get(&source).map_or(0, |live| live.count);
             if left == 0 {
                 self.examined.remove(&source);
@@ -232,8 +243,8 @@ impl Collector {
                 let infos = self.segments.list();
                 let of = infos.iter().find(|info| info.id == source);
                 let generation = of.map_or(1, |info| info.generation + 1);
-                let generation = generation.min(super::plan::GENERATION_MAX);
-                self.planner.mark_started(source);
+                let generation = generation.min(super::plan::SEGMENT_GENERATION_MAX);
+                self.planner.mark_collection_started(source);
                 self.segments_to_examine.insert(source, Some(generation));
             }
         }
@@ -241,7 +252,7 @@ impl Collector {
 
     /// Flags a segment as corrupt or unreadable. Its live bodies are checked, and the segment is
     /// freed as soon as possible.
-    pub fn flag_corrupt(&mut self, segment: u64) {
+    pub fn flag_corrupt_segment(&mut self, segment: u64) {
         self.corrupt_segments.insert(segment);
         let segments = self.segments.list();
         let of = segments.iter().find(|check| check.id == segment);
@@ -251,10 +262,11 @@ impl Collector {
     }
 
     fn can_evacuate(&self, segment: &SegmentInfo) -> bool {
-        segment.sealed && segment.truncated && !self.planner.is_busy(segment.id)
+        segment.sealed && segment.truncated && !self.planner.is_being_collected(segment.id)
     }
 
-    /// Starts collecting a corrupt segment, if one is eligible. Returns whether it did.
+    /// Starts garbage collection of a corrupt log segment, if one is eligible. Returns whether a
+    /// collection was started.
     fn evacuate_corrupt_segment(&mut self, segments: &[SegmentInfo]) -> bool {
         self.corrupt_segments
             .retain(|id| segments.iter().any(|segment| segment.id == *id));
@@ -273,8 +285,8 @@ impl Collector {
         {
             return false;
         }
-        let generation = (segment.generation + 1).min(super::plan::GENERATION_MAX);
-        self.planner.mark_started(segment.id);
+        let generation = (segment.generation + 1).min(super::plan::SEGMENT_GENERATION_MAX);
+        self.planner.mark_collection_started(segment.id);
         self.segments_to_examine
             .insert(segment.id, Some(generation));
         true
@@ -285,16 +297,16 @@ impl Collector {
         let disk = self.segments.disk_usage();
         let segments = self.segments.list();
         let mut ratio: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
-        let mut space = SpaceUsage::default();
+        let mut space = LogSpaceUsage::default();
         let capacity = self.segments.segment_bytes();
         for segment in &segments {
             let live = self.live.get(&segment.id).copied();
-            let lives = copy_bytes(live).min(capacity);
+            let lives = bytes_to_copy(live).min(capacity);
             let of = ratio.entry(segment.generation).or_default();
             *of = (of.0 + lives, of.1 + capacity);
             space.live += lives;
             space.dead += capacity - lives;
-            if self.is_busy(segment) {
+            if self.is_being_collected(segment) {
                 space.collecting += capacity;
             }
         }
@@ -307,12 +319,12 @@ impl Collector {
             oldest_retained_ms: self
                 .planner
                 .oldest_retained_by_reason(now_ms, &segments, &disk),
-            damaged_segments: self.planner.damaged_segments(),
+            damaged_segments: self.planner.damaged_segment_count(),
             disk,
         }
     }
 
-    fn is_busy(&self, segment: &SegmentInfo) -> bool {
+    fn is_being_collected(&self, segment: &SegmentInfo) -> bool {
         self.copied.contains_key(&segment.id)
             || self
                 .job
@@ -321,11 +333,11 @@ impl Collector {
     }
 }
 
-/// Statistics returned by [`Collector::stats`].
+/// Statistics returned by [`LogGarbageCollector::stats`].
 #[derive(Debug)]
 pub struct CollectorStats {
     /// The log's use of its disk.
-    pub space: SpaceUsage,
+    pub space: LogSpaceUsage,
     /// Fraction of live data in the log segments of each generation. Data moves to a higher
     /// generation when garbage collection copies it.
     pub live_ratio: BTreeMap<u32, f64>,
@@ -341,17 +353,20 @@ pub struct CollectorStats {
 ///
 /// Rows are not indexed by segment, so this is slow. It runs only when bodies remain live in a
 /// source segment after all its readable records were moved, or when the scrubber found corruption.
-impl Collector {
-    /// Checks the next batch of rows. Returns `None` when all rows are done.
+impl LogGarbageCollector {
+    /// Verifies the message bodies that the next batch of metadata rows locates in the segment
+    /// being checked. Returns `None` when all rows are done.
     fn examine_next_rows(
         &mut self,
-        check: &mut SegmentCheck,
-    ) -> Result<Option<CollectStep>, CollectError> {
-        let rows = self.index.rows(check.next_row, MAX_ROWS_PER_STEP)?;
+        check: &mut SegmentCheckProgress,
+    ) -> Result<Option<GcStepOutcome>, GarbageCollectionError> {
+        let rows = self
+            .index
+            .list_locations(check.next_row, MAX_ROWS_PER_STEP)?;
         let Some(&(replica, index, _)) = rows.last() else {
             return Ok(None);
         };
-        check.next_row = next_key(replica, index);
+        check.next_row = next_body_index_key(replica, index);
         let mut bytes = 0;
         let mut bodies = Vec::new();
         let mut damages = Vec::new();
@@ -365,7 +380,7 @@ impl Collector {
                     bytes += body.data.len();
                     bodies.push((location, body));
                     if bytes >= self.config.step_bytes {
-                        check.next_row = next_key(replica, index);
+                        check.next_row = next_body_index_key(replica, index);
                         break;
                     }
                 }
@@ -375,7 +390,7 @@ impl Collector {
                     if is_current_location(self.index.as_ref(), replica, index, location)? =>
                 {
                     let what = match error {
-                        ReadError::Recycled { .. } => SEGMENT_MISSING.to_owned(),
+                        ReadError::Recycled { .. } => SEGMENT_MISSING_MESSAGE.to_owned(),
                         error => error.to_string(),
                     };
                     damages.push(CorruptBody {
@@ -390,39 +405,42 @@ impl Collector {
         }
         check.corrupt_count += damages.len();
         let moves = match check.generation {
-            Some(generation) if !bodies.is_empty() => Some(self.write_copies(generation, bodies)?),
+            Some(generation) if !bodies.is_empty() => {
+                Some(self.write_body_copies(generation, bodies)?)
+            }
             _ => None,
         };
-        Ok(Some(CollectStep::Examined { moves, damages }))
+        Ok(Some(GcStepOutcome::Examined { moves, damages }))
     }
 }
 
-impl Collector {
+impl LogGarbageCollector {
     /// Copies the live bodies among the next records. Returns `None` at the end of the source
     /// segment.
     fn copy_next_records(
         &mut self,
         job: &mut CopyJob,
-    ) -> Result<Option<CollectStep>, CollectError> {
+    ) -> Result<Option<GcStepOutcome>, GarbageCollectionError> {
         let mut looked = 0;
         let mut bytes = 0;
         let mut failed = None;
         let mut ended = false;
         let mut bodies = Vec::new();
         let (index, reader, most) = (&self.index, &self.reader, self.config.step_bytes);
-        let walked = job.cursor.visit(|found| {
+        let walked = job.cursor.visit_records(|found| {
             looked += 1;
             match found {
-                SegmentItem::End => ended = true,
-                SegmentItem::Gap | SegmentItem::Entry { intact: false, .. } => {}
-                SegmentItem::Entry {
+                SegmentScanItem::End => ended = true,
+                SegmentScanItem::Gap | SegmentScanItem::Entry { intact: false, .. } => {}
+                SegmentScanItem::Entry {
                     group: replica,
                     index: at,
                     location,
                     intact: true,
                 } => match index.locate(replica, at) {
                     Ok(Some(named)) if named == location => {
-                        // Unreadable bodies are examined after the rest has been moved.
+                        // Skip unreadable bodies for now. They are examined after the segment's
+                        // other bodies have been moved.
                         if let Ok(body) = read_verified_body(reader, location, replica, at) {
                             bytes += body.data.len();
                             bodies.push((location, body));
@@ -442,29 +460,29 @@ impl Collector {
             ended = true;
         }
         if bodies.is_empty() {
-            return Ok((!ended).then_some(CollectStep::Worked { bytes: 0 }));
+            return Ok((!ended).then_some(GcStepOutcome::Worked { bytes: 0 }));
         }
         let wanted = bodies.len();
-        let moves = self.write_copies(job.generation, bodies)?;
+        let moves = self.write_body_copies(job.generation, bodies)?;
         Ok(Some(if moves.moves.len() == wanted {
-            CollectStep::Moved(moves)
+            GcStepOutcome::Moved(moves)
         } else {
-            CollectStep::NoRoom(moves)
+            GcStepOutcome::NoRoom(moves)
         }))
     }
 
     /// Writes copies of `bodies` to a segment of the given generation, fsyncs them and returns the
     /// resulting moves.
-    pub(super) fn write_copies(
+    pub(super) fn write_body_copies(
         &mut self,
         generation: u32,
-        bodies: Vec<(Location, RelocatedEntry)>,
-    ) -> Result<MoveBatch, CollectError> {
+        bodies: Vec<(RecordLocation, RelocatedEntry)>,
+    ) -> Result<BodyMoveBatch, GarbageCollectionError> {
         let (from, bodies): (Vec<_>, Vec<_>) = bodies.into_iter().unzip();
         let copies = self
             .writer
             .write(generation, &bodies)
-            .map_err(CollectError::Write)?;
+            .map_err(GarbageCollectionError::Write)?;
         let places = from.into_iter().zip(copies.locations);
         let moves: Vec<BodyMove> = places
             .zip(&bodies)
@@ -478,9 +496,9 @@ impl Collector {
         self.last_batch_number += 1;
         let copied = moves
             .iter()
-            .map(|check| u64::from(check.to.data_len) + super::plan::COPY_OVERHEAD);
+            .map(|check| u64::from(check.to.data_len) + super::plan::BODY_COPY_OVERHEAD_BYTES);
         self.copied_bytes += copied.sum::<u64>();
-        Ok(MoveBatch {
+        Ok(BodyMoveBatch {
             number: self.last_batch_number,
             moves,
             pin: copies.pin,
@@ -488,9 +506,10 @@ impl Collector {
     }
 }
 
-/// Progress of checking one segment against its metadata rows.
+/// Progress of verifying the message bodies in one log segment, using the metadata rows that point
+/// into it.
 #[derive(Debug)]
-struct SegmentCheck {
+struct SegmentCheckProgress {
     pub segment: u64,
     /// If set, the segment is being collected and readable bodies are copied to this generation.
     pub generation: Option<u32>,
@@ -506,7 +525,7 @@ struct CopyJob {
     pub cursor: SegmentCursor,
 }
 
-fn next_key(replica: u32, index: u64) -> (u32, u64) {
+fn next_body_index_key(replica: u32, index: u64) -> (u32, u64) {
     match index.checked_add(1) {
         Some(next) => (replica, next),
         None => (replica.saturating_add(1), 0),

@@ -12,8 +12,8 @@
 //!    then fsynced (its name was fsynced before the first write). The target is pinned, because
 //!    nothing refers to it yet.
 //! 3. The state thread, which applies the groups' entries, updates the rows
-//!    (`GroupState::relocate`). Rows deleted in the meantime stay deleted, so a concurrent settle
-//!    is not undone.
+//!    (`GroupState::relocate_body`). Rows deleted in the meantime stay deleted, so a concurrent
+//!    settle is not undone.
 //! 4. The rows are flushed and fsynced. Only then is the target unpinned and the source, now dead
 //!    according to the *durable* state, released. (cockroach#114191: files were removed before the
 //!    removal of their references was durable.)
@@ -22,9 +22,9 @@
 //! Unreferenced copies are garbage, freed at the next startup or collected with their segment.
 //!
 //! # Full disk
-//! One spare segment is reserved for the collector (`log::spare_permits`), and each job takes at
-//! most one and frees one. Copying continues while mail is rejected, and skips the minimum segment
-//! age.
+//! One spare segment is reserved for the collector (`log::unreserved_permit_count`), and each job
+//! takes at most one and frees one. Copying continues while mail is rejected, and skips the minimum
+//! segment age.
 //!
 //! # Corruption
 //! An unreadable body stays in place, keeps its segment alive and is reported once an hour
@@ -43,36 +43,37 @@ mod throttle;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use wal::Location;
+use wal::RecordLocation;
 
 use crate::state::SegmentLiveData;
 
-pub use crate::state::BodyIndex;
-pub use copy::{CollectError, accepted_body_digest, read_verified_body};
-pub use engine::{CollectStep, Collector, CollectorStats, SpaceUsage};
-pub use plan::{CollectionChoice, DISK_PRESSURE_PERCENT, Planner, RETENTION_REASONS};
+pub use crate::state::BodyLocationIndex;
+pub use copy::{GarbageCollectionError, accepted_body_digest, read_verified_body};
+pub use engine::{CollectorStats, GcStepOutcome, LogGarbageCollector, LogSpaceUsage};
+pub use plan::{DISK_PRESSURE_PERCENT, GcPlanner, RETENTION_REASONS, SegmentToCollect};
 pub use read::{BodyReadError, BodyReader};
 pub use scrub::Scrubber;
 pub use throttle::ByteThrottle;
 
-/// A durable copy of a body. The row pointing to `from` must be updated to `to`.
+/// A message body that log garbage collection has durably copied. The metadata row pointing to
+/// `from` must be updated to `to`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BodyMove {
-    /// Log ID of the replica that owns the row.
+    /// Log group ID of the replica that stores the message body.
     pub replica: u32,
     /// Raft index of the entry.
     pub index: u64,
     /// Original location of the data.
-    pub from: Location,
+    pub from: RecordLocation,
     /// Location of the copy.
-    pub to: Location,
+    pub to: RecordLocation,
 }
 
-/// The body copies made in one collection step.
+/// The message bodies that one step of log garbage collection has moved.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct MoveBatch {
-    /// Sequence number of this batch. [`Collector::on_durable`] receives the number of the last
-    /// batch included in a state flush.
+pub struct BodyMoveBatch {
+    /// Sequence number of this batch. [`LogGarbageCollector::on_state_flushed`] receives the number
+    /// of the last batch included in a state flush.
     pub number: u64,
     /// The row updates to apply.
     pub moves: Vec<BodyMove>,
@@ -82,7 +83,7 @@ pub struct MoveBatch {
 }
 
 /// An event sent to the collector thread.
-pub enum CollectEvent {
+pub enum GcThreadEvent {
     /// A flush of the state is durable.
     Durable {
         /// Sequence number of the last batch of body moves included in the flush.
@@ -90,42 +91,43 @@ pub enum CollectEvent {
         /// Live data per segment as of the flush.
         live: BTreeMap<u64, SegmentLiveData>,
     },
-    /// Stops the thread.
+    /// Stops the garbage collector thread.
     Stop,
 }
 
 /// A live body that this replica cannot read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CorruptBody {
-    /// Log ID of the replica.
+    /// Log group ID of the replica that stores the corrupt body.
     pub replica: u32,
-    /// Raft index of its entry.
+    /// Raft index of the log entry that holds the corrupt body.
     pub index: u64,
     /// Expected location of the body.
-    pub location: Location,
+    pub location: RecordLocation,
     /// Description of the error.
     pub reason: String,
 }
 
 /// Callback for corrupt bodies. May be called from any thread and must not block.
-pub type OnDamage = Arc<dyn Fn(&CorruptBody) + Send + Sync>;
+pub type CorruptBodyCallback = Arc<dyn Fn(&CorruptBody) + Send + Sync>;
 
 /// Garbage collector settings.
 #[derive(Clone, Debug)]
-pub struct CollectConfig {
-    /// A segment is collected when its live percentage is below this. `None` means 25 below 60%
-    /// disk usage, 50 from there, and 75 above 80%.
+pub struct LogGcConfig {
+    /// A log segment is garbage collected when its percentage of live data is below this value.
+    /// `None` means 25 below 60% disk usage, 50 from there, and 75 above 80%.
     pub live_threshold_percent: Option<u8>,
     /// Minimum time in milliseconds between sealing and collecting a segment. Most of its mail is
     /// delivered by then.
     pub min_age_ms: u64,
     /// Maximum copy rate in bytes per second, unless under disk pressure.
     pub bytes_per_second: u64,
-    /// Body bytes copied per step, with one flush.
+    /// Maximum bytes of message bodies copied per garbage collection step. Each step does one
+    /// fsync.
     pub step_bytes: usize,
 }
 
-impl CollectConfig {
+impl LogGcConfig {
     /// Default minimum age of a log segment before it is collected, in milliseconds. Most
     /// deliverable mail leaves the queue within a minute.
     pub const MIN_AGE_MS: u64 = 60_000;
@@ -133,16 +135,16 @@ impl CollectConfig {
     /// mail has priority. Not enforced above 80% disk usage.
     pub const DEFAULT_BYTES_PER_SECOND: u64 = 32 << 20;
     /// Default number of bytes copied per step. Disks reach full bandwidth at 1 to 4 MiB per flush.
-    pub const STEP_BYTES: usize = 2 << 20;
+    pub const DEFAULT_BYTES_PER_STEP: usize = 2 << 20;
 }
 
-impl Default for CollectConfig {
-    fn default() -> CollectConfig {
-        CollectConfig {
+impl Default for LogGcConfig {
+    fn default() -> LogGcConfig {
+        LogGcConfig {
             live_threshold_percent: None,
-            min_age_ms: CollectConfig::MIN_AGE_MS,
-            bytes_per_second: CollectConfig::DEFAULT_BYTES_PER_SECOND,
-            step_bytes: CollectConfig::STEP_BYTES,
+            min_age_ms: LogGcConfig::MIN_AGE_MS,
+            bytes_per_second: LogGcConfig::DEFAULT_BYTES_PER_SECOND,
+            step_bytes: LogGcConfig::DEFAULT_BYTES_PER_STEP,
         }
     }
 }

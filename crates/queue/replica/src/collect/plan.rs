@@ -4,15 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use wal::{DiskUsage, SegmentInfo};
 
-use super::CollectConfig;
+use super::LogGcConfig;
 use crate::state::SegmentLiveData;
 
 /// Highest segment generation that garbage collection copies bodies to. Each generation has its own
 /// open segment. Three generations keep apart mail that is queued for minutes, hours and days.
-pub const GENERATION_MAX: u32 = 3;
+pub const SEGMENT_GENERATION_MAX: u32 = 3;
 
-/// Bytes per copy in addition to the data: the record header and the digest.
-pub const COPY_OVERHEAD: u64 = 64;
+/// Bytes that each copy of a message body takes in addition to its data: the record header and the
+/// digest.
+pub const BODY_COPY_OVERHEAD_BYTES: u64 = 64;
 
 /// Disk usage percentage above which the disk is under pressure.
 pub const DISK_PRESSURE_PERCENT: u8 = 80;
@@ -29,8 +30,8 @@ const LIVE_PERCENT_THRESHOLDS: [u8; 3] = [25, 50, 75];
 /// Most mail leaves the queue within two seconds.
 const PRESSURE_AGE_DIVISOR: u64 = 30;
 
-/// Maximum number of source segments whose body moves are not yet durable. Lets copying run ahead
-/// of state flushes.
+/// Maximum number of log segments under garbage collection whose body moves are not yet durable.
+/// Lets copying run ahead of state flushes.
 const MAX_PENDING_SOURCES: usize = 8;
 
 /// Retry delay for a segment with a corrupt body, in milliseconds.
@@ -40,7 +41,7 @@ const CORRUPT_RETRY_MS: u64 = 3_600_000;
 /// because space returns sooner.
 const NO_SPACE_RETRY_MS: u64 = 1_000;
 
-/// Reasons a sealed segment is retained. See [`Planner::oldest_retained_by_reason`].
+/// Reasons a sealed segment is retained. See [`GcPlanner::oldest_retained_by_reason`].
 pub const RETENTION_REASONS: [&str; 6] = [
     "collecting",
     "damaged",
@@ -50,19 +51,20 @@ pub const RETENTION_REASONS: [&str; 6] = [
     "live",
 ];
 
-/// A segment to collect.
+/// A log segment chosen for garbage collection, and the target for its live data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CollectionChoice {
+pub struct SegmentToCollect {
     /// ID of the segment to copy from.
     pub source: u64,
-    /// Generation whose open segment receives the copies.
+    /// Segment generation that the live bodies are copied to. Higher generations hold mail that has
+    /// been queued longer.
     pub generation: u32,
 }
 
 /// Selects segments for garbage collection.
 #[derive(Debug)]
-pub struct Planner {
-    config: CollectConfig,
+pub struct GcPlanner {
+    config: LogGcConfig,
     capacity: u64,
     /// Time in milliseconds at which each segment was first seen sealed, by segment ID.
     sealed_at_ms: BTreeMap<u64, u64>,
@@ -72,10 +74,10 @@ pub struct Planner {
     damaged: BTreeSet<u64>,
 }
 
-impl Planner {
+impl GcPlanner {
     /// Creates a planner for segments of `capacity` bytes.
-    pub fn new(config: CollectConfig, capacity: u64) -> Planner {
-        Planner {
+    pub fn new(config: LogGcConfig, capacity: u64) -> GcPlanner {
+        GcPlanner {
             config,
             capacity,
             sealed_at_ms: BTreeMap::new(),
@@ -86,33 +88,33 @@ impl Planner {
     }
 
     /// Returns the segment with the least live data among those that may be collected now.
-    pub fn next_segment(
+    pub fn next_segment_to_collect(
         &mut self,
         now_ms: u64,
         segments: &[SegmentInfo],
         live: &BTreeMap<u64, SegmentLiveData>,
         disk: &DiskUsage,
-    ) -> Option<CollectionChoice> {
-        self.sync_segments(now_ms, segments);
+    ) -> Option<SegmentToCollect> {
+        self.refresh_tracked_segments(now_ms, segments);
         let ahead = if disk.full { 1 } else { MAX_PENDING_SOURCES };
         if self.busy.len() >= ahead {
             return None;
         }
-        let threshold = u64::from(self.threshold(disk));
-        let cost = |segment: &SegmentInfo| copy_bytes(live.get(&segment.id).copied());
+        let threshold = u64::from(self.live_percent_threshold(disk));
+        let cost = |segment: &SegmentInfo| bytes_to_copy(live.get(&segment.id).copied());
         segments
             .iter()
             .filter(|segment| self.retention_reason(now_ms, segment, disk).is_none())
             .filter(|segment| cost(segment) > 0 && cost(segment) * 100 < threshold * self.capacity)
             .min_by_key(|segment| cost(segment))
-            .map(|segment| CollectionChoice {
+            .map(|segment| SegmentToCollect {
                 source: segment.id,
-                generation: (segment.generation + 1).min(GENERATION_MAX),
+                generation: (segment.generation + 1).min(SEGMENT_GENERATION_MAX),
             })
     }
 
     /// Records when each segment was first seen sealed, and forgets segments that no longer exist.
-    fn sync_segments(&mut self, now_ms: u64, segments: &[SegmentInfo]) {
+    fn refresh_tracked_segments(&mut self, now_ms: u64, segments: &[SegmentInfo]) {
         let known: BTreeSet<u64> = segments.iter().map(|segment| segment.id).collect();
         for segment in segments.iter().filter(|segment| segment.sealed) {
             self.sealed_at_ms.entry(segment.id).or_insert(now_ms);
@@ -147,7 +149,7 @@ impl Planner {
             })
         } else if !segment.truncated {
             Some("follower or state")
-        } else if age < self.min_age(disk) {
+        } else if age < self.min_segment_age_ms(disk) {
             Some("young")
         } else {
             None
@@ -155,7 +157,7 @@ impl Planner {
     }
 
     /// Returns the live percentage below which a segment is collected.
-    pub fn threshold(&self, disk: &DiskUsage) -> u8 {
+    pub fn live_percent_threshold(&self, disk: &DiskUsage) -> u8 {
         let [usual, half, pressed] = LIVE_PERCENT_THRESHOLDS;
         self.config
             .live_threshold_percent
@@ -166,9 +168,10 @@ impl Planner {
             })
     }
 
-    /// Returns the minimum segment age. Waiting for delivery saves copies, but space matters more
-    /// when it is short.
-    fn min_age(&self, disk: &DiskUsage) -> u64 {
+    /// Returns the age in milliseconds that a log segment must reach before garbage collection.
+    /// Waiting for its mail to be delivered saves copying, but the age is reduced when disk space
+    /// is short.
+    fn min_segment_age_ms(&self, disk: &DiskUsage) -> u64 {
         match disk.used_percent {
             _ if disk.full => 0,
             percent if percent > DISK_PRESSURE_PERCENT => {
@@ -179,17 +182,17 @@ impl Planner {
     }
 
     /// Marks a segment as being collected.
-    pub fn mark_started(&mut self, source: u64) {
+    pub fn mark_collection_started(&mut self, source: u64) {
         self.busy.insert(source);
     }
 
     /// Returns whether a segment is being collected.
-    pub fn is_busy(&self, source: u64) -> bool {
+    pub fn is_being_collected(&self, source: u64) -> bool {
         self.busy.contains(&source)
     }
 
     /// Records that a segment's moves are durable or its collection was abandoned.
-    pub fn mark_finished(&mut self, source: u64) {
+    pub fn mark_collection_finished(&mut self, source: u64) {
         self.busy.remove(&source);
     }
 
@@ -199,13 +202,14 @@ impl Planner {
         self.retry_at.insert(source, now_ms + CORRUPT_RETRY_MS);
     }
 
-    /// Postpones a segment because there was no space for its live data.
+    /// Postpones garbage collection of a segment because there was no disk space to copy its live
+    /// data to.
     pub fn postpone_for_no_space(&mut self, source: u64, now_ms: u64) {
         self.retry_at.insert(source, now_ms + NO_SPACE_RETRY_MS);
     }
 
     /// Returns the number of corrupt segments.
-    pub fn damaged_segments(&self) -> usize {
+    pub fn damaged_segment_count(&self) -> usize {
         self.damaged.len()
     }
 
@@ -233,15 +237,15 @@ impl Planner {
 }
 
 /// Returns the bytes needed to copy a segment's live data.
-pub fn copy_bytes(live: Option<SegmentLiveData>) -> u64 {
-    live.map_or(0, |live| live.bytes + live.count * COPY_OVERHEAD)
+pub fn bytes_to_copy(live: Option<SegmentLiveData>) -> u64 {
+    live.map_or(0, |live| live.bytes + live.count * BODY_COPY_OVERHEAD_BYTES)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const CAPACITY: u64 = 1000 * COPY_OVERHEAD;
+    const SEGMENT_CAPACITY_BYTES: u64 = 1000 * BODY_COPY_OVERHEAD_BYTES;
 
     fn segment(id: u64, generation: u32) -> SegmentInfo {
         SegmentInfo {
@@ -255,7 +259,7 @@ mod tests {
 
     fn live_data_percent(percent: u64) -> SegmentLiveData {
         SegmentLiveData {
-            bytes: CAPACITY * percent / 100 - COPY_OVERHEAD,
+            bytes: SEGMENT_CAPACITY_BYTES * percent / 100 - BODY_COPY_OVERHEAD_BYTES,
             count: 1,
         }
     }
@@ -269,11 +273,11 @@ mod tests {
     }
 
     fn chosen_segment(percent: u8, live_percent: u64, age: u64) -> Option<u64> {
-        let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
+        let mut planner = GcPlanner::new(LogGcConfig::default(), SEGMENT_CAPACITY_BYTES);
         let segments = [segment(7, 0)];
         let live = [(7, live_data_percent(live_percent))].into();
-        planner.next_segment(0, &segments, &live, &disk(percent));
-        let choice = planner.next_segment(age, &segments, &live, &disk(percent));
+        planner.next_segment_to_collect(0, &segments, &live, &disk(percent));
+        let choice = planner.next_segment_to_collect(age, &segments, &live, &disk(percent));
         choice.map(|choice| choice.source)
     }
 
@@ -299,7 +303,7 @@ mod tests {
 
     #[test]
     fn picks_emptiest_eligible_segment_first() {
-        let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
+        let mut planner = GcPlanner::new(LogGcConfig::default(), SEGMENT_CAPACITY_BYTES);
         let mut segments: Vec<_> = (1..=5).map(|id| segment(id, 0)).collect();
         segments[0].truncated = false;
         segments[1].sealed = false;
@@ -308,12 +312,13 @@ mod tests {
         let live = live
             .map(|(id, percent)| (id, live_data_percent(percent)))
             .into();
-        let next =
-            |planner: &mut Planner, now| planner.next_segment(now, &segments, &live, &disk(0));
+        let next = |planner: &mut GcPlanner, now| {
+            planner.next_segment_to_collect(now, &segments, &live, &disk(0))
+        };
         assert_eq!(next(&mut planner, 0), None);
         let mut order = Vec::new();
         while let Some(choice) = next(&mut planner, 60_000) {
-            planner.mark_started(choice.source);
+            planner.mark_collection_started(choice.source);
             order.push((choice.source, choice.generation));
         }
         assert_eq!(order, [(4, 1), (5, 3), (3, 1)]);
@@ -321,11 +326,11 @@ mod tests {
 
     #[test]
     fn corrupt_segment_does_not_block_others() {
-        let mut planner = Planner::new(CollectConfig::default(), CAPACITY);
+        let mut planner = GcPlanner::new(LogGcConfig::default(), SEGMENT_CAPACITY_BYTES);
         let segments = [segment(1, 0), segment(2, 0)];
         let live = [(1, live_data_percent(1)), (2, live_data_percent(2))].into();
-        let next = |planner: &mut Planner, now| {
-            let choice = planner.next_segment(now, &segments, &live, &disk(0));
+        let next = |planner: &mut GcPlanner, now| {
+            let choice = planner.next_segment_to_collect(now, &segments, &live, &disk(0));
             choice.map(|choice| choice.source)
         };
         next(&mut planner, 0);

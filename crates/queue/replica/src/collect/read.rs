@@ -3,16 +3,16 @@
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use wal::{Location, LogReader, ReadError};
+use wal::{LogReader, ReadError, RecordLocation};
 
-use super::BodyIndex;
+use super::BodyLocationIndex;
 
 /// Error reading a body.
 #[derive(Debug, thiserror::Error)]
 #[error("{error}")]
 pub struct BodyReadError {
     /// The last location tried: the one in the durable state, if it differs from the requested one.
-    pub location: Location,
+    pub location: RecordLocation,
     /// The underlying error.
     #[source]
     pub error: ReadError,
@@ -21,13 +21,13 @@ pub struct BodyReadError {
 impl BodyReadError {
     /// Converts a "segment recycled" error into a corruption error. Segments that the durable state
     /// refers to are never recycled, so the segment was lost.
-    fn into_damage(self) -> BodyReadError {
+    fn recycled_into_corrupt(self) -> BodyReadError {
         let BodyReadError { location, error } = self;
         let error = match error {
             ReadError::Recycled { segment } => ReadError::Corrupt {
                 segment,
                 offset: location.offset,
-                what: SEGMENT_MISSING,
+                what: SEGMENT_MISSING_MESSAGE,
             },
             other => other,
         };
@@ -36,7 +36,7 @@ impl BodyReadError {
 }
 
 /// Error message for a referenced segment whose file is missing.
-pub(super) const SEGMENT_MISSING: &str =
+pub(super) const SEGMENT_MISSING_MESSAGE: &str =
     "the segment's file is missing, and mail that lives lies in it";
 
 /// Reads message bodies from the log, following moves made by garbage collection. Cheap to clone.
@@ -44,12 +44,12 @@ pub(super) const SEGMENT_MISSING: &str =
 pub struct BodyReader {
     reader: LogReader,
     /// Weak, so that a stream still open at shutdown does not keep the metadata store open.
-    index: Weak<dyn BodyIndex>,
+    index: Weak<dyn BodyLocationIndex>,
 }
 
 impl BodyReader {
     /// Creates a reader from a log and its durable body index.
-    pub fn new(reader: LogReader, index: &Arc<dyn BodyIndex>) -> BodyReader {
+    pub fn new(reader: LogReader, index: &Arc<dyn BodyLocationIndex>) -> BodyReader {
         BodyReader {
             reader,
             index: Arc::downgrade(index),
@@ -64,7 +64,7 @@ impl BodyReader {
     /// body must come from another replica.
     pub fn read_data(
         &self,
-        location: Location,
+        location: RecordLocation,
         group: u32,
         index: u64,
         offset: u32,
@@ -72,7 +72,7 @@ impl BodyReader {
     ) -> Result<Bytes, BodyReadError> {
         let read = |location| {
             self.reader
-                .read_data(location, group, index, offset, len)
+                .read_entry_data_range(location, group, index, offset, len)
                 .map_err(|error| BodyReadError { location, error })
         };
         let first = read(location);
@@ -83,12 +83,12 @@ impl BodyReader {
         let now = rows.and_then(|rows| {
             // The location may be from an earlier replica of the group. The entry's data is the
             // same.
-            let replica = rows.replica_of(group)?;
+            let replica = rows.local_replica_of_group(group)?;
             rows.locate(replica, index).ok().flatten()
         });
         match now {
-            Some(now) if now != location => read(now).map_err(BodyReadError::into_damage),
-            Some(_) => first.map_err(BodyReadError::into_damage),
+            Some(now) if now != location => read(now).map_err(BodyReadError::recycled_into_corrupt),
+            Some(_) => first.map_err(BodyReadError::recycled_into_corrupt),
             None => first,
         }
     }

@@ -3,7 +3,7 @@
 
 use std::io;
 
-use wal::{SegmentCursor, SegmentItem, Segments};
+use wal::{SegmentCursor, SegmentScanItem, Segments};
 
 use super::ByteThrottle;
 
@@ -18,7 +18,7 @@ const PASS_MAX_SECONDS: u64 = 14 * 86_400;
 const PASS_MIN_SECONDS: u64 = 86_400;
 
 /// Bytes read per step: a few milliseconds of disk time.
-pub const STEP_BYTES: u64 = 256 << 10;
+pub const SCRUB_BYTES_PER_STEP: u64 = 256 << 10;
 
 /// Pause of the scrubber when there is nothing to read, in microseconds.
 const IDLE_PAUSE_US: u64 = 1_000_000;
@@ -40,7 +40,8 @@ pub struct Scrubber {
 
 impl Scrubber {
     /// Reads the next chunk. On finishing a segment that is corrupt or unreadable, returns its ID.
-    /// [`super::Collector::flag_corrupt`] then determines which bodies are affected.
+    /// [`super::LogGarbageCollector::flag_corrupt_segment`] then determines which bodies are
+    /// affected.
     pub fn step(&mut self, segments: &Segments, segment_bytes: u64, now_us: u64) -> Option<u64> {
         let sealed: Vec<u64> = segments
             .list()
@@ -61,20 +62,20 @@ impl Scrubber {
             return suspect;
         };
         if !sealed.contains(&id) {
-            // The segment was recycled during the pass, which takes a day, and its file now holds
-            // another segment.
+            // The segment was recycled while it was being scrubbed (a pass takes a day), and its
+            // file now holds another segment.
             self.corruption_found = false;
             return None;
         }
         let from = walk.offset();
         let mut ended = false;
-        let mut left = STEP_BYTES;
+        let mut left = SCRUB_BYTES_PER_STEP;
         let suspicious = &mut self.corruption_found;
-        let result = walk.visit(|found| {
+        let result = walk.visit_records(|found| {
             match found {
-                SegmentItem::End => ended = true,
-                SegmentItem::Gap => *suspicious = true,
-                SegmentItem::Entry {
+                SegmentScanItem::End => ended = true,
+                SegmentScanItem::Gap => *suspicious = true,
+                SegmentScanItem::Entry {
                     location, intact, ..
                 } => {
                     *suspicious |= !intact;
@@ -88,12 +89,12 @@ impl Scrubber {
         let still_exists = segments.list().iter().any(|segment| segment.id == id);
         if let Err(error) = result {
             // The rest of the segment is checked through its metadata rows, one body at a time.
-            log_unreadable(id, &error);
+            log_unreadable_segment(id, &error);
             (self.corruption_found, ended) = (true, true);
         }
         let read = walk.offset().saturating_sub(from);
         self.read_bytes += read;
-        self.throttle.record(read, rate, now_us);
+        self.throttle.record_work(read, rate, now_us);
         if !ended {
             self.cursor = Some((id, walk));
             return None;
@@ -114,24 +115,24 @@ impl Scrubber {
         };
         self.last_segment = Some(next);
         self.corruption_found = false;
-        match SegmentCursor::begin_on_device(segments, next) {
+        match SegmentCursor::open_uncached(segments, next) {
             Ok(walk) => {
                 self.cursor = walk.map(|walk| (next, walk));
                 None
             }
             Err(error) => {
-                log_unreadable(next, &error);
+                log_unreadable_segment(next, &error);
                 Some(next)
             }
         }
     }
 
     /// Returns how long to wait before the next scrub step.
-    pub fn delay(&self, now_us: u64) -> std::time::Duration {
-        self.throttle.delay(now_us)
+    pub fn delay_until_next_step(&self, now_us: u64) -> std::time::Duration {
+        self.throttle.delay_until_next_step(now_us)
     }
 }
 
-fn log_unreadable(segment: u64, error: &io::Error) {
+fn log_unreadable_segment(segment: u64, error: &io::Error) {
     tracing::error!(segment, %error, "the scrubber cannot read a segment of the log: look at the disk");
 }

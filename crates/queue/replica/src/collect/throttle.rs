@@ -10,7 +10,7 @@ pub struct ByteThrottle {
 
 impl ByteThrottle {
     /// Records `bytes` of work at `now_us`, at an allowed `rate` in bytes per second.
-    pub fn record(&mut self, bytes: u64, rate: u64, now_us: u64) {
+    pub fn record_work(&mut self, bytes: u64, rate: u64, now_us: u64) {
         let takes = bytes.saturating_mul(1_000_000) / rate.max(1);
         self.next_step_at_us = self.next_step_at_us.max(now_us) + takes;
     }
@@ -21,7 +21,7 @@ impl ByteThrottle {
     }
 
     /// How long until the next step may begin.
-    pub fn delay(&self, now_us: u64) -> Duration {
+    pub fn delay_until_next_step(&self, now_us: u64) -> Duration {
         Duration::from_micros(self.next_step_at_us.saturating_sub(now_us))
     }
 
@@ -38,11 +38,14 @@ mod tests {
     #[test]
     fn enforces_rate_without_burst_after_idle() {
         let mut pace = ByteThrottle::default();
-        assert_eq!(pace.delay(5), Duration::ZERO);
-        pace.record(1_000, 1_000_000, 0);
-        pace.record(1_000, 1_000_000, 0);
-        assert_eq!(pace.delay(0), Duration::from_micros(2_000));
-        pace.record(1_000, 1_000_000, 1_000_000);
-        assert_eq!(pace.delay(1_000_000), Duration::from_micros(1_000));
+        assert_eq!(pace.delay_until_next_step(5), Duration::ZERO);
+        pace.record_work(1_000, 1_000_000, 0);
+        pace.record_work(1_000, 1_000_000, 0);
+        assert_eq!(pace.delay_until_next_step(0), Duration::from_micros(2_000));
+        pace.record_work(1_000, 1_000_000, 1_000_000);
+        assert_eq!(
+            pace.delay_until_next_step(1_000_000),
+            Duration::from_micros(1_000)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Inputs and outputs of a [`Group`](super::Group). All are plain values: no threads, clock or I/O.
+//! Inputs and outputs of a [`Group`](super::RaftGroup). All are plain values: no threads, clock or
+//! I/O.
 
 use std::ops::Range;
 
@@ -7,13 +8,13 @@ use bytes::Bytes;
 pub use raft::eraftpb::Message;
 
 use super::{Membership, SnapshotAction, SnapshotInput};
-use wal::{EntryKind, Location, WriteTask};
+use wal::{EntryKind, RecordLocation, WriteTask};
 
 /// Length of one Raft tick in milliseconds. A Raft group measures all times in ticks.
 pub const TICK_MS: u64 = 50;
 /// Range of the randomized election timeout in ticks: 750 ms to 1.25 s. A lost leader is noticed in
 /// about a second, but a slow fsync does not trigger an election.
-pub const ELECTION_TICKS: Range<usize> = 15..25;
+pub const ELECTION_TIMEOUT_TICKS: Range<usize> = 15..25;
 /// Ticks between Raft heartbeats: 100 ms. A queue node batches them, sending only the latest
 /// heartbeat of each group every 200 ms.
 pub const HEARTBEAT_TICKS: usize = 2;
@@ -21,19 +22,20 @@ pub const HEARTBEAT_TICKS: usize = 2;
 /// Resource limits for one Raft group. The defaults are for production; the simulation uses smaller
 /// ones.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct GroupLimits {
     /// Maximum bytes of entries per message (at least one entry is sent). One megabyte keeps a link
     /// busy and is quick to resend.
     pub message_bytes: u64,
     /// Maximum in-flight append messages per follower: 32 MiB with the default `message_bytes`.
     pub inflight_messages: usize,
-    /// Maximum bytes proposed but not yet dispatched for apply; further proposals get
-    /// `Busy`. Part of the node's 64 MiB admission limit.
+    /// Maximum bytes of proposed entries not yet dispatched to the state machine. Further proposals
+    /// are rejected as `Busy`. These bytes count towards the node's 64 MiB limit on in-flight
+    /// appends.
     pub uncommitted_bytes: u64,
-    /// Maximum bytes in one apply batch.
+    /// Maximum bytes of committed entries dispatched to the state machine in one batch.
     pub committed_bytes_per_ready: u64,
-    /// Maximum bytes dispatched but not yet applied. Beyond this a leader responds
-    /// `Busy` and a follower drops appends.
+    /// Maximum bytes of entries dispatched to the state machine but not yet applied. Beyond this, a
+    /// leader rejects proposals as `Busy` and a follower drops appends.
     pub unapplied_bytes: u64,
     /// Maximum number of entries in one proposal to Raft.
     pub proposal_entries: usize,
@@ -53,9 +55,9 @@ pub struct Limits {
     pub hung_disk_ticks: u64,
 }
 
-impl Default for Limits {
-    fn default() -> Limits {
-        Limits {
+impl Default for GroupLimits {
+    fn default() -> GroupLimits {
+        GroupLimits {
             message_bytes: 1 << 20,
             inflight_messages: 32,
             uncommitted_bytes: 16 << 20,
@@ -83,16 +85,16 @@ pub struct GroupConfig {
     pub peer_id: u64,
     /// The members as of the applied index.
     pub members: Membership,
-    /// Range of the election timeout in ticks. See [`ELECTION_TICKS`]. Simulations use a
+    /// Range of the election timeout in ticks. See [`ELECTION_TIMEOUT_TICKS`]. Simulations use a
     /// single-value range to make it deterministic.
     pub election_ticks: Range<usize>,
     /// Ticks between Raft heartbeats. See [`HEARTBEAT_TICKS`].
     pub heartbeat_ticks: usize,
     /// Resource limits.
-    pub limits: Limits,
-    /// Returns whether an entry with data carries new mail, given its context. Followers need this
-    /// to recognize urgent entries: a settle with a DSN also has data, and must be able to use a
-    /// full disk's reserved segments.
+    pub limits: GroupLimits,
+    /// Returns whether a log entry with data carries new mail, given its encoded command. Followers
+    /// need this to recognize entries that may use the segments reserved for a full disk. For
+    /// example, a delivery result with a DSN also has data, and must still be written.
     pub carries_mail: fn(&[u8]) -> bool,
 }
 
@@ -104,15 +106,15 @@ impl GroupConfig {
             log_group: group,
             peer_id,
             members,
-            election_ticks: ELECTION_TICKS,
+            election_ticks: ELECTION_TIMEOUT_TICKS,
             heartbeat_ticks: HEARTBEAT_TICKS,
-            limits: Limits::default(),
+            limits: GroupLimits::default(),
             carries_mail: |_| true,
         }
     }
 }
 
-/// Why a group cannot start from what its disk holds.
+/// Why a Raft replica cannot start from its on-disk state.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The log ends before an entry that is known to have been written.
@@ -183,7 +185,7 @@ pub struct Proposal {
 
 /// An input event for a Raft group.
 #[derive(Debug)]
-pub enum Input {
+pub enum GroupInput {
     /// One tick ([`TICK_MS`]) has passed. After a pause, send at most one tick per wake-up instead
     /// of catching up.
     Tick,
@@ -197,29 +199,29 @@ pub enum Input {
         /// The [`WriteTask::number`] of the durable write.
         number: u64,
         /// The `(index, location)` of each entry in the write.
-        locations: Vec<(u64, Location)>,
+        locations: Vec<(u64, RecordLocation)>,
     },
     /// The state machine has applied all entries up to this index.
     Applied {
-        /// Raft index.
+        /// Index of the last applied log entry.
         index: u64,
     },
-    /// The entries requested by [`Action::Fetch`]. Empty if they cannot be read, in which case Raft
-    /// requests them again.
+    /// The entries requested by [`GroupAction::Fetch`]. Empty if they cannot be read, in which case
+    /// Raft requests them again.
     Fetched {
-        /// ID from the [`Action::Fetch`].
+        /// ID from the [`GroupAction::Fetch`].
         id: u64,
         /// (index, context, data), in order.
         entries: Vec<(u64, Bytes, Bytes)>,
     },
     /// Log garbage collection moved these entries, given as `(index, old location, new location)`.
-    Relocated(Vec<(u64, Location, Location)>),
+    Relocated(Vec<(u64, RecordLocation, RecordLocation)>),
     /// Transfers leadership.
     TransferLeader {
         /// Target peer ID, or `None` for the most up-to-date follower.
         to: Option<u64>,
     },
-    /// Sets the desired membership.
+    /// Sets the desired membership of the Raft group.
     Plan(super::MembershipPlan),
     /// A replica's disk became full or has space again. A full follower receives no appends while
     /// the others form a majority.
@@ -229,9 +231,10 @@ pub enum Input {
         /// Whether the disk is full.
         full: bool,
     },
-    /// The log is durably applied up to this index and may be truncated.
+    /// The state is durably applied up to `upto`, so the Raft log may be truncated up to that
+    /// index.
     Truncate {
-        /// Raft index.
+        /// Highest Raft index that may be truncated.
         upto: u64,
         /// Whether the log exceeds its disk budget, so that unresponsive followers no longer block
         /// truncation.
@@ -250,17 +253,17 @@ pub struct CommittedEntry {
     pub index: u64,
     /// Raft term.
     pub term: u64,
-    /// A command or a change of membership.
+    /// Whether the entry is a state machine command or a membership change.
     pub kind: EntryKind,
     /// The encoded command. `None` if it is no longer cached and must be read from `location`.
     /// Empty for a new leader's no-op entry.
     pub context: Option<Bytes>,
-    /// The body, while it is cached.
+    /// The message body carried by the entry, or `None` if it is no longer cached.
     pub data: Option<Bytes>,
     /// Length of the body in bytes.
     pub data_len: u32,
     /// Location of the entry in the log.
-    pub location: Option<Location>,
+    pub location: Option<RecordLocation>,
 }
 
 /// A replica's Raft role.
@@ -282,7 +285,7 @@ pub enum ProposalRejection {
         /// Peer ID of the leader, if known.
         leader: Option<u64>,
     },
-    /// Too much data is already in flight.
+    /// Too much proposed data is still waiting to be committed or applied.
     Busy,
 }
 
@@ -299,17 +302,17 @@ pub enum AbortReason {
         group: u32,
         /// Index of the last entry in this replica's log.
         last: u64,
-        /// Index that the leader says this replica holds.
+        /// Log index that the leader believes this replica has acknowledged.
         known_index: u64,
     },
-    /// A disk write has been pending for [`Limits::hung_disk_ticks`].
+    /// A disk write has been pending for [`GroupLimits::hung_disk_ticks`].
     #[error(
         "group {group}: the disk owes this replica write {number} for {ticks} ticks of 50 ms. Check the device"
     )]
     DiskHung {
         /// Raft group number.
         group: u32,
-        /// Number of the write.
+        /// Sequence number of the pending log write.
         number: u64,
         /// How long the write has been pending, in ticks.
         ticks: u64,
@@ -328,25 +331,26 @@ pub enum AbortReason {
 
 /// An entry to read back from the log.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct FetchEntry {
+pub struct EntryToFetch {
     /// Raft index.
     pub index: u64,
     /// Raft term.
     pub term: u64,
     /// Location of the entry in the log.
-    pub location: Location,
+    pub location: RecordLocation,
 }
 
 /// An action that a Raft group asks its caller to perform. Actions must be performed in order.
 #[derive(Debug)]
-pub enum Action {
-    /// Send each message to the replica in its `to` field. See [`is_bulk`].
+pub enum GroupAction {
+    /// Send each message to the replica in its `to` field. See [`uses_bulk_connection`].
     Send(Vec<Message>),
-    /// Write to the log in task number order, then report [`Input::Persisted`].
+    /// Write to the log in task number order, then report [`GroupInput::Persisted`].
     Write(WriteTask),
-    /// Apply the entries to the state machine in order, then report [`Input::Applied`].
+    /// Apply the entries to the state machine in order, then report [`GroupInput::Applied`].
     Apply(Vec<CommittedEntry>),
-    /// A proposal is committed. Comes before the [`Action::Apply`] that holds its index.
+    /// A proposal is committed. This action precedes the [`GroupAction::Apply`] that contains the
+    /// proposal's entry.
     CommittedEntry {
         /// The [`Proposal::ticket`] of the committed proposal.
         ticket: u64,
@@ -380,15 +384,16 @@ pub enum Action {
         /// earlier.
         noop: Option<u64>,
     },
-    /// A lagging follower needs old entries; read them, then [`Input::Fetched`].
+    /// Read old log entries from disk for a lagging follower, then report them with
+    /// [`GroupInput::Fetched`].
     Fetch {
-        /// ID to return with the result.
+        /// Request ID to pass back in `GroupInput::Fetched`.
         id: u64,
         /// Consecutive entries to read.
-        entries: Vec<FetchEntry>,
+        entries: Vec<EntryToFetch>,
     },
-    /// This entry changed the membership. Persist the new membership together with the applied
-    /// index.
+    /// The log entry at `index` changed the group's membership. Persist the new membership together
+    /// with the applied index.
     ConfChanged {
         /// Raft index.
         index: u64,
@@ -397,7 +402,7 @@ pub enum Action {
     },
     /// Log entries before `first` are no longer needed.
     Truncated {
-        /// First entry that is kept.
+        /// Index of the first log entry that is kept.
         first: u64,
     },
     /// Create, send, install or discard a snapshot.
@@ -445,29 +450,30 @@ pub struct GroupStatus {
     pub term: u64,
     /// Peer id of the leader, when known.
     pub leader: Option<u64>,
-    /// First entry in the log.
+    /// Index of the first entry in the log.
     pub first: u64,
-    /// Last entry in the log.
+    /// Index of the last entry in the log.
     pub last: u64,
-    /// Last entry that is durable here.
+    /// Index of the last entry that is durable on this replica.
     pub persisted: u64,
-    /// Last entry that is committed.
+    /// Index of the last committed entry.
     pub committed: u64,
-    /// Last entry that is applied.
+    /// Index of the last applied entry.
     pub applied: u64,
     /// Bytes dispatched to the state machine but not yet applied.
     pub unapplied_bytes: u64,
     /// Whether a write has been pending for two election timeouts or longer.
     pub disk_stalled: bool,
-    /// The members.
+    /// The Raft group's current membership.
     pub members: Membership,
     /// Replication status of each other member. Empty unless this replica is the leader.
     pub peers: Vec<PeerStatus>,
 }
 
-/// Returns whether a message uses the bulk connection. Heartbeats, votes and responses never queue
-/// behind bulk messages.
-pub fn is_bulk(message: &Message) -> bool {
+/// Returns whether a Raft message is sent over the connection for bulk data (appends and
+/// snapshots). Heartbeats, votes and responses use another connection, so they never queue behind
+/// bulk data.
+pub fn uses_bulk_connection(message: &Message) -> bool {
     use raft::eraftpb::MessageType::{MsgAppend, MsgSnapshot};
     matches!(message.get_msg_type(), MsgAppend | MsgSnapshot)
 }

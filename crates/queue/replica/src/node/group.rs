@@ -1,5 +1,5 @@
-//! [`Group`], one replica of a Raft group: inputs, proposals, `Ready` handling, membership changes
-//! and snapshots.
+//! [`RaftGroup`], one replica of a Raft group: inputs, proposals, `Ready` handling, membership
+//! changes and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,18 +10,21 @@ use raft::eraftpb::{
     Entry, EntryType, HardState as RaftHardState, Message, MessageType, Snapshot,
 };
 use raft::{Config, GetEntriesContext, ProgressState, RawNode, SnapshotStatus, StateRole};
-use wal::{EntryKind, HardState, Location, WriteTask};
+use wal::{EntryKind, HardState, RecordLocation, WriteTask};
 
 use super::planted::PlantedBug;
-use super::reconcile::{MembershipPlan, MembershipStep, PeerView, next_step};
+use super::reconcile::{MembershipPlan, MembershipStep, PeerHealthView, next_membership_step};
 use super::snapshot::{
     APPEND_ALLOWANCE_BYTES_MAX, IncomingSnapshot, OutgoingSnapshot, SnapshotAction, SnapshotInput,
 };
 use super::{
-    AbortReason, AckMode, Action, CommittedEntry, FetchEntry, GroupConfig, GroupStatus, Input,
-    Membership, PeerStatus, Proposal, ProposalRejection, Role, SnapshotMeta, StartError,
+    AbortReason, AckMode, CommittedEntry, EntryToFetch, GroupAction, GroupConfig, GroupInput,
+    GroupStatus, Membership, PeerStatus, Proposal, ProposalRejection, Role, SnapshotMeta,
+    StartError,
 };
-use crate::storage::{FetchRequest, GroupLog, hard_state_from_log, hard_state_to_log, to_log};
+use crate::storage::{
+    FetchRequest, GroupLog, hard_state_from_log, hard_state_to_log, to_wal_entry,
+};
 use crate::trace;
 use crate::wire::snapshot as wire;
 
@@ -31,7 +34,7 @@ const CACHED_APPLIED_ENTRIES: u64 = 32;
 
 /// Maximum concurrent log reads for a group's lagging followers. Each is one message in size, so
 /// this bounds memory.
-const FETCHES_MAX: usize = 4;
+const CONCURRENT_LOG_READS_MAX: usize = 4;
 
 /// Maximum number of raft-rs requests that wait for one log read. A group has fewer replicas than
 /// this, so any more would be duplicates.
@@ -40,8 +43,8 @@ const FETCH_CONTEXTS_MAX: usize = 16;
 /// Number of election timeouts that a disk write may stay pending before leadership is transferred.
 const DISK_STALL_ELECTION_TIMEOUTS: u64 = 2;
 
-/// Ticks between transfer attempts by a leader with a full disk: one second. Avoids an election
-/// storm if the successor is full too.
+/// Ticks between leadership transfer attempts by a leader with a full disk: one second. Avoids an
+/// election storm if the successor's disk is full too.
 const FULL_DISK_TRANSFER_TICKS: u64 = 20;
 
 /// Ticks after which a snapshot that Raft has not picked up is dropped: 30 s. Raft asks on every
@@ -72,7 +75,8 @@ const PREFERRED_LEADER_HEALTHY_TICKS: u64 = 100;
 /// nothing waits for it.
 const TRANSFER_RETRY_TICKS: u64 = 200;
 
-/// Ticks between transfer attempts by a leader that is being removed: two seconds.
+/// Ticks between leadership transfer attempts by a leader that is being removed from the group: two
+/// seconds.
 const OUTGOING_LEADER_RETRY_TICKS: u64 = 40;
 
 /// A proposal that is not committed yet.
@@ -94,7 +98,7 @@ pub(super) struct UnpersistedReady {
     pub(super) last_ready_number: u64,
     /// Messages to send once the write is durable.
     pub(super) messages: Vec<Message>,
-    /// Value of [`Group::ticks`] when the write was submitted.
+    /// Value of [`RaftGroup::ticks`] when the write was submitted.
     pub(super) submitted_at_tick: u64,
 }
 
@@ -107,14 +111,15 @@ pub(super) struct RoleState {
 }
 
 /// One replica of one Raft group.
-pub struct Group {
+pub struct RaftGroup {
     pub(super) config: GroupConfig,
     pub(super) raw_node: RawNode<GroupLog>,
-    pub(super) actions: Vec<Action>,
+    pub(super) actions: Vec<GroupAction>,
     /// Uncommitted proposals, by log index.
     pub(super) pending_proposals: BTreeMap<u64, PendingProposal>,
     unpersisted: VecDeque<UnpersistedReady>,
-    /// Number of the last `Ready` whose new term or vote is not yet durable, or 0.
+    /// Number of the last raft-rs `Ready` whose new term or vote is not yet durable, or 0 if there
+    /// is none.
     unsynced_vote: u64,
     /// Leader messages held back until `unsynced_vote` is durable.
     held_messages: Vec<Message>,
@@ -158,12 +163,12 @@ pub struct Group {
 pub(super) struct PendingFetch {
     pub(super) low: u64,
     /// (index, term, location) of the requested entries.
-    pub(super) entries: Vec<(u64, u64, Location)>,
+    pub(super) entries: Vec<(u64, u64, RecordLocation)>,
     /// The raft-rs contexts waiting for these entries.
     pub(super) contexts: Vec<GetEntriesContext>,
 }
 
-impl Group {
+impl RaftGroup {
     /// Restores a replica from its log, its hard state and the state store's applied index, which
     /// must not be ahead of the log.
     pub fn new(
@@ -171,8 +176,8 @@ impl Group {
         mut log: GroupLog,
         hard_state: HardState,
         applied: u64,
-    ) -> Result<Group, StartError> {
-        let (group, last) = (config.group, log.last());
+    ) -> Result<RaftGroup, StartError> {
+        let (group, last) = (config.group, log.last_entry_index());
         for (what, known) in [
             ("the hard state", hard_state.commit),
             ("the state store", applied),
@@ -186,11 +191,11 @@ impl Group {
                 });
             }
         }
-        if applied + 1 < log.first() {
+        if applied + 1 < log.first_entry_index() {
             return Err(StartError::StateTooOld {
                 group,
                 applied,
-                first: log.first(),
+                first: log.first_entry_index(),
             });
         }
         // Applied entries are committed, even if the commit index was not yet persisted.
@@ -209,7 +214,7 @@ impl Group {
             term: hard_state.term,
             leader: None,
         };
-        Ok(Group {
+        Ok(RaftGroup {
             config,
             raw_node: raw,
             actions: Vec::new(),
@@ -243,74 +248,77 @@ impl Group {
         })
     }
 
-    /// Handles an input. Inputs handled before one [`Group::drain`] share writes and messages.
-    pub fn handle(&mut self, input: Input) {
+    /// Handles an input. Inputs handled before one [`RaftGroup::drain_actions`] share writes and
+    /// messages.
+    pub fn handle(&mut self, input: GroupInput) {
         if self.stopped {
             return;
         }
         match input {
-            Input::Tick => self.tick(),
-            Input::Step(message) => self.step(message),
-            Input::Propose(proposals) => self.propose(proposals),
-            Input::Persisted { number, locations } => self.on_persisted(number, &locations),
-            Input::Applied { index } => self.on_applied(index),
-            Input::Fetched { id, entries } => self.on_fetched(id, entries),
-            Input::Relocated(moves) => {
+            GroupInput::Tick => self.tick(),
+            GroupInput::Step(message) => self.step(message),
+            GroupInput::Propose(proposals) => self.propose(proposals),
+            GroupInput::Persisted { number, locations } => self.on_persisted(number, &locations),
+            GroupInput::Applied { index } => self.on_applied(index),
+            GroupInput::Fetched { id, entries } => self.on_fetched(id, entries),
+            GroupInput::Relocated(moves) => {
                 for (index, old, new) in moves {
-                    self.raw_node.mut_store().relocated(index, old, new);
+                    self.raw_node
+                        .mut_store()
+                        .update_entry_location(index, old, new);
                 }
             }
-            Input::TransferLeader { to } => self.transfer_leader(to),
-            Input::Plan(plan) => self.set_plan(plan),
-            Input::PeerFull { peer, full } => self.set_peer_disk_full(peer, full),
-            Input::Truncate { upto, over_budget } => self.truncate(upto, over_budget),
-            Input::Snapshot(input) => self.handle_snapshot_input(input),
-            Input::Stop => self.stop(),
+            GroupInput::TransferLeader { to } => self.transfer_leader(to),
+            GroupInput::Plan(plan) => self.set_plan(plan),
+            GroupInput::PeerFull { peer, full } => self.set_peer_disk_full(peer, full),
+            GroupInput::Truncate { upto, over_budget } => self.truncate(upto, over_budget),
+            GroupInput::Snapshot(input) => self.handle_snapshot_input(input),
+            GroupInput::Stop => self.stop(),
         }
     }
 
     /// Returns the pending actions, to be performed in order.
-    pub fn drain(&mut self) -> Vec<Action> {
+    pub fn drain_actions(&mut self) -> Vec<GroupAction> {
         self.process_readies();
         std::mem::take(&mut self.actions)
     }
 
     /// Returns a log entry's context and data if they are cached in memory.
-    pub fn cached(&self, index: u64) -> Option<(Bytes, Bytes)> {
+    pub fn cached_entry(&self, index: u64) -> Option<(Bytes, Bytes)> {
         self.raw_node.store().cached(index)
     }
 
     /// Returns an entry's location in the log, once it is durable.
-    pub fn location(&self, index: u64) -> Option<Location> {
-        self.raw_node.store().location(index)
+    pub fn entry_location(&self, index: u64) -> Option<RecordLocation> {
+        self.raw_node.store().entry_location(index)
     }
 
     /// Returns an entry's location only if it is committed, and therefore identical on every
     /// replica.
-    pub fn committed_location(&self, index: u64) -> Option<Location> {
+    pub fn committed_entry_location(&self, index: u64) -> Option<RecordLocation> {
         let committed = self.raw_node.raft.raft_log.committed;
-        self.location(index).filter(|_| index <= committed)
+        self.entry_location(index).filter(|_| index <= committed)
     }
 
     /// Returns the index and term of the last truncated entry.
-    pub fn truncated(&self) -> (u64, u64) {
+    pub fn last_truncated_index_and_term(&self) -> (u64, u64) {
         let log = self.raw_node.store();
-        let index = log.first() - 1;
+        let index = log.first_entry_index() - 1;
         (index, log.term_of(index).unwrap_or(0))
     }
 
     /// Raft peer id of this replica.
-    pub fn peer(&self) -> u64 {
+    pub fn peer_id(&self) -> u64 {
         self.config.peer_id
     }
 
     /// Returns the ID under which this replica's entries are stored in the log. See
     /// [`GroupConfig::log_group`].
-    pub fn log_group(&self) -> u32 {
+    pub fn log_group_id(&self) -> u32 {
         self.config.log_group
     }
 
-    /// Returns the current membership.
+    /// Returns the Raft group's current membership.
     pub fn members(&self) -> &Membership {
         &self.members
     }
@@ -325,14 +333,14 @@ impl Group {
         self.role_state.leader
     }
 
-    /// Raft term.
+    /// Returns the current Raft term.
     pub fn term(&self) -> u64 {
         self.raw_node.raft.term
     }
 
     /// Returns whether this replica leads, or heard from a leader within two election timeouts.
     /// Leaders contact only members, so such a replica is still relied on.
-    pub fn is_needed(&self) -> bool {
+    pub fn is_leader_or_hears_from_one(&self) -> bool {
         let lately = 2 * self.config.election_ticks.end as u64;
         self.is_leader()
             || self
@@ -357,7 +365,9 @@ impl Group {
             | MsgTransferLeader | MsgReadIndex | MsgReadIndexResp | MsgSnapshot => return,
             MsgAppend if self.unapplied_bytes > self.config.limits.unapplied_bytes => return,
             // Drop the append while the entry cache is exhausted. The leader resends it.
-            MsgAppend if !message.entries.is_empty() && self.raw_node.store().is_exhausted() => {
+            MsgAppend
+                if !message.entries.is_empty() && self.raw_node.store().is_cache_exhausted() =>
+            {
                 return;
             }
             // Writes are already waiting for disk space, so more appends would only fill memory.
@@ -368,7 +378,7 @@ impl Group {
             }
             // Ignore a leadership transfer while the disk is stalled or a snapshot is being
             // installed.
-            MsgTimeoutNow if self.disk_stalled() || self.is_installing() => return,
+            MsgTimeoutNow if self.disk_stalled() || self.is_installing_snapshot() => return,
             MsgHeartbeat => {
                 let (known, last) = (message.commit, self.raw_node.raft.raft_log.last_index());
                 if known > last && message.term >= self.raw_node.raft.term {
@@ -411,13 +421,13 @@ impl Group {
             "bytes count as unapplied although every entry is applied"
         );
         self.raw_node.advance_apply_to(index);
-        // Evict early: memory reused soon is still in the CPU cache and is not returned to the OS
-        // in between.
+        // Evict applied entries from the cache early. Memory that is reused soon is still in the
+        // CPU cache, and is not returned to the OS in between.
         let peers = self.raw_node.raft.prs().iter().filter(|_| self.is_leader());
         let used = peers.fold(index, |least, (_, peer)| least.min(peer.matched));
         self.raw_node
             .mut_store()
-            .evict_to(used.saturating_sub(CACHED_APPLIED_ENTRIES));
+            .evict_cache_up_to(used.saturating_sub(CACHED_APPLIED_ENTRIES));
     }
 
     fn on_fetched(&mut self, id: u64, entries: Vec<(u64, Bytes, Bytes)>) {
@@ -429,23 +439,24 @@ impl Group {
             // Skip entries that were overwritten during the read.
             let requested = fetching.entries.iter().find(|entry| entry.0 == index);
             if requested.is_some_and(|requested| log.term_of(index) == Some(requested.1)) {
-                log.add_fetched(index, context, data);
+                log.add_fetched_entry(index, context, data);
             }
         }
-        if log.has_fetched() {
+        if log.has_fetched_entries() {
             for context in fetching.contexts {
                 self.raw_node.on_entries_fetched(context);
             }
-            // The calls above may have requested more entries.
-            self.collect_fetches();
-            self.raw_node.mut_store().clear_fetched();
+            // `on_entries_fetched` may have requested more entries from disk, so collect those
+            // requests too.
+            self.process_fetch_requests();
+            self.raw_node.mut_store().clear_fetched_entries();
         }
     }
 
     /// Fails all pending proposals and stops the group.
     fn stop(&mut self) {
         self.fail_pending_proposals();
-        self.drop_snapshots(|_| true);
+        self.drop_outgoing_snapshots(|_| true);
         self.stopped = true;
     }
 
@@ -456,20 +467,20 @@ impl Group {
             "{reason}"
         );
         self.stop();
-        self.actions.push(Action::Abort { reason });
+        self.actions.push(GroupAction::Abort { reason });
     }
 
     fn fail_pending_proposals(&mut self) {
         let waiters = std::mem::take(&mut self.pending_proposals);
         self.actions
-            .extend(waiters.into_values().map(|waiter| Action::Unknown {
+            .extend(waiters.into_values().map(|waiter| GroupAction::Unknown {
                 ticket: waiter.ticket,
             }));
     }
 }
 
 /// Proposal handling: assigns log indexes to proposals and responds once they commit.
-impl Group {
+impl RaftGroup {
     fn propose(&mut self, proposals: Vec<Proposal>) {
         // A follower would forward proposals to the leader, and a leader that is leaving would drop
         // them.
@@ -477,13 +488,13 @@ impl Group {
         if !self.is_leader() || leaving.is_some() {
             let leader =
                 leaving.or(Some(self.raw_node.raft.leader_id).filter(|&leader| leader != 0));
-            return self.refuse(proposals, ProposalRejection::NotLeader { leader });
+            return self.reject_proposals(proposals, ProposalRejection::NotLeader { leader });
         }
         if self.unapplied_bytes > self.config.limits.unapplied_bytes {
-            return self.refuse(proposals, ProposalRejection::Busy);
+            return self.reject_proposals(proposals, ProposalRejection::Busy);
         }
         let (proposals, slowed) = self.throttle_proposals(proposals);
-        self.refuse(slowed, ProposalRejection::Busy);
+        self.reject_proposals(slowed, ProposalRejection::Busy);
         let (max_entries, max_bytes) = (
             self.config.limits.proposal_entries,
             self.config.limits.proposal_bytes,
@@ -544,20 +555,20 @@ impl Group {
                 }
             }
             Err(raft::Error::ProposalDropped) if after == before => {
-                self.refuse(batch, ProposalRejection::Busy);
+                self.reject_proposals(batch, ProposalRejection::Busy);
             }
             _ => {
                 let tickets = batch.into_iter().map(|proposal| proposal.ticket);
                 self.actions
-                    .extend(tickets.map(|ticket| Action::Unknown { ticket }));
+                    .extend(tickets.map(|ticket| GroupAction::Unknown { ticket }));
             }
         }
     }
 
-    fn refuse(&mut self, proposals: Vec<Proposal>, reason: ProposalRejection) {
+    fn reject_proposals(&mut self, proposals: Vec<Proposal>, reason: ProposalRejection) {
         let tickets = proposals.into_iter().map(|proposal| proposal.ticket);
         self.actions
-            .extend(tickets.map(|ticket| Action::Refused { ticket, reason }));
+            .extend(tickets.map(|ticket| GroupAction::Refused { ticket, reason }));
     }
 
     /// Responds to committed proposals. The commit index may be ahead of the local disk, since only
@@ -589,9 +600,9 @@ impl Group {
                 || self.planted(PlantedBug::NoTermCheck);
             let PendingProposal { ticket, ack, .. } = waiter;
             self.actions.push(if ours {
-                Action::CommittedEntry { ticket, index, ack }
+                GroupAction::CommittedEntry { ticket, index, ack }
             } else {
-                Action::Unknown { ticket }
+                GroupAction::Unknown { ticket }
             });
         }
     }
@@ -606,7 +617,7 @@ impl Group {
 /// 3. Heartbeat responses say nothing about the log, so they also wait only for the term and vote.
 /// 4. Entries are readable before `advance_append_async`.
 /// 5. A proposal's commit is reported before its entry is dispatched to the state machine.
-impl Group {
+impl RaftGroup {
     fn process_readies(&mut self) {
         // A write that became durable can advance the commit index without producing a `Ready`, so
         // proposals are also resolved after the loop.
@@ -615,8 +626,8 @@ impl Group {
         }
         if !self.stopped {
             self.update_role_state();
-            self.collect_fetches();
-            self.collect_snapshots();
+            self.process_fetch_requests();
+            self.process_snapshot_requests();
         }
     }
 
@@ -641,7 +652,7 @@ impl Group {
             log.set_hard_state(new.clone());
         }
         if let Some(snapshot) = &snapshot {
-            self.members = log.reset_to(snapshot);
+            self.members = log.reset_to_snapshot(snapshot);
             self.dispatched_index = snapshot.get_metadata().index;
         }
         log.truncate_and_append(number, &entries);
@@ -650,10 +661,10 @@ impl Group {
             self.sync_peer_tracking();
         }
 
-        self.send_early(now);
+        self.send_before_fsync(now);
         let later = self.split_heartbeat_responses(later);
         if must_sync {
-            self.submit(number, entries, hard_state, later, snapshot);
+            self.submit_log_write(number, entries, hard_state, later, snapshot);
         } else {
             self.advance_without_write(number, hard_state, later);
         }
@@ -663,7 +674,7 @@ impl Group {
 
     /// Sends a leader's messages without waiting for fsync, unless its term or vote is not yet
     /// durable.
-    fn send_early(&mut self, messages: Vec<Message>) {
+    fn send_before_fsync(&mut self, messages: Vec<Message>) {
         if self.unsynced_vote > 0 && !self.planted(PlantedBug::NoGate) {
             self.held_messages.extend(messages);
         } else {
@@ -683,7 +694,7 @@ impl Group {
     }
 
     /// Submits the write of a `Ready`, holding its messages until it is durable.
-    fn submit(
+    fn submit_log_write(
         &mut self,
         number: u64,
         entries: Vec<Entry>,
@@ -713,17 +724,19 @@ impl Group {
                 let of = snapshot.get_metadata();
                 (of.index, of.term)
             }),
-            urgent: entries.iter().all(|entry| self.is_urgent(entry)),
-            entries: entries.iter().map(to_log).collect(),
+            urgent: entries
+                .iter()
+                .all(|entry| self.may_use_reserved_disk_space(entry)),
+            entries: entries.iter().map(to_wal_entry).collect(),
             hard_state: hard_state.as_ref().map(hard_state_to_log).or(late_commit),
         };
         self.write_or_install(task, snapshot);
     }
 
-    /// Returns whether an entry may use reserved disk space. A leader knows from the proposal; a
-    /// follower inspects the entry. Membership changes are urgent, because replacing a replica
-    /// relieves a full disk.
-    fn is_urgent(&self, entry: &Entry) -> bool {
+    /// Returns whether a log entry may use the disk space reserved for a full disk. A leader knows
+    /// from the proposal; a follower inspects the entry. Membership changes qualify, because
+    /// replacing a replica relieves a full disk.
+    fn may_use_reserved_disk_space(&self, entry: &Entry) -> bool {
         match self.pending_proposals.get(&entry.index) {
             Some(waiter) => waiter.urgent,
             None => {
@@ -762,7 +775,7 @@ impl Group {
         }
     }
 
-    fn on_persisted(&mut self, number: u64, locations: &[(u64, Location)]) {
+    fn on_persisted(&mut self, number: u64, locations: &[(u64, RecordLocation)]) {
         self.raw_node.mut_store().set_locations(number, locations);
         let mut reached = 0;
         let mut messages = Vec::new();
@@ -781,7 +794,7 @@ impl Group {
             messages.append(&mut self.held_messages);
         }
         self.send(messages);
-        self.end_install(number);
+        self.finish_snapshot_install(number);
     }
 
     fn send(&mut self, mut messages: Vec<Message>) {
@@ -793,8 +806,8 @@ impl Group {
             self.attach_truncation_floor(message);
         }
         match self.actions.last_mut() {
-            Some(Action::Send(before)) => before.extend(messages),
-            _ => self.actions.push(Action::Send(messages)),
+            Some(GroupAction::Send(before)) => before.extend(messages),
+            _ => self.actions.push(GroupAction::Send(messages)),
         }
     }
 
@@ -824,7 +837,7 @@ impl Group {
         }
         self.role_state = now;
         let RoleState { role, term, leader } = now;
-        self.actions.push(Action::Role {
+        self.actions.push(GroupAction::Role {
             role,
             term,
             leader,
@@ -834,8 +847,8 @@ impl Group {
 
     fn step_down(&mut self) {
         self.noop_index = None;
-        self.drop_snapshots(|_| true);
-        self.raw_node.mut_store().pin_from(u64::MAX);
+        self.drop_outgoing_snapshots(|_| true);
+        self.raw_node.mut_store().pin_cache_from(u64::MAX);
         if !self.planted(PlantedBug::NoTermCheck) && !self.planted(PlantedBug::Fifo) {
             self.fail_pending_proposals();
         }
@@ -858,7 +871,7 @@ impl Group {
             .last();
         self.raw_node
             .mut_store()
-            .pin_from(self.dispatched_index + 1);
+            .pin_cache_from(self.dispatched_index + 1);
         self.init_leader_state();
     }
 
@@ -886,15 +899,15 @@ impl Group {
         if self.is_leader() {
             self.raw_node
                 .mut_store()
-                .pin_from(self.dispatched_index + 1);
+                .pin_cache_from(self.dispatched_index + 1);
         }
-        self.actions.push(Action::Apply(committed));
+        self.actions.push(GroupAction::Apply(committed));
     }
 
     fn decode_committed_entry(&mut self, entry: Entry) -> CommittedEntry {
         let log = self.raw_node.store();
         let slot = log.entry_meta(entry.index);
-        let bytes = slot.map_or(0, |slot| slot.bytes());
+        let bytes = slot.map_or(0, |slot| slot.size_bytes());
         let payload = log.cached(entry.index);
         let (context, data) =
             payload.map_or((None, None), |(context, data)| (Some(context), Some(data)));
@@ -905,7 +918,7 @@ impl Group {
             context,
             data,
             data_len: slot.map_or(0, |slot| slot.data_len),
-            location: log.location(entry.index),
+            location: log.entry_location(entry.index),
         };
         self.unapplied.push_back((entry.index, bytes));
         self.unapplied_bytes += bytes;
@@ -926,7 +939,7 @@ impl Group {
         self.raw_node.mut_store().set_conf_state(state);
         self.sync_peer_tracking();
         let members = self.members.clone();
-        self.actions.push(Action::ConfChanged {
+        self.actions.push(GroupAction::ConfChanged {
             index: entry.index,
             members,
         });
@@ -935,7 +948,7 @@ impl Group {
 }
 
 /// Peer tracking: replication lag, the log entries peers still need, and catch-up reads.
-impl Group {
+impl RaftGroup {
     /// Resets peer tracking for a new leader, counting each peer's silence from now.
     fn init_leader_state(&mut self) {
         let peers: Vec<u64> = self
@@ -970,7 +983,7 @@ impl Group {
         self.last_heard.retain(|peer, _| peers.contains(peer));
         self.needs_snapshot.retain(|peer| peers.contains(peer));
         self.last_progress.retain(|peer, _| peers.contains(peer));
-        self.drop_snapshots(|peer| !peers.contains(&peer));
+        self.drop_outgoing_snapshots(|peer| !peers.contains(&peer));
         self.pause_replication_to_full_peers();
     }
 
@@ -1003,20 +1016,21 @@ impl Group {
         self.pause_replication_to_full_peers();
     }
 
-    /// Returns whether no majority of voters has disk space. The state thread then rejects new
-    /// mail, and remaining proposals free space.
-    pub(super) fn majority_full(&self) -> bool {
+    /// Returns whether the voters that still have disk space are not a majority. The state thread
+    /// then rejects new mail, and the remaining proposals free space.
+    pub(super) fn lacks_quorum_with_disk_space(&self) -> bool {
         let voters = &self.members.voters;
         let full = voters
             .iter()
             .filter(|peer| self.disk_full_peers.contains(peer));
-        crate::majority_full(voters.len(), full.count())
+        crate::lacks_quorum_with_disk_space(voters.len(), full.count())
     }
 
-    /// Pauses replication to full followers while the others form a majority. Otherwise they must
-    /// receive everything, or no settle could commit and no disk would regain space.
+    /// Pauses replication to followers with a full disk, as long as the other voters form a
+    /// majority. Otherwise the full followers must receive everything, or no delivery result could
+    /// commit and no disk would regain space.
     fn pause_replication_to_full_peers(&mut self) {
-        let spare = !self.majority_full();
+        let spare = !self.lacks_quorum_with_disk_space();
         let peers: Vec<u64> = self
             .raw_node
             .raft
@@ -1041,18 +1055,18 @@ impl Group {
             return;
         }
         let voter = |peer: &u64| self.members.voters.contains(peer);
-        let to = to.or_else(|| self.furthest_follower());
+        let to = to.or_else(|| self.most_up_to_date_follower());
         if let Some(to) = to.filter(|to| *to != self.config.peer_id && voter(to)) {
             self.raw_node.transfer_leader(to);
         }
     }
 
     /// Returns the responsive voter with the longest log.
-    fn furthest_follower(&self) -> Option<u64> {
+    fn most_up_to_date_follower(&self) -> Option<u64> {
         let peers = self.raw_node.raft.prs().iter();
         let others = peers.filter(|&(&peer, progress)| {
             peer != self.config.peer_id
-                && (progress.recent_active || self.is_alive(peer))
+                && (progress.recent_active || self.is_peer_alive(peer))
                 && self.members.voters.contains(&peer)
                 && !self.disk_full_peers.contains(&peer)
         });
@@ -1086,10 +1100,10 @@ impl Group {
         };
         let applied = self.raw_node.raft.raft_log.applied();
         let upto = upto.min(applied).min(self.truncation_floor).min(held);
-        if upto >= self.raw_node.store().first() {
+        if upto >= self.raw_node.store().first_entry_index() {
             self.raw_node.mut_store().truncate_to(upto);
-            self.actions.push(Action::Truncated {
-                first: self.raw_node.store().first(),
+            self.actions.push(GroupAction::Truncated {
+                first: self.raw_node.store().first_entry_index(),
             });
         }
     }
@@ -1100,7 +1114,7 @@ impl Group {
     /// flight.
     fn advance_truncation_floor(&mut self, over_budget: bool) {
         let silent = self.config.limits.silent_ticks;
-        let first = self.raw_node.store().first();
+        let first = self.raw_node.store().first_entry_index();
         let mut floor = u64::MAX;
         let progress: Vec<(u64, u64)> = self
             .raw_node
@@ -1112,7 +1126,7 @@ impl Group {
         for (peer, matched) in progress {
             let own = peer == self.config.peer_id;
             let quiet = self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0);
-            let stuck = !own && self.is_stuck(peer, matched);
+            let stuck = !own && self.is_peer_stuck_on_full_disk(peer, matched);
             if !own && over_budget && (quiet >= silent || stuck) {
                 if self.needs_snapshot.insert(peer) {
                     let group = self.config.group;
@@ -1131,7 +1145,9 @@ impl Group {
                 self.snapshot_truncation_limit(peer, matched, over_budget && quiet >= silent)
             {
                 floor = floor.min(index);
-            } else if !self.needs_snapshot.contains(&peer) && !self.snapshots.is_requested(peer) {
+            } else if !self.needs_snapshot.contains(&peer)
+                && !self.snapshots.is_requested_for_peer(peer)
+            {
                 // Peers that need a snapshot anyway do not hold back truncation.
                 floor = floor.min(matched);
             }
@@ -1142,9 +1158,9 @@ impl Group {
     }
 
     /// Returns whether a peer with a full disk has made no progress for
-    /// [`super::Limits::stuck_ticks`] while the local disk is also full, so that waiting would
+    /// [`super::GroupLimits::stuck_ticks`] while the local disk is also full, so that waiting would
     /// block the group. Always false unless a majority without it has every committed entry.
-    fn is_stuck(&mut self, peer: u64, matched: u64) -> bool {
+    fn is_peer_stuck_on_full_disk(&mut self, peer: u64, matched: u64) -> bool {
         let advanced = self
             .last_progress
             .entry(peer)
@@ -1187,7 +1203,7 @@ impl Group {
     }
 
     /// Turns raft-rs cache misses into fetch actions for the driver.
-    fn collect_fetches(&mut self) {
+    fn process_fetch_requests(&mut self) {
         for wanted in self.raw_node.mut_store().take_fetch_requests() {
             let under_way = self.fetches.len();
             let same = self
@@ -1198,14 +1214,15 @@ impl Group {
                 Some(fetching) if fetching.contexts.len() < FETCH_CONTEXTS_MAX => {
                     fetching.contexts.push(wanted.context);
                 }
-                None if under_way < FETCHES_MAX => self.begin_fetch(wanted),
-                // Raft asks again at the follower's next heartbeat response.
+                None if under_way < CONCURRENT_LOG_READS_MAX => self.start_log_read(wanted),
+                // Drop the request. Raft requests the entries again at the follower's next
+                // heartbeat response.
                 _ => {}
             }
         }
     }
 
-    fn begin_fetch(&mut self, wanted: FetchRequest) {
+    fn start_log_read(&mut self, wanted: FetchRequest) {
         let FetchRequest {
             low,
             high,
@@ -1223,7 +1240,7 @@ impl Group {
             else {
                 break;
             };
-            bytes += slot.bytes();
+            bytes += slot.size_bytes();
             if !entries.is_empty() && bytes > max_bytes {
                 break;
             }
@@ -1234,12 +1251,12 @@ impl Group {
         }
         let id = self.next_fetch;
         self.next_fetch += 1;
-        let reads = entries.iter().map(|&(index, term, location)| FetchEntry {
+        let reads = entries.iter().map(|&(index, term, location)| EntryToFetch {
             index,
             term,
             location,
         });
-        self.actions.push(Action::Fetch {
+        self.actions.push(GroupAction::Fetch {
             id,
             entries: reads.collect(),
         });
@@ -1277,8 +1294,8 @@ impl Group {
                 learner: self.members.learners.contains(&peer),
                 silent_ticks: self.ticks - self.last_heard.get(&peer).copied().unwrap_or(0),
                 needs_snapshot: self.needs_snapshot.contains(&peer)
-                    || self.snapshots.is_requested(peer),
-                snapshot: self.snapshots.outgoing_id(peer),
+                    || self.snapshots.is_requested_for_peer(peer),
+                snapshot: self.snapshots.outgoing_snapshot_id(peer),
                 full: self.disk_full_peers.contains(&peer),
             }));
             peers.sort_by_key(|peer| peer.peer);
@@ -1289,7 +1306,7 @@ impl Group {
             role: self.role_state.role,
             term: raft.term,
             leader: self.role_state.leader,
-            first: self.raw_node.store().first(),
+            first: self.raw_node.store().first_entry_index(),
             last: log.last_index(),
             persisted: log.persisted,
             committed: log.committed,
@@ -1304,12 +1321,12 @@ impl Group {
 
 /// Tick handling and disk watchdogs. A leader with a hung disk but a working network would commit
 /// through its followers and never apply.
-impl Group {
+impl RaftGroup {
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
         // Evict cached entries on every tick, because another group may need the shared cache
         // space.
-        self.raw_node.mut_store().evict();
+        self.raw_node.mut_store().evict_over_budget();
         self.expire_snapshot_offers();
         self.refill_append_allowance();
         let age = self.oldest_write_age();
@@ -1336,16 +1353,17 @@ impl Group {
                 self.transfer_leader(None);
             }
         }
-        if self.is_installing() {
+        if self.is_installing_snapshot() {
             // Do not campaign while a snapshot is replacing the log.
             return;
         }
-        let spared = full && self.is_leader() && !self.majority_full();
+        let spared = full && self.is_leader() && !self.lacks_quorum_with_disk_space();
         if spared
             && self.ticks.is_multiple_of(FULL_DISK_TRANSFER_TICKS)
             && self.raw_node.raft.lead_transferee.is_none()
         {
-            // A leader must write all mail, whereas replication to a full follower is paused.
+            // Transfer leadership because the local disk is full. A leader must write all new mail,
+            // whereas replication to a full follower is paused.
             self.transfer_leader(None);
         }
         self.raw_node.tick();
@@ -1362,7 +1380,10 @@ impl Group {
     /// Ticks since the oldest write that is not durable was submitted.
     fn oldest_write_age(&self) -> u64 {
         // Writes held for a snapshot installation are not waiting for the disk.
-        let submitted = self.unpersisted.front().filter(|_| !self.is_installing());
+        let submitted = self
+            .unpersisted
+            .front()
+            .filter(|_| !self.is_installing_snapshot());
         submitted.map_or(0, |oldest| self.ticks - oldest.submitted_at_tick)
     }
 
@@ -1373,24 +1394,25 @@ impl Group {
     }
 }
 
-impl Group {
+impl RaftGroup {
     /// Returns whether a snapshot is being installed.
-    fn is_installing(&self) -> bool {
+    fn is_installing_snapshot(&self) -> bool {
         self.snapshots.installing.is_some()
     }
 
     pub(super) fn handle_snapshot_input(&mut self, input: SnapshotInput) {
         match input {
             SnapshotInput::Made { to, snapshot: made } => self.on_snapshot_created(to, made),
-            SnapshotInput::Progress { bytes: octets } => {
+            SnapshotInput::Progress { bytes: sent_bytes } => {
                 // Allow new appends at half the snapshot's transfer rate, so that the follower
                 // eventually catches up.
-                self.snapshots.append_allowance =
-                    (self.snapshots.append_allowance + octets / 2).min(APPEND_ALLOWANCE_BYTES_MAX);
+                self.snapshots.append_allowance = (self.snapshots.append_allowance
+                    + sent_bytes / 2)
+                    .min(APPEND_ALLOWANCE_BYTES_MAX);
                 let sending = self.snapshots.sending.values_mut();
                 sending
                     .filter(|sending| !sending.staged)
-                    .for_each(|sending| sending.bytes_sent += octets);
+                    .for_each(|sending| sending.bytes_sent += sent_bytes);
             }
             SnapshotInput::Sent { to, id, staged } => self.on_snapshot_sent(to, id, staged),
             SnapshotInput::Staged(message) => self.on_snapshot_staged(message),
@@ -1399,17 +1421,17 @@ impl Group {
     }
 
     fn push_snapshot_action(&mut self, action: SnapshotAction) {
-        self.actions.push(Action::Snapshot(action));
+        self.actions.push(GroupAction::Snapshot(action));
     }
 
     /// Turns raft-rs snapshot requests into actions that ask the caller to create a snapshot.
-    fn collect_snapshots(&mut self) {
+    fn process_snapshot_requests(&mut self) {
         for to in self.raw_node.mut_store().take_wanted_snapshots() {
             let known = &self.snapshots;
             let waits = known.backoff.get(&to).is_some_and(|w| self.ticks < w.0);
             let busy = known.creating.contains_key(&to)
                 || known.offered.contains_key(&to)
-                || known.outgoing_id(to).is_some();
+                || known.outgoing_snapshot_id(to).is_some();
             if waits || busy || !self.is_leader() {
                 continue;
             }
@@ -1427,7 +1449,7 @@ impl Group {
                 .or_insert((self.ticks + SNAPSHOT_RETRY_TICKS, 0));
             return;
         };
-        let fits = made.index > 0 && made.index + 1 >= self.raw_node.store().first();
+        let fits = made.index > 0 && made.index + 1 >= self.raw_node.store().first_entry_index();
         if !requested || !fits || !self.is_leader() {
             return self.push_snapshot_action(SnapshotAction::Drop { id: made.id });
         }
@@ -1492,7 +1514,7 @@ impl Group {
         matched: u64,
         given_up: bool,
     ) -> Option<u64> {
-        if matched + 1 >= self.raw_node.store().first() {
+        if matched + 1 >= self.raw_node.store().first_entry_index() {
             // The log still has the entries the peer needs.
             self.snapshots.backoff.remove(&peer);
         }
@@ -1539,7 +1561,7 @@ impl Group {
 
     /// Drops outgoing snapshots for the matching peers, after this replica lost leadership or they
     /// left the group.
-    fn drop_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
+    fn drop_outgoing_snapshots(&mut self, matches_peer: impl Fn(u64) -> bool) {
         let known = &mut self.snapshots;
         known.creating.retain(|&peer, _| !matches_peer(peer));
         known.backoff.retain(|&peer, _| !matches_peer(peer));
@@ -1561,8 +1583,9 @@ impl Group {
         }
     }
 
-    /// Refills the append allowance at half the sending rate while a follower installs a snapshot,
-    /// since no progress is reported then.
+    /// Refills the number of bytes of new mail that may be appended while a follower installs a
+    /// snapshot, at half the rate at which the snapshot was sent. No progress is reported during
+    /// the install.
     fn refill_append_allowance(&mut self) {
         let known = &mut self.snapshots;
         let staged = known.sending.values().filter(|sending| sending.staged);
@@ -1572,9 +1595,9 @@ impl Group {
         }
     }
 
-    /// Splits proposals into accepted and throttled. When over the disk budget, new mail must not
-    /// outpace a snapshot that blocks truncation, until its receiver has caught up. Settles and
-    /// lease grants free space and are always accepted.
+    /// Splits proposals into accepted and throttled. When the log is over its disk budget, new mail
+    /// must not outpace an outgoing snapshot that blocks truncation, until its receiver has caught
+    /// up. Delivery results and lease grants free space and are always accepted.
     fn throttle_proposals(&mut self, proposals: Vec<Proposal>) -> (Vec<Proposal>, Vec<Proposal>) {
         let prs = self.raw_node.raft.prs();
         let lacks = |(&peer, sending): (&u64, &OutgoingSnapshot)| {
@@ -1601,7 +1624,7 @@ impl Group {
             return;
         };
         let (id, index) = (made.id, made.index);
-        if message.to != self.config.peer_id || self.is_installing() {
+        if message.to != self.config.peer_id || self.is_installing_snapshot() {
             return self.push_snapshot_action(SnapshotAction::Discard { id });
         }
         self.last_heard.insert(message.from, self.ticks);
@@ -1623,9 +1646,9 @@ impl Group {
     fn write_or_install(&mut self, task: WriteTask, snapshot: Option<Snapshot>) {
         let number = task.number;
         match (snapshot, &mut self.snapshots.installing) {
-            (None, None) => self.actions.push(Action::Write(task)),
+            (None, None) => self.actions.push(GroupAction::Write(task)),
             (None, Some(installing)) if installing.installed => {
-                self.actions.push(Action::Write(task));
+                self.actions.push(GroupAction::Write(task));
             }
             (None, Some(installing)) => installing.writes.push(task),
             (Some(snapshot), _) => {
@@ -1656,14 +1679,15 @@ impl Group {
         }
         installing.installed = true;
         let writes = std::mem::take(&mut installing.writes);
-        self.actions.extend(writes.into_iter().map(Action::Write));
+        self.actions
+            .extend(writes.into_iter().map(GroupAction::Write));
         for waits in &mut self.unpersisted {
             waits.submitted_at_tick = self.ticks;
         }
     }
 
     /// Marks the snapshot as applied once the log reset is durable.
-    fn end_install(&mut self, number: u64) {
+    fn finish_snapshot_install(&mut self, number: u64) {
         let ends = |installing: &mut IncomingSnapshot| installing.number <= number;
         if let Some(installing) = self.snapshots.installing.take_if(ends) {
             while self
@@ -1679,7 +1703,7 @@ impl Group {
     }
 }
 
-impl Group {
+impl RaftGroup {
     pub(super) fn set_plan(&mut self, plan: MembershipPlan) {
         let known = self.reconciler.plan.as_ref();
         if known.is_none_or(|known| known.version <= plan.version) && known != Some(&plan) {
@@ -1689,7 +1713,7 @@ impl Group {
         }
     }
 
-    /// Resets the reconciliation state for a new leader.
+    /// Resets the progress of membership reconciliation when this replica becomes leader.
     fn reset_reconciler(&mut self) {
         self.reconciler.caught_up_since.clear();
         self.reconciler.preferred_healthy_since = None;
@@ -1714,13 +1738,13 @@ impl Group {
         if raft.has_pending_conf() || !settled {
             return;
         }
-        let step = next_step(
+        let step = next_membership_step(
             &self.members,
             self.reconciler.plan.as_ref(),
-            &PeerView {
+            &PeerHealthView {
                 own: self.config.peer_id,
                 ready: &|peer| self.is_ready_for_promotion(peer),
-                alive: &|peer| self.is_alive(peer),
+                alive: &|peer| self.is_peer_alive(peer),
             },
         );
         match step {
@@ -1730,12 +1754,12 @@ impl Group {
                     self.transfer_leader(Some(to));
                 }
             }
-            Some(step) => self.propose_step(&step),
-            None => self.prefer_leader(),
+            Some(step) => self.propose_membership_step(&step),
+            None => self.transfer_to_preferred_leader(),
         }
     }
 
-    fn propose_step(&mut self, step: &MembershipStep) {
+    fn propose_membership_step(&mut self, step: &MembershipStep) {
         let single = |kind: ConfChangeType, peer: u64| {
             let mut change = ConfChangeSingle::default();
             change.set_change_type(kind);
@@ -1809,8 +1833,8 @@ impl Group {
             ProgressState::Replicate => {
                 progress.matched + self.config.limits.caught_up_entries >= log.committed
             }
-            // raft-rs leaves this state only when a new entry is acknowledged, which an idle group
-            // may never have.
+            // raft-rs leaves the `Probe` state only when a new entry is acknowledged, which may
+            // never happen in an idle group.
             ProgressState::Probe => progress.matched == log.last_index(),
             ProgressState::Snapshot => false,
         }
@@ -1824,20 +1848,20 @@ impl Group {
 
     /// Returns whether `peer` is this replica or has sent a message within the last election
     /// timeout.
-    fn is_alive(&self, peer: u64) -> bool {
+    fn is_peer_alive(&self, peer: u64) -> bool {
         let heard = self.last_heard.get(&peer).copied().unwrap_or(0);
         peer == self.config.peer_id
             || self.ticks.saturating_sub(heard) <= self.config.election_ticks.end as u64
     }
 
     /// Transfers leadership to the preferred leader once it has been healthy long enough.
-    fn prefer_leader(&mut self) {
+    fn transfer_to_preferred_leader(&mut self) {
         let own = self.config.peer_id;
         let preferred = self.reconciler.plan.as_ref().map_or(0, |plan| plan.leader);
         let is_caught_up = |progress| self.is_caught_up(progress);
         let fit = preferred != own
             && self.members.voters.contains(&preferred)
-            && self.is_alive(preferred)
+            && self.is_peer_alive(preferred)
             && !self.disk_full_peers.contains(&preferred)
             && self
                 .raw_node

@@ -1,6 +1,6 @@
 //! One replica of a Raft group, wrapping raft-rs without threads, clock, randomness or I/O.
-//! [`Group::handle`] takes inputs and [`Group::drain`] returns actions. The order in which a
-//! `Ready` is processed determines whether acknowledged mail can be lost; see `ready`.
+//! [`RaftGroup::handle`] takes inputs and [`RaftGroup::drain_actions`] returns actions. The order
+//! in which a `Ready` is processed determines whether acknowledged mail can be lost; see `ready`.
 
 mod api;
 mod group;
@@ -13,7 +13,7 @@ mod tests;
 pub use crate::membership::Membership;
 pub use crate::wire::snapshot::SnapshotMeta;
 pub use api::*;
-pub use group::Group;
+pub use group::RaftGroup;
 #[cfg(feature = "planted-bugs")]
 pub use planted::PlantedBug;
 pub use reconcile::MembershipPlan;

@@ -33,8 +33,8 @@ pub enum PlantedBug {
     TruncatesPast,
 }
 
-impl super::Group {
-    /// Plants a bug, for the tests of the simulator.
+impl super::RaftGroup {
+    /// Enables a deliberate bug, or none. Used to test that the simulator detects it.
     #[cfg(feature = "planted-bugs")]
     pub fn plant(&mut self, mutation: Option<PlantedBug>) {
         self.mutation = mutation;
@@ -65,7 +65,7 @@ impl super::Group {
             if !empty && let Some((index, waiter)) = self.pending_proposals.pop_first() {
                 let (ticket, ack) = (waiter.ticket, waiter.ack);
                 self.actions
-                    .push(super::Action::CommittedEntry { ticket, index, ack });
+                    .push(super::GroupAction::CommittedEntry { ticket, index, ack });
             }
         }
     }

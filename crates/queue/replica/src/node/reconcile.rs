@@ -51,7 +51,7 @@ pub(super) enum MembershipStep {
 }
 
 /// The leader's view of its peers.
-pub(super) struct PeerView<'a> {
+pub(super) struct PeerHealthView<'a> {
     pub(super) own: u64,
     /// Returns whether a learner has caught up and may be promoted.
     pub(super) ready: &'a dyn Fn(u64) -> bool,
@@ -61,12 +61,12 @@ pub(super) struct PeerView<'a> {
 
 /// Returns the next membership step, or `None` if the membership is correct or the change must
 /// wait.
-pub(super) fn next_step(
+pub(super) fn next_membership_step(
     members: &Membership,
     plan: Option<&MembershipPlan>,
-    peers: &PeerView<'_>,
+    peers: &PeerHealthView<'_>,
 ) -> Option<MembershipStep> {
-    let PeerView { own, ready, alive } = *peers;
+    let PeerHealthView { own, ready, alive } = *peers;
     let successor = |wanted: &dyn Fn(u64) -> bool| {
         let voters = members.voters.iter().copied();
         let mut successors = voters.filter(|peer| *peer != own && wanted(*peer) && alive(*peer));
@@ -119,8 +119,8 @@ pub(super) fn next_step(
     if let Some(successor) = successor(&|peer| plan.voters.contains(&peer)) {
         return Some(MembershipStep::Lead(successor));
     }
-    // No remaining voter exists (a single replica is moving) or responds. Promote the new replicas
-    // first so that one can lead.
+    // None of the current voters that stay can take over: there is none (the group's only replica
+    // is moving) or none responds. Promote the new replicas first, so that one of them can lead.
     let demote = Vec::new();
     (!missing.is_empty()).then_some(MembershipStep::Swap {
         promote: missing,

@@ -17,8 +17,9 @@ use super::SnapshotMeta;
 /// some messages pass between snapshot progress reports.
 pub(super) const APPEND_ALLOWANCE_BYTES_MAX: u64 = 8 << 20;
 
-/// Minimum append allowance in bytes per tick while a follower installs a snapshot: 1 MB/s. A
-/// snapshot too small to measure must not stall all mail.
+/// Minimum bytes of new mail that may be appended per tick while a follower installs a snapshot: 1
+/// MB/s. The rate normally follows the snapshot's transfer rate, but a snapshot too small to
+/// measure must not stall all mail.
 const APPEND_BYTES_PER_TICK_MIN: u64 = 50_000;
 
 /// A snapshot event that the caller reports to the Raft group.
@@ -36,7 +37,7 @@ pub enum SnapshotInput {
         /// Bytes sent since the last report.
         bytes: u64,
     },
-    /// The answer to [`SnapshotAction::Send`].
+    /// Reports the result of a [`SnapshotAction::Send`].
     Sent {
         /// ID of the peer that the snapshot was sent to.
         to: u64,
@@ -103,8 +104,8 @@ pub(super) struct OutgoingSnapshot {
 }
 
 impl OutgoingSnapshot {
-    /// Returns the append allowance in bytes per tick during installation: half the rate at which
-    /// the snapshot was sent.
+    /// Returns how many bytes of new mail may be appended per tick while the follower installs this
+    /// snapshot: half the rate at which the snapshot was sent.
     pub(super) fn append_bytes_per_tick(&self) -> u64 {
         let ticks = self.since.saturating_sub(self.started_at_tick).max(1);
         (self.bytes_sent / ticks / 2).max(APPEND_BYTES_PER_TICK_MIN)
@@ -114,7 +115,7 @@ impl OutgoingSnapshot {
 /// An incoming snapshot being installed.
 #[derive(Debug)]
 pub(super) struct IncomingSnapshot {
-    /// Number of the snapshot's `Ready`.
+    /// Number of the raft-rs `Ready` that contained the snapshot.
     pub(super) number: u64,
     pub(super) index: u64,
     pub(super) installed: bool,
@@ -130,17 +131,19 @@ pub(super) struct SnapshotTracker {
     /// Snapshots waiting for Raft to pick them up, with the tick of the offer.
     pub(super) offered: BTreeMap<u64, (SnapshotMeta, u64)>,
     pub(super) sending: BTreeMap<u64, OutgoingSnapshot>,
-    /// Backoff by peer: the tick at which it ends and the failure count.
+    /// Retry backoff after failed snapshots, by peer ID: the tick at which the backoff ends, and
+    /// the failure count.
     pub(super) backoff: BTreeMap<u64, (u64, u32)>,
     pub(super) installing: Option<IncomingSnapshot>,
     pub(super) over_budget: bool,
-    /// Remaining byte allowance for new mail while throttled.
+    /// Bytes of new mail that may still be appended while appends are throttled for an outgoing
+    /// snapshot.
     pub(super) append_allowance: u64,
 }
 
 impl SnapshotTracker {
     /// Returns whether Raft requested a snapshot for this peer that is not yet being sent.
-    pub(super) fn is_requested(&self, peer: u64) -> bool {
+    pub(super) fn is_requested_for_peer(&self, peer: u64) -> bool {
         let waits = self.backoff.contains_key(&peer) && !self.sending.contains_key(&peer);
         waits || self.creating.contains_key(&peer) || self.offered.contains_key(&peer)
     }
@@ -154,7 +157,7 @@ impl SnapshotTracker {
     }
 
     /// Returns the ID of the snapshot that is being sent to `peer`, if any.
-    pub(super) fn outgoing_id(&self, peer: u64) -> Option<u64> {
+    pub(super) fn outgoing_snapshot_id(&self, peer: u64) -> Option<u64> {
         self.sending
             .get(&peer)
             .filter(|sending| !sending.staged)

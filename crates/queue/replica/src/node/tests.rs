@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
-use wal::{HardState, Location};
+use wal::{HardState, RecordLocation};
 
 use super::*;
 use crate::storage::{CacheBudget, GroupLog};
@@ -22,7 +22,7 @@ fn members(voters: &[u64]) -> Membership {
 }
 
 pub(super) fn config(peer: u64, voters: &[u64]) -> GroupConfig {
-    // Peer 1 campaigns first.
+    // Give lower peer IDs shorter election timeouts, so that peer 1 campaigns first.
     let timeout = 9 + peer as usize;
     GroupConfig {
         election_ticks: timeout..timeout + 1,
@@ -30,9 +30,9 @@ pub(super) fn config(peer: u64, voters: &[u64]) -> GroupConfig {
     }
 }
 
-pub(super) fn group(config: GroupConfig, cache_bytes: usize) -> Group {
+pub(super) fn group(config: GroupConfig, cache_bytes: usize) -> RaftGroup {
     let log = GroupLog::new(CacheBudget::new(cache_bytes));
-    Group::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
+    RaftGroup::new(config, log, HardState::default(), 0).expect("an empty disk is a good start")
 }
 
 pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
@@ -47,18 +47,19 @@ pub(super) fn proposal(ticket: u64, size: usize) -> Proposal {
 
 /// An in-memory cluster. By default every message arrives and every write is durable immediately.
 pub(super) struct TestCluster {
-    pub(super) groups: Vec<Group>,
+    pub(super) groups: Vec<RaftGroup>,
     /// Index of the crashed replica, which no longer sends, receives or ticks.
     pub(super) crashed: Option<usize>,
     hung_disk: Option<usize>,
     dropping_inbound: Option<usize>,
-    events: Vec<(usize, Action)>,
-    /// The replica index and urgency of each write with entries.
+    events: Vec<(usize, GroupAction)>,
+    /// For each log write with entries: the index of the writing replica, and whether the write may
+    /// use reserved disk space.
     written: Vec<(usize, bool)>,
 }
 
 impl TestCluster {
-    pub(super) fn new(groups: Vec<Group>) -> TestCluster {
+    pub(super) fn new(groups: Vec<RaftGroup>) -> TestCluster {
         TestCluster {
             groups,
             crashed: None,
@@ -77,7 +78,7 @@ impl TestCluster {
         )
     }
 
-    pub(super) fn handle(&mut self, replica: usize, input: Input) {
+    pub(super) fn handle_and_run(&mut self, replica: usize, input: GroupInput) {
         self.groups[replica].handle(input);
         self.run_until_idle();
     }
@@ -86,7 +87,7 @@ impl TestCluster {
         for _ in 0..times {
             for (replica, group) in self.groups.iter_mut().enumerate() {
                 if self.crashed != Some(replica) {
-                    group.handle(Input::Tick);
+                    group.handle(GroupInput::Tick);
                 }
             }
             self.run_until_idle();
@@ -98,7 +99,7 @@ impl TestCluster {
             let actions: Vec<_> = (0..self.groups.len())
                 .flat_map(|replica| {
                     self.groups[replica]
-                        .drain()
+                        .drain_actions()
                         .into_iter()
                         .map(move |action| (replica, action))
                 })
@@ -112,20 +113,20 @@ impl TestCluster {
         }
     }
 
-    fn perform_action(&mut self, replica: usize, action: Action) {
+    fn perform_action(&mut self, replica: usize, action: GroupAction) {
         match action {
-            Action::Send(messages) => {
+            GroupAction::Send(messages) => {
                 for message in messages {
                     let to = message.to as usize - 1;
                     let cut = self.crashed == Some(to) || self.crashed == Some(replica);
                     if !cut && self.dropping_inbound != Some(to) && to < self.groups.len() {
-                        self.groups[to].handle(Input::Step(message));
+                        self.groups[to].handle(GroupInput::Step(message));
                     }
                 }
             }
-            Action::Write(task) if self.hung_disk != Some(replica) => {
+            GroupAction::Write(task) if self.hung_disk != Some(replica) => {
                 let place = |entry: &wal::Entry| {
-                    let location = Location {
+                    let location = RecordLocation {
                         segment: 1,
                         offset: entry.index as u32,
                         context_len: entry.context.len() as u32,
@@ -138,23 +139,23 @@ impl TestCluster {
                 if !task.entries.is_empty() {
                     self.written.push((replica, task.urgent));
                 }
-                self.groups[replica].handle(Input::Persisted { number, locations });
+                self.groups[replica].handle(GroupInput::Persisted { number, locations });
             }
-            Action::Apply(entries) => {
+            GroupAction::Apply(entries) => {
                 let index = entries.last().expect("an apply has entries").index;
-                self.groups[replica].handle(Input::Applied { index });
-                self.events.push((replica, Action::Apply(entries)));
+                self.groups[replica].handle(GroupInput::Applied { index });
+                self.events.push((replica, GroupAction::Apply(entries)));
             }
             other => self.events.push((replica, other)),
         }
     }
 
-    pub(super) fn leader(&self) -> Option<usize> {
+    pub(super) fn leader_index(&self) -> Option<usize> {
         (0..self.groups.len()).find(|&replica| self.groups[replica].role() == Role::Leader)
     }
 
-    pub(super) fn committed(&self, ticket: u64) -> bool {
-        let hit = |event: &(usize, Action)| matches!(event.1, Action::CommittedEntry { ticket: t, .. } if t == ticket);
+    pub(super) fn is_proposal_committed(&self, ticket: u64) -> bool {
+        let hit = |event: &(usize, GroupAction)| matches!(event.1, GroupAction::CommittedEntry { ticket: t, .. } if t == ticket);
         self.events.iter().any(hit)
     }
 }
@@ -163,9 +164,9 @@ impl TestCluster {
 fn three_replicas_elect_leader_and_commit() {
     let mut cluster = TestCluster::with_three_replicas();
     cluster.tick(12);
-    assert_eq!(cluster.leader(), Some(0));
-    cluster.handle(0, Input::Propose(vec![proposal(7, 10)]));
-    assert!(cluster.committed(7));
+    assert_eq!(cluster.leader_index(), Some(0));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(7, 10)]));
+    assert!(cluster.is_proposal_committed(7));
     cluster.tick(3);
     assert!(
         cluster
@@ -180,9 +181,9 @@ fn three_replicas_elect_leader_and_commit() {
 fn a_follower_refuses_and_names_the_leader() {
     let mut cluster = TestCluster::with_three_replicas();
     cluster.tick(12);
-    cluster.handle(1, Input::Propose(vec![proposal(1, 0)]));
+    cluster.handle_and_run(1, GroupInput::Propose(vec![proposal(1, 0)]));
     let rejection = ProposalRejection::NotLeader { leader: Some(1) };
-    let refused = |event: &(usize, Action)| matches!(event.1, Action::Refused { ticket: 1, reason: w } if w == rejection);
+    let refused = |event: &(usize, GroupAction)| matches!(event.1, GroupAction::Refused { ticket: 1, reason: w } if w == rejection);
     assert!(cluster.events.iter().any(refused));
 }
 
@@ -206,10 +207,10 @@ fn local_message_types_from_network_are_ignored() {
         };
         message.set_msg_type(kind);
         message.set_entries(vec![raft::eraftpb::Entry::default()].into());
-        cluster.handle(0, Input::Step(message));
+        cluster.handle_and_run(0, GroupInput::Step(message));
     }
     assert_eq!(cluster.groups[0].status().last, last);
-    assert_eq!(cluster.leader(), Some(0));
+    assert_eq!(cluster.leader_index(), Some(0));
 }
 
 #[test]
@@ -224,16 +225,15 @@ fn heartbeat_commit_beyond_log_aborts_replica() {
         ..Message::default()
     };
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-    cluster.handle(1, Input::Step(heartbeat));
+    cluster.handle_and_run(1, GroupInput::Step(heartbeat));
     let lost = AbortReason::LostEntries {
         group: 1,
         last: 1,
         known_index: 50,
     };
-    let stops =
-        |event: &(usize, Action)| matches!(event.1, Action::Abort { reason } if reason == lost);
+    let stops = |event: &(usize, GroupAction)| matches!(event.1, GroupAction::Abort { reason } if reason == lost);
     assert!(cluster.events.iter().any(stops));
-    assert!(cluster.groups[1].drain().is_empty());
+    assert!(cluster.groups[1].drain_actions().is_empty());
 }
 
 #[test]
@@ -241,18 +241,18 @@ fn leader_with_hung_disk_transfers_leadership_then_aborts() {
     let mut cluster = TestCluster::with_three_replicas();
     cluster.tick(12);
     cluster.hung_disk = Some(0);
-    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(1, 10)]));
     cluster.tick(2 * 10 + 5);
-    let next = cluster.leader().expect("somebody leads");
+    let next = cluster.leader_index().expect("somebody leads");
     assert_ne!(next, 0, "a leader that cannot apply must not stay");
     // Run past the hung-disk timeout, after which the old leader must abort.
     cluster.tick(700);
-    let hung = |event: &(usize, Action)| {
+    let hung = |event: &(usize, GroupAction)| {
         matches!(
             event,
             (
                 0,
-                Action::Abort {
+                GroupAction::Abort {
                     reason: AbortReason::DiskHung { .. }
                 }
             )
@@ -266,23 +266,23 @@ fn proposals_wait_while_too_much_is_unapplied() {
     let mut config = config(1, &[1]);
     config.limits.unapplied_bytes = 1000;
     let mut leader = group(config, 1 << 20);
-    let apply = |leader: &mut Group| {
+    let apply = |leader: &mut RaftGroup| {
         let mut refused = 0;
         loop {
-            let actions = leader.drain();
+            let actions = leader.drain_actions();
             if actions.is_empty() {
                 return refused;
             }
             for action in actions {
                 match action {
-                    Action::Write(task) => {
+                    GroupAction::Write(task) => {
                         let locations = Vec::new();
-                        leader.handle(Input::Persisted {
+                        leader.handle(GroupInput::Persisted {
                             number: task.number,
                             locations,
                         });
                     }
-                    Action::Refused {
+                    GroupAction::Refused {
                         reason: ProposalRejection::Busy,
                         ..
                     } => refused += 1,
@@ -292,15 +292,15 @@ fn proposals_wait_while_too_much_is_unapplied() {
         }
     };
     for _ in 0..12 {
-        leader.handle(Input::Tick);
+        leader.handle(GroupInput::Tick);
         apply(&mut leader);
     }
-    leader.handle(Input::Propose(vec![proposal(1, 2000)]));
+    leader.handle(GroupInput::Propose(vec![proposal(1, 2000)]));
     assert_eq!(apply(&mut leader), 0);
-    leader.handle(Input::Propose(vec![proposal(2, 10)]));
+    leader.handle(GroupInput::Propose(vec![proposal(2, 10)]));
     assert_eq!(apply(&mut leader), 1, "the bound must show as Busy");
-    leader.handle(Input::Applied { index: 2 });
-    leader.handle(Input::Propose(vec![proposal(3, 10)]));
+    leader.handle(GroupInput::Applied { index: 2 });
+    leader.handle(GroupInput::Propose(vec![proposal(3, 10)]));
     assert_eq!(apply(&mut leader), 0);
 }
 
@@ -310,25 +310,25 @@ fn truncation_waits_for_follower_until_over_budget() {
     cluster.tick(12);
     cluster.dropping_inbound = Some(2);
     for ticket in 0..10 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
     }
-    let truncate = |over_budget| Input::Truncate {
+    let truncate = |over_budget| GroupInput::Truncate {
         upto: 11,
         over_budget,
     };
-    cluster.handle(0, truncate(true));
+    cluster.handle_and_run(0, truncate(true));
     let first = cluster.groups[0].status().first;
     assert!(first <= 2, "a follower that lags a moment holds the log");
     // The follower's messages still arrive, so remove it to make it silent.
     let silent = cluster.groups.remove(2);
     cluster.tick(12_001);
-    cluster.handle(0, truncate(false));
+    cluster.handle_and_run(0, truncate(false));
     assert_eq!(
         cluster.groups[0].status().first,
         first,
         "there is room: the log waits"
     );
-    cluster.handle(0, truncate(true));
+    cluster.handle_and_run(0, truncate(true));
     let status = cluster.groups[0].status();
     assert_eq!(status.first, 12);
     assert!(
@@ -339,7 +339,7 @@ fn truncation_waits_for_follower_until_over_budget() {
     );
     // Followers learn from heartbeats how far they may truncate.
     cluster.tick(4);
-    cluster.handle(1, truncate(false));
+    cluster.handle_and_run(1, truncate(false));
     assert_eq!(cluster.groups[1].status().first, 12);
     drop(silent);
 }
@@ -354,10 +354,10 @@ fn lagging_follower_is_served_from_disk_on_cache_miss() {
     cluster.tick(12);
     cluster.dropping_inbound = Some(2);
     for ticket in 0..10 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 100)]));
     }
     assert!(
-        cluster.groups[0].cached(5).is_none(),
+        cluster.groups[0].cached_entry(5).is_none(),
         "the budget is nothing"
     );
     cluster.dropping_inbound = None;
@@ -365,14 +365,14 @@ fn lagging_follower_is_served_from_disk_on_cache_miss() {
         cluster.tick(1);
         let fetches: Vec<_> = cluster
             .events
-            .extract_if(.., |event| matches!(event, (0, Action::Fetch { .. })))
+            .extract_if(.., |event| matches!(event, (0, GroupAction::Fetch { .. })))
             .collect();
         for (_, fetch) in fetches {
-            let Action::Fetch { id, entries } = fetch else {
+            let GroupAction::Fetch { id, entries } = fetch else {
                 continue;
             };
-            let read = |entry: &FetchEntry| {
-                let Location {
+            let read = |entry: &EntryToFetch| {
+                let RecordLocation {
                     context_len,
                     data_len,
                     ..
@@ -389,7 +389,7 @@ fn lagging_follower_is_served_from_disk_on_cache_miss() {
                 )
             };
             let entries = entries.iter().map(read).collect();
-            cluster.handle(0, Input::Fetched { id, entries });
+            cluster.handle_and_run(0, GroupInput::Fetched { id, entries });
         }
     }
     assert_eq!(cluster.groups[2].status().applied, 11);
@@ -398,7 +398,7 @@ fn lagging_follower_is_served_from_disk_on_cache_miss() {
 #[test]
 fn start_fails_if_log_ends_before_applied_index() {
     let log = GroupLog::new(CacheBudget::new(1 << 20));
-    let error = Group::new(config(1, &[1]), log, HardState::default(), 5).err();
+    let error = RaftGroup::new(config(1, &[1]), log, HardState::default(), 5).err();
     assert!(matches!(
         error,
         Some(StartError::LogTooShort {
@@ -437,7 +437,7 @@ fn late_location_of_replaced_entry_is_ignored() {
         context: Bytes::from_static(b"c"),
         ..Default::default()
     };
-    let place = |segment| Location {
+    let place = |segment| RecordLocation {
         segment,
         offset: 0,
         context_len: 1,
@@ -447,21 +447,21 @@ fn late_location_of_replaced_entry_is_ignored() {
     log.truncate_and_append(1, &[entry(1, 1), entry(2, 1)]);
     log.truncate_and_append(2, &[entry(2, 2)]);
     log.set_locations(1, &[(1, place(10)), (2, place(10))]);
-    assert_eq!(log.location(1), Some(place(10)));
+    assert_eq!(log.entry_location(1), Some(place(10)));
     assert_eq!(
-        log.location(2),
+        log.entry_location(2),
         None,
         "the write that replaced it is not durable yet"
     );
     log.set_locations(2, &[(2, place(20))]);
-    assert_eq!(log.location(2), Some(place(20)));
+    assert_eq!(log.entry_location(2), Some(place(20)));
 }
 
 #[test]
 fn late_rejection_keeps_next_index_above_match() {
     let mut cluster = TestCluster::with_three_replicas();
     cluster.tick(12);
-    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(1, 10)]));
     let leader = &mut cluster.groups[0];
     let progress = leader
         .raw_node
@@ -482,7 +482,7 @@ fn late_rejection_keeps_next_index_above_match() {
         ..Message::default()
     };
     rejection.set_msg_type(MessageType::MsgAppendResponse);
-    leader.handle(Input::Step(rejection));
+    leader.handle(GroupInput::Step(rejection));
     let progress = leader
         .raw_node
         .raft

@@ -6,9 +6,9 @@ mod staging;
 mod tests;
 mod verify;
 
-pub use record::{Record, SnapshotCorruption, SnapshotDecoder, SnapshotEncoder};
-pub use staging::{StagedSnapshot, Staging};
+pub use record::{SnapshotCorruption, SnapshotDecoder, SnapshotEncoder, SnapshotRecord};
+pub use staging::{SnapshotStagingDir, StagedSnapshot};
 pub use verify::{SnapshotIndex, VerifyError};
 
 /// Target size in bytes of a chunk on the wire. A chunk may exceed it by one body.
-pub const CHUNK_BYTES: usize = 1 << 20;
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;

@@ -15,18 +15,18 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use xxhash_rust::xxh3::Xxh3;
 
 /// Length of a record header in bytes.
-pub const HEADER_BYTES: usize = 1 + 4 + 16;
+pub const RECORD_HEADER_BYTES: usize = 1 + 4 + 16;
 
 /// Maximum payload length: one log entry's data plus some margin.
-const PAYLOAD_MAX: usize = 4 << 20;
+const PAYLOAD_BYTES_MAX: usize = 4 << 20;
 
-const ROW: u8 = 1;
-const BODY: u8 = 2;
-const END: u8 = 3;
+const RECORD_KIND_ROW: u8 = 1;
+const RECORD_KIND_BODY: u8 = 2;
+const RECORD_KIND_END: u8 = 3;
 
 /// One record of a snapshot stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Record {
+pub enum SnapshotRecord {
     /// A row of the replicated state.
     Row {
         /// Number of the table that the row belongs to.
@@ -40,7 +40,8 @@ pub enum Record {
     Body {
         /// Raft index.
         index: u64,
-        /// Number of byte ranges (extents) in the entry's data that messages still refer to.
+        /// Number of byte ranges (extents) in the log entry's data that queued messages still refer
+        /// to.
         extents: u32,
         /// Total length of the byte ranges in the entry's data that messages still refer to.
         live_bytes: u64,
@@ -104,7 +105,7 @@ impl SnapshotEncoder {
         sum.update(&[kind]);
         payload.iter().for_each(|part| sum.update(part));
         let at = self.out.len();
-        self.out.reserve(HEADER_BYTES + length);
+        self.out.reserve(RECORD_HEADER_BYTES + length);
         self.out.put_u8(kind);
         self.out.put_u32_le(length as u32);
         self.out.put_u128_le(sum.digest128());
@@ -113,45 +114,45 @@ impl SnapshotEncoder {
     }
 
     /// Appends a row record.
-    pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) {
+    pub fn push_row(&mut self, table: u8, key: &[u8], value: &[u8]) {
         self.rows += 1;
         let head = [&[table][..], &(key.len() as u16).to_le_bytes()].concat();
-        self.push(ROW, &[&head, key, value]);
+        self.push(RECORD_KIND_ROW, &[&head, key, value]);
     }
 
     /// Appends a body record.
-    pub fn body(&mut self, index: u64, extents: u32, live_bytes: u64, data: &[u8]) {
+    pub fn push_body(&mut self, index: u64, extents: u32, live_bytes: u64, data: &[u8]) {
         self.bodies += 1;
         let mut head = [0; 20];
         head[..8].copy_from_slice(&index.to_le_bytes());
         head[8..12].copy_from_slice(&extents.to_le_bytes());
         head[12..].copy_from_slice(&live_bytes.to_le_bytes());
-        self.push(BODY, &[&head, data]);
+        self.push(RECORD_KIND_BODY, &[&head, data]);
     }
 
     /// Appends the end record.
-    pub fn end(&mut self, id: u64) {
+    pub fn push_end_record(&mut self, id: u64) {
         let root = self.root.digest128();
         let mut payload = Vec::with_capacity(40);
         for number in [id, self.rows, self.bodies] {
             payload.put_u64_le(number);
         }
         payload.put_u128_le(root);
-        self.push(END, &[&payload]);
+        self.push(RECORD_KIND_END, &[&payload]);
     }
 
-    /// Returns the bytes buffered since the last [`SnapshotEncoder::take`].
+    /// Returns the bytes buffered since the last [`SnapshotEncoder::take_buffered`].
     pub fn len(&self) -> usize {
         self.out.len()
     }
 
-    /// Returns whether nothing was buffered since the last [`SnapshotEncoder::take`].
+    /// Returns whether nothing was buffered since the last [`SnapshotEncoder::take_buffered`].
     pub fn is_empty(&self) -> bool {
         self.out.is_empty()
     }
 
     /// Takes the buffered records.
-    pub fn take(&mut self) -> Bytes {
+    pub fn take_buffered(&mut self) -> Bytes {
         self.out.split().freeze()
     }
 }
@@ -186,9 +187,12 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// Fails if the length exceeds the maximum or the stream has already ended.
-    pub fn payload_len(&self, header: &[u8; HEADER_BYTES]) -> Result<usize, SnapshotCorruption> {
+    pub fn payload_len(
+        &self,
+        header: &[u8; RECORD_HEADER_BYTES],
+    ) -> Result<usize, SnapshotCorruption> {
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
-        if length <= PAYLOAD_MAX && !self.ended {
+        if length <= PAYLOAD_BYTES_MAX && !self.ended {
             Ok(length)
         } else {
             Err(SnapshotCorruption::Malformed {
@@ -202,34 +206,37 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// Returns [`SnapshotCorruption`], after which no part of the snapshot may be used.
-    pub fn next(&mut self, chunk: &mut Bytes) -> Result<Option<Record>, SnapshotCorruption> {
+    pub fn next(
+        &mut self,
+        chunk: &mut Bytes,
+    ) -> Result<Option<SnapshotRecord>, SnapshotCorruption> {
         if chunk.is_empty() {
             return Ok(None);
         }
         let short = SnapshotCorruption::Short {
             record: self.records_read(),
         };
-        let Some(header) = chunk.first_chunk::<HEADER_BYTES>().copied() else {
+        let Some(header) = chunk.first_chunk::<RECORD_HEADER_BYTES>().copied() else {
             return Err(short);
         };
         let length = self.payload_len(&header)?;
-        if chunk.len() < HEADER_BYTES + length {
+        if chunk.len() < RECORD_HEADER_BYTES + length {
             return Err(short);
         }
-        chunk.advance(HEADER_BYTES);
+        chunk.advance(RECORD_HEADER_BYTES);
         let payload = chunk.split_to(length);
-        self.record(&header, payload).map(Some)
+        self.decode_record(&header, payload).map(Some)
     }
 
     /// Verifies and parses a record from its header and payload.
     ///
     /// # Errors
     /// [`SnapshotCorruption`].
-    pub fn record(
+    pub fn decode_record(
         &mut self,
-        header: &[u8; HEADER_BYTES],
+        header: &[u8; RECORD_HEADER_BYTES],
         payload: Bytes,
-    ) -> Result<Record, SnapshotCorruption> {
+    ) -> Result<SnapshotRecord, SnapshotCorruption> {
         let at = self.records_read();
         let sum = (&header[5..]).get_u128_le();
         if checksum(header[0], &payload) != sum {
@@ -238,15 +245,15 @@ impl SnapshotDecoder {
         let record = parse(header[0], payload.clone())
             .ok_or(SnapshotCorruption::Malformed { record: at })?;
         match &record {
-            Record::Row { .. } => self.rows += 1,
-            Record::Body { .. } => self.bodies += 1,
-            Record::End => self.check_end(payload, at)?,
+            SnapshotRecord::Row { .. } => self.rows += 1,
+            SnapshotRecord::Body { .. } => self.bodies += 1,
+            SnapshotRecord::End => self.verify_end_record(payload, at)?,
         }
         self.root.update(header);
         Ok(record)
     }
 
-    fn check_end(&mut self, mut payload: Bytes, at: u64) -> Result<(), SnapshotCorruption> {
+    fn verify_end_record(&mut self, mut payload: Bytes, at: u64) -> Result<(), SnapshotCorruption> {
         let claimed = [
             payload.get_u64_le(),
             payload.get_u64_le(),
@@ -275,9 +282,9 @@ impl SnapshotDecoder {
     }
 }
 
-pub(super) fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
+pub(super) fn parse(kind: u8, mut payload: Bytes) -> Option<SnapshotRecord> {
     match kind {
-        ROW => {
+        RECORD_KIND_ROW => {
             let head = payload.first_chunk::<3>().copied()?;
             payload.advance(3);
             let length = usize::from(u16::from_le_bytes([head[1], head[2]]));
@@ -285,19 +292,19 @@ pub(super) fn parse(kind: u8, mut payload: Bytes) -> Option<Record> {
                 return None;
             }
             let key = payload.split_to(length);
-            Some(Record::Row {
+            Some(SnapshotRecord::Row {
                 table: head[0],
                 key,
                 value: payload,
             })
         }
-        BODY if payload.len() >= 20 => Some(Record::Body {
+        RECORD_KIND_BODY if payload.len() >= 20 => Some(SnapshotRecord::Body {
             index: payload.get_u64_le(),
             extents: payload.get_u32_le(),
             live_bytes: payload.get_u64_le(),
             data: payload,
         }),
-        END if payload.len() == 40 => Some(Record::End),
+        RECORD_KIND_END if payload.len() == 40 => Some(SnapshotRecord::End),
         _ => None,
     }
 }

@@ -7,19 +7,20 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::record::HEADER_BYTES;
-use super::{Record, SnapshotCorruption, SnapshotDecoder};
+use super::record::RECORD_HEADER_BYTES;
+use super::{SnapshotCorruption, SnapshotDecoder, SnapshotRecord};
 
-/// Bytes written between syncs. One large sync at the end would stall all mail.
-const SYNC_BYTES: u64 = 16 << 20;
+/// Bytes written to a snapshot staging file between fsyncs. One large fsync at the end would stall
+/// all mail on the disk.
+const BYTES_BETWEEN_FSYNCS: u64 = 16 << 20;
 
 /// A node's snapshot staging directory.
 #[derive(Clone, Debug)]
-pub struct Staging {
+pub struct SnapshotStagingDir {
     dir: PathBuf,
 }
 
-/// A snapshot that is being written, or is complete.
+/// A staging file that an incoming snapshot is being written to.
 #[derive(Debug)]
 pub struct StagedSnapshot {
     /// Path of the staging file.
@@ -30,10 +31,10 @@ pub struct StagedSnapshot {
     pub bytes_written: u64,
 }
 
-impl Staging {
+impl SnapshotStagingDir {
     /// Returns the staging area of a data directory.
-    pub fn new(data: &Path) -> Staging {
-        Staging {
+    pub fn new(data: &Path) -> SnapshotStagingDir {
+        SnapshotStagingDir {
             dir: data.join("snap-in"),
         }
     }
@@ -53,9 +54,9 @@ impl Staging {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn begin(&self, group: u32, id: u64) -> io::Result<StagedSnapshot> {
+    pub fn create_file(&self, group: u32, id: u64) -> io::Result<StagedSnapshot> {
         let dir = self.dir.join(group.to_string());
-        self.remove_group(group)?;
+        self.remove_group_snapshot(group)?;
         fs::create_dir_all(&dir)?;
         let path = dir.join(format!("{id:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
@@ -71,7 +72,7 @@ impl Staging {
     ///
     /// # Errors
     /// Returns any I/O error.
-    pub fn remove_group(&self, group: u32) -> io::Result<()> {
+    pub fn remove_group_snapshot(&self, group: u32) -> io::Result<()> {
         match fs::remove_dir_all(self.dir.join(group.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -88,7 +89,7 @@ impl Staging {
         &self,
         group: u32,
         id: u64,
-        mut take: impl FnMut(Record) -> Result<(), E>,
+        mut take: impl FnMut(SnapshotRecord) -> Result<(), E>,
     ) -> Result<(), E> {
         let damaged =
             |damage: SnapshotCorruption| io::Error::new(io::ErrorKind::InvalidData, damage);
@@ -96,14 +97,14 @@ impl Staging {
         let mut file = BufReader::with_capacity(1 << 20, File::open(path)?);
         let mut checker = SnapshotDecoder::new(id);
         loop {
-            let mut header = [0; HEADER_BYTES];
+            let mut header = [0; RECORD_HEADER_BYTES];
             match file.read_exact(&mut header) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 other => other?,
             }
             let mut payload = vec![0; checker.payload_len(&header).map_err(damaged)?];
             file.read_exact(&mut payload)?;
-            let record = checker.record(&header, Bytes::from(payload));
+            let record = checker.decode_record(&header, Bytes::from(payload));
             take(record.map_err(damaged)?)?;
         }
         Ok(checker.finish().map_err(damaged)?)
@@ -119,7 +120,7 @@ impl StagedSnapshot {
         self.file.write_all(bytes)?;
         self.bytes_written += bytes.len() as u64;
         self.unsynced += bytes.len() as u64;
-        if self.unsynced >= SYNC_BYTES {
+        if self.unsynced >= BYTES_BETWEEN_FSYNCS {
             self.unsynced = 0;
             self.file.sync_data()?;
         }

@@ -7,12 +7,12 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn records() -> impl Strategy<Value = Vec<Record>> {
+fn records() -> impl Strategy<Value = Vec<SnapshotRecord>> {
     let bytes = |most: usize| proptest::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from);
     let row = (0_u8..13, bytes(40), bytes(80));
-    let row = row.prop_map(|(table, key, value)| Record::Row { table, key, value });
+    let row = row.prop_map(|(table, key, value)| SnapshotRecord::Row { table, key, value });
     let body = (any::<u64>(), any::<u32>(), any::<u64>(), bytes(200));
-    let body = body.prop_map(|(index, extents, encoded, data)| Record::Body {
+    let body = body.prop_map(|(index, extents, encoded, data)| SnapshotRecord::Body {
         index,
         extents,
         live_bytes: encoded,
@@ -21,26 +21,26 @@ fn records() -> impl Strategy<Value = Vec<Record>> {
     proptest::collection::vec(prop_oneof![row, body], 0..12)
 }
 
-fn encode(id: u64, records: &[Record]) -> Vec<u8> {
+fn encode(id: u64, records: &[SnapshotRecord]) -> Vec<u8> {
     let mut encoder = SnapshotEncoder::default();
     for record in records {
         match record {
-            Record::Row { table, key, value } => encoder.row(*table, key, value),
-            Record::Body {
+            SnapshotRecord::Row { table, key, value } => encoder.push_row(*table, key, value),
+            SnapshotRecord::Body {
                 index,
                 extents,
                 live_bytes: encoded,
                 data,
-            } => encoder.body(*index, *extents, *encoded, data),
-            Record::End => {}
+            } => encoder.push_body(*index, *extents, *encoded, data),
+            SnapshotRecord::End => {}
         }
     }
-    encoder.end(id);
-    encoder.take().to_vec()
+    encoder.push_end_record(id);
+    encoder.take_buffered().to_vec()
 }
 
 /// Decodes and verifies a snapshot as a receiver would.
-fn decode_and_verify(id: u64, encoded: Vec<u8>) -> Result<Vec<Record>, SnapshotCorruption> {
+fn decode_and_verify(id: u64, encoded: Vec<u8>) -> Result<Vec<SnapshotRecord>, SnapshotCorruption> {
     let mut chunk = Bytes::from(encoded);
     let mut checker = SnapshotDecoder::new(id);
     let mut out = Vec::new();
@@ -48,7 +48,7 @@ fn decode_and_verify(id: u64, encoded: Vec<u8>) -> Result<Vec<Record>, SnapshotC
         out.push(record);
     }
     checker.finish()?;
-    assert_eq!(out.pop(), Some(Record::End));
+    assert_eq!(out.pop(), Some(SnapshotRecord::End));
     Ok(out)
 }
 
@@ -76,7 +76,7 @@ proptest! {
 
 #[test]
 fn end_record_of_another_snapshot_is_rejected() {
-    let row = |key: &'static [u8]| Record::Row {
+    let row = |key: &'static [u8]| SnapshotRecord::Row {
         table: 1,
         key: Bytes::from_static(key),
         value: Bytes::new(),
@@ -88,7 +88,7 @@ fn end_record_of_another_snapshot_is_rejected() {
     ));
     // Reordered records combined with the original end record must be rejected.
     let (first, second) = (encode(7, &one), encode(7, &two));
-    let end = first.len() - record::HEADER_BYTES - 40;
+    let end = first.len() - record::RECORD_HEADER_BYTES - 40;
     let mixed = [&second[..end], &first[end..]].concat();
     assert!(matches!(
         decode_and_verify(7, mixed),
@@ -99,16 +99,16 @@ fn end_record_of_another_snapshot_is_rejected() {
 #[test]
 fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
     let dir = tempfile::tempdir()?;
-    let staging = Staging::new(dir.path());
-    let row = Record::Row {
+    let staging = SnapshotStagingDir::new(dir.path());
+    let row = SnapshotRecord::Row {
         table: 3,
         key: Bytes::from_static(b"key"),
         value: Bytes::from_static(b"value"),
     };
-    let mut staged = staging.begin(5, 7)?;
+    let mut staged = staging.create_file(5, 7)?;
     staged.write(&encode(7, std::slice::from_ref(&row)))?;
     staged.finish()?;
-    let read = |staging: &Staging| {
+    let read = |staging: &SnapshotStagingDir| {
         let mut out = Vec::new();
         let took = staging.read::<io::Error>(5, 7, |record| {
             out.push(record);
@@ -116,7 +116,7 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
         });
         took.map(|()| out)
     };
-    assert_eq!(read(&staging)?, [row, Record::End]);
+    assert_eq!(read(&staging)?, [row, SnapshotRecord::End]);
     let path = dir.path().join("snap-in/5/0000000000000007");
     let mut encoded = std::fs::read(&path)?;
     let last = encoded.len() - 1;
@@ -126,7 +126,7 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
     assert_eq!(error.kind(), io::ErrorKind::InvalidData);
     // Starting a new snapshot deletes the group's previous one. Clearing, as done at startup,
     // deletes all.
-    staging.begin(5, 8)?;
+    staging.create_file(5, 8)?;
     assert!(!path.exists());
     staging.clear()?;
     staging.clear()?;
@@ -135,9 +135,9 @@ fn staged_snapshot_is_verified_on_read() -> io::Result<()> {
 }
 
 /// Stages a snapshot of the given records and returns its offset index.
-fn stage_and_index(dir: &std::path::Path, sent: &[Record]) -> SnapshotIndex {
-    let staging = Staging::new(dir);
-    let mut staged = staging.begin(1, 7).expect("a file");
+fn stage_and_index(dir: &std::path::Path, sent: &[SnapshotRecord]) -> SnapshotIndex {
+    let staging = SnapshotStagingDir::new(dir);
+    let mut staged = staging.create_file(1, 7).expect("a file");
     let mut chunk = Bytes::from(encode(7, sent));
     let whole = chunk.len();
     staged.write(&chunk).expect("written");
@@ -156,7 +156,7 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("snap-in/1/0000000000000007");
     let body = |index: u64| Bytes::from(vec![index as u8; 700_000]);
-    let record = |index, data| Record::Body {
+    let record = |index, data| SnapshotRecord::Body {
         index,
         extents: 1,
         live_bytes: 700_000,
@@ -176,15 +176,15 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
                 .to_vec()
         });
         let digest = message::Digest::compute(&whole.collect::<Vec<u8>>());
-        let (key, value) = crate::state::message_row(at as u128, digest, extents[at]);
-        Record::Row {
-            table: crate::state::MESSAGES_TABLE,
+        let (key, value) = crate::state::encoded_message_row(at as u128, digest, extents[at]);
+        SnapshotRecord::Row {
+            table: crate::state::MESSAGES_TABLE_ID,
             key: key.into(),
             value: value.into(),
         }
     };
     let rows = [row(2), row(0), row(1)];
-    let other = Record::Row {
+    let other = SnapshotRecord::Row {
         table: 5,
         key: Bytes::from_static(b"another table"),
         value: Bytes::new(),
@@ -201,7 +201,7 @@ fn bodies_with_wrong_digest_are_rejected_before_install() {
     };
     let bodies: Vec<_> = (10..=14).map(|index| (index, body(index))).collect();
     let verify = |bodies: &[(u64, Bytes)]| {
-        stage_and_index(dir.path(), &snapshot(bodies)).verify(&path, || false)
+        stage_and_index(dir.path(), &snapshot(bodies)).verify_body_digests(&path, || false)
     };
     verify(&bodies).expect("all is as it was taken");
     for at in 0..4 {

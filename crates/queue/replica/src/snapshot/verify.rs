@@ -11,9 +11,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::Record;
-use super::record::{HEADER_BYTES, parse};
-use crate::state::{ExpectedDigest, MESSAGES_TABLE};
+use super::SnapshotRecord;
+use super::record::{RECORD_HEADER_BYTES, parse};
+use crate::state::{ExpectedBodyDigest, MESSAGES_TABLE_ID};
 
 /// Minimum number of file bytes between two bodies whose offsets are indexed.
 const INDEX_STRIDE_BYTES: u64 = 1 << 20;
@@ -64,17 +64,17 @@ pub enum VerifyError {
 
 impl SnapshotIndex {
     /// Indexes the next record, which ends at offset `end`.
-    pub fn add(&mut self, record: &Record, end: u64) {
+    pub fn add(&mut self, record: &SnapshotRecord, end: u64) {
         let begin = std::mem::replace(&mut self.end, end);
         match record {
-            Record::Row {
-                table: MESSAGES_TABLE,
+            SnapshotRecord::Row {
+                table: MESSAGES_TABLE_ID,
                 ..
             } => {
                 let first = self.messages.map_or(begin, |(first, _)| first);
                 self.messages = Some((first, end));
             }
-            Record::Body { index, .. } => {
+            SnapshotRecord::Body { index, .. } => {
                 self.out_of_order |= self.last.is_some_and(|last| *index <= last);
                 self.last = Some(*index);
                 let due = |(_, at): &(u64, u64)| begin - at >= INDEX_STRIDE_BYTES;
@@ -82,7 +82,7 @@ impl SnapshotIndex {
                     self.bodies.push((*index, begin));
                 }
             }
-            Record::Row { .. } | Record::End => {}
+            SnapshotRecord::Row { .. } | SnapshotRecord::End => {}
         }
     }
 
@@ -91,7 +91,11 @@ impl SnapshotIndex {
     ///
     /// # Errors
     /// Returns [`VerifyError`] if the snapshot is unusable or `is_cancelled` cancels the check.
-    pub fn verify(&self, path: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), VerifyError> {
+    pub fn verify_body_digests(
+        &self,
+        path: &Path,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), VerifyError> {
         if self.out_of_order {
             return Err(VerifyError::Malformed("its bodies are not in order"));
         }
@@ -109,13 +113,13 @@ impl SnapshotIndex {
             if is_cancelled() {
                 return Err(VerifyError::Cancelled);
             }
-            let Record::Row { table, key, value } = rows.next()? else {
+            let SnapshotRecord::Row { table, key, value } = rows.next()? else {
                 continue;
             };
-            if table != MESSAGES_TABLE {
+            if table != MESSAGES_TABLE_ID {
                 continue;
             }
-            let expected_digests = ExpectedDigest::from_row(&key, &value);
+            let expected_digests = ExpectedBodyDigest::from_row(&key, &value);
             let expected_digests =
                 expected_digests.ok_or(VerifyError::Malformed("a message's row cannot be read"))?;
             let message = expected_digests.message;
@@ -154,13 +158,13 @@ impl RecordReader {
         Ok(())
     }
 
-    fn next(&mut self) -> Result<Record, VerifyError> {
-        let mut header = [0; HEADER_BYTES];
+    fn next(&mut self) -> Result<SnapshotRecord, VerifyError> {
+        let mut header = [0; RECORD_HEADER_BYTES];
         self.file.read_exact(&mut header)?;
         let length = u32::from_le_bytes([header[1], header[2], header[3], header[4]]) as usize;
         let mut payload = vec![0; length];
         self.file.read_exact(&mut payload)?;
-        self.offset += (HEADER_BYTES + length) as u64;
+        self.offset += (RECORD_HEADER_BYTES + length) as u64;
         parse(header[0], Bytes::from(payload))
             .ok_or(VerifyError::Malformed("a record does not have this format"))
     }
@@ -190,9 +194,11 @@ impl BodyLookup<'_> {
             let end = places.get(stretch + 1).map_or(u64::MAX, |next| next.1);
             while self.file.offset < end {
                 match self.file.next()? {
-                    Record::Body { index, data, .. } => self.cached_bodies.push((index, data)),
-                    Record::Row { .. } => {}
-                    Record::End => break,
+                    SnapshotRecord::Body { index, data, .. } => {
+                        self.cached_bodies.push((index, data))
+                    }
+                    SnapshotRecord::Row { .. } => {}
+                    SnapshotRecord::End => break,
                 }
             }
         }

@@ -3,10 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use queue::{Extent, Table};
-use wal::Location;
+use queue::{BodyExtent, Table};
+use wal::RecordLocation;
 
-use super::codec::{Reader, Row, put_number};
+use super::codec::{ByteReader, Row, put_varint};
 use super::table::OverlayTable;
 
 /// The amount of referenced data in a segment.
@@ -27,24 +27,24 @@ impl SegmentLiveData {
 
 impl Row for SegmentLiveData {
     fn write(&self, out: &mut Vec<u8>) {
-        put_number(out, self.bytes);
-        put_number(out, self.count);
+        put_varint(out, self.bytes);
+        put_varint(out, self.count);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<SegmentLiveData> {
+    fn read(from: &mut ByteReader<'_>) -> Option<SegmentLiveData> {
         Some(SegmentLiveData {
-            bytes: from.number()?,
-            count: from.number()?,
+            bytes: from.read_varint()?,
+            count: from.read_varint()?,
         })
     }
 }
 
-/// An entry whose data is still referred to.
+/// A log entry whose data (message bodies) is still referenced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct LiveBody {
-    pub(super) location: Location,
-    /// Number of byte ranges (extents) in the entry's data that are still referenced. A settle
-    /// entry has one for each DSN.
+    pub(super) location: RecordLocation,
+    /// Number of byte ranges (extents) in the log entry's data that are still referenced. An entry
+    /// that records delivery results has one for each DSN.
     pub(super) extents: u32,
     /// Total bytes of the live extents.
     pub(super) bytes: u64,
@@ -52,58 +52,58 @@ pub(super) struct LiveBody {
 
 impl Row for LiveBody {
     fn write(&self, out: &mut Vec<u8>) {
-        let Location {
+        let RecordLocation {
             segment,
             offset,
             context_len,
             data_len,
         } = self.location;
-        put_number(out, segment);
+        put_varint(out, segment);
         for n in [offset, context_len, data_len, self.extents] {
-            put_number(out, u64::from(n));
+            put_varint(out, u64::from(n));
         }
-        put_number(out, self.bytes);
+        put_varint(out, self.bytes);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<LiveBody> {
-        let segment = from.number()?;
-        let location = Location {
+    fn read(from: &mut ByteReader<'_>) -> Option<LiveBody> {
+        let segment = from.read_varint()?;
+        let location = RecordLocation {
             segment,
-            offset: from.number_u32()?,
-            context_len: from.number_u32()?,
-            data_len: from.number_u32()?,
+            offset: from.read_varint_u32()?,
+            context_len: from.read_varint_u32()?,
+            data_len: from.read_varint_u32()?,
         };
         Some(LiveBody {
             location,
-            extents: from.number_u32()?,
-            bytes: from.number()?,
+            extents: from.read_varint_u32()?,
+            bytes: from.read_varint()?,
         })
     }
 }
 
 /// One Raft group's body locations (table `loc`) and live data per segment (table `seg`).
-pub(super) struct BodyTracker {
+pub(super) struct BodyLocationTracker {
     pub(super) live_bodies: OverlayTable<u64, LiveBody>,
     /// Live data by segment. At most a few hundred entries for a full disk.
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
     changed: BTreeSet<u64>,
 }
 
-impl BodyTracker {
+impl BodyLocationTracker {
     pub(super) fn new(
         kept: OverlayTable<u64, LiveBody>,
         segments: BTreeMap<u64, SegmentLiveData>,
-    ) -> BodyTracker {
-        BodyTracker {
+    ) -> BodyLocationTracker {
+        BodyLocationTracker {
             live_bodies: kept,
             segments,
             changed: BTreeSet::new(),
         }
     }
 
-    /// Returns the segments whose counts changed since the last call, with `None` for those now
-    /// dead.
-    pub(super) fn take_changed(&mut self) -> Vec<(u64, Option<SegmentLiveData>)> {
+    /// Returns the log segments whose amount of live data changed since the last call, with `None`
+    /// for segments that no longer have any.
+    pub(super) fn take_changed_segments(&mut self) -> Vec<(u64, Option<SegmentLiveData>)> {
         let changed = std::mem::take(&mut self.changed);
         changed
             .into_iter()
@@ -111,14 +111,18 @@ impl BodyTracker {
             .collect()
     }
 
-    fn subtract_live_data(&mut self, location: Location) {
+    fn subtract_live_data(&mut self, location: RecordLocation) {
         self.update_live_data(location, |live| {
             live.count = live.count.saturating_sub(1);
             live.bytes = live.bytes.saturating_sub(u64::from(location.data_len));
         });
     }
 
-    fn update_live_data(&mut self, location: Location, change: impl FnOnce(&mut SegmentLiveData)) {
+    fn update_live_data(
+        &mut self,
+        location: RecordLocation,
+        change: impl FnOnce(&mut SegmentLiveData),
+    ) {
         let segment = location.segment;
         let live = self.segments.entry(segment).or_default();
         change(live);
@@ -128,7 +132,7 @@ impl BodyTracker {
         self.changed.insert(segment);
     }
 
-    pub(super) fn add_extent(&mut self, extent: Extent, location: Location) {
+    pub(super) fn add_extent(&mut self, extent: BodyExtent, location: RecordLocation) {
         let before = self.live_bodies.get(&extent.index).map(|kept| *kept);
         // If the entry is already tracked, keep its stored location, because garbage collection may
         // have moved it.
@@ -148,7 +152,7 @@ impl BodyTracker {
         self.live_bodies.put(extent.index, kept);
     }
 
-    pub(super) fn remove_extent(&mut self, extent: Extent) {
+    pub(super) fn remove_extent(&mut self, extent: BodyExtent) {
         let Some(mut kept) = self.live_bodies.get(&extent.index).map(|kept| *kept) else {
             return;
         };
@@ -163,7 +167,12 @@ impl BodyTracker {
         }
     }
 
-    pub(super) fn relocate(&mut self, index: u64, from: Location, to: Location) -> bool {
+    pub(super) fn relocate(
+        &mut self,
+        index: u64,
+        from: RecordLocation,
+        to: RecordLocation,
+    ) -> bool {
         let Some(kept) = self
             .live_bodies
             .get(&index)

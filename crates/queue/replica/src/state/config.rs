@@ -6,28 +6,29 @@ use std::sync::Arc;
 
 use queue::Table;
 
-use super::codec::{Reader, Row};
+use super::codec::{ByteReader, Row};
 use super::group::GroupState;
 
-/// Size of a part in bytes, chosen to keep rows below [`super::ROW_BYTES_MAX`].
-const PART_BYTES: usize = 2048;
+/// Size in bytes of each part that a stored config value is split into, chosen to keep rows below
+/// [`super::ROW_BYTES_MAX`].
+const CONFIG_PART_BYTES: usize = 2048;
 /// Number of config row parts read from the store at a time.
-const PAGE_SIZE: usize = 1_000;
+const PARTS_PER_PAGE: usize = 1_000;
 
 /// The kind of value in a config row.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum ConfigRow {
-    /// A document, by its key.
+pub enum ConfigRowKind {
+    /// A config document, stored under its key.
     Document,
-    /// A writer, by its name.
+    /// The state of a config writer (a client that writes config documents), stored under its name.
     Writer,
 }
 
-impl ConfigRow {
+impl ConfigRowKind {
     fn key_byte(self) -> u8 {
         match self {
-            ConfigRow::Document => b'd',
-            ConfigRow::Writer => b'w',
+            ConfigRowKind::Document => b'd',
+            ConfigRowKind::Writer => b'w',
         }
     }
 }
@@ -43,15 +44,15 @@ pub(super) struct ConfigKey {
 
 /// The bytes of one part of a config row.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) struct Part(Box<[u8]>);
+pub(super) struct ConfigRowPart(Box<[u8]>);
 
-impl Row for Part {
+impl Row for ConfigRowPart {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Part> {
-        Some(Part(from.rest().into()))
+    fn read(from: &mut ByteReader<'_>) -> Option<ConfigRowPart> {
+        Some(ConfigRowPart(from.read_remaining().into()))
     }
 
     fn heap_bytes(&self) -> usize {
@@ -61,18 +62,21 @@ impl Row for Part {
 
 impl GroupState {
     /// Stores a config document or writer under `name`, or removes it if `row` is `None`.
-    pub fn set_config(&mut self, kind: ConfigRow, name: &Arc<str>, row: Option<&[u8]>) {
+    pub fn set_config_row(&mut self, kind: ConfigRowKind, name: &Arc<str>, row: Option<&[u8]>) {
         let key = |part| ConfigKey {
             kind: kind.key_byte(),
             name: name.clone(),
             part,
         };
         let mut next = 0;
-        for part in row.into_iter().flat_map(|row| row.chunks(PART_BYTES)) {
-            self.config.put(key(next), Part(part.into()));
+        for part in row
+            .into_iter()
+            .flat_map(|row| row.chunks(CONFIG_PART_BYTES))
+        {
+            self.config.put(key(next), ConfigRowPart(part.into()));
             next += 1;
         }
-        // Delete the parts left over from a longer value.
+        // Delete any parts left over from a longer previous value.
         while self.config.get(&key(next)).is_some() {
             self.config.delete(&key(next));
             next += 1;
@@ -80,7 +84,7 @@ impl GroupState {
     }
 
     /// Returns all stored config values of one kind (documents or writers), by name.
-    pub fn config(&self, kind: ConfigRow) -> BTreeMap<Arc<str>, Vec<u8>> {
+    pub fn config_rows(&self, kind: ConfigRowKind) -> BTreeMap<Arc<str>, Vec<u8>> {
         let mut rows: BTreeMap<Arc<str>, Vec<u8>> = BTreeMap::new();
         let mut from = ConfigKey {
             kind: kind.key_byte(),
@@ -88,8 +92,8 @@ impl GroupState {
             part: 0,
         };
         loop {
-            let page = self.config.range(Some(&from), PAGE_SIZE);
-            let more = page.len() == PAGE_SIZE;
+            let page = self.config.range(Some(&from), PARTS_PER_PAGE);
+            let more = page.len() == PARTS_PER_PAGE;
             for (key, part) in page {
                 if key.kind != kind.key_byte() {
                     return rows;

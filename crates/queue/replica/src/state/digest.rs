@@ -6,10 +6,10 @@
 //! rows delay apply by only a few milliseconds. A full pass takes many entries.
 
 use message::Digest;
-use message::Digester;
+use message::DigestHasher;
 use queue::{Rows, Table};
 
-use super::codec::{self, Reader, Row};
+use super::codec::{self, ByteReader, Row};
 use super::key::Key;
 
 /// Maximum rows per digest, regardless of what the entry requests: about 5 ms of apply time.
@@ -17,10 +17,10 @@ pub const DIGEST_ROWS_MAX: u32 = 2_000;
 
 /// The digest of a range of rows.
 #[derive(Debug, PartialEq, Eq)]
-pub struct RangeDigest {
+pub struct RowRangeDigest {
     /// Digest of the keys and rows in their on-disk encoding.
     pub digest: Digest,
-    /// Cursor for the next digest. Empty at the end of a pass.
+    /// Cursor at which the next digest starts. Empty once all rows have been covered.
     pub next: Vec<u8>,
     /// Number of rows that the digest covers.
     pub rows: u32,
@@ -28,9 +28,9 @@ pub struct RangeDigest {
 
 /// Computes the digest of the shard row and up to `limit` rows after the cursor `from`. An empty or
 /// invalid cursor starts at the first row.
-pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
+pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RowRangeDigest {
     let mut walk = RowHasher {
-        digester: Digester::default(),
+        digester: DigestHasher::default(),
         from,
         table: 0,
         left: limit.clamp(1, DIGEST_ROWS_MAX),
@@ -38,24 +38,24 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
         buffer: Vec::new(),
     };
     let limit = walk.left;
-    walk.add(&codec::encode(&rows.shard()));
+    walk.add(&codec::encode(&rows.shard_state()));
     // The table order is part of the digest format. Tables may only be appended, and only with a
     // new state machine version.
     let over = walk.hash_table(rows.messages())
         && walk.hash_table(rows.items())
         && walk.hash_table(rows.recipients())
-        && walk.hash_table(rows.due())
-        && walk.hash_table(rows.inflight())
-        && walk.hash_table(rows.held())
-        && walk.hash_table(rows.destinations())
-        && walk.hash_table(rows.finished())
+        && walk.hash_table(rows.due_index())
+        && walk.hash_table(rows.leased_index())
+        && walk.hash_table(rows.held_index())
+        && walk.hash_table(rows.destination_counts())
+        && walk.hash_table(rows.dedupe_records())
         && walk.hash_table(rows.dedupe_expiries())
         && walk.hash_table(rows.uploads())
         && walk.hash_table(rows.sessions())
         && walk.hash_table(rows.timers())
         && walk.hash_table(rows.records())
         && walk.hash_table(rows.record_expiries());
-    RangeDigest {
+    RowRangeDigest {
         digest: walk.digester.finish(),
         next: if over {
             Vec::new()
@@ -67,7 +67,7 @@ pub fn digest(rows: &mut impl Rows, from: &[u8], limit: u32) -> RangeDigest {
 }
 
 struct RowHasher<'a> {
-    digester: Digester,
+    digester: DigestHasher,
     /// Cursor: the table number and the key of the previous digest's last row.
     from: &'a [u8],
     table: u8,
@@ -92,7 +92,7 @@ impl RowHasher<'_> {
         }
         let after: Option<K> = (number == start)
             .then(|| {
-                let mut key = Reader(self.from.get(1..)?);
+                let mut key = ByteReader(self.from.get(1..)?);
                 K::read(&mut key).filter(|_| key.0.is_empty())
             })
             .flatten();
@@ -133,7 +133,7 @@ mod tests {
         let mut rows = MemoryRows::default();
         for n in 0..count {
             let message = Ulid::from_parts(1, n.into());
-            rows.held().put(ItemId { message, number: 0 }, ());
+            rows.held_index().put(ItemId { message, number: 0 }, ());
             let session = LeaseSession {
                 node: "d".into(),
                 incarnation: [0; 16],

@@ -3,25 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
-use queue::control::group_of;
+use queue::control::raft_group_of_replica;
 
 use super::bodies::SegmentLiveData;
 
 /// Per-replica state as of the last durable flush.
 #[derive(Default)]
-pub(super) struct DurableSummary {
+pub(super) struct DurableStateSummary {
     pub(super) applied: BTreeMap<u32, u64>,
     pub(super) segments: BTreeMap<u32, BTreeMap<u64, SegmentLiveData>>,
     /// Key prefix of each group whose rows are not stored under its own number (see
     /// [`super::import`]).
     pub(super) key_prefixes: BTreeMap<u32, u32>,
-    /// Groups being flushed. fjall may already show newer rows for them than this summary.
+    /// Raft groups that are being flushed. The database (fjall) may already show newer rows for
+    /// them than this summary does.
     pub(super) flushing: BTreeSet<u32>,
 }
 
-impl DurableSummary {
+impl DurableStateSummary {
     /// Locks the shared summary of the durable state.
-    pub(super) fn lock(shared: &Mutex<DurableSummary>) -> MutexGuard<'_, DurableSummary> {
+    pub(super) fn lock(shared: &Mutex<DurableStateSummary>) -> MutexGuard<'_, DurableStateSummary> {
         shared.lock()
     }
 
@@ -36,10 +37,12 @@ impl DurableSummary {
         here.then(|| self.key_prefix(replica))
     }
 
-    /// Returns this node's newest replica of `group` that has rows.
-    pub(super) fn replica_of(&self, group: u32) -> Option<u32> {
+    /// Returns the log group ID of this node's newest replica of `group` that has stored rows.
+    pub(super) fn newest_replica_of_group(&self, group: u32) -> Option<u32> {
         let replicas = self.applied.keys().copied();
-        replicas.filter(|replica| group_of(*replica) == group).max()
+        replicas
+            .filter(|replica| raft_group_of_replica(*replica) == group)
+            .max()
     }
 
     /// Returns the ID and key prefix of each replica that has rows, starting at replica ID `first`.

@@ -38,11 +38,11 @@ impl StoreError {
     /// Classifies an error from an operation on an open database.
     pub(super) fn from_fjall(error: fjall::Error) -> StoreError {
         if matches!(error, fjall::Error::Poisoned)
-            && let Some(cause) = super::poison_cause()
+            && let Some(cause) = super::database_poison_cause()
         {
             return cause;
         }
-        match io_error(&error) {
+        match as_io_error(&error) {
             Some(io) if is_disk_full(io) => StoreError::NoSpace(error.to_string()),
             _ => StoreError::Fatal(error.to_string()),
         }
@@ -50,7 +50,7 @@ impl StoreError {
 
     /// Classifies an error from opening the database at `dir`.
     pub(super) fn from_open_error(dir: &Path, error: fjall::Error) -> StoreError {
-        match (&error, io_error(&error)) {
+        match (&error, as_io_error(&error)) {
             (fjall::Error::Locked, _) => StoreError::InUse(dir.to_owned()),
             (fjall::Error::Poisoned, _) => StoreError::from_fjall(fjall::Error::Poisoned),
             (_, Some(io)) if is_disk_full(io) => StoreError::NoSpace(error.to_string()),
@@ -66,14 +66,14 @@ impl StoreError {
 
     /// Returns the error for a row that cannot be decoded, because it is corrupt or was written by
     /// a newer version.
-    pub(super) fn unreadable(table: &str, group: u32, key: &[u8]) -> StoreError {
+    pub(super) fn unreadable_row(table: &str, group: u32, key: &[u8]) -> StoreError {
         let key: String = key.iter().map(|b| format!("{b:02x}")).collect();
         StoreError::Fatal(format!(
             "row {key} of table {table}, group {group}, cannot be read: it is damaged or of a newer version of postroad"
         ))
     }
 
-    pub(super) fn io(doing: &str, path: &Path, error: &io::Error) -> StoreError {
+    pub(super) fn from_io(doing: &str, path: &Path, error: &io::Error) -> StoreError {
         let text = format!("{doing} {}: {error}", path.display());
         if is_disk_full(error) {
             StoreError::NoSpace(text)
@@ -83,7 +83,7 @@ impl StoreError {
     }
 }
 
-fn io_error(error: &fjall::Error) -> Option<&io::Error> {
+fn as_io_error(error: &fjall::Error) -> Option<&io::Error> {
     match error {
         fjall::Error::Io(io) | fjall::Error::Storage(fjall::LsmError::Io(io)) => Some(io),
         _ => None,

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use message::{BodyDigest, BodyVerifier, Ulid};
-use queue::{Extent, Message};
+use queue::{BodyExtent, Message};
 
-use super::index::StoredBodies;
+use super::index::StoredBodyLocations;
 use super::{StoreError, codec};
 
 /// Number of messages scanned between checks for cancellation.
@@ -16,21 +16,21 @@ const CANCEL_CHECK_INTERVAL: usize = 4096;
 
 /// A message's body digest and the log extents that hold the body.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ExpectedDigest {
+pub struct ExpectedBodyDigest {
     /// Message ID.
     pub message: Ulid,
     /// The digest computed by the edge node.
     pub digest: BodyDigest,
-    /// The body's extents, in order.
-    pub extents: Vec<Extent>,
+    /// The byte ranges of log entries that make up the message body, in order.
+    pub extents: Vec<BodyExtent>,
 }
 
-impl ExpectedDigest {
+impl ExpectedBodyDigest {
     /// Decodes a row of the messages table, whose key has no group prefix. Returns `None` if it is
     /// invalid.
-    pub fn from_row(key: &[u8], value: &[u8]) -> Option<ExpectedDigest> {
+    pub fn from_row(key: &[u8], value: &[u8]) -> Option<ExpectedBodyDigest> {
         let message: Message = codec::decode(value)?;
-        Some(ExpectedDigest {
+        Some(ExpectedBodyDigest {
             message: Ulid::from_bytes(key.try_into().ok()?),
             digest: message.body_digest(),
             extents: message.body,
@@ -58,7 +58,7 @@ impl ExpectedDigest {
     }
 }
 
-impl StoredBodies {
+impl StoredBodyLocations {
     /// Returns the messages that refer to any of the `wanted` (replica, index) entries, as of the
     /// last durable flush. This scans all messages of those replicas, so use it only for repairs.
     /// `is_cancelled` cancels the scan.
@@ -69,9 +69,9 @@ impl StoredBodies {
         &self,
         wanted: &BTreeSet<(u32, u64)>,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<BTreeMap<u32, Vec<ExpectedDigest>>, StoreError> {
+    ) -> Result<BTreeMap<u32, Vec<ExpectedBodyDigest>>, StoreError> {
         let replicas: BTreeSet<u32> = wanted.iter().map(|(replica, _)| *replica).collect();
-        let mut found = BTreeMap::<u32, Vec<ExpectedDigest>>::new();
+        let mut found = BTreeMap::<u32, Vec<ExpectedBodyDigest>>::new();
         for replica in replicas {
             let Some(slot) = self.key_prefix(replica) else {
                 continue;
@@ -82,8 +82,8 @@ impl StoredBodies {
                     return Ok(found);
                 }
                 let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-                let expected_digests = ExpectedDigest::from_row(&bytes[4..], &value)
-                    .ok_or_else(|| StoreError::unreadable("messages", replica, &bytes))?;
+                let expected_digests = ExpectedBodyDigest::from_row(&bytes[4..], &value)
+                    .ok_or_else(|| StoreError::unreadable_row("messages", replica, &bytes))?;
                 let extents = expected_digests.extents.iter();
                 if extents
                     .into_iter()
@@ -100,16 +100,16 @@ impl StoredBodies {
 /// Test helper that returns the encoded key and value of a message row, as stored in a snapshot.
 /// Each extent is `(entry index, offset, length)`.
 #[cfg(test)]
-pub fn message_row(
+pub fn encoded_message_row(
     message: u128,
     digest: message::Digest,
     extents: &[(u64, u64, u64)],
 ) -> (Vec<u8>, Vec<u8>) {
-    let extent = |&(index, offset, length): &(u64, u64, u64)| Extent {
+    let extent = |&(index, offset, length): &(u64, u64, u64)| BodyExtent {
         index,
         offset,
         length,
     };
-    let row = super::tests::message(digest, extents.iter().map(extent).collect());
+    let row = super::tests::sample_message(digest, extents.iter().map(extent).collect());
     (message.to_be_bytes().to_vec(), codec::encode(&row))
 }

@@ -6,14 +6,15 @@ use std::fmt;
 
 use bytes::Bytes;
 use fjall::Readable;
-use wal::Location;
+use wal::RecordLocation;
 
 use super::bodies::LiveBody;
 use super::codec;
 use super::key;
 use super::keyspaces::Keyspaces;
 use super::store::{
-    self, FIXED_APPLIED, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA, FIXED_SLOT, fixed_key,
+    self, KEY_TAG_APPLIED_INDEX, KEY_TAG_GARBAGE_MARKER, KEY_TAG_INSTALLED_SNAPSHOT,
+    KEY_TAG_REPLICA_MARKER, KEY_TAG_ROW_PREFIX, parse_group_scalar_key,
 };
 use super::{MetadataStore, StoreError};
 
@@ -49,7 +50,7 @@ pub struct ExportedBody {
     /// Raft index of the entry that contains the body data.
     pub index: u64,
     /// Location in this replica's log.
-    pub location: Location,
+    pub location: RecordLocation,
     /// Number of byte ranges (extents) in the entry's data that messages still refer to.
     pub extents: u32,
     /// Total length of the byte ranges in the entry's data that messages still refer to.
@@ -57,31 +58,32 @@ pub struct ExportedBody {
 }
 
 impl MetadataStore {
-    /// Exports a group's durable state. Pin its segments before the next flush.
+    /// Returns a view of a Raft group's durable state, for a snapshot. The caller must pin the
+    /// export's log segments before the next flush.
     ///
     /// Returns `None` if nothing is durable yet, or during a flush, whose rows may already be
     /// visible and refer to segments that would not be pinned.
     ///
     /// # Errors
-    /// Returns [`StoreError`] if the group's fixed values cannot be read.
-    pub fn export(&self, group: u32) -> Result<Option<SnapshotExport>, StoreError> {
+    /// Returns [`StoreError`] if the group's applied index or membership cannot be read.
+    pub fn export_snapshot(&self, group: u32) -> Result<Option<SnapshotExport>, StoreError> {
         if self.is_flushing(group) {
             return Ok(None);
         }
-        let snapshot = self.open_database.snapshot();
+        let snapshot = self.database.snapshot();
         let table = &self.keyspaces.fixed;
         let get = |tag: u8| {
             let key = [&group.to_be_bytes()[..], &[tag]].concat();
             snapshot.get(table, key).map_err(StoreError::from_fjall)
         };
-        let Some(applied) = get(FIXED_APPLIED)? else {
+        let Some(applied) = get(KEY_TAG_APPLIED_INDEX)? else {
             return Ok(None);
         };
-        let applied = store::read_applied(&applied)
-            .ok_or_else(|| StoreError::unreadable("fixed", group, &[FIXED_APPLIED]))?;
-        let conf_state = get(store::FIXED_CONF_STATE)?
+        let applied = store::decode_index_and_term(&applied)
+            .ok_or_else(|| StoreError::unreadable_row("fixed", group, &[KEY_TAG_APPLIED_INDEX]))?;
+        let conf_state = get(store::KEY_TAG_CONF_STATE)?
             .map_or_else(Bytes::new, |value| Bytes::copy_from_slice(&value));
-        let segments = self.segments_of(group);
+        let segments = self.live_data_of_group(group);
         Ok(Some(SnapshotExport {
             keyspaces: self.keyspaces.clone(),
             group,
@@ -100,7 +102,7 @@ impl SnapshotExport {
     ///
     /// # Errors
     /// Stops at the first error from the store or `visit`.
-    pub fn rows<E: From<StoreError>>(
+    pub fn for_each_row<E: From<StoreError>>(
         &self,
         mut visit: impl FnMut(u8, &[u8], &[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -109,12 +111,17 @@ impl SnapshotExport {
             .prefix(&self.keyspaces.fixed, self.group.to_be_bytes())
         {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-            let local = [FIXED_SLOT, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA];
-            if fixed_key(&key).is_some_and(|(_, tag)| !local.contains(&tag)) {
+            let local = [
+                KEY_TAG_ROW_PREFIX,
+                KEY_TAG_GARBAGE_MARKER,
+                KEY_TAG_INSTALLED_SNAPSHOT,
+                KEY_TAG_REPLICA_MARKER,
+            ];
+            if parse_group_scalar_key(&key).is_some_and(|(_, tag)| !local.contains(&tag)) {
                 visit(0, &key[4..], &value)?;
             }
         }
-        for (number, table) in self.keyspaces.replicated() {
+        for (number, table) in self.keyspaces.replicated_tables() {
             for guard in self.snapshot.prefix(table, self.key_prefix.to_be_bytes()) {
                 let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
                 visit(number, &key[4..], &value)?;
@@ -127,7 +134,7 @@ impl SnapshotExport {
     ///
     /// # Errors
     /// Stops at the first error from the store or `visit`.
-    pub fn bodies<E: From<StoreError>>(
+    pub fn for_each_body<E: From<StoreError>>(
         &self,
         mut visit: impl FnMut(ExportedBody) -> Result<(), E>,
     ) -> Result<(), E> {
@@ -138,7 +145,7 @@ impl SnapshotExport {
             let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let row = key::parse::<u64>(&bytes).zip(codec::decode::<LiveBody>(&value));
             let (index, kept) =
-                row.ok_or_else(|| StoreError::unreadable("bodies", self.group, &bytes))?;
+                row.ok_or_else(|| StoreError::unreadable_row("bodies", self.group, &bytes))?;
             visit(ExportedBody {
                 index,
                 location: kept.location,

@@ -8,31 +8,32 @@ use fjall::{Database, Keyspace, OwnedWriteBatch, PersistMode};
 use super::StoreError;
 use super::bodies::SegmentLiveData;
 use super::codec;
-use super::group::FixedValues;
+use super::group::GroupScalarValues;
 use super::key;
 use super::keyspaces::Keyspaces;
 use super::store;
 use super::table::FrozenLayer;
 
-/// One group's changes, frozen for a flush.
-pub(super) struct FrozenGroup {
+/// One Raft group's in-memory state changes, set aside to be written by a flush.
+pub(super) struct FrozenGroupChanges {
     pub(super) group: u32,
     /// Key prefix of the group's rows.
     pub(super) slot: u32,
-    pub(super) fixed: FixedValues,
+    pub(super) fixed: GroupScalarValues,
     pub(super) layers: Vec<(Keyspace, Arc<dyn FrozenLayer>)>,
     pub(super) changed_segments: Vec<(u64, Option<SegmentLiveData>)>,
-    /// Live data of all the group's segments, for [`super::MetadataStore::segments_live`].
+    /// Live data of all the group's segments, for [`super::MetadataStore::live_data_by_segment`].
     pub(super) segments: BTreeMap<u64, SegmentLiveData>,
 }
 
 /// A set of in-memory changes, frozen and ready to be written by a helper thread. If it is dropped
-/// without [`Flush::run`], the changes are lost and the store must be closed, as after an error.
+/// without [`PendingFlush::run`], the changes are lost and the store must be closed, as after an
+/// error.
 #[must_use]
-pub struct Flush {
+pub struct PendingFlush {
     pub(super) database: Database,
     pub(super) keyspaces: Keyspaces,
-    pub(super) groups: Vec<FrozenGroup>,
+    pub(super) groups: Vec<FrozenGroupChanges>,
 }
 
 /// The result of a durable flush. Pass it to [`super::MetadataStore::finish_flush`].
@@ -44,7 +45,7 @@ pub struct CompletedFlush {
     pub rows: usize,
 }
 
-impl Flush {
+impl PendingFlush {
     /// Encodes, writes and fsyncs the frozen changes. Takes milliseconds, or longer when fjall
     /// stalls. Nothing is visible before it is durable.
     ///
@@ -71,15 +72,15 @@ impl Flush {
     }
 }
 
-impl FrozenGroup {
+impl FrozenGroupChanges {
     fn encode_fixed_and_segments(
         &self,
         keyspaces: &Keyspaces,
         batch: &mut OwnedWriteBatch,
     ) -> usize {
-        let fixed = store::encode_fixed(self.group, &self.fixed, &keyspaces.fixed, batch);
+        let fixed = store::write_group_scalars(self.group, &self.fixed, &keyspaces.fixed, batch);
         for (segment, live) in &self.changed_segments {
-            let key = key::prefixed(self.slot, segment);
+            let key = key::encode_with_prefix(self.slot, segment);
             match live {
                 Some(live) => batch.insert(&keyspaces.segments, key, codec::encode(live)),
                 None => batch.remove(&keyspaces.segments, key),

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use message::{Destination, Ulid};
 use queue::{
-    DedupeExpiryKey, DedupeRecord, DestinationCounts, DueKey, Extent, InFlight, Item, ItemId,
-    LeaseSession, LeaseSessionId, Message, Recipient, RecipientId, Record, RecordExpiry, Rows,
-    ShardState, Table, TimerKey, Upload,
+    BodyExtent, ChunkedUpload, DedupeExpiryKey, DedupeRecord, DestinationItemCounts, DueIndexKey,
+    Item, ItemId, LeaseSession, LeaseSessionId, LeasedItemRow, Message, Recipient, RecipientId,
+    Record, RecordExpiry, Rows, ShardState, Table, TimerKey,
 };
-use wal::Location;
+use wal::RecordLocation;
 
 use super::StoreError;
-use super::bodies::{BodyTracker, SegmentLiveData};
-use super::config::{ConfigKey, Part};
-use super::flush::FrozenGroup;
+use super::bodies::{BodyLocationTracker, SegmentLiveData};
+use super::config::{ConfigKey, ConfigRowPart};
+use super::flush::FrozenGroupChanges;
 use super::keyspaces::Keyspaces;
 use super::shared::SharedTableState;
 use super::table::{Kinship, OverlayTable};
@@ -23,7 +23,7 @@ use super::table::{Kinship, OverlayTable};
 /// A Raft group's single-value state, such as its applied index and membership. Always held in
 /// memory.
 #[derive(Clone, Default, Debug)]
-pub(super) struct FixedValues {
+pub(super) struct GroupScalarValues {
     pub(super) applied: (u64, u64),
     pub(super) conf_state: Bytes,
     pub(super) blob: Bytes,
@@ -36,39 +36,39 @@ pub(super) struct FixedValues {
 /// The rows of one replica. Owned by the one thread that applies the group's entries; `Send`, not
 /// `Sync`.
 pub struct GroupState {
-    group: u32,
+    group_id: u32,
     /// Key prefix of the group's rows: the group number, until a snapshot replaces them.
     slot: u32,
     shared: Arc<SharedTableState>,
-    fixed: FixedValues,
+    fixed: GroupScalarValues,
     /// Whether `fixed` changed since the last flush started.
     changed: bool,
-    /// A flush of this group is under way.
+    /// Whether a flush of this Raft group's state is in progress.
     flushing: bool,
     messages: OverlayTable<Ulid, Message>,
     items: OverlayTable<ItemId, Item>,
     recipients: OverlayTable<RecipientId, Recipient>,
-    due: OverlayTable<DueKey, ()>,
-    inflight: OverlayTable<(LeaseSessionId, ItemId), InFlight>,
+    due: OverlayTable<DueIndexKey, ()>,
+    inflight: OverlayTable<(LeaseSessionId, ItemId), LeasedItemRow>,
     held: OverlayTable<ItemId, ()>,
-    destinations: OverlayTable<Destination, DestinationCounts>,
+    destinations: OverlayTable<Destination, DestinationItemCounts>,
     finished: OverlayTable<Ulid, DedupeRecord>,
     forgets: OverlayTable<DedupeExpiryKey, ()>,
-    uploads: OverlayTable<Ulid, Upload>,
+    uploads: OverlayTable<Ulid, ChunkedUpload>,
     sessions: OverlayTable<LeaseSessionId, LeaseSession>,
     timers: OverlayTable<TimerKey, ()>,
     pub(super) records: OverlayTable<Bytes, Record>,
     record_expiries: OverlayTable<(RecordExpiry, Bytes), ()>,
     /// Config documents and their writers. Used only by the control group.
-    pub(super) config: OverlayTable<ConfigKey, Part>,
-    bodies: BodyTracker,
+    pub(super) config: OverlayTable<ConfigKey, ConfigRowPart>,
+    bodies: BodyLocationTracker,
 }
 
 impl GroupState {
     pub(super) fn new(
         (group, slot): (u32, u32),
         keyspaces: &Keyspaces,
-        fixed: FixedValues,
+        fixed: GroupScalarValues,
         segments: BTreeMap<u64, SegmentLiveData>,
     ) -> GroupState {
         let shared = Arc::new(SharedTableState::default());
@@ -100,8 +100,8 @@ impl GroupState {
             records: table!(records, None),
             record_expiries: table!(record_expiries, None),
             config: table!(config, None),
-            bodies: BodyTracker::new(table!(body_locations, Indexed), segments),
-            group,
+            bodies: BodyLocationTracker::new(table!(body_locations, Indexed), segments),
+            group_id: group,
             slot,
             shared,
             fixed,
@@ -111,8 +111,8 @@ impl GroupState {
     }
 
     /// Returns the group number: 0 is the control group, and shard s is s + 1.
-    pub fn group(&self) -> u32 {
-        self.group
+    pub fn group_id(&self) -> u32 {
+        self.group_id
     }
 
     /// Index and term of the last entry that these rows contain.
@@ -121,7 +121,7 @@ impl GroupState {
     }
 
     /// Records the last applied entry. Call this after every entry, including empty ones, and
-    /// before the next [`super::MetadataStore::freeze`].
+    /// before the next [`super::MetadataStore::prepare_flush`].
     pub fn set_applied(&mut self, index: u64, term: u64) {
         debug_assert!(
             index >= self.fixed.applied.0,
@@ -157,7 +157,7 @@ impl GroupState {
     }
 
     /// Returns the location of the entry at `index`, if any of its data is live.
-    pub fn locate(&self, index: u64) -> Option<Location> {
+    pub fn locate_body(&self, index: u64) -> Option<RecordLocation> {
         self.bodies
             .live_bodies
             .get(&index)
@@ -166,25 +166,25 @@ impl GroupState {
 
     /// Records that a byte range of the log entry at `extent.index`, stored at `location`, holds a
     /// live message body. Called for `Effect::BodyKept`.
-    pub fn add_body_extent(&mut self, extent: Extent, location: Location) {
+    pub fn add_body_extent(&mut self, extent: BodyExtent, location: RecordLocation) {
         self.bodies.add_extent(extent, location);
     }
 
     /// Records that a byte range of a log entry no longer holds a live message body. Called for
     /// `Effect::BodyDropped`.
-    pub fn remove_body_extent(&mut self, extent: Extent) {
+    pub fn remove_body_extent(&mut self, extent: BodyExtent) {
         self.bodies.remove_extent(extent);
     }
 
     /// Updates a body's location after a garbage collection copy. Returns `false` if the body was
     /// dropped or moved meanwhile, making the copy garbage.
-    pub fn relocate(&mut self, index: u64, from: Location, to: Location) -> bool {
+    pub fn relocate_body(&mut self, index: u64, from: RecordLocation, to: RecordLocation) -> bool {
         self.changed = true;
         self.bodies.relocate(index, from, to)
     }
 
     /// Returns up to `limit` entries with live bodies, starting at `index`, for garbage collection.
-    pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, Location)> {
+    pub fn live_bodies_from(&self, index: u64, limit: usize) -> Vec<(u64, RecordLocation)> {
         let rows = self.bodies.live_bodies.range(Some(&index), limit);
         rows.into_iter()
             .map(|(index, kept)| (index, kept.location))
@@ -192,36 +192,37 @@ impl GroupState {
     }
 
     /// Returns this group's live data per segment as of the last applied entry. For the durable
-    /// values, see [`super::MetadataStore::segments_live`].
-    pub fn segments(&self) -> &BTreeMap<u64, SegmentLiveData> {
+    /// values, see [`super::MetadataStore::live_data_by_segment`].
+    pub fn live_data_by_segment(&self) -> &BTreeMap<u64, SegmentLiveData> {
         &self.bodies.segments
     }
 
-    /// Returns the first read error. Later reads are unreliable, so the caller must stop the
-    /// replica node without responding to any request. Flushes skip the group.
-    pub fn error(&self) -> Option<StoreError> {
-        self.shared.error()
+    /// Returns the first error from reading this group's stored rows, if any. Later reads are
+    /// unreliable, so the caller must stop the node without responding to any request. Flushes skip
+    /// the group.
+    pub fn read_error(&self) -> Option<StoreError> {
+        self.shared.first_read_error()
     }
 
     /// Returns the estimated memory use in bytes of this group's unflushed changes and cached
-    /// reads. Compare the sum over all groups with [`super::FLUSH_BYTES`].
+    /// reads. Compare the sum over all groups with [`super::FLUSH_THRESHOLD_BYTES`].
     pub fn overlay_bytes(&self) -> usize {
-        self.messages.bytes()
-            + self.items.bytes()
-            + self.recipients.bytes()
-            + self.due.bytes()
-            + self.inflight.bytes()
-            + self.held.bytes()
-            + self.destinations.bytes()
-            + self.finished.bytes()
-            + self.forgets.bytes()
-            + self.uploads.bytes()
-            + self.sessions.bytes()
-            + self.timers.bytes()
-            + self.records.bytes()
-            + self.record_expiries.bytes()
-            + self.config.bytes()
-            + self.bodies.live_bodies.bytes()
+        self.messages.memory_bytes()
+            + self.items.memory_bytes()
+            + self.recipients.memory_bytes()
+            + self.due.memory_bytes()
+            + self.inflight.memory_bytes()
+            + self.held.memory_bytes()
+            + self.destinations.memory_bytes()
+            + self.finished.memory_bytes()
+            + self.forgets.memory_bytes()
+            + self.uploads.memory_bytes()
+            + self.sessions.memory_bytes()
+            + self.timers.memory_bytes()
+            + self.records.memory_bytes()
+            + self.record_expiries.memory_bytes()
+            + self.config.memory_bytes()
+            + self.bodies.live_bodies.memory_bytes()
     }
 
     /// Whether a flush of this group is under way.
@@ -231,8 +232,8 @@ impl GroupState {
 
     /// Freezes the in-memory changes (the overlay) for a flush. Returns `None` if nothing changed
     /// or the group has a read error.
-    pub(super) fn freeze(&mut self) -> Option<FrozenGroup> {
-        if self.shared.error().is_some() {
+    pub(super) fn freeze_for_flush(&mut self) -> Option<FrozenGroupChanges> {
+        if self.shared.first_read_error().is_some() {
             return None;
         }
         if !self.changed {
@@ -241,33 +242,33 @@ impl GroupState {
         }
         let applied = self.fixed.applied.0;
         let layers = [
-            self.messages.freeze(applied),
-            self.items.freeze(applied),
-            self.recipients.freeze(applied),
-            self.due.freeze(applied),
-            self.inflight.freeze(applied),
-            self.held.freeze(applied),
-            self.destinations.freeze(applied),
-            self.finished.freeze(applied),
-            self.forgets.freeze(applied),
-            self.uploads.freeze(applied),
-            self.sessions.freeze(applied),
-            self.timers.freeze(applied),
-            self.records.freeze(applied),
-            self.record_expiries.freeze(applied),
-            self.config.freeze(applied),
-            self.bodies.live_bodies.freeze(applied),
+            self.messages.freeze_for_flush(applied),
+            self.items.freeze_for_flush(applied),
+            self.recipients.freeze_for_flush(applied),
+            self.due.freeze_for_flush(applied),
+            self.inflight.freeze_for_flush(applied),
+            self.held.freeze_for_flush(applied),
+            self.destinations.freeze_for_flush(applied),
+            self.finished.freeze_for_flush(applied),
+            self.forgets.freeze_for_flush(applied),
+            self.uploads.freeze_for_flush(applied),
+            self.sessions.freeze_for_flush(applied),
+            self.timers.freeze_for_flush(applied),
+            self.records.freeze_for_flush(applied),
+            self.record_expiries.freeze_for_flush(applied),
+            self.config.freeze_for_flush(applied),
+            self.bodies.live_bodies.freeze_for_flush(applied),
         ];
         self.shared.clear_new_messages();
         (self.changed, self.flushing) = (false, true);
         let fixed = self.fixed.clone();
         self.fixed.blob_changed = false;
-        Some(FrozenGroup {
-            group: self.group,
+        Some(FrozenGroupChanges {
+            group: self.group_id,
             slot: self.slot,
             fixed,
             layers: layers.into_iter().flatten().collect(),
-            changed_segments: self.bodies.take_changed(),
+            changed_segments: self.bodies.take_changed_segments(),
             segments: self.bodies.segments.clone(),
         })
     }
@@ -293,32 +294,32 @@ impl GroupState {
     }
 
     /// Drops the in-memory changes that were frozen for a flush, once the flush is durable.
-    pub(super) fn drop_frozen(&mut self) {
+    pub(super) fn drop_flushed_changes(&mut self) {
         self.flushing = false;
-        self.messages.drop_frozen();
-        self.items.drop_frozen();
-        self.recipients.drop_frozen();
-        self.due.drop_frozen();
-        self.inflight.drop_frozen();
-        self.held.drop_frozen();
-        self.destinations.drop_frozen();
-        self.finished.drop_frozen();
-        self.forgets.drop_frozen();
-        self.uploads.drop_frozen();
-        self.sessions.drop_frozen();
-        self.timers.drop_frozen();
-        self.records.drop_frozen();
-        self.record_expiries.drop_frozen();
-        self.config.drop_frozen();
-        self.bodies.live_bodies.drop_frozen();
+        self.messages.drop_flushed_changes();
+        self.items.drop_flushed_changes();
+        self.recipients.drop_flushed_changes();
+        self.due.drop_flushed_changes();
+        self.inflight.drop_flushed_changes();
+        self.held.drop_flushed_changes();
+        self.destinations.drop_flushed_changes();
+        self.finished.drop_flushed_changes();
+        self.forgets.drop_flushed_changes();
+        self.uploads.drop_flushed_changes();
+        self.sessions.drop_flushed_changes();
+        self.timers.drop_flushed_changes();
+        self.records.drop_flushed_changes();
+        self.record_expiries.drop_flushed_changes();
+        self.config.drop_flushed_changes();
+        self.bodies.live_bodies.drop_flushed_changes();
     }
 }
 
 impl Rows for GroupState {
-    fn shard(&self) -> ShardState {
+    fn shard_state(&self) -> ShardState {
         self.fixed.shard
     }
-    fn set_shard(&mut self, state: ShardState) {
+    fn set_shard_state(&mut self, state: ShardState) {
         self.fixed.shard = state;
         self.changed = true;
     }
@@ -331,25 +332,25 @@ impl Rows for GroupState {
     fn recipients(&mut self) -> &mut dyn Table<RecipientId, Recipient> {
         &mut self.recipients
     }
-    fn due(&mut self) -> &mut dyn Table<DueKey, ()> {
+    fn due_index(&mut self) -> &mut dyn Table<DueIndexKey, ()> {
         &mut self.due
     }
-    fn inflight(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), InFlight> {
+    fn leased_index(&mut self) -> &mut dyn Table<(LeaseSessionId, ItemId), LeasedItemRow> {
         &mut self.inflight
     }
-    fn held(&mut self) -> &mut dyn Table<ItemId, ()> {
+    fn held_index(&mut self) -> &mut dyn Table<ItemId, ()> {
         &mut self.held
     }
-    fn destinations(&mut self) -> &mut dyn Table<Destination, DestinationCounts> {
+    fn destination_counts(&mut self) -> &mut dyn Table<Destination, DestinationItemCounts> {
         &mut self.destinations
     }
-    fn finished(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
+    fn dedupe_records(&mut self) -> &mut dyn Table<Ulid, DedupeRecord> {
         &mut self.finished
     }
     fn dedupe_expiries(&mut self) -> &mut dyn Table<DedupeExpiryKey, ()> {
         &mut self.forgets
     }
-    fn uploads(&mut self) -> &mut dyn Table<Ulid, Upload> {
+    fn uploads(&mut self) -> &mut dyn Table<Ulid, ChunkedUpload> {
         &mut self.uploads
     }
     fn sessions(&mut self) -> &mut dyn Table<LeaseSessionId, LeaseSession> {

@@ -12,36 +12,39 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use fjall::{Database, OwnedWriteBatch, PersistMode};
-use queue::control::group_of;
-use wal::Location;
+use queue::control::raft_group_of_replica;
+use wal::RecordLocation;
 
 use super::bodies::{LiveBody, SegmentLiveData};
-use super::codec::{self, put_number};
+use super::codec::{self, put_varint};
 use super::key;
 use super::keyspaces::Keyspaces;
-use super::store::read_applied;
+use super::store::decode_index_and_term;
 use super::store::{
-    FIXED_APPLIED, FIXED_GARBAGE, FIXED_INSTALLED, FIXED_REPLICA, FIXED_SLOT, fixed_key,
+    KEY_TAG_APPLIED_INDEX, KEY_TAG_GARBAGE_MARKER, KEY_TAG_INSTALLED_SNAPSHOT,
+    KEY_TAG_REPLICA_MARKER, KEY_TAG_ROW_PREFIX, parse_group_scalar_key,
 };
 use super::{MetadataStore, StoreError};
 
-/// Bytes of rows per batch. Blocks other writers for a few milliseconds.
-const BATCH_BYTES: usize = 1 << 20;
+/// Bytes of imported snapshot rows per write batch. One batch blocks other writers for a few
+/// milliseconds.
+const IMPORT_BATCH_BYTES: usize = 1 << 20;
 
 /// Number of obsolete rows deleted per write batch.
 const DELETE_BATCH_ROWS: usize = 2048;
 
 /// Bit that is set in each key prefix (slot) allocated for a snapshot import. Keeps these distinct
 /// from initial key prefixes, which are replica numbers (see [`queue::control::log_group`]).
-const SNAPSHOT_SLOT_FLAG: u32 = 1 << 31;
+const SNAPSHOT_KEY_PREFIX_FLAG: u32 = 1 << 31;
 
 /// Bit position of the epoch in a key prefix (slot) allocated for a snapshot import. The epoch
 /// counts the group's snapshots across all its replicas on this node. The low 16 bits hold the
 /// group number.
-const EPOCH_SHIFT: u32 = 16;
+const KEY_PREFIX_EPOCH_SHIFT: u32 = 16;
 
-/// Largest snapshot epoch in a key prefix, also used as its bit mask. See [`EPOCH_SHIFT`].
-const EPOCH_MAX: u32 = 0x7fff;
+/// Largest snapshot epoch in a key prefix, also used as its bit mask. See
+/// [`KEY_PREFIX_EPOCH_SHIFT`].
+const KEY_PREFIX_EPOCH_MAX: u32 = 0x7fff;
 
 /// Starts snapshot imports. Usable from any thread.
 #[derive(Clone)]
@@ -50,8 +53,8 @@ pub struct SnapshotImporter {
     keyspaces: Keyspaces,
 }
 
-/// A snapshot import in progress. If it is dropped without [`SnapshotImport::switch`], it leaves
-/// garbage rows that the next [`StaleRowCleaner`] run deletes.
+/// A snapshot import in progress. If it is dropped without [`SnapshotImport::replace_group_rows`],
+/// it leaves garbage rows that the next [`StaleRowCleaner`] run deletes.
 pub struct SnapshotImport {
     importer: SnapshotImporter,
     group: u32,
@@ -76,7 +79,7 @@ pub struct CompletedImport {
 
 impl CompletedImport {
     /// Returns the log ID of the replica that now owns the rows.
-    pub fn replica(&self) -> u32 {
+    pub fn replica_id(&self) -> u32 {
         self.group
     }
 }
@@ -86,15 +89,15 @@ impl CompletedImport {
 pub struct StaleRowCleaner {
     importer: SnapshotImporter,
     stop: Arc<AtomicBool>,
-    /// Keys of the garbage markers.
+    /// Keys of the markers that flag key prefixes whose rows are obsolete.
     garbage_markers: Vec<fjall::UserKey>,
 }
 
 impl MetadataStore {
     /// Returns a handle for starting snapshot imports.
-    pub fn importer(&self) -> SnapshotImporter {
+    pub fn snapshot_importer(&self) -> SnapshotImporter {
         SnapshotImporter {
-            database: self.open_database.clone(),
+            database: self.database.clone(),
             keyspaces: self.keyspaces.clone(),
         }
     }
@@ -105,14 +108,17 @@ impl MetadataStore {
     /// # Errors
     /// [`StoreError`] if the value cannot be read.
     pub fn installed_snapshot(&self, group: u32) -> Result<Option<(u64, u64)>, StoreError> {
-        let key = tagged_key(group, FIXED_INSTALLED);
+        let key = tagged_key(group, KEY_TAG_INSTALLED_SNAPSHOT);
         let value = self
             .keyspaces
             .fixed
             .get(&key)
             .map_err(StoreError::from_fjall)?;
         value
-            .map(|v| read_applied(&v).ok_or_else(|| StoreError::unreadable("fixed", group, &key)))
+            .map(|v| {
+                decode_index_and_term(&v)
+                    .ok_or_else(|| StoreError::unreadable_row("fixed", group, &key))
+            })
             .transpose()
     }
 }
@@ -122,7 +128,11 @@ fn tagged_key(group: u32, tag: u8) -> Vec<u8> {
 }
 
 fn garbage_marker_key(group: u32, slot: u32) -> Vec<u8> {
-    [&tagged_key(group, FIXED_GARBAGE)[..], &slot.to_be_bytes()].concat()
+    [
+        &tagged_key(group, KEY_TAG_GARBAGE_MARKER)[..],
+        &slot.to_be_bytes(),
+    ]
+    .concat()
 }
 
 impl SnapshotImporter {
@@ -135,32 +145,37 @@ impl SnapshotImporter {
         let table = &self.keyspaces.fixed;
         let mut old = group;
         let mut highest = 0;
-        // Removed replicas of the same group may still have rows.
+        // Scan the key prefixes of all replicas of this group, because removed replicas may still
+        // have rows.
         for guard in table.iter() {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-            let Some((of, tag)) = fixed_key(&key) else {
+            let Some((of, tag)) = parse_group_scalar_key(&key) else {
                 continue;
             };
             let slot = match tag {
-                _ if group_of(of) != group_of(group) => continue,
-                FIXED_SLOT => value.first_chunk(),
-                FIXED_GARBAGE => key[5..].first_chunk(),
+                _ if raft_group_of_replica(of) != raft_group_of_replica(group) => continue,
+                KEY_TAG_ROW_PREFIX => value.first_chunk(),
+                KEY_TAG_GARBAGE_MARKER => key[5..].first_chunk(),
                 _ => continue,
             };
             let slot = slot.map(|slot| u32::from_be_bytes(*slot));
-            let slot = slot.ok_or_else(|| StoreError::unreadable("fixed", of, &key))?;
-            if (of, tag) == (group, FIXED_SLOT) {
+            let slot = slot.ok_or_else(|| StoreError::unreadable_row("fixed", of, &key))?;
+            if (of, tag) == (group, KEY_TAG_ROW_PREFIX) {
                 old = slot;
             }
-            if slot & SNAPSHOT_SLOT_FLAG != 0 {
-                highest = highest.max(slot >> EPOCH_SHIFT & EPOCH_MAX);
+            if slot & SNAPSHOT_KEY_PREFIX_FLAG != 0 {
+                highest = highest.max(slot >> KEY_PREFIX_EPOCH_SHIFT & KEY_PREFIX_EPOCH_MAX);
             }
         }
         // The epoch wraps after 32,767 snapshots of one group on one disk. Rows under the old key
         // prefixes are deleted long before then.
-        let epoch = (highest + 1) & EPOCH_MAX;
-        let new = SNAPSHOT_SLOT_FLAG | epoch.max(1) << EPOCH_SHIFT | group_of(group);
-        let mut batch = self.batch().durability(Some(PersistMode::SyncAll));
+        let epoch = (highest + 1) & KEY_PREFIX_EPOCH_MAX;
+        let new = SNAPSHOT_KEY_PREFIX_FLAG
+            | epoch.max(1) << KEY_PREFIX_EPOCH_SHIFT
+            | raft_group_of_replica(group);
+        let mut batch = self
+            .new_write_batch()
+            .durability(Some(PersistMode::SyncAll));
         batch.insert(table, garbage_marker_key(group, new), []);
         batch.commit().map_err(StoreError::from_fjall)?;
         Ok(SnapshotImport {
@@ -168,29 +183,29 @@ impl SnapshotImporter {
             group,
             old_prefix: old,
             new_prefix: new,
-            batch: self.batch(),
+            batch: self.new_write_batch(),
             batch_bytes: 0,
             fixed: Vec::new(),
             segments: BTreeMap::new(),
         })
     }
 
-    fn batch(&self) -> OwnedWriteBatch {
+    fn new_write_batch(&self) -> OwnedWriteBatch {
         self.database.batch()
     }
 }
 
 impl SnapshotImport {
-    /// Adds a replicated row from [`super::SnapshotExport::rows`].
+    /// Adds a replicated row from [`super::SnapshotExport::for_each_row`].
     ///
     /// # Errors
     /// [`StoreError`], including [`StoreError::Fatal`] for an unknown table.
-    pub fn row(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+    pub fn add_row(&mut self, table: u8, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         if table == 0 {
             self.fixed.push((key.to_vec(), value.to_vec()));
             return Ok(());
         }
-        let tables = self.importer.keyspaces.replicated();
+        let tables = self.importer.keyspaces.replicated_tables();
         let Some((_, keyspace)) = tables.iter().find(|(number, _)| *number == table) else {
             return Err(StoreError::Fatal(format!(
                 "a snapshot of group {} has rows of table {table}, which this program does not know: run the version \
@@ -208,12 +223,12 @@ impl SnapshotImport {
     ///
     /// # Errors
     /// [`StoreError`].
-    pub fn body(
+    pub fn add_body(
         &mut self,
         index: u64,
         extents: u32,
         bytes: u64,
-        location: Location,
+        location: RecordLocation,
     ) -> Result<(), StoreError> {
         let live = self.segments.entry(location.segment).or_default();
         live.count += 1;
@@ -224,7 +239,7 @@ impl SnapshotImport {
             extents,
             bytes,
         });
-        let key = key::prefixed(self.new_prefix, &index);
+        let key = key::encode_with_prefix(self.new_prefix, &index);
         self.batch_bytes += key.len() + row.len();
         self.batch
             .insert(&self.importer.keyspaces.body_locations, key, row);
@@ -232,16 +247,17 @@ impl SnapshotImport {
     }
 
     fn commit_if_batch_full(&mut self) -> Result<(), StoreError> {
-        if self.batch_bytes < BATCH_BYTES {
+        if self.batch_bytes < IMPORT_BATCH_BYTES {
             return Ok(());
         }
-        self.commit()
+        self.commit_batch()
     }
 
-    /// Commits the batch without syncing. Staged rows need not be durable before the switch.
-    fn commit(&mut self) -> Result<(), StoreError> {
+    /// Commits the current batch of imported rows without syncing. They need not be durable until
+    /// they replace the group's rows.
+    fn commit_batch(&mut self) -> Result<(), StoreError> {
         self.batch_bytes = 0;
-        let batch = std::mem::replace(&mut self.batch, self.importer.batch());
+        let batch = std::mem::replace(&mut self.batch, self.importer.new_write_batch());
         batch.commit().map_err(StoreError::from_fjall)
     }
 
@@ -251,9 +267,15 @@ impl SnapshotImport {
     /// # Errors
     /// [`StoreError`], including [`StoreError::Fatal`] if the imported applied index differs. In
     /// that case nothing changes.
-    pub fn switch(mut self, applied: (u64, u64)) -> Result<CompletedImport, StoreError> {
-        let imported_applied = self.fixed.iter().find(|(key, _)| key == &[FIXED_APPLIED]);
-        let imported_applied = imported_applied.and_then(|(_, value)| read_applied(value));
+    pub fn replace_group_rows(
+        mut self,
+        applied: (u64, u64),
+    ) -> Result<CompletedImport, StoreError> {
+        let imported_applied = self
+            .fixed
+            .iter()
+            .find(|(key, _)| key == &[KEY_TAG_APPLIED_INDEX]);
+        let imported_applied = imported_applied.and_then(|(_, value)| decode_index_and_term(value));
         if imported_applied != Some(applied) {
             return Err(StoreError::Fatal(format!(
                 "the snapshot of group {} calls itself one of entry {applied:?}, its rows are of {imported_applied:?}",
@@ -261,26 +283,34 @@ impl SnapshotImport {
             )));
         }
         for (segment, live) in &self.segments {
-            let key = key::prefixed(self.new_prefix, segment);
+            let key = key::encode_with_prefix(self.new_prefix, segment);
             self.batch
                 .insert(&self.importer.keyspaces.segments, key, codec::encode(live));
         }
-        self.commit()?;
+        self.commit_batch()?;
         // The rows must be durable before the batch that makes them visible.
         let persisted = self.importer.database.persist(PersistMode::SyncAll);
         persisted.map_err(StoreError::from_fjall)?;
         let table = self.importer.keyspaces.fixed.clone();
-        let mut batch = self.importer.batch().durability(Some(PersistMode::SyncAll));
+        let mut batch = self
+            .importer
+            .new_write_batch()
+            .durability(Some(PersistMode::SyncAll));
         let prefix = self.group.to_be_bytes();
         let new = |(key, value)| ([&prefix[..], key].concat(), value);
         let new: BTreeMap<Vec<u8>, &Vec<u8>> =
             self.fixed.iter().map(|(k, v)| new((&k[..], v))).collect();
         for guard in table.prefix(prefix) {
             let key = guard.key().map_err(StoreError::from_fjall)?;
-            let local = [FIXED_GARBAGE, FIXED_SLOT, FIXED_INSTALLED, FIXED_REPLICA];
+            let local = [
+                KEY_TAG_GARBAGE_MARKER,
+                KEY_TAG_ROW_PREFIX,
+                KEY_TAG_INSTALLED_SNAPSHOT,
+                KEY_TAG_REPLICA_MARKER,
+            ];
             // Do not remove keys that are inserted below, because a key may appear only once in a
             // batch.
-            let stays = fixed_key(&key).is_some_and(|(_, tag)| local.contains(&tag));
+            let stays = parse_group_scalar_key(&key).is_some_and(|(_, tag)| local.contains(&tag));
             if !stays && !new.contains_key(&key[..]) {
                 batch.remove(&table, key);
             }
@@ -289,11 +319,15 @@ impl SnapshotImport {
             batch.insert(&table, key, &value[..]);
         }
         let mut installed = Vec::new();
-        put_number(&mut installed, applied.0);
-        put_number(&mut installed, applied.1);
-        batch.insert(&table, tagged_key(self.group, FIXED_INSTALLED), installed);
+        put_varint(&mut installed, applied.0);
+        put_varint(&mut installed, applied.1);
+        batch.insert(
+            &table,
+            tagged_key(self.group, KEY_TAG_INSTALLED_SNAPSHOT),
+            installed,
+        );
         let slot = self.new_prefix.to_be_bytes();
-        batch.insert(&table, tagged_key(self.group, FIXED_SLOT), slot);
+        batch.insert(&table, tagged_key(self.group, KEY_TAG_ROW_PREFIX), slot);
         batch.remove(&table, garbage_marker_key(self.group, self.new_prefix));
         batch.insert(&table, garbage_marker_key(self.group, self.old_prefix), []);
         batch.commit().map_err(StoreError::from_fjall)?;
@@ -307,8 +341,8 @@ impl SnapshotImport {
 }
 
 impl StaleRowCleaner {
-    /// Creates a cleaner for the current garbage. No import may be in progress. `stop` cancels it
-    /// between batches.
+    /// Creates a cleaner for the rows that are currently marked as obsolete. No snapshot import may
+    /// be in progress. Setting `stop` cancels the cleaner between batches.
     ///
     /// # Errors
     /// [`StoreError`].
@@ -316,11 +350,11 @@ impl StaleRowCleaner {
         store: &MetadataStore,
         stop: Arc<AtomicBool>,
     ) -> Result<StaleRowCleaner, StoreError> {
-        let of = store.importer();
+        let of = store.snapshot_importer();
         let mut marks = Vec::new();
         for guard in of.keyspaces.fixed.iter() {
             let key = guard.key().map_err(StoreError::from_fjall)?;
-            if let Some((_, FIXED_GARBAGE)) = fixed_key(&key) {
+            if let Some((_, KEY_TAG_GARBAGE_MARKER)) = parse_group_scalar_key(&key) {
                 marks.push(key);
             }
         }
@@ -331,8 +365,8 @@ impl StaleRowCleaner {
         })
     }
 
-    /// Removes the garbage in small batches. Imports may start concurrently, since they use other
-    /// slots.
+    /// Deletes the obsolete rows in small batches. Snapshot imports may start concurrently, since
+    /// they use other key prefixes.
     ///
     /// # Errors
     /// [`StoreError`], after which the store is unusable.
@@ -340,26 +374,26 @@ impl StaleRowCleaner {
         let fixed = &self.importer.keyspaces.fixed;
         for mark in &self.garbage_markers {
             let Some(slot) = mark[5..].first_chunk::<4>() else {
-                return Err(StoreError::unreadable("fixed", 0, mark));
+                return Err(StoreError::unreadable_row("fixed", 0, mark));
             };
-            if !self.remove(*slot)? {
+            if !self.remove_rows_with_prefix(*slot)? {
                 return Ok(());
             }
-            let mut batch = self.importer.batch();
+            let mut batch = self.importer.new_write_batch();
             batch.remove(fixed, mark.clone());
             batch.commit().map_err(StoreError::from_fjall)?;
         }
         Ok(())
     }
 
-    fn remove(&self, slot: [u8; 4]) -> Result<bool, StoreError> {
+    fn remove_rows_with_prefix(&self, slot: [u8; 4]) -> Result<bool, StoreError> {
         let keyspaces = &self.importer.keyspaces;
-        let replicated = keyspaces.replicated().map(|(_, table)| table);
+        let replicated = keyspaces.replicated_tables().map(|(_, table)| table);
         let local = [&keyspaces.body_locations, &keyspaces.segments];
         for table in replicated.into_iter().chain(local) {
             let mut from = slot.to_vec();
             loop {
-                let mut batch = self.importer.batch();
+                let mut batch = self.importer.new_write_batch();
                 // Resume after the last batch, to avoid rescanning its tombstones.
                 let end = (u32::from_be_bytes(slot) + 1).to_be_bytes().to_vec();
                 for guard in table.range(from.clone()..end).take(DELETE_BATCH_ROWS) {

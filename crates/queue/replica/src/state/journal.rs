@@ -2,7 +2,7 @@
 //!
 //! fjall silently drops a truncated or unparsable batch and everything after it, in any journal. It
 //! refuses to open if a batch parses but has the wrong content (a lost page inside a value).
-//! [`check`] therefore reads the journals first.
+//! [`check_all_journals`] therefore reads the journals first.
 //!
 //! An inactive journal was fully synced when the next one began. In the active journal, a flush is
 //! one batch that starts with its applied index and is synced before anything else is written.
@@ -20,15 +20,15 @@ use wal::{Disk as _, RealDisk};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::StoreError;
-use super::store::FIXED_APPLIED;
+use super::store::KEY_TAG_APPLIED_INDEX;
 
 /// Ends each batch in fjall's journal format 3.
-const TRAILER: &[u8] = b"FJL\x03";
+const BATCH_TRAILER: &[u8] = b"FJL\x03";
 
-const START: u8 = 1;
-const ITEM: u8 = 2;
-const END: u8 = 3;
-const CLEAR: u8 = 4;
+const TAG_BATCH_START: u8 = 1;
+const TAG_ITEM: u8 = 2;
+const TAG_BATCH_END: u8 = 3;
+const TAG_CLEAR_KEYSPACE: u8 = 4;
 
 /// Unit of the `stat` block count in bytes. POSIX leaves it unspecified; Linux uses 512 on every
 /// file system.
@@ -60,11 +60,11 @@ pub(super) enum JournalError {
 ///
 /// # Errors
 /// The outer error means a file could not be read.
-pub(super) fn check(dir: &Path) -> Result<Result<(), JournalError>, StoreError> {
+pub(super) fn check_all_journals(dir: &Path) -> Result<Result<(), JournalError>, StoreError> {
     let mut next = 0;
-    let journals = journals(dir)?;
+    let journals = list_journal_files(dir)?;
     for (number, path) in &journals {
-        let bytes = fs::read(path).map_err(|error| StoreError::io("reading", path, &error))?;
+        let bytes = fs::read(path).map_err(|error| StoreError::from_io("reading", path, &error))?;
         let active = journals.last_key_value().map(|(last, _)| last) == Some(number);
         if let Err(reason) = check_journal(&bytes, active, &mut next) {
             return Ok(Err(JournalError::InFile {
@@ -86,7 +86,7 @@ pub(super) fn check_journal(
     while let Some(tag) = bytes.get(at) {
         let rest = &bytes[at..];
         let length = match classify_batch(rest) {
-            BatchStatus::Whole(length) if *tag == START => length,
+            BatchStatus::Whole(length) if *tag == TAG_BATCH_START => length,
             _ if rest.iter().all(|byte| *byte == 0) => return Ok(()),
             _ if active && may_be_torn(rest) => return Ok(()),
             _ => return Err(JournalError::DurableBatchDamaged { at }),
@@ -111,15 +111,15 @@ pub(super) fn check_journal(
 /// Returns whether the invalid batch at the start of `bytes`, in the active journal, may be a torn
 /// write. It cannot be one if later valid batches prove that it was synced.
 fn may_be_torn(bytes: &[u8]) -> bool {
-    let mut synced = is_flush(bytes);
+    let mut synced = is_state_flush_batch(bytes);
     let mut at = 1;
     while at < bytes.len() {
         // Most of a journal is preallocated space, so check the tag first.
-        let found = (bytes[at] == START).then(|| classify_batch(&bytes[at..]));
+        let found = (bytes[at] == TAG_BATCH_START).then(|| classify_batch(&bytes[at..]));
         match found {
             Some(BatchStatus::Whole(_)) if synced => return false,
             Some(BatchStatus::Whole(length)) => {
-                synced = is_flush(&bytes[at..at + length]);
+                synced = is_state_flush_batch(&bytes[at..at + length]);
                 at += length;
             }
             _ => at += 1,
@@ -128,14 +128,17 @@ fn may_be_torn(bytes: &[u8]) -> bool {
     true
 }
 
-/// Returns whether the batch starts with an applied index, as flushes and snapshot switches do.
-fn is_flush(batch: &[u8]) -> bool {
-    let item = batch.get(START_LENGTH..).unwrap_or_default();
-    let key = item.get(ITEM_LENGTH..ITEM_LENGTH + FIXED_KEY_LENGTH);
+/// Returns whether a journal batch starts with an applied index. State flushes do, and so do the
+/// batches that activate an imported snapshot.
+fn is_state_flush_batch(batch: &[u8]) -> bool {
+    let item = batch.get(BATCH_HEADER_BYTES..).unwrap_or_default();
+    let key = item.get(ITEM_HEADER_BYTES..ITEM_HEADER_BYTES + FIXED_KEY_LENGTH);
     let length = item.get(11..).and_then(<[u8]>::first_chunk);
     let fits =
         length.is_some_and(|length| usize::from(u16::from_le_bytes(*length)) == FIXED_KEY_LENGTH);
-    item.first() == Some(&ITEM) && fits && key.is_some_and(|key| key[4] == FIXED_APPLIED)
+    item.first() == Some(&TAG_ITEM)
+        && fits
+        && key.is_some_and(|key| key[4] == KEY_TAG_APPLIED_INDEX)
 }
 
 /// The journal file that was truncated and the number of bytes removed.
@@ -153,10 +156,10 @@ pub(super) struct JournalTruncation {
 pub(super) fn truncate_torn_batch(
     dir: &Path,
 ) -> Result<Result<JournalTruncation, JournalError>, StoreError> {
-    let Some((_, path)) = journals(dir)?.pop_last() else {
+    let Some((_, path)) = list_journal_files(dir)?.pop_last() else {
         return Ok(Err(JournalError::NoJournal));
     };
-    let bytes = fs::read(&path).map_err(|error| StoreError::io("reading", &path, &error))?;
+    let bytes = fs::read(&path).map_err(|error| StoreError::from_io("reading", &path, &error))?;
     let whole = match valid_prefix_len(&bytes) {
         Ok(whole) => whole,
         Err(reason) => {
@@ -171,7 +174,7 @@ pub(super) fn truncate_torn_batch(
         file.set_len(whole as u64)?;
         file.sync_all()
     });
-    cut.map_err(|error| StoreError::io("cutting", &path, &error))?;
+    cut.map_err(|error| StoreError::from_io("cutting", &path, &error))?;
     Ok(Ok(JournalTruncation {
         path,
         bytes: (bytes.len() - whole) as u64,
@@ -184,7 +187,7 @@ pub(super) fn truncate_torn_batch(
 /// # Errors
 /// Fails if the directory cannot be read.
 pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
-    let failed = |error| StoreError::io("listing", dir, &error);
+    let failed = |error| StoreError::from_io("listing", dir, &error);
     let mut blocks = 0;
     for entry in fs::read_dir(dir).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -202,7 +205,7 @@ pub(super) fn allocated_bytes(dir: &Path) -> Result<u64, StoreError> {
 /// # Errors
 /// Fails if a file cannot be opened or synced.
 pub(super) fn sync_and_drop_caches(dir: &Path) -> Result<(), StoreError> {
-    let failed = |path: &Path, error| StoreError::io("reading afresh", path, &error);
+    let failed = |path: &Path, error| StoreError::from_io("reading afresh", path, &error);
     for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
         let entry = entry.map_err(|error| failed(dir, error))?;
         let path = entry.path();
@@ -222,8 +225,8 @@ pub(super) fn sync_and_drop_caches(dir: &Path) -> Result<(), StoreError> {
 }
 
 /// Returns the journal files by number. The highest is the active one.
-fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
-    let failed = |error| StoreError::io("listing", dir, &error);
+fn list_journal_files(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
+    let failed = |error| StoreError::from_io("listing", dir, &error);
     let mut journals = BTreeMap::new();
     for entry in fs::read_dir(dir).map_err(failed)? {
         let path = entry.map_err(failed)?.path();
@@ -237,11 +240,11 @@ fn journals(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, StoreError> {
     Ok(journals)
 }
 
-/// Returns the length of the valid prefix of a journal that passed [`check`]. Fails if no batch is
-/// torn.
+/// Returns the length of the valid prefix of a journal that passed [`check_all_journals`]. Fails if
+/// no batch is torn.
 fn valid_prefix_len(bytes: &[u8]) -> Result<usize, JournalError> {
     let mut whole = 0;
-    while bytes.get(whole) == Some(&START) {
+    while bytes.get(whole) == Some(&TAG_BATCH_START) {
         match classify_batch(&bytes[whole..]) {
             BatchStatus::Whole(length) => whole += length,
             BatchStatus::Broken | BatchStatus::Torn => return Ok(whole),
@@ -262,7 +265,7 @@ pub(super) fn batch_offsets(bytes: &[u8]) -> Vec<usize> {
 }
 
 enum BatchStatus {
-    /// A valid batch, with its length.
+    /// A valid journal batch, with its length in bytes.
     Whole(usize),
     /// The batch has an end marker but its content is corrupt.
     Broken,
@@ -278,17 +281,17 @@ fn classify_batch(bytes: &[u8]) -> BatchStatus {
 /// Parses one batch. Returns `None` if it is incomplete.
 fn parse_batch(bytes: &[u8]) -> Option<BatchStatus> {
     let count = u32::from_le_bytes(*bytes.get(1..)?.first_chunk()?);
-    let (mut at, mut seen) = (START_LENGTH, 0_u32);
+    let (mut at, mut seen) = (BATCH_HEADER_BYTES, 0_u32);
     loop {
         let rest = bytes.get(at..)?;
         match *rest.first()? {
-            ITEM => at += item_length(rest)?,
-            CLEAR => at += CLEAR_LENGTH,
-            END => {
+            TAG_ITEM => at += item_length(rest)?,
+            TAG_CLEAR_KEYSPACE => at += CLEAR_ENTRY_BYTES,
+            TAG_BATCH_END => {
                 let checksum = u64::from_le_bytes(*rest.get(1..)?.first_chunk()?);
-                let length = at + 1 + 8 + TRAILER.len();
-                let right = rest.get(9..)?.starts_with(TRAILER) && seen == count;
-                let items = &bytes[START_LENGTH..at];
+                let length = at + 1 + 8 + BATCH_TRAILER.len();
+                let right = rest.get(9..)?.starts_with(BATCH_TRAILER) && seen == count;
+                let items = &bytes[BATCH_HEADER_BYTES..at];
                 let whole = right && xxh3_64(items) == checksum;
                 return Some(if whole {
                     BatchStatus::Whole(length)
@@ -303,21 +306,22 @@ fn parse_batch(bytes: &[u8]) -> Option<BatchStatus> {
 }
 
 /// Length of a batch header: tag, entry count and sequence number.
-const START_LENGTH: usize = 1 + 4 + 8;
+const BATCH_HEADER_BYTES: usize = 1 + 4 + 8;
 
-/// Length of a clear entry: tag and keyspace.
-const CLEAR_LENGTH: usize = 1 + 8;
+/// Length in bytes of a journal entry that clears a keyspace: tag and keyspace ID.
+const CLEAR_ENTRY_BYTES: usize = 1 + 8;
 
 /// Length in bytes of a key in the `fixed` table of per-group values: group number and tag.
 const FIXED_KEY_LENGTH: usize = 4 + 1;
 
 /// Length of an item header: tag, kind, compression, keyspace, key length, value length and stored
 /// value length.
-const ITEM_LENGTH: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
+const ITEM_HEADER_BYTES: usize = 1 + 1 + 1 + 8 + 2 + 4 + 4;
 
-/// Returns an item's total length, including its key and value.
+/// Returns the total length in bytes of the journal item at the start of `bytes`, including its key
+/// and value.
 fn item_length(bytes: &[u8]) -> Option<usize> {
     let key = u16::from_le_bytes(*bytes.get(11..)?.first_chunk()?);
     let value = u32::from_le_bytes(*bytes.get(17..)?.first_chunk()?);
-    Some(ITEM_LENGTH + usize::from(key) + usize::try_from(value).ok()?)
+    Some(ITEM_HEADER_BYTES + usize::from(key) + usize::try_from(value).ok()?)
 }

@@ -1,31 +1,33 @@
 //! Order-preserving on-disk key encoding.
 
 use message::{Destination, Ulid};
-use queue::{DedupeExpiryKey, DueKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp};
+use queue::{
+    DedupeExpiryKey, DueIndexKey, ItemId, LeaseSessionId, RecipientId, TimerKey, Timestamp,
+};
 
-use super::codec::Reader;
+use super::codec::ByteReader;
 use super::config::ConfigKey;
 use crate::wire::log::intern;
 
-/// A key of a table.
+/// A key of a metadata store table, with an order-preserving encoding.
 pub(super) trait Key: Ord + Clone + Send + Sync {
     /// Appends the encoded key to `out`.
     fn write(&self, out: &mut Vec<u8>);
     /// Decodes a key, consuming all of `from`.
-    fn read(from: &mut Reader<'_>) -> Option<Self>;
+    fn read(from: &mut ByteReader<'_>) -> Option<Self>;
     /// Returns the message that owns the row, for tables whose rows exist only while their message
     /// does.
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         None
     }
     /// Returns the Raft index, for the body location table, which is keyed by it.
-    fn index(&self) -> Option<u64> {
+    fn log_index(&self) -> Option<u64> {
         None
     }
 }
 
 /// Encodes a key with the group's prefix.
-pub(super) fn prefixed(group: u32, key: &impl Key) -> Vec<u8> {
+pub(super) fn encode_with_prefix(group: u32, key: &impl Key) -> Vec<u8> {
     let mut out = Vec::with_capacity(96);
     out.extend_from_slice(&group.to_be_bytes());
     key.write(&mut out);
@@ -34,23 +36,23 @@ pub(super) fn prefixed(group: u32, key: &impl Key) -> Vec<u8> {
 
 /// Decodes a key, skipping the group prefix.
 pub(super) fn parse<K: Key>(bytes: &[u8]) -> Option<K> {
-    let mut from = Reader(bytes.get(4..)?);
+    let mut from = ByteReader(bytes.get(4..)?);
     let key = K::read(&mut from)?;
     from.0.is_empty().then_some(key)
 }
 
-fn number(from: &mut Reader<'_>) -> Option<u64> {
-    from.fixed().map(u64::from_be_bytes)
+fn read_be_u64(from: &mut ByteReader<'_>) -> Option<u64> {
+    from.read_array().map(u64::from_be_bytes)
 }
 
 impl Key for u64 {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.to_be_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<u64> {
-        number(from)
+    fn read(from: &mut ByteReader<'_>) -> Option<u64> {
+        read_be_u64(from)
     }
-    fn index(&self) -> Option<u64> {
+    fn log_index(&self) -> Option<u64> {
         Some(*self)
     }
 }
@@ -62,11 +64,11 @@ impl Key for ConfigKey {
         out.push(0);
         out.extend_from_slice(&self.part.to_be_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<ConfigKey> {
+    fn read(from: &mut ByteReader<'_>) -> Option<ConfigKey> {
         Some(ConfigKey {
-            kind: from.byte()?,
-            name: from.until_nul()?.into(),
-            part: from.fixed().map(u16::from_be_bytes)?,
+            kind: from.read_byte()?,
+            name: from.read_str_until_nul()?.into(),
+            part: from.read_array().map(u16::from_be_bytes)?,
         })
     }
 }
@@ -75,10 +77,10 @@ impl Key for Ulid {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.to_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<Ulid> {
-        from.fixed().map(Ulid::from_bytes)
+    fn read(from: &mut ByteReader<'_>) -> Option<Ulid> {
+        from.read_array().map(Ulid::from_bytes)
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(*self)
     }
 }
@@ -88,13 +90,13 @@ impl Key for ItemId {
         self.message.write(out);
         out.extend_from_slice(&self.number.to_be_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<ItemId> {
+    fn read(from: &mut ByteReader<'_>) -> Option<ItemId> {
         Some(ItemId {
             message: Ulid::read(from)?,
-            number: from.fixed().map(u32::from_be_bytes)?,
+            number: from.read_array().map(u32::from_be_bytes)?,
         })
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(self.message)
     }
 }
@@ -104,20 +106,20 @@ impl Key for RecipientId {
         self.item.write(out);
         out.extend_from_slice(&self.number.to_be_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<RecipientId> {
+    fn read(from: &mut ByteReader<'_>) -> Option<RecipientId> {
         Some(RecipientId {
             item: ItemId::read(from)?,
-            number: from.fixed().map(u32::from_be_bytes)?,
+            number: from.read_array().map(u32::from_be_bytes)?,
         })
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(self.item.message)
     }
 }
 
 /// Request validation ensures that the class and destination contain no NUL. Each is therefore
 /// NUL-terminated, and shorter strings sort first.
-impl Key for DueKey {
+impl Key for DueIndexKey {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.minute.to_be_bytes());
         for text in [&*self.class, self.destination.as_str()] {
@@ -128,17 +130,17 @@ impl Key for DueKey {
         out.extend_from_slice(&self.due.0.to_be_bytes());
         self.item.write(out);
     }
-    fn read(from: &mut Reader<'_>) -> Option<DueKey> {
-        Some(DueKey {
-            minute: number(from)?,
-            class: intern::text(from.until_nul()?),
-            destination: intern::destination(from.until_nul()?),
-            rank: (from.byte()? ^ 0x80) as i8,
-            due: Timestamp(number(from)?),
+    fn read(from: &mut ByteReader<'_>) -> Option<DueIndexKey> {
+        Some(DueIndexKey {
+            minute: read_be_u64(from)?,
+            class: intern::text(from.read_str_until_nul()?),
+            destination: intern::destination(from.read_str_until_nul()?),
+            rank: (from.read_byte()? ^ 0x80) as i8,
+            due: Timestamp(read_be_u64(from)?),
             item: ItemId::read(from)?,
         })
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(self.item.message)
     }
 }
@@ -148,10 +150,10 @@ impl Key for (LeaseSessionId, ItemId) {
         self.0.write(out);
         self.1.write(out);
     }
-    fn read(from: &mut Reader<'_>) -> Option<Self> {
+    fn read(from: &mut ByteReader<'_>) -> Option<Self> {
         Some((LeaseSessionId::read(from)?, ItemId::read(from)?))
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(self.1.message)
     }
 }
@@ -160,8 +162,8 @@ impl Key for LeaseSessionId {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.0.to_be_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<LeaseSessionId> {
-        number(from).map(LeaseSessionId)
+    fn read(from: &mut ByteReader<'_>) -> Option<LeaseSessionId> {
+        read_be_u64(from).map(LeaseSessionId)
     }
 }
 
@@ -170,13 +172,13 @@ impl Key for TimerKey {
         out.extend_from_slice(&self.at.0.to_be_bytes());
         self.item.write(out);
     }
-    fn read(from: &mut Reader<'_>) -> Option<TimerKey> {
+    fn read(from: &mut ByteReader<'_>) -> Option<TimerKey> {
         Some(TimerKey {
-            at: Timestamp(number(from)?),
+            at: Timestamp(read_be_u64(from)?),
             item: ItemId::read(from)?,
         })
     }
-    fn owner(&self) -> Option<Ulid> {
+    fn owning_message(&self) -> Option<Ulid> {
         Some(self.item.message)
     }
 }
@@ -186,9 +188,9 @@ impl Key for DedupeExpiryKey {
         out.extend_from_slice(&self.at.0.to_be_bytes());
         self.message.write(out);
     }
-    fn read(from: &mut Reader<'_>) -> Option<DedupeExpiryKey> {
+    fn read(from: &mut ByteReader<'_>) -> Option<DedupeExpiryKey> {
         Some(DedupeExpiryKey {
-            at: Timestamp(number(from)?),
+            at: Timestamp(read_be_u64(from)?),
             message: Ulid::read(from)?,
         })
     }
@@ -199,8 +201,8 @@ impl Key for Destination {
     fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(self.as_str().as_bytes());
     }
-    fn read(from: &mut Reader<'_>) -> Option<Destination> {
-        std::str::from_utf8(from.rest())
+    fn read(from: &mut ByteReader<'_>) -> Option<Destination> {
+        std::str::from_utf8(from.read_remaining())
             .ok()
             .map(intern::destination)
     }

@@ -21,7 +21,7 @@ pub(super) struct Keyspaces {
     /// ignore them.
     pub(super) records: Keyspace,
     pub(super) record_expiries: Keyspace,
-    /// Documents of the control group.
+    /// Config documents and their writers. Used only by the control group.
     pub(super) config: Keyspace,
     /// Location of each live body in the local log. Not replicated.
     pub(super) body_locations: Keyspace,
@@ -36,9 +36,9 @@ impl Keyspaces {
     /// Returns the tables that are identical on all replicas, each with the number that identifies
     /// it in snapshots. Numbers never change, and a new table gets a new number. The per-group
     /// single values (`fixed`) are table 0.
-    pub(super) fn replicated(&self) -> [(u8, &Keyspace); 15] {
+    pub(super) fn replicated_tables(&self) -> [(u8, &Keyspace); 15] {
         [
-            (MESSAGES_TABLE, &self.messages),
+            (MESSAGES_TABLE_ID, &self.messages),
             (2, &self.items),
             (3, &self.recipients),
             (4, &self.due),
@@ -56,8 +56,8 @@ impl Keyspaces {
         ]
     }
 
-    pub(super) fn all(&self) -> impl Iterator<Item = &Keyspace> {
-        let replicated = self.replicated().map(|(_, table)| table);
+    pub(super) fn all_tables(&self) -> impl Iterator<Item = &Keyspace> {
+        let replicated = self.replicated_tables().map(|(_, table)| table);
         let local = [&self.body_locations, &self.segments, &self.fixed];
         replicated.into_iter().chain(local)
     }
@@ -89,4 +89,4 @@ impl Keyspaces {
 }
 
 /// Number of the table of messages in snapshots.
-pub const MESSAGES_TABLE: u8 = 1;
+pub const MESSAGES_TABLE_ID: u8 = 1;

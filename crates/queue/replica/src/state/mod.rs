@@ -1,14 +1,14 @@
-//! Durable rows of a node's replicas: `queue::Rows` implemented on one fjall database,
+//! Durable rows of a node's replicas: `queue::BodyLocations` implemented on one fjall database,
 //! `<dir>/meta`.
 //!
 //! # Layers
 //! A [`GroupState`] reads through three layers, newest first: the *overlay* (decoded in-memory rows
 //! written since the last freeze), the *frozen* overlay being flushed, and fjall. Writes go only to
-//! the overlay. Every [`FLUSH_INTERVAL`], or when the overlays reach [`FLUSH_BYTES`], the caller
-//! freezes all groups' overlays and runs [`Flush::run`] on a helper thread. It writes **one** batch
-//! with each group's rows *and* applied index, synced before it becomes visible. The Raft log is
-//! the write-ahead log: after a crash, entries are reapplied from `applied + 1`, and the log is
-//! truncated only up to [`MetadataStore::durable_applied`].
+//! the overlay. Every [`FLUSH_INTERVAL`], or when the overlays reach [`FLUSH_THRESHOLD_BYTES`], the
+//! caller freezes all groups' overlays and runs [`PendingFlush::run`] on a helper thread. It writes
+//! **one** batch with each group's rows *and* applied index, synced before it becomes visible. The
+//! Raft log is the write-ahead log: after a crash, entries are reapplied from `applied + 1`, and
+//! the log is truncated only up to [`MetadataStore::durable_applied_index`].
 //!
 //! This design saves I/O. Most mail is delivered within one flush window, and a row that is
 //! inserted and deleted between two freezes needs no journal entry, memtable entry or tombstone if
@@ -30,10 +30,10 @@
 //! # Disk failures
 //!
 //! `Rows` is infallible, because `apply` is. On a read error, the error is recorded
-//! ([`GroupState::error`]), defaults are returned and the group is never flushed again. The caller
-//! must stop the replica node before responding to any request. A full disk yields
-//! [`StoreError::NoSpace`], including when a fjall background thread hits it ([`poison_cause`]):
-//! close the store, wait and reopen it, and Raft replays the log.
+//! ([`GroupState::read_error`]), defaults are returned and the group is never flushed again. The
+//! caller must stop the replica node before responding to any request. A full disk yields
+//! [`StoreError::NoSpace`], including when a fjall background thread hits it
+//! ([`database_poison_cause`]): close the store, wait and reopen it, and Raft replays the log.
 
 mod bodies;
 mod codec;
@@ -63,19 +63,19 @@ mod table;
 mod tests;
 
 pub use bodies::SegmentLiveData;
-pub use config::ConfigRow;
-pub use digest::{DIGEST_ROWS_MAX, RangeDigest, digest};
+pub use config::ConfigRowKind;
+pub use digest::{DIGEST_ROWS_MAX, RowRangeDigest, digest};
 pub use error::StoreError;
-pub use expected_digests::ExpectedDigest;
+pub use expected_digests::ExpectedBodyDigest;
 #[cfg(test)]
-pub use expected_digests::message_row;
+pub use expected_digests::encoded_message_row;
 pub use export::{ExportedBody, SnapshotExport};
-pub use flush::{CompletedFlush, Flush};
+pub use flush::{CompletedFlush, PendingFlush};
 pub use group::GroupState;
 pub use import::{CompletedImport, SnapshotImport, SnapshotImporter, StaleRowCleaner};
-pub use index::{BodyIndex, StoredBodies};
-pub use keyspaces::MESSAGES_TABLE;
-pub use poison::{note_fjall_error, poison_cause};
+pub use index::{BodyLocationIndex, StoredBodyLocations};
+pub use keyspaces::MESSAGES_TABLE_ID;
+pub use poison::{database_poison_cause, note_fjall_error};
 pub use record_scan::{RecordPage, RecordScan};
 pub use replica_removal::ReplicaRowDeletion;
 pub use store::{MetadataStore, StoreConfig};
@@ -88,7 +88,7 @@ pub const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Size in bytes of the unflushed in-memory rows that triggers a flush. Peak usage, including the
 /// rows being flushed, is twice this.
-pub const FLUSH_BYTES: usize = 32 * 1024 * 1024;
+pub const FLUSH_THRESHOLD_BYTES: usize = 32 * 1024 * 1024;
 
 /// Size of fjall's block cache in bytes.
 pub const BLOCK_CACHE_BYTES: u64 = 64 * 1024 * 1024;
@@ -97,7 +97,7 @@ pub const BLOCK_CACHE_BYTES: u64 = 64 * 1024 * 1024;
 pub const MEMTABLE_BYTES: u64 = 4 * 1024 * 1024;
 
 /// Journal size in bytes at which fjall flushes its memtables. Bounds the data read at startup.
-pub const JOURNAL_BYTES: u64 = 128 * 1024 * 1024;
+pub const JOURNAL_BYTES_MAX: u64 = 128 * 1024 * 1024;
 
 /// Maximum row size in bytes. A 4 KiB journal page lost in a power failure reads as zeros; with
 /// smaller rows it always covers an entry header, so the corruption is detected. Rows are usually

@@ -22,26 +22,31 @@ const POISON_MESSAGE_PREFIXES: [&str; 4] = [
 ];
 
 /// ENOSPC and EDQUOT in the `Debug` form of an I/O error.
-const NO_SPACE: [&str; 2] = ["kind: StorageFull", "kind: QuotaExceeded"];
+const NO_SPACE_ERROR_PATTERNS: [&str; 2] = ["kind: StorageFull", "kind: QuotaExceeded"];
 
-static CAUSE: PoisonCause = PoisonCause(Mutex::new(None));
+static DATABASE_POISON_CAUSE: DatabasePoisonCause = DatabasePoisonCause(Mutex::new(None));
 
 /// Why fjall poisoned a database: the first fatal error, or else the latest out-of-space error.
 #[derive(Default)]
-struct PoisonCause(Mutex<Option<StoreError>>);
+struct DatabasePoisonCause(Mutex<Option<StoreError>>);
 
-impl PoisonCause {
-    fn note(&self, message: &str) {
+impl DatabasePoisonCause {
+    fn record_log_message(&self, message: &str) {
         let mut cause = self.0.lock();
         let poisons = POISON_MESSAGE_PREFIXES
             .iter()
             .any(|start| message.starts_with(start));
         if poisons && !matches!(*cause, Some(StoreError::Fatal(_))) {
-            *cause = Some(if NO_SPACE.iter().any(|kind| message.contains(kind)) {
-                StoreError::NoSpace(message.to_owned())
-            } else {
-                StoreError::Fatal(message.to_owned())
-            });
+            *cause = Some(
+                if NO_SPACE_ERROR_PATTERNS
+                    .iter()
+                    .any(|kind| message.contains(kind))
+                {
+                    StoreError::NoSpace(message.to_owned())
+                } else {
+                    StoreError::Fatal(message.to_owned())
+                },
+            );
         }
     }
 
@@ -52,13 +57,13 @@ impl PoisonCause {
 
 /// Records a message that fjall logged at level `error`. Call this on the logging thread.
 pub fn note_fjall_error(message: &str) {
-    CAUSE.note(message);
+    DATABASE_POISON_CAUSE.record_log_message(message);
 }
 
 /// Why fjall poisoned a database of this process, if it did: [`StoreError::NoSpace`] when every
 /// failure was a full disk, otherwise [`StoreError::Fatal`].
-pub fn poison_cause() -> Option<StoreError> {
-    CAUSE.get()
+pub fn database_poison_cause() -> Option<StoreError> {
+    DATABASE_POISON_CAUSE.get()
 }
 
 #[cfg(test)]
@@ -67,7 +72,7 @@ mod tests {
 
     use super::*;
 
-    fn crash(errno: Errno) -> String {
+    fn worker_crash_message(errno: Errno) -> String {
         let error = fjall::Error::Storage(fjall::LsmError::Io(errno.into()));
         format!("Worker #1 crashed: {error:?}")
     }
@@ -75,20 +80,22 @@ mod tests {
     #[test]
     fn enospc_and_edquot_are_reported_as_no_space() {
         for errno in [Errno::NOSPC, Errno::DQUOT] {
-            let cause = PoisonCause::default();
-            cause.note("Invalid batch: insufficient length");
+            let cause = DatabasePoisonCause::default();
+            cause.record_log_message("Invalid batch: insufficient length");
             assert!(cause.get().is_none(), "a torn batch poisons nothing");
-            cause.note(&crash(errno));
+            cause.record_log_message(&worker_crash_message(errno));
             assert!(matches!(cause.get(), Some(StoreError::NoSpace(_))));
         }
     }
 
     #[test]
     fn a_full_disk_hides_no_other_failure() {
-        let cause = PoisonCause::default();
+        let cause = DatabasePoisonCause::default();
         for errno in [Errno::NOSPC, Errno::IO, Errno::NOSPC] {
-            cause.note(&crash(errno));
+            cause.record_log_message(&worker_crash_message(errno));
         }
-        assert!(matches!(cause.get(), Some(StoreError::Fatal(text)) if text == crash(Errno::IO)));
+        assert!(
+            matches!(cause.get(), Some(StoreError::Fatal(text)) if text == worker_crash_message(Errno::IO))
+        );
     }
 }

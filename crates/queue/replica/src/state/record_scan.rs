@@ -51,7 +51,7 @@ impl MetadataStore {
         limit: usize,
     ) -> RecordScan {
         let mut scan = RecordScan {
-            group: group.group(),
+            group: group.group_id(),
             limit: match limit {
                 0 => PAGE_ROWS_MAX,
                 limit => limit.min(PAGE_ROWS_MAX),
@@ -77,8 +77,9 @@ impl MetadataStore {
             }
         }
         scan.unflushed.retain(|key, _| *key <= last);
-        let range = key::prefixed(table.group, &first)..=key::prefixed(table.group, &last);
-        scan.stored = Some(self.open_database.snapshot().range(&table.keyspace, range));
+        let range = key::encode_with_prefix(table.group, &first)
+            ..=key::encode_with_prefix(table.group, &last);
+        scan.stored = Some(self.database.snapshot().range(&table.keyspace, range));
         scan
     }
 }
@@ -94,7 +95,7 @@ impl RecordScan {
             let (bytes, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
             let row = key::parse::<Bytes>(&bytes).zip(codec::decode::<Record>(&value));
             let (key, record) =
-                row.ok_or_else(|| StoreError::unreadable("records", self.group, &bytes))?;
+                row.ok_or_else(|| StoreError::unreadable_row("records", self.group, &bytes))?;
             if !self.unflushed.contains_key(&key) {
                 rows.push((key, Arc::new(record)));
             }

@@ -6,18 +6,20 @@ use std::ops::Bound;
 use fjall::{Database, Keyspace, PersistMode};
 
 use super::keyspaces::Keyspaces;
-use super::store::outlives_rows;
-use super::store::{FIXED_CONF_STATE, FIXED_REPLICA, fixed_key, fixed_tag};
+use super::store::is_kept_after_replica_deletion;
+use super::store::{
+    KEY_TAG_CONF_STATE, KEY_TAG_REPLICA_MARKER, group_scalar_key, parse_group_scalar_key,
+};
 use super::{MetadataStore, StoreError};
 
 /// Number of rows deleted per batch. A batch writes a few hundred kilobytes to the journal, so
 /// other writers are not delayed.
 const ROWS_PER_BATCH: usize = 4096;
 
-/// First byte of a [`FIXED_REPLICA`] value for a current replica. The 8-byte placement version
-/// follows.
+/// First byte of a [`KEY_TAG_REPLICA_MARKER`] value for a current replica. The 8-byte placement
+/// version follows.
 const REPLICA_PRESENT: u8 = 1;
-/// The [`FIXED_REPLICA`] value for a removed replica.
+/// The [`KEY_TAG_REPLICA_MARKER`] value for a removed replica.
 const REPLICA_REMOVED: u8 = 0;
 
 /// A task that deletes a removed replica's rows. It is idempotent, and resumes at the next startup
@@ -37,16 +39,16 @@ impl MetadataStore {
     ///
     /// # Errors
     /// [`StoreError`] if they cannot be read.
-    pub fn replicas(&self) -> Result<BTreeMap<u32, Option<u64>>, StoreError> {
+    pub fn replica_placement_versions(&self) -> Result<BTreeMap<u32, Option<u64>>, StoreError> {
         let mut replicas = BTreeMap::new();
         for guard in self.keyspaces.fixed.iter() {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-            if let Some((replica, FIXED_REPLICA)) = fixed_key(&key) {
+            if let Some((replica, KEY_TAG_REPLICA_MARKER)) = parse_group_scalar_key(&key) {
                 let made_at = match value.split_first() {
                     Some((&REPLICA_PRESENT, version)) => Some(
                         <[u8; 8]>::try_from(version)
                             .map(u64::from_be_bytes)
-                            .map_err(|_| StoreError::unreadable("fixed", replica, &key))?,
+                            .map_err(|_| StoreError::unreadable_row("fixed", replica, &key))?,
                     ),
                     _ => None,
                 };
@@ -60,16 +62,13 @@ impl MetadataStore {
     /// its only state.
     ///
     /// # Errors
-    /// As [`super::Flush::run`].
+    /// As [`super::PendingFlush::run`].
     pub fn create(&self, replica: u32, conf_state: &[u8], version: u64) -> Result<(), StoreError> {
-        let mut batch = self
-            .open_database
-            .batch()
-            .durability(Some(PersistMode::SyncAll));
-        let key = |tag| fixed_tag(replica, tag);
+        let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
+        let key = |tag| group_scalar_key(replica, tag);
         let here = [&[REPLICA_PRESENT][..], &version.to_be_bytes()].concat();
-        batch.insert(&self.keyspaces.fixed, key(FIXED_REPLICA), here);
-        batch.insert(&self.keyspaces.fixed, key(FIXED_CONF_STATE), conf_state);
+        batch.insert(&self.keyspaces.fixed, key(KEY_TAG_REPLICA_MARKER), here);
+        batch.insert(&self.keyspaces.fixed, key(KEY_TAG_CONF_STATE), conf_state);
         batch.commit().map_err(StoreError::from_fjall)
     }
 
@@ -77,13 +76,10 @@ impl MetadataStore {
     /// [`MetadataStore::delete_replica_rows`] deletes its rows.
     ///
     /// # Errors
-    /// As [`super::Flush::run`].
-    pub fn mark_removed(&self, replica: u32) -> Result<(), StoreError> {
-        let mut batch = self
-            .open_database
-            .batch()
-            .durability(Some(PersistMode::SyncAll));
-        let key = fixed_tag(replica, FIXED_REPLICA);
+    /// As [`super::PendingFlush::run`].
+    pub fn mark_replica_removed(&self, replica: u32) -> Result<(), StoreError> {
+        let mut batch = self.database.batch().durability(Some(PersistMode::SyncAll));
+        let key = group_scalar_key(replica, KEY_TAG_REPLICA_MARKER);
         batch.insert(&self.keyspaces.fixed, key, [REPLICA_REMOVED]);
         batch.commit().map_err(StoreError::from_fjall)
     }
@@ -102,16 +98,17 @@ impl ReplicaRowDeletion {
             fixed,
             ..
         } = &self.keyspaces;
-        let replicated = self.keyspaces.replicated();
+        let replicated = self.keyspaces.replicated_tables();
         let replicated = replicated
             .iter()
             .map(|(_, table)| (*table, self.key_prefix));
         let local = [(kept, self.key_prefix), (segments, self.key_prefix)];
-        // Delete the fixed values last, because they hold the other rows' key prefix.
+        // Delete the replica's single values (the `fixed` table) last, because they hold the key
+        // prefix of its other rows.
         let all = replicated.chain(local).chain([(fixed, self.replica)]);
         let mut rows = 0;
         for (keyspace, prefix) in all {
-            if !self.clear(keyspace, prefix, &is_cancelled, &mut rows)? {
+            if !self.delete_rows_with_prefix(keyspace, prefix, &is_cancelled, &mut rows)? {
                 break;
             }
         }
@@ -119,7 +116,7 @@ impl ReplicaRowDeletion {
     }
 
     /// Deletes the rows with `prefix`. Returns `false` if cancelled.
-    fn clear(
+    fn delete_rows_with_prefix(
         &self,
         keyspace: &Keyspace,
         prefix: u32,
@@ -141,7 +138,9 @@ impl ReplicaRowDeletion {
             {
                 let key = guard.key().map_err(StoreError::from_fjall)?;
                 seen += 1;
-                if !outlives_rows(&key) || !std::ptr::eq(keyspace, &self.keyspaces.fixed) {
+                if !is_kept_after_replica_deletion(&key)
+                    || !std::ptr::eq(keyspace, &self.keyspaces.fixed)
+                {
                     batch.remove(keyspace, key.clone());
                     *rows += 1;
                 }

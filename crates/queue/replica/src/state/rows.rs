@@ -9,19 +9,19 @@ mod record;
 
 use ::message::{Digest, Ulid};
 use queue::{
-    DedupeRecord, DestinationCounts, Extent, InFlight, LeaseSession, LeaseToken, MessageOutcome,
-    ShardState, Timestamp, Upload,
+    BodyExtent, ChunkedUpload, DedupeRecord, DestinationItemCounts, LeaseSession, LeaseToken,
+    LeasedItemRow, MessageOutcome, ShardState, Timestamp,
 };
 
-use super::codec::{Reader, Row, put_number, put_text};
+use super::codec::{ByteReader, Row, put_text, put_varint};
 use crate::wire::log::intern;
 
 fn put_time(out: &mut Vec<u8>, at: Timestamp) {
-    put_number(out, at.0);
+    put_varint(out, at.0);
 }
 
-fn read_time(from: &mut Reader<'_>) -> Option<Timestamp> {
-    from.number().map(Timestamp)
+fn read_time(from: &mut ByteReader<'_>) -> Option<Timestamp> {
+    from.read_varint().map(Timestamp)
 }
 
 /// Encodes an optional value, prefixed with a presence byte.
@@ -34,32 +34,32 @@ fn put_option<T>(out: &mut Vec<u8>, value: Option<&T>, put: impl FnOnce(&mut Vec
 
 /// Decodes an optional value. The outer `None` means the input is invalid.
 fn read_option<T>(
-    from: &mut Reader<'_>,
-    read: impl FnOnce(&mut Reader<'_>) -> Option<T>,
+    from: &mut ByteReader<'_>,
+    read: impl FnOnce(&mut ByteReader<'_>) -> Option<T>,
 ) -> Option<Option<T>> {
-    if from.flag()? {
+    if from.read_bool()? {
         read(from).map(Some)
     } else {
         Some(None)
     }
 }
 
-fn put_extents(out: &mut Vec<u8>, extents: &[Extent]) {
-    put_number(out, extents.len() as u64);
+fn put_extents(out: &mut Vec<u8>, extents: &[BodyExtent]) {
+    put_varint(out, extents.len() as u64);
     for extent in extents {
-        put_number(out, extent.index);
-        put_number(out, extent.offset);
-        put_number(out, extent.length);
+        put_varint(out, extent.index);
+        put_varint(out, extent.offset);
+        put_varint(out, extent.length);
     }
 }
 
-fn read_extents(from: &mut Reader<'_>) -> Option<Vec<Extent>> {
-    let count = from.number_u32()?;
+fn read_extents(from: &mut ByteReader<'_>) -> Option<Vec<BodyExtent>> {
+    let count = from.read_varint_u32()?;
     let extent = |_| {
-        Some(Extent {
-            index: from.number()?,
-            offset: from.number()?,
-            length: from.number()?,
+        Some(BodyExtent {
+            index: from.read_varint()?,
+            offset: from.read_varint()?,
+            length: from.read_varint()?,
         })
     };
     (0..count).map(extent).collect()
@@ -73,8 +73,8 @@ fn put_outcome(out: &mut Vec<u8>, ending: MessageOutcome) {
     });
 }
 
-fn read_outcome(from: &mut Reader<'_>) -> Option<MessageOutcome> {
-    match from.byte()? {
+fn read_outcome(from: &mut ByteReader<'_>) -> Option<MessageOutcome> {
+    match from.read_byte()? {
         0 => Some(MessageOutcome::Delivered),
         1 => Some(MessageOutcome::Failed),
         2 => Some(MessageOutcome::Dropped),
@@ -82,32 +82,32 @@ fn read_outcome(from: &mut Reader<'_>) -> Option<MessageOutcome> {
     }
 }
 
-impl Row for InFlight {
+impl Row for LeasedItemRow {
     fn write(&self, out: &mut Vec<u8>) {
-        put_number(out, self.token.0);
+        put_varint(out, self.token.0);
         put_time(out, self.deadline);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<InFlight> {
-        Some(InFlight {
-            token: LeaseToken(from.number()?),
+    fn read(from: &mut ByteReader<'_>) -> Option<LeasedItemRow> {
+        Some(LeasedItemRow {
+            token: LeaseToken(from.read_varint()?),
             deadline: read_time(from)?,
         })
     }
 }
 
-impl Row for DestinationCounts {
+impl Row for DestinationItemCounts {
     fn write(&self, out: &mut Vec<u8>) {
         for n in [self.waiting, self.leased, self.held] {
-            put_number(out, n);
+            put_varint(out, n);
         }
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<DestinationCounts> {
-        Some(DestinationCounts {
-            waiting: from.number()?,
-            leased: from.number()?,
-            held: from.number()?,
+    fn read(from: &mut ByteReader<'_>) -> Option<DestinationItemCounts> {
+        Some(DestinationItemCounts {
+            waiting: from.read_varint()?,
+            leased: from.read_varint()?,
+            held: from.read_varint()?,
         })
     }
 }
@@ -119,26 +119,26 @@ impl Row for DedupeRecord {
         put_outcome(out, self.outcome);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<DedupeRecord> {
+    fn read(from: &mut ByteReader<'_>) -> Option<DedupeRecord> {
         Some(DedupeRecord {
-            digest: Digest(from.fixed()?),
+            digest: Digest(from.read_array()?),
             expires_at: read_time(from)?,
             outcome: read_outcome(from)?,
         })
     }
 }
 
-impl Row for Upload {
+impl Row for ChunkedUpload {
     fn write(&self, out: &mut Vec<u8>) {
         put_extents(out, &self.chunks);
-        put_number(out, self.bytes);
+        put_varint(out, self.bytes);
         put_time(out, self.last_chunk_at);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Upload> {
-        Some(Upload {
+    fn read(from: &mut ByteReader<'_>) -> Option<ChunkedUpload> {
+        Some(ChunkedUpload {
             chunks: read_extents(from)?,
-            bytes: from.number()?,
+            bytes: from.read_varint()?,
             last_chunk_at: read_time(from)?,
         })
     }
@@ -154,16 +154,16 @@ impl Row for LeaseSession {
         out.extend_from_slice(&self.incarnation);
         put_text(out, &self.boot_id);
         put_time(out, self.opened);
-        put_number(out, self.sequence);
+        put_varint(out, self.sequence);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<LeaseSession> {
+    fn read(from: &mut ByteReader<'_>) -> Option<LeaseSession> {
         Some(LeaseSession {
-            node: from.text()?,
-            incarnation: from.fixed()?,
-            boot_id: from.text()?,
+            node: from.read_arc_str()?,
+            incarnation: from.read_array()?,
+            boot_id: from.read_arc_str()?,
             opened: read_time(from)?,
-            sequence: from.number()?,
+            sequence: from.read_varint()?,
         })
     }
 
@@ -185,36 +185,36 @@ impl Row for ShardState {
             ..
         } = *self;
         for n in [time.0, messages, bytes, upload_bytes, waiting, leased, held] {
-            put_number(out, n);
+            put_varint(out, n);
         }
         out.extend_from_slice(&self.dedupe_cleanup_from.to_bytes());
         put_time(out, self.dedupe_cleanup_at);
         put_time(out, self.dedupe_expiry_from);
-        put_number(out, u64::from(self.version));
+        put_varint(out, u64::from(self.version));
         if self.records > 0 || self.next_record_expiry.is_some() {
-            put_number(out, self.records);
+            put_varint(out, self.records);
             put_option(out, self.next_record_expiry.as_ref(), record::put_expiry);
         }
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<ShardState> {
+    fn read(from: &mut ByteReader<'_>) -> Option<ShardState> {
         let mut state = ShardState {
             time: read_time(from)?,
-            messages: from.number()?,
-            bytes: from.number()?,
-            upload_bytes: from.number()?,
-            waiting: from.number()?,
-            leased: from.number()?,
-            held: from.number()?,
-            dedupe_cleanup_from: Ulid::from_bytes(from.fixed()?),
+            messages: from.read_varint()?,
+            bytes: from.read_varint()?,
+            upload_bytes: from.read_varint()?,
+            waiting: from.read_varint()?,
+            leased: from.read_varint()?,
+            held: from.read_varint()?,
+            dedupe_cleanup_from: Ulid::from_bytes(from.read_array()?),
             dedupe_cleanup_at: read_time(from)?,
             dedupe_expiry_from: read_time(from)?,
-            version: from.number_u32()?,
+            version: from.read_varint_u32()?,
             records: 0,
             next_record_expiry: None,
         };
         if !from.is_at_end() {
-            state.records = from.number()?;
+            state.records = from.read_varint()?;
             state.next_record_expiry = read_option(from, record::read_expiry)?;
         }
         Some(state)

@@ -33,7 +33,7 @@ impl Hasher for UlidHasher {
 #[derive(Default)]
 pub(super) struct SharedTableState {
     /// The first read error, after which the group's rows are unreliable.
-    error: Mutex<Option<StoreError>>,
+    first_read_error: Mutex<Option<StoreError>>,
     /// Messages that were found absent from memory and disk since the last flush started. A
     /// message's rows exist only while it does, so lookups of them can skip the disk.
     new_messages: Mutex<HashSet<Ulid, BuildHasherDefault<UlidHasher>>>,
@@ -41,15 +41,15 @@ pub(super) struct SharedTableState {
 
 impl SharedTableState {
     pub(super) fn record_error(&self, error: StoreError) {
-        let mut first = self.error.lock();
+        let mut first = self.first_read_error.lock();
         if first.is_none() {
             tracing::error!(%error, "cannot read the metadata store");
             *first = Some(error);
         }
     }
 
-    pub(super) fn error(&self) -> Option<StoreError> {
-        self.error.lock().clone()
+    pub(super) fn first_read_error(&self) -> Option<StoreError> {
+        self.first_read_error.lock().clone()
     }
 
     pub(super) fn is_new_message(&self, message: &Ulid) -> bool {

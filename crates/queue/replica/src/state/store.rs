@@ -9,21 +9,21 @@ use fjall::{CompressionType, Database, Keyspace, OwnedWriteBatch};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::bodies::SegmentLiveData;
-use super::codec::{self, put_number};
-use super::durable::DurableSummary;
-use super::flush::{CompletedFlush, Flush};
-use super::group::{FixedValues, GroupState};
-use super::index::StoredBodies;
+use super::codec::{self, put_varint};
+use super::durable::DurableStateSummary;
+use super::flush::{CompletedFlush, PendingFlush};
+use super::group::{GroupScalarValues, GroupState};
+use super::index::StoredBodyLocations;
 use super::keyspaces::Keyspaces;
 use super::replica_removal::ReplicaRowDeletion;
-use super::{BLOCK_CACHE_BYTES, JOURNAL_BYTES, MEMTABLE_BYTES, StoreError, journal, key};
+use super::{BLOCK_CACHE_BYTES, JOURNAL_BYTES_MAX, MEMTABLE_BYTES, StoreError, journal, key};
 
 /// Size in bytes of each part that the control group's state is split into, chosen to keep values
 /// below [`super::ROW_BYTES_MAX`].
-const BLOB_PART_BYTES: usize = 2048;
+const CONTROL_STATE_PART_BYTES: usize = 2048;
 
 /// Number of fjall background threads for memtable flushes and compaction.
-const WORKERS: usize = 2;
+const FJALL_WORKER_THREADS: usize = 2;
 
 /// Settings of the metadata store.
 #[derive(Clone, Debug)]
@@ -46,9 +46,9 @@ impl Default for StoreConfig {
 /// The metadata of all replicas on this node.
 pub struct MetadataStore {
     dir: PathBuf,
-    pub(super) open_database: Database,
+    pub(super) database: Database,
     pub(super) keyspaces: Keyspaces,
-    durable: Arc<Mutex<DurableSummary>>,
+    lock_durable_summary: Arc<Mutex<DurableStateSummary>>,
 }
 
 impl MetadataStore {
@@ -69,15 +69,15 @@ impl MetadataStore {
         if dir.is_dir() {
             journal::sync_and_drop_caches(&dir)?;
             // Check before opening, because fjall silently discards what it cannot read.
-            journal::check(&dir)?.map_err(|error| lost(error.to_string()))?;
+            journal::check_all_journals(&dir)?.map_err(|error| lost(error.to_string()))?;
         }
-        let open_database = match database(&dir, &config) {
+        let open_database = match open_fjall_database(&dir, &config) {
             Err(fjall::Error::JournalRecovery(problem)) => {
                 let cut = journal::truncate_torn_batch(&dir)?
                     .map_err(|reason| lost(format!("{problem}; {reason}")))?;
                 tracing::warn!(journal = %cut.path.display(), octets = cut.bytes,
                     "cut a torn batch off the metadata journal; Raft replays what it held");
-                database(&dir, &config)
+                open_fjall_database(&dir, &config)
             }
             other => other,
         };
@@ -87,23 +87,24 @@ impl MetadataStore {
             .map_err(|error| StoreError::from_open_error(&dir, error))?;
         let store = MetadataStore {
             dir,
-            open_database,
+            database: open_database,
             keyspaces,
-            durable: Arc::default(),
+            lock_durable_summary: Arc::default(),
         };
-        store.load()?;
+        store.load_durable_summary()?;
         Ok(store)
     }
 
-    /// Returns a task, for a helper thread, that deletes a removed replica's rows. The replica
-    /// stops holding segments immediately. Do not call this while its rows are being flushed.
+    /// Returns a task, for a helper thread, that deletes a removed replica's rows. The replica's
+    /// data immediately stops keeping log segments alive. Do not call this while the replica's rows
+    /// are being flushed.
     pub fn delete_replica_rows(&self, replica: u32) -> ReplicaRowDeletion {
-        let mut durable = self.durable();
+        let mut durable = self.lock_durable_summary();
         durable.applied.remove(&replica);
         durable.segments.remove(&replica);
         let slot = durable.key_prefixes.remove(&replica).unwrap_or(replica);
         ReplicaRowDeletion {
-            database: self.open_database.clone(),
+            database: self.database.clone(),
             keyspaces: self.keyspaces.clone(),
             replica,
             key_prefix: slot,
@@ -111,8 +112,12 @@ impl MetadataStore {
     }
 
     /// Returns the groups that have rows in this store.
-    pub fn groups(&self) -> BTreeSet<u32> {
-        self.durable().applied.keys().copied().collect()
+    pub fn group_ids(&self) -> BTreeSet<u32> {
+        self.lock_durable_summary()
+            .applied
+            .keys()
+            .copied()
+            .collect()
     }
 
     /// Returns a group's rows as of its last flush; an unknown group is empty. Call this once per
@@ -120,10 +125,10 @@ impl MetadataStore {
     ///
     /// # Errors
     /// [`StoreError`] if the group's fixed values cannot be read.
-    pub fn group(&self, group: u32) -> Result<GroupState, StoreError> {
-        let fixed = read_fixed(group, &self.keyspaces.fixed)?;
+    pub fn load_group_state(&self, group: u32) -> Result<GroupState, StoreError> {
+        let fixed = read_group_scalars(group, &self.keyspaces.fixed)?;
         let segments = self
-            .durable()
+            .lock_durable_summary()
             .segments
             .get(&group)
             .cloned()
@@ -139,23 +144,23 @@ impl MetadataStore {
 
     /// Returns the key prefix of a group's rows.
     pub(super) fn key_prefix(&self, group: u32) -> u32 {
-        self.durable().key_prefix(group)
+        self.lock_durable_summary().key_prefix(group)
     }
 
     pub(super) fn is_flushing(&self, group: u32) -> bool {
-        self.durable().flushing.contains(&group)
+        self.lock_durable_summary().flushing.contains(&group)
     }
 
     /// Returns a group's live data per segment, as of its last flush.
-    pub(super) fn segments_of(&self, group: u32) -> BTreeMap<u64, SegmentLiveData> {
-        let durable = self.durable();
+    pub(super) fn live_data_of_group(&self, group: u32) -> BTreeMap<u64, SegmentLiveData> {
+        let durable = self.lock_durable_summary();
         durable.segments.get(&group).cloned().unwrap_or_default()
     }
 
     /// Records that a snapshot durably replaced a group's rows. The caller must drop the old state
-    /// and call [`MetadataStore::group`] again.
+    /// and call [`MetadataStore::load_group_state`] again.
     pub fn finish_import(&self, switched: super::CompletedImport) {
-        let mut durable = self.durable();
+        let mut durable = self.lock_durable_summary();
         durable
             .key_prefixes
             .insert(switched.group, switched.key_prefix);
@@ -166,22 +171,22 @@ impl MetadataStore {
     /// Starts a flush of `groups`, which must be all of the node's groups. Returns `None` if
     /// nothing changed or a flush is in progress. Call this only between entries, so that the rows
     /// match the applied index.
-    pub fn freeze<'a>(
+    pub fn prepare_flush<'a>(
         &self,
         groups: impl IntoIterator<Item = &'a mut GroupState>,
-    ) -> Option<Flush> {
+    ) -> Option<PendingFlush> {
         let mut groups: Vec<_> = groups.into_iter().collect();
         if groups.iter().any(|group| group.is_flushing()) {
             return None;
         }
         let groups: Vec<_> = groups
             .iter_mut()
-            .filter_map(|group| group.freeze())
+            .filter_map(|group| group.freeze_for_flush())
             .collect();
         let frozen = groups.iter().map(|group| group.group);
-        self.durable().flushing.extend(frozen);
-        let (open_database, keyspaces) = (self.open_database.clone(), self.keyspaces.clone());
-        (!groups.is_empty()).then_some(Flush {
+        self.lock_durable_summary().flushing.extend(frozen);
+        let (open_database, keyspaces) = (self.database.clone(), self.keyspaces.clone());
+        (!groups.is_empty()).then_some(PendingFlush {
             database: open_database,
             keyspaces,
             groups,
@@ -195,7 +200,7 @@ impl MetadataStore {
         groups: impl IntoIterator<Item = &'a mut GroupState>,
     ) {
         let mut done = BTreeSet::new();
-        let mut durable = self.durable();
+        let mut durable = self.lock_durable_summary();
         for (group, applied, segments) in flushed.groups {
             done.insert(group);
             durable.flushing.remove(&group);
@@ -204,27 +209,32 @@ impl MetadataStore {
         }
         groups
             .into_iter()
-            .filter(|group| done.contains(&group.group()))
-            .for_each(GroupState::drop_frozen);
+            .filter(|group| done.contains(&group.group_id()))
+            .for_each(GroupState::drop_flushed_changes);
     }
 
     /// Returns the last applied index that would survive a crash, or 0 if there is none. The
     /// group's log may be truncated up to this index.
-    pub fn durable_applied(&self, group: u32) -> u64 {
-        self.durable().applied.get(&group).copied().unwrap_or(0)
+    pub fn durable_applied_index(&self, group: u32) -> u64 {
+        self.lock_durable_summary()
+            .applied
+            .get(&group)
+            .copied()
+            .unwrap_or(0)
     }
 
-    /// [`MetadataStore::durable_applied`] of every replica that has rows.
-    pub fn all_applied(&self) -> BTreeMap<u32, u64> {
-        self.durable().applied.clone()
+    /// Returns the last applied index that would survive a crash
+    /// ([`MetadataStore::durable_applied_index`]) for every replica that has rows.
+    pub fn durable_applied_indexes(&self) -> BTreeMap<u32, u64> {
+        self.lock_durable_summary().applied.clone()
     }
 
     /// Returns the live data per segment across all groups, as of each group's last flush. A
-    /// segment not listed has no live data up to [`MetadataStore::durable_applied`], but may hold
-    /// later entries.
-    pub fn segments_live(&self) -> BTreeMap<u64, SegmentLiveData> {
+    /// segment not listed has no live data up to [`MetadataStore::durable_applied_index`], but may
+    /// hold later entries.
+    pub fn live_data_by_segment(&self) -> BTreeMap<u64, SegmentLiveData> {
         let mut sum: BTreeMap<u64, SegmentLiveData> = BTreeMap::new();
-        for (segment, live) in self.durable().segments.values().flatten() {
+        for (segment, live) in self.lock_durable_summary().segments.values().flatten() {
             let total = sum.entry(*segment).or_default();
             total.bytes += live.bytes;
             total.count += live.count;
@@ -233,11 +243,11 @@ impl MetadataStore {
     }
 
     /// Returns a body location index for use by other threads.
-    pub fn bodies(&self) -> StoredBodies {
-        StoredBodies {
+    pub fn body_location_index(&self) -> StoredBodyLocations {
+        StoredBodyLocations {
             locations: self.keyspaces.body_locations.clone(),
             messages: self.keyspaces.messages.clone(),
-            durable: self.durable.clone(),
+            durable: self.lock_durable_summary.clone(),
         }
     }
 
@@ -247,7 +257,7 @@ impl MetadataStore {
     /// # Errors
     /// [`StoreError::Fatal`] if the file system cannot be queried.
     pub fn disk_bytes(&self) -> Result<u64, StoreError> {
-        let tables: u64 = self.keyspaces.all().map(Keyspace::disk_space).sum();
+        let tables: u64 = self.keyspaces.all_tables().map(Keyspace::disk_space).sum();
         Ok(tables + journal::allocated_bytes(&self.dir)?)
     }
 
@@ -256,28 +266,28 @@ impl MetadataStore {
         &self.dir
     }
 
-    fn durable(&self) -> MutexGuard<'_, DurableSummary> {
-        DurableSummary::lock(&self.durable)
+    fn lock_durable_summary(&self) -> MutexGuard<'_, DurableStateSummary> {
+        DurableStateSummary::lock(&self.lock_durable_summary)
     }
 
-    fn load(&self) -> Result<(), StoreError> {
-        let replicas = self.replicas()?;
+    fn load_durable_summary(&self) -> Result<(), StoreError> {
+        let replicas = self.replica_placement_versions()?;
         let gone = |replica: u32| replicas.get(&replica) == Some(&None);
-        let mut durable = self.durable();
+        let mut durable = self.lock_durable_summary();
         for guard in self.keyspaces.fixed.iter() {
             let (key, value) = guard.into_inner().map_err(StoreError::from_fjall)?;
-            match fixed_key(&key) {
-                Some((replica, FIXED_APPLIED)) if !gone(replica) => {
-                    let (index, _) = read_applied(&value)
-                        .ok_or_else(|| StoreError::unreadable("fixed", replica, &key))?;
+            match parse_group_scalar_key(&key) {
+                Some((replica, KEY_TAG_APPLIED_INDEX)) if !gone(replica) => {
+                    let (index, _) = decode_index_and_term(&value)
+                        .ok_or_else(|| StoreError::unreadable_row("fixed", replica, &key))?;
                     durable.applied.insert(replica, index);
                 }
                 // Include removed replicas, because their key prefix is needed to delete their
                 // rows.
-                Some((replica, FIXED_SLOT)) => {
+                Some((replica, KEY_TAG_ROW_PREFIX)) => {
                     let slot = value.first_chunk().map(|slot| u32::from_be_bytes(*slot));
                     let slot =
-                        slot.ok_or_else(|| StoreError::unreadable("fixed", replica, &key))?;
+                        slot.ok_or_else(|| StoreError::unreadable_row("fixed", replica, &key))?;
                     durable.key_prefixes.insert(replica, slot);
                 }
                 _ => {}
@@ -302,10 +312,10 @@ impl MetadataStore {
                 .zip(key::parse::<u64>(&bytes));
             let row = parsed.zip(codec::decode::<SegmentLiveData>(&value));
             let ((slot, segment), live) =
-                row.ok_or_else(|| StoreError::unreadable("segments", 0, &bytes))?;
+                row.ok_or_else(|| StoreError::unreadable_row("segments", 0, &bytes))?;
             let Some(replica) = of.get(&slot) else {
-                // Garbage from a removed replica, an uninstalled snapshot or the rows a snapshot
-                // replaced.
+                // Skip obsolete rows: those of a removed replica, of a snapshot that was never
+                // installed, or replaced by a snapshot.
                 continue;
             };
             let segments = durable.segments.entry(*replica).or_default();
@@ -317,89 +327,105 @@ impl MetadataStore {
 
 /// Opens the fjall database. Journal compression is off so that [`journal`] can check the journals,
 /// and because rows are small.
-fn database(dir: &Path, config: &StoreConfig) -> fjall::Result<Database> {
+fn open_fjall_database(dir: &Path, config: &StoreConfig) -> fjall::Result<Database> {
     Database::builder(dir)
         .cache_size(config.block_cache_bytes)
-        .max_journaling_size(JOURNAL_BYTES)
+        .max_journaling_size(JOURNAL_BYTES_MAX)
         .journal_compression(CompressionType::None)
-        .worker_threads(WORKERS)
+        .worker_threads(FJALL_WORKER_THREADS)
         .open()
 }
 
-pub(super) const FIXED_APPLIED: u8 = b'a';
-const FIXED_BLOB: u8 = b'b';
-pub(super) const FIXED_CONF_STATE: u8 = b'c';
+pub(super) const KEY_TAG_APPLIED_INDEX: u8 = b'a';
+const KEY_TAG_CONTROL_STATE: u8 = b'b';
+pub(super) const KEY_TAG_CONF_STATE: u8 = b'c';
 /// Key tag of the marker for a replica that this node has or once had. Not replicated.
-pub(super) const FIXED_REPLICA: u8 = b'r';
-const FIXED_SHARD: u8 = b's';
+pub(super) const KEY_TAG_REPLICA_MARKER: u8 = b'r';
+const KEY_TAG_SHARD_STATE: u8 = b's';
 /// Key tag of the value that holds the key prefix of the group's rows. Not replicated.
-pub(super) const FIXED_SLOT: u8 = b'e';
+pub(super) const KEY_TAG_ROW_PREFIX: u8 = b'e';
 /// Key tag of the marker for a key prefix whose rows are garbage. Not replicated.
-pub(super) const FIXED_GARBAGE: u8 = b'g';
+pub(super) const KEY_TAG_GARBAGE_MARKER: u8 = b'g';
 /// Key tag of the index and term of the last installed snapshot. Not replicated.
-pub(super) const FIXED_INSTALLED: u8 = b'i';
+pub(super) const KEY_TAG_INSTALLED_SNAPSHOT: u8 = b'i';
 
-pub(super) fn fixed_tag(group: u32, tag: u8) -> Vec<u8> {
+pub(super) fn group_scalar_key(group: u32, tag: u8) -> Vec<u8> {
     [&group.to_be_bytes()[..], &[tag]].concat()
 }
 
-/// Returns whether a fixed-value key is kept when its replica's rows are deleted: the replica
-/// marker, and garbage markers for a [`super::StaleRowCleaner`].
-pub(super) fn outlives_rows(key: &[u8]) -> bool {
-    fixed_key(key).is_some_and(|(_, tag)| [FIXED_REPLICA, FIXED_GARBAGE].contains(&tag))
+/// Returns whether a key in the table of per-group single values is kept when its replica's rows
+/// are deleted. The replica marker is kept, as are the garbage markers that a
+/// [`super::StaleRowCleaner`] needs.
+pub(super) fn is_kept_after_replica_deletion(key: &[u8]) -> bool {
+    parse_group_scalar_key(key)
+        .is_some_and(|(_, tag)| [KEY_TAG_REPLICA_MARKER, KEY_TAG_GARBAGE_MARKER].contains(&tag))
 }
 
-pub(super) fn fixed_key(key: &[u8]) -> Option<(u32, u8)> {
+pub(super) fn parse_group_scalar_key(key: &[u8]) -> Option<(u32, u8)> {
     let (group, rest) = key.split_first_chunk()?;
     Some((u32::from_be_bytes(*group), *rest.first()?))
 }
 
-/// Returns the key of a blob part. Part 0 starts with the part count, so leftover parts of a longer
-/// blob are ignored.
-fn blob_key(group: u32, part: u16) -> Vec<u8> {
-    [&group.to_be_bytes()[..], &[FIXED_BLOB], &part.to_be_bytes()].concat()
+/// Returns the key of one part of the control group's encoded state. Part 0 starts with the part
+/// count, so leftover parts of a longer previous value are ignored.
+fn control_state_part_key(group: u32, part: u16) -> Vec<u8> {
+    [
+        &group.to_be_bytes()[..],
+        &[KEY_TAG_CONTROL_STATE],
+        &part.to_be_bytes(),
+    ]
+    .concat()
 }
 
-pub(super) fn encode_fixed(
+pub(super) fn write_group_scalars(
     group: u32,
-    fixed: &FixedValues,
+    fixed: &GroupScalarValues,
     table: &Keyspace,
     batch: &mut OwnedWriteBatch,
 ) -> usize {
     let key = |tag: u8| [&group.to_be_bytes()[..], &[tag]].concat();
     let mut applied = Vec::with_capacity(20);
-    put_number(&mut applied, fixed.applied.0);
-    put_number(&mut applied, fixed.applied.1);
-    batch.insert(table, key(FIXED_APPLIED), applied);
-    batch.insert(table, key(FIXED_SHARD), codec::encode(&fixed.shard));
-    batch.insert(table, key(FIXED_CONF_STATE), &fixed.conf_state[..]);
+    put_varint(&mut applied, fixed.applied.0);
+    put_varint(&mut applied, fixed.applied.1);
+    batch.insert(table, key(KEY_TAG_APPLIED_INDEX), applied);
+    batch.insert(table, key(KEY_TAG_SHARD_STATE), codec::encode(&fixed.shard));
+    batch.insert(table, key(KEY_TAG_CONF_STATE), &fixed.conf_state[..]);
     if fixed.blob_changed {
-        3 + encode_blob(group, &fixed.blob, table, batch)
+        3 + write_control_state(group, &fixed.blob, table, batch)
     } else {
         3
     }
 }
 
-fn encode_blob(group: u32, blob: &[u8], table: &Keyspace, batch: &mut OwnedWriteBatch) -> usize {
-    let parts = blob.chunks(BLOB_PART_BYTES);
+fn write_control_state(
+    group: u32,
+    blob: &[u8],
+    table: &Keyspace,
+    batch: &mut OwnedWriteBatch,
+) -> usize {
+    let parts = blob.chunks(CONTROL_STATE_PART_BYTES);
     if parts.len() == 0 {
-        batch.remove(table, blob_key(group, 0));
+        batch.remove(table, control_state_part_key(group, 0));
         return 1;
     }
     let (total, count) = (parts.len(), (parts.len() as u16).to_be_bytes());
     for (number, part) in (0_u16..).zip(parts) {
         let head: &[u8] = if number == 0 { &count } else { &[] };
-        batch.insert(table, blob_key(group, number), [head, part].concat());
+        batch.insert(
+            table,
+            control_state_part_key(group, number),
+            [head, part].concat(),
+        );
     }
     total
 }
 
-pub(super) fn read_applied(value: &[u8]) -> Option<(u64, u64)> {
-    let mut from = codec::Reader(value);
-    Some((from.number()?, from.number()?))
+pub(super) fn decode_index_and_term(value: &[u8]) -> Option<(u64, u64)> {
+    let mut from = codec::ByteReader(value);
+    Some((from.read_varint()?, from.read_varint()?))
 }
 
-fn read_fixed(group: u32, table: &Keyspace) -> Result<FixedValues, StoreError> {
+fn read_group_scalars(group: u32, table: &Keyspace) -> Result<GroupScalarValues, StoreError> {
     let get = |key: Vec<u8>| {
         table
             .get(&key)
@@ -407,25 +433,25 @@ fn read_fixed(group: u32, table: &Keyspace) -> Result<FixedValues, StoreError> {
             .map_err(StoreError::from_fjall)
     };
     let key = |tag: u8| [&group.to_be_bytes()[..], &[tag]].concat();
-    let mut fixed = FixedValues::default();
-    if let (key, Some(value)) = get(key(FIXED_APPLIED))? {
-        fixed.applied =
-            read_applied(&value).ok_or_else(|| StoreError::unreadable("fixed", group, &key))?;
+    let mut fixed = GroupScalarValues::default();
+    if let (key, Some(value)) = get(key(KEY_TAG_APPLIED_INDEX))? {
+        fixed.applied = decode_index_and_term(&value)
+            .ok_or_else(|| StoreError::unreadable_row("fixed", group, &key))?;
     }
-    if let (key, Some(value)) = get(key(FIXED_SHARD))? {
-        fixed.shard =
-            codec::decode(&value).ok_or_else(|| StoreError::unreadable("fixed", group, &key))?;
+    if let (key, Some(value)) = get(key(KEY_TAG_SHARD_STATE))? {
+        fixed.shard = codec::decode(&value)
+            .ok_or_else(|| StoreError::unreadable_row("fixed", group, &key))?;
     }
-    if let (_, Some(value)) = get(key(FIXED_CONF_STATE))? {
+    if let (_, Some(value)) = get(key(KEY_TAG_CONF_STATE))? {
         fixed.conf_state = Bytes::copy_from_slice(&value);
     }
     let mut blob = Vec::new();
-    if let (key, Some(first)) = get(blob_key(group, 0))? {
-        let unreadable = |key: &[u8]| StoreError::unreadable("fixed", group, key);
+    if let (key, Some(first)) = get(control_state_part_key(group, 0))? {
+        let unreadable = |key: &[u8]| StoreError::unreadable_row("fixed", group, key);
         let (count, part) = first.split_first_chunk().ok_or_else(|| unreadable(&key))?;
         blob.extend_from_slice(part);
         for number in 1..u16::from_be_bytes(*count) {
-            let (key, part) = get(blob_key(group, number))?;
+            let (key, part) = get(control_state_part_key(group, number))?;
             blob.extend_from_slice(&part.ok_or_else(|| unreadable(&key))?);
         }
     }

@@ -12,13 +12,14 @@ use fjall::Keyspace;
 pub(super) type KeyBounds = (Bound<Vec<u8>>, Bound<Vec<u8>>);
 
 /// The key range outside which fjall holds no row of the table. Rows that a flush is still writing
-/// may lie outside it. They are served from memory until [`StoredKeyRange::add`] extends the range.
+/// may lie outside it. They are served from memory until [`StoredKeyRange::extend_to_include`]
+/// extends the range.
 pub(super) struct StoredKeyRange(Option<(Vec<u8>, Bound<Vec<u8>>)>);
 
 impl StoredKeyRange {
     /// Determines a group's key range by looking up its highest key. The lower bound is narrowed by
     /// the first scan.
-    pub(super) fn find(keyspace: &Keyspace, group: u32) -> StoredKeyRange {
+    pub(super) fn from_keyspace(keyspace: &Keyspace, group: u32) -> StoredKeyRange {
         let lowest = group.to_be_bytes().to_vec();
         let end = match group.checked_add(1) {
             Some(next) => Bound::Excluded(next.to_be_bytes().to_vec()),
@@ -36,7 +37,7 @@ impl StoredKeyRange {
     }
 
     /// Returns whether fjall may hold `key`, so that a lookup is needed.
-    pub(super) fn may_hold(&self, key: &[u8]) -> bool {
+    pub(super) fn may_contain(&self, key: &[u8]) -> bool {
         self.0.as_ref().is_some_and(|(lowest, end)| {
             let end = end.as_ref().map(Vec::as_slice);
             let span = (Bound::Included(lowest.as_slice()), end);
@@ -44,13 +45,13 @@ impl StoredKeyRange {
         })
     }
 
-    /// Returns the range a scan from `start` must read and whether it is the whole span, or `None`
-    /// if it is empty.
+    /// Returns the key range that a scan from `start` must read, and whether that is the entire
+    /// stored range. Returns `None` if there is nothing to read.
     pub(super) fn range_from(&self, start: Vec<u8>) -> Option<(KeyBounds, bool)> {
         let (lowest, end) = self.0.as_ref()?;
         let whole = start <= *lowest;
         let start = if whole { lowest.clone() } else { start };
-        self.may_hold(&start)
+        self.may_contain(&start)
             .then(|| ((Bound::Included(start), end.clone()), whole))
     }
 
@@ -60,14 +61,15 @@ impl StoredKeyRange {
     }
 
     /// Extends the range to include a flushed key.
-    pub(super) fn add(&mut self, key: Vec<u8>) {
+    pub(super) fn extend_to_include(&mut self, key: Vec<u8>) {
         let (lowest, end) = self
             .0
             .get_or_insert_with(|| (key.clone(), Bound::Included(key.clone())));
         if key < *lowest {
             lowest.clone_from(&key);
         }
-        // Any other kind of bound already covers the whole group.
+        // Only an inclusive upper bound needs extending. Any other kind already covers all keys of
+        // the group.
         if let Bound::Included(highest) = end
             && key > *highest
         {

@@ -17,9 +17,11 @@ use super::stored::{KeyBounds, StoredKeyRange};
 /// How a table can tell without a lookup that a key is not stored in fjall.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kinship {
-    /// The messages table. Its fjall lookups determine which messages are new.
+    /// The table of messages. A lookup that finds nothing on disk marks the message as new, so that
+    /// tables of its dependent rows can skip their lookups.
     Message,
-    /// Rows exist only while their message does.
+    /// Each row belongs to a message and exists only while that message does, so the rows of a new
+    /// message cannot be on disk.
     OwnedByMessage,
     /// Rows are keyed by the Raft index of the entry that created them, so indexes after the last
     /// flush cannot be on disk.
@@ -40,7 +42,7 @@ pub(super) struct OverlayEntry<V> {
     dirty: bool,
 }
 
-pub(super) type Layer<K, V> = BTreeMap<K, OverlayEntry<V>>;
+pub(super) type OverlayLayer<K, V> = BTreeMap<K, OverlayEntry<V>>;
 
 /// A table's in-memory changes, frozen for a flush.
 pub(super) trait FrozenLayer: Send + Sync {
@@ -48,11 +50,11 @@ pub(super) trait FrozenLayer: Send + Sync {
     fn encode(&self, group: u32, keyspace: &Keyspace, batch: &mut OwnedWriteBatch) -> usize;
 }
 
-impl<K: Key, V: Row> FrozenLayer for Layer<K, V> {
+impl<K: Key, V: Row> FrozenLayer for OverlayLayer<K, V> {
     fn encode(&self, group: u32, keyspace: &Keyspace, batch: &mut OwnedWriteBatch) -> usize {
         let mut rows = 0;
         for (key, slot) in self.iter().filter(|(_, slot)| slot.dirty) {
-            let key = key::prefixed(group, key);
+            let key = key::encode_with_prefix(group, key);
             match &slot.row {
                 Some(row) => batch.insert(keyspace, key, codec::encode(&**row)),
                 None => batch.remove(keyspace, key),
@@ -68,21 +70,21 @@ impl<K: Key, V: Row> FrozenLayer for Layer<K, V> {
 const ENTRY_OVERHEAD_BYTES: usize = 48;
 
 pub(super) struct OverlayTable<K, V> {
-    pub(super) overlay: RefCell<Layer<K, V>>,
-    pub(super) frozen: Option<Arc<Layer<K, V>>>,
+    pub(super) overlay: RefCell<OverlayLayer<K, V>>,
+    pub(super) frozen: Option<Arc<OverlayLayer<K, V>>>,
     pub(super) keyspace: Keyspace,
     pub(super) group: u32,
     shortcut: Kinship,
     /// For [`Kinship::Indexed`] tables, the highest index that can be in a lower layer.
     max_flushed_index: u64,
-    /// Whether the lower layers are empty, so lookups can be skipped. Usually true for uploads and
-    /// held items.
+    /// Whether the table has no rows on disk or in a running flush, so that lookups can be skipped.
+    /// Usually true for uploads and held items.
     empty_below: bool,
     /// The key range fjall may hold. It stays accurate because only this table's flushes add rows.
     pub(super) stored: RefCell<StoredKeyRange>,
     shared: Arc<SharedTableState>,
     /// Estimated memory use of the overlay in bytes.
-    bytes: Cell<usize>,
+    memory_bytes: Cell<usize>,
 }
 
 impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
@@ -96,29 +98,33 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         let mut table = OverlayTable {
             overlay: RefCell::default(),
             frozen: None,
-            stored: RefCell::new(StoredKeyRange::find(&keyspace, group)),
+            stored: RefCell::new(StoredKeyRange::from_keyspace(&keyspace, group)),
             keyspace,
             group,
             shortcut,
             max_flushed_index: floor,
             empty_below: false,
             shared,
-            bytes: Cell::new(0),
+            memory_bytes: Cell::new(0),
         };
         table.empty_below = LowerLayerScan::new(&table, None).next.is_none();
         table
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes.get()
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.memory_bytes.get()
     }
 
-    /// Freezes the overlay, which reflects index `applied`, for a flush and starts a new one.
-    pub(super) fn freeze(&mut self, applied: u64) -> Option<(Keyspace, Arc<dyn FrozenLayer>)> {
+    /// Sets the in-memory changes, which reflect log index `applied`, aside for a flush and starts
+    /// an empty set. Returns `None` if there are none.
+    pub(super) fn freeze_for_flush(
+        &mut self,
+        applied: u64,
+    ) -> Option<(Keyspace, Arc<dyn FrozenLayer>)> {
         debug_assert!(self.frozen.is_none(), "one flush at a time");
         self.max_flushed_index = applied;
         let layer = Arc::new(self.overlay.take());
-        self.bytes.set(0);
+        self.memory_bytes.set(0);
         if layer.is_empty() {
             return None;
         }
@@ -127,51 +133,57 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         Some((self.keyspace.clone(), layer))
     }
 
-    /// Drops the frozen overlay once it is written to fjall.
-    pub(super) fn drop_frozen(&mut self) {
+    /// Drops the in-memory changes that were set aside for a flush, once they are written to disk.
+    pub(super) fn drop_flushed_changes(&mut self) {
         let Some(frozen) = self.frozen.take() else {
             return;
         };
         let mut rows = frozen.iter().filter(|(_, slot)| slot.row.is_some());
         for (key, _) in [rows.next(), rows.next_back()].into_iter().flatten() {
-            self.stored.get_mut().add(key::prefixed(self.group, key));
+            self.stored
+                .get_mut()
+                .extend_to_include(key::encode_with_prefix(self.group, key));
         }
     }
 
-    /// Drops cached reads. An idle group is never frozen, so its overlay would otherwise grow.
+    /// Drops rows that were only read, not changed, from memory. An idle Raft group is never
+    /// flushed, so its cache would otherwise grow.
     pub(super) fn drop_read_cache(&mut self) {
         self.overlay.get_mut().retain(|_, slot| slot.dirty);
         if self.overlay.get_mut().is_empty() {
-            self.bytes.set(0);
+            self.memory_bytes.set(0);
         }
     }
 
-    /// Returns whether the key is known to be absent from the lower layers, without a lookup.
-    fn is_new(&self, key: &K) -> bool {
+    /// Returns whether the key is known, without a lookup, to be neither on disk nor in a running
+    /// flush.
+    fn is_known_absent_from_lower_layers(&self, key: &K) -> bool {
         if self.empty_below {
             if self.shortcut == Kinship::Message {
-                self.note_absent(key);
+                self.mark_owning_message_new(key);
             }
             return true;
         }
         match self.shortcut {
             Kinship::Message | Kinship::OwnedByMessage => key
-                .owner()
+                .owning_message()
                 .is_some_and(|owner| self.shared.is_new_message(&owner)),
             Kinship::Indexed => key
-                .index()
+                .log_index()
                 .is_some_and(|index| index > self.max_flushed_index),
             Kinship::None => false,
         }
     }
 
-    /// Returns whether a lower layer may hold `key`, which is not in the overlay.
+    /// Returns whether `key`, which is not among the in-memory changes, may be on disk or in a
+    /// running flush.
     fn may_exist_in_lower_layer(&self, key: &K) -> bool {
-        if self.is_new(key) {
+        if self.is_known_absent_from_lower_layers(key) {
             return false;
         }
         if let Some(slot) = self.frozen.as_ref().and_then(|frozen| frozen.get(key)) {
-            // The frozen entry reaches fjall before the current overlay does.
+            // The entry in the running flush decides, because it reaches disk before the current
+            // changes do.
             return slot.row.is_some();
         }
         match self.shortcut {
@@ -180,28 +192,29 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         }
     }
 
-    fn note_absent(&self, key: &K) {
-        key.owner()
+    fn mark_owning_message_new(&self, key: &K) {
+        key.owning_message()
             .into_iter()
             .for_each(|message| self.shared.mark_new_message(message));
     }
 
-    fn add_bytes(&self, row: &V) {
+    fn add_row_memory_usage(&self, row: &V) {
         let row = size_of::<K>() + size_of::<V>() + ENTRY_OVERHEAD_BYTES + row.heap_bytes();
-        self.bytes.set(self.bytes.get() + row);
+        self.memory_bytes.set(self.memory_bytes.get() + row);
     }
 
-    fn remove_bytes(&self, row: Option<&Arc<V>>) {
+    fn subtract_row_memory_usage(&self, row: Option<&Arc<V>>) {
         let row = row.map_or(0, |row| {
             size_of::<K>() + size_of::<V>() + ENTRY_OVERHEAD_BYTES + row.heap_bytes()
         });
-        self.bytes.set(self.bytes.get().saturating_sub(row));
+        self.memory_bytes
+            .set(self.memory_bytes.get().saturating_sub(row));
     }
 
     /// Reads a row from fjall and caches it, since most reads precede a write of the same key.
     fn read_from_store(&self, key: &K) -> Option<Arc<V>> {
-        let bytes = key::prefixed(self.group, key);
-        let may_hold = self.stored.borrow().may_hold(&bytes);
+        let bytes = key::encode_with_prefix(self.group, key);
+        let may_hold = self.stored.borrow().may_contain(&bytes);
         let found = if may_hold {
             self.keyspace.get(&bytes)
         } else {
@@ -218,7 +231,7 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             None => None,
             Some(Some(row)) => Some(Arc::new(row)),
             Some(None) => {
-                self.shared.record_error(StoreError::unreadable(
+                self.shared.record_error(StoreError::unreadable_row(
                     self.keyspace.name(),
                     self.group,
                     &bytes,
@@ -227,19 +240,19 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
             }
         };
         match (&row, self.shortcut) {
-            (None, Kinship::Message) => self.note_absent(key),
+            (None, Kinship::Message) => self.mark_owning_message_new(key),
             (None, Kinship::OwnedByMessage | Kinship::Indexed) => {}
-            _ => self.cache_read(key, row.clone()),
+            _ => self.cache_read_result(key, row.clone()),
         }
         row
     }
 
-    fn cache_read(&self, key: &K, row: Option<Arc<V>>) {
+    fn cache_read_result(&self, key: &K, row: Option<Arc<V>>) {
         match &row {
-            Some(row) => self.add_bytes(row),
+            Some(row) => self.add_row_memory_usage(row),
             None => self
-                .bytes
-                .set(self.bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES),
+                .memory_bytes
+                .set(self.memory_bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES),
         }
         let slot = OverlayEntry {
             in_lower_layer: row.is_some(),
@@ -249,8 +262,8 @@ impl<K: Key + 'static, V: Row + 'static> OverlayTable<K, V> {
         self.overlay.borrow_mut().insert(key.clone(), slot);
     }
 
-    fn unreadable_key(&self, bytes: &[u8]) {
-        self.shared.record_error(StoreError::unreadable(
+    fn record_unreadable_row(&self, bytes: &[u8]) {
+        self.shared.record_error(StoreError::unreadable_row(
             self.keyspace.name(),
             self.group,
             bytes,
@@ -263,7 +276,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
         if let Some(slot) = self.overlay.borrow().get(key) {
             return slot.row.clone();
         }
-        if self.is_new(key) {
+        if self.is_known_absent_from_lower_layers(key) {
             return None;
         }
         if let Some(slot) = self.frozen.as_ref().and_then(|frozen| frozen.get(key)) {
@@ -273,12 +286,12 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     }
 
     fn put(&mut self, key: K, row: V) {
-        self.add_bytes(&row);
+        self.add_row_memory_usage(&row);
         let row = Some(Arc::new(row));
         if let Some(slot) = self.overlay.get_mut().get_mut(&key) {
             let before = std::mem::replace(&mut slot.row, row);
             slot.dirty = true;
-            self.remove_bytes(before.as_ref());
+            self.subtract_row_memory_usage(before.as_ref());
             return;
         }
         let below = self.may_exist_in_lower_layer(&key);
@@ -301,12 +314,12 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
                 } else {
                     slot.remove().row
                 };
-                self.remove_bytes(before.as_ref());
+                self.subtract_row_memory_usage(before.as_ref());
             }
             Entry::Vacant(_) => {
                 if self.may_exist_in_lower_layer(key) {
-                    self.bytes
-                        .set(self.bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES);
+                    self.memory_bytes
+                        .set(self.memory_bytes.get() + size_of::<K>() + ENTRY_OVERHEAD_BYTES);
                     let gone = OverlayEntry {
                         row: None,
                         in_lower_layer: true,
@@ -331,7 +344,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
             // Take the lowest key of all layers. If several layers hold it, use the newest and
             // advance the rest.
             let newest = upper.peek().map(|(key, _)| *key);
-            let Some(key) = merged.lowest(newest) else {
+            let Some(key) = merged.lowest_key(newest) else {
                 break;
             };
             let row = match upper.next_if(|(k, _)| **k == key) {
@@ -347,7 +360,7 @@ impl<K: Key + 'static, V: Row + 'static> Table<K, V> for OverlayTable<K, V> {
     }
 }
 
-/// Merges the frozen overlay and fjall for a range scan.
+/// A range scan that merges the rows in a running flush with the rows on disk (fjall).
 struct LowerLayerScan<'a, K: Key, V> {
     table: &'a OverlayTable<K, V>,
     frozen: Option<std::iter::Peekable<std::collections::btree_map::Range<'a, K, OverlayEntry<V>>>>,
@@ -364,7 +377,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> LowerLayerScan<'a, K, V> {
             None => frozen.range::<K, _>(..).peekable(),
         });
         let start = match from {
-            Some(from) => key::prefixed(table.group, from),
+            Some(from) => key::encode_with_prefix(table.group, from),
             None => table.group.to_be_bytes().to_vec(),
         };
         let rest = table.stored.borrow().range_from(start);
@@ -379,9 +392,9 @@ impl<'a, K: Key + 'static, V: Row + 'static> LowerLayerScan<'a, K, V> {
         merge.advance();
         // Narrow the known key range only if no read failed, because after an error a missing key
         // may still exist.
-        if whole && table.shared.error().is_none() {
+        if whole && table.shared.first_read_error().is_none() {
             let first = merge.next.as_ref();
-            let first = first.map(|(key, _)| key::prefixed(table.group, key));
+            let first = first.map(|(key, _)| key::encode_with_prefix(table.group, key));
             table.stored.borrow_mut().set_first_key(first);
         }
         merge
@@ -400,14 +413,14 @@ impl<'a, K: Key + 'static, V: Row + 'static> LowerLayerScan<'a, K, V> {
             Some(Ok((bytes, value))) => match key::parse(&bytes) {
                 Some(key) => Some((key, value)),
                 None => {
-                    self.table.unreadable_key(&bytes);
+                    self.table.record_unreadable_row(&bytes);
                     None
                 }
             },
         };
     }
 
-    fn lowest(&mut self, upper: Option<&K>) -> Option<K> {
+    fn lowest_key(&mut self, upper: Option<&K>) -> Option<K> {
         let frozen = self
             .frozen
             .as_mut()
@@ -436,7 +449,7 @@ impl<'a, K: Key + 'static, V: Row + 'static> LowerLayerScan<'a, K, V> {
         let row = codec::decode(&below?.1).map(Arc::new);
         if row.is_none() {
             self.table
-                .unreadable_key(&key::prefixed(self.table.group, key));
+                .record_unreadable_row(&key::encode_with_prefix(self.table.group, key));
         }
         row
     }

@@ -37,7 +37,7 @@ impl TestStore {
     fn open(&mut self, groups: u32) {
         let store = MetadataStore::open(self.dir.path(), StoreConfig::default()).unwrap();
         self.groups = (1..=groups)
-            .map(|group| store.group(group).unwrap())
+            .map(|group| store.load_group_state(group).unwrap())
             .collect();
         self.store = Some(store);
     }
@@ -47,18 +47,18 @@ impl TestStore {
     }
 
     /// Simulates a process crash, losing all unflushed changes.
-    pub(super) fn crash(&mut self) {
+    pub(super) fn crash_and_reopen(&mut self) {
         let groups = self.groups.len() as u32;
         self.groups.clear();
         self.store = None;
         self.open(groups);
     }
 
-    pub(super) fn freeze(&mut self) -> Option<Flush> {
-        self.store.as_ref().unwrap().freeze(&mut self.groups)
+    pub(super) fn prepare_flush(&mut self) -> Option<PendingFlush> {
+        self.store.as_ref().unwrap().prepare_flush(&mut self.groups)
     }
 
-    pub(super) fn run_flush(&mut self, flush: Flush) -> usize {
+    pub(super) fn run_flush(&mut self, flush: PendingFlush) -> usize {
         let flushed = flush.run().unwrap();
         let rows = flushed.rows;
         self.store
@@ -70,7 +70,8 @@ impl TestStore {
 
     /// Runs a complete flush and returns the number of rows written.
     pub(super) fn flush(&mut self) -> usize {
-        self.freeze().map_or(0, |flush| self.run_flush(flush))
+        self.prepare_flush()
+            .map_or(0, |flush| self.run_flush(flush))
     }
 }
 
@@ -95,15 +96,15 @@ pub(super) fn dump_rows(rows: &mut impl Rows) -> Vec<String> {
             }
         };
     }
-    let mut out = vec![format!("{:?}", rows.shard())];
+    let mut out = vec![format!("{:?}", rows.shard_state())];
     table!(out, messages);
     table!(out, items);
     table!(out, recipients);
-    table!(out, due);
-    table!(out, inflight);
-    table!(out, held);
-    table!(out, destinations);
-    table!(out, finished);
+    table!(out, due_index);
+    table!(out, leased_index);
+    table!(out, held_index);
+    table!(out, destination_counts);
+    table!(out, dedupe_records);
     table!(out, dedupe_expiries);
     table!(out, uploads);
     table!(out, sessions);
@@ -114,7 +115,10 @@ pub(super) fn dump_rows(rows: &mut impl Rows) -> Vec<String> {
 }
 
 /// Returns a message with the given digest and extents, and placeholder values elsewhere.
-pub(super) fn message(digest: message::Digest, body: Vec<queue::Extent>) -> queue::Message {
+pub(super) fn sample_message(
+    digest: message::Digest,
+    body: Vec<queue::BodyExtent>,
+) -> queue::Message {
     use queue::Timestamp;
     queue::Message {
         tenant: "default".into(),

@@ -20,7 +20,7 @@ pub(super) fn kind_of(kind: EntryType) -> EntryKind {
     }
 }
 
-pub(crate) fn to_log(entry: &RaftEntry) -> wal::Entry {
+pub(crate) fn to_wal_entry(entry: &RaftEntry) -> wal::Entry {
     wal::Entry {
         index: entry.index,
         term: entry.term,

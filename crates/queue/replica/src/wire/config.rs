@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use proto::v1;
-use queue::config::{Audience, ConfigPut, ConfigWriterState, Document, StoredDocument};
+use queue::config::{ConfigPut, ConfigWriterState, Document, DocumentAudience, StoredDocument};
 
 use super::log::WireError;
 
@@ -84,10 +84,10 @@ pub fn document_to_wire(document: &Document) -> v1::ConfigDocument {
 
 fn document_from_wire(wire: v1::ConfigDocument) -> Result<Document, WireError> {
     let audience = match wire.audience() {
-        v1::ConfigAudience::All => Audience::All,
-        v1::ConfigAudience::Edge => Audience::Edge,
-        v1::ConfigAudience::Delivery => Audience::Delivery,
-        v1::ConfigAudience::Queue => Audience::Queue,
+        v1::ConfigAudience::All => DocumentAudience::All,
+        v1::ConfigAudience::Edge => DocumentAudience::Edge,
+        v1::ConfigAudience::Delivery => DocumentAudience::Delivery,
+        v1::ConfigAudience::Queue => DocumentAudience::Queue,
         v1::ConfigAudience::Unspecified => {
             return Err(WireError::Field {
                 field: "audience",
@@ -105,13 +105,13 @@ fn document_from_wire(wire: v1::ConfigDocument) -> Result<Document, WireError> {
     })
 }
 
-/// Converts an audience to protobuf.
-pub fn audience_to_wire(audience: Audience) -> v1::ConfigAudience {
+/// Converts a config document's audience (the node roles that receive it) to protobuf.
+pub fn audience_to_wire(audience: DocumentAudience) -> v1::ConfigAudience {
     match audience {
-        Audience::All => v1::ConfigAudience::All,
-        Audience::Edge => v1::ConfigAudience::Edge,
-        Audience::Delivery => v1::ConfigAudience::Delivery,
-        Audience::Queue => v1::ConfigAudience::Queue,
+        DocumentAudience::All => v1::ConfigAudience::All,
+        DocumentAudience::Edge => v1::ConfigAudience::Edge,
+        DocumentAudience::Delivery => v1::ConfigAudience::Delivery,
+        DocumentAudience::Queue => v1::ConfigAudience::Queue,
     }
 }
 
@@ -176,12 +176,12 @@ mod tests {
     use super::*;
     use queue::control::ControlCommand;
 
-    fn put() -> ConfigPut {
+    fn sample_config_put() -> ConfigPut {
         let body = Bytes::from_static(b"body");
         let document = Document {
             key: "Kind/a/b".into(),
             generation: 7,
-            audience: Audience::Delivery,
+            audience: DocumentAudience::Delivery,
             sha256: resource::document::sha256(&body),
             body,
         };
@@ -198,12 +198,12 @@ mod tests {
 
     #[test]
     fn entries_and_rows_round_trip() {
-        let command = ControlCommand::PutConfig(put().into());
+        let command = ControlCommand::PutConfig(sample_config_put().into());
         let entry = crate::wire::control::encode(&command, 5);
         assert_eq!(crate::wire::control::decode(&entry, 3).unwrap(), command);
         assert!(crate::wire::control::decode(&entry, 2).is_err());
         let stored = StoredDocument {
-            document: put().upserts.remove(0),
+            document: sample_config_put().upserts.remove(0),
             writer: "w".into(),
             revision: 4,
             last_listed: 5,
@@ -225,20 +225,23 @@ mod tests {
 
     #[test]
     fn request_digest_is_computed_and_body_hash_verified() {
-        let asked = put_from_request(put_to_wire(&put())).unwrap();
+        let asked = put_from_request(put_to_wire(&sample_config_put())).unwrap();
         assert_ne!(
             asked.digest,
-            put().digest,
+            sample_config_put().digest,
             "whoever asks does not choose it"
         );
-        assert_eq!(put_from_request(put_to_wire(&put())).unwrap(), asked);
-        let mut other = put();
+        assert_eq!(
+            put_from_request(put_to_wire(&sample_config_put())).unwrap(),
+            asked
+        );
+        let mut other = sample_config_put();
         other.deletes.clear();
         assert_ne!(
             put_from_request(put_to_wire(&other)).unwrap().digest,
             asked.digest
         );
-        let mut wrong = put_to_wire(&put());
+        let mut wrong = put_to_wire(&sample_config_put());
         wrong.upserts[0].body = Bytes::from_static(b"other");
         let error = put_from_request(wrong).unwrap_err().to_string();
         assert!(error.contains("Kind/a/b"), "{error}");

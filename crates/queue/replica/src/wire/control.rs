@@ -4,7 +4,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use proto::v1;
 use proto::v1::log_entry::Command;
-use queue::control::{Cluster, ControlCommand, ControlState, LeadershipPause, NodeRow, Placement};
+use queue::control::{
+    ClusterParams, ControlCommand, ControlState, GroupPlacement, LeadershipPause, NodeRow,
+};
 
 use super::log::WireError;
 
@@ -215,7 +217,7 @@ pub fn state_from_bytes(bytes: &[u8]) -> Result<ControlState, WireError> {
     Ok(state)
 }
 
-fn cluster_to_wire(cluster: &Cluster, initial_nodes: Vec<u64>) -> v1::CreateClusterCommand {
+fn cluster_to_wire(cluster: &ClusterParams, initial_nodes: Vec<u64>) -> v1::CreateClusterCommand {
     v1::CreateClusterCommand {
         cluster_id: Bytes::copy_from_slice(&cluster.id),
         shards: cluster.shards,
@@ -224,8 +226,8 @@ fn cluster_to_wire(cluster: &Cluster, initial_nodes: Vec<u64>) -> v1::CreateClus
     }
 }
 
-fn cluster_from_wire(wire: &v1::CreateClusterCommand) -> Result<Cluster, WireError> {
-    Ok(Cluster {
+fn cluster_from_wire(wire: &v1::CreateClusterCommand) -> Result<ClusterParams, WireError> {
+    Ok(ClusterParams {
         id: to_array_16("cluster_id", &wire.cluster_id)?,
         shards: wire.shards,
         replication_factor: wire.replication_factor,
@@ -248,7 +250,7 @@ fn leadership_pause_from_wire(wire: &v1::RestCommand) -> (u64, LeadershipPause) 
     (wire.node, pause)
 }
 
-fn placement_to_wire(group: u32, placement: &Placement) -> v1::PlacementRow {
+fn placement_to_wire(group: u32, placement: &GroupPlacement) -> v1::PlacementRow {
     v1::PlacementRow {
         group,
         version: placement.version,
@@ -258,8 +260,8 @@ fn placement_to_wire(group: u32, placement: &Placement) -> v1::PlacementRow {
     }
 }
 
-fn placement_from_wire(wire: v1::PlacementRow) -> (u32, Placement) {
-    let placement = Placement {
+fn placement_from_wire(wire: v1::PlacementRow) -> (u32, GroupPlacement) {
+    let placement = GroupPlacement {
         version: wire.version,
         voters: wire.voters.into_iter().collect(),
         leader: wire.leader,
@@ -317,7 +319,7 @@ mod tests {
 
     #[test]
     fn commands_and_state_round_trip() {
-        let cluster = Cluster {
+        let cluster = ClusterParams {
             id: [7; 16],
             shards: 4,
             replication_factor: 3,
@@ -395,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shards_entry_in_the_control_group_is_an_error() {
+    fn shard_entry_in_control_group_is_rejected() {
         let expire = v1::ExpireUploadCommand::default();
         let entry = v1::LogEntry {
             version: 1,

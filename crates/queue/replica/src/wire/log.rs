@@ -1,12 +1,11 @@
 //! Converts between log entries (`proto/postroad/v1/log.proto`) and the queue's types.
 //!
 //! A leader calls [`encode`] before proposing, and every replica calls [`decode`] before applying.
-//! [`facts_from_append`] validates an edge node's request once, so that its rows fit the metadata
-//! store's size limit (see `state`) and its context fits [`CONTEXT_BYTES_MAX`].
+//! [`envelope_from_append`] validates an edge node's request once, so that its rows fit the
+//! metadata store's size limit (see `state`) and its context fits [`CONTEXT_BYTES_MAX`].
 //!
-//! `decode` is strict.
-//! Skipping an entry with an unknown version or command would make replicas diverge, so the error
-//! tells the operator to upgrade and the caller halts the replica.
+//! `decode` is strict. Skipping an entry with an unknown version or command would make replicas
+//! diverge, so the error tells the operator to upgrade and the caller halts the replica.
 
 use bytes::Bytes;
 use message::Ulid;
@@ -88,7 +87,7 @@ pub fn encode(log_entry: &LogEntry) -> Bytes {
 pub fn encode_with_offset(log_entry: &LogEntry, clock_offset_ms: i64) -> Bytes {
     let entry = v1::LogEntry {
         clock_offset_ms,
-        ..to_wire::entry(log_entry)
+        ..to_wire::encode_log_entry(log_entry)
     };
     entry.encode_to_vec().into()
 }
@@ -114,7 +113,7 @@ pub fn decode_with_offset(
     let command = entry.command.ok_or(WireError::UnknownCommand)?;
     let log_entry = LogEntry {
         time: Timestamp(entry.cluster_time_ms),
-        command: from_wire::command(command)?,
+        command: from_wire::decode_command(command)?,
     };
     Ok((log_entry, entry.clock_offset_ms))
 }
@@ -154,13 +153,13 @@ pub(super) fn check_version(found: u32, supported_version: u32) -> Result<(), Wi
 ///
 /// # Errors
 /// [`WireError::Field`] if the reference is missing or the message ID is not 16 bytes long.
-pub fn item_ref(item: Option<v1::ItemRef>) -> Result<queue::ItemId, WireError> {
-    from_wire::item(item)
+pub fn item_id_from_wire(item: Option<v1::ItemRef>) -> Result<queue::ItemId, WireError> {
+    from_wire::decode_item_id(item)
 }
 
-/// The reverse of [`item_ref`].
+/// The reverse of [`item_id_from_wire`].
 pub fn to_item_ref(item: queue::ItemId) -> v1::ItemRef {
-    to_wire::item(&item)
+    to_wire::encode_item_id(&item)
 }
 
 /// Converts a recipient's delivery result from a Settle request.
@@ -168,23 +167,23 @@ pub fn to_item_ref(item: queue::ItemId) -> v1::ItemRef {
 /// # Errors
 /// Returns [`WireError::Field`] for an unknown verdict or a reply code of more than three digits.
 pub fn result_from_wire(result: v1::RecipientResult) -> Result<queue::RecipientResult, WireError> {
-    from_wire::result(result)
+    from_wire::decode_recipient_result(result)
 }
 
 /// Converts a recipient's delivery result to protobuf.
 pub fn result_to_wire(result: &queue::RecipientResult) -> v1::RecipientResult {
-    to_wire::result(result)
+    to_wire::encode_recipient_result(result)
 }
 
 /// Converts a message's origin to protobuf.
-pub fn origin_to_wire(origin: &queue::Origin) -> v1::Origin {
-    to_wire::origin(origin)
+pub fn origin_to_wire(origin: &queue::MessageOrigin) -> v1::Origin {
+    to_wire::encode_origin(origin)
 }
 
 /// Parses a 16-byte message ID.
 ///
 /// # Errors
 /// [`WireError::Field`] for any other length.
-pub fn message_id(bytes: &[u8]) -> Result<Ulid, WireError> {
+pub fn parse_message_id(bytes: &[u8]) -> Result<Ulid, WireError> {
     from_wire::ulid(bytes)
 }

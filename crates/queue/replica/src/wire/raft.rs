@@ -132,12 +132,12 @@ fn entry_from_wire(wire: v1::RaftEntry) -> Result<Entry, WireError> {
 
 /// Returns a message's approximate wire size in bytes, as counted by the transport's limits.
 pub fn wire_size(message: &v1::RaftMessage) -> usize {
-    const HEADER: usize = 64;
-    HEADER
+    const HEADER_BYTES: usize = 64;
+    HEADER_BYTES
         + message
             .entries
             .iter()
-            .map(|e| e.context.len() + e.data.len() + HEADER)
+            .map(|e| e.context.len() + e.data.len() + HEADER_BYTES)
             .sum::<usize>()
 }
 
@@ -145,7 +145,7 @@ pub fn wire_size(message: &v1::RaftMessage) -> usize {
 mod tests {
     use super::*;
 
-    fn append() -> Message {
+    fn sample_append_message() -> Message {
         let mut m = Message::default();
         m.set_msg_type(MessageType::MsgAppend);
         m.to = 1 << 20;
@@ -166,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn a_message_survives_the_wire_field_by_field() {
-        let sent = append();
+    fn raft_message_round_trips() {
+        let sent = sample_append_message();
         let (group, got) = from_wire(to_wire(5, sent.clone()).unwrap()).unwrap();
         assert_eq!((group, got), (5, sent));
     }

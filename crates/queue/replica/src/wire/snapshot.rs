@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_manifest_survives_raft_and_the_wire() {
+    fn manifest_round_trips_through_raft_snapshot() {
         let meta = SnapshotMeta {
             id: 7,
             index: 41,

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use super::{Configuration, StoredDocument, TOMBSTONES_MAX};
 
-/// A watcher's position: a revision and the last key sent within it. Later changes have not been
-/// sent yet.
+/// A config watcher's position in the change log: a revision and the last key sent within it. Later
+/// changes have not been sent yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Cursor {
+pub struct ConfigWatchCursor {
     revision: u64,
     /// The last key sent within the revision, or `None` if the whole revision has been sent.
     key: Option<Arc<str>>,
@@ -66,7 +66,7 @@ impl ChangeLog {
         let mut when: Vec<u64> = self.tombstones.values().copied().collect();
         when.sort_unstable();
         let floor = when[when.len() / 2];
-        self.forget_before(floor);
+        self.set_discarded_up_to(floor);
         let old = self.tombstones.iter().filter(|(_, at)| **at <= floor);
         let old: Vec<_> = old.map(|(key, at)| (*at, key.clone())).collect();
         for (at, key) in old {
@@ -75,7 +75,7 @@ impl ChangeLog {
         }
     }
 
-    pub fn forget_before(&mut self, revision: u64) {
+    pub fn set_discarded_up_to(&mut self, revision: u64) {
         self.discarded_up_to = revision;
     }
 }
@@ -83,7 +83,7 @@ impl ChangeLog {
 impl Configuration {
     /// Returns the starting cursor for a watcher that has revision `from`, and whether it must
     /// discard its state and receive a full snapshot.
-    pub fn start_watch(&self, from: u64) -> (Cursor, bool) {
+    pub fn start_watch(&self, from: u64) -> (ConfigWatchCursor, bool) {
         let continues = from >= self.changes.discarded_up_to && from <= self.revision && from > 0;
         let (revision, start_revision) = if continues {
             (from, from)
@@ -92,7 +92,7 @@ impl Configuration {
         };
         let key = None;
         (
-            Cursor {
+            ConfigWatchCursor {
                 revision,
                 key,
                 start_revision,
@@ -102,7 +102,7 @@ impl Configuration {
     }
 
     /// Whether deletions after the cursor may have been discarded, so the watcher must restart.
-    pub fn is_cursor_expired(&self, cursor: &Cursor) -> bool {
+    pub fn is_cursor_expired(&self, cursor: &ConfigWatchCursor) -> bool {
         let floor = self.changes.discarded_up_to;
         let is_past_floor =
             cursor.revision > floor || (cursor.revision == floor && cursor.key.is_none());
@@ -110,7 +110,10 @@ impl Configuration {
     }
 
     /// Returns the changes after a cursor in order, each with the cursor that follows it.
-    pub fn changes(&self, after: &Cursor) -> impl Iterator<Item = (Cursor, ConfigChange<'_>)> {
+    pub fn changes_after(
+        &self,
+        after: &ConfigWatchCursor,
+    ) -> impl Iterator<Item = (ConfigWatchCursor, ConfigChange<'_>)> {
         let start = match &after.key {
             Some(key) => Bound::Excluded((after.revision, key.clone())),
             // No key is empty, so this bound includes all of the next revision and none of the
@@ -119,7 +122,7 @@ impl Configuration {
         };
         let range = self.changes.by_revision.range((start, Bound::Unbounded));
         range.filter_map(|((revision, key), gone)| {
-            let cursor = Cursor {
+            let cursor = ConfigWatchCursor {
                 revision: *revision,
                 key: Some(key.clone()),
                 start_revision: after.start_revision,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{
-    BODY_BYTES_MAX, ConfigPut, DOCUMENTS_MAX, KEY_BYTES_MAX, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX,
-    TOTAL_BYTES_MAX, WRITER_BYTES_MAX, WRITERS_MAX,
+    BODY_BYTES_MAX, CONFIG_DOCUMENTS_MAX, ConfigPut, KEY_BYTES_MAX, PUT_DOCUMENTS_MAX,
+    PUT_OCTETS_MAX, TOTAL_BYTES_MAX, WRITER_BYTES_MAX, WRITERS_MAX,
 };
 
 /// Why a config Put is rejected.
@@ -47,7 +47,7 @@ pub enum PutRefusal {
     },
     /// The whole config would be too large.
     #[error(
-        "the configuration would have {documents} documents and {bytes} octets; at most {DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
+        "the configuration would have {documents} documents and {bytes} octets; at most {CONFIG_DOCUMENTS_MAX} and {TOTAL_BYTES_MAX}: remove \
          some, or use a second cluster"
     )]
     Full {
@@ -80,7 +80,7 @@ impl ConfigPut {
     ///
     /// # Errors
     /// Returns [`PutRefusal::Invalid`] or [`PutRefusal::TooLarge`].
-    pub fn check(&self) -> Result<(), PutRefusal> {
+    pub fn validate(&self) -> Result<(), PutRefusal> {
         let invalid = |text: String| Err(PutRefusal::Invalid(text));
         if !is_valid_name(&self.writer, WRITER_BYTES_MAX) {
             return invalid(format!(

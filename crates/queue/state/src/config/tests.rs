@@ -10,7 +10,7 @@ fn document(key: &str, body: &str) -> Document {
     Document {
         key: format!("Kind/a/{key}").as_str().into(),
         generation: 1,
-        audience: Audience::All,
+        audience: DocumentAudience::All,
         sha256: [0; 32],
         body: Bytes::copy_from_slice(body.as_bytes()),
     }
@@ -151,7 +151,7 @@ fn total_size_is_bounded_and_replacing_frees_space() {
 /// A watcher that reads one change at a time.
 struct TestWatcher {
     documents: BTreeMap<String, Bytes>,
-    cursor: Cursor,
+    cursor: ConfigWatchCursor,
     revision: u64,
 }
 
@@ -165,11 +165,11 @@ impl TestWatcher {
         }
     }
 
-    fn step(&mut self, all: &Configuration) {
+    fn apply_next_change(&mut self, all: &Configuration) {
         if all.is_cursor_expired(&self.cursor) {
             *self = TestWatcher::begin(all, 0, BTreeMap::new());
         }
-        let Some((cursor, change)) = all.changes(&self.cursor).next() else {
+        let Some((cursor, change)) = all.changes_after(&self.cursor).next() else {
             self.revision = all.revision();
             return;
         };
@@ -186,7 +186,7 @@ impl TestWatcher {
 }
 
 #[derive(Clone, Debug)]
-enum Operation {
+enum ConfigTestOperation {
     Put {
         writer: usize,
         names: Vec<(u8, u8)>,
@@ -199,7 +199,7 @@ enum Operation {
     Restart,
 }
 
-fn operations() -> impl Strategy<Value = Vec<Operation>> {
+fn operations() -> impl Strategy<Value = Vec<ConfigTestOperation>> {
     let names = prop::collection::vec((0u8..12, 0u8..3), 0..5);
     let deletes = prop::collection::vec(0u8..12, 0..4);
     let put = (
@@ -209,18 +209,20 @@ fn operations() -> impl Strategy<Value = Vec<Operation>> {
         any::<bool>(),
         prop::bool::weighted(0.1),
     )
-        .prop_map(|(writer, names, deletes, complete, stale)| Operation::Put {
-            writer,
-            names,
-            deletes,
-            complete,
-            stale,
-        });
+        .prop_map(
+            |(writer, names, deletes, complete, stale)| ConfigTestOperation::Put {
+                writer,
+                names,
+                deletes,
+                complete,
+                stale,
+            },
+        );
     let act = prop_oneof![
         4 => put,
-        6 => (0usize..2).prop_map(Operation::Step),
-        1 => (0usize..2).prop_map(Operation::Away),
-        1 => Just(Operation::Restart),
+        6 => (0usize..2).prop_map(ConfigTestOperation::Step),
+        1 => (0usize..2).prop_map(ConfigTestOperation::Away),
+        1 => Just(ConfigTestOperation::Restart),
     ];
     prop::collection::vec(act, 1..80)
 }
@@ -236,7 +238,7 @@ proptest! {
         for (index, act) in acts.into_iter().enumerate() {
             let index = index as u64 + 1;
             match act {
-                Operation::Put { writer, names, deletes, complete, stale } => {
+                ConfigTestOperation::Put { writer, names, deletes, complete, stale } => {
                     let upserts: BTreeMap<String, String> =
                         names.iter().map(|(n, b)| (n.to_string(), b.to_string())).collect();
                     let some: Vec<(&str, &str)> = upserts.iter().map(|(k, b)| (k.as_str(), b.as_str())).collect();
@@ -263,15 +265,15 @@ proptest! {
                         model.insert(format!("Kind/a/{key}"), (writer, Bytes::from(body)));
                     }
                 }
-                Operation::Step(index_of_follower) => followers[index_of_follower].step(&all),
-                Operation::Away(index_of_follower) => {
+                ConfigTestOperation::Step(index_of_follower) => followers[index_of_follower].apply_next_change(&all),
+                ConfigTestOperation::Away(index_of_follower) => {
                     let (revision, has) = (followers[index_of_follower].revision, followers[index_of_follower].documents.clone());
                     // A watcher can resume only from a fully received revision.
-                    let whole = all.changes(&followers[index_of_follower].cursor).next().is_none();
+                    let whole = all.changes_after(&followers[index_of_follower].cursor).next().is_none();
                     followers[index_of_follower] = TestWatcher::begin(&all, if whole { revision } else { 0 }, has);
                 }
-                Operation::Restart => {
-                    all = Configuration::recovered(
+                ConfigTestOperation::Restart => {
+                    all = Configuration::from_stored_rows(
                         all.documents().values().cloned(),
                         all.writers().iter().map(|(name, row)| (name.clone(), *row)),
                     );
@@ -296,7 +298,7 @@ proptest! {
         }
         for follower in &mut followers {
             for _ in 0..100 {
-                follower.step(&all);
+                follower.apply_next_change(&all);
             }
             prop_assert_eq!(follower.revision, all.revision());
             prop_assert_eq!(follower.documents.len(), model.len());
@@ -315,7 +317,7 @@ fn expired_tombstones_force_a_full_snapshot() {
         BTreeMap::from([("Kind/a/early".into(), Bytes::new())]),
     );
     let mut slow = TestWatcher::begin(&all, 0, BTreeMap::new());
-    slow.step(&all);
+    slow.apply_next_change(&all);
     assert!(slow.documents.contains_key("Kind/a/early"));
     let mut removal = put("w", 1, &[]);
     removal.deletes = vec!["Kind/a/early".into()];
@@ -340,7 +342,7 @@ fn expired_tombstones_force_a_full_snapshot() {
     assert!(all.start_watch(1).1, "revision 1 gets all");
     assert!(!all.start_watch(revision).1);
     for _ in 0..TOMBSTONES_MAX + 10 {
-        slow.step(&all);
+        slow.apply_next_change(&all);
     }
     assert_eq!(slow.documents.keys().collect::<Vec<_>>(), ["Kind/a/stays"]);
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::{Cluster, LeadershipPause, NodeRow};
+use super::{ClusterParams, LeadershipPause, NodeRow};
 use crate::config::ConfigPut;
 use crate::version;
 
@@ -13,7 +13,7 @@ pub enum ControlCommand {
     /// Creates the cluster. Only the first such entry has an effect.
     CreateCluster {
         /// The cluster's parameters.
-        cluster: Cluster,
+        cluster: ClusterParams,
         /// The nodes of `--initial-cluster`: each announces itself once, in any order.
         initial_nodes: Vec<u64>,
     },
@@ -49,9 +49,9 @@ pub enum ControlCommand {
     Place {
         /// The group number.
         group: u32,
-        /// The [`super::Placement::version`] on which the decision was based.
+        /// The [`super::GroupPlacement::version`] on which the decision was based.
         version: u64,
-        /// Nodes with a replica that votes.
+        /// IDs of the nodes that should host a voting replica.
         voters: BTreeSet<u64>,
         /// The preferred leader.
         leader: u64,
@@ -73,7 +73,7 @@ pub enum ControlCommand {
     },
     /// Sets the number of replicas per group. Replicas are added or removed one at a time.
     SetReplicationFactor {
-        /// 1, 3 or 5.
+        /// The new number of replicas per Raft group: 1, 3 or 5.
         factor: u32,
     },
     /// Sets the state machine version from the next entry on.
@@ -88,7 +88,7 @@ pub enum ControlCommand {
         /// Maximum number of config documents to hash.
         rows: u32,
     },
-    /// Applies a writer's config change.
+    /// Applies a change to the config documents.
     PutConfig(Arc<ConfigPut>),
     /// An audit note that changes no state.
     Note {
@@ -104,12 +104,14 @@ impl ControlCommand {
     /// the entry.
     pub fn min_version(&self) -> u32 {
         match self {
-            ControlCommand::SetVersion { version } => (*version).max(version::CONFIG_DOCUMENTS),
+            ControlCommand::SetVersion { version } => {
+                (*version).max(version::CONFIG_DOCUMENTS_VERSION)
+            }
             ControlCommand::PutConfig(_)
             | ControlCommand::VerifyDigest { .. }
-            | ControlCommand::SetReplicationFactor { .. } => version::CONFIG_DOCUMENTS,
+            | ControlCommand::SetReplicationFactor { .. } => version::CONFIG_DOCUMENTS_VERSION,
             ControlCommand::AnnounceNode { row, .. } if !row.machine.is_empty() => {
-                version::BATCHED_DSNS
+                version::BATCHED_DSNS_VERSION
             }
             _ => 1,
         }

@@ -1,14 +1,14 @@
 //! The effects of control group entries, and the reasons for rejecting one.
 
-use super::{Cluster, NODES_MAX};
+use super::{ClusterParams, NODE_COUNT_MAX};
 
 /// An effect of applying a control group entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ControlEffect {
     /// The cluster was created.
-    Created(Cluster),
+    Created(ClusterParams),
     /// The cluster already existed, with these parameters.
-    AlreadyCreated(Cluster),
+    AlreadyCreated(ClusterParams),
     /// A node's announcement was recorded.
     Announced {
         /// The node ID.
@@ -83,9 +83,9 @@ pub enum MembershipError {
         /// The node ID.
         node: u64,
     },
-    /// The cluster would exceed [`NODES_MAX`] nodes.
+    /// The cluster would exceed [`NODE_COUNT_MAX`] nodes.
     #[error(
-        "node {node} is one more than the {NODES_MAX} that a cluster can have; remove nodes that are gone"
+        "node {node} is one more than the {NODE_COUNT_MAX} that a cluster can have; remove nodes that are gone"
     )]
     TooMany {
         /// The node ID.

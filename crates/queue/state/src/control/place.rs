@@ -4,16 +4,16 @@
 //! The planner is a greedy descent. Each step must reduce, in order of priority: replicas on nodes
 //! that must have none, deviation from the replication factor, a group's replicas sharing a
 //! machine, those sharing a zone, and the sum of squared replica counts per node. Repeated steps
-//! therefore terminate, at [`PlacementMap::desired`]. Without zones and with one machine per node,
-//! the result is balanced within one replica, because a node with two more replicas than another
-//! always has a group that the other lacks.
+//! therefore terminate, at [`PlacementMap::converged_placement`]. Without zones and with one
+//! machine per node, the result is balanced within one replica, because a node with two more
+//! replicas than another always has a group that the other lacks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// A queue node, as seen by the replica placement planner.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Node {
+pub struct PlacementNode {
     /// The node's zone. All nodes with an empty zone count as one zone.
     pub zone: Arc<str>,
     /// The node's machine. An empty value counts as a machine of its own.
@@ -29,8 +29,8 @@ pub struct Node {
 
 /// A Raft group's placement.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Group {
-    /// Nodes with a replica that votes.
+pub struct PlannedGroup {
+    /// IDs of the nodes that host a voting replica.
     pub voters: BTreeSet<u64>,
     /// The preferred leader, or 0 if none is chosen yet.
     pub leader: u64,
@@ -62,17 +62,17 @@ pub enum PlacementChange {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PlacementMap {
     /// Nodes by ID.
-    pub nodes: BTreeMap<u64, Node>,
+    pub nodes: BTreeMap<u64, PlacementNode>,
     /// Groups by number.
-    pub groups: BTreeMap<u32, Group>,
+    pub groups: BTreeMap<u32, PlannedGroup>,
     /// The replication factor.
     pub replication_factor: usize,
 }
 
 /// Returns a cluster's initial placement. It depends only on the arguments, so all initial nodes
 /// compute the same one.
-pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
-    let node = Node {
+pub fn initial_placement_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
+    let node = PlacementNode {
         zone: "".into(),
         machine: "".into(),
         can_host: true,
@@ -81,7 +81,9 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
     };
     let mut map = PlacementMap {
         nodes: nodes.iter().map(|id| (*id, node.clone())).collect(),
-        groups: (0..groups).map(|id| (id, Group::default())).collect(),
+        groups: (0..groups)
+            .map(|id| (id, PlannedGroup::default()))
+            .collect(),
         replication_factor: factor,
     };
     for id in 0..groups {
@@ -91,7 +93,7 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
             map.apply(id, PlacementChange::Add { node });
         }
     }
-    for (id, leader) in map.leaders() {
+    for (id, leader) in map.preferred_leaders() {
         if let Some(group) = map.groups.get_mut(&id) {
             group.leader = leader;
         }
@@ -100,13 +102,17 @@ pub fn initial_map(nodes: &[u64], groups: u32, factor: usize) -> PlacementMap {
 }
 
 impl PlacementMap {
-    /// Returns the best step for a group not in `busy`, or `None` if nothing can be improved now.
-    pub fn next_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
+    /// Returns the best next replica placement change for a Raft group that is not in `busy`, or
+    /// `None` if nothing can be improved now.
+    pub fn next_placement_change(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
         let idle = || self.groups.iter().filter(|(id, _)| !busy.contains(*id));
         idle()
-            .find_map(|(id, group)| Some((*id, self.repair(*id, group)?)))
-            .or_else(|| idle().find_map(|(id, group)| Some((*id, self.spread(*id, group)?))))
-            .or_else(|| self.rebalance(busy))
+            .find_map(|(id, group)| Some((*id, self.plan_repair_step(*id, group)?)))
+            .or_else(|| {
+                idle()
+                    .find_map(|(id, group)| Some((*id, self.plan_failure_domain_step(*id, group)?)))
+            })
+            .or_else(|| self.plan_rebalance_step(busy))
     }
 
     /// Applies a step to a group.
@@ -131,10 +137,11 @@ impl PlacementMap {
         }
     }
 
-    /// Returns the placement that repeated steps converge to, and the number of steps.
-    pub fn desired(&self) -> (PlacementMap, usize) {
+    /// Returns the replica placement that repeated planner steps converge to, and the number of
+    /// steps.
+    pub fn converged_placement(&self) -> (PlacementMap, usize) {
         let (mut map, mut steps) = (self.clone(), 0);
-        while let Some((group, change)) = map.next_step(&BTreeSet::new()) {
+        while let Some((group, change)) = map.next_placement_change(&BTreeSet::new()) {
             map.apply(group, change);
             steps += 1;
         }
@@ -162,7 +169,7 @@ impl PlacementMap {
 
     /// Counts the group's other replicas that share this node's machine, and those that share its
     /// zone.
-    fn colocated(&self, group: &Group, node: u64) -> (usize, usize) {
+    fn count_colocated_replicas(&self, group: &PlannedGroup, node: u64) -> (usize, usize) {
         let Some(here) = self.nodes.get(&node) else {
             return (0, 0);
         };
@@ -180,8 +187,9 @@ impl PlacementMap {
         shared
     }
 
-    /// Picks the node for an additional replica, ignoring the replica on `without`. Prefers the
-    /// least used machine, then zone, then node.
+    /// Picks the node for an additional replica of group `id`, ignoring the group's replica on node
+    /// `without`. Prefers the machine, then the zone, with the fewest of the group's replicas, then
+    /// the least loaded node.
     fn best_target_node(&self, id: u32, without: Option<u64>) -> Option<u64> {
         let mut group = self.groups.get(&id)?.clone();
         if let Some(node) = without {
@@ -193,14 +201,14 @@ impl PlacementMap {
             .iter()
             .filter(|(id, _)| self.accepts_replicas(**id));
         takers
-            .map(|(id, _)| (self.colocated(&group, *id), held[id], *id))
+            .map(|(id, _)| (self.count_colocated_replicas(&group, *id), held[id], *id))
             .filter(|(_, _, id)| !group.voters.contains(id) && Some(*id) != without)
             .min()
             .map(|(_, _, id)| id)
     }
 
     /// Returns a step that fixes a replica on a node that must have none, or a wrong replica count.
-    fn repair(&self, id: u32, group: &Group) -> Option<PlacementChange> {
+    fn plan_repair_step(&self, id: u32, group: &PlannedGroup) -> Option<PlacementChange> {
         let surplus = group.voters.len() > self.replication_factor;
         if let Some(&old) = group.voters.iter().find(|voter| !self.can_host(**voter)) {
             // If there is no target, the replica stays. A group is never left under-replicated.
@@ -221,7 +229,7 @@ impl PlacementMap {
             // Remove replicas from unresponsive or full nodes first, since the remaining ones must
             // work without them.
             let rank = |voter: &u64| {
-                let colocated = self.colocated(group, *voter);
+                let colocated = self.count_colocated_replicas(group, *voter);
                 (
                     !self.accepts_replicas(*voter),
                     colocated,
@@ -236,31 +244,42 @@ impl PlacementMap {
     }
 
     /// Returns a step that moves a replica out of a shared machine or zone into a less crowded one.
-    fn spread(&self, id: u32, group: &Group) -> Option<PlacementChange> {
+    fn plan_failure_domain_step(&self, id: u32, group: &PlannedGroup) -> Option<PlacementChange> {
         let held = self.replica_counts();
         let voters = group.voters.iter();
         let mut crowded: Vec<((usize, usize), usize, u64)> = voters
-            .map(|voter| (self.colocated(group, *voter), held[voter], *voter))
+            .map(|voter| {
+                (
+                    self.count_colocated_replicas(group, *voter),
+                    held[voter],
+                    *voter,
+                )
+            })
             .collect();
         crowded.sort_unstable_by(|a, b| b.cmp(a));
         crowded.into_iter().find_map(|(colocated, _, old)| {
             let new = self.best_target_node(id, Some(old))?;
-            (self.colocated_without(group, new, old) < colocated)
+            (self.count_colocated_after_move(group, new, old) < colocated)
                 .then_some(PlacementChange::Replace { old, new })
         })
     }
 
     /// Counts the replicas that would share a machine and a zone with `new` after the one on `old`
     /// is removed.
-    fn colocated_without(&self, group: &Group, new: u64, old: u64) -> (usize, usize) {
+    fn count_colocated_after_move(
+        &self,
+        group: &PlannedGroup,
+        new: u64,
+        old: u64,
+    ) -> (usize, usize) {
         let mut rest = group.clone();
         rest.voters.remove(&old);
-        self.colocated(&rest, new)
+        self.count_colocated_replicas(&rest, new)
     }
 
     /// Returns a step that moves a replica to a node with at least two fewer, without worsening
     /// machine or zone spread.
-    fn rebalance(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
+    fn plan_rebalance_step(&self, busy: &BTreeSet<u32>) -> Option<(u32, PlacementChange)> {
         let held = self.replica_counts();
         let hosts = held.iter().filter(|(id, _)| self.can_host(**id));
         let mut nodes: Vec<(usize, u64)> = hosts.map(|(id, held)| (*held, *id)).collect();
@@ -273,10 +292,11 @@ impl PlacementMap {
         }
         pairs.sort_unstable_by(|a, b| b.cmp(a));
         pairs.into_iter().find_map(|(_, old, new)| {
-            let fits = |group: &Group| {
+            let fits = |group: &PlannedGroup| {
                 group.voters.contains(&old)
                     && !group.voters.contains(&new)
-                    && self.colocated_without(group, new, old) <= self.colocated(group, old)
+                    && self.count_colocated_after_move(group, new, old)
+                        <= self.count_colocated_replicas(group, old)
             };
             let mut idle = self.groups.iter().filter(|(id, _)| !busy.contains(*id));
             let (id, _) = idle.find(|(_, group)| fits(group))?;
@@ -287,7 +307,7 @@ impl PlacementMap {
     /// Returns the preferred leader of each group. The current one is kept unless it is not a
     /// voter, is ineligible, or can be rebalanced to a less loaded node. If no voter is eligible,
     /// one is chosen anyway.
-    pub fn leaders(&self) -> BTreeMap<u32, u64> {
+    pub fn preferred_leaders(&self) -> BTreeMap<u32, u64> {
         let mut led: BTreeMap<u64, usize> = self.nodes.keys().map(|id| (*id, 0)).collect();
         let mut leaders = BTreeMap::new();
         for (id, group) in &self.groups {
@@ -317,7 +337,7 @@ impl PlacementMap {
         leaders
     }
 
-    fn leader_candidates(&self, group: &Group) -> Vec<u64> {
+    fn leader_candidates(&self, group: &PlannedGroup) -> Vec<u64> {
         let known = |id: &&u64| self.nodes.contains_key(*id);
         let willing = |id: &&u64| self.nodes.get(*id).is_some_and(|node| node.can_lead);
         let best: Vec<u64> = group.voters.iter().filter(willing).copied().collect();
@@ -378,10 +398,10 @@ impl super::ControlState {
                 .placement_counts
                 .iter()
                 .filter(|((_, node), _)| *node == id);
-            counts.any(|(_, count)| *count >= super::PLACEMENTS_MAX)
+            counts.any(|(_, count)| *count >= super::PLACEMENTS_PER_NODE_MAX)
         };
         let node = |(id, row): (&u64, &super::NodeRow)| {
-            let node = Node {
+            let node = PlacementNode {
                 zone: row.zone.clone(),
                 machine: row.machine.clone(),
                 can_host: !self.joining.contains(id)
@@ -394,7 +414,7 @@ impl super::ControlState {
         };
         let groups = self.groups.iter().map(|(id, group)| {
             let (voters, leader) = (group.nodes(), group.leader);
-            (*id, Group { voters, leader })
+            (*id, PlannedGroup { voters, leader })
         });
         PlacementMap {
             nodes: self.nodes.iter().map(node).collect(),

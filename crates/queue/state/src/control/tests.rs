@@ -12,14 +12,14 @@ fn node_row(disk: u8) -> NodeRow {
     }
 }
 
-fn announce(state: &mut ControlState, node: u64, disk: u8) -> ControlEffect {
+fn announce_node(state: &mut ControlState, node: u64, disk: u8) -> ControlEffect {
     let row = node_row(disk);
     state
         .apply(&ControlCommand::AnnounceNode { node, row })
         .remove(0)
 }
 
-fn add(state: &mut ControlState, node: u64) -> ControlEffect {
+fn add_node(state: &mut ControlState, node: u64) -> ControlEffect {
     let command = ControlCommand::AddNode {
         node,
         peer_address: "n:7000".into(),
@@ -29,7 +29,7 @@ fn add(state: &mut ControlState, node: u64) -> ControlEffect {
     state.apply(&command).remove(0)
 }
 
-fn remove(state: &mut ControlState, node: u64) -> ControlEffect {
+fn remove_node(state: &mut ControlState, node: u64) -> ControlEffect {
     state.apply(&ControlCommand::RemoveNode { node }).remove(0)
 }
 
@@ -38,7 +38,7 @@ fn set_replication_factor(state: &mut ControlState, factor: u32) -> ControlEffec
     state.apply(&command).remove(0)
 }
 
-fn place(state: &mut ControlState, group: u32, voters: &[u64]) -> Vec<ControlEffect> {
+fn place_group(state: &mut ControlState, group: u32, voters: &[u64]) -> Vec<ControlEffect> {
     place_with_settled(state, group, voters, true)
 }
 
@@ -60,7 +60,7 @@ fn place_with_settled(
 
 fn created_cluster(initial_nodes: &[u64]) -> ControlState {
     let mut state = ControlState::default();
-    let cluster = Cluster {
+    let cluster = ClusterParams {
         id: [7; 16],
         shards: 4,
         replication_factor: 3,
@@ -77,17 +77,17 @@ fn three_node_cluster() -> ControlState {
     let mut state = created_cluster(&[1, 2, 3]);
     for node in [3, 1, 2] {
         let announced = ControlEffect::Announced { node };
-        assert_eq!(announce(&mut state, node, node as u8), announced);
+        assert_eq!(announce_node(&mut state, node, node as u8), announced);
     }
     state
 }
 
 #[test]
-fn the_first_create_wins() {
+fn second_create_cluster_is_ignored() {
     let mut state = created_cluster(&[]);
     let first = state.cluster.expect("created");
     let create = ControlCommand::CreateCluster {
-        cluster: Cluster {
+        cluster: ClusterParams {
             id: [8; 16],
             ..first
         },
@@ -106,29 +106,29 @@ fn wiped_reused_and_unadded_nodes_are_rejected() {
     let refused = |node, reason| ControlEffect::Refused { node, reason };
     let (node, highest) = (3, 3);
     assert_eq!(
-        announce(&mut state, 3, 3),
+        announce_node(&mut state, 3, 3),
         ControlEffect::Announced { node }
     );
     let other = MembershipError::DiskMismatch { node, highest };
-    assert_eq!(announce(&mut state, 3, 2), refused(3, other));
+    assert_eq!(announce_node(&mut state, 3, 2), refused(3, other));
     let unknown = MembershipError::NotAdded { node: 4 };
-    assert_eq!(announce(&mut state, 4, 2), refused(4, unknown));
-    add(&mut state, 9);
+    assert_eq!(announce_node(&mut state, 4, 2), refused(4, unknown));
+    add_node(&mut state, 9);
     let reused = MembershipError::Reused {
         node: 4,
         highest: 9,
     };
-    assert_eq!(announce(&mut state, 4, 2), refused(4, reused));
-    assert_eq!(add(&mut state, 4), refused(4, reused));
+    assert_eq!(announce_node(&mut state, 4, 2), refused(4, reused));
+    assert_eq!(add_node(&mut state, 4), refused(4, reused));
     let reason = MembershipError::OutOfRange { node: 0 };
-    assert_eq!(announce(&mut state, 0, 0), refused(0, reason));
+    assert_eq!(announce_node(&mut state, 0, 0), refused(0, reason));
 }
 
 #[test]
 fn announcement_before_cluster_creation_is_rejected() {
     let reason = MembershipError::NoCluster { node: 1 };
     assert_eq!(
-        announce(&mut ControlState::default(), 1, 1),
+        announce_node(&mut ControlState::default(), 1, 1),
         ControlEffect::Refused { node: 1, reason }
     );
 }
@@ -137,25 +137,25 @@ fn announcement_before_cluster_creation_is_rejected() {
 fn node_joins_after_add_and_announcement() {
     let mut state = three_node_cluster();
     let added = ControlEffect::Added { node: 4 };
-    assert_eq!(add(&mut state, 4), added);
+    assert_eq!(add_node(&mut state, 4), added);
     assert!(
         !state.placement_map().nodes[&4].can_host,
         "nobody has heard of it yet"
     );
     assert_eq!(
-        announce(&mut state, 4, 4),
+        announce_node(&mut state, 4, 4),
         ControlEffect::Announced { node: 4 }
     );
     assert!(state.placement_map().nodes[&4].can_host);
     assert_eq!(&*state.nodes[&4].zone, "z", "what was said for it stays");
-    assert_eq!(add(&mut state, 4), added, "it may be said twice");
+    assert_eq!(add_node(&mut state, 4), added, "it may be said twice");
     assert_eq!(&*state.nodes[&4].peer_address, "n:7000");
 }
 
 #[test]
 fn removal_below_replication_factor_is_rejected() {
     let mut state = three_node_cluster();
-    let ControlEffect::Refused { reason, .. } = remove(&mut state, 2) else {
+    let ControlEffect::Refused { reason, .. } = remove_node(&mut state, 2) else {
         panic!("three copies need three nodes");
     };
     assert!(
@@ -164,15 +164,18 @@ fn removal_below_replication_factor_is_rejected() {
             .contains("2 node(s) for the 3 copies of the control group"),
         "{reason}"
     );
-    add(&mut state, 4);
+    add_node(&mut state, 4);
     assert!(
-        matches!(remove(&mut state, 2), ControlEffect::Refused { .. }),
+        matches!(remove_node(&mut state, 2), ControlEffect::Refused { .. }),
         "4 has not spoken yet"
     );
-    announce(&mut state, 4, 4);
-    assert_eq!(remove(&mut state, 2), ControlEffect::Leaving { node: 2 });
+    announce_node(&mut state, 4, 4);
     assert_eq!(
-        remove(&mut state, 2),
+        remove_node(&mut state, 2),
+        ControlEffect::Leaving { node: 2 }
+    );
+    assert_eq!(
+        remove_node(&mut state, 2),
         ControlEffect::Leaving { node: 2 },
         "said twice"
     );
@@ -182,11 +185,12 @@ fn removal_below_replication_factor_is_rejected() {
         (false, false)
     );
     assert!(matches!(
-        remove(&mut state, 3),
+        remove_node(&mut state, 3),
         ControlEffect::Refused { .. }
     ));
-    // Node 4 has no replicas yet, but is the target for those of node 2.
-    let ControlEffect::Refused { reason, .. } = remove(&mut state, 4) else {
+    // Removing node 4 must be rejected too: it has no replicas yet, but is the only target for
+    // those of the leaving node 2.
+    let ControlEffect::Refused { reason, .. } = remove_node(&mut state, 4) else {
         panic!("2 could never leave");
     };
     assert!(
@@ -200,7 +204,7 @@ fn removal_below_replication_factor_is_rejected() {
         highest: 4,
     };
     assert_eq!(
-        add(&mut state, 2),
+        add_node(&mut state, 2),
         ControlEffect::Refused { node: 2, reason }
     );
 }
@@ -208,59 +212,59 @@ fn removal_below_replication_factor_is_rejected() {
 #[test]
 fn node_is_forgotten_after_last_replica_and_id_is_not_reused() {
     let mut state = three_node_cluster();
-    add(&mut state, 4);
-    announce(&mut state, 4, 4);
-    remove(&mut state, 2);
+    add_node(&mut state, 4);
+    announce_node(&mut state, 4, 4);
+    remove_node(&mut state, 2);
     let forget = ControlCommand::ForgetNode { node: 2 };
     assert_eq!(state.apply(&forget), [], "it still holds something");
     for group in 0..=4 {
-        place(&mut state, group, &[1, 3, 4]);
+        place_group(&mut state, group, &[1, 3, 4]);
     }
     assert_eq!(state.apply(&forget), [ControlEffect::Gone { node: 2 }]);
     assert_eq!(state.apply(&forget), []);
-    assert_eq!(remove(&mut state, 2), ControlEffect::Gone { node: 2 });
+    assert_eq!(remove_node(&mut state, 2), ControlEffect::Gone { node: 2 });
     let reason = MembershipError::Reused {
         node: 2,
         highest: 4,
     };
     assert_eq!(
-        add(&mut state, 2),
+        add_node(&mut state, 2),
         ControlEffect::Refused { node: 2, reason }
     );
     assert!(matches!(
-        remove(&mut state, 7),
+        remove_node(&mut state, 7),
         ControlEffect::Refused { .. }
     ));
 }
 
 #[test]
-fn a_replica_that_comes_back_is_a_new_peer() {
+fn returning_replica_gets_a_new_peer_id() {
     let mut state = three_node_cluster();
-    let old = state.groups[&1].peer_on(2);
-    place(&mut state, 1, &[1, 3]);
-    place(&mut state, 1, &[1, 2, 3]);
-    let new = state.groups[&1].peer_on(2);
+    let old = state.groups[&1].peer_on_node(2);
+    place_group(&mut state, 1, &[1, 3]);
+    place_group(&mut state, 1, &[1, 2, 3]);
+    let new = state.groups[&1].peer_on_node(2);
     assert_eq!((old, new), (Some(peer_id(2, 0)), Some(peer_id(2, 1))));
     assert_eq!(
-        state.groups[&1].peer_on(1),
+        state.groups[&1].peer_on_node(1),
         Some(peer_id(1, 0)),
         "who stays is who he was"
     );
 }
 
-/// The target node died during a move. The old replica is still a member, so it must keep its peer
-/// ID.
+/// If a replica move is reverted before it completes, for example because the target node died, the
+/// old replica is still a member and must keep its peer ID.
 #[test]
 fn aborted_move_keeps_the_peer_id() {
     let mut state = three_node_cluster();
-    add(&mut state, 4);
-    announce(&mut state, 4, 4);
-    place(&mut state, 1, &[1, 2, 4]);
+    add_node(&mut state, 4);
+    announce_node(&mut state, 4, 4);
+    place_group(&mut state, 1, &[1, 2, 4]);
     place_with_settled(&mut state, 1, &[1, 2, 3], false);
-    assert_eq!(state.groups[&1].peer_on(3), Some(peer_id(3, 0)));
-    place(&mut state, 1, &[1, 2, 4]);
+    assert_eq!(state.groups[&1].peer_on_node(3), Some(peer_id(3, 0)));
+    place_group(&mut state, 1, &[1, 2, 4]);
     assert_eq!(
-        state.groups[&1].peer_on(4),
+        state.groups[&1].peer_on_node(4),
         Some(peer_id(4, 1)),
         "that one was let go"
     );
@@ -277,7 +281,7 @@ fn first_of_two_concurrent_placements_wins() {
         settled: true,
     };
     assert_eq!(
-        place(&mut state, 1, &[1, 2]),
+        place_group(&mut state, 1, &[1, 2]),
         [ControlEffect::Placed { group: 1 }]
     );
     assert_eq!(state.apply(&late), []);
@@ -298,7 +302,7 @@ fn paused_node_does_not_lead() {
     assert!(
         state
             .placement_map()
-            .leaders()
+            .preferred_leaders()
             .values()
             .all(|leader| *leader != 1)
     );
@@ -306,7 +310,7 @@ fn paused_node_does_not_lead() {
     assert!(
         state
             .placement_map()
-            .leaders()
+            .preferred_leaders()
             .values()
             .any(|leader| *leader == 1)
     );
@@ -315,22 +319,22 @@ fn paused_node_does_not_lead() {
 #[test]
 fn initial_members_ignore_replication_factor_changes() {
     let mut state = three_node_cluster();
-    let first = state.initial_groups();
+    let first = state.initial_group_placements();
     assert_eq!(first, state.groups);
     for node in [4, 5] {
-        add(&mut state, node);
-        announce(&mut state, node, node as u8);
+        add_node(&mut state, node);
+        announce_node(&mut state, node, node as u8);
     }
     assert_eq!(
         set_replication_factor(&mut state, 5),
         ControlEffect::Copies { factor: 5 }
     );
-    assert_eq!(state.initial_groups(), first);
+    assert_eq!(state.initial_group_placements(), first);
     assert_eq!(
         set_replication_factor(&mut state, 1),
         ControlEffect::Copies { factor: 1 }
     );
-    assert_eq!(state.initial_groups(), first);
+    assert_eq!(state.initial_group_placements(), first);
 }
 
 #[test]
@@ -350,8 +354,8 @@ fn replication_factor_change_is_validated_and_planned() {
     assert_eq!(set_replication_factor(&mut state, 5), refused(few));
     assert!(few.to_string().contains("need 5 nodes, and 3 can have one"));
     for node in [4, 5] {
-        add(&mut state, node);
-        announce(&mut state, node, node as u8);
+        add_node(&mut state, node);
+        announce_node(&mut state, node, node as u8);
     }
     for factor in [5, 1, 3] {
         assert_eq!(
@@ -359,14 +363,17 @@ fn replication_factor_change_is_validated_and_planned() {
             ControlEffect::Copies { factor }
         );
         // Apply the planner's steps and check that each changes at most one replica of one group.
-        while let Some((id, change)) = state.placement_map().next_step(&BTreeSet::new()) {
+        while let Some((id, change)) = state
+            .placement_map()
+            .next_placement_change(&BTreeSet::new())
+        {
             let mut map = state.placement_map();
             let before = map.groups[&id].voters.clone();
             map.apply(id, change);
             let after: Vec<u64> = map.groups[&id].voters.iter().copied().collect();
             let changed = before.iter().filter(|node| !after.contains(node)).count();
             assert!(changed <= 1 && after.len().abs_diff(before.len()) <= 1);
-            assert!(!place(&mut state, id, &after).is_empty());
+            assert!(!place_group(&mut state, id, &after).is_empty());
         }
         assert!(
             state
@@ -375,7 +382,10 @@ fn replication_factor_change_is_validated_and_planned() {
                 .all(|group| group.voters.len() == factor as usize)
         );
     }
-    assert_eq!(remove(&mut state, 5), ControlEffect::Leaving { node: 5 });
+    assert_eq!(
+        remove_node(&mut state, 5),
+        ControlEffect::Leaving { node: 5 }
+    );
 }
 
 #[test]
@@ -384,12 +394,12 @@ fn returning_replica_gets_a_new_storage_id() {
         .map(|before| log_group(7, peer_id(9, before)))
         .collect();
     assert_eq!(names[0], 7);
-    assert!(names.iter().all(|name| group_of(*name) == 7));
-    assert_eq!(peer_of(9, names[2]), peer_id(9, 2));
+    assert!(names.iter().all(|name| raft_group_of_replica(*name) == 7));
+    assert_eq!(peer_id_of_replica(9, names[2]), peer_id(9, 2));
 }
 
 #[test]
 fn highest_shard_number_does_not_wrap_to_the_control_group() {
-    assert_eq!(shard_group(0), 1);
-    assert_eq!(shard_group(u32::MAX), u32::MAX);
+    assert_eq!(raft_group_of_shard(0), 1);
+    assert_eq!(raft_group_of_shard(u32::MAX), u32::MAX);
 }

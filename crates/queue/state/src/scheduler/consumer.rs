@@ -13,11 +13,11 @@ use crate::{ItemId, LaneKey, Timestamp};
 
 /// Default maximum number of unsettled items that a delivery node holds per lane (tenant, class and
 /// destination).
-pub const WINDOW_ITEMS: u32 = 20;
+pub const DEFAULT_UNSETTLED_ITEMS_PER_LANE: u32 = 20;
 
 /// Maximum number of destinations for which a delivery node can set flow control. Further
 /// destinations use the defaults.
-pub const FLOWS_MAX: usize = 100_000;
+pub const FLOW_CONTROLLED_DESTINATIONS_MAX: usize = 100_000;
 
 /// A lane that holds some of a consumer's byte credit gets more only while it holds at most a
 /// quarter of the remainder. Large mail for an unresponsive host thus leaves credit for others,
@@ -28,7 +28,7 @@ pub const BYTE_SHARE_DIVISOR: u64 = 4;
 
 /// A delivery node's flow control settings for one destination.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct FlowControl {
+struct DestinationFlowControl {
     /// Maximum unsettled items per lane.
     window: Option<u32>,
     busy_until: Option<Timestamp>,
@@ -42,9 +42,10 @@ struct FlowControl {
 /// The count and size of the unsettled items that a delivery node holds for one lane (tenant, class
 /// and destination).
 #[derive(Clone, Copy, Debug, Default)]
-struct LaneLoad {
+struct LaneUnsettledTotals {
     items: u32,
-    /// Bytes charged to the credit.
+    /// Total body bytes of the lane's unsettled items, as charged to the delivery node's byte
+    /// capacity.
     size_bytes: u64,
 }
 
@@ -70,17 +71,17 @@ pub(super) enum LaneCapacity {
 
 /// The scheduler's state for one lease session.
 #[derive(Debug, Default)]
-pub(super) struct Consumer {
+pub(super) struct DeliverySessionState {
     connected: bool,
     /// Accepted mail classes. Empty means all.
     classes: Vec<Arc<str>>,
     pub(super) ring: LaneRoundRobin,
-    flows: BTreeMap<Destination, FlowControl>,
+    flows: BTreeMap<Destination, DestinationFlowControl>,
     /// The lanes that this session has paused. Each is also in the scheduler's time-ordered
     /// `parks`.
     pub(super) parks: BTreeMap<LaneKey, LanePause>,
-    /// Totals of `unsettled` per lane.
-    loads: BTreeMap<LaneKey, LaneLoad>,
+    /// The count and size of the items in `unsettled`, per lane (tenant, class and destination).
+    loads: BTreeMap<LaneKey, LaneUnsettledTotals>,
     /// Total bytes in `loads`.
     size_bytes: u64,
     /// The lane and charged bytes of each unsettled item. Items leased by an earlier leader charge
@@ -92,9 +93,9 @@ pub(super) struct Consumer {
     block_sequence: u64,
 }
 
-impl Consumer {
-    /// Marks the consumer as connected. Returns whether anything changed, in which case the caller
-    /// must offer it the lanes.
+impl DeliverySessionState {
+    /// Marks the delivery node's session as connected, with the mail classes it accepts. Returns
+    /// whether anything changed, in which case the caller must offer it all lanes with due items.
     pub(super) fn connect(&mut self, classes: Vec<Arc<str>>) -> bool {
         if self.connected && self.classes == classes {
             return false;
@@ -120,13 +121,14 @@ impl Consumer {
 
     /// Adds a lane to this session's round-robin ring, if it has a due item and is not already
     /// there.
-    pub(super) fn offer(&mut self, id: LaneId, lane: &Lane) {
-        if lane.is_ready() && self.accepts_class(&lane.key.class) {
+    pub(super) fn add_lane_if_ready(&mut self, id: LaneId, lane: &Lane) {
+        if lane.has_due_item() && self.accepts_class(&lane.key.class) {
             self.ring.push(lane.tenant, id);
         }
     }
 
-    /// Returns whether the lane may send an item, given `left` bytes of remaining credit.
+    /// Returns whether the delivery node can take another item of this lane (tenant, class and
+    /// destination), given that it has capacity for `left` more bytes.
     pub(super) fn lane_capacity(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         match self.own_lane_capacity(lane, left) {
             LaneCapacity::Open if self.destination_exceeds_credit(&lane.destination, left) => {
@@ -151,12 +153,14 @@ impl Consumer {
         })
     }
 
-    /// Like [`Consumer::lane_capacity`], but ignores the bytes held for the destination's other
-    /// lanes.
+    /// Like [`DeliverySessionState::lane_capacity`], but ignores the bytes held for the
+    /// destination's other lanes.
     fn own_lane_capacity(&self, lane: &LaneKey, left: u64) -> LaneCapacity {
         let window = match self.flows.get(&lane.destination) {
             Some(flow) if flow.busy_until.is_some() => return LaneCapacity::Closed,
-            flow => flow.and_then(|flow| flow.window).unwrap_or(WINDOW_ITEMS),
+            flow => flow
+                .and_then(|flow| flow.window)
+                .unwrap_or(DEFAULT_UNSETTLED_ITEMS_PER_LANE),
         };
         let load = self.loads.get(lane).copied().unwrap_or_default();
         if load.items >= window || !self.accepts_class(&lane.class) || self.parks.contains_key(lane)
@@ -169,35 +173,39 @@ impl Consumer {
         }
     }
 
-    /// Whether an item of the lane may go out, given enough credit.
-    pub(super) fn is_open(&self, lane: &LaneKey) -> bool {
+    /// Returns whether the delivery node could take another item of this lane (tenant, class and
+    /// destination), ignoring its byte capacity.
+    pub(super) fn is_lane_open(&self, lane: &LaneKey) -> bool {
         self.lane_capacity(lane, u64::MAX) != LaneCapacity::Closed
     }
 
-    pub(super) fn is_busy(&self, destination: &Destination) -> bool {
+    pub(super) fn is_destination_busy(&self, destination: &Destination) -> bool {
         self.busy_until(destination).is_some()
     }
 
     /// Whether the destination is busy because none of its hosts is reachable.
-    pub(super) fn is_unreached(&self, destination: &Destination) -> bool {
+    pub(super) fn is_destination_unreachable(&self, destination: &Destination) -> bool {
         let flow = self.flows.get(destination);
         flow.is_some_and(|flow| flow.busy_until.is_some() && !flow.is_reachable)
     }
 
     pub(super) fn set_reachable(&mut self, destination: &Destination) {
-        if self.is_busy(destination) {
-            self.update_flow(destination, |flow| flow.is_reachable = true);
+        if self.is_destination_busy(destination) {
+            self.update_flow_control(destination, |flow| flow.is_reachable = true);
         }
     }
 
     pub(super) fn set_busy_reason(&mut self, destination: &Destination, reason: &str) {
-        if self.is_busy(destination) {
-            self.update_flow(destination, |flow| flow.reason = Some(reason.into()));
+        if self.is_destination_busy(destination) {
+            self.update_flow_control(destination, |flow| flow.reason = Some(reason.into()));
         }
     }
 
     /// Returns until when the destination is busy, and a human-readable reason.
-    pub(super) fn pause(&self, destination: &Destination) -> Option<(Timestamp, Arc<str>)> {
+    pub(super) fn destination_pause(
+        &self,
+        destination: &Destination,
+    ) -> Option<(Timestamp, Arc<str>)> {
         let flow = self.flows.get(destination)?;
         let reason = || {
             if flow.is_reachable {
@@ -213,7 +221,8 @@ impl Consumer {
         self.flows.get(destination)?.busy_until
     }
 
-    /// Records that the lane left the ring because of [`LaneCapacity::NoByteCredit`].
+    /// Records that a lane was removed from the round-robin because the delivery node lacks byte
+    /// capacity for it ([`LaneCapacity::NoByteCredit`]).
     pub(super) fn block_on_credit(&mut self, lane: LaneKey) {
         self.block_sequence += 1;
         self.credit_blocked
@@ -221,7 +230,8 @@ impl Consumer {
             .or_insert(self.block_sequence);
     }
 
-    /// Removes and returns the credit-blocked lanes that now fit in `left` bytes.
+    /// Removes and returns the lanes that were blocked for lack of byte capacity and now fit in
+    /// `left` bytes.
     pub(super) fn take_unblocked_lanes(&mut self, left: u64) -> Vec<LaneKey> {
         let mut fit = Vec::new();
         // A destination's lanes are adjacent, so each destination is summed once.
@@ -234,7 +244,7 @@ impl Consumer {
                 fit.push(lane.clone());
             }
         }
-        self.take_blocked(fit)
+        self.take_blocked_lanes(fit)
     }
 
     /// Removes and returns a destination's lanes that were blocked by
@@ -248,11 +258,11 @@ impl Consumer {
             .range(first_lane_key(destination)..)
             .map(|(lane, _)| lane);
         let own = from.take_while(|lane| lane.destination == *destination);
-        self.take_blocked(own.cloned().collect())
+        self.take_blocked_lanes(own.cloned().collect())
     }
 
     /// Removes these lanes from `credit_blocked` and returns them in the order they were blocked.
-    fn take_blocked(&mut self, mut lanes: Vec<LaneKey>) -> Vec<LaneKey> {
+    fn take_blocked_lanes(&mut self, mut lanes: Vec<LaneKey>) -> Vec<LaneKey> {
         lanes.sort_by_cached_key(|lane| self.credit_blocked.get(lane).copied());
         for lane in &lanes {
             self.credit_blocked.remove(lane);
@@ -260,8 +270,9 @@ impl Consumer {
         lanes
     }
 
-    /// Charges an item of `size_bytes` bytes to the credit. An item is counted only once.
-    pub(super) fn add_unsettled(&mut self, lane: LaneKey, item: ItemId, size_bytes: u64) {
+    /// Counts a leased item of `size_bytes` bytes against the delivery node's capacity until it is
+    /// settled. An item is counted only once.
+    pub(super) fn add_unsettled_item(&mut self, lane: LaneKey, item: ItemId, size_bytes: u64) {
         let Entry::Vacant(entry) = self.unsettled.entry(item) else {
             return;
         };
@@ -272,8 +283,9 @@ impl Consumer {
         entry.insert((lane, size_bytes));
     }
 
-    /// Releases an item's credit and returns its lane.
-    pub(super) fn remove_unsettled(&mut self, item: ItemId) -> Option<LaneKey> {
+    /// Stops counting an item against the delivery node's capacity, and returns the item's lane
+    /// (tenant, class and destination).
+    pub(super) fn remove_unsettled_item(&mut self, item: ItemId) -> Option<LaneKey> {
         let (lane, size_bytes) = self.unsettled.remove(&item)?;
         self.size_bytes = self.size_bytes.saturating_sub(size_bytes);
         let Entry::Occupied(mut entry) = self.loads.entry(lane) else {
@@ -288,23 +300,23 @@ impl Consumer {
         Some(entry.key().clone())
     }
 
-    pub(super) fn set_window(&mut self, destination: &Destination, items: u32) {
-        if self.can_track(destination) {
-            self.update_flow(destination, |flow| {
-                flow.window = (items != WINDOW_ITEMS).then_some(items)
+    pub(super) fn set_unsettled_item_limit(&mut self, destination: &Destination, items: u32) {
+        if self.can_track_destination(destination) {
+            self.update_flow_control(destination, |flow| {
+                flow.window = (items != DEFAULT_UNSETTLED_ITEMS_PER_LANE).then_some(items)
             });
         }
     }
 
     /// Marks the destination as busy. Returns the previous end time, if any.
-    pub(super) fn set_busy(
+    pub(super) fn pause_destination(
         &mut self,
         destination: &Destination,
         until: Timestamp,
     ) -> Option<Timestamp> {
         let mut before = None;
-        if self.can_track(destination) {
-            self.update_flow(destination, |flow| {
+        if self.can_track_destination(destination) {
+            self.update_flow_control(destination, |flow| {
                 (before, flow.is_reachable, flow.reason) =
                     (flow.busy_until.replace(until), false, None);
             });
@@ -312,27 +324,31 @@ impl Consumer {
         before
     }
 
-    pub(super) fn end_busy(&mut self, destination: &Destination) {
-        self.update_flow(destination, |flow| {
+    pub(super) fn resume_destination(&mut self, destination: &Destination) {
+        self.update_flow_control(destination, |flow| {
             (flow.busy_until, flow.is_reachable, flow.reason) = (None, false, None);
         });
     }
 
-    fn can_track(&self, destination: &Destination) -> bool {
-        self.flows.len() < FLOWS_MAX || self.flows.contains_key(destination)
+    fn can_track_destination(&self, destination: &Destination) -> bool {
+        self.flows.len() < FLOW_CONTROLLED_DESTINATIONS_MAX || self.flows.contains_key(destination)
     }
 
-    fn update_flow(&mut self, destination: &Destination, change: impl FnOnce(&mut FlowControl)) {
+    fn update_flow_control(
+        &mut self,
+        destination: &Destination,
+        change: impl FnOnce(&mut DestinationFlowControl),
+    ) {
         if let Some(flow) = self.flows.get_mut(destination) {
             change(flow);
-            if *flow == FlowControl::default() {
+            if *flow == DestinationFlowControl::default() {
                 self.flows.remove(destination);
             }
             return;
         }
-        let mut flow = FlowControl::default();
+        let mut flow = DestinationFlowControl::default();
         change(&mut flow);
-        if flow != FlowControl::default() {
+        if flow != DestinationFlowControl::default() {
             self.flows.insert(destination.clone(), flow);
         }
     }

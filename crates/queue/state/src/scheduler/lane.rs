@@ -6,15 +6,16 @@ use std::sync::Arc;
 
 use message::Destination;
 
-use super::span::{LaneGroup, Position, Span};
+use super::span::{DestinationClassKey, DueIndexPosition, DueIndexRange};
 use super::tenants::TenantId;
-use crate::{DueKey, ItemId, LaneKey, Timestamp};
+use crate::{DueIndexKey, ItemId, LaneKey, Timestamp};
 
 /// Every Nth pick from a lane takes the oldest item of the lowest priority, so urgent mail cannot
 /// starve the rest.
-pub const AGING_INTERVAL: u32 = 8;
+pub const PICKS_PER_LOW_PRIORITY_TURN: u32 = 8;
 
-/// Index of a slot in `Lanes`. Reused after the lane is removed.
+/// Index of a scheduler lane (a queue per tenant, class and destination) in `Lanes`. Reused after
+/// the lane is removed.
 pub(super) type LaneId = u32;
 
 /// A waiting queue item that is cached in the scheduler's memory.
@@ -26,7 +27,7 @@ pub(super) struct CachedItem {
 }
 
 impl CachedItem {
-    pub(super) fn from_key(key: &DueKey) -> CachedItem {
+    pub(super) fn from_key(key: &DueIndexKey) -> CachedItem {
         CachedItem {
             rank: key.rank,
             due: key.due,
@@ -34,17 +35,17 @@ impl CachedItem {
         }
     }
 
-    pub(super) fn position(&self) -> Position {
-        Position {
+    pub(super) fn position(&self) -> DueIndexPosition {
+        DueIndexPosition {
             minute: self.due.0 / 60_000,
             rank: self.rank,
-            due: self.due,
+            earliest_due_time: self.due,
             item: self.item,
         }
     }
 
-    pub(super) fn key(&self, lane: &LaneKey) -> DueKey {
-        LaneGroup::from_lane(lane).key(self.position())
+    pub(super) fn due_index_key(&self, lane: &LaneKey) -> DueIndexKey {
+        DestinationClassKey::from_lane(lane).due_index_key(self.position())
     }
 }
 
@@ -57,7 +58,7 @@ pub(super) struct Lane {
     /// Items due later, soonest first.
     pub(super) future: BTreeSet<(Timestamp, CachedItem)>,
     /// The range on disk that may hold uncached rows of this lane.
-    pub(super) disk_span: Option<Span>,
+    pub(super) disk_span: Option<DueIndexRange>,
     /// When to recheck the lane for a refill from disk.
     pub(super) recheck_at: Option<Timestamp>,
     pick_count: u32,
@@ -76,7 +77,7 @@ impl Lane {
         }
     }
 
-    pub(super) fn is_ready(&self) -> bool {
+    pub(super) fn has_due_item(&self) -> bool {
         !self.ready.is_empty()
     }
 
@@ -93,10 +94,10 @@ impl Lane {
     pub(super) fn next_item(&mut self) -> Option<CachedItem> {
         self.pick_count = self.pick_count.wrapping_add(1);
         let last = *self.ready.last()?;
-        if self.pick_count.is_multiple_of(AGING_INTERVAL) {
+        if self.pick_count.is_multiple_of(PICKS_PER_LOW_PRIORITY_TURN) {
             let least_urgent = CachedItem {
                 due: Timestamp(0),
-                item: ItemId::FIRST,
+                item: ItemId::MIN,
                 ..last
             };
             return self.ready.range(least_urgent..).next().copied();
@@ -104,8 +105,9 @@ impl Lane {
         self.ready.first().copied()
     }
 
-    /// Returns the lane's last cached item if `head` should go before it.
-    pub(super) fn displaced_by(&self, head: CachedItem, now: Timestamp) -> Option<CachedItem> {
+    /// Returns the cached item to evict in favor of `head`: the lane's last item, if `head` should
+    /// be leased before it.
+    pub(super) fn item_displaced_by(&self, head: CachedItem, now: Timestamp) -> Option<CachedItem> {
         match (self.future.last(), self.ready.last()) {
             (Some((due, last)), _) if head.due <= now || head.due < *due => Some(*last),
             (None, Some(last)) if head.due <= now && head < *last => Some(*last),

@@ -8,15 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use message::Destination;
 
-use super::CacheLimits;
+use super::ItemCacheLimits;
 use super::lane::{CachedItem, Lane, LaneId, first_lane_key};
-use super::span::{LaneGroup, Position, Span};
+use super::span::{DestinationClassKey, DueIndexPosition, DueIndexRange};
 use super::tenants::Tenants;
 use crate::{ItemId, LaneKey, Timestamp};
 
 /// The reserve cache, which holds due items when the main cache is full, is an eighth of the
 /// shard's cache limit. That lets a dozen tenants fill their shares of it.
-const RESERVE_DIVISOR: usize = 8;
+const OVERFLOW_CACHE_DIVISOR: usize = 8;
 
 /// One tenant may use a hundredth of the shard's cache limit in the reserve (overflow) cache. That
 /// is the size of one full lane.
@@ -28,16 +28,17 @@ const TENANT_RESERVE_DIVISOR: usize = 100;
 const SWEEP_LANE_DIVISOR: usize = 10;
 
 /// The result of adding a waiting item to the scheduler's cache.
-pub(super) enum InsertOutcome {
+pub(super) enum CacheInsertOutcome {
     /// The item is cached and is the only due item of its lane, which therefore just became ready.
     Ready(LaneId),
-    /// The row is cached, or its lane will read it later.
+    /// The item is cached without making its lane ready, or was left on disk for its lane to read
+    /// later.
     Kept,
-    /// Memory is full and no lane tracks the row.
+    /// Memory is full, so the item is not cached, and no lane will read it from disk later.
     NoRoom,
 }
 
-/// A cached item and its location.
+/// A cached waiting item, its lane, and whether it is in the reserve (overflow) cache.
 #[derive(Debug)]
 struct CacheEntry {
     head: CachedItem,
@@ -47,18 +48,18 @@ struct CacheEntry {
 
 #[derive(Debug, Default)]
 pub(super) struct Lanes {
-    pub(super) limits: CacheLimits,
+    pub(super) limits: ItemCacheLimits,
     slots: Vec<Option<Lane>>,
     free: Vec<LaneId>,
     by_key: BTreeMap<LaneKey, LaneId>,
     tenants: Tenants,
-    cached_items: BTreeMap<ItemId, CacheEntry>,
+    cached_item_count: BTreeMap<ItemId, CacheEntry>,
     /// Number of lanes with a due item, by destination.
-    ready: BTreeMap<Destination, u32>,
+    lanes_with_due_items: BTreeMap<Destination, u32>,
     /// The due time of each lane's earliest future item.
     next_due_times: BTreeSet<(Timestamp, LaneId)>,
-    /// The start of each lane's on-disk span.
-    pub(super) disk_spans: BTreeSet<(LaneGroup, Position, LaneId)>,
+    /// For each lane with uncached rows, the start of the range of the `due` index that holds them.
+    pub(super) disk_spans: BTreeSet<(DestinationClassKey, DueIndexPosition, LaneId)>,
     /// Lanes that have room and rows on disk.
     pub(super) refill_queue: BTreeSet<LaneId>,
     /// Round-robin cursor: the next lane to refill is this one or a later one.
@@ -69,12 +70,12 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
-    pub(super) fn cached_items(&self) -> usize {
-        self.cached_items.len()
+    pub(super) fn cached_item_count(&self) -> usize {
+        self.cached_item_count.len()
     }
 
     pub(super) fn is_cached(&self, item: &ItemId) -> bool {
-        self.cached_items.contains_key(item)
+        self.cached_item_count.contains_key(item)
     }
 
     pub(super) fn get(&self, id: LaneId) -> Option<&Lane> {
@@ -90,7 +91,7 @@ impl Lanes {
         Some((id, self.get(id)?))
     }
 
-    pub(super) fn of_destination(
+    pub(super) fn lanes_of_destination(
         &self,
         destination: &Destination,
     ) -> impl Iterator<Item = (LaneId, &Lane)> {
@@ -99,25 +100,25 @@ impl Lanes {
             .filter_map(|(_, id)| Some((*id, self.get(*id)?)))
     }
 
-    pub(super) fn ready(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
+    pub(super) fn lanes_with_due_items(&self) -> impl Iterator<Item = (LaneId, &Lane)> {
         let lanes = (0u32..)
             .zip(&self.slots)
             .filter_map(|(id, lane)| Some((id, lane.as_ref()?)));
-        lanes.filter(|(_, lane)| lane.is_ready())
+        lanes.filter(|(_, lane)| lane.has_due_item())
     }
 
-    pub(super) fn has_ready(&self, destination: &Destination) -> bool {
-        self.ready.contains_key(destination)
+    pub(super) fn destination_has_due_item(&self, destination: &Destination) -> bool {
+        self.lanes_with_due_items.contains_key(destination)
     }
 
-    pub(super) fn is_ready(&self, id: LaneId) -> bool {
-        self.get(id).is_some_and(Lane::is_ready)
+    pub(super) fn lane_has_due_item(&self, id: LaneId) -> bool {
+        self.get(id).is_some_and(Lane::has_due_item)
     }
 
     /// Whether the lane has no ready items and no known rows on disk.
-    pub(super) fn is_idle(&self, key: &LaneKey) -> bool {
+    pub(super) fn is_lane_idle(&self, key: &LaneKey) -> bool {
         self.find(key)
-            .is_none_or(|(_, lane)| !lane.is_ready() && lane.disk_span.is_none())
+            .is_none_or(|(_, lane)| !lane.has_due_item() && lane.disk_span.is_none())
     }
 
     pub(super) fn next_due(&self) -> Option<Timestamp> {
@@ -126,18 +127,18 @@ impl Lanes {
     }
 
     /// Returns the number of cached items, excluding those in the per-tenant reserve cache.
-    fn used(&self) -> usize {
-        self.cached_items.len() - self.tenants.reserved()
+    fn main_cache_item_count(&self) -> usize {
+        self.cached_item_count.len() - self.tenants.overflow_item_count()
     }
 
     /// Returns the current cap on cached items per lane. It shrinks as memory fills, so a few long
     /// lanes cannot crowd out the others.
     pub(super) fn per_lane_limit(&self) -> usize {
-        let CacheLimits {
+        let ItemCacheLimits {
             per_lane,
             per_shard,
         } = self.limits;
-        let cap = match self.used() {
+        let cap = match self.main_cache_item_count() {
             n if n < per_shard / 2 => per_lane,
             n if n < per_shard / 10 * 9 => per_lane / 10,
             _ => per_lane / 100,
@@ -145,39 +146,40 @@ impl Lanes {
         cap.max(2)
     }
 
-    pub(super) fn is_full(&self, id: LaneId) -> bool {
+    pub(super) fn is_lane_full(&self, id: LaneId) -> bool {
         self.get(id)
             .is_some_and(|lane| lane.len() >= self.per_lane_limit())
     }
 
     /// Returns the cache limit for an item with this due time. Read-ahead gets at most half of
     /// memory, so it never displaces due items.
-    fn limit(&self, due: Timestamp) -> usize {
+    fn cache_limit_for_due_time(&self, due: Timestamp) -> usize {
         let max = self.limits.per_shard;
         if due > self.now { max / 2 } else { max }
     }
 
     /// Whether memory has no room for an item with this due time.
     pub(super) fn is_cache_full(&self, due: Timestamp) -> bool {
-        self.used() >= self.limit(due)
+        self.main_cache_item_count() >= self.cache_limit_for_due_time(due)
     }
 
     /// Like `is_cache_full`, for an item that needs a new lane. Lanes count too, since one may have
     /// all its rows on disk.
     pub(super) fn is_cache_full_for_new_lane(&self, due: Timestamp) -> bool {
-        self.used().max(self.by_key.len()) >= self.limit(due)
+        self.main_cache_item_count().max(self.by_key.len()) >= self.cache_limit_for_due_time(due)
     }
 
     /// Whether the scan may resume. The threshold is well below half, so that not every pick
     /// triggers a read.
     pub(super) fn can_resume_scan(&self) -> bool {
-        self.used().max(self.by_key.len()) < self.limits.per_shard / 8 * 3
+        self.main_cache_item_count().max(self.by_key.len()) < self.limits.per_shard / 8 * 3
     }
 
-    /// Inserts a row from below the scan cursor.
-    pub(super) fn insert(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+    /// Caches a waiting item from the already scanned part of the `due` index. If its lane is full,
+    /// records that the item was left on disk.
+    pub(super) fn insert(&mut self, key: &LaneKey, head: CachedItem) -> CacheInsertOutcome {
         if self.is_cached(&head.item) {
-            return InsertOutcome::Kept;
+            return CacheInsertOutcome::Kept;
         }
         let id = match self.find(key) {
             Some((id, _)) => id,
@@ -186,31 +188,41 @@ impl Lanes {
             }
             None => self.create_lane(key),
         };
-        if !self.is_cache_full(head.due) && !self.is_full(id) {
-            return self.attach(id, head, false);
+        if !self.is_cache_full(head.due) && !self.is_lane_full(id) {
+            return self.add_item_to_lane(id, head, false);
         }
-        if !self.is_full(id) && self.fits_in_reserve(key, head) {
-            return self.attach(id, head, true);
+        if !self.is_lane_full(id) && self.fits_in_reserve(key, head) {
+            return self.add_item_to_lane(id, head, true);
         }
         // Evict the lane's last item if this one goes before it.
-        let last = self.get(id).and_then(|l| l.displaced_by(head, self.now));
-        let Some(last) = last.and_then(|last| self.detach(last.item)) else {
-            self.add_disk_span(id, Span::at(head.position()));
-            return InsertOutcome::Kept;
+        let last = self
+            .get(id)
+            .and_then(|l| l.item_displaced_by(head, self.now));
+        let Some(last) = last.and_then(|last| self.remove_item_from_lane(last.item)) else {
+            self.add_disk_span(id, DueIndexRange::at(head.position()));
+            return CacheInsertOutcome::Kept;
         };
-        self.extend_span(id, Span::at(last.head.position()));
-        self.attach(id, head, last.in_reserve)
+        self.extend_disk_range(id, DueIndexRange::at(last.head.position()));
+        self.add_item_to_lane(id, head, last.in_reserve)
     }
 
     /// Tries to cache a row in the per-tenant reserve cache. If it does not fit, it is read again
     /// later.
-    pub(super) fn insert_in_reserve(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+    pub(super) fn insert_in_reserve(
+        &mut self,
+        key: &LaneKey,
+        head: CachedItem,
+    ) -> CacheInsertOutcome {
         self.insert_in_reserve_below(self.per_lane_limit(), key, head)
     }
 
     /// Tries to cache a row found beyond the stalled scan cursor, using the per-tenant reserve
     /// cache.
-    pub(super) fn insert_swept(&mut self, key: &LaneKey, head: CachedItem) -> InsertOutcome {
+    pub(super) fn insert_from_beyond_scan(
+        &mut self,
+        key: &LaneKey,
+        head: CachedItem,
+    ) -> CacheInsertOutcome {
         let cap = self
             .per_lane_limit()
             .max(self.limits.per_lane / SWEEP_LANE_DIVISOR);
@@ -224,88 +236,98 @@ impl Lanes {
         cap: usize,
         key: &LaneKey,
         head: CachedItem,
-    ) -> InsertOutcome {
+    ) -> CacheInsertOutcome {
         if !self.fits_in_reserve(key, head) {
-            return InsertOutcome::NoRoom;
+            return CacheInsertOutcome::NoRoom;
         }
         let id = match self.find(key) {
-            Some((_, lane)) if lane.len() >= cap => return InsertOutcome::NoRoom,
+            Some((_, lane)) if lane.len() >= cap => return CacheInsertOutcome::NoRoom,
             Some((id, _)) => id,
             None => self.create_lane(key),
         };
-        self.attach(id, head, true)
+        self.add_item_to_lane(id, head, true)
     }
 
     fn fits_in_reserve(&self, key: &LaneKey, head: CachedItem) -> bool {
         let max = self.limits.per_shard;
         head.due <= self.now
-            && self.tenants.reserved() < max / RESERVE_DIVISOR
-            && self.by_key.len() < max + max / RESERVE_DIVISOR
-            && self.tenants.reserved_by(&key.tenant) < max.div_ceil(TENANT_RESERVE_DIVISOR)
+            && self.tenants.overflow_item_count() < max / OVERFLOW_CACHE_DIVISOR
+            && self.by_key.len() < max + max / OVERFLOW_CACHE_DIVISOR
+            && self.tenants.overflow_item_count_of(&key.tenant)
+                < max.div_ceil(TENANT_RESERVE_DIVISOR)
     }
 
-    pub(super) fn take(&mut self, id: LaneId) -> Option<CachedItem> {
+    pub(super) fn take_next_item(&mut self, id: LaneId) -> Option<CachedItem> {
         let head = self.get_mut(id)?.next_item()?;
         self.remove(head.item);
         Some(head)
     }
 
     pub(super) fn remove(&mut self, item: ItemId) {
-        if let Some(held) = self.detach(item) {
+        if let Some(held) = self.remove_item_from_lane(item) {
             self.update_refill_state(held.lane);
         }
     }
 
-    fn attach(&mut self, id: LaneId, head: CachedItem, in_reserve: bool) -> InsertOutcome {
+    fn add_item_to_lane(
+        &mut self,
+        id: LaneId,
+        head: CachedItem,
+        in_reserve: bool,
+    ) -> CacheInsertOutcome {
         let Some(lane) = self.slots[id as usize].as_mut() else {
-            return InsertOutcome::NoRoom;
+            return CacheInsertOutcome::NoRoom;
         };
         let held = CacheEntry {
             head,
             lane: id,
             in_reserve,
         };
-        self.cached_items.insert(head.item, held);
+        self.cached_item_count.insert(head.item, held);
         if in_reserve {
-            self.tenants.count_reserved(&lane.key.tenant, 1);
+            self.tenants.adjust_overflow_item_count(&lane.key.tenant, 1);
         }
         if head.due > self.now {
             let before = lane.next_due();
             lane.future.insert((head.due, head));
-            self.update_wake(id, before);
-            return InsertOutcome::Kept;
+            self.update_next_due_time(id, before);
+            return CacheInsertOutcome::Kept;
         }
         lane.ready.insert(head);
         if lane.ready.len() > 1 {
-            return InsertOutcome::Kept;
+            return CacheInsertOutcome::Kept;
         }
-        *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
-        InsertOutcome::Ready(id)
+        *self
+            .lanes_with_due_items
+            .entry(lane.key.destination.clone())
+            .or_default() += 1;
+        CacheInsertOutcome::Ready(id)
     }
 
-    fn detach(&mut self, item: ItemId) -> Option<CacheEntry> {
-        let held = self.cached_items.remove(&item)?;
+    fn remove_item_from_lane(&mut self, item: ItemId) -> Option<CacheEntry> {
+        let held = self.cached_item_count.remove(&item)?;
         let lane = self.slots[held.lane as usize].as_mut()?;
         if held.in_reserve {
-            self.tenants.count_reserved(&lane.key.tenant, -1);
+            self.tenants
+                .adjust_overflow_item_count(&lane.key.tenant, -1);
         }
         if !lane.ready.remove(&held.head) {
             let before = lane.next_due();
             lane.future.remove(&(held.head.due, held.head));
-            self.update_wake(held.lane, before);
-        } else if !lane.is_ready()
-            && let Some(lanes) = self.ready.get_mut(&lane.key.destination)
+            self.update_next_due_time(held.lane, before);
+        } else if !lane.has_due_item()
+            && let Some(lanes) = self.lanes_with_due_items.get_mut(&lane.key.destination)
         {
             *lanes -= 1;
             if *lanes == 0 {
-                self.ready.remove(&lane.key.destination);
+                self.lanes_with_due_items.remove(&lane.key.destination);
             }
         }
         Some(held)
     }
 
     /// Moves due items to the ready sets. Returns the lanes that just became ready.
-    pub(super) fn promote_due(&mut self, now: Timestamp) -> Vec<LaneId> {
+    pub(super) fn promote_due_items(&mut self, now: Timestamp) -> Vec<LaneId> {
         self.now = now;
         while let Some((due, id)) = self.rechecks.first().copied()
             && due <= now
@@ -321,22 +343,25 @@ impl Lanes {
             let Some(lane) = self.slots[id as usize].as_mut() else {
                 continue;
             };
-            let was_ready = lane.is_ready();
+            let was_ready = lane.has_due_item();
             while lane.next_due().is_some_and(|due| due <= now) {
                 lane.ready
                     .extend(lane.future.pop_first().map(|(_, head)| head));
             }
-            if !was_ready && lane.is_ready() {
-                *self.ready.entry(lane.key.destination.clone()).or_default() += 1;
+            if !was_ready && lane.has_due_item() {
+                *self
+                    .lanes_with_due_items
+                    .entry(lane.key.destination.clone())
+                    .or_default() += 1;
                 ripe.push(id);
             }
-            self.update_wake(id, None);
+            self.update_next_due_time(id, None);
         }
         ripe
     }
 
     /// Updates the lane's entry in `next_due_times`. `before` is its current value there.
-    fn update_wake(&mut self, id: LaneId, before: Option<Timestamp>) {
+    fn update_next_due_time(&mut self, id: LaneId, before: Option<Timestamp>) {
         let first = self.get(id).and_then(Lane::next_due);
         if let Some(before) = before.filter(|before| Some(*before) != first) {
             self.next_due_times.remove(&(before, id));

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use super::lane::LaneId;
 use super::lanes::Lanes;
-use super::span::{LaneGroup, Position, Span};
+use super::span::{DestinationClassKey, DueIndexPosition, DueIndexRange};
 use crate::LaneKey;
 
 impl Lanes {
@@ -27,22 +27,22 @@ impl Lanes {
     }
 
     /// Returns whether the range of rows that the lane left on disk contains this position.
-    pub(super) fn will_read(&self, lane: &LaneKey, at: Position) -> bool {
+    pub(super) fn disk_range_contains(&self, lane: &LaneKey, at: DueIndexPosition) -> bool {
         let span = self.find(lane).and_then(|(_, lane)| lane.disk_span);
         span.is_some_and(|span| (span.from..=span.through).contains(&at))
     }
 
     /// Returns whether at most one lane of this destination and class has left rows on disk.
-    pub(super) fn has_at_most_one_span(&self, group: &LaneGroup) -> bool {
-        let all = Position::first(0)..=Position::last(u64::MAX);
+    pub(super) fn has_at_most_one_span(&self, group: &DestinationClassKey) -> bool {
+        let all = DueIndexPosition::first_in_minute(0)..=DueIndexPosition::last_in_minute(u64::MAX);
         self.spans_starting_in(group, all).nth(1).is_none()
     }
 
     /// Returns the lanes of this destination and class whose on-disk ranges start within `range`.
     fn spans_starting_in(
         &self,
-        group: &LaneGroup,
-        range: RangeInclusive<Position>,
+        group: &DestinationClassKey,
+        range: RangeInclusive<DueIndexPosition>,
     ) -> impl Iterator<Item = LaneId> {
         let first = (group.clone(), *range.start(), LaneId::MIN);
         let last = (group.clone(), *range.end(), LaneId::MAX);
@@ -52,11 +52,11 @@ impl Lanes {
     /// Takes the spans that start within `range` from their lanes and records their ends in
     /// `span_ends`. The caller must return unread parts with [`Lanes::add_disk_span`], or else call
     /// [`Lanes::update_refill_state`].
-    pub(super) fn take_spans(
+    pub(super) fn take_disk_ranges(
         &mut self,
-        group: &LaneGroup,
-        range: RangeInclusive<Position>,
-        span_ends: &mut BTreeMap<LaneId, Position>,
+        group: &DestinationClassKey,
+        range: RangeInclusive<DueIndexPosition>,
+        span_ends: &mut BTreeMap<LaneId, DueIndexPosition>,
     ) {
         let lanes: Vec<LaneId> = self.spans_starting_in(group, range).collect();
         for id in lanes {
@@ -71,21 +71,21 @@ impl Lanes {
     }
 
     /// Records that the lane may have more rows on disk within `span`.
-    pub(super) fn add_disk_span(&mut self, id: LaneId, span: Span) {
-        self.extend_span(id, span);
+    pub(super) fn add_disk_span(&mut self, id: LaneId, span: DueIndexRange) {
+        self.extend_disk_range(id, span);
         self.update_refill_state(id);
     }
 
     /// Extends the range of rows that a lane left on disk, without updating its refill state. Used
     /// when the lane is about to swap a cached item.
-    pub(super) fn extend_span(&mut self, id: LaneId, span: Span) {
+    pub(super) fn extend_disk_range(&mut self, id: LaneId, span: DueIndexRange) {
         let Some(lane) = self.get_mut(id) else { return };
         let before = lane.disk_span;
-        lane.disk_span = Some(before.map_or(span, |before| before.join(span)));
+        lane.disk_span = Some(before.map_or(span, |before| before.covering_range(span)));
         if before.is_some_and(|before| before.from <= span.from) {
             return;
         }
-        let group = LaneGroup::from_lane(&lane.key);
+        let group = DestinationClassKey::from_lane(&lane.key);
         if let Some(before) = before {
             self.disk_spans.remove(&(group.clone(), before.from, id));
         }
@@ -107,10 +107,10 @@ impl Lanes {
             return;
         };
         let small = lane.len() < self.per_lane_limit() / 2;
-        if !small && lane.is_ready() {
+        if !small && lane.has_due_item() {
             return;
         }
-        let due = span.from.due();
+        let due = span.from.earliest_due_time();
         if due <= self.now || (small && !self.is_cache_full(due)) {
             self.refill_queue.insert(id);
         } else if let Some(lane) = self.get_mut(id) {

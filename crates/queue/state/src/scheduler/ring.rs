@@ -73,7 +73,7 @@ impl LaneRoundRobin {
     }
 
     /// Takes out the first lane of the first tenant. The tenant keeps its turn until it is
-    /// [`LaneRoundRobin::mark_served`].
+    /// [`LaneRoundRobin::move_tenant_to_back`].
     pub(super) fn pop(&mut self) -> Option<LaneId> {
         let tenant = self.first_tenant?;
         let lane = self.first_lane[tenant as usize]?;
@@ -82,7 +82,7 @@ impl LaneRoundRobin {
     }
 
     /// Moves a tenant that just got an item to the back.
-    pub(super) fn mark_served(&mut self, tenant: TenantId) {
+    pub(super) fn move_tenant_to_back(&mut self, tenant: TenantId) {
         if self.first_tenant == Some(tenant) {
             self.first_tenant = Some(self.tenants.links[tenant as usize].1);
         }

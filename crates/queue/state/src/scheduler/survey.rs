@@ -5,45 +5,48 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
-use super::span::{LaneGroup, Span};
+use super::span::{DestinationClassKey, DueIndexRange};
 use crate::{LaneKey, Timestamp};
 
 /// Number of rows read per step from the ranges that the scan skipped. With their tenant lookups,
 /// this is half of one load's budget.
-pub const SURVEY_ROWS: usize = 400;
+pub const SKIPPED_ROWS_PER_READ: usize = 400;
 
 /// Cluster time in ms between steps that read the ranges skipped by the scan. Gives 20,000 rows per
 /// second, so a bulk mailing is read within seconds while the thread stays mostly free for mail.
-pub const SURVEY_INTERVAL_MS: u64 = 20;
+pub const SKIPPED_RANGE_READ_INTERVAL_MS: u64 = 20;
 
 /// The ranges of the `due` index that the scan skipped and that remain to be read.
 #[derive(Debug, Default)]
-pub(super) struct Survey {
-    pub(super) spans: BTreeMap<LaneGroup, Span>,
-    /// The group read last, for round-robin.
-    last: Option<LaneGroup>,
-    /// Earliest time of the next step.
+pub(super) struct SkippedRanges {
+    pub(super) spans: BTreeMap<DestinationClassKey, DueIndexRange>,
+    /// The destination and class whose skipped range was read last, for round-robin.
+    last: Option<DestinationClassKey>,
+    /// Earliest cluster time at which the next batch of skipped rows is read.
     pub(super) next: Timestamp,
 }
 
-impl Survey {
+impl SkippedRanges {
     /// Returns whether an unread skipped range may still hold rows of the lane.
-    pub(super) fn may_find(&self, lane: &LaneKey) -> bool {
-        !self.spans.is_empty() && self.spans.contains_key(&LaneGroup::from_lane(lane))
+    pub(super) fn may_contain_lane(&self, lane: &LaneKey) -> bool {
+        !self.spans.is_empty()
+            && self
+                .spans
+                .contains_key(&DestinationClassKey::from_lane(lane))
     }
 
-    /// Whether a span for this group can be added without exceeding `groups` groups. If not, the
-    /// scan reads those rows itself.
-    pub(super) fn has_room(&self, group: &LaneGroup, groups: usize) -> bool {
+    /// Returns whether a skipped range for this destination and class can be recorded without
+    /// tracking more than `groups` of them. If not, the main scan reads those rows itself.
+    pub(super) fn has_room(&self, group: &DestinationClassKey, groups: usize) -> bool {
         self.spans.len() < groups || self.spans.contains_key(group)
     }
 
-    pub(super) fn add(&mut self, group: LaneGroup, span: Span) {
+    pub(super) fn add(&mut self, group: DestinationClassKey, span: DueIndexRange) {
         let known = self.spans.entry(group).or_insert(span);
-        *known = known.join(span);
+        *known = known.covering_range(span);
     }
 
-    pub(super) fn take_next(&mut self) -> Option<(LaneGroup, Span)> {
+    pub(super) fn take_next(&mut self) -> Option<(DestinationClassKey, DueIndexRange)> {
         let after = self.last.as_ref().map_or(Unbounded, Excluded);
         let later = self.spans.range((after, Unbounded)).next();
         let group = later.or(self.spans.first_key_value())?.0.clone();

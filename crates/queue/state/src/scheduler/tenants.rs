@@ -21,7 +21,7 @@ pub(super) struct Tenants {
     by_name: BTreeMap<Arc<str>, Tenant>,
     free: Vec<TenantId>,
     /// Total number of items in the scheduler's reserve (overflow) cache.
-    reserved: usize,
+    overflow_item_count: usize,
 }
 
 impl Tenants {
@@ -47,20 +47,20 @@ impl Tenants {
         }
     }
 
-    pub(super) fn reserved(&self) -> usize {
-        self.reserved
+    pub(super) fn overflow_item_count(&self) -> usize {
+        self.overflow_item_count
     }
 
-    pub(super) fn reserved_by(&self, name: &str) -> usize {
+    pub(super) fn overflow_item_count_of(&self, name: &str) -> usize {
         self.by_name.get(name).map_or(0, |tenant| tenant.reserved)
     }
 
     /// Counts an item entering (1) or leaving (-1) the reserve (overflow) cache. The tenant must
     /// have a lane.
-    pub(super) fn count_reserved(&mut self, name: &str, change: isize) {
+    pub(super) fn adjust_overflow_item_count(&mut self, name: &str, change: isize) {
         if let Some(tenant) = self.by_name.get_mut(name) {
             tenant.reserved = tenant.reserved.saturating_add_signed(change);
-            self.reserved = self.reserved.saturating_add_signed(change);
+            self.overflow_item_count = self.overflow_item_count.saturating_add_signed(change);
         }
     }
 }

@@ -1,17 +1,18 @@
 //! Tests the events emitted over a message's lifetime.
 
-use events::Kind::*;
-use events::{Detail, Event, Kind, Reason};
+use events::EventKind::*;
+use events::{Event, EventDetail, EventKind, Reason};
 use queue::{
-    AdminAction, AdminItemsCommand, Command, ExpressGrant, ItemId, ItemTimer, LeaseSessionId,
-    LeaseToken, OpenSession, RecipientResult, SettleItem, Timestamp, Verdict, apply_with_events,
+    AdminAction, AdminItemsCommand, AppendTimeLeaseGrant, Command, DeliveryVerdict,
+    ItemDeliveryReport, ItemId, ItemTimerCommand, LeaseSessionId, LeaseToken, OpenSession,
+    RecipientResult, Timestamp, apply_with_events,
 };
 
-use crate::common::{START_MS, TestShard, append, message, result, ulid};
+use crate::common::{START_MS, TestShard, append, sample_envelope, sample_recipient_result, ulid};
 
-const SESSION: LeaseSessionId = LeaseSessionId(2);
-const RETRY: Timestamp = Timestamp(START_MS + 1_000);
-const EXPIRES: Timestamp = Timestamp(START_MS + 9_000);
+const LEASE_SESSION: LeaseSessionId = LeaseSessionId(2);
+const RETRY_AT: Timestamp = Timestamp(START_MS + 1_000);
+const EXPIRES_AT: Timestamp = Timestamp(START_MS + 9_000);
 
 fn item() -> ItemId {
     ItemId {
@@ -21,7 +22,11 @@ fn item() -> ItemId {
 }
 
 #[track_caller]
-fn apply_and_expect_events(shard: &mut TestShard, command: Command, kinds: &[Kind]) -> Vec<Event> {
+fn apply_and_expect_events(
+    shard: &mut TestShard,
+    command: Command,
+    kinds: &[EventKind],
+) -> Vec<Event> {
     let (mut rows, mut events) = (shard.rows.clone(), Vec::new());
     shard.apply(command);
     let (index, facts) = shard.log.last().unwrap();
@@ -44,16 +49,16 @@ fn shard_with_leased_item(recipients: usize) -> TestShard {
         boot_id: "".into(),
         final_dot_sent: Vec::new(),
         handed_back: Vec::new(),
-        retry_at: RETRY,
+        retry_at: RETRY_AT,
     }));
     let mut new = append(
-        message(item().message, &[("a.example", recipients)]),
-        EXPIRES,
+        sample_envelope(item().message, &[("a.example", recipients)]),
+        EXPIRES_AT,
     );
-    new.express_grants.push(ExpressGrant {
+    new.express_grants.push(AppendTimeLeaseGrant {
         number: 0,
-        session: SESSION,
-        deadline: RETRY,
+        session: LEASE_SESSION,
+        deadline: RETRY_AT,
     });
     let new = Command::Append(Box::new(new));
     apply_and_expect_events(&mut shard, new.clone(), &[Accepted].repeat(recipients));
@@ -61,20 +66,20 @@ fn shard_with_leased_item(recipients: usize) -> TestShard {
     shard
 }
 
-fn settle(results: Vec<RecipientResult>) -> Command {
-    Command::Settle(vec![SettleItem {
+fn settle_command(results: Vec<RecipientResult>) -> Command {
+    Command::Settle(vec![ItemDeliveryReport {
         item: item(),
         token: LeaseToken(3),
-        session: SESSION,
+        session: LEASE_SESSION,
         release: false,
         results,
-        retry_at: Some(RETRY),
+        retry_at: Some(RETRY_AT),
         give_up: false,
         reports: Vec::new(),
     }])
 }
 
-fn admin(action: AdminAction) -> Command {
+fn admin_command(action: AdminAction) -> Command {
     Command::Admin(AdminItemsCommand {
         action,
         items: vec![item()],
@@ -87,21 +92,21 @@ fn admin(action: AdminAction) -> Command {
 fn each_result_emits_one_event() {
     let shard = &mut shard_with_leased_item(5);
     let verdicts = [
-        Verdict::Delivered,
-        Verdict::Delivered,
-        Verdict::Failed,
-        Verdict::Failed,
-        Verdict::Deferred,
+        DeliveryVerdict::Delivered,
+        DeliveryVerdict::Delivered,
+        DeliveryVerdict::Failed,
+        DeliveryVerdict::Failed,
+        DeliveryVerdict::Deferred,
     ];
     let mut results: Vec<_> = (0..)
         .zip(verdicts)
-        .map(|(n, verdict)| result(n, verdict))
+        .map(|(n, verdict)| sample_recipient_result(n, verdict))
         .collect();
     (results[1].smart_host, results[3].suppressed) = (true, true);
     results[4].reason = Some(Reason::Policy);
     let events = apply_and_expect_events(
         shard,
-        settle(results.clone()),
+        settle_command(results.clone()),
         &[Delivered, Relayed, Bounced, Suppressed, Deferred],
     );
     assert_eq!(
@@ -111,17 +116,17 @@ fn each_result_emits_one_event() {
     let deferral = events[4].attempt().unwrap();
     assert_eq!(
         (deferral.number, deferral.retry_at_ms, deferral.reason),
-        (1, RETRY.0, Some(Reason::Policy))
+        (1, RETRY_AT.0, Some(Reason::Policy))
     );
-    apply_and_expect_events(shard, settle(results), &[]);
+    apply_and_expect_events(shard, settle_command(results), &[]);
 
-    shard.now = EXPIRES.0;
-    let timer = ItemTimer {
+    shard.now = EXPIRES_AT.0;
+    let timer = ItemTimerCommand {
         item: item(),
         expire: true,
         reports: Vec::new(),
     };
-    let events = apply_and_expect_events(shard, Command::ItemTimer(timer), &[Expired]);
+    let events = apply_and_expect_events(shard, Command::ItemTimerCommand(timer), &[Expired]);
     let last = events[0].attempt().unwrap();
     assert_eq!(
         (last.code, last.reason),
@@ -130,28 +135,28 @@ fn each_result_emits_one_event() {
     );
     let events = apply_and_expect_events(
         shard,
-        settle(vec![result(4, Verdict::Delivered)]),
+        settle_command(vec![sample_recipient_result(4, DeliveryVerdict::Delivered)]),
         &[Delivered],
     );
     assert!(events[0].attempt().unwrap().supersedes_failure);
-    apply_and_expect_events(shard, admin(AdminAction::Drop), &[]);
+    apply_and_expect_events(shard, admin_command(AdminAction::Drop), &[]);
 }
 
 #[test]
 fn pending_action_emits_its_event_when_the_lease_ends() {
     let shard = &mut shard_with_leased_item(1);
-    apply_and_expect_events(shard, admin(AdminAction::Hold), &[]);
+    apply_and_expect_events(shard, admin_command(AdminAction::Hold), &[]);
     let lost = Command::ExpireSession {
-        session: SESSION,
-        retry: RETRY,
+        session: LEASE_SESSION,
+        retry: RETRY_AT,
     };
     let events = apply_and_expect_events(shard, lost, &[Deferred, Held]);
     assert!(events[0].attempt().unwrap().ambiguous);
-    apply_and_expect_events(shard, admin(AdminAction::Release), &[Released]);
-    let events = apply_and_expect_events(shard, admin(AdminAction::Drop), &[Dropped]);
+    apply_and_expect_events(shard, admin_command(AdminAction::Release), &[Released]);
+    let events = apply_and_expect_events(shard, admin_command(AdminAction::Drop), &[Dropped]);
     assert_eq!(
         events[0].detail,
-        Detail::Action {
+        EventDetail::Action {
             actor: "ann".into(),
             reason: "a test".into()
         }

@@ -5,17 +5,20 @@ mod history;
 mod machine;
 mod reports;
 
-use machine::{Model, ModelState, RecipientOutcome};
+use machine::{Model, ModelItemState, RecipientOutcome};
 use message::{Digest, Ulid};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::*;
 
-use crate::common::{START_MS, TestShard, append, message, report, result, ulid};
+use crate::common::{
+    START_MS, TestShard, append, sample_dsn, sample_envelope, sample_recipient_result, ulid,
+};
 
-const MESSAGES: usize = 3;
+const MESSAGE_COUNT: usize = 3;
 
-/// A command over small ID ranges, so that commands often collide.
+/// A randomly generated state machine command. It uses small ID ranges, so that commands often
+/// refer to the same items.
 #[derive(Clone, Debug)]
 enum Op {
     Append {
@@ -74,16 +77,16 @@ enum Op {
 }
 
 fn op() -> impl Strategy<Value = Op> {
-    let item = 0..MESSAGES * 2 + 4;
+    let item = 0..MESSAGE_COUNT * 2 + 4;
     prop_oneof![
-        4 => (0..MESSAGES, prop::bool::weighted(0.1), prop_oneof![3 => Just(0u32), 1 => 1..3u32], prop::bool::weighted(0.2), prop::option::of(0..4usize))
+        4 => (0..MESSAGE_COUNT, prop::bool::weighted(0.1), prop_oneof![3 => Just(0u32), 1 => 1..3u32], prop::bool::weighted(0.2), prop::option::of(0..4usize))
             .prop_map(|(message, digest, chunks, null, grant)| Op::Append { message, digest, chunks, null, grant }),
-        2 => (0..MESSAGES, 0..3u32).prop_map(|(message, seq)| Op::Chunk { message, seq }),
+        2 => (0..MESSAGE_COUNT, 0..3u32).prop_map(|(message, seq)| Op::Chunk { message, seq }),
         1 => Just(Op::ExpireUpload),
         2 => (0..2u8, 0..2u8, 0..4u64, any::<u16>(), any::<u16>())
             .prop_map(|(node, boot, sequence, past_dot, handed_back)| Op::Open { node, boot, sequence, past_dot, handed_back }),
         1 => (1..5u32).prop_map(|version| Op::Version { version }),
-        3 => (0..MESSAGES, prop::bool::weighted(0.3), 1..4usize)
+        3 => (0..MESSAGE_COUNT, prop::bool::weighted(0.3), 1..4usize)
             .prop_map(|(message, delayed, most)| Op::Report { message, delayed, most }),
         6 => (vec(item.clone(), 1..6), 0..4usize).prop_map(|(items, session)| Op::Grant { items, session }),
         2 => (0..4usize).prop_map(|session| Op::Expire { session }),
@@ -103,8 +106,8 @@ fn time_gap_ms() -> impl Strategy<Value = u64> {
 }
 
 fn id(n: usize) -> Ulid {
-    // Some IDs lag far behind cluster time, like an upload that took hours. The sweep must find
-    // them all.
+    // Make some IDs lag far behind cluster time, like an upload that took hours. The cleanup of
+    // dedupe records must still find them all.
     ulid(START_MS - (n as u64 % 3) * 3 * 3_600_000, n as u128)
 }
 
@@ -116,7 +119,7 @@ struct ModelRun {
 impl ModelRun {
     /// Maps a small number to an item. The highest numbers are DSNs or unknown items.
     fn item(&self, n: usize) -> ItemId {
-        if n < MESSAGES * 2 {
+        if n < MESSAGE_COUNT * 2 {
             return ItemId {
                 message: id(n / 2),
                 number: (n % 2) as u32,
@@ -127,13 +130,13 @@ impl ModelRun {
             .items
             .keys()
             .filter(|item| self.model.messages[&item.message].report);
-        live.nth(n - MESSAGES * 2).copied().unwrap_or(ItemId {
+        live.nth(n - MESSAGE_COUNT * 2).copied().unwrap_or(ItemId {
             message: ulid(7, 7),
             number: u32::MAX,
         })
     }
 
-    fn session(&self, n: usize) -> LeaseSessionId {
+    fn nth_newest_session(&self, n: usize) -> LeaseSessionId {
         LeaseSessionId(
             self.model
                 .sessions
@@ -145,15 +148,18 @@ impl ModelRun {
         )
     }
 
-    fn reports(&self) -> Vec<QueuedDsn> {
-        vec![report(ulid(START_MS, 1000 + u128::from(self.shard.index)))]
+    fn sample_dsns(&self) -> Vec<QueuedDsn> {
+        vec![sample_dsn(ulid(
+            START_MS,
+            1000 + u128::from(self.shard.index),
+        ))]
     }
 
-    fn later(&self, ms: u64) -> Timestamp {
+    fn time_after_ms(&self, ms: u64) -> Timestamp {
         Timestamp(self.shard.now + ms)
     }
 
-    fn command(&self, op: &Op) -> Command {
+    fn command_for_op(&self, op: &Op) -> Command {
         match op {
             Op::Append {
                 message: n,
@@ -162,7 +168,8 @@ impl ModelRun {
                 null,
                 grant,
             } => {
-                let mut facts = message(id(*n), &[("a.example", 1), ("b.example", 2)][..n % 2 + 1]);
+                let mut facts =
+                    sample_envelope(id(*n), &[("a.example", 1), ("b.example", 2)][..n % 2 + 1]);
                 facts.digest = Digest([*digest as u8; 16]);
                 facts.chunks = *chunks;
                 facts.size = if *chunks > 0 {
@@ -173,18 +180,18 @@ impl ModelRun {
                 if *null {
                     facts.return_path = "".into();
                 }
-                let deadline = self.later(600_000);
-                let grant = grant.map(|session| ExpressGrant {
+                let deadline = self.time_after_ms(600_000);
+                let grant = grant.map(|session| AppendTimeLeaseGrant {
                     number: 0,
-                    session: self.session(session),
+                    session: self.nth_newest_session(session),
                     deadline,
                 });
-                let notice = Some(self.later(4 * 3_600_000));
+                let notice = Some(self.time_after_ms(4 * 3_600_000));
                 let grant_to = grant.into_iter().collect();
-                Command::Append(Box::new(Append {
+                Command::Append(Box::new(AppendCommand {
                     delay_notice_at: notice,
                     express_grants: grant_to,
-                    ..append(facts, self.later(120 * 3_600_000))
+                    ..append(facts, self.time_after_ms(120 * 3_600_000))
                 }))
             }
             Op::Chunk { message, seq } => Command::BodyChunk {
@@ -193,7 +200,7 @@ impl ModelRun {
                 size: 10,
             },
             Op::ExpireUpload => Command::ExpireUpload {
-                messages: (0..MESSAGES).map(id).collect(),
+                messages: (0..MESSAGE_COUNT).map(id).collect(),
             },
             Op::Open {
                 node,
@@ -215,17 +222,17 @@ impl ModelRun {
                     boot_id: format!("boot-{boot}").into(),
                     final_dot_sent: of(*past_dot),
                     handed_back: of(*handed_back),
-                    retry_at: self.later(60_000),
+                    retry_at: self.time_after_ms(60_000),
                 })
             }
             Op::Version { version } => Command::SetVersion { version: *version },
             Op::Grant { items, session } => {
-                let session = self.session(*session);
+                let session = self.nth_newest_session(*session);
                 let items = items
                     .iter()
-                    .map(|n| (self.item(*n), self.later(600_000)))
+                    .map(|n| (self.item(*n), self.time_after_ms(600_000)))
                     .collect();
-                let batch = GrantBatch { session, items };
+                let batch = LeaseGrantBatch { session, items };
                 Command::LeaseBatch(LeaseBatch {
                     keepalives: vec![session],
                     extends: vec![batch.clone()],
@@ -233,8 +240,8 @@ impl ModelRun {
                 })
             }
             Op::Expire { session } => Command::ExpireSession {
-                session: self.session(*session),
-                retry: self.later(60_000),
+                session: self.nth_newest_session(*session),
+                retry: self.time_after_ms(60_000),
             },
             Op::Settle {
                 item,
@@ -250,26 +257,31 @@ impl ModelRun {
                     .and_then(|all| all.iter().rev().nth(*grant))
                     .copied()
                     .unwrap_or((1, 1));
-                let verdict =
-                    |n: u8| [Verdict::Delivered, Verdict::Deferred, Verdict::Failed][n as usize];
-                Command::Settle(vec![SettleItem {
+                let verdict = |n: u8| {
+                    [
+                        DeliveryVerdict::Delivered,
+                        DeliveryVerdict::Deferred,
+                        DeliveryVerdict::Failed,
+                    ][n as usize]
+                };
+                Command::Settle(vec![ItemDeliveryReport {
                     item,
                     token: LeaseToken(token),
                     session: LeaseSessionId(session),
                     release: *release,
                     results: verdicts
                         .iter()
-                        .map(|(n, v)| result(*n, verdict(*v)))
+                        .map(|(n, v)| sample_recipient_result(*n, verdict(*v)))
                         .collect(),
-                    retry_at: retry.then(|| self.later(300_000)),
+                    retry_at: retry.then(|| self.time_after_ms(300_000)),
                     give_up: *give_up,
-                    reports: self.reports(),
+                    reports: self.sample_dsns(),
                 }])
             }
-            Op::Timer { item, expire } => Command::ItemTimer(ItemTimer {
+            Op::Timer { item, expire } => Command::ItemTimerCommand(ItemTimerCommand {
                 item: self.item(*item),
                 expire: *expire,
-                reports: self.reports(),
+                reports: self.sample_dsns(),
             }),
             Op::Report {
                 message,
@@ -280,7 +292,7 @@ impl ModelRun {
                 let items = self.model.items.iter();
                 let own = items.filter(|(item, _)| item.message == message);
                 let told = own.filter(|(_, item)| *delayed || !item.unreported.is_empty());
-                let items = told.map(|(item, row)| ReportedItem {
+                let items = told.map(|(item, row)| DsnItemRecipients {
                     number: item.number,
                     recipients: if *delayed {
                         Vec::new()
@@ -292,7 +304,7 @@ impl ModelRun {
                     message,
                     delayed: *delayed,
                     items: items.collect(),
-                    reports: self.reports(),
+                    reports: self.sample_dsns(),
                 })
             }
             Op::Admin { item, action } => {
@@ -321,14 +333,14 @@ impl ModelRun {
 
     fn step(&mut self, op: &Op, pause: u64) {
         self.shard.now += pause;
-        let command = self.command(op);
-        let finished = self.shard.rows.finished().range(None, usize::MAX);
+        let command = self.command_for_op(op);
+        let finished = self.shard.rows.dedupe_records().range(None, usize::MAX);
         self.model.retained_ids = crate::common::keys(finished).into_iter().collect();
         let effects = self.shard.apply(command);
         let (index, facts) = self.shard.log.last().cloned().expect("applied");
         self.model.apply(index, &facts);
         self.shard.check_invariants();
-        self.compare();
+        self.assert_matches_model();
         let outcomes: Vec<_> = effects
             .iter()
             .filter_map(|effect| match effect {
@@ -340,13 +352,13 @@ impl ModelRun {
     }
 
     /// Asserts that the state machine agrees with the model and that no recipient is lost.
-    fn compare(&mut self) {
+    fn assert_matches_model(&mut self) {
         let rows = &mut self.shard.rows;
         let place = |item: &Item| match item.state {
-            ItemState::Waiting { due } => ModelState::Waiting(due.0),
-            ItemState::Leased { session, token, .. } => ModelState::Leased(session.0, token.0),
-            ItemState::Held { .. } => ModelState::Held,
-            ItemState::Settled => ModelState::Settled,
+            ItemState::Waiting { due } => ModelItemState::Waiting(due.0),
+            ItemState::Leased { session, token, .. } => ModelItemState::Leased(session.0, token.0),
+            ItemState::Held { .. } => ModelItemState::Held,
+            ItemState::Settled => ModelItemState::Settled,
         };
         let found: Vec<_> = rows
             .items()
@@ -367,8 +379,9 @@ impl ModelRun {
                 (row.recipients_left as usize, row.unreported as usize),
                 (item.unfinished.len(), item.unreported.len())
             );
-            // A settled item is never leased again, so its lost attempts count for nothing.
-            if item.state != ModelState::Settled {
+            // Skip the lost attempt count for a settled item. It is never leased again, so the
+            // count is irrelevant.
+            if item.state != ModelItemState::Settled {
                 assert_eq!(row.lost_attempts, item.lost_attempts);
             }
         }
@@ -400,7 +413,7 @@ impl ModelRun {
                 .finished
                 .get(id)
                 .is_some_and(|forget| *forget > self.model.now);
-            let row = rows.finished().get(id);
+            let row = rows.dedupe_records().get(id);
             assert!(row.is_some() || !must, "{id:?} is forgotten too early");
             let same = matches!(
                 (row.map(|row| row.outcome), worst),
@@ -434,12 +447,12 @@ proptest! {
         }
         prop_assert_eq!(&rows, &run.shard.rows);
         // Every dedupe record is eventually removed, whatever its ID.
-        run.shard.now += 2 * DEDUPE_MS;
+        run.shard.now += 2 * DEDUPE_WINDOW_MS;
         for _ in 0..40 {
             run.shard.now += 1_000;
             run.shard.apply(Command::Note { actor: "".into(), text: "".into() });
         }
-        prop_assert_eq!(run.shard.rows.finished().range(None, 9).len(), 0);
+        prop_assert_eq!(run.shard.rows.dedupe_records().range(None, 9).len(), 0);
         prop_assert_eq!(run.shard.rows.dedupe_expiries().range(None, 9).len(), 0);
     }
 
@@ -448,7 +461,7 @@ proptest! {
     fn arbitrary_indexes_and_times_do_not_panic(ops in vec((op(), any::<u64>(), any::<u64>()), 1..40)) {
         let mut run = ModelRun { shard: TestShard::new(), model: Model::default() };
         for (op, index, time) in &ops {
-            let command = run.command(op);
+            let command = run.command_for_op(op);
             let index = if index % 3 == 0 { *index } else { index % 4 };
             apply(&mut run.shard.rows, index, &LogEntry { time: Timestamp(*time), command });
         }
@@ -460,7 +473,10 @@ fn many_retries_of_one_id_make_one_message() {
     let mut shard = TestShard::new();
     for n in 0..50 {
         shard.now += 30_000;
-        let append = append(message(id(1), &[("a.example", 1)]), Timestamp(u64::MAX));
+        let append = append(
+            sample_envelope(id(1), &[("a.example", 1)]),
+            Timestamp(u64::MAX),
+        );
         let effects = shard.apply(Command::Append(Box::new(append)));
         let created = effects
             .iter()

@@ -2,25 +2,29 @@
 //! a model.
 
 use bytes::Bytes;
-use events::{Event, Kind};
-use queue::RecordsOutcome::{Applied, Conflict};
+use events::{Event, EventKind};
+use queue::RecordWriteOutcome::{Applied, Conflict};
 use queue::{
     Command, Effect, LogEntry, MemoryRows, RECORDS_EXPIRED_MAX, RecordBatch, RecordChanges,
-    RecordWrite, RecordsOutcome, Rows, Timestamp,
+    RecordWrite, RecordWriteOutcome, Rows, Timestamp,
 };
 
 #[derive(Default)]
-struct Shard {
+struct RecordTestShard {
     rows: MemoryRows,
     index: u64,
     events: Vec<Event>,
 }
 
-impl Shard {
+impl RecordTestShard {
     /// Applies a record batch with these writes and one complaint event.
-    fn write(&mut self, time: u64, writes: Vec<RecordWrite>) -> (RecordsOutcome, RecordChanges) {
+    fn write(
+        &mut self,
+        time: u64,
+        writes: Vec<RecordWrite>,
+    ) -> (RecordWriteOutcome, RecordChanges) {
         let events = vec![Event {
-            kind: Kind::Complained,
+            kind: EventKind::Complained,
             ..Event::default()
         }];
         let facts = LogEntry {
@@ -39,7 +43,7 @@ impl Shard {
 
 /// Returns a write of an empty record that expires at time 100 and requires the revision
 /// `expected`.
-fn put(key: &str, expected: u64) -> RecordWrite {
+fn expiring_record_write(key: &str, expected: u64) -> RecordWrite {
     RecordWrite {
         key: key.to_owned().into(),
         value: Some(Bytes::new()),
@@ -50,15 +54,33 @@ fn put(key: &str, expected: u64) -> RecordWrite {
 
 #[test]
 fn a_conflict_leaves_neither_records_nor_events() {
-    let mut shard = Shard::default();
-    assert_eq!(shard.write(1, vec![put("a", 0)]).0, Applied(1));
-    assert_eq!(shard.write(2, vec![put("b", 0), put("a", 0)]).0, Conflict);
-    let (outcome, changes) = shard.write(3, vec![put("b", 0), put("a", 1), put("b", 0)]);
+    let mut shard = RecordTestShard::default();
+    assert_eq!(
+        shard.write(1, vec![expiring_record_write("a", 0)]).0,
+        Applied(1)
+    );
+    assert_eq!(
+        shard
+            .write(
+                2,
+                vec![expiring_record_write("b", 0), expiring_record_write("a", 0)]
+            )
+            .0,
+        Conflict
+    );
+    let (outcome, changes) = shard.write(
+        3,
+        vec![
+            expiring_record_write("b", 0),
+            expiring_record_write("a", 1),
+            expiring_record_write("b", 0),
+        ],
+    );
     assert_eq!(
         (outcome, changes.added),
         (Applied(3), vec![Bytes::from("b")])
     );
-    assert_eq!(shard.rows.shard().records, 2);
+    assert_eq!(shard.rows.shard_state().records, 2);
     let ids: Vec<String> = shard
         .events
         .iter()
@@ -69,15 +91,15 @@ fn a_conflict_leaves_neither_records_nor_events() {
 
 #[test]
 fn expired_records_are_absent_at_once_and_removed_in_bounded_steps() {
-    let mut shard = Shard::default();
+    let mut shard = RecordTestShard::default();
     for part in ["a", "b", "c"] {
-        let writes = (0..700).map(|n| put(&format!("{part}{n}"), 0));
+        let writes = (0..700).map(|n| expiring_record_write(&format!("{part}{n}"), 0));
         shard.write(1, writes.collect());
     }
     assert!(shard.write(99, Vec::new()).1.removed.is_empty());
     let again = RecordWrite {
         expires: None,
-        ..put("c5", 0)
+        ..expiring_record_write("c5", 0)
     };
     let (outcome, changes) = shard.write(100, vec![again]);
     assert_eq!(
@@ -85,17 +107,22 @@ fn expired_records_are_absent_at_once_and_removed_in_bounded_steps() {
         (Applied(5), RECORDS_EXPIRED_MAX)
     );
     for removed in [RECORDS_EXPIRED_MAX, 99] {
-        assert!(shard.rows.shard().records_due(Timestamp(100)));
+        assert!(
+            shard
+                .rows
+                .shard_state()
+                .may_have_expired_records(Timestamp(100))
+        );
         assert_eq!(shard.write(100, Vec::new()).1.removed.len(), removed);
     }
-    let state = shard.rows.shard();
+    let state = shard.rows.shard_state();
     assert_eq!((state.records, state.next_record_expiry), (1, None));
     assert_eq!(shard.rows.records().range(None, 9).len(), 1);
 }
 
 #[test]
 fn list_quota_blocks_only_that_tenants_growth() {
-    let over = |shard: &mut Shard, writes: Vec<RecordWrite>| {
+    let over = |shard: &mut RecordTestShard, writes: Vec<RecordWrite>| {
         let batch = RecordBatch {
             writes,
             events: Vec::new(),
@@ -103,12 +130,12 @@ fn list_quota_blocks_only_that_tenants_growth() {
         // A quota of 600 bytes fits two of these records.
         batch.tenant_over_quota(&mut shard.rows, 600)
     };
-    let add = |name: &str| put(&format!("suppression/{name}"), 0);
+    let add = |name: &str| expiring_record_write(&format!("suppression/{name}"), 0);
     let remove = || RecordWrite {
         value: None,
-        ..put("suppression/shop/a", 1)
+        ..expiring_record_write("suppression/shop/a", 1)
     };
-    let shard = &mut Shard::default();
+    let shard = &mut RecordTestShard::default();
     shard.write(1, vec![add("shop/a"), add("shop/b")]);
     assert_eq!(over(shard, vec![add("shop/c")]).as_deref(), Some("shop"));
     assert_eq!(over(shard, vec![add("shop/a"), add("bank/a")]), None);

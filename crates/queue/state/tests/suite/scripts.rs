@@ -28,7 +28,9 @@ use std::{env, fs};
 use message::{Digest, Ulid};
 use queue::*;
 
-use crate::common::{TestShard, append, message, report, result, ulid};
+use crate::common::{
+    TestShard, append, sample_dsn, sample_envelope, sample_recipient_result, ulid,
+};
 
 #[test]
 fn scripts_match_actual_output() {
@@ -73,7 +75,7 @@ fn run_script(script: &str) -> String {
             continue;
         }
         for effect in shard.apply(parse_command(&shard, &words)) {
-            if let Some(text) = describe(&effect) {
+            if let Some(text) = describe_effect(&effect) {
                 writeln!(output, "  {text}").expect("a string");
             }
         }
@@ -95,7 +97,7 @@ fn parse_duration_ms(text: &str) -> u64 {
 }
 
 /// Parses a name such as `m1` or `r1` into an ID. DSNs (`r`) use a separate range.
-fn parse_id(name: &str) -> Ulid {
+fn parse_message_id(name: &str) -> Ulid {
     let number: u128 = name[1..].parse().expect("a number");
     ulid(
         crate::common::START_MS,
@@ -110,7 +112,7 @@ fn parse_id(name: &str) -> Ulid {
 fn parse_item_id(name: &str) -> ItemId {
     let (message, number) = name.split_once('.').expect("m1.0");
     ItemId {
-        message: parse_id(message),
+        message: parse_message_id(message),
         number: number.parse().expect("a number"),
     }
 }
@@ -131,7 +133,7 @@ fn option_value<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
         .find_map(|word| word.strip_prefix(key)?.strip_prefix('='))
 }
 
-fn items(words: &[&str], key: &str) -> Vec<ItemId> {
+fn parse_item_list_option(words: &[&str], key: &str) -> Vec<ItemId> {
     option_value(words, key)
         .map(|names| names.split(',').map(parse_item_id).collect())
         .unwrap_or_default()
@@ -139,22 +141,22 @@ fn items(words: &[&str], key: &str) -> Vec<ItemId> {
 
 fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
     let now = Timestamp(shard.now);
-    let retry = now.plus(parse_duration_ms(
+    let retry = now.plus_ms(parse_duration_ms(
         option_value(words, "retry").unwrap_or("10m"),
     ));
     let reports: Vec<QueuedDsn> = option_value(words, "report")
-        .map(|name| report(parse_id(name)))
+        .map(|name| sample_dsn(parse_message_id(name)))
         .into_iter()
         .collect();
     match words[0] {
-        "append" => append_command(shard, words),
+        "append" => parse_append_command(shard, words),
         "chunk" => Command::BodyChunk {
-            message: parse_id(words[1]),
+            message: parse_message_id(words[1]),
             seq: words[2].parse().expect("a number"),
             size: 10,
         },
         "expire-upload" => Command::ExpireUpload {
-            messages: vec![parse_id(words[1])],
+            messages: vec![parse_message_id(words[1])],
         },
         "open" => Command::OpenSession(OpenSession {
             node: words[1].into(),
@@ -162,8 +164,8 @@ fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
                 .map_or(0, |n| n.parse().expect("a number")); 16],
             sequence: option_value(words, "request").map_or(0, |n| n.parse().expect("a number")),
             boot_id: words[2].into(),
-            final_dot_sent: items(words, "past-dot"),
-            handed_back: items(words, "handed-back"),
+            final_dot_sent: parse_item_list_option(words, "past-dot"),
+            handed_back: parse_item_list_option(words, "handed-back"),
             retry_at: retry,
         }),
         "version" => Command::SetVersion {
@@ -172,9 +174,9 @@ fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
         "grant" | "extend" => {
             let items = words[2..]
                 .iter()
-                .map(|name| (parse_item_id(name), now.plus(600_000)))
+                .map(|name| (parse_item_id(name), now.plus_ms(600_000)))
                 .collect();
-            let batches = vec![GrantBatch {
+            let batches = vec![LeaseGrantBatch {
                 session: parse_session_id(words[1]),
                 items,
             }];
@@ -193,8 +195,8 @@ fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
             session: parse_session_id(words[1]),
             retry,
         },
-        "settle" => settle_command(words, now, reports),
-        "timer" => Command::ItemTimer(ItemTimer {
+        "settle" => parse_settle_command(words, now, reports),
+        "timer" => Command::ItemTimerCommand(ItemTimerCommand {
             item: parse_item_id(words[1]),
             expire: words[2] == "expire",
             reports,
@@ -218,14 +220,14 @@ fn parse_command(shard: &TestShard, words: &[&str]) -> Command {
     }
 }
 
-fn append_command(shard: &TestShard, words: &[&str]) -> Command {
+fn parse_append_command(shard: &TestShard, words: &[&str]) -> Command {
     let now = Timestamp(shard.now);
     let items: Vec<(&str, usize)> = words[2..]
         .iter()
         .filter_map(|word| word.split_once(':').filter(|_| !word.contains('=')))
         .map(|(domain, names)| (domain, names.split(',').count()))
         .collect();
-    let mut facts = message(parse_id(words[1]), &items);
+    let mut facts = sample_envelope(parse_message_id(words[1]), &items);
     if words.contains(&"null") {
         facts.return_path = "".into();
     }
@@ -237,31 +239,31 @@ fn append_command(shard: &TestShard, words: &[&str]) -> Command {
         facts.digest = Digest([digest.parse().expect("a number"); 16]);
     }
     let grant = option_value(words, "grant").and_then(|grant| grant.split_once(':'));
-    let grant_to = grant.map(|(number, name)| ExpressGrant {
+    let grant_to = grant.map(|(number, name)| AppendTimeLeaseGrant {
         number: number.parse().expect("a number"),
         session: parse_session_id(name),
-        deadline: now.plus(600_000),
+        deadline: now.plus_ms(600_000),
     });
-    let notice = Some(now.plus(4 * 3_600_000));
+    let notice = Some(now.plus_ms(4 * 3_600_000));
     let grant_to = grant_to.into_iter().collect();
-    Command::Append(Box::new(Append {
+    Command::Append(Box::new(AppendCommand {
         delay_notice_at: notice,
         express_grants: grant_to,
-        ..append(facts, now.plus(120 * 3_600_000))
+        ..append(facts, now.plus_ms(120 * 3_600_000))
     }))
 }
 
-fn settle_command(words: &[&str], now: Timestamp, reports: Vec<QueuedDsn>) -> Command {
+fn parse_settle_command(words: &[&str], now: Timestamp, reports: Vec<QueuedDsn>) -> Command {
     let results = (0..).zip(&words[4..]).filter_map(|(recipient, word)| {
         let verdict = match *word {
-            "delivered" => Verdict::Delivered,
-            "deferred" => Verdict::Deferred,
-            "failed" => Verdict::Failed,
+            "delivered" => DeliveryVerdict::Delivered,
+            "deferred" => DeliveryVerdict::Deferred,
+            "failed" => DeliveryVerdict::Failed,
             _ => return None,
         };
-        Some(result(recipient, verdict))
+        Some(sample_recipient_result(recipient, verdict))
     });
-    Command::Settle(vec![SettleItem {
+    Command::Settle(vec![ItemDeliveryReport {
         item: parse_item_id(words[1]),
         session: parse_session_id(words[2]),
         token: LeaseToken(
@@ -273,21 +275,21 @@ fn settle_command(words: &[&str], now: Timestamp, reports: Vec<QueuedDsn>) -> Co
         ),
         release: words.contains(&"release"),
         results: results.collect(),
-        retry_at: option_value(words, "retry").map(|text| now.plus(parse_duration_ms(text))),
+        retry_at: option_value(words, "retry").map(|text| now.plus_ms(parse_duration_ms(text))),
         give_up: words.contains(&"give-up"),
         reports,
     }])
 }
 
-fn id_name(id: Ulid) -> String {
+fn format_message_id(id: Ulid) -> String {
     match id.random() {
         n if n >= 1_000 => format!("r{}", n - 1_000),
         n => format!("m{n}"),
     }
 }
 
-fn item_name(id: &ItemId) -> String {
-    format!("{}.{}", id_name(id.message), id.number)
+fn format_item_id(id: &ItemId) -> String {
+    format!("{}.{}", format_message_id(id.message), id.number)
 }
 
 /// Formats `at` as `h:mm:ss` since the start of the script.
@@ -302,16 +304,23 @@ fn format_time(at: Timestamp) -> String {
 }
 
 /// Describes an effect for the script output. Returns `None` for effects that the output omits.
-fn describe(effect: &Effect) -> Option<String> {
+fn describe_effect(effect: &Effect) -> Option<String> {
     Some(match effect {
-        Effect::Created { message } => format!("{} is created", id_name(*message)),
-        Effect::AlreadyQueued { message } => format!("{} is queued already", id_name(*message)),
-        Effect::Conflict { message } => format!("{} is another body: conflict", id_name(*message)),
+        Effect::Created { message } => format!("{} is created", format_message_id(*message)),
+        Effect::AlreadyQueued { message } => {
+            format!("{} is queued already", format_message_id(*message))
+        }
+        Effect::Conflict { message } => {
+            format!("{} is another body: conflict", format_message_id(*message))
+        }
         Effect::UploadGone { message } => {
-            format!("the chunks of {} are not there", id_name(*message))
+            format!(
+                "the chunks of {} are not there",
+                format_message_id(*message)
+            )
         }
         Effect::ChunkStored { message, seq } => {
-            format!("chunk {seq} of {} is stored", id_name(*message))
+            format!("chunk {seq} of {} is stored", format_message_id(*message))
         }
         Effect::OpenRefused { node } => {
             format!("the request of {node} came too late: nothing is opened")
@@ -328,19 +337,19 @@ fn describe(effect: &Effect) -> Option<String> {
         } => {
             format!(
                 "{} goes to s{} with token {}",
-                item_name(item),
+                format_item_id(item),
                 session.0,
                 token.0
             )
         }
         Effect::GrantSkipped { item, session } => {
-            format!("{} does not go to s{}", item_name(item), session.0)
+            format!("{} does not go to s{}", format_item_id(item), session.0)
         }
         Effect::Revoke { item, session } => {
-            format!("s{} is to abort {}", session.0, item_name(item))
+            format!("s{} is to abort {}", session.0, format_item_id(item))
         }
         Effect::SessionOpened { session, kept, .. } => {
-            let kept: Vec<_> = kept.iter().map(|kept| item_name(&kept.item)).collect();
+            let kept: Vec<_> = kept.iter().map(|kept| format_item_id(&kept.item)).collect();
             let keeps = if kept.is_empty() {
                 String::new()
             } else {
@@ -349,21 +358,21 @@ fn describe(effect: &Effect) -> Option<String> {
             format!("s{} begins{keeps}", session.0)
         }
         Effect::SessionEnded { session, reason } => format!("s{} ends: {reason}", session.0),
-        Effect::Settled { item, outcome, .. } => format!("{}: {outcome:?}", item_name(item)),
+        Effect::Settled { item, outcome, .. } => format!("{}: {outcome:?}", format_item_id(item)),
         Effect::ReportDue { message, due } => {
             format!(
                 "the report on {} is due at {}",
-                id_name(*message),
+                format_message_id(*message),
                 format_time(*due)
             )
         }
-        Effect::Finished { message } => format!("{} is finished", id_name(*message)),
+        Effect::Finished { message } => format!("{} is finished", format_message_id(*message)),
         Effect::Administered {
             item,
             outcome: done,
-        } => format!("{}: {done:?}", item_name(item)),
+        } => format!("{}: {done:?}", format_item_id(item)),
         Effect::PossibleDuplicate { item, cause: why } => {
-            format!("{} may be delivered twice: {why}", item_name(item))
+            format!("{} may be delivered twice: {why}", format_item_id(item))
         }
         Effect::KeptAlive { .. }
         | Effect::Waiting { .. }
@@ -387,14 +396,14 @@ fn write_item_table(shard: &mut TestShard, output: &mut String) {
             ItemState::Settled => format!("Settled: {} to be told of", row.unreported),
         };
         let mark = match &row.pending_action {
-            Some(PendingAction::Hold { .. }) => ", to be held",
-            Some(PendingAction::Drop) => ", to be dropped",
+            Some(PendingAdminAction::Hold { .. }) => ", to be held",
+            Some(PendingAdminAction::Drop) => ", to be dropped",
             None => "",
         };
         let (left, all) = (row.recipients_left, row.recipients);
         let line = format!(
             "  | {:<5} {:<12} {left}/{all} left  {state}{mark}",
-            item_name(&id),
+            format_item_id(&id),
             row.destination.as_str()
         );
         writeln!(output, "{line}").expect("a string");

@@ -1,11 +1,16 @@
 //! Tests the read-only queries: filters, pagination and finished messages.
 
-use queue::view::{Filter, LIST_SCAN_ROWS_MAX, MessageDetails, StateName, list, show, summary};
+use queue::view::{
+    ItemFilter, ItemStateKind, LIST_SCAN_ROWS_MAX, MessageDetails, list_items, message_details,
+    summary,
+};
 use queue::*;
 
-use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
+use crate::common::{
+    START_MS, TestShard, append, destination, sample_envelope, sample_recipient_result, ulid,
+};
 
-fn world(messages: u128) -> TestShard {
+fn shard_with_messages(messages: u128) -> TestShard {
     let mut world = TestShard::new();
     for n in 0..messages {
         let domain = if n % 2 == 0 {
@@ -13,7 +18,7 @@ fn world(messages: u128) -> TestShard {
         } else {
             "odd.example"
         };
-        let facts = message(ulid(START_MS, n), &[(domain, 1), ("both.example", 2)]);
+        let facts = sample_envelope(ulid(START_MS, n), &[(domain, 1), ("both.example", 2)]);
         world.apply(Command::Append(Box::new(append(
             facts,
             Timestamp(u64::MAX),
@@ -22,10 +27,10 @@ fn world(messages: u128) -> TestShard {
     world
 }
 
-fn list_all_pages(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<ItemId> {
+fn list_all_pages(world: &mut TestShard, filter: &ItemFilter, limit: usize) -> Vec<ItemId> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let page = list(&mut world.rows, filter, after, limit);
+        let page = list_items(&mut world.rows, filter, after, limit);
         assert!(page.items.len() <= limit);
         found.extend(page.items.iter().map(|listed| listed.id));
         match page.next {
@@ -37,31 +42,34 @@ fn list_all_pages(world: &mut TestShard, filter: &Filter, limit: usize) -> Vec<I
 
 #[test]
 fn paginated_list_returns_all_items() {
-    let mut world = world(700);
-    let whole = list_all_pages(&mut world, &Filter::default(), 1_000);
+    let mut world = shard_with_messages(700);
+    let whole = list_all_pages(&mut world, &ItemFilter::default(), 1_000);
     assert_eq!(whole.len(), 1_400);
     for limit in [1, 7, 256, 257] {
-        assert_eq!(list_all_pages(&mut world, &Filter::default(), limit), whole);
+        assert_eq!(
+            list_all_pages(&mut world, &ItemFilter::default(), limit),
+            whole
+        );
     }
 }
 
 #[test]
 fn filters_select_matching_items() {
-    let mut world = world(10);
-    let to = |domain| Filter {
+    let mut world = shard_with_messages(10);
+    let to = |domain| ItemFilter {
         destination: Some(destination(domain)),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(list_all_pages(&mut world, &to("odd.example"), 3).len(), 5);
     assert_eq!(list_all_pages(&mut world, &to("none.example"), 3).len(), 0);
-    let third = Filter {
+    let third = ItemFilter {
         message: Some(ulid(START_MS, 3)),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(list_all_pages(&mut world, &third, 1).len(), 2);
-    let sender = |text: &str| Filter {
+    let sender = |text: &str| ItemFilter {
         sender: Some(text.into()),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(
         list_all_pages(&mut world, &sender("SENDER@example.com"), 9).len(),
@@ -71,9 +79,9 @@ fn filters_select_matching_items() {
         list_all_pages(&mut world, &sender("ender@example.com"), 9).len(),
         0
     );
-    let recipient = Filter {
+    let recipient = ItemFilter {
         recipient: Some("r11@both.example".into()),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(list_all_pages(&mut world, &recipient, 4).len(), 10);
     let items = vec![ItemId {
@@ -87,9 +95,9 @@ fn filters_select_matching_items() {
         reason: "".into(),
     };
     world.apply(Command::Admin(hold));
-    let held = Filter {
-        state: Some(StateName::Held),
-        ..Filter::default()
+    let held = ItemFilter {
+        state: Some(ItemStateKind::Held),
+        ..ItemFilter::default()
     };
     assert_eq!(list_all_pages(&mut world, &held, 1), items);
 }
@@ -98,7 +106,7 @@ fn filters_select_matching_items() {
 fn filters_match_null_sender_and_ignore_case() {
     let mut world = TestShard::new();
     let mut appended = |n, return_path: &str, recipients: &[&str]| {
-        let mut facts = message(ulid(START_MS, n), &[("a.example", 1)]);
+        let mut facts = sample_envelope(ulid(START_MS, n), &[("a.example", 1)]);
         facts.return_path = return_path.into();
         facts.items[0].recipients = recipients.iter().map(|r| (*r).into()).collect();
         let append = append(facts, Timestamp(u64::MAX));
@@ -108,15 +116,15 @@ fn filters_match_null_sender_and_ignore_case() {
     let many: Vec<String> = (0..20).map(|n| format!("r{n}@a.example")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     appended(2, "sender@example.com", &many);
-    let mut found = |filter| list(&mut world.rows, &filter, None, 9).items;
-    let null = Filter {
+    let mut found = |filter| list_items(&mut world.rows, &filter, None, 9).items;
+    let null = ItemFilter {
         sender: Some("<>".into()),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(found(null)[0].id.message, ulid(START_MS, 1));
-    let recipient = |text: &str| Filter {
+    let recipient = |text: &str| ItemFilter {
         recipient: Some(text.into()),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(
         found(recipient("GRÜSSE@a.example")).len(),
@@ -135,7 +143,7 @@ fn filters_match_null_sender_and_ignore_case() {
 #[test]
 fn delivered_recipients_are_not_listed() {
     let mut world = TestShard::new();
-    let facts = message(ulid(START_MS, 1), &[("a.example", 3)]);
+    let facts = sample_envelope(ulid(START_MS, 1), &[("a.example", 3)]);
     world.apply(Command::Append(Box::new(append(
         facts,
         Timestamp(u64::MAX),
@@ -144,7 +152,10 @@ fn delivered_recipients_are_not_listed() {
         message: ulid(START_MS, 1),
         number: 0,
     };
-    for result in [result(0, Verdict::Delivered), result(1, Verdict::Deferred)] {
+    for result in [
+        sample_recipient_result(0, DeliveryVerdict::Delivered),
+        sample_recipient_result(1, DeliveryVerdict::Deferred),
+    ] {
         let key = RecipientId {
             item: id,
             number: result.recipient,
@@ -163,14 +174,14 @@ fn delivered_recipients_are_not_listed() {
         ..(*item).clone()
     };
     world.rows.items().put(id, item);
-    let listed = list(&mut world.rows, &Filter::default(), None, 9).items;
+    let listed = list_items(&mut world.rows, &ItemFilter::default(), None, 9).items;
     let open: Vec<&str> = listed[0].recipients.iter().map(|r| &**r).collect();
     assert_eq!(open, ["r01@a.example", "r02@a.example"]);
     let last = listed[0].last_deferral.as_ref();
     assert_eq!(last.map(|last| last.code), Some(451));
-    let recipient_filter = |recipient: &str| Filter {
+    let recipient_filter = |recipient: &str| ItemFilter {
         recipient: Some(recipient.into()),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
     assert_eq!(
         list_all_pages(&mut world, &recipient_filter("r00@a.example"), 9),
@@ -186,17 +197,17 @@ fn delivered_recipients_are_not_listed() {
 fn filters_by_arrival_and_expiry_time() {
     let mut world = TestShard::new();
     let (arrived, expires) = (START_MS, START_MS + 9);
-    let mut facts = message(ulid(START_MS, 1), &[("a.example", 1)]);
+    let mut facts = sample_envelope(ulid(START_MS, 1), &[("a.example", 1)]);
     facts.arrived = Timestamp(arrived);
     let append = append(facts, Timestamp(expires));
     world.apply(Command::Append(Box::new(append)));
     let mut found = |arrived, expires| {
-        let filter = Filter {
+        let filter = ItemFilter {
             arrived_until: Some(Timestamp(arrived)),
             expires_until: Some(Timestamp(expires)),
-            ..Filter::default()
+            ..ItemFilter::default()
         };
-        list(&mut world.rows, &filter, None, 9).items.len()
+        list_items(&mut world.rows, &filter, None, 9).items.len()
     };
     assert_eq!(found(arrived, expires), 1);
     assert_eq!(found(arrived - 1, expires), 0);
@@ -207,21 +218,21 @@ fn filters_by_arrival_and_expiry_time() {
 
 #[test]
 fn list_scans_a_bounded_number_of_rows() {
-    let mut world = world(LIST_SCAN_ROWS_MAX as u128 / 2 + 10);
-    let none = Filter {
+    let mut world = shard_with_messages(LIST_SCAN_ROWS_MAX as u128 / 2 + 10);
+    let none = ItemFilter {
         destination: Some(destination("none.example")),
-        ..Filter::default()
+        ..ItemFilter::default()
     };
-    let page = list(&mut world.rows, &none, None, 1_000);
+    let page = list_items(&mut world.rows, &none, None, 1_000);
     assert!(page.items.is_empty() && page.next.is_some());
-    let short = list(&mut world.rows, &none, None, 10);
+    let short = list_items(&mut world.rows, &none, None, 10);
     assert!(short.next.is_some() && short.next < page.next);
-    assert_eq!(list(&mut world.rows, &none, page.next, 10).next, None);
+    assert_eq!(list_items(&mut world.rows, &none, page.next, 10).next, None);
 }
 
 #[test]
 fn summary_has_counts_and_is_paginated() {
-    let mut world = world(10);
+    let mut world = shard_with_messages(10);
     let first = summary(&mut world.rows, None, 2);
     assert_eq!((first.shard.messages, first.shard.waiting), (10, 20));
     assert_eq!(
@@ -238,9 +249,9 @@ fn summary_has_counts_and_is_paginated() {
 
 #[test]
 fn show_finds_queued_and_recently_finished_messages() {
-    let mut world = world(2);
+    let mut world = shard_with_messages(2);
     let id = ulid(START_MS, 1);
-    match show(&mut world.rows, id) {
+    match message_details(&mut world.rows, id) {
         MessageDetails::Live {
             items, recipients, ..
         } => assert_eq!((items.len(), recipients.len()), (2, 3)),
@@ -263,12 +274,12 @@ fn show_finds_queued_and_recently_finished_messages() {
         reason: "".into(),
     };
     world.apply(Command::Admin(drop));
-    match show(&mut world.rows, id) {
+    match message_details(&mut world.rows, id) {
         MessageDetails::Finished(row) => assert_eq!(row.outcome, MessageOutcome::Dropped),
         other => panic!("{other:?}"),
     }
     assert_eq!(
-        show(&mut world.rows, ulid(START_MS, 99)),
+        message_details(&mut world.rows, ulid(START_MS, 99)),
         MessageDetails::Unknown
     );
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use parking_lot::MutexGuard;
 
 use super::super::DiskFile;
-use super::{DiskState, SimDisk};
+use super::{SimDisk, SimDiskState};
 
 #[derive(Debug)]
 pub(super) struct SimFile {
@@ -16,7 +16,7 @@ pub(super) struct SimFile {
 }
 
 impl SimFile {
-    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, DiskState>, bool)> {
+    fn begin_operation(&self) -> io::Result<(MutexGuard<'_, SimDiskState>, bool)> {
         let (state, fails) = self.disk.begin_operation()?;
         if state.epoch != self.epoch {
             return Err(io::Error::other("the file was opened before the crash"));
@@ -30,7 +30,7 @@ impl DiskFile for SimFile {
         let (mut state, fails) = self.begin_operation()?;
         let grows =
             (at + bytes.len() as u64).saturating_sub(state.files[self.inode].cached.len() as u64);
-        if grows > state.free() {
+        if grows > state.free_bytes() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         if let Some(kind) = state.fail_write.take() {
@@ -43,7 +43,7 @@ impl DiskFile for SimFile {
             *inode == self.inode && written.start <= range.start && range.end <= written.end
         };
         state.unreadable.retain(|it| !again(it));
-        if fails { state.fail() } else { Ok(()) }
+        if fails { state.cut_power() } else { Ok(()) }
     }
 
     fn read_at(&self, into: &mut [u8], at: u64) -> io::Result<usize> {
@@ -65,7 +65,7 @@ impl DiskFile for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         let (mut state, fails) = self.begin_operation()?;
         if fails {
-            return state.fail();
+            return state.cut_power();
         }
         if state.fails_this_sync() {
             state.files[self.inode].discard_dirty();
@@ -78,13 +78,13 @@ impl DiskFile for SimFile {
     fn allocate(&self, len: u64) -> io::Result<()> {
         let (mut state, fails) = self.begin_operation()?;
         let grows = len.saturating_sub(state.files[self.inode].cached.len() as u64);
-        if grows > state.free() {
+        if grows > state.free_bytes() {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let file = &mut state.files[self.inode];
         let len = file.cached.len().max(len as usize);
         file.cached.resize(len, 0);
-        if fails { state.fail() } else { Ok(()) }
+        if fails { state.cut_power() } else { Ok(()) }
     }
 
     fn size(&self) -> io::Result<u64> {

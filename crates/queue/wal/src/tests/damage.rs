@@ -4,26 +4,32 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::super::{Log, OpenError, ReadError, SimDisk, WriteError};
-use super::{entry, open, small_config, task, vote_task};
+use super::{
+    entries_write_task, open_test_log, sample_entry, small_segment_config, vote_write_task,
+};
 
 /// Writes two batches and a durability marker, then restarts. Every flipped bit is detected and
 /// nothing is silently dropped.
 #[test]
 fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
+    let (mut writer, _, _) = open_test_log(&disk);
     let written = writer.write(&[
-        vote_task(1, 1, 1, 1),
-        task(1, 2, vec![entry(1, 1, 3_000, 0)]),
+        vote_write_task(1, 1, 1, 1),
+        entries_write_task(1, 2, vec![sample_entry(1, 1, 3_000, 0)]),
     ])?;
-    writer.write(&[task(1, 3, vec![entry(2, 1, 500, 0)])])?;
-    writer.mark_durable()?;
+    writer.write(&[entries_write_task(1, 3, vec![sample_entry(2, 1, 500, 0)])])?;
+    writer.write_durability_marker()?;
     let record = written[1].locations[0].1.offset as usize;
     let segment = Path::new("/log/seg-0000000000000001.g0");
     for at in (0..100).chain(record..record + 3_000).step_by(7) {
         disk.kill_process();
         assert!(disk.flip_bit(segment, at));
-        let opened = Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small_config());
+        let opened = Log::open_on_disk(
+            Arc::new(disk.clone()),
+            "/log".as_ref(),
+            small_segment_config(),
+        );
         assert!(
             matches!(opened, Err(OpenError::Corrupt { segment: 1, .. })),
             "byte {at}: {opened:?}"
@@ -31,28 +37,32 @@ fn bit_flip_in_acknowledged_data_is_corruption() -> Result<(), Box<dyn std::erro
         assert!(disk.flip_bit(segment, at));
     }
     disk.kill_process();
-    assert_eq!(open(&disk).2.groups[&1].last_index(), 2);
+    assert_eq!(open_test_log(&disk).2.groups[&1].last_index(), 2);
     Ok(())
 }
 
 #[test]
 fn unconfirmed_last_batch_is_a_torn_tail() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
-    writer.write(&[task(1, 1, vec![entry(1, 1, 3_000, 0)])])?;
-    let written = writer.write(&[task(1, 2, vec![entry(2, 1, 500, 0), entry(3, 1, 500, 0)])])?;
+    let (mut writer, _, _) = open_test_log(&disk);
+    writer.write(&[entries_write_task(1, 1, vec![sample_entry(1, 1, 3_000, 0)])])?;
+    let written = writer.write(&[entries_write_task(
+        1,
+        2,
+        vec![sample_entry(2, 1, 500, 0), sample_entry(3, 1, 500, 0)],
+    )])?;
     disk.kill_process();
     assert!(disk.flip_bit(
         "/log/seg-0000000000000001.g0".as_ref(),
         written[0].locations[1].1.offset as usize + 60
     ));
-    let (mut writer, reader, recovered) = open(&disk);
+    let (mut writer, reader, recovered) = open_test_log(&disk);
     assert_eq!(recovered.groups[&1].last_index(), 1);
     assert!(recovered.torn_bytes > 0);
-    let written = writer.write(&[task(1, 3, vec![entry(2, 2, 900, 1)])])?;
+    let written = writer.write(&[entries_write_task(1, 3, vec![sample_entry(2, 2, 900, 1)])])?;
     assert_eq!(
         reader.read_entry(written[0].locations[0].1, 1, 2)?,
-        entry(2, 2, 900, 1)
+        sample_entry(2, 2, 900, 1)
     );
     Ok(())
 }
@@ -63,11 +73,15 @@ fn unconfirmed_last_batch_is_a_torn_tail() -> Result<(), Box<dyn std::error::Err
 #[test]
 fn restarted_segment_does_not_mark_torn_tail_durable() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
+    let (mut writer, _, _) = open_test_log(&disk);
     let mut last = 0;
     while writer.segments().list().len() < 2 {
         last += 1;
-        writer.write(&[task(1, last, vec![entry(last, 1, 9_000, 0)])])?;
+        writer.write(&[entries_write_task(
+            1,
+            last,
+            vec![sample_entry(last, 1, 9_000, 0)],
+        )])?;
     }
     let second = Path::new("/log/seg-0000000000000002.g0");
     let zero_range = |disk: &SimDisk, lost: std::ops::Range<usize>| {
@@ -78,19 +92,23 @@ fn restarted_segment_does_not_mark_torn_tail_durable() -> Result<(), Box<dyn std
         disk.restore_contents(&contents);
     };
     zero_range(&disk, 4096..usize::MAX);
-    let (mut writer, _, recovered) = open(&disk);
+    let (mut writer, _, recovered) = open_test_log(&disk);
     assert_eq!(recovered.groups[&1].last_index(), last - 1);
-    writer.write(&[task(1, last, vec![entry(last, 1, 9_000, 1)])])?;
+    writer.write(&[entries_write_task(
+        1,
+        last,
+        vec![sample_entry(last, 1, 9_000, 1)],
+    )])?;
     zero_range(&disk, 0..4096);
-    assert_eq!(open(&disk).2.groups[&1].last_index(), last - 1);
+    assert_eq!(open_test_log(&disk).2.groups[&1].last_index(), last - 1);
     Ok(())
 }
 
 #[test]
 fn reader_detects_flipped_bit() -> Result<(), Box<dyn std::error::Error>> {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, reader, _) = open(&disk);
-    let written = writer.write(&[task(1, 1, vec![entry(1, 1, 3_000, 0)])])?;
+    let (mut writer, reader, _) = open_test_log(&disk);
+    let written = writer.write(&[entries_write_task(1, 1, vec![sample_entry(1, 1, 3_000, 0)])])?;
     let location = written[0].locations[0].1;
     assert!(disk.flip_bit(
         "/log/seg-0000000000000001.g0".as_ref(),
@@ -107,12 +125,16 @@ fn reader_detects_flipped_bit() -> Result<(), Box<dyn std::error::Error>> {
 fn missing_segment_fails_open() -> Result<(), Box<dyn std::error::Error>> {
     use super::super::Disk;
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
+    let (mut writer, _, _) = open_test_log(&disk);
     for index in 1..40 {
-        writer.write(&[task(1, index, vec![entry(index, 1, 8_000, 0)])])?;
+        writer.write(&[entries_write_task(
+            1,
+            index,
+            vec![sample_entry(index, 1, 8_000, 0)],
+        )])?;
     }
     disk.unlink("/log/seg-0000000000000002.g0".as_ref())?;
-    let opened = Log::open_on(Arc::new(disk), "/log".as_ref(), small_config());
+    let opened = Log::open_on_disk(Arc::new(disk), "/log".as_ref(), small_segment_config());
     assert!(opened.is_err_and(|error| error.to_string().contains("missing")));
     Ok(())
 }
@@ -120,13 +142,13 @@ fn missing_segment_fails_open() -> Result<(), Box<dyn std::error::Error>> {
 #[test]
 fn after_a_failed_sync_the_writer_never_writes_again() {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
+    let (mut writer, _, _) = open_test_log(&disk);
     disk.fail_next_sync();
-    let tasks = [task(1, 1, vec![entry(1, 1, 300, 0)])];
+    let tasks = [entries_write_task(1, 1, vec![sample_entry(1, 1, 300, 0)])];
     assert!(matches!(writer.write(&tasks), Err(WriteError::Fatal(_))));
     assert!(matches!(writer.write(&tasks), Err(WriteError::Fatal(_))));
     disk.kill_process();
-    assert!(open(&disk).2.groups.is_empty());
+    assert!(open_test_log(&disk).2.groups.is_empty());
 }
 
 /// A replica that lost its disk must not restart as if it had never voted or acknowledged anything
@@ -134,33 +156,38 @@ fn after_a_failed_sync_the_writer_never_writes_again() {
 #[test]
 fn trap_14_initialized_log_differs_from_lost_log() {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, found) = open(&disk);
+    let (mut writer, _, found) = open_test_log(&disk);
     assert_eq!(found.segments, 0, "nothing was promised yet");
     writer.initialize().expect("there is room");
     writer.initialize().expect("once is enough");
     disk.restart();
-    let (_, _, found) = open(&disk);
+    let (_, _, found) = open_test_log(&disk);
     assert_eq!((found.segments, found.torn_bytes), (1, 0));
     disk.wipe();
-    assert_eq!(open(&disk).2.segments, 0);
+    assert_eq!(open_test_log(&disk).2.segments, 0);
 }
 
-/// cockroach#37102, fsyncgate: one sync fails, the next succeeds, and the data is lost. After any
-/// failed file or directory sync, in the writer or in spare preparation, the writer must return an
-/// error and never write again. Recovery must find exactly the acknowledged data, after either a
-/// power failure or a process crash.
+/// Regression test for the "fsyncgate" failure (cockroach#37102): one sync fails, the next
+/// succeeds, and the data is lost. After any failed file or directory sync, whether by the log
+/// writer or while preparing spare segment files, the writer must return an error and never write
+/// again. Recovery must find exactly the acknowledged data, after either a power failure or a
+/// process crash.
 #[test]
 fn trap_10_nothing_is_acknowledged_after_failed_sync() {
     let mut failures = 0;
     for failing in 0..60 {
         for power in [false, true] {
             let disk = SimDisk::new(4 << 20, failing);
-            let (mut writer, _, _) = open(&disk);
+            let (mut writer, _, _) = open_test_log(&disk);
             disk.fail_sync_after(failing);
             let mut acknowledged = 0;
             let mut stopped = false;
             for index in 1..40 {
-                let written = writer.write(&[task(1, index, vec![entry(index, 1, 8_000, 0)])]);
+                let written = writer.write(&[entries_write_task(
+                    1,
+                    index,
+                    vec![sample_entry(index, 1, 8_000, 0)],
+                )]);
                 assert!(
                     !(stopped && written.is_ok()),
                     "sync {failing}: written after a failure"
@@ -170,18 +197,18 @@ fn trap_10_nothing_is_acknowledged_after_failed_sync() {
                     Err(WriteError::Fatal(_)) => stopped = true,
                     Err(WriteError::NoSpace { .. }) => panic!("there is room"),
                 }
-                writer.segments().maintain();
+                writer.segments().recycle_and_create_spares();
             }
             // A background failure is reported by the writer's next call at the latest.
-            stopped |= writer.mark_durable().is_err();
-            assert_eq!(stopped, disk.sync_failed(), "sync {failing}");
+            stopped |= writer.write_durability_marker().is_err();
+            assert_eq!(stopped, disk.has_injected_sync_failed(), "sync {failing}");
             failures += u64::from(stopped);
             if power {
                 disk.restart()
             } else {
                 disk.kill_process()
             }
-            let (_, reader, found) = open(&disk);
+            let (_, reader, found) = open_test_log(&disk);
             let entries = found
                 .groups
                 .get(&1)
@@ -194,7 +221,7 @@ fn trap_10_nothing_is_acknowledged_after_failed_sync() {
             );
             for it in entries {
                 let read = reader.read_entry(it.location, 1, it.index).unwrap();
-                assert_eq!(read, entry(it.index, 1, 8_000, 0));
+                assert_eq!(read, sample_entry(it.index, 1, 8_000, 0));
             }
         }
     }

@@ -8,17 +8,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::super::{Disk, Log, LogConfig, OpenError, ReadError, RecoveredLog, SimDisk, WriteTask};
-use super::{entry, open, small_config, task, vote_task};
+use super::{
+    entries_write_task, open_test_log, sample_entry, small_segment_config, vote_write_task,
+};
 
-type Contents = BTreeMap<PathBuf, Vec<u8>>;
+type FileContentsByPath = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Writes three 64 KiB segments with three groups, votes, an overwritten suffix, a truncation and a
 /// durability marker.
-fn write_three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
+fn write_three_segments(marked: bool) -> (SimDisk, FileContentsByPath, (u64, u64)) {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, _, _) = open(&disk);
+    let (mut writer, _, _) = open_test_log(&disk);
     writer
-        .write(&[vote_task(1, 1, 1, 2), vote_task(2, 1, 1, 3)])
+        .write(&[vote_write_task(1, 1, 1, 2), vote_write_task(2, 1, 1, 3)])
         .unwrap();
     let mut next = [1; 3];
     let mut number = 2;
@@ -26,9 +28,9 @@ fn write_three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
         let group = (number % 3) as u32;
         let at = &mut next[group as usize];
         let entries =
-            (*at..*at + 2).map(|index| entry(index, 1, 900 * (1 + number as usize % 7), 0));
+            (*at..*at + 2).map(|index| sample_entry(index, 1, 900 * (1 + number as usize % 7), 0));
         writer
-            .write(&[task(group + 1, number, entries.collect())])
+            .write(&[entries_write_task(group + 1, number, entries.collect())])
             .unwrap();
         (*at, number) = (*at + 2, number + 1);
     }
@@ -40,12 +42,12 @@ fn write_three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
             vote: 1,
             commit: last - 1,
         }),
-        ..task(3, number, vec![entry(last, 2, 700, 9)])
+        ..entries_write_task(3, number, vec![sample_entry(last, 2, 700, 9)])
     };
     let last_batch = writer.durable;
     writer.write(&[over]).unwrap();
     if marked {
-        writer.mark_durable().unwrap();
+        writer.write_durability_marker().unwrap();
     }
     disk.kill_process();
     let contents = disk.contents();
@@ -54,16 +56,16 @@ fn write_three_segments(marked: bool) -> (SimDisk, Contents, (u64, u64)) {
 
 /// Returns a log config in which groups 1 and 2 have durably applied all but their last two
 /// entries, and group 3 has applied none.
-fn config(recovered: &RecoveredLog) -> LogConfig {
+fn config_with_applied_indexes(recovered: &RecoveredLog) -> LogConfig {
     let applied = [1, 2].map(|group| (group, recovered.groups[&group].last_index() - 2));
     LogConfig {
         applied: applied.into_iter().collect(),
-        ..small_config()
+        ..small_segment_config()
     }
 }
 
 #[derive(Default, Debug)]
-struct OutcomeCounts {
+struct RecoveryOutcomeCounts {
     harmless: usize,
     reported: usize,
     dropped: usize,
@@ -72,36 +74,36 @@ struct OutcomeCounts {
 
 struct CorruptionHarness {
     disk: SimDisk,
-    before: Contents,
+    before: FileContentsByPath,
     intact: RecoveredLog,
     /// Expected result when the last batch, not known to be durable, is dropped.
     without_last_batch: Option<RecoveredLog>,
     last_batch: (u64, u64),
-    tally: OutcomeCounts,
+    tally: RecoveryOutcomeCounts,
 }
 
 impl CorruptionHarness {
     fn new(marked: bool) -> CorruptionHarness {
         let (disk, before, last_batch) = write_three_segments(marked);
-        let (_, _, whole) = open(&disk);
+        let (_, _, whole) = open_test_log(&disk);
         CorruptionHarness {
             disk,
             before,
             intact: whole,
             without_last_batch: None,
             last_batch,
-            tally: OutcomeCounts::default(),
+            tally: RecoveryOutcomeCounts::default(),
         }
     }
 
     /// Corrupts one byte and checks the outcome of recovery.
     fn check_flipped_byte(&mut self, path: &PathBuf, at: usize, mask: u8) {
         self.disk.restore_contents(&self.before);
-        self.disk.damage(path, at, mask);
-        let opened = Log::open_on(
+        self.disk.corrupt_byte(path, at, mask);
+        let opened = Log::open_on_disk(
             Arc::new(self.disk.clone()),
             "/log".as_ref(),
-            config(&self.intact),
+            config_with_applied_indexes(&self.intact),
         );
         let place = format!("{}, byte {at}", path.display());
         match opened {
@@ -158,13 +160,17 @@ impl CorruptionHarness {
     /// Makes 512 bytes unreadable and checks the outcome of recovery.
     fn check_unreadable_sector(&mut self, path: &Path, at: u64) {
         self.disk.restore_contents(&self.before);
-        assert!(self.disk.fail_read(path, at..at + 512));
+        assert!(self.disk.make_range_unreadable(path, at..at + 512));
         let disk = Arc::new(self.disk.clone());
-        let opened = Log::open_on(disk, "/log".as_ref(), config(&self.intact));
+        let opened = Log::open_on_disk(
+            disk,
+            "/log".as_ref(),
+            config_with_applied_indexes(&self.intact),
+        );
         let place = format!("{}, octets from {at}", path.display());
         match opened {
             Err(error) => {
-                assert!(error.is_damage(), "{place}: {error}");
+                assert!(error.is_data_loss(), "{place}: {error}");
                 let text = error.to_string();
                 assert!(text.contains("is damaged at offset"), "{place}: {text}");
                 assert!(self.disk.contents() == self.before, "{place}: changed");
@@ -209,7 +215,7 @@ fn trap_9_flipped_byte_is_reported_or_fails_open() {
     let mut flips = CorruptionHarness::new(true);
     flips.check_all_bytes(1);
     println!("{:?}", flips.tally);
-    let OutcomeCounts {
+    let RecoveryOutcomeCounts {
         harmless,
         reported: named,
         dropped,
@@ -229,10 +235,10 @@ fn trap_9_only_unmarked_last_batch_can_be_a_torn_tail() {
     let mut flips = CorruptionHarness::new(false);
     // Corrupt the last batch's first block. No later write proves it was durable.
     let (segment, offset) = flips.last_batch;
-    let last = PathBuf::from("/log").join(super::super::record::segment_name(segment));
+    let last = PathBuf::from("/log").join(super::super::record::log_segment_file_name(segment));
     flips.disk.restore_contents(&flips.before);
-    flips.disk.damage(&last, offset as usize + 8, 0xff);
-    flips.without_last_batch = Some(open(&flips.disk).2);
+    flips.disk.corrupt_byte(&last, offset as usize + 8, 0xff);
+    flips.without_last_batch = Some(open_test_log(&flips.disk).2);
     flips.check_all_bytes(7);
     println!("{:?}", flips.tally);
     assert!(
@@ -260,7 +266,7 @@ fn trap_9_unreadable_sector_is_reported_or_fails_open() {
         }
     }
     println!("{:?}", flips.tally);
-    let OutcomeCounts {
+    let RecoveryOutcomeCounts {
         harmless,
         reported: named,
         refused,

@@ -20,7 +20,7 @@ use super::{
 use queue::ClusterId;
 
 /// Returns a log config with small segments of about 64 KiB.
-fn small_config() -> LogConfig {
+fn small_segment_config() -> LogConfig {
     LogConfig {
         segment_bytes: 64 << 10,
         max_entry_bytes: 16 << 10,
@@ -30,15 +30,19 @@ fn small_config() -> LogConfig {
     }
 }
 
-fn open(disk: &SimDisk) -> (LogWriter, LogReader, RecoveredLog) {
-    match Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), small_config()) {
+fn open_test_log(disk: &SimDisk) -> (LogWriter, LogReader, RecoveredLog) {
+    match Log::open_on_disk(
+        Arc::new(disk.clone()),
+        "/log".as_ref(),
+        small_segment_config(),
+    ) {
         Ok(opened) => opened,
         Err(error) => panic!("the log does not open: {error}"),
     }
 }
 
 /// Returns an entry of `len` bytes whose content is derived from `index`, `term` and `salt`.
-fn entry(index: u64, term: u64, len: usize, salt: u64) -> Entry {
+fn sample_entry(index: u64, term: u64, len: usize, salt: u64) -> Entry {
     let byte = |at: usize| (index * 31 + term * 7 + salt * 3 + at as u64) as u8;
     Entry {
         index,
@@ -49,7 +53,7 @@ fn entry(index: u64, term: u64, len: usize, salt: u64) -> Entry {
     }
 }
 
-fn task(group: u32, number: u64, entries: Vec<Entry>) -> WriteTask {
+fn entries_write_task(group: u32, number: u64, entries: Vec<Entry>) -> WriteTask {
     WriteTask {
         group,
         number,
@@ -60,7 +64,7 @@ fn task(group: u32, number: u64, entries: Vec<Entry>) -> WriteTask {
     }
 }
 
-fn vote_task(group: u32, number: u64, term: u64, vote: u64) -> WriteTask {
+fn vote_write_task(group: u32, number: u64, term: u64, vote: u64) -> WriteTask {
     let hard_state = Some(HardState {
         term,
         vote,

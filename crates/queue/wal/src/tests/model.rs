@@ -6,17 +6,17 @@ use super::super::{
     CompletedWrite, Entry, HardState, LogReader, LogWriter, RecoveredGroup, SimDisk, WriteError,
     WriteTask,
 };
-use super::{entry, open};
+use super::{open_test_log, sample_entry};
 
 /// Expected state of one group's log.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct GroupModel {
+struct RaftGroupModel {
     hard_state: HardState,
     entries: BTreeMap<u64, Entry>,
     truncated: (u64, u64),
 }
 
-type Model = BTreeMap<u32, GroupModel>;
+type LogModel = BTreeMap<u32, RaftGroupModel>;
 
 /// One record of a task. The writer may split a task between records.
 #[derive(Clone, Debug)]
@@ -31,12 +31,12 @@ struct CrashHarness {
     writer: LogWriter,
     reader: LogReader,
     /// The expected log state, built from all acknowledged writes.
-    model: Model,
+    model: LogModel,
     number: u64,
     crashes: u64,
 }
 
-fn steps(tasks: &[WriteTask]) -> Vec<ModelRecord> {
+fn records_of_tasks(tasks: &[WriteTask]) -> Vec<ModelRecord> {
     let mut steps = Vec::new();
     for task in tasks {
         steps.extend(
@@ -52,7 +52,7 @@ fn steps(tasks: &[WriteTask]) -> Vec<ModelRecord> {
     steps
 }
 
-fn apply(model: &mut Model, step: &ModelRecord) {
+fn apply_record_to_model(model: &mut LogModel, step: &ModelRecord) {
     match step {
         ModelRecord::HardState(group, state) => {
             model.entry(*group).or_default().hard_state = *state
@@ -67,7 +67,7 @@ fn apply(model: &mut Model, step: &ModelRecord) {
 
 /// Returns whether the recovered group matches the model. Its truncation point and commit index may
 /// lag.
-fn matches_model(model: &GroupModel, found: &RecoveredGroup) -> bool {
+fn matches_model(model: &RaftGroupModel, found: &RecoveredGroup) -> bool {
     let votes = (model.hard_state.term, model.hard_state.vote)
         == (found.hard_state.term, found.hard_state.vote);
     let last = model.entries.keys().next_back().copied().unwrap_or(0);
@@ -82,14 +82,14 @@ fn matches_model(model: &GroupModel, found: &RecoveredGroup) -> bool {
         })
 }
 
-/// Returns the group after the longest prefix of unacknowledged steps that matches the recovered
-/// state.
+/// Applies the unacknowledged records in `steps` to the model one by one. Returns the Raft group's
+/// model after the longest prefix that matches the recovered state, or `None` if no prefix matches.
 fn match_unacknowledged_prefix(
     group: u32,
-    model: &Model,
+    model: &LogModel,
     steps: &[ModelRecord],
     found: &RecoveredGroup,
-) -> Option<GroupModel> {
+) -> Option<RaftGroupModel> {
     let mut candidate = model.clone();
     let mut matches = None;
     for at in 0..=steps.len() {
@@ -100,13 +100,13 @@ fn match_unacknowledged_prefix(
         steps
             .get(at)
             .into_iter()
-            .for_each(|step| apply(&mut candidate, step));
+            .for_each(|step| apply_record_to_model(&mut candidate, step));
     }
     matches
 }
 
 /// Summarizes a group without its payloads, for failure messages.
-fn summarize_group(group: &GroupModel) -> String {
+fn summarize_group(group: &RaftGroupModel) -> String {
     let entries: Vec<_> = group
         .entries
         .values()
@@ -121,13 +121,13 @@ fn summarize_group(group: &GroupModel) -> String {
 impl CrashHarness {
     fn new(seed: u64) -> Self {
         let disk = SimDisk::new(2 << 20, seed);
-        let (writer, reader, _) = open(&disk);
+        let (writer, reader, _) = open_test_log(&disk);
         Self {
             rng_state: seed,
             disk,
             writer,
             reader,
-            model: Model::new(),
+            model: LogModel::new(),
             number: 0,
             crashes: 0,
         }
@@ -141,16 +141,16 @@ impl CrashHarness {
         (self.rng_state >> 33) % below
     }
 
-    fn tasks(&mut self) -> Vec<WriteTask> {
+    fn random_write_tasks(&mut self) -> Vec<WriteTask> {
         let mut ahead = self.model.clone();
         (0..1 + self.random_below(4))
-            .map(|_| self.task(&mut ahead))
+            .map(|_| self.random_write_task(&mut ahead))
             .collect()
     }
 
     /// Generates a valid next Raft task: entries that append or overwrite an untruncated suffix,
     /// with non-decreasing terms.
-    fn task(&mut self, ahead: &mut Model) -> WriteTask {
+    fn random_write_task(&mut self, ahead: &mut LogModel) -> WriteTask {
         let id = self.random_below(3) as u32;
         let group = ahead.entry(id).or_default().clone();
         self.number += 1;
@@ -181,7 +181,7 @@ impl CrashHarness {
         let mut entries = Vec::new();
         for index in from..from + self.random_below(4) {
             let (len, salt) = (8 + self.random_below(9_000) as usize, self.number);
-            entries.push(entry(index, term, len, salt));
+            entries.push(sample_entry(index, term, len, salt));
         }
         // Sometimes commit the new entries in the same task, as when a follower receives the commit
         // index together with the entries.
@@ -198,26 +198,26 @@ impl CrashHarness {
             reset: None,
             urgent: self.random_below(4) == 0,
         };
-        steps(std::slice::from_ref(&task))
+        records_of_tasks(std::slice::from_ref(&task))
             .iter()
-            .for_each(|step| apply(ahead, step));
+            .for_each(|step| apply_record_to_model(ahead, step));
         task
     }
 
-    fn acknowledge(&mut self, tasks: &[WriteTask], written: &[CompletedWrite]) {
+    fn apply_acknowledged_tasks(&mut self, tasks: &[WriteTask], written: &[CompletedWrite]) {
         for task in tasks {
             let Some(written) = written.iter().find(|written| written.number == task.number) else {
                 continue;
             };
-            steps(std::slice::from_ref(task))
+            records_of_tasks(std::slice::from_ref(task))
                 .iter()
-                .for_each(|step| apply(&mut self.model, step));
+                .for_each(|step| apply_record_to_model(&mut self.model, step));
             for (entry, (index, location)) in task.entries.iter().zip(&written.locations) {
-                if !self.disk.is_down() {
+                if !self.disk.has_lost_power() {
                     match self.reader.read_entry(*location, task.group, *index) {
                         Ok(read) => assert_eq!(&read, entry),
                         Err(error) => {
-                            assert!(self.disk.is_down(), "an acknowledged entry: {error}")
+                            assert!(self.disk.has_lost_power(), "an acknowledged entry: {error}")
                         }
                     }
                 }
@@ -228,51 +228,51 @@ impl CrashHarness {
     /// Writes a random set of tasks and updates the model. After a crash, only a prefix of the
     /// unacknowledged records may survive.
     fn write(&mut self) {
-        let tasks = self.tasks();
+        let tasks = self.random_write_tasks();
         match self.writer.write(&tasks) {
             Ok(written) => {
                 assert_eq!(written.len(), tasks.len());
-                self.acknowledge(&tasks, &written);
+                self.apply_acknowledged_tasks(&tasks, &written);
             }
             Err(WriteError::NoSpace { written, unwritten }) => {
                 assert_eq!(written.len() + unwritten.len(), tasks.len());
-                self.acknowledge(&tasks, &written);
+                self.apply_acknowledged_tasks(&tasks, &written);
                 // Unwritten tasks are either retried or lost in a crash. The model must hold in
                 // both cases.
                 let left: Vec<WriteTask> = unwritten.iter().map(|at| tasks[*at].clone()).collect();
                 if self.random_below(2) == 0 {
-                    self.restart(&left)
+                    self.crash_and_check_recovery(&left)
                 } else {
-                    self.try_again(&left)
+                    self.retry_unwritten_tasks(&left)
                 }
             }
-            Err(WriteError::Fatal(_)) => self.restart(&tasks),
+            Err(WriteError::Fatal(_)) => self.crash_and_check_recovery(&tasks),
         }
     }
 
-    fn try_again(&mut self, tasks: &[WriteTask]) {
-        self.free_segments();
-        let _ = self.writer.mark_durable();
+    fn retry_unwritten_tasks(&mut self, tasks: &[WriteTask]) {
+        self.truncate_and_release_segments();
+        let _ = self.writer.write_durability_marker();
         if self.random_below(2) == 0 {
             self.disk.set_foreign_bytes(0);
         }
-        self.writer.segments().maintain();
+        self.writer.segments().recycle_and_create_spares();
         match self.writer.write(tasks) {
-            Ok(written) => self.acknowledge(tasks, &written),
+            Ok(written) => self.apply_acknowledged_tasks(tasks, &written),
             Err(WriteError::NoSpace { written, unwritten }) => {
-                self.acknowledge(tasks, &written);
+                self.apply_acknowledged_tasks(tasks, &written);
                 let left: Vec<WriteTask> = unwritten.iter().map(|at| tasks[*at].clone()).collect();
                 if self.random_below(3) == 0 {
-                    self.restart(&left)
+                    self.crash_and_check_recovery(&left)
                 } else {
-                    self.try_again(&left)
+                    self.retry_unwritten_tasks(&left)
                 }
             }
-            Err(WriteError::Fatal(_)) => self.restart(tasks),
+            Err(WriteError::Fatal(_)) => self.crash_and_check_recovery(tasks),
         }
     }
 
-    fn free_segments(&mut self) {
+    fn truncate_and_release_segments(&mut self) {
         for id in 0..3 {
             let group = self.model.entry(id).or_default();
             let index = group
@@ -286,14 +286,14 @@ impl CrashHarness {
             }
         }
         let segments = self.writer.segments();
-        for segment in segments.truncatable() {
+        for segment in segments.fully_truncated_segment_ids() {
             if self.random_below(3) > 0 {
                 segments.release(segment);
             }
         }
     }
 
-    fn restart(&mut self, unacknowledged: &[WriteTask]) {
+    fn crash_and_check_recovery(&mut self, unacknowledged: &[WriteTask]) {
         self.crashes += 1;
         if self.random_below(2) == 0 {
             self.disk.restart();
@@ -304,8 +304,8 @@ impl CrashHarness {
             // Crash again during recovery.
             let operations = self.random_below(40);
             self.disk.crash_after(operations);
-            let config = super::small_config();
-            let opened = super::Log::open_on(
+            let config = super::small_segment_config();
+            let opened = super::Log::open_on_disk(
                 std::sync::Arc::new(self.disk.clone()),
                 "/log".as_ref(),
                 config,
@@ -313,9 +313,9 @@ impl CrashHarness {
             drop(opened);
             self.disk.restart();
         }
-        let (writer, reader, recovered) = open(&self.disk);
-        let steps = steps(unacknowledged);
-        let mut model = Model::new();
+        let (writer, reader, recovered) = open_test_log(&self.disk);
+        let steps = records_of_tasks(unacknowledged);
+        let mut model = LogModel::new();
         for id in 0..3 {
             let nothing = RecoveredGroup::default();
             let found = recovered.groups.get(&id).unwrap_or(&nothing);
@@ -352,17 +352,17 @@ impl CrashHarness {
         (self.writer, self.reader, self.model) = (writer, reader, model);
     }
 
-    fn step(&mut self) {
+    fn run_random_operation(&mut self) {
         match self.random_below(24) {
             0..=13 => self.write(),
-            14..=16 => self.free_segments(),
+            14..=16 => self.truncate_and_release_segments(),
             17 => {
-                if self.writer.mark_durable().is_err() {
-                    self.restart(&[]);
+                if self.writer.write_durability_marker().is_err() {
+                    self.crash_and_check_recovery(&[]);
                 }
             }
-            18 => self.writer.segments().maintain(),
-            19 => self.restart(&[]),
+            18 => self.writer.segments().recycle_and_create_spares(),
+            19 => self.crash_and_check_recovery(&[]),
             20 => self.disk.fail_next_sync(),
             21 => self.disk.fail_next_write(std::io::ErrorKind::StorageFull),
             22 => {
@@ -385,9 +385,9 @@ fn random_crashes_recover_exactly_the_acknowledged_data() {
     for seed in 0..400 {
         let mut history = CrashHarness::new(seed);
         for _ in 0..120 {
-            history.step();
+            history.run_random_operation();
         }
-        history.restart(&[]);
+        history.crash_and_check_recovery(&[]);
         crashes += history.crashes;
         recycled += history
             .writer

@@ -3,23 +3,23 @@
 use queue::ClusterId;
 
 use super::super::{HardState, Log, LogConfig, OpenError, ReadError};
-use super::{entry, small_config, task, vote_task};
+use super::{entries_write_task, sample_entry, small_segment_config, vote_write_task};
 
 #[test]
 fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let (mut writer, reader, recovered) = Log::open(dir.path(), small_config())?;
+    let (mut writer, reader, recovered) = Log::open(dir.path(), small_segment_config())?;
     assert!(recovered.groups.is_empty());
-    let first = entry(1, 1, 10_000, 0);
-    let second = entry(2, 1, 300, 0);
+    let first = sample_entry(1, 1, 10_000, 0);
+    let second = sample_entry(2, 1, 300, 0);
     let written = writer.write(&[
-        vote_task(0, 1, 1, 3),
-        task(5, 1, vec![first.clone(), second.clone()]),
+        vote_write_task(0, 1, 1, 3),
+        entries_write_task(5, 1, vec![first.clone(), second.clone()]),
     ])?;
     let locations = &written[1].locations;
     assert_eq!(reader.read_entry(locations[0].1, 5, 1)?, first);
     assert_eq!(
-        reader.read_data(locations[1].1, 5, 2, 10, 20)?,
+        reader.read_entry_data_range(locations[1].1, 5, 2, 10, 20)?,
         second.data.slice(10..30)
     );
     assert!(matches!(
@@ -28,7 +28,7 @@ fn writes_survive_restart() -> Result<(), Box<dyn std::error::Error>> {
     ));
     drop((writer, reader));
 
-    let (_writer, reader, recovered) = Log::open(dir.path(), small_config())?;
+    let (_writer, reader, recovered) = Log::open(dir.path(), small_segment_config())?;
     assert_eq!(
         recovered.groups[&0].hard_state,
         HardState {
@@ -51,21 +51,25 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
     let dir = tempfile::tempdir()?;
     let config = LogConfig {
         background: true,
-        ..small_config()
+        ..small_segment_config()
     };
     let (mut writer, reader, _) = Log::open(dir.path(), config.clone())?;
     let mut first = None;
     for index in 1..=60 {
-        let written = writer.write(&[task(1, index, vec![entry(index, 1, 8_000, 0)])])?;
+        let written = writer.write(&[entries_write_task(
+            1,
+            index,
+            vec![sample_entry(index, 1, 8_000, 0)],
+        )])?;
         first.get_or_insert(written[0].locations[0].1);
     }
     writer.set_truncation_point(1, (40, 1));
     let segments = writer.segments();
-    let dead = segments.truncatable();
+    let dead = segments.fully_truncated_segment_ids();
     assert!(dead.len() > 3, "{:?}", segments.list());
     dead.iter().for_each(|segment| segments.release(*segment));
     std::thread::sleep(std::time::Duration::from_millis(60));
-    writer.mark_if_idle()?;
+    writer.write_durability_marker_if_idle()?;
     for _ in 0..500 {
         if segments
             .list()
@@ -91,7 +95,7 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
     for found in &group.entries {
         assert_eq!(
             reader.read_entry(found.location, 1, found.index)?,
-            entry(found.index, 1, 8_000, 0)
+            sample_entry(found.index, 1, 8_000, 0)
         );
     }
     Ok(())
@@ -100,11 +104,11 @@ fn recovers_across_segments_and_recycles_dead_ones() -> Result<(), Box<dyn std::
 #[test]
 fn the_log_of_another_cluster_is_refused() -> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
-    let (mut writer, _, _) = Log::open(dir.path(), small_config())?;
-    writer.write(&[vote_task(0, 1, 1, 1)])?;
+    let (mut writer, _, _) = Log::open(dir.path(), small_segment_config())?;
+    writer.write(&[vote_write_task(0, 1, 1, 1)])?;
     let other = LogConfig {
         cluster_id: ClusterId([8; 16]),
-        ..small_config()
+        ..small_segment_config()
     };
     let refused = Log::open(dir.path(), other);
     assert!(

@@ -3,26 +3,31 @@
 use bytes::Bytes;
 
 use super::super::{LogWriter, SimDisk, WriteTask};
-use super::{entry, open, task};
+use super::{entries_write_task, open_test_log, sample_entry};
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
 
 /// Writes an old log whose tail conflicts with the snapshot's term, the snapshot at (7, 3), and
 /// later entries.
-fn install_snapshot(writer: &mut LogWriter) -> TestResult {
-    let old = (1..=9).map(|index| entry(index, 1, 900, 0)).collect();
-    writer.write(&[task(1, 1, old), task(2, 1, vec![entry(1, 1, 100, 0)])])?;
+fn write_log_with_snapshot(writer: &mut LogWriter) -> TestResult {
+    let old = (1..=9)
+        .map(|index| sample_entry(index, 1, 900, 0))
+        .collect();
+    writer.write(&[
+        entries_write_task(1, 1, old),
+        entries_write_task(2, 1, vec![sample_entry(1, 1, 100, 0)]),
+    ])?;
     let bodies = [
         (3, Bytes::from(vec![3; 5_000])),
         (6, Bytes::from(vec![6; 9_000])),
     ];
-    writer.write_bodies(1, &bodies)?;
+    writer.write_snapshot_bodies(1, &bodies)?;
     let reset = WriteTask {
         reset: Some((7, 3)),
-        ..task(1, 2, vec![entry(8, 3, 700, 1)])
+        ..entries_write_task(1, 2, vec![sample_entry(8, 3, 700, 1)])
     };
     writer.write(&[reset])?;
-    writer.write(&[task(1, 3, vec![entry(9, 3, 700, 1)])])?;
+    writer.write(&[entries_write_task(1, 3, vec![sample_entry(9, 3, 700, 1)])])?;
     Ok(())
 }
 
@@ -31,12 +36,12 @@ fn snapshot_install_is_atomic_across_crashes() -> TestResult {
     let mut seen = std::collections::BTreeSet::new();
     for crash in 0.. {
         let disk = SimDisk::new(4 << 20, crash);
-        let (mut writer, ..) = open(&disk);
+        let (mut writer, ..) = open_test_log(&disk);
         disk.crash_after(crash);
-        let whole = install_snapshot(&mut writer).is_ok() && !disk.is_down();
+        let whole = write_log_with_snapshot(&mut writer).is_ok() && !disk.has_lost_power();
         drop(writer);
         disk.restart();
-        let (_, _, found) = open(&disk);
+        let (_, _, found) = open_test_log(&disk);
         let group = found.groups.get(&1).cloned().unwrap_or_default();
         let terms: Vec<u64> = group.entries.iter().map(|e| e.term).collect();
         let last = group.last_index();
@@ -57,36 +62,42 @@ fn snapshot_install_is_atomic_across_crashes() -> TestResult {
 #[test]
 fn relocated_bodies_are_readable_while_pinned() -> TestResult {
     let disk = SimDisk::new(8 << 20, 1);
-    let (mut writer, reader, _) = open(&disk);
+    let (mut writer, reader, _) = open_test_log(&disk);
     let segments = writer.segments();
     let body = Bytes::from(vec![9; 12_000]);
-    let place = writer.write_bodies(5, &[(70, body.clone())])?[0];
+    let place = writer.write_snapshot_bodies(5, &[(70, body.clone())])?[0];
     segments.pin(1, [place.segment]);
     let read = reader.read_entry(place, 5, 70)?;
     assert_eq!((read.context.len(), read.data), (0, body.clone()));
     assert!(reader.read_entry(place, 4, 70).is_err(), "another group's");
     // The body is unreferenced and all entries in its segment are truncated, so try to release the
     // segment.
-    let fill = (1..=30).map(|index| entry(index, 1, 8_000, 0)).collect();
-    writer.write(&[task(1, 1, fill)])?;
+    let fill = (1..=30)
+        .map(|index| sample_entry(index, 1, 8_000, 0))
+        .collect();
+    writer.write(&[entries_write_task(1, 1, fill)])?;
     let release = || {
-        segments.set_truncated(1, (30, 1));
+        segments.set_truncation_point(1, (30, 1));
         segments
-            .truncatable()
+            .fully_truncated_segment_ids()
             .iter()
             .for_each(|s| segments.release(*s));
     };
     release();
-    writer.mark_durable()?;
-    writer.write(&[task(1, 2, vec![entry(31, 1, 8_000, 0)])])?;
-    segments.maintain();
+    writer.write_durability_marker()?;
+    writer.write(&[entries_write_task(
+        1,
+        2,
+        vec![sample_entry(31, 1, 8_000, 0)],
+    )])?;
+    segments.recycle_and_create_spares();
     assert_eq!(reader.read_entry(place, 5, 70)?.data, body, "pinned");
     segments.unpin(1);
     // The earlier release was ignored because the segment was pinned, so release it again, as the
     // replica does on every flush.
     release();
-    writer.mark_durable()?;
-    segments.maintain();
+    writer.write_durability_marker()?;
+    segments.recycle_and_create_spares();
     assert!(
         reader.read_entry(place, 5, 70).is_err(),
         "nobody wants it any more"
@@ -97,11 +108,11 @@ fn relocated_bodies_are_readable_while_pinned() -> TestResult {
 #[test]
 fn recovery_ignores_unreferenced_bodies() -> TestResult {
     let disk = SimDisk::new(4 << 20, 1);
-    let (mut writer, ..) = open(&disk);
-    let place = writer.write_bodies(1, &[(70, Bytes::from(vec![9; 100]))])?[0];
+    let (mut writer, ..) = open_test_log(&disk);
+    let place = writer.write_snapshot_bodies(1, &[(70, Bytes::from(vec![9; 100]))])?[0];
     drop(writer);
     disk.kill_process();
-    let (_, reader, found) = open(&disk);
+    let (_, reader, found) = open_test_log(&disk);
     assert!(found.groups.values().all(|group| group.entries.is_empty()));
     assert_eq!(reader.read_entry(place, 1, 70)?.data.len(), 100);
     Ok(())

@@ -4,19 +4,19 @@
 use std::path::PathBuf;
 
 use super::super::record::{
-    BLOCK_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType, segment_name,
+    BLOCK_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordType, log_segment_file_name,
 };
-use super::super::{LogWriter, SegmentCursor, SegmentItem, Segments, SimDisk, WriteError};
-use super::{entry, open, task, vote_task};
+use super::super::{LogWriter, SegmentCursor, SegmentScanItem, Segments, SimDisk, WriteError};
+use super::{entries_write_task, open_test_log, sample_entry, vote_write_task};
 
 /// Fills several segments with votes, entries and STATE records, and returns the writer.
 fn write_sealed_segments(disk: &SimDisk) -> Result<LogWriter, WriteError> {
-    let (mut writer, ..) = open(disk);
+    let (mut writer, ..) = open_test_log(disk);
     for index in 1..=60 {
         let tasks = [
-            vote_task(1, index, index, 1),
-            task(1, 100 + index, vec![entry(index, index, 3_000, 0)]),
-            task(2, index, vec![entry(index, 1, 700, 0)]),
+            vote_write_task(1, index, index, 1),
+            entries_write_task(1, 100 + index, vec![sample_entry(index, index, 3_000, 0)]),
+            entries_write_task(2, index, vec![sample_entry(index, 1, 700, 0)]),
         ];
         writer.write(&tasks)?;
     }
@@ -24,7 +24,7 @@ fn write_sealed_segments(disk: &SimDisk) -> Result<LogWriter, WriteError> {
 }
 
 /// Returns the type, start offset and end offset of each record.
-fn records(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
+fn list_record_ranges(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
     let mut records = Vec::new();
     let mut at = BLOCK_BYTES as usize;
     while let Some(header) = bytes
@@ -41,20 +41,20 @@ fn records(bytes: &[u8]) -> Vec<(RecordType, usize, usize)> {
     records
 }
 
-fn detects_corruption(segments: &Segments, segment: u64) -> bool {
-    let mut walk = SegmentCursor::begin_on_device(segments, segment)
+fn scan_finds_corruption(segments: &Segments, segment: u64) -> bool {
+    let mut walk = SegmentCursor::open_uncached(segments, segment)
         .unwrap()
         .unwrap();
     let mut met = false;
     let mut left = 10_000;
-    walk.visit(|found| {
+    walk.visit_records(|found| {
         left -= 1;
         assert!(left > 0, "it does not come to an end");
         met |= matches!(
             found,
-            SegmentItem::Gap | SegmentItem::Entry { intact: false, .. }
+            SegmentScanItem::Gap | SegmentScanItem::Entry { intact: false, .. }
         );
-        found != SegmentItem::End
+        found != SegmentScanItem::End
     })
     .unwrap();
     met
@@ -74,16 +74,19 @@ fn detects_flipped_byte_in_any_sealed_record() {
     assert!(ids.len() >= 2, "{ids:?}");
     let mut kinds = std::collections::BTreeMap::<u8, usize>::new();
     for id in ids {
-        let path = PathBuf::from("/log").join(segment_name(id));
+        let path = PathBuf::from("/log").join(log_segment_file_name(id));
         let bytes = disk.contents()[&path].clone();
-        let records = records(&bytes);
-        assert!(!detects_corruption(&segments, id), "segment {id} is whole");
+        let records = list_record_ranges(&bytes);
+        assert!(
+            !scan_finds_corruption(&segments, id),
+            "segment {id} is whole"
+        );
         // Corrupt the device only, bypassing the page cache.
         let flip = |at: usize| {
             assert!(disk.corrupt_on_device(&path, at, 1 << (at % 8)));
-            let met = detects_corruption(&segments, id);
+            let met = scan_finds_corruption(&segments, id);
             assert!(disk.corrupt_on_device(&path, at, 1 << (at % 8)));
-            assert!(!detects_corruption(&segments, id), "it is whole again");
+            assert!(!scan_finds_corruption(&segments, id), "it is whole again");
             met
         };
         for &(kind, from, to) in &records {
@@ -117,17 +120,17 @@ fn segment_end_is_known_after_restart() {
     let disk = SimDisk::new(4 << 20, 1);
     drop(write_sealed_segments(&disk).unwrap());
     disk.kill_process();
-    let (writer, ..) = open(&disk);
+    let (writer, ..) = open_test_log(&disk);
     let segments = writer.segments();
-    let path = PathBuf::from("/log").join(segment_name(1));
-    let records = records(&disk.contents()[&path]);
+    let path = PathBuf::from("/log").join(log_segment_file_name(1));
+    let records = list_record_ranges(&disk.contents()[&path]);
     // Corrupt the last batch's first record. Scanning block by block finds nothing after it.
     let begins: Vec<usize> = records
         .iter()
         .map(|(_, from, _)| *from)
         .filter(|from| from % BLOCK_BYTES as usize == 0)
         .collect();
-    assert!(!detects_corruption(&segments, 1));
+    assert!(!scan_finds_corruption(&segments, 1));
     assert!(disk.flip_bit(&path, begins[begins.len() - 1] + 9));
-    assert!(detects_corruption(&segments, 1));
+    assert!(scan_finds_corruption(&segments, 1));
 }

@@ -2,28 +2,28 @@
 
 use std::sync::Arc;
 
-use dns::{Resolver, Scripted};
+use dns::{Resolver, ScriptedDns};
 use doctor::Verdict::{Fail, Pass, Unknown, Warn};
-use doctor::{Check, CheckTarget, Doctor, Finding, Selector};
-use net::tls::TlsClients;
+use doctor::{CheckKind, CheckTarget, DkimSelector, Doctor, Finding};
+use net::tls::TlsClientConfigs;
 
 const OWN_RECORD_NAME: &str = "_dmarc.news.eu.shop.example";
 const PARENT_RECORD_NAME: &str = "_dmarc.eu.shop.example";
-const REJECT: &str = "v=DMARC1; p=reject";
+const REJECT_POLICY_RECORD: &str = "v=DMARC1; p=reject";
 
 /// Returns the DMARC finding. `sender` is the domain of the return path and of the signature.
-async fn dmarc_finding(zone: Scripted, sender: &str) -> Finding {
+async fn dmarc_finding(zone: ScriptedDns, sender: &str) -> Finding {
     let doctor = Doctor {
         resolver: Resolver::scripted(Arc::new(zone)),
-        tls: TlsClients::new(None).unwrap(),
+        tls: TlsClientConfigs::new(None).unwrap(),
         proxies: Default::default(),
-        // No MTA-STS host has an address, so nothing connects.
+        // The port is unused: no MTA-STS policy host has an address in these tests.
         policy_port: 0,
     };
     let subject = CheckTarget {
         domain: "news.eu.shop.example".into(),
         return_path: Some(sender.into()),
-        selectors: vec![Selector {
+        selectors: vec![DkimSelector {
             name: "s1".into(),
             domain: sender.into(),
             key: None,
@@ -31,13 +31,13 @@ async fn dmarc_finding(zone: Scripted, sender: &str) -> Finding {
         ..CheckTarget::default()
     };
     let mut findings = doctor.run_checks(&subject).await.into_iter();
-    findings.find(|one| one.check == Check::Dmarc).unwrap()
+    findings.find(|one| one.check == CheckKind::Dmarc).unwrap()
 }
 
 #[tokio::test]
 async fn no_record_is_proposed_that_would_weaken_a_policy() {
     let cases: [(&[&str], &str, _, &str); 8] = [
-        (&[], REJECT, Pass, "policy reject"),
+        (&[], REJECT_POLICY_RECORD, Pass, "policy reject"),
         (
             &[],
             "v=DMARC1; p=reject; t=y",
@@ -53,21 +53,26 @@ async fn no_record_is_proposed_that_would_weaken_a_policy() {
         ),
         (&[], "v=DMARC1; p=reject; aspf=s", Warn, "strict alignment"),
         (
-            &["v=DMARC1; p=none", REJECT],
-            REJECT,
+            &["v=DMARC1; p=none", REJECT_POLICY_RECORD],
+            REJECT_POLICY_RECORD,
             Fail,
             "several records",
         ),
-        (&["v=DMARC1; p=rejected"], REJECT, Fail, "cannot use"),
+        (
+            &["v=DMARC1; p=rejected"],
+            REJECT_POLICY_RECORD,
+            Fail,
+            "cannot use",
+        ),
         (
             &["v=DMARC1; rua=mailto:a@eu.shop.example"],
-            REJECT,
+            REJECT_POLICY_RECORD,
             Warn,
             "mistake",
         ),
     ];
     for (own, parent, verdict, found) in cases {
-        let zone = Scripted::new()
+        let zone = ScriptedDns::new()
             .with_txt(OWN_RECORD_NAME, own)
             .with_txt(PARENT_RECORD_NAME, &[parent]);
         let finding = dmarc_finding(zone, "out.news.eu.shop.example").await;
@@ -84,7 +89,7 @@ async fn no_record_is_proposed_that_would_weaken_a_policy() {
 async fn a_repair_keeps_the_tags_that_receivers_apply() {
     let text = "v=DMARC1; p=reject; p=none; np=reject; psd=n; t=x; t=y";
     let finding = dmarc_finding(
-        Scripted::new().with_txt(OWN_RECORD_NAME, &[text]),
+        ScriptedDns::new().with_txt(OWN_RECORD_NAME, &[text]),
         "news.eu.shop.example",
     )
     .await;
@@ -96,9 +101,9 @@ async fn a_repair_keeps_the_tags_that_receivers_apply() {
 
 #[tokio::test]
 async fn a_parent_without_a_record_is_not_aligned() {
-    let zone = || Scripted::new().with_txt(OWN_RECORD_NAME, &[REJECT]);
+    let zone = || ScriptedDns::new().with_txt(OWN_RECORD_NAME, &[REJECT_POLICY_RECORD]);
     assert_eq!(dmarc_finding(zone(), "eu.shop.example").await.verdict, Fail);
-    let with_parent = zone().with_txt(PARENT_RECORD_NAME, &[REJECT]);
+    let with_parent = zone().with_txt(PARENT_RECORD_NAME, &[REJECT_POLICY_RECORD]);
     assert_eq!(
         dmarc_finding(with_parent, "eu.shop.example").await.verdict,
         Pass
@@ -107,8 +112,8 @@ async fn a_parent_without_a_record_is_not_aligned() {
 
 #[tokio::test]
 async fn nothing_is_proposed_when_parent_lookup_fails() {
-    let zone = Scripted::new();
-    zone.set_failing(PARENT_RECORD_NAME, true);
+    let zone = ScriptedDns::new();
+    zone.set_lookups_failing(PARENT_RECORD_NAME, true);
     let finding = dmarc_finding(zone, "news.eu.shop.example").await;
     assert_eq!((finding.verdict, finding.publish.len()), (Unknown, 0));
 }

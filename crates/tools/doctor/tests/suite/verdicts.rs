@@ -3,13 +3,15 @@
 
 use std::sync::Arc;
 
-use dns::{Answer, Resolver, Scripted};
+use dns::{Answer, Resolver, ScriptedDns};
 use doctor::Verdict::{Fail, Pass, Unknown, Warn};
-use doctor::{Check, Finding};
+use doctor::{CheckKind, Finding};
 
-use crate::world::{DKIM, DomainFixture, MX, RSA_1024, SPF};
+use crate::world::{
+    DKIM_RECORD_PREFIX, DomainFixture, MX_RECORD_PREFIX, RSA_1024_PUBLIC_KEY, SPF_RECORD_PREFIX,
+};
 
-fn finding_for(findings: &[Finding], check: Check) -> &Finding {
+fn finding_for(findings: &[Finding], check: CheckKind) -> &Finding {
     findings.iter().find(|one| one.check == check).unwrap()
 }
 
@@ -38,7 +40,7 @@ async fn failed_follow_up_lookup_is_unknown() {
     let Some(fixture) = DomainFixture::start().await else {
         return;
     };
-    let script = Scripted::new()
+    let script = ScriptedDns::new()
         .with_txt("shop.example", &["v=spf1 include:down.example -all"])
         .with_txt(
             "_dmarc.shop.example",
@@ -54,7 +56,7 @@ async fn failed_follow_up_lookup_is_unknown() {
         "mta-sts.shop.example",
         "mail.shop.example",
     ] {
-        script.set_failing(name, true);
+        script.set_lookups_failing(name, true);
     }
     script.set_txt(
         "s1._domainkey.shop.example",
@@ -83,7 +85,13 @@ async fn missing_inputs_are_derived_or_reported_as_unchecked() {
         ..Default::default()
     };
     for one in fixture.run_checks().await {
-        let needs_input = [Check::Spf, Check::Dkim, Check::Ehlo, Check::Ptr].contains(&one.check);
+        let needs_input = [
+            CheckKind::Spf,
+            CheckKind::Dkim,
+            CheckKind::Ehlo,
+            CheckKind::Ptr,
+        ]
+        .contains(&one.check);
         assert_eq!(
             one.verdict,
             if needs_input { Warn } else { Pass },
@@ -106,9 +114,11 @@ async fn smart_host_setup_passes_without_relay_addresses() {
     let subject = &mut fixture.subject;
     (subject.indirect, subject.inbound, subject.ehlo) = (true, false, None);
     subject.addresses.clear();
-    fixture.set_records(SPF, &["include:news.example -all\""]);
-    fixture.set_records(MX, &["10 mx.hoster.example."]);
-    fixture.set_policy(Some(&crate::world::POLICY.replace("mail.shop", "*.hoster")));
+    fixture.set_records(SPF_RECORD_PREFIX, &["include:news.example -all\""]);
+    fixture.set_records(MX_RECORD_PREFIX, &["10 mx.hoster.example."]);
+    fixture.set_mta_sts_policy(Some(
+        &crate::world::MTA_STS_POLICY.replace("mail.shop", "*.hoster"),
+    ));
     let findings = fixture.run_checks().await;
     let verdicts: Vec<_> = findings.iter().map(|one| one.verdict).collect();
     assert_eq!(verdicts, [Pass; 5], "{findings:#?}");
@@ -124,17 +134,17 @@ async fn spf_lookup_limit_fix_allows_relay_and_keeps_all_senders() {
         terms += &format!("include:{n}.n.example ");
         fixture.set_records(&format!("{n}.n.example. IN TXT"), &["\"v=spf1 -all\""]);
     }
-    fixture.set_records(SPF, &[&format!("{terms}mx -all\"")]);
+    fixture.set_records(SPF_RECORD_PREFIX, &[&format!("{terms}mx -all\"")]);
     let findings = fixture.run_checks().await;
-    assert_eq!(finding_for(&findings, Check::Spf).verdict, Fail);
+    assert_eq!(finding_for(&findings, CheckKind::Spf).verdict, Fail);
     assert!(
-        finding_for(&findings, Check::Spf).publish[0]
+        finding_for(&findings, CheckKind::Spf).publish[0]
             .value
             .contains(&terms)
     );
     fixture.apply_remedies(&findings);
     let findings = fixture.run_checks().await;
-    let spf = finding_for(&findings, Check::Spf);
+    let spf = finding_for(&findings, CheckKind::Spf);
     assert!(
         spf.verdict == Warn && spf.publish.is_empty() && spf.remove.is_empty(),
         "{spf:?}"
@@ -152,14 +162,17 @@ async fn weak_key_and_private_ehlo_name_propose_no_records() {
     };
     fixture.subject.selectors[0].key = None;
     fixture.subject.ehlo = Some("relay.internal".into());
-    fixture.set_records(DKIM, &[&format!("\"v=DKIM1; p={RSA_1024}\"")]);
+    fixture.set_records(
+        DKIM_RECORD_PREFIX,
+        &[&format!("\"v=DKIM1; p={RSA_1024_PUBLIC_KEY}\"")],
+    );
     let findings = fixture.run_checks().await;
-    let dkim = finding_for(&findings, Check::Dkim);
+    let dkim = finding_for(&findings, CheckKind::Dkim);
     assert!(
         dkim.verdict == Warn && dkim.description.contains("1024"),
         "{dkim:?}"
     );
-    assert_eq!(finding_for(&findings, Check::Ehlo).verdict, Fail);
+    assert_eq!(finding_for(&findings, CheckKind::Ehlo).verdict, Fail);
     assert!(
         findings.iter().all(|one| one.publish.is_empty()),
         "{findings:#?}"
@@ -175,7 +188,10 @@ async fn proposing_egress_address_for_mx_host_includes_warning() {
     for (mx, is_shared) in [("mail.shop.example", true), ("mx.hoster.example", false)] {
         fixture.subject.mx = Some(mx.into());
         let findings = fixture.run_checks().await;
-        let remedy = finding_for(&findings, Check::Ehlo).remedy.as_ref().unwrap();
+        let remedy = finding_for(&findings, CheckKind::Ehlo)
+            .remedy
+            .as_ref()
+            .unwrap();
         assert_eq!(remedy.contains("egress.hostname"), is_shared, "{remedy}");
     }
 }

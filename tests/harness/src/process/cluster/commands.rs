@@ -12,12 +12,12 @@ use super::{Cluster, path_to_string};
 use crate::process::node::program;
 
 /// Timeout after which a command counts as hung.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
+const CLI_COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Cluster {
-    /// Returns an unstarted `postroad` command with these arguments, authenticated as an
+    /// Returns an unstarted `run_cli` command with these arguments, authenticated as an
     /// administrator of this cluster.
-    pub fn command(&self, args: &[&str]) -> Result<Command> {
+    pub fn cli_command(&self, args: &[&str]) -> Result<Command> {
         let queue: Vec<&str> = self.client_addresses.values().map(String::as_str).collect();
         let mut command = Command::new(program()?);
         command.args(args).kill_on_drop(true);
@@ -26,10 +26,10 @@ impl Cluster {
         Ok(command)
     }
 
-    /// Runs [`Self::command`] to completion and returns its output.
-    pub async fn postroad(&self, args: &[&str]) -> Result<Output> {
-        let mut command = self.command(args)?;
-        let output = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+    /// Runs [`Self::cli_command`] to completion and returns its output.
+    pub async fn run_cli(&self, args: &[&str]) -> Result<Output> {
+        let mut command = self.cli_command(args)?;
+        let output = tokio::time::timeout(CLI_COMMAND_TIMEOUT, command.output()).await;
         Ok(output.with_context(|| format!("postroad {args:?} does not end"))??)
     }
 
@@ -41,9 +41,9 @@ impl Cluster {
             _ => format!("watcher-{role}"),
         };
         let pki = self.pki_dir(&name);
-        pki::issue(&self.dir.path().join("ca"), role, &name, &pki)?;
-        let client: QueueClient = self.client(&name)?;
-        let mut stream = client.config().watch();
-        Ok(tokio::time::timeout(COMMAND_TIMEOUT, stream.next()).await?)
+        pki::issue_node_certificate(&self.dir.path().join("ca"), role, &name, &pki)?;
+        let client: QueueClient = self.queue_client_for_identity(&name)?;
+        let mut stream = client.config_client().watch();
+        Ok(tokio::time::timeout(CLI_COMMAND_TIMEOUT, stream.next()).await?)
     }
 }

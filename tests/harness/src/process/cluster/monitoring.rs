@@ -22,13 +22,13 @@ impl Cluster {
     pub fn replace_certificate(&self, role: Role, name: &str, lifetime: Duration) -> Result<()> {
         let dir = self.dir.path().join("ca");
         let ca = pki::CertificateAndKey {
-            certificate: fs::read_to_string(dir.join(pki::CA_CERTIFICATE))?,
-            key: fs::read_to_string(dir.join(pki::CA_KEY))?,
+            certificate: fs::read_to_string(dir.join(pki::CA_CERTIFICATE_FILE))?,
+            key: fs::read_to_string(dir.join(pki::CA_KEY_FILE))?,
         };
-        let leaf = pki::make_leaf(&ca, role, name, SystemTime::now(), lifetime)?;
-        fs::write(self.pki_dir(name).join(pki::NODE_KEY), leaf.key)?;
+        let leaf = pki::generate_leaf_certificate(&ca, role, name, SystemTime::now(), lifetime)?;
+        fs::write(self.pki_dir(name).join(pki::NODE_KEY_FILE), leaf.key)?;
         fs::write(
-            self.pki_dir(name).join(pki::NODE_CERTIFICATE),
+            self.pki_dir(name).join(pki::NODE_CERTIFICATE_FILE),
             leaf.certificate,
         )?;
         Ok(())

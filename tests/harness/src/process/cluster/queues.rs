@@ -41,7 +41,7 @@ impl Cluster {
     pub fn spawn_joining_node(&mut self, id: u32) -> Result<String> {
         let peer = free_port()?;
         self.configure_queue_node(id, peer, "existing")?;
-        self.spawn(&format!("queue-{id}"))?;
+        self.spawn_node(&format!("queue-{id}"))?;
         Ok(format!("127.0.0.1:{peer}"))
     }
 
@@ -58,13 +58,13 @@ impl Cluster {
             .context("no such queue node")?;
         std::fs::remove_dir_all(self.pki_dir(&name))?;
         self.configure_queue_node(id, peer, "existing")?;
-        self.spawn(&name)
+        self.spawn_node(&name)
     }
 
     /// Returns the name of the queue node that leads the control Raft group, according to the
     /// topology cached in `admin`.
-    pub fn control_leader(&self, admin: &QueueClient) -> Option<String> {
-        let view = admin.view();
+    pub fn control_group_leader_name(&self, admin: &QueueClient) -> Option<String> {
+        let view = admin.current_topology();
         let leader = view.leader_of_group(0)?;
         let (id, _) = self
             .client_addresses
@@ -74,7 +74,7 @@ impl Cluster {
     }
 
     /// Changes the value of an existing argument, effective at the node's next start.
-    pub fn set_argument(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
+    pub fn set_node_argument(&mut self, name: &str, argument: &str, value: &str) -> Result<()> {
         let node_config = self.node_configs.get_mut(name).context("no such node")?;
         let at = node_config.args.iter().position(|arg| arg == argument);
         let at = at.with_context(|| format!("{name} has no {argument}"))?;

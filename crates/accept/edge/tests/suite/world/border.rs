@@ -6,29 +6,29 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
-use dns::{Resolver, Scripted};
+use dns::{Resolver, ScriptedDns};
 use edge::Config;
 use proto::v1::MessageFacts;
 use tokio::runtime::Handle;
 
-use super::{Client, DEFAULT_CONFIG, EdgeFixture, catalog};
+use super::{DEFAULT_DOMAINS_YAML, EdgeFixture, SmtpTestClient, catalog};
 
 /// IP address of the mail server that the SPF record of bank.example authorizes.
 pub const BANK_SERVER_IP: &str = "192.0.2.1";
 /// A client IP address that may not relay and fails SPF for bank.example.
-pub const UNAUTHORIZED_IP: &str = "198.51.100.7";
-/// A client IP address that the default test config, `DEFAULT_CONFIG`, allows to relay.
+pub const UNAUTHORIZED_CLIENT_IP: &str = "198.51.100.7";
+/// A client IP address that the default test config, `DEFAULT_DOMAINS_YAML`, allows to relay.
 pub const SUBMITTER_IP: &str = "127.9.9.9";
 /// Queue state machine versions to test: the current one, and the last one that does not store the
 /// relay's header fields separately.
 pub const STATE_MACHINE_VERSIONS: [u32; 2] = [proto::version::STATE_MACHINE, 3];
 
-pub const FROM: &str = "ceo@bank.example";
-pub const CONTENT: &str = "From: ceo@bank.example\r\nSubject: pay\r\n\r\nToday.\r\n";
+pub const BANK_SENDER: &str = "ceo@bank.example";
+pub const BANK_MESSAGE: &str = "From: ceo@bank.example\r\nSubject: pay\r\n\r\nToday.\r\n";
 
 pub struct InboundFixture {
     pub world: EdgeFixture,
-    pub dns: Arc<Scripted>,
+    pub dns: Arc<ScriptedDns>,
 }
 
 /// A message stored in the fake queue.
@@ -50,10 +50,10 @@ impl InboundFixture {
     ) -> InboundFixture {
         let key = format!(
             "v=DKIM1; k=ed25519; p={}",
-            base64(key().public_key().as_ref())
+            encode_base64(dkim_signing_key().public_key().as_ref())
         );
         let bank = BANK_SERVER_IP.parse().unwrap();
-        let dns = Scripted::new()
+        let dns = ScriptedDns::new()
             .with_txt("bank.example", &["v=spf1 ip4:192.0.2.1 -all"])
             .with_txt("_dmarc.bank.example", &["v=DMARC1; p=reject"])
             .with_txt("s._domainkey.bank.example", &[&key])
@@ -67,16 +67,18 @@ impl InboundFixture {
         };
         let append_deadline = Duration::from_secs(120);
         let world = EdgeFixture::start(Handle::current(), version, adjust, append_deadline).await;
-        world.catalog.send_replace(catalog(&inbound_config(pool)));
+        world
+            .catalog
+            .send_replace(catalog(&inbound_config_yaml(pool)));
         InboundFixture { world, dns }
     }
 
     /// Connects from `address` and sends EHLO.
-    pub async fn client(&self, address: &str) -> Client {
+    pub async fn connect_and_ehlo(&self, address: &str) -> SmtpTestClient {
         let mut client = self.connect(address).await;
         assert!(
             client
-                .command("EHLO mx.bank.example")
+                .send_command("EHLO mx.bank.example")
                 .await
                 .starts_with("250")
         );
@@ -84,30 +86,35 @@ impl InboundFixture {
     }
 
     /// Connects from `address` and reads the greeting.
-    pub async fn connect(&self, address: &str) -> Client {
+    pub async fn connect(&self, address: &str) -> SmtpTestClient {
         let header = if address.contains(':') {
             format!("PROXY TCP6 {address} 2001:db8::25 40000 25")
         } else {
             format!("PROXY TCP4 {address} 192.0.2.25 40000 25")
         };
-        let mut client = Client::connect(self.world.address).await;
-        assert!(client.command(&header).await.starts_with("220 "));
+        let mut client = SmtpTestClient::connect(self.world.address).await;
+        assert!(client.send_command(&header).await.starts_with("220 "));
         client
     }
 
     /// Sends a message and returns the final reply.
-    pub async fn send(&self, address: &str, to: &[&str], content: &str) -> String {
+    pub async fn send_message(&self, address: &str, to: &[&str], content: &str) -> String {
         let from = match address {
             SUBMITTER_IP => "a@client.example",
-            _ => FROM,
+            _ => BANK_SENDER,
         };
-        let mut client = self.client(address).await;
-        client.mail(from, to, content.as_bytes()).await
+        let mut client = self.connect_and_ehlo(address).await;
+        client.send_mail(from, to, content.as_bytes()).await
     }
 
     /// Sends a message, asserts that it is accepted, and returns the stored message.
-    pub async fn send_accepted(&self, address: &str, to: &[&str], content: &str) -> StoredMessage {
-        self.stored_message(&self.send(address, to, content).await)
+    pub async fn send_and_assert_accepted(
+        &self,
+        address: &str,
+        to: &[&str],
+        content: &str,
+    ) -> StoredMessage {
+        self.stored_message(&self.send_message(address, to, content).await)
     }
 
     /// Returns the stored message whose id is in `reply`.
@@ -147,7 +154,7 @@ impl StoredMessage {
     }
 
     /// Returns the content after our trace field, whose last line is its date.
-    pub fn content(&self) -> &str {
+    pub fn content_after_trace_field(&self) -> &str {
         self.text.split_once(" +0000\r\n").unwrap().1
     }
 
@@ -158,11 +165,11 @@ impl StoredMessage {
     }
 }
 
-/// Returns the default test config `DEFAULT_CONFIG` (where inbound.example has the default
+/// Returns the default test config `DEFAULT_DOMAINS_YAML` (where inbound.example has the default
 /// verification mode) plus off.example, enforce.example, strict.example and an EdgePool with the
 /// spec fields `pool`.
-pub fn inbound_config(pool: &str) -> String {
-    let mut text = DEFAULT_CONFIG.to_owned();
+pub fn inbound_config_yaml(pool: &str) -> String {
+    let mut text = DEFAULT_DOMAINS_YAML.to_owned();
     let kind = "---\napiVersion: postroad.dev/v1alpha1\nkind:";
     for (name, mode) in [
         ("off", "Off"),
@@ -180,7 +187,7 @@ pub fn inbound_config(pool: &str) -> String {
 /// Returns a message with a body of about `bytes` bytes.
 pub fn message_of_size(bytes: usize) -> String {
     let line = "0123456789012345678901234567890123456789012345678901234567890123456789\r\n";
-    CONTENT.to_owned() + &line.repeat(bytes / line.len())
+    BANK_MESSAGE.to_owned() + &line.repeat(bytes / line.len())
 }
 
 /// Adds a DKIM signature from bank.example over all header fields, which must be single-line and
@@ -191,17 +198,17 @@ pub fn dkim_signed(content: &str) -> String {
     let field = format!(
         "DKIM-Signature: v=1; a=ed25519-sha256; d=bank.example; s=s; h={}; bh={}; b=",
         names.collect::<Vec<_>>().join(":"),
-        base64(digest(&SHA256, body.as_bytes()).as_ref())
+        encode_base64(digest(&SHA256, body.as_bytes()).as_ref())
     );
     let hash = digest(&SHA256, format!("{header}\r\n{field}").as_bytes());
-    let signature = base64(key().sign(hash.as_ref()).as_ref());
+    let signature = encode_base64(dkim_signing_key().sign(hash.as_ref()).as_ref());
     format!("{field}{signature}\r\n{content}")
 }
 
-fn key() -> Ed25519KeyPair {
+fn dkim_signing_key() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap()
 }
 
-fn base64(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     sasl::line::encode(bytes).expose().to_owned()
 }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 /// The milter's simulated health. A change also affects open connections.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Health {
+pub enum MilterHealth {
     Healthy,
     /// The milter closes every connection.
     Dead,
@@ -21,7 +21,7 @@ pub enum Health {
 
 pub struct FakeMilter {
     pub address: SocketAddr,
-    pub health: watch::Sender<Health>,
+    pub health: watch::Sender<MilterHealth>,
     /// For each completed message, a transcript of all commands except the body, one per line.
     pub transcripts: Arc<Mutex<Vec<String>>>,
 }
@@ -31,20 +31,24 @@ impl FakeMilter {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let milter = FakeMilter {
             address: listener.local_addr().unwrap(),
-            health: watch::Sender::new(Health::Healthy),
+            health: watch::Sender::new(MilterHealth::Healthy),
             transcripts: Arc::default(),
         };
         let (health, transcripts) = (milter.health.subscribe(), milter.transcripts.clone());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                tokio::spawn(serve(socket, health.clone(), transcripts.clone()));
+                tokio::spawn(serve_milter_connection(
+                    socket,
+                    health.clone(),
+                    transcripts.clone(),
+                ));
             }
         });
         milter
     }
 
     /// Returns the EdgePool field that configures this milter. `more` is appended to its entry.
-    pub fn pool_config(&self, more: &str) -> String {
+    pub fn edge_pool_milters_yaml(&self, more: &str) -> String {
         format!(
             "milters: [{{name: scan, address: '{}'{more}}}]",
             self.address
@@ -56,9 +60,9 @@ impl FakeMilter {
     }
 }
 
-async fn serve(
+async fn serve_milter_connection(
     mut socket: TcpStream,
-    mut health: watch::Receiver<Health>,
+    mut health: watch::Receiver<MilterHealth>,
     transcripts: Arc<Mutex<Vec<String>>>,
 ) -> io::Result<()> {
     socket.set_nodelay(true)?;
@@ -66,8 +70,10 @@ async fn serve(
     loop {
         let mut packet = vec![0; socket.read_u32().await? as usize];
         socket.read_exact(&mut packet).await?;
-        let awake = health.wait_for(|health| *health != Health::Frozen).await;
-        if awake.map(|health| *health).ok() != Some(Health::Healthy) {
+        let awake = health
+            .wait_for(|health| *health != MilterHealth::Frozen)
+            .await;
+        if awake.map(|health| *health).ok() != Some(MilterHealth::Healthy) {
             return Ok(());
         }
         match packet[0] {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use edge::{Config, Edge};
+use edge::{Config, EdgeHandle};
 use fake_queue::{FakeQueue, Reaction, append_answer};
 use message::{Digest, Ulid};
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ pub mod milter;
 
 /// Default config: loopback clients may send as client.example, and anyone may send to
 /// inbound.example.
-pub const DEFAULT_CONFIG: &str = "\
+pub const DEFAULT_DOMAINS_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: client}
@@ -43,18 +43,18 @@ spec: {domain: inbound.example, inbound: {}}
 
 /// The messages and chunks stored in the fake queue.
 #[derive(Default)]
-pub struct StoreContents {
+pub struct FakeQueueContents {
     pub messages: Vec<(MessageFacts, Bytes)>,
     pub chunks: HashMap<Ulid, Vec<Bytes>>,
 }
 
 #[derive(Clone, Default)]
 pub struct FakeQueueStore {
-    contents: Arc<Mutex<StoreContents>>,
-    /// Notify this to let the fake queue respond to a message from `slow@`, which it blocks until
-    /// then.
+    contents: Arc<Mutex<FakeQueueContents>>,
+    /// The fake queue delays its response to a message whose sender's local part is `slow` until
+    /// this is notified.
     pub release_slow_message: Arc<Notify>,
-    /// Signalled when a message from `slow@` arrives.
+    /// Notified when the fake queue receives a message whose sender's local part is `slow`.
     pub slow_message_arrived: Arc<Notify>,
     /// While set, the fake queue rejects every chunk with `UploadGone`.
     pub reject_chunks: Arc<std::sync::atomic::AtomicBool>,
@@ -65,7 +65,7 @@ impl FakeQueueStore {
         self.contents.lock().messages.clone()
     }
 
-    pub fn chunk_counts(&self) -> Vec<usize> {
+    pub fn chunk_count_per_upload(&self) -> Vec<usize> {
         self.contents.lock().chunks.values().map(Vec::len).collect()
     }
 
@@ -88,7 +88,7 @@ impl FakeQueueStore {
                 assert_eq!(chunks.len(), chunk.seq as usize, "chunks come in order");
                 assert!(chunk.data.len() <= edge::CHUNK_BYTES_MAX);
                 // Enforce the real queue's limit on chunks per message.
-                if chunk.seq >= edge::CHUNKS_MAX {
+                if chunk.seq >= edge::CHUNKS_PER_MESSAGE_MAX {
                     return Some(AppendOutcome::Invalid);
                 }
                 chunks.push(chunk.data);
@@ -132,7 +132,7 @@ impl FakeQueueStore {
 
 pub struct EdgeFixture {
     pub store: FakeQueueStore,
-    pub edge: Option<Edge>,
+    pub edge: Option<EdgeHandle>,
     pub address: SocketAddr,
     pub stop: CancellationToken,
     pub catalog: watch::Sender<Option<Arc<Catalog>>>,
@@ -141,7 +141,7 @@ pub struct EdgeFixture {
 
 pub fn catalog(text: &str) -> Option<Arc<Catalog>> {
     Some(Arc::new(
-        resource::load_dir(vec![("t.yaml".into(), text.into())]).unwrap(),
+        resource::compile_files_to_catalog(vec![("t.yaml".into(), text.into())]).unwrap(),
     ))
 }
 
@@ -154,11 +154,11 @@ impl EdgeFixture {
         adjust: impl FnOnce(&mut Config),
         append_deadline: Duration,
     ) -> EdgeFixture {
-        EdgeFixture::on_runtime(Handle::current(), adjust, append_deadline).await
+        EdgeFixture::start_on_runtime(Handle::current(), adjust, append_deadline).await
     }
 
     /// Runs the edge on the given runtime, so that its threads can be measured separately.
-    pub async fn on_runtime(
+    pub async fn start_on_runtime(
         runtime: Handle,
         adjust: impl FnOnce(&mut Config),
         append_deadline: Duration,
@@ -176,10 +176,10 @@ impl EdgeFixture {
     ) -> EdgeFixture {
         let dir = tempfile::tempdir().unwrap();
         let ca = dir.path().join("ca");
-        pki::init("test", &ca).unwrap();
+        pki::init_ca("test", &ca).unwrap();
         let node = |role, name: &str| {
             let out = dir.path().join(name);
-            pki::issue(&ca, role, name, &out).unwrap();
+            pki::issue_node_certificate(&ca, role, name, &out).unwrap();
             Arc::new(NodeTls::load(&out).unwrap())
         };
         let store = FakeQueueStore::default();
@@ -191,12 +191,12 @@ impl EdgeFixture {
         let listen = vec!["127.0.0.1:0".parse().unwrap()];
         let mut config = Config::new(
             "e1",
-            resource::ProcessHostnames::explicit("mx.test"),
+            resource::ProcessHostnames::from_explicit_name("mx.test"),
             listen,
         );
-        config.resolver = dns::Resolver::scripted(dns::Scripted::new());
+        config.resolver = dns::Resolver::scripted(dns::ScriptedDns::new());
         adjust(&mut config);
-        let (catalog_tx, catalog_rx) = watch::channel(catalog(DEFAULT_CONFIG));
+        let (catalog_tx, catalog_rx) = watch::channel(catalog(DEFAULT_DOMAINS_YAML));
         let stop = CancellationToken::new();
         let started = stop.clone();
         let edge = runtime.spawn(async move {
@@ -208,7 +208,7 @@ impl EdgeFixture {
         readiness.wait_for(edge::Readiness::is_ready).await.unwrap();
         EdgeFixture {
             store,
-            address: edge.addresses()[0],
+            address: edge.listen_addresses()[0],
             edge: Some(edge),
             stop,
             catalog: catalog_tx,
@@ -217,28 +217,33 @@ impl EdgeFixture {
     }
 
     /// Connects a client and sends EHLO.
-    pub async fn client(&self) -> Client {
-        let mut client = Client::connect(self.address).await;
-        assert!(client.reply().await.starts_with("220 "));
-        assert!(client.command("EHLO [127.0.0.1]").await.starts_with("250"));
+    pub async fn connect_and_ehlo(&self) -> SmtpTestClient {
+        let mut client = SmtpTestClient::connect(self.address).await;
+        assert!(client.read_reply().await.starts_with("220 "));
+        assert!(
+            client
+                .send_command("EHLO [127.0.0.1]")
+                .await
+                .starts_with("250")
+        );
         client
     }
 }
 
 /// A minimal line-based SMTP client.
-pub struct Client<S = TcpStream>(pub BufReader<S>);
+pub struct SmtpTestClient<S = TcpStream>(pub BufReader<S>);
 
-impl Client {
-    pub async fn connect(address: SocketAddr) -> Client {
+impl SmtpTestClient {
+    pub async fn connect(address: SocketAddr) -> SmtpTestClient {
         let socket = TcpStream::connect(address).await.unwrap();
         socket.set_nodelay(true).unwrap();
-        Client(BufReader::new(socket))
+        SmtpTestClient(BufReader::new(socket))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> SmtpTestClient<S> {
     /// Returns the last line of the next reply, or an empty string if the connection closed.
-    pub async fn reply(&mut self) -> String {
+    pub async fn read_reply(&mut self) -> String {
         loop {
             let mut line = String::new();
             let read = tokio::time::timeout(Duration::from_secs(30), self.0.read_line(&mut line));
@@ -253,35 +258,35 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         self.0.get_mut().write_all(bytes).await.unwrap();
     }
 
-    pub async fn command(&mut self, line: &str) -> String {
+    pub async fn send_command(&mut self, line: &str) -> String {
         self.send(format!("{line}\r\n").as_bytes()).await;
-        self.reply().await
+        self.read_reply().await
     }
 
     /// Sends MAIL, RCPT and DATA, up to the 354 reply.
     pub async fn begin_data(&mut self, from: &str, to: &[&str]) {
         assert!(
-            self.command(&format!("MAIL FROM:<{from}>"))
+            self.send_command(&format!("MAIL FROM:<{from}>"))
                 .await
                 .starts_with("250 ")
         );
         for to in to {
             assert!(
-                self.command(&format!("RCPT TO:<{to}>"))
+                self.send_command(&format!("RCPT TO:<{to}>"))
                     .await
                     .starts_with("250 ")
             );
         }
-        assert!(self.command("DATA").await.starts_with("354 "));
+        assert!(self.send_command("DATA").await.starts_with("354 "));
     }
 
     /// Runs a whole transaction and returns the reply to the final dot. `content` is not
     /// dot-stuffed.
-    pub async fn mail(&mut self, from: &str, to: &[&str], content: &[u8]) -> String {
+    pub async fn send_mail(&mut self, from: &str, to: &[&str], content: &[u8]) -> String {
         self.begin_data(from, to).await;
         self.send(content).await;
         self.send(b".\r\n").await;
-        self.reply().await
+        self.read_reply().await
     }
 
     /// Reads until the server closes the connection.
@@ -301,7 +306,7 @@ async fn start_fake_queue(store: FakeQueueStore, tls: Arc<NodeTls>, state_machin
     FakeQueue::start(tls, alone, Arc::new(store)).await.address
 }
 
-impl fake_queue::Script for FakeQueueStore {
+impl fake_queue::FakeQueueBehaviour for FakeQueueStore {
     async fn append(&self, request: What) -> Reaction<AppendAnswer> {
         match self.handle_append(request).await {
             Some(outcome) => Reaction::Answer(append_answer(outcome)),

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use dns::Scripted;
+use dns::ScriptedDns;
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpListener;
@@ -13,15 +13,15 @@ const CONNECT_OK_RESPONSE: &str = "HTTP/1.1 200 Connection established\r\n\r\n";
 /// The `Proxy-Authorization` value for the credentials `ann:hunter2`.
 const BASIC_AUTHORIZATION: &str = "Basic YW5uOmh1bnRlcjI=";
 
-struct Fixture {
+struct FakeProxyFixture {
     resolver: Resolver,
-    proxies: Proxies,
+    proxies: ProxyConfig,
     requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Fixture {
+impl FakeProxyFixture {
     /// Starts a proxy that sends `response` to every request.
-    async fn new(response: &str) -> Fixture {
+    async fn new(response: &str) -> FakeProxyFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = format!("http://ann:hunter2@{}", listener.local_addr().unwrap());
         let requests = Arc::new(Mutex::new(Vec::new()));
@@ -35,10 +35,10 @@ impl Fixture {
             }
         });
         let addresses: [IpAddr; 2] = ["127.0.0.2", "::1"].map(|ip| ip.parse().unwrap());
-        let dns = Scripted::new().with_addresses("known.test", &addresses);
-        Fixture {
+        let dns = ScriptedDns::new().with_addresses("known.test", &addresses);
+        FakeProxyFixture {
             resolver: Resolver::scripted(Arc::new(dns)),
-            proxies: Proxies::from_pairs(&[("ALL_PROXY", proxy.as_str())]),
+            proxies: ProxyConfig::from_pairs(&[("ALL_PROXY", proxy.as_str())]),
             requests,
         }
     }
@@ -54,12 +54,12 @@ impl Fixture {
             proxies: &self.proxies,
             proxy_may_resolve,
         };
-        let addresses = dialer.addresses(&url).await?;
+        let addresses = dialer.resolve_addresses(&url).await?;
         dialer.connect(&url, &addresses).await
     }
 
     /// Returns the target of each request that the proxy has received so far.
-    fn targets(&self) -> Vec<String> {
+    fn requested_targets(&self) -> Vec<String> {
         let requests = self.requests.lock();
         let target = |request: &String| request.split(' ').nth(1).unwrap().to_owned();
         requests.iter().map(target).collect()
@@ -68,25 +68,31 @@ impl Fixture {
 
 #[tokio::test]
 async fn the_proxy_never_gets_a_tenants_host_name() {
-    let fixture = Fixture::new(CONNECT_OK_RESPONSE).await;
+    let fixture = FakeProxyFixture::new(CONNECT_OK_RESPONSE).await;
     let unknown = fixture.dial("https://unknown.test", false).await;
     assert!(matches!(unknown, Err(DialError::TenantLookup(_))));
     for url in ["https://known.test", "http://known.test"] {
         assert!(fixture.dial(url, false).await.unwrap().forwarding.is_none());
     }
-    assert_eq!(fixture.targets(), ["127.0.0.2:443", "127.0.0.2:80"]);
+    assert_eq!(
+        fixture.requested_targets(),
+        ["127.0.0.2:443", "127.0.0.2:80"]
+    );
     assert!(!fixture.requests.lock().concat().contains(".test"));
 }
 
 #[tokio::test]
 async fn an_administrators_host_is_tunnelled_by_name() {
-    let fixture = Fixture::new("HTTP/1.0 200\nVia: proxy\n\nfrom the host").await;
+    let fixture = FakeProxyFixture::new("HTTP/1.0 200\nVia: proxy\n\nfrom the host").await;
     fixture.dial("https://known.test", true).await.unwrap();
     let mut dialed = fixture
         .dial("https://unknown.test:8443", true)
         .await
         .unwrap();
-    assert_eq!(fixture.targets(), ["known.test:443", "unknown.test:8443"]);
+    assert_eq!(
+        fixture.requested_targets(),
+        ["known.test:443", "unknown.test:8443"]
+    );
     let authorization = format!("\r\nProxy-Authorization: {BASIC_AUTHORIZATION}\r\n");
     assert!(fixture.requests.lock()[0].contains(&authorization));
     let mut rest = String::new();
@@ -96,11 +102,11 @@ async fn an_administrators_host_is_tunnelled_by_name() {
 
 #[tokio::test]
 async fn an_administrators_plain_http_is_forwarded() {
-    let fixture = Fixture::new(CONNECT_OK_RESPONSE).await;
+    let fixture = FakeProxyFixture::new(CONNECT_OK_RESPONSE).await;
     let url = "http://unknown.test:8080/hook?a=b";
     let dialed = fixture.dial(url, true).await.unwrap();
     let mut request = Request::new(());
-    dialed.forwarding.unwrap().apply(&mut request);
+    dialed.forwarding.unwrap().rewrite_request(&mut request);
     assert_eq!(request.uri().to_string(), url);
     assert_eq!(request.headers()[PROXY_AUTHORIZATION], BASIC_AUTHORIZATION);
 }
@@ -117,7 +123,7 @@ async fn a_failure_names_the_variable_and_quotes_no_credentials() {
         (endless.as_str(), "invalid or oversized", 1),
         ("HTTP/1.1 200 OK\r\n", "cannot connect", 1),
     ] {
-        let fixture = Fixture::new(response).await;
+        let fixture = FakeProxyFixture::new(response).await;
         let error = fixture.dial("https://known.test", false).await.unwrap_err();
         let text = error.to_string();
         assert!(
@@ -125,6 +131,6 @@ async fn a_failure_names_the_variable_and_quotes_no_credentials() {
             "{text}"
         );
         assert!(!format!("{text} {error:?}").contains("hunter2"), "{text}");
-        assert_eq!(fixture.targets().len(), attempts, "{text}");
+        assert_eq!(fixture.requested_targets().len(), attempts, "{text}");
     }
 }

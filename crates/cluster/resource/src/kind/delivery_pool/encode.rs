@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use crate::delivery_settings::DeliverySettings;
-use crate::encode::{FieldError, Validator};
+use crate::encode::{FieldError, FieldErrorCollector};
 use crate::hostname::parse_hostname;
 use crate::kind::DeliveryPoolSpec;
 use crate::route::SmartHost;
 use crate::shared_limits;
 use crate::smart_host;
-use crate::target::qualified_name;
+use crate::target::namespaced_secret_name;
 use crate::validate::{check_bounds, parse_domain, parse_secret_name};
 
 /// Maximum entries in `mtaStsExceptions`, so that even the longest names fit in an applied pool's
@@ -21,15 +21,15 @@ const MTA_STS_EXCEPTIONS_MAX: usize = 100;
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn delivery_pool(
+pub fn validate_delivery_pool(
     namespace: &str,
     spec: &DeliveryPoolSpec,
 ) -> Result<(DeliverySettings, Vec<SmartHost>), Vec<FieldError>> {
-    let mut check = Validator::default();
+    let mut check = FieldErrorCollector::default();
     let egress = &spec.egress;
     let several = &egress.smart_hosts;
     let mut smart_hosts =
-        smart_host::parse_all(&mut check, "spec.egress.smartHosts", namespace, several);
+        smart_host::parse_smart_hosts(&mut check, "spec.egress.smartHosts", namespace, several);
     if let Some(one) = &egress.smart_host {
         if !several.is_empty() {
             let text =
@@ -82,7 +82,7 @@ pub fn delivery_pool(
     ] {
         check.ok_or_record(field, check_bounds(value, min, max));
     }
-    shared_limits::validate(&mut check, "spec.poolLimits", &spec.pool_limits);
+    shared_limits::validate_and_encode_limits(&mut check, "spec.poolLimits", &spec.pool_limits);
     let ca = egress.ca_secret_name.as_deref();
     let ca =
         ca.and_then(|name| check.ok_or_record("spec.egress.caSecretName", parse_secret_name(name)));
@@ -93,9 +93,9 @@ pub fn delivery_pool(
         |text| parse_domain(text).map(Arc::<str>::from),
     );
     let settings = DeliverySettings {
-        ca: ca.map(|secret| qualified_name(namespace, &secret)),
+        ca: ca.map(|secret| namespaced_secret_name(namespace, &secret)),
         mta_sts_exceptions: exceptions.into(),
         ..DeliverySettings::new(spec)
     };
-    check.finish(Some((settings, smart_hosts)))
+    check.into_result(Some((settings, smart_hosts)))
 }

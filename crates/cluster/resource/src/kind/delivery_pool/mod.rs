@@ -115,7 +115,7 @@ impl DeliveryPoolSpec {
     }
 
     /// Returns the `caSecretName` values of the pool and its smart hosts.
-    pub fn ca_secrets(&self) -> impl Iterator<Item = &str> {
+    pub fn ca_secret_names(&self) -> impl Iterator<Item = &str> {
         let of_hosts = self
             .smart_hosts()
             .filter_map(|host| host.ca_secret_name.as_deref());

@@ -1,9 +1,9 @@
 //! Encodes a DKIM key as a document for delivery nodes.
 
-use crate::document::{Audience, Document, DocumentKey, DocumentKind, KeyBody};
+use crate::document::{DkimKeyBody, Document, DocumentAudience, DocumentKey, DocumentKind};
 use crate::encode::ResourceId;
 use crate::kind::DkimAlgorithm;
-use crate::seal::Sealed;
+use crate::seal::SealedSecret;
 
 /// Metadata of a DKIM key distributed to nodes.
 #[derive(Clone, Debug)]
@@ -23,16 +23,20 @@ pub struct DkimKeyInfo<'a> {
 
 /// Placeholder for a domain whose mail older nodes must not send. The `invalid` TLD is reserved, so
 /// it matches no real domain.
-const PLACEHOLDER_DOMAIN: &str = "smart-hosts.invalid";
+const PLACEHOLDER_DOMAIN_FOR_OLD_NODES: &str = "smart-hosts.invalid";
 
 /// Builds a DKIM key's config document. Only delivery nodes receive it and can decrypt it.
-pub fn dkim_key(resource_id: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Sealed) -> Document {
+pub fn encode_dkim_key_document(
+    resource_id: ResourceId<'_>,
+    key: &DkimKeyInfo<'_>,
+    sealed: SealedSecret,
+) -> Document {
     let (domain, domain_with_smart_hosts) = if key.has_smart_hosts {
-        (PLACEHOLDER_DOMAIN, key.domain)
+        (PLACEHOLDER_DOMAIN_FOR_OLD_NODES, key.domain)
     } else {
         (key.domain, "")
     };
-    let body = KeyBody {
+    let body = DkimKeyBody {
         domain: domain.into(),
         domain_with_smart_hosts: domain_with_smart_hosts.into(),
         selector: key.selector.into(),
@@ -50,5 +54,10 @@ pub fn dkim_key(resource_id: ResourceId<'_>, key: &DkimKeyInfo<'_>, sealed: Seal
         resource_id.namespace,
         resource_id.name,
     );
-    Document::encode(name, resource_id.generation, Audience::Delivery, &body)
+    Document::encode(
+        name,
+        resource_id.generation,
+        DocumentAudience::Delivery,
+        &body,
+    )
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::drain::ACCEPT_SECONDS_MAX;
 use crate::edge_settings::{EdgeSettings, ListenerSettings};
-use crate::encode::{FieldError, Validator};
+use crate::encode::{FieldError, FieldErrorCollector};
 use crate::filters;
 use crate::hostname::parse_hostname;
 use crate::kind::{AuthUse, ClientAddress, EdgePoolSpec, Listener, ListenerProtocol};
 use crate::validate::{
-    check_bounds, parse_address, parse_bounded_quantity, parse_domain, parse_private_network,
+    check_bounds, parse_bounded_quantity, parse_domain, parse_mail_address, parse_private_network,
     parse_proxy_network,
 };
 
@@ -31,8 +31,8 @@ const CLEARTEXT_LOGIN_NETWORKS_MAX: usize = 16;
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
-    let mut check = Validator::default();
+pub fn validate_edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
+    let mut check = FieldErrorCollector::default();
     let limits = &spec.limits;
     check.ok_or_record(
         "spec.limits.connections",
@@ -50,13 +50,17 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
         "spec.drainSeconds",
         check_bounds(spec.drain_seconds, 5, 3600),
     );
-    let accept = check_bounds(spec.accept_seconds(), 0, ACCEPT_SECONDS_MAX);
+    let accept = check_bounds(spec.shutdown_accept_seconds(), 0, ACCEPT_SECONDS_MAX);
     check.ok_or_record("spec.drain.acceptSeconds", accept);
     let size = parse_bounded_quantity(&limits.message_size, MESSAGE_SIZE_MIN, MESSAGE_SIZE_MAX);
     let size = check.ok_or_record("spec.limits.messageSize", size);
     let pause = check_bounds(spec.greeting_pause_seconds, 0, GREETING_PAUSE_SECONDS_MAX);
     let pause = check.ok_or_record("spec.greetingPauseSeconds", pause);
-    let postmaster = spec.postmaster.as_deref().map(parse_address).transpose();
+    let postmaster = spec
+        .postmaster
+        .as_deref()
+        .map(parse_mail_address)
+        .transpose();
     let postmaster = check.ok_or_record("spec.postmaster", postmaster);
     let trusted = spec.proxy_protocol.as_ref();
     let trusted = trusted.map_or(&[][..], |protocol| &protocol.trusted_networks);
@@ -70,19 +74,23 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
     }
     let hostname = parse_hostname(spec.hostname.as_deref().unwrap_or_default());
     check.ok_or_record("spec.hostname", hostname);
-    let issuers: Vec<_> = spec.listeners.iter().filter_map(Listener::issuer).collect();
+    let issuers: Vec<_> = spec
+        .listeners
+        .iter()
+        .filter_map(Listener::certificate_issuer)
+        .collect();
     if issuers.iter().any(|issuer| *issuer != issuers[0]) {
         let text = "listeners share one certificate but differ in tls.issuerRef; name one issuer, or make another EdgePool";
         check.add_error("spec.listeners", text);
     }
     let numbered = spec.listeners.iter().enumerate();
     let listeners: Vec<ListenerSettings> = numbered
-        .map(|(n, one)| listener(&mut check, &format!("spec.listeners[{n}]"), one))
+        .map(|(n, one)| validate_listener(&mut check, &format!("spec.listeners[{n}]"), one))
         .collect();
     let id = spec.authentication_id.as_deref().map(parse_domain);
     let id = check.ok_or_record("spec.authenticationId", id.transpose());
-    let milters = filters::milters(&mut check, &spec.milters);
-    let block_lists = filters::block_lists(&mut check, &spec.block_lists);
+    let milters = filters::parse_milters(&mut check, &spec.milters);
+    let block_lists = filters::parse_block_lists(&mut check, &spec.block_lists);
     let settings = (|| {
         Some(EdgeSettings {
             postmaster: postmaster?,
@@ -97,10 +105,14 @@ pub fn edge_pool(spec: &EdgePoolSpec) -> Result<EdgeSettings, Vec<FieldError>> {
             ..EdgeSettings::new(limits, size?, spec.drain_seconds)
         })
     })();
-    check.finish(settings)
+    check.into_result(settings)
 }
 
-fn listener(check: &mut Validator, field: &str, spec: &Listener) -> ListenerSettings {
+fn validate_listener(
+    check: &mut FieldErrorCollector,
+    field: &str,
+    spec: &Listener,
+) -> ListenerSettings {
     let networks = &spec.clear_text_login_networks;
     let field = format!("{field}.clearTextLoginNetworks");
     let clear_networks = check.parse_each(&field, CLEARTEXT_LOGIN_NETWORKS_MAX, networks, |text| {

@@ -5,16 +5,17 @@ use serde::{Deserialize, Serialize};
 #[cfg(feature = "kube")]
 use crate::kind::rules;
 
-/// Maximum milters per pool. Sites run two or three (spam, viruses, signatures), and each adds
-/// latency.
+/// Maximum milters per EdgePool. Typical installations run two or three (spam, viruses,
+/// signatures), and each adds latency.
 pub(crate) const MILTERS_MAX: usize = 8;
 /// Maximum configurable milter timeout in seconds: half of the time that a client waits for the
 /// reply to a message (RFC 5321 section 4.5.3.2.6).
 pub(crate) const MILTER_SECONDS_MAX: u32 = 300;
-/// Maximum block lists per pool. Each costs a DNS query per new client, and few sites use more than
-/// five.
+/// Maximum DNS block lists per EdgePool. Each costs a DNS query per new client, and few
+/// installations use more than five.
 pub(crate) const BLOCK_LISTS_MAX: usize = 16;
-/// Maximum configured answers per block list. Large lists have about ten.
+/// Maximum number of DNS answer addresses that may be configured to mean "listed" for one block
+/// list. Large lists have about ten.
 pub(crate) const ANSWERS_MAX: usize = 64;
 /// Maximum length in bytes of a block list's zone, leaving room for the 32 labels of an IPv6
 /// address (RFC 5782 section 2.4).

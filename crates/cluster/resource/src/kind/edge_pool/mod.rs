@@ -164,7 +164,7 @@ impl EdgePoolSpec {
 
     /// Returns how many seconds a terminating pod keeps accepting connections:
     /// `drain.acceptSeconds`, or the default for the Service type.
-    pub fn accept_seconds(&self) -> u32 {
+    pub fn shutdown_accept_seconds(&self) -> u32 {
         let default = match self.service.type_ {
             // A short delay is enough, because only kube-proxy has to notice that the pod is
             // terminating.
@@ -297,7 +297,7 @@ impl Listener {
     }
 
     /// Returns the listener's cert-manager issuer, if any.
-    pub fn issuer(&self) -> Option<&IssuerRef> {
+    pub fn certificate_issuer(&self) -> Option<&IssuerRef> {
         self.tls.as_ref()?.issuer_ref.as_ref()
     }
 

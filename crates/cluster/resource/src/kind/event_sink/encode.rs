@@ -1,19 +1,20 @@
 //! Validates an EventSink (a webhook) and encodes it as a config document.
 
-use events::Kind;
+use events::EventKind;
 
-use crate::document::{Audience, Document, DocumentKey, DocumentKind, SinkBody};
-use crate::encode::{FieldError, ResourceId, Validator};
+use crate::document::{Document, DocumentAudience, DocumentKey, DocumentKind, EventSinkBody};
+use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::kind::EventSinkSpec;
-use crate::validate::{check_bounds, parse_host, parse_label, parse_secret_name};
+use crate::validate::{check_bounds, parse_dns_label, parse_host, parse_secret_name};
 
 /// Maximum EventSinks per namespace. Each reads every shard's events, at a cost that all tenants
 /// share.
-const SINKS_MAX: usize = 16;
+const SINKS_PER_NAMESPACE_MAX: usize = 16;
 /// Maximum URL length in bytes that common proxies accept.
 const URL_BYTES_MAX: usize = 2048;
-/// Maximum classes per EventSink. Every event is compared with each.
-const CLASSES_MAX: usize = 32;
+/// Maximum mail classes that one EventSink (webhook) may filter by. Every event is compared with
+/// each.
+const MAIL_CLASSES_PER_SINK_MAX: usize = 32;
 /// Maximum events per webhook batch. Such a batch is about 1 MB, the request size that web servers
 /// accept by default.
 const BATCH_EVENTS_MAX: u32 = 1000;
@@ -26,17 +27,19 @@ const BATCH_SECONDS_MAX: u32 = 60;
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn event_sink(
+pub fn encode_event_sink(
     resource_id: ResourceId<'_>,
     spec: &EventSinkSpec,
     cluster_namespace: &str,
     existing_count: usize,
 ) -> Result<Document, Vec<FieldError>> {
-    let mut check = Validator::default();
-    if existing_count >= SINKS_MAX {
+    let mut check = FieldErrorCollector::default();
+    if existing_count >= SINKS_PER_NAMESPACE_MAX {
         check.add_error(
             "metadata.namespace",
-            format!("a namespace may have {SINKS_MAX} EventSinks; delete another one"),
+            format!(
+                "a namespace may have {SINKS_PER_NAMESPACE_MAX} EventSinks; delete another one"
+            ),
         );
     }
     if spec.all_tenants && resource_id.namespace != cluster_namespace {
@@ -45,7 +48,7 @@ pub fn event_sink(
         );
         check.add_error("spec.allTenants", text);
     }
-    let url = check.ok_or_record("spec.url", parse_url(spec.url.trim()));
+    let url = check.ok_or_record("spec.url", parse_webhook_url(spec.url.trim()));
     check.ok_or_record("spec.secretName", parse_secret_name(&spec.secret_name));
     check.ok_or_record(
         "spec.batch.events",
@@ -55,15 +58,18 @@ pub fn event_sink(
         "spec.batch.seconds",
         check_bounds(spec.batch.seconds, 0, BATCH_SECONDS_MAX),
     );
-    let body = SinkBody {
+    let body = EventSinkBody {
         url: url.unwrap_or_default(),
         all_tenants: spec.all_tenants,
-        kinds: check.parse_each("spec.events", Kind::ALL.len(), &spec.events, |text| {
-            text.parse::<Kind>().map(|kind| kind as u32)
+        kinds: check.parse_each("spec.events", EventKind::ALL.len(), &spec.events, |text| {
+            text.parse::<EventKind>().map(|kind| kind as u32)
         }),
-        classes: check.parse_each("spec.classes", CLASSES_MAX, &spec.classes, |text| {
-            parse_label(text)
-        }),
+        classes: check.parse_each(
+            "spec.classes",
+            MAIL_CLASSES_PER_SINK_MAX,
+            &spec.classes,
+            |text| parse_dns_label(text),
+        ),
         batch_events: spec.batch.events,
         batch_seconds: spec.batch.seconds,
         suspended: spec.suspended,
@@ -76,14 +82,14 @@ pub fn event_sink(
     check.finish_document(Some(Document::encode(
         key,
         resource_id.generation,
-        Audience::All,
+        DocumentAudience::All,
         &body,
     )))
 }
 
 /// An invalid webhook URL. The input is not quoted, since it may hold a secret.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum UrlError {
+enum WebhookUrlError {
     /// The scheme is neither HTTP nor HTTPS.
     #[error("the URL must begin with https:// or http://, like https://shop.example/mail-events")]
     Scheme,
@@ -114,31 +120,31 @@ enum UrlError {
 
 /// Validates URL syntax only. Delivery nodes check the address when they connect. Errors do not
 /// quote the URL, which may contain a password.
-fn parse_url(text: &str) -> Result<String, UrlError> {
+fn parse_webhook_url(text: &str) -> Result<String, WebhookUrlError> {
     let (scheme, rest) = text.split_once("://").unwrap_or_default();
     let scheme = scheme.to_ascii_lowercase();
     if scheme != "https" && scheme != "http" {
-        return Err(UrlError::Scheme);
+        return Err(WebhookUrlError::Scheme);
     }
     if text.len() > URL_BYTES_MAX {
-        return Err(UrlError::TooLong);
+        return Err(WebhookUrlError::TooLong);
     }
     if text.contains(|c: char| !c.is_ascii_graphic() || "#<>`\\\"".contains(c)) {
-        return Err(UrlError::Character);
+        return Err(WebhookUrlError::Character);
     }
     let authority = rest.split(['/', '?']).next().unwrap_or_default();
     if authority.contains('@') {
-        return Err(UrlError::UserInfo);
+        return Err(WebhookUrlError::UserInfo);
     }
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
         _ => (authority, None),
     };
     if port.is_some_and(|port| !matches!(port.parse::<u16>(), Ok(1..))) {
-        return Err(UrlError::Port);
+        return Err(WebhookUrlError::Port);
     }
     if parse_host(host).is_err() || host.contains(':') != host.starts_with('[') {
-        return Err(UrlError::Host);
+        return Err(WebhookUrlError::Host);
     }
     Ok(format!("{scheme}://{rest}"))
 }

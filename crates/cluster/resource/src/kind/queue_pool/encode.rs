@@ -1,6 +1,6 @@
 //! Validates a QueuePool. Nothing is encoded, because queue nodes take their settings from flags.
 
-use crate::encode::{FieldError, Validator};
+use crate::encode::{FieldError, FieldErrorCollector};
 use crate::kind::QueuePoolSpec;
 use crate::validate::{check_bounds, parse_bounded_quantity};
 
@@ -13,8 +13,8 @@ const VOLUME_BYTES_MIN: u64 = 2 << 30;
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
-    let mut check = Validator::default();
+pub fn validate_queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
+    let mut check = FieldErrorCollector::default();
     match spec.replication_factor {
         1 | 3 | 5 => {
             let enough = check_bounds(spec.replicas, spec.replication_factor, 64);
@@ -33,5 +33,5 @@ pub fn queue_pool(spec: &QueuePoolSpec) -> Result<(), Vec<FieldError>> {
     }
     let size = parse_bounded_quantity(&spec.storage.size, VOLUME_BYTES_MIN, u64::MAX);
     check.ok_or_record("spec.storage.size", size);
-    check.finish(Some(()))
+    check.into_result(Some(()))
 }

@@ -99,8 +99,9 @@ pub struct QueuePoolSpec {
     pub template: Template,
 }
 
-/// Forbids shrinking volumes, except to undo a failed increase. Otherwise a mistyped size would be
-/// permanent and no new node would get a volume.
+/// Returns the CEL validation rule that forbids shrinking a QueuePool's volumes, except to undo a
+/// failed increase. Without that exception, a mistyped size would be permanent and no new node
+/// would get a volume.
 #[cfg(feature = "kube")]
 fn size_rule() -> kube::core::Rule {
     let rule = "!isQuantity(self.spec.storage.size) \

@@ -1,25 +1,27 @@
 //! Validates a RelayCluster and encodes its cluster-wide settings.
 
 use super::history::is_default;
-use super::pacing::encode::pacing_body;
+use super::pacing::encode::encode_pacing;
 use crate::addresses::AddressPattern;
 use crate::document::{
-    Audience, ClusterBody, Document, DocumentKey, DocumentKind, EventsBody, NetworksBody,
-    RetryBody, SuppressionBody,
+    ClusterBody, Document, DocumentAudience, DocumentKey, DocumentKind, EventRetentionBody,
+    NetworksBody, RetryScheduleBody, SuppressionBody,
 };
-use crate::encode::{FieldError, ResourceId, Validator};
+use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
 use crate::hostname::parse_hostname;
 use crate::kind::{LogAddresses, RelayClusterSpec};
-use crate::pacing::Pacing;
-use crate::target::{Target, TlsPolicy, parse_next_hop, target_body};
-use crate::validate::{NetworkError, check_bounds, parse_address, parse_network, parse_resolver};
+use crate::pacing::PacingConfig;
+use crate::target::{Target, TlsPolicy, encode_target, parse_next_hop};
+use crate::validate::{
+    NetworkError, check_bounds, parse_mail_address, parse_resolver_address, parse_trusted_network,
+};
 
 /// Maximum entries in each network list of a RelayCluster.
 const CLUSTER_NETWORKS_MAX: usize = 64;
 /// Maximum entries in `delivery.onlyTo`.
 const ONLY_TO_MAX: usize = 64;
 /// Maximum number of DNS servers.
-const RESOLVERS_MAX: usize = 8;
+const DNS_SERVERS_MAX: usize = 8;
 /// Maximum days of history: enough to compare a month with the year before.
 const EVENT_DAYS_MAX: u32 = 400;
 /// Maximum percentage of a volume for history, leaving at least half for mail.
@@ -36,22 +38,22 @@ const TOKEN_LIFETIME_SECONDS_MAX: u32 = 315_360_000;
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn relay_cluster(
+pub fn encode_relay_cluster(
     resource_id: ResourceId<'_>,
     spec: &RelayClusterSpec,
 ) -> Result<Document, Vec<FieldError>> {
-    let mut check = Validator::default();
+    let mut check = FieldErrorCollector::default();
     check.parse_each(
         "spec.access.networks",
         CLUSTER_NETWORKS_MAX,
         &spec.access.networks,
-        |text| parse_network(text),
+        |text| parse_trusted_network(text),
     );
     let resolvers = check.parse_each(
         "spec.dns.resolvers",
-        RESOLVERS_MAX,
+        DNS_SERVERS_MAX,
         &spec.dns.resolvers,
-        |text| parse_resolver(text),
+        |text| parse_resolver_address(text),
     );
     let retry = &spec.retry;
     check.ok_or_record(
@@ -77,7 +79,7 @@ pub fn relay_cluster(
         |text| AddressPattern::parse(text),
     );
     let redirect_to = spec.delivery.redirect_to.as_deref();
-    let redirect_to = redirect_to.map(parse_address).transpose();
+    let redirect_to = redirect_to.map(parse_mail_address).transpose();
     let redirect_to = check
         .ok_or_record("spec.delivery.redirectTo", redirect_to)
         .flatten();
@@ -88,7 +90,7 @@ pub fn relay_cluster(
         }
         let port = check_bounds(u32::from(catch.port), 1, 65_535);
         check.ok_or_record("spec.delivery.catch.port", port);
-        Some(target_body(&Target {
+        Some(encode_target(&Target {
             host: check.ok_or_record("spec.delivery.catch.host", parse_next_hop(&catch.host))?,
             port: catch.port,
             tls: TlsPolicy::Off,
@@ -121,14 +123,14 @@ pub fn relay_cluster(
             if text.ends_with("/0") {
                 Err(NetworkError::AnyReceiver(text.clone()))
             } else {
-                parse_network(text)
+                parse_trusted_network(text)
             }
         },
     );
     let next_hop_networks = spec.access.next_hop_networks.as_ref().map(|texts| {
         let field = "spec.access.nextHopNetworks";
         let networks = check.parse_each(field, CLUSTER_NETWORKS_MAX, texts, |text| {
-            parse_network(text)
+            parse_trusted_network(text)
         });
         NetworksBody {
             networks: networks.iter().map(ToString::to_string).collect(),
@@ -144,10 +146,10 @@ pub fn relay_cluster(
         check.ok_or_record("spec.access.maxTokenLifetimeSeconds", seconds);
     }
     let pacing = (!is_default(&spec.pacing))
-        .then(|| pacing_body(&mut check, &spec.pacing, &Pacing::default()));
+        .then(|| encode_pacing(&mut check, &spec.pacing, &PacingConfig::default()));
     let body = ClusterBody {
         resolvers: resolvers.iter().map(ToString::to_string).collect(),
-        retry: Some(RetryBody {
+        retry: Some(RetryScheduleBody {
             first_seconds: retry.first_seconds,
             max_seconds: retry.max_seconds,
             give_up_after_hours: retry.give_up_after_hours,
@@ -163,7 +165,7 @@ pub fn relay_cluster(
         only_to,
         catch,
         redirect_to: redirect_to.as_deref().unwrap_or_default().into(),
-        events: (!is_default(&events)).then_some(EventsBody {
+        events: (!is_default(&events)).then_some(EventRetentionBody {
             days: events.days,
             max_share_percent: events.max_share_percent,
         }),
@@ -184,7 +186,7 @@ pub fn relay_cluster(
     check.finish_document(Some(Document::encode(
         key,
         resource_id.generation,
-        Audience::All,
+        DocumentAudience::All,
         &body,
     )))
 }

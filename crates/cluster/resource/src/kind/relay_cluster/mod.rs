@@ -288,8 +288,9 @@ pub struct Access {
 }
 
 impl Access {
-    /// Returns the configured ownership check, or the default for the allowed namespaces.
-    pub fn ownership(&self) -> DomainOwnership {
+    /// Returns how a namespace must prove that it owns a domain: the configured `domainOwnership`,
+    /// or the default for the allowed namespaces.
+    pub fn effective_domain_ownership(&self) -> DomainOwnership {
         let usual = match self.allowed_namespaces.from {
             NamespacesFrom::Same => DomainOwnership::Trust,
             NamespacesFrom::All | NamespacesFrom::Selector => DomainOwnership::DNS,

@@ -1,30 +1,31 @@
 //! Validates a RelayDomain and encodes its acceptance and routing settings.
 
 use crate::document::{
-    Audience, Document, DocumentKey, DocumentKind, DomainBody, InboundBody, LimitsBody,
-    OutboundBody, RecipientsBody, Requirement, SigningBody,
+    DkimSigningBody, Document, DocumentAudience, DocumentKey, DocumentKind, DomainBody,
+    FeatureLevelRequirement, HourlyLimitsBody, InboundBody, OutboundBody, RecipientCheckBody,
 };
-use crate::encode::{FieldError, ResourceId, ResourceSource, Validator};
+use crate::encode::{FieldError, FieldErrorCollector, ResourceId, ResourceSource};
 use crate::kind::{
-    DEFAULT_CLASS, DkimMode, HourlyLimits, OnMissingKey, OutboundSpec, RecipientsMode,
+    DEFAULT_MAIL_CLASS, DkimMode, HourlyLimits, OnMissingKey, OutboundSpec, RecipientsMode,
     RecipientsSpec, RelayDomainSpec, SmartHostAuth, TargetProtocol, TargetSpec, TargetTls,
 };
 use crate::recipients;
-use crate::smart_host::{self, LoginError};
-use crate::target::{Host, Target, TlsPolicy, parse_ca, parse_next_hop, target_body};
+use crate::smart_host::{self, SmartHostLoginError};
+use crate::target::{Host, Target, TlsPolicy, encode_target, parse_ca_secret_name, parse_next_hop};
 use crate::validate::{
-    HostError, InvalidLabel, OutOfBounds, check_bounds, parse_domain, parse_label, parse_network,
+    HostError, InvalidDnsLabel, OutOfBounds, check_bounds, parse_dns_label, parse_domain,
+    parse_trusted_network,
 };
-use crate::wildcard::{EVERY_DOMAIN, parse_declared};
+use crate::wildcard::{MATCH_ALL_WILDCARD, parse_domain_or_wildcard};
 
-/// Maximum targets per domain.
-const TARGETS_MAX: usize = 16;
+/// Maximum number of mail servers in a RelayDomain's `inbound.targets`.
+const INBOUND_TARGETS_MAX: usize = 16;
 /// The SMTP port, on which LMTP must not be used (RFC 2033 section 5).
 const SMTP_PORT: u16 = 25;
 /// Maximum networks per RelayDomain.
 const DOMAIN_NETWORKS_MAX: usize = 32;
 /// Maximum entries in a domain's recipient list. At four bytes per hashed entry, they leave room
-/// for the rest of the config document ([`crate::finish_document::BODY_BYTES_MAX`]).
+/// for the rest of the config document ([`crate::document::BODY_BYTES_MAX`]).
 const LISTED_RECIPIENTS_MAX: usize = 5_000;
 /// Maximum imported DKIM keys per domain.
 const IMPORTED_KEYS_MAX: usize = 4;
@@ -53,15 +54,15 @@ const FIELDS_CHANGED_IN_TRANSIT: [&str; 11] = [
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn relay_domain(
+pub fn encode_relay_domain(
     resource_id: ResourceId<'_>,
     spec: &RelayDomainSpec,
     source: ResourceSource,
 ) -> Result<Document, Vec<FieldError>> {
-    let mut check = Validator::default();
-    let domain = check.ok_or_record("spec.domain", parse_declared(&spec.domain));
-    let is_every_domain = spec.domain == EVERY_DOMAIN;
-    check_wildcard(&mut check, spec);
+    let mut check = FieldErrorCollector::default();
+    let domain = check.ok_or_record("spec.domain", parse_domain_or_wildcard(&spec.domain));
+    let is_every_domain = spec.domain == MATCH_ALL_WILDCARD;
+    check_wildcard_domain(&mut check, spec);
     if spec.inbound.is_none() && spec.outbound.is_none() {
         check.add_error("spec", "neither inbound nor outbound: write `inbound: {}` to accept mail to the domain, `outbound` to accept mail from it");
     }
@@ -71,33 +72,33 @@ pub fn relay_domain(
             check.add_error("spec.inbound.recipients.mode", text);
         }
         let mut targets = Vec::new();
-        for (n, one) in check.enumerate_bounded("spec.inbound.targets", TARGETS_MAX, &inbound.targets) {
+        for (n, one) in check.enumerate_with_max_len("spec.inbound.targets", INBOUND_TARGETS_MAX, &inbound.targets) {
             let field = format!("spec.inbound.targets[{n}]");
             if let Some(target) = check.ok_or_record(&field, parse_target(one, resource_id.namespace, source)) {
                 let secret = one.ca_secret_name.as_deref();
-                let ca = parse_ca(&mut check, &field, resource_id.namespace, secret, target.tls);
+                let ca = parse_ca_secret_name(&mut check, &field, resource_id.namespace, secret, target.tls);
                 targets.push(Target { ca, ..target });
             }
         }
         InboundBody {
-            class: DEFAULT_CLASS.into(),
-            targets: targets.iter().map(target_body).collect(),
+            class: DEFAULT_MAIL_CLASS.into(),
+            targets: targets.iter().map(encode_target).collect(),
             recipients: encode_recipients(
                 &mut check,
                 &inbound.recipients,
                 domain.as_deref().unwrap_or_default(),
             ),
-            verification: inbound.verification.number(),
+            verification: inbound.verification.to_wire_number(),
         }
     });
     let outbound = spec.outbound.as_ref().map(|outbound| {
-        check.ok_or_record("spec.outbound.class", parse_label(&outbound.class));
+        check.ok_or_record("spec.outbound.class", parse_dns_label(&outbound.class));
         let networks = &outbound.networks;
         let networks = check.parse_each(
             "spec.outbound.networks",
             DOMAIN_NETWORKS_MAX,
             networks,
-            |text| parse_network(text),
+            |text| parse_trusted_network(text),
         );
         check_dkim(&mut check, outbound);
         check_sign_headers(&mut check, &outbound.dkim.sign_headers);
@@ -105,12 +106,12 @@ pub fn relay_domain(
         let hosts = &outbound.smart_hosts;
         for (n, host) in hosts.iter().enumerate() {
             if host.auth.iter().any(SmartHostAuth::uses_workload_identity) {
-                let text = LoginError::WorkloadIdentity.to_string();
+                let text = SmartHostLoginError::WorkloadIdentity.to_string();
                 check.add_error(format!("{field}[{n}].auth.oauth.credential"), text);
             }
         }
-        let hosts = smart_host::parse_all(&mut check, field, resource_id.namespace, hosts);
-        let signing = SigningBody {
+        let hosts = smart_host::parse_smart_hosts(&mut check, field, resource_id.namespace, hosts);
+        let signing = DkimSigningBody {
             // Signing is off for the `*` wildcard, because no DKIM key is valid for every domain.
             sign: outbound.dkim.mode != DkimMode::Off && !is_every_domain,
             defer_unsigned: outbound.dkim.on_missing_key == OnMissingKey::Defer,
@@ -128,8 +129,8 @@ pub fn relay_domain(
             sign: signing.sign || has_smart_hosts,
             defer_unsigned: signing.defer_unsigned || has_smart_hosts,
             signing: has_smart_hosts.then_some(signing),
-            smart_hosts: hosts.iter().map(smart_host::body).collect(),
-            limits: limits(&outbound.limits),
+            smart_hosts: hosts.iter().map(smart_host::encode_smart_host).collect(),
+            limits: encode_hourly_limits(&outbound.limits),
             return_path_domain: return_path.unwrap_or_default(),
             sign_headers: outbound.dkim.sign_headers.clone(),
         }
@@ -142,23 +143,26 @@ pub fn relay_domain(
             inbound,
             outbound,
             retired: None,
-            requirement: Requirement::for_domain(spec),
+            requirement: FeatureLevelRequirement::for_domain(spec),
         };
         let key = DocumentKey::new(
             DocumentKind::RelayDomain,
             resource_id.namespace,
             resource_id.name,
         );
-        Document::encode(key, resource_id.generation, Audience::All, &body)
+        Document::encode(key, resource_id.generation, DocumentAudience::All, &body)
     });
     check.finish_document(document)
 }
 
 /// Builds a placeholder document for an unusable RelayDomain. It relays nothing but keeps wildcards
 /// from covering the domain. Returns `None` if the domain name is invalid.
-pub fn placeholder_domain(resource_id: ResourceId<'_>, spec: &RelayDomainSpec) -> Option<Document> {
+pub fn encode_placeholder_domain(
+    resource_id: ResourceId<'_>,
+    spec: &RelayDomainSpec,
+) -> Option<Document> {
     let body = DomainBody {
-        domain: parse_declared(&spec.domain).ok()?,
+        domain: parse_domain_or_wildcard(&spec.domain).ok()?,
         tenant: resource_id.namespace.into(),
         ..DomainBody::default()
     };
@@ -170,22 +174,22 @@ pub fn placeholder_domain(resource_id: ResourceId<'_>, spec: &RelayDomainSpec) -
     Some(Document::encode(
         key,
         resource_id.generation,
-        Audience::All,
+        DocumentAudience::All,
         &body,
     ))
 }
 
 /// Encodes hourly limits, or returns `None` if none are set.
-pub(crate) fn limits(spec: &HourlyLimits) -> Option<LimitsBody> {
-    (!spec.is_none()).then_some(LimitsBody {
+pub(crate) fn encode_hourly_limits(spec: &HourlyLimits) -> Option<HourlyLimitsBody> {
+    (!spec.is_none()).then_some(HourlyLimitsBody {
         messages_per_hour: spec.messages_per_hour,
         recipients_per_hour: spec.recipients_per_hour,
     })
 }
 
 /// Rejects wildcard settings that would create an open relay, and imported keys for `*`.
-fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
-    let is_every_domain = spec.domain == EVERY_DOMAIN;
+fn check_wildcard_domain(check: &mut FieldErrorCollector, spec: &RelayDomainSpec) {
+    let is_every_domain = spec.domain == MATCH_ALL_WILDCARD;
     if let Some(inbound) = &spec.inbound {
         let top = spec.domain.strip_prefix("*.");
         let top = top.is_some_and(|above| !above.trim_end_matches('.').contains('.'));
@@ -205,34 +209,42 @@ fn check_wildcard(check: &mut Validator, spec: &RelayDomainSpec) {
 
 /// Encodes the recipient settings. `None` accepts every address, as older nodes do.
 fn encode_recipients(
-    check: &mut Validator,
+    check: &mut FieldErrorCollector,
     spec: &RecipientsSpec,
     declared: &str,
-) -> Option<RecipientsBody> {
-    const LIST: &str = "spec.inbound.recipients.list";
+) -> Option<RecipientCheckBody> {
+    const RECIPIENT_LIST_FIELD_PATH: &str = "spec.inbound.recipients.list";
     if (spec.mode == RecipientsMode::List) == spec.list.is_empty() {
-        check.add_error(LIST, "a list is written exactly with `mode: List`");
+        check.add_error(
+            RECIPIENT_LIST_FIELD_PATH,
+            "a list is written exactly with `mode: List`",
+        );
     }
     if spec.list.len() > LISTED_RECIPIENTS_MAX {
         let text = format!(
             "{} entries; at most {LISTED_RECIPIENTS_MAX}",
             spec.list.len()
         );
-        check.add_error(LIST, text);
+        check.add_error(RECIPIENT_LIST_FIELD_PATH, text);
         return None;
     }
     let parse = |entry: &String| recipients::hash_list_entry(entry, declared);
-    let mut list = check.parse_each(LIST, LISTED_RECIPIENTS_MAX, &spec.list, parse);
+    let mut list = check.parse_each(
+        RECIPIENT_LIST_FIELD_PATH,
+        LISTED_RECIPIENTS_MAX,
+        &spec.list,
+        parse,
+    );
     list.sort_unstable();
     list.dedup();
     match spec.mode {
         RecipientsMode::Any => None,
-        RecipientsMode::List => Some(RecipientsBody { mode: 1, list }),
-        RecipientsMode::CallForward => Some(RecipientsBody { mode: 2, list }),
+        RecipientsMode::List => Some(RecipientCheckBody { mode: 1, list }),
+        RecipientsMode::CallForward => Some(RecipientCheckBody { mode: 2, list }),
     }
 }
 
-fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
+fn check_dkim(check: &mut FieldErrorCollector, outbound: &OutboundSpec) {
     let dkim = &outbound.dkim;
     if (dkim.mode == DkimMode::Imported) == dkim.keys.is_empty() {
         check.add_error(
@@ -244,7 +256,7 @@ fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
         "spec.outbound.dkim.keys",
         IMPORTED_KEYS_MAX,
         &dkim.keys,
-        |key| parse_label(&key.selector).map_err(|text| format!("selector: {text}")),
+        |key| parse_dns_label(&key.selector).map_err(|text| format!("selector: {text}")),
     );
     let mut selectors: Vec<&str> = dkim.keys.iter().map(|key| key.selector.as_str()).collect();
     selectors.sort_unstable();
@@ -284,13 +296,13 @@ fn check_dkim(check: &mut Validator, outbound: &OutboundSpec) {
     }
 }
 
-fn check_sign_headers(check: &mut Validator, names: &[String]) {
-    const FIELD: &str = "spec.outbound.dkim.signHeaders";
+fn check_sign_headers(check: &mut FieldErrorCollector, names: &[String]) {
+    const SIGN_HEADERS_FIELD_PATH: &str = "spec.outbound.dkim.signHeaders";
     // Forbid colons and semicolons: in a DKIM signature's `h=` tag they would end the name and the
     // list.
     let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b":;".contains(&byte);
     for (n, name) in check
-        .enumerate_bounded(FIELD, SIGN_HEADERS_MAX, names)
+        .enumerate_with_max_len(SIGN_HEADERS_FIELD_PATH, SIGN_HEADERS_MAX, names)
         .take(SIGN_HEADERS_MAX)
     {
         let text = if !(1..=HEADER_NAME_BYTES_MAX).contains(&name.len())
@@ -310,13 +322,13 @@ fn check_sign_headers(check: &mut Validator, names: &[String]) {
         } else {
             continue;
         };
-        check.add_error(format!("{FIELD}[{n}]"), text);
+        check.add_error(format!("{SIGN_HEADERS_FIELD_PATH}[{n}]"), text);
     }
 }
 
 /// An invalid inbound target.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum TargetError {
+enum InboundTargetError {
     /// The port is zero.
     #[error("port: {0}")]
     Port(#[from] OutOfBounds<u16>),
@@ -334,7 +346,7 @@ enum TargetError {
     MissingHost,
     /// The Service's name is invalid.
     #[error(transparent)]
-    ServiceName(#[from] InvalidLabel),
+    ServiceName(#[from] InvalidDnsLabel),
     /// The host is invalid or forbidden.
     #[error(transparent)]
     Host(#[from] HostError),
@@ -344,18 +356,19 @@ fn parse_target(
     spec: &TargetSpec,
     namespace: &str,
     source: ResourceSource,
-) -> Result<Target, TargetError> {
+) -> Result<Target, InboundTargetError> {
     let port = check_bounds(spec.port, 1, u16::MAX)?;
     let host = match (&spec.host, &spec.service_ref, source) {
         (_, Some(_), ResourceSource::Files) => {
-            return Err(TargetError::ServiceOutsideKubernetes);
+            return Err(InboundTargetError::ServiceOutsideKubernetes);
         }
-        (Some(_), Some(_), _) => return Err(TargetError::HostAndService),
-        (None, Some(service), ResourceSource::Kubernetes) => {
-            Host::Name(format!("{}.{namespace}.svc", parse_label(&service.name)?))
-        }
+        (Some(_), Some(_), _) => return Err(InboundTargetError::HostAndService),
+        (None, Some(service), ResourceSource::Kubernetes) => Host::Name(format!(
+            "{}.{namespace}.svc",
+            parse_dns_label(&service.name)?
+        )),
         (Some(host), None, _) => parse_next_hop(host)?,
-        (None, None, _) => return Err(TargetError::MissingHost),
+        (None, None, _) => return Err(InboundTargetError::MissingHost),
     };
     let tls = match spec.tls {
         TargetTls::Off => TlsPolicy::Off,
@@ -365,7 +378,7 @@ fn parse_target(
     };
     let lmtp = spec.protocol == TargetProtocol::LMTP;
     if lmtp && port == SMTP_PORT {
-        return Err(TargetError::LmtpOnSmtpPort);
+        return Err(InboundTargetError::LmtpOnSmtpPort);
     }
     Ok(Target {
         host,

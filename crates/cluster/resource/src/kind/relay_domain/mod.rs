@@ -4,7 +4,7 @@ pub(crate) mod encode;
 
 use serde::{Deserialize, Serialize};
 
-use crate::kind::common::{ClusterRef, Condition, DEFAULT_CLASS, HourlyLimits, LocalRef};
+use crate::kind::common::{ClusterRef, Condition, DEFAULT_MAIL_CLASS, HourlyLimits, LocalRef};
 #[cfg(feature = "kube")]
 use crate::kind::rules;
 use crate::kind::smart_host::SmartHostSpec;
@@ -92,7 +92,7 @@ pub struct RelayDomainSpec {
 
 impl RelayDomainSpec {
     /// Returns the `caSecretName` values of the domain's targets and smart hosts.
-    pub fn ca_secrets(&self) -> impl Iterator<Item = &str> {
+    pub fn ca_secret_names(&self) -> impl Iterator<Item = &str> {
         let targets = self.inbound.iter().flat_map(|to| &to.targets);
         let hosts = self.outbound.iter().flat_map(|from| &from.smart_hosts);
         let of_targets = targets.filter_map(|target| target.ca_secret_name.as_deref());
@@ -133,7 +133,7 @@ pub enum Verification {
 impl Verification {
     /// Returns the mode's number in documents. The default is 0, which is also the value in older
     /// documents.
-    pub(crate) fn number(self) -> u32 {
+    pub(crate) fn to_wire_number(self) -> u32 {
         match self {
             Verification::Report => 0,
             Verification::Off => 1,
@@ -143,7 +143,7 @@ impl Verification {
 
     /// Decodes a mode from its number. Unknown modes from newer versions become `Report`, which
     /// rejects nothing.
-    pub fn from_number(number: u32) -> Verification {
+    pub fn from_wire_number(number: u32) -> Verification {
         match number {
             1 => Verification::Off,
             2 => Verification::Enforce,
@@ -304,7 +304,7 @@ pub struct ReturnPathSpec {
 impl Default for OutboundSpec {
     fn default() -> OutboundSpec {
         OutboundSpec {
-            class: DEFAULT_CLASS.into(),
+            class: DEFAULT_MAIL_CLASS.into(),
             networks: Vec::new(),
             limits: HourlyLimits::default(),
             smart_hosts: Vec::new(),

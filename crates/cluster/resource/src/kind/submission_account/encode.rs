@@ -1,21 +1,21 @@
 //! Validates a SubmissionAccount and encodes it for edge nodes.
 
-use sasl::Verifier;
+use sasl::ScramVerifier;
 
 use crate::account::normalize_username;
 use crate::addresses::AddressPattern;
-use crate::document::{AccountBody, Audience, Document, DocumentKey, DocumentKind};
-use crate::encode::{FieldError, ResourceId, Validator};
-use crate::kind::relay_domain::encode::limits;
+use crate::document::{AccountBody, Document, DocumentAudience, DocumentKey, DocumentKind};
+use crate::encode::{FieldError, FieldErrorCollector, ResourceId};
+use crate::kind::relay_domain::encode::encode_hourly_limits;
 use crate::kind::{AccountState, SubmissionAccountSpec};
-use crate::validate::{parse_label, parse_network, parse_secret_name};
+use crate::validate::{parse_dns_label, parse_secret_name, parse_trusted_network};
 
 /// Maximum username length in bytes, which is that of an email address.
 const USERNAME_BYTES_MAX: usize = 254;
 /// Maximum verifiers per account: the current password, and the next or previous one.
-const VERIFIERS_MAX: usize = 2;
+const PASSWORD_VERIFIERS_MAX: usize = 2;
 /// Maximum sender domains and addresses per account.
-const SENDERS_MAX: usize = 64;
+const SENDERS_PER_ACCOUNT_MAX: usize = 64;
 /// Maximum networks per account.
 const ACCOUNT_NETWORKS_MAX: usize = 32;
 
@@ -26,7 +26,7 @@ pub struct AccountSecret {
     pub username: Option<String>,
     /// Verifiers of `password` and, if present, `previousPassword`. Empty while the Secret is
     /// missing, which blocks logins.
-    pub verifiers: Vec<Verifier>,
+    pub verifiers: Vec<ScramVerifier>,
 }
 
 /// Returns an account's username: from the spec, else the Secret, else `name@namespace`.
@@ -45,17 +45,20 @@ pub fn account_username(
 ///
 /// # Errors
 /// Returns all validation errors.
-pub fn submission_account(
+pub fn encode_submission_account(
     resource_id: ResourceId<'_>,
     spec: &SubmissionAccountSpec,
     secret: &AccountSecret,
 ) -> Result<Document, Vec<FieldError>> {
-    let mut check = Validator::default();
+    let mut check = FieldErrorCollector::default();
     let username = parse_username(&account_username(resource_id, spec, secret));
     let username = check.ok_or_record("spec.username", username);
-    let written = check.parse_each("spec.verifiers", VERIFIERS_MAX, &spec.verifiers, |text| {
-        parse_verifier(text)
-    });
+    let written = check.parse_each(
+        "spec.verifiers",
+        PASSWORD_VERIFIERS_MAX,
+        &spec.verifiers,
+        |text| parse_password_verifier(text),
+    );
     if let Some(name) = &spec.secret_name {
         check.ok_or_record("spec.secretName", parse_secret_name(name));
     }
@@ -83,16 +86,19 @@ pub fn submission_account(
         let text = "missing; name the domains or addresses that the account sends from, as senders: [shop.example]";
         check.add_error("spec.senders", text);
     }
-    let senders = check.parse_each("spec.senders", SENDERS_MAX, &spec.senders, |text| {
-        AddressPattern::parse(text)
-    });
+    let senders = check.parse_each(
+        "spec.senders",
+        SENDERS_PER_ACCOUNT_MAX,
+        &spec.senders,
+        |text| AddressPattern::parse(text),
+    );
     let networks = check.parse_each(
         "spec.networks",
         ACCOUNT_NETWORKS_MAX,
         &spec.networks,
-        |text| parse_network(text),
+        |text| parse_trusted_network(text),
     );
-    let class = spec.class.as_deref().map(parse_label).transpose();
+    let class = spec.class.as_deref().map(parse_dns_label).transpose();
     let class = check.ok_or_record("spec.class", class).flatten();
     let verifiers = match spec.secret_name {
         Some(_) => &secret.verifiers,
@@ -110,11 +116,11 @@ pub fn submission_account(
             senders: senders.iter().map(ToString::to_string).collect(),
             class: class.unwrap_or_default(),
             networks: networks.iter().map(ToString::to_string).collect(),
-            limits: limits(&spec.limits),
+            limits: encode_hourly_limits(&spec.limits),
             suspended: spec.state == AccountState::Suspended,
             service_account: spec.service_account_name.clone().unwrap_or_default(),
         };
-        Document::encode(key, resource_id.generation, Audience::Edge, &body)
+        Document::encode(key, resource_id.generation, DocumentAudience::Edge, &body)
     });
     check.finish_document(document)
 }
@@ -131,7 +137,7 @@ enum AccountFieldError {
     NotAVerifier,
     /// The verifier is well-formed but unacceptable.
     #[error(transparent)]
-    Verifier(sasl::VerifierError),
+    Verifier(sasl::VerifierParseError),
     /// The username has whitespace or the wrong length.
     #[error(
         "`{0}` is no name to log in with; write 1 to {USERNAME_BYTES_MAX} characters without \
@@ -141,9 +147,9 @@ enum AccountFieldError {
 }
 
 /// Parses a verifier. Errors do not quote the input, which may be a misplaced password.
-fn parse_verifier(text: &str) -> Result<Verifier, AccountFieldError> {
+fn parse_password_verifier(text: &str) -> Result<ScramVerifier, AccountFieldError> {
     text.parse().map_err(|error| match error {
-        sasl::VerifierError::Malformed => AccountFieldError::NotAVerifier,
+        sasl::VerifierParseError::Malformed => AccountFieldError::NotAVerifier,
         error => AccountFieldError::Verifier(error),
     })
 }

@@ -20,11 +20,11 @@ use proto::v1::{
     ConfigListed, ConfigNode, ConfigStatusRequest, ConfigWriter, TenantResourcesRequest,
 };
 
-pub use put::{PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutChange, PutError};
+pub use put::{ConfigChangeSet, PUT_DOCUMENTS_MAX, PUT_OCTETS_MAX, PutError};
 pub use watch::{ConfigStream, ConfigUpdate};
 
-/// The lowest feature level (see `FEATURE_LEVEL`) at which delivery nodes can suppress mail to
-/// whole domains.
+/// The lowest feature level (see `CONFIG_FEATURE_LEVEL`) at which delivery nodes can suppress mail
+/// to whole domains.
 pub const DOMAIN_SUPPRESSION_SINCE: u32 = 1;
 /// Settings introduced at this feature level or later must be supported by queue nodes too, not
 /// only by edge and delivery nodes. Queue nodes receive most config documents and report those they
@@ -33,9 +33,9 @@ const QUEUE_NODES_CHECKED_SINCE: u32 = 2;
 /// The version number of the config features that this build supports, which nodes report to the
 /// queue. Raise it when adding a setting that older nodes would silently ignore, so that admin
 /// commands can detect those nodes.
-pub const FEATURE_LEVEL: u32 = 3;
-/// Documents requested per page.
-const PAGE_DOCUMENTS: u32 = 1_000;
+pub const CONFIG_FEATURE_LEVEL: u32 = 3;
+/// Maximum number of config documents requested per page.
+const CONFIG_DOCUMENTS_PER_PAGE: u32 = 1_000;
 
 /// A client for the Config service, which runs on the leader of the control Raft group.
 #[derive(Clone)]
@@ -71,16 +71,21 @@ impl ConfigView {
     ///
     /// # Errors
     /// Names the first node that would ignore the field.
-    pub fn check_setting(&self, field: &str, since: u32) -> Result<(), OutdatedNode> {
+    pub fn check_nodes_support_field(
+        &self,
+        field: &str,
+        since: u32,
+    ) -> Result<(), OutdatedNodeError> {
         let outdated = self.nodes.iter().find(|node| {
-            // A node is listed as soon as it watches, a moment before it reports its level.
+            // Skip nodes that have not yet reported their feature level: a node is listed as soon
+            // as it starts watching the config, a moment before it reports.
             let has_reported = node.acknowledged > 0 || !node.ca_hash.is_empty();
             let is_concerned =
                 node.role != Role::Queue.as_str() || since >= QUEUE_NODES_CHECKED_SINCE;
             has_reported && is_concerned && node.files.is_empty() && node.feature_level < since
         });
         outdated.map_or(Ok(()), |node| {
-            Err(OutdatedNode {
+            Err(OutdatedNodeError {
                 role: node.role.clone(),
                 name: node.name.clone(),
                 field: field.into(),
@@ -94,13 +99,13 @@ impl ConfigView {
 #[error(
     "{role} node {name} has not confirmed that it enforces {field}; upgrade all nodes first, or remove the field"
 )]
-pub struct OutdatedNode {
+pub struct OutdatedNodeError {
     role: String,
     name: String,
     field: String,
 }
 
-fn stub(channel: Channel) -> Stub<Channel> {
+fn config_grpc_client(channel: Channel) -> Stub<Channel> {
     Stub::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -114,16 +119,20 @@ impl ConfigClient {
     /// Returns the config's sources (writers) and the nodes that watch it, without the document
     /// list.
     pub async fn writers_and_nodes(&self) -> Result<ConfigView, CallError> {
-        Ok(self.page(String::new(), 0).await?.0)
+        Ok(self.fetch_status_page(String::new(), 0).await?.0)
     }
 
     /// Returns the full config status. Documents may change between pages of 1,000; the revision is
     /// that of the last page.
     pub async fn status(&self) -> Result<ConfigView, CallError> {
-        let (mut view, mut more) = self.page(String::new(), PAGE_DOCUMENTS).await?;
+        let (mut view, mut more) = self
+            .fetch_status_page(String::new(), CONFIG_DOCUMENTS_PER_PAGE)
+            .await?;
         while more {
             let after = view.documents.last().map(|one| one.key.clone());
-            let (page, has_more) = self.page(after.unwrap_or_default(), PAGE_DOCUMENTS).await?;
+            let (page, has_more) = self
+                .fetch_status_page(after.unwrap_or_default(), CONFIG_DOCUMENTS_PER_PAGE)
+                .await?;
             more = has_more && !page.documents.is_empty();
             view.documents.extend(page.documents);
             (view.revision, view.writers, view.nodes) = (page.revision, page.writers, page.nodes);
@@ -131,11 +140,15 @@ impl ConfigClient {
         Ok(view)
     }
 
-    async fn page(&self, after: String, limit: u32) -> Result<(ConfigView, bool), CallError> {
+    async fn fetch_status_page(
+        &self,
+        after: String,
+        limit: u32,
+    ) -> Result<(ConfigView, bool), CallError> {
         let call = |channel| {
             let after = after.clone();
             async move {
-                stub(channel)
+                config_grpc_client(channel)
                     .config_status(ConfigStatusRequest { after, limit })
                     .await
             }
@@ -163,7 +176,7 @@ impl ConfigClient {
                 let request = TenantResourcesRequest {
                     after: after.clone(),
                 };
-                async move { stub(channel).tenant_resources(request).await }
+                async move { config_grpc_client(channel).tenant_resources(request).await }
             };
             let page = self
                 .client
@@ -184,7 +197,7 @@ impl ConfigClient {
 
     /// Returns the SHA-256 of the CA bundle that this client trusts, which is reported in config
     /// acknowledgements.
-    pub fn ca_hash(&self) -> Bytes {
+    pub fn ca_bundle_sha256(&self) -> Bytes {
         let ca = self.client.inner.nodes.config.route.ca_pem();
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &ca);
         Bytes::copy_from_slice(hash.as_ref())

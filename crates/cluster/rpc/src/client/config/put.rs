@@ -6,19 +6,19 @@ use std::time::Duration;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use super::{CallError, ConfigClient, stub};
-use crate::client::RETRY_PAUSE;
+use super::{CallError, ConfigClient, config_grpc_client};
+use crate::client::REQUEST_RETRY_DELAY;
 use proto::v1::{
     ConfigDocument, PutConfigCommand, PutConfigOutcome, PutConfigRequest, PutConfigResponse,
 };
 
-/// How long to retry a `DependencyPending` outcome. A starting cluster accepts documents once its
-/// nodes have discovered each other.
+/// How long to retry a config write while the queue responds that it is not ready yet. A starting
+/// cluster accepts documents once its nodes have discovered each other.
 const NOT_READY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A set of changes to the config documents owned by one config source (writer).
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PutChange {
+pub struct ConfigChangeSet {
     /// Documents to add or replace, by key. Upserting an identical document changes nothing.
     pub upserts: Vec<ConfigDocument>,
     /// Keys to delete.
@@ -28,14 +28,14 @@ pub struct PutChange {
     pub complete: bool,
 }
 
-/// Why a change, or the rest of it, was not written.
+/// Why a config change was not written, or was written only in part.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum PutError {
     /// The expected revision is stale: another client wrote config under the same writer name in
     /// the meantime.
     #[error("{text}")]
     Conflict {
-        /// Revision of the writer's last Put.
+        /// The current revision: that of the last Put request made under this writer name.
         revision: u64,
         /// Human-readable message.
         text: String,
@@ -45,7 +45,7 @@ pub enum PutError {
     OwnedByOtherWriter {
         /// The first conflicting key.
         key: String,
-        /// The writer that owns the key.
+        /// Name of the config source (writer) that owns the document key.
         owner: String,
         /// Human-readable message.
         text: String,
@@ -54,7 +54,7 @@ pub enum PutError {
     #[error("{text}")]
     Refused {
         /// The reason for the rejection.
-        outcome: PutConfigOutcome,
+        put_response_to_result: PutConfigOutcome,
         /// Human-readable message.
         text: String,
     },
@@ -78,14 +78,14 @@ impl ConfigClient {
         &self,
         writer: &str,
         expected: Option<u64>,
-        change: PutChange,
+        change: ConfigChangeSet,
     ) -> Result<u64, PutError> {
         let mut expected = match expected {
             Some(expected) => expected,
             None => self.writers_and_nodes().await?.writer_revision(writer),
         };
         let complete = change.complete;
-        let parts = split(change);
+        let parts = split_into_batches(change);
         let (mut since, last) = (0, parts.len() - 1);
         for (n, (upserts, deletes)) in parts.into_iter().enumerate() {
             let put = PutConfigCommand {
@@ -97,7 +97,7 @@ impl ConfigClient {
                 since,
                 digest: Default::default(),
             };
-            expected = self.put_once(put).await?;
+            expected = self.put_single_batch(put).await?;
             if n == 0 {
                 since = expected;
             }
@@ -105,14 +105,19 @@ impl ConfigClient {
         Ok(expected)
     }
 
-    /// Sends a single Put without splitting it, and returns its revision.
+    /// Sends a single config write (Put request) without splitting it, and returns the new config
+    /// revision.
     ///
     /// # Errors
     /// Returns the queue's rejection as a [`PutError`].
-    pub async fn put_once(&self, put: PutConfigCommand) -> Result<u64, PutError> {
+    pub async fn put_single_batch(&self, put: PutConfigCommand) -> Result<u64, PutError> {
         let call = |channel| {
             let put = Some(put.clone());
-            async move { stub(channel).put_config(PutConfigRequest { put }).await }
+            async move {
+                config_grpc_client(channel)
+                    .put_config(PutConfigRequest { put })
+                    .await
+            }
         };
         let until = Instant::now() + NOT_READY_TIMEOUT;
         loop {
@@ -123,7 +128,7 @@ impl ConfigClient {
             if answer.outcome() != PutConfigOutcome::NotYet || Instant::now() >= until {
                 return outcome(answer);
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(REQUEST_RETRY_DELAY).await;
         }
     }
 }
@@ -141,38 +146,44 @@ fn outcome(answer: PutConfigResponse) -> Result<u64, PutError> {
             owner: answer.owner,
             text,
         }),
-        outcome => Err(PutError::Refused { outcome, text }),
+        put_response_to_result => Err(PutError::Refused {
+            put_response_to_result,
+            text,
+        }),
     }
 }
 
-type PutBatch = (Vec<ConfigDocument>, Vec<String>);
+type UpsertsAndDeletes = (Vec<ConfigDocument>, Vec<String>);
 
 /// Splits a change into one or more parts that each fit in a Put. Deletes come first, so a domain
 /// that moves between documents is released before it is claimed.
-fn split(change: PutChange) -> Vec<PutBatch> {
-    let mut parts = vec![PutBatch::default()];
+fn split_into_batches(change: ConfigChangeSet) -> Vec<UpsertsAndDeletes> {
+    let mut parts = vec![UpsertsAndDeletes::default()];
     let (mut bytes, mut count) = (0, 0);
-    let mut room = |size: usize, parts: &mut Vec<PutBatch>| {
+    let mut room = |size: usize, parts: &mut Vec<UpsertsAndDeletes>| {
         if count > 0 && (bytes + size > PUT_OCTETS_MAX || count == PUT_DOCUMENTS_MAX) {
-            parts.push(PutBatch::default());
+            parts.push(UpsertsAndDeletes::default());
             (bytes, count) = (0, 0);
         }
         bytes += size;
         count += 1;
     };
     for key in change.deletes {
-        room(key.len() + FRAMING_BYTES, &mut parts);
+        room(key.len() + PROTOBUF_FIELD_OVERHEAD_BYTES, &mut parts);
         parts.last_mut().expect("there is one").1.push(key);
     }
     for document in change.upserts {
-        room(document.encoded_len() + FRAMING_BYTES, &mut parts);
+        room(
+            document.encoded_len() + PROTOBUF_FIELD_OVERHEAD_BYTES,
+            &mut parts,
+        );
         parts.last_mut().expect("there is one").0.push(document);
     }
     parts
 }
 
 /// Bytes of protobuf tag and length per element.
-const FRAMING_BYTES: usize = 5;
+const PROTOBUF_FIELD_OVERHEAD_BYTES: usize = 5;
 
 #[cfg(test)]
 mod tests {
@@ -185,12 +196,12 @@ mod tests {
             body: vec![1; 300].into(),
             ..Default::default()
         };
-        let change = PutChange {
+        let change = ConfigChangeSet {
             upserts: (0..5_000).map(document).collect(),
             deletes: (0..1_500).map(|n| format!("RelayDomain/b/{n}")).collect(),
             complete: true,
         };
-        let parts = split(change.clone());
+        let parts = split_into_batches(change.clone());
         assert!(parts.len() > 8, "{}", parts.len());
         let (mut upserts, mut deletes) = (Vec::new(), Vec::new());
         for (some, gone) in parts {
@@ -206,7 +217,7 @@ mod tests {
         }
         assert_eq!((upserts, deletes), (change.upserts, change.deletes));
         assert_eq!(
-            split(PutChange::default()).len(),
+            split_into_batches(ConfigChangeSet::default()).len(),
             1,
             "an empty change is one Put"
         );

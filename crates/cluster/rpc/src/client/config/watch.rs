@@ -8,10 +8,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Status, Streaming};
 
-use super::{FEATURE_LEVEL, stub};
+use super::{CONFIG_FEATURE_LEVEL, config_grpc_client};
 use crate::client::route::{Channel, ChannelError};
-use crate::client::{CALL_TIMEOUT, QueueClient, describe_status};
-use crate::outage::Outage;
+use crate::client::{QueueClient, SINGLE_RPC_TIMEOUT, describe_status};
+use crate::outage::OutageTracker;
 use proto::v1::{
     AckConfigRequest, ConfigDocument, ConfigFrame, RejectedDocument, WatchConfigRequest,
     config_event::What,
@@ -19,13 +19,14 @@ use proto::v1::{
 
 /// Time without any message after which the leader is considered dead. A leader sends `Synced`
 /// every 5 s, so this is three intervals.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Initial reconnect backoff. Doubles up to `BACKOFF_MAX`, with 50% jitter.
-const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const LEADER_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(15);
+/// Initial reconnect backoff. Doubles up to `RECONNECT_BACKOFF_MAX`, with 50% jitter.
+const RECONNECT_BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Maximum reconnect backoff, which bounds the time to find a new leader.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Outages longer than this are logged. A startup or leader change takes less time.
+/// A failure to watch the config is logged as a warning once it lasts this long. A startup or
+/// leader change takes less time.
 const OUTAGE_LOG_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// The config changes since the previous update, or a full snapshot.
@@ -44,27 +45,29 @@ pub struct ConfigUpdate {
 /// A stream of changes to the config documents for this client's role.
 pub struct ConfigStream {
     client: QueueClient,
-    /// The last fully received revision.
+    /// The last config revision that was fully received.
     revision: u64,
-    open: Option<OpenStream>,
+    open: Option<OpenWatchStream>,
     attempt: usize,
     backoff: Duration,
     leader_hint: Option<String>,
-    outage: Outage,
+    outage: OutageTracker,
     /// This node's acknowledgement of the config in effect.
     ack: Option<AckConfigRequest>,
-    /// Whether the current stream's leader has received `ack`.
+    /// Whether the leader that serves the current watch stream has received this node's config
+    /// acknowledgement (`ack`).
     ack_delivered: bool,
 }
 
-struct OpenStream {
+struct OpenWatchStream {
     channel: Channel,
     frames: Streaming<ConfigFrame>,
     /// When the last frame arrived. Stored here because callers may cancel and retry the wait.
     last_frame_at: Instant,
     begun: bool,
     is_snapshot: bool,
-    /// Changes received since the last `Synced`, keeping the latest per key.
+    /// Config changes received since the leader's last `Synced` marker: the latest document per
+    /// key, or `None` for a deletion.
     pending: BTreeMap<String, Option<ConfigDocument>>,
 }
 
@@ -75,9 +78,9 @@ impl ConfigStream {
             revision: 0,
             open: None,
             attempt: 0,
-            backoff: BACKOFF_MIN,
+            backoff: RECONNECT_BACKOFF_MIN,
             leader_hint: None,
-            outage: Outage::new(OUTAGE_LOG_THRESHOLD),
+            outage: OutageTracker::new(OUTAGE_LOG_THRESHOLD),
             ack: None,
             ack_delivered: false,
         }
@@ -88,7 +91,7 @@ impl ConfigStream {
     pub async fn next(&mut self) -> ConfigUpdate {
         loop {
             let got = if self.open.is_some() {
-                self.read_frame().await
+                self.read_watch_message().await
             } else {
                 self.connect().await.map(|()| None)
             };
@@ -96,7 +99,7 @@ impl ConfigStream {
                 Ok(None) => self.send_ack().await,
                 Ok(Some(update)) => {
                     self.revision = update.revision;
-                    self.backoff = BACKOFF_MIN;
+                    self.backoff = RECONNECT_BACKOFF_MIN;
                     if let Some(time) = self.outage.record_success(std::time::Instant::now()) {
                         let seconds = time.as_secs();
                         tracing::info!(seconds, "the configuration is followed again");
@@ -108,7 +111,7 @@ impl ConfigStream {
                     self.log_failure(&error.to_string());
                     let jitter = rand::random_range(0.5..1.5);
                     tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
-                    self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+                    self.backoff = (self.backoff * 2).min(RECONNECT_BACKOFF_MAX);
                 }
             }
         }
@@ -122,7 +125,7 @@ impl ConfigStream {
             rejected,
             ..AckConfigRequest::default()
         };
-        self.set_ack(ack).await;
+        self.store_and_send_ack(ack).await;
     }
 
     /// Reports that this node reads its config from a directory instead of the queue. `rejected`
@@ -141,14 +144,14 @@ impl ConfigStream {
             tenants,
             ..AckConfigRequest::default()
         };
-        self.set_ack(ack).await;
+        self.store_and_send_ack(ack).await;
     }
 
-    async fn set_ack(&mut self, ack: AckConfigRequest) {
+    async fn store_and_send_ack(&mut self, ack: AckConfigRequest) {
         self.ack = Some(AckConfigRequest {
             name: self.client.inner.nodes.config.name.clone(),
-            ca_hash: self.client.config().ca_hash(),
-            feature_level: FEATURE_LEVEL,
+            ca_hash: self.client.config_client().ca_bundle_sha256(),
+            feature_level: CONFIG_FEATURE_LEVEL,
             ..ack
         });
         self.ack_delivered = false;
@@ -159,8 +162,8 @@ impl ConfigStream {
         let (Some(ack), Some(open), false) = (&self.ack, &self.open, self.ack_delivered) else {
             return;
         };
-        let mut stub = stub(open.channel.clone());
-        let result = tokio::time::timeout(CALL_TIMEOUT, stub.ack_config(ack.clone())).await;
+        let mut stub = config_grpc_client(open.channel.clone());
+        let result = tokio::time::timeout(SINGLE_RPC_TIMEOUT, stub.ack_config(ack.clone())).await;
         // On failure, the ack is resent to the current leader after the next `Synced`.
         if let Ok(Ok(answer)) = result {
             let answer = answer.into_inner();
@@ -172,7 +175,7 @@ impl ConfigStream {
         tracing::debug!(reason, "cannot follow the configuration at this node");
         // If no queue node is reachable, that outage is already logged elsewhere.
         let now = std::time::Instant::now();
-        if self.client.view().connection_error().is_some() {
+        if self.client.current_topology().connection_error().is_some() {
             self.outage.record_success(now);
         } else if self.outage.record_failure(now) {
             tracing::warn!(
@@ -185,7 +188,7 @@ impl ConfigStream {
     async fn connect(&mut self) -> Result<(), WatchError> {
         let address = match self.leader_hint.take() {
             Some(address) => address,
-            None => self.client.control_address(self.attempt),
+            None => self.client.control_leader_candidate_address(self.attempt),
         };
         self.attempt = self.attempt.wrapping_add(1);
         let node = self.client.inner.nodes.get(&address)?;
@@ -194,8 +197,8 @@ impl ConfigStream {
             from: self.revision,
         };
         let channel = node.link.channel.clone();
-        let mut stub = stub(channel.clone());
-        let opened = tokio::time::timeout(CALL_TIMEOUT, stub.watch_config(request));
+        let mut stub = config_grpc_client(channel.clone());
+        let opened = tokio::time::timeout(SINGLE_RPC_TIMEOUT, stub.watch_config(request));
         let frames = match opened.await {
             Ok(Ok(frames)) => frames.into_inner(),
             Ok(Err(status)) => {
@@ -209,7 +212,7 @@ impl ConfigStream {
             }
         };
         self.ack_delivered = false;
-        self.open = Some(OpenStream {
+        self.open = Some(OpenWatchStream {
             channel,
             frames,
             last_frame_at: Instant::now(),
@@ -222,11 +225,11 @@ impl ConfigStream {
 
     /// Reads one message from the watch stream, and returns a config update if the message
     /// completes one. An error describes why the stream ended.
-    async fn read_frame(&mut self) -> Result<Option<ConfigUpdate>, WatchError> {
+    async fn read_watch_message(&mut self) -> Result<Option<ConfigUpdate>, WatchError> {
         let Some(open) = &mut self.open else {
             return Err(WatchError::NotOpen);
         };
-        let until = open.last_frame_at + HEARTBEAT_TIMEOUT;
+        let until = open.last_frame_at + LEADER_HEARTBEAT_TIMEOUT;
         let frame = match timeout_at(until, open.frames.message()).await {
             Ok(Ok(Some(frame))) => frame,
             Ok(Ok(None)) => return Err(WatchError::Ended),
@@ -294,7 +297,7 @@ enum WatchError {
         address: String,
         status: Box<Status>,
     },
-    #[error("{address}: no answer for {} s", CALL_TIMEOUT.as_secs())]
+    #[error("{address}: no answer for {} s", SINGLE_RPC_TIMEOUT.as_secs())]
     NoAnswer { address: String },
     #[error("it is not open")]
     NotOpen,
@@ -302,7 +305,7 @@ enum WatchError {
     Ended,
     #[error("{}", describe_status(.0))]
     Broken(Box<Status>),
-    #[error("the leader said nothing for {} s", HEARTBEAT_TIMEOUT.as_secs())]
+    #[error("the leader said nothing for {} s", LEADER_HEARTBEAT_TIMEOUT.as_secs())]
     HeartbeatTimeout,
     #[error("a node that was asked does not lead the control group")]
     NotLeader,

@@ -8,19 +8,22 @@ mod replicas;
 
 use std::time::Duration;
 
-use events::{Dimension, DomainPartition, Event, EventId, Filter, Kind, ReportQuery, Table};
+use events::{
+    DomainPartition, Event, EventFilter, EventId, EventKind, ReportDimension, ReportQuery,
+    ReportTable,
+};
 use futures::future::try_join_all;
 
-use super::{CallError, QueueClient, REQUEST_DEADLINE};
+use super::{CallError, QueueClient, REQUEST_RETRY_TIMEOUT};
 use proto::v1;
-pub use read::{HISTORY_WAIT_MAX, Page};
-use replicas::{HistoryCallError, QueryPlan};
+pub use read::{EventPage, HISTORY_WAIT_MAX};
+use replicas::{HistoryCallError, ShardsByNodeAddress};
 
 /// Maximum events per response, up to 20 MB on the wire.
 pub const HISTORY_EVENTS_MAX: usize = 10_000;
 
 /// Timeout for a search or report. A query that cannot use an index scans a week of events.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+const HISTORY_QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client for the mail event history of all shards.
 ///
@@ -42,47 +45,71 @@ impl QueueClient {
 
 impl HistoryClient {
     /// Returns all shard numbers.
-    pub async fn shards(&self) -> Result<Vec<u32>, CallError> {
-        Ok((0..self.client.ready(REQUEST_DEADLINE).await?.shards()).collect())
+    pub async fn shard_numbers(&self) -> Result<Vec<u32>, CallError> {
+        Ok((0..self
+            .client
+            .wait_for_topology(REQUEST_RETRY_TIMEOUT)
+            .await?
+            .shard_count())
+            .collect())
     }
 
     /// Returns the newest `limit` matching events, oldest first, including gap markers for missing
     /// history. A limit above [`HISTORY_EVENTS_MAX`] is rejected.
-    pub async fn find(&self, filter: &Filter, limit: usize) -> Result<Vec<Event>, CallError> {
-        let mut shards = self.shards().await?;
+    pub async fn find_events(
+        &self,
+        filter: &EventFilter,
+        limit: usize,
+    ) -> Result<Vec<Event>, CallError> {
+        let mut shards = self.shard_numbers().await?;
         if let Some(message) = filter.message {
-            shards = vec![self.client.view().shard_of(message)];
+            shards = vec![self.client.current_topology().shard_of_message(message)];
         }
-        let has_gap = |events: &Vec<Event>| events.iter().any(|event| event.kind == Kind::Gap);
-        self.query(&shards, |plan| self.find_at(plan, filter, limit), has_gap)
-            .await
+        let has_gap = |events: &Vec<Event>| {
+            events
+                .iter()
+                .any(|event| event.kind == EventKind::HistoryGap)
+        };
+        self.query_with_failover(
+            &shards,
+            |plan| self.find_events_on_nodes(plan, filter, limit),
+            has_gap,
+        )
+        .await
     }
 
     /// Returns the cursor before the first event at or after `time_ms`. Pass `u64::MAX` to seek to
     /// the end.
-    pub async fn seek(&self, shard: u32, time_ms: u64) -> Result<EventId, CallError> {
+    pub async fn cursor_at_time(&self, shard: u32, time_ms: u64) -> Result<EventId, CallError> {
         let request = v1::SeekEventsRequest { shard, time_ms };
-        let seek = |plan: QueryPlan| {
+        let seek = |plan: ShardsByNodeAddress| {
             let address = plan.into_keys().next().unwrap_or_default();
-            self.call(address, REQUEST_DEADLINE, move |mut node| async move {
+            self.call_history_node(address, REQUEST_RETRY_TIMEOUT, move |mut node| async move {
                 node.seek(request).await
             })
         };
-        Ok(self.query(&[shard], seek, |_| false).await?.into())
+        Ok(self
+            .query_with_failover(&[shard], seek, |_| false)
+            .await?
+            .into())
     }
 
     /// Computes an exact aggregate table of mail events over all shards.
-    pub async fn report(&self, query: &ReportQuery) -> Result<Table, CallError> {
-        let shards = self.shards().await?;
-        let has_gap = |table: &Table| !table.gaps.is_empty();
-        self.query(&shards, |plan| self.report_at(plan, query), has_gap)
-            .await
+    pub async fn aggregate_events(&self, query: &ReportQuery) -> Result<ReportTable, CallError> {
+        let shards = self.shard_numbers().await?;
+        let has_gap = |table: &ReportTable| !table.gaps.is_empty();
+        self.query_with_failover(
+            &shards,
+            |plan| self.aggregate_on_nodes(plan, query),
+            has_gap,
+        )
+        .await
     }
 
-    async fn find_at(
+    async fn find_events_on_nodes(
         &self,
-        plan: QueryPlan,
-        filter: &Filter,
+        plan: ShardsByNodeAddress,
+        filter: &EventFilter,
         limit: usize,
     ) -> Result<Vec<Event>, HistoryCallError> {
         let mut calls = Vec::new();
@@ -92,29 +119,32 @@ impl HistoryClient {
                 filter: Some(filter.into()),
                 limit: limit as u64,
             };
-            calls.push(self.call(address, QUERY_TIMEOUT, |mut node| async move {
-                node.find(request).await
-            }));
+            calls.push(self.call_history_node(
+                address,
+                HISTORY_QUERY_TIMEOUT,
+                |mut node| async move { node.find(request).await },
+            ));
         }
         let mut events = Vec::new();
         for answer in try_join_all(calls).await? {
-            events.extend(decode(answer.events)?);
+            events.extend(decode_events(answer.events)?);
         }
         events.sort_by_key(|event| (event.time_ms, event.id));
         Ok(events.split_off(events.len().saturating_sub(limit)))
     }
 
-    async fn report_at(
+    async fn aggregate_on_nodes(
         &self,
-        plan: QueryPlan,
+        plan: ShardsByNodeAddress,
         query: &ReportQuery,
-    ) -> Result<Table, HistoryCallError> {
-        let can_split = query.top > 0 && query.group_by.contains(&Dimension::Domain);
-        let mut table = Table::default();
+    ) -> Result<ReportTable, HistoryCallError> {
+        let can_split = query.top > 0 && query.group_by.contains(&ReportDimension::Domain);
+        let mut table = ReportTable::default();
         let mut parts = vec![DomainPartition::default()];
         while let Some(part) = parts.pop() {
             match (
-                self.report_part(plan.clone(), query, part).await,
+                self.aggregate_domain_partition(plan.clone(), query, part)
+                    .await,
                 part.split(),
             ) {
                 (Err(HistoryCallError::TooLarge(_)), Some(halves)) if can_split => {
@@ -122,19 +152,19 @@ impl HistoryClient {
                 }
                 (rows, _) => {
                     table.merge(rows?);
-                    table.keep_top(query.top);
+                    table.sort_and_keep_top_rows(query.top);
                 }
             }
         }
         Ok(table)
     }
 
-    async fn report_part(
+    async fn aggregate_domain_partition(
         &self,
-        plan: QueryPlan,
+        plan: ShardsByNodeAddress,
         query: &ReportQuery,
         part: DomainPartition,
-    ) -> Result<Table, HistoryCallError> {
+    ) -> Result<ReportTable, HistoryCallError> {
         let mut query = v1::ReportQuery::from(query);
         // With several nodes, fetch all rows instead of each node's top rows: a row that is small
         // on every node may be among the largest in total.
@@ -149,20 +179,22 @@ impl HistoryClient {
                 part_depth: part.depth,
                 part_index: part.index,
             };
-            calls.push(self.call(address, QUERY_TIMEOUT, |mut node| async move {
-                node.report(request).await
-            }));
+            calls.push(self.call_history_node(
+                address,
+                HISTORY_QUERY_TIMEOUT,
+                |mut node| async move { node.report(request).await },
+            ));
         }
-        let mut table = Table::default();
+        let mut table = ReportTable::default();
         for answer in try_join_all(calls).await? {
-            let part = Table::from_bytes(&answer.table);
+            let part = ReportTable::from_bytes(&answer.table);
             table.merge(part.map_err(|error| HistoryCallError::Declined(error.to_string()))?);
         }
         Ok(table)
     }
 }
 
-fn decode(events: Vec<v1::Event>) -> Result<Vec<Event>, HistoryCallError> {
+fn decode_events(events: Vec<v1::Event>) -> Result<Vec<Event>, HistoryCallError> {
     let events: Result<_, String> = events.into_iter().map(Event::try_from).collect();
     events.map_err(HistoryCallError::Declined)
 }

@@ -3,12 +3,12 @@
 
 use std::time::{Duration, Instant};
 
-use events::{Detail, Event, EventId, Filter, Kind};
+use events::{Event, EventDetail, EventFilter, EventId, EventKind};
 use futures::future::join_all;
 
-use super::replicas::{HistoryCallError, QueryPlan};
-use super::{HistoryClient, decode};
-use crate::client::{CallError, REQUEST_DEADLINE};
+use super::replicas::{HistoryCallError, ShardsByNodeAddress};
+use super::{HistoryClient, decode_events};
+use crate::client::{CallError, REQUEST_RETRY_TIMEOUT};
 use proto::v1;
 
 /// Maximum time a read waits for events, so that a reader does not stay on a partitioned replica.
@@ -16,13 +16,13 @@ pub const HISTORY_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// How long a reader that hits missing events waits for an unresponsive node that may have them.
 /// Long enough for a restart.
-const GAP_WAIT: Duration = Duration::from_secs(30);
+const MISSING_EVENTS_WAIT_MAX: Duration = Duration::from_secs(30);
 /// Delay before asking the nodes again for a range of missing events.
-const GAP_RETRY: Duration = Duration::from_secs(1);
+const MISSING_EVENTS_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Consecutive events of one shard.
+/// One page of consecutive mail history events from one shard.
 #[derive(Clone, PartialEq, Default, Debug)]
-pub struct Page {
+pub struct EventPage {
     /// The matching events and markers for missing events (gaps), in ID order.
     pub events: Vec<Event>,
     /// The cursor for the next call. It also moves past events that did not match.
@@ -31,7 +31,7 @@ pub struct Page {
     pub at_end: bool,
 }
 
-impl Page {
+impl EventPage {
     /// Truncates the page before its first gap (a marker for missing events) and returns that gap.
     fn cut_at_gap(&mut self, after: EventId) -> Option<Event> {
         let (at, first_index) =
@@ -39,7 +39,7 @@ impl Page {
                 .iter()
                 .enumerate()
                 .find_map(|(at, event)| match &event.detail {
-                    Detail::Gap(gap) => Some((at, gap.first_index)),
+                    EventDetail::HistoryGap(gap) => Some((at, gap.first_index)),
                     _ => None,
                 })?;
         self.next = after.max(EventId {
@@ -55,13 +55,13 @@ impl Page {
 impl HistoryClient {
     /// Returns up to `limit` events after the cursor `after`, from that cursor's shard, waiting up
     /// to `wait` if there are none. A cursor older than the retention period yields a gap marker.
-    pub async fn read(
+    pub async fn read_events(
         &self,
         after: EventId,
-        filter: &Filter,
+        filter: &EventFilter,
         limit: usize,
         wait: Duration,
-    ) -> Result<Page, CallError> {
+    ) -> Result<EventPage, CallError> {
         let mut request = v1::ReadEventsRequest {
             after: Some(after.into()),
             filter: Some(filter.into()),
@@ -69,41 +69,43 @@ impl HistoryClient {
             wait_ms: wait.min(HISTORY_WAIT_MAX).as_millis() as u64,
             any_copy: false,
         };
-        let read = |plan: QueryPlan| {
-            self.read_at(plan.into_keys().next().unwrap_or_default(), request.clone())
+        let read = |plan: ShardsByNodeAddress| {
+            self.read_events_from_node(plan.into_keys().next().unwrap_or_default(), request.clone())
         };
-        let mut page = self.query(&[after.shard], read, |_| false).await?;
+        let mut page = self
+            .query_with_failover(&[after.shard], read, |_| false)
+            .await?;
         let Some(gap) = page.cut_at_gap(after).filter(|_| page.events.is_empty()) else {
             return Ok(page);
         };
         (request.after, request.wait_ms, request.any_copy) = (Some(page.next.into()), 0, true);
-        let deadline = Instant::now() + GAP_WAIT;
+        let deadline = Instant::now() + MISSING_EVENTS_WAIT_MAX;
         loop {
             let mut calls = Vec::new();
-            for address in self.addresses() {
-                calls.push(self.read_at(address, request.clone()));
+            for address in self.node_addresses() {
+                calls.push(self.read_events_from_node(address, request.clone()));
             }
             let (found, certain) = fill_gap_from_responses(page.next, &gap, join_all(calls).await);
             if certain || Instant::now() >= deadline {
                 return Ok(found);
             }
-            tokio::time::sleep(GAP_RETRY).await;
+            tokio::time::sleep(MISSING_EVENTS_RETRY_DELAY).await;
         }
     }
 
-    async fn read_at(
+    async fn read_events_from_node(
         &self,
         address: String,
         request: v1::ReadEventsRequest,
-    ) -> Result<Page, HistoryCallError> {
-        let timeout = REQUEST_DEADLINE + Duration::from_millis(request.wait_ms);
+    ) -> Result<EventPage, HistoryCallError> {
+        let timeout = REQUEST_RETRY_TIMEOUT + Duration::from_millis(request.wait_ms);
         let answer = self
-            .call(address, timeout, |mut node| async move {
+            .call_history_node(address, timeout, |mut node| async move {
                 node.read(request).await
             })
             .await?;
-        Ok(Page {
-            events: decode(answer.events)?,
+        Ok(EventPage {
+            events: decode_events(answer.events)?,
             next: answer.next.unwrap_or_default().into(),
             at_end: answer.at_end,
         })
@@ -115,30 +117,38 @@ impl HistoryClient {
 fn fill_gap_from_responses(
     after: EventId,
     gap: &Event,
-    answers: Vec<Result<Page, HistoryCallError>>,
-) -> (Page, bool) {
+    answers: Vec<Result<EventPage, HistoryCallError>>,
+) -> (EventPage, bool) {
     let silent = answers
         .iter()
         .any(|answer| matches!(answer, Err(HistoryCallError::Unavailable(..))));
-    let page = fill_gap(after, gap.clone(), answers.into_iter().flatten());
-    let is_gap = page.events.iter().any(|event| event.kind == Kind::Gap);
+    let page = fill_gap_from_replicas(after, gap.clone(), answers.into_iter().flatten());
+    let is_gap = page
+        .events
+        .iter()
+        .any(|event| event.kind == EventKind::HistoryGap);
     (page, !(silent && is_gap))
 }
 
-/// Returns the page of a replica that has the events following `after`, or else the shortest gap.
-fn fill_gap(after: EventId, mut gap: Event, others: impl IntoIterator<Item = Page>) -> Page {
+/// Returns the page of another replica that has the history events following `after`. If no replica
+/// has them, returns a page with only the shortest gap (marker for missing events).
+fn fill_gap_from_replicas(
+    after: EventId,
+    mut gap: Event,
+    others: impl IntoIterator<Item = EventPage>,
+) -> EventPage {
     for mut page in others {
         let other = page.cut_at_gap(after);
         if page.next > after {
-            // The replica may be lagging, so its end need not be the shard's end.
-            return Page {
+            // Clear `at_end`: this replica may be lagging, so the shard may have later events.
+            return EventPage {
                 at_end: false,
                 ..page
             };
         }
         gap = other.filter(|other| other.id < gap.id).unwrap_or(gap);
     }
-    Page {
+    EventPage {
         next: gap.id,
         events: vec![gap],
         at_end: false,
@@ -147,11 +157,11 @@ fn fill_gap(after: EventId, mut gap: Event, others: impl IntoIterator<Item = Pag
 
 #[cfg(test)]
 mod tests {
-    use events::Gap;
+    use events::HistoryGap;
 
     use super::*;
 
-    fn end_of(index: u64) -> EventId {
+    fn last_event_id_at_index(index: u64) -> EventId {
         EventId {
             shard: 0,
             index,
@@ -159,22 +169,22 @@ mod tests {
         }
     }
 
-    fn gap(first_index: u64, last: u64) -> Event {
+    fn gap_marker_event(first_index: u64, last: u64) -> Event {
         Event {
-            id: end_of(last),
-            kind: Kind::Gap,
-            detail: Detail::Gap(Gap {
+            id: last_event_id_at_index(last),
+            kind: EventKind::HistoryGap,
+            detail: EventDetail::HistoryGap(HistoryGap {
                 first_index,
-                ..Gap::default()
+                ..HistoryGap::default()
             }),
             ..Event::default()
         }
     }
 
-    fn page(events: Vec<Event>, last: u64, at_end: bool) -> Page {
-        Page {
+    fn sample_page(events: Vec<Event>, last: u64, at_end: bool) -> EventPage {
+        EventPage {
             events,
-            next: end_of(last),
+            next: last_event_id_at_index(last),
             at_end,
         }
     }
@@ -187,11 +197,18 @@ mod tests {
                 "restarting".into(),
             ))
         };
-        let lacking = || Ok(page(vec![gap(11, 20)], 20, true));
-        let certain = |answers| fill_gap_from_responses(end_of(10), &gap(11, 20), answers).1;
+        let lacking = || Ok(sample_page(vec![gap_marker_event(11, 20)], 20, true));
+        let certain = |answers| {
+            fill_gap_from_responses(
+                last_event_id_at_index(10),
+                &gap_marker_event(11, 20),
+                answers,
+            )
+            .1
+        };
         assert!(certain(vec![lacking(), lacking()]));
         assert!(!certain(vec![lacking(), silent()]));
-        assert!(certain(vec![Ok(page(vec![], 20, true)), silent()]));
+        assert!(certain(vec![Ok(sample_page(vec![], 20, true)), silent()]));
     }
 
     #[test]
@@ -199,17 +216,25 @@ mod tests {
         let event = Event {
             id: EventId {
                 number: 0,
-                ..end_of(12)
+                ..last_event_id_at_index(12)
             },
             ..Event::default()
         };
-        let behind = page(vec![], 10, true);
-        let shorter = page(vec![gap(8, 11), event.clone()], 30, true);
-        let found = fill_gap(end_of(10), gap(11, 20), [behind, shorter.clone()]);
-        assert_eq!(found, page(vec![gap(8, 11)], 11, false));
+        let behind = sample_page(vec![], 10, true);
+        let shorter = sample_page(vec![gap_marker_event(8, 11), event.clone()], 30, true);
+        let found = fill_gap_from_replicas(
+            last_event_id_at_index(10),
+            gap_marker_event(11, 20),
+            [behind, shorter.clone()],
+        );
+        assert_eq!(found, sample_page(vec![gap_marker_event(8, 11)], 11, false));
 
-        let later = page(vec![event.clone(), gap(15, 25)], 30, true);
-        let found = fill_gap(end_of(10), gap(11, 20), [shorter, later]);
-        assert_eq!(found, page(vec![event], 14, false));
+        let later = sample_page(vec![event.clone(), gap_marker_event(15, 25)], 30, true);
+        let found = fill_gap_from_replicas(
+            last_event_id_at_index(10),
+            gap_marker_event(11, 20),
+            [shorter, later],
+        );
+        assert_eq!(found, sample_page(vec![event], 14, false));
     }
 }

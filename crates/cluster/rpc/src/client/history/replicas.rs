@@ -7,19 +7,22 @@ use futures::future::join_all;
 use tonic::{Code, Response, Status};
 
 use super::HistoryClient;
-use crate::client::{CallError, Channel, REQUEST_DEADLINE, describe_status, is_permanent};
+use crate::client::{
+    CallError, Channel, REQUEST_RETRY_TIMEOUT, describe_status, is_permanent_error,
+};
 use crate::grpc::history_client::HistoryClient as Stub;
 use proto::v1;
 
 /// Maximum response size in bytes. Fits a report of 200,000 long rows.
 const RESPONSE_BYTES_MAX: usize = 128 << 20;
-/// Timeout for `Coverage` calls. Nodes answer them from memory, so a slower node is skipped.
-const COVERAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for `Coverage` calls, which ask a node which parts of the event history it has. Nodes
+/// answer them from memory, so a slower node is skipped.
+const COVERAGE_RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause before a failed query is tried again.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const QUERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The shards to query, by node address.
-pub(super) type QueryPlan = BTreeMap<String, Vec<u32>>;
+pub(super) type ShardsByNodeAddress = BTreeMap<String, Vec<u32>>;
 
 /// Why a history call failed.
 pub(super) enum HistoryCallError {
@@ -36,7 +39,7 @@ pub(super) enum HistoryCallError {
 }
 
 impl HistoryClient {
-    pub(super) async fn call<R, F>(
+    pub(super) async fn call_history_node<R, F>(
         &self,
         address: String,
         timeout: Duration,
@@ -61,24 +64,26 @@ impl HistoryClient {
             Code::PermissionDenied => HistoryCallError::Forbidden(status.message().into()),
             Code::OutOfRange => HistoryCallError::TooLarge(status.message().into()),
             Code::FailedPrecondition => HistoryCallError::Declined(status.message().into()),
-            _ if is_permanent(&status) => HistoryCallError::Declined(status.message().into()),
+            _ if is_permanent_error(&status) => HistoryCallError::Declined(status.message().into()),
             _ => HistoryCallError::Unavailable(address, describe_status(&status)),
         })
     }
 
     /// Runs a history query on the shards' leaders. If that fails or the result has missing events,
     /// retries on the replicas with the most complete history.
-    pub(super) async fn query<T, F>(
+    pub(super) async fn query_with_failover<T, F>(
         &self,
         shards: &[u32],
-        run: impl Fn(QueryPlan) -> F,
+        run: impl Fn(ShardsByNodeAddress) -> F,
         has_gap: fn(&T) -> bool,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, HistoryCallError>>,
     {
-        let view = self.client.ready(REQUEST_DEADLINE).await?;
-        let mut leaders = plan(shards, |shard| view.known_leader(shard).map(str::to_owned));
+        let view = self.client.wait_for_topology(REQUEST_RETRY_TIMEOUT).await?;
+        let mut leaders = group_shards_by_node(shards, |shard| {
+            view.shard_leader_address(shard).map(str::to_owned)
+        });
         let mut failed = BTreeSet::new();
         let mut deadline = None;
         loop {
@@ -115,20 +120,25 @@ impl HistoryClient {
                 HistoryCallError::Unavailable(address, reason) => (address, reason),
             };
             let now = Instant::now();
-            if now >= *deadline.get_or_insert(now + REQUEST_DEADLINE) {
+            if now >= *deadline.get_or_insert(now + REQUEST_RETRY_TIMEOUT) {
                 return Err(CallError::TimedOut {
-                    seconds: REQUEST_DEADLINE.as_secs(),
+                    seconds: REQUEST_RETRY_TIMEOUT.as_secs(),
                     last: format!("{address}: {reason}"),
                 });
             }
             if !failed.insert(address) {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(QUERY_RETRY_DELAY).await;
             }
         }
     }
 
-    pub(super) fn addresses(&self) -> Vec<String> {
-        self.client.view().nodes().values().cloned().collect()
+    pub(super) fn node_addresses(&self) -> Vec<String> {
+        self.client
+            .current_topology()
+            .node_addresses()
+            .values()
+            .cloned()
+            .collect()
     }
 
     /// Picks, for each shard, the replica whose event history covers the most Raft log entries.
@@ -137,18 +147,18 @@ impl HistoryClient {
         &self,
         shards: &[u32],
         failed: &BTreeSet<String>,
-    ) -> Result<QueryPlan, HistoryCallError> {
-        let addresses = self.addresses();
+    ) -> Result<ShardsByNodeAddress, HistoryCallError> {
+        let addresses = self.node_addresses();
         let mut calls = Vec::new();
         for address in &addresses {
-            calls.push(
-                self.call(address.clone(), COVERAGE_TIMEOUT, |mut node| async move {
-                    node.coverage(v1::CoverageRequest {}).await
-                }),
-            );
+            calls.push(self.call_history_node(
+                address.clone(),
+                COVERAGE_RPC_TIMEOUT,
+                |mut node| async move { node.coverage(v1::CoverageRequest {}).await },
+            ));
         }
         let answers = join_all(calls).await;
-        let view = self.client.view();
+        let view = self.client.current_topology();
         let best = |shard: u32| {
             let ranked = addresses
                 .iter()
@@ -161,7 +171,7 @@ impl HistoryClient {
                         .iter()
                         .find(|copy| copy.shard == shard && copy.last_index > 0)?;
                     let missing: u64 = copy.gaps.iter().map(|gap| gap.last - gap.first + 1).sum();
-                    let leads = view.known_leader(shard) == Some(address.as_str());
+                    let leads = view.shard_leader_address(shard) == Some(address.as_str());
                     Some((
                         !failed.contains(address),
                         copy.last_index.saturating_sub(missing),
@@ -171,7 +181,7 @@ impl HistoryClient {
                 });
             ranked.max().map(|(.., address)| address.clone())
         };
-        let found = plan(shards, best);
+        let found = group_shards_by_node(shards, best);
         found.ok_or_else(|| {
             let failure = answers.into_iter().find_map(Result::err);
             failure.unwrap_or_else(|| {
@@ -184,8 +194,11 @@ impl HistoryClient {
     }
 }
 
-fn plan(shards: &[u32], node_for: impl Fn(u32) -> Option<String>) -> Option<QueryPlan> {
-    let mut plan = QueryPlan::new();
+fn group_shards_by_node(
+    shards: &[u32],
+    node_for: impl Fn(u32) -> Option<String>,
+) -> Option<ShardsByNodeAddress> {
+    let mut plan = ShardsByNodeAddress::new();
     for shard in shards {
         plan.entry(node_for(*shard)?).or_default().push(*shard);
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-pub use fake_queue::listen;
+pub use fake_queue::bind_loopback;
 use fake_queue::{FakeQueue, Reaction, ResponseStream, append_answer, settle_answer};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -19,31 +19,36 @@ use tokio::sync::watch;
 use tonic::{Status, Streaming};
 
 /// A temporary CA and the certificate directories it issued.
-pub struct Pki {
+pub struct TestCa {
     pub dir: tempfile::TempDir,
 }
 
-impl Pki {
-    pub fn new(cluster: &str) -> Pki {
+impl TestCa {
+    pub fn new(cluster: &str) -> TestCa {
         let dir = tempfile::tempdir().unwrap();
-        pki::init(cluster, &dir.path().join("ca")).unwrap();
-        Pki { dir }
+        pki::init_ca(cluster, &dir.path().join("ca")).unwrap();
+        TestCa { dir }
     }
 
-    pub fn issue(&self, role: Role, name: &str) -> PathBuf {
+    pub fn issue_certificate_dir(&self, role: Role, name: &str) -> PathBuf {
         let out = self.dir.path().join(format!("{role}-{name}"));
-        pki::issue(&self.dir.path().join("ca"), role, name, &out).unwrap();
+        pki::issue_node_certificate(&self.dir.path().join("ca"), role, name, &out).unwrap();
         out
     }
 
-    pub fn node(&self, role: Role, name: &str) -> Arc<NodeTls> {
-        Arc::new(NodeTls::load(&self.issue(role, name)).unwrap())
+    pub fn node_tls(&self, role: Role, name: &str) -> Arc<NodeTls> {
+        Arc::new(NodeTls::load(&self.issue_certificate_dir(role, name)).unwrap())
     }
 
-    pub fn client(&self, role: Role, endpoints: &[&str], append_deadline: Duration) -> QueueClient {
+    pub fn queue_client(
+        &self,
+        role: Role,
+        endpoints: &[&str],
+        append_deadline: Duration,
+    ) -> QueueClient {
         let config = ClientConfig {
             endpoints: endpoints.iter().map(|e| e.to_string()).collect(),
-            tls: self.node(role, "client"),
+            tls: self.node_tls(role, "client"),
             name: "client".into(),
         };
         QueueClient::with_append_deadline(config, append_deadline)
@@ -52,7 +57,7 @@ impl Pki {
 
 /// How the scripted fake queue node handles one request.
 #[derive(Clone, Debug)]
-pub enum ScriptAction {
+pub enum ScriptedResponse {
     Append(AppendOutcome),
     /// Responds to an append after a few milliseconds, so that later requests overtake it.
     Late(AppendOutcome),
@@ -66,10 +71,10 @@ pub enum ScriptAction {
 }
 
 /// Chooses an action from the message ID and the number of times this node has seen it before.
-type Script = dyn Fn(Ulid, usize) -> ScriptAction + Send + Sync;
+type ActionChooserFn = dyn Fn(Ulid, usize) -> ScriptedResponse + Send + Sync;
 
 pub struct ScriptedQueue {
-    script: Box<Script>,
+    script: Box<ActionChooserFn>,
     seen: Arc<Mutex<Vec<Ulid>>>,
 }
 
@@ -81,7 +86,7 @@ pub struct FakeNodeHandle {
 }
 
 impl FakeNodeHandle {
-    pub fn times_seen(&self, message: Ulid) -> usize {
+    pub fn request_count_for(&self, message: Ulid) -> usize {
         self.seen
             .lock()
             .iter()
@@ -117,31 +122,31 @@ pub fn single_shard_topology(leader: &str, term: u64, all: &[&str]) -> Topology 
 
 /// Returns an address with no listener.
 pub async fn unused_address() -> String {
-    listen().await.1
+    bind_loopback().await.1
 }
 
-pub async fn start(
+pub async fn start_fake_node(
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
-    script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
+    script: impl Fn(Ulid, usize) -> ScriptedResponse + Send + Sync + 'static,
 ) -> FakeNodeHandle {
-    let (listener, address) = listen().await;
-    start_on(listener, address, tls, topology, script)
+    let (listener, address) = bind_loopback().await;
+    start_fake_node_on_listener(listener, address, tls, topology, script)
 }
 
-pub fn start_on(
+pub fn start_fake_node_on_listener(
     listener: TcpListener,
     address: String,
     tls: Arc<NodeTls>,
     topology: impl FnOnce(&str) -> Topology,
-    script: impl Fn(Ulid, usize) -> ScriptAction + Send + Sync + 'static,
+    script: impl Fn(Ulid, usize) -> ScriptedResponse + Send + Sync + 'static,
 ) -> FakeNodeHandle {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let queue = ScriptedQueue {
         script: Box::new(script),
         seen: seen.clone(),
     };
-    let node = FakeQueue::start_on(listener, address, tls, topology, Arc::new(queue));
+    let node = FakeQueue::start_on_listener(listener, address, tls, topology, Arc::new(queue));
     FakeNodeHandle {
         address: node.address,
         seen,
@@ -150,7 +155,7 @@ pub fn start_on(
 }
 
 impl ScriptedQueue {
-    fn next_action(&self, message: &[u8]) -> ScriptAction {
+    fn next_action(&self, message: &[u8]) -> ScriptedResponse {
         let message = ulid(message).unwrap();
         let mut seen = self.seen.lock();
         let nth = seen.iter().filter(|seen| **seen == message).count();
@@ -160,7 +165,7 @@ impl ScriptedQueue {
     }
 }
 
-impl fake_queue::Script for ScriptedQueue {
+impl fake_queue::FakeQueueBehaviour for ScriptedQueue {
     async fn append(&self, what: What) -> Reaction<AppendAnswer> {
         let message = match &what {
             What::Append(append) => &append.facts.as_ref().unwrap().message,
@@ -168,38 +173,39 @@ impl fake_queue::Script for ScriptedQueue {
             What::Abandon(abandon) => &abandon.message,
         };
         match self.next_action(message) {
-            ScriptAction::Append(outcome) => Reaction::Answer(append_answer(outcome)),
-            ScriptAction::Late(outcome) => {
+            ScriptedResponse::Append(outcome) => Reaction::Answer(append_answer(outcome)),
+            ScriptedResponse::Late(outcome) => {
                 let late = u64::from(message[15] % 8);
                 tokio::time::sleep(Duration::from_millis(late)).await;
                 Reaction::Answer(append_answer(outcome))
             }
-            ScriptAction::Redirect(leader_address) => Reaction::Answer(AppendAnswer {
+            ScriptedResponse::Redirect(leader_address) => Reaction::Answer(AppendAnswer {
                 leader_address,
                 ..append_answer(AppendOutcome::NotLeader)
             }),
-            ScriptAction::AbortStream => Reaction::AbortStream,
-            ScriptAction::Nothing => Reaction::Nothing,
-            ScriptAction::Settle(_) => unreachable!("a settle's answer to an append"),
+            ScriptedResponse::AbortStream => Reaction::AbortStream,
+            ScriptedResponse::Nothing => Reaction::Nothing,
+            ScriptedResponse::Settle(_) => unreachable!("a settle's answer to an append"),
         }
     }
 
     fn settle(&self, request: SettleRequest) -> Reaction<SettleAnswer> {
         match self.next_action(&request.item.unwrap().message) {
-            ScriptAction::Settle(outcome) => Reaction::Answer(settle_answer(outcome)),
-            ScriptAction::Redirect(leader_address) => Reaction::Answer(SettleAnswer {
+            ScriptedResponse::Settle(outcome) => Reaction::Answer(settle_answer(outcome)),
+            ScriptedResponse::Redirect(leader_address) => Reaction::Answer(SettleAnswer {
                 leader_address,
                 ..settle_answer(SettleOutcome::NotLeader)
             }),
-            ScriptAction::AbortStream => Reaction::AbortStream,
-            ScriptAction::Nothing => Reaction::Nothing,
-            ScriptAction::Append(_) | ScriptAction::Late(_) => {
+            ScriptedResponse::AbortStream => Reaction::AbortStream,
+            ScriptedResponse::Nothing => Reaction::Nothing,
+            ScriptedResponse::Append(_) | ScriptedResponse::Late(_) => {
                 unreachable!("an append's answer to a settle")
             }
         }
     }
 
-    /// Answers each keepalive, which is enough to test the raw stream.
+    /// Answers each lease session keepalive and ignores other requests, which is enough to test the
+    /// Lease stream itself.
     async fn lease(
         &self,
         frames: Streaming<LeaseFrame>,
@@ -225,20 +231,20 @@ impl fake_queue::Script for ScriptedQueue {
         Ok(Box::pin(events))
     }
 
-    fn fetch(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
+    fn fetch_body(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
         let mut answer = FetchResponse::default();
         match self.next_action(&request.message) {
-            ScriptAction::Redirect(leader_address) => {
+            ScriptedResponse::Redirect(leader_address) => {
                 answer.not_leader = Some(NotLeader { leader_address })
             }
-            ScriptAction::Nothing => {}
+            ScriptedResponse::Nothing => {}
             _ => answer.data = Bytes::from(vec![b'x'; request.length as usize]),
         }
         Ok(answer)
     }
 }
 
-pub fn message(id: Ulid, body: &Bytes) -> What {
+pub fn sample_append_operation(id: Ulid, body: &Bytes) -> What {
     let facts = MessageFacts {
         message: ulid_bytes(id),
         tenant: "default".into(),

@@ -19,30 +19,30 @@ use sasl::client::MechanismSelection;
 use tokio::sync::watch;
 
 use crate::clock::now;
-use crate::connect::credentials::{Credential, Credentials};
-use crate::connect::oauth::{Token, TokenCache, TokenFetchContext};
+use crate::connect::credentials::{CredentialsBySecretName, SmartHostCredential};
+use crate::connect::oauth::{AccessToken, TokenCache, TokenFetchContext};
 use crate::connect::tls::{ClientCertificate, NextHopTls};
 use crate::route::Hop;
 
 mod trouble;
 
-use trouble::{LOGINS_MAX, LoginFailures, LoginKey, Reason, login_key};
+use trouble::{LoginFailureTracker, LoginKey, Reason, TRACKED_LOGINS_MAX, login_key};
 
 /// The credentials that one connection authenticates with.
 #[derive(Clone, Debug)]
-pub(crate) struct Login {
+pub(crate) struct ResolvedLogin {
     /// SASL credentials. `None` if the client certificate authenticates this relay.
     pub(crate) sasl_credentials: Option<sasl::client::Credentials>,
     /// The client certificate for the TLS handshake.
     pub(crate) certificate: Option<ClientCertificate>,
     config: SmartHostLogin,
-    source_credential: Credential,
-    token: Option<Token>,
+    source_credential: SmartHostCredential,
+    token: Option<AccessToken>,
 }
 
-impl Login {
+impl ResolvedLogin {
     /// Returns when the OAuth token expires, if there is one.
-    fn expires_at(&self) -> Option<Instant> {
+    fn token_expires_at(&self) -> Option<Instant> {
         self.token.as_ref().map(|token| token.ends)
     }
 }
@@ -57,28 +57,28 @@ pub(crate) struct CredentialError {
 
 /// Provides smart host credentials and tracks login failures.
 #[derive(Debug)]
-pub(crate) struct Logins {
-    credentials: watch::Receiver<Arc<Credentials>>,
+pub(crate) struct LoginManager {
+    subscribe_to_credentials: watch::Receiver<Arc<CredentialsBySecretName>>,
     tokens: TokenCache,
-    failures: LoginFailures,
+    failures: LoginFailureTracker,
     /// The mechanism that last succeeded. Starting each connection with one that fails would
     /// count towards the server's limit on failed logins.
-    mechanisms: Mutex<HashMap<LoginKey, Mechanism>>,
+    sasl_mechanisms_for: Mutex<HashMap<LoginKey, Mechanism>>,
 }
 
-impl Logins {
-    pub(crate) fn new(credentials: watch::Receiver<Arc<Credentials>>) -> Logins {
-        Logins {
-            credentials,
+impl LoginManager {
+    pub(crate) fn new(credentials: watch::Receiver<Arc<CredentialsBySecretName>>) -> LoginManager {
+        LoginManager {
+            subscribe_to_credentials: credentials,
             tokens: TokenCache::default(),
-            failures: LoginFailures::default(),
-            mechanisms: Mutex::default(),
+            failures: LoginFailureTracker::default(),
+            sasl_mechanisms_for: Mutex::default(),
         }
     }
 
     /// Returns a receiver for credential updates.
-    pub(crate) fn credentials(&self) -> watch::Receiver<Arc<Credentials>> {
-        self.credentials.clone()
+    pub(crate) fn subscribe_to_credentials(&self) -> watch::Receiver<Arc<CredentialsBySecretName>> {
+        self.subscribe_to_credentials.clone()
     }
 
     /// Returns the current credentials for a smart host.
@@ -89,13 +89,13 @@ impl Logins {
         &self,
         declared: &SmartHostLogin,
         network: TokenFetchContext<'_>,
-    ) -> Result<Login, CredentialError> {
+    ) -> Result<ResolvedLogin, CredentialError> {
         loop {
-            let secret = self.credential(declared);
+            let secret = self.lookup_credential(declared);
             let made = self.build_login(declared, secret.clone(), network).await;
             // If the Secret changed during a failed attempt, retry. Otherwise mail would wait for a
             // Secret that is already there.
-            if made.is_ok() || self.credential(declared) == secret {
+            if made.is_ok() || self.lookup_credential(declared) == secret {
                 return made;
             }
         }
@@ -104,9 +104,9 @@ impl Logins {
     async fn build_login(
         &self,
         declared: &SmartHostLogin,
-        secret: Option<Credential>,
+        secret: Option<SmartHostCredential>,
         network: TokenFetchContext<'_>,
-    ) -> Result<Login, CredentialError> {
+    ) -> Result<ResolvedLogin, CredentialError> {
         let Some(credential) = secret else {
             let text = format!(
                 "there is no secret {} for this smart host; create it, or correct its name in `auth`",
@@ -117,7 +117,7 @@ impl Logins {
         };
         if declared.by_certificate {
             let certificate = load_client_certificate(declared, &credential, network.tls)?;
-            return Ok(Login {
+            return Ok(ResolvedLogin {
                 sasl_credentials: None,
                 certificate: Some(certificate),
                 config: declared.clone(),
@@ -125,7 +125,7 @@ impl Logins {
                 token: None,
             });
         }
-        if let Some(missing) = missing_key(declared, &credential) {
+        if let Some(missing) = describe_missing_secret_key(declared, &credential) {
             let text = format!(
                 "the secret {} for this smart host holds no {missing}",
                 declared.credential
@@ -159,7 +159,7 @@ impl Logins {
                 (sasl_credentials, Some(token))
             }
         };
-        Ok(Login {
+        Ok(ResolvedLogin {
             sasl_credentials: Some(sasl_credentials),
             certificate: None,
             config: declared.clone(),
@@ -170,30 +170,32 @@ impl Logins {
 
     /// Discards a token that the host rejected. Returns `true` if it was a cached token, so that a
     /// new one may work.
-    pub(crate) async fn discard_token(&self, login: &Login) -> bool {
+    pub(crate) async fn discard_token(&self, login: &ResolvedLogin) -> bool {
         let (Some(client), Some(token)) = (&login.config.oauth, &login.token) else {
             return false;
         };
         let credential = &login.config.credential;
-        self.tokens.forget(client, credential, &token.text).await;
+        self.tokens
+            .invalidate_token(client, credential, &token.text)
+            .await;
         !token.is_new
     }
 
     /// Returns whether a login's Secret is unchanged and its token has not expired.
-    pub(crate) fn is_current(&self, login: &Login) -> bool {
-        let credentials = self.credentials.borrow();
-        let is_unchanged = is_federated(&login.config)
+    pub(crate) fn is_login_still_valid(&self, login: &ResolvedLogin) -> bool {
+        let credentials = self.subscribe_to_credentials.borrow();
+        let is_unchanged = uses_workload_identity(&login.config)
             || credentials.get(&login.config.credential) == Some(&login.source_credential);
-        is_unchanged && login.expires_at().is_none_or(|ends| now() < ends)
+        is_unchanged && login.token_expires_at().is_none_or(|ends| now() < ends)
     }
 
     /// Completes when the login is no longer current. Never completes for `None`.
-    pub(crate) async fn wait_until_outdated(&self, login: Option<&Login>) {
+    pub(crate) async fn wait_until_outdated(&self, login: Option<&ResolvedLogin>) {
         let Some(login) = login else {
             return std::future::pending().await;
         };
-        let mut credentials = self.credentials.clone();
-        while self.is_current(login) {
+        let mut credentials = self.subscribe_to_credentials.clone();
+        while self.is_login_still_valid(login) {
             let changed = async {
                 // The channel's sender was dropped, so the credentials will never change.
                 if credentials.changed().await.is_err() {
@@ -201,7 +203,7 @@ impl Logins {
                 }
             };
             let ends = async {
-                match login.expires_at() {
+                match login.token_expires_at() {
                     Some(ends) => tokio::time::sleep_until(ends.into()).await,
                     None => std::future::pending().await,
                 }
@@ -213,18 +215,22 @@ impl Logins {
         }
     }
 
-    fn credential(&self, declared: &SmartHostLogin) -> Option<Credential> {
-        if is_federated(declared) {
-            return Some(Credential::default());
+    fn lookup_credential(&self, declared: &SmartHostLogin) -> Option<SmartHostCredential> {
+        if uses_workload_identity(declared) {
+            return Some(SmartHostCredential::default());
         }
-        self.credentials.borrow().get(&declared.credential).cloned()
+        self.subscribe_to_credentials
+            .borrow()
+            .get(&declared.credential)
+            .cloned()
     }
 
     /// Returns a recent login failure that would recur. Retrying a wrong password would lock the
     /// account.
     pub(crate) fn recent_failure(&self, hop: &Hop) -> Option<proto::v1::RecipientResult> {
-        let secret = self.credential(hop.login.as_ref()?);
-        self.failures.active_failure(hop, secret.as_ref(), now())
+        let secret = self.lookup_credential(hop.login.as_ref()?);
+        self.failures
+            .failure_in_backoff(hop, secret.as_ref(), now())
     }
 
     /// Ends the login backoff for this credential, so that it is retried immediately. Called at an
@@ -233,11 +239,12 @@ impl Logins {
         self.failures.clear_backoff(credential, now());
     }
 
-    /// Records that the host rejected a login. `result` is given to the mail that waits for it.
+    /// Records that the smart host rejected a login. While the login is in backoff, mail for that
+    /// host gets `result` without a new connection.
     pub(crate) fn record_rejection(
         &self,
         hop: &Hop,
-        login: &Login,
+        login: &ResolvedLogin,
         result: &proto::v1::RecipientResult,
     ) {
         let secret = Some(&login.source_credential);
@@ -261,7 +268,8 @@ impl Logins {
         if let Some(fixed) = hop.login.as_ref().and_then(|login| login.mechanism) {
             return MechanismSelection::Only(fixed);
         }
-        let last = login_key(hop).and_then(|key| self.mechanisms.lock().get(&key).copied());
+        let last =
+            login_key(hop).and_then(|key| self.sasl_mechanisms_for.lock().get(&key).copied());
         last.map_or(MechanismSelection::Any, MechanismSelection::Prefer)
     }
 
@@ -269,8 +277,8 @@ impl Logins {
     pub(crate) fn record_success(&self, hop: &Hop, mechanism: Option<Mechanism>) {
         self.failures.record_success(hop);
         if let Some((key, mechanism)) = login_key(hop).zip(mechanism) {
-            let mut all = self.mechanisms.lock();
-            if all.len() >= LOGINS_MAX {
+            let mut all = self.sasl_mechanisms_for.lock();
+            if all.len() >= TRACKED_LOGINS_MAX {
                 all.clear();
             }
             all.insert(key, mechanism);
@@ -279,13 +287,16 @@ impl Logins {
 }
 
 /// Whether the login uses workload identity, which has no Secret.
-fn is_federated(declared: &SmartHostLogin) -> bool {
+fn uses_workload_identity(declared: &SmartHostLogin) -> bool {
     let client = declared.oauth.as_ref();
     client.is_some_and(|client| client.credential == OAuthCredential::WorkloadIdentity)
 }
 
 /// Returns the key that the Secret lacks for this kind of login, followed by advice.
-fn missing_key(declared: &SmartHostLogin, secret: &Credential) -> Option<&'static str> {
+fn describe_missing_secret_key(
+    declared: &SmartHostLogin,
+    secret: &SmartHostCredential,
+) -> Option<&'static str> {
     let (is_missing, text) = match declared.oauth.as_ref().map(|client| client.credential) {
         None => (
             secret.password.expose().is_empty(),
@@ -310,12 +321,12 @@ fn missing_key(declared: &SmartHostLogin, secret: &Credential) -> Option<&'stati
 
 fn load_client_certificate(
     declared: &SmartHostLogin,
-    credential: &Credential,
+    credential: &SmartHostCredential,
     tls: &NextHopTls,
 ) -> Result<ClientCertificate, CredentialError> {
     let found = credential.certificate.as_ref();
     let found = found.ok_or(crate::connect::tls::ClientCertificateError::Missing);
-    let own = found.and_then(|certificate| tls.client_certificate(certificate));
+    let own = found.and_then(|certificate| tls.load_client_certificate(certificate));
     own.map_err(|error| CredentialError {
         reason: Reason::NoSecret,
         text: format!(

@@ -8,17 +8,17 @@ use parking_lot::Mutex;
 use proto::v1;
 use resource::SmartHostLogin;
 
-use crate::connect::credentials::Credential;
+use crate::connect::credentials::SmartHostCredential;
 use crate::route::Hop;
 
 /// Initial backoff after a rejected login, doubled on each failure. Large providers lock an account
 /// after ten wrong passwords within minutes.
-const BACKOFF_MIN: Duration = Duration::from_secs(60);
+const LOGIN_BACKOFF_MIN: Duration = Duration::from_secs(60);
 /// Maximum backoff. A fix on the provider's side is noticed within this time.
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+const LOGIN_BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Maximum logins tracked. Beyond this all are cleared, which costs one log line and one attempt
 /// each.
-pub(super) const LOGINS_MAX: usize = 10_000;
+pub(super) const TRACKED_LOGINS_MAX: usize = 10_000;
 
 /// Why a login failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) enum Reason {
 }
 
 impl Reason {
-    fn label(self) -> &'static str {
+    fn metric_label(self) -> &'static str {
         match self {
             Reason::NoSecret => "no_secret",
             Reason::NoToken => "no_token",
@@ -47,7 +47,7 @@ pub(super) type LoginKey = (SmartHostLogin, String, u16);
 #[derive(Debug)]
 struct LoginFailure {
     /// The credential that failed. The backoff does not apply once the credential changes.
-    secret: Option<Credential>,
+    secret: Option<SmartHostCredential>,
     until: Instant,
     backoff: Duration,
     reason: Reason,
@@ -56,14 +56,14 @@ struct LoginFailure {
 
 /// Recent login failures and their backoffs.
 #[derive(Debug, Default)]
-pub(super) struct LoginFailures(Mutex<HashMap<LoginKey, LoginFailure>>);
+pub(super) struct LoginFailureTracker(Mutex<HashMap<LoginKey, LoginFailure>>);
 
-impl LoginFailures {
+impl LoginFailureTracker {
     /// Returns the last failure with this credential, if its backoff has not expired.
-    pub(super) fn active_failure(
+    pub(super) fn failure_in_backoff(
         &self,
         hop: &Hop,
-        secret: Option<&Credential>,
+        secret: Option<&SmartHostCredential>,
         now: Instant,
     ) -> Option<v1::RecipientResult> {
         let all = self.0.lock();
@@ -75,13 +75,13 @@ impl LoginFailures {
     pub(super) fn record_failure(
         &self,
         hop: &Hop,
-        secret: Option<&Credential>,
+        secret: Option<&SmartHostCredential>,
         reason: Reason,
         result: &v1::RecipientResult,
         now: Instant,
     ) {
         let Some(key) = login_key(hop) else { return };
-        metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.label())
+        metrics::counter!("postroad_smart_host_logins_failed_total", "reason" => reason.metric_label())
             .increment(1);
         let mut all = self.0.lock();
         let is_same =
@@ -102,10 +102,10 @@ impl LoginFailures {
         // Back off only after a rejection. Without a Secret or token, no login was attempted.
         let backoff = match (reason, before) {
             (Reason::NoSecret | Reason::NoToken, _) => Duration::ZERO,
-            (Reason::Refused, None) => BACKOFF_MIN,
-            (Reason::Refused, Some(before)) => (before.backoff * 2).min(BACKOFF_MAX),
+            (Reason::Refused, None) => LOGIN_BACKOFF_MIN,
+            (Reason::Refused, Some(before)) => (before.backoff * 2).min(LOGIN_BACKOFF_MAX),
         };
-        if all.len() >= LOGINS_MAX {
+        if all.len() >= TRACKED_LOGINS_MAX {
             all.clear();
         }
         let failure = LoginFailure {
@@ -154,12 +154,19 @@ mod tests {
             mechanism: None,
         };
         let mut hop = Hop::with_defaults("smtp.test".into(), ([127, 0, 0, 1], 587).into());
-        let (failures, result) = (LoginFailures::default(), v1::RecipientResult::default());
-        let secret = Credential::default();
+        let (failures, result) = (
+            LoginFailureTracker::default(),
+            v1::RecipientResult::default(),
+        );
+        let secret = SmartHostCredential::default();
         let fail = |hop: &Hop, reason, now| {
             failures.record_failure(hop, Some(&secret), reason, &result, now)
         };
-        let is_known = |hop: &Hop, now| failures.active_failure(hop, Some(&secret), now).is_some();
+        let is_known = |hop: &Hop, now| {
+            failures
+                .failure_in_backoff(hop, Some(&secret), now)
+                .is_some()
+        };
         let mut now = Instant::now();
         fail(&hop, Reason::Refused, now);
         assert!(!is_known(&hop, now), "no login is wanted there");
@@ -172,11 +179,11 @@ mod tests {
             assert!(!is_known(&hop, now), "{seconds}");
         }
         fail(&hop, Reason::Refused, now);
-        let other = Credential {
+        let other = SmartHostCredential {
             password: "new".into(),
-            ..Credential::default()
+            ..SmartHostCredential::default()
         };
-        assert_eq!(failures.active_failure(&hop, Some(&other), now), None);
+        assert_eq!(failures.failure_in_backoff(&hop, Some(&other), now), None);
         failures.clear_backoff("shop/other", now);
         assert!(is_known(&hop, now));
         failures.clear_backoff("shop/ses", now);

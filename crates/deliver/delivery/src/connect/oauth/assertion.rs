@@ -17,11 +17,11 @@ use sasl::Secret;
 use serde_json::json;
 
 /// How long an assertion is valid. Microsoft recommends 5 to 10 minutes.
-const LIFETIME_SECONDS: u64 = 600;
+const ASSERTION_LIFETIME_SECONDS: u64 = 600;
 
 /// Why a client assertion cannot be created.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum AssertionError {
+pub(crate) enum ClientAssertionError {
     #[error("cannot sign with the Secret's tls.key; use an RSA key of at least 2048 bits")]
     UnusableKey,
     #[error("the Secret's tls.key does not belong to any certificate in its tls.crt")]
@@ -41,28 +41,28 @@ pub(crate) enum AssertionError {
 
 /// Signs an assertion in the format of Microsoft Entra ID:
 /// <https://learn.microsoft.com/entra/identity-platform/certificate-credentials>.
-pub(super) fn sign(
+pub(super) fn sign_client_assertion(
     client: &OAuthClient,
     certificate: Option<&CertificateBody>,
     unix_seconds: u64,
-) -> Result<Secret, AssertionError> {
-    let body = certificate.ok_or(AssertionError::NoCertificate)?;
+) -> Result<Secret, ClientAssertionError> {
+    let body = certificate.ok_or(ClientAssertionError::NoCertificate)?;
     let der = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(body.key.clone()));
     let provider = rustls::crypto::aws_lc_rs::default_provider();
     let key = provider.key_provider.load_private_key(der);
-    let key = key.map_err(|_| AssertionError::UnusableKey)?;
+    let key = key.map_err(|_| ClientAssertionError::UnusableKey)?;
     let signer = key.choose_scheme(&[SignatureScheme::RSA_PSS_SHA256]);
-    let signer = signer.ok_or(AssertionError::UnusableKey)?;
+    let signer = signer.ok_or(ClientAssertionError::UnusableKey)?;
     let public = key
         .public_key()
-        .ok_or(AssertionError::UnusableKey)?
+        .ok_or(ClientAssertionError::UnusableKey)?
         .to_vec();
     let mut chain = body
         .chain
         .iter()
         .filter_map(|der| Certificate::from_der(der));
     let leaf = chain.find(|one| one.public_key == public);
-    let leaf = leaf.ok_or(AssertionError::KeyMismatch)?;
+    let leaf = leaf.ok_or(ClientAssertionError::KeyMismatch)?;
 
     let thumbprint = BASE64_URL_SAFE_NO_PAD.encode(digest(&SHA256, &leaf.der));
     let header = json!({"alg": "PS256", "typ": "JWT", "x5t#S256": thumbprint});
@@ -73,20 +73,20 @@ pub(super) fn sign(
         "jti": uuid::Uuid::new_v4().to_string(),
         "iat": unix_seconds,
         "nbf": unix_seconds,
-        "exp": unix_seconds + LIFETIME_SECONDS,
+        "exp": unix_seconds + ASSERTION_LIFETIME_SECONDS,
     });
     let parts = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
     let signed = parts.join(".");
     let signature = signer.sign(signed.as_bytes());
-    let signature = signature.map_err(|_| AssertionError::UnusableKey)?;
+    let signature = signature.map_err(|_| ClientAssertionError::UnusableKey)?;
     Ok(format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature)).into())
 }
 
 /// Reads the workload's own token. It is not cached, because the kubelet rotates the file.
-pub(super) fn read_federated(file: Option<&Path>) -> Result<Secret, AssertionError> {
-    let bytes = keys::read_limited(file.ok_or(AssertionError::NoTokenFile)?)?;
+pub(super) fn read_federated_token(file: Option<&Path>) -> Result<Secret, ClientAssertionError> {
+    let bytes = keys::read_with_size_limit(file.ok_or(ClientAssertionError::NoTokenFile)?)?;
     match std::str::from_utf8(bytes.trim_ascii()) {
-        Ok("") | Err(_) => Err(AssertionError::InvalidTokenFile),
+        Ok("") | Err(_) => Err(ClientAssertionError::InvalidTokenFile),
         Ok(token) => Ok(token.into()),
     }
 }
@@ -100,7 +100,7 @@ mod tests {
 
     use super::*;
 
-    fn certificate(key: &KeyPair) -> Vec<u8> {
+    fn self_signed_certificate_der(key: &KeyPair) -> Vec<u8> {
         let certificate = CertificateParams::default().self_signed(key).unwrap();
         certificate.der().to_vec()
     }
@@ -118,11 +118,14 @@ mod tests {
                 chain: chain.iter().map(|der| der.to_vec()).collect(),
                 key: key.serialize_der(),
             };
-            sign(&client, Some(&body), 1000)
+            sign_client_assertion(&client, Some(&body), 1000)
         };
         let rsa = KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap();
         let ecdsa = KeyPair::generate().unwrap();
-        let (leaf, other) = (certificate(&rsa), certificate(&ecdsa));
+        let (leaf, other) = (
+            self_signed_certificate_der(&rsa),
+            self_signed_certificate_der(&ecdsa),
+        );
 
         let jwt = sign_with(&rsa, &[&other, &leaf]).unwrap();
         let decode = |part: &str| BASE64_URL_SAFE_NO_PAD.decode(part).unwrap();
@@ -145,8 +148,8 @@ mod tests {
         assert_ne!(part(&sign_with(&rsa, &[&leaf]).unwrap(), 1)["jti"], id);
 
         let mismatch = sign_with(&rsa, &[&other]);
-        assert!(matches!(mismatch, Err(AssertionError::KeyMismatch)));
+        assert!(matches!(mismatch, Err(ClientAssertionError::KeyMismatch)));
         let not_rsa = sign_with(&ecdsa, &[&other]);
-        assert!(matches!(not_rsa, Err(AssertionError::UnusableKey)));
+        assert!(matches!(not_rsa, Err(ClientAssertionError::UnusableKey)));
     }
 }

@@ -3,7 +3,7 @@
 use net::guard::ForbiddenTokenEndpoint;
 use net::http::{ConnectError, DialError, InvalidUrl};
 
-use super::assertion::AssertionError;
+use super::assertion::ClientAssertionError;
 use super::fetch::TOKEN_REQUEST_TIMEOUT;
 
 /// A failure to get a token for an OAuth client.
@@ -14,15 +14,15 @@ pub(crate) enum TokenError {
     #[error("no token from {authority}: {cause}")]
     Request {
         authority: String,
-        cause: RequestError,
+        cause: TokenRequestError,
     },
 }
 
 /// Why a request to a token endpoint failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RequestError {
+pub(crate) enum TokenRequestError {
     #[error(transparent)]
-    Assertion(#[from] AssertionError),
+    Assertion(#[from] ClientAssertionError),
     #[error(transparent)]
     Lookup(#[from] DialError),
     #[error(transparent)]

@@ -6,11 +6,11 @@ use std::time::Duration;
 use hyper::header::{ACCEPT, CONTENT_TYPE};
 use hyper::{Method, StatusCode};
 use net::guard::check_token_endpoint;
-use net::http::{ConnectError, Connection, Options, Url, read_body};
-use net::tls::Advice;
+use net::http::{ConnectError, Connection, ConnectionOptions, Url, read_body};
+use net::tls::TlsErrorAdvice;
 
 use super::TokenFetchContext;
-use super::error::RequestError;
+use super::error::TokenRequestError;
 use super::form::TokenRequest;
 use super::response::{self, TokenResponse};
 
@@ -25,8 +25,8 @@ pub(super) async fn request_token(
     network: TokenFetchContext<'_>,
     url: &Url,
     form: TokenRequest,
-) -> Result<TokenResponse, RequestError> {
-    let addresses = network.dialer.addresses(url).await?;
+) -> Result<TokenResponse, TokenRequestError> {
+    let addresses = network.dialer.resolve_addresses(url).await?;
     // `addresses` is empty if a proxy resolves the host name, so there is nothing to check.
     if !addresses.is_empty() {
         check_token_endpoint(&addresses, network.allow_private)?;
@@ -36,7 +36,7 @@ pub(super) async fn request_token(
         send_token_request(network, url, &addresses, form),
     )
     .await
-    .map_err(|_| RequestError::Timeout)?
+    .map_err(|_| TokenRequestError::Timeout)?
 }
 
 async fn send_token_request(
@@ -44,31 +44,31 @@ async fn send_token_request(
     url: &Url,
     addresses: &[IpAddr],
     form: TokenRequest,
-) -> Result<TokenResponse, RequestError> {
-    let options = Options {
-        tls: &network.tls.trust.for_pool(),
-        advice: Advice::VerifiedHost,
+) -> Result<TokenResponse, TokenRequestError> {
+    let options = ConnectionOptions {
+        tls: &network.tls.trust.clients_for_delivery_pool(),
+        advice: TlsErrorAdvice::VerifiedHost,
         header_bytes_max: None,
     };
     let mut connection = Connection::open(network.dialer, url, addresses, options)
         .await
         .map_err(|error| match error {
-            ConnectError::Http(_) => RequestError::NotHttp,
-            other => RequestError::Connect(other),
+            ConnectError::Http(_) => TokenRequestError::NotHttp,
+            other => TokenRequestError::Connect(other),
         })?;
     let request = url
-        .request(Method::POST)
+        .request_builder(Method::POST)
         .header(CONTENT_TYPE, "application/x-www-form-urlencoded")
         .header(ACCEPT, "application/json")
         .body(form.body)
-        .map_err(|_| RequestError::InvalidRequest)?;
+        .map_err(|_| TokenRequestError::InvalidRequest)?;
     let response = connection.send(request).await;
-    let response = response.map_err(|_| RequestError::NotHttp)?;
+    let response = response.map_err(|_| TokenRequestError::NotHttp)?;
     let status = response.status();
     if status.is_redirection() {
-        return Err(RequestError::Redirect);
+        return Err(TokenRequestError::Redirect);
     }
     let body = read_body(response.into_body(), RESPONSE_BYTES_MAX).await;
-    let body = body.map_err(|_| RequestError::InvalidBody)?;
+    let body = body.map_err(|_| TokenRequestError::InvalidBody)?;
     response::parse_response(status == StatusCode::OK, &body, &form.secrets)
 }

@@ -8,12 +8,12 @@ use resource::{OAuthClient, OAuthCredential};
 use sasl::Secret;
 use zeroize::Zeroizing;
 
-use super::assertion::{self, AssertionError};
-use crate::connect::credentials::Credential;
+use super::assertion::{self, ClientAssertionError};
+use crate::connect::credentials::SmartHostCredential;
 
-const JWT_BEARER: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
+const JWT_BEARER_ASSERTION_TYPE: &str = "urn:ietf:params:oauth:client-assertion-type:jwt-bearer";
 /// The characters that are percent-encoded in `application/x-www-form-urlencoded`.
-const FORM_RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+const FORM_URLENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
     .remove(b'_')
@@ -31,10 +31,10 @@ impl TokenRequest {
     /// `credential`.
     pub(super) fn new(
         client: &OAuthClient,
-        credential: &Credential,
+        credential: &SmartHostCredential,
         rotated: Option<&Secret>,
         federated_token_file: Option<&Path>,
-    ) -> Result<TokenRequest, AssertionError> {
+    ) -> Result<TokenRequest, ClientAssertionError> {
         let client_secret = ("client_secret", credential.client_secret().clone());
         let (grant, assertion_type, secrets) = match client.credential {
             OAuthCredential::ClientSecret => ("client_credentials", "", vec![client_secret]),
@@ -45,18 +45,19 @@ impl TokenRequest {
             }
             OAuthCredential::Certificate => {
                 let now = util::clock::unix_seconds();
-                let jwt = assertion::sign(client, credential.certificate.as_ref(), now)?;
+                let jwt =
+                    assertion::sign_client_assertion(client, credential.certificate.as_ref(), now)?;
                 (
                     "client_credentials",
-                    JWT_BEARER,
+                    JWT_BEARER_ASSERTION_TYPE,
                     vec![("client_assertion", jwt)],
                 )
             }
             OAuthCredential::WorkloadIdentity => {
-                let jwt = assertion::read_federated(federated_token_file)?;
+                let jwt = assertion::read_federated_token(federated_token_file)?;
                 (
                     "client_credentials",
-                    JWT_BEARER,
+                    JWT_BEARER_ASSERTION_TYPE,
                     vec![("client_assertion", jwt)],
                 )
             }
@@ -73,7 +74,7 @@ impl TokenRequest {
             body.push('&');
             body.push_str(name);
             body.push('=');
-            body.extend(utf8_percent_encode(value, FORM_RESERVED));
+            body.extend(utf8_percent_encode(value, FORM_URLENCODE_SET));
         }
         Ok(TokenRequest {
             body: Bytes::from_owner(body),
@@ -86,7 +87,7 @@ impl TokenRequest {
 mod tests {
     use super::*;
 
-    fn client(credential: OAuthCredential, scope: &str) -> OAuthClient {
+    fn sample_oauth_client(credential: OAuthCredential, scope: &str) -> OAuthClient {
         OAuthClient {
             token_url: "https://login.example/token".into(),
             client_id: "a-1".into(),
@@ -97,13 +98,13 @@ mod tests {
 
     #[test]
     fn special_characters_are_encoded() {
-        let client = client(
+        let client = sample_oauth_client(
             OAuthCredential::ClientSecret,
             "https://mail.example/.default",
         );
-        let credential = Credential {
+        let credential = SmartHostCredential {
             password: "p&=+ %~ä".into(),
-            ..Credential::default()
+            ..SmartHostCredential::default()
         };
         let expected = "grant_type=client_credentials&client_id=a-1\
                         &client_secret=p%26%3D%2B%20%25%7E%C3%A4\
@@ -114,10 +115,10 @@ mod tests {
 
     #[test]
     fn a_public_client_sends_no_client_secret() {
-        let client = client(OAuthCredential::RefreshToken, "");
-        let credential = Credential {
+        let client = sample_oauth_client(OAuthCredential::RefreshToken, "");
+        let credential = SmartHostCredential {
             refresh_token: Some("1//r".into()),
-            ..Credential::default()
+            ..SmartHostCredential::default()
         };
         let form = TokenRequest::new(&client, &credential, None, None).unwrap();
         let expected = "grant_type=refresh_token&client_id=a-1&refresh_token=1%2F%2Fr";
@@ -126,7 +127,7 @@ mod tests {
 
     #[test]
     fn an_unusable_federated_token_file_is_explained() {
-        let client = client(OAuthCredential::WorkloadIdentity, "");
+        let client = sample_oauth_client(OAuthCredential::WorkloadIdentity, "");
         let dir = tempfile::tempdir().unwrap();
         let (missing, empty) = (dir.path().join("missing"), dir.path().join("empty"));
         std::fs::write(&empty, "\n").unwrap();
@@ -135,7 +136,7 @@ mod tests {
             (Some(missing.as_path()), "cannot read"),
             (Some(empty.as_path()), "is empty"),
         ] {
-            let form = TokenRequest::new(&client, &Credential::default(), None, file);
+            let form = TokenRequest::new(&client, &SmartHostCredential::default(), None, file);
             let error = form.err().unwrap().to_string();
             assert!(error.contains(expected), "{error}");
         }

@@ -28,23 +28,23 @@ use resource::OAuthClient;
 use sasl::Secret;
 
 use crate::clock::now;
-use crate::connect::credentials::Credential;
+use crate::connect::credentials::SmartHostCredential;
 use crate::connect::tls::NextHopTls;
 use error::TokenError;
 use form::TokenRequest;
 
 /// A token is refreshed this long before it expires, or at half its lifetime if that is shorter, so
 /// that running sessions can finish.
-const REFRESH_MARGIN: Duration = Duration::from_secs(60);
+const TOKEN_REFRESH_MARGIN: Duration = Duration::from_secs(60);
 /// Backoff per client after a failed token request.
-const FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+const TOKEN_REQUEST_BACKOFF: Duration = Duration::from_secs(15);
 /// Maximum clients with cached tokens. Beyond this the cache is cleared, which costs one request
 /// each.
-const CLIENTS_MAX: usize = 10_000;
+const CACHED_CLIENTS_MAX: usize = 10_000;
 
 /// An access token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Token {
+pub(crate) struct AccessToken {
     pub(crate) text: Secret,
     /// When the token expires.
     pub(crate) ends: Instant,
@@ -69,24 +69,24 @@ pub(crate) struct TokenFetchContext<'n> {
 /// A cache of access tokens by OAuth client.
 #[derive(Debug, Default)]
 pub(crate) struct TokenCache {
-    clients: Mutex<HashMap<ClientKey, Arc<TokenSlot>>>,
+    clients: Mutex<HashMap<TokenCacheKey, Arc<TokenCacheEntry>>>,
 }
 
 /// Cache key: the OAuth client and the name of its Secret.
-type ClientKey = (Arc<OAuthClient>, String);
+type TokenCacheKey = (Arc<OAuthClient>, String);
 
 /// One client's cache entry. The lock holder fetches while other callers wait for the result.
-type TokenSlot = tokio::sync::Mutex<CachedToken>;
+type TokenCacheEntry = tokio::sync::Mutex<CachedToken>;
 
 /// The result of a client's last token request.
 #[derive(Debug, Default)]
 struct CachedToken {
     /// The credential used for the last token request.
-    secret: Credential,
+    secret: SmartHostCredential,
     /// The newest refresh token that the endpoint issued to replace the configured one. Kept in
     /// memory only.
     rotated_refresh_token: Option<Secret>,
-    token: Option<Token>,
+    token: Option<AccessToken>,
     /// The end of the backoff and the error, after a failed request.
     failure: Option<(Instant, Arc<TokenError>)>,
 }
@@ -99,10 +99,10 @@ impl TokenCache {
         &self,
         client: &Arc<OAuthClient>,
         credential: &str,
-        secret: &Credential,
+        secret: &SmartHostCredential,
         network: TokenFetchContext<'_>,
-    ) -> Result<Token, Arc<TokenError>> {
-        let slot = self.slot(client, credential);
+    ) -> Result<AccessToken, Arc<TokenError>> {
+        let slot = self.entry_for_client(client, credential);
         let mut last = slot.lock().await;
         if last.secret != *secret {
             // Changing another key of the Secret must not bring back an expired refresh token.
@@ -123,9 +123,9 @@ impl TokenCache {
         if let Some((_, reason)) = refused {
             return unexpired_token.ok_or_else(|| reason.clone());
         }
-        match fetch(client, secret, &mut last.rotated_refresh_token, network).await {
+        match fetch_access_token(client, secret, &mut last.rotated_refresh_token, network).await {
             Ok(token) => {
-                let kept = Token {
+                let kept = AccessToken {
                     is_new: false,
                     ..token.clone()
                 };
@@ -134,23 +134,32 @@ impl TokenCache {
             }
             Err(reason) => {
                 let reason = Arc::new(reason);
-                last.failure = Some((now() + FAILURE_BACKOFF, reason.clone()));
+                last.failure = Some((now() + TOKEN_REQUEST_BACKOFF, reason.clone()));
                 unexpired_token.ok_or(reason)
             }
         }
     }
 
     /// Discards a token that the smart host rejected.
-    pub(crate) async fn forget(&self, client: &Arc<OAuthClient>, credential: &str, token: &Secret) {
-        let slot = self.slot(client, credential);
+    pub(crate) async fn invalidate_token(
+        &self,
+        client: &Arc<OAuthClient>,
+        credential: &str,
+        token: &Secret,
+    ) {
+        let slot = self.entry_for_client(client, credential);
         let mut last = slot.lock().await;
         last.token.take_if(|last| last.text == *token);
     }
 
-    fn slot(&self, client: &Arc<OAuthClient>, credential: &str) -> Arc<TokenSlot> {
+    fn entry_for_client(
+        &self,
+        client: &Arc<OAuthClient>,
+        credential: &str,
+    ) -> Arc<TokenCacheEntry> {
         let mut clients = self.clients.lock();
         let key = (client.clone(), credential.to_owned());
-        if clients.len() >= CLIENTS_MAX && !clients.contains_key(&key) {
+        if clients.len() >= CACHED_CLIENTS_MAX && !clients.contains_key(&key) {
             clients.clear();
         }
         clients.entry(key).or_default().clone()
@@ -158,12 +167,12 @@ impl TokenCache {
 }
 
 /// Requests a token, and updates `rotated` if a new refresh token comes with it.
-async fn fetch(
+async fn fetch_access_token(
     client: &OAuthClient,
-    secret: &Credential,
+    secret: &SmartHostCredential,
     rotated: &mut Option<Secret>,
     network: TokenFetchContext<'_>,
-) -> Result<Token, TokenError> {
+) -> Result<AccessToken, TokenError> {
     let requested_at = now();
     let url = Url::parse(&client.token_url)?;
     let failed = |cause| TokenError::Request {
@@ -183,8 +192,8 @@ async fn fetch(
     if granted.refresh_token.is_some() {
         *rotated = granted.refresh_token;
     }
-    let early = REFRESH_MARGIN.min(granted.lifetime / 2);
-    Ok(Token {
+    let early = TOKEN_REFRESH_MARGIN.min(granted.lifetime / 2);
+    Ok(AccessToken {
         text: granted.token,
         ends: requested_at + granted.lifetime,
         renew: requested_at + granted.lifetime - early,

@@ -5,12 +5,12 @@ use std::time::Duration;
 use sasl::Secret;
 use serde_json::Value;
 
-use super::error::RequestError;
+use super::error::TokenRequestError;
 
 /// Token lifetime if the response has none. Matches what providers typically grant.
-const LIFETIME_DEFAULT: Duration = Duration::from_secs(3600);
+const TOKEN_LIFETIME_DEFAULT: Duration = Duration::from_secs(3600);
 /// Upper bound on a token's lifetime, regardless of the response.
-const LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
+const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 /// Maximum token size, so that it fits in a SASL line with the username after encoding (RFC 4954
 /// section 4: 12,288 bytes).
 const TOKEN_BYTES_MAX: usize = 8 * 1024;
@@ -39,46 +39,46 @@ pub(super) fn parse_response(
     is_success: bool,
     body: &[u8],
     secrets: &[Secret],
-) -> Result<TokenResponse, RequestError> {
+) -> Result<TokenResponse, TokenRequestError> {
     let response: Value = serde_json::from_slice(body).unwrap_or_default();
     let field = |name: &str| response.get(name).and_then(Value::as_str);
-    let text = |name: &str, bytes| sanitize(field(name), bytes, secrets);
+    let text = |name: &str, bytes| sanitize_error_text(field(name), bytes, secrets);
     let error = text("error", ERROR_BYTES_MAX);
     if !is_success || !error.is_empty() {
         let description = text("error_description", DESCRIPTION_BYTES_MAX);
         return Err(match (error.as_str(), description.as_str()) {
-            ("", "") => RequestError::DeniedWithoutReason,
-            (one, "") | ("", one) => RequestError::Denied(one.to_owned()),
-            (error, description) => RequestError::Denied(format!("{error}: {description}")),
+            ("", "") => TokenRequestError::DeniedWithoutReason,
+            (one, "") | ("", one) => TokenRequestError::Denied(one.to_owned()),
+            (error, description) => TokenRequestError::Denied(format!("{error}: {description}")),
         });
     }
     let token = field("access_token");
-    let token = token.filter(|token| is_token(token));
-    let token = token.ok_or(RequestError::UnusableToken)?;
+    let token = token.filter(|token| is_valid_access_token(token));
+    let token = token.ok_or(TokenRequestError::UnusableToken)?;
     // Some providers send the number as a string.
     let seconds = match response.get("expires_in") {
         Some(Value::String(text)) => text.parse().ok(),
         Some(number) => number.as_u64(),
         None => None,
     };
-    let lifetime = seconds.map_or(LIFETIME_DEFAULT, Duration::from_secs);
+    let lifetime = seconds.map_or(TOKEN_LIFETIME_DEFAULT, Duration::from_secs);
     let refresh_token = field("refresh_token").filter(|token| !token.is_empty());
     Ok(TokenResponse {
         refresh_token: refresh_token.map(Secret::from),
         token: token.into(),
-        lifetime: lifetime.min(LIFETIME_MAX),
+        lifetime: lifetime.min(TOKEN_LIFETIME_MAX),
     })
 }
 
 /// Checks a token against RFC 6749 appendix A.12, excluding space, so that it cannot terminate a
 /// SASL field.
-fn is_token(text: &str) -> bool {
+fn is_valid_access_token(text: &str) -> bool {
     (1..=TOKEN_BYTES_MAX).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// Returns `text` on one line, truncated and with `secrets` redacted. It is logged and may appear
 /// in a bounce.
-fn sanitize(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
+fn sanitize_error_text(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
     let mut text = text.unwrap_or_default().to_owned();
     for secret in secrets.iter().map(Secret::expose) {
         if secret.len() >= SECRET_BYTES_MIN {
@@ -96,7 +96,7 @@ fn sanitize(text: Option<&str>, bytes: usize, secrets: &[Secret]) -> String {
 mod tests {
     use super::*;
 
-    fn parse_token(body: &str) -> Option<(String, u64)> {
+    fn parse_token_and_lifetime(body: &str) -> Option<(String, u64)> {
         let granted = parse_response(true, body.as_bytes(), &[]).ok()?;
         let token = granted.token.expose().to_owned();
         Some((token, granted.lifetime.as_secs()))
@@ -115,7 +115,7 @@ mod tests {
                 r#"{{"token_type":"Bearer","access_token":"eyJ0.x-_~+/="{expires_field}}}"#
             );
             assert_eq!(
-                parse_token(&body),
+                parse_token_and_lifetime(&body),
                 Some(("eyJ0.x-_~+/=".into(), seconds)),
                 "{expires_field}"
             );
@@ -129,7 +129,7 @@ mod tests {
             r#"{"access_token":7}"#,
             r#"{"access_token":"a","error":"x"}"#,
         ] {
-            assert_eq!(parse_token(body), None, "{body}");
+            assert_eq!(parse_token_and_lifetime(body), None, "{body}");
         }
     }
 

@@ -73,7 +73,7 @@ impl ClientCertificate {
     }
 
     /// Returns a copy of `base` that presents this certificate.
-    pub(super) fn config(&self, base: &ClientConfig) -> Arc<ClientConfig> {
+    pub(super) fn to_client_config(&self, base: &ClientConfig) -> Arc<ClientConfig> {
         let mut config = base.clone();
         config.client_auth_cert_resolver = self.resolver.clone();
         config.resumption = Resumption::disabled();

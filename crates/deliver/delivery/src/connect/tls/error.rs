@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use net::tls::{HandshakeError, MissingCa};
+use net::tls::{HandshakeError, MissingCaBundle};
 
 use super::HANDSHAKE_TIMEOUT;
 
@@ -11,7 +11,7 @@ use super::HANDSHAKE_TIMEOUT;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum TlsError {
     #[error(transparent)]
-    MissingCa(#[from] MissingCa),
+    MissingCa(#[from] MissingCaBundle),
     #[error("no TLS with {host} [{address}]: {cause}")]
     Handshake {
         host: String,

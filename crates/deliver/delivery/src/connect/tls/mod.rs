@@ -16,12 +16,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use net::tls::{Advice, HandshakeError};
+use net::tls::{HandshakeError, TlsErrorAdvice};
 use parking_lot::Mutex;
 use resource::TlsPolicy;
 use resource::seal::CertificateBody;
 use rustls_pki_types::ServerName;
-use smtp::client::Tls;
+use smtp::client::StartTlsPolicy;
 use tls_policy::TlsRequirement;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -37,7 +37,7 @@ mod trust;
 pub(crate) use client_certificate::{ClientCertificate, ClientCertificateError};
 use error::HandshakeFailure;
 pub(crate) use error::TlsError;
-pub(crate) use trust::{TrustChange, TrustStore};
+pub(crate) use trust::{TrustConfigChange, TrustStore};
 
 /// Handshake timeout. Generous for the two round trips required.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,7 +57,7 @@ pub(crate) struct NextHopTls {
 }
 
 /// A TLS stream and its description for results and logs.
-pub(crate) type TlsConnection = (Box<TlsStream<TcpStream>>, String);
+pub(crate) type TlsStreamWithDescription = (Box<TlsStream<TcpStream>>, String);
 
 impl NextHopTls {
     pub(crate) fn new(trust: TrustStore) -> NextHopTls {
@@ -68,7 +68,7 @@ impl NextHopTls {
     }
 
     /// Loads the client certificate for a host that authenticates this relay by certificate.
-    pub(crate) fn client_certificate(
+    pub(crate) fn load_client_certificate(
         &self,
         certificate: &CertificateBody,
     ) -> Result<ClientCertificate, ClientCertificateError> {
@@ -81,14 +81,17 @@ impl NextHopTls {
         hop: &Hop,
         client_certificate: Option<&ClientCertificate>,
         socket: TcpStream,
-    ) -> Result<TlsConnection, TlsError> {
-        let checked = trust::checks_certificate(hop);
-        let clients = self.trust.for_hop(hop)?;
+    ) -> Result<TlsStreamWithDescription, TlsError> {
+        let checked = trust::must_verify_certificate(hop);
+        let clients = self.trust.clients_for_hop(hop)?;
         let (config, host) = match (&hop.tls_requirement, client_certificate) {
-            (TlsRequirement::Dane(dane), _) => (clients.dane(dane.clone()), dane.base()),
-            (_, Some(client_certificate)) => {
-                (client_certificate.config(&clients.verified), &*hop.host)
+            (TlsRequirement::Dane(dane), _) => {
+                (clients.dane_config(dane.clone()), dane.base_domain())
             }
+            (_, Some(client_certificate)) => (
+                client_certificate.to_client_config(&clients.verified),
+                &*hop.host,
+            ),
             (_, None) if checked => (clients.verified, &*hop.host),
             (_, None) => (clients.unverified, &*hop.host),
         };
@@ -115,8 +118,10 @@ impl NextHopTls {
         let handshake_result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_result).await;
         let stream = handshake_result
             .map_err(|_| failed(HandshakeFailure::Timeout))?
-            .map_err(|error| failed(self.record_failure(hop, client_certificate, error)))?;
-        let mut description = session_info(stream.get_ref().1, checked);
+            .map_err(|error| {
+                failed(self.record_handshake_failure(hop, client_certificate, error))
+            })?;
+        let mut description = describe_tls_session(stream.get_ref().1, checked);
         match client_certificate.map(ClientCertificate::was_presented) {
             Some(true) => description.push_str(", own certificate shown"),
             Some(false) => description.push_str(", own certificate not asked for"),
@@ -135,7 +140,7 @@ impl NextHopTls {
     }
 
     /// Classifies a failed handshake, and counts or logs it if an administrator must act.
-    fn record_failure(
+    fn record_handshake_failure(
         &self,
         hop: &Hop,
         client_certificate: Option<&ClientCertificate>,
@@ -145,15 +150,15 @@ impl NextHopTls {
             HandshakeFailure::ClientCertificateRejected(error)
         } else {
             let advice = if hop.tls_requirement.requires_tls() {
-                Advice::Omit
+                TlsErrorAdvice::Omit
             } else if hop.login.is_some() {
-                Advice::VerifiedHost
+                TlsErrorAdvice::VerifiedHost
             } else {
-                Advice::DeclaredHost
+                TlsErrorAdvice::DeclaredHost
             };
             let error = HandshakeError::new(error, advice);
-            if error.is_unsupported() {
-                count_unsupported(&hop.host);
+            if error.is_version_or_cipher_mismatch() {
+                count_incompatible_tls_host(&hop.host);
             }
             HandshakeFailure::Tls(error)
         };
@@ -181,7 +186,10 @@ impl NextHopTls {
             return Some("host not listed");
         }
         let chain = connection.peer_certificates().unwrap_or_default();
-        let is_known = self.trust.for_pool().trusts(chain, name);
+        let is_known = self
+            .trust
+            .clients_for_delivery_pool()
+            .trusts_chain(chain, name);
         (!is_known).then_some("certificate not valid")
     }
 
@@ -217,9 +225,9 @@ impl NextHopTls {
 }
 
 /// Counts a host that supports only incompatible TLS versions or ciphers.
-fn count_unsupported(host: &str) {
-    static LABELS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut labels = LABELS.lock();
+fn count_incompatible_tls_host(host: &str) {
+    static METRIC_HOST_LABELS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut labels = METRIC_HOST_LABELS.lock();
     let has_label = labels.contains(host) || labels.len() < HOST_LABELS_MAX;
     let host = if has_label { host } else { "(others)" }.to_owned();
     labels.insert(host.clone());
@@ -227,11 +235,13 @@ fn count_unsupported(host: &str) {
 }
 
 /// Returns the STARTTLS mode for a host.
-pub(crate) fn starttls(hop: &Hop) -> Tls {
+pub(crate) fn starttls_mode(hop: &Hop) -> StartTlsPolicy {
     match hop.tls {
-        TlsPolicy::Off => Tls::Off,
-        TlsPolicy::Opportunistic => Tls::Opportunistic,
-        TlsPolicy::Encrypted | TlsPolicy::Required | TlsPolicy::Implicit => Tls::Required,
+        TlsPolicy::Off => StartTlsPolicy::Off,
+        TlsPolicy::Opportunistic => StartTlsPolicy::Opportunistic,
+        TlsPolicy::Encrypted | TlsPolicy::Required | TlsPolicy::Implicit => {
+            StartTlsPolicy::Required
+        }
     }
 }
 
@@ -244,7 +254,7 @@ pub(crate) fn mentions_tls(text: &str) -> bool {
 }
 
 /// Describes a TLS session, such as `TLSv1.3 TLS_AES_256_GCM_SHA384, certificate not checked`.
-fn session_info(connection: &rustls::ClientConnection, checked: bool) -> String {
+fn describe_tls_session(connection: &rustls::ClientConnection, checked: bool) -> String {
     let version = match connection.protocol_version() {
         Some(rustls::ProtocolVersion::TLSv1_2) => "TLSv1.2",
         Some(rustls::ProtocolVersion::TLSv1_3) => "TLSv1.3",

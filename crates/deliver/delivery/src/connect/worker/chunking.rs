@@ -1,18 +1,18 @@
 //! Falls back to DATA for hosts that advertise CHUNKING (RFC 3030) but fail at BDAT.
 
-use smtp::client::{Outcome, Stage};
+use smtp::client::{Stage, TransactionOutcome};
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::clock::now;
 use crate::connect::connection::Connection;
 
-impl Worker {
+impl ConnectionWorker {
     /// Records whether BDAT failed in a transaction. Returns `true` if the host rejected the
     /// command rather than the message, so that it may be resent with DATA immediately.
     pub(super) fn should_retry_with_data(
         &self,
         connection: &Connection,
-        outcome: &Outcome,
+        outcome: &TransactionOutcome,
     ) -> bool {
         let mut all = outcome.recipients.iter();
         let sent = all.find(|one| (Stage::Data..=Stage::FinalDot).contains(&one.stage));
@@ -27,9 +27,9 @@ impl Worker {
         // ambiguous outcome.
         if is_refused || code.is_none() {
             let hop = &connection.hop;
-            self.parts
+            self.context
                 .host_capabilities
-                .note_failed_chunking(hop.address, now());
+                .record_bdat_failure(hop.address, now());
             metrics::counter!("postroad_delivery_chunking_failed_total").increment(1);
             tracing::info!(host = hop.host, address = %hop.address, code, "BDAT failed with a next hop; new connections to it use DATA");
         }

@@ -3,24 +3,24 @@
 
 use proto::v1;
 
-use super::{LOST_CONNECTIONS_MAX, Worker, quit};
+use super::{ConnectionWorker, LOST_CONNECTIONS_MAX, quit_and_wait_for_close};
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::connect::connection::Connection;
 use crate::route::{Hop, Route};
 
-/// Maximum MX hosts that may defer a message in one attempt, as in Postfix. A third would also
-/// defer it, and count the attempt.
+/// Maximum number of MX hosts that may defer a message in one delivery attempt, as in Postfix. A
+/// further host would most likely defer it too, and count one more attempt against this relay.
 const DEFERRING_HOSTS_MAX: usize = 2;
-/// After this many attempts, all hosts are tried, because the preferred ones may be permanently
-/// broken.
+/// Number of delivery attempts after which all MX hosts are tried, because the preferred ones may
+/// be permanently broken.
 const ATTEMPTS_BEFORE_ALL_HOSTS: u32 = 2;
 
-impl Worker {
+impl ConnectionWorker {
     /// Sends an item in as many consecutive transactions as the host needs (RFC 5321 section
     /// 4.5.3.1.10). Returns `None` if the connection is still usable. Otherwise returns whether the
     /// connection had been used for an earlier transaction.
-    pub(super) async fn attempt(
+    pub(super) async fn send_item_on_connection(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
@@ -35,7 +35,10 @@ impl Worker {
                     // The host closed the connection after a rejection. Send to the remaining
                     // recipients on a new connection.
                     work.lost_connections += 1;
-                    self.parts.outcomes.leased().requeue(work.item);
+                    self.context
+                        .outcomes
+                        .leased()
+                        .mark_waiting_for_connection(work.item);
                     (self.reconnect_item, self.retry_same_host) = (Some((work, results)), true);
                 }
                 break;
@@ -57,11 +60,12 @@ impl Worker {
         route: &Route,
         at: usize,
     ) {
-        let hops = &route.build_route;
+        let hops = &route.hops;
         let mut tried: Vec<&Hop> = hops.get(at).into_iter().collect();
         // Whether some host that was tried gave no verdict on the message.
         let mut in_doubt = false;
-        let mut deferring = usize::from(attempt::host_deferred(&results) && self.message_judged);
+        let mut deferring =
+            usize::from(attempt::any_deferred_by_host_reply(&results) && self.message_judged);
         for hop in hops.get(at + 1..).unwrap_or_default() {
             if tried.iter().any(|host| self.reply_applies_to(host, hop)) {
                 continue;
@@ -71,7 +75,7 @@ impl Worker {
             let is_another_host = !tried.iter().any(|host| host.is_same_host(hop));
             let enough_deferrals =
                 limits_hosts && is_another_host && deferring >= DEFERRING_HOSTS_MAX;
-            if self.parts.lifecycle.draining.is_cancelled()
+            if self.context.lifecycle.draining.is_cancelled()
                 || enough_deferrals
                 || !self.next_hop.may_dial(true, now())
             {
@@ -81,18 +85,20 @@ impl Worker {
             if work.handout.recipients.is_empty() {
                 break;
             }
-            let mut stores = &*self.parts.outcomes;
+            let mut stores = &*self.context.outcomes;
             let begun = lease::outcomes::begin_next_host(&mut stores, work.item, now());
             if let Err(stop) = begun {
-                return self.parts.outcomes.abandon(work.item, stop);
+                return self.context.outcomes.abandon_attempt(work.item, stop);
             }
             self.wait_after_close().await;
             let Ok(mut connection) = self.dial(hop).await else {
                 continue;
             };
-            let connection_ended = self.attempt(&mut connection, work, false).await;
+            let connection_ended = self
+                .send_item_on_connection(&mut connection, work, false)
+                .await;
             if connection_ended.is_none() {
-                quit(connection).await;
+                quit_and_wait_for_close(connection).await;
             }
             let (again, host_results) =
                 match (self.next_host_item.take(), self.reconnect_item.take()) {
@@ -102,7 +108,7 @@ impl Worker {
                     }
                     // The connection was lost, so keep the previous host's results.
                     (None, Some((again, host_results))) => {
-                        if attempt::host_deferred(&host_results) {
+                        if attempt::any_deferred_by_host_reply(&host_results) {
                             tried.push(hop);
                             in_doubt = true;
                         }
@@ -111,9 +117,12 @@ impl Worker {
                     (None, None) => return,
                 };
             deferring += usize::from(
-                host_results.as_deref().is_some_and(attempt::host_deferred) && self.message_judged,
+                host_results
+                    .as_deref()
+                    .is_some_and(attempt::any_deferred_by_host_reply)
+                    && self.message_judged,
             );
-            (work, results) = (again, attempt::merge(results, host_results));
+            (work, results) = (again, attempt::merge_host_results(results, host_results));
         }
         // Hosts before `at` were unreachable, and others may not have fit in the route.
         let was_tried = |hop: &Hop| tried.iter().any(|host| host.is_same_host(hop));
@@ -142,10 +151,10 @@ impl Worker {
             return at;
         }
         let was_deferred = |(_, results): &(DeliveryItem, Vec<v1::RecipientResult>)| {
-            attempt::host_deferred(results)
+            attempt::any_deferred_by_host_reply(results)
         };
         if self.reconnect_item.as_ref().is_some_and(was_deferred) {
-            next_host(hops, at)
+            index_of_next_host(hops, at)
         } else {
             at + 1
         }
@@ -161,13 +170,13 @@ pub(super) fn next_hop_after_failure(
     failure: &v1::RecipientResult,
 ) -> usize {
     match failure.code / 100 {
-        4 => next_host(hops, at),
-        _ if hops[at].login.is_some() && !failure.never_reached => next_host(hops, at),
+        4 => index_of_next_host(hops, at),
+        _ if hops[at].login.is_some() && !failure.never_reached => index_of_next_host(hops, at),
         _ => at + 1,
     }
 }
 
-fn next_host(hops: &[Hop], at: usize) -> usize {
+fn index_of_next_host(hops: &[Hop], at: usize) -> usize {
     let is_next = |next: &usize| !hops[*next].is_same_host(&hops[at]);
     (at + 1..hops.len()).find(is_next).unwrap_or(hops.len())
 }

@@ -3,47 +3,60 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use message::RelayMark;
+use message::LoopDetectionMarker;
 use message::code::report::TLS_FAILED;
 use proto::v1;
 use resource::TlsPolicy;
-use smtp::client::{Config, FailureScope, NextHop, Question, Stage, Timeouts, Tls};
+use smtp::client::{Config, FailureScope, NextHopKind, Question, Stage, StartTlsPolicy, Timeouts};
 use tls_policy::TlsRequirement;
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::attempt::{self, AttemptInfo};
 use crate::clock::now;
-use crate::connect::connection::{Connection, Event, OpenError, millis};
-use crate::connect::login::Login;
+use crate::connect::connection::{
+    Connection, OpenConnectionError, SmtpSessionEvent, saturating_millis,
+};
+use crate::connect::login::ResolvedLogin;
 use crate::connect::tls;
 use crate::route::Hop;
 use crate::route::guard;
 use crate::route::tls_requirements;
 
-impl Worker {
+impl ConnectionWorker {
     /// Connects and runs the session until a transaction can start.
     ///
     /// If opportunistic TLS fails, reconnects in plaintext, since it offers no protection against
     /// an attacker anyway. That connection serves only the mail waiting now; the next one tries TLS
     /// again.
     pub(super) async fn dial(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
-        let catalog = self.parts.live_config.catalog.borrow().clone();
-        let test_domain = self.parts.live_config.config.test_domain;
-        if let Err(refused) = guard::check_address(&catalog.unwrap_or_default(), hop, test_domain) {
+        let catalog = self.context.live_config.catalog.borrow().clone();
+        let test_domain = self.context.live_config.config.test_domain;
+        if let Err(refused) =
+            guard::check_hop_address_allowed(&catalog.unwrap_or_default(), hop, test_domain)
+        {
             // RFC 3463 X.4.4: unable to route.
-            let result = AttemptInfo::for_hop(hop, 0, 0).deferred("4.4.4", &refused.to_string());
+            let result = AttemptInfo::for_hop(hop, 0, 0)
+                .local_deferral_result("4.4.4", &refused.to_string());
             return Err(Box::new(v1::RecipientResult {
                 never_reached: true,
                 ..result
             }));
         }
-        if let Some(quota_deferral) = self.quota_exhausted(hop) {
+        if let Some(quota_deferral) = self.deferral_if_quota_exhausted(hop) {
             return Err(Box::new(quota_deferral));
         }
-        let ca_bundles = self.parts.tls.trust.bundles(hop).map_err(|missing| {
-            // RFC 3463 X.3.5: system incorrectly configured.
-            Box::new(AttemptInfo::for_hop(hop, 0, 0).deferred("4.3.5", &missing.to_string()))
-        })?;
+        let ca_bundles = self
+            .context
+            .tls
+            .trust
+            .ca_bundles_for_hop(hop)
+            .map_err(|missing| {
+                // RFC 3463 X.3.5: system incorrectly configured.
+                Box::new(
+                    AttemptInfo::for_hop(hop, 0, 0)
+                        .local_deferral_result("4.3.5", &missing.to_string()),
+                )
+            })?;
         let mut connection = match &hop.login {
             Some(login) => self.dial_and_log_in(hop, login).await?,
             None => self.dial_without_login(hop).await?,
@@ -54,35 +67,35 @@ impl Worker {
 
     /// Returns whether the CA bundles for the connection's host have changed since the connection
     /// was opened.
-    pub(super) fn trust_changed(&self, connection: &Connection) -> bool {
-        let current = self.parts.tls.trust.bundles(&connection.hop);
+    pub(super) fn ca_bundles_changed(&self, connection: &Connection) -> bool {
+        let current = self.context.tls.trust.ca_bundles_for_hop(&connection.hop);
         current.as_ref() != Ok(&connection.ca_bundles)
     }
 
     async fn dial_without_login(&self, hop: &Hop) -> Result<Connection, Box<v1::RecipientResult>> {
-        let starttls = tls::starttls(hop);
+        let starttls = tls::starttls_mode(hop);
         let dialed = match self.dial_once(hop, starttls, "", None).await {
-            Err(SessionError::Tls(_, text)) if starttls == Tls::Opportunistic => {
-                self.parts.tls.record_plaintext_fallback(hop, &text);
-                self.dial_once(hop, Tls::Off, &text, None).await
+            Err(SessionSetupError::Tls(_, text)) if starttls == StartTlsPolicy::Opportunistic => {
+                self.context.tls.record_plaintext_fallback(hop, &text);
+                self.dial_once(hop, StartTlsPolicy::Off, &text, None).await
             }
             outcome => outcome,
         };
         let mut connection =
             dialed.map_err(|error| error.apply_tls_policy(&hop.tls_requirement))?;
-        self.note_tls(&mut connection);
+        self.record_tls_or_downgrade(&mut connection);
         Ok(connection)
     }
 
     /// Remembers that a host supports TLS, or flags an unexpected plaintext connection.
-    fn note_tls(&self, connection: &mut Connection) {
-        let (hop, capabilities) = (&connection.hop, &self.parts.host_capabilities);
+    fn record_tls_or_downgrade(&self, connection: &mut Connection) {
+        let (hop, capabilities) = (&connection.hop, &self.context.host_capabilities);
         if !connection.tls.is_empty() {
-            return capabilities.note_tls(hop.address);
+            return capabilities.record_tls_support(hop.address);
         }
         let is_withdrawn = hop.tls == TlsPolicy::Opportunistic && !connection.extensions().starttls;
-        if is_withdrawn && capabilities.had_tls(hop.address) {
-            self.parts.tls.record_downgrade(hop);
+        if is_withdrawn && capabilities.supported_tls_before(hop.address) {
+            self.context.tls.record_downgrade(hop);
             connection.plaintext_reason = "the host offered STARTTLS before and no longer does";
         }
         if let TlsRequirement::Testing { .. } = hop.tls_requirement {
@@ -96,73 +109,84 @@ impl Worker {
     pub(super) async fn dial_once(
         &self,
         hop: &Hop,
-        starttls: Tls,
+        starttls: StartTlsPolicy,
         tls_failure: &str,
-        login: Option<&Login>,
-    ) -> Result<Connection, SessionError> {
+        login: Option<&ResolvedLogin>,
+    ) -> Result<Connection, SessionSetupError> {
         let start = now();
-        let config = Arc::new(self.client_config(hop, starttls, login));
+        let config = Arc::new(self.smtp_client_config(hop, starttls, login));
         let connect_timeout = self.settings.connect_timeout;
-        let tls = &self.parts.tls;
-        let reached = || AttemptInfo::for_hop(hop, 0, millis(now() - start));
+        let tls = &self.context.tls;
+        let reached = || AttemptInfo::for_hop(hop, 0, saturating_millis(now() - start));
         let failed = |text: String| {
             tracing::debug!(hop = %hop.address, text, "no TLS");
-            let result = reached().deferred(&TLS_FAILED.to_string(), &text);
-            SessionError::Tls(Box::new(result), text)
+            let result = reached().local_deferral_result(&TLS_FAILED.to_string(), &text);
+            SessionSetupError::Tls(Box::new(result), text)
         };
         let opened = Connection::open(hop.clone(), config, connect_timeout, login, tls).await;
         let mut connection = match opened {
             Ok(connection) => connection,
-            Err(OpenError::Tls(text)) => return Err(failed(text)),
-            Err(OpenError::Unreachable(text)) => return Err(unreachable_error(hop, start, &text)),
+            Err(OpenConnectionError::Tls(text)) => return Err(failed(text)),
+            Err(OpenConnectionError::Unreachable(text)) => {
+                return Err(unreachable_error(hop, start, &text));
+            }
         };
         tls_failure.clone_into(&mut connection.tls_failure);
         metrics::counter!("postroad_connections_total").increment(1);
         loop {
             match connection.next(std::future::pending()).await {
-                Event::Ask(Question::Next) => return Ok(connection),
-                Event::StartTls => {
+                SmtpSessionEvent::Ask(Question::Next) => return Ok(connection),
+                SmtpSessionEvent::StartTls => {
                     connection = connection
                         .start_tls(tls)
                         .await
                         .map_err(|error| failed(error.to_string()))?
                 }
-                Event::Broken(failure) => {
+                SmtpSessionEvent::Broken(failure) => {
                     tracing::debug!(hop = %hop.address, text = failure.text, stage = ?failure.stage, "no SMTP session");
-                    if let Some(banner) = connection.unexpected_line() {
+                    if let Some(banner) = connection.first_non_smtp_line() {
                         tracing::info!(hop = %hop.address, banner, "the next hop does not speak SMTP");
                     }
                     connection.flush().await;
-                    let mut result =
-                        Box::new(connection.attempt_info(start).session_failure(&failure));
+                    let mut result = Box::new(
+                        connection
+                            .attempt_info(start)
+                            .session_failure_result(&failure),
+                    );
                     if connection.is_client_certificate_rejection(&failure) {
                         result.text = format!(
                             "the host ended the session when it had seen this relay's certificate: {}",
                             result.text
                         );
-                        return Err(SessionError::Login(result));
+                        return Err(SessionSetupError::Login(result));
                     }
                     if failure.stage == Stage::Auth && failure.scope == FailureScope::Setup {
-                        return Err(SessionError::Login(result));
+                        return Err(SessionSetupError::Login(result));
                     }
                     self.record_session_failure(&failure, hop);
                     return Err(if connection.is_tls_failure(&failure) {
-                        SessionError::Tls(result, failure.text)
+                        SessionSetupError::Tls(result, failure.text)
                     } else {
-                        SessionError::Other(result)
+                        SessionSetupError::Other(result)
                     });
                 }
-                Event::Closed => {
+                SmtpSessionEvent::Closed => {
                     let at = connection.attempt_info(start);
-                    let result = at.deferred("4.4.2", "the session ended at its start");
-                    return Err(SessionError::Other(Box::new(result)));
+                    let result =
+                        at.local_deferral_result("4.4.2", "the session ended at its start");
+                    return Err(SessionSetupError::Other(Box::new(result)));
                 }
                 _ => {}
             }
         }
     }
 
-    fn client_config(&self, hop: &Hop, tls: Tls, login: Option<&Login>) -> Config {
+    fn smtp_client_config(
+        &self,
+        hop: &Hop,
+        tls: StartTlsPolicy,
+        login: Option<&ResolvedLogin>,
+    ) -> Config {
         let reply = self.settings.reply_timeout;
         let timeouts = Timeouts {
             greeting: reply,
@@ -175,78 +199,77 @@ impl Worker {
             ..Timeouts::default()
         };
         let next_hop = if self.next_hop.route.is_by_mx() {
-            NextHop::Mx
+            NextHopKind::Mx
         } else {
-            NextHop::Declared
+            NextHopKind::Declared
         };
         let login = login.and_then(|login| login.sasl_credentials.clone());
-        let cluster = self.parts.queue.view();
+        let cluster = self.context.queue.current_topology();
         Config {
             timeouts,
             tls,
             next_hop,
             lmtp: hop.lmtp,
             chunking: self
-                .parts
+                .context
                 .host_capabilities
                 .may_use_bdat(hop.address, now()),
             pipelining: !self.next_hop.is_pipelining_disabled(now()),
-            // Omit the cluster's relay marker when logging in, because our own edge nodes then
-            // apply only the account's permissions.
+            // The relay marker identifies this cluster to its own edge nodes. Omit it when logging
+            // in, so that those nodes apply only the account's permissions.
             own_mark: login
                 .is_none()
-                .then(|| RelayMark::new(cluster.cluster_id())),
+                .then(|| LoopDetectionMarker::new(cluster.cluster_id())),
             login,
-            mechanisms: self.parts.logins.mechanisms(hop),
+            mechanisms: self.context.logins.mechanisms(hop),
             nonce: format!("{:032x}", rand::random::<u128>()),
-            ..Config::new(self.parts.live_config.ehlo_host())
+            ..Config::new(self.context.live_config.ehlo_host())
         }
     }
 }
 
 /// A failure to establish an SMTP session, with the result to report. TLS failures also carry a
 /// description.
-pub(super) enum SessionError {
+pub(super) enum SessionSetupError {
     Tls(Box<v1::RecipientResult>, String),
     /// The host rejected the login and would do so again.
     Login(Box<v1::RecipientResult>),
     Other(Box<v1::RecipientResult>),
 }
 
-impl SessionError {
+impl SessionSetupError {
     /// Returns the result adjusted for the domain's TLS policy. An unauthenticated host can never
     /// cause a bounce.
     fn apply_tls_policy(self, demand: &TlsRequirement) -> Box<v1::RecipientResult> {
-        let is_about_tls = matches!(self, SessionError::Tls(..));
-        let mut result = self.into_result();
+        let is_about_tls = matches!(self, SessionSetupError::Tls(..));
+        let mut result = self.into_recipient_result();
         if demand.requires_tls() {
-            attempt::make_deferred(&mut result);
+            attempt::convert_to_deferral(&mut result);
             if is_about_tls {
                 tls_requirements::record_policy_result(demand, false);
-                result.text = attempt::truncate_text(&tls_requirements::unmet_policy_message(
-                    demand,
-                    &result.text,
-                ));
+                result.text = attempt::truncate_reply_text(
+                    &tls_requirements::unmet_policy_message(demand, &result.text),
+                );
             }
         }
         result
     }
 
-    pub(super) fn into_result(self) -> Box<v1::RecipientResult> {
-        let (SessionError::Tls(result, _)
-        | SessionError::Login(result)
-        | SessionError::Other(result)) = self;
+    pub(super) fn into_recipient_result(self) -> Box<v1::RecipientResult> {
+        let (SessionSetupError::Tls(result, _)
+        | SessionSetupError::Login(result)
+        | SessionSetupError::Other(result)) = self;
         result
     }
 }
 
-fn unreachable_error(hop: &Hop, start: Instant, text: &str) -> SessionError {
-    let took = millis(now() - start);
+fn unreachable_error(hop: &Hop, start: Instant, text: &str) -> SessionSetupError {
+    let took = saturating_millis(now() - start);
     metrics::counter!("postroad_connections_failed_total").increment(1);
     tracing::debug!(hop = %hop.address, text, "no connection");
     // RFC 3463 X.4.1: no answer from host.
-    let result = AttemptInfo::for_hop(hop, took, took).deferred("4.4.1", text);
-    SessionError::Other(Box::new(v1::RecipientResult {
+    let result = AttemptInfo::for_hop(hop, took, took).local_deferral_result("4.4.1", text);
+    SessionSetupError::Other(Box::new(v1::RecipientResult {
         never_reached: true,
         ..result
     }))

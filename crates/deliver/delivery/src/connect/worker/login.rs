@@ -6,34 +6,34 @@ use net::http::Dialer;
 use proto::v1;
 use resource::{Catalog, SmartHostLogin};
 
-use super::Worker;
-use super::dial::SessionError;
+use super::ConnectionWorker;
+use super::dial::SessionSetupError;
 use crate::attempt::AttemptInfo;
 use crate::connect::connection::Connection;
-use crate::connect::login::{CredentialError, Login};
+use crate::connect::login::{CredentialError, ResolvedLogin};
 use crate::connect::oauth::TokenFetchContext;
 use crate::connect::tls;
 use crate::route::Hop;
 
-impl Worker {
+impl ConnectionWorker {
     /// Connects and authenticates, unless the login is in backoff after a recent rejection.
     pub(super) async fn dial_and_log_in(
         &self,
         hop: &Hop,
         declared: &SmartHostLogin,
     ) -> Result<Connection, Box<v1::RecipientResult>> {
-        let logins = &self.parts.logins;
+        let logins = &self.context.logins;
         if let Some(known) = logins.recent_failure(hop) {
             return Err(Box::new(known));
         }
-        let starttls = tls::starttls(hop);
-        let mut login = self.login(hop, declared).await?;
+        let starttls = tls::starttls_mode(hop);
+        let mut login = self.resolve_login(hop, declared).await?;
         let mut dialed = self.dial_once(hop, starttls, "", Some(&login)).await;
         // Retry once: the Secret may have changed, or the token may have been revoked early.
-        if matches!(dialed, Err(SessionError::Login(_)))
-            && (!logins.is_current(&login) || logins.discard_token(&login).await)
+        if matches!(dialed, Err(SessionSetupError::Login(_)))
+            && (!logins.is_login_still_valid(&login) || logins.discard_token(&login).await)
         {
-            login = self.login(hop, declared).await?;
+            login = self.resolve_login(hop, declared).await?;
             dialed = self.dial_once(hop, starttls, "", Some(&login)).await;
         }
         match dialed {
@@ -41,37 +41,37 @@ impl Worker {
                 logins.record_success(hop, connection.login_mechanism());
                 Ok(connection)
             }
-            Err(SessionError::Login(result)) => {
+            Err(SessionSetupError::Login(result)) => {
                 logins.record_rejection(hop, &login, &result);
                 Err(result)
             }
-            Err(other) => Err(other.into_result()),
+            Err(other) => Err(other.into_recipient_result()),
         }
     }
 
-    async fn login(
+    async fn resolve_login(
         &self,
         hop: &Hop,
         declared: &SmartHostLogin,
-    ) -> Result<Login, Box<v1::RecipientResult>> {
-        let configured = &self.parts.live_config;
+    ) -> Result<ResolvedLogin, Box<v1::RecipientResult>> {
+        let configured = &self.context.live_config;
         let catalog = configured.catalog.borrow().clone().unwrap_or_default();
         let token_file = configured.config.federated_token_file.as_deref();
         let network = TokenFetchContext {
-            tls: &self.parts.tls,
+            tls: &self.context.tls,
             dialer: Dialer {
-                resolver: &self.parts.resolver,
+                resolver: &self.context.resolver,
                 proxies: &configured.config.proxies,
                 proxy_may_resolve: is_admin_login(&catalog, declared),
             },
-            allow_private: configured.private_token_endpoints(),
+            allow_private: configured.allows_private_token_endpoints(),
             federated_token_file: token_file_for(&catalog, declared, token_file),
         };
-        let found = self.parts.logins.get(declared, network).await;
+        let found = self.context.logins.get(declared, network).await;
         found.map_err(|CredentialError { reason, text }| {
             // RFC 3463 X.3.5: system incorrectly configured.
-            let result = AttemptInfo::for_hop(hop, 0, 0).deferred("4.3.5", &text);
-            self.parts
+            let result = AttemptInfo::for_hop(hop, 0, 0).local_deferral_result("4.3.5", &text);
+            self.context
                 .logins
                 .record_missing_credentials(hop, reason, &result);
             Box::new(result)
@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    const POOL: &str = "\
+    const DELIVERY_POOL_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: DeliveryPool
 metadata: {name: out}
@@ -121,7 +121,11 @@ spec:
 
     #[test]
     fn only_the_pools_own_login_gets_the_federated_token() {
-        let catalog = resource::load_dir(vec![("pool.yaml".into(), POOL.into())]).unwrap();
+        let catalog = resource::compile_files_to_catalog(vec![(
+            "pool.yaml".into(),
+            DELIVERY_POOL_YAML.into(),
+        )])
+        .unwrap();
         let own = catalog.pool_smart_hosts()[0].login.clone().unwrap();
         let file = Some(Path::new("token"));
         assert_eq!(token_file_for(&catalog, &own, file), file);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lease::{Pause, PauseCause};
+use lease::{LeasePause, LeasePauseCause};
 use proto::v1;
 use resource::DeliverySettings;
 use smtp::client::{Answer, Question};
@@ -13,36 +13,36 @@ use tokio::sync::mpsc;
 
 use crate::attempt::{self, AttemptInfo, DeliveryItem};
 use crate::clock::now;
-use crate::connect::connection::{Connection, Event};
+use crate::connect::connection::{Connection, SmtpSessionEvent};
 use crate::connect::null_sender;
 use crate::intake::suspects::CrashSuspect;
 use crate::route::next_hop::{NextHopQueue, SendPermit};
-use crate::route::resolve::{self, Resolution, RouteKey};
+use crate::route::resolve::{self, RouteKey, RouteResolution};
 use crate::route::{Hop, RouteError};
 
 mod chunking;
+mod context;
 mod continuation;
 mod dial;
 mod login;
 mod outcome;
 mod panics;
-mod parts;
 mod prepare;
 mod quota;
 mod rejection;
 mod reply_rules;
 mod serve;
 
+pub(crate) use context::WorkerContext;
 use dial::failure_to_report;
-use outcome::AbortReason;
-pub(crate) use parts::WorkerContext;
+use outcome::TransactionAbortReason;
 use reply_rules::ThrottleEffect;
 
 /// Maximum connections an item may lose in one attempt before it is deferred.
 const LOST_CONNECTIONS_MAX: u32 = 3;
 /// Delay before redialing a host that rejected a connection, because it may still count one that
 /// just closed.
-const REDIAL_DELAY: Duration = Duration::from_secs(1);
+const RECONNECT_AFTER_REJECTION_DELAY: Duration = Duration::from_secs(1);
 
 /// Items that have waited longer than this are not bounced on a routing error, because their MX
 /// lookup may be stale.
@@ -51,8 +51,8 @@ const ROUTE_MAX_AGE: Duration = Duration::from_secs(30);
 /// host notices the close before another node connects.
 const SLOT_RELEASE_DELAY: Duration = Duration::from_millis(20);
 
-/// How serving a connection ended.
-enum ServeOutcome {
+/// Why a worker stopped sending items over a connection.
+enum ConnectionEnd {
     /// No work is left, or the node is shutting down.
     Done,
     /// The connection reached its message limit or must be replaced.
@@ -68,20 +68,22 @@ type UnfinishedItem = Option<(DeliveryItem, Vec<v1::RecipientResult>)>;
 
 /// Spawns a worker for each requested connection.
 pub(crate) async fn spawn_workers(
-    parts: Arc<WorkerContext>,
+    context: Arc<WorkerContext>,
     mut wanted: mpsc::UnboundedReceiver<Arc<NextHopQueue>>,
 ) {
     while let Some(next_hop) = wanted.recv().await {
-        parts.lifecycle.spawn(run(parts.clone(), next_hop));
+        context
+            .lifecycle
+            .spawn(run_connection_worker(context.clone(), next_hop));
     }
 }
 
 /// Runs a connection worker until `next_hop` no longer needs it. The caller must already have
 /// counted it as a connecting worker of `next_hop`.
-async fn run(parts: Arc<WorkerContext>, next_hop: Arc<NextHopQueue>) {
-    let mut worker = Worker {
-        settings: parts.live_config.settings(),
-        parts,
+async fn run_connection_worker(context: Arc<WorkerContext>, next_hop: Arc<NextHopQueue>) {
+    let mut worker = ConnectionWorker {
+        settings: context.live_config.settings(),
+        context,
         next_hop,
         is_registered: true,
         dialing: true,
@@ -97,18 +99,21 @@ async fn run(parts: Arc<WorkerContext>, next_hop: Arc<NextHopQueue>) {
     };
     worker.serve_catching_panics().await;
     if let Some((work, results)) = worker.reconnect_item.take() {
-        worker.parts.outcomes.finish(work, results, None);
+        worker.context.outcomes.finish_attempt(work, results, None);
     }
-    worker.deregister();
+    worker.deregister_from_next_hop();
     worker.wait_after_close().await;
-    worker.parts.connections.record_closed();
-    if worker.next_hop.connection_closed(now()) {
-        worker.parts.connections.start(&worker.next_hop);
+    worker.context.connections.record_closed();
+    if worker.next_hop.record_socket_closed(now()) {
+        worker
+            .context
+            .connections
+            .start_connection(&worker.next_hop);
     }
 }
 
-struct Worker {
-    parts: Arc<WorkerContext>,
+struct ConnectionWorker {
+    context: Arc<WorkerContext>,
     next_hop: Arc<NextHopQueue>,
     settings: DeliverySettings,
     /// Whether this worker is still included in the next hop's connection count.
@@ -134,71 +139,76 @@ struct Worker {
     is_throttled: bool,
 }
 
-impl Worker {
+impl ConnectionWorker {
     async fn connect_and_serve(&mut self) {
-        let config = &self.parts.live_config.config;
+        let config = &self.context.live_config.config;
         let found = resolve::resolve_hops(
             &self.next_hop.route,
-            &self.parts.resolver,
-            &self.parts.live_config.own_identity(),
+            &self.context.resolver,
+            &self.context.live_config.own_identity(),
             config.smtp_port,
             config.ipv4_only || self.settings.ipv4_only,
             self.settings.dane,
         )
         .await;
         let route = match found {
-            Ok(Resolution::Route(route)) => route,
-            Ok(Resolution::Site(domain)) => {
-                let site = Box::pin(self.parts.dispatcher.resolve_next_hop(&domain)).await;
-                return self.parts.dispatcher.reroute(self.next_hop.drain(), &site);
+            Ok(RouteResolution::Route(route)) => route,
+            Ok(RouteResolution::Site(domain)) => {
+                let site = Box::pin(self.context.dispatcher.resolve_next_hop(&domain)).await;
+                return self
+                    .context
+                    .dispatcher
+                    .move_items_to_next_hop(self.next_hop.drain(), &site);
             }
-            Err(no_route) => return self.fail_unroutable(&no_route),
+            Err(no_route) => return self.settle_waiting_items_as_unroutable(&no_route),
         };
         let mut last: Option<v1::RecipientResult> = None;
         let mut next = 0;
         // Whether this task just closed a connection to the current host.
         let mut ended = false;
-        while let Some(hop) = route.build_route.get(next) {
+        while let Some(hop) = route.hops.get(next) {
             self.wait_after_close().await;
             if !self.next_hop.may_dial(last.is_some(), now()) {
-                return self.requeue_carried_item();
+                return self.requeue_interrupted_item();
             }
             self.has_dialed = true;
             match self.dial(hop).await {
                 Err(failure) if ended && !failure.never_reached => {
                     ended = false;
-                    let leaving = self.parts.lifecycle.draining.cancelled();
-                    let _ = tokio::time::timeout(REDIAL_DELAY, leaving).await;
+                    let leaving = self.context.lifecycle.draining.cancelled();
+                    let _ = tokio::time::timeout(RECONNECT_AFTER_REJECTION_DELAY, leaving).await;
                 }
                 Err(failure) => {
                     ended = false;
-                    next = continuation::next_hop_after_failure(&route.build_route, next, &failure);
+                    next = continuation::next_hop_after_failure(&route.hops, next, &failure);
                     match self.apply_session_reply_rules(&failure) {
                         ThrottleEffect::No => {}
-                        ThrottleEffect::TooManyConnections => next = route.build_route.len(),
-                        ThrottleEffect::Throttled => return self.defer_throttled(&failure),
+                        ThrottleEffect::TooManyConnections => next = route.hops.len(),
+                        ThrottleEffect::Throttled => {
+                            return self.defer_one_throttled_item(&failure);
+                        }
                     }
                     last = Some(failure_to_report(last, *failure));
                 }
                 Ok(connection) => {
                     last = None;
-                    self.set_established(true);
-                    let served = self.serve(connection, &route, next).await;
-                    self.set_established(false);
+                    self.set_connection_established(true);
+                    let served = self.deliver_over_connection(connection, &route, next).await;
+                    self.set_connection_established(false);
                     ended = matches!(
                         served,
-                        ServeOutcome::Reconnect | ServeOutcome::Broken { used: true }
+                        ConnectionEnd::Reconnect | ConnectionEnd::Broken { used: true }
                     );
                     match served {
                         _ if self.is_throttled => return,
-                        ServeOutcome::Done => return,
-                        ServeOutcome::Reconnect if self.is_idle() => return,
-                        ServeOutcome::Reconnect => {}
-                        ServeOutcome::Broken { used } if self.reconnect_item.is_some() => {
+                        ConnectionEnd::Done => return,
+                        ConnectionEnd::Reconnect if self.has_no_waiting_items() => return,
+                        ConnectionEnd::Reconnect => {}
+                        ConnectionEnd::Broken { used } if self.reconnect_item.is_some() => {
                             let again = used || std::mem::take(&mut self.retry_same_host);
-                            next = self.next_hop_after_loss(&route.build_route, next, again);
+                            next = self.next_hop_after_loss(&route.hops, next, again);
                         }
-                        ServeOutcome::Broken { .. } => return,
+                        ConnectionEnd::Broken { .. } => return,
                     }
                 }
             }
@@ -210,18 +220,18 @@ impl Worker {
         let Some(failure) = last.as_ref().or(lost_result) else {
             return;
         };
-        if let Some(pause) = self.all_quotas_exhausted(&route.build_route) {
+        if let Some(pause) = self.all_quotas_exhausted(&route.hops) {
             return self.back_off_for_quota(pause);
         }
         let cause = match failure.code / 100 {
-            _ if failure.never_reached => PauseCause::Unreachable,
-            4 => PauseCause::Asked,
-            _ => PauseCause::Refused,
+            _ if failure.never_reached => LeasePauseCause::Unreachable,
+            4 => LeasePauseCause::Asked,
+            _ => LeasePauseCause::Refused,
         };
         if self.is_registered
             && self
                 .next_hop
-                .record_connect_failure(cause != PauseCause::Unreachable, now())
+                .record_connect_failure(cause != LeasePauseCause::Unreachable, now())
         {
             return self.requeue_for_other_connections();
         }
@@ -231,7 +241,7 @@ impl Worker {
         };
         let pause = self
             .next_hop
-            .record_failure(cause, &text, now(), rand::random());
+            .record_all_hosts_failed(cause, &text, now(), rand::random());
         match (last, pause) {
             (Some(failure), pause) => self.fail_without_session(&failure, pause.is_some(), pause),
             (None, Some(pause)) => self.back_off_and_release(&pause),
@@ -243,17 +253,17 @@ impl Worker {
     /// only if the item lost at most one connection or the host deferred it.
     fn requeue_for_other_connections(&mut self) {
         let should_requeue = |(work, results): &mut (DeliveryItem, Vec<v1::RecipientResult>)| {
-            work.lost_connections <= 1 || attempt::host_deferred(results)
+            work.lost_connections <= 1 || attempt::any_deferred_by_host_reply(results)
         };
         if let Some((work, _)) = self.reconnect_item.take_if(should_requeue) {
-            self.next_hop.put_back(work, now());
+            self.next_hop.requeue_item(work, now());
         }
     }
 
     /// Requeues the item that lost its connection, because this worker may no longer connect.
-    fn requeue_carried_item(&mut self) {
+    fn requeue_interrupted_item(&mut self) {
         if let Some((work, _)) = self.reconnect_item.take() {
-            self.next_hop.put_back(work, now());
+            self.next_hop.requeue_item(work, now());
         }
     }
 
@@ -265,54 +275,59 @@ impl Worker {
 
     /// Applies a routing error to all waiting items, since it concerns their destinations and not
     /// one connection.
-    fn fail_unroutable(&mut self, no_route: &RouteError) {
+    fn settle_waiting_items_as_unroutable(&mut self, no_route: &RouteError) {
         let error_for = |destination: &str| match &self.next_hop.route {
             RouteKey::Mx(domain) => self
-                .parts
+                .context
                 .inbound_domains
-                .soften_loop_error(domain, no_route.clone()),
-            RouteKey::Site(_) => self
-                .parts
-                .inbound_domains
-                .soften_loop_error(destination, no_route.for_domain(destination)),
+                .make_loop_error_temporary(domain, no_route.clone()),
+            RouteKey::Site(_) => self.context.inbound_domains.make_loop_error_temporary(
+                destination,
+                no_route.with_domain_filled_in(destination),
+            ),
             RouteKey::Fixed(_) | RouteKey::SmartHosts(_) => no_route.clone(),
         };
-        let text = no_route.for_domain("the domain").text;
+        let text = no_route.with_domain_filled_in("the domain").text;
         let failed = || {
-            (self.next_hop).record_failure(PauseCause::Unreachable, &text, now(), rand::random())
+            (self.next_hop).record_all_hosts_failed(
+                LeasePauseCause::Unreachable,
+                &text,
+                now(),
+                rand::random(),
+            )
         };
         if let Some(pause) = (!no_route.permanent).then(failed).flatten() {
-            self.announce_backoff(&pause);
+            self.log_and_report_backoff(&pause);
         }
         if no_route.permanent && matches!(self.next_hop.route, RouteKey::Site(_)) {
             // Return long-waiting items to the queue instead of bouncing them, since their domains'
             // MX records may have changed.
-            for work in self.next_hop.drain_older(ROUTE_MAX_AGE, now()) {
-                self.parts
+            for work in self.next_hop.drain_older_than(ROUTE_MAX_AGE, now()) {
+                self.context
                     .outcomes
-                    .abandon(work.item, lease::StopReason::Fenced);
+                    .abandon_attempt(work.item, lease::AttemptStopReason::Fenced);
             }
         }
         let mut known: HashMap<String, v1::RecipientResult> = HashMap::new();
         for work in self.next_hop.drain() {
             let result = known.entry(work.destination().to_owned());
-            let result = result.or_insert_with_key(|to| attempt::unroutable(&error_for(to)));
+            let result = result.or_insert_with_key(|to| attempt::unroutable_result(&error_for(to)));
             let results = work.results_for_all(result);
-            self.settle_unsent(work, results);
+            self.settle_unsent_item(work, results);
         }
     }
 
-    /// Handles failure to get a session with any host. Settles this connection's item, or all
-    /// waiting items if `all`. The results are marked as never reached, because the mail was not
-    /// offered.
+    /// Handles the failure to open a session with any host. Settles one item with `result`, or all
+    /// waiting items if `all` is set. The results are marked `never_reached`, because the mail was
+    /// never offered to a host.
     fn fail_without_session(
         &mut self,
         result: &v1::RecipientResult,
         all: bool,
-        pause: Option<Pause>,
+        pause: Option<LeasePause>,
     ) {
         if let Some(pause) = &pause {
-            self.announce_backoff(pause);
+            self.log_and_report_backoff(pause);
         }
         let result = v1::RecipientResult {
             never_reached: true,
@@ -322,7 +337,7 @@ impl Worker {
         let carried = self.reconnect_item.take();
         let is_carried = carried.is_some();
         if let Some((work, results)) = carried {
-            self.settle_unsent(work, results);
+            self.settle_unsent_item(work, results);
         }
         let mut waiting = if all {
             self.next_hop.drain()
@@ -334,19 +349,19 @@ impl Worker {
         }
         for work in waiting {
             let results = work.results_for_all(&result);
-            self.settle_unsent(work, results);
+            self.settle_unsent_item(work, results);
         }
     }
 
-    /// Settles an item with its failure. Mail for a smart host is retried as soon as that accepts
-    /// mail again.
-    fn settle_unsent(&self, work: DeliveryItem, results: Vec<v1::RecipientResult>) {
+    /// Reports the failure of an item that was not sent to the queue. Mail for a smart host is
+    /// retried as soon as that host accepts mail again.
+    fn settle_unsent_item(&self, work: DeliveryItem, results: Vec<v1::RecipientResult>) {
         match self.next_hop.route {
-            RouteKey::SmartHosts(_) => self.next_hop.track_unattempted(&work),
-            _ => self.next_hop.track_results(&work, &results),
+            RouteKey::SmartHosts(_) => self.next_hop.mark_for_retry_on_recovery(&work),
+            _ => self.next_hop.track_if_deferred(&work, &results),
         }
-        self.parts.sites.invalidate(work.destination());
-        self.parts.outcomes.finish(work, results, None);
+        self.context.sites.invalidate(work.destination());
+        self.context.outcomes.finish_attempt(work, results, None);
     }
 
     /// Ends an item's attempt with these results.
@@ -356,53 +371,59 @@ impl Worker {
         results: Vec<v1::RecipientResult>,
         hop: Option<&Hop>,
     ) {
-        self.next_hop.track_results(&work, &results);
+        self.next_hop.track_if_deferred(&work, &results);
         if results
             .iter()
             .any(|one| one.verdict() == v1::Verdict::Deferred)
         {
-            self.parts.sites.invalidate(work.destination());
+            self.context.sites.invalidate(work.destination());
             if self.is_throttled {
                 self.retry_when_accepting(&work);
             }
         }
-        self.parts.outcomes.finish(work, results, hop);
+        self.context.outcomes.finish_attempt(work, results, hop);
     }
 
     /// Returns whether no item is waiting for a connection.
-    fn is_idle(&self) -> bool {
+    fn has_no_waiting_items(&self) -> bool {
         self.next_hop.is_empty() && self.reconnect_item.is_none()
     }
 
-    /// Starts a backoff caused by other items' results and returns the waiting items unattempted.
-    /// They do not get those results, which do not apply to them and may identify other senders.
-    fn back_off_and_release(&mut self, pause: &Pause) {
-        self.announce_backoff(pause);
+    /// Starts a backoff for the next hop and returns its waiting items to the queue without an
+    /// attempt. They do not get the replies that caused the backoff, since those concern other
+    /// items and may identify other senders.
+    fn back_off_and_release(&mut self, pause: &LeasePause) {
+        self.log_and_report_backoff(pause);
         for work in self.next_hop.drain() {
-            self.parts
+            self.context
                 .dispatcher
                 .defer_for_backoff(&self.next_hop, work, pause);
         }
     }
 
     /// Logs a backoff and reports it to the queue.
-    fn announce_backoff(&self, pause: &Pause) {
-        let reason = self.parts.live_config.log_addresses().redact(&pause.text);
+    fn log_and_report_backoff(&self, pause: &LeasePause) {
+        let reason = self
+            .context
+            .live_config
+            .address_log_detail()
+            .redact(&pause.text);
         tracing::warn!(site = %self.next_hop.route, pause = ?pause.duration, %reason, "the next hop is left alone for a while");
         metrics::counter!("postroad_dead_sites_total").increment(1);
         let mut destinations = self.next_hop.waiting_destinations();
         let carried = self.reconnect_item.iter();
         destinations.extend(carried.map(|(work, _)| work.destination().to_string()));
         for destination in destinations {
-            self.parts
+            self.context
                 .dispatcher
-                .report_backoff(&self.next_hop, &destination, pause);
+                .report_backoff_to_queue(&self.next_hop, &destination, pause);
         }
     }
 
-    /// Runs one SMTP transaction for an item. Returns `None` if the connection is still usable, or
-    /// `Some(used)` if it has ended.
-    async fn transact(
+    /// Runs one SMTP transaction for an item. Returns `None` if the connection is still usable. If
+    /// it has ended, returns `Some(used)`, where `used` tells whether it had carried an earlier
+    /// transaction.
+    async fn run_transaction(
         &mut self,
         connection: &mut Connection,
         work: DeliveryItem,
@@ -412,8 +433,12 @@ impl Worker {
         let start = now();
         let (work, admitted) = self.charge_quota(&connection.hop, work).await?;
         let suspect = CrashSuspect::from(&work);
-        let preparing = Box::pin(self.prepare(connection, &work));
-        let prepared = self.parts.suspects.parse(suspect, preparing).await;
+        let preparing = Box::pin(self.prepare_transaction(connection, &work));
+        let prepared = self
+            .context
+            .suspects
+            .track_parsing(suspect, preparing)
+            .await;
         let prepare::PreparedTransaction {
             transaction,
             mut fields,
@@ -430,53 +455,55 @@ impl Worker {
                 return None;
             }
         };
-        let _sending = self.parts.suspects.begin_sending(suspect);
-        connection.answer(Answer::Send(Box::new(transaction)));
+        let _sending = self.context.suspects.track_transaction(suspect);
+        connection.answer_session_question(Answer::Send(Box::new(transaction)));
         permit.mark_sent();
-        let mut stopped: Option<AbortReason> = None;
+        let mut stopped: Option<TransactionAbortReason> = None;
         loop {
             let at = |connection: &Connection| AttemptInfo {
                 selectors: selectors.clone(),
                 ..connection.attempt_info(start)
             };
-            let event = connection.next(permit.overdue()).await;
-            if !matches!(event, Event::Ask(Question::Next)) {
+            let event = connection.next(permit.wait_until_assumed_seen()).await;
+            if !matches!(event, SmtpSessionEvent::Ask(Question::Next)) {
                 permit.mark_answered();
             }
             match event {
-                Event::Ask(Question::Next) | Event::Interrupted => {}
-                Event::Ask(Question::Body) if fields.is_some() => {
+                SmtpSessionEvent::Ask(Question::Next) | SmtpSessionEvent::Interrupted => {}
+                SmtpSessionEvent::Ask(Question::Body) if fields.is_some() => {
                     let bytes = fields.take().unwrap_or_default();
-                    connection.answer(Answer::Body { bytes, last: false });
+                    connection.answer_session_question(Answer::Body { bytes, last: false });
                 }
-                Event::Ask(Question::Body) => match body.next(&self.parts.queue, &work).await {
-                    Ok((bytes, last)) => {
-                        let bytes = editor.push(bytes, last);
-                        connection.answer(Answer::Body { bytes, last });
-                    }
-                    Err(error) => {
-                        stopped = Some(AbortReason::LocalError(error.to_string()));
-                        connection.answer(Answer::Abort);
-                    }
-                },
-                Event::Ask(Question::ConfirmFinalDot) => {
-                    connection.flush_if_long().await;
-                    match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {
-                        Ok(()) => connection.answer(Answer::Proceed),
-                        Err(halt) => {
-                            stopped = Some(halt);
-                            connection.answer(Answer::Abort);
+                SmtpSessionEvent::Ask(Question::Body) => {
+                    match body.next(&self.context.queue, &work).await {
+                        Ok((bytes, last)) => {
+                            let bytes = editor.push(bytes, last);
+                            connection.answer_session_question(Answer::Body { bytes, last });
+                        }
+                        Err(error) => {
+                            stopped = Some(TransactionAbortReason::LocalError(error.to_string()));
+                            connection.answer_session_question(Answer::Abort);
                         }
                     }
                 }
-                Event::Done(outcome) => {
+                SmtpSessionEvent::Ask(Question::ConfirmFinalDot) => {
+                    connection.flush_if_half_full().await;
+                    match self.prepare_final_dot(&work, &body, &connection.hop, &at(connection)) {
+                        Ok(()) => connection.answer_session_question(Answer::Proceed),
+                        Err(halt) => {
+                            stopped = Some(halt);
+                            connection.answer_session_question(Answer::Abort);
+                        }
+                    }
+                }
+                SmtpSessionEvent::Done(outcome) => {
                     let at = at(connection);
                     self.refund_quota(&connection.hop, admitted, Some(&outcome));
                     if connection.pipelining_failed() {
                         self.next_hop.disable_pipelining(now());
                         self.retry_same_host = true;
                     }
-                    connection.has_delivered |= attempt::any_accepted(&outcome);
+                    connection.has_delivered |= attempt::any_recipient_accepted(&outcome);
                     if has_substitute
                         && stopped.is_none()
                         && null_sender::is_sender_rejected(&outcome)
@@ -486,13 +513,16 @@ impl Worker {
                         self.handle_transaction_end(work, &outcome, stopped, &at, connection);
                     }
                     drop(permit);
-                    return self.finish_transaction(connection, used).await;
+                    return self.wait_until_ready_or_closed(connection, used).await;
                 }
-                Event::Broken(_) | Event::Closed | Event::StartTls => {
+                SmtpSessionEvent::Broken(_)
+                | SmtpSessionEvent::Closed
+                | SmtpSessionEvent::StartTls => {
                     // The session always reports an outcome before it ends, so this only handles a
                     // bug in it.
                     let results = work.results_for_all(
-                        &at(connection).deferred("4.4.2", "the session ended without an outcome"),
+                        &at(connection)
+                            .local_deferral_result("4.4.2", "the session ended without an outcome"),
                     );
                     self.end_attempt(work, results, Some(&connection.hop));
                     return Some(used);
@@ -503,33 +533,36 @@ impl Worker {
 
     /// Returns whether the connection's CA bundles or credentials have changed, or its token has
     /// expired.
-    fn is_outdated(&self, connection: &Connection) -> bool {
+    fn has_outdated_login_or_trust(&self, connection: &Connection) -> bool {
         let login = connection.login.as_ref();
-        login.is_some_and(|login| !self.parts.logins.is_current(login))
-            || self.trust_changed(connection)
+        login.is_some_and(|login| !self.context.logins.is_login_still_valid(login))
+            || self.ca_bundles_changed(connection)
     }
 
-    fn set_established(&mut self, established: bool) {
+    fn set_connection_established(&mut self, established: bool) {
         if self.is_registered && self.dialing == established {
-            let more = self.next_hop.set_established(established, now());
+            let more = self.next_hop.set_connection_established(established, now());
             self.dialing = !established;
-            (0..more).for_each(|_| self.parts.connections.start(&self.next_hop));
+            (0..more).for_each(|_| self.context.connections.start_connection(&self.next_hop));
         }
     }
 
     /// Removes this task from the next hop's connection count, starting a replacement if items
     /// would be left waiting.
-    fn deregister(&mut self) {
+    fn deregister_from_next_hop(&mut self) {
         if std::mem::take(&mut self.is_registered)
-            && self.next_hop.connection_ended(self.dialing, now())
+            && self.next_hop.record_worker_stopped(self.dialing, now())
         {
-            self.parts.connections.start(&self.next_hop);
+            self.context.connections.start_connection(&self.next_hop);
         }
     }
 }
 
 /// Sends QUIT and waits for the connection to close.
-async fn quit(mut connection: Connection) {
-    connection.answer(Answer::Quit);
-    while !matches!(connection.next(std::future::pending()).await, Event::Closed) {}
+async fn quit_and_wait_for_close(mut connection: Connection) {
+    connection.answer_session_question(Answer::Quit);
+    while !matches!(
+        connection.next(std::future::pending()).await,
+        SmtpSessionEvent::Closed
+    ) {}
 }

@@ -5,12 +5,12 @@ use std::panic::AssertUnwindSafe;
 
 use futures::FutureExt;
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::attempt::DeliveryItem;
 use crate::connect::connection::Connection;
-use crate::outcome::panic_result;
+use crate::outcome::deferral_for_panic;
 
-impl Worker {
+impl ConnectionWorker {
     /// Runs the worker. A panic outside a transaction is blamed on the next hop, so all its waiting
     /// items are deferred.
     pub(super) async fn serve_catching_panics(&mut self) {
@@ -24,7 +24,7 @@ impl Worker {
                 .take()
                 .or(self.next_transaction_item.take())
                 .or(self.next_host_item.take());
-            self.fail_without_session(&panic_result(), true, None);
+            self.fail_without_session(&deferral_for_panic(), true, None);
         }
     }
 
@@ -35,8 +35,8 @@ impl Worker {
         work: DeliveryItem,
         used: bool,
     ) -> Option<bool> {
-        let (item, outcomes) = (work.item, self.parts.outcomes.clone());
-        let over = outcomes.catch_panic(item, self.transact(connection, work, used));
+        let (item, outcomes) = (work.item, self.context.outcomes.clone());
+        let over = outcomes.catch_panic(item, self.run_transaction(connection, work, used));
         over.await.unwrap_or_else(|| {
             for kept in [
                 &mut self.reconnect_item,

@@ -7,13 +7,13 @@ use message::mime::NextHopSupport;
 use proto::v1;
 use smtp::client::Transaction;
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::connect::connection::Connection;
 use crate::connect::null_sender;
-use crate::content::body::{BodyError, BodyReader};
+use crate::content::body::{BodyReadError, BodyReader};
 use crate::content::dkim;
-use crate::content::form::MessageForm;
+use crate::content::form::MessageConversion;
 use crate::content::header_edit::{HeaderEdit, HeaderEditor};
 use crate::intake::restrictions;
 use crate::route::guard;
@@ -32,39 +32,41 @@ pub(super) struct PreparedTransaction {
     pub(super) can_replace_null_sender: bool,
 }
 
-impl Worker {
+impl ConnectionWorker {
     /// Prepares a transaction, or returns the result for an item that cannot be sent now. Such a
     /// failure is not the host's fault, so the connection stays usable.
-    pub(super) async fn prepare(
+    pub(super) async fn prepare_transaction(
         &self,
         connection: &Connection,
         work: &DeliveryItem,
     ) -> Result<PreparedTransaction, v1::RecipientResult> {
         let defer = |enhanced: &str, text: &str| v1::RecipientResult {
             never_reached: true,
-            ..AttemptInfo::default().deferred(enhanced, text)
+            ..AttemptInfo::default().local_deferral_result(enhanced, text)
         };
-        let defer_for_body_error = |error: BodyError| defer("4.3.0", &error.to_string());
+        let defer_for_body_error = |error: BodyReadError| defer("4.3.0", &error.to_string());
         let catalog = self
-            .parts
+            .context
             .live_config
             .catalog
             .borrow()
             .clone()
             .unwrap_or_default();
-        if let Some(sender) = guard::foreign_sender(&catalog, &connection.hop, work.tenant()) {
+        if let Some(sender) =
+            guard::sender_owned_by_other_tenant(&catalog, &connection.hop, work.tenant())
+        {
             let text = format!(
                 "the smart host's sender {sender} is in a domain of another tenant; change it in the RelayDomain"
             );
             return Err(defer("4.3.5", &text));
         }
-        let (queue, hop) = (&self.parts.queue, &connection.hop);
+        let (queue, hop) = (&self.context.queue, &connection.hop);
         let Some(mut fields) = restrictions::inbox_header_field(&catalog, hop, work) else {
             let text = "delivery.catch has changed; the next attempt goes to the inbox";
             return Err(defer("4.3.5", text));
         };
         let edit = HeaderEdit::for_hop(hop);
-        let (signatures, configured) = (&self.parts.signatures, &self.parts.live_config);
+        let (signatures, configured) = (&self.context.signatures, &self.context.live_config);
         let signed = signatures
             .sign(queue, configured, work, &edit, &hop.rewrites)
             .await;
@@ -72,11 +74,11 @@ impl Worker {
         if signed.must_defer {
             return Err(defer("4.3.5", "dkim key missing"));
         }
-        let mut transaction = work.transaction(hop).map_err(|error| {
+        let mut transaction = work.build_transaction(hop).map_err(|error| {
 let text = error.to_string();
-            let shown = self.parts.live_config.log_addresses().redact(&text);
+            let shown = self.context.live_config.address_log_detail().redact(&text);
             tracing::error!(item = %work.item, text = %shown, "the queue's item cannot be sent; look at it with `postroad queue show`");
-            AttemptInfo::default().deferred("4.3.0", &text)
+            AttemptInfo::default().local_deferral_result("4.3.0", &text)
         })?;
         let form = if signed.fields.is_empty() {
             let offered = connection.extensions();
@@ -84,7 +86,7 @@ let text = error.to_string();
                 eight_bit: offered.eight_bit,
                 utf8_header: offered.smtputf8,
             };
-            let form = MessageForm::for_next_hop(queue, work, support).await;
+            let form = MessageConversion::for_next_hop(queue, work, support).await;
             form.map_err(defer_for_body_error)?
         } else {
             signed.form
@@ -99,7 +101,7 @@ let text = error.to_string();
             let mut body = BodyReader::new(work, &form);
             let mut editor = HeaderEditor::new(edit.clone());
             // Do a dry run over the header to compute the size.
-            while !editor.is_done() {
+            while !editor.is_header_done() {
                 let (chunk, last) = body.next(queue, work).await.map_err(defer_for_body_error)?;
                 let read = chunk.len() as u64;
                 transaction.size += editor.push(chunk, last).len() as u64;
@@ -107,13 +109,13 @@ let text = error.to_string();
             }
         } else {
             let path = &mut transaction.envelope.return_path;
-            if let Some(field) = self.parts.feedback.sign_return_path(work, path).await {
+            if let Some(field) = self.context.feedback.sign_return_path(work, path).await {
                 fields.extend_from_slice(field.as_bytes());
             }
         }
         let mut has_substitute = false;
         if was_null && hop.smart_host {
-            let header = dkim::read_header(queue, work)
+            let header = dkim::read_original_header(queue, work)
                 .await
                 .map_err(defer_for_body_error)?;
             let header = header.as_ref().map_or(&[][..], |header| header.block());
@@ -124,7 +126,7 @@ let text = error.to_string();
                 .as_ref()
                 .filter(|_| hop.sender.is_none());
             match message
-                .and_then(|message| null_sender::substitute_sender(&catalog, message, header))
+                .and_then(|message| null_sender::null_sender_replacement(&catalog, message, header))
             {
                 Some(address) if work.null_sender_refused_by.as_ref() == Some(&hop.host) => {
                     envelope.return_path = ReversePath::Mailbox(address);
@@ -132,7 +134,9 @@ let text = error.to_string();
                 found => has_substitute = found.is_some(),
             }
             if envelope.return_path.mailbox().is_some() {
-                fields.extend_from_slice(null_sender::prevent_replies(envelope, header).as_bytes());
+                fields.extend_from_slice(
+                    null_sender::suppress_dsns_and_auto_replies(envelope, header).as_bytes(),
+                );
             }
         }
         transaction.size += fields.len() as u64;

@@ -2,34 +2,41 @@
 
 use std::collections::HashSet;
 
-use lease::Pause;
+use lease::LeasePause;
 use proto::v1;
-use smtp::client::{Outcome, Verdict};
+use smtp::client::{DeliveryVerdict, TransactionOutcome};
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 
 /// Builds the deferral for an exhausted quota. RFC 3463 X.4.5: mail system congestion.
-fn quota_deferral(text: &str) -> v1::RecipientResult {
+fn quota_deferral_result(text: &str) -> v1::RecipientResult {
     v1::RecipientResult {
         never_reached: true,
-        ..AttemptInfo::default().deferred("4.4.5", text)
+        ..AttemptInfo::default().local_deferral_result("4.4.5", text)
     }
 }
 
-impl Worker {
+impl ConnectionWorker {
     /// Returns a deferral if the host's daily quota is known to be exhausted.
-    pub(super) fn quota_exhausted(&self, hop: &Hop) -> Option<v1::RecipientResult> {
-        let pause = self.parts.quotas.exhaustion_backoff(hop.quota.as_ref()?)?;
-        Some(quota_deferral(&pause.text))
+    pub(super) fn deferral_if_quota_exhausted(&self, hop: &Hop) -> Option<v1::RecipientResult> {
+        let pause = self
+            .context
+            .quotas
+            .backoff_if_exhausted(hop.quota.as_ref()?)?;
+        Some(quota_deferral_result(&pause.text))
     }
 
     /// Returns the shortest backoff if the quotas of all hosts are exhausted.
-    pub(super) fn all_quotas_exhausted(&self, hops: &[Hop]) -> Option<Pause> {
-        let closed = |hop: &Hop| self.parts.quotas.exhaustion_backoff(hop.quota.as_ref()?);
-        let closed: Option<Vec<Pause>> = hops.iter().map(closed).collect();
+    pub(super) fn all_quotas_exhausted(&self, hops: &[Hop]) -> Option<LeasePause> {
+        let closed = |hop: &Hop| {
+            self.context
+                .quotas
+                .backoff_if_exhausted(hop.quota.as_ref()?)
+        };
+        let closed: Option<Vec<LeasePause>> = hops.iter().map(closed).collect();
         closed?.into_iter().min_by_key(|pause| pause.duration)
     }
 
@@ -44,50 +51,59 @@ impl Worker {
         let Some(quota) = &hop.quota else {
             return Some((work, 0));
         };
-        let recipients = work.batch(hop);
+        let recipients = work.next_recipient_batch(hop);
         let wanted = u32::try_from(recipients.len()).unwrap_or(u32::MAX);
         let granted = self
-            .parts
+            .context
             .quotas
-            .take(quota, wanted, &self.parts.queue)
+            .take_recipients(quota, wanted, &self.context.queue)
             .await;
         if granted == wanted {
             return Some((work, granted));
         }
-        let reason = self.parts.quotas.exhaustion_backoff(quota);
+        let reason = self.context.quotas.backoff_if_exhausted(quota);
         let reason = reason.map(|pause| pause.text);
         let reason = reason.as_deref().unwrap_or(
             "the smart host takes a limited number of recipients a day (limits.recipientsPerDay), and few are left",
         );
-        let results = work.results_for_all(&quota_deferral(reason));
+        let results = work.results_for_all(&quota_deferral_result(reason));
         if granted > 0 {
             let first = recipients.iter().take(granted as usize);
             let first: HashSet<u32> = first.map(|one| one.recipient).collect();
-            work.retain_pending(&first, &results);
+            work.keep_recipients_pending(&first, &results);
             return Some((work, granted));
         }
         if work.is_delivered_in_part() {
             self.end_attempt(work, results, None);
         } else {
-            self.parts.outcomes.leased().requeue(work.item);
+            self.context
+                .outcomes
+                .leased()
+                .mark_waiting_for_connection(work.item);
             self.reconnect_item = Some((work, results));
         }
         None
     }
 
     /// Refunds the quota for recipients that the host did not accept.
-    pub(super) fn refund_quota(&self, hop: &Hop, admitted: u32, outcome: Option<&Outcome>) {
+    pub(super) fn refund_quota(
+        &self,
+        hop: &Hop,
+        admitted: u32,
+        outcome: Option<&TransactionOutcome>,
+    ) {
         let Some(quota) = &hop.quota else { return };
         let all = outcome.into_iter().flat_map(|outcome| &outcome.recipients);
-        let may_have_it = all.filter(|one| one.verdict == Verdict::Delivered || one.ambiguous);
+        let may_have_it =
+            all.filter(|one| one.verdict == DeliveryVerdict::Delivered || one.ambiguous);
         let taken = u32::try_from(may_have_it.count()).unwrap_or(u32::MAX);
-        let quotas = &self.parts.quotas;
-        quotas.refund(quota, admitted.saturating_sub(taken));
+        let quotas = &self.context.quotas;
+        quotas.refund_recipients(quota, admitted.saturating_sub(taken));
     }
 
     /// Starts a backoff for exhausted quotas and defers all waiting items.
-    pub(super) fn back_off_for_quota(&mut self, pause: Pause) {
+    pub(super) fn back_off_for_quota(&mut self, pause: LeasePause) {
         self.next_hop.start_backoff(&pause, now());
-        self.fail_without_session(&quota_deferral(&pause.text), true, Some(pause));
+        self.fail_without_session(&quota_deferral_result(&pause.text), true, Some(pause));
     }
 }

@@ -2,16 +2,21 @@
 //! configuration never bounce mail and must be reported to operators.
 
 use message::Reply;
-use smtp::client::{Failure, FailureScope, Outcome};
+use smtp::client::{FailureScope, SessionFailure, TransactionOutcome};
 
-use super::Worker;
+use super::ConnectionWorker;
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::route::Hop;
 
-impl Worker {
+impl ConnectionWorker {
     /// Updates the next hop's state from a transaction's replies.
-    pub(super) fn record_replies(&mut self, work: &DeliveryItem, outcome: &Outcome, hop: &Hop) {
+    pub(super) fn update_next_hop_from_replies(
+        &mut self,
+        work: &DeliveryItem,
+        outcome: &TransactionOutcome,
+        hop: &Hop,
+    ) {
         let replies = work.handout.recipients.iter().zip(&outcome.recipients);
         let replies = replies.filter(|(_, replies)| replies.reply.is_some());
         let (about_setup, about_message): (Vec<_>, Vec<_>) =
@@ -24,18 +29,18 @@ impl Worker {
         if self.message_judged && !self.is_throttled {
             if self
                 .next_hop
-                .record_transaction(attempt::any_accepted(outcome), now())
+                .record_transaction(attempt::any_recipient_accepted(outcome), now())
             {
-                self.parts.connections.start(&self.next_hop);
+                self.context.connections.start_connection(&self.next_hop);
             }
-            self.parts
+            self.context
                 .notices
-                .retry(self.next_hop.take_retries_after_success());
+                .retry_items_now(self.next_hop.take_retries_after_success());
         }
     }
 
     /// Reports a failed session if this relay's setup caused it.
-    pub(super) fn record_session_failure(&self, failure: &Failure, hop: &Hop) {
+    pub(super) fn record_session_failure(&self, failure: &SessionFailure, hop: &Hop) {
         if failure.scope == FailureScope::Setup {
             self.log_setup_rejection(hop, failure.reply.as_ref(), &failure.text, "");
         }
@@ -48,9 +53,9 @@ impl Worker {
         let pause =
             (self.next_hop).record_setup_rejection((&tenant, &destination), now(), rand::random());
         if let Some((pause, is_whole)) = pause {
-            self.parts
+            self.context
                 .dispatcher
-                .report_backoff(&self.next_hop, &destination, &pause);
+                .report_backoff_to_queue(&self.next_hop, &destination, &pause);
             if is_whole {
                 self.back_off_and_release(&pause);
             }
@@ -64,9 +69,9 @@ impl Worker {
         metrics::counter!("postroad_setup_refusals_total", "code" => code.to_string()).increment(1);
         if self.next_hop.should_log_setup_rejection(now()) {
             let text = self
-                .parts
+                .context
                 .live_config
-                .log_addresses()
+                .address_log_detail()
                 .redact_reply(text, to);
             tracing::warn!(
                 host = hop.host,

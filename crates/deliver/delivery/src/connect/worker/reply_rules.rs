@@ -4,10 +4,10 @@
 use events::Reason;
 use message::EnhancedCode;
 use proto::v1;
-use resource::pacing::{EchoedNames, ReplyAction, ReplyRule};
-use smtp::client::{Outcome, Stage, Verdict};
+use resource::pacing::{NamesIgnoredInReplies, ReplyAction, ReplyRule};
+use smtp::client::{DeliveryVerdict, Stage, TransactionOutcome};
 
-use super::{Worker, WorkerContext};
+use super::{ConnectionWorker, WorkerContext};
 use crate::attempt::{self, DeliveryItem};
 use crate::clock::now;
 use crate::intake::suppress;
@@ -32,14 +32,14 @@ pub(super) struct VerdictOverrides(Vec<(u32, ReplyAction)>);
 
 impl VerdictOverrides {
     /// Returns whether any recipient is bounced, in which case no other connection is tried.
-    pub(super) fn is_final(&self) -> bool {
+    pub(super) fn bounces_any_recipient(&self) -> bool {
         let is_bounce = |(_, action): &(u32, ReplyAction)| {
             matches!(action, ReplyAction::Return | ReplyAction::Suppress)
         };
         self.0.iter().any(is_bounce)
     }
 
-    pub(super) fn apply(
+    pub(super) fn apply_to_results(
         self,
         results: &mut [v1::RecipientResult],
         work: &DeliveryItem,
@@ -51,7 +51,7 @@ impl VerdictOverrides {
                 continue;
             };
             if !matches!(action, ReplyAction::Return | ReplyAction::Suppress) {
-                attempt::make_deferred(result);
+                attempt::convert_to_deferral(result);
                 continue;
             }
             result.set_verdict(v1::Verdict::Failed);
@@ -68,7 +68,7 @@ impl VerdictOverrides {
                 if let Some(entry) =
                     suppress::entry_for_reply_rule(&catalog, work, recipient, &note)
                 {
-                    let add = suppress::add(parts.queue.clone(), entry);
+                    let add = suppress::add_to_suppression_list(parts.queue.clone(), entry);
                     parts.lifecycle.spawn(add);
                 }
             }
@@ -76,31 +76,36 @@ impl VerdictOverrides {
     }
 }
 
-impl Worker {
+impl ConnectionWorker {
     /// Applies the reply rules to a transaction's rejections.
     pub(super) fn apply_reply_rules(
         &mut self,
         work: &DeliveryItem,
-        outcome: &Outcome,
+        outcome: &TransactionOutcome,
         hop: &Hop,
     ) -> Option<VerdictOverrides> {
         let each = work.handout.recipients.iter().zip(&outcome.recipients);
         let mut refused = each
-            .filter(|(_, one)| one.verdict != Verdict::Delivered && !one.ambiguous)
+            .filter(|(_, one)| one.verdict != DeliveryVerdict::Delivered && !one.ambiguous)
             .peekable();
         refused.peek()?;
         let sender = work.handout.message.iter().map(|one| &*one.return_path);
         let recipients = work.handout.recipients.iter().map(|one| &*one.address);
         let names = sender.chain(recipients).chain([&*hop.host]);
-        let names = self.parts.limits.rules().pacing.echoed_names(names);
+        let names = self
+            .context
+            .limits
+            .rules()
+            .pacing
+            .names_to_ignore_in_replies(names);
         let mut overrides = Vec::new();
         // A host that accepted the message for any recipient is not throttling.
-        let mut throttle_handled = attempt::any_accepted(outcome);
+        let mut throttle_handled = attempt::any_recipient_accepted(outcome);
         for (recipient, refusal) in refused {
             let Some(reply) = &refusal.reply else {
                 continue;
             };
-            let Some(rule) = self.matching_rule(&names, reply.code, reply.enhanced, &reply.text)
+            let Some(rule) = self.find_reply_rule(&names, reply.code, reply.enhanced, &reply.text)
             else {
                 continue;
             };
@@ -112,7 +117,7 @@ impl Worker {
                 );
                 let subject = (work.tenant(), &*recipient.address);
                 throttle_handled = !matches!(
-                    self.signal_throttling(&rule, subject, &text),
+                    self.apply_throttling_rule(&rule, subject, &text),
                     ThrottleEffect::No
                 );
             }
@@ -142,22 +147,27 @@ impl Worker {
     ) -> ThrottleEffect {
         let (code, enhanced) = (failure.code as u16, EnhancedCode::parse(&failure.enhanced));
         let host = [&*failure.remote_host];
-        let names = self.parts.limits.rules().pacing.echoed_names(host);
+        let names = self
+            .context
+            .limits
+            .rules()
+            .pacing
+            .names_to_ignore_in_replies(host);
         // A cached login failure involves no connection and says nothing about throttling.
         let rule = self
-            .matching_rule(&names, code, enhanced, &failure.text)
+            .find_reply_rule(&names, code, enhanced, &failure.text)
             .filter(|_| !failure.never_reached);
         match rule {
             Some(rule) => {
-                self.signal_throttling(&rule, ("", ""), &format!("{code} {}", failure.text))
+                self.apply_throttling_rule(&rule, ("", ""), &format!("{code} {}", failure.text))
             }
             None => ThrottleEffect::No,
         }
     }
 
-    /// Defers one item with the throttling reply, so that operators can see it. The others wait for
-    /// the pause to end.
-    pub(super) fn defer_throttled(&mut self, failure: &v1::RecipientResult) {
+    /// Defers one item with the host's throttling reply, so that operators can see that reply. All
+    /// other waiting items stay queued until the throttling pause ends.
+    pub(super) fn defer_one_throttled_item(&mut self, failure: &v1::RecipientResult) {
         let carried = self.reconnect_item.take().map(|(work, _)| work);
         if let Some(work) = carried.or_else(|| self.next_hop.pop()) {
             let results = work.results_for_all(&v1::RecipientResult {
@@ -171,19 +181,19 @@ impl Worker {
     /// Schedules a throttled item for retry as soon as the provider accepts mail.
     pub(super) fn retry_when_accepting(&self, work: &DeliveryItem) {
         if work.handout.attempts < EARLY_ATTEMPTS_MAX {
-            self.next_hop.track_unattempted(work);
+            self.next_hop.mark_for_retry_on_recovery(work);
         }
     }
 
-    fn matching_rule(
+    fn find_reply_rule(
         &self,
-        names: &EchoedNames,
+        names: &NamesIgnoredInReplies,
         code: u16,
         enhanced: Option<EnhancedCode>,
         text: &str,
     ) -> Option<ReplyRule> {
-        let pacing = &self.parts.limits.rules().pacing;
-        let provider = self.next_hop.route.provider();
+        let pacing = &self.context.limits.rules().pacing;
+        let provider = self.next_hop.route.known_provider_name();
         let rule = pacing
             .matching_rule_ignoring(names, provider, code, enhanced, text)?
             .clone();
@@ -199,7 +209,7 @@ impl Worker {
 
     /// Applies a throttling rule on this node and reports it to the allocator of cluster-wide
     /// limits. `tenant` and `recipient` identify the rejected mail.
-    fn signal_throttling(
+    fn apply_throttling_rule(
         &mut self,
         rule: &ReplyRule,
         (tenant, recipient): (&str, &str),
@@ -211,9 +221,9 @@ impl Worker {
             ReplyAction::SlowDown => (v1::SignalKind::SlowDown, ""),
             ReplyAction::PauseProvider => (v1::SignalKind::Pause, ""),
             ReplyAction::PauseSender if !tenant.is_empty() => (v1::SignalKind::Pause, tenant),
-            // Signal only for known providers. For any other next hop, each node's adaptive
-            // connection limit learns the value by itself.
-            ReplyAction::FewerConnections if via.provider().is_some() => {
+            // Request fewer connections only for known mailbox providers. For any other next hop,
+            // each node's adaptive connection limit finds the right value by itself.
+            ReplyAction::FewerConnections if via.known_provider_name().is_some() => {
                 (v1::SignalKind::FewerConnections, "")
             }
             _ => return ThrottleEffect::No,
@@ -227,7 +237,7 @@ impl Worker {
             kind == v1::SignalKind::FewerConnections,
         );
         if self.next_hop.should_log_setup_rejection(now()) {
-            let reply = self.parts.live_config.log_addresses().redact(&reply);
+            let reply = self.context.live_config.address_log_detail().redact(&reply);
             tracing::warn!(provider = provider.name(), rule = %rule.name, tenant, %reply,
                 "the provider asks for patience; `postroad why` shows what holds its mail back");
         }
@@ -238,13 +248,13 @@ impl Worker {
             pause_ms: if too_many_connections {
                 0
             } else {
-                pacing::millis(rule.pause)
+                pacing::millis_rounded_up(rule.pause)
             },
             rule: rule.name.to_string(),
             reply: reply[..reply.floor_char_boundary(REPLY_BYTES_MAX)].to_owned(),
-            accepted: provider.recently_accepted(now()),
+            accepted: provider.recently_accepted_count(now()),
         };
-        self.parts.limits.report_throttling(signal, now());
+        self.context.limits.report_throttling(signal, now());
         self.is_throttled = !too_many_connections;
         if too_many_connections {
             ThrottleEffect::TooManyConnections

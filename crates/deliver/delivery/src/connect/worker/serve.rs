@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use lease::StopReason;
+use lease::AttemptStopReason;
 
-use super::{ServeOutcome, Worker, quit};
+use super::{ConnectionEnd, ConnectionWorker, quit_and_wait_for_close};
 use crate::attempt::{AttemptInfo, DeliveryItem};
 use crate::clock::now;
-use crate::connect::connection::{Connection, Event};
+use crate::connect::connection::{Connection, SmtpSessionEvent};
 use crate::route::Route;
 use crate::route::next_hop::SendPermit;
 
@@ -19,144 +19,160 @@ const PERMIT_WAIT_MAX: Duration = Duration::from_secs(45);
 /// share of the cluster-wide connection limit.
 const FIRST_MESSAGE_GRACE: Duration = Duration::from_secs(5);
 
-impl Worker {
+impl ConnectionWorker {
     /// Delivers items until the connection is idle or must be replaced. The session must be ready
     /// for a transaction.
-    pub(super) async fn serve(
+    pub(super) async fn deliver_over_connection(
         &mut self,
         mut connection: Connection,
         route: &Route,
         at: usize,
-    ) -> ServeOutcome {
+    ) -> ConnectionEnd {
         let max_messages =
             (self.settings.messages_per_connection).min(self.next_hop.messages_per_connection());
         let mut sent = 0;
         loop {
-            let idle = self.is_idle();
+            let idle = self.has_no_waiting_items();
             let is_stale = sent > 0
                 && (connection.should_close_plaintext_fallback(idle)
-                    || self.is_outdated(&connection)
-                    || self.quota_exhausted(&connection.hop).is_some());
+                    || self.has_outdated_login_or_trust(&connection)
+                    || self.deferral_if_quota_exhausted(&connection.hop).is_some());
             let must_reconnect = sent >= max_messages || is_stale && !idle;
             let work = if must_reconnect || is_stale {
                 None
             } else {
-                self.next_work(&mut connection, sent == 0).await
+                self.wait_for_next_item(&mut connection, sent == 0).await
             };
             let Some(work) = work else {
                 if !must_reconnect {
                     // Deregister first, so that new mail does not wait for a slow reply to QUIT.
-                    self.deregister();
+                    self.deregister_from_next_hop();
                 }
-                quit(connection).await;
+                quit_and_wait_for_close(connection).await;
                 return if must_reconnect {
-                    ServeOutcome::Reconnect
+                    ConnectionEnd::Reconnect
                 } else {
-                    ServeOutcome::Done
+                    ConnectionEnd::Done
                 };
             };
-            let connection_ended = self.attempt(&mut connection, work, sent > 0).await;
+            let connection_ended = self
+                .send_item_on_connection(&mut connection, work, sent > 0)
+                .await;
             if let Some((work, results)) = self.next_host_item.take() {
-                let has_others = route.build_route.len() > at + 1;
+                let has_others = route.hops.len() > at + 1;
                 if has_others && self.next_hop.has_cluster_limit() {
                     // Close this connection first, so that trying the other hosts stays within the
                     // connection limit.
                     if connection_ended.is_none() {
-                        quit(connection).await;
+                        quit_and_wait_for_close(connection).await;
                     } else {
                         drop(connection);
                     }
                     Box::pin(self.try_other_hosts(work, results, route, at)).await;
-                    return ServeOutcome::Reconnect;
+                    return ConnectionEnd::Reconnect;
                 }
                 Box::pin(self.try_other_hosts(work, results, route, at)).await;
             }
             if let Some(used) = connection_ended {
-                return ServeOutcome::Broken { used };
+                return ConnectionEnd::Broken { used };
             }
             if self.is_throttled {
-                quit(connection).await;
-                return ServeOutcome::Done;
+                quit_and_wait_for_close(connection).await;
+                return ConnectionEnd::Done;
             }
             sent += 1;
         }
     }
 
     /// Waits for the next item that may start. Returns `None` if the connection should close.
-    async fn next_work(
+    async fn wait_for_next_item(
         &mut self,
         connection: &mut Connection,
         is_new: bool,
     ) -> Option<DeliveryItem> {
-        let (since, idle) = (now(), self.parts.live_config.config.idle_timeout);
+        let (since, idle) = (now(), self.context.live_config.config.idle_timeout);
         let login = connection.login.clone();
         loop {
             let in_grace_period = is_new && now() < since + FIRST_MESSAGE_GRACE;
-            if let Some(work) = self.begin_next(in_grace_period) {
+            if let Some(work) = self.take_next_sendable_item(in_grace_period) {
                 return Some(work);
             }
             let is_empty = self.next_hop.is_empty();
-            let must_yield = (is_empty || !in_grace_period) && self.next_hop.exceeds_share(now());
             let must_yield =
-                must_yield || is_empty && self.parts.connections.starved.load(Ordering::Relaxed);
+                (is_empty || !in_grace_period) && self.next_hop.exceeds_connection_share(now());
+            let must_yield = must_yield
+                || is_empty
+                    && self
+                        .context
+                        .connections
+                        .has_waiting_next_hop
+                        .load(Ordering::Relaxed);
             let until = since
                 + if is_empty {
                     idle
                 } else {
                     idle.max(PERMIT_WAIT_MAX)
                 };
-            if self.parts.lifecycle.draining.is_cancelled() || must_yield || now() >= until {
+            if self.context.lifecycle.draining.is_cancelled() || must_yield || now() >= until {
                 return None;
             }
-            self.next_hop.set_idle(true, now());
+            self.next_hop.set_connection_idle(true, now());
             // Recheck periodically, because other connections may take the waiting mail.
             let until = until.min(now() + idle);
             let event = connection.next(async {
                 tokio::select! {
                     () = self.next_hop.wake.notified() => {}
-                    () = self.parts.lifecycle.draining.cancelled() => {}
-                    () = self.parts.logins.wait_until_outdated(login.as_ref()) => {}
+                    () = self.context.lifecycle.draining.cancelled() => {}
+                    () = self.context.logins.wait_until_outdated(login.as_ref()) => {}
                     () = tokio::time::sleep_until(until.into()) => {}
                 }
             });
             let event = event.await;
-            self.next_hop.set_idle(false, now());
+            self.next_hop.set_connection_idle(false, now());
             // Any event other than an interrupt means that the host closed the connection.
-            if self.is_outdated(connection) || !matches!(event, Event::Interrupted) {
+            if self.has_outdated_login_or_trust(connection)
+                || !matches!(event, SmtpSessionEvent::Interrupted)
+            {
                 return None;
             }
         }
     }
 
-    fn begin_next(&mut self, in_grace_period: bool) -> Option<DeliveryItem> {
+    fn take_next_sendable_item(&mut self, in_grace_period: bool) -> Option<DeliveryItem> {
         loop {
             let (work, permit) = match self.reconnect_item.take() {
                 Some((work, _)) => (work, None),
                 None => {
-                    let (work, permit) = self.next_hop.next_sendable(in_grace_period, now())?;
+                    let (work, permit) = self
+                        .next_hop
+                        .take_next_sendable_item(in_grace_period, now())?;
                     (work, Some(permit))
                 }
             };
             let Some(work) = self
-                .parts
+                .context
                 .dispatcher
                 .reroute_if_stale(work, &self.next_hop.route)
             else {
                 continue;
             };
-            if crate::intake::suppress::is_newly_suppressed(&self.parts.suppressions, &work) {
-                self.parts
+            if crate::intake::suppress::is_newly_suppressed(&self.context.suppressions, &work) {
+                self.context
                     .outcomes
-                    .abandon(work.item, lease::StopReason::Fenced);
+                    .abandon_attempt(work.item, lease::AttemptStopReason::Fenced);
                 continue;
             }
-            let begun = self.parts.outcomes.leased().begin(work.item, now());
+            let begun = self
+                .context
+                .outcomes
+                .leased()
+                .begin_transaction(work.item, now());
             match begun {
                 Ok(()) => {
                     self.send_permit = permit;
                     return Some(work);
                 }
-                Err(stop) => self.parts.outcomes.abandon(work.item, stop),
+                Err(stop) => self.context.outcomes.abandon_attempt(work.item, stop),
             }
         }
     }
@@ -172,15 +188,17 @@ impl Worker {
                 Box::pin(self.next_hop.acquire_send_permit(
                     &work,
                     PERMIT_WAIT_MAX,
-                    &self.parts.lifecycle.draining,
+                    &self.context.lifecycle.draining,
                 ))
                 .await
             }
             permit => permit,
         };
         // An operator may have held or dropped the item while it waited for the rate limiter.
-        if self.parts.outcomes.leased().is_withdrawn(work.item) {
-            self.parts.outcomes.abandon(work.item, StopReason::Fenced);
+        if self.context.outcomes.leased().is_withdrawn(work.item) {
+            self.context
+                .outcomes
+                .abandon_attempt(work.item, AttemptStopReason::Fenced);
             return None;
         }
         if let Some(permit) = permit {
@@ -190,7 +208,7 @@ impl Worker {
         let text = "a limit kept this attempt from going on; `postroad why` names it";
         let results = work.results_for_all(&proto::v1::RecipientResult {
             never_reached: true,
-            ..AttemptInfo::default().deferred("4.4.5", text)
+            ..AttemptInfo::default().local_deferral_result("4.4.5", text)
         });
         self.end_attempt(work, results, None);
         None

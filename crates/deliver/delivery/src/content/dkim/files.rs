@@ -14,23 +14,23 @@ use tokio_util::sync::CancellationToken;
 use super::{MissingKeyPolicy, SigningKey, SigningKeys};
 
 /// File polling interval.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const KEY_FILE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The file of a Secret that holds the key.
 const KEY_FILE_NAME: &str = "private.key";
 
 /// The metadata of each key file when it was last read, used to detect changes. `None` if the file
 /// did not exist.
-type FileStamps = HashMap<PathBuf, Option<FileStamp>>;
-type CatalogWatch = watch::Receiver<Option<Arc<Catalog>>>;
+type FileMetadataByPath = HashMap<PathBuf, Option<FileStamp>>;
+type CatalogReceiver = watch::Receiver<Option<Arc<Catalog>>>;
 
 /// Watches the keys named in the catalog. Each Secret is a subdirectory of `secrets`. An unusable
 /// file is logged, and the selector's last good key keeps signing.
 pub async fn watch_keys(
     secrets: PathBuf,
-    catalog: CatalogWatch,
+    catalog: CatalogReceiver,
     stop: CancellationToken,
 ) -> watch::Receiver<Arc<SigningKeys>> {
-    let mut files = KeyFiles {
+    let mut files = KeyFileLoader {
         secrets,
         last_loaded: None,
         last_good: HashMap::new(),
@@ -44,7 +44,7 @@ pub async fn watch_keys(
             let changed = async {
                 tokio::select! {
                     Ok(()) = catalog.changed() => {}
-                    () = tokio::time::sleep(POLL_INTERVAL) => {}
+                    () = tokio::time::sleep(KEY_FILE_POLL_INTERVAL) => {}
                 }
             };
             if stop.run_until_cancelled(changed).await.is_none() {
@@ -56,10 +56,10 @@ pub async fn watch_keys(
     receiver
 }
 
-struct KeyFiles {
+struct KeyFileLoader {
     secrets: PathBuf,
     /// The DKIM config and file states at the last reload.
-    last_loaded: Option<(Vec<DkimSettings>, FileStamps)>,
+    last_loaded: Option<(Vec<DkimSettings>, FileMetadataByPath)>,
     /// The last usable key from each file. A key is wiped when its file next has valid content, or
     /// when no resource references it.
     last_good: HashMap<PathBuf, PrivateKey>,
@@ -68,12 +68,12 @@ struct KeyFiles {
     unreadable: Vec<PathBuf>,
 }
 
-impl KeyFiles {
+impl KeyFileLoader {
     async fn reload(
         self,
-        catalog: &CatalogWatch,
+        catalog: &CatalogReceiver,
         sender: &watch::Sender<Arc<SigningKeys>>,
-    ) -> KeyFiles {
+    ) -> KeyFileLoader {
         let declared = catalog.borrow().clone();
         let work = {
             let secrets = self.secrets.clone();
@@ -84,7 +84,7 @@ impl KeyFiles {
         match work {
             Ok((files, keys)) => {
                 if let Some(keys) = keys {
-                    for (tenant, domain, selectors) in keys.selectors() {
+                    for (tenant, domain, selectors) in keys.selectors_by_domain() {
                         if selectors.is_empty() {
                             tracing::info!(tenant, domain, "no DKIM key signs")
                         } else {
@@ -97,7 +97,7 @@ impl KeyFiles {
             }
             Err((error, secrets)) => {
                 tracing::error!(%error, "the DKIM keys could not be read; those in use stay");
-                KeyFiles {
+                KeyFileLoader {
                     secrets,
                     last_loaded: None,
                     last_good: HashMap::new(),
@@ -108,14 +108,15 @@ impl KeyFiles {
     }
 
     /// Reloads and returns the keys if anything changed.
-    fn read(mut self, catalog: &Catalog) -> (KeyFiles, Option<SigningKeys>) {
-        let named = catalog.dkim().iter().flat_map(|dkim| &dkim.keys);
-        let stamps: FileStamps = named
-            .map(|(_, secret)| self.path(secret))
+    fn read(mut self, catalog: &Catalog) -> (KeyFileLoader, Option<SigningKeys>) {
+        let named = catalog.dkim_settings().iter().flat_map(|dkim| &dkim.keys);
+        let stamps: FileMetadataByPath = named
+            .map(|(_, secret)| self.key_file_path(secret))
             .map(|path| (path.clone(), FileStamp::from_path(&path)))
             .collect();
         let seen = self.last_loaded.as_ref();
-        let same = seen.is_some_and(|(dkim, seen)| dkim == catalog.dkim() && *seen == stamps);
+        let same =
+            seen.is_some_and(|(dkim, seen)| dkim == catalog.dkim_settings() && *seen == stamps);
         if same && !self.unreadable.iter().any(|path| is_readable(path)) {
             return (self, None);
         }
@@ -123,7 +124,7 @@ impl KeyFiles {
         let mut keys = SigningKeys::default();
         let mut unusable = 0;
         self.last_good.retain(|path, _| stamps.contains_key(path));
-        for dkim in catalog.dkim() {
+        for dkim in catalog.dkim_settings() {
             let missing = if dkim.defer_without_key {
                 MissingKeyPolicy::Defer
             } else {
@@ -132,9 +133,9 @@ impl KeyFiles {
             keys.add_domain(&dkim.tenant, &dkim.domain, missing);
             keys.sign_headers(&dkim.tenant, &dkim.domain, dkim.sign_headers.clone());
             for (selector, secret) in &dkim.keys {
-                let path = self.path(secret);
+                let path = self.key_file_path(secret);
                 match self.read_key(selector, &path) {
-                    Ok(key) => drop(keys.add(&dkim.tenant, &dkim.domain, key)),
+                    Ok(key) => drop(keys.add_key(&dkim.tenant, &dkim.domain, key)),
                     Err(fault) => {
                         unusable += 1;
                         if matches!(fault, FileError::Read { .. }) {
@@ -144,18 +145,19 @@ impl KeyFiles {
                         let previous = self.last_good.get(&path);
                         let previous = previous.map(|key| SigningKey::new(&**selector, key));
                         if let Some(Ok(key)) = previous {
-                            keys.add(&dkim.tenant, &dkim.domain, key);
+                            keys.add_key(&dkim.tenant, &dkim.domain, key);
                         }
                     }
                 }
             }
         }
         metrics::gauge!("postroad_signing_keys_unusable").set(f64::from(unusable));
-        self.last_loaded = Some((catalog.dkim().to_vec(), stamps));
+        self.last_loaded = Some((catalog.dkim_settings().to_vec(), stamps));
         (self, Some(keys))
     }
 
-    /// Reads one key.
+    /// Reads the private key for `selector` from `path` and remembers it as that file's last usable
+    /// key.
     fn read_key(&mut self, selector: &str, path: &Path) -> Result<SigningKey, FileError> {
         let private = read_private_key(path)?;
         let unusable = |fault| FileError::Content {
@@ -167,7 +169,7 @@ impl KeyFiles {
         Ok(key)
     }
 
-    fn path(&self, secret: &str) -> PathBuf {
+    fn key_file_path(&self, secret: &str) -> PathBuf {
         self.secrets.join(secret).join(KEY_FILE_NAME)
     }
 }
@@ -180,7 +182,7 @@ fn is_readable(path: &Path) -> bool {
 mod tests {
     use super::*;
 
-    const SHOP: &str = "\
+    const SHOP_DOMAIN_YAML: &str = "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {name: shop}
@@ -194,19 +196,25 @@ spec:
     #[test]
     fn unreadable_key_is_retried_while_last_good_key_signs() {
         let dir = tempfile::tempdir().unwrap();
-        let catalog = resource::load_dir(vec![("shop.yaml".into(), SHOP.into())]).unwrap();
-        let files = KeyFiles {
+        let catalog =
+            resource::compile_files_to_catalog(vec![("shop.yaml".into(), SHOP_DOMAIN_YAML.into())])
+                .unwrap();
+        let files = KeyFileLoader {
             secrets: dir.path().into(),
             last_loaded: None,
             last_good: HashMap::new(),
             unreadable: Vec::new(),
         };
-        let path = files.path("shop");
+        let path = files.key_file_path("shop");
         std::fs::create_dir(dir.path().join("shop")).unwrap();
         let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
         std::fs::write(&path, pem.serialize_pem()).unwrap();
         let signing = |keys: Option<SigningKeys>| {
-            keys.map(|keys| keys.selectors().map(|(.., all)| all.len()).sum::<usize>())
+            keys.map(|keys| {
+                keys.selectors_by_domain()
+                    .map(|(.., all)| all.len())
+                    .sum::<usize>()
+            })
         };
         let (files, keys) = files.read(&catalog);
         assert_eq!(signing(keys), Some(1));
@@ -226,7 +234,7 @@ spec:
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, pem.serialize_pem()).unwrap();
         let stamps = HashMap::from([(path.clone(), FileStamp::from_path(&path))]);
-        files.last_loaded = Some((catalog.dkim().to_vec(), stamps));
+        files.last_loaded = Some((catalog.dkim_settings().to_vec(), stamps));
         let (files, keys) = files.read(&catalog);
         assert_eq!((signing(keys), files.unreadable.len()), (Some(1), 0));
     }

@@ -38,7 +38,7 @@ impl HeaderScanner {
         if self.buffer.is_empty()
             && let Some(at) = memchr::memmem::find(&chunk, b"\r\n\r\n")
         {
-            return Some(split(chunk, at + 2));
+            return Some(split_header_and_body(chunk, at + 2));
         }
         self.buffer.extend_from_slice(&chunk);
         let from = self.scanned_len.saturating_sub(3);
@@ -49,12 +49,18 @@ impl HeaderScanner {
             // slack.
             return (self.scanned_len > 2 * HEADER_BYTES_MAX).then_some(Err(MalformedHeader));
         };
-        Some(split(std::mem::take(&mut self.buffer).freeze(), at))
+        Some(split_header_and_body(
+            std::mem::take(&mut self.buffer).freeze(),
+            at,
+        ))
     }
 }
 
 /// Splits a message into header and body. `at` is the start of the empty line.
-fn split(mut message: Bytes, at: usize) -> Result<(Header, Bytes), MalformedHeader> {
+fn split_header_and_body(
+    mut message: Bytes,
+    at: usize,
+) -> Result<(Header, Bytes), MalformedHeader> {
     let rest = message.split_off(at).slice(2..);
     Header::parse(message).map(|header| (header, rest))
 }
@@ -63,7 +69,7 @@ impl Header {
     pub(super) fn parse(block: Bytes) -> Result<Header, MalformedHeader> {
         let mut fields = Vec::new();
         let mut start = 0;
-        for field in message::header::fields(&block) {
+        for field in message::header::split_fields(&block) {
             let name = message::header::field_name(field.whole).ok_or(MalformedHeader)?;
             let end = start + field.whole.len();
             fields.push((start..start + name.len(), end - field.value.len()..end));
@@ -78,8 +84,8 @@ impl Header {
     }
 
     /// Returns the header with a next hop's edit applied.
-    pub(super) fn edited(&self, edit: &HeaderEdit) -> Option<Cow<'_, Header>> {
-        if !edit.is_needed() {
+    pub(super) fn with_edit(&self, edit: &HeaderEdit) -> Option<Cow<'_, Header>> {
+        if !edit.changes_anything() {
             return Some(Cow::Borrowed(self));
         }
         Header::parse(edit.apply(&self.block).into())
@@ -87,23 +93,26 @@ impl Header {
             .map(Cow::Owned)
     }
 
-    pub(super) fn has(&self, name: &str) -> bool {
+    pub(super) fn has_field(&self, name: &str) -> bool {
         !self.field_indexes(name).is_empty()
     }
 
-    fn name(&self, field: usize) -> &[u8] {
+    fn field_name_at(&self, field: usize) -> &[u8] {
         &self.block[self.fields[field].0.clone()]
     }
 
-    fn value(&self, field: usize) -> &[u8] {
+    fn field_value_at(&self, field: usize) -> &[u8] {
         &self.block[self.fields[field].1.clone()]
     }
 
     /// Returns the indexes of the fields with this name.
     fn field_indexes(&self, name: &str) -> Vec<usize> {
         let all = 0..self.fields.len();
-        all.filter(|at| self.name(*at).eq_ignore_ascii_case(name.as_bytes()))
-            .collect()
+        all.filter(|at| {
+            self.field_name_at(*at)
+                .eq_ignore_ascii_case(name.as_bytes())
+        })
+        .collect()
     }
 
     /// Returns the author domain as A-labels: the domain of all addresses in the single From field
@@ -112,15 +121,15 @@ impl Header {
         let [field] = self.field_indexes("From")[..] else {
             return Err(Reason::NoAuthor);
         };
-        let authors = author::domains(self.value(field));
+        let authors = author::address_list_domains(self.field_value_at(field));
         let all: Option<Vec<String>> = authors.into_iter().collect();
         let mut all = all.ok_or(Reason::NoAuthor)?;
         all.sort();
         all.dedup();
         if all.len() > 1 {
             let senders = self.field_indexes("Sender");
-            let senders = senders.into_iter().map(|one| self.value(one));
-            let senders: Vec<_> = senders.flat_map(author::domains).collect();
+            let senders = senders.into_iter().map(|one| self.field_value_at(one));
+            let senders: Vec<_> = senders.flat_map(author::address_list_domains).collect();
             let [Some(sender)] = &senders[..] else {
                 return Err(Reason::SeveralAuthors);
             };
@@ -132,7 +141,7 @@ impl Header {
 
     /// Returns each field's name and raw value, from top to bottom.
     pub(super) fn fields(&self) -> impl DoubleEndedIterator<Item = (&[u8], &[u8])> + Clone {
-        (0..self.fields.len()).map(|field| (self.name(field), self.value(field)))
+        (0..self.fields.len()).map(|field| (self.field_name_at(field), self.field_value_at(field)))
     }
 }
 

@@ -7,7 +7,7 @@ use auth::dkim::sign::SigningKey;
 
 /// Maximum DKIM keys per domain. A RelayDomain can name four. Generated keys also need four: one
 /// per algorithm, doubled during rotation.
-const KEYS_MAX: usize = 4;
+const KEYS_PER_DOMAIN_MAX: usize = 4;
 
 /// What to do with mail that should be signed when no key is usable (`outbound.dkim.onMissingKey`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct SigningKeys {
 
 impl SigningKeys {
     /// Enables signing for a tenant's domain (lower-case A-labels). Add keys with
-    /// [`SigningKeys::add`].
+    /// [`SigningKeys::add_key`].
     pub fn add_domain(&mut self, tenant: &str, domain: &str, missing: MissingKeyPolicy) {
         let domains = self.domains.entry(tenant.into()).or_default();
         domains.entry(domain.into()).or_default().on_missing_key = missing;
@@ -49,10 +49,10 @@ impl SigningKeys {
     }
 
     /// Adds a key. Returns `false` if the domain already has the maximum.
-    pub fn add(&mut self, tenant: &str, domain: &str, key: SigningKey) -> bool {
+    pub fn add_key(&mut self, tenant: &str, domain: &str, key: SigningKey) -> bool {
         let domains = self.domains.entry(tenant.into()).or_default();
         let keys = &mut domains.entry(domain.into()).or_default().signing;
-        let room = keys.len() < KEYS_MAX;
+        let room = keys.len() < KEYS_PER_DOMAIN_MAX;
         if room {
             keys.push(key);
             // Put the more widely supported algorithm first, because some verifiers check only one
@@ -68,7 +68,7 @@ impl SigningKeys {
     }
 
     /// Returns the tenant, domain and key selectors of each domain, for logs and status.
-    pub fn selectors(&self) -> impl Iterator<Item = (&str, &str, Vec<&str>)> {
+    pub fn selectors_by_domain(&self) -> impl Iterator<Item = (&str, &str, Vec<&str>)> {
         self.domains.iter().flat_map(|(tenant, domains)| {
             domains.iter().map(|(domain, keys)| {
                 let selectors = keys.signing.iter().map(|key| key.selector.as_str());

@@ -22,28 +22,29 @@ use std::sync::{Arc, Weak};
 
 use auth::dkim::sign::SignedFields;
 pub use auth::dkim::sign::{Algorithm, SigningKey};
-use lease::sharing::{RewrittenFields, SignatureScope};
+use lease::signature_sharing::{RewrittenFields, SignatureScope};
 use message::{Mailbox, Ulid};
 use parking_lot::{Mutex, MutexGuard};
 use proto::v1;
-use resource::{AcceptanceInfo, Catalog};
+use resource::{Catalog, MessageAcceptance};
 use rpc::QueueClient;
 use tokio::sync::watch;
 
 pub use self::keys::{MissingKeyPolicy, SigningKeys};
 use crate::attempt::DeliveryItem;
-use crate::content::body::BodyError;
-use crate::content::form::MessageForm;
+use crate::content::body::BodyReadError;
+use crate::content::form::MessageConversion;
 use crate::content::header_edit::HeaderEdit;
-use crate::content::signature::{Signature, SigningResult};
+use crate::content::signature::{MessageSignatures, SigningResult};
 use crate::live_config::LiveConfig;
 pub use files::watch_keys;
 use header::Header;
 use reader::MessageReader;
 use unsigned::Reason;
 
-/// Minimum table size at which unreferenced signatures are removed.
-const PRUNE_THRESHOLD: usize = 1024;
+/// Minimum number of entries in the DKIM signature cache before entries that no leased item refers
+/// to are removed.
+const SIGNATURE_CACHE_PRUNE_MIN_ENTRIES: usize = 1024;
 
 /// Creates and caches the DKIM signatures of leased messages.
 #[derive(Debug)]
@@ -55,7 +56,7 @@ pub(crate) struct SignatureCache {
 /// Weak references to signatures. The leased items own them.
 #[derive(Debug, Default)]
 struct SignatureTable {
-    messages: HashMap<SignatureScope, Weak<Signature>>,
+    messages: HashMap<SignatureScope, Weak<MessageSignatures>>,
     prune_at_len: usize,
 }
 
@@ -67,24 +68,29 @@ impl SignatureCache {
         }
     }
 
-    /// Returns the signature cache shared by all leased items of `message` that have the same
-    /// owner.
-    pub(crate) fn slot_for(&self, message: Ulid, handout: &v1::Handout) -> Arc<Signature> {
+    /// Returns the lazily computed DKIM signatures of `message`. All leased items of the message
+    /// share them if they have the same tenant and the same kind of sender (authenticated or not).
+    pub(crate) fn signatures_for_message(
+        &self,
+        message: Ulid,
+        handout: &v1::Handout,
+    ) -> Arc<MessageSignatures> {
         let scope = SignatureScope::for_handout(message, handout);
         let mut held = self.table();
         if let Some(found) = held.messages.get(&scope).and_then(Weak::upgrade) {
             return found;
         }
-        if held.messages.len() >= held.prune_at_len.max(PRUNE_THRESHOLD) {
+        if held.messages.len() >= held.prune_at_len.max(SIGNATURE_CACHE_PRUNE_MIN_ENTRIES) {
             held.messages.retain(|_, weak| weak.strong_count() > 0);
             held.prune_at_len = 2 * held.messages.len();
         }
-        let fresh = Arc::new(Signature::default());
+        let fresh = Arc::new(MessageSignatures::default());
         held.messages.insert(scope, Arc::downgrade(&fresh));
         fresh
     }
 
-    /// Signs an item's message after applying `edit`, omitting the `rewritten` fields.
+    /// Returns the DKIM signatures for an item's message, computing them if needed. They cover the
+    /// header after `edit` is applied, except the fields that the next hop rewrites (`rewritten`).
     ///
     /// # Errors
     /// The body is currently unreadable.
@@ -95,12 +101,12 @@ impl SignatureCache {
         work: &DeliveryItem,
         edit: &HeaderEdit,
         rewritten: &RewrittenFields,
-    ) -> Result<SigningResult, BodyError> {
+    ) -> Result<SigningResult, BodyReadError> {
         let keys = self.keys.borrow().clone();
         if keys.is_empty() {
             return Ok(SigningResult::default());
         }
-        let signature = work.signature.slot(edit, rewritten);
+        let signature = work.signature.result_cell_for(edit, rewritten);
         let made = signature
             .get_or_try_init(|| sign_message(queue, configured, work, &keys, edit, rewritten));
         made.await.cloned()
@@ -115,11 +121,12 @@ impl SignatureCache {
 ///
 /// # Errors
 /// The body is currently unreadable.
-pub(crate) async fn read_header(
+pub(crate) async fn read_original_header(
     queue: &QueueClient,
     work: &DeliveryItem,
-) -> Result<Option<Header>, BodyError> {
-    let message = MessageReader::begin(queue, work, &MessageForm::Whole).await?;
+) -> Result<Option<Header>, BodyReadError> {
+    let message =
+        MessageReader::open_and_read_header(queue, work, &MessageConversion::Whole).await?;
     Ok(message.map(|message| message.header))
 }
 
@@ -131,7 +138,7 @@ async fn sign_message(
     keys: &SigningKeys,
     edit: &HeaderEdit,
     rewritten: &RewrittenFields,
-) -> Result<SigningResult, BodyError> {
+) -> Result<SigningResult, BodyReadError> {
     let metadata = work.handout.message.as_ref();
     // Sign only authorized submissions and the queue's own DSNs. Anyone can put the tenant's domain
     // in From of an inbound message.
@@ -139,15 +146,17 @@ async fn sign_message(
         return Ok(SigningResult::default());
     };
     let unsigned = |reason, domain: &str| {
-        unsigned::report_unsigned(work, reason, domain);
+        unsigned::count_and_log_unsigned(work, reason, domain);
         Ok(SigningResult::default())
     };
     // A malformed header is sent unchanged and unsigned, since no signature over it would verify.
-    let Some(message) = MessageReader::begin(queue, work, &MessageForm::Whole).await? else {
+    let Some(message) =
+        MessageReader::open_and_read_header(queue, work, &MessageConversion::Whole).await?
+    else {
         return unsigned(Reason::Header, "");
     };
-    let author = match message.header.edited(edit) {
-        Some(header) if edit.single_signature && header.has("DKIM-Signature") => {
+    let author = match message.header.with_edit(edit) {
+        Some(header) if edit.single_signature && header.has_field("DKIM-Signature") => {
             return Ok(SigningResult::default());
         }
         Some(header) => header.author_domain(),
@@ -160,7 +169,7 @@ async fn sign_message(
     let catalog = configured.catalog.borrow().clone().unwrap_or_default();
     let sender = Mailbox::parse(&metadata.return_path, true).ok();
     let sender = sender.map(|sender| sender.destination());
-    let accepted = AcceptanceInfo {
+    let accepted = MessageAcceptance {
         tenant: &metadata.tenant,
         at_ms: metadata.arrived_ms,
         sender_domain: sender.as_ref().map_or("", |domain| domain.as_str()),
@@ -169,7 +178,7 @@ async fn sign_message(
         // A smart host's fixed `sender` address may be in another tenant's domain. Do not sign the
         // DSN with that tenant's keys.
         let is_foreign = catalog
-            .owner_of(&author)
+            .tenant_owning_domain(&author)
             .is_some_and(|owner| *owner != *metadata.tenant);
         keys_for_dsn(&catalog, &author, accepted, keys)
             .filter(|_| edit.sender.is_none() || !is_foreign)
@@ -185,13 +194,18 @@ async fn sign_message(
     if keys.signing.is_empty() {
         return Ok(handle_missing_key(work, &domain, keys));
     }
-    let whole = match message.finish(queue, work).await? {
-        None => MessageReader::read_converted(queue, work).await?,
+    let whole = match message
+        .hash_body_unless_conversion_needed(queue, work)
+        .await?
+    {
+        None => MessageReader::read_and_hash_converted(queue, work).await?,
         whole => whole,
     };
     let signed = whole.and_then(|whole| {
-        let header = whole.header.edited(edit)?;
-        let fields = SignedFields::select(header.fields(), &keys.sign_headers, rewritten).ok()?;
+        let header = whole.header.with_edit(edit)?;
+        let fields =
+            SignedFields::select_from_header(header.fields(), &keys.sign_headers, rewritten)
+                .ok()?;
         Some((fields, whole))
     });
     let Some((fields, whole)) = signed else {
@@ -203,7 +217,7 @@ async fn sign_message(
     } else {
         keys.signing.len()
     };
-    let signed = sign::signature_fields(
+    let signed = sign::sign_with_each_key(
         &domain,
         &keys.signing[..count],
         &fields,
@@ -227,7 +241,7 @@ fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys
     if must_wait {
         tracing::warn!(item = %work.item, domain, "the message waits for a DKIM key")
     } else {
-        unsigned::report_unsigned(work, Reason::NoKey, domain)
+        unsigned::count_and_log_unsigned(work, Reason::NoKey, domain)
     }
     SigningResult {
         must_defer: must_wait,
@@ -241,23 +255,23 @@ fn handle_missing_key(work: &DeliveryItem, domain: &str, keys: &keys::DomainKeys
 fn keys_for_author<'k>(
     catalog: &Catalog,
     author: &str,
-    accepted: AcceptanceInfo<'_>,
+    accepted: MessageAcceptance<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
     let usable = |declared: &str, author: &str| {
         let found = keys.for_domain(accepted.tenant, declared);
-        found.filter(|_| catalog.may_sign(declared, author, accepted))
+        found.filter(|_| catalog.may_dkim_sign(declared, author, accepted))
     };
     if let Some(found) = usable(author, author) {
         return Some((author.to_owned(), found));
     }
-    let wildcard = match catalog.outbound_declaration(author) {
+    let wildcard = match catalog.declared_outbound_domain(author) {
         Some(declared) => declared.to_owned(),
         // The wildcard may have been removed while the message was queued.
         None => resource::wildcards_of(author).find(|one| usable(one, author).is_some())?,
     };
     let found = usable(&wildcard, author)?;
-    let parent = resource::apex(&wildcard);
+    let parent = resource::strip_wildcard_prefix(&wildcard);
     let own = usable(parent, parent).filter(|own| !own.signing.is_empty());
     let found = own.filter(|_| found.signing.is_empty()).unwrap_or(found);
     Some((parent.to_owned(), found))
@@ -271,16 +285,16 @@ fn keys_for_author<'k>(
 fn keys_for_dsn<'k>(
     catalog: &Catalog,
     author: &str,
-    accepted: AcceptanceInfo<'_>,
+    accepted: MessageAcceptance<'_>,
     keys: &'k SigningKeys,
 ) -> Option<(String, &'k keys::DomainKeys)> {
-    let owner = catalog.owner_of(author);
+    let owner = catalog.tenant_owning_domain(author);
     let usable = |declared: &str| {
         keys.for_domain_all_tenants(declared)
             .find_map(|(tenant, found)| {
-                let accepted = AcceptanceInfo { tenant, ..accepted };
+                let accepted = MessageAcceptance { tenant, ..accepted };
                 let may_sign = owner.is_none_or(|owner| owner == tenant)
-                    && catalog.may_sign(declared, author, accepted);
+                    && catalog.may_dkim_sign(declared, author, accepted);
                 (may_sign && !found.signing.is_empty()).then_some(found)
             })
     };

@@ -8,8 +8,8 @@ use rpc::QueueClient;
 
 use super::header::{Header, HeaderScanner};
 use crate::attempt::DeliveryItem;
-use crate::content::body::{BodyError, BodyReader};
-use crate::content::form::{self, ConversionStats, MessageForm};
+use crate::content::body::{BodyReadError, BodyReader};
+use crate::content::form::{self, ConvertedMessageInfo, MessageConversion};
 
 /// A message whose header has been read.
 pub(super) struct MessageReader {
@@ -24,17 +24,17 @@ pub(super) struct MessageReader {
 pub(super) struct HashedMessage {
     pub(super) header: Header,
     pub(super) hash: BodyHash,
-    pub(super) form: MessageForm,
+    pub(super) form: MessageConversion,
 }
 
 impl MessageReader {
     /// Reads the header of a message in the given form. Returns `None` if it is missing or
     /// malformed.
-    pub(super) async fn begin(
+    pub(super) async fn open_and_read_header(
         queue: &QueueClient,
         work: &DeliveryItem,
-        form: &MessageForm,
-    ) -> Result<Option<MessageReader>, BodyError> {
+        form: &MessageConversion,
+    ) -> Result<Option<MessageReader>, BodyReadError> {
         let mut message = BodyReader::new(work, form);
         let mut scan = HeaderScanner::default();
         let mut last = false;
@@ -58,15 +58,15 @@ impl MessageReader {
     }
 
     /// Reads the message in a form that every next hop accepts, converting it if allowed.
-    pub(super) async fn read_converted(
+    pub(super) async fn read_and_hash_converted(
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<Option<HashedMessage>, BodyError> {
+    ) -> Result<Option<HashedMessage>, BodyReadError> {
         let plan = form::plan_conversion(queue, work, NextHopSupport::default()).await?;
-        let form = plan.map_or(MessageForm::Whole, |plan| {
-            MessageForm::Converted(plan, ConversionStats::default())
+        let form = plan.map_or(MessageConversion::Whole, |plan| {
+            MessageConversion::Converted(plan, ConvertedMessageInfo::default())
         });
-        match MessageReader::begin(queue, work, &form).await? {
+        match MessageReader::open_and_read_header(queue, work, &form).await? {
             Some(message) => message.read(queue, work, None).await,
             None => Ok(None),
         }
@@ -74,12 +74,12 @@ impl MessageReader {
 
     /// Reads and hashes the body. Stops and returns `None` if the message needs conversion first.
     /// Already signed messages are never converted.
-    pub(super) async fn finish(
+    pub(super) async fn hash_body_unless_conversion_needed(
         self,
         queue: &QueueClient,
         work: &DeliveryItem,
-    ) -> Result<Option<HashedMessage>, BodyError> {
-        let is_signed = message::mime::is_signed(self.header.block());
+    ) -> Result<Option<HashedMessage>, BodyReadError> {
+        let is_signed = message::mime::has_dkim_or_arc_signature(self.header.block());
         let scan = (!is_signed).then(ContentScan::default);
         self.read(queue, work, scan).await
     }
@@ -91,11 +91,11 @@ impl MessageReader {
         queue: &QueueClient,
         work: &DeliveryItem,
         mut scan: Option<ContentScan>,
-    ) -> Result<Option<HashedMessage>, BodyError> {
+    ) -> Result<Option<HashedMessage>, BodyReadError> {
         let mut needs_conversion = |bytes: &[u8]| {
             scan.as_mut().is_some_and(|scan| {
                 scan.push(bytes);
-                !scan.is_acceptable(false)
+                !scan.can_send_unconverted(false)
             })
         };
         if needs_conversion(self.header.block()) {

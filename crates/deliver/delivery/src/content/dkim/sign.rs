@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::SigningResult;
 
 /// Builds one DKIM-Signature field per key. A key that fails is logged and skipped.
-pub(super) fn signature_fields(
+pub(super) fn sign_with_each_key(
     domain: &str,
     keys: &[SigningKey],
     header: &SignedFields,

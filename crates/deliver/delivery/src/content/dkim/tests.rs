@@ -6,18 +6,21 @@ use rcgen::{KeyPair, PKCS_ED25519, PKCS_RSA_SHA256};
 use super::header::HeaderScanner;
 use super::*;
 
-fn generate_key(selector: &str, algorithm: &'static rcgen::SignatureAlgorithm) -> SigningKey {
+fn generate_signing_key(
+    selector: &str,
+    algorithm: &'static rcgen::SignatureAlgorithm,
+) -> SigningKey {
     let made = KeyPair::generate_for(algorithm).unwrap();
     SigningKey::from_pem(selector, made.serialize_pem().as_bytes()).unwrap()
 }
 
-fn no_keys() -> watch::Receiver<Arc<SigningKeys>> {
+fn empty_key_receiver() -> watch::Receiver<Arc<SigningKeys>> {
     watch::channel(Arc::default()).1
 }
 
 #[test]
 fn items_of_a_message_share_a_signature_while_referenced() {
-    let signatures = SignatureCache::new(no_keys());
+    let signatures = SignatureCache::new(empty_key_receiver());
     let id = |n| Ulid::from_parts(1, n);
     let handout_for = |tenant: &str, has_principal| v1::Handout {
         message: Some(v1::HandoutMessage {
@@ -28,37 +31,43 @@ fn items_of_a_message_share_a_signature_while_referenced() {
         ..Default::default()
     };
     let ours = handout_for("a", true);
-    let first = signatures.slot_for(id(0), &ours);
-    assert!(Arc::ptr_eq(&first, &signatures.slot_for(id(0), &ours)));
-    assert!(!Arc::ptr_eq(&first, &signatures.slot_for(id(1), &ours)));
+    let first = signatures.signatures_for_message(id(0), &ours);
+    assert!(Arc::ptr_eq(
+        &first,
+        &signatures.signatures_for_message(id(0), &ours)
+    ));
+    assert!(!Arc::ptr_eq(
+        &first,
+        &signatures.signatures_for_message(id(1), &ours)
+    ));
     // Items of the same message with another tenant, or without an authenticated sender, must not
     // share the signature.
     assert!(!Arc::ptr_eq(
         &first,
-        &signatures.slot_for(id(0), &handout_for("b", true))
+        &signatures.signatures_for_message(id(0), &handout_for("b", true))
     ));
     assert!(!Arc::ptr_eq(
         &first,
-        &signatures.slot_for(id(0), &handout_for("a", false))
+        &signatures.signatures_for_message(id(0), &handout_for("a", false))
     ));
     let old = Arc::downgrade(&first);
     drop(first);
     assert_eq!(old.strong_count(), 0);
     // Unreferenced signatures are eventually removed.
-    for n in 0..10 * PRUNE_THRESHOLD as u128 {
-        drop(signatures.slot_for(id(n), &ours));
+    for n in 0..10 * SIGNATURE_CACHE_PRUNE_MIN_ENTRIES as u128 {
+        drop(signatures.signatures_for_message(id(n), &ours));
     }
-    assert!(signatures.table().messages.len() <= 2 * PRUNE_THRESHOLD);
+    assert!(signatures.table().messages.len() <= 2 * SIGNATURE_CACHE_PRUNE_MIN_ENTRIES);
 }
 
 #[test]
 fn key_algorithm_is_detected_and_bad_keys_give_advice() {
     assert_eq!(
-        generate_key("a", &PKCS_RSA_SHA256).algorithm(),
+        generate_signing_key("a", &PKCS_RSA_SHA256).algorithm(),
         Algorithm::Rsa
     );
     assert_eq!(
-        generate_key("b", &PKCS_ED25519).algorithm(),
+        generate_signing_key("b", &PKCS_ED25519).algorithm(),
         Algorithm::Ed25519
     );
     let elliptic = KeyPair::generate().unwrap().serialize_pem();
@@ -66,7 +75,7 @@ fn key_algorithm_is_detected_and_bad_keys_give_advice() {
     assert!(error.to_string().contains("openssl genpkey"), "{error}");
     assert!(SigningKey::from_pem("c", b"no key").is_err());
     assert_eq!(
-        format!("{:?}", generate_key("d", &PKCS_ED25519)),
+        format!("{:?}", generate_signing_key("d", &PKCS_ED25519)),
         "d (ed25519)"
     );
 }
@@ -79,14 +88,14 @@ fn signature_has_domain_selector_and_signed_fields() {
     let mut hash = auth::dkim::sign::BodyHasher::default();
     hash.update(&body);
     let keys = [
-        generate_key("r", &PKCS_RSA_SHA256),
-        generate_key("e", &PKCS_ED25519),
+        generate_signing_key("r", &PKCS_RSA_SHA256),
+        generate_signing_key("e", &PKCS_ED25519),
     ];
     let domain = header.author_domain().unwrap();
-    let signed = sign::signature_fields(
+    let signed = sign::sign_with_each_key(
         &domain,
         &keys,
-        &SignedFields::select(header.fields(), &[], &[]).unwrap(),
+        &SignedFields::select_from_header(header.fields(), &[], &[]).unwrap(),
         &hash.finish(),
         1_700_000_000,
     );

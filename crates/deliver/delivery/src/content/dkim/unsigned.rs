@@ -50,7 +50,7 @@ impl fmt::Display for Reason {
 
 /// Counts and logs an unsigned message, on the first attempt only. Unauthenticated mail and DSNs
 /// are not reported.
-pub(super) fn report_unsigned(work: &DeliveryItem, reason: Reason, domain: &str) {
+pub(super) fn count_and_log_unsigned(work: &DeliveryItem, reason: Reason, domain: &str) {
     let message = work.handout.message.as_ref();
     let is_ours = message.is_some_and(|message| message.has_principal);
     if !is_ours || work.handout.attempts > 0 {

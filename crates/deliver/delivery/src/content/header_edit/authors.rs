@@ -8,47 +8,50 @@ use message::{Mailbox, author};
 const NAME_BYTES_MAX: usize = 700;
 
 /// One entry of a From field.
-pub(super) struct Author {
+pub(super) struct FromFieldEntry {
     /// A valid display name, or empty.
     pub(super) name: Vec<u8>,
     address: Option<Mailbox>,
 }
 
-impl Author {
+impl FromFieldEntry {
     pub(super) fn has_address(&self, address: &str) -> bool {
         let own = self.address.as_ref();
         own.is_some_and(|own| own.to_string().eq_ignore_ascii_case(address))
     }
 
     /// Formats the entry as `Name <address>`. Returns `None` if it has no valid address.
-    pub(super) fn mailbox(&self) -> Option<Vec<u8>> {
-        Some(mailbox(&self.name, &self.address.as_ref()?.to_string()))
+    pub(super) fn format_mailbox(&self) -> Option<Vec<u8>> {
+        Some(format_mailbox(
+            &self.name,
+            &self.address.as_ref()?.to_string(),
+        ))
     }
 }
 
 /// Formats `Name <address>`. `name` must be a valid display name or empty.
-pub(super) fn mailbox(name: &[u8], address: &str) -> Vec<u8> {
+pub(super) fn format_mailbox(name: &[u8], address: &str) -> Vec<u8> {
     let space = if name.is_empty() { "" } else { " " };
     [name, format!("{space}<{address}>").as_bytes()].concat()
 }
 
 /// Parses a From field's value into the entries that have a name or an address.
-pub(super) fn parse(value: &[u8]) -> Vec<Author> {
+pub(super) fn parse(value: &[u8]) -> Vec<FromFieldEntry> {
     let read = |entry: &[u8]| {
-        let addresses = author::from_addresses(&[&b"From:"[..], entry].concat());
-        Author {
-            name: format_display_name(&display_name(entry)),
+        let addresses = author::parse_from_field_addresses(&[&b"From:"[..], entry].concat());
+        FromFieldEntry {
+            name: format_display_name(&extract_display_name(entry)),
             address: addresses.into_iter().flatten().last(),
         }
     };
-    let all = split_entries(value).into_iter().map(read);
+    let all = split_address_list(value).into_iter().map(read);
     all.filter(|one| one.address.is_some() || !one.name.is_empty())
         .collect()
 }
 
 /// Splits a list after each address. A comma before the address belongs to the name, as in
 /// `Shop, Inc. <a@shop.example>`.
-fn split_entries(value: &[u8]) -> Vec<&[u8]> {
+fn split_address_list(value: &[u8]) -> Vec<&[u8]> {
     let (mut all, mut start) = (Vec::new(), 0);
     let (mut is_escaped, mut is_quoted, mut comments, mut has_address) = (false, false, 0, false);
     for (at, byte) in value.iter().enumerate() {
@@ -74,22 +77,22 @@ fn split_entries(value: &[u8]) -> Vec<&[u8]> {
 
 /// Extracts the display name: the text before the angle brackets, or a comment as in `root (Cron
 /// Daemon)`, or the words that are not an address.
-fn display_name(entry: &[u8]) -> Vec<u8> {
+fn extract_display_name(entry: &[u8]) -> Vec<u8> {
     let before = memchr::memrchr(b'<', entry).map(|at| entry[..at].trim_ascii());
     let comment = memchr::memchr(b'(', entry).zip(memchr::memrchr(b')', entry));
     let comment = comment.and_then(|(open, close)| entry.get(open + 1..close));
     match (before, comment) {
-        (Some([]) | None, Some(comment)) => unquoted(comment),
-        (Some(before), _) => unquoted(before),
+        (Some([]) | None, Some(comment)) => remove_quoting(comment),
+        (Some(before), _) => remove_quoting(before),
         (None, None) => {
             let words = entry.split(u8::is_ascii_whitespace);
             let words: Vec<&[u8]> = words.filter(|word| !word.contains(&b'@')).collect();
-            unquoted(&words.join(&b' '))
+            remove_quoting(&words.join(&b' '))
         }
     }
 }
 
-fn unquoted(text: &[u8]) -> Vec<u8> {
+fn remove_quoting(text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     let mut bytes = text.iter();
     while let Some(byte) = bytes.next() {

@@ -23,7 +23,7 @@ mod tests;
 /// Otherwise the message is not edited.
 const HEADER_SEARCH_BYTES: usize = 2 * HEADER_BYTES_MAX;
 
-const SIGNATURE: &[u8] = b"DKIM-Signature";
+const DKIM_SIGNATURE_FIELD_NAME: &[u8] = b"DKIM-Signature";
 
 /// The header changes that one smart host requires.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -42,16 +42,16 @@ impl HeaderEdit {
         }
     }
 
-    pub(crate) fn is_needed(&self) -> bool {
+    pub(crate) fn changes_anything(&self) -> bool {
         self.sender.is_some() || self.single_signature
     }
 
     /// Edits a header block without its empty line.
     pub(crate) fn apply(&self, block: &[u8]) -> Vec<u8> {
-        let mut fields: Vec<Field> = header::fields(block).collect();
+        let mut fields: Vec<Field> = header::split_fields(block).collect();
         let from = self.sender.as_deref();
-        if let Some(from) = from.and_then(|address| new_from(&fields, address)) {
-            return replace_author(&fields, &from);
+        if let Some(from) = from.and_then(|address| replacement_from_fields(&fields, address)) {
+            return replace_from_field(&fields, &from);
         }
         if self.single_signature {
             keep_one_signature(&mut fields);
@@ -72,13 +72,13 @@ pub(crate) struct HeaderEditor {
 impl HeaderEditor {
     pub(crate) fn new(edit: HeaderEdit) -> HeaderEditor {
         HeaderEditor {
-            buffer: edit.is_needed().then(BytesMut::new),
+            buffer: edit.changes_anything().then(BytesMut::new),
             edit,
         }
     }
 
     /// Returns whether further chunks pass through unchanged.
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn is_header_done(&self) -> bool {
         self.buffer.is_none()
     }
 
@@ -104,17 +104,25 @@ impl HeaderEditor {
 
 /// Returns the From and Reply-To fields that replace the original From. Returns `None` if `address`
 /// is already the only author.
-fn new_from(fields: &[Field], address: &str) -> Option<Vec<u8>> {
-    let count = |name: &[u8]| fields.iter().filter(|field| field.is(name)).count();
-    let from = fields.iter().find(|field| field.is(b"From"));
+fn replacement_from_fields(fields: &[Field], address: &str) -> Option<Vec<u8>> {
+    let count = |name: &[u8]| fields.iter().filter(|field| field.has_name(name)).count();
+    let from = fields.iter().find(|field| field.has_name(b"From"));
     let authors = from.map_or_else(Vec::new, |from| authors::parse(from.value));
     let is_account = matches!(&authors[..], [only] if only.has_address(address));
     if is_account && count(b"From") == 1 && count(b"Sender") == 0 {
         return None;
     }
     let name = authors.first().map_or(&[][..], |first| &first.name[..]);
-    let mut written = [&b"From: "[..], &authors::mailbox(name, address), b"\r\n"].concat();
-    let reply_to: Vec<Vec<u8>> = authors.iter().filter_map(|one| one.mailbox()).collect();
+    let mut written = [
+        &b"From: "[..],
+        &authors::format_mailbox(name, address),
+        b"\r\n",
+    ]
+    .concat();
+    let reply_to: Vec<Vec<u8>> = authors
+        .iter()
+        .filter_map(|one| one.format_mailbox())
+        .collect();
     if !is_account && !reply_to.is_empty() && count(b"Reply-To") == 0 {
         written.extend_from_slice(b"Reply-To: ");
         written.extend(reply_to.join(&b",\r\n "[..]));
@@ -124,13 +132,13 @@ fn new_from(fields: &[Field], address: &str) -> Option<Vec<u8>> {
 }
 
 /// Replaces the first From field with `from`. Also removes DKIM signatures, since they cover From.
-fn replace_author(fields: &[Field], from: &[u8]) -> Vec<u8> {
+fn replace_from_field(fields: &[Field], from: &[u8]) -> Vec<u8> {
     let mut from = Some(from);
     let mut written = Vec::new();
     for field in fields {
-        if field.is(b"From") {
+        if field.has_name(b"From") {
             written.extend_from_slice(from.take().unwrap_or_default());
-        } else if !field.is(b"Sender") && !field.is(SIGNATURE) {
+        } else if !field.has_name(b"Sender") && !field.has_name(DKIM_SIGNATURE_FIELD_NAME) {
             written.extend_from_slice(field.whole);
         }
     }
@@ -141,22 +149,27 @@ fn replace_author(fields: &[Field], from: &[u8]) -> Vec<u8> {
 /// Keeps the signature most useful for DMARC. Prefers the author's domain, then RSA, which every
 /// receiver verifies.
 fn keep_one_signature(fields: &mut Vec<Field>) {
-    let from = fields.iter().find(|field| field.is(b"From"));
-    let domain = from.and_then(|from| author::domains(from.value).into_iter().flatten().next());
+    let from = fields.iter().find(|field| field.has_name(b"From"));
+    let domain = from.and_then(|from| {
+        author::address_list_domains(from.value)
+            .into_iter()
+            .flatten()
+            .next()
+    });
     let domain = format!(".{}", domain.unwrap_or_default());
     let rank = |field: Field| {
-        let is_aligned = domain.ends_with(&format!(".{}", dkim_tag(field, "d")));
-        (!is_aligned, dkim_tag(field, "a") != "rsa-sha256")
+        let is_aligned = domain.ends_with(&format!(".{}", dkim_tag_value(field, "d")));
+        (!is_aligned, dkim_tag_value(field, "a") != "rsa-sha256")
     };
-    let signatures = (0..fields.len()).filter(|n| fields[*n].is(SIGNATURE));
+    let signatures = (0..fields.len()).filter(|n| fields[*n].has_name(DKIM_SIGNATURE_FIELD_NAME));
     let best = signatures.min_by_key(|n| rank(fields[*n]));
     let mut positions = 0..;
-    fields.retain(|field| positions.next() == best || !field.is(SIGNATURE));
+    fields.retain(|field| positions.next() == best || !field.has_name(DKIM_SIGNATURE_FIELD_NAME));
 }
 
 /// Returns the lower-case value of a tag in a DKIM-Signature field, or an empty string if the tag
 /// is missing.
-fn dkim_tag(field: Field, name: &str) -> String {
+fn dkim_tag_value(field: Field, name: &str) -> String {
     let text = String::from_utf8_lossy(field.value);
     let mut tags = text.split(';').filter_map(|tag| tag.split_once('='));
     let found = tags.find(|(key, _)| key.trim() == name);

@@ -9,7 +9,7 @@ fn replace_sender_edit() -> HeaderEdit {
     }
 }
 
-fn assert_edit(edit: &HeaderEdit, before: &str, after: &str) {
+fn assert_edited_header_eq(edit: &HeaderEdit, before: &str, after: &str) {
     let body = "\r\n\r\nFrom: me\r\nDKIM-Signature: x\r\n\r\nx\r\n";
     let message = format!("{before}{body}");
     for size in [1, 7, 1000] {
@@ -48,7 +48,7 @@ fn the_name_is_kept_and_written_in_valid_syntax() {
         (long.as_str(), ""),
     ] {
         let after = format!("From: {name}<relay@shop.example>\r\nReply-To: {name}<a@x.example>");
-        assert_edit(&replace_sender_edit(), &format!("From: {from}"), &after);
+        assert_edited_header_eq(&replace_sender_edit(), &format!("From: {from}"), &after);
     }
 }
 
@@ -63,7 +63,7 @@ fn reply_to_is_written_only_with_an_address() {
         ("", ""),
     ] {
         let after = format!("From: {name}<relay@shop.example>");
-        assert_edit(&replace_sender_edit(), &format!("From: {from}"), &after);
+        assert_edited_header_eq(&replace_sender_edit(), &format!("From: {from}"), &after);
     }
 }
 
@@ -86,7 +86,7 @@ fn from_is_replaced_with_account_address() {
         ("Subject: s", "Subject: s\r\nFrom: <relay@shop.example>"),
         (signed, signed),
     ] {
-        assert_edit(&replace_sender_edit(), before, after);
+        assert_edited_header_eq(&replace_sender_edit(), before, after);
     }
     let text = Bytes::from_static(b"no header\r\n");
     assert_eq!(
@@ -111,6 +111,6 @@ fn single_signature_prefers_aligned_rsa() {
         (other.to_owned(), other),
         (String::new(), ""),
     ] {
-        assert_edit(&edit, &format!("{before}{from}"), &format!("{after}{from}"));
+        assert_edited_header_eq(&edit, &format!("{before}{from}"), &format!("{after}{from}"));
     }
 }

@@ -9,44 +9,53 @@ use resource::{Catalog, SmartHost};
 use tls_policy::TlsRequirement;
 
 use crate::clock::now;
-use crate::limits::{Flow, Limits, Provider, Rules};
+use crate::limits::{ClusterLimitState, LimitRules, Provider, TenantProviderFlow};
 use crate::live_config::LiveConfig;
-use crate::route::lookup::SiteResolver;
+use crate::route::lookup::MxSiteResolver;
 use crate::route::next_hop::NextHopQueue;
-use crate::route::next_hops::NextHops;
+use crate::route::next_hops::NextHopRegistry;
 use crate::route::resolve::RouteKey;
-use crate::route::site::{Site, SiteCache};
+use crate::route::site::{MxHostSet, MxHostSetCache};
 
 /// Timeout for the MX and TLS policy lookup for `postroad why`. Shorter than the time that the
 /// queue waits for this node's response.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Maximum total bytes of destination names in one `postroad why` response. `LANES_MAX` limits how
-/// many paused queue lanes are scanned per tenant and provider.
+const MX_LOOKUP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Maximum total bytes of destination names in one `postroad why` response.
+/// `SCANNED_PAUSED_LANES_MAX` limits how many paused queue lanes are scanned per tenant and
+/// provider.
 const DESTINATION_BYTES_MAX: usize = 1 << 20;
-const LANES_MAX: usize = 100_000;
+const SCANNED_PAUSED_LANES_MAX: usize = 100_000;
 
-/// The node components needed to build an explanation.
-pub(super) struct Explainer {
+/// The node components needed to answer `postroad why`, which explains what delays a destination's
+/// mail.
+pub(super) struct DelayExplanationContext {
     pub(super) configured: Arc<LiveConfig>,
-    pub(super) limits: Arc<Limits>,
-    pub(super) next_hops: Arc<NextHops>,
-    pub(super) sites: Arc<SiteCache>,
-    pub(super) lookup: Arc<SiteResolver>,
+    pub(super) limits: Arc<ClusterLimitState>,
+    pub(super) next_hops: Arc<NextHopRegistry>,
+    pub(super) sites: Arc<MxHostSetCache>,
+    pub(super) lookup: Arc<MxSiteResolver>,
 }
 
-pub(super) async fn explain(node: Explainer, question: v1::WhyQuestion) -> v1::NodeExplanation {
+pub(super) async fn explain_delay(
+    node: DelayExplanationContext,
+    question: v1::WhyQuestion,
+) -> v1::NodeExplanation {
     let request = question.request.unwrap_or_default();
     if request.names {
         let catalog = node.configured.catalog.borrow().clone();
         return v1::NodeExplanation {
             id: question.id,
             node: node.configured.config.name.clone(),
-            names: catalog.map(|catalog| known_names(&catalog, &request.tenant)),
+            names: catalog.map(|catalog| list_catalog_names(&catalog, &request.tenant)),
             ..Default::default()
         };
     }
-    let via = route(&node, &request).await;
-    let (rules, provider, now) = (node.limits.rules(), node.limits.provider(&via), now());
+    let via = route_for_request(&node, &request).await;
+    let (rules, provider, now) = (
+        node.limits.rules(),
+        node.limits.provider_for_route(&via),
+        now(),
+    );
     let mut next_hops = node.next_hops.all();
     next_hops.retain(|next_hop| next_hop.provider.provider_key == provider.provider_key);
     // Two entries for one smart host have the same provider, but each has its own limits and mail.
@@ -62,28 +71,29 @@ pub(super) async fn explain(node: Explainer, question: v1::WhyQuestion) -> v1::N
         .filter_map(|next_hop| {
             next_hop
                 .limiting_constraint(now)
-                .or_else(|| next_hop.dialing_constraint(now))
+                .or_else(|| next_hop.still_connecting_constraint(now))
         })
         .chain(shared);
     let mail = (&*request.destination, &*request.tenant, &*request.class);
-    let all_providers = node.limits.all_providers();
-    let wide = all_providers
-        .flows()
-        .into_iter()
-        .filter(|flow| flow_matches(flow, mail) && flow.has_parked_for(mail.0));
-    let wide = wide.filter_map(|flow| rules.lane_pause((mail.0, &flow.tenant, &flow.class), now));
+    let all_providers = node.limits.catch_all_provider();
+    let wide = all_providers.flows().into_iter().filter(|flow| {
+        flow_matches_tenant_and_class(flow, mail) && flow.has_paused_lane_for(mail.0)
+    });
+    let wide = wide
+        .filter_map(|flow| rules.route_independent_pause((mail.0, &flow.tenant, &flow.class), now));
     let binding = applicable_pause(&rules, &provider, mail, now)
         .into_iter()
         .chain(wide)
         .chain(held);
     let mut limits = rules.clone().effective_limits(&via, &provider).limits;
-    limits.extend(rules.tenant(&request.tenant).cloned());
+    limits.extend(rules.tenant_limit(&request.tenant).cloned());
     for limit in &mut limits {
-        limit.key = pacing::provider_name(&limit.key).to_owned();
+        limit.key = pacing::provider_name_from_key(&limit.key).to_owned();
     }
     let flows = provider.flows();
     let parked = if has_other_entry { &[] } else { &flows[..] };
-    let (destinations, more_destinations) = destinations(&node.sites, &via, parked, &next_hops);
+    let (destinations, more_destinations) =
+        list_provider_destinations(&node.sites, &via, parked, &next_hops);
     v1::NodeExplanation {
         id: question.id,
         node: node.configured.config.name.clone(),
@@ -95,17 +105,17 @@ pub(super) async fn explain(node: Explainer, question: v1::WhyQuestion) -> v1::N
             .iter()
             .map(|next_hop| next_hop.open_connections())
             .sum(),
-        in_hand: flows.iter().map(|flow| flow.items() as u32).sum(),
-        accepted: provider.recently_accepted(now),
+        in_hand: flows.iter().map(|flow| flow.leased_items() as u32).sum(),
+        accepted: provider.recently_accepted_count(now),
         destinations,
         more_destinations,
         names: None,
     }
 }
 
-fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
-    let names = catalog.known_names();
-    let providers = catalog.pacing().providers();
+fn list_catalog_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
+    let names = catalog.declared_names();
+    let providers = catalog.rate_limit_settings().providers();
     v1::KnownNames {
         tenants: Vec::from_iter(names.tenants),
         classes: Vec::from_iter(names.classes),
@@ -116,40 +126,47 @@ fn known_names(catalog: &Catalog, tenant: &str) -> v1::KnownNames {
     }
 }
 
-/// Returns the pause that applies to this mail. An empty tenant or class matches any with waiting
-/// mail.
+/// Returns the manual or provider-requested pause that applies to mail with the given destination,
+/// tenant and class. An empty tenant or class matches any tenant or class that has waiting mail.
 pub(super) fn applicable_pause(
-    rules: &Rules,
+    rules: &LimitRules,
     provider: &Provider,
     (destination, tenant, class): (&str, &str, &str),
     now: Instant,
 ) -> Option<v1::Constraint> {
     let of_flows = || {
         let flows = provider.flows();
-        let flows = flows.iter().filter(|flow| flow.has_parked());
-        let mut flows = flows.filter(|flow| flow_matches(flow, (destination, tenant, class)));
+        let flows = flows.iter().filter(|flow| flow.has_paused_lanes());
+        let mut flows =
+            flows.filter(|flow| flow_matches_tenant_and_class(flow, (destination, tenant, class)));
         flows.find_map(|flow| {
             rules.blocking_pause(provider, (destination, &flow.tenant, &flow.class), now)
         })
     };
     (rules.blocking_pause(provider, (destination, tenant, class), now))
-        .or_else(|| rules.provider_pause(provider, tenant, Duration::ZERO, now))
+        .or_else(|| rules.provider_requested_pause(provider, tenant, Duration::ZERO, now))
         .or_else(of_flows)
 }
 
-fn flow_matches(flow: &Flow, (_, tenant, class): (&str, &str, &str)) -> bool {
+fn flow_matches_tenant_and_class(
+    flow: &TenantProviderFlow,
+    (_, tenant, class): (&str, &str, &str),
+) -> bool {
     ["", &flow.tenant].contains(&tenant) && ["", &flow.class].contains(&class)
 }
 
 /// Returns the route that the queried mail would take.
-async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
+async fn route_for_request(node: &DelayExplanationContext, request: &v1::WhyRequest) -> RouteKey {
     let sender = Some(&*request.sender_domain).filter(|domain| !domain.is_empty());
     let via = (node.configured).route_for(&request.destination, u64::MAX, &request.tenant, sender);
     // Without a sender domain, find the tenant's own smart host from recent mail.
     if sender.is_none() && node.limits.rules().is_routed_by_sender(&request.tenant) {
         let is_own = |host: &SmartHost| host.owner.as_deref() == Some(&*request.tenant);
-        let own = (node.next_hops).matching(|via| via.smart_hosts().iter().any(is_own));
-        if let Some(next_hop) = own.iter().find(|one| one.has_seen(&request.destination)) {
+        let own = (node.next_hops).matching_routes(|via| via.smart_hosts().iter().any(is_own));
+        if let Some(next_hop) = own
+            .iter()
+            .find(|one| one.recently_had_mail_for(&request.destination))
+        {
             return next_hop.route.clone();
         }
     }
@@ -159,16 +176,21 @@ async fn route(node: &Explainer, request: &v1::WhyRequest) -> RouteKey {
     if crate::route::parse_address_literal(domain).is_some() {
         return via;
     }
-    let site = match tokio::time::timeout(LOOKUP_TIMEOUT, node.lookup.resolve_site(domain)).await {
+    let site = match tokio::time::timeout(
+        MX_LOOKUP_TIMEOUT,
+        node.lookup.resolve_mx_and_tls_policy(domain),
+    )
+    .await
+    {
         Ok(site) => site.map(Arc::new),
-        Err(_) => node.sites.latest(domain),
+        Err(_) => node.sites.get_even_if_stale(domain),
     };
     site.map_or(via, RouteKey::Site)
 }
 
 /// Lists a route's hosts, each with its TLS policy requirement.
 fn describe_hosts(via: &RouteKey) -> Vec<String> {
-    let mut hosts = via.hosts();
+    let mut hosts = via.host_names();
     if let RouteKey::Site(site) = via {
         let each = hosts.iter_mut().zip(&site.tls_requirements);
         for (host, demand) in each.filter(|(_, demand)| **demand != TlsRequirement::Nothing) {
@@ -179,26 +201,26 @@ fn describe_hosts(via: &RouteKey) -> Vec<String> {
 }
 
 /// Returns the provider's destinations known to this node, and whether the list was truncated.
-fn destinations(
-    sites: &SiteCache,
+fn list_provider_destinations(
+    sites: &MxHostSetCache,
     via: &RouteKey,
-    flows: &[Arc<Flow>],
+    flows: &[Arc<TenantProviderFlow>],
     next_hops: &[Arc<NextHopQueue>],
 ) -> (Vec<String>, bool) {
     let mut all: BTreeSet<Arc<str>> = next_hops
         .iter()
-        .flat_map(|one| one.destinations())
+        .flat_map(|one| one.recent_destinations())
         .collect();
     if let RouteKey::Site(own) = via {
-        let is_same_provider = |site: &Site| {
+        let is_same_provider = |site: &MxHostSet| {
             site.hosts == own.hosts || own.provider.is_some() && site.provider == own.provider
         };
-        all.extend(sites.destinations(is_same_provider));
+        all.extend(sites.destinations_matching(is_same_provider));
     }
     all.extend(
         flows
             .iter()
-            .flat_map(|flow| flow.parked_destinations(LANES_MAX)),
+            .flat_map(|flow| flow.paused_destinations(SCANNED_PAUSED_LANES_MAX)),
     );
     let mut bytes = 0;
     let fitting = all.iter().take_while(|destination| {
@@ -223,13 +245,13 @@ mod tests {
             host: host.into(),
         };
         let all = ["a.test", "b.test", "c.test"].map(host).into();
-        let site = Site {
+        let site = MxHostSet {
             tls_requirements: vec![
                 TlsRequirement::Certificate,
                 TlsRequirement::Nothing,
                 TlsRequirement::Unknown,
             ],
-            ..Site::new(all, &Default::default())
+            ..MxHostSet::new(all, &Default::default())
         };
         let expected = [
             "a.test [MTA-STS enforce]",

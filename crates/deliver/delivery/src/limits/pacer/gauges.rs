@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use pacing::RATE_WINDOW;
+use pacing::RATE_ESTIMATION_WINDOW;
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
 use super::explain::applicable_pause;
-use crate::limits::Limits;
+use crate::limits::ClusterLimitState;
 use crate::route::next_hop::ActiveNextHops;
 
-const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+const GAUGE_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Gauge values for one provider. Accounts at the same smart host are summed.
 #[derive(Default)]
@@ -24,15 +24,16 @@ struct ProviderStats {
 }
 
 impl ProviderStats {
-    fn add_constraint(&mut self, constraint: Option<v1::Constraint>) {
+    fn keep_tightest_constraint(&mut self, constraint: Option<v1::Constraint>) {
         let all = self.binding_constraint.take().into_iter().chain(constraint);
         self.binding_constraint = all.min_by_key(|constraint| constraint.kind);
     }
 
     /// Estimates the seconds until the backlog is empty. Infinite if no rate is known.
-    fn drain_seconds(&self, nodes: u32) -> f64 {
+    fn estimated_drain_seconds(&self, nodes: u32) -> f64 {
         let binding = self.binding_constraint.clone().unwrap_or_default();
-        let measured = f64::from(self.accepted) * f64::from(nodes) / RATE_WINDOW.as_secs_f64();
+        let measured =
+            f64::from(self.accepted) * f64::from(nodes) / RATE_ESTIMATION_WINDOW.as_secs_f64();
         let per_second = match binding.per_hour {
             0 => measured,
             per_hour => f64::from(per_hour) / 3600.0,
@@ -46,7 +47,7 @@ impl ProviderStats {
 
 /// Returns the labels `kind` and `set_by`. Reply texts and operator names are omitted to limit
 /// cardinality.
-fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
+fn constraint_labels(constraint: &v1::Constraint) -> (&'static str, String) {
     let kind = match constraint.kind() {
         Kind::Paused => "paused",
         Kind::ProviderPause => "provider_pause",
@@ -61,20 +62,28 @@ fn labels(constraint: &v1::Constraint) -> (&'static str, String) {
 }
 
 #[derive(Default)]
-pub(super) struct Gauges {
+pub(super) struct ProviderGauges {
     updated: Option<Instant>,
     /// The providers exported last time, each with the constraint labels currently set to 1.
     exported: BTreeMap<String, Option<(&'static str, String)>>,
 }
 
-impl Gauges {
-    pub(super) fn update(&mut self, limits: &Limits, active: &ActiveNextHops, now: Instant) {
-        if self.updated.is_some_and(|at| now < at + UPDATE_INTERVAL) {
+impl ProviderGauges {
+    pub(super) fn update(
+        &mut self,
+        limits: &ClusterLimitState,
+        active: &ActiveNextHops,
+        now: Instant,
+    ) {
+        if self
+            .updated
+            .is_some_and(|at| now < at + GAUGE_UPDATE_INTERVAL)
+        {
             return;
         }
         self.updated = Some(now);
         let before = std::mem::take(&mut self.exported);
-        let mut all = provider_stats(limits, active, now);
+        let mut all = collect_provider_stats(limits, active, now);
         for name in before
             .keys()
             .filter(|name| !all.contains_key(*name))
@@ -85,7 +94,10 @@ impl Gauges {
         }
         for (name, stats) in all {
             let binding = stats.binding_constraint.as_ref();
-            let (old, new) = (before.get(&name).cloned().flatten(), binding.map(labels));
+            let (old, new) = (
+                before.get(&name).cloned().flatten(),
+                binding.map(constraint_labels),
+            );
             let old = old.filter(|old| Some(old) != new.as_ref());
             for (series, value) in [(old, 0.0), (new.clone(), 1.0)] {
                 let Some((kind, set_by)) = series else {
@@ -95,7 +107,7 @@ impl Gauges {
                 metrics::gauge!("postroad_provider_constraint_source", "provider" => name.clone(), "set_by" => set_by).set(value);
             }
             let left = binding.map_or(0.0, |one| one.left_ms as f64 / 1000.0);
-            let drain = stats.drain_seconds(limits.nodes());
+            let drain = stats.estimated_drain_seconds(limits.delivery_node_count());
             metrics::gauge!("postroad_provider_constraint_remaining_seconds", "provider" => name.clone()).set(left);
             metrics::gauge!("postroad_provider_drain_seconds", "provider" => name.clone())
                 .set(drain);
@@ -110,20 +122,24 @@ impl Gauges {
     }
 }
 
-fn provider_stats(
-    limits: &Limits,
+fn collect_provider_stats(
+    limits: &ClusterLimitState,
     active: &ActiveNextHops,
     now: Instant,
 ) -> BTreeMap<String, ProviderStats> {
     let rules = limits.rules();
     let mut all: BTreeMap<String, ProviderStats> = BTreeMap::new();
-    let providers = limits.named_providers();
+    let providers = limits.providers_with_own_metrics();
     for provider in &providers {
         let stats = all.entry(provider.name().to_owned()).or_default();
-        let leased: usize = provider.flows().iter().map(|flow| flow.items()).sum();
-        stats.waiting += provider.backlog(now) + leased as u64;
-        stats.accepted += provider.recently_accepted(now);
-        stats.add_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
+        let leased: usize = provider
+            .flows()
+            .iter()
+            .map(|flow| flow.leased_items())
+            .sum();
+        stats.waiting += provider.queue_backlog_items(now) + leased as u64;
+        stats.accepted += provider.recently_accepted_count(now);
+        stats.keep_tightest_constraint(applicable_pause(&rules, provider, ("", "", ""), now));
     }
     if providers.is_empty() {
         return all;
@@ -138,7 +154,7 @@ fn provider_stats(
             let is_down = |one: &v1::Constraint| one.kind() == Kind::HostsDown;
             match next_hop.limiting_constraint(now) {
                 Some(down) if is_down(&down) => stats.down = Some(down),
-                binding => stats.add_constraint(binding),
+                binding => stats.keep_tightest_constraint(binding),
             }
         }
     }
@@ -146,7 +162,7 @@ fn provider_stats(
     // accepted mail.
     for stats in all.values_mut().filter(|one| one.accepted == 0) {
         let down = stats.down.take();
-        stats.add_constraint(down);
+        stats.keep_tightest_constraint(down);
     }
     all
 }

@@ -9,32 +9,34 @@ use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::Code;
 
-/// Sequence number of the empty demand report that opens a Share stream.
+/// Sequence number of the empty demand report that opens a stream to the allocator of cluster-wide
+/// limits.
 pub(super) const FIRST_REPORT_SEQUENCE: u64 = 1;
-/// Delay between connection attempts. `UNSUPPORTED_RETRY_AFTER` applies to queue nodes too old to
-/// allocate cluster-wide limits.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
-const UNSUPPORTED_RETRY_AFTER: Duration = Duration::from_secs(5);
+/// Delay between connection attempts. `UNSUPPORTED_RECONNECT_DELAY` applies to queue nodes too old
+/// to allocate cluster-wide limits.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
+const UNSUPPORTED_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Maximum retry delay while no queue node responds.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Timeout for a node's first response, which says whether it is the leader.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-pub(super) enum LinkEvent {
-    Up(ShareStream),
+pub(super) enum AllocatorStreamEvent {
+    Up(DemandReportSender),
     Answer(Box<v1::ShareAnswer>),
     Down,
     /// The leader runs a version that cannot allocate cluster-wide limits.
     Unsupported,
 }
 
-/// The sending half of a Share stream to the control group's leader. Dropping it ends the stream.
-pub(super) struct ShareStream {
+/// The sending half of the stream on which this node reports its demand to the allocator of
+/// cluster-wide limits. Dropping it ends the stream.
+pub(super) struct DemandReportSender {
     reports: mpsc::Sender<v1::ShareReport>,
     _ends: DropGuard,
 }
 
-impl ShareStream {
+impl DemandReportSender {
     /// Sends a demand report to the leader. Returns `false` if the stream is broken or the leader
     /// is not reading.
     pub(super) fn send(&self, report: v1::ShareReport) -> bool {
@@ -42,29 +44,32 @@ impl ShareStream {
     }
 }
 
-/// Keeps a stream to the leader open, reconnecting as needed.
-pub(super) async fn maintain_stream(
+/// Keeps a stream open to the control group's leader, which allocates cluster-wide limits,
+/// reconnecting as needed.
+pub(super) async fn maintain_allocator_stream(
     queue: QueueClient,
     node: String,
-    events: mpsc::Sender<LinkEvent>,
+    events: mpsc::Sender<AllocatorStreamEvent>,
 ) {
-    let (mut turn, mut topology, mut was_up) = (0, queue.topology(), false);
+    let (mut turn, mut topology, mut was_up) = (0, queue.subscribe_topology(), false);
     loop {
-        let address = queue.control_candidate(turn);
-        let pause = match stream(&queue, &address, &node, &events).await {
+        let address = queue.control_leader_address_to_try(turn);
+        let pause = match run_allocator_stream(&queue, &address, &node, &events).await {
             Ok(()) => {
                 (turn, was_up) = (0, true);
-                let _ = events.send(LinkEvent::Down).await;
-                RETRY_AFTER
+                let _ = events.send(AllocatorStreamEvent::Down).await;
+                RECONNECT_DELAY
             }
-            Err(Code::Unimplemented) if is_leader(&queue, &address).unwrap_or(!was_up) => {
-                let _ = events.send(LinkEvent::Unsupported).await;
-                UNSUPPORTED_RETRY_AFTER
+            Err(Code::Unimplemented)
+                if is_control_group_leader(&queue, &address).unwrap_or(!was_up) =>
+            {
+                let _ = events.send(AllocatorStreamEvent::Unsupported).await;
+                UNSUPPORTED_RECONNECT_DELAY
             }
             Err(_) => {
                 turn += 1;
-                let _ = events.send(LinkEvent::Down).await;
-                (RETRY_AFTER * (1 + turn as u32 / 20)).min(RETRY_AFTER_MAX)
+                let _ = events.send(AllocatorStreamEvent::Down).await;
+                (RECONNECT_DELAY * (1 + turn as u32 / 20)).min(RECONNECT_DELAY_MAX)
             }
         };
         let moved = async {
@@ -83,26 +88,27 @@ pub(super) async fn maintain_stream(
     }
 }
 
-fn is_leader(queue: &QueueClient, address: &str) -> Option<bool> {
+fn is_control_group_leader(queue: &QueueClient, address: &str) -> Option<bool> {
     queue
-        .view()
+        .current_topology()
         .leader_of_group(0)
         .map(|known| known == address)
 }
 
-/// Runs one stream until it ends. Returns an error if it could not be opened.
-async fn stream(
+/// Opens a stream to the allocator of cluster-wide limits at `address` and forwards its responses
+/// until it ends. Returns an error if it could not be opened.
+async fn run_allocator_stream(
     queue: &QueueClient,
     address: &str,
     node: &str,
-    events: &mpsc::Sender<LinkEvent>,
+    events: &mpsc::Sender<AllocatorStreamEvent>,
 ) -> Result<(), Code> {
     let first = v1::ShareReport {
         node: node.to_owned(),
         sequence: FIRST_REPORT_SEQUENCE,
         ..Default::default()
     };
-    let opened = queue.open_share_stream(address, first).await;
+    let opened = queue.open_rate_limit_share_stream(address, first).await;
     let (reports, mut answers) = opened.map_err(|status| status.code())?;
     let leads = |answer: &v1::ShareAnswer| answer.not_leader.is_none();
     let first = tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, answers.message()).await;
@@ -113,16 +119,21 @@ async fn stream(
     let ended = CancellationToken::new();
     let _ends = ended.clone().drop_guard();
     let _ = events
-        .send(LinkEvent::Up(ShareStream { reports, _ends }))
+        .send(AllocatorStreamEvent::Up(DemandReportSender {
+            reports,
+            _ends,
+        }))
         .await;
-    let mut topology = queue.topology();
+    let mut topology = queue.subscribe_topology();
     // Watch the topology too, because a leader whose machine dies does not close its streams.
     let mut leader = topology
         .borrow_and_update()
         .leader_of_group(0)
         .map(str::to_owned);
     loop {
-        let _ = events.send(LinkEvent::Answer(Box::new(answer))).await;
+        let _ = events
+            .send(AllocatorStreamEvent::Answer(Box::new(answer)))
+            .await;
         answer = loop {
             tokio::select! {
                 next = answers.message() => match next.ok().flatten().filter(leads) {

@@ -27,7 +27,7 @@ use rustix::fs::FlockOperation;
 use lease::ItemId;
 
 /// The file's magic bytes and format version.
-const MAGIC: &[u8; 16] = b"postroad-sent\x00\x00\x01";
+const JOURNAL_MAGIC: &[u8; 16] = b"postroad-sent\x00\x00\x01";
 /// Size of a record header: the payload's length and CRC32C, little endian.
 const RECORD_HEADER_BYTES: usize = 8;
 /// Maximum payload size. Results for 100 recipients with 512 bytes of text each fit in a tenth of
@@ -36,14 +36,14 @@ const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// Minimum file size for compaction.
 const COMPACT_BYTES_MIN: u64 = 4 * 1024 * 1024;
 /// The file is compacted when it is this many times larger than its live records.
-const COMPACT_RATIO: u64 = 4;
+const COMPACTION_SIZE_RATIO: u64 = 4;
 /// Bytes of `remove_item` records that may be buffered until the next write. Losing such a record
 /// only causes an item to be settled twice.
 const PENDING_BYTES_MAX: usize = 16 * 1024;
 
-const SENT_DOT: u8 = 1;
-const RESULTS: u8 = 2;
-const SETTLED: u8 = 3;
+const RECORD_TYPE_FINAL_DOT: u8 = 1;
+const RECORD_TYPE_RESULTS: u8 = 2;
+const RECORD_TYPE_SETTLED: u8 = 3;
 
 /// Why the journal cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ pub enum Error {
 
 /// The unsettled items found in the journal at startup.
 #[derive(Debug, Default, PartialEq)]
-pub struct Replay {
+pub struct RecoveredResults {
     /// Results that may not have reached the queue. They must be settled first.
     pub results: Vec<v1::SettleRequest>,
     /// Ambiguous deferrals for items whose final dot may have been sent and whose reply is unknown.
@@ -95,7 +95,7 @@ pub trait JournalStorage {
     ///
     /// # Errors
     /// The write failed and the old journal remains.
-    fn replace(&mut self, bytes: &[u8]) -> io::Result<()>;
+    fn replace_contents(&mut self, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes the last rename durable.
     ///
@@ -106,7 +106,7 @@ pub trait JournalStorage {
 
 /// Journal storage in a directory on disk.
 #[derive(Debug)]
-pub struct Directory {
+pub struct DiskJournalStorage {
     path: PathBuf,
     file: File,
     /// The open directory, kept only to hold its `flock`.
@@ -116,7 +116,7 @@ pub struct Directory {
 /// The delivery journal, which records final dots and results so that a restarted node does not
 /// resend mail.
 #[derive(Debug)]
-pub struct Journal<M = Directory> {
+pub struct Journal<M = DiskJournalStorage> {
     storage: M,
     length: u64,
     /// The latest encoded record of each unsettled item, so that compaction needs no read.
@@ -130,7 +130,7 @@ impl Journal {
     ///
     /// # Errors
     /// See [`Error`].
-    pub(crate) fn open(directory: &Path) -> Result<(Journal, Replay), Error> {
+    pub(crate) fn open(directory: &Path) -> Result<(Journal, RecoveredResults), Error> {
         let at = |path: &Path| {
             let path = path.to_path_buf();
             move |error| Error::Io { path, error }
@@ -150,7 +150,7 @@ impl Journal {
         let mut file = options.open(&path).map_err(at(&path))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes).map_err(at(&path))?;
-        let directory = Directory {
+        let directory = DiskJournalStorage {
             path: directory.to_path_buf(),
             file,
             _lock: lock,
@@ -164,7 +164,10 @@ impl<M: JournalStorage> Journal<M> {
     ///
     /// # Errors
     /// [`Error::UnknownFormat`] and [`Error::Io`].
-    pub fn read(mut storage: M, mut bytes: Vec<u8>) -> Result<(Journal<M>, Replay), Error> {
+    pub fn read(
+        mut storage: M,
+        mut bytes: Vec<u8>,
+    ) -> Result<(Journal<M>, RecoveredResults), Error> {
         let path = storage.path();
         if !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0) {
             tracing::warn!(
@@ -175,16 +178,16 @@ impl<M: JournalStorage> Journal<M> {
             );
             bytes.clear();
         }
-        if !MAGIC.starts_with(&bytes[..bytes.len().min(MAGIC.len())]) {
+        if !JOURNAL_MAGIC.starts_with(&bytes[..bytes.len().min(JOURNAL_MAGIC.len())]) {
             return Err(Error::UnknownFormat(path));
         }
-        let live = read(bytes.get(MAGIC.len()..).unwrap_or_default());
-        let replay = replay_of(&live);
+        let live = read(bytes.get(JOURNAL_MAGIC.len()..).unwrap_or_default());
+        let replay = collect_recovered_results(&live);
         // Start a fresh file, dropping any torn tail and all settled items.
-        let whole = encoded_file(&live);
+        let whole = encode_journal_file(&live);
         let failed = |error| Error::Io { path, error };
         storage
-            .replace(&whole)
+            .replace_contents(&whole)
             .and_then(|()| storage.sync_rename())
             .map_err(failed)?;
         let length = whole.len() as u64;
@@ -192,7 +195,7 @@ impl<M: JournalStorage> Journal<M> {
             storage,
             length,
             live,
-            live_bytes: length - MAGIC.len() as u64,
+            live_bytes: length - JOURNAL_MAGIC.len() as u64,
             pending: Vec::new(),
         };
         Ok((journal, replay))
@@ -209,7 +212,7 @@ impl<M: JournalStorage> Journal<M> {
     /// # Errors
     /// [`Error::Io`]: the dot must not be sent.
     pub fn record_final_dot(&mut self, if_lost: &v1::SettleRequest) -> Result<(), Error> {
-        self.put(SENT_DOT, if_lost)
+        self.append_item_record(RECORD_TYPE_FINAL_DOT, if_lost)
     }
 
     /// Returns whether an item's final dot may have been sent.
@@ -229,7 +232,7 @@ impl<M: JournalStorage> Journal<M> {
     /// # Errors
     /// [`Error::Io`]: the results are still sent to the queue, but would not survive a crash.
     pub fn record_results(&mut self, results: &v1::SettleRequest) -> Result<(), Error> {
-        self.put(RESULTS, results)
+        self.append_item_record(RECORD_TYPE_RESULTS, results)
     }
 
     /// Records that the queue has an item's results.
@@ -243,13 +246,14 @@ impl<M: JournalStorage> Journal<M> {
         };
         self.live_bytes -= old.len() as u64;
         let mut payload = [0u8; 21];
-        payload[0] = SETTLED;
+        payload[0] = RECORD_TYPE_SETTLED;
         payload[1..17].copy_from_slice(&item.message.to_bytes());
         payload[17..].copy_from_slice(&item.number.to_le_bytes());
         encode_record(&payload, &mut self.pending);
-        if self.length > COMPACT_BYTES_MIN && self.live_bytes * COMPACT_RATIO < self.length {
-            let whole = encoded_file(&self.live);
-            let replaced = self.storage.replace(&whole);
+        if self.length > COMPACT_BYTES_MIN && self.live_bytes * COMPACTION_SIZE_RATIO < self.length
+        {
+            let whole = encode_journal_file(&self.live);
+            let replaced = self.storage.replace_contents(&whole);
             replaced.map_err(|error| self.io_error(error))?;
             // Update state before syncing. Even if the sync fails, later records go to the new
             // file.
@@ -263,7 +267,7 @@ impl<M: JournalStorage> Journal<M> {
         Ok(())
     }
 
-    fn put(&mut self, kind: u8, request: &v1::SettleRequest) -> Result<(), Error> {
+    fn append_item_record(&mut self, kind: u8, request: &v1::SettleRequest) -> Result<(), Error> {
         let Some(item) = ItemId::from_wire(request.item.as_ref()) else {
             return Ok(());
         };
@@ -326,8 +330,8 @@ fn read(mut bytes: &[u8]) -> BTreeMap<ItemId, Vec<u8>> {
     while let Some((payload, rest)) = decode_record(bytes) {
         let record = &bytes[..bytes.len() - rest.len()];
         match payload {
-            [SETTLED, id @ ..] => {
-                if let Some(item) = settled_item(id) {
+            [RECORD_TYPE_SETTLED, id @ ..] => {
+                if let Some(item) = decode_settled_item_id(id) {
                     live.remove(&item);
                 }
             }
@@ -346,7 +350,7 @@ fn read(mut bytes: &[u8]) -> BTreeMap<ItemId, Vec<u8>> {
     live
 }
 
-fn settled_item(id: &[u8]) -> Option<ItemId> {
+fn decode_settled_item_id(id: &[u8]) -> Option<ItemId> {
     let message = Ulid::from_bytes(id.get(..16)?.try_into().ok()?);
     Some(ItemId {
         message,
@@ -354,8 +358,8 @@ fn settled_item(id: &[u8]) -> Option<ItemId> {
     })
 }
 
-fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
-    let mut replay = Replay::default();
+fn collect_recovered_results(live: &BTreeMap<ItemId, Vec<u8>>) -> RecoveredResults {
+    let mut replay = RecoveredResults::default();
     for record in live.values() {
         let Some(([kind, request @ ..], _)) = decode_record(record) else {
             continue;
@@ -364,7 +368,7 @@ fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
             continue;
         };
         match *kind {
-            RESULTS => replay.results.push(request),
+            RECORD_TYPE_RESULTS => replay.results.push(request),
             _ => replay.past_dot.push(request),
         }
     }
@@ -372,15 +376,15 @@ fn replay_of(live: &BTreeMap<ItemId, Vec<u8>>) -> Replay {
 }
 
 /// Encodes a complete journal file from the live records.
-fn encoded_file(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
-    let mut bytes = MAGIC.to_vec();
+fn encode_journal_file(live: &BTreeMap<ItemId, Vec<u8>>) -> Vec<u8> {
+    let mut bytes = JOURNAL_MAGIC.to_vec();
     for record in live.values() {
         bytes.extend_from_slice(record);
     }
     bytes
 }
 
-impl JournalStorage for Directory {
+impl JournalStorage for DiskJournalStorage {
     fn path(&self) -> PathBuf {
         self.path.join("journal")
     }
@@ -393,7 +397,7 @@ impl JournalStorage for Directory {
         let _ = self.file.set_len(length);
     }
 
-    fn replace(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn replace_contents(&mut self, bytes: &[u8]) -> io::Result<()> {
         let new = self.path.join("journal.new");
         let mut file = File::create(&new)?;
         file.write_all(bytes)?;

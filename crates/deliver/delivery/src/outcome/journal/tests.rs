@@ -3,7 +3,7 @@
 use super::*;
 use proptest::prelude::*;
 
-fn request(number: u32, text: &str) -> v1::SettleRequest {
+fn sample_settle_request(number: u32, text: &str) -> v1::SettleRequest {
     let item = ItemId {
         message: Ulid::from_bytes([7; 16]),
         number,
@@ -20,7 +20,7 @@ fn request(number: u32, text: &str) -> v1::SettleRequest {
     }
 }
 
-fn item(number: u32) -> ItemId {
+fn sample_item_id(number: u32) -> ItemId {
     ItemId {
         message: Ulid::from_bytes([7; 16]),
         number,
@@ -31,27 +31,31 @@ fn item(number: u32) -> ItemId {
 fn replay_returns_only_unsettled_items() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, replay) = Journal::open(dir.path()).expect("opens");
-    assert_eq!(replay, Replay::default());
+    assert_eq!(replay, RecoveredResults::default());
     for number in 0..3 {
         journal
-            .record_final_dot(&request(number, "lost"))
+            .record_final_dot(&sample_settle_request(number, "lost"))
             .expect("written");
     }
-    journal.record_results(&request(1, "250")).expect("written");
-    journal.record_results(&request(2, "250")).expect("written");
-    journal.remove_item(item(2)).expect("noted");
+    journal
+        .record_results(&sample_settle_request(1, "250"))
+        .expect("written");
+    journal
+        .record_results(&sample_settle_request(2, "250"))
+        .expect("written");
+    journal.remove_item(sample_item_id(2)).expect("noted");
     journal.flush().expect("written");
-    let kept = [0, 1, 2].map(|number| journal.stored_results(item(number)));
-    let lost = Some(request(0, "lost"));
-    assert_eq!(kept, [lost, Some(request(1, "250")), None]);
+    let kept = [0, 1, 2].map(|number| journal.stored_results(sample_item_id(number)));
+    let lost = Some(sample_settle_request(0, "lost"));
+    assert_eq!(kept, [lost, Some(sample_settle_request(1, "250")), None]);
     assert!(matches!(Journal::open(dir.path()), Err(Error::Locked(_))));
     drop(journal);
     let (_, replay) = Journal::open(dir.path()).expect("opens");
     assert_eq!(
         replay,
-        Replay {
-            results: vec![request(1, "250")],
-            past_dot: vec![request(0, "lost")]
+        RecoveredResults {
+            results: vec![sample_settle_request(1, "250")],
+            past_dot: vec![sample_settle_request(0, "lost")]
         }
     );
 }
@@ -76,13 +80,13 @@ fn zero_filled_file_is_treated_as_empty() {
     let path = dir.path().join("journal");
     std::fs::write(&path, [0u8; 5000]).expect("written");
     let (mut journal, replay) = Journal::open(dir.path()).expect("opens");
-    assert_eq!(replay, Replay::default());
+    assert_eq!(replay, RecoveredResults::default());
     journal
-        .record_final_dot(&request(1, "lost"))
+        .record_final_dot(&sample_settle_request(1, "lost"))
         .expect("written");
     drop(journal);
     let (journal, replay) = Journal::open(dir.path()).expect("opens");
-    assert_eq!(replay.past_dot, [request(1, "lost")]);
+    assert_eq!(replay.past_dot, [sample_settle_request(1, "lost")]);
     drop(journal);
     // A file that is not entirely zeros is rejected.
     let mut others = [0u8; 5000];
@@ -99,14 +103,14 @@ fn leftover_compaction_file_is_overwritten() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, _) = Journal::open(dir.path()).expect("opens");
     journal
-        .record_final_dot(&request(1, "lost"))
+        .record_final_dot(&sample_settle_request(1, "lost"))
         .expect("written");
     drop(journal);
     std::fs::write(dir.path().join("journal.new"), [7u8; 5000]).expect("written");
     for number in 2..4 {
         let (mut journal, _) = Journal::open(dir.path()).expect("opens");
         journal
-            .record_final_dot(&request(number, "lost"))
+            .record_final_dot(&sample_settle_request(number, "lost"))
             .expect("written");
     }
     let (_, replay) = Journal::open(dir.path()).expect("opens");
@@ -118,32 +122,32 @@ fn compaction_bounds_file_size() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut journal, _) = Journal::open(dir.path()).expect("opens");
     journal
-        .record_final_dot(&request(u32::MAX, "stays"))
+        .record_final_dot(&sample_settle_request(u32::MAX, "stays"))
         .expect("written");
     for number in 0..40_000 {
         journal
-            .record_results(&request(number, &"x".repeat(300)))
+            .record_results(&sample_settle_request(number, &"x".repeat(300)))
             .expect("written");
-        journal.remove_item(item(number)).expect("noted");
+        journal.remove_item(sample_item_id(number)).expect("noted");
     }
     assert!(journal.length < 2 * COMPACT_BYTES_MIN, "{}", journal.length);
     drop(journal);
     let (_, replay) = Journal::open(dir.path()).expect("opens");
-    assert_eq!(replay.past_dot, [request(u32::MAX, "stays")]);
+    assert_eq!(replay.past_dot, [sample_settle_request(u32::MAX, "stays")]);
 }
 
 /// One journal operation.
 #[derive(Clone, Debug)]
 enum JournalOp {
-    Dot(u32),
-    Got(u32),
+    RecordFinalDot(u32),
+    RecordResults(u32),
     Settled(u32),
 }
 
-fn steps() -> impl Strategy<Value = Vec<JournalOp>> {
+fn any_journal_ops() -> impl Strategy<Value = Vec<JournalOp>> {
     let step = (0..3u8, 0..5u32).prop_map(|(kind, number)| match kind {
-        0 => JournalOp::Dot(number),
-        1 => JournalOp::Got(number),
+        0 => JournalOp::RecordFinalDot(number),
+        1 => JournalOp::RecordResults(number),
         _ => JournalOp::Settled(number),
     });
     prop::collection::vec(step, 0..30)
@@ -153,15 +157,15 @@ proptest! {
     /// A crash mid-write can truncate the file anywhere. Replay must yield the state after some
     /// number of complete steps.
     #[test]
-    fn truncated_journal_replays_a_valid_prefix(steps in steps(), cut in 0.0..=1.0f64) {
+    fn truncated_journal_replays_a_valid_prefix(steps in any_journal_ops(), cut in 0.0..=1.0f64) {
         let dir = tempfile::tempdir().expect("a directory");
         let (mut journal, _) = Journal::open(dir.path()).expect("opens");
         let mut states = vec![journal.live.clone()];
         for step in &steps {
             match step {
-                JournalOp::Dot(n) => journal.record_final_dot(&request(*n, "lost")),
-                JournalOp::Got(n) => journal.record_results(&request(*n, "250")),
-                JournalOp::Settled(n) => journal.remove_item(item(*n)),
+                JournalOp::RecordFinalDot(n) => journal.record_final_dot(&sample_settle_request(*n, "lost")),
+                JournalOp::RecordResults(n) => journal.record_results(&sample_settle_request(*n, "250")),
+                JournalOp::Settled(n) => journal.remove_item(sample_item_id(*n)),
             }.and_then(|()| journal.flush()).expect("written");
             states.push(journal.live.clone());
         }
@@ -182,14 +186,14 @@ proptest! {
     fn replay_stops_at_corrupt_record(count in 1u32..10, at in 0.0..1.0f64, bit in 0..8u8) {
         let mut bytes = Vec::new();
         for number in 0..count {
-            let mut payload = vec![RESULTS];
-            request(number, "250").encode_raw(&mut payload);
+            let mut payload = vec![RECORD_TYPE_RESULTS];
+            sample_settle_request(number, "250").encode_raw(&mut payload);
             encode_record(&payload, &mut bytes);
         }
         let at = (bytes.len() as f64 * at) as usize;
         bytes[at] ^= 1 << bit;
         let live = read(&bytes);
         prop_assert!(live.len() < count as usize);
-        prop_assert!((0..live.len() as u32).all(|number| live.contains_key(&item(number))));
+        prop_assert!((0..live.len() as u32).all(|number| live.contains_key(&sample_item_id(number))));
     }
 }

@@ -5,19 +5,19 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use lease::PauseCause;
-use pacing::millis;
+use lease::LeasePauseCause;
+use pacing::millis_rounded_up;
 use parking_lot::Mutex;
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
 use super::{NextHopQueue, NextHopState, WaitingItem};
 use crate::attempt::DeliveryItem;
-use crate::limits::{Flow, Provider, Seat};
+use crate::limits::{LeaseCapacityGuard, Provider, TenantProviderFlow};
 
 /// Once an item has waited this long for a connection, its flow (the tenant's mail for that
 /// provider) counts as slow and may hold only a limited part of the node's leased items.
-const SLOW_AFTER: Duration = Duration::from_secs(1);
+const SLOW_CONNECTION_WAIT_THRESHOLD: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct ActiveNextHops(Mutex<Vec<Weak<NextHopQueue>>>);
@@ -33,7 +33,7 @@ impl ActiveNextHops {
 
     /// Removes next hops that have no mail, no connections, no share of a cluster-wide limit and no
     /// backoff shown in metrics. Returns the remaining ones.
-    pub(crate) fn prune(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
+    pub(crate) fn remove_inactive(&self, now: Instant) -> Vec<Arc<NextHopQueue>> {
         // Do not hold the list's lock here: a next hop takes it while holding its own.
         let all = std::mem::take(&mut *self.0.lock());
         let mut all: Vec<_> = all.iter().filter_map(Weak::upgrade).collect();
@@ -42,7 +42,8 @@ impl ActiveNextHops {
             let is_shown =
                 next_hop.provider.has_own_metrics && state.remaining_backoff(now).is_some();
             let is_busy = state.open > 0 || !state.queue.is_empty();
-            state.is_active = is_shown || is_busy || state.report_id != 0 || state.is_reported();
+            state.is_active =
+                is_shown || is_busy || state.report_id != 0 || state.needs_demand_report();
             state.is_active
         });
         self.0.lock().extend(all.iter().map(Arc::downgrade));
@@ -55,19 +56,20 @@ impl ActiveNextHops {
 #[derive(Debug)]
 pub(crate) struct ExcessItem {
     pub(crate) work: DeliveryItem,
-    pub(crate) flow: Arc<Flow>,
-    /// The provider that owns `flow`.
+    pub(crate) flow: Arc<TenantProviderFlow>,
+    /// The provider (group of next hops that are throttled together) whose leased-item accounting
+    /// `flow` belongs to.
     pub(crate) provider: Arc<Provider>,
-    /// The pause that blocks the item, or `None` if the item exceeds its flow's limit on leased
-    /// items.
+    /// The pause that blocks the item, or `None` if the item exceeds the limit on leased items for
+    /// its tenant and provider.
     pub(crate) pause: Option<v1::Constraint>,
 }
 
 impl NextHopQueue {
     /// Adds the next hop to the active list and, if cluster-wide limits apply, triggers a demand
     /// report to their allocator.
-    pub(super) fn mark_changed(&self, state: &mut NextHopState) {
-        let is_reported = state.report_id != 0 || state.is_reported();
+    pub(super) fn mark_active_and_request_report(&self, state: &mut NextHopState) {
+        let is_reported = state.report_id != 0 || state.needs_demand_report();
         if (is_reported || !state.queue.is_empty())
             && !std::mem::replace(&mut state.is_active, true)
         {
@@ -88,7 +90,7 @@ impl NextHopQueue {
         let rules = Some(&state.effective_limits.rules).filter(|rules| rules.has_pauses())?;
         rules.blocking_pause(
             &self.provider,
-            (work.destination(), work.tenant(), work.class()),
+            (work.destination(), work.tenant(), work.traffic_class()),
             now,
         )
     }
@@ -98,7 +100,10 @@ impl NextHopQueue {
     pub(crate) fn take_excess_items(&self, now: Instant) -> Vec<ExcessItem> {
         let mut state = self.state();
         let mut queue = std::mem::take(&mut state.queue);
-        for waiting in queue.iter().filter(|one| now >= one.since + SLOW_AFTER) {
+        for waiting in queue
+            .iter()
+            .filter(|one| now >= one.since + SLOW_CONNECTION_WAIT_THRESHOLD)
+        {
             // Do not mark sender-routed smart host mail as slow. Its excess items are deferred one
             // by one instead of having their lane paused, which is only worthwhile under a rate
             // limit.
@@ -107,24 +112,24 @@ impl NextHopQueue {
                 .rules
                 .is_routed_by_sender(waiting.work.tenant());
             if !is_routed || self.route.smart_hosts().is_empty() {
-                waiting.seat.flow.set_slow();
+                waiting.seat.flow.mark_waiting_for_connections();
                 waiting
                     .global_seat
                     .iter()
-                    .for_each(|seat| seat.flow.set_slow());
+                    .for_each(|seat| seat.flow.mark_waiting_for_connections());
             }
         }
-        let mut leaving: HashMap<*const Flow, usize> = HashMap::new();
-        let mut is_surplus = |seat: &Seat| {
-            seat.flow.is_overfull(0) && {
+        let mut leaving: HashMap<*const TenantProviderFlow, usize> = HashMap::new();
+        let mut is_surplus = |seat: &LeaseCapacityGuard| {
+            seat.flow.exceeds_leased_item_limit(0) && {
                 let gone = leaving.entry(Arc::as_ptr(&seat.flow)).or_default();
-                let goes = seat.flow.is_overfull(*gone);
+                let goes = seat.flow.exceeds_leased_item_limit(*gone);
                 *gone += usize::from(goes);
                 goes
             }
         };
         let mut causes = HashMap::new();
-        let surplus = queue.extract(
+        let surplus = queue.remove_matching(
             |WaitingItem {
                  work,
                  seat,
@@ -134,7 +139,7 @@ impl NextHopQueue {
                 let pause = self.blocking_pause(&state, work, now);
                 let (seat, provider) = match wide {
                     _ if pause.is_some() || is_surplus(seat) => (seat, &self.provider),
-                    Some(wide) if is_surplus(wide) => (wide, self.limits.all_providers()),
+                    Some(wide) if is_surplus(wide) => (wide, self.limits.catch_all_provider()),
                     _ => return false,
                 };
                 causes.insert(work.item, (seat.flow.clone(), provider.clone(), pause));
@@ -168,15 +173,18 @@ impl NextHopQueue {
     }
 
     /// Returns whether this next hop has recently had mail for `destination`.
-    pub(crate) fn has_seen(&self, destination: &str) -> bool {
+    pub(crate) fn recently_had_mail_for(&self, destination: &str) -> bool {
         self.state().destination_stats.contains_key(destination)
     }
 
     /// Returns a constraint if mail has waited a while and all connections are still dialing.
-    pub(crate) fn dialing_constraint(&self, now: Instant) -> Option<v1::Constraint> {
+    pub(crate) fn still_connecting_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let is_dialing = state.dialing > 0 && state.dialing >= state.connections;
-        let has_waited = state.queue.iter().any(|one| now >= one.since + SLOW_AFTER);
+        let has_waited = state
+            .queue
+            .iter()
+            .any(|one| now >= one.since + SLOW_CONNECTION_WAIT_THRESHOLD);
         (is_dialing && has_waited).then(|| v1::Constraint {
             kind: Kind::HostsDown.into(),
             text: format!(
@@ -199,14 +207,16 @@ impl NextHopQueue {
         };
         if let Some(pause) = state.remaining_backoff(now) {
             let (kind, set_by) = match pause.cause {
-                PauseCause::Asked => (Kind::ProviderPause, "the next hop's reply or its quota"),
+                LeasePauseCause::Asked => {
+                    (Kind::ProviderPause, "the next hop's reply or its quota")
+                }
                 _ => (
                     Kind::HostsDown,
                     "failed attempts; `postroad queue retry` ends the pause",
                 ),
             };
             return Some(v1::Constraint {
-                left_ms: millis(pause.duration).into(),
+                left_ms: millis_rounded_up(pause.duration).into(),
                 ..constraint(kind, &pause.text, set_by)
             });
         }
@@ -217,9 +227,9 @@ impl NextHopQueue {
             let text = "the control group's leader hands out no share of the limits; `postroad status` shows whether it has one";
             return Some(constraint(Kind::NoAllocator, text, ""));
         }
-        let max_connections = state.connections_max(now);
+        let max_connections = state.adaptive_connection_limit(now);
         let is_full = state.connections >= max_connections && state.idle == 0;
-        state.share.binding_constraint().cloned().or_else(|| {
+        state.share.bottleneck().cloned().or_else(|| {
             let text = format!("this node's {max_connections} connection(s) to these hosts are all in use; it opens more with success");
             let field = "spec.limits.connectionsPerSite of the DeliveryPool";
             is_full.then(|| constraint(Kind::Connections, &text, field))

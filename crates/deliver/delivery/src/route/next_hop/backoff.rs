@@ -3,33 +3,33 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use lease::{Pause, PauseCause};
+use lease::{LeasePause, LeasePauseCause};
 
 use super::{NextHopQueue, NextHopState};
 use crate::route::resolve::RouteKey;
 
 /// Backoff for a single domain that rejects this relay while its MX hosts still accept mail for
 /// other domains.
-const DOMAIN_BACKOFF: Duration = Duration::from_secs(60);
+const SINGLE_DOMAIN_BACKOFF: Duration = Duration::from_secs(60);
 
 impl NextHopQueue {
     /// Records that no host is usable, for the reason `text`. Returns the backoff if one starts.
-    pub(crate) fn record_failure(
+    pub(crate) fn record_all_hosts_failed(
         &self,
-        cause: PauseCause,
+        cause: LeasePauseCause,
         text: &str,
         now: Instant,
         jitter: u8,
-    ) -> Option<Pause> {
+    ) -> Option<LeasePause> {
         let mut state = self.state();
         // Concurrent connection failures count as one outage.
         if state.remaining_backoff(now).is_some() {
             return None;
         }
-        state.login_untested = self.route.credentials().next().is_some();
+        state.login_untested = self.route.credential_secret_names().next().is_some();
         let time = state.window.record_failure(jitter)?;
         state.is_known_reachable = false;
-        Some(state.pause(time, cause, text, now))
+        Some(state.begin_backoff(time, cause, text, now))
     }
 
     /// Records that all hosts rejected a tenant's mail because of this relay's setup. Returns a
@@ -40,10 +40,10 @@ impl NextHopQueue {
         (tenant, destination): (&str, &str),
         now: Instant,
         jitter: u8,
-    ) -> Option<(Pause, bool)> {
+    ) -> Option<(LeasePause, bool)> {
         let mut state = self.state();
         // Ignore attempts that were already running when the backoff began.
-        if state.remaining_backoff(now).is_some() || !state.tenants.refused(tenant, now) {
+        if state.remaining_backoff(now).is_some() || !state.tenants.record_rejection(tenant, now) {
             return None;
         }
         let text = "its hosts refuse this relay, not the mail";
@@ -57,9 +57,10 @@ impl NextHopQueue {
             && state.destination_stats.len() > 1
             && before.is_none_or(|before| before == destination)
         {
-            let (time, cause, text) = (DOMAIN_BACKOFF, PauseCause::Refused, text.into());
+            let (time, cause, text) =
+                (SINGLE_DOMAIN_BACKOFF, LeasePauseCause::Refused, text.into());
             return Some((
-                Pause {
+                LeasePause {
                     duration: time,
                     cause,
                     text,
@@ -68,11 +69,14 @@ impl NextHopQueue {
             ));
         }
         let time = state.window.start_backoff(jitter);
-        Some((state.pause(time, PauseCause::Refused, text, now), true))
+        Some((
+            state.begin_backoff(time, LeasePauseCause::Refused, text, now),
+            true,
+        ))
     }
 
     /// Starts a backoff for a cause that is known without contacting a host.
-    pub(crate) fn start_backoff(&self, pause: &Pause, now: Instant) {
+    pub(crate) fn start_backoff(&self, pause: &LeasePause, now: Instant) {
         let paused = (now + pause.duration, pause.cause, pause.text.clone());
         self.state().paused = Some(paused);
     }
@@ -81,7 +85,7 @@ impl NextHopQueue {
     /// connection. Returns the recent destinations if a backoff was active.
     pub(crate) fn reset_backoff(&self) -> Vec<String> {
         let mut state = self.state();
-        state.login_untested = self.route.credentials().next().is_some();
+        state.login_untested = self.route.credential_secret_names().next().is_some();
         match state.paused.take() {
             Some(_) => state.destination_stats.keys().cloned().collect(),
             None => Vec::new(),
@@ -90,31 +94,37 @@ impl NextHopQueue {
 
     /// Ends a backoff caused by connection failures or rejections, at an operator's request. A
     /// backoff that the host requested stays, and its remainder is returned.
-    pub(crate) fn try_now(&self, now: Instant) -> Option<Pause> {
+    pub(crate) fn cancel_failure_backoff(&self, now: Instant) -> Option<LeasePause> {
         let mut state = self.state();
         state
             .paused
-            .take_if(|(_, cause, _)| *cause != PauseCause::Asked);
+            .take_if(|(_, cause, _)| *cause != LeasePauseCause::Asked);
         state.remaining_backoff(now)
     }
 }
 
 impl NextHopState {
-    fn pause(&mut self, time: Duration, cause: PauseCause, text: &str, now: Instant) -> Pause {
+    fn begin_backoff(
+        &mut self,
+        time: Duration,
+        cause: LeasePauseCause,
+        text: &str,
+        now: Instant,
+    ) -> LeasePause {
         let text: Arc<str> = text.into();
         self.paused = Some((now + time, cause, text.clone()));
-        Pause {
+        LeasePause {
             duration: time,
             cause,
             text,
         }
     }
 
-    pub(super) fn remaining_backoff(&self, now: Instant) -> Option<Pause> {
+    pub(super) fn remaining_backoff(&self, now: Instant) -> Option<LeasePause> {
         let (until, cause, text) = self.paused.as_ref()?;
         let left = until.checked_duration_since(now);
         let left = left.filter(|left| !left.is_zero());
-        left.map(|time| Pause {
+        left.map(|time| LeasePause {
             duration: time,
             cause: *cause,
             text: text.clone(),

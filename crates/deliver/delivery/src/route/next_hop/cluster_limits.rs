@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use pacing::Rank;
+use pacing::PriorityAndArrival;
 use proto::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -18,7 +18,7 @@ use crate::clock::now;
 const PERMIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time after which a host that has not replied is assumed to have seen the message, for rate
-/// limiting. See [`SendPermit::overdue`].
+/// limiting. See [`SendPermit::wait_until_assumed_seen`].
 const ASSUME_SEEN_AFTER: Duration = Duration::from_secs(1);
 
 /// The last ID assigned to a next hop in demand reports to the allocator of cluster-wide limits.
@@ -29,7 +29,7 @@ static LAST_SITE_ID: AtomicU64 = AtomicU64::new(0);
 /// the allocator whether it was used.
 pub(crate) struct SendPermit {
     /// The rate-limit permit and its next hop. `None` if no message rate limit applies.
-    permit: Option<(Arc<NextHopQueue>, pacing::Permit)>,
+    permit: Option<(Arc<NextHopQueue>, pacing::MessagePermit)>,
     is_sent: bool,
     is_answered: bool,
 }
@@ -42,7 +42,7 @@ impl SendPermit {
     /// Completes once the host has been silent for so long that the message is assumed to have
     /// reached it. This keeps a stalled host from tying up the pool's rate limit. Never completes
     /// without a rate limit or after a reply.
-    pub(crate) async fn overdue(&self) {
+    pub(crate) async fn wait_until_assumed_seen(&self) {
         if self.permit.is_some() && !self.is_answered {
             Box::pin(tokio::time::sleep(ASSUME_SEEN_AFTER)).await
         } else {
@@ -53,7 +53,7 @@ impl SendPermit {
     /// Records that the host has seen the message.
     pub(crate) fn mark_answered(&mut self) {
         if let Some((next_hop, permit)) = self.permit.as_ref().filter(|_| !self.is_answered) {
-            next_hop.state().share.mark_used(permit, now());
+            next_hop.state().share.mark_permit_used(permit, now());
             next_hop.limits.report_needed.notify_one();
             self.is_answered = true;
         }
@@ -67,9 +67,9 @@ impl Drop for SendPermit {
         }
         if let Some((next_hop, permit)) = self.permit.take() {
             if self.is_sent {
-                next_hop.state().share.mark_ended(permit, now())
+                next_hop.state().share.mark_transaction_ended(permit, now())
             } else {
-                next_hop.state().share.return_unused(permit, now())
+                next_hop.state().share.return_unused_permit(permit, now())
             }
             next_hop.limits.report_needed.notify_one();
         }
@@ -78,14 +78,14 @@ impl Drop for SendPermit {
 
 /// Returns how many of a tenant's rate-limit permits are not reserved for the waiting connections
 /// in `waiters`.
-fn spare_permits(
-    share: &pacing::Share,
-    waiters: &[(String, Rank)],
+fn unreserved_permit_count(
+    share: &pacing::NodeLimitShare,
+    waiters: &[(String, PriorityAndArrival)],
     tenant: &str,
     now: Instant,
 ) -> usize {
     let reserved = waiters.iter().filter(|(one, _)| one == tenant).count();
-    (share.permits(tenant, now) as usize).saturating_sub(reserved)
+    (share.available_permits(tenant, now) as usize).saturating_sub(reserved)
 }
 
 impl NextHopState {
@@ -94,29 +94,35 @@ impl NextHopState {
     pub(super) fn has_cluster_limit(&self) -> bool {
         let rules = &self.effective_limits.rules;
         let are_all_limited = || {
-            let mut tenants = self.queue.tenants();
-            !self.queue.is_empty() && tenants.all(|(tenant, ..)| rules.tenant(tenant).is_some())
+            let mut tenants = self.queue.tenant_backlogs();
+            !self.queue.is_empty()
+                && tenants.all(|(tenant, ..)| rules.tenant_limit(tenant).is_some())
         };
-        self.effective_limits.is_limited() || rules.limits_tenants() && are_all_limited()
+        self.effective_limits.needs_connection_grants()
+            || rules.has_tenant_limits() && are_all_limited()
     }
 
     /// Returns whether this next hop must be included in demand reports to the allocator of
     /// cluster-wide limits.
-    pub(super) fn is_reported(&self) -> bool {
+    pub(super) fn needs_demand_report(&self) -> bool {
         let rules = &self.effective_limits.rules;
-        let is_limited = |tenant: &str| rules.tenant(tenant).is_some();
-        let has_limited = || self.queue.tenants().any(|(tenant, ..)| is_limited(tenant));
+        let is_limited = |tenant: &str| rules.tenant_limit(tenant).is_some();
+        let has_limited = || {
+            self.queue
+                .tenant_backlogs()
+                .any(|(tenant, ..)| is_limited(tenant))
+        };
         let is_in_use = self.open > 0 || !self.queue.is_empty();
-        self.effective_limits.is_limited() && is_in_use
+        self.effective_limits.needs_connection_grants() && is_in_use
             || !self.share.has_no_permits()
             || !self.permit_waiters.is_empty()
-            || rules.limits_tenants() && has_limited()
+            || rules.has_tenant_limits() && has_limited()
     }
 
     /// Returns whether this node has more connections than its share of the cluster-wide connection
     /// limit allows.
-    pub(super) fn exceeds_share(&self, now: Instant) -> bool {
-        self.share.is_answered()
+    pub(super) fn exceeds_connection_share(&self, now: Instant) -> bool {
+        self.share.has_allocator_responded()
             && self.connections > self.share.max_kept_connections(now)
             && self.has_cluster_limit()
     }
@@ -130,9 +136,9 @@ impl NextHopState {
 
     /// Returns how many messages idle connections could start now.
     pub(super) fn sendable_count(&self, now: Instant) -> usize {
-        let ready = |(tenant, waiting, _): (&str, usize, Rank)| {
-            if self.effective_limits.is_metered(tenant) {
-                waiting.min(spare_permits(
+        let ready = |(tenant, waiting, _): (&str, usize, PriorityAndArrival)| {
+            if self.effective_limits.needs_rate_permit(tenant) {
+                waiting.min(unreserved_permit_count(
                     &self.share,
                     &self.permit_waiters,
                     tenant,
@@ -143,19 +149,19 @@ impl NextHopState {
             }
         };
         if self.may_send(now) {
-            self.queue.tenants().map(ready).sum()
+            self.queue.tenant_backlogs().map(ready).sum()
         } else {
             0
         }
     }
 
-    fn demand(&mut self, provider: &str, now: Instant) -> v1::SiteDemand {
+    fn build_demand_report(&mut self, provider: &str, now: Instant) -> v1::SiteDemand {
         let terms = &self.effective_limits;
         let flow = |tenant: &str| v1::FlowDemand {
             tenant: tenant.to_owned(),
-            weight: terms.rules.pacing.tenant(tenant).weight,
-            limit: terms.rules.tenant(tenant).cloned(),
-            metered: terms.is_metered(tenant),
+            weight: terms.rules.pacing.settings_for_tenant(tenant).weight,
+            limit: terms.rules.tenant_limit(tenant).cloned(),
+            metered: terms.needs_rate_permit(tenant),
             ..Default::default()
         };
         let mut flows: Vec<v1::FlowDemand> = Vec::new();
@@ -163,7 +169,7 @@ impl NextHopState {
             .permit_waiters
             .iter()
             .map(|(tenant, rank)| (&**tenant, 1, *rank));
-        for (tenant, waiting, rank) in waiters.chain(self.queue.tenants()) {
+        for (tenant, waiting, rank) in waiters.chain(self.queue.tenant_backlogs()) {
             match flows.iter_mut().find(|one| one.tenant == tenant) {
                 Some(known) => known.waiting += waiting as u32,
                 None => flows.push(v1::FlowDemand {
@@ -174,7 +180,7 @@ impl NextHopState {
                 }),
             }
         }
-        self.share.report(&mut flows, flow, now);
+        self.share.add_permit_usage_to_report(&mut flows, flow, now);
         let busy = self.connections.saturating_sub(self.idle + self.dialing);
         let wanted = busy + self.queue.len() as u32;
         v1::SiteDemand {
@@ -183,8 +189,8 @@ impl NextHopState {
             slow_start: terms.slow_start,
             limits: terms.limits.clone(),
             open: self.open,
-            wanted: wanted.min(self.connections_max(now)),
-            idle: self.idle + self.permit_waiters.len() as u32 + self.share.in_flight(),
+            wanted: wanted.min(self.adaptive_connection_limit(now)),
+            idle: self.idle + self.permit_waiters.len() as u32 + self.share.in_flight_permits(),
             standing: self.connections.saturating_sub(self.dialing),
             accepted: std::mem::take(&mut self.accepted),
             flows,
@@ -193,7 +199,7 @@ impl NextHopState {
 }
 
 impl NextHopQueue {
-    fn send_permit(self: &Arc<Self>, permit: Option<pacing::Permit>) -> SendPermit {
+    fn wrap_rate_permit(self: &Arc<Self>, permit: Option<pacing::MessagePermit>) -> SendPermit {
         SendPermit {
             permit: permit.map(|permit| (self.clone(), permit)),
             is_sent: false,
@@ -206,32 +212,33 @@ impl NextHopQueue {
     /// If `in_grace_period` is set, the connection is new and gets an item even if the node now
     /// exceeds its share of the connection limit. Otherwise that share could move between nodes
     /// faster than connections are established.
-    pub(crate) fn next_sendable(
+    pub(crate) fn take_next_sendable_item(
         self: &Arc<Self>,
         in_grace_period: bool,
         now: Instant,
     ) -> Option<(DeliveryItem, SendPermit)> {
         let mut guard = self.state();
         let state = &mut *guard;
-        if !state.may_send(now) || !in_grace_period && state.exceeds_share(now) {
+        if !state.may_send(now) || !in_grace_period && state.exceeds_connection_share(now) {
             return None;
         }
         let (terms, share, waiters) =
             (&state.effective_limits, &state.share, &state.permit_waiters);
         let may = |tenant: &str| {
-            !terms.is_metered(tenant) || spare_permits(share, waiters, tenant, now) > 0
+            !terms.needs_rate_permit(tenant)
+                || unreserved_permit_count(share, waiters, tenant, now) > 0
         };
         let work = state.queue.pop(may)?.work;
-        let permit = if state.effective_limits.is_metered(work.tenant()) {
-            state.share.take(work.tenant(), now)
+        let permit = if state.effective_limits.needs_rate_permit(work.tenant()) {
+            state.share.take_permit(work.tenant(), now)
         } else {
             None
         };
         if permit.is_none() {
-            self.mark_changed(state);
+            self.mark_active_and_request_report(state);
         }
         drop(guard);
-        Some((work, self.send_permit(permit)))
+        Some((work, self.wrap_rate_permit(permit)))
     }
 
     /// Waits for permission to start a further transaction for an item. Returns `None` after
@@ -243,7 +250,7 @@ impl NextHopQueue {
         draining: &CancellationToken,
     ) -> Option<SendPermit> {
         let (until, tenant) = (now() + max_wait, work.tenant());
-        let waiter = (tenant.to_owned(), super::rank(work));
+        let waiter = (tenant.to_owned(), super::scheduling_rank(work));
         let mut is_waiting = false;
         loop {
             let answered = self.allocator_responded.notified();
@@ -251,11 +258,11 @@ impl NextHopQueue {
                 let (mut state, now) = (self.state(), now());
                 let permit = match (
                     state.may_send(now),
-                    state.effective_limits.is_metered(tenant),
+                    state.effective_limits.needs_rate_permit(tenant),
                 ) {
                     (false, _) => None,
                     (true, false) => Some(None),
-                    (true, true) => state.share.take(tenant, now).map(Some),
+                    (true, true) => state.share.take_permit(tenant, now).map(Some),
                 };
                 let is_over = permit.is_some() || now >= until || draining.is_cancelled();
                 if is_over && is_waiting {
@@ -263,12 +270,12 @@ impl NextHopQueue {
                     place.map(|place| state.permit_waiters.swap_remove(place));
                 } else if !is_over && !is_waiting {
                     state.permit_waiters.push(waiter.clone());
-                    self.mark_changed(&mut state);
+                    self.mark_active_and_request_report(&mut state);
                     is_waiting = true;
                 }
                 drop(state);
                 if is_over {
-                    return permit.map(|permit| self.send_permit(permit));
+                    return permit.map(|permit| self.wrap_rate_permit(permit));
                 }
             }
             let _ = tokio::time::timeout(PERMIT_POLL_INTERVAL, answered).await;
@@ -282,8 +289,8 @@ impl NextHopQueue {
 
     /// Returns whether this node has more connections than its share of the cluster-wide connection
     /// limit allows.
-    pub(crate) fn exceeds_share(&self, now: Instant) -> bool {
-        self.state().exceeds_share(now)
+    pub(crate) fn exceeds_connection_share(&self, now: Instant) -> bool {
+        self.state().exceeds_connection_share(now)
     }
 
     /// Returns whether a connection task may open a socket under the current pauses and
@@ -314,11 +321,11 @@ impl NextHopQueue {
 
     /// Returns this next hop's demand for the allocator of cluster-wide limits. If it has none,
     /// releases its share of those limits and returns `None`.
-    pub(crate) fn demand(&self, now: Instant) -> Option<v1::SiteDemand> {
+    pub(crate) fn demand_for_allocator(&self, now: Instant) -> Option<v1::SiteDemand> {
         let mut state = self.state();
-        if !state.is_reported() {
+        if !state.needs_demand_report() {
             if std::mem::take(&mut state.report_id) != 0 {
-                state.share.release();
+                state.share.release_all();
             }
             return None;
         }
@@ -326,14 +333,19 @@ impl NextHopQueue {
             (state.report_id, state.accepted) =
                 (LAST_SITE_ID.fetch_add(1, Ordering::Relaxed) + 1, 0);
         }
-        Some(state.demand(&self.provider.provider_key, now))
+        Some(state.build_demand_report(&self.provider.provider_key, now))
     }
 
     /// Applies the share of cluster-wide limits that the allocator granted in response to the
     /// report sent at `sent`.
-    pub(crate) fn apply_share(&self, share: v1::SiteShare, sent: Instant, now: Instant) {
+    pub(crate) fn apply_granted_limit_share(
+        &self,
+        share: v1::SiteShare,
+        sent: Instant,
+        now: Instant,
+    ) {
         let mut state = self.state();
-        if state.report_id == share.site && state.share.apply(share, sent, now) {
+        if state.report_id == share.site && state.share.apply_allocation(share, sent, now) {
             self.limits.report_needed.notify_one();
         }
         self.allocator_responded.notify_waiters();
@@ -341,15 +353,15 @@ impl NextHopQueue {
 
     /// Detaches this node's share of the cluster-wide limits from the allocator stream, which has
     /// ended.
-    pub(crate) fn detach_share(&self) {
-        self.state().share.detach();
+    pub(crate) fn detach_from_allocator(&self) {
+        self.state().share.on_allocator_disconnected();
     }
 
     /// Wakes idle connections that have work. Returns how many new connections the caller must
     /// start.
-    pub(crate) fn wake_connections(&self, now: Instant) -> usize {
+    pub(crate) fn wake_and_reserve_connections(&self, now: Instant) -> usize {
         let mut state = self.state();
-        let woken = if state.exceeds_share(now) {
+        let woken = if state.exceeds_connection_share(now) {
             state.idle as usize
         } else {
             state.sendable_count(now).min(state.idle as usize)
@@ -357,7 +369,7 @@ impl NextHopQueue {
         (0..woken).for_each(|_| self.wake.notify_one());
         let claimed = (0..).take_while(|_| state.reserve_connection(now)).count();
         if claimed > 0 {
-            self.mark_changed(&mut state);
+            self.mark_active_and_request_report(&mut state);
         }
         claimed
     }

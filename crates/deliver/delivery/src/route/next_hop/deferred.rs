@@ -11,17 +11,18 @@ use proto::v1;
 use super::NextHopQueue;
 use crate::attempt::DeliveryItem;
 
-/// Maximum items tracked. Further ones retry on their normal schedule.
-const ITEMS_MAX: usize = 10_000;
+/// Maximum number of deferred items tracked per next hop for an early retry. Further items are
+/// retried on their normal schedule.
+const TRACKED_DEFERRED_ITEMS_MAX: usize = 10_000;
 /// Number of deferred items retried per accepted message under a rate limit. More than one, because
 /// some retried items are never leased to this node again.
 const RETRIES_PER_SUCCESS: usize = 2;
 /// How long an idle next hop's deferred items are tracked. They are retried within hours, most
 /// within one, so none is left after this long without activity.
-const RETENTION: Duration = Duration::from_secs(2 * 3600);
+const DEFERRED_ITEM_RETENTION: Duration = Duration::from_secs(2 * 3600);
 
 /// An item with its shard.
-type ShardItem = (u32, ItemId);
+type ShardAndItemId = (u32, ItemId);
 
 /// A deferred item's retry mode, destination and tenant.
 #[derive(Debug)]
@@ -35,17 +36,19 @@ struct DeferredItem {
 
 /// A next hop's items that are deferred in the queue.
 #[derive(Debug, Default)]
-pub(super) struct DeferredItems(HashMap<ShardItem, DeferredItem>);
+pub(super) struct DeferredItems(HashMap<ShardAndItemId, DeferredItem>);
 
 impl DeferredItems {
-    /// Returns whether no deferred items can remain, given no activity between `used` and `since`.
+    /// Returns whether the tracked deferred items can be discarded: there are none, or the next
+    /// hop, last used at `used`, had been idle for longer than `DEFERRED_ITEM_RETENTION` at
+    /// `since`.
     pub(super) fn is_expired(&self, used: Instant, since: Instant) -> bool {
-        self.0.is_empty() || since.saturating_duration_since(used) > RETENTION
+        self.0.is_empty() || since.saturating_duration_since(used) > DEFERRED_ITEM_RETENTION
     }
 
     fn insert(&mut self, work: &DeliveryItem, retry_on_recovery: bool) {
         let key = (work.shard, work.item);
-        if self.0.len() < ITEMS_MAX || self.0.contains_key(&key) {
+        if self.0.len() < TRACKED_DEFERRED_ITEMS_MAX || self.0.contains_key(&key) {
             let waiting = DeferredItem {
                 retry_on_recovery,
                 destination: work.destination().into(),
@@ -55,9 +58,13 @@ impl DeferredItems {
         }
     }
 
-    fn take(&mut self, limit: usize, matches: impl Fn(&DeferredItem) -> bool) -> Vec<ShardItem> {
+    fn take_matching(
+        &mut self,
+        limit: usize,
+        matches: impl Fn(&DeferredItem) -> bool,
+    ) -> Vec<ShardAndItemId> {
         let some = self.0.iter().filter(|(_, waiting)| matches(waiting));
-        let some: Vec<ShardItem> = some.map(|(key, _)| *key).take(limit).collect();
+        let some: Vec<ShardAndItemId> = some.map(|(key, _)| *key).take(limit).collect();
         some.iter().for_each(|key| {
             self.0.remove(key);
         });
@@ -67,12 +74,12 @@ impl DeferredItems {
 
 impl NextHopQueue {
     /// Records an item deferred without an attempt, to be retried when the host accepts mail.
-    pub(crate) fn track_unattempted(&self, work: &DeliveryItem) {
+    pub(crate) fn mark_for_retry_on_recovery(&self, work: &DeliveryItem) {
         self.state().deferred.insert(work, true);
     }
 
     /// Tracks an item if any of its results is a deferral, and forgets it otherwise.
-    pub(crate) fn track_results(&self, work: &DeliveryItem, results: &[v1::RecipientResult]) {
+    pub(crate) fn track_if_deferred(&self, work: &DeliveryItem, results: &[v1::RecipientResult]) {
         let waits = |result: &v1::RecipientResult| result.verdict() == v1::Verdict::Deferred;
         let held = &mut self.state().deferred;
         if results.iter().any(waits) {
@@ -84,7 +91,7 @@ impl NextHopQueue {
 
     /// Returns the items to retry after the host accepted mail: all unattempted ones, or only a few
     /// under a rate limit.
-    pub(crate) fn take_retries_after_success(&self) -> Vec<ShardItem> {
+    pub(crate) fn take_retries_after_success(&self) -> Vec<ShardAndItemId> {
         let mut state = self.state();
         if state.deferred.0.is_empty() {
             return Vec::new();
@@ -96,7 +103,7 @@ impl NextHopQueue {
         };
         let rules = &state.effective_limits.rules;
         let is_counted = state.effective_limits.per_hour.is_some()
-            || rules.limits_tenants()
+            || rules.has_tenant_limits()
             || rules.routes_by_sender() && rules.has_pauses()
             || self.route.smart_hosts().iter().any(has_quota);
         let limit = if is_counted {
@@ -106,13 +113,13 @@ impl NextHopQueue {
         };
         state
             .deferred
-            .take(limit, |waiting| waiting.retry_on_recovery)
+            .take_matching(limit, |waiting| waiting.retry_on_recovery)
     }
 
     /// Takes up to `limit` unattempted items to retry now.
-    pub(crate) fn take_unattempted(&self, limit: usize) -> Vec<ShardItem> {
+    pub(crate) fn take_unattempted_items(&self, limit: usize) -> Vec<ShardAndItemId> {
         let held = &mut self.state().deferred;
-        held.take(limit, |waiting| waiting.retry_on_recovery)
+        held.take_matching(limit, |waiting| waiting.retry_on_recovery)
     }
 
     /// Returns the destinations of the deferred items.
@@ -123,13 +130,13 @@ impl NextHopQueue {
     }
 
     /// Takes the deferred items of the given destinations or tenants.
-    pub(crate) fn take_rerouted(
+    pub(crate) fn take_rerouted_deferred_items(
         &self,
         destinations: &HashSet<Arc<str>>,
         tenants: &HashSet<Arc<str>>,
-    ) -> Vec<ShardItem> {
+    ) -> Vec<ShardAndItemId> {
         let held = &mut self.state().deferred;
-        held.take(usize::MAX, |waiting| {
+        held.take_matching(usize::MAX, |waiting| {
             destinations.contains(&waiting.destination) || tenants.contains(&waiting.tenant)
         })
     }

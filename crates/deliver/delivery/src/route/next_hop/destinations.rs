@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::NextHopQueue;
-use crate::limits::Flow;
+use crate::limits::TenantProviderFlow;
 
 /// Number of items that a destination must receive before this node adjusts how many items it
 /// requests for it. Below this, the default is enough.
@@ -32,14 +32,14 @@ pub(super) struct DestinationStats {
 impl NextHopQueue {
     /// Counts an item for `destination`. Returns the new limit on unsettled items per shard if it
     /// has changed and must be sent to the queue.
-    pub(crate) fn window_update(
+    pub(crate) fn update_lease_window(
         &self,
         destination: &str,
         shards: u32,
         now: Instant,
     ) -> Option<u32> {
         let mut state = self.state();
-        let connections = state.window.connections();
+        let connections = state.window.allowed_connections();
         let wanted = (connections * ITEMS_PER_CONNECTION)
             .div_ceil(shards.max(1))
             .next_power_of_two();
@@ -48,11 +48,13 @@ impl NextHopQueue {
         let wanted = wanted.min(if state.is_known_reachable {
             WINDOW_ITEMS_MAX
         } else {
-            lease::WINDOW_DEFAULT
+            lease::LEASE_WINDOW_DEFAULT_ITEMS
         });
         // Under a rate limit, request only what can be sent soon, divided among the shards.
         let room = |per_hour| {
-            Flow::capacity_for_rate(per_hour, self.limits.nodes()) as u32 / shards.max(1)
+            TenantProviderFlow::capacity_for_rate(per_hour, self.limits.delivery_node_count())
+                as u32
+                / shards.max(1)
         };
         // The limit applies to all tenants' mail for the destination, so ignore this route's rate
         // if other mail may take other routes.
@@ -63,7 +65,7 @@ impl NextHopQueue {
             if state.destination_stats.len() < DESTINATIONS_SEEN_MAX {
                 let stats = DestinationStats {
                     items: 1,
-                    announced_window: lease::WINDOW_DEFAULT,
+                    announced_window: lease::LEASE_WINDOW_DEFAULT_ITEMS,
                     last_used: now,
                 };
                 state
@@ -91,18 +93,18 @@ impl NextHopQueue {
 
     /// Removes destinations unused since `since`. Returns those whose limit on leased items must be
     /// reset to the default at the queue.
-    pub(crate) fn forget_unused(&self, since: Instant) -> Vec<String> {
+    pub(crate) fn evict_unused_destinations(&self, since: Instant) -> Vec<String> {
         let mut state = self.state();
         let old = state
             .destination_stats
             .extract_if(|_, stats| stats.last_used < since);
-        old.filter(|(_, stats)| stats.announced_window != lease::WINDOW_DEFAULT)
+        old.filter(|(_, stats)| stats.announced_window != lease::LEASE_WINDOW_DEFAULT_ITEMS)
             .map(|(destination, _)| destination)
             .collect()
     }
 
     /// Returns the destinations that recently had mail.
-    pub(crate) fn destinations(&self) -> Vec<Arc<str>> {
+    pub(crate) fn recent_destinations(&self) -> Vec<Arc<str>> {
         let state = self.state();
         state
             .destination_stats

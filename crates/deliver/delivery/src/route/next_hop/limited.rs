@@ -11,11 +11,11 @@ use crate::attempt::DeliveryItem;
 
 impl NextHopState {
     /// Describes the limit that holds back a tenant's mail.
-    fn limit_text(&self, tenant: &str) -> Option<String> {
-        let own = self.effective_limits.rules.tenant(tenant);
+    fn describe_tenant_limit(&self, tenant: &str) -> Option<String> {
+        let own = self.effective_limits.rules.tenant_limit(tenant);
         // The allocator reports one binding limit per next hop. Ignore it if it is another tenant's
         // limit.
-        let binding = self.share.binding_constraint().filter(|binding| {
+        let binding = self.share.bottleneck().filter(|binding| {
             !binding.set_by.starts_with("spec.pacing.tenants")
                 || own.is_some_and(|own| own.field == binding.set_by)
         });
@@ -23,9 +23,13 @@ impl NextHopState {
             return Some(binding.text.clone());
         }
         let declared = self.effective_limits.limits.iter().chain(own);
-        let rates = declared.filter_map(|limit| Some((pacing::hourly_rate(limit)?, &limit.key)));
+        let rates =
+            declared.filter_map(|limit| Some((pacing::strictest_hourly_rate(limit)?, &limit.key)));
         let lowest = rates.min().map(|(per_hour, key)| {
-            let (name, rate) = (pacing::provider_name(key), pacing::format_rate(per_hour));
+            let (name, rate) = (
+                pacing::provider_name_from_key(key),
+                pacing::format_rate(per_hour),
+            );
             format!("{name} is limited to {rate}")
         });
         let throttled = self.effective_limits.throttled_until;
@@ -37,8 +41,8 @@ impl NextHopState {
 
 impl NextHopQueue {
     /// Describes the limit that holds back a tenant's mail, if there is one.
-    pub(crate) fn limit_text(&self, tenant: &str) -> Option<String> {
-        self.state().limit_text(tenant)
+    pub(crate) fn describe_tenant_limit(&self, tenant: &str) -> Option<String> {
+        self.state().describe_tenant_limit(tenant)
     }
 
     /// Adds the items that wait for a limit, under the description of that limit.
@@ -48,7 +52,7 @@ impl NextHopQueue {
         now: Instant,
     ) {
         let state = self.state();
-        let is_limited = state.share.binding_constraint().is_some() || !state.may_send(now);
+        let is_limited = state.share.bottleneck().is_some() || !state.may_send(now);
         if !is_limited {
             return;
         }
@@ -57,16 +61,18 @@ impl NextHopQueue {
             by_tenant.entry(work.tenant()).or_default().push(work.item);
         }
         for (tenant, items) in by_tenant {
-            if let Some(limit) = state.limit_text(tenant) {
+            if let Some(limit) = state.describe_tenant_limit(tenant) {
                 all.entry(limit).or_default().extend(items);
             }
         }
     }
 
     /// Removes and returns the given items if they are waiting here for a connection.
-    pub(crate) fn take_items(&self, items: &BTreeSet<ItemId>) -> Vec<DeliveryItem> {
+    pub(crate) fn remove_waiting_items(&self, items: &BTreeSet<ItemId>) -> Vec<DeliveryItem> {
         let mut state = self.state();
-        let taken = state.queue.extract(|one| items.contains(&one.work.item));
+        let taken = state
+            .queue
+            .remove_matching(|one| items.contains(&one.work.item));
         taken.into_iter().map(|waiting| waiting.work).collect()
     }
 }

@@ -7,14 +7,16 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use lease::{Pause, PauseCause};
-use pacing::{FairQueue, Rank, Share};
+use lease::{LeasePause, LeasePauseCause};
+use pacing::{FairQueue, NodeLimitShare, PriorityAndArrival};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::attempt::DeliveryItem;
-use crate::limits::window::ConnectionWindow;
-use crate::limits::{EffectiveLimits, Flow, Limits, Provider, Seat};
+use crate::limits::window::AdaptiveConnectionLimit;
+use crate::limits::{
+    ClusterLimitState, EffectiveLimits, LeaseCapacityGuard, Provider, TenantProviderFlow,
+};
 use crate::route::resolve::RouteKey;
 
 mod active;
@@ -29,7 +31,7 @@ pub(crate) use active::{ActiveNextHops, ExcessItem};
 pub(crate) use cluster_limits::SendPermit;
 use deferred::DeferredItems;
 use destinations::DestinationStats;
-use tenants::TenantRejections;
+use tenants::TenantRejectionTracker;
 
 /// Multiplier for how many items a tenant may lease across all providers, compared with one
 /// provider under the same rate limit. It keeps one slow provider from using all of that capacity.
@@ -45,7 +47,7 @@ const NO_PIPELINING_DURATION: Duration = Duration::from_secs(3600);
 pub(crate) struct NextHopQueue {
     pub(crate) route: RouteKey,
     pub(crate) provider: Arc<Provider>,
-    limits: Arc<Limits>,
+    limits: Arc<ClusterLimitState>,
     active: Arc<ActiveNextHops>,
     weak_self: Weak<NextHopQueue>,
     state: Mutex<NextHopState>,
@@ -59,28 +61,29 @@ pub(crate) struct NextHopQueue {
 #[derive(Debug)]
 struct WaitingItem {
     work: DeliveryItem,
-    seat: Seat,
-    global_seat: Option<Seat>,
+    seat: LeaseCapacityGuard,
+    global_seat: Option<LeaseCapacityGuard>,
     since: Instant,
 }
 
 #[derive(Debug)]
 struct NextHopState {
     queue: FairQueue<WaitingItem>,
-    window: ConnectionWindow,
+    window: AdaptiveConnectionLimit,
     /// Connection tasks that may still take items.
     connections: u32,
-    /// `connections`, plus tasks whose socket is still closing.
+    /// Number of connection tasks that still hold a socket: those that may take items, plus those
+    /// that are closing.
     open: u32,
     dialing: u32,
     idle: u32,
     /// The end time and cause of the current backoff.
-    paused: Option<(Instant, PauseCause, Arc<str>)>,
-    tenants: TenantRejections,
+    paused: Option<(Instant, LeasePauseCause, Arc<str>)>,
+    tenants: TenantRejectionTracker,
     /// The destination whose mail was last rejected because of this relay's setup. Cleared when a
     /// transaction gets a verdict on the message itself.
     last_rejecting_destination: Option<String>,
-    /// When a setup rejection was last logged.
+    /// When a rejection caused by this relay's configuration was last logged.
     setup_logged_at: Option<Instant>,
     /// PIPELINING is disabled until this time.
     no_pipelining_until: Option<Instant>,
@@ -91,14 +94,15 @@ struct NextHopState {
     login_untested: bool,
     deferred: DeferredItems,
     effective_limits: EffectiveLimits,
-    share: Share,
+    share: NodeLimitShare,
     /// This next hop's ID in demand reports to the allocator of cluster-wide limits, or 0 if it is
     /// not reported.
     report_id: u64,
     /// Messages accepted by the next hop since the last demand report to the allocator.
     accepted: u32,
-    /// Tenant and rank of each connection that has an item and is waiting for a rate-limit permit.
-    permit_waiters: Vec<(String, Rank)>,
+    /// Tenant and scheduling rank (priority and arrival time) of each connection that has an item
+    /// and is waiting for the rate limiter's permission to send it.
+    permit_waiters: Vec<(String, PriorityAndArrival)>,
     /// Whether this next hop is listed in [`ActiveNextHops`].
     is_active: bool,
     last_used: Instant,
@@ -107,48 +111,48 @@ struct NextHopState {
 
 /// The result of enqueuing an item at a next hop.
 #[derive(Debug)]
-pub(crate) enum Enqueued {
+pub(crate) enum EnqueueOutcome {
     /// The item is queued for an existing or later connection.
     Waits,
     /// Start one more connection.
-    Connect,
+    NeedsConnection,
     /// The next hop is in backoff. Release the item.
-    Dead(Box<DeliveryItem>, Pause),
+    Dead(Box<DeliveryItem>, LeasePause),
     /// The item must be returned to the queue, because it is paused or its tenant already has too
     /// many leased items.
-    Surplus(Box<ExcessItem>),
+    Excess(Box<ExcessItem>),
 }
 
 impl NextHopQueue {
     pub(crate) fn new(
         via: RouteKey,
         connections_max: u32,
-        limits: Arc<Limits>,
+        limits: Arc<ClusterLimitState>,
         active: Arc<ActiveNextHops>,
         now: Instant,
     ) -> Arc<NextHopQueue> {
-        let provider = limits.provider(&via);
+        let provider = limits.provider_for_route(&via);
         let state = NextHopState {
             queue: FairQueue::default(),
             window: if via.is_by_mx() {
-                ConnectionWindow::with_slow_start(connections_max)
+                AdaptiveConnectionLimit::with_slow_start(connections_max)
             } else {
-                ConnectionWindow::new(connections_max)
+                AdaptiveConnectionLimit::new(connections_max)
             },
             open: 0,
             connections: 0,
             dialing: 0,
             idle: 0,
             paused: None,
-            tenants: TenantRejections::default(),
+            tenants: TenantRejectionTracker::default(),
             last_rejecting_destination: None,
             setup_logged_at: None,
             no_pipelining_until: None,
             is_known_reachable: false,
-            login_untested: via.credentials().next().is_some(),
+            login_untested: via.credential_secret_names().next().is_some(),
             deferred: DeferredItems::default(),
             effective_limits: limits.rules().effective_limits(&via, &provider),
-            share: Share::default(),
+            share: NodeLimitShare::default(),
             report_id: 0,
             accepted: 0,
             permit_waiters: Vec::new(),
@@ -169,30 +173,38 @@ impl NextHopQueue {
     }
 
     /// Adds an item to the next hop's queue.
-    pub(crate) fn enqueue(&self, work: DeliveryItem, now: Instant) -> Enqueued {
+    pub(crate) fn enqueue(&self, work: DeliveryItem, now: Instant) -> EnqueueOutcome {
         let mut state = self.state();
         state.last_used = now;
-        state.tenants.record_mail(work.tenant(), now);
+        state.tenants.record_tenant_activity(work.tenant(), now);
         let pause = self.blocking_pause(&state, &work, now);
         if let Some(left) = state.remaining_backoff(now).filter(|_| pause.is_none()) {
-            return Enqueued::Dead(Box::new(work), left);
+            return EnqueueOutcome::Dead(Box::new(work), left);
         }
-        let flow = self.provider.flow(work.tenant(), work.class());
-        flow.set_rate(state.effective_limits.per_hour, self.limits.nodes());
-        let wide = self.global_flow(&state, &work);
-        let (lane, is_urgent) = ((work.shard, work.destination()), rank(&work).priority > 0);
+        let flow = self
+            .provider
+            .get_or_create_flow(work.tenant(), work.traffic_class());
+        flow.set_hourly_rate_limit(
+            state.effective_limits.per_hour,
+            self.limits.delivery_node_count(),
+        );
+        let wide = self.cross_provider_flow(&state, &work);
+        let (lane, is_urgent) = (
+            (work.shard, work.destination()),
+            scheduling_rank(&work).priority > 0,
+        );
         let full = match &wide {
-            _ if pause.is_some() || !flow.admits(lane, is_urgent, now) => {
+            _ if pause.is_some() || !flow.can_admit_item(lane, is_urgent, now) => {
                 Some((&flow, &self.provider))
             }
-            Some(wide) if !wide.admits(lane, is_urgent, now) => {
-                Some((wide, self.limits.all_providers()))
+            Some(wide) if !wide.can_admit_item(lane, is_urgent, now) => {
+                Some((wide, self.limits.catch_all_provider()))
             }
             _ => None,
         };
         if let Some((flow, provider)) = full {
             let (flow, provider) = (flow.clone(), provider.clone());
-            return Enqueued::Surplus(Box::new(ExcessItem {
+            return EnqueueOutcome::Excess(Box::new(ExcessItem {
                 work,
                 flow,
                 provider,
@@ -200,26 +212,33 @@ impl NextHopQueue {
             }));
         }
         self.provider
-            .note_backlog(lane, work.handout.backlog, None, now);
+            .record_queue_backlog(lane, work.handout.backlog, None, now);
         self.push(&mut state, work, (flow, wide), now);
         if state.reserve_connection(now) {
-            Enqueued::Connect
+            EnqueueOutcome::NeedsConnection
         } else {
-            Enqueued::Waits
+            EnqueueOutcome::Waits
         }
     }
 
     /// Returns the leased-item accounting that spans all providers for the item's tenant and class,
     /// if the tenant or the pool has limits.
-    fn global_flow(&self, state: &NextHopState, work: &DeliveryItem) -> Option<Arc<Flow>> {
-        let per_hour = state.effective_limits.rules.global_limit(work.tenant())?;
+    fn cross_provider_flow(
+        &self,
+        state: &NextHopState,
+        work: &DeliveryItem,
+    ) -> Option<Arc<TenantProviderFlow>> {
+        let per_hour = state
+            .effective_limits
+            .rules
+            .cross_provider_hourly_limit(work.tenant())?;
         let flow = self
             .limits
-            .all_providers()
-            .flow(work.tenant(), work.class());
-        flow.set_rate(
+            .catch_all_provider()
+            .get_or_create_flow(work.tenant(), work.traffic_class());
+        flow.set_hourly_rate_limit(
             per_hour.map(|rate| rate.saturating_mul(GLOBAL_FLOW_MULTIPLIER)),
-            self.limits.nodes(),
+            self.limits.delivery_node_count(),
         );
         Some(flow)
     }
@@ -228,15 +247,20 @@ impl NextHopQueue {
         &self,
         state: &mut NextHopState,
         work: DeliveryItem,
-        (flow, wide): (Arc<Flow>, Option<Arc<Flow>>),
+        (flow, wide): (Arc<TenantProviderFlow>, Option<Arc<TenantProviderFlow>>),
         since: Instant,
     ) {
         let tenant = flow.tenant.clone();
-        let weight = state.effective_limits.rules.pacing.tenant(&tenant).weight;
+        let weight = state
+            .effective_limits
+            .rules
+            .pacing
+            .settings_for_tenant(&tenant)
+            .weight;
         let bytes = work.handout.body.len();
         let (seat, wide) = (
-            flow.take_seat(bytes),
-            wide.map(|flow| flow.take_seat(bytes)),
+            flow.reserve_capacity(bytes),
+            wide.map(|flow| flow.reserve_capacity(bytes)),
         );
         let waiting = WaitingItem {
             work,
@@ -246,11 +270,11 @@ impl NextHopQueue {
         };
         state
             .queue
-            .push(&tenant, weight, rank(&waiting.work), waiting);
+            .push(&tenant, weight, scheduling_rank(&waiting.work), waiting);
         if state.idle > 0 {
             self.wake.notify_one();
         }
-        self.mark_changed(state);
+        self.mark_active_and_request_report(state);
     }
 
     /// Returns whether no items are waiting.
@@ -259,10 +283,12 @@ impl NextHopQueue {
     }
 
     /// Requeues an item that lost its connection, at its former position.
-    pub(crate) fn put_back(&self, work: DeliveryItem, now: Instant) {
-        let flow = self.provider.flow(work.tenant(), work.class());
+    pub(crate) fn requeue_item(&self, work: DeliveryItem, now: Instant) {
+        let flow = self
+            .provider
+            .get_or_create_flow(work.tenant(), work.traffic_class());
         let mut state = self.state();
-        let wide = self.global_flow(&state, &work);
+        let wide = self.cross_provider_flow(&state, &work);
         self.push(&mut state, work, (flow, wide), now);
     }
 
@@ -273,18 +299,21 @@ impl NextHopQueue {
 
     /// Removes and returns all items.
     pub(crate) fn drain(&self) -> Vec<DeliveryItem> {
-        let all = self.state().queue.extract(|_| true);
+        let all = self.state().queue.remove_matching(|_| true);
         all.into_iter().map(|waiting| waiting.work).collect()
     }
 
     /// Removes and returns the items that have waited at least `age`.
-    pub(crate) fn drain_older(&self, age: Duration, now: Instant) -> Vec<DeliveryItem> {
-        let old = self.state().queue.extract(|one| now >= one.since + age);
+    pub(crate) fn drain_older_than(&self, age: Duration, now: Instant) -> Vec<DeliveryItem> {
+        let old = self
+            .state()
+            .queue
+            .remove_matching(|one| now >= one.since + age);
         old.into_iter().map(|waiting| waiting.work).collect()
     }
 
     /// Records that a connection became idle or stopped being idle.
-    pub(crate) fn set_idle(&self, idle: bool, now: Instant) {
+    pub(crate) fn set_connection_idle(&self, idle: bool, now: Instant) {
         let mut state = self.state();
         if !idle {
             state.idle = state.idle.saturating_sub(1);
@@ -292,16 +321,16 @@ impl NextHopQueue {
         }
         state.idle += 1;
         // An item may have arrived since the task last checked.
-        if state.sendable_count(now) > 0 && !state.exceeds_share(now) {
+        if state.sendable_count(now) > 0 && !state.exceeds_connection_share(now) {
             self.wake.notify_one();
         }
-        self.mark_changed(&mut state);
+        self.mark_active_and_request_report(&mut state);
     }
 
     /// Records that a connection was established (`true`) or is dialing again (`false`). Returns
     /// how many further connections the caller must start, which is nonzero only after the first
     /// successful login.
-    pub(crate) fn set_established(&self, established: bool, now: Instant) -> usize {
+    pub(crate) fn set_connection_established(&self, established: bool, now: Instant) -> usize {
         let mut state = self.state();
         if !established {
             state.dialing += 1;
@@ -309,7 +338,9 @@ impl NextHopQueue {
         }
         state.dialing = state.dialing.saturating_sub(1);
         let established_count = state.connections.saturating_sub(state.dialing);
-        state.window.record_established(established_count, now);
+        state
+            .window
+            .record_established_count(established_count, now);
         if !std::mem::take(&mut state.login_untested) {
             return 0;
         }
@@ -324,7 +355,7 @@ impl NextHopQueue {
     /// `true` if the caller must start another connection.
     pub(crate) fn record_transaction(&self, taken: bool, now: Instant) -> bool {
         if taken {
-            self.provider.accepted(now);
+            self.provider.record_accepted_message(now);
         }
         let mut state = self.state();
         state.accepted = state.accepted.saturating_add(taken.into());
@@ -366,7 +397,8 @@ impl NextHopQueue {
             .is_some_and(|until| now < until)
     }
 
-    /// Returns whether to log a setup rejection now, subject to a rate limit.
+    /// Returns whether a rejection caused by this relay's configuration should be logged now.
+    /// Returns `true` at most once per `SETUP_LOG_INTERVAL`.
     pub(crate) fn should_log_setup_rejection(&self, now: Instant) -> bool {
         let mut state = self.state();
         let quiet = state
@@ -380,7 +412,7 @@ impl NextHopQueue {
 
     /// Records that a connection task stopped taking items, possibly while `dialing`. Returns
     /// `true` if the caller must start a replacement.
-    pub(crate) fn connection_ended(&self, dialing: bool, now: Instant) -> bool {
+    pub(crate) fn record_worker_stopped(&self, dialing: bool, now: Instant) -> bool {
         let mut state = self.state();
         state.last_used = now;
         state.connections = state.connections.saturating_sub(1);
@@ -392,10 +424,10 @@ impl NextHopQueue {
 
     /// Records that a connection's socket is closed. Returns `true` if the caller must start a
     /// replacement.
-    pub(crate) fn connection_closed(&self, now: Instant) -> bool {
+    pub(crate) fn record_socket_closed(&self, now: Instant) -> bool {
         let mut state = self.state();
         state.open = state.open.saturating_sub(1);
-        self.mark_changed(&mut state);
+        self.mark_active_and_request_report(&mut state);
         state.reserve_connection(now)
     }
 
@@ -423,7 +455,7 @@ impl NextHopQueue {
     }
 
     /// Returns whether the next hop has been idle since `since`.
-    pub(crate) fn unused_since(&self, since: Instant) -> bool {
+    pub(crate) fn is_unused_since(&self, since: Instant) -> bool {
         let state = self.state();
         let is_quiet = state.queue.is_empty() && state.open == 0;
         is_quiet && state.last_used < since && state.deferred.is_expired(state.last_used, since)
@@ -432,7 +464,7 @@ impl NextHopQueue {
     fn state(&self) -> MutexGuard<'_, NextHopState> {
         // Recompute the effective limits if the rules have changed since they were cached.
         let mut state = self.state.lock();
-        if state.effective_limits.revision() != self.limits.revision() {
+        if state.effective_limits.revision() != self.limits.rules_revision() {
             state.effective_limits = self
                 .limits
                 .rules()
@@ -442,9 +474,9 @@ impl NextHopQueue {
     }
 }
 
-fn rank(work: &DeliveryItem) -> Rank {
+fn scheduling_rank(work: &DeliveryItem) -> PriorityAndArrival {
     let message = work.handout.message.as_ref();
-    Rank {
+    PriorityAndArrival {
         priority: message.map_or(0, |message| message.priority),
         arrived_ms: work.arrived_ms(),
     }
@@ -453,18 +485,18 @@ fn rank(work: &DeliveryItem) -> Rank {
 impl NextHopState {
     /// Returns this node's own adaptive connection limit for the next hop, or 1 while the login is
     /// untested.
-    fn connections_max(&self, now: Instant) -> u32 {
+    fn adaptive_connection_limit(&self, now: Instant) -> u32 {
         if self.login_untested {
             1
         } else {
-            self.window.connections_at(now)
+            self.window.allowed_connections_with_probe(now)
         }
     }
 
     fn reserve_connection(&mut self, now: Instant) -> bool {
         let available_connections = (self.idle + self.dialing) as usize;
         if self.queue.len() <= available_connections
-            || self.connections >= self.connections_max(now)
+            || self.connections >= self.adaptive_connection_limit(now)
         {
             return false;
         }

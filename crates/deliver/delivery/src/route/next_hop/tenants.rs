@@ -13,18 +13,19 @@ const CONSECUTIVE_REJECTIONS_THRESHOLD: u32 = 5;
 /// A tenant that had mail for the next hop within this time is assumed to have more.
 const TENANT_ACTIVE_WINDOW: Duration = Duration::from_secs(3600);
 
-/// Per-tenant activity and setup rejections at one next hop.
+/// Tracks which tenants have mail for one next hop, and whose mail it rejected because of this
+/// relay's configuration.
 #[derive(Debug, Default)]
-pub(super) struct TenantRejections {
+pub(super) struct TenantRejectionTracker {
     /// The most recent tenants with mail, latest last. Only as many are kept as the decision needs.
     recent_mail: Vec<(String, Instant)>,
     rejected_tenants: HashSet<String>,
     consecutive_rejections: u32,
 }
 
-impl TenantRejections {
+impl TenantRejectionTracker {
     /// Records that a tenant has mail.
-    pub(super) fn record_mail(&mut self, tenant: &str, now: Instant) {
+    pub(super) fn record_tenant_activity(&mut self, tenant: &str, now: Instant) {
         let known = self
             .recent_mail
             .iter()
@@ -48,7 +49,7 @@ impl TenantRejections {
 
     /// Records a setup rejection of a tenant's mail. Returns `true` if the next hop should back
     /// off.
-    pub(super) fn refused(&mut self, tenant: &str, now: Instant) -> bool {
+    pub(super) fn record_rejection(&mut self, tenant: &str, now: Instant) -> bool {
         self.consecutive_rejections = self.consecutive_rejections.saturating_add(1);
         if !self.rejected_tenants.contains(tenant) {
             self.rejected_tenants.insert(tenant.to_owned());
@@ -76,14 +77,14 @@ mod tests {
     /// Returns how many round-robin rejections of these tenants trigger a backoff, or `None` if
     /// more than 100.
     fn rejections_until_backoff(
-        next_hop: &mut TenantRejections,
+        next_hop: &mut TenantRejectionTracker,
         tenants: &[&str],
         now: Instant,
     ) -> Option<usize> {
         let mut turns = tenants.iter().cycle().take(100);
         let should_back_off = turns.position(|tenant| {
-            next_hop.record_mail(tenant, now);
-            next_hop.refused(tenant, now)
+            next_hop.record_tenant_activity(tenant, now);
+            next_hop.record_rejection(tenant, now)
         });
         should_back_off.map(|before| before + 1)
     }
@@ -96,13 +97,13 @@ mod tests {
             (&["one", "two"], 5),
             (&["one", "two", "three"], 3),
         ] {
-            let mut next_hop = TenantRejections::default();
+            let mut next_hop = TenantRejectionTracker::default();
             assert_eq!(
                 rejections_until_backoff(&mut next_hop, tenants, now),
                 Some(items)
             );
         }
-        let mut next_hop = TenantRejections::default();
+        let mut next_hop = TenantRejectionTracker::default();
         assert_eq!(
             rejections_until_backoff(&mut next_hop, &["one"], now),
             Some(5)
@@ -113,7 +114,7 @@ mod tests {
             Some(5)
         );
         // Another tenant has mail, which must not be delayed by the first tenant's rejections.
-        next_hop.record_mail("two", now);
+        next_hop.record_tenant_activity("two", now);
         assert_eq!(rejections_until_backoff(&mut next_hop, &["one"], now), None);
         let later = now + TENANT_ACTIVE_WINDOW;
         assert_eq!(

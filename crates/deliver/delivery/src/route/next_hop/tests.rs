@@ -39,13 +39,13 @@ fn unreachable_host_backs_off_after_first_failures() {
     );
     for number in 0..20 {
         let enqueued = next_hop.enqueue(test_item(number), now);
-        assert!(matches!(enqueued, Enqueued::Connect));
+        assert!(matches!(enqueued, EnqueueOutcome::NeedsConnection));
     }
     let fail = |_| {
         if next_hop.record_connect_failure(false, now) {
             None
         } else {
-            next_hop.record_failure(PauseCause::Unreachable, "gone", now, 0)
+            next_hop.record_all_hosts_failed(LeasePauseCause::Unreachable, "gone", now, 0)
         }
     };
     let pauses: Vec<_> = (0..20).map(fail).collect();
@@ -55,7 +55,7 @@ fn unreachable_host_backs_off_after_first_failures() {
     // An established connection can serve the other items, as can a dialing one if the host was
     // reached.
     assert!(next_hop.record_connect_failure(true, now));
-    next_hop.set_established(true, now);
+    next_hop.set_connection_established(true, now);
     assert!(next_hop.record_connect_failure(false, now));
 }
 
@@ -96,23 +96,23 @@ fn single_connection_tests_the_login() {
     );
     let connects = |number| {
         let enqueued = next_hop.enqueue(test_item(number), now);
-        matches!(enqueued, Enqueued::Connect)
+        matches!(enqueued, EnqueueOutcome::NeedsConnection)
     };
     assert!(!(0..10).any(connects), "the allocator has not answered");
     let share = v1::SiteShare {
-        site: next_hop.demand(now).unwrap().site,
+        site: next_hop.demand_for_allocator(now).unwrap().site,
         connections: 3,
         ..Default::default()
     };
-    next_hop.apply_share(share, now, now);
-    assert_eq!(next_hop.wake_connections(now), 1);
+    next_hop.apply_granted_limit_share(share, now, now);
+    assert_eq!(next_hop.wake_and_reserve_connections(now), 1);
     // The configured limit of three includes the first connection.
-    assert_eq!(next_hop.set_established(true, now), 2);
+    assert_eq!(next_hop.set_connection_established(true, now), 2);
     assert!(!connects(10));
-    next_hop.track_unattempted(&test_item(11));
-    assert_eq!(next_hop.take_unattempted(5).len(), 1);
+    next_hop.mark_for_retry_on_recovery(&test_item(11));
+    assert_eq!(next_hop.take_unattempted_items(5).len(), 1);
     next_hop.reset_backoff();
-    next_hop.connection_ended(false, now);
+    next_hop.record_worker_stopped(false, now);
     assert!(
         !next_hop.reserve_connection(now),
         "others stand, and may be out of date"
@@ -122,9 +122,9 @@ fn single_connection_tests_the_login() {
 #[test]
 fn manual_retry_ends_backoff_unless_host_requested_it() {
     for (cause, stays) in [
-        (PauseCause::Unreachable, false),
-        (PauseCause::Refused, false),
-        (PauseCause::Asked, true),
+        (LeasePauseCause::Unreachable, false),
+        (LeasePauseCause::Refused, false),
+        (LeasePauseCause::Asked, true),
     ] {
         let now = Instant::now();
         let next_hop = NextHopQueue::new(
@@ -134,15 +134,15 @@ fn manual_retry_ends_backoff_unless_host_requested_it() {
             Arc::default(),
             now,
         );
-        let mut failures = (0..20).map(|_| next_hop.record_failure(cause, "gone", now, 0));
+        let mut failures = (0..20).map(|_| next_hop.record_all_hosts_failed(cause, "gone", now, 0));
         let pause = failures
             .find_map(|pause| pause)
             .expect("it is dead by then");
         assert_eq!(
-            next_hop.try_now(now),
+            next_hop.cancel_failure_backoff(now),
             stays.then_some(pause.clone()),
             "{cause:?}"
         );
-        assert_eq!(next_hop.try_now(now + pause.duration), None);
+        assert_eq!(next_hop.cancel_failure_backoff(now + pause.duration), None);
     }
 }

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dns::{Answer, Resolver};
-use net::http::Proxies;
-use net::sts::fetch;
+use net::http::ProxyConfig;
+use net::sts::fetch_policy;
 use parking_lot::Mutex;
 use rpc::QueueClient;
-use tls_policy::cache::{DueFetch, FetchedPolicy};
-use tls_policy::sts::{Mode, Policy, Record, policy_host, record_name};
+use tls_policy::cache::{DuePolicyFetch, FetchedPolicy};
+use tls_policy::sts::{Mode, Policy, Record, policy_host, txt_record_name};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::stored;
-use super::table::{Entry, PolicyTable};
+use super::table::{DomainPolicyEntry, PolicyTable};
 use crate::clock::now;
 use crate::connect::tls::TrustStore;
 
@@ -25,7 +25,7 @@ use crate::connect::tls::TrustStore;
 const MAX_CONCURRENT_LOOKUPS: usize = 256;
 const MAX_CONCURRENT_FETCHES: usize = 128;
 /// Timeout for the TXT lookup. Some name servers ignore queries for unknown names.
-const TXT_TIMEOUT: Duration = Duration::from_secs(3);
+const TXT_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// After a lookup times out, mail waits only [`SHORT_TXT_TIMEOUT`] for further lookups during this
 /// period.
 const SHORT_TIMEOUT_PERIOD_MS: u64 = 5 * 60_000;
@@ -38,10 +38,10 @@ const READ_INTERVAL_MS: u64 = 5 * 60_000;
 const QUEUE_RETRY_MS: u64 = 60_000;
 
 /// The MTA-STS policies of the domains that this node has mail for.
-pub(crate) struct StsPolicies {
+pub(crate) struct MtaStsPolicyManager {
     queue: QueueClient,
     resolver: Resolver,
-    proxies: Proxies,
+    proxies: ProxyConfig,
     trust: Arc<TrustStore>,
     port: u16,
     /// Cancels running checks.
@@ -51,16 +51,16 @@ pub(crate) struct StsPolicies {
     fetches: Semaphore,
 }
 
-impl StsPolicies {
+impl MtaStsPolicyManager {
     pub(crate) fn new(
         queue: QueueClient,
         resolver: Resolver,
-        proxies: Proxies,
+        proxies: ProxyConfig,
         trust: Arc<TrustStore>,
         port: u16,
         abort: CancellationToken,
-    ) -> Arc<StsPolicies> {
-        Arc::new(StsPolicies {
+    ) -> Arc<MtaStsPolicyManager> {
+        Arc::new(MtaStsPolicyManager {
             queue,
             resolver,
             proxies,
@@ -81,48 +81,62 @@ impl StsPolicies {
             (entry.checking.get_or_insert_default().clone(), is_new)
         });
         if is_new {
-            let check = self.clone().check(domain.to_owned(), ready.clone());
+            let check = self
+                .clone()
+                .run_policy_check(domain.to_owned(), ready.clone());
             // A cancelled check must not release mail, because the policy is still unknown.
             tokio::spawn(self.abort.clone().run_until_cancelled_owned(check));
         }
         ready.cancelled().await;
         self.with_entry(domain, |entry, now_ms| {
-            entry.cached.current(now_ms).map(|one| one.policy.clone())
+            entry
+                .cached
+                .unexpired_policy(now_ms)
+                .map(|one| one.policy.clone())
         })
     }
 
-    pub(crate) fn forget_unused(&self) {
-        let now_ms = self.now_ms();
-        self.table.lock().forget_unused(now_ms);
+    pub(crate) fn evict_unused(&self) {
+        let now_ms = self.cluster_time_ms_now();
+        self.table.lock().evict_unused(now_ms);
     }
 
-    /// Returns cluster time, which the stored copies' expiry is based on.
-    fn now_ms(&self) -> u64 {
+    /// Returns the cluster's time in Unix milliseconds. The policies stored in the queue expire by
+    /// that clock.
+    fn cluster_time_ms_now(&self) -> u64 {
         self.queue
-            .view()
+            .current_topology()
             .cluster_time_ms(now())
             .unwrap_or_else(util::clock::unix_ms)
     }
 
-    fn with_entry<T>(&self, domain: &str, change: impl FnOnce(&mut Entry, u64) -> T) -> T {
-        let now_ms = self.now_ms();
+    fn with_entry<T>(
+        &self,
+        domain: &str,
+        change: impl FnOnce(&mut DomainPolicyEntry, u64) -> T,
+    ) -> T {
+        let now_ms = self.cluster_time_ms_now();
         self.table
             .lock()
             .with_entry(domain, now_ms, |entry| change(entry, now_ms))
     }
 
     /// Runs a policy check. Cancels `ready` as soon as mail no longer needs to wait.
-    async fn check(self: Arc<Self>, domain: String, ready: CancellationToken) {
+    async fn run_policy_check(self: Arc<Self>, domain: String, ready: CancellationToken) {
         if let Some(due) = self.find_due_fetch(&domain, &ready).await {
             if !due.is_new_or_changed {
                 ready.cancel();
             }
-            self.fetch(&domain, due.id).await;
+            self.fetch_and_cache_policy(&domain, due.id).await;
         }
         let unwritten = self.with_entry(&domain, |entry, now_ms| {
             entry.checking = None;
             let is_due = entry.write_due_ms.take_if(|at| *at <= now_ms).is_some();
-            entry.cached.current(now_ms).filter(|_| is_due).cloned()
+            entry
+                .cached
+                .unexpired_policy(now_ms)
+                .filter(|_| is_due)
+                .cloned()
         });
         ready.cancel();
         if let Some(fetched) = unwritten
@@ -135,7 +149,11 @@ impl StsPolicies {
     }
 
     /// Queries DNS and the queue, and returns the policy to fetch, if any.
-    async fn find_due_fetch(&self, domain: &str, ready: &CancellationToken) -> Option<DueFetch> {
+    async fn find_due_fetch(
+        &self,
+        domain: &str,
+        ready: &CancellationToken,
+    ) -> Option<DuePolicyFetch> {
         let (reads, timed_out_recently) = self.with_entry(domain, |entry, now_ms| {
             (
                 entry.read_due_ms <= now_ms,
@@ -179,8 +197,8 @@ impl StsPolicies {
     }
 
     async fn lookup_txt_record(&self, domain: &str) -> Option<Record> {
-        let name = record_name(domain);
-        let answer = tokio::time::timeout(TXT_TIMEOUT, self.resolver.txt(&name)).await;
+        let name = txt_record_name(domain);
+        let answer = tokio::time::timeout(TXT_LOOKUP_TIMEOUT, self.resolver.txt(&name)).await;
         self.with_entry(domain, |entry, now_ms| {
             entry.short_timeout_until_ms = if answer.is_err() {
                 now_ms + SHORT_TIMEOUT_PERIOD_MS
@@ -211,15 +229,15 @@ impl StsPolicies {
                     QUEUE_RETRY_MS
                 };
             if let Ok(Some(stored)) = found {
-                entry.cached.adopt(stored);
+                entry.cached.adopt_if_newer(stored);
             }
         });
     }
 
-    async fn fetch(&self, domain: &str, id: String) {
+    async fn fetch_and_cache_policy(&self, domain: &str, id: String) {
         let _permit = self.fetches.acquire().await;
-        let tls = self.trust.for_pool();
-        let found = fetch(domain, &self.resolver, &self.proxies, &tls, self.port).await;
+        let tls = self.trust.clients_for_delivery_pool();
+        let found = fetch_policy(domain, &self.resolver, &self.proxies, &tls, self.port).await;
         let result = match &found {
             Ok(_) => "fetched",
             Err(error) if error.is_temporary() => "no_answer",
@@ -231,15 +249,20 @@ impl StsPolicies {
                 tracing::info!(domain, id, mode = %policy.mode, "fetched an MTA-STS policy");
                 return self.with_entry(domain, |entry, at_ms| {
                     let policy = Arc::new(policy);
-                    entry.cached.replace(FetchedPolicy { id, at_ms, policy });
+                    entry
+                        .cached
+                        .store_fetched_policy(FetchedPolicy { id, at_ms, policy });
                     entry.write_due_ms = Some(0);
                 });
             }
             Err(error) => error,
         };
         let mode = self.with_entry(domain, |entry, now_ms| {
-            entry.cached.record_failure(id, now_ms);
-            entry.cached.current(now_ms).map(|one| one.policy.mode)
+            entry.cached.record_fetch_failure(id, now_ms);
+            entry
+                .cached
+                .unexpired_policy(now_ms)
+                .map(|one| one.policy.mode)
         });
         let host = policy_host(domain);
         match mode {

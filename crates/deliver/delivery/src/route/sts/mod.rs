@@ -11,4 +11,4 @@ mod check;
 mod stored;
 mod table;
 
-pub(crate) use check::StsPolicies;
+pub(crate) use check::MtaStsPolicyManager;

@@ -11,22 +11,22 @@ use rpc::client::CallError;
 use tls_policy::cache::FetchedPolicy;
 
 /// Timeout for reading the stored policy. A shard elects a new leader within this time.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const STORED_POLICY_READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Why a stored policy could not be read.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ReadError {
+pub(super) enum StoredPolicyReadError {
     #[error(transparent)]
     Call(CallError),
-    #[error("no answer within {READ_TIMEOUT:?}")]
+    #[error("no answer within {STORED_POLICY_READ_TIMEOUT:?}")]
     Timeout,
 }
 
-fn key(domain: &str) -> Bytes {
+fn policy_record_key(domain: &str) -> Bytes {
     format!("mta-sts/{domain}").into()
 }
 
-fn count_failure(operation: &'static str) {
+fn count_store_failure(operation: &'static str) {
     metrics::counter!("postroad_mta_sts_store_failures_total", "operation" => operation)
         .increment(1);
 }
@@ -35,18 +35,18 @@ fn count_failure(operation: &'static str) {
 pub(super) async fn read(
     queue: &QueueClient,
     domain: &str,
-) -> Result<Option<FetchedPolicy>, ReadError> {
-    let (records, key) = (queue.records(), key(domain));
-    if !records.available() {
+) -> Result<Option<FetchedPolicy>, StoredPolicyReadError> {
+    let (records, key) = (queue.records_client(), policy_record_key(domain));
+    if !records.is_supported() {
         return Ok(None);
     }
     let request = records.get(records.known_shard_for(&key), vec![key]);
-    let found = match tokio::time::timeout(READ_TIMEOUT, request).await {
-        Ok(found) => found.map_err(ReadError::Call),
-        Err(_) => Err(ReadError::Timeout),
+    let found = match tokio::time::timeout(STORED_POLICY_READ_TIMEOUT, request).await {
+        Ok(found) => found.map_err(StoredPolicyReadError::Call),
+        Err(_) => Err(StoredPolicyReadError::Timeout),
     };
     let record = found
-        .inspect_err(|_| count_failure("read"))?
+        .inspect_err(|_| count_store_failure("read"))?
         .pop()
         .flatten();
     Ok(record.and_then(|record| FetchedPolicy::decode(&record.value)))
@@ -54,13 +54,13 @@ pub(super) async fn read(
 
 /// Stores a domain's policy. Returns `false` if that failed and should be retried.
 pub(super) async fn write(queue: &QueueClient, domain: &str, fetched: &FetchedPolicy) -> bool {
-    let (records, key) = (queue.records(), key(domain));
-    if !records.available() {
+    let (records, key) = (queue.records_client(), policy_record_key(domain));
+    if !records.is_supported() {
         return false;
     }
     let value = Bytes::from(fetched.encode());
     if value.len() > RECORD_VALUE_MAX {
-        count_failure("write");
+        count_store_failure("write");
         tracing::warn!(
             domain,
             "the MTA-STS policy is too long to be stored in the queue; each delivery node keeps its own copy until it restarts"
@@ -72,10 +72,10 @@ pub(super) async fn write(queue: &QueueClient, domain: &str, fetched: &FetchedPo
         key,
         value: Some(value),
         expected: None,
-        expires_ms: fetched.expires_ms(),
+        expires_ms: fetched.expires_at_ms(),
     };
     let failed = |error: &CallError| {
-        count_failure("write");
+        count_store_failure("write");
         tracing::warn!(domain, %error, "the MTA-STS policy could not be stored in the queue; this node applies it and tries again later");
     };
     let written = records.write(shard, vec![write], Vec::new()).await;

@@ -7,15 +7,15 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum size of the table in bytes, enough for 200,000 domains.
 const TABLE_BYTES_MAX: usize = 64 << 20;
-/// Overhead in bytes per domain. `PATTERN_BYTES` is the overhead per MX pattern.
-const ENTRY_BYTES: usize = 320;
-const PATTERN_BYTES: usize = 32;
+/// Overhead in bytes per domain. `OVERHEAD_BYTES_PER_MX_PATTERN` is the overhead per MX pattern.
+const OVERHEAD_BYTES_PER_DOMAIN: usize = 320;
+const OVERHEAD_BYTES_PER_MX_PATTERN: usize = 32;
 /// A domain without a policy is evicted after this long without mail.
 const UNUSED_TTL_MS: u64 = 15 * 60_000;
 
 /// The cache entry for one domain. Times are Unix milliseconds.
 #[derive(Debug, Default)]
-pub(super) struct Entry {
+pub(super) struct DomainPolicyEntry {
     pub(super) cached: PolicyCacheEntry,
     /// Set while a check is running. Cancelled when mail no longer needs to wait for it.
     pub(super) checking: Option<CancellationToken>,
@@ -29,17 +29,20 @@ pub(super) struct Entry {
     pub(super) short_timeout_until_ms: u64,
 }
 
-impl Entry {
+impl DomainPolicyEntry {
     fn size_bytes(&self, now_ms: u64) -> usize {
-        let current = self.cached.current(now_ms);
+        let current = self.cached.unexpired_policy(now_ms);
         let patterns = current.into_iter().flat_map(|one| &one.policy.mx);
-        ENTRY_BYTES + patterns.map(|mx| PATTERN_BYTES + mx.len()).sum::<usize>()
+        OVERHEAD_BYTES_PER_DOMAIN
+            + patterns
+                .map(|mx| OVERHEAD_BYTES_PER_MX_PATTERN + mx.len())
+                .sum::<usize>()
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct PolicyTable {
-    entries: HashMap<Box<str>, Entry>,
+    entries: HashMap<Box<str>, DomainPolicyEntry>,
     /// Estimated size, recomputed after each eviction.
     size_bytes: usize,
 }
@@ -50,14 +53,14 @@ impl PolicyTable {
         &mut self,
         domain: &str,
         now_ms: u64,
-        change: impl FnOnce(&mut Entry) -> T,
+        change: impl FnOnce(&mut DomainPolicyEntry) -> T,
     ) -> T {
         if self.size_bytes > TABLE_BYTES_MAX {
             self.evict_half(now_ms);
         }
         let entry = self.entries.entry(domain.into()).or_insert_with(|| {
-            self.size_bytes += ENTRY_BYTES;
-            Entry::default()
+            self.size_bytes += OVERHEAD_BYTES_PER_DOMAIN;
+            DomainPolicyEntry::default()
         });
         let before = entry.size_bytes(now_ms);
         entry.used_ms = now_ms;
@@ -67,22 +70,28 @@ impl PolicyTable {
     }
 
     /// Drops the domains that have neither a policy nor mail.
-    pub(super) fn forget_unused(&mut self, now_ms: u64) {
+    pub(super) fn evict_unused(&mut self, now_ms: u64) {
         self.retain(now_ms, |entry| {
-            now_ms < entry.used_ms + UNUSED_TTL_MS || entry.cached.current(now_ms).is_some()
+            now_ms < entry.used_ms + UNUSED_TTL_MS
+                || entry.cached.unexpired_policy(now_ms).is_some()
         });
     }
 
     /// Evicts half of the domains: first those without a policy, then the least recently used.
     fn evict_half(&mut self, now_ms: u64) {
-        let worth = |entry: &Entry| (entry.cached.current(now_ms).is_some(), entry.used_ms);
+        let worth = |entry: &DomainPolicyEntry| {
+            (
+                entry.cached.unexpired_policy(now_ms).is_some(),
+                entry.used_ms,
+            )
+        };
         let mut all: Vec<_> = self.entries.values().map(worth).collect();
         let middle = all.len() / 2;
         let (_, &mut median, _) = all.select_nth_unstable(middle);
         self.retain(now_ms, |entry| worth(entry) > median);
     }
 
-    fn retain(&mut self, now_ms: u64, stays: impl Fn(&Entry) -> bool) {
+    fn retain(&mut self, now_ms: u64, stays: impl Fn(&DomainPolicyEntry) -> bool) {
         self.entries
             .retain(|_, entry| entry.checking.is_some() || stays(entry));
         self.size_bytes = self
@@ -111,15 +120,22 @@ mod tests {
             policy: Arc::new(Policy::parse(text).unwrap()),
         };
         let mut table = PolicyTable::default();
-        table.with_entry("a.test", 0, |entry| entry.cached.replace(fetched));
-        let room = TABLE_BYTES_MAX / ENTRY_BYTES;
+        table.with_entry("a.test", 0, |entry| {
+            entry.cached.store_fetched_policy(fetched)
+        });
+        let room = TABLE_BYTES_MAX / OVERHEAD_BYTES_PER_DOMAIN;
         for n in 0..room as u64 + 1_000 {
             table.with_entry(&format!("d{n}.test"), n, |_| ());
         }
         assert!(table.entries.len() < room);
         let later = 3_600_000;
-        table.forget_unused(later);
+        table.evict_unused(later);
         assert_eq!(table.entries.len(), 1);
-        assert!(table.entries["a.test"].cached.current(later).is_some());
+        assert!(
+            table.entries["a.test"]
+                .cached
+                .unexpired_policy(later)
+                .is_some()
+        );
     }
 }

@@ -10,41 +10,41 @@ use rustls::{ServerConfig, SupportedProtocolVersion};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
-pub struct Ca(CertifiedIssuer<'static, KeyPair>);
+pub struct TestCa(CertifiedIssuer<'static, KeyPair>);
 
 /// A test server's certificate chain, private key and TLS version.
-pub struct Chain {
+pub struct TestCertChain {
     pub certificates: Vec<CertificateDer<'static>>,
     key: KeyPair,
     version: &'static SupportedProtocolVersion,
 }
 
-impl Ca {
-    pub fn new(name: &str) -> Ca {
+impl TestCa {
+    pub fn new(name: &str) -> TestCa {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        Ca(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
+        TestCa(CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap())
     }
 
     pub fn pem(&self) -> String {
         self.0.pem()
     }
 
-    pub fn issue(&self, name: &str) -> Chain {
-        self.issue_expiring_in(name, 2999)
+    pub fn issue(&self, name: &str) -> TestCertChain {
+        self.issue_expiring_in_year(name, 2999)
     }
 
-    pub fn issue_expired(&self, name: &str) -> Chain {
-        self.issue_expiring_in(name, 2001)
+    pub fn issue_expired(&self, name: &str) -> TestCertChain {
+        self.issue_expiring_in_year(name, 2001)
     }
 
-    fn issue_expiring_in(&self, name: &str, year: i32) -> Chain {
+    fn issue_expiring_in_year(&self, name: &str, year: i32) -> TestCertChain {
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.not_after = rcgen::date_time_ymd(year, 1, 1);
         let key = KeyPair::generate().unwrap();
         let own = params.signed_by(&key, &self.0).unwrap();
-        Chain {
+        TestCertChain {
             certificates: vec![own.der().clone(), self.0.der().clone()],
             key,
             version: &rustls::version::TLS13,
@@ -52,20 +52,20 @@ impl Ca {
     }
 }
 
-impl Chain {
-    pub fn over_tls12(self) -> Chain {
+impl TestCertChain {
+    pub fn with_tls12_only(self) -> TestCertChain {
         let version = &rustls::version::TLS12;
-        Chain { version, ..self }
+        TestCertChain { version, ..self }
     }
 
     /// Returns the same chain with a wrong key, as an impostor would present it.
-    pub fn with_wrong_key(self) -> Chain {
+    pub fn with_wrong_key(self) -> TestCertChain {
         let key = KeyPair::generate().unwrap();
-        Chain { key, ..self }
+        TestCertChain { key, ..self }
     }
 
     /// Builds a TLSA record. Usages 1 and 3 match the leaf certificate, the others its issuer.
-    pub fn tlsa(&self, usage: u8, selector: u8, matching: u8) -> Tlsa {
+    pub fn tlsa_record(&self, usage: u8, selector: u8, matching: u8) -> Tlsa {
         let der = &self.certificates[usize::from(usage.is_multiple_of(2))];
         let certificate = keys::Certificate::from_der(der).unwrap();
         let selected = [certificate.der, certificate.public_key][usize::from(selector)].clone();
@@ -82,7 +82,7 @@ impl Chain {
         }
     }
 
-    pub fn acceptor(&self) -> TlsAcceptor {
+    pub fn tls_acceptor(&self) -> TlsAcceptor {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let key = PrivateKeyDer::try_from(self.key.serialize_der()).unwrap();
         let key = provider.key_provider.load_private_key(key).unwrap();

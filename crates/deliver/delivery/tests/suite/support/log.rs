@@ -21,7 +21,7 @@ impl io::Write for LogCapture {
 
 impl LogCapture {
     /// Captures this thread's log until the guard is dropped.
-    pub fn begin() -> (LogCapture, DefaultGuard) {
+    pub fn start_capturing() -> (LogCapture, DefaultGuard) {
         let lines = LogCapture::default();
         let to = lines.clone();
         let log = tracing_subscriber::fmt()
@@ -31,7 +31,7 @@ impl LogCapture {
         (lines, tracing::subscriber::set_default(log))
     }
 
-    pub fn text(&self) -> String {
+    pub fn captured_text(&self) -> String {
         String::from_utf8(self.0.lock().clone()).unwrap()
     }
 }

@@ -3,14 +3,14 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use sasl::server::{Exchange, Login, Step};
-use sasl::{Mechanism, SALT_BYTES, Verifier, line};
+use sasl::server::{CredentialCheck, Exchange, ExchangeStep};
+use sasl::{Mechanism, SALT_BYTES, ScramVerifier, line};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 
 use super::remote::FakeSmtpState;
 
 #[derive(Default)]
-pub struct Accounts {
+pub struct FakeAuthConfig {
     /// The mechanisms advertised in EHLO. Empty disables AUTH.
     pub mechanisms: &'static str,
     /// A mechanism that is advertised, but always refused.
@@ -21,12 +21,12 @@ pub struct Accounts {
     pub attempts: Vec<(String, Mechanism, bool)>,
 }
 
-impl Accounts {
+impl FakeAuthConfig {
     pub fn new<const N: usize>(
         mechanisms: &'static str,
         accounts: [(&'static str, &str); N],
-    ) -> Accounts {
-        Accounts {
+    ) -> FakeAuthConfig {
+        FakeAuthConfig {
             mechanisms,
             unusable: None,
             secrets: accounts
@@ -44,13 +44,16 @@ impl Accounts {
         }
     }
 
-    fn is_valid(&self, login: &Login) -> bool {
+    fn accepts_login(&self, login: &CredentialCheck) -> bool {
         let secret = self.secrets.get(login.username());
         match login {
-            Login::Password { password, .. } => secret.is_some_and(|one| one == password.expose()),
-            Login::Token { token, .. } => secret.is_some_and(|one| one == token.expose()),
-            Login::Proven { proven, .. } => proven.is_some(),
-            Login::Verifiers { .. } => false,
+            CredentialCheck::Password {
+                expect_password_check: password,
+                ..
+            } => secret.is_some_and(|one| one == password.expose()),
+            CredentialCheck::Token { token, .. } => secret.is_some_and(|one| one == token.expose()),
+            CredentialCheck::Proven { proven, .. } => proven.is_some(),
+            CredentialCheck::Verifiers { .. } => false,
         }
     }
 }
@@ -65,44 +68,44 @@ pub async fn handle_auth<S: AsyncRead + AsyncWrite + Unpin>(
     let mechanism = Mechanism::parse(words.next()?)?;
     let mut exchange = Exchange::new(mechanism);
     let mut step = match words.next() {
-        Some(initial) => exchange.response(&line::decode(initial)?).ok()?,
-        None => Step::Challenge(exchange.initial_challenge()),
+        Some(initial) => exchange.handle_response(&line::decode(initial)?).ok()?,
+        None => ExchangeStep::Challenge(exchange.initial_challenge()),
     };
     let mut authenticated_user = String::new();
     loop {
         step = match step {
-            Step::Challenge(bytes) => {
+            ExchangeStep::Challenge(bytes) => {
                 let challenge = format!("334 {}\r\n", line::encode(&bytes).expose());
                 socket.write_all(challenge.as_bytes()).await.ok()?;
                 let mut response = String::new();
                 socket.read_line(&mut response).await.ok()?;
-                exchange.response(&line::decode(&response)?).ok()?
+                exchange.handle_response(&line::decode(&response)?).ok()?
             }
-            Step::Ask(Login::Verifiers { username }) => {
+            ExchangeStep::Ask(CredentialCheck::Verifiers { username }) => {
                 let seen = seen.lock();
                 let password = seen.accounts.secrets.get(username.as_str()).cloned();
                 let verifier =
-                    Verifier::from_password(&password.unwrap_or_default(), [7; SALT_BYTES]);
-                exchange.verifiers(vec![verifier], "r3mote")
+                    ScramVerifier::from_password(&password.unwrap_or_default(), [7; SALT_BYTES]);
+                exchange.provide_verifiers(vec![verifier], "r3mote")
             }
-            Step::Ask(login) => {
+            ExchangeStep::Ask(login) => {
                 let accounts = &mut seen.lock().accounts;
-                let good = accounts.is_valid(&login) && accounts.unusable != Some(mechanism);
+                let good = accounts.accepts_login(&login) && accounts.unusable != Some(mechanism);
                 authenticated_user = login.username().to_owned();
                 accounts
                     .attempts
                     .push((authenticated_user.clone(), mechanism, good));
                 if good {
-                    exchange.accepted()
+                    exchange.accept_login()
                 } else {
-                    exchange.refused()
+                    exchange.reject_login()
                 }
             }
-            Step::Accepted => {
+            ExchangeStep::Accepted => {
                 socket.write_all(b"235 2.7.0 welcome\r\n").await.ok()?;
                 return Some(authenticated_user);
             }
-            Step::Refused => {
+            ExchangeStep::Refused => {
                 let line = b"535 5.7.8 authentication failed\r\n";
                 socket.write_all(line).await.ok()?;
                 return Some(String::new());

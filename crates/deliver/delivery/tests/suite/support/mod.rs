@@ -14,8 +14,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use delivery::{Config, Credential, Credentials, SigningKeys};
-use dns::{Resolver, Scripted};
+use delivery::{CredentialsBySecretName, DeliveryNodeConfig, SigningKeys, SmartHostCredential};
+use dns::{Resolver, ScriptedDns};
 use resource::{Catalog, DeliverySettings, ProcessHostnames};
 use rpc::client::{ClientConfig, QueueClient};
 use rpc::{NodeTls, Role, pki};
@@ -25,7 +25,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use queue::FakeQueue;
-use remote::{Action, FakeSmtpServer};
+use remote::{FakeSmtpServer, ServerAction};
 
 /// Timeout for test steps, long enough for any step on a busy machine.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -36,22 +36,22 @@ pub const SHORT_REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 pub struct TestEnv {
     pub dir: tempfile::TempDir,
     pub queue: FakeQueue,
-    pub dns: Arc<Scripted>,
+    pub dns: Arc<ScriptedDns>,
     /// The resolver for new nodes. Uses `dns` unless a test runs name servers.
     pub resolver: Resolver,
     /// The port of all next hops; each has an address of its own.
-    pub port: u16,
+    pub free_loopback_port: u16,
     /// The DKIM keys for new nodes.
     pub keys: Arc<SigningKeys>,
-    /// The nodes' smart host credentials.
-    pub credentials: watch::Sender<Arc<Credentials>>,
-    /// The catalog for new nodes.
+    /// Publishes smart host credentials to the delivery nodes under test.
+    pub credentials: watch::Sender<Arc<CredentialsBySecretName>>,
+    /// The resource catalog given to delivery nodes that are started from now on.
     pub catalog: Catalog,
     hosts: u8,
 }
 
 /// Returns a port that is free on every loopback address.
-fn port() -> u16 {
+fn free_loopback_port() -> u16 {
     free_port::free_port_on(&[std::net::Ipv4Addr::UNSPECIFIED.into()]).unwrap()
 }
 
@@ -62,16 +62,16 @@ impl TestEnv {
             .with_test_writer()
             .try_init();
         let dir = tempfile::tempdir().unwrap();
-        pki::init("mail", &dir.path().join("ca")).unwrap();
-        let queue = FakeQueue::start(tls(dir.path(), Role::Queue, "1")).await;
-        let port = port();
-        let dns = Arc::new(Scripted::new());
+        pki::init_ca("mail", &dir.path().join("ca")).unwrap();
+        let queue = FakeQueue::start(issue_node_tls(dir.path(), Role::Queue, "1")).await;
+        let port = free_loopback_port();
+        let dns = Arc::new(ScriptedDns::new());
         TestEnv {
             dir,
             queue,
             resolver: Resolver::scripted(dns.clone()),
             dns,
-            port,
+            free_loopback_port: port,
             keys: Arc::default(),
             credentials: watch::Sender::default(),
             catalog: Catalog::default(),
@@ -81,11 +81,11 @@ impl TestEnv {
 
     /// Sets the catalog for new nodes. `PORT` is replaced with the next hops' port.
     pub fn load_manifests(&mut self, text: &str) {
-        let text = text.replace("PORT", &self.port.to_string());
-        self.catalog = resource::load_dir(vec![("t.yaml".into(), text)]).unwrap();
+        let text = text.replace("PORT", &self.free_loopback_port.to_string());
+        self.catalog = resource::compile_files_to_catalog(vec![("t.yaml".into(), text)]).unwrap();
     }
 
-    pub fn config(&self) -> Config {
+    pub fn node_config(&self) -> DeliveryNodeConfig {
         let settings = DeliverySettings {
             connect_timeout: SHORT_REPLY_TIMEOUT,
             reply_timeout: SHORT_REPLY_TIMEOUT,
@@ -93,20 +93,20 @@ impl TestEnv {
             drain_timeout: Duration::from_secs(5),
             ..DeliverySettings::default()
         };
-        Config {
-            smtp_port: self.port,
+        DeliveryNodeConfig {
+            smtp_port: self.free_loopback_port,
             settings: Some(settings),
-            ..Config::new(
+            ..DeliveryNodeConfig::new(
                 "d1",
-                ProcessHostnames::explicit("relay.test"),
+                ProcessHostnames::from_explicit_name("relay.test"),
                 self.dir.path().join("data"),
             )
         }
     }
 
     /// Returns a config with timeouts long enough for a busy machine.
-    pub fn long_timeout_config(&self) -> Config {
-        let mut config = self.config();
+    pub fn long_timeout_config(&self) -> DeliveryNodeConfig {
+        let mut config = self.node_config();
         let settings = config.settings.as_mut().unwrap();
         settings.connect_timeout = TEST_TIMEOUT;
         settings.reply_timeout = TEST_TIMEOUT;
@@ -115,7 +115,7 @@ impl TestEnv {
     }
 
     /// Starts a delivery node and waits until it has its lease sessions.
-    pub async fn start_node(&self, config: Config) -> RunningNode {
+    pub async fn start_node(&self, config: DeliveryNodeConfig) -> RunningNode {
         let running = self.spawn_node(config);
         let mut ready = running.ready.clone();
         tokio::time::timeout(TEST_TIMEOUT, ready.wait_for(|ready| *ready))
@@ -125,10 +125,10 @@ impl TestEnv {
         running
     }
 
-    pub fn spawn_node(&self, config: Config) -> RunningNode {
+    pub fn spawn_node(&self, config: DeliveryNodeConfig) -> RunningNode {
         let client = QueueClient::new(ClientConfig {
             endpoints: vec![self.queue.address.clone()],
-            tls: tls(self.dir.path(), Role::Delivery, "pool"),
+            tls: issue_node_tls(self.dir.path(), Role::Delivery, "pool"),
             name: "d1".into(),
         });
         let (_, catalog) = watch::channel(Some(Arc::new(self.catalog.clone())));
@@ -156,7 +156,7 @@ impl TestEnv {
     pub async fn start_host(
         &mut self,
         host: &str,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         let address = self.allocate_address(host);
         FakeSmtpServer::start(address, script).await
@@ -166,8 +166,8 @@ impl TestEnv {
     pub async fn start_tls_mx_host(
         &mut self,
         domain: &str,
-        certificate: &Certificate,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        certificate: &SelfSignedCert,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         let host = format!("mx.{domain}");
         self.set_mx(domain, &[(10, &host)]);
@@ -178,11 +178,11 @@ impl TestEnv {
     pub async fn start_tls_host(
         &mut self,
         host: &str,
-        certificate: &Certificate,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        certificate: &SelfSignedCert,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         let address = self.allocate_address(host);
-        FakeSmtpServer::start_with_tls(address, Some(certificate.acceptor()), script).await
+        FakeSmtpServer::start_with_tls(address, Some(certificate.tls_acceptor()), script).await
     }
 
     /// Allocates a loopback address for `host` and adds it to DNS.
@@ -191,21 +191,21 @@ impl TestEnv {
         let ip = IpAddr::from([127, 0, 0, self.hosts]);
         let found = dns::AddressAnswer::Found(vec![ip]);
         self.dns.set_addresses(host, found);
-        SocketAddr::new(ip, self.port)
+        SocketAddr::new(ip, self.free_loopback_port)
     }
 
     /// Sets a Secret to this username and password.
     pub fn set_secret(&self, name: &str, username: &str, password: &str) {
-        let credential = Credential {
+        let credential = SmartHostCredential {
             username: username.into(),
             password: password.into(),
-            ..Credential::default()
+            ..SmartHostCredential::default()
         };
         self.set_credential(name, credential);
     }
 
     /// Sets a Secret to a full credential.
-    pub fn set_credential(&self, name: &str, credential: Credential) {
+    pub fn set_credential(&self, name: &str, credential: SmartHostCredential) {
         self.credentials.send_modify(|all| {
             Arc::make_mut(all).insert(name.into(), credential);
         });
@@ -215,7 +215,7 @@ impl TestEnv {
     pub async fn start_mx_host(
         &mut self,
         domain: &str,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         let host = format!("mx.{domain}");
         self.set_mx(domain, &[(10, &host)]);
@@ -232,14 +232,14 @@ impl TestEnv {
 }
 
 /// A self-signed certificate with its key.
-pub struct Certificate(pub rcgen::CertifiedKey<rcgen::KeyPair>);
+pub struct SelfSignedCert(pub rcgen::CertifiedKey<rcgen::KeyPair>);
 
-impl Certificate {
-    pub fn self_signed(name: &str) -> Certificate {
-        Certificate(rcgen::generate_simple_self_signed([name.to_owned()]).unwrap())
+impl SelfSignedCert {
+    pub fn self_signed(name: &str) -> SelfSignedCert {
+        SelfSignedCert(rcgen::generate_simple_self_signed([name.to_owned()]).unwrap())
     }
 
-    fn acceptor(&self) -> TlsAcceptor {
+    fn tls_acceptor(&self) -> TlsAcceptor {
         let key = PrivateKeyDer::try_from(self.0.signing_key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let config = rustls::ServerConfig::builder_with_provider(provider)
@@ -269,10 +269,10 @@ impl RunningNode {
     }
 }
 
-fn tls(dir: &Path, role: Role, name: &str) -> Arc<NodeTls> {
+fn issue_node_tls(dir: &Path, role: Role, name: &str) -> Arc<NodeTls> {
     let out = dir.join(format!("{role}-{name}"));
     if !out.exists() {
-        pki::issue(&dir.join("ca"), role, name, &out).unwrap();
+        pki::issue_node_certificate(&dir.join("ca"), role, name, &out).unwrap();
     }
     Arc::new(NodeTls::load(&out).unwrap())
 }

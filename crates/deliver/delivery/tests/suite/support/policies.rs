@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use delivery::Config;
+use delivery::DeliveryNodeConfig;
 use dns::Answer;
 use parking_lot::Mutex;
 use proto::v1::{RecipientResult, Verdict};
@@ -12,20 +12,20 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use super::TestEnv;
-use super::chains::{Ca, Chain};
-use super::remote::{Action, FakeSmtpServer};
+use super::chains::{TestCa, TestCertChain};
+use super::remote::{FakeSmtpServer, ServerAction};
 
-pub const BODY: &str = "Subject: x\r\n\r\nbody\r\n";
+pub const SAMPLE_MESSAGE: &str = "Subject: x\r\n\r\nbody\r\n";
 
 pub struct TlsPolicyEnv {
     pub base: TestEnv,
     /// The CA that nodes trust.
-    pub ca: Ca,
+    pub ca: TestCa,
 }
 
-/// An HTTPS server with a fixed response.
+/// An HTTPS server that serves a fixed response to MTA-STS policy requests.
 #[derive(Clone, Default)]
-pub struct PolicyHost {
+pub struct FakeMtaStsServer {
     response: Arc<Mutex<String>>,
     /// The header of each request so far.
     pub requests: Arc<Mutex<Vec<String>>>,
@@ -44,8 +44,12 @@ pub enum ExpectedDelivery {
 }
 
 impl ExpectedDelivery {
-    pub fn check(self, name: &str, result: &RecipientResult, remote: &FakeSmtpServer) {
-        let under_tls: Vec<bool> = remote.accepted().iter().map(|taken| taken.tls).collect();
+    pub fn assert_matches(self, name: &str, result: &RecipientResult, remote: &FakeSmtpServer) {
+        let under_tls: Vec<bool> = remote
+            .accepted_messages()
+            .iter()
+            .map(|taken| taken.tls)
+            .collect();
         let is_right = match self {
             ExpectedDelivery::DeliveredOverTls(end) => {
                 under_tls == [true] && result.tls.ends_with(end)
@@ -55,7 +59,7 @@ impl ExpectedDelivery {
             }
             ExpectedDelivery::Waits(enhanced, parts) => {
                 let contains_all = parts.iter().all(|part| result.text.contains(part));
-                remote.count("MAIL") == 0 && result.enhanced == enhanced && contains_all
+                remote.step_count("MAIL") == 0 && result.enhanced == enhanced && contains_all
             }
         };
         let verdict = match self {
@@ -69,12 +73,12 @@ impl ExpectedDelivery {
     }
 }
 
-pub fn policy(mode: &str, mx: &str) -> String {
+pub fn mta_sts_policy_text(mode: &str, mx: &str) -> String {
     format!("version: STSv1\r\nmode: {mode}\r\nmx: {mx}\r\nmax_age: 86400\r\n")
 }
 
 /// Builds a 200 response with this body.
-pub fn ok_response(body: &str) -> String {
+pub fn http_ok_response(body: &str) -> String {
     let length = body.len();
     format!(
         "HTTP/1.1 200 OK\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {length}\r\n\r\n{body}"
@@ -83,25 +87,31 @@ pub fn ok_response(body: &str) -> String {
 
 impl TlsPolicyEnv {
     pub async fn new() -> TlsPolicyEnv {
-        let (world, ca) = (TestEnv::new().await, Ca::new("known"));
-        world.queue.enable_records();
+        let (world, ca) = (TestEnv::new().await, TestCa::new("known"));
+        world.queue.enable_key_value_records();
         std::fs::write(world.dir.path().join("known.pem"), ca.pem()).unwrap();
         TlsPolicyEnv { base: world, ca }
     }
 
-    pub fn config(&self) -> Config {
-        Config {
+    pub fn node_config(&self) -> DeliveryNodeConfig {
+        DeliveryNodeConfig {
             tls_ca: Some(self.base.dir.path().join("known.pem")),
-            policy_port: self.base.port,
+            policy_port: self.base.free_loopback_port,
             ..self.base.long_timeout_config()
         }
     }
 
     /// Starts a mail server that accepts everything. It offers STARTTLS if given a chain.
-    pub async fn start_host(&mut self, name: &str, chain: Option<&Chain>) -> FakeSmtpServer {
+    pub async fn start_host(
+        &mut self,
+        name: &str,
+        chain: Option<&TestCertChain>,
+    ) -> FakeSmtpServer {
         let address = self.base.allocate_address(name);
-        FakeSmtpServer::start_with_tls(address, chain.map(Chain::acceptor), |_, _| Action::Normal)
-            .await
+        FakeSmtpServer::start_with_tls(address, chain.map(TestCertChain::tls_acceptor), |_, _| {
+            ServerAction::Normal
+        })
+        .await
     }
 
     pub fn set_sts_txt_record(&self, domain: &str, id: &str) {
@@ -111,44 +121,53 @@ impl TlsPolicyEnv {
     }
 
     /// Publishes an MTA-STS TXT record for `domain` and starts an HTTPS server for its policy.
-    pub async fn publish_policy(&mut self, domain: &str, mode: &str, mx: &str) -> PolicyHost {
+    pub async fn publish_policy(&mut self, domain: &str, mode: &str, mx: &str) -> FakeMtaStsServer {
         let chain = self.ca.issue(&format!("mta-sts.{domain}"));
         self.set_sts_txt_record(domain, "1");
-        self.policy_host(domain, &chain, &ok_response(&policy(mode, mx)))
-            .await
+        self.start_policy_server(
+            domain,
+            &chain,
+            &http_ok_response(&mta_sts_policy_text(mode, mx)),
+        )
+        .await
     }
 
-    pub async fn policy_host(&mut self, domain: &str, chain: &Chain, response: &str) -> PolicyHost {
+    pub async fn start_policy_server(
+        &mut self,
+        domain: &str,
+        chain: &TestCertChain,
+        response: &str,
+    ) -> FakeMtaStsServer {
         let address = self.base.allocate_address(&format!("mta-sts.{domain}"));
         let listener = TcpListener::bind(address).await.unwrap();
-        let host = PolicyHost::default();
+        let host = FakeMtaStsServer::default();
         host.set_response(response);
-        let (serving, acceptor) = (host.clone(), chain.acceptor());
+        let (serving, acceptor) = (host.clone(), chain.tls_acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
-                tokio::spawn(serving.clone().serve(acceptor.clone(), socket));
+                tokio::spawn(serving.clone().serve_one_request(acceptor.clone(), socket));
             }
         });
         host
     }
 
     /// Sends one message and returns the result of its first attempt.
-    pub async fn send(&self, domain: &str) -> RecipientResult {
-        let id = self.base.queue.append(domain, &["a"], BODY);
-        self.base.queue.results(id, 0).await.remove(0)
+    pub async fn send_and_get_result(&self, domain: &str) -> RecipientResult {
+        let id = self.base.queue.append(domain, &["a"], SAMPLE_MESSAGE);
+        self.base.queue.wait_for_results(id, 0).await.remove(0)
     }
 }
 
-impl PolicyHost {
+impl FakeMtaStsServer {
     pub fn set_response(&self, response: &str) {
         *self.response.lock() = response.into();
     }
 
-    pub fn fetches(&self) -> usize {
+    pub fn fetch_count(&self) -> usize {
         self.requests.lock().len()
     }
 
-    async fn serve(self, acceptor: TlsAcceptor, socket: TcpStream) -> Option<()> {
+    async fn serve_one_request(self, acceptor: TlsAcceptor, socket: TcpStream) -> Option<()> {
         let mut stream = BufReader::new(acceptor.accept(socket).await.ok()?);
         let mut request = String::new();
         while stream.read_line(&mut request).await.ok()? > 2 {}

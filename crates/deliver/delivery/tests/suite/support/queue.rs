@@ -61,12 +61,12 @@ pub struct FakeQueue {
 }
 
 /// The fake queue's server-side handler.
-struct QueueScript(Arc<Mutex<FakeQueueState>>);
+struct FakeQueueHandler(Arc<Mutex<FakeQueueState>>);
 
 impl FakeQueue {
     pub async fn start(tls: Arc<NodeTls>) -> FakeQueue {
         let state = Arc::<Mutex<FakeQueueState>>::default();
-        let script = Arc::new(QueueScript(state.clone()));
+        let script = Arc::new(FakeQueueHandler(state.clone()));
         let alone = |address: &str| fake_queue::single_node_topology(address, 1);
         let node = fake_queue::FakeQueue::start(tls, alone, script).await;
         FakeQueue {
@@ -77,7 +77,7 @@ impl FakeQueue {
     }
 
     /// Upgrades the cluster format so that it supports records.
-    pub fn enable_records(&self) {
+    pub fn enable_key_value_records(&self) {
         let raise =
             |topology: &mut Topology| topology.state_machine = proto::version::STATE_MACHINE;
         self.topology.send_modify(raise);
@@ -86,10 +86,10 @@ impl FakeQueue {
     /// Queues a message to `domain`. It is leased as soon as the delivery node has flow-control
     /// credit.
     pub fn append(&self, domain: &str, recipients: &[&str], body: impl Into<Bytes>) -> Ulid {
-        self.append_with(domain, recipients, body, |_| {})
+        self.append_customized(domain, recipients, body, |_| {})
     }
 
-    pub fn append_with(
+    pub fn append_customized(
         &self,
         domain: &str,
         recipients: &[&str],
@@ -131,33 +131,33 @@ impl FakeQueue {
         }
         change(&mut handout);
         state.waiting.push_back(handout);
-        state.hand_out();
+        state.lease_waiting_items();
         id
     }
 
     /// Waits until a message is settled for the `nth` time (from 0) and returns the results.
-    pub async fn results(&self, id: Ulid, nth: usize) -> Vec<RecipientResult> {
-        self.settle(id, nth).await.results
+    pub async fn wait_for_results(&self, id: Ulid, nth: usize) -> Vec<RecipientResult> {
+        self.wait_for_settle_request(id, nth).await.results
     }
 
-    pub async fn settle(&self, id: Ulid, nth: usize) -> SettleRequest {
+    pub async fn wait_for_settle_request(&self, id: Ulid, nth: usize) -> SettleRequest {
         eventually("settled", || {
             let state = self.state.lock();
             let mut settled = state
                 .settled
                 .iter()
-                .filter(|settle| id_of(&settle.item) == Some(id));
+                .filter(|settle| message_id_of(&settle.item) == Some(id));
             settled.nth(nth).cloned()
         })
         .await
     }
 
     /// Leases the item again, as if its retry time had come.
-    pub fn requeue(&self, id: Ulid) {
+    pub fn lease_again(&self, id: Ulid) {
         let mut state = self.state.lock();
         let (handout, _) = state.leased[&id].clone();
         state.waiting.push_back(handout);
-        state.hand_out();
+        state.lease_waiting_items();
     }
 
     /// Leases the item again for its next attempt, with only the recipients that `results`
@@ -174,11 +174,11 @@ impl FakeQueue {
             .retain(|one| open.contains(&one.recipient));
         handout.attempts += 1;
         state.waiting.push_back(handout);
-        state.hand_out();
+        state.lease_waiting_items();
     }
 
     /// Breaks the Lease stream.
-    pub fn break_stream(&self) {
+    pub fn break_lease_stream(&self) {
         if let Some(stream) = self.state.lock().stream.take() {
             let _ = stream.send(Err(Status::unavailable("the test breaks the stream")));
         }
@@ -197,7 +197,7 @@ impl FakeQueueState {
         }
     }
 
-    fn hand_out(&mut self) {
+    fn lease_waiting_items(&mut self) {
         while self.credit > 0 && self.session > 0 && self.stream.is_some() {
             let Some(mut handout) = self.waiting.pop_front() else {
                 return;
@@ -205,8 +205,10 @@ impl FakeQueueState {
             self.credit -= 1;
             self.token += 1;
             (handout.token, handout.session) = (self.token, self.session);
-            self.leased
-                .insert(id_of(&handout.item).unwrap(), (handout.clone(), self.token));
+            self.leased.insert(
+                message_id_of(&handout.item).unwrap(),
+                (handout.clone(), self.token),
+            );
             self.send_event(What::Handout(handout));
         }
     }
@@ -248,7 +250,7 @@ impl FakeQueueState {
             Asked::Reattach(again) => self.reattached.push(again),
             Asked::Credit(credit) => {
                 self.credit += i64::from(credit.items);
-                self.hand_out();
+                self.lease_waiting_items();
             }
             Asked::Window(window) => self.windows.push(window),
             Asked::Busy(busy) => self.busy.push(busy),
@@ -256,10 +258,10 @@ impl FakeQueueState {
                 let ids = retry
                     .items
                     .into_iter()
-                    .map(|item| id_of(&Some(item)).unwrap());
+                    .map(|item| message_id_of(&Some(item)).unwrap());
                 let items = ids.map(|id| self.leased[&id].0.clone());
                 self.waiting.extend(items.collect::<Vec<_>>());
-                self.hand_out();
+                self.lease_waiting_items();
             }
             Asked::Keepalive(keep) if !self.ignores_sessions => {
                 self.send_event(What::KeptAlive(KeptAlive {
@@ -273,16 +275,16 @@ impl FakeQueueState {
     }
 }
 
-fn id_of(item: &Option<ItemRef>) -> Option<Ulid> {
+fn message_id_of(item: &Option<ItemRef>) -> Option<Ulid> {
     ulid(&item.as_ref()?.message)
 }
 
-impl fake_queue::Script for QueueScript {
+impl fake_queue::FakeQueueBehaviour for FakeQueueHandler {
     async fn lease(
         &self,
         mut frames: Streaming<LeaseFrame>,
     ) -> Result<ResponseStream<LeaseEvents>, Status> {
-        // Like the real queue, require the hello before responding.
+        // Like the real queue, reject a lease stream whose first request is not a hello.
         let first = frames
             .message()
             .await?
@@ -314,7 +316,7 @@ impl fake_queue::Script for QueueScript {
             return Reaction::Nothing;
         }
         if request.release {
-            state.released.push(id_of(&request.item).unwrap())
+            state.released.push(message_id_of(&request.item).unwrap())
         } else {
             state.settled.push(request)
         }
@@ -374,7 +376,7 @@ impl fake_queue::Script for QueueScript {
         })
     }
 
-    fn fetch(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
+    fn fetch_body(&self, request: FetchRequest) -> Result<FetchResponse, Status> {
         let mut state = self.0.lock();
         state.fetches += 1;
         if state.failing_fetches > 0 {

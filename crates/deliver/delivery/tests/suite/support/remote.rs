@@ -8,13 +8,13 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::login::{self, Accounts};
+use super::login::{self, FakeAuthConfig};
 
 /// The server's action at a step: `CONNECT`, `EHLO`, `STARTTLS`, `TLS` (the handshake),
 /// `MAIL`, `RCPT`, `DATA`, `BDAT`, `CONTENT`, `DOT` or `QUIT`. A reply at `CONTENT` is sent after
 /// the first bytes and closes the connection.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Action {
+pub enum ServerAction {
     /// Reply normally.
     Normal,
     /// Reply with this line.
@@ -29,8 +29,8 @@ pub enum Action {
     Late(std::time::Duration),
 }
 
-pub fn reply_with(line: &str) -> Action {
-    Action::Reply(line.into())
+pub fn reply_with(line: &str) -> ServerAction {
+    ServerAction::Reply(line.into())
 }
 
 /// A message that the server accepted.
@@ -68,20 +68,20 @@ pub struct FakeSmtpState {
     /// Whether to drop pipelined commands, although PIPELINING is advertised.
     pub drops_pipelined: bool,
     /// The accounts and mechanisms for AUTH, which is optional.
-    pub accounts: Accounts,
+    pub accounts: FakeAuthConfig,
     /// Returns a rejection for `MAIL`, `RCPT` or `DOT`, given the transaction so far.
-    pub rules: Option<Box<Rules>>,
+    pub rules: Option<Box<RejectionRuleFn>>,
 }
 
-type Rules = dyn Fn(&str, &AcceptedMessage) -> Option<&'static str> + Send;
+type RejectionRuleFn = dyn Fn(&str, &AcceptedMessage) -> Option<&'static str> + Send;
 
-type Script = dyn Fn(&str, usize) -> Action + Send + Sync;
+type ServerScriptFn = dyn Fn(&str, usize) -> ServerAction + Send + Sync;
 
 #[derive(Clone)]
 pub struct FakeSmtpServer {
     pub address: SocketAddr,
     pub state: Arc<Mutex<FakeSmtpState>>,
-    script: Arc<Script>,
+    script: Arc<ServerScriptFn>,
     /// If set, STARTTLS is offered.
     tls: Option<TlsAcceptor>,
 }
@@ -90,7 +90,7 @@ impl FakeSmtpServer {
     /// Starts a server. The script receives each step's name and how often it occurred before.
     pub async fn start(
         address: SocketAddr,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         FakeSmtpServer::start_with_tls(address, None, script).await
     }
@@ -99,7 +99,7 @@ impl FakeSmtpServer {
     pub async fn start_with_tls(
         address: SocketAddr,
         tls: Option<TlsAcceptor>,
-        script: impl Fn(&str, usize) -> Action + Send + Sync + 'static,
+        script: impl Fn(&str, usize) -> ServerAction + Send + Sync + 'static,
     ) -> FakeSmtpServer {
         let listener = TcpListener::bind(address).await.unwrap();
         let remote = FakeSmtpServer {
@@ -128,11 +128,11 @@ impl FakeSmtpServer {
         remote
     }
 
-    pub fn accepted(&self) -> Vec<AcceptedMessage> {
+    pub fn accepted_messages(&self) -> Vec<AcceptedMessage> {
         self.state.lock().accepted.clone()
     }
 
-    pub fn count(&self, verb: &str) -> usize {
+    pub fn step_count(&self, verb: &str) -> usize {
         self.state
             .lock()
             .verbs
@@ -143,7 +143,7 @@ impl FakeSmtpServer {
 
     /// Performs the scripted action for a step. Returns whether the reply was positive, or `None`
     /// to close the connection.
-    async fn run_step<S: AsyncRead + AsyncWrite + Unpin>(
+    async fn run_scripted_step<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         verb: &str,
         good: &str,
@@ -156,16 +156,16 @@ impl FakeSmtpServer {
             nth
         };
         let line = match (self.script)(verb, nth) {
-            Action::Normal => good.to_string(),
-            Action::Reply(line) => line,
-            Action::Disconnect => return None,
-            Action::Hang => std::future::pending().await,
-            Action::Flood => {
+            ServerAction::Normal => good.to_string(),
+            ServerAction::Reply(line) => line,
+            ServerAction::Disconnect => return None,
+            ServerAction::Hang => std::future::pending().await,
+            ServerAction::Flood => {
                 let bytes = vec![b'x'; 64 * 1024];
                 while socket.get_mut().write_all(&bytes).await.is_ok() {}
                 return None;
             }
-            Action::Late(time) => {
+            ServerAction::Late(time) => {
                 tokio::time::sleep(time).await;
                 good.to_string()
             }
@@ -180,14 +180,19 @@ impl FakeSmtpServer {
 
     /// Returns the rejection from [`FakeSmtpState::rules`] for this step, or `good` if there is
     /// none.
-    fn reply_for(&self, verb: &str, taken: &AcceptedMessage, good: &'static str) -> &'static str {
+    fn rule_reply_or_default(
+        &self,
+        verb: &str,
+        taken: &AcceptedMessage,
+        good: &'static str,
+    ) -> &'static str {
         let seen = self.state.lock();
         let refusal = seen.rules.as_ref().and_then(|rules| rules(verb, taken));
         refusal.unwrap_or(good)
     }
 
     /// Returns whether the connection limit is exceeded, and counts the rejection.
-    fn is_full(&self) -> bool {
+    fn check_connection_limit_exceeded(&self) -> bool {
         let mut seen = self.state.lock();
         let full = seen.max_connections.is_some_and(|most| seen.open > most);
         seen.rejected_connections += usize::from(full);
@@ -196,7 +201,7 @@ impl FakeSmtpServer {
 
     async fn serve_connection(&self, socket: TcpStream, connection: usize) -> Option<()> {
         let mut socket = BufReader::new(socket);
-        let full = self.is_full();
+        let full = self.check_connection_limit_exceeded();
         let at_mail = self.state.lock().reject_excess_at_mail;
         if full && !at_mail {
             let line = b"421 4.7.0 too many connections\r\n";
@@ -204,17 +209,17 @@ impl FakeSmtpServer {
             return None;
         }
         if !self
-            .run_step("CONNECT", "220 remote.test", &mut socket)
+            .run_scripted_step("CONNECT", "220 remote.test", &mut socket)
             .await?
         {
             return None;
         }
         let plain = self.run_session(socket, connection, false, full).await?;
         // The script may sabotage the handshake after STARTTLS was accepted.
-        match (self.script)("TLS", self.count("STARTTLS") - 1) {
-            Action::Normal => {}
+        match (self.script)("TLS", self.step_count("STARTTLS") - 1) {
+            ServerAction::Normal => {}
             // Reply to the ClientHello with these raw bytes instead of performing the handshake.
-            Action::Reply(bytes) => {
+            ServerAction::Reply(bytes) => {
                 let mut socket = plain.into_inner();
                 let _ = socket.read(&mut [0; 4096]).await.ok()?;
                 socket.write_all(bytes.as_bytes()).await.ok()?;
@@ -269,10 +274,10 @@ impl FakeSmtpServer {
             let path =
                 |line: &str| line[line.find('<').unwrap() + 1..line.find('>').unwrap()].to_string();
             match line.split(' ').next().unwrap() {
-                "EHLO" => drop(self.run_step("EHLO", &offer, &mut socket).await?),
+                "EHLO" => drop(self.run_scripted_step("EHLO", &offer, &mut socket).await?),
                 "LHLO" => {
                     lmtp = true;
-                    self.run_step("LHLO", &offer, &mut socket).await?;
+                    self.run_scripted_step("LHLO", &offer, &mut socket).await?;
                 }
                 "AUTH" => {
                     self.state.lock().verbs.push("AUTH".into());
@@ -280,14 +285,14 @@ impl FakeSmtpServer {
                 }
                 "STARTTLS" => {
                     if self
-                        .run_step("STARTTLS", "220 go ahead", &mut socket)
+                        .run_scripted_step("STARTTLS", "220 go ahead", &mut socket)
                         .await?
                     {
                         return Some(socket);
                     }
                 }
                 "HELO" => drop(
-                    self.run_step("HELO", "250 remote.test", &mut socket)
+                    self.run_scripted_step("HELO", "250 remote.test", &mut socket)
                         .await?,
                 ),
                 "MAIL" if full => {
@@ -302,8 +307,8 @@ impl FakeSmtpServer {
                 "MAIL" => {
                     taken = empty();
                     taken.from = path(line);
-                    let reply = self.reply_for("MAIL", &taken, "250 2.1.0 ok");
-                    if self.run_step("MAIL", reply, &mut socket).await? {
+                    let reply = self.rule_reply_or_default("MAIL", &taken, "250 2.1.0 ok");
+                    if self.run_scripted_step("MAIL", reply, &mut socket).await? {
                         taken.mail = line.to_owned();
                         taken.username = username.clone();
                     }
@@ -316,8 +321,8 @@ impl FakeSmtpServer {
                         .ok()?;
                 }
                 "RCPT" => {
-                    let reply = self.reply_for("RCPT", &taken, "250 2.1.5 ok");
-                    if self.run_step("RCPT", reply, &mut socket).await? {
+                    let reply = self.rule_reply_or_default("RCPT", &taken, "250 2.1.5 ok");
+                    if self.run_scripted_step("RCPT", reply, &mut socket).await? {
                         taken.to.push(path(line));
                     }
                 }
@@ -329,25 +334,33 @@ impl FakeSmtpServer {
                         .ok()?;
                 }
                 "DATA" => {
-                    if self.run_step("DATA", "354 go on", &mut socket).await? {
-                        if (self.script)("CONTENT", self.count("DATA") - 1) != Action::Normal {
+                    if self
+                        .run_scripted_step("DATA", "354 go on", &mut socket)
+                        .await?
+                    {
+                        if (self.script)("CONTENT", self.step_count("DATA") - 1)
+                            != ServerAction::Normal
+                        {
                             let mut some = [0; 4096];
                             socket.read_exact(&mut some).await.ok()?;
-                            self.run_step("CONTENT", "", &mut socket).await?;
+                            self.run_scripted_step("CONTENT", "", &mut socket).await?;
                             return None;
                         }
-                        taken.body = read_content(&mut socket).await?;
-                        let reply = self.reply_for("DOT", &taken, "250 2.0.0 taken");
+                        taken.body = read_data_content(&mut socket).await?;
+                        let reply = self.rule_reply_or_default("DOT", &taken, "250 2.0.0 taken");
                         if lmtp {
                             let mut to = Vec::new();
                             for one in std::mem::take(&mut taken.to) {
-                                if self.run_step("DOT", "250 2.0.0 taken", &mut socket).await? {
+                                if self
+                                    .run_scripted_step("DOT", "250 2.0.0 taken", &mut socket)
+                                    .await?
+                                {
                                     to.push(one);
                                 }
                             }
                             taken.to = to;
                             self.state.lock().accepted.push(taken.clone());
-                        } else if self.run_step("DOT", reply, &mut socket).await? {
+                        } else if self.run_scripted_step("DOT", reply, &mut socket).await? {
                             self.state.lock().accepted.push(taken.clone());
                             has_accepted = true;
                         }
@@ -358,14 +371,15 @@ impl FakeSmtpServer {
                     socket.read_exact(&mut chunk).await.ok()?;
                     taken.body.append(&mut chunk);
                     let is_taken = self
-                        .run_step("BDAT", "250 2.0.0 taken", &mut socket)
+                        .run_scripted_step("BDAT", "250 2.0.0 taken", &mut socket)
                         .await?;
                     if is_taken && line.ends_with(" LAST") {
                         self.state.lock().accepted.push(taken.clone());
                     }
                 }
                 "QUIT" => {
-                    self.run_step("QUIT", "221 bye", &mut socket).await?;
+                    self.run_scripted_step("QUIT", "221 bye", &mut socket)
+                        .await?;
                     let _ = socket.get_mut().shutdown().await;
                     return None;
                 }
@@ -378,7 +392,7 @@ impl FakeSmtpServer {
 }
 
 /// Reads message content up to the final dot and undoes dot-stuffing.
-async fn read_content<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> Option<Vec<u8>> {
+async fn read_data_content<S: AsyncRead + Unpin>(socket: &mut BufReader<S>) -> Option<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let mut line = Vec::new();

@@ -7,10 +7,10 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-use super::Certificate;
+use super::SelfSignedCert;
 
 /// The endpoint's configured response and recorded requests.
-pub struct EndpointState {
+pub struct TokenEndpointState {
     pub status: &'static str,
     pub body: String,
     /// Bodies of the requests so far.
@@ -19,30 +19,30 @@ pub struct EndpointState {
 }
 
 #[derive(Clone)]
-pub struct TokenEndpoint {
+pub struct FakeTokenEndpoint {
     pub url: String,
-    pub state: Arc<Mutex<EndpointState>>,
+    pub state: Arc<Mutex<TokenEndpointState>>,
 }
 
-impl TokenEndpoint {
+impl FakeTokenEndpoint {
     /// Starts an endpoint with a certificate for `localhost`.
-    pub async fn start(certificate: &Certificate) -> TokenEndpoint {
+    pub async fn start(certificate: &SelfSignedCert) -> FakeTokenEndpoint {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let endpoint = TokenEndpoint {
+        let endpoint = FakeTokenEndpoint {
             url: format!("https://localhost:{port}/tenant/oauth2/v2.0/token"),
-            state: Arc::new(Mutex::new(EndpointState {
+            state: Arc::new(Mutex::new(TokenEndpointState {
                 status: "200 OK",
                 body: String::new(),
                 requests: Vec::new(),
                 connections: 0,
             })),
         };
-        let (state, acceptor) = (endpoint.state.clone(), certificate.acceptor());
+        let (state, acceptor) = (endpoint.state.clone(), certificate.tls_acceptor());
         tokio::spawn(async move {
             while let Ok((socket, _)) = listener.accept().await {
                 state.lock().connections += 1;
-                tokio::spawn(answer(state.clone(), acceptor.clone(), socket));
+                tokio::spawn(serve_token_request(state.clone(), acceptor.clone(), socket));
             }
         });
         endpoint
@@ -59,13 +59,13 @@ impl TokenEndpoint {
         (state.status, state.body) = (status, body.into());
     }
 
-    pub fn requests(&self) -> Vec<String> {
+    pub fn request_bodies(&self) -> Vec<String> {
         self.state.lock().requests.clone()
     }
 }
 
-async fn answer(
-    state: Arc<Mutex<EndpointState>>,
+async fn serve_token_request(
+    state: Arc<Mutex<TokenEndpointState>>,
     acceptor: TlsAcceptor,
     socket: TcpStream,
 ) -> Option<()> {

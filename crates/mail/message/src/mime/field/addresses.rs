@@ -6,18 +6,21 @@ use std::borrow::Cow;
 use crate::Domain;
 
 use super::percent;
-use super::words::{Piece, Token, word};
+use super::words::{Token, TokenContent, classify_word};
 
 /// Special characters that end a word.
-const SPECIALS: &[u8] = b"()<>\",;:";
+const WORD_DELIMITERS: &[u8] = b"()<>\",;:";
 
 /// Tokenizes an address list. Returns `None` if a local part is non-ASCII and so has no ASCII form
 /// (RFC 6531). With `forces_ascii`, such an address is percent-encoded instead.
 ///
 /// Tokens are produced lazily, because a token takes far more memory than its text.
-pub(crate) fn tokens(value: &[u8], forces_ascii: bool) -> Option<impl Iterator<Item = Token<'_>>> {
-    let has_ascii_form = forces_ascii || lexemes(value).all(|lexeme| lexeme.has_ascii_form());
-    has_ascii_form.then(|| lexemes(value).flat_map(Lexeme::tokens))
+pub(crate) fn tokenize_address_list(
+    value: &[u8],
+    forces_ascii: bool,
+) -> Option<impl Iterator<Item = Token<'_>>> {
+    let has_ascii_form = forces_ascii || split_lexemes(value).all(|lexeme| lexeme.has_ascii_form());
+    has_ascii_form.then(|| split_lexemes(value).flat_map(Lexeme::tokenize_address_list))
 }
 
 /// A word, a special character, a comment, a quoted string or an address in angle brackets.
@@ -41,31 +44,34 @@ impl<'a> Lexeme<'a> {
     fn has_ascii_form(&self) -> bool {
         match self.kind {
             LexemeKind::QuotedLocalPart => false,
-            LexemeKind::Address => ascii_address(self.text).is_some(),
+            LexemeKind::Address => address_to_ascii(self.text).is_some(),
             _ => true,
         }
     }
 
-    fn tokens(self) -> impl Iterator<Item = Token<'a>> {
+    fn tokenize_address_list(self) -> impl Iterator<Item = Token<'a>> {
         let Lexeme { space, text, kind } = self;
-        let inside = || Piece::text(&unquoted(&text[1..text.len() - 1]));
+        let inside =
+            || TokenContent::from_raw_text(&remove_backslash_escapes(&text[1..text.len() - 1]));
         let mut comment = None;
         let first = match kind {
-            LexemeKind::Plain | LexemeKind::QuotedLocalPart => Piece::Plain(percent::escape(text)),
+            LexemeKind::Plain | LexemeKind::QuotedLocalPart => {
+                TokenContent::Plain(percent::escape_non_ascii(text))
+            }
             LexemeKind::Comment => {
-                let close = Piece::Plain(b")"[..].into());
+                let close = TokenContent::Plain(b")"[..].into());
                 comment = Some([Token::new(b"", inside()), Token::new(b"", close)]);
-                Piece::Plain(b"("[..].into())
+                TokenContent::Plain(b"("[..].into())
             }
             LexemeKind::QuotedName => inside(),
-            LexemeKind::Address => Piece::Plain(escaped_address(text).into()),
-            LexemeKind::Word => word(text, true),
+            LexemeKind::Address => TokenContent::Plain(percent_escape_address(text).into()),
+            LexemeKind::Word => classify_word(text, true),
         };
         std::iter::once(Token::new(space, first)).chain(comment.into_iter().flatten())
     }
 }
 
-fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
+fn split_lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
     let value = value.trim_ascii_end();
     // After an unclosed delimiter, stop looking for that kind, to avoid quadratic time.
     let (mut at, mut comments, mut quotes, mut brackets) = (0, true, true, true);
@@ -94,8 +100,8 @@ fn lexemes(value: &[u8]) -> impl Iterator<Item = Lexeme<'_>> {
         let end = closed.unwrap_or_else(|| {
             let end = rest[1..]
                 .iter()
-                .position(|b| b.is_ascii_whitespace() || SPECIALS.contains(b));
-            if SPECIALS.contains(&rest[0]) {
+                .position(|b| b.is_ascii_whitespace() || WORD_DELIMITERS.contains(b));
+            if WORD_DELIMITERS.contains(&rest[0]) {
                 1
             } else {
                 end.map_or(rest.len(), |end| end + 1)
@@ -138,7 +144,7 @@ fn find_closing_delimiter(text: &[u8], closes: u8) -> Option<usize> {
 }
 
 /// Removes backslash escapes and line endings.
-fn unquoted(text: &[u8]) -> Vec<u8> {
+fn remove_backslash_escapes(text: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.iter().filter(|byte| !matches!(byte, b'\r' | b'\n'));
     while let Some(byte) = bytes.next() {
@@ -153,16 +159,16 @@ fn unquoted(text: &[u8]) -> Vec<u8> {
 }
 
 /// Converts an address to ASCII, percent-encoding the parts that have no ASCII form.
-fn escaped_address(text: &[u8]) -> Vec<u8> {
+fn percent_escape_address(text: &[u8]) -> Vec<u8> {
     let at = text.iter().rposition(|b| *b == b'@').unwrap_or_default();
-    let text = [&percent::escape(&text[..at])[..], &text[at..]].concat();
-    let ascii = ascii_address(&text).unwrap_or_else(|| percent::escape(&text));
+    let text = [&percent::escape_non_ascii(&text[..at])[..], &text[at..]].concat();
+    let ascii = address_to_ascii(&text).unwrap_or_else(|| percent::escape_non_ascii(&text));
     ascii.into_owned()
 }
 
 /// Converts the domain of an optionally bracketed address to A-labels. Returns `None` if the
 /// address has no ASCII form.
-fn ascii_address(text: &[u8]) -> Option<Cow<'_, [u8]>> {
+fn address_to_ascii(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let at = text.iter().rposition(|b| *b == b'@')?;
     let (local, domain) = text.split_at(at + 1);
     let name = domain.strip_suffix(b">").unwrap_or(domain);

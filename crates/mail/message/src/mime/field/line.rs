@@ -3,11 +3,11 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 
-use super::words::{Piece, Token};
-use crate::mime::encode::escape;
+use super::words::{Token, TokenContent};
+use crate::mime::encode::write_hex_escape;
 
 /// Maximum line width (RFC 2047 section 2).
-pub(super) const COLUMNS: usize = 76;
+pub(super) const FOLD_LINE_CHARS: usize = 76;
 /// Maximum bytes of an unbroken word. Leaves room on the line for the longest field name.
 pub(super) const WORD_BYTES_MAX: usize = 800;
 const ENCODED_WORD_PREFIX: &str = "=?utf-8?";
@@ -24,7 +24,7 @@ fn end_of_character(text: &[u8], at: usize) -> usize {
 
 /// Returns the spaces that decoders drop next to an encoded word: all of them between two encoded
 /// words, otherwise all but one.
-fn dropped_spaces(space: &[u8], beside_encoded: bool) -> &str {
+fn spaces_dropped_by_decoders(space: &[u8], beside_encoded: bool) -> &str {
     let kept = usize::from(!beside_encoded);
     let lost = space.get(kept..).unwrap_or_default();
     std::str::from_utf8(lost).unwrap_or_default()
@@ -39,7 +39,7 @@ pub(crate) struct FieldWriter<'o> {
 }
 
 impl<'o> FieldWriter<'o> {
-    pub(crate) fn begin(name: &[u8], out: &'o mut Vec<u8>) -> FieldWriter<'o> {
+    pub(crate) fn begin_field(name: &[u8], out: &'o mut Vec<u8>) -> FieldWriter<'o> {
         out.extend_from_slice(name);
         out.push(b':');
         FieldWriter {
@@ -49,7 +49,7 @@ impl<'o> FieldWriter<'o> {
         }
     }
 
-    pub(crate) fn end(self) {
+    pub(crate) fn end_field(self) {
         self.out.extend_from_slice(b"\r\n");
     }
 
@@ -61,7 +61,9 @@ impl<'o> FieldWriter<'o> {
             let (now, after) = rest.split_at(end_of_character(rest, WORD_BYTES_MAX));
             let wide = self.column + space.len() + now.len();
             let is_first = std::mem::take(&mut self.is_first_word);
-            if wide > COLUMNS && !space.is_empty() && !is_first || wide > WORD_BYTES_MAX + COLUMNS {
+            if wide > FOLD_LINE_CHARS && !space.is_empty() && !is_first
+                || wide > WORD_BYTES_MAX + FOLD_LINE_CHARS
+            {
                 self.out.extend_from_slice(b"\r\n");
                 self.column = 0;
                 space = if space.is_empty() { b" " } else { space };
@@ -83,27 +85,30 @@ impl<'o> FieldWriter<'o> {
         let mut after_encoded = false;
         while let Some(Token { space, piece }) = tokens.next() {
             let (mut text, mut encoded) = match piece {
-                Piece::Plain(word) => {
+                TokenContent::Plain(word) => {
                     let ends = matches!(word.first(), Some(b')' | b',' | b';' | b':'));
                     let glued = after_encoded && space.is_empty() && !ends;
                     self.write_word(if glued { b" " } else { &space }, &word);
                     after_encoded = false;
                     continue;
                 }
-                Piece::Encoded(word) => {
+                TokenContent::Encoded(word) => {
                     self.write_word(&space, word);
                     after_encoded = true;
                     continue;
                 }
-                Piece::Text { text, was_encoded } => (text, was_encoded),
+                TokenContent::Text {
+                    from_raw_text: text,
+                    was_encoded,
+                } => (text, was_encoded),
             };
             if !(self.is_first_word || after_encoded && encoded) {
-                text.insert_str(0, dropped_spaces(&space, after_encoded));
+                text.insert_str(0, spaces_dropped_by_decoders(&space, after_encoded));
             }
-            let is_text = |next: &Token<'_>| matches!(next.piece, Piece::Text { .. });
+            let is_text = |next: &Token<'_>| matches!(next.piece, TokenContent::Text { .. });
             while let Some(next) = tokens.next_if(is_text) {
-                if let Piece::Text {
-                    text: more,
+                if let TokenContent::Text {
+                    from_raw_text: more,
                     was_encoded,
                 } = next.piece
                 {
@@ -115,9 +120,9 @@ impl<'o> FieldWriter<'o> {
                 }
             }
             if let Some(next) = tokens.peek() {
-                let before_encoded = matches!(next.piece, Piece::Encoded(_));
+                let before_encoded = matches!(next.piece, TokenContent::Encoded(_));
                 if !(encoded && before_encoded) {
-                    text.push_str(dropped_spaces(&next.space, before_encoded));
+                    text.push_str(spaces_dropped_by_decoders(&next.space, before_encoded));
                 }
             }
             let in_comment = space.is_empty() && self.out.ends_with(b"(");
@@ -166,7 +171,7 @@ impl<'o> FieldWriter<'o> {
                     match byte {
                         b' ' => word.push(b'_'),
                         byte if is_literal(byte) => word.push(byte),
-                        byte => escape(byte, &mut word),
+                        byte => write_hex_escape(byte, &mut word),
                     }
                 }
             } else {

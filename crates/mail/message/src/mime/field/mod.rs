@@ -13,7 +13,7 @@ use line::FieldWriter;
 use words::Token;
 
 /// Fields that contain address lists.
-const ADDRESSES: [&[u8]; 18] = [
+const ADDRESS_FIELD_NAMES: [&[u8]; 18] = [
     b"From",
     b"Sender",
     b"Reply-To",
@@ -34,7 +34,7 @@ const ADDRESSES: [&[u8]; 18] = [
     b"List-Id",
 ];
 /// Fields with identifiers, URLs or trace data, where encoded words are not allowed.
-const IDENTIFIERS: [&[u8]; 21] = [
+const IDENTIFIER_FIELD_NAMES: [&[u8]; 21] = [
     b"Received",
     b"Return-Path",
     b"Delivered-To",
@@ -58,7 +58,7 @@ const IDENTIFIERS: [&[u8]; 21] = [
     b"Date",
 ];
 /// Fields with human-readable text.
-const TEXTS: [&[u8]; 6] = [
+const FREE_TEXT_FIELD_NAMES: [&[u8]; 6] = [
     b"Subject",
     b"Comments",
     b"Keywords",
@@ -66,38 +66,42 @@ const TEXTS: [&[u8]; 6] = [
     b"Content-Description",
     b"Thread-Topic",
 ];
-const PARAMETERS: [&[u8]; 2] = [b"Content-Type", b"Content-Disposition"];
+const PARAMETERIZED_FIELD_NAMES: [&[u8]; 2] = [b"Content-Type", b"Content-Disposition"];
 
 /// Rewrites a field that the next hop would not accept. Non-ASCII local parts have no ASCII form
 /// and are kept, unless `forces_ascii` requests percent-encoding.
-pub(crate) fn rewrite(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
-    let is_one = |names: &[&[u8]]| names.iter().any(|name| field.is(name));
-    if is_one(&PARAMETERS) {
+pub(crate) fn rewrite_to_seven_bit(field: Field<'_>, forces_ascii: bool, out: &mut Vec<u8>) {
+    let is_one = |names: &[&[u8]]| names.iter().any(|name| field.has_name(name));
+    if is_one(&PARAMETERIZED_FIELD_NAMES) {
         return parameters::write(field, None, out);
     }
-    if is_one(&IDENTIFIERS) {
+    if is_one(&IDENTIFIER_FIELD_NAMES) {
         return percent::write(field, out);
     }
-    if !is_one(&ADDRESSES) {
-        return write(field, words::tokens(field.value, is_one(&TEXTS)), out);
+    if !is_one(&ADDRESS_FIELD_NAMES) {
+        return write(
+            field,
+            words::tokenize_text(field.value, is_one(&FREE_TEXT_FIELD_NAMES)),
+            out,
+        );
     }
     let everything = NextHopSupport {
         utf8_header: true,
         eight_bit: true,
     };
-    match addresses::tokens(field.value, forces_ascii) {
+    match addresses::tokenize_address_list(field.value, forces_ascii) {
         Some(tokens) => write(field, tokens, out),
         None if needs_conversion(field.whole, everything) => {
-            write(field, Token::plain(field.value), out)
+            write(field, Token::tokenize_unencoded(field.value), out)
         }
         None => out.extend_from_slice(field.whole),
     }
 }
 
 fn write<'t>(field: Field<'_>, tokens: impl Iterator<Item = Token<'t>>, out: &mut Vec<u8>) {
-    let mut line = FieldWriter::begin(field.name, out);
+    let mut line = FieldWriter::begin_field(field.name, out);
     line.write_tokens(tokens);
-    line.end();
+    line.end_field();
 }
 
 #[cfg(test)]

@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::line::FieldWriter;
 use super::percent;
-use super::words::{self, decode_unlabeled};
+use super::words::{self, decode_utf8_or_windows_1252};
 use crate::header::Field;
-use crate::mime::PARAMETERS_MAX;
+use crate::mime::PARAMETERS_PER_FIELD_MAX;
 
 /// Maximum bytes of a parameter that is written unchanged.
 const PLAIN_BYTES_MAX: usize = 800;
 /// Characters per section of an RFC 2231 continued parameter.
-const SECTION_CHARS: usize = 54;
-/// Maximum bytes of a name that is repeated before each section. Real names have fewer than 30.
+const CONTINUATION_SECTION_CHARS: usize = 54;
+/// Maximum length in bytes of a parameter name that may be repeated before each RFC 2231
+/// continuation section. Real names have fewer than 30.
 const NAME_BYTES_MAX: usize = 100;
 /// Minimum ratio of an RFC 2231 section's length to the length of the parameter name, so that
 /// repeating the name in each section adds little overhead.
@@ -34,7 +35,7 @@ pub(crate) struct Parameter<'a> {
 }
 
 /// Parses a field value into its lower-cased main value and its parameters. Returns `None` if there
-/// are more than [`PARAMETERS_MAX`].
+/// are more than [`PARAMETERS_PER_FIELD_MAX`].
 pub(crate) fn parse(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
     let (first, mut rest) = split_parameter(value);
     let first = without_comment(first).to_ascii_lowercase();
@@ -46,7 +47,7 @@ pub(crate) fn parse(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
         let Some(equals) = memchr::memchr(b'=', whole) else {
             continue;
         };
-        if all.len() == PARAMETERS_MAX {
+        if all.len() == PARAMETERS_PER_FIELD_MAX {
             return None;
         }
         let name = String::from_utf8_lossy(whole[..equals].trim_ascii()).to_ascii_lowercase();
@@ -61,7 +62,7 @@ pub(crate) fn parse(value: &[u8]) -> Option<(String, Vec<Parameter<'_>>)> {
             value: if is_file {
                 value.into()
             } else {
-                unquoted(value)
+                unquote_value(value)
             },
             raw: whole,
         });
@@ -78,7 +79,9 @@ fn split_parameter(text: &[u8]) -> (&[u8], &[u8]) {
             continue;
         }
         match byte {
-            b'"' if quoted && begins_parameter(&text[at + 1..]) => return text.split_at(at + 1),
+            b'"' if quoted && starts_with_parameter(&text[at + 1..]) => {
+                return text.split_at(at + 1);
+            }
             b'"' => quoted = !quoted,
             b'\\' if quoted => escaped = true,
             b';' if !quoted => return (&text[..at], &text[at + 1..]),
@@ -88,7 +91,7 @@ fn split_parameter(text: &[u8]) -> (&[u8], &[u8]) {
     (text, b"")
 }
 
-fn begins_parameter(text: &[u8]) -> bool {
+fn starts_with_parameter(text: &[u8]) -> bool {
     let name = text.trim_ascii_start();
     let end = name
         .iter()
@@ -101,7 +104,7 @@ fn without_comment(text: &[u8]) -> &[u8] {
     text[..end].trim_ascii()
 }
 
-fn unquoted(value: &[u8]) -> Cow<'_, [u8]> {
+fn unquote_value(value: &[u8]) -> Cow<'_, [u8]> {
     let Some(inside) = value.strip_prefix(b"\"") else {
         return without_comment(value).into();
     };
@@ -124,13 +127,13 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
     let Some((_, parameters)) = parse(field.value) else {
         return percent::write(field, out);
     };
-    let mut line = FieldWriter::begin(field.name, out);
+    let mut line = FieldWriter::begin_field(field.name, out);
     // Hold back each item so that its semicolon can be appended without whitespace.
     let mut pending = match (first.trim_ascii(), charset) {
         (b"", Some(_)) => b"text/plain".to_vec(),
         (first, _) if first.is_ascii() => {
             let mut unfolded = Vec::with_capacity(first.len());
-            for (space, word) in words::split(first) {
+            for (space, word) in words::split_words(first) {
                 if !space.is_empty() {
                     unfolded.push(b' ');
                 }
@@ -139,7 +142,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             unfolded
         }
         (first, _) => {
-            line.write_tokens(words::tokens(first, true));
+            line.write_tokens(words::tokenize_text(first, true));
             Vec::new()
         }
     };
@@ -148,7 +151,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
         line.write_word(b" ", &pending);
         pending = whole;
     };
-    let mut joined = joined(&parameters);
+    let mut joined = join_continued_parameters(&parameters);
     let extended = parameters.iter().filter_map(|one| one.name.split_once('*'));
     let extended: HashSet<&str> = extended.map(|(name, _)| name).collect();
     for one in &parameters {
@@ -162,7 +165,7 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             for section in value
                 .take()
                 .iter()
-                .flat_map(|value| encode_sections(base, value))
+                .flat_map(|value| encode_rfc2231_sections(base, value))
             {
                 next(&mut line, section.into_bytes());
             }
@@ -178,15 +181,16 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
             next(&mut line, whole);
             continue;
         }
-        let name = percent::escape(one.name.as_bytes());
+        let name = percent::escape_non_ascii(one.name.as_bytes());
         let name = String::from_utf8_lossy(&name);
-        // The extended form takes precedence. The plain form is only a fallback for older clients.
+        // If the parameter also has an RFC 2231 extended form, that form takes precedence. The
+        // plain form is only a fallback for older clients, so percent-encoding it is enough.
         let has_extended_form = name.ends_with('*') || extended.contains(&*one.name);
         if has_extended_form || name.len() > NAME_BYTES_MAX {
-            next(&mut line, percent::escape(&whole).into_owned());
+            next(&mut line, percent::escape_non_ascii(&whole).into_owned());
             continue;
         }
-        for section in encode_sections(&name, &decode_unlabeled(&one.value)) {
+        for section in encode_rfc2231_sections(&name, &decode_utf8_or_windows_1252(&one.value)) {
             next(&mut line, section.into_bytes());
         }
     }
@@ -196,12 +200,14 @@ pub(crate) fn write(field: Field<'_>, charset: Option<&str>, out: &mut Vec<u8>) 
     if !pending.is_empty() {
         line.write_word(b" ", &pending);
     }
-    line.end();
+    line.end_field();
 }
 
 /// Joins continued parameters that are non-ASCII and declare no charset: `name*0="Über";
 /// name*1="sicht"`.
-fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String>> {
+fn join_continued_parameters<'p>(
+    parameters: &'p [Parameter<'_>],
+) -> HashMap<&'p str, Option<String>> {
     let mut all: HashMap<&str, BTreeMap<u32, &Parameter<'_>>> = HashMap::new();
     let mut others = HashSet::new();
     for one in parameters {
@@ -223,7 +229,7 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
     });
     let value = |sections: BTreeMap<u32, &Parameter<'_>>| {
         let bytes: Vec<&[u8]> = sections.values().map(|one| &*one.value).collect();
-        Some(decode_unlabeled(&bytes.concat()))
+        Some(decode_utf8_or_windows_1252(&bytes.concat()))
     };
     all.into_iter()
         .map(|(name, sections)| (name, value(sections)))
@@ -232,7 +238,7 @@ fn joined<'p>(parameters: &'p [Parameter<'_>]) -> HashMap<&'p str, Option<String
 
 /// Encodes a value as `name*=utf-8''...`, or as sections from `name*0*=utf-8''...` on. Never splits
 /// a character.
-fn encode_sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
+fn encode_rfc2231_sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = String> + 'a {
     let is_literal = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let width = move |c: char| {
         if u8::try_from(c).is_ok_and(is_literal) {
@@ -241,7 +247,7 @@ fn encode_sections<'a>(name: &'a str, value: &'a str) -> impl Iterator<Item = St
             3 * c.len_utf8()
         }
     };
-    let width_max = SECTION_CHARS.max(SECTION_TO_NAME_RATIO_MIN * name.len());
+    let width_max = CONTINUATION_SECTION_CHARS.max(SECTION_TO_NAME_RATIO_MIN * name.len());
     let mut rest = value;
     (0_usize..).map_while(move |number| {
         if number > 0 && rest.is_empty() {

@@ -2,12 +2,12 @@
 
 use mail_parser::{Address, HeaderValue, MessageParser, MimeHeaders};
 
-use crate::header::fields;
+use crate::header::split_fields;
 use crate::mime::LINE_BYTES_MAX;
 
-fn rewritten(field: &[u8]) -> String {
+fn rewrite_field(field: &[u8]) -> String {
     let mut out = Vec::new();
-    fields(field).for_each(|one| super::rewrite(one, false, &mut out));
+    split_fields(field).for_each(|one| super::rewrite_to_seven_bit(one, false, &mut out));
     let text = String::from_utf8(out).unwrap();
     for line in text.split("\r\n") {
         assert!(line.len() <= LINE_BYTES_MAX, "{text}");
@@ -16,7 +16,7 @@ fn rewritten(field: &[u8]) -> String {
 }
 
 /// Parses a header field with mail-parser and returns its text, or its display names and addresses.
-fn parsed_values(field: &[u8]) -> Vec<String> {
+fn parse_field_values(field: &[u8]) -> Vec<String> {
     let message = [field, b"\r\nx\r\n"].concat();
     let message = MessageParser::default().parse(&message).unwrap();
     let one = message.headers().first().unwrap();
@@ -49,11 +49,11 @@ fn conversion_preserves_text_and_display_names() {
         "To: \"Plain, Name\" <a@b.example>, J\u{fc}rgen <c@d.example>, e@f.example\r\n",
         "Cc: a@b.example (J\u{fc}rgen)\r\n",
     ] {
-        let after = rewritten(field.as_bytes());
+        let after = rewrite_field(field.as_bytes());
         assert!(after.is_ascii(), "{after}");
         assert_eq!(
-            parsed_values(after.as_bytes()),
-            parsed_values(field.as_bytes()),
+            parse_field_values(after.as_bytes()),
+            parse_field_values(field.as_bytes()),
             "{after}"
         );
         for line in after.split("\r\n").filter(|_| field.len() < 500) {
@@ -68,39 +68,39 @@ fn machine_readable_fields_are_split_not_encoded() {
         "Autocrypt: addr=a@b.example; keydata={}\r\n",
         "QUJD".repeat(900)
     );
-    let after = rewritten(key.as_bytes());
+    let after = rewrite_field(key.as_bytes());
     assert_eq!(
         after.replace([' ', '\r', '\n'], ""),
         key.replace([' ', '\r', '\n'], "")
     );
     // An invalid encoded word is not treated as encoded, even in a subject.
     let odd = format!("Subject: =?utf-8?x?{}?=\r\n", "x".repeat(2000));
-    assert!(rewritten(odd.as_bytes()).starts_with("Subject: =?utf-8?x?xxx"));
+    assert!(rewrite_field(odd.as_bytes()).starts_with("Subject: =?utf-8?x?xxx"));
     let one = format!("=?utf-8?b?{}?=", "QUJD".repeat(200));
     let several = format!("Subject: {one}{one} {one} =?utf-8?q?x?= =?utf-8?q?\u{fc}?=\r\n");
-    let after = rewritten(several.as_bytes());
+    let after = rewrite_field(several.as_bytes());
     assert_eq!(
-        parsed_values(after.as_bytes()),
+        parse_field_values(after.as_bytes()),
         ["ABC".repeat(600) + "x\u{fc}"]
     );
     let whole = format!("Subject: =?utf-8?B?{}w7w?=\r\n", "QUJD".repeat(600));
-    let after = rewritten(whole.as_bytes());
+    let after = rewrite_field(whole.as_bytes());
     assert_eq!(
-        parsed_values(after.as_bytes()),
+        parse_field_values(after.as_bytes()),
         ["ABC".repeat(600) + "\u{fc}"]
     );
 }
 
 #[test]
 fn undeclared_charset_is_utf8_or_windows_1252() {
-    let after = rewritten(b"Subject: \x80 f\xfcr Gr\xfc\xdfe\r\n");
+    let after = rewrite_field(b"Subject: \x80 f\xfcr Gr\xfc\xdfe\r\n");
     assert_eq!(
-        parsed_values(after.as_bytes()),
+        parse_field_values(after.as_bytes()),
         ["\u{20ac} f\u{fc}r Gr\u{fc}\u{df}e"]
     );
-    let after = rewritten(b"From: M\xfcller <a@b.example>\r\n");
+    let after = rewrite_field(b"From: M\xfcller <a@b.example>\r\n");
     assert_eq!(
-        parsed_values(after.as_bytes()),
+        parse_field_values(after.as_bytes()),
         ["M\u{fc}ller", "a@b.example"]
     );
 }
@@ -133,17 +133,19 @@ fn address_without_ascii_form_is_unchanged() {
             "List-Unsubscribe: <https://b.example/%C3%BC>\r\n",
         ),
     ] {
-        assert_eq!(rewritten(field.as_bytes()), expected);
+        assert_eq!(rewrite_field(field.as_bytes()), expected);
     }
     let many = format!("To: {}\r\n", vec!["someone@b.example"; 300].join(","));
-    let after = rewritten(many.as_bytes());
+    let after = rewrite_field(many.as_bytes());
     assert_eq!(
-        parsed_values(after.as_bytes()),
-        parsed_values(many.as_bytes())
+        parse_field_values(after.as_bytes()),
+        parse_field_values(many.as_bytes())
     );
     let ids = format!("References: {}\r\n", "<1@b.example>".repeat(300));
     assert_eq!(
-        rewritten(ids.as_bytes()).matches("<1@b.example>").count(),
+        rewrite_field(ids.as_bytes())
+            .matches("<1@b.example>")
+            .count(),
         300
     );
 }
@@ -158,7 +160,7 @@ fn conversion_preserves_parameters() {
         ("name", "\u{4f60}.txt"),
     ] {
         let field = format!("Content-Type: application/pdf; x=y;\r\n\t{name}=\"{value}\"\r\n");
-        let after = rewritten(field.as_bytes());
+        let after = rewrite_field(field.as_bytes());
         assert!(after.is_ascii(), "{after}");
         let message = format!("{after}\r\nx\r\n");
         let message = MessageParser::default().parse(&message).unwrap();
@@ -170,7 +172,7 @@ fn conversion_preserves_parameters() {
         );
     }
     let name = |field: &str| {
-        let message = format!("{}\r\nx\r\n", rewritten(field.as_bytes()));
+        let message = format!("{}\r\nx\r\n", rewrite_field(field.as_bytes()));
         let message = MessageParser::default().parse(&message).unwrap();
         message.parts[0].attachment_name().map(str::to_owned)
     };
@@ -187,13 +189,13 @@ fn conversion_preserves_parameters() {
         );
     }
     assert_eq!(
-        rewritten("Content-Type: multipart/mixed; boundary=\"b\" name=\u{fc}\r\n".as_bytes()),
+        rewrite_field("Content-Type: multipart/mixed; boundary=\"b\" name=\u{fc}\r\n".as_bytes()),
         "Content-Type: multipart/mixed; boundary=\"b\"; name*=utf-8''%C3%BC\r\n"
     );
     let both =
         "Content-Disposition: attachment; filename=\"\u{fc}.txt\"; filename*=utf-8''%C3%BC.txt\r\n";
     assert_eq!(
-        rewritten(both.as_bytes()),
+        rewrite_field(both.as_bytes()),
         "Content-Disposition: attachment; filename=\"%C3%BC.txt\";\r\n filename*=utf-8''%C3%BC.txt\r\n"
     );
 }
@@ -205,7 +207,7 @@ fn a_long_parameter_name_is_not_repeated() {
         format!("{name}=\"{value}\""),
         format!("{name}*0=\"{value}\"; {name}*1=x"),
     ] {
-        let after = rewritten(format!("Content-Type: text/plain; {parameters}\r\n").as_bytes());
+        let after = rewrite_field(format!("Content-Type: text/plain; {parameters}\r\n").as_bytes());
         assert!(after.is_ascii());
         assert_eq!(
             after.matches(&name).count(),
@@ -215,10 +217,10 @@ fn a_long_parameter_name_is_not_repeated() {
 }
 
 #[test]
-fn sections_with_an_odd_name_leave_other_parameters_alone() {
+fn invalid_continuation_name_keeps_other_parameters() {
     for name in ["", "\u{fc}"] {
         let field = format!("Content-Type: multipart/mixed; boundary=b; {name}*0=\u{fc}\r\n");
-        let after = rewritten(field.as_bytes());
+        let after = rewrite_field(field.as_bytes());
         assert!(
             after.is_ascii() && after.contains("; boundary=b;"),
             "{after}"
@@ -229,10 +231,10 @@ fn sections_with_an_odd_name_leave_other_parameters_alone() {
 mod any {
     use proptest::prelude::*;
 
-    use super::{parsed_values, rewritten};
+    use super::{parse_field_values, rewrite_field};
 
     /// Normalizes spaces between words, which mail-parser keeps or drops by its own rules.
-    fn words(texts: &[String], space: &str) -> Vec<String> {
+    fn normalize_word_spacing(texts: &[String], space: &str) -> Vec<String> {
         let one = |text: &String| {
             text.split_ascii_whitespace()
                 .collect::<Vec<_>>()
@@ -250,7 +252,7 @@ mod any {
         }
     }
 
-    fn word() -> impl Strategy<Value = String> {
+    fn any_word() -> impl Strategy<Value = String> {
         prop_oneof![
             Just("J\u{fc}rgen".to_owned()),
             Just("\u{4f60}\u{597d}".to_owned()),
@@ -277,10 +279,10 @@ mod any {
         ]
     }
 
-    fn name() -> impl Strategy<Value = String> {
+    fn any_display_name() -> impl Strategy<Value = String> {
         let space =
             prop_oneof![4 => Just(" "), 1 => Just("\r\n "), 1 => Just("  "), 1 => Just("\r\n\t")];
-        proptest::collection::vec((word(), space), 0..5)
+        proptest::collection::vec((any_word(), space), 0..5)
             .prop_map(|all| all.into_iter().map(|(word, space)| word + space).collect())
     }
 
@@ -288,20 +290,20 @@ mod any {
         #![proptest_config(config())]
 
         #[test]
-        fn conversion_preserves_any_address_list(names in proptest::collection::vec(name(), 1..4)) {
+        fn conversion_preserves_any_address_list(names in proptest::collection::vec(any_display_name(), 1..4)) {
             let all: Vec<String> = names.iter().map(|name| format!("{name}<a@b.example>")).collect();
             let field = format!("To: {}\r\n", all.join(", "));
-            let after = rewritten(field.as_bytes());
+            let after = rewrite_field(field.as_bytes());
             prop_assert!(after.is_ascii());
-            prop_assert_eq!(words(&parsed_values(after.as_bytes()), ""), words(&parsed_values(field.as_bytes()), ""), "{}\n{}", field, after);
+            prop_assert_eq!(normalize_word_spacing(&parse_field_values(after.as_bytes()), ""), normalize_word_spacing(&parse_field_values(field.as_bytes()), ""), "{}\n{}", field, after);
         }
 
         #[test]
-        fn conversion_preserves_any_subject(text in name()) {
+        fn conversion_preserves_any_subject(text in any_display_name()) {
             let field = format!("Subject: {text}x\r\n");
-            let after = rewritten(field.as_bytes());
+            let after = rewrite_field(field.as_bytes());
             prop_assert!(after.is_ascii());
-            prop_assert_eq!(words(&parsed_values(after.as_bytes()), " "), words(&parsed_values(field.as_bytes()), " "), "{}\n{}", field, after);
+            prop_assert_eq!(normalize_word_spacing(&parse_field_values(after.as_bytes()), " "), normalize_word_spacing(&parse_field_values(field.as_bytes()), " "), "{}\n{}", field, after);
         }
     }
 }

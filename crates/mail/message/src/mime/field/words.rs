@@ -8,49 +8,52 @@ use base64::engine::DecodePaddingMode;
 use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig};
 use encoding_rs::{Encoding, WINDOWS_1252};
 
-use super::line::{COLUMNS, WORD_BYTES_MAX};
+use super::line::{FOLD_LINE_CHARS, WORD_BYTES_MAX};
 
 /// Tolerates missing padding and trailing bits.
-const LENIENT: GeneralPurpose = GeneralPurpose::new(
+const LENIENT_BASE64: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new()
         .with_decode_allow_trailing_bits(true)
         .with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// A piece of a field with the white space before it.
+/// One word or text fragment of a header field value, with the whitespace before it.
 #[derive(Debug)]
 pub(crate) struct Token<'a> {
     pub(crate) space: Cow<'a, [u8]>,
-    pub(crate) piece: Piece<'a>,
+    pub(crate) piece: TokenContent<'a>,
 }
 
 #[derive(Debug)]
-pub(crate) enum Piece<'a> {
+pub(crate) enum TokenContent<'a> {
     /// Written unchanged.
     Plain(Cow<'a, [u8]>),
     /// An existing encoded word, written unchanged. Whitespace between two encoded words is
     /// ignored.
     Encoded(&'a [u8]),
     /// Text to encode. If it came from an unusable encoded word, adjacent whitespace is treated as
-    /// for [`Piece::Encoded`].
-    Text { text: String, was_encoded: bool },
+    /// for [`TokenContent::Encoded`].
+    Text {
+        from_raw_text: String,
+        was_encoded: bool,
+    },
 }
 
-impl Piece<'_> {
+impl TokenContent<'_> {
     /// Creates a piece from raw, unencoded text.
-    pub(crate) fn text(bytes: &[u8]) -> Piece<'static> {
-        Piece::Text {
-            text: decode_unlabeled(bytes),
+    pub(crate) fn from_raw_text(bytes: &[u8]) -> TokenContent<'static> {
+        TokenContent::Text {
+            from_raw_text: decode_utf8_or_windows_1252(bytes),
             was_encoded: false,
         }
     }
 }
 
 impl<'a> Token<'a> {
-    pub(crate) fn new(space: &'a [u8], piece: Piece<'a>) -> Token<'a> {
+    pub(crate) fn new(space: &'a [u8], piece: TokenContent<'a>) -> Token<'a> {
         // Replace folding whitespace, tabs and very long runs of spaces with one space.
-        let folded = space.iter().any(|b| *b != b' ') || space.len() > COLUMNS / 2;
+        let folded = space.iter().any(|b| *b != b' ') || space.len() > FOLD_LINE_CHARS / 2;
         let space = if folded { b" " } else { space };
         Token {
             space: space.into(),
@@ -59,14 +62,14 @@ impl<'a> Token<'a> {
     }
 
     /// Tokenizes `value` without encoding any word.
-    pub(crate) fn plain(value: &'a [u8]) -> impl Iterator<Item = Token<'a>> {
-        let all = split(value);
-        all.map(|(space, word)| Token::new(space, Piece::Plain(word.into())))
+    pub(crate) fn tokenize_unencoded(value: &'a [u8]) -> impl Iterator<Item = Token<'a>> {
+        let all = split_words(value);
+        all.map(|(space, word)| Token::new(space, TokenContent::Plain(word.into())))
     }
 }
 
 /// Splits `value` into pairs of leading whitespace and word.
-pub(crate) fn split(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+pub(crate) fn split_words(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let mut rest = value.trim_ascii_end();
     std::iter::from_fn(move || {
         let begin = rest.iter().position(|b| !b.is_ascii_whitespace())?;
@@ -79,7 +82,7 @@ pub(crate) fn split(value: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 /// Decodes text as UTF-8, falling back to Windows-1252.
-pub(crate) fn decode_unlabeled(bytes: &[u8]) -> String {
+pub(crate) fn decode_utf8_or_windows_1252(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),
         Err(_) => WINDOWS_1252
@@ -91,26 +94,27 @@ pub(crate) fn decode_unlabeled(bytes: &[u8]) -> String {
 
 /// Tokenizes a text. Overlong words are encoded if `human_readable` is set; in machine-readable
 /// fields they are split with a space instead.
-pub(crate) fn tokens(value: &[u8], human_readable: bool) -> impl Iterator<Item = Token<'_>> {
-    split(value).map(move |(space, one)| Token::new(space, word(one, human_readable)))
+pub(crate) fn tokenize_text(value: &[u8], human_readable: bool) -> impl Iterator<Item = Token<'_>> {
+    split_words(value)
+        .map(move |(space, one)| Token::new(space, classify_word(one, human_readable)))
 }
 
-pub(crate) fn word(word: &[u8], human_readable: bool) -> Piece<'_> {
+pub(crate) fn classify_word(word: &[u8], human_readable: bool) -> TokenContent<'_> {
     let is_unchanged = word.is_ascii() && (word.len() <= WORD_BYTES_MAX || !human_readable);
     let looks_encoded = word.starts_with(b"=?") && word.ends_with(b"?=") && word.len() > 4;
     match (looks_encoded, is_unchanged) {
-        (true, true) => Piece::Encoded(word),
-        (false, true) => Piece::Plain(word.into()),
+        (true, true) => TokenContent::Encoded(word),
+        (false, true) => TokenContent::Plain(word.into()),
         // The encoded word is too long, or contains unencoded 8-bit bytes.
         (true, false) => match decode(word) {
-            Some(text) => Piece::Text {
-                text,
+            Some(text) => TokenContent::Text {
+                from_raw_text: text,
                 was_encoded: true,
             },
-            None if word.is_ascii() => Piece::Plain(word.into()),
-            None => Piece::text(word),
+            None if word.is_ascii() => TokenContent::Plain(word.into()),
+            None => TokenContent::from_raw_text(word),
         },
-        (false, false) => Piece::text(word),
+        (false, false) => TokenContent::from_raw_text(word),
     }
 }
 
@@ -119,19 +123,19 @@ fn decode(word: &[u8]) -> Option<String> {
     let mut rest = word.strip_prefix(b"=?")?.strip_suffix(b"?=")?;
     let mut text = String::new();
     while let Some(end) = memchr::memmem::find(rest, b"?==?") {
-        text.push_str(&decode_one(&rest[..end])?);
+        text.push_str(&decode_one_encoded_word(&rest[..end])?);
         rest = &rest[end + 4..];
     }
-    Some(text + &decode_one(rest)?)
+    Some(text + &decode_one_encoded_word(rest)?)
 }
 
 /// Decodes `charset?encoding?payload`.
-fn decode_one(inside: &[u8]) -> Option<String> {
+fn decode_one_encoded_word(inside: &[u8]) -> Option<String> {
     let mut parts = inside.splitn(3, |b| *b == b'?');
     let (charset, encoding, payload) = (parts.next()?, parts.next()?, parts.next()?);
     let charset = charset.split(|b| *b == b'*').next()?;
     let bytes = match encoding {
-        b"b" | b"B" => LENIENT.decode(payload).ok()?,
+        b"b" | b"B" => LENIENT_BASE64.decode(payload).ok()?,
         b"q" | b"Q" => decode_q_encoding(payload),
         _ => return None,
     };

@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use super::rules::{POLICY, TRANSACTION};
-use super::{CodePattern, FailureScope, Rule, StatusPattern};
+use super::rules::{POLICY_STATUS_CODES, TRANSACTION_STAGES};
+use super::{ClassificationRule, EnhancedCodePattern, FailureScope, ReplyCodePattern};
 use crate::client::types::Stage;
 
-impl fmt::Display for Rule {
+impl fmt::Display for ClassificationRule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |texts: Vec<String>| {
             if texts.is_empty() {
@@ -21,25 +21,27 @@ impl fmt::Display for Rule {
             Stage::Idle => "between messages".to_owned(),
             other => format!("{other:?}").to_uppercase(),
         };
-        let stages = if self.stages == TRANSACTION {
+        let stages = if self.stages == TRANSACTION_STAGES {
             "MAIL or later".to_owned()
         } else {
             list(self.stages.iter().map(stage).collect())
         };
         let codes = match self.codes {
-            CodePattern::Any => "4yz, 5yz".to_owned(),
-            CodePattern::Permanent => "5yz".to_owned(),
-            CodePattern::These(codes) => list(codes.iter().map(u16::to_string).collect()),
+            ReplyCodePattern::Any => "4yz, 5yz".to_owned(),
+            ReplyCodePattern::Permanent => "5yz".to_owned(),
+            ReplyCodePattern::These(codes) => list(codes.iter().map(u16::to_string).collect()),
         };
-        let status = |status: &StatusPattern| match status {
-            StatusPattern::Absent => "none".to_owned(),
-            StatusPattern::Subject(subject) => format!("X.{subject}.Y"),
-            StatusPattern::Details(subject, from, to) if from == to => {
+        let status = |status: &EnhancedCodePattern| match status {
+            EnhancedCodePattern::Absent => "none".to_owned(),
+            EnhancedCodePattern::Subject(subject) => format!("X.{subject}.Y"),
+            EnhancedCodePattern::Details(subject, from, to) if from == to => {
                 format!("X.{subject}.{from}")
             }
-            StatusPattern::Details(subject, from, to) => format!("X.{subject}.{from} to {to}"),
+            EnhancedCodePattern::Details(subject, from, to) => {
+                format!("X.{subject}.{from} to {to}")
+            }
         };
-        let enhanced = if self.enhanced == POLICY {
+        let enhanced = if self.enhanced == POLICY_STATUS_CODES {
             "policy".to_owned()
         } else {
             list(self.enhanced.iter().map(status).collect())

@@ -1,7 +1,7 @@
 //! Phrase lists for the reply classification rules, in lower case and without punctuation.
 
 /// Phrases that indicate that the recipient does not exist.
-pub(super) const UNKNOWN_USER: &[&str] = &[
+pub(super) const UNKNOWN_USER_PHRASES: &[&str] = &[
     "user unknown",
     "unknown user",
     "unknown recipient",
@@ -24,7 +24,7 @@ pub(super) const UNKNOWN_USER: &[&str] = &[
 
 /// Phrases that indicate that a 552 reply is about a full mailbox or the message size, rather than
 /// too many recipients.
-pub(super) const MAILBOX_OR_SIZE: &[&str] = &[
+pub(super) const MAILBOX_FULL_OR_SIZE_PHRASES: &[&str] = &[
     "mailbox",
     "inbox",
     "disk",
@@ -39,7 +39,7 @@ pub(super) const MAILBOX_OR_SIZE: &[&str] = &[
 ];
 
 /// Phrases that indicate that the reverse DNS name of this relay's IP address is missing or wrong.
-pub(super) const REVERSE_DNS: &[&str] = &[
+pub(super) const BAD_REVERSE_DNS_PHRASES: &[&str] = &[
     "ptr",
     "rdns",
     "reverse dns",
@@ -55,7 +55,7 @@ pub(super) const REVERSE_DNS: &[&str] = &[
 ];
 
 /// Phrases with which a server refers to the connecting host, which is this relay.
-pub(super) const OUR_HOST: &[&str] = &[
+pub(super) const CLIENT_HOST_PHRASES: &[&str] = &[
     "client host",
     "your ip",
     "your host",
@@ -77,7 +77,7 @@ pub(super) const OUR_HOST: &[&str] = &[
 ];
 
 /// Phrases that refer to the relay by IP address. 192.0.2.1 is the placeholder for any address.
-pub(super) const FROM_OUR_ADDRESS: &[&str] = &[
+pub(super) const FROM_CLIENT_IP_PHRASES: &[&str] = &[
     "messages from 192.0.2.1",
     "mail from 192.0.2.1",
     "email from 192.0.2.1",
@@ -88,7 +88,7 @@ pub(super) const FROM_OUR_ADDRESS: &[&str] = &[
 
 /// General words of rejection. They indicate an IP block only if the reply also has a phrase that
 /// refers to this relay.
-pub(super) const REJECTED: &[&str] = &[
+pub(super) const GENERIC_REJECTION_PHRASES: &[&str] = &[
     "rejected",
     "refused",
     "denied",
@@ -110,7 +110,7 @@ pub(super) const REJECTED: &[&str] = &[
 ];
 
 /// Words that indicate an IP block if the reply also mentions an IP address.
-pub(super) const BLOCKED: &[&str] = &[
+pub(super) const IP_BLOCK_HINT_PHRASES: &[&str] = &[
     "refused",
     "blocked",
     "block list",
@@ -157,7 +157,7 @@ pub(super) const BLOCKED_WITHOUT_ADDRESS: &[&str] = &[
 ];
 
 /// Names of IP block lists. They also match as labels of a host name in the reply.
-pub(super) const BLOCK_LISTS: &[&str] = &[
+pub(super) const BLOCK_LIST_NAMES: &[&str] = &[
     "dnsbl",
     "rbl",
     "spamhaus",
@@ -174,7 +174,7 @@ pub(super) const BLOCK_LISTS: &[&str] = &[
 
 /// Phrases that indicate an IP block so clearly that they also count in the reply to the message
 /// content.
-pub(super) const BLOCK_STATEMENTS: &[&str] = &[
+pub(super) const EXPLICIT_IP_BLOCK_PHRASES: &[&str] = &[
     "192.0.2.1 listed",
     "192.0.2.1 is listed",
     "192.0.2.1 blacklisted",
@@ -192,7 +192,7 @@ pub(super) const BLOCK_STATEMENTS: &[&str] = &[
 ];
 
 /// Outlook.com's wording and error codes for a blocked or throttled IP address.
-pub(super) const OUTLOOK_BLOCK: &[&str] = &[
+pub(super) const OUTLOOK_IP_BLOCK_PHRASES: &[&str] = &[
     "192.0.2.1 weren't sent",
     "sc 002",
     "sc 003",
@@ -206,7 +206,7 @@ pub(super) const OUTLOOK_BLOCK: &[&str] = &[
 ];
 
 /// Phrases that indicate that the client is being rate limited.
-pub(super) const THROTTLED: &[&str] = &[
+pub(super) const RATE_LIMIT_PHRASES: &[&str] = &[
     "frequency limited",
     "rate limit",
     "rate limits",
@@ -232,7 +232,7 @@ pub(super) const THROTTLED: &[&str] = &[
 ];
 
 /// Phrases that indicate a rejection because of a link or other content in the message.
-pub(super) const BAD_CONTENT: &[&str] = &[
+pub(super) const CONTENT_REJECTION_PHRASES: &[&str] = &[
     "uribl",
     "surbl",
     "url in message",
@@ -250,7 +250,7 @@ pub(super) const BAD_CONTENT: &[&str] = &[
 ];
 
 /// Phrases with which a server refers to the sender's domain.
-pub(super) const SENDER_DOMAIN: &[&str] = &[
+pub(super) const SENDER_DOMAIN_PHRASES: &[&str] = &[
     "dbl",
     "rhsbl",
     "your domain",
@@ -262,7 +262,7 @@ pub(super) const SENDER_DOMAIN: &[&str] = &[
 ];
 
 /// Phrases that indicate a block list entry.
-pub(super) const BLOCK_LISTED: &[&str] = &[
+pub(super) const BLOCK_LISTED_PHRASES: &[&str] = &[
     "listed",
     "blacklisted",
     "blocklisted",
@@ -275,7 +275,7 @@ pub(super) const BLOCK_LISTED: &[&str] = &[
 ];
 
 /// Phrases that indicate that the server requires authentication.
-pub(super) const LOGIN_REQUIRED: &[&str] = &[
+pub(super) const LOGIN_REQUIRED_PHRASES: &[&str] = &[
     "authentication required",
     "authentication is required",
     "authentication needed",
@@ -303,7 +303,7 @@ pub(super) const LOGIN_REQUIRED: &[&str] = &[
 
 /// Phrases that indicate that this relay's account with a smart host has used up its quota or lacks
 /// a permission.
-pub(super) const ACCOUNT_LIMIT: &[&str] = &[
+pub(super) const ACCOUNT_LIMIT_PHRASES: &[&str] = &[
     "sending quota",
     "sending limit",
     "sending limits",

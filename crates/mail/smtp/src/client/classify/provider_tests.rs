@@ -2,11 +2,11 @@
 
 use message::Reason;
 
-use super::tests::reply;
+use super::tests::parse_reply;
 use super::*;
 
-fn scope_and_reason(line: &str, stage: Stage, hop: NextHop) -> (FailureScope, Reason) {
-    let reply = reply(line);
+fn scope_and_reason(line: &str, stage: Stage, hop: NextHopKind) -> (FailureScope, Reason) {
+    let reply = parse_reply(line);
     (
         FailureScope::classify(&reply, stage, hop),
         reason_from_reply(&reply, stage, hop),
@@ -70,7 +70,7 @@ fn blocked_or_throttled_ip_defers_mail() {
         for stage in stages {
             let expected = (FailureScope::Setup, Reason::Reputation);
             assert_eq!(
-                scope_and_reason(line, *stage, NextHop::Mx),
+                scope_and_reason(line, *stage, NextHopKind::Mx),
                 expected,
                 "{stage:?}: {line}"
             );
@@ -118,7 +118,7 @@ fn message_rejection_resembling_ip_block_bounces() {
         ),
     ] {
         assert_eq!(
-            scope_and_reason(line, stage, NextHop::Mx),
+            scope_and_reason(line, stage, NextHopKind::Mx),
             (FailureScope::Message, reason),
             "{line}"
         );
@@ -134,10 +134,10 @@ fn exchange_account_codes_defer_only_at_declared_host() {
         "550 5.1.8 Access denied, bad outbound sender AS(42004)",
     ] {
         for stage in [Stage::Mail, Stage::Rcpt, Stage::FinalDot] {
-            let declared = scope_and_reason(line, stage, NextHop::Declared);
+            let declared = scope_and_reason(line, stage, NextHopKind::Declared);
             assert_eq!(declared, (FailureScope::Setup, Reason::Setup), "{line}");
             assert_eq!(
-                scope_and_reason(line, stage, NextHop::Mx).0,
+                scope_and_reason(line, stage, NextHopKind::Mx).0,
                 FailureScope::Message
             );
         }
@@ -146,7 +146,7 @@ fn exchange_account_codes_defer_only_at_declared_host() {
         "553 5.1.8 Sender address rejected: Domain not found",
         "550 5.7.703 Messages to this recipient are blocked by your organization",
     ] {
-        let (about, _) = scope_and_reason(line, Stage::Rcpt, NextHop::Declared);
+        let (about, _) = scope_and_reason(line, Stage::Rcpt, NextHopKind::Declared);
         assert_eq!(about, FailureScope::Message, "{line}");
     }
 }
@@ -159,11 +159,14 @@ fn a_full_mailbox_with_552_bounces() {
         "552 Mailbox limit exceeded",
     ] {
         let expected = (FailureScope::Message, Reason::Mailbox);
-        assert_eq!(scope_and_reason(line, Stage::Rcpt, NextHop::Mx), expected);
+        assert_eq!(
+            scope_and_reason(line, Stage::Rcpt, NextHopKind::Mx),
+            expected
+        );
     }
     let line = "552 Too many recipients, the list is full";
     assert_eq!(
-        scope_and_reason(line, Stage::Rcpt, NextHop::Mx).0,
+        scope_and_reason(line, Stage::Rcpt, NextHopKind::Mx).0,
         FailureScope::Session
     );
 }
@@ -191,8 +194,8 @@ fn provider_rejections_match_the_manual() {
             other => panic!("unknown stage {other}: {row}"),
         };
         for line in cells[1].split('`').skip(1).step_by(2) {
-            let reply = reply(line);
-            let about = FailureScope::classify(&reply, stage, NextHop::Declared);
+            let reply = parse_reply(line);
+            let about = FailureScope::classify(&reply, stage, NextHopKind::Declared);
             let bounces = reply.is_permanent() && about == FailureScope::Message;
             if cells[3] != if bounces { "bounces" } else { "waits" } {
                 wrong.push(line);

@@ -4,14 +4,14 @@
 use message::Reason;
 use message::{EnhancedCode, Reply};
 
-use super::phrases::UNKNOWN_USER;
-use super::rules::RULES;
-use super::{FailureScope, NextHop, ReplyText};
+use super::phrases::UNKNOWN_USER_PHRASES;
+use super::rules::CLASSIFICATION_RULES;
+use super::{FailureScope, NextHopKind, NormalizedReplyText};
 use crate::client::types::Stage;
 
 /// Phrases that refer to the sender. Hosts reject senders with the same codes and wording as
 /// recipients, often only after RCPT.
-const SENDER: &[&str] = &[
+const SENDER_PHRASES: &[&str] = &[
     "sender",
     "sender's",
     "from address",
@@ -50,7 +50,7 @@ const ADDRESS_MAY_EXIST: &[&str] = &[
 /// Phrases for each failure class, used when the status code is uninformative. The first match
 /// wins. `UnknownRecipient` puts the address on the suppression list, so every entry that can
 /// describe a valid address precedes it.
-const PHRASES: &[(Reason, &[&str])] = &[
+const PHRASES_BY_FAILURE_REASON: &[(Reason, &[&str])] = &[
     (
         Reason::Mailbox,
         &[
@@ -123,7 +123,7 @@ const PHRASES: &[(Reason, &[&str])] = &[
             "unable to relay",
         ],
     ),
-    (Reason::UnknownRecipient, UNKNOWN_USER),
+    (Reason::UnknownRecipient, UNKNOWN_USER_PHRASES),
     (
         Reason::UnknownRecipient,
         &[
@@ -151,28 +151,29 @@ const PHRASES: &[(Reason, &[&str])] = &[
 
 /// Classifies a rejection from an unknown stage, as quoted in a DSN. `code` may be 0, and
 /// `enhanced` may be empty.
-pub fn reason(code: u16, enhanced: &str, text: &str) -> Reason {
+pub fn classify_rejection(code: u16, enhanced: &str, text: &str) -> Reason {
     let reply = Reply {
         code,
         enhanced: EnhancedCode::parse(enhanced),
         text: text.to_owned().into(),
     };
-    reason_from_reply(&reply, Stage::Rcpt, NextHop::Mx)
+    reason_from_reply(&reply, Stage::Rcpt, NextHopKind::Mx)
 }
 
 /// Returns the reason class of a negative reply.
-pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
-    let words = ReplyText::normalize(&reply.text, stage);
-    let rule = RULES
+pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHopKind) -> Reason {
+    let words = NormalizedReplyText::normalize(&reply.text, stage);
+    let rule = CLASSIFICATION_RULES
         .iter()
         .find(|rule| rule.matches(stage, reply, &words, hop));
     if let Some(reason) = rule.and_then(|rule| rule.reason) {
         return reason;
     }
     let scope = rule.map_or(FailureScope::Message, |rule| rule.scope);
-    // An IP block keeps its class even with a temporary code, or when an earlier rule matched, as
-    // for 421.
-    let is_block = RULES.iter().any(|rule| {
+    // Check separately for a block of this relay's IP address. It is reported as
+    // `Reason::Reputation` even if the code is temporary, or if an earlier rule matched, such as
+    // the rule for 421.
+    let is_block = CLASSIFICATION_RULES.iter().any(|rule| {
         rule.reason == Some(Reason::Reputation)
             && rule.matches_with_any_code(stage, reply, &words, hop)
     });
@@ -182,21 +183,23 @@ pub fn reason_from_reply(reply: &Reply, stage: Stage, hop: NextHop) -> Reason {
         FailureScope::Session => Reason::Connection,
         FailureScope::Message => match reason_from_status_and_text(reply, &words) {
             Reason::UnknownRecipient | Reason::UnknownDomain
-                if stage == Stage::Mail || words.contains_any(SENDER) =>
+                if stage == Stage::Mail || words.contains_any_phrase(SENDER_PHRASES) =>
             {
                 Reason::Policy
             }
-            Reason::UnknownRecipient if words.contains_any(ADDRESS_MAY_EXIST) => Reason::Other,
+            Reason::UnknownRecipient if words.contains_any_phrase(ADDRESS_MAY_EXIST) => {
+                Reason::Other
+            }
             reason => reason,
         },
     }
 }
 
 /// Classifies by the enhanced status code (RFC 3463 section 3) and the text.
-fn reason_from_status_and_text(reply: &Reply, words: &ReplyText) -> Reason {
-    let by_words = PHRASES
+fn reason_from_status_and_text(reply: &Reply, words: &NormalizedReplyText) -> Reason {
+    let by_words = PHRASES_BY_FAILURE_REASON
         .iter()
-        .find(|(_, phrases)| words.contains_any(phrases))
+        .find(|(_, phrases)| words.contains_any_phrase(phrases))
         .map(|(reason, _)| *reason);
     let status = reply.enhanced.or_else(|| status_in_text(&reply.text));
     match status.map(|code| (code.subject, code.detail)) {
@@ -242,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn classifies_rejections() {
+    fn rejection_replies_map_to_failure_reasons() {
         use Reason::*;
         for (code, enhanced, text, expected) in [
             (550, "5.1.1", "<sender@spam.example>: no", UnknownRecipient),
@@ -264,7 +267,7 @@ mod tests {
             (452, "4.5.3", "Too many recipients", Policy),
             (550, "", "No", Other),
         ] {
-            assert_eq!(reason(code, enhanced, text), expected, "{text}");
+            assert_eq!(classify_rejection(code, enhanced, text), expected, "{text}");
         }
     }
 
@@ -288,7 +291,7 @@ mod tests {
             ("", "Sorry. (#5.1.1)"),
         ] {
             assert_eq!(
-                reason(550, enhanced, text),
+                classify_rejection(550, enhanced, text),
                 Reason::UnknownRecipient,
                 "{text}"
             );
@@ -354,7 +357,7 @@ mod tests {
                 Reputation,
             ),
         ] {
-            assert_eq!(reason(code, enhanced, text), expected, "{text}");
+            assert_eq!(classify_rejection(code, enhanced, text), expected, "{text}");
         }
     }
 
@@ -366,7 +369,7 @@ mod tests {
             text: "User unknown".into(),
         };
         assert_eq!(
-            reason_from_reply(&reply, Stage::Mail, NextHop::Mx),
+            reason_from_reply(&reply, Stage::Mail, NextHopKind::Mx),
             Reason::Policy
         );
     }

@@ -3,34 +3,36 @@
 use message::Reason;
 
 use super::phrases;
-use super::{CodePattern, FailureScope, ReplyText, Rule, StatusPattern};
+use super::{
+    ClassificationRule, EnhancedCodePattern, FailureScope, NormalizedReplyText, ReplyCodePattern,
+};
 use crate::client::types::Stage;
 
 /// Status codes that can indicate a sending policy, rather than an address, mailbox or content
 /// problem.
-pub(super) const POLICY: &[StatusPattern] = &[
-    StatusPattern::Absent,
-    StatusPattern::Subject(0),
-    StatusPattern::Details(3, 0, 0),
-    StatusPattern::Subject(4),
-    StatusPattern::Subject(5),
-    StatusPattern::Subject(7),
+pub(super) const POLICY_STATUS_CODES: &[EnhancedCodePattern] = &[
+    EnhancedCodePattern::Absent,
+    EnhancedCodePattern::Subject(0),
+    EnhancedCodePattern::Details(3, 0, 0),
+    EnhancedCodePattern::Subject(4),
+    EnhancedCodePattern::Subject(5),
+    EnhancedCodePattern::Subject(7),
 ];
 
 /// Status codes that can indicate a client block, including some meant for addresses and mailboxes.
-const BLOCK_CODES: &[StatusPattern] = &[
-    StatusPattern::Absent,
-    StatusPattern::Subject(0),
-    StatusPattern::Details(1, 0, 3),
-    StatusPattern::Details(2, 0, 1),
-    StatusPattern::Details(3, 0, 2),
-    StatusPattern::Subject(4),
-    StatusPattern::Subject(5),
-    StatusPattern::Subject(7),
+const IP_BLOCK_STATUS_CODES: &[EnhancedCodePattern] = &[
+    EnhancedCodePattern::Absent,
+    EnhancedCodePattern::Subject(0),
+    EnhancedCodePattern::Details(1, 0, 3),
+    EnhancedCodePattern::Details(2, 0, 1),
+    EnhancedCodePattern::Details(3, 0, 2),
+    EnhancedCodePattern::Subject(4),
+    EnhancedCodePattern::Subject(5),
+    EnhancedCodePattern::Subject(7),
 ];
 
 /// The stages of a mail transaction.
-pub(super) const TRANSACTION: &[Stage] = &[
+pub(super) const TRANSACTION_STAGES: &[Stage] = &[
     Stage::Mail,
     Stage::Rcpt,
     Stage::Data,
@@ -39,7 +41,7 @@ pub(super) const TRANSACTION: &[Stage] = &[
 ];
 
 /// The stages before the host has seen any content.
-const SESSION_OR_ENVELOPE: &[Stage] = &[
+const STAGES_BEFORE_CONTENT: &[Stage] = &[
     Stage::Greeting,
     Stage::Hello,
     Stage::Mail,
@@ -47,9 +49,9 @@ const SESSION_OR_ENVELOPE: &[Stage] = &[
     Stage::Data,
 ];
 
-const ANY: Rule = Rule {
+const MATCH_ALL_RULE: ClassificationRule = ClassificationRule {
     stages: &[],
-    codes: CodePattern::Any,
+    codes: ReplyCodePattern::Any,
     enhanced: &[],
     phrases: &[],
     and_phrases: &[],
@@ -60,42 +62,42 @@ const ANY: Rule = Rule {
 };
 
 /// Base for the rules that detect a block of this relay's IP address.
-const BLOCK: Rule = Rule {
-    enhanced: BLOCK_CODES,
+const IP_BLOCK_BASE_RULE: ClassificationRule = ClassificationRule {
+    enhanced: IP_BLOCK_STATUS_CODES,
     scope: FailureScope::Setup,
     reason: Some(Reason::Reputation),
-    ..ANY
+    ..MATCH_ALL_RULE
 };
 
 /// Base for the rules that detect a rejection of this relay's account with a smart host.
-const ACCOUNT: Rule = Rule {
+const SMART_HOST_ACCOUNT_BASE_RULE: ClassificationRule = ClassificationRule {
     declared_only: true,
     scope: FailureScope::Setup,
-    ..ANY
+    ..MATCH_ALL_RULE
 };
 
 /// The classification rules. The first match wins.
-pub(super) const RULES: &[Rule] = &[
-    Rule {
-        codes: CodePattern::These(&[421]),
+pub(super) const CLASSIFICATION_RULES: &[ClassificationRule] = &[
+    ClassificationRule {
+        codes: ReplyCodePattern::These(&[421]),
         scope: FailureScope::Session,
         explanation: "the host closes the connection (RFC 5321 section 3.8)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Auth],
-        codes: CodePattern::Permanent,
+        codes: ReplyCodePattern::Permanent,
         scope: FailureScope::Setup,
         explanation: "the host refuses the login that is declared for it",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Auth],
         scope: FailureScope::Session,
         explanation: "the host cannot check the login now (RFC 4954 section 6)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Mail, Stage::Rcpt],
         phrases: &[
             "too many connections",
@@ -108,183 +110,188 @@ pub(super) const RULES: &[Rule] = &[
         ],
         scope: FailureScope::Session,
         explanation: "this connection is one too many, and others of this relay may deliver",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        stages: TRANSACTION,
+    ClassificationRule {
+        stages: TRANSACTION_STAGES,
         phrases: &["sender thread limit", "concurrent connections limit"],
         scope: FailureScope::Session,
         explanation: "the same at Exchange Online, which says it after the message too",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        stages: TRANSACTION,
-        phrases: phrases::UNKNOWN_USER,
+    ClassificationRule {
+        stages: TRANSACTION_STAGES,
+        phrases: phrases::UNKNOWN_USER_PHRASES,
         explanation: "about the recipient, whatever else it says",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        codes: CodePattern::These(&[535]),
+    ClassificationRule {
+        codes: ReplyCodePattern::These(&[535]),
         scope: FailureScope::Setup,
         explanation: "the host wants a password, or another one (RFC 4954 section 6)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        stages: TRANSACTION,
+    ClassificationRule {
+        stages: TRANSACTION_STAGES,
         enhanced: &[
-            StatusPattern::Details(7, 20, 24),
-            StatusPattern::Details(7, 26, 27),
-            StatusPattern::Details(7, 29, 29),
-            StatusPattern::Details(7, 100, 199),
+            EnhancedCodePattern::Details(7, 20, 24),
+            EnhancedCodePattern::Details(7, 26, 27),
+            EnhancedCodePattern::Details(7, 29, 29),
+            EnhancedCodePattern::Details(7, 100, 199),
         ],
         reason: Some(Reason::Policy),
         explanation: "the sender's domain is not authenticated, or the recipient takes mail from some senders only",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        stages: TRANSACTION,
+    ClassificationRule {
+        stages: TRANSACTION_STAGES,
         phrases: &["spf", "dkim", "dmarc", "sender policy framework"],
         reason: Some(Reason::Policy),
         explanation: "the sender's domain is not authenticated",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: &[StatusPattern::Details(7, 25, 25)],
+    ClassificationRule {
+        enhanced: &[EnhancedCodePattern::Details(7, 25, 25)],
         scope: FailureScope::Setup,
         explanation: "the address that this relay sends from has no name in the DNS, or not the right one",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
-        phrases: phrases::REVERSE_DNS,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
+        phrases: phrases::BAD_REVERSE_DNS_PHRASES,
         scope: FailureScope::Setup,
         explanation: "the same in words",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         enhanced: &[
-            StatusPattern::Details(7, 507, 508),
-            StatusPattern::Details(7, 510, 511),
-            StatusPattern::Details(7, 513, 513),
-            StatusPattern::Details(7, 606, 649),
-            StatusPattern::Details(7, 708, 708),
+            EnhancedCodePattern::Details(7, 507, 508),
+            EnhancedCodePattern::Details(7, 510, 511),
+            EnhancedCodePattern::Details(7, 513, 513),
+            EnhancedCodePattern::Details(7, 606, 649),
+            EnhancedCodePattern::Details(7, 708, 708),
         ],
         explanation: "Microsoft blocks or throttles the relay's IP address, or refuses IPv6",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         enhanced: &[
-            StatusPattern::Details(1, 90, 90),
-            StatusPattern::Details(7, 232, 236),
-            StatusPattern::Details(7, 501, 503),
-            StatusPattern::Details(7, 700, 702),
-            StatusPattern::Details(7, 704, 750),
+            EnhancedCodePattern::Details(1, 90, 90),
+            EnhancedCodePattern::Details(7, 232, 236),
+            EnhancedCodePattern::Details(7, 501, 503),
+            EnhancedCodePattern::Details(7, 700, 702),
+            EnhancedCodePattern::Details(7, 704, 750),
         ],
         explanation: "Exchange Online limits or blocks the relay's mailbox, connector or organisation",
-        ..ACCOUNT
+        ..SMART_HOST_ACCOUNT_BASE_RULE
     },
-    Rule {
-        enhanced: &[StatusPattern::Details(1, 8, 8)],
+    ClassificationRule {
+        enhanced: &[EnhancedCodePattern::Details(1, 8, 8)],
         phrases: &["access denied", "outbound sender"],
         explanation: "the same; other servers use this code for a sender whose domain does not exist",
-        ..ACCOUNT
+        ..SMART_HOST_ACCOUNT_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Body, Stage::FinalDot],
-        phrases: phrases::BAD_CONTENT,
+        phrases: phrases::CONTENT_REJECTION_PHRASES,
         reason: Some(Reason::Content),
         explanation: "the content is refused, or a link in it is on a block list",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        phrases: phrases::OUR_HOST,
-        and_phrases: phrases::REJECTED,
+    ClassificationRule {
+        phrases: phrases::CLIENT_HOST_PHRASES,
+        and_phrases: phrases::GENERIC_REJECTION_PHRASES,
         explanation: "the relay's IP address is blocked",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         phrases: &["ip"],
-        and_phrases: phrases::BLOCKED,
+        and_phrases: phrases::IP_BLOCK_HINT_PHRASES,
         explanation: "the same",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        stages: SESSION_OR_ENVELOPE,
-        phrases: &[ReplyText::IP],
-        and_phrases: phrases::BLOCKED,
+    ClassificationRule {
+        stages: STAGES_BEFORE_CONTENT,
+        phrases: &[NormalizedReplyText::IP_PLACEHOLDER],
+        and_phrases: phrases::IP_BLOCK_HINT_PHRASES,
         explanation: "the same; after the end of the message such words may be about its content",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        stages: SESSION_OR_ENVELOPE,
-        phrases: phrases::FROM_OUR_ADDRESS,
-        and_phrases: phrases::REJECTED,
+    ClassificationRule {
+        stages: STAGES_BEFORE_CONTENT,
+        phrases: phrases::FROM_CLIENT_IP_PHRASES,
+        and_phrases: phrases::GENERIC_REJECTION_PHRASES,
         explanation: "the same",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        phrases: phrases::BLOCK_STATEMENTS,
+    ClassificationRule {
+        phrases: phrases::EXPLICIT_IP_BLOCK_PHRASES,
         explanation: "the same, in words that cannot be about the content",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        phrases: phrases::OUTLOOK_BLOCK,
+    ClassificationRule {
+        phrases: phrases::OUTLOOK_IP_BLOCK_PHRASES,
         explanation: "the same at Outlook.com",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        codes: CodePattern::Permanent,
-        phrases: &[ReplyText::IP, "ip", "your server", "your host"],
-        and_phrases: phrases::THROTTLED,
+    ClassificationRule {
+        codes: ReplyCodePattern::Permanent,
+        phrases: &[
+            NormalizedReplyText::IP_PLACEHOLDER,
+            "ip",
+            "your server",
+            "your host",
+        ],
+        and_phrases: phrases::RATE_LIMIT_PHRASES,
         explanation: "the relay's IP address is throttled, although the code is permanent",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        stages: SESSION_OR_ENVELOPE,
-        phrases: phrases::SENDER_DOMAIN,
-        and_phrases: phrases::BLOCK_LISTED,
+    ClassificationRule {
+        stages: STAGES_BEFORE_CONTENT,
+        phrases: phrases::SENDER_DOMAIN_PHRASES,
+        and_phrases: phrases::BLOCK_LISTED_PHRASES,
         reason: Some(Reason::Reputation),
         explanation: "the sender's domain is on a block list",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        stages: SESSION_OR_ENVELOPE,
+    ClassificationRule {
+        stages: STAGES_BEFORE_CONTENT,
         phrases: phrases::BLOCKED_WITHOUT_ADDRESS,
         explanation: "the relay's IP address is blocked, and the reply does not name it",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
-        stages: SESSION_OR_ENVELOPE,
-        phrases: phrases::BLOCK_LISTS,
+    ClassificationRule {
+        stages: STAGES_BEFORE_CONTENT,
+        phrases: phrases::BLOCK_LIST_NAMES,
         explanation: "the same: the reply only names a block list",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Greeting],
         scope: FailureScope::Session,
         explanation: "the host was not asked about any mail; other hosts of the domain are",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Hello],
-        codes: CodePattern::Permanent,
+        codes: ReplyCodePattern::Permanent,
         scope: FailureScope::Setup,
         explanation: "the name that this relay gives itself is refused, with EHLO and with HELO",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Hello, Stage::StartTls, Stage::Idle, Stage::Quit],
         scope: FailureScope::Session,
         explanation: "no mail was on its way",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
-        phrases: phrases::ACCOUNT_LIMIT,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
+        phrases: phrases::ACCOUNT_LIMIT_PHRASES,
         explanation: "this relay's account with a declared server is used up, or lacks a right",
-        ..ACCOUNT
+        ..SMART_HOST_ACCOUNT_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         phrases: &[
             "submission quota",
             "submissionquotaexceededexception",
@@ -292,12 +299,12 @@ pub(super) const RULES: &[Rule] = &[
             "sender throttled",
         ],
         explanation: "the same at Exchange Online, with codes that speak of a mailbox: it is the sender's",
-        ..ACCOUNT
+        ..SMART_HOST_ACCOUNT_BASE_RULE
     },
-    Rule {
-        stages: TRANSACTION,
-        codes: CodePattern::Permanent,
-        enhanced: POLICY,
+    ClassificationRule {
+        stages: TRANSACTION_STAGES,
+        codes: ReplyCodePattern::Permanent,
+        enhanced: POLICY_STATUS_CODES,
         phrases: &[
             "rate limit exceeded",
             "ratelimit exceeded",
@@ -305,9 +312,9 @@ pub(super) const RULES: &[Rule] = &[
             "frequency limited",
         ],
         explanation: "the relay is throttled, and the reply does not name its IP address",
-        ..BLOCK
+        ..IP_BLOCK_BASE_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Rcpt],
         phrases: &[
             "too many recipients",
@@ -318,41 +325,41 @@ pub(super) const RULES: &[Rule] = &[
         scope: FailureScope::Session,
         reason: Some(Reason::Policy),
         explanation: "too many recipients for one transaction: the others follow in the next one",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Rcpt],
-        codes: CodePattern::These(&[552]),
-        phrases: phrases::MAILBOX_OR_SIZE,
+        codes: ReplyCodePattern::These(&[552]),
+        phrases: phrases::MAILBOX_FULL_OR_SIZE_PHRASES,
         explanation: "the mailbox is full or the message is too large, which 552 can also mean",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Rcpt],
-        codes: CodePattern::These(&[552]),
-        enhanced: &[StatusPattern::Absent, StatusPattern::Subject(5)],
+        codes: ReplyCodePattern::These(&[552]),
+        enhanced: &[EnhancedCodePattern::Absent, EnhancedCodePattern::Subject(5)],
         scope: FailureScope::Session,
         reason: Some(Reason::Policy),
         explanation: "otherwise 552 means too many recipients (RFC 5321 section 4.5.3.1.10)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Rcpt],
-        enhanced: &[StatusPattern::Details(5, 3, 3)],
+        enhanced: &[EnhancedCodePattern::Details(5, 3, 3)],
         scope: FailureScope::Session,
         reason: Some(Reason::Policy),
         explanation: "the same, whatever the code (RFC 3463 section 3.6)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        codes: CodePattern::These(&[530, 534, 538]),
-        enhanced: POLICY,
+    ClassificationRule {
+        codes: ReplyCodePattern::These(&[530, 534, 538]),
+        enhanced: POLICY_STATUS_CODES,
         scope: FailureScope::Setup,
         explanation: "the host wants a password or TLS first (RFC 4954 section 6, RFC 3207 section 4)",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
         phrases: &[
             "starttls",
             "tls required",
@@ -367,34 +374,34 @@ pub(super) const RULES: &[Rule] = &[
         ],
         scope: FailureScope::Setup,
         explanation: "the host wants TLS first, and says so with another code",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
         phrases: &["helo", "ehlo"],
         scope: FailureScope::Setup,
         explanation: "the name that this relay gives itself is refused; many hosts say so only after RCPT",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
-        phrases: phrases::LOGIN_REQUIRED,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
+        phrases: phrases::LOGIN_REQUIRED_PHRASES,
         declared_only: true,
         scope: FailureScope::Setup,
         explanation: "a declared server wants a password; a recipient's own says so of lists that take mail from members only",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         stages: &[Stage::Mail, Stage::Rcpt, Stage::Data],
-        enhanced: POLICY,
+        enhanced: POLICY_STATUS_CODES,
         phrases: &["relay", "relays", "relaying", "relayed", "rcpthosts"],
         declared_only: true,
         scope: FailureScope::Setup,
         explanation: "a declared server does not relay for this one",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
-        enhanced: POLICY,
+    ClassificationRule {
+        enhanced: POLICY_STATUS_CODES,
         phrases: &[
             "relay denied",
             "relaying denied",
@@ -408,10 +415,10 @@ pub(super) const RULES: &[Rule] = &[
         declared_only: true,
         scope: FailureScope::Setup,
         explanation: "the same, said of the whole message",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
-    Rule {
+    ClassificationRule {
         explanation: "a verdict: 5yz returns the mail, after 4yz it waits",
-        ..ANY
+        ..MATCH_ALL_RULE
     },
 ];

@@ -3,21 +3,21 @@
 use super::*;
 
 /// Parses a reply from its wire lines.
-pub(super) fn reply(lines: &str) -> Reply {
+pub(super) fn parse_reply(lines: &str) -> Reply {
     let mut parser = message::ReplyParser::default();
     let each = lines.lines().map(|line| parser.push(line.as_bytes()));
     let last = each.last().expect("a line").expect("a reply");
     last.expect("it is whole")
 }
 
-const MX: &[NextHop] = &[NextHop::Mx];
-const DECLARED: &[NextHop] = &[NextHop::Declared];
-const BOTH: &[NextHop] = &[NextHop::Mx, NextHop::Declared];
+const MX_HOP: &[NextHopKind] = &[NextHopKind::Mx];
+const CONFIGURED_HOP: &[NextHopKind] = &[NextHopKind::Declared];
+const ALL_HOP_KINDS: &[NextHopKind] = &[NextHopKind::Mx, NextHopKind::Declared];
 
-fn assert_scopes(table: &[(&[NextHop], Stage, &str, FailureScope)]) {
+fn assert_failure_scopes(table: &[(&[NextHopKind], Stage, &str, FailureScope)]) {
     for (hops, stage, line, scope) in table {
         for hop in *hops {
-            let got = FailureScope::classify(&reply(line), *stage, *hop);
+            let got = FailureScope::classify(&parse_reply(line), *stage, *hop);
             assert_eq!(got, *scope, "{hop:?}, {stage:?}: {line}");
         }
     }
@@ -27,175 +27,191 @@ fn assert_scopes(table: &[(&[NextHop], Stage, &str, FailureScope)]) {
 fn setup_rejections_are_deferred() {
     use FailureScope::{Message, Setup};
     use Stage::{Data, FinalDot, Greeting, Hello, Mail, Rcpt};
-    assert_scopes(&[
+    assert_failure_scopes(&[
         // Authentication or TLS is required, at any kind of next hop.
-        (BOTH, Mail, "530 5.7.0 Authentication required", Setup),
         (
-            BOTH,
+            ALL_HOP_KINDS,
+            Mail,
+            "530 5.7.0 Authentication required",
+            Setup,
+        ),
+        (
+            ALL_HOP_KINDS,
             Mail,
             "530 5.7.0 Must issue a STARTTLS command first. x1-20 - gsmtp",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Mail,
             "530 5.7.57 SMTP; Client was not authenticated to send anonymous mail during MAIL FROM",
             Setup,
         ),
-        (BOTH, Mail, "530 not now", Setup),
-        (BOTH, Mail, "535 5.7.8 Error: authentication failed", Setup),
+        (ALL_HOP_KINDS, Mail, "530 not now", Setup),
         (
-            BOTH,
+            ALL_HOP_KINDS,
+            Mail,
+            "535 5.7.8 Error: authentication failed",
+            Setup,
+        ),
+        (
+            ALL_HOP_KINDS,
             Mail,
             "538 Encryption required for requested authentication mechanism",
             Setup,
         ),
-        (BOTH, Rcpt, "554 5.7.1 TLS is required", Setup),
+        (ALL_HOP_KINDS, Rcpt, "554 5.7.1 TLS is required", Setup),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "450 4.7.1 Session encryption is required",
             Setup,
         ),
         // A demand for authentication is a setup problem only at a configured server, which is
         // expected to know this relay.
-        (DECLARED, Rcpt, "550 5.7.1 Authentication required", Setup),
-        (DECLARED, Rcpt, "503 AUTH first (#5.5.1)", Setup),
         (
-            DECLARED,
+            CONFIGURED_HOP,
+            Rcpt,
+            "550 5.7.1 Authentication required",
+            Setup,
+        ),
+        (CONFIGURED_HOP, Rcpt, "503 AUTH first (#5.5.1)", Setup),
+        (
+            CONFIGURED_HOP,
             Rcpt,
             "553 5.7.1 <alice@shop.example>: Sender address rejected: not logged in",
             Setup,
         ),
         (
-            MX,
+            MX_HOP,
             Rcpt,
             "550 5.7.1 RESOLVER.RST.AuthRequired; authentication required",
             Message,
         ),
         // The EHLO name is rejected.
-        (BOTH, Hello, "501 5.5.4 Invalid domain name", Setup),
-        (BOTH, Hello, "550 you are not localhost", Setup),
+        (ALL_HOP_KINDS, Hello, "501 5.5.4 Invalid domain name", Setup),
+        (ALL_HOP_KINDS, Hello, "550 you are not localhost", Setup),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "504 5.5.2 <laptop>: Helo command rejected: need fully-qualified hostname",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 5.7.1 <laptop>: Helo command rejected: Host not found",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Mail,
             "550 Invalid EHLO/HELO name, see RFC 5321",
             Setup,
         ),
-        // A configured server is expected to relay; an MX host is not.
-        (DECLARED, Rcpt, "550 5.7.1 Relaying denied", Setup),
+        // "Relaying denied" is a setup problem at a configured server, which is expected to relay
+        // for us. At an MX host it is a rejection of the message.
+        (CONFIGURED_HOP, Rcpt, "550 5.7.1 Relaying denied", Setup),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             Rcpt,
             "454 4.7.1 <bob@else.example>: Relay access denied",
             Setup,
         ),
-        (DECLARED, Rcpt, "550 relay not permitted", Setup),
+        (CONFIGURED_HOP, Rcpt, "550 relay not permitted", Setup),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             Rcpt,
             "550 5.7.54 SMTP; Unable to relay recipient in non-accepted domain",
             Setup,
         ),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             Rcpt,
             "553 sorry, that domain isn't in my list of allowed rcpthosts (#5.7.1)",
             Setup,
         ),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             FinalDot,
             "550 5.7.64 TenantAttribution; Relay Access Denied",
             Setup,
         ),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             Data,
             "550 5.4.5 Daily SMTP relay limit exceeded for user",
             Setup,
         ),
         (
-            DECLARED,
+            CONFIGURED_HOP,
             FinalDot,
             "550 5.4.5 Daily user sending quota exceeded",
             Setup,
         ),
         (
-            MX,
+            MX_HOP,
             Rcpt,
             "554 5.7.1 <bob@else.example>: Relay access denied",
             Message,
         ),
         // The relay's IP address is blocked or has no reverse DNS.
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "554 5.7.1 Service unavailable; Client host [192.0.2.7] blocked using zen.spamhaus.org",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "554 5.7.1 <unknown[192.0.2.7]>: Client host rejected: Access denied",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 5.7.1 Rejected: 2001:db8::7 listed at zen.spamhaus.org",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Mail,
             "550 5.7.606 Access denied, banned sending IP [192.0.2.7]. To request removal visit https://s.example",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Greeting,
             "554-gmx.example Nemesis ESMTP Service not available\n554 IP address is black listed.",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Greeting,
             "554 Your access to this mail system has been rejected due to the sending MTA's poor reputation.",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550-5.7.1 [192.0.2.7] To protect our users from spam, mail sent from your IP\n550 5.7.1 address has been blocked.",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550-5.7.25 [2001:db8::7] The IP address sending this message does not have a\n550 5.7.25 PTR record setup",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550 5.7.1 [2001:db8::7] This message does not meet IPv6 sending guidelines regarding PTR records",
             Setup,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "450 4.7.1 Client host rejected: cannot find your reverse hostname, [192.0.2.7]",
             Setup,
@@ -227,9 +243,9 @@ fn provider_setup_rejections_are_deferred() {
         "554 5.7.1 Reject IP without reverse name",
         "551 5.7.1 Sender host address is blacklisted",
     ] {
-        assert_scopes(&[
-            (BOTH, Stage::Mail, line, FailureScope::Setup),
-            (BOTH, Stage::Rcpt, line, FailureScope::Setup),
+        assert_failure_scopes(&[
+            (ALL_HOP_KINDS, Stage::Mail, line, FailureScope::Setup),
+            (ALL_HOP_KINDS, Stage::Rcpt, line, FailureScope::Setup),
         ]);
     }
     for line in [
@@ -245,9 +261,9 @@ fn provider_setup_rejections_are_deferred() {
         "502 5.7.0 Your SMTP account is not yet activated",
         "554 Message rejected: Sending suspended for this account",
     ] {
-        assert_scopes(&[
-            (DECLARED, Stage::Rcpt, line, FailureScope::Setup),
-            (MX, Stage::Rcpt, line, FailureScope::Message),
+        assert_failure_scopes(&[
+            (CONFIGURED_HOP, Stage::Rcpt, line, FailureScope::Setup),
+            (MX_HOP, Stage::Rcpt, line, FailureScope::Message),
         ]);
     }
 }
@@ -266,17 +282,17 @@ fn account_rejections_are_deferred() {
         "554 Access denied: User ARN is not authorized to perform ses:SendRawEmail on resource ARN",
         "454 Throttling failure: Maximum sending rate exceeded.",
     ] {
-        assert_scopes(&[(DECLARED, Stage::FinalDot, line, FailureScope::Setup)]);
+        assert_failure_scopes(&[(CONFIGURED_HOP, Stage::FinalDot, line, FailureScope::Setup)]);
     }
     let full = "554 5.2.2 mailbox full; STOREDRV.Deliver.Exception:QuotaExceededException.MapiExceptionShutoffQuotaExceeded";
-    assert_scopes(&[(BOTH, Stage::FinalDot, full, FailureScope::Message)]);
+    assert_failure_scopes(&[(ALL_HOP_KINDS, Stage::FinalDot, full, FailureScope::Message)]);
     for line in [
         "535 5.7.8 user unknown",
         "550 5.7.30 Basic authentication is not supported for Client Submission.",
         "534-5.7.9 Application-specific password required.\n534 5.7.9 gsmtp",
         "554 5.5.1 no",
     ] {
-        assert_scopes(&[(BOTH, Stage::Auth, line, FailureScope::Setup)]);
+        assert_failure_scopes(&[(ALL_HOP_KINDS, Stage::Auth, line, FailureScope::Setup)]);
     }
 }
 
@@ -284,35 +300,60 @@ fn account_rejections_are_deferred() {
 fn session_rejections_are_deferred() {
     use FailureScope::Session;
     use Stage::{Auth, FinalDot, Greeting, Hello, Mail, Rcpt, StartTls};
-    assert_scopes(&[
-        (BOTH, Auth, "454 4.7.0 Too many login attempts", Session),
+    assert_failure_scopes(&[
         (
-            BOTH,
+            ALL_HOP_KINDS,
+            Auth,
+            "454 4.7.0 Too many login attempts",
+            Session,
+        ),
+        (
+            ALL_HOP_KINDS,
             FinalDot,
             "432 4.3.2 STOREDRV.ClientSubmit; sender thread limit exceeded",
             Session,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "432 4.3.2 Concurrent connections limit exceeded",
             Session,
         ),
-        (BOTH, Greeting, "554 5.7.1 no service for you", Session),
-        (BOTH, Greeting, "450 busy", Session),
-        (BOTH, Hello, "451 busy", Session),
-        (BOTH, StartTls, "501 5.5.4 not today", Session),
-        (BOTH, Mail, "421 4.7.0 too many connections", Session),
         (
-            BOTH,
+            ALL_HOP_KINDS,
+            Greeting,
+            "554 5.7.1 no service for you",
+            Session,
+        ),
+        (ALL_HOP_KINDS, Greeting, "450 busy", Session),
+        (ALL_HOP_KINDS, Hello, "451 busy", Session),
+        (ALL_HOP_KINDS, StartTls, "501 5.5.4 not today", Session),
+        (
+            ALL_HOP_KINDS,
+            Mail,
+            "421 4.7.0 too many connections",
+            Session,
+        ),
+        (
+            ALL_HOP_KINDS,
             Mail,
             "450 4.7.1 Too many concurrent SMTP connections",
             Session,
         ),
-        (BOTH, Rcpt, "552 too many recipients", Session),
-        (BOTH, Rcpt, "554 5.7.1 Error: too many recipients", Session),
-        (BOTH, Rcpt, "550 5.5.3 no more of them", Session),
-        (BOTH, Rcpt, "552 5.5.3 too many recipients", Session),
+        (ALL_HOP_KINDS, Rcpt, "552 too many recipients", Session),
+        (
+            ALL_HOP_KINDS,
+            Rcpt,
+            "554 5.7.1 Error: too many recipients",
+            Session,
+        ),
+        (ALL_HOP_KINDS, Rcpt, "550 5.5.3 no more of them", Session),
+        (
+            ALL_HOP_KINDS,
+            Rcpt,
+            "552 5.5.3 too many recipients",
+            Session,
+        ),
     ]);
 }
 
@@ -320,81 +361,86 @@ fn session_rejections_are_deferred() {
 fn message_rejections_ignore_misleading_words() {
     use FailureScope::Message;
     use Stage::{Data, FinalDot, Mail, Rcpt};
-    assert_scopes(&[
-        (BOTH, Rcpt, "552 5.2.2 mailbox full", Message),
+    assert_failure_scopes(&[
+        (ALL_HOP_KINDS, Rcpt, "552 5.2.2 mailbox full", Message),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 5.1.1 <michelob@shop.example>: Recipient address rejected: User unknown",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 <bob@else.example>: Recipient address rejected: User unknown in relay recipient table",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 5.1.1 helo@relay.example does not exist here",
             Message,
         ),
-        (BOTH, Rcpt, "550 mail to relay.example is not read", Message),
         (
-            BOTH,
+            ALL_HOP_KINDS,
+            Rcpt,
+            "550 mail to relay.example is not read",
+            Message,
+        ),
+        (
+            ALL_HOP_KINDS,
             Rcpt,
             "530 Sorry, no mailbox here by that name.",
             Message,
         ),
-        (BOTH, Mail, "550 5.7.1 you shall not send", Message),
-        (BOTH, Mail, "552 5.3.4 message too large", Message),
+        (ALL_HOP_KINDS, Mail, "550 5.7.1 you shall not send", Message),
+        (ALL_HOP_KINDS, Mail, "552 5.3.4 message too large", Message),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Mail,
             "554 5.7.1 Service unavailable; Sender address [alice@shop.example] blocked using dbl.example",
             Message,
         ),
-        (BOTH, Data, "554 5.6.0 no", Message),
-        (BOTH, FinalDot, "554 5.7.1 spam", Message),
+        (ALL_HOP_KINDS, Data, "554 5.6.0 no", Message),
+        (ALL_HOP_KINDS, FinalDot, "554 5.7.1 spam", Message),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550 5.7.1 [192.0.2.7] this message is likely unsolicited mail and has been blocked",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550 5.7.26 Your email has been blocked because the sender is unauthenticated. Authentication required",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 SPF: 192.0.2.7 may not send for shop.example (HELO relay)",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             FinalDot,
             "550 5.7.1 Message contains a URL listed in a blacklist",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 Your domain shop.example is listed in Spamhaus DBL",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 5.7.133 sender not authenticated for group; authentication required",
             Message,
         ),
         (
-            BOTH,
+            ALL_HOP_KINDS,
             Rcpt,
             "550 Sender verify failed: the domain may not exist, or they may be blacklisted",
             Message,
@@ -416,7 +462,7 @@ fn local_parts_and_sender_urls_are_ignored() {
         ),
         (Stage::FinalDot, "554 bad link x.test/starttls"),
     ] {
-        assert_scopes(&[(BOTH, stage, line, FailureScope::Message)]);
+        assert_failure_scopes(&[(ALL_HOP_KINDS, stage, line, FailureScope::Message)]);
     }
 }
 
@@ -424,7 +470,7 @@ fn local_parts_and_sender_urls_are_ignored() {
 fn long_text_is_truncated_at_char_boundary() {
     let text = format!("550 {}", "ü".repeat(2 * EXAMINED_TEXT_BYTES_MAX));
     assert!(
-        ReplyText::normalize(&reply(&text).text, Stage::Rcpt)
+        NormalizedReplyText::normalize(&parse_reply(&text).text, Stage::Rcpt)
             .0
             .len()
             <= EXAMINED_TEXT_BYTES_MAX + 2
@@ -441,6 +487,9 @@ fn documentation_table_matches_rules() {
     let head = "| when | reply | enhanced code | the text says | next hop | about | because |";
     let shown = page.lines().skip_while(|line| *line != head).skip(2);
     let shown: Vec<&str> = shown.take_while(|line| line.starts_with('|')).collect();
-    let rules: Vec<String> = RULES.iter().map(ToString::to_string).collect();
+    let rules: Vec<String> = CLASSIFICATION_RULES
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     assert_eq!(shown, rules, "the rows should be:\n{}", rules.join("\n"));
 }

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 /// One session under test.
 pub trait ScriptedSession {
     /// Applies one script line as input. Returns `None` if the line is an expectation instead.
-    fn input(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()>;
+    fn apply_script_line(&mut self, keyword: &str, rest: &str, now: Instant) -> Option<()>;
     /// Feeds bytes from the peer.
     fn feed(&mut self, bytes: &[u8], now: Instant);
     /// Returns the letter that prefixes the peer's lines in a script.
-    fn peer(&self) -> char;
+    fn peer_line_prefix(&self) -> char;
     /// Appends the session's outputs to `events`, one line each.
-    fn drain(&mut self, events: &mut Vec<String>);
+    fn drain_outputs(&mut self, events: &mut Vec<String>);
     /// Returns the session's deadline.
     fn deadline(&mut self) -> Option<Instant>;
-    fn tick(&mut self, now: Instant);
+    fn advance_clock(&mut self, now: Instant);
 }
 
 /// Runs every script in `tests/scripts/<folder>` and checks that the session's transcript matches
@@ -45,7 +45,7 @@ pub fn run_all_scripts(folder: &str, session: impl Fn(Instant) -> Box<dyn Script
             failed.push(format!(
                 "{}:\n{}",
                 path.display(),
-                difference(&script, &whole)
+                describe_first_difference(&script, &whole)
             ));
         }
         count += 1;
@@ -54,7 +54,7 @@ pub fn run_all_scripts(folder: &str, session: impl Fn(Instant) -> Box<dyn Script
     assert!(count >= 20, "only {count} scripts in {}", folder.display());
 }
 
-fn difference(expected: &str, got: &str) -> String {
+fn describe_first_difference(expected: &str, got: &str) -> String {
     let at = expected
         .lines()
         .zip(got.lines())
@@ -87,20 +87,20 @@ fn run_script(
         }
         let (keyword, rest) = line.split_at(line.find([' ', ':']).map_or(line.len(), |at| at + 1));
         let rest = rest.trim_start_matches(' ');
-        let peer = session.peer();
+        let peer = session.peer_line_prefix();
         match keyword.trim_end() {
             k if k == format!("{peer}:") => {
-                packet.extend([unescape(rest), b"\r\n".to_vec()].concat())
+                packet.extend([expand_escapes(rest), b"\r\n".to_vec()].concat())
             }
-            k if k == format!("{peer}|") => packet.extend(unescape(rest)),
+            k if k == format!("{peer}|") => packet.extend(expand_escapes(rest)),
             k if k == format!("{peer}+") => {
-                packet.extend([unescape(rest), b"\r\n".to_vec()].concat());
+                packet.extend([expand_escapes(rest), b"\r\n".to_vec()].concat());
                 out += &format!("{line}\n");
                 continue;
             }
             "tick:" => {
                 now += Duration::from_secs(rest.trim_end_matches('s').parse().unwrap());
-                session.tick(now);
+                session.advance_clock(now);
             }
             "deadline?" => {
                 let wait = session.deadline().map_or(0, |at| (at - now).as_secs());
@@ -108,7 +108,7 @@ fn run_script(
                 continue;
             }
             keyword => {
-                if session.input(keyword, rest, now).is_none() {
+                if session.apply_script_line(keyword, rest, now).is_none() {
                     continue;
                 }
             }
@@ -116,15 +116,15 @@ fn run_script(
         out += &format!("{line}\n");
         let mut events = Vec::new();
         if now == start {
-            session.drain(&mut events);
+            session.drain_outputs(&mut events);
         }
         let packet = std::mem::take(&mut packet);
         for bytes in packet.chunks(if bytewise { 1 } else { packet.len().max(1) }) {
             session.feed(bytes, now);
-            session.drain(&mut events);
+            session.drain_outputs(&mut events);
         }
-        session.drain(&mut events);
-        for event in merge(events) {
+        session.drain_outputs(&mut events);
+        for event in merge_body_events(events) {
             let long = event.len() > 300;
             out += &if long {
                 format!("({} octets like this) {}\n", event.len(), &event[..40])
@@ -138,7 +138,7 @@ fn run_script(
 
 /// Merges adjacent body events and drops those before an abort, because both depend on packet
 /// boundaries.
-fn merge(events: Vec<String>) -> Vec<String> {
+fn merge_body_events(events: Vec<String>) -> Vec<String> {
     let mut merged: Vec<String> = Vec::new();
     for event in events {
         match (merged.last_mut(), event.strip_prefix("body ")) {
@@ -151,7 +151,7 @@ fn merge(events: Vec<String>) -> Vec<String> {
 }
 
 /// Expands `\r`, `\n`, and repetitions such as `{x*100}`.
-fn unescape(text: &str) -> Vec<u8> {
+fn expand_escapes(text: &str) -> Vec<u8> {
     let mut text = text.replace("\\r", "\r").replace("\\n", "\n");
     while let Some((before, rest)) = text.clone().split_once('{') {
         let (inner, after) = rest.split_once('}').unwrap();
@@ -161,11 +161,11 @@ fn unescape(text: &str) -> Vec<u8> {
     text.into_bytes()
 }
 
-pub fn unescaped(text: &str) -> Vec<u8> {
-    unescape(text)
+pub fn script_text_to_bytes(text: &str) -> Vec<u8> {
+    expand_escapes(text)
 }
 
-pub fn escape(bytes: &[u8]) -> String {
+pub fn escape_line_endings(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes)
         .replace('\r', "\\r")
         .replace('\n', "\\n")
@@ -177,7 +177,10 @@ pub fn push_written_lines(prefix: char, bytes: &[u8], events: &mut Vec<String>) 
     for line in text.split_inclusive("\r\n") {
         match line.strip_suffix("\r\n") {
             Some(line) => events.push(format!("{prefix}: {line}")),
-            None => events.push(format!("{prefix}| {}", escape(line.as_bytes()))),
+            None => events.push(format!(
+                "{prefix}| {}",
+                escape_line_endings(line.as_bytes())
+            )),
         }
     }
 }

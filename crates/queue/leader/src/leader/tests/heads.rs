@@ -11,27 +11,30 @@ fn a_body_that_came_in_chunks_is_read_from_the_log() {
     harness.open_session(1);
     let message = Ulid::from_parts(START_WALL_MS, 1 << 8);
     let (head, content) = (b"Received: x\r\n", b"Subject: y\r\n\r\n");
-    harness.send_append(AppendKind::Chunk {
+    harness.send_append(AppendOperation::Chunk {
         message,
         seq: 0,
         data: Bytes::from_static(content),
     });
-    harness.apply();
+    harness.apply_proposals();
     let facts = MessageEnvelope {
         size: (head.len() + content.len()) as u64,
         chunks: 1,
-        head: Some(message::HeadDigest {
+        head: Some(message::PrependedHeaderDigest {
             size: head.len() as u32,
             digest: message::Digest::compute(head),
         }),
-        ..facts(message, content)
+        ..sample_envelope(message, content)
     };
-    harness.send_append(AppendKind::Message {
+    harness.send_append(AppendOperation::Message {
         facts: Box::new(facts),
         body: Bytes::from_static(head),
     });
-    harness.apply();
-    harness.run();
+    harness.apply_proposals();
+    harness.run_and_apply();
     let out: Vec<_> = harness.out.events.iter().map(|(_, out)| out).collect();
-    assert!(matches!(out[..], [Outgoing::Read { .. }]), "{out:?}");
+    assert!(
+        matches!(out[..], [OutgoingLeaseMessage::Read { .. }]),
+        "{out:?}"
+    );
 }

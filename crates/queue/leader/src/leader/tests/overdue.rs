@@ -1,6 +1,6 @@
 //! Tests that mail which expired during an outage is attempted before it bounces.
 
-use queue::{LeaseSessionId, LeaseToken, SettleItem};
+use queue::{ItemDeliveryReport, LeaseSessionId, LeaseToken};
 
 use super::*;
 
@@ -9,18 +9,18 @@ const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
 impl LeaderHarness {
     /// Elects a new leader after the shard has run for `downtime` without delivery nodes.
-    fn elected_after(mut self, downtime: Duration) -> LeaderHarness {
-        self.rows.set_shard(queue::ShardState {
+    fn reelect_after_downtime(mut self, downtime: Duration) -> LeaderHarness {
+        self.rows.set_shard_state(queue::ShardState {
             time: Timestamp(START_WALL_MS + downtime.as_millis() as u64),
-            ..self.rows.shard()
+            ..self.rows.shard_state()
         });
-        self.elect(downtime);
-        self.with_context(|leader, cx| leader.begin(cx));
+        self.elect_unready_leader(downtime);
+        self.with_context(|leader, cx| leader.start_serving(cx));
         self
     }
 
     /// Elects a new leader that has not yet applied an entry of its own term.
-    pub(super) fn elect(&mut self, downtime: Duration) {
+    pub(super) fn elect_unready_leader(&mut self, downtime: Duration) {
         let config = LeaderConfig {
             group: 1,
             term: 2,
@@ -31,11 +31,11 @@ impl LeaderHarness {
             tickets: Arc::default(),
         };
         let wall = START_WALL_MS + downtime.as_millis() as u64;
-        self.leader = Leader::elected(config, wall, &[], self.now);
+        self.leader = Leader::new_elected(config, wall, &[], self.now);
     }
 
     /// Advances time second by second while sending keepalives. Returns the proposed commands.
-    pub(super) fn advance(&mut self, session: u64, time: Duration) -> Vec<Command> {
+    pub(super) fn advance_with_keepalives(&mut self, session: u64, time: Duration) -> Vec<Command> {
         let mut commands = Vec::new();
         for _ in 0..time.as_secs() {
             self.now += Duration::from_secs(1);
@@ -44,18 +44,20 @@ impl LeaderHarness {
                 session,
                 sequence: 1,
             }));
-            commands.extend(self.run());
+            commands.extend(self.run_and_apply());
         }
         commands
     }
 
-    /// Returns the items sent to the node since the last call, with their tokens.
-    pub(super) fn take_handouts(&mut self) -> Vec<(ItemId, LeaseToken)> {
+    /// Returns the leased items sent to the delivery node since the last call, with their lease
+    /// tokens.
+    pub(super) fn take_leased_items(&mut self) -> Vec<(ItemId, LeaseToken)> {
         let events = self.take_events().into_iter();
         let handouts = events.filter_map(|what| match what {
-            What::Handout(handout) => {
-                Some((item_id(handout.item.as_ref()?)?, LeaseToken(handout.token)))
-            }
+            What::Handout(handout) => Some((
+                item_id_from_wire(handout.item.as_ref()?)?,
+                LeaseToken(handout.token),
+            )),
             _ => None,
         });
         handouts.collect()
@@ -75,11 +77,11 @@ impl LeaderHarness {
         code: u16,
     ) {
         self.submit_deferral(session, handout, code);
-        self.run();
+        self.run_and_apply();
     }
 
-    /// Like `defer_with_code`, but does not run the leader, so the delivery result stays batched
-    /// and unproposed.
+    /// Reports a leased item as deferred with reply code `code` (0 for none), without running the
+    /// leader, so the delivery result stays batched and unproposed.
     pub(super) fn submit_deferral(
         &mut self,
         session: u64,
@@ -88,7 +90,7 @@ impl LeaderHarness {
     ) {
         let result = queue::RecipientResult {
             recipient: 0,
-            verdict: queue::Verdict::Deferred,
+            verdict: queue::DeliveryVerdict::Deferred,
             code,
             enhanced: "4.4.1".into(),
             text: "connection refused".into(),
@@ -105,7 +107,7 @@ impl LeaderHarness {
             reason: None,
             suppressed: false,
         };
-        let settle = SettleItem {
+        let settle = ItemDeliveryReport {
             item,
             token,
             session: LeaseSessionId(session),
@@ -116,7 +118,7 @@ impl LeaderHarness {
             reports: Vec::new(),
         };
         let request = self.next_request_id();
-        self.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
+        self.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));
     }
 
     /// Marks the destination as unreachable for the session.
@@ -136,7 +138,7 @@ impl LeaderHarness {
 fn count_timer_commands(commands: &[Command]) -> usize {
     let timers = commands.iter();
     timers
-        .filter(|c| matches!(c, Command::ItemTimer(_)))
+        .filter(|c| matches!(c, Command::ItemTimerCommand(_)))
         .count()
 }
 
@@ -144,13 +146,13 @@ fn count_timer_commands(commands: &[Command]) -> usize {
 #[test]
 fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     let mut harness = LeaderHarness::new();
-    let item = harness.append(1);
-    let mut harness = harness.elected_after(WEEK);
+    let item = harness.append_test_message(1);
+    let mut harness = harness.reelect_after_downtime(WEEK);
     // Run for five minutes with no delivery node connected. Nothing may bounce in this time.
     for _ in 0..300 {
         harness.now += Duration::from_secs(1);
         assert_eq!(
-            count_timer_commands(&harness.run()),
+            count_timer_commands(&harness.run_and_apply()),
             0,
             "nobody has tried it"
         );
@@ -158,9 +160,9 @@ fn mail_that_expired_without_delivery_nodes_is_tried_for_some_minutes() {
     let session = harness.open_session(1);
     let (since, mut attempts) = (harness.now, Vec::new());
     while harness.is_queued(item) {
-        let commands = harness.advance(session, Duration::from_secs(1));
+        let commands = harness.advance_with_keepalives(session, Duration::from_secs(1));
         assert_eq!(count_timer_commands(&commands), 0);
-        for handout in harness.take_handouts() {
+        for handout in harness.take_leased_items() {
             attempts.push((harness.now - since).as_secs() / 60);
             harness.defer_unreachable(session, handout);
         }
@@ -180,10 +182,12 @@ fn clock_jump_bounces_nothing_without_an_attempt() {
     let mut harness = LeaderHarness::new();
     let old = harness.open_session(1);
     // The stream has credit for ten items, so most of these 30 messages stay waiting.
-    let items: Vec<ItemId> = (1..=30).map(|number| harness.append(number)).collect();
-    harness.advance(old, MINUTE);
+    let items: Vec<ItemId> = (1..=30)
+        .map(|number| harness.append_test_message(number))
+        .collect();
+    harness.advance_with_keepalives(old, MINUTE);
     harness.now += WEEK;
-    let commands = harness.run();
+    let commands = harness.run_and_apply();
     assert_eq!(count_timer_commands(&commands), 0);
     let session = harness.open_session(2);
     harness.take_events();
@@ -193,10 +197,13 @@ fn clock_jump_bounces_nothing_without_an_attempt() {
         classes: Vec::new(),
     };
     harness.streams.add_credit(1, &credit);
-    let commands = harness.advance(session, Duration::from_secs(5));
+    let commands = harness.advance_with_keepalives(session, Duration::from_secs(5));
     assert_eq!(count_timer_commands(&commands), 0);
-    let tried = harness.take_handouts().len();
-    assert_eq!(tried, queue::scheduler::WINDOW_ITEMS as usize);
+    let tried = harness.take_leased_items().len();
+    assert_eq!(
+        tried,
+        queue::scheduler::DEFAULT_UNSETTLED_ITEMS_PER_LANE as usize
+    );
     assert!(items.iter().all(|item| harness.is_queued(*item)));
 }
 
@@ -204,13 +211,15 @@ fn clock_jump_bounces_nothing_without_an_attempt() {
 #[test]
 fn overdue_mail_for_dead_host_bounces_after_grace_period() {
     let mut harness = LeaderHarness::new();
-    let items: Vec<ItemId> = (1..=30).map(|number| harness.append(number)).collect();
-    let mut harness = harness.elected_after(WEEK);
+    let items: Vec<ItemId> = (1..=30)
+        .map(|number| harness.append_test_message(number))
+        .collect();
+    let mut harness = harness.reelect_after_downtime(WEEK);
     let session = harness.open_session(1);
     harness.mark_unreachable(session);
-    let commands = harness.advance(session, 14 * MINUTE);
+    let commands = harness.advance_with_keepalives(session, 14 * MINUTE);
     assert_eq!(count_timer_commands(&commands), 0);
-    let commands = harness.advance(session, 2 * MINUTE);
+    let commands = harness.advance_with_keepalives(session, 2 * MINUTE);
     assert_eq!(count_timer_commands(&commands), items.len());
     assert!(!items.iter().any(|item| harness.is_queued(*item)));
 }
@@ -219,8 +228,8 @@ fn overdue_mail_for_dead_host_bounces_after_grace_period() {
 #[test]
 fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
     let mut harness = LeaderHarness::new();
-    let item = harness.append(1);
-    let mut harness = harness.elected_after(WEEK);
+    let item = harness.append_test_message(1);
+    let mut harness = harness.reelect_after_downtime(WEEK);
     let session = harness.open_session(1);
     harness.mark_unreachable(session);
     let destination = message::Destination::from_canonical("example.net");
@@ -228,7 +237,7 @@ fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
         .leader
         .scheduler
         .mark_reachable(LeaseSessionId(session), &destination);
-    let commands = harness.advance(session, 20 * MINUTE);
+    let commands = harness.advance_with_keepalives(session, 20 * MINUTE);
     assert_eq!(count_timer_commands(&commands), 0);
     assert!(harness.is_queued(item));
 }
@@ -238,16 +247,16 @@ fn overdue_mail_for_deferring_host_waits_for_an_attempt() {
 #[test]
 fn no_delay_notification_before_an_attempt() {
     let mut harness = LeaderHarness::new();
-    harness.append(1);
-    let mut harness = harness.elected_after(Duration::from_secs(10 * 3_600));
+    harness.append_test_message(1);
+    let mut harness = harness.reelect_after_downtime(Duration::from_secs(10 * 3_600));
     let session = harness.open_session(1);
-    let commands = harness.advance(session, Duration::from_secs(5));
+    let commands = harness.advance_with_keepalives(session, Duration::from_secs(5));
     assert_eq!(count_timer_commands(&commands), 0);
-    let handed_out = harness.take_handouts();
+    let handed_out = harness.take_leased_items();
     assert_eq!(handed_out.len(), 1);
     harness.defer_unreachable(session, handed_out[0]);
     harness.mark_unreachable(session);
-    let commands = harness.advance(session, 15 * MINUTE);
+    let commands = harness.advance_with_keepalives(session, 15 * MINUTE);
     assert_eq!(
         count_timer_commands(&commands),
         1,
@@ -255,49 +264,50 @@ fn no_delay_notification_before_an_attempt() {
     );
 }
 
-/// Due timers must not be limited to 64 per second, or a million of them would block everything
-/// else for hours.
+/// Due delay notifications and expiries must not be limited to 64 per second, or a million of them
+/// would block everything else for hours.
 #[test]
 fn due_timers_are_processed_without_waiting() {
     let mut harness = LeaderHarness::new();
     for number in 1..=300 {
-        harness.append(number);
+        harness.append_test_message(number);
     }
-    let mut harness = harness.elected_after(WEEK);
+    let mut harness = harness.reelect_after_downtime(WEEK);
     let session = harness.open_session(1);
     harness.mark_unreachable(session);
-    harness.advance(session, 15 * MINUTE - Duration::from_secs(15));
+    harness.advance_with_keepalives(session, 15 * MINUTE - Duration::from_secs(15));
     harness.now += Duration::from_secs(20);
     let mut due = 0;
-    let environment = Environment {
+    let environment = LeaderEnvironment {
         slept_ms: 0,
         voters_supported_version: harness.voters_supported_version,
     };
     // Run the leader repeatedly without advancing time. All 300 timers must still fire.
     for _ in 0..40 {
-        harness.with_context(|leader, cx| leader.run(environment, cx));
-        due += count_timer_commands(&harness.apply());
+        harness.with_context(|leader, cx| leader.run_pending_work(environment, cx));
+        due += count_timer_commands(&harness.apply_proposals());
     }
     assert_eq!(due, 300);
 }
 
-/// Timers fire on time even when overdue mail awaiting an attempt precedes them in the index.
+/// A delay notification is sent on time even when expired mail that still awaits an attempt
+/// precedes it in the timer table.
 #[test]
 fn overdue_mail_does_not_block_other_timers() {
     let mut harness = LeaderHarness::new();
     // Queue more messages than one timer scan covers, and far more than the node can lease at once.
     for number in 1..=3_000 {
-        harness.append(number);
+        harness.append_test_message(number);
     }
-    let mut harness = harness.elected_after(WEEK);
-    harness.leader.set_retry(queue::retry::RetryPolicy {
+    let mut harness = harness.reelect_after_downtime(WEEK);
+    harness.leader.set_retry_policy(queue::retry::RetryPolicy {
         notice_ms: Some(60_000),
         ..Default::default()
     });
     let session = harness.open_session(1);
-    harness.advance(session, Duration::from_secs(1));
-    let late = harness.append_at(START_WALL_MS + WEEK.as_millis() as u64, 9_999);
-    harness.advance(session, Duration::from_secs(70));
+    harness.advance_with_keepalives(session, Duration::from_secs(1));
+    let late = harness.append_test_message_at(START_WALL_MS + WEEK.as_millis() as u64, 9_999);
+    harness.advance_with_keepalives(session, Duration::from_secs(70));
     let row = harness.rows.items().get(&late);
     assert!(row.is_some_and(|row| row.notice_sent));
 }

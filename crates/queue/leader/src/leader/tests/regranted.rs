@@ -1,6 +1,6 @@
 //! Tests an item that is leased again to the session that held it before.
 
-use queue::{LeaseSessionId, SettleItem};
+use queue::{ItemDeliveryReport, LeaseSessionId};
 
 use super::*;
 
@@ -11,9 +11,9 @@ use super::*;
 fn item_listed_under_old_token_is_resent() {
     let mut harness = LeaderHarness::new();
     let session = harness.open_session(1);
-    let item = harness.append(1);
+    let item = harness.append_test_message(1);
     let former = harness.lease_token(item).expect("the express lane");
-    let settle = SettleItem {
+    let settle = ItemDeliveryReport {
         item,
         token: former,
         session: LeaseSessionId(session),
@@ -24,15 +24,15 @@ fn item_listed_under_old_token_is_resent() {
         reports: Vec::new(),
     };
     let request = harness.next_request_id();
-    harness.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
-    harness.run();
-    harness.run();
+    harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));
+    harness.run_and_apply();
+    harness.run_and_apply();
     let token = harness.lease_token(item).expect("it is due at once");
     assert!(token > former);
 
     let mut resent_tokens = |token: queue::LeaseToken| {
         harness.take_events();
-        harness.send_lease_request(reattach(session, item, token.0));
+        harness.send_lease_request(reattach_request(session, item, token.0));
         let events = harness.take_events().into_iter();
         let handouts = events.filter_map(|what| match what {
             What::Handout(handout) => Some(handout.token),

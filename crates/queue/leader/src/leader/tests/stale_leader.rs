@@ -1,7 +1,7 @@
 //! Tests a leader that does not yet know it was deposed, and whose state lacks log entries that its
 //! callers have seen.
 
-use queue::{LeaseSessionId, LeaseToken, SettleItem};
+use queue::{ItemDeliveryReport, LeaseSessionId, LeaseToken};
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn settle_of_unknown_grant_goes_through_the_log() {
         message: Ulid::from_parts(START_WALL_MS, 1 << 8),
         number: 0,
     };
-    let settle = SettleItem {
+    let settle = ItemDeliveryReport {
         item,
         token: LeaseToken(50),
         session: LeaseSessionId(40),
@@ -25,14 +25,14 @@ fn settle_of_unknown_grant_goes_through_the_log() {
         reports: Vec::new(),
     };
     let request = harness.next_request_id();
-    harness.with_context(|leader, cx| leader.decide_settle(settle, request, cx));
+    harness.with_context(|leader, cx| leader.handle_delivery_result(settle, request, cx));
     assert_eq!(harness.take_response(request), None);
-    let commands = harness.run();
+    let commands = harness.run_and_apply();
     assert!(
         matches!(&commands[..], [Command::Settle(_)]),
         "{commands:?}"
     );
-    let over = Answer::Settle(v1::SettleOutcome::AlreadyTerminal, String::new());
+    let over = LeaderResponse::Settle(v1::SettleOutcome::AlreadyTerminal, String::new());
     assert_eq!(harness.take_response(request), Some(over));
 }
 
@@ -40,10 +40,10 @@ fn settle_of_unknown_grant_goes_through_the_log() {
 fn stale_leader_does_not_end_newer_sessions_or_leases() {
     let mut harness = LeaderHarness::new();
     let session = harness.open_session(1);
-    let item = harness.append(1);
+    let item = harness.append_test_message(1);
     for (session, token) in [(50, 2), (session, 51)] {
         harness.take_events();
-        harness.send_lease_request(reattach(session, item, token));
+        harness.send_lease_request(reattach_request(session, item, token));
         let events = harness.take_events();
         assert!(matches!(&events[..], [What::NotLeader(_)]), "{events:?}");
     }

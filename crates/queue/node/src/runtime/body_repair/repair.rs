@@ -6,27 +6,27 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use bytes::Bytes;
-use queue::control::group_of;
-use replica::collect::BodyIndex as _;
-use replica::state::ExpectedDigest;
+use queue::control::raft_group_of_replica;
+use replica::collect::BodyLocationIndex as _;
+use replica::state::ExpectedBodyDigest;
 use tokio::sync::oneshot;
-use wal::Location;
+use wal::RecordLocation;
 
 use super::verify::EntryVerifier;
 use super::{BodyRepairer, NoReplicaCopy};
-use crate::event::{LogEvent, Mailboxes, StateEvent};
+use crate::event::{LogThreadEvent, StateThreadEvent, ThreadMailboxes};
 
 /// Pause after each body repair, so that repairs do not delay mail. Limits repairs to 20 log
 /// entries per second, or 25 MiB per second for large entries.
-const REPAIR_PAUSE: Duration = Duration::from_millis(50);
+const DELAY_BETWEEN_REPAIRS: Duration = Duration::from_millis(50);
 
 /// Retry interval for bodies that could not be repaired, because no replica had them or the disk
 /// was full.
-const RETRY_INTERVAL: Duration = Duration::from_secs(30);
+const REPAIR_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Expected digests of the messages in corrupt entries, by replica. Loaded lazily once per round,
-/// because it scans all messages.
-type DigestsByReplica = Option<BTreeMap<u32, Vec<ExpectedDigest>>>;
+/// Expected digests of the messages in corrupt log entries, by replica. `None` until first needed
+/// in a repair pass, because loading scans all messages.
+type DigestsByReplica = Option<BTreeMap<u32, Vec<ExpectedBodyDigest>>>;
 
 enum RepairStatus {
     /// The repaired body was queued for writing to the log.
@@ -50,20 +50,24 @@ enum RepairError {
 
 impl BodyRepairer {
     /// Repairs referenced corrupt bodies one at a time until the node shuts down.
-    pub async fn run(self, mail: Mailboxes, log: Sender<LogEvent>) {
+    pub async fn run(self, mailboxes: ThreadMailboxes, log: Sender<LogThreadEvent>) {
         loop {
-            let all: Vec<_> = self.damaged().iter().map(|(key, at)| (*key, *at)).collect();
+            let all: Vec<_> = self
+                .lock_corrupt_entries()
+                .iter()
+                .map(|(key, at)| (*key, *at))
+                .collect();
             let mut digests = None;
             for ((group, index), from) in all {
                 match self
-                    .repair(&mail, &log, group, index, from, &mut digests)
+                    .repair_body(&mailboxes, &log, group, index, from, &mut digests)
                     .await
                 {
                     // Keep the body in the damaged list, so it is checked until the state no longer
                     // refers to its old location.
                     Ok(RepairStatus::InProgress) => {}
                     Ok(RepairStatus::Over) => {
-                        let mut damaged = self.damaged();
+                        let mut damaged = self.lock_corrupt_entries();
                         if damaged.get(&(group, index)) == Some(&from) {
                             damaged.remove(&(group, index));
                         }
@@ -74,23 +78,23 @@ impl BodyRepairer {
                         tracing::error!(group, index, why, "a damaged body is not mended yet")
                     }
                 }
-                tokio::time::sleep(REPAIR_PAUSE).await;
+                tokio::time::sleep(DELAY_BETWEEN_REPAIRS).await;
             }
-            let _ = tokio::time::timeout(RETRY_INTERVAL, self.inner.found.notified()).await;
+            let _ = tokio::time::timeout(REPAIR_RETRY_INTERVAL, self.inner.found.notified()).await;
         }
     }
 
-    async fn repair(
+    async fn repair_body(
         &self,
-        mail: &Mailboxes,
-        log: &Sender<LogEvent>,
+        mailboxes: &ThreadMailboxes,
+        log: &Sender<LogThreadEvent>,
         group: u32,
         index: u64,
-        from: Location,
+        from: RecordLocation,
         digests: &mut DigestsByReplica,
     ) -> Result<RepairStatus, RepairError> {
         let (reply, located) = oneshot::channel();
-        let send_result = mail.state.send(StateEvent::LocateBody {
+        let send_result = mailboxes.state.send(StateThreadEvent::LocateBody {
             group,
             index,
             reply,
@@ -98,11 +102,14 @@ impl BodyRepairer {
         send_result.map_err(|_| RepairError::ShuttingDown)?;
         let located = located.await.map_err(|_| RepairError::ShuttingDown)?;
         let Some((replica, _)) = located.filter(|(_, at)| *at == from) else {
-            // The message was settled, or the body has an intact copy elsewhere.
+            // No repair is needed: the message has left the queue, or its body has an intact copy
+            // elsewhere in the log.
             return Ok(RepairStatus::Over);
         };
-        let data = self.fetch_verified(replica, index, from, digests).await?;
-        let repair_event = LogEvent::RepairBody {
+        let data = self
+            .fetch_verified_entry(replica, index, from, digests)
+            .await?;
+        let repair_event = LogThreadEvent::RepairBody {
             replica,
             index,
             from,
@@ -121,21 +128,21 @@ impl BodyRepairer {
 
     /// Fetches a corrupt log entry's data from another replica and verifies it against the message
     /// digests that the edge nodes computed on acceptance.
-    async fn fetch_verified(
+    async fn fetch_verified_entry(
         &self,
         replica: u32,
         index: u64,
-        from: Location,
+        from: RecordLocation,
         digests: &mut DigestsByReplica,
     ) -> Result<Bytes, RepairError> {
-        let group = group_of(replica);
+        let group = raft_group_of_replica(replica);
         let mut refused = BTreeSet::new();
         let mut verifiers: Option<Vec<EntryVerifier>> = None;
         loop {
-            let fetched = self.fetch_excluding(&refused, group, index, from, None);
+            let fetched = self.fetch_excluding_nodes(&refused, group, index, from, None);
             let fetched = fetched.await?;
             if verifiers.is_none() {
-                verifiers = Some(self.verifiers(replica, index, digests).await?);
+                verifiers = Some(self.build_entry_verifiers(replica, index, digests).await?);
             }
             if verifiers
                 .iter()
@@ -159,7 +166,7 @@ impl BodyRepairer {
     /// # Errors
     /// Fails if the messages or their other entries are currently unavailable. Unverified data is
     /// never written.
-    async fn verifiers(
+    async fn build_entry_verifiers(
         &self,
         replica: u32,
         index: u64,
@@ -195,13 +202,13 @@ impl BodyRepairer {
     /// Loads the expected digests of the messages that refer to any corrupt entry.
     async fn load_expected_digests(&self) -> DigestsByReplica {
         let rows = self.inner.rows.upgrade()?;
-        let replica = |group| rows.replica_of(group);
-        let damaged: Vec<(u32, u64)> = self.damaged().keys().copied().collect();
+        let replica = |group| rows.local_replica_of_group(group);
+        let damaged: Vec<(u32, u64)> = self.lock_corrupt_entries().keys().copied().collect();
         let damaged = damaged
             .into_iter()
             .filter_map(|(group, index)| Some((replica(group)?, index)))
             .collect();
-        let helper = self.inner.helpers.helper();
+        let helper = self.inner.helpers.register_helper();
         let lookup = tokio::task::spawn_blocking(move || {
             rows.expected_digests(&damaged, || helper.should_stop())
         });
@@ -228,7 +235,12 @@ impl BodyRepairer {
         match reading.await.ok()?? {
             (_, Some(data)) => Some(data),
             (location, None) => {
-                let fetched = self.fetch(group_of(replica), index, location, None);
+                let fetched = self.fetch_from_any_replica(
+                    raft_group_of_replica(replica),
+                    index,
+                    location,
+                    None,
+                );
                 fetched.await.ok().map(|fetched| fetched.data)
             }
         }

@@ -6,34 +6,36 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 
-use replica::state::ExpectedDigest;
+use replica::state::ExpectedBodyDigest;
 
-/// Verifies one entry's data against the digest of a message that refers to it.
+/// Verifies one log entry's data, fetched from another replica, against the digest of a message
+/// whose body it holds.
 #[derive(Debug)]
 pub struct EntryVerifier {
-    expected_digests: ExpectedDigest,
+    expected_digests: ExpectedBodyDigest,
     index: u64,
     /// Data of the message's other entries, if its body spans several.
-    others: BTreeMap<u64, Bytes>,
+    other_entry_indexes: BTreeMap<u64, Bytes>,
 }
 
 impl EntryVerifier {
     /// Creates a verifier for entry `index` from a message's digest and the data of its
     /// [`EntryVerifier::others`].
     pub fn new(
-        expected_digests: &ExpectedDigest,
+        expected_digests: &ExpectedBodyDigest,
         index: u64,
         others: BTreeMap<u64, Bytes>,
     ) -> EntryVerifier {
         EntryVerifier {
             expected_digests: expected_digests.clone(),
             index,
-            others,
+            other_entry_indexes: others,
         }
     }
 
-    /// Returns the indexes of the message's entries other than `index`.
-    pub fn others(expected_digests: &ExpectedDigest, index: u64) -> BTreeSet<u64> {
+    /// Returns the indexes of the log entries, other than `index`, that hold parts of the message's
+    /// body.
+    pub fn others(expected_digests: &ExpectedBodyDigest, index: u64) -> BTreeSet<u64> {
         let entries = expected_digests.extents.iter().map(|extent| extent.index);
         entries.filter(|entry| *entry != index).collect()
     }
@@ -41,7 +43,7 @@ impl EntryVerifier {
     /// Returns whether the message matches its digest when the entry has this data.
     pub fn verify(&self, data: &Bytes) -> bool {
         let entry_data = |index| {
-            let other = self.others.get(&index).cloned();
+            let other = self.other_entry_indexes.get(&index).cloned();
             Ok::<_, Infallible>(if index == self.index {
                 data.clone()
             } else {
@@ -57,17 +59,17 @@ impl EntryVerifier {
 #[cfg(test)]
 mod tests {
     use message::{Digest, Ulid};
-    use queue::Extent;
+    use queue::BodyExtent;
 
     use super::*;
 
-    fn expected_digests(body: &[u8], extents: &[(u64, u64, u64)]) -> ExpectedDigest {
-        let extent = |&(index, offset, length): &(u64, u64, u64)| Extent {
+    fn expected_digests(body: &[u8], extents: &[(u64, u64, u64)]) -> ExpectedBodyDigest {
+        let extent = |&(index, offset, length): &(u64, u64, u64)| BodyExtent {
             index,
             offset,
             length,
         };
-        ExpectedDigest {
+        ExpectedBodyDigest {
             message: Ulid::from_bytes([1; 16]),
             digest: Digest::compute(body).into(),
             extents: extents.iter().map(extent).collect(),

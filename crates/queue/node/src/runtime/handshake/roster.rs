@@ -12,16 +12,16 @@ use replica::wire::log::WireError;
 use tokio::sync::watch;
 use wal::RealDisk;
 
-use super::{Handshake, INTRODUCTION_INTERVAL, MembershipUpdate};
+use super::{MembershipUpdate, PEER_HANDSHAKE_INTERVAL, PeerHandshake};
 use crate::config::{Config, Error};
-use crate::identity::{DirError, Introduction, Roster, StoreState};
+use crate::identity::{ClusterNodeList, DataDirError, NodeIntroduction, StoreMembershipState};
 
-/// Interval between log messages while waiting to be added.
-const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval between log messages while the node waits to be added to the cluster.
+const JOIN_WAIT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a node rejects a request from the control group's leader.
 #[derive(Debug, thiserror::Error)]
-pub enum SteerRefusal {
+pub enum PlacementRequestRejection {
     #[error(transparent)]
     InvalidNode(#[from] WireError),
     #[error("the incarnation of the sender has not 16 octets")]
@@ -56,10 +56,10 @@ pub enum SteerRefusal {
     )]
     ReusedId { node: u64, highest: u64 },
     #[error(transparent)]
-    Save(#[from] DirError),
+    Save(#[from] DataDirError),
 }
 
-impl Handshake {
+impl PeerHandshake {
     /// Watches the cluster's node list.
     pub fn watch_membership(&self) -> watch::Receiver<MembershipUpdate> {
         self.membership.subscribe()
@@ -67,7 +67,7 @@ impl Handshake {
 
     /// Returns the peer addresses of all nodes as last sent by the control group's leader, or those
     /// of `--initial-cluster` if none were received yet.
-    pub fn addresses(&self, config: &Config) -> BTreeMap<u64, String> {
+    pub fn peer_addresses(&self, config: &Config) -> BTreeMap<u64, String> {
         let watch_membership = self.membership.borrow();
         if watch_membership.roster.nodes.is_empty() {
             return config.initial_cluster.clone();
@@ -86,7 +86,7 @@ impl Handshake {
         let mut remind = tokio::time::Instant::now();
         loop {
             if tokio::time::Instant::now() >= remind {
-                remind += REMINDER_INTERVAL;
+                remind += JOIN_WAIT_LOG_INTERVAL;
                 tracing::info!(
                     node = config.node,
                     address = config.advertise_peer,
@@ -97,7 +97,8 @@ impl Handshake {
             }
             for (node, address) in &config.initial_cluster {
                 if *node != config.node
-                    && let Err(Error::Refused(text)) = self.introduce(config, *node, address).await
+                    && let Err(Error::Refused(text)) =
+                        self.introduce_to_peer(config, *node, address).await
                 {
                     return Err(Error::Refused(text));
                 }
@@ -112,36 +113,36 @@ impl Handshake {
             if row.is_some_and(|row| row.incarnation == own.incarnation.to_be_bytes()) {
                 return self.persist_membership(config, own.peer_incarnations).await;
             }
-            let _ = tokio::time::timeout(INTRODUCTION_INTERVAL, watch_membership.changed()).await;
+            let _ = tokio::time::timeout(PEER_HANDSHAKE_INTERVAL, watch_membership.changed()).await;
         }
     }
 
     /// Returns a rejection message if the introducing node was removed from the cluster.
-    pub(super) fn removal_refusal(&self, peer: &Introduction) -> Option<String> {
+    pub(super) fn rejection_if_peer_removed(&self, peer: &NodeIntroduction) -> Option<String> {
         let watch_membership = self.membership.borrow();
         let roster = &watch_membership.roster;
         let gone = !roster.nodes.is_empty()
             && !roster.nodes.contains_key(&peer.node)
             && peer.node <= roster.highest;
         let (node, highest) = (peer.node, roster.highest);
-        gone.then(|| SteerRefusal::Removed { node, highest }.to_string())
+        gone.then(|| PlacementRequestRejection::Removed { node, highest }.to_string())
     }
 
     /// Durably applies the node list from the control group's leader.
     ///
     /// # Errors
     /// Returns the reason for rejecting the request, for the leader.
-    pub fn apply_steer_request(
+    pub fn apply_placement_request(
         &self,
         name: &str,
         wire: &v1::SteerRequest,
-    ) -> Result<(), SteerRefusal> {
+    ) -> Result<(), PlacementRequestRejection> {
         let roster = roster(wire)?;
         let mut inner = self.lock();
         inner.check_sender_is_control_leader(name, wire)?;
         let own = &inner.identity;
-        if own.state == StoreState::Joining && !roster.nodes.contains_key(&own.node) {
-            return Err(SteerRefusal::NotAdded(own.node));
+        if own.state == StoreMembershipState::Joining && !roster.nodes.contains_key(&own.node) {
+            return Err(PlacementRequestRejection::NotAdded(own.node));
         }
         if let Some(refusal) = exclusion_reason(own, wire, &roster) {
             let text = refusal.to_string();
@@ -179,9 +180,9 @@ impl Handshake {
 
     /// Returns this node's status report for the control group's leader. The Raft thread adds the
     /// replicas.
-    pub fn report(&self) -> v1::SteerReport {
+    pub fn status_report(&self) -> v1::SteerReport {
         v1::SteerReport {
-            state: self.to_wire().state,
+            state: self.own_introduction_to_wire().state,
             node: Some(node_to_wire(self.lock().identity.node, &self.settings.row)),
             process: self.settings.process,
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -190,39 +191,39 @@ impl Handshake {
     }
 }
 
-impl super::Inner {
+impl super::HandshakeState {
     /// Checks, as far as this node can tell, that the request comes from the current leader of this
     /// cluster's control group.
     fn check_sender_is_control_leader(
         &self,
         name: &str,
         wire: &v1::SteerRequest,
-    ) -> Result<(), SteerRefusal> {
+    ) -> Result<(), PlacementRequestRejection> {
         let own = &self.identity;
         let (node, from) = (own.node, wire.from_node);
         if wire.cluster_id != own.cluster.0[..] {
-            return Err(SteerRefusal::OtherCluster(node));
+            return Err(PlacementRequestRejection::OtherCluster(node));
         }
         if wire.to_node != node {
             let to = wire.to_node;
-            return Err(SteerRefusal::WrongAddress { node, to });
+            return Err(PlacementRequestRejection::WrongAddress { node, to });
         }
         if from.to_string() != name {
-            return Err(SteerRefusal::WrongCertificate {
+            return Err(PlacementRequestRejection::WrongCertificate {
                 name: name.to_owned(),
                 from,
             });
         }
-        if own.state == StoreState::Starting {
-            return Err(SteerRefusal::Bootstrapping(node));
+        if own.state == StoreMembershipState::Starting {
+            return Err(PlacementRequestRejection::Bootstrapping(node));
         }
-        let incarnation = incarnation(&wire.from_incarnation)?;
+        let incarnation = parse_incarnation(&wire.from_incarnation)?;
         let known = own.peer_incarnations.get(&from);
         if from != node && known.is_some_and(|known| *known != incarnation) {
-            return Err(SteerRefusal::SenderReusedId(from));
+            return Err(PlacementRequestRejection::SenderReusedId(from));
         }
         if wire.term < self.control_leader_term {
-            return Err(SteerRefusal::StaleTerm);
+            return Err(PlacementRequestRejection::StaleTerm);
         }
         Ok(())
     }
@@ -230,35 +231,35 @@ impl super::Inner {
 
 /// Returns why this node is permanently excluded from the cluster, if it is.
 fn exclusion_reason(
-    own: &crate::identity::Identity,
+    own: &crate::identity::StoreIdentity,
     wire: &v1::SteerRequest,
-    roster: &Roster,
-) -> Option<SteerRefusal> {
+    roster: &ClusterNodeList,
+) -> Option<PlacementRequestRejection> {
     let (node, highest) = (own.node, roster.highest);
     let Some(row) = roster.nodes.get(&node) else {
-        return Some(SteerRefusal::Removed { node, highest });
+        return Some(PlacementRequestRejection::Removed { node, highest });
     };
     if wire.shards != own.shards {
-        return Some(SteerRefusal::Shards {
+        return Some(PlacementRequestRejection::Shards {
             own: own.shards,
             cluster: wire.shards,
         });
     }
     let is_recorded = row.incarnation != [0; 16];
     (is_recorded && row.incarnation != own.incarnation.to_be_bytes())
-        .then_some(SteerRefusal::ReusedId { node, highest })
+        .then_some(PlacementRequestRejection::ReusedId { node, highest })
 }
 
-fn roster(wire: &v1::SteerRequest) -> Result<Roster, SteerRefusal> {
+fn roster(wire: &v1::SteerRequest) -> Result<ClusterNodeList, PlacementRequestRejection> {
     let nodes = wire.nodes.iter().cloned().map(node_from_wire);
     let nodes: BTreeMap<u64, NodeRow> = nodes.collect::<Result<_, _>>()?;
-    Ok(Roster {
+    Ok(ClusterNodeList {
         nodes,
         highest: wire.highest_node,
     })
 }
 
-fn incarnation(bytes: &Bytes) -> Result<u128, SteerRefusal> {
+fn parse_incarnation(bytes: &Bytes) -> Result<u128, PlacementRequestRejection> {
     let sixteen = bytes.as_ref().try_into().map(u128::from_be_bytes);
-    sixteen.map_err(|_| SteerRefusal::InvalidIncarnation)
+    sixteen.map_err(|_| PlacementRequestRejection::InvalidIncarnation)
 }

@@ -20,21 +20,26 @@ pub struct LeaderView<'a> {
 
 impl LeaderView<'_> {
     /// Returns the rate limit that blocks a leased item on its delivery node.
-    pub(super) fn limit(&self, id: ItemId, item: &Item) -> Option<&str> {
+    pub(super) fn blocking_rate_limit(&self, id: ItemId, item: &Item) -> Option<&str> {
         let ItemState::Leased { session, .. } = item.state else {
             return None;
         };
-        let limited = self.streams.limited_items(self.leader.shard, session)?;
+        let limited = self
+            .streams
+            .rate_limited_items(self.leader.shard, session)?;
         limited.get(&id).map(|limit| &**limit)
     }
 
     /// Returns the number of rate-limited leased items per destination.
-    pub(super) fn limited_counts(&self, rows: &mut impl ShardRows) -> HashMap<Destination, u64> {
+    pub(super) fn rate_limited_counts(
+        &self,
+        rows: &mut impl ShardRows,
+    ) -> HashMap<Destination, u64> {
         let (shard, mut counts) = (self.leader.shard, HashMap::new());
-        for session in self.streams.sessions_of(shard) {
+        for session in self.streams.sessions_for_shard(shard) {
             for (id, _) in self
                 .streams
-                .limited_items(shard, session)
+                .rate_limited_items(shard, session)
                 .into_iter()
                 .flatten()
             {
@@ -51,8 +56,13 @@ impl LeaderView<'_> {
     /// Sets the summary's `limit` if the queue item is blocked by a rate limit, either on its
     /// delivery node or because the leader has paused its lane (the queue of items for its
     /// destination).
-    pub(super) fn add_limit(&self, id: ItemId, item: &Item, summary: &mut v1::ItemSummary) {
-        if let Some(limit) = self.limit(id, item) {
+    pub(super) fn add_rate_limit_to_summary(
+        &self,
+        id: ItemId,
+        item: &Item,
+        summary: &mut v1::ItemSummary,
+    ) {
+        if let Some(limit) = self.blocking_rate_limit(id, item) {
             summary.limit = limit.to_owned();
             summary.state = "Waiting".to_owned();
             summary.due_ms = self.time.0;

@@ -8,36 +8,37 @@ use message::Ulid;
 use proto::v1;
 use queue::view::LIST_SCAN_ROWS_MAX;
 use queue::{Item, ItemId, ItemState};
-use replica::wire::log::{item_ref, message_id};
+use replica::wire::log::{item_id_from_wire, parse_message_id};
 
 use super::LeaderView;
 use crate::event::ShardRequest;
 
-/// An item number that no message has.
-const NO_ITEM: u32 = u32::MAX;
+/// A queue item number that no message uses. It replaces the numbers of other tenants' items in a
+/// request, so that they count as missing.
+const NONEXISTENT_ITEM_NUMBER: u32 = u32::MAX;
 
-/// Answers a query. An `Act` request is restricted to the tenant's items and returned for the
-/// leader to propose.
-pub fn answer(
+/// Answers a shard query on behalf of one tenant. An `Act` request (an administrative action on
+/// queue items) is instead restricted to the tenant's items and returned for the leader to propose.
+pub fn answer_tenant_query(
     tenant: &str,
-    question: ShardRequest,
+    query: ShardRequest,
     rows: &mut impl ShardRows,
     live: &LeaderView<'_>,
 ) -> Option<ShardRequest> {
-    match question {
+    match query {
         ShardRequest::Summary(request, to) => drop(to.send(summary(tenant, &request, rows, live))),
         ShardRequest::List(request, to) => drop(to.send(list(tenant, request, rows, live))),
         ShardRequest::Show(request, to) => drop(to.send(show(tenant, &request, rows, live))),
         ShardRequest::Act(mut request, to) => {
-            request.items.truncate(leader::ACT_ITEMS_MAX);
+            request.items.truncate(leader::ADMIN_ACTION_ITEMS_MAX);
             for named in &mut request.items {
-                let own = item_ref(Some(named.clone())).is_ok_and(|id| {
+                let own = item_id_from_wire(Some(named.clone())).is_ok_and(|id| {
                     let item = rows.items().get(&id);
-                    item.is_some_and(|item| owns(tenant, id, &item, rows))
+                    item.is_some_and(|item| tenant_owns_item(tenant, id, &item, rows))
                 });
                 // Keep the item in the request so that it is counted as missing.
                 if !own {
-                    named.number = NO_ITEM;
+                    named.number = NONEXISTENT_ITEM_NUMBER;
                 }
             }
             return Some(ShardRequest::Act(request, to));
@@ -47,7 +48,7 @@ pub fn answer(
     None
 }
 
-fn owns(tenant: &str, id: ItemId, item: &Item, rows: &mut impl ShardRows) -> bool {
+fn tenant_owns_item(tenant: &str, id: ItemId, item: &Item, rows: &mut impl ShardRows) -> bool {
     let message = rows.messages().get(&id.message);
     message.is_some_and(|message| **item.tenant(&message) == *tenant)
 }
@@ -71,14 +72,14 @@ fn summary(
     let mut messages = BTreeSet::new();
     let mut by_name: BTreeMap<String, v1::DestinationSummary> = BTreeMap::new();
     for (id, item) in page {
-        if Some(id.message) == next || !owns(tenant, id, &item, rows) {
+        if Some(id.message) == next || !tenant_owns_item(tenant, id, &item, rows) {
             continue;
         }
         messages.insert(id.message);
         let counts = by_name.entry(item.destination.to_string());
         match item.state {
             ItemState::Waiting { .. } => counts.or_default().waiting += 1,
-            ItemState::Leased { .. } if live.limit(id, &item).is_some() => {
+            ItemState::Leased { .. } if live.blocking_rate_limit(id, &item).is_some() => {
                 counts.or_default().waiting += 1
             }
             ItemState::Leased { .. } => counts.or_default().leased += 1,
@@ -129,7 +130,7 @@ fn show(
     rows: &mut impl ShardRows,
     live: &LeaderView<'_>,
 ) -> v1::ShowResponse {
-    let mut found = super::show(request, rows, live);
+    let mut found = super::show_message(request, rows, live);
     retain_tenant_items(tenant, &mut found.items);
     if found.items.is_empty() {
         return v1::ShowResponse::default();
@@ -141,7 +142,7 @@ fn show(
         .retain(|one| own.contains(&number(&one.item)));
     // The account, tag and metadata belong to the message's first tenant, so hide them from other
     // tenants.
-    let message = message_id(&request.message)
+    let message = parse_message_id(&request.message)
         .ok()
         .and_then(|id| rows.messages().get(&id));
     if message.is_none_or(|message| *message.tenant != *tenant)

@@ -7,23 +7,25 @@ use std::time::Duration;
 use bytes::Bytes;
 use message::{Destination, Digest, Ulid};
 use queue::ClusterId;
-use queue::{Append, Command, ItemEnvelope, LogEntry, MessageEnvelope, Rows as _, Timestamp};
+use queue::{
+    AppendCommand, Command, ItemEnvelope, LogEntry, MessageEnvelope, Rows as _, Timestamp,
+};
 use replica::node::SnapshotMeta;
-use replica::snapshot::{SnapshotEncoder, Staging};
-use replica::state::ExpectedDigest;
+use replica::snapshot::{SnapshotEncoder, SnapshotStagingDir};
+use replica::state::ExpectedBodyDigest;
 use rpc::{NodeTls, Role, pki};
 use tempfile::TempDir;
 use wal::{Entry, EntryKind, HardState};
 
 use super::*;
-use crate::config::Retention;
-use crate::event::LogEvent;
+use crate::config::LogRetention;
+use crate::event::LogThreadEvent;
 use crate::runtime::snapshots::install;
 use crate::runtime::state::track_body_locations;
-use crate::runtime::{Health, Helpers};
+use crate::runtime::{HelperThreads, NodeHealth};
 
-const INCARNATION: u128 = 42;
-const GROUP: u32 = 1;
+const STORE_INCARNATION_ID: u128 = 42;
+const RAFT_GROUP_ID: u32 = 1;
 /// `(index, term)` of the last applied entry on the receiving replica, before
 /// (`APPLIED_BEFORE_SNAPSHOT`) and after (`APPLIED_AFTER_SNAPSHOT`) the snapshot is installed.
 const APPLIED_BEFORE_SNAPSHOT: (u64, u64) = (5, 1);
@@ -40,14 +42,14 @@ fn config(dir: &Path, tls: &Arc<NodeTls>) -> Config {
         advertise_peer: String::new(),
         advertise_client: String::new(),
         initial_cluster: (1..=3).map(|node| (node, String::new())).collect(),
-        initial_state: InitialState::New,
+        initial_state: BootstrapMode::New,
         shards: 1,
         replication_factor: 3,
         tls: tls.clone(),
         disk_bytes: None,
         disk_bytes_per_second: None,
         segment_bytes: 2 << 20,
-        retention: Retention {
+        retention: LogRetention {
             log_bytes: None,
             silence: Duration::from_secs(1),
         },
@@ -62,20 +64,20 @@ fn config(dir: &Path, tls: &Arc<NodeTls>) -> Config {
     }
 }
 
-fn tls(dir: &Path) -> Arc<NodeTls> {
+fn issue_node_tls(dir: &Path) -> Arc<NodeTls> {
     let (ca, out) = (dir.join("ca"), dir.join("node"));
-    pki::init("test", &ca).unwrap();
-    pki::issue(&ca, Role::Queue, "1", &out).unwrap();
+    pki::init_ca("test", &ca).unwrap();
+    pki::issue_node_certificate(&ca, Role::Queue, "1", &out).unwrap();
     Arc::new(NodeTls::load(&out).unwrap())
 }
 
-/// Returns a deterministic 100 kB body for an entry.
+/// Returns a deterministic 100 kB message body for the log entry at `index`.
 fn body(index: u64) -> Bytes {
-    let octet = |at: u64| (at * 7 + index * 31) as u8;
-    (0..100_000).map(octet).collect::<Vec<_>>().into()
+    let byte_at = |at: u64| (at * 7 + index * 31) as u8;
+    (0..100_000).map(byte_at).collect::<Vec<_>>().into()
 }
 
-fn append_entry(index: u64) -> LogEntry {
+fn sample_append_entry(index: u64) -> LogEntry {
     let items = vec![ItemEnvelope {
         destination: Destination::from_canonical("example.org"),
         recipients: vec![Arc::from("a@example.org")],
@@ -104,7 +106,7 @@ fn append_entry(index: u64) -> LogEntry {
     };
     LogEntry {
         time: Timestamp(1),
-        command: Command::Append(Box::new(Append {
+        command: Command::Append(Box::new(AppendCommand {
             facts,
             expires: Timestamp(1_000_000),
             delay_notice_at: None,
@@ -113,8 +115,8 @@ fn append_entry(index: u64) -> LogEntry {
     }
 }
 
-fn apply_append(rows: &mut GroupState, index: u64, term: u64, location: wal::Location) {
-    let effects = queue::apply(rows, index, &append_entry(index));
+fn apply_append(rows: &mut GroupState, index: u64, term: u64, location: wal::RecordLocation) {
+    let effects = queue::apply(rows, index, &sample_append_entry(index));
     track_body_locations(rows, index, Some(location), &effects);
     rows.set_applied(index, term);
 }
@@ -123,9 +125,9 @@ fn apply_append(rows: &mut GroupState, index: u64, term: u64, location: wal::Loc
 fn stage_snapshot(dir: &Path, id: u64) -> SnapshotMeta {
     let other = TempDir::new().unwrap();
     let store = MetadataStore::open(other.path(), StoreConfig::default()).unwrap();
-    let mut rows = store.group(GROUP).unwrap();
+    let mut rows = store.load_group_state(RAFT_GROUP_ID).unwrap();
     for index in 11..=APPLIED_AFTER_SNAPSHOT.0 {
-        let location = wal::Location {
+        let location = wal::RecordLocation {
             segment: 1,
             offset: index as u32,
             context_len: 0,
@@ -138,25 +140,27 @@ fn stage_snapshot(dir: &Path, id: u64) -> SnapshotMeta {
         ..Membership::default()
     };
     rows.set_conf_state(replica::wire::members::to_bytes(&members));
-    let flush = store.freeze([&mut rows]).unwrap();
+    let flush = store.prepare_flush([&mut rows]).unwrap();
     store.finish_flush(flush.run().unwrap(), [&mut rows]);
-    let export = store.export(GROUP).unwrap().unwrap();
+    let export = store.export_snapshot(RAFT_GROUP_ID).unwrap().unwrap();
     let mut encoder = SnapshotEncoder::default();
     export
-        .rows(|table, key, value| {
-            encoder.row(table, key, value);
+        .for_each_row(|table, key, value| {
+            encoder.push_row(table, key, value);
             Ok::<_, StoreError>(())
         })
         .unwrap();
     export
-        .bodies(|it| {
-            encoder.body(it.index, it.extents, it.bytes, &body(it.index));
+        .for_each_body(|it| {
+            encoder.push_body(it.index, it.extents, it.bytes, &body(it.index));
             Ok::<_, StoreError>(())
         })
         .unwrap();
-    encoder.end(id);
-    let mut staged = Staging::new(dir).begin(GROUP, id).unwrap();
-    staged.write(&encoder.take()).unwrap();
+    encoder.push_end_record(id);
+    let mut staged = SnapshotStagingDir::new(dir)
+        .create_file(RAFT_GROUP_ID, id)
+        .unwrap();
+    staged.write(&encoder.take_buffered()).unwrap();
     staged.finish().unwrap();
     SnapshotMeta {
         id,
@@ -194,13 +198,16 @@ struct TestNode {
 impl TestNode {
     fn new() -> TestNode {
         let dir = TempDir::new().unwrap();
-        let config = config(&dir.path().join("data"), &tls(dir.path()));
+        let config = config(&dir.path().join("data"), &issue_node_tls(dir.path()));
         std::fs::create_dir_all(&config.dir).unwrap();
-        initialize_log(&config, INCARNATION).unwrap();
-        let mut it = recover(&config, INCARNATION).unwrap();
+        initialize_log(&config, STORE_INCARNATION_ID).unwrap();
+        let mut it = recover(&config, STORE_INCARNATION_ID).unwrap();
         let made_at = it.state.placement_versions.keys().copied();
-        let replica = made_at.filter(|it| group_of(*it) == GROUP).max().unwrap();
-        let rows = it.state.shards.get_mut(&GROUP).unwrap();
+        let replica = made_at
+            .filter(|it| raft_group_of_replica(*it) == RAFT_GROUP_ID)
+            .max()
+            .unwrap();
+        let rows = it.state.shards.get_mut(&RAFT_GROUP_ID).unwrap();
         let entry = |index| Entry {
             index,
             term: APPLIED_BEFORE_SNAPSHOT.1,
@@ -221,9 +228,9 @@ impl TestNode {
         for (index, location) in &written[0].locations {
             apply_append(rows, *index, APPLIED_BEFORE_SNAPSHOT.1, *location);
         }
-        let flush = it.state.store.freeze([&mut *rows]).unwrap();
+        let flush = it.state.store.prepare_flush([&mut *rows]).unwrap();
         it.state.store.finish_flush(flush.run().unwrap(), [rows]);
-        it.writer.mark_durable().unwrap();
+        it.writer.write_durability_marker().unwrap();
         TestNode {
             config,
             replica,
@@ -232,7 +239,7 @@ impl TestNode {
     }
 
     /// Recovers a copy of the directory twice and returns the applied index.
-    fn recover_copy(&self, when: &str) -> u64 {
+    fn recover_copy_of_data_dir(&self, when: &str) -> u64 {
         let copy = copy_dir(&self.config.dir);
         let mut config = self.config.clone();
         config.dir = copy.path().join("data");
@@ -244,16 +251,16 @@ impl TestNode {
 
     /// Checks that all referenced bodies are intact and that the log and the store are consistent.
     fn recover_and_verify(&self, config: &Config, when: &str) -> u64 {
-        let found = recover(config, INCARNATION);
+        let found = recover(config, STORE_INCARNATION_ID);
         let mut found = found.unwrap_or_else(|error| panic!("{when}: {error}"));
         assert!(found.damaged.is_empty(), "{when}: {:?}", found.damaged);
-        let rows = found.state.shards.get_mut(&GROUP).unwrap();
+        let rows = found.state.shards.get_mut(&RAFT_GROUP_ID).unwrap();
         let applied = rows.applied();
         assert!(
             [APPLIED_BEFORE_SNAPSHOT, APPLIED_AFTER_SNAPSHOT].contains(&applied),
             "{when}: {applied:?}"
         );
-        let status = found.groups[&GROUP].status();
+        let status = found.groups[&RAFT_GROUP_ID].status();
         let expected = if applied == APPLIED_BEFORE_SNAPSHOT {
             (1, APPLIED_BEFORE_SNAPSHOT.0)
         } else {
@@ -269,13 +276,13 @@ impl TestNode {
         };
         assert_eq!(messages.len(), count, "{when}: replaced, not merged");
         for (message, row) in messages {
-            let expected_digests = ExpectedDigest {
+            let expected_digests = ExpectedBodyDigest {
                 message,
                 digest: row.body_digest(),
                 extents: row.body.clone(),
             };
             let holds = expected_digests.verify(|index| {
-                let location = rows.locate(index).expect("it is kept");
+                let location = rows.locate_body(index).expect("it is kept");
                 let read = found.reader.read_entry(location, self.replica, index);
                 read.map(|entry| entry.data)
             });
@@ -290,15 +297,21 @@ impl TestNode {
 #[test]
 fn snapshot_install_is_atomic_across_crashes() {
     let node = TestNode::new();
-    assert_eq!(node.recover_copy("before"), APPLIED_BEFORE_SNAPSHOT.0);
+    assert_eq!(
+        node.recover_copy_of_data_dir("before"),
+        APPLIED_BEFORE_SNAPSHOT.0
+    );
     let made = stage_snapshot(&node.config.dir, 99);
-    assert_eq!(node.recover_copy("staged"), APPLIED_BEFORE_SNAPSHOT.0);
-    let mut it = recover(&node.config, INCARNATION).unwrap();
+    assert_eq!(
+        node.recover_copy_of_data_dir("staged"),
+        APPLIED_BEFORE_SNAPSHOT.0
+    );
+    let mut it = recover(&node.config, STORE_INCARNATION_ID).unwrap();
     let (log, mail) = mpsc::channel();
-    let (importer, replica) = (it.state.store.importer(), node.replica);
-    let (staging, installed) = (Staging::new(&node.config.dir), made.clone());
-    let helpers = Helpers::new(Health::new());
-    let helper = helpers.helper();
+    let (importer, replica) = (it.state.store.snapshot_importer(), node.replica);
+    let (staging, installed) = (SnapshotStagingDir::new(&node.config.dir), made.clone());
+    let helpers = HelperThreads::new(NodeHealth::new());
+    let helper = helpers.register_helper();
     let installing = std::thread::spawn(move || {
         install(&staging, &helper, replica, &installed, &importer, &log)
     });
@@ -306,7 +319,7 @@ fn snapshot_install_is_atomic_across_crashes() {
     // Act as the log thread until the installer drops its sender, and check recovery before and
     // after each body write.
     while let Ok(event) = mail.recv() {
-        let LogEvent::Bodies {
+        let LogThreadEvent::Bodies {
             pin_owner: who,
             replica,
             bodies,
@@ -317,14 +330,14 @@ fn snapshot_install_is_atomic_across_crashes() {
         };
         writes += 1;
         assert_eq!(
-            node.recover_copy("rows are there"),
+            node.recover_copy_of_data_dir("rows are there"),
             APPLIED_BEFORE_SNAPSHOT.0
         );
-        let written = it.writer.write_bodies(replica, &bodies).unwrap();
+        let written = it.writer.write_snapshot_bodies(replica, &bodies).unwrap();
         let segments = written.iter().map(|location| location.segment);
         it.writer.segments().pin(who, segments);
         assert_eq!(
-            node.recover_copy("bodies are written"),
+            node.recover_copy_of_data_dir("bodies are written"),
             APPLIED_BEFORE_SNAPSHOT.0
         );
         reply.send(Ok(written)).unwrap();
@@ -332,7 +345,7 @@ fn snapshot_install_is_atomic_across_crashes() {
     assert!(writes >= 2, "{writes}");
     let switched = installing.join().unwrap().unwrap();
     assert_eq!(
-        node.recover_copy("switched, and the log is the old one"),
+        node.recover_copy_of_data_dir("switched, and the log is the old one"),
         APPLIED_AFTER_SNAPSHOT.0
     );
     it.state.store.finish_import(switched);
@@ -346,11 +359,14 @@ fn snapshot_install_is_atomic_across_crashes() {
     };
     it.writer.write(&[reset]).unwrap();
     assert_eq!(
-        node.recover_copy("the log begins at the snapshot"),
+        node.recover_copy_of_data_dir("the log begins at the snapshot"),
         APPLIED_AFTER_SNAPSHOT.0
     );
-    it.writer.mark_durable().unwrap();
-    assert_eq!(node.recover_copy("marked"), APPLIED_AFTER_SNAPSHOT.0);
+    it.writer.write_durability_marker().unwrap();
+    assert_eq!(
+        node.recover_copy_of_data_dir("marked"),
+        APPLIED_AFTER_SNAPSHOT.0
+    );
 }
 
 /// Recovery must notice a missing segment that the log no longer needs but that still holds queued
@@ -358,9 +374,9 @@ fn snapshot_install_is_atomic_across_crashes() {
 #[test]
 fn recovery_reports_bodies_in_deleted_segments() {
     let node = TestNode::new();
-    let mut it = recover(&node.config, INCARNATION).unwrap();
+    let mut it = recover(&node.config, STORE_INCARNATION_ID).unwrap();
     // Write queued mail into segments that the log has fully truncated.
-    let rows = it.state.shards.get_mut(&GROUP).unwrap();
+    let rows = it.state.shards.get_mut(&RAFT_GROUP_ID).unwrap();
     let mut places = BTreeMap::new();
     for index in APPLIED_BEFORE_SNAPSHOT.0 + 1..=60 {
         let entry = Entry {
@@ -385,23 +401,25 @@ fn recovery_reports_bodies_in_deleted_segments() {
         apply_append(rows, index, 1, location);
         it.writer.set_truncation_point(node.replica, (index, 1));
     }
-    let flush = it.state.store.freeze([&mut *rows]).unwrap();
+    let flush = it.state.store.prepare_flush([&mut *rows]).unwrap();
     it.state.store.finish_flush(flush.run().unwrap(), [rows]);
-    it.writer.mark_durable().unwrap();
+    it.writer.write_durability_marker().unwrap();
     drop(it);
     let lost = places[&30].segment;
     let last = places[&60].segment;
     assert!(lost > 1 && lost < last, "{lost} {last}");
     let name = format!("log/seg-{lost:016}.g0");
     std::fs::remove_file(node.config.dir.join(name)).unwrap();
-    let found = recover(&node.config, INCARNATION).unwrap();
+    let found = recover(&node.config, STORE_INCARNATION_ID).unwrap();
     let named: Vec<_> = found
         .damaged
         .iter()
         .map(|it| (it.group, it.index))
         .collect();
-    let lay_there = places.iter().filter(|(_, at)| at.segment == lost);
-    let lay_there: Vec<_> = lay_there.map(|(index, _)| (node.replica, *index)).collect();
-    assert!(lay_there.len() > 5);
-    assert_eq!(named, lay_there);
+    let in_lost_segment = places.iter().filter(|(_, at)| at.segment == lost);
+    let in_lost_segment: Vec<_> = in_lost_segment
+        .map(|(index, _)| (node.replica, *index))
+        .collect();
+    assert!(in_lost_segment.len() > 5);
+    assert_eq!(named, in_lost_segment);
 }

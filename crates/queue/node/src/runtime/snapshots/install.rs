@@ -8,31 +8,32 @@
 use std::sync::mpsc::{self, Sender};
 
 use bytes::Bytes;
-use queue::control::group_of;
+use queue::control::raft_group_of_replica;
 use replica::node::SnapshotMeta;
-use replica::snapshot::{Record, Staging};
+use replica::snapshot::{SnapshotRecord, SnapshotStagingDir};
 use replica::state::{CompletedImport, SnapshotImport, SnapshotImporter};
-use wal::{Location, WriteError};
+use wal::{RecordLocation, WriteError};
 
-use crate::event::{InstallError, LogEvent};
-use crate::runtime::Helper;
+use crate::event::{LogThreadEvent, SnapshotInstallError};
+use crate::runtime::HelperGuard;
 
 /// Number of message body bytes to buffer before each write to the log.
 const WRITE_BATCH_BYTES: usize = 2 << 20;
 
-/// Installs a staged snapshot into `replica` (a log group ID). Blocks until it is written.
+/// Installs a staged (fully received) snapshot into `replica` (a log group ID). Blocks until the
+/// snapshot is written.
 ///
 /// # Errors
-/// [`InstallError`]: nothing has changed.
+/// [`SnapshotInstallError`]: the replica's state is unchanged.
 pub fn install(
-    staging: &Staging,
-    helper: &Helper,
+    staging: &SnapshotStagingDir,
+    helper: &HelperGuard,
     replica: u32,
     snapshot: &SnapshotMeta,
     importer: &SnapshotImporter,
-    log: &Sender<LogEvent>,
-) -> Result<CompletedImport, InstallError> {
-    let mut bodies = BodyWriter {
+    log: &Sender<LogThreadEvent>,
+) -> Result<CompletedImport, SnapshotInstallError> {
+    let mut bodies = SnapshotBodyWriter {
         helper,
         log,
         replica,
@@ -41,38 +42,38 @@ pub fn install(
         pending_bytes: 0,
     };
     let mut import = importer.begin(replica)?;
-    staging.read(group_of(replica), snapshot.id, |record| {
+    staging.read(raft_group_of_replica(replica), snapshot.id, |record| {
         match record {
-            Record::Row { table, key, value } => import.row(table, &key, &value)?,
-            Record::Body {
+            SnapshotRecord::Row { table, key, value } => import.add_row(table, &key, &value)?,
+            SnapshotRecord::Body {
                 index,
                 extents,
                 live_bytes: bytes,
                 data,
             } => bodies.add(index, extents, bytes, data, &mut import)?,
-            Record::End => {}
+            SnapshotRecord::End => {}
         }
         if bodies.helper.should_stop() {
-            Err(InstallError::ShuttingDown)
+            Err(SnapshotInstallError::ShuttingDown)
         } else {
             Ok(())
         }
     })?;
     bodies.write(&mut import)?;
-    Ok(import.switch((snapshot.index, snapshot.term))?)
+    Ok(import.replace_group_rows((snapshot.index, snapshot.term))?)
 }
 
 /// Batches snapshot bodies and writes them to the log.
-struct BodyWriter<'a> {
-    helper: &'a Helper,
-    log: &'a Sender<LogEvent>,
+struct SnapshotBodyWriter<'a> {
+    helper: &'a HelperGuard,
+    log: &'a Sender<LogThreadEvent>,
     replica: u32,
     snapshot_id: u64,
     pending: Vec<(u64, u32, u64, Bytes)>,
     pending_bytes: usize,
 }
 
-impl BodyWriter<'_> {
+impl SnapshotBodyWriter<'_> {
     fn add(
         &mut self,
         index: u64,
@@ -80,7 +81,7 @@ impl BodyWriter<'_> {
         bytes: u64,
         data: Bytes,
         import: &mut SnapshotImport,
-    ) -> Result<(), InstallError> {
+    ) -> Result<(), SnapshotInstallError> {
         self.pending_bytes += data.len();
         self.pending.push((index, extents, bytes, data));
         if self.pending_bytes >= WRITE_BATCH_BYTES {
@@ -90,7 +91,7 @@ impl BodyWriter<'_> {
         }
     }
 
-    fn write(&mut self, import: &mut SnapshotImport) -> Result<(), InstallError> {
+    fn write(&mut self, import: &mut SnapshotImport) -> Result<(), SnapshotInstallError> {
         if self.pending.is_empty() {
             return Ok(());
         }
@@ -98,17 +99,18 @@ impl BodyWriter<'_> {
         let waiting = std::mem::take(&mut self.pending);
         let (reply, answer) = mpsc::channel();
         let bodies = waiting.iter().map(|it| (it.0, it.3.clone())).collect();
-        let _ = self.log.send(LogEvent::Bodies {
+        let _ = self.log.send(LogThreadEvent::Bodies {
             pin_owner: self.snapshot_id,
             replica: self.replica,
             bodies,
             reply,
         });
-        let locations: Result<Vec<Location>, WriteError> =
-            answer.recv().map_err(|_| InstallError::ShuttingDown)?;
-        let locations = locations.map_err(|error| InstallError::Log(error.to_string()))?;
+        let locations: Result<Vec<RecordLocation>, WriteError> = answer
+            .recv()
+            .map_err(|_| SnapshotInstallError::ShuttingDown)?;
+        let locations = locations.map_err(|error| SnapshotInstallError::Log(error.to_string()))?;
         for ((index, extents, bytes, _), location) in waiting.into_iter().zip(locations) {
-            import.body(index, extents, bytes, location)?;
+            import.add_body(index, extents, bytes, location)?;
         }
         Ok(())
     }

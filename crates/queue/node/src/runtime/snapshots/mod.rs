@@ -1,7 +1,7 @@
 //! Coordinates sending, receiving and installing snapshots. Each node has one coordinator. The Raft
 //! thread makes requests, the state thread supplies rows, and gRPC tasks transfer the data.
 //!
-//! Every send is reported to Raft exactly once, at the latest when [`SendGuard`] is dropped.
+//! Every send is reported to Raft exactly once, at the latest when [`SendOutcomeGuard`] is dropped.
 //! Otherwise replication to the follower would be paused forever.
 
 mod install;
@@ -18,22 +18,22 @@ use tokio_util::sync::CancellationToken;
 
 pub use install::install;
 
-use super::{BodyRepairer, Health, Helper, Helpers};
-use crate::event::RaftEvent;
+use super::{BodyRepairer, HelperGuard, HelperThreads, NodeHealth};
+use crate::event::RaftThreadEvent;
 use crate::mailbox::Mailbox;
-use crate::peer::Peers;
+use crate::peer::RaftTransport;
 use replica::node::SnapshotInput;
-use replica::snapshot::Staging;
+use replica::snapshot::SnapshotStagingDir;
 use replica::state::SnapshotExport;
 use wal::LogReader;
 
 /// Maximum concurrent outgoing snapshots per node. Each competes with mail for disk reads.
-const OUTGOING_MAX: usize = 2;
+const OUTGOING_SNAPSHOTS_MAX: usize = 2;
 
 /// Maximum concurrent incoming snapshots per node.
-const INCOMING_MAX: usize = 2;
+const INCOMING_SNAPSHOTS_MAX: usize = 2;
 
-/// A snapshot that is ready to send or being sent.
+/// A Raft snapshot that is ready to send to another node, or is being sent.
 struct OutgoingSnapshot {
     /// The store data to send. `None` once sending has started.
     export: Option<SnapshotExport>,
@@ -55,41 +55,41 @@ struct IncomingSnapshot {
     is_discarded: bool,
 }
 
-struct Inner {
-    staging: Staging,
+struct SnapshotCoordinatorInner {
+    staging: SnapshotStagingDir,
     reader: LogReader,
-    raft: Mailbox<RaftEvent>,
-    peers: Peers,
-    health: Health,
+    raft: Mailbox<RaftThreadEvent>,
+    peers: RaftTransport,
+    health: NodeHealth,
     runtime: tokio::runtime::Handle,
     outgoing: Mutex<BTreeMap<u64, OutgoingSnapshot>>,
     incoming: Mutex<BTreeMap<u32, IncomingSnapshot>>,
-    helpers: Helpers,
+    helpers: HelperThreads,
     body_repairer: BodyRepairer,
 }
 
 /// The node's snapshot coordinator. Cheap to clone.
 #[derive(Clone)]
-pub struct Snapshots(Arc<Inner>);
+pub struct SnapshotCoordinator(Arc<SnapshotCoordinatorInner>);
 
-impl Snapshots {
+impl SnapshotCoordinator {
     /// Creates the coordinator and removes leftover staged files. Must be called within the
-    /// runtime. `mender` fetches outgoing bodies that are unreadable locally.
+    /// runtime. `repairer` fetches outgoing bodies that are unreadable locally.
     ///
     /// # Errors
     /// The staging directory cannot be emptied.
     pub fn new(
         data: &std::path::Path,
         reader: LogReader,
-        raft: Mailbox<RaftEvent>,
-        peers: Peers,
-        health: Health,
-        helpers: Helpers,
-        mender: BodyRepairer,
-    ) -> std::io::Result<Snapshots> {
-        let staging = Staging::new(data);
+        raft: Mailbox<RaftThreadEvent>,
+        peers: RaftTransport,
+        health: NodeHealth,
+        helpers: HelperThreads,
+        repairer: BodyRepairer,
+    ) -> std::io::Result<SnapshotCoordinator> {
+        let staging = SnapshotStagingDir::new(data);
         staging.clear()?;
-        Ok(Snapshots(Arc::new(Inner {
+        Ok(SnapshotCoordinator(Arc::new(SnapshotCoordinatorInner {
             staging,
             reader,
             raft,
@@ -99,47 +99,49 @@ impl Snapshots {
             outgoing: Mutex::default(),
             incoming: Mutex::default(),
             helpers,
-            body_repairer: mender,
+            body_repairer: repairer,
         })))
     }
 
-    fn outgoing(&self) -> MutexGuard<'_, BTreeMap<u64, OutgoingSnapshot>> {
+    fn lock_outgoing(&self) -> MutexGuard<'_, BTreeMap<u64, OutgoingSnapshot>> {
         self.0.outgoing.lock()
     }
 
-    fn incoming(&self) -> MutexGuard<'_, BTreeMap<u32, IncomingSnapshot>> {
+    fn lock_incoming(&self) -> MutexGuard<'_, BTreeMap<u32, IncomingSnapshot>> {
         self.0.incoming.lock()
     }
 
     fn notify_raft(&self, group: u32, input: SnapshotInput) {
-        self.0.raft.send(RaftEvent::Snapshot { group, input });
+        self.0.raft.send(RaftThreadEvent::Snapshot { group, input });
     }
 
-    fn helper(&self) -> Helper {
-        self.0.helpers.helper()
+    fn register_helper_thread(&self) -> HelperGuard {
+        self.0.helpers.register_helper()
     }
 
     /// Returns the staging area, where received snapshots are stored until they are installed.
-    pub fn staging(&self) -> &Staging {
+    pub fn staging_area(&self) -> &SnapshotStagingDir {
         &self.0.staging
     }
 
     /// Cancels all outgoing snapshots.
     pub fn close(&self) {
-        let mut outgoing = self.outgoing();
+        let mut outgoing = self.lock_outgoing();
         for outgoing in outgoing.values() {
             outgoing.cancellation.cancel();
         }
-        // Snapshots that were never sent still hold a reference to the store.
+        // Drop the snapshots that were never sent, because they still hold a reference to the
+        // metadata store.
         outgoing.clear();
     }
 
     /// Returns whether another outgoing snapshot may be created.
-    pub fn can_create(&self) -> bool {
-        self.outgoing().len() < OUTGOING_MAX
+    pub fn can_create_outgoing(&self) -> bool {
+        self.lock_outgoing().len() < OUTGOING_SNAPSHOTS_MAX
     }
 
-    /// Registers a new snapshot and pins its segments until it is sent or dropped.
+    /// Registers a new outgoing snapshot and pins its log segments against recycling until it is
+    /// sent or dropped.
     pub fn register_outgoing(&self, id: u64, export: SnapshotExport) {
         let segments = self.0.reader.segments();
         segments.pin(id, export.segments.iter().copied());
@@ -149,12 +151,12 @@ impl Snapshots {
             sent_bytes: Arc::default(),
             cancellation: CancellationToken::new(),
         };
-        self.outgoing().insert(id, outgoing);
+        self.lock_outgoing().insert(id, outgoing);
     }
 
     /// Cancels an outgoing snapshot that is no longer needed.
     pub fn cancel_outgoing(&self, id: u64) {
-        let mut outgoing = self.outgoing();
+        let mut outgoing = self.lock_outgoing();
         let Some(it) = outgoing.get(&id) else {
             return;
         };
@@ -168,20 +170,22 @@ impl Snapshots {
 
     /// Sends a registered snapshot in a new task.
     pub fn send(&self, group: u32, to: u64, id: u64, message: Message) {
-        let report = SendGuard {
+        let report = SendOutcomeGuard {
             snapshots: self.clone(),
             group,
             to,
             id,
             staged: false,
         };
-        let hub = self.clone();
-        self.0.runtime.spawn(send::send(hub, report, message));
+        let coordinator = self.clone();
+        self.0
+            .runtime
+            .spawn(send::send(coordinator, report, message));
     }
 
     /// Returns human-readable progress of an outgoing snapshot.
-    pub fn progress(&self, id: u64) -> String {
-        let outgoing = self.outgoing();
+    pub fn describe_send_progress(&self, id: u64) -> String {
+        let outgoing = self.lock_outgoing();
         let Some(it) = outgoing.get(&id) else {
             return "snapshot".to_owned();
         };
@@ -196,18 +200,21 @@ impl Snapshots {
 
     /// Returns the total bytes of received snapshots that are stored in staging files.
     pub fn staged_bytes(&self) -> u64 {
-        self.incoming().values().map(|it| it.staged_bytes).sum()
+        self.lock_incoming()
+            .values()
+            .map(|it| it.staged_bytes)
+            .sum()
     }
 
     /// Cleans up after a snapshot event for a group that no longer has a replica on this node.
-    pub fn handle_orphaned(&self, group: u32, input: SnapshotInput) {
+    pub fn handle_input_for_removed_group(&self, group: u32, input: SnapshotInput) {
         match input {
             SnapshotInput::Made { snapshot: made, .. } => {
                 made.iter().for_each(|it| self.cancel_outgoing(it.id))
             }
             SnapshotInput::Staged(message) => {
                 if let Ok(made) = replica::wire::snapshot::from_raft(message.get_snapshot()) {
-                    self.discard_later(group, made.id);
+                    self.discard_staged_in_background(group, made.id);
                 }
             }
             SnapshotInput::Progress { .. }
@@ -216,43 +223,44 @@ impl Snapshots {
         }
     }
 
-    /// Runs [`Snapshots::discard`] in the background. Raft and async tasks must not block while
-    /// gigabytes are deleted.
-    pub fn discard_later(&self, group: u32, id: u64) {
-        let (hub, helper) = (self.clone(), self.helper());
+    /// Runs [`SnapshotCoordinator::discard_staged`] in the background. Raft and async tasks must
+    /// not block while gigabytes are deleted.
+    pub fn discard_staged_in_background(&self, group: u32, id: u64) {
+        let (coordinator, helper) = (self.clone(), self.register_helper_thread());
         self.0.runtime.spawn_blocking(move || {
-            hub.discard(group, id);
-            drop((hub, helper));
+            coordinator.discard_staged(group, id);
+            drop((coordinator, helper));
         });
     }
 
     /// Deletes a group's staged snapshot once it is installed or no longer useful.
-    pub fn discard(&self, group: u32, id: u64) {
+    pub fn discard_staged(&self, group: u32, id: u64) {
         // Keep the group's entry in the map until the file is deleted, but release the lock,
         // because async tasks take it too.
-        match self.incoming().get_mut(&group) {
+        match self.lock_incoming().get_mut(&group) {
             Some(it) if it.id == id && !it.is_discarded => it.is_discarded = true,
             _ => return,
         }
-        if let Err(error) = self.0.staging.remove_group(group) {
+        if let Err(error) = self.0.staging.remove_group_snapshot(group) {
             tracing::warn!(group, %error, "cannot remove a staged snapshot; retrying at the next start");
         }
-        self.incoming().remove(&group);
+        self.lock_incoming().remove(&group);
     }
 }
 
-/// Drop guard that reports the outcome of a send to Raft, however the task ends.
-struct SendGuard {
-    snapshots: Snapshots,
+/// Drop guard that reports to Raft whether a snapshot was sent successfully, however the sending
+/// task ends.
+struct SendOutcomeGuard {
+    snapshots: SnapshotCoordinator,
     group: u32,
     to: u64,
     id: u64,
     staged: bool,
 }
 
-impl Drop for SendGuard {
+impl Drop for SendOutcomeGuard {
     fn drop(&mut self) {
-        self.snapshots.outgoing().remove(&self.id);
+        self.snapshots.lock_outgoing().remove(&self.id);
         self.snapshots.0.reader.segments().unpin(self.id);
         let (to, id, staged) = (self.to, self.id, self.staged);
         let outcome = if staged { "sent" } else { "failed" };

@@ -17,17 +17,17 @@ use tokio::task::JoinError;
 use tonic::Streaming;
 use wal::DiskUsage;
 
-use super::{INCOMING_MAX, IncomingSnapshot, Snapshots};
+use super::{INCOMING_SNAPSHOTS_MAX, IncomingSnapshot, SnapshotCoordinator};
 use crate::peer::PeerError;
 
 /// Maximum number of snapshot chunks buffered between the network and the disk.
 const CHUNK_BUFFER_SIZE: usize = 2;
 
 /// How long to wait for the sender's next snapshot chunk before aborting the transfer.
-const IDLE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+const NEXT_CHUNK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Disk bytes that must remain free beyond what a snapshot needs.
-const SPARE_BYTES: u64 = 1 << 20;
+const DISK_HEADROOM_BYTES: u64 = 1 << 20;
 
 /// Why an incoming snapshot is rejected. The sender logs the text.
 #[derive(Debug, thiserror::Error)]
@@ -51,10 +51,10 @@ pub enum StageError {
     InvalidMetadata(WireError),
     #[error("snapshot {0:016x} is being received or installed already")]
     InProgress(u64),
-    #[error("{INCOMING_MAX} other snapshots come in already")]
+    #[error("{INCOMING_SNAPSHOTS_MAX} other snapshots come in already")]
     TooMany,
     #[error(transparent)]
-    NoSpace(#[from] NoSpace),
+    NoDiskSpaceError(#[from] NoDiskSpaceError),
     #[error("the sender fell silent")]
     Idle,
     #[error(transparent)]
@@ -87,7 +87,7 @@ pub enum StageError {
     other_snapshots >> 20,
     free >> 20
 )]
-pub struct NoSpace {
+pub struct NoDiskSpaceError {
     needed: u64,
     reserved: u64,
     other_snapshots: u64,
@@ -96,23 +96,24 @@ pub struct NoSpace {
 
 /// A Raft group's reservation of one of the limited number of concurrent incoming snapshot
 /// transfers. Released on drop unless the transfer succeeded.
-struct IncomingSlot {
-    snapshots: Snapshots,
+struct IncomingTransferPermit {
+    snapshots: SnapshotCoordinator,
     group: u32,
     id: u64,
     keep: bool,
 }
 
-impl Drop for IncomingSlot {
+impl Drop for IncomingTransferPermit {
     fn drop(&mut self) {
         if !self.keep {
             metrics::counter!("postroad_snapshots_total", "outcome" => "refused").increment(1);
-            self.snapshots.discard_later(self.group, self.id);
+            self.snapshots
+                .discard_staged_in_background(self.group, self.id);
         }
     }
 }
 
-impl Snapshots {
+impl SnapshotCoordinator {
     /// Receives the snapshot announced by `frame`. The sender must already be verified.
     ///
     /// # Errors
@@ -124,14 +125,18 @@ impl Snapshots {
     ) -> Result<(), ReceiveError> {
         let (group, message, meta) = parse_first_frame(frame)?;
         let refused = |error| ReceiveError::Group { group, error };
-        let mut place = self.reserve_slot(group, &meta).map_err(refused)?;
-        let staged = self.0.staging.begin(group, meta.id);
+        let mut place = self
+            .reserve_incoming_transfer(group, &meta)
+            .map_err(refused)?;
+        let staged = self.0.staging.create_file(group, meta.id);
         let staged = staged.map_err(|e| refused(StageError::Create(e)))?;
         let (to, octets) = mpsc::channel(CHUNK_BUFFER_SIZE);
-        let (hub, id) = (self.clone(), meta.id);
-        let writing = tokio::task::spawn_blocking(move || hub.stage(group, id, staged, octets));
+        let (coordinator, id) = (self.clone(), meta.id);
+        let writing = tokio::task::spawn_blocking(move || {
+            coordinator.write_staging_file(group, id, staged, octets)
+        });
         loop {
-            let next = tokio::time::timeout(IDLE_TIMEOUT, chunks.message()).await;
+            let next = tokio::time::timeout(NEXT_CHUNK_TIMEOUT, chunks.message()).await;
             let next = next.map_err(|_| refused(StageError::Idle))?;
             let chunk = next.map_err(|status| refused(StageError::Stream(status.into())))?;
             let Some(chunk) = chunk else { break };
@@ -139,7 +144,8 @@ impl Snapshots {
                 return Err(refused(StageError::EmptyChunk));
             };
             if to.send(records).await.is_err() {
-                // The writer failed. Its error is returned below.
+                // The task that writes the staging file failed. Stop reading; its error is returned
+                // after the loop.
                 break;
             }
         }
@@ -153,21 +159,25 @@ impl Snapshots {
         Ok(())
     }
 
-    fn reserve_slot(&self, group: u32, meta: &SnapshotMeta) -> Result<IncomingSlot, StageError> {
+    fn reserve_incoming_transfer(
+        &self,
+        group: u32,
+        meta: &SnapshotMeta,
+    ) -> Result<IncomingTransferPermit, StageError> {
         // Message bodies take disk space twice: in the staging file and then in the log.
-        let needed = meta.body_bytes.saturating_mul(2) + SPARE_BYTES;
-        let mut incoming = self.incoming();
+        let needed = meta.body_bytes.saturating_mul(2) + DISK_HEADROOM_BYTES;
+        let mut incoming = self.lock_incoming();
         if let Some(other) = incoming.get(&group) {
             return Err(StageError::InProgress(other.id));
         }
-        if incoming.len() >= INCOMING_MAX {
+        if incoming.len() >= INCOMING_SNAPSHOTS_MAX {
             return Err(StageError::TooMany);
         }
         let others = incoming
             .values()
             .map(|it| it.required_bytes.saturating_sub(it.staged_bytes))
             .sum();
-        check_disk_space(&self.0.health.disk(), needed, others)?;
+        check_disk_space(&self.0.health.disk_usage(), needed, others)?;
         let id = meta.id;
         let it = IncomingSnapshot {
             id,
@@ -176,7 +186,7 @@ impl Snapshots {
             is_discarded: false,
         };
         incoming.insert(group, it);
-        Ok(IncomingSlot {
+        Ok(IncomingTransferPermit {
             snapshots: self.clone(),
             group,
             id,
@@ -185,14 +195,14 @@ impl Snapshots {
     }
 
     /// Validates chunks and writes them to the staging file. Blocking.
-    fn stage(
+    fn write_staging_file(
         &self,
         group: u32,
         id: u64,
         mut staged: StagedSnapshot,
         mut chunks: mpsc::Receiver<Bytes>,
     ) -> Result<u64, StageError> {
-        let helper = self.helper();
+        let helper = self.register_helper_thread();
         let mut checker = SnapshotDecoder::new(id);
         let mut places = SnapshotIndex::default();
         while let Some(chunk) = chunks.blocking_recv() {
@@ -207,14 +217,14 @@ impl Snapshots {
             staged.write(&chunk).map_err(StageError::Write)?;
             metrics::counter!("postroad_snapshot_bytes_total", "direction" => "received")
                 .increment(chunk.len() as u64);
-            if let Some(it) = self.incoming().get_mut(&group) {
+            if let Some(it) = self.lock_incoming().get_mut(&group) {
                 it.staged_bytes = staged.bytes_written;
             }
         }
         checker.finish()?;
         let (chunks, path) = (staged.bytes_written, staged.path.clone());
         staged.finish().map_err(StageError::Sync)?;
-        places.verify(&path, || helper.should_stop())?;
+        places.verify_body_digests(&path, || helper.should_stop())?;
         Ok(chunks)
     }
 }
@@ -225,7 +235,7 @@ fn check_disk_space(
     disk: &DiskUsage,
     needed: u64,
     other_snapshot_bytes: u64,
-) -> Result<(), NoSpace> {
+) -> Result<(), NoDiskSpaceError> {
     // Disk usage has not been measured yet.
     if disk.limit == 0 {
         return Ok(());
@@ -237,7 +247,7 @@ fn check_disk_space(
     if free >= needed {
         return Ok(());
     }
-    Err(NoSpace {
+    Err(NoDiskSpaceError {
         needed,
         reserved: disk.reserved,
         other_snapshots: other_snapshot_bytes,
@@ -258,7 +268,7 @@ fn parse_first_frame(frame: v1::PeerFrame) -> Result<(u32, Message, SnapshotMeta
     if message.get_msg_type() != MessageType::MsgSnapshot || !message.has_snapshot() {
         return Err(refused(StageError::NotASnapshot));
     }
-    if queue::control::node_of(message.from) != from {
+    if queue::control::node_of_peer(message.from) != from {
         return Err(ReceiveError::WrongSender);
     }
     let meta = replica::wire::snapshot::from_raft(message.get_snapshot());

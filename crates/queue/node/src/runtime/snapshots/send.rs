@@ -8,20 +8,20 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use proto::v1;
 use proto::v1::snapshot_chunk::What;
-use queue::control::node_of;
+use queue::control::node_of_peer;
 use raft::eraftpb::Message;
 use replica::collect::read_verified_body;
 use replica::node::SnapshotInput;
-use replica::snapshot::{CHUNK_BYTES, SnapshotEncoder};
+use replica::snapshot::{SNAPSHOT_CHUNK_BYTES, SnapshotEncoder};
 use replica::state::{SnapshotExport, StoreError};
 use rpc::grpc::peer_client::PeerClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use wal::{Location, LogReader};
+use wal::{LogReader, RecordLocation};
 
-use super::{SendGuard, Snapshots};
+use super::{SendOutcomeGuard, SnapshotCoordinator};
 use crate::peer::PeerError;
-use crate::runtime::{FetchError, Helper};
+use crate::runtime::{BodyFetchError, HelperGuard};
 
 /// Bandwidth limit for sending one snapshot, so that mail keeps priority on disk and network.
 const MAX_SEND_BYTES_PER_SECOND: u64 = 200_000_000;
@@ -34,7 +34,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// the response timeout beyond [`STALL_TIMEOUT`].
 const VERIFY_BYTES_PER_SECOND: u64 = 32_000_000;
 
-/// Interval between progress checks.
+/// Interval at which an outgoing snapshot transfer is checked for a stall.
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for connecting to the node that receives the snapshot.
@@ -62,17 +62,21 @@ enum SendError {
     #[error(transparent)]
     Store(StoreError),
     #[error("the body of entry {index} cannot be read: {error}")]
-    Body { index: u64, error: FetchError },
+    Body { index: u64, error: BodyFetchError },
     #[error("this node ends")]
     ShuttingDown,
 }
 
 /// Sends one snapshot and reports the outcome to Raft.
-pub(super) async fn send(snapshots: Snapshots, mut guard: SendGuard, message: Message) {
+pub(super) async fn send(
+    snapshots: SnapshotCoordinator,
+    mut guard: SendOutcomeGuard,
+    message: Message,
+) {
     let started = Instant::now();
-    let (group, node, id) = (guard.group, node_of(guard.to), guard.id);
+    let (group, node, id) = (guard.group, node_of_peer(guard.to), guard.id);
     let taken = {
-        let mut outgoing = snapshots.outgoing();
+        let mut outgoing = snapshots.lock_outgoing();
         let taken = outgoing.get_mut(&id);
         taken.and_then(|it| {
             Some((
@@ -119,7 +123,7 @@ pub(super) async fn send(snapshots: Snapshots, mut guard: SendGuard, message: Me
 }
 
 async fn stream_snapshot(
-    snapshots: &Snapshots,
+    snapshots: &SnapshotCoordinator,
     group: u32,
     id: u64,
     node: u64,
@@ -127,9 +131,9 @@ async fn stream_snapshot(
     export: SnapshotExport,
     sent: &Arc<AtomicU64>,
 ) -> Result<(), SendError> {
-    let route = snapshots.0.peers.route(node);
+    let route = snapshots.0.peers.connector_for_node(node);
     let route = route.ok_or(SendError::UnknownNode(node))?;
-    let mut frame = route.frame();
+    let mut frame = route.empty_status_frame();
     frame.messages = replica::wire::raft::to_wire(group, message)
         .into_iter()
         .collect();
@@ -145,7 +149,7 @@ async fn stream_snapshot(
         group,
         snapshots: snapshots.clone(),
         reader: snapshots.0.reader.clone(),
-        helper: snapshots.helper(),
+        helper: snapshots.register_helper_thread(),
         sent: sent.clone(),
         started: Instant::now(),
         bytes_sent: 0,
@@ -178,7 +182,7 @@ async fn stream_snapshot(
     }
     // Prefer a local error, since it is the cause of the remote one.
     match producing.await {
-        Ok(Err(ProducerError::Local(error))) => Err(error),
+        Ok(Err(SnapshotProducerError::Local(error))) => Err(error),
         _ => Err(SendError::Refused(refusal)),
     }
 }
@@ -193,16 +197,16 @@ fn stall_timeout(all_is_sent: bool, sent: &AtomicU64) -> Duration {
 }
 
 /// Why the snapshot producer stopped.
-enum ProducerError {
-    /// A local failure.
+enum SnapshotProducerError {
+    /// Producing the snapshot failed on this node.
     Local(SendError),
     /// The receiver closed the stream. Its response has the reason.
     ReceiverClosed,
 }
 
-impl From<StoreError> for ProducerError {
-    fn from(error: StoreError) -> ProducerError {
-        ProducerError::Local(SendError::Store(error))
+impl From<StoreError> for SnapshotProducerError {
+    fn from(error: StoreError) -> SnapshotProducerError {
+        SnapshotProducerError::Local(SendError::Store(error))
     }
 }
 
@@ -210,9 +214,9 @@ impl From<StoreError> for ProducerError {
 struct SnapshotProducer {
     to: mpsc::Sender<v1::SnapshotChunk>,
     group: u32,
-    snapshots: Snapshots,
+    snapshots: SnapshotCoordinator,
     reader: LogReader,
-    helper: Helper,
+    helper: HelperGuard,
     sent: Arc<AtomicU64>,
     /// Start time, for throttling.
     started: Instant,
@@ -223,20 +227,20 @@ struct SnapshotProducer {
 }
 
 impl SnapshotProducer {
-    fn run(mut self, id: u64, export: &SnapshotExport) -> Result<(), ProducerError> {
-        export.rows(|table, key, value| {
-            self.encoder.row(table, key, value);
+    fn run(mut self, id: u64, export: &SnapshotExport) -> Result<(), SnapshotProducerError> {
+        export.for_each_row(|table, key, value| {
+            self.encoder.push_row(table, key, value);
             self.send_if_chunk_full()
         })?;
-        export.bodies(|body| {
+        export.for_each_body(|body| {
             let data = self.read_body(body.index, body.location)?;
             self.encoder
-                .body(body.index, body.extents, body.bytes, &data);
+                .push_body(body.index, body.extents, body.bytes, &data);
             self.sent.fetch_add(body.bytes, Ordering::Relaxed);
             self.send_if_chunk_full()
         })?;
-        self.encoder.end(id);
-        let last = self.encoder.take();
+        self.encoder.push_end_record(id);
+        let last = self.encoder.take_buffered();
         self.send(last)
     }
 
@@ -244,38 +248,42 @@ impl SnapshotProducer {
     /// and repaired, because this node could otherwise never send a complete snapshot. The
     /// snapshot's log segments are pinned against recycling, so a missing segment also counts as
     /// damage.
-    fn read_body(&self, index: u64, location: Location) -> Result<Bytes, ProducerError> {
+    fn read_body(
+        &self,
+        index: u64,
+        location: RecordLocation,
+    ) -> Result<Bytes, SnapshotProducerError> {
         let read = read_verified_body(&self.reader, location, self.group, index);
         let error = match read {
             Ok(body) => return Ok(body.data),
             Err(error) => error,
         };
-        let mender = &self.snapshots.0.body_repairer;
-        let instead = mender.fetch_body_blocking(self.group, index, location, &error);
+        let repairer = &self.snapshots.0.body_repairer;
+        let instead = repairer.fetch_body_blocking(self.group, index, location, &error);
         instead.map_err(|error| {
             let error = SendError::Body { index, error };
             let text = error.to_string();
             tracing::error!(group = self.group, text, "a snapshot is not complete");
-            ProducerError::Local(error)
+            SnapshotProducerError::Local(error)
         })
     }
 
-    fn send_if_chunk_full(&mut self) -> Result<(), ProducerError> {
-        if self.encoder.len() < CHUNK_BYTES {
+    fn send_if_chunk_full(&mut self) -> Result<(), SnapshotProducerError> {
+        if self.encoder.len() < SNAPSHOT_CHUNK_BYTES {
             return Ok(());
         }
-        let chunk = self.encoder.take();
+        let chunk = self.encoder.take_buffered();
         self.send(chunk)
     }
 
-    fn send(&mut self, records: Bytes) -> Result<(), ProducerError> {
+    fn send(&mut self, records: Bytes) -> Result<(), SnapshotProducerError> {
         if self.helper.should_stop() {
-            return Err(ProducerError::Local(SendError::ShuttingDown));
+            return Err(SnapshotProducerError::Local(SendError::ShuttingDown));
         }
         let byte_count = records.len() as u64;
         let what = Some(What::Records(records));
         let sent = self.to.blocking_send(v1::SnapshotChunk { what });
-        sent.map_err(|_| ProducerError::ReceiverClosed)?;
+        sent.map_err(|_| SnapshotProducerError::ReceiverClosed)?;
         self.chunks_sent.fetch_add(1, Ordering::Relaxed);
         metrics::counter!("postroad_snapshot_bytes_total", "direction" => "sent")
             .increment(byte_count);

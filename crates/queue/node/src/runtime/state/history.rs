@@ -1,9 +1,9 @@
-//! Collects the events of a batch of applied entries for the history.
+//! Collects the message history events produced by applying a batch of log entries.
 
 use std::ops::RangeInclusive;
 
 use crate::history_service::History;
-use events::{Detail, Event, Reason};
+use events::{Event, EventDetail, Reason};
 use leader::ClockOffset;
 use queue::{Command, Effect, LogEntry, Timestamp};
 use replica::state::GroupState;
@@ -11,7 +11,7 @@ use replica::state::GroupState;
 /// Expected maximum time from generating a message ID to acceptance, barring a very slow upload.
 const ACCEPTED_WITHIN_MS: u64 = 60 * 60 * 1000;
 
-pub(super) struct EventBatch {
+pub(super) struct HistoryEventBatch {
     shard: u32,
     is_leader: bool,
     /// Whether message history recording is enabled. Read once, so that a batch is recorded
@@ -20,7 +20,7 @@ pub(super) struct EventBatch {
     events: Vec<Event>,
 }
 
-impl EventBatch {
+impl HistoryEventBatch {
     pub(super) fn new(history: &History, group: u32, leads: bool) -> Self {
         Self {
             shard: group - 1,
@@ -32,7 +32,7 @@ impl EventBatch {
 
     /// Applies a log entry. Also collects the entry's events if they are needed for the message
     /// history or for suppressing unknown recipients.
-    pub(super) fn apply(
+    pub(super) fn apply_entry(
         &mut self,
         rows: &mut GroupState,
         index: u64,
@@ -54,12 +54,12 @@ impl EventBatch {
         }
     }
 
-    pub(super) fn finish(self, history: &History, applied: RangeInclusive<u64>) {
+    pub(super) fn commit_to_history(self, history: &History, applied: RangeInclusive<u64>) {
         if self.is_leader {
             history.forward_bounces(&self.events);
         }
         if self.history_enabled {
-            history.record(self.shard, applied, self.events);
+            history.record_events(self.shard, applied, self.events);
         } else {
             history.record_skipped_while_disabled(self.shard, *applied.end());
         }
@@ -67,12 +67,13 @@ impl EventBatch {
 }
 
 fn convert_to_wall_time(event: &mut Event, offset: ClockOffset) {
-    let wall = |ms| offset.to_wall(Timestamp(ms));
+    let wall = |ms| offset.to_wall_ms(Timestamp(ms));
     event.time_ms = wall(event.time_ms);
     match &mut event.detail {
-        // The acceptance time comes from a delivery node and is already wall time.
-        Detail::Feedback(_) => return,
-        Detail::Attempt(attempt) => attempt.retry_at_ms = wall(attempt.retry_at_ms),
+        // For a feedback event, the acceptance time comes from a delivery node and is already
+        // wall-clock time.
+        EventDetail::Feedback(_) => return,
+        EventDetail::Attempt(attempt) => attempt.retry_at_ms = wall(attempt.retry_at_ms),
         _ => {}
     }
     // The clock offset may have changed since acceptance. The message ID's timestamp is wall time.
@@ -97,26 +98,32 @@ mod tests {
 
     #[test]
     fn events_are_dated_in_wall_time() {
-        const T: u64 = 1_760_000_000_000;
-        const GAP: u64 = 30 * 86_400_000;
-        // One message from before a gap that cluster time skipped, and one from after it.
-        for (id_time_ms, accepted_ms) in [(T, T), (T + GAP, T + GAP + 5)] {
+        const BASE_TIME_MS: u64 = 1_760_000_000_000;
+        const CLOCK_GAP_MS: u64 = 30 * 86_400_000;
+        // Cluster time lags wall-clock time by `CLOCK_GAP_MS`. Test one message accepted before
+        // that gap arose and one accepted after.
+        for (id_time_ms, accepted_ms) in [
+            (BASE_TIME_MS, BASE_TIME_MS),
+            (BASE_TIME_MS + CLOCK_GAP_MS, BASE_TIME_MS + CLOCK_GAP_MS + 5),
+        ] {
             let mut event = Event {
                 message: message::Ulid::from_parts(id_time_ms, 1),
-                time_ms: T + 100,
-                accepted_ms: T + 5,
-                detail: Detail::Attempt(events::Attempt {
-                    retry_at_ms: T + 900,
+                time_ms: BASE_TIME_MS + 100,
+                accepted_ms: BASE_TIME_MS + 5,
+                detail: EventDetail::Attempt(events::DeliveryAttempt {
+                    retry_at_ms: BASE_TIME_MS + 900,
                     ..Default::default()
                 }),
                 ..Event::default()
             };
-            convert_to_wall_time(&mut event, ClockOffset(-(GAP as i64)));
+            convert_to_wall_time(&mut event, ClockOffset(-(CLOCK_GAP_MS as i64)));
             assert_eq!(
                 (event.time_ms, event.accepted_ms),
-                (T + GAP + 100, accepted_ms)
+                (BASE_TIME_MS + CLOCK_GAP_MS + 100, accepted_ms)
             );
-            assert!(matches!(event.detail, Detail::Attempt(it) if it.retry_at_ms == T + GAP + 900));
+            assert!(
+                matches!(event.detail, EventDetail::Attempt(it) if it.retry_at_ms == BASE_TIME_MS + CLOCK_GAP_MS + 900)
+            );
         }
     }
 }

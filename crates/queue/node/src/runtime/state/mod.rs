@@ -15,18 +15,22 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use leader::placement::{HostedReplica, ReplicaChange, replica_change};
+use leader::placement::{HostedReplica, ReplicaChange, decide_replica_change};
 use leader::{
-    BodyCache, Environment, GroupOrder, Leader, LeaderConfig, LeaderContext, LeaderOutput,
-    LeaseStreams, PendingHeaderRead, Policy, ReportSettings, RouteAction, StreamId, Ticket,
+    BodyCache, DsnSettings, GroupPlacementOrder, Leader, LeaderConfig, LeaderContext,
+    LeaderEnvironment, LeaderOutput, LeaseRequestRouting, LeaseStreamId, LeaseStreams,
+    PendingHeaderRead, ProposalId, RetryAndDsnPolicy,
 };
 use proto::v1;
 use proto::v1::lease_request::What as LeaseRequest;
-use queue::control::{Placement, group_of, log_group, node_of, peer_of, shard_group};
+use queue::control::{
+    GroupPlacement, log_group, node_of_peer, peer_id_of_replica, raft_group_of_replica,
+    raft_group_of_shard,
+};
 use queue::{Effect, Rows};
-use replica::collect::{CollectEvent, MoveBatch};
+use replica::collect::{BodyMoveBatch, GcThreadEvent};
 use replica::node::{
-    CommittedEntry, Group, GroupConfig, Membership, MembershipPlan, SnapshotInput, SnapshotMeta,
+    CommittedEntry, GroupConfig, Membership, MembershipPlan, RaftGroup, SnapshotInput, SnapshotMeta,
 };
 use replica::state::{
     CompletedFlush, CompletedImport, GroupState, MetadataStore, SegmentLiveData, StaleRowCleaner,
@@ -35,31 +39,36 @@ use replica::state::{
 use replica::storage::{CacheBudget, GroupLog};
 use tokio::sync::{broadcast, watch};
 use util::clock::unix_ms;
-use wal::{EntryKind, HardState, Location, LogReader};
+use wal::{EntryKind, HardState, LogReader, RecordLocation};
 
-use history::EventBatch;
-use replies::Reply;
+use history::HistoryEventBatch;
+use replies::ReplySender;
 
-use super::control::{Control, ControlSettings, not_leader, redirect_put};
+use super::control::{
+    ControlGroupReplica, ControlGroupSettings, redirect_config_write, redirect_membership_request,
+};
 use super::recover::{RecoveredState, initial_membership};
-use super::{Health, queries, snapshots};
+use super::{NodeHealth, queries, snapshots};
+use crate::cluster_view::ClusterView;
 use crate::config::{Config, Error};
-use crate::directory::Directory;
 use crate::event::{
-    AppendCall, InstallError, LeaseCall, LogEvent, Mailboxes, MembersCall, PutCall, RaftEvent,
-    RecordClock, RecordsCall, RecordsChanged, SettleCall, ShardRequest, SnapshotWork, StateEvent,
+    AppendCall, ConfigWriteCall, DeliveryResultCall, IndexedRecordChanges, LeaseStreamEvent,
+    LogThreadEvent, MembershipCall, RaftThreadEvent, RecordReadTime, RecordsCall, ShardRequest,
+    SnapshotInstallError, SnapshotWork, StateThreadEvent, ThreadMailboxes,
 };
 
 /// Maximum number of events that the state thread handles before it runs the shard leaders.
 /// Requests in one batch share log entries.
 const MAX_EVENTS_PER_BATCH: usize = 4096;
 
-/// Flush interval. The state is also flushed on reaching [`FLUSH_BYTES`]. This bounds replay after
-/// a restart, and shorter-lived messages never reach the metadata store.
-const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between flushes of the applied state to the metadata store. The state is also flushed
+/// on reaching [`STATE_FLUSH_THRESHOLD_BYTES`]. The interval bounds log replay after a restart, and
+/// messages that leave the queue sooner never reach the metadata store.
+const STATE_FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Estimated unflushed bytes that trigger a flush. See [`FLUSH_INTERVAL`].
-const FLUSH_BYTES: usize = 64 << 20;
+/// Estimated size in bytes of unflushed state that triggers an early flush to the metadata store.
+/// See [`STATE_FLUSH_INTERVAL`].
+const STATE_FLUSH_THRESHOLD_BYTES: usize = 64 << 20;
 
 /// Size in bytes of the cache of recent message bodies, used to send leased messages to delivery
 /// nodes and to build DSNs. The cache shares buffers with the Raft entry cache while both hold a
@@ -67,7 +76,7 @@ const FLUSH_BYTES: usize = 64 << 20;
 const BODY_CACHE_BYTES: usize = 48 << 20;
 
 /// How often cluster time is published to clients.
-const PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
+const CLUSTER_TIME_PUBLISH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Maximum time that the state thread sleeps when no events arrive.
 const MAX_IDLE_SLEEP: Duration = Duration::from_millis(500);
@@ -78,27 +87,27 @@ const CONFIG_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of log entries that a record watcher may fall behind before its watch is ended.
 /// Bounds the memory held by a stalled watcher.
-const WATCH_LAG_MAX: usize = 256;
+const WATCH_LAG_ENTRIES_MAX: usize = 256;
 
 /// The state thread's data for one queue shard that has a replica on this node.
-pub struct Shard {
+pub struct LocalShard {
     pub rows: GroupState,
     pub leader: Option<Leader>,
-    pub record_feed: RecordFeed,
+    pub record_feed: RecordChangeFeed,
     /// Tickets (proposal IDs) of log entries that are committed but not yet applied, by entry
     /// index.
-    pub tickets: BTreeMap<u64, Ticket>,
+    pub tickets: BTreeMap<u64, ProposalId>,
     /// Membership changes waiting for their entry to be applied, by index.
     pub pending_memberships: BTreeMap<u64, Membership>,
 }
 
-impl Shard {
-    /// Creates a shard from recovered rows.
-    pub fn new(rows: GroupState) -> Shard {
-        Shard {
+impl LocalShard {
+    /// Creates a shard from its stored state.
+    pub fn new(rows: GroupState) -> LocalShard {
+        LocalShard {
             rows,
             leader: None,
-            record_feed: RecordFeed::default(),
+            record_feed: RecordChangeFeed::default(),
             tickets: BTreeMap::new(),
             pending_memberships: BTreeMap::new(),
         }
@@ -109,16 +118,16 @@ impl Shard {
 pub struct StateThread {
     pub store: MetadataStore,
     pub history: Arc<crate::history_service::History>,
-    pub shards: BTreeMap<u32, Shard>,
+    pub shards: BTreeMap<u32, LocalShard>,
     /// The control group's state. `None` unless this node has a replica of the control group.
-    pub control: Option<Control>,
-    pub control_settings: ControlSettings,
+    pub control: Option<ControlGroupReplica>,
+    pub control_settings: ControlGroupSettings,
     /// Control group membership changes waiting for their entry to be applied.
     pub pending_control_memberships: BTreeMap<u64, Membership>,
     /// The placement version at which each replica was created, by log group ID.
     pub placement_versions: BTreeMap<u32, u64>,
     /// Number of Raft ticks after which an unresponsive follower counts as silent. See
-    /// [`local_replica_id::node::Limits::silent_ticks`].
+    /// [`replica::node::Limits::silent_ticks`].
     pub silent_ticks: u64,
     /// Groups whose replica is being removed.
     pub groups_being_removed: BTreeSet<u32>,
@@ -133,36 +142,37 @@ pub struct StateThread {
     pub cache_budget: Arc<CacheBudget>,
     pub shard_count: u32,
     pub streams: LeaseStreams,
-    pub replies: replies::Replies,
+    pub replies: replies::PendingReplies,
     pub bodies: BodyCache,
-    pub inbox: Receiver<StateEvent>,
-    pub mailboxes: Mailboxes,
-    pub log: Sender<LogEvent>,
+    pub inbox: Receiver<StateThreadEvent>,
+    pub mailboxes: ThreadMailboxes,
+    pub log: Sender<LogThreadEvent>,
     pub reader: LogReader,
-    pub headers: Sender<super::queries::HeaderRead>,
-    pub directory: Directory,
-    pub health: super::Health,
-    pub policy: Policy,
+    pub headers: Sender<super::queries::HeaderReadRequest>,
+    pub directory: ClusterView,
+    pub health: super::NodeHealth,
+    pub policy: RetryAndDsnPolicy,
     /// Updates to the retry policy.
     pub retry: watch::Receiver<queue::retry::RetryPolicy>,
     /// Updates to the DSN settings.
-    pub report_settings: watch::Receiver<Option<Arc<ReportSettings>>>,
+    pub report_settings: watch::Receiver<Option<Arc<DsnSettings>>>,
     /// Set while leaders wait for the initial config. `None` once it has arrived or timed out.
-    pub config_wait: Option<ConfigWait>,
+    pub config_wait: Option<StartupConfigWait>,
     pub seed: u64,
     /// The highest state machine version that this binary advertises.
     pub supported_version: u32,
     pub tickets: Arc<AtomicU64>,
-    pub snapshots: super::Snapshots,
-    pub helpers: super::Helpers,
+    pub snapshots: super::SnapshotCoordinator,
+    pub helpers: super::HelperThreads,
     /// Groups whose rows are being replaced by a snapshot. Holds the snapshot until the install
     /// starts.
     pub installing: BTreeMap<u32, Option<replica::node::SnapshotMeta>>,
     /// Replicas removed from Raft while a snapshot install is still running. Maps group to peer ID.
     pub removed_during_install: BTreeMap<u32, u64>,
     pub flushing: bool,
-    /// Body relocations by the collector that are not yet durable.
-    pub pending_relocations: PendingRelocations,
+    /// Moves of message bodies by the log garbage collector whose new locations are not yet
+    /// durable.
+    pub pending_relocations: PendingBodyRelocations,
     pub next_flush: Instant,
     pub next_publish: Instant,
     /// IDs of the pins that keep log segments from being recycled, for bodies repaired since the
@@ -183,33 +193,33 @@ impl StateThread {
     pub fn new(
         state: RecoveredState,
         config: &Config,
-        mail: Receiver<StateEvent>,
-        to: Mailboxes,
-        log: Sender<LogEvent>,
+        mail: Receiver<StateThreadEvent>,
+        to: ThreadMailboxes,
+        log: Sender<LogThreadEvent>,
         reader: LogReader,
-        headers: Sender<super::queries::HeaderRead>,
-        collect: Sender<replica::collect::CollectEvent>,
-        directory: Directory,
-        health: super::Health,
-        control_settings: ControlSettings,
+        headers: Sender<super::queries::HeaderReadRequest>,
+        collect: Sender<replica::collect::GcThreadEvent>,
+        directory: ClusterView,
+        health: super::NodeHealth,
+        control_settings: ControlGroupSettings,
         history: Arc<crate::history_service::History>,
-        snapshots: super::Snapshots,
-        helpers: super::Helpers,
+        snapshots: super::SnapshotCoordinator,
+        helpers: super::HelperThreads,
     ) -> Result<StateThread, Error> {
         let tickets = control_settings.tickets.clone();
         let damaged = |e| Error::Recovered(format!("the control group's state is damaged: {e}"));
         let control = state
             .control
-            .map(|rows| Control::new(rows, control_settings.clone()));
+            .map(|rows| ControlGroupReplica::new(rows, control_settings.clone()));
         let control = control.transpose().map_err(damaged)?;
         if let Some(control) = &control {
-            control.publish(&directory);
+            control.publish_client_addresses(&directory);
         }
         for (group, rows) in &state.shards {
-            check_version(*group, rows, config.state_machine)?;
+            check_state_machine_version(*group, rows, config.state_machine)?;
             // After a restart, clients must see that suppressions are supported even before the
             // control group has a leader.
-            directory.set_allowed_version(queue::Rows::shard(rows).active_version());
+            directory.set_allowed_version(queue::Rows::shard_state(rows).active_version());
         }
         let now = Instant::now();
         Ok(StateThread {
@@ -222,13 +232,13 @@ impl StateThread {
             shards: state
                 .shards
                 .into_iter()
-                .map(|(id, rows)| (id, Shard::new(rows)))
+                .map(|(id, rows)| (id, LocalShard::new(rows)))
                 .collect(),
             control,
             control_settings,
             pending_control_memberships: BTreeMap::new(),
             placement_versions: state.placement_versions,
-            silent_ticks: config.retention.silent_ticks(),
+            silent_ticks: config.retention.max_silence_in_raft_ticks(),
             groups_being_removed: BTreeSet::new(),
             replicas_to_delete: state.removed_replicas.clone(),
             removed_replicas: state.removed_replicas,
@@ -238,7 +248,7 @@ impl StateThread {
             cache_budget: state.budget,
             shard_count: config.shards,
             streams: LeaseStreams::default(),
-            replies: replies::Replies::default(),
+            replies: replies::PendingReplies::default(),
             bodies: BodyCache::new(BODY_CACHE_BYTES),
             inbox: mail,
             mailboxes: to,
@@ -247,20 +257,20 @@ impl StateThread {
             headers,
             directory,
             health,
-            policy: Policy {
+            policy: RetryAndDsnPolicy {
                 retry: *config.retry.borrow(),
                 reports: config.report_settings.borrow().clone().unwrap_or_default(),
             },
             retry: config.retry.clone(),
             report_settings: config.report_settings.clone(),
-            config_wait: Some(ConfigWait::default())
+            config_wait: Some(StartupConfigWait::default())
                 .filter(|_| config.report_settings.borrow().is_none()),
             seed: rand::random(),
             supported_version: config.state_machine,
             tickets,
             flushing: false,
-            pending_relocations: PendingRelocations::new(collect),
-            next_flush: now + FLUSH_INTERVAL,
+            pending_relocations: PendingBodyRelocations::new(collect),
+            next_flush: now + STATE_FLUSH_INTERVAL,
             next_publish: now,
             repair_pins: Vec::new(),
             flushing_repair_pins: Vec::new(),
@@ -269,10 +279,10 @@ impl StateThread {
 
     /// Runs the state thread's event loop until a stop event arrives or the metadata store fails.
     pub fn run(mut self) {
-        self.start_cleanup();
+        self.start_stale_row_cleanup();
         loop {
             let now = Instant::now();
-            let wake = self.next_wake(now);
+            let wake = self.next_wakeup_time(now);
             let mut more = match self.inbox.recv_timeout(wake.saturating_duration_since(now)) {
                 Ok(event) => self.handle_event(event),
                 Err(RecvTimeoutError::Timeout) => true,
@@ -285,7 +295,7 @@ impl StateThread {
                 more &= self.handle_event(event);
             }
             if !more {
-                return self.finish();
+                return self.shut_down();
             }
             self.apply_config_changes();
             self.run_leaders();
@@ -293,37 +303,37 @@ impl StateThread {
             self.mailboxes.raft.process_pending();
             self.flush_if_due();
             self.delete_removed_replicas_if_due();
-            if let Some(error) = self.shards.values().find_map(|s| s.rows.error()) {
+            if let Some(error) = self.shards.values().find_map(|s| s.rows.read_error()) {
                 self.health
                     .stop_permanently(&format!("the metadata store failed: {error}"));
-                self.mailboxes.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftThreadEvent::Stop);
                 return;
             }
         }
     }
 
-    fn next_wake(&mut self, now: Instant) -> Instant {
+    fn next_wakeup_time(&mut self, now: Instant) -> Instant {
         let mut wake = now + MAX_IDLE_SLEEP;
         if !self.flushing {
             wake = wake.min(self.next_flush);
         }
         for shard in self.shards.values_mut() {
             if let Some(leader) = &mut shard.leader {
-                wake = wake.min(leader.next_wake(&self.streams, now));
+                wake = wake.min(leader.next_wakeup_time(&self.streams, now));
             }
         }
         wake
     }
 
     /// Handles an event. Returns `false` to stop the thread.
-    fn handle_event(&mut self, event: StateEvent) -> bool {
+    fn handle_event(&mut self, event: StateThreadEvent) -> bool {
         match event {
-            StateEvent::Committed {
+            StateThreadEvent::Committed {
                 group,
                 tickets,
                 entries,
-            } => self.apply_committed(group, tickets, entries),
-            StateEvent::Failed {
+            } => self.apply_committed_entries(group, tickets, entries),
+            StateThreadEvent::Failed {
                 group,
                 ticket,
                 reason: why,
@@ -338,15 +348,15 @@ impl StateThread {
                 {
                     let mut out = LeaderOutput::default();
                     leader.fail_proposal(ticket, why, &address, &mut out);
-                    self.replies.deliver(&mut out);
+                    self.replies.send_leader_output(&mut out);
                 }
             }
-            StateEvent::Role {
+            StateThreadEvent::Role {
                 group,
                 leader,
                 term,
             } => self.handle_role_change(group, leader, term),
-            StateEvent::ConfChanged {
+            StateThreadEvent::ConfChanged {
                 group,
                 index,
                 members,
@@ -357,41 +367,41 @@ impl StateThread {
                     self.pending_control_memberships.insert(index, members);
                 }
             }
-            StateEvent::Appends(calls) => self.handle_appends(calls),
-            StateEvent::Settles(calls) => self.handle_settles(calls),
-            StateEvent::Lease(stream, call) => self.handle_lease_call(stream, call),
-            StateEvent::ShardRequest(question) => self.handle_query(question),
-            StateEvent::Records(group, call) => self.handle_records_call(group, call),
-            StateEvent::HeaderRead(pending, header) => self.header_read(pending, &header),
-            StateEvent::Unreadable(what) => {
-                let (group, id) = (shard_group(what.shard), what.id);
+            StateThreadEvent::Appends(calls) => self.handle_appends(calls),
+            StateThreadEvent::Settles(calls) => self.handle_settles(calls),
+            StateThreadEvent::Lease(stream, call) => self.handle_lease_call(stream, call),
+            StateThreadEvent::ShardRequest(question) => self.handle_query(question),
+            StateThreadEvent::Records(group, call) => self.handle_records_call(group, call),
+            StateThreadEvent::HeaderRead(pending, header) => self.on_header_read(pending, &header),
+            StateThreadEvent::Unreadable(what) => {
+                let (group, id) = (raft_group_of_shard(what.shard), what.id);
                 if !self.with_leader(group, |leader, cx| leader.handle_unreadable_body(what, cx)) {
-                    self.streams.refund(id.stream, id.bytes);
+                    self.streams.refund_credit(id.stream, id.bytes);
                 }
             }
-            StateEvent::Orders(orders) => self.apply_orders(orders),
-            StateEvent::Destroyed { group, peer } => self.finish_removal(group, peer),
-            StateEvent::Needed { group } => self.cancel_removal(group),
-            StateEvent::NodeReport { node, report } => {
+            StateThreadEvent::Orders(orders) => self.apply_placement_orders(orders),
+            StateThreadEvent::Destroyed { group, peer } => self.finish_replica_removal(group, peer),
+            StateThreadEvent::Needed { group } => self.cancel_replica_removal(group),
+            StateThreadEvent::NodeReport { node, report } => {
                 if let Some(control) = &mut self.control {
                     control.on_node_report(node, report, Instant::now());
                 }
             }
-            StateEvent::Members(call) => self.handle_members_call(call),
-            StateEvent::Put(call) => self.handle_put_call(call),
-            StateEvent::ReplicaRowsDeleted(result) => self.on_replica_rows_deleted(result),
-            StateEvent::SnapshotRowsDeleted(result) => self.cleanup_finished(result),
-            StateEvent::Moved { moves, hurry } => self.relocate(moves, hurry),
-            StateEvent::LocateBody {
+            StateThreadEvent::Members(call) => self.handle_members_call(call),
+            StateThreadEvent::Put(call) => self.handle_put_call(call),
+            StateThreadEvent::ReplicaRowsDeleted(result) => self.on_replica_rows_deleted(result),
+            StateThreadEvent::SnapshotRowsDeleted(result) => self.on_stale_rows_deleted(result),
+            StateThreadEvent::Moved { moves, hurry } => self.apply_body_moves(moves, hurry),
+            StateThreadEvent::LocateBody {
                 group,
                 index,
                 reply,
             } => {
                 let rows = self.shards.get(&group).map(|shard| &shard.rows);
-                let found = rows.and_then(|rows| Some((rows.group(), rows.locate(index)?)));
+                let found = rows.and_then(|rows| Some((rows.group_id(), rows.locate_body(index)?)));
                 let _ = reply.send(found);
             }
-            StateEvent::BodyRepaired {
+            StateThreadEvent::BodyRepaired {
                 replica,
                 index,
                 from,
@@ -404,21 +414,21 @@ impl StateThread {
                 self.update_body_location(replica, index, from, to);
                 self.repair_pins.push(pin);
             }
-            StateEvent::Snapshot { group, work } => self.handle_snapshot_work(group, work),
-            StateEvent::Flushed(result) => return self.on_flush_finished(result),
-            StateEvent::Stop => return false,
+            StateThreadEvent::Snapshot { group, work } => self.handle_snapshot_work(group, work),
+            StateThreadEvent::Flushed(result) => return self.on_flush_finished(result),
+            StateThreadEvent::Stop => return false,
         }
         true
     }
 }
 
-/// Applies committed entries in order and responds to waiting requests.
+/// Methods that apply committed log entries and respond to waiting requests.
 impl StateThread {
     /// Applies entries in order and responds to waiting requests.
-    fn apply_committed(
+    fn apply_committed_entries(
         &mut self,
         group: u32,
-        tickets: Vec<(u64, Ticket)>,
+        tickets: Vec<(u64, ProposalId)>,
         entries: Vec<CommittedEntry>,
     ) {
         let Some(last) = entries.last().map(|e| e.index) else {
@@ -436,15 +446,15 @@ impl StateThread {
             control.record_committed_tickets(tickets);
             for entry in entries {
                 let context = self.read_command(group, &entry);
-                if self.health.stopped().is_some() {
+                if self.health.stop_reason().is_some() {
                     return;
                 }
-                control.apply(&entry, context, &self.directory, &self.health);
-                if self.health.stopped().is_some() {
-                    self.mailboxes.raft.send(RaftEvent::Stop);
+                control.apply_entry(&entry, context, &self.directory, &self.health);
+                if self.health.stop_reason().is_some() {
+                    self.mailboxes.raft.send(RaftThreadEvent::Stop);
                 }
                 if let Some(members) = self.pending_control_memberships.remove(&entry.index) {
-                    control.members_changed(replica::wire::members::to_bytes(&members));
+                    control.store_raft_membership(replica::wire::members::to_bytes(&members));
                 }
             }
             self.control = Some(control);
@@ -458,47 +468,47 @@ impl StateThread {
             let now = Instant::now();
             let mut out = LeaderOutput::default();
             let first = shard.rows.applied().0 + 1;
-            let mut events = EventBatch::new(&self.history, group, shard.leader.is_some());
+            let mut events = HistoryEventBatch::new(&self.history, group, shard.leader.is_some());
             for entry in entries {
-                self.apply(group, &mut shard, &entry, now, &mut events, &mut out);
+                self.apply_shard_entry(group, &mut shard, &entry, now, &mut events, &mut out);
             }
             // Record the events only if all state reads succeeded, because they may be wrong
             // otherwise. The entries are applied again after the restart.
-            if shard.rows.error().is_none() {
-                events.finish(&self.history, first..=shard.rows.applied().0);
+            if shard.rows.read_error().is_none() {
+                events.commit_to_history(&self.history, first..=shard.rows.applied().0);
             }
             shard.tickets = shard.tickets.split_off(&(last + 1));
             self.shards.insert(group, shard);
-            self.dispatch_output(group, out);
+            self.dispatch_leader_output(group, out);
         }
         let _ = self.mailboxes.applied.send((group, last));
     }
 
-    fn apply(
+    fn apply_shard_entry(
         &mut self,
         group: u32,
-        shard: &mut Shard,
+        shard: &mut LocalShard,
         entry: &CommittedEntry,
         now: Instant,
-        events: &mut EventBatch,
+        events: &mut HistoryEventBatch,
         out: &mut LeaderOutput,
     ) {
         // After an unreadable or undecodable entry stops the node, later entries must not be
         // applied and nothing is flushed.
-        if entry.index <= shard.rows.applied().0 || self.health.stopped().is_some() {
+        if entry.index <= shard.rows.applied().0 || self.health.stop_reason().is_some() {
             return;
         }
         let mut effects = Vec::new();
         if entry.kind == EntryKind::Normal {
             let context = self.read_command(group, entry);
-            if self.health.stopped().is_some() {
+            if self.health.stop_reason().is_some() {
                 return;
             }
             if !context.is_empty() {
                 match replica::wire::log::decode_with_offset(&context, self.supported_version) {
                     Ok((facts, offset_ms)) => {
                         let offset = leader::ClockOffset(offset_ms);
-                        effects = events.apply(&mut shard.rows, entry.index, &facts, offset);
+                        effects = events.apply_entry(&mut shard.rows, entry.index, &facts, offset);
                     }
                     Err(error) => {
                         let text = format!(
@@ -507,7 +517,7 @@ impl StateThread {
                             entry.index
                         );
                         self.health.stop_permanently(&text);
-                        self.mailboxes.raft.send(RaftEvent::Stop);
+                        self.mailboxes.raft.send(RaftThreadEvent::Stop);
                         return;
                     }
                 }
@@ -538,7 +548,7 @@ impl StateThread {
             leader.on_digest_computed(&next, now);
         }
         // Respond as each entry is applied, not at the end of the batch.
-        self.replies.deliver(out);
+        self.replies.send_leader_output(out);
     }
 
     /// If the applied entry requests it, computes a digest over a range of state rows and compares
@@ -547,7 +557,7 @@ impl StateThread {
     fn check_state_digest(
         &mut self,
         group: u32,
-        shard: &mut Shard,
+        shard: &mut LocalShard,
         index: u64,
         effects: &[Effect],
     ) -> Option<Vec<u8>> {
@@ -558,14 +568,15 @@ impl StateThread {
         let start = Instant::now();
         let found = replica::state::digest(&mut shard.rows, from, rows);
         metrics::histogram!("postroad_digest_seconds").record(start.elapsed());
-        // A row that could not be read stops this replica in any case.
-        if shard.rows.error().is_none() {
+        // Skip the digest comparison if a state row could not be read, because that error stops
+        // this replica anyway.
+        if shard.rows.read_error().is_none() {
             let own = self.directory.own_node_id();
             let judgement = self
                 .directory
-                .record_digest(group, index, own, found.digest.0);
+                .record_state_digest(group, index, own, found.digest.0);
             if self.health.handle_digest_comparison(group, &judgement) {
-                self.mailboxes.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftThreadEvent::Stop);
             }
         }
         Some(found.next)
@@ -592,7 +603,7 @@ impl StateThread {
                     entry.index
                 );
                 self.health.stop_permanently(&text);
-                self.mailboxes.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftThreadEvent::Stop);
                 Bytes::new()
             }
         }
@@ -605,22 +616,28 @@ impl StateThread {
         let now = Instant::now();
         let mut out: BTreeMap<u32, LeaderOutput> = BTreeMap::new();
         for call in calls {
-            let group = shard_group(call.shard);
+            let group = raft_group_of_shard(call.shard);
             if call.shard >= self.shard_count {
                 let text = format!("shard {} does not exist on this cluster", call.shard);
-                call.reply
-                    .send_with(proto::v1::AppendOutcome::Invalid, String::new(), text);
+                call.reply.send_with_details(
+                    proto::v1::AppendOutcome::Invalid,
+                    String::new(),
+                    text,
+                );
                 continue;
             }
             let shard = self.shards.get_mut(&group);
             let led = shard.and_then(|shard| Some((shard.leader.as_mut()?, &mut shard.rows)));
             let Some((leader, rows)) = led else {
                 let address = self.directory.leader_address(group);
-                call.reply
-                    .send_with(proto::v1::AppendOutcome::NotLeader, address, String::new());
+                call.reply.send_with_details(
+                    proto::v1::AppendOutcome::NotLeader,
+                    address,
+                    String::new(),
+                );
                 continue;
             };
-            let full = self.directory.majority_full(group);
+            let full = self.directory.is_majority_disk_full(group);
             let out = out.entry(group).or_default();
             let mut cx = LeaderContext {
                 rows,
@@ -629,17 +646,17 @@ impl StateThread {
                 now,
                 out,
             };
-            let request = self.replies.add(Reply::Append(call.reply));
-            leader.append(call.kind, request, full, &mut cx);
+            let request = self.replies.add_request(ReplySender::Append(call.reply));
+            leader.handle_append_request(call.kind, request, full, &mut cx);
         }
         for (group, out) in out {
-            self.dispatch_output(group, out);
+            self.dispatch_leader_output(group, out);
         }
     }
 
-    fn handle_settles(&mut self, calls: Vec<SettleCall>) {
+    fn handle_settles(&mut self, calls: Vec<DeliveryResultCall>) {
         for call in calls {
-            let group = shard_group(call.shard);
+            let group = raft_group_of_shard(call.shard);
             let leads = self.shards.get(&group).is_some_and(|s| s.leader.is_some());
             if !leads {
                 let address = self.directory.leader_address(group);
@@ -647,63 +664,69 @@ impl StateThread {
                     .send(proto::v1::SettleOutcome::NotLeader, address);
                 continue;
             }
-            let request = self.replies.add(Reply::Settle(call.reply));
+            let request = self.replies.add_request(ReplySender::Settle(call.reply));
             self.with_leader(group, |leader, cx| {
-                leader.decide_settle(call.item, request, cx);
+                leader.handle_delivery_result(call.item, request, cx);
             });
         }
     }
 
-    fn handle_lease_call(&mut self, id: StreamId, call: LeaseCall) {
+    fn handle_lease_call(&mut self, id: LeaseStreamId, call: LeaseStreamEvent) {
         let request = match call {
-            LeaseCall::Connected { hello, to } => {
-                self.replies.add_stream(id, to);
-                return self.streams.connected(id, &hello);
+            LeaseStreamEvent::Connected { hello, to } => {
+                self.replies.add_lease_stream(id, to);
+                return self.streams.register_stream(id, &hello);
             }
-            LeaseCall::Disconnected => {
-                self.replies.remove_stream(id);
-                for (shard, session) in self.streams.disconnected(id) {
-                    self.with_leader(shard_group(shard), |leader, _| leader.detached(session));
+            LeaseStreamEvent::Disconnected => {
+                self.replies.remove_lease_stream(id);
+                for (shard, session) in self.streams.remove_stream(id) {
+                    self.with_leader(raft_group_of_shard(shard), |leader, _| {
+                        leader.on_session_detached(session)
+                    });
                 }
                 return;
             }
-            LeaseCall::Request(request, _permit) => request,
+            LeaseStreamEvent::Request(request, _permit) => request,
         };
         let Some(what) = request.what else { return };
-        match self.streams.route(id, what) {
-            RouteAction::Done => {}
-            RouteAction::Request(shard, what) => self.handle_shard_lease_request(id, shard, what),
-            RouteAction::FlowControlHint(sessions, hint) => {
+        match self.streams.route_request(id, what) {
+            LeaseRequestRouting::Done => {}
+            LeaseRequestRouting::Request(shard, what) => {
+                self.handle_shard_lease_request(id, shard, what)
+            }
+            LeaseRequestRouting::FlowControlHint(sessions, hint) => {
                 for (shard, session) in sessions {
-                    self.with_leader(shard_group(shard), |leader, cx| {
-                        leader.apply_hint(session, &hint, cx.now)
+                    self.with_leader(raft_group_of_shard(shard), |leader, cx| {
+                        leader.apply_flow_control_hint(session, &hint, cx.now)
                     });
                 }
             }
         }
     }
 
-    fn handle_shard_lease_request(&mut self, id: StreamId, shard: u32, what: LeaseRequest) {
-        let group = shard_group(shard);
+    fn handle_shard_lease_request(&mut self, id: LeaseStreamId, shard: u32, what: LeaseRequest) {
+        let group = raft_group_of_shard(shard);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
             let leader_address = self.directory.leader_address(group);
             let not_leader = proto::v1::NotLeader { leader_address };
             let not_leader = proto::v1::lease_event::What::NotLeader(not_leader);
             let mut out = LeaderOutput::default();
-            out.event(id, shard, not_leader);
-            return self.replies.deliver(&mut out);
+            out.push_lease_event(id, shard, not_leader);
+            return self.replies.send_leader_output(&mut out);
         }
-        self.with_leader(group, |leader, cx| leader.lease_request(id, what, cx));
+        self.with_leader(group, |leader, cx| {
+            leader.handle_lease_request(id, what, cx)
+        });
     }
 
     fn handle_query(&mut self, query: ShardRequest) {
-        let group = shard_group(query.shard());
+        let group = raft_group_of_shard(query.shard());
         let address = self.directory.leader_address(group);
         let shard = self.shards.get_mut(&group);
         let led =
             shard.and_then(|s| Some((s.leader.as_mut().filter(|l| l.is_ready())?, &mut s.rows)));
         let Some((leader, rows)) = led else {
-            return query.not_leader(address);
+            return query.reply_not_leader(address);
         };
         let time = queue::Timestamp(leader.wall_ms(Instant::now()));
         let live = queries::LeaderView {
@@ -713,25 +736,29 @@ impl StateThread {
         };
         match query {
             ShardRequest::TenantScoped(tenant, asked) => {
-                if let Some(act) = queries::tenant::answer(&tenant, *asked, rows, &live) {
+                if let Some(act) =
+                    queries::tenant::answer_tenant_query(&tenant, *asked, rows, &live)
+                {
                     self.handle_query(act);
                 }
             }
             ShardRequest::Act(request, reply) => {
-                let id = self.replies.add(Reply::Act(reply));
-                self.with_leader(group, |leader, cx| leader.act(id, &request, cx));
+                let id = self.replies.add_request(ReplySender::Act(reply));
+                self.with_leader(group, |leader, cx| {
+                    leader.propose_admin_action(id, &request, cx)
+                });
             }
-            other => queries::answer(other, rows, &live),
+            other => queries::answer_query(other, rows, &live),
         }
     }
 
     /// Resumes a leader operation that was waiting for a message header to be read from disk. If
     /// leadership was lost, the request's outcome is unknown.
-    fn header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
-        let group = pending.group(self.shard_count);
+    fn on_header_read(&mut self, pending: PendingHeaderRead, header: &Bytes) {
+        let group = pending.raft_group(self.shard_count);
         if self.shards.get(&group).is_none_or(|s| s.leader.is_none()) {
             if let PendingHeaderRead::Settle(_, request) = pending {
-                self.replies.forget(request);
+                self.replies.drop_request(request);
             }
             return;
         }
@@ -762,7 +789,7 @@ impl StateThread {
             out: &mut out,
         };
         f(leader, &mut cx);
-        self.dispatch_output(group, out);
+        self.dispatch_leader_output(group, out);
         true
     }
 }
@@ -792,7 +819,7 @@ impl StateThread {
         }
         if shard.leader.is_some() {
             shard.tickets.clear();
-            self.end_leader(group);
+            self.step_down_leader(group);
         }
         let Some(shard) = self.shards.get_mut(&group).filter(|_| leads) else {
             return;
@@ -807,10 +834,10 @@ impl StateThread {
             seed: self.seed,
             tickets: self.tickets.clone(),
         };
-        let mut leader = Leader::elected(config, own_ms, &others, now);
+        let mut leader = Leader::new_elected(config, own_ms, &others, now);
         let mut out = LeaderOutput::default();
         if self.config_wait.is_none() && shard.rows.applied().1 == term {
-            leader.begin(&mut LeaderContext {
+            leader.start_serving(&mut LeaderContext {
                 rows: &mut shard.rows,
                 streams: &mut self.streams,
                 bodies: &mut self.bodies,
@@ -819,12 +846,12 @@ impl StateThread {
             });
         }
         shard.leader = Some(leader);
-        self.dispatch_output(group, out);
+        self.dispatch_leader_output(group, out);
     }
 
     /// Stops this node's leader of a group, if any, and redirects waiting clients to the next
     /// leader.
-    fn end_leader(&mut self, group: u32) {
+    fn step_down_leader(&mut self, group: u32) {
         let Some(shard) = self.shards.get_mut(&group) else {
             return;
         };
@@ -837,8 +864,8 @@ impl StateThread {
             LeaderOutput::default(),
         );
         leader.step_down(&address, &mut self.streams, &mut out);
-        self.streams.leader_changed(group - 1, &mut out);
-        self.replies.deliver(&mut out);
+        self.streams.on_leader_change(group - 1, &mut out);
+        self.replies.send_leader_output(&mut out);
     }
 
     fn run_leaders(&mut self) {
@@ -856,49 +883,56 @@ impl StateThread {
                 now,
                 out: &mut out,
             };
-            let environment = Environment {
+            let environment = LeaderEnvironment {
                 slept_ms: slept,
                 voters_supported_version: self
                     .directory
                     .min_voter_version(*group)
-                    .min(self.directory.allowed_version())
+                    .min(self.directory.allowed_state_machine_version())
                     .min(self.supported_version),
             };
-            leader.run(environment, &mut cx);
+            leader.run_pending_work(environment, &mut cx);
             outs.push((*group, out));
             if leader.is_clock_check_due(now) {
-                leader.check_clock(wall, &self.directory.peer_wall_clocks(*group, now), now);
+                leader.compare_wall_clocks(
+                    wall,
+                    &self.directory.peer_wall_clocks(*group, now),
+                    now,
+                );
             }
             agreed_ms = leader.wall_ms(now);
         }
         for (group, out) in outs {
-            self.dispatch_output(group, out);
+            self.dispatch_leader_output(group, out);
         }
         if let Some(control) = &mut self.control {
             let know = self
                 .directory
                 .min_voter_version(queue::control::CONTROL_GROUP);
-            let proposals = control.run(now, unix_ms(), know.min(self.supported_version));
-            self.propose_control(proposals);
+            let proposals =
+                control.plan_proposals(now, unix_ms(), know.min(self.supported_version));
+            self.propose_to_control_group(proposals);
         }
         if now >= self.next_publish {
-            self.next_publish = now + PUBLISH_INTERVAL;
+            self.next_publish = now + CLUSTER_TIME_PUBLISH_INTERVAL;
             self.directory.set_cluster_time(agreed_ms);
-            self.directory.publish();
+            self.directory.publish_topology();
         }
     }
 
     /// Dispatches a leader's output: responses, proposals and header reads.
-    fn dispatch_output(&mut self, group: u32, mut out: LeaderOutput) {
-        self.replies.deliver(&mut out);
+    fn dispatch_leader_output(&mut self, group: u32, mut out: LeaderOutput) {
+        self.replies.send_leader_output(&mut out);
         if !out.proposals.is_empty() {
             let replies = self.replies.take_commit_replies(out.at_commit);
             let proposals = out.proposals;
-            self.mailboxes.raft.enqueue(RaftEvent::Propose {
-                group,
-                proposals,
-                replies,
-            });
+            self.mailboxes
+                .raft
+                .enqueue_without_waking(RaftThreadEvent::Propose {
+                    group,
+                    proposals,
+                    replies,
+                });
         }
         for (pending, pieces) in out.reads {
             let _ = self.headers.send((group, pending, pieces));
@@ -906,24 +940,25 @@ impl StateThread {
     }
 }
 
-/// Flushes applied rows to the metadata store, which allows the log to be truncated.
+/// Methods that flush the applied state to the metadata store, which allows the Raft log to be
+/// truncated.
 impl StateThread {
     fn flush_if_due(&mut self) {
         let now = Instant::now();
         let bytes: usize = self.shards.values().map(|s| s.rows.overlay_bytes()).sum();
         if self.flushing
-            || self.health.stopped().is_some()
-            || (now < self.next_flush && bytes < FLUSH_BYTES)
+            || self.health.stop_reason().is_some()
+            || (now < self.next_flush && bytes < STATE_FLUSH_THRESHOLD_BYTES)
         {
             return;
         }
-        self.next_flush = now + FLUSH_INTERVAL;
+        self.next_flush = now + STATE_FLUSH_INTERVAL;
         // Segment pins of relocated bodies are not tracked per group, so keep them all while a
         // snapshot install excludes any group from the flush.
         if self.installing.is_empty() {
-            self.pending_relocations.freeze();
+            self.pending_relocations.assign_to_flush();
         }
-        let Some(flush) = self.freeze() else {
+        let Some(flush) = self.prepare_state_flush() else {
             // Nothing to flush, but a follower may have caught up, allowing further truncation.
             return self.publish_durable_state();
         };
@@ -933,26 +968,27 @@ impl StateThread {
         // Run the flush on a short-lived thread. Only one flush runs at a time.
         let spawned = self.helpers.spawn("flush", move |_| {
             history.sync();
-            let _ = state.send(StateEvent::Flushed(flush.run()));
+            let _ = state.send(StateThreadEvent::Flushed(flush.run()));
         });
         if let Err(error) = spawned {
             // The rows taken for this flush were dropped with the closure. Reopen the node, so that
             // recovery replays them from the log.
             self.health
                 .reopen(&format!("no thread for the flush of the metadata: {error}"));
-            self.mailboxes.raft.send(RaftEvent::Stop);
+            self.mailboxes.raft.send(RaftThreadEvent::Stop);
         }
     }
 
-    fn freeze(&mut self) -> Option<replica::state::Flush> {
+    fn prepare_state_flush(&mut self) -> Option<replica::state::PendingFlush> {
         // Skip groups whose rows are being replaced by a snapshot.
         let installing = &self.installing;
         let shards = self.shards.values_mut().map(|s| &mut s.rows);
         let control = self.control.as_mut().map(|control| control.rows());
         let groups = shards.chain(control);
-        let flush = self
-            .store
-            .freeze(groups.filter(|rows| !installing.contains_key(&group_of(rows.group()))))?;
+        let flush =
+            self.store.prepare_flush(groups.filter(|rows| {
+                !installing.contains_key(&raft_group_of_replica(rows.group_id()))
+            }))?;
         if self.installing.is_empty() {
             self.flushing_repair_pins.append(&mut self.repair_pins);
         }
@@ -962,10 +998,14 @@ impl StateThread {
     /// Sends the state of the last durable flush to the log and Raft threads, so that they can
     /// release log segments and truncate the log.
     fn publish_durable_state(&mut self) {
-        // Send live segments before truncation points. The log thread uses both to release a
-        // segment, and must not combine this flush's truncation with the previous flush's live set.
-        let (live, applied) = (self.store.segments_live(), self.store.all_applied());
-        let _ = self.log.send(LogEvent::Durable {
+        // Send the set of log segments still in use before the log truncation points. The log
+        // thread uses both to release a segment, and must not combine this flush's truncation
+        // points with the previous flush's set.
+        let (live, applied) = (
+            self.store.live_data_by_segment(),
+            self.store.durable_applied_indexes(),
+        );
+        let _ = self.log.send(LogThreadEvent::Durable {
             live: live.clone(),
             applied,
         });
@@ -973,14 +1013,15 @@ impl StateThread {
         let shards = self
             .shards
             .iter()
-            .map(|(group, shard)| (*group, shard.rows.group()));
+            .map(|(group, shard)| (*group, shard.rows.group_id()));
         let control = self.control.as_ref();
-        let control = control.map(|control| (queue::control::CONTROL_GROUP, control.replica()));
+        let control =
+            control.map(|control| (queue::control::CONTROL_GROUP, control.replica_storage_id()));
         for (group, replica) in shards.chain(control) {
-            let applied = self.store.durable_applied(replica);
+            let applied = self.store.durable_applied_index(replica);
             self.mailboxes
                 .raft
-                .send(RaftEvent::Durable { group, applied });
+                .send(RaftThreadEvent::Durable { group, applied });
         }
     }
 
@@ -995,28 +1036,28 @@ impl StateThread {
                 self.publish_durable_state();
                 if !self.flushing_repair_pins.is_empty() {
                     let pins = std::mem::take(&mut self.flushing_repair_pins);
-                    let _ = self.log.send(LogEvent::Unpin(pins));
+                    let _ = self.log.send(LogThreadEvent::Unpin(pins));
                 }
                 if let Ok(bytes) = self.store.disk_bytes() {
                     let bytes = bytes + self.snapshots.staged_bytes();
-                    let _ = self.log.send(LogEvent::MetadataBytes(bytes));
+                    let _ = self.log.send(LogThreadEvent::MetadataBytes(bytes));
                 }
-                self.begin_installs();
+                self.start_snapshot_installs();
                 true
             }
-            Err(error) => self.store_failed("the metadata cannot be flushed", &error),
+            Err(error) => self.handle_store_error("the metadata cannot be flushed", &error),
         }
     }
 
     /// Handles a failed store write, after which the store rejects all writes. If the disk is full,
     /// the node closes and reopens in 5 s. Otherwise it stops permanently and `false` is returned.
-    fn store_failed(&self, what: &str, error: &StoreError) -> bool {
+    fn handle_store_error(&self, what: &str, error: &StoreError) -> bool {
         let reopens = stop_or_reopen(&self.health, what, error);
-        self.mailboxes.raft.send(RaftEvent::Stop);
+        self.mailboxes.raft.send(RaftThreadEvent::Stop);
         reopens
     }
 
-    fn finish(mut self) {
+    fn shut_down(mut self) {
         let mut out = LeaderOutput::default();
         for (group, shard) in &mut self.shards {
             if let Some(leader) = shard.leader.take() {
@@ -1024,12 +1065,12 @@ impl StateThread {
                 leader.step_down(&address, &mut self.streams, &mut out);
             }
         }
-        self.replies.deliver(&mut out);
-        if self.flushing || self.health.stopped().is_some() {
+        self.replies.send_leader_output(&mut out);
+        if self.flushing || self.health.stop_reason().is_some() {
             return;
         }
         self.history.sync();
-        if let Some(flush) = self.freeze()
+        if let Some(flush) = self.prepare_state_flush()
             && let Err(error) = flush.run()
         {
             tracing::warn!(%error, "the last flush failed; the log has everything, the next start replays it");
@@ -1040,9 +1081,11 @@ impl StateThread {
 /// Config shared by all leaders on this node: retry policy and DSN settings. At startup, leaders
 /// wait until it arrives.
 impl StateThread {
-    /// Applies config changes. They affect future decisions only.
+    /// Applies changes to the retry policy and DSN settings. The changes affect only the shard
+    /// leaders' future decisions.
     fn apply_config_changes(&mut self) {
-        // Check the DSN settings first: the sender publishes the retry policy before them.
+        // Check for the DSN settings first. The retry policy is published before them, so it has
+        // arrived if they have.
         let has_config = self.config_wait.is_some() && self.report_settings.borrow().is_some();
         self.update_retry_policy();
         self.update_report_settings();
@@ -1057,7 +1100,7 @@ impl StateThread {
     }
 
     fn update_retry_policy(&mut self) {
-        // If the sender is gone, keep the last value.
+        // If the config channel is closed, keep the last retry policy.
         if !self.retry.has_changed().unwrap_or(false) {
             return;
         }
@@ -1068,7 +1111,7 @@ impl StateThread {
         }
         self.policy.retry = retry;
         let leaders = self.shards.values_mut().filter_map(|s| s.leader.as_mut());
-        leaders.for_each(|leader| leader.set_retry(retry));
+        leaders.for_each(|leader| leader.set_retry_policy(retry));
     }
 
     fn update_report_settings(&mut self) {
@@ -1080,7 +1123,7 @@ impl StateThread {
         };
         self.policy.reports = report_settings.clone();
         let leaders = self.shards.values_mut().filter_map(|s| s.leader.as_mut());
-        leaders.for_each(|leader| leader.set_report_settings(report_settings.clone()));
+        leaders.for_each(|leader| leader.set_dsn_settings(report_settings.clone()));
     }
 
     /// Starts the leaders that were waiting for config.
@@ -1099,11 +1142,11 @@ impl StateThread {
                 now: Instant::now(),
                 out: &mut out,
             };
-            leader.policy_ready(applied, &mut cx);
+            leader.stop_waiting_for_policy(applied, &mut cx);
             outs.push((*group, out));
         }
         for (group, out) in outs {
-            self.dispatch_output(group, out);
+            self.dispatch_leader_output(group, out);
         }
     }
 }
@@ -1118,8 +1161,8 @@ impl StateThread {
         let Some(leader) = shard.leader.as_mut().filter(|leader| leader.is_ready()) else {
             return;
         };
-        let clock = RecordClock {
-            time: leader.time(Instant::now()),
+        let clock = RecordReadTime {
+            time: leader.cluster_time(Instant::now()),
             offset: leader.clock_offset(),
         };
         match call {
@@ -1128,8 +1171,8 @@ impl StateThread {
                     let _ = reply.send(suppression_list_full_response(&tenant));
                     return;
                 }
-                let full = self.directory.majority_full(group);
-                let request = self.replies.add(Reply::Records(reply));
+                let full = self.directory.is_majority_disk_full(group);
+                let request = self.replies.add_request(ReplySender::Records(reply));
                 self.with_leader(group, |leader, cx| {
                     leader.write_records(batch, request, full, cx)
                 });
@@ -1141,7 +1184,7 @@ impl StateThread {
                 });
                 let found = found.collect();
                 // An unreadable row must not be reported as absent.
-                if shard.rows.error().is_none() {
+                if shard.rows.read_error().is_none() {
                     let _ = reply.send(found);
                 }
             }
@@ -1161,60 +1204,62 @@ impl StateThread {
 
 /// Creates and removes this node's replicas as directed by the control group.
 impl StateThread {
-    /// Applies the control group leader's placement orders. They are resent periodically, so they
-    /// are not stored.
-    fn apply_orders(&mut self, orders: Vec<GroupOrder>) {
+    /// Creates, removes and reconfigures local replicas according to the placement orders from the
+    /// control group's leader. The orders are resent periodically, so they are not stored.
+    fn apply_placement_orders(&mut self, orders: Vec<GroupPlacementOrder>) {
         let own = self.directory.own_node_id();
         let mut plans = Vec::new();
         for order in orders {
             let hosted = self
                 .local_replica_id(order.group)
                 .map(|replica| HostedReplica {
-                    peer: peer_of(own, replica),
+                    peer: peer_id_of_replica(own, replica),
                     created_at_version: self.placement_versions.get(&replica).copied().unwrap_or(0),
                     leaving: self.groups_being_removed.contains(&order.group),
                 });
-            match replica_change(own, &order, hosted, &self.removed_replicas) {
+            match decide_replica_change(own, &order, hosted, &self.removed_replicas) {
                 Some(ReplicaChange::Create(peer)) => self.create_replica(peer, &order),
-                Some(ReplicaChange::Destroy(peer)) => self.start_removal(order.group, peer),
+                Some(ReplicaChange::Destroy(peer)) => self.start_replica_removal(order.group, peer),
                 None => {}
             }
             if self.local_peer_id(order.group).is_some() {
                 plans.push((order.group, placement_to_plan(&order.placement)));
             }
         }
-        self.mailboxes.raft.enqueue(RaftEvent::Plans(plans));
+        self.mailboxes
+            .raft
+            .enqueue_without_waking(RaftThreadEvent::Plans(plans));
     }
 
     /// Returns the log group ID of this node's replica of a group.
     fn local_replica_id(&self, group: u32) -> Option<u32> {
         match group {
-            queue::control::CONTROL_GROUP => Some(self.control.as_ref()?.replica()),
-            _ => Some(self.shards.get(&group)?.rows.group()),
+            queue::control::CONTROL_GROUP => Some(self.control.as_ref()?.replica_storage_id()),
+            _ => Some(self.shards.get(&group)?.rows.group_id()),
         }
     }
 
-    /// The peer id of this node's replica of a group.
+    /// Returns the Raft peer ID of this node's replica of a group.
     fn local_peer_id(&self, group: u32) -> Option<u64> {
         let replica = self.local_replica_id(group)?;
-        Some(peer_of(self.directory.own_node_id(), replica))
+        Some(peer_id_of_replica(self.directory.own_node_id(), replica))
     }
 
-    fn create_replica(&mut self, peer: u64, order: &GroupOrder) {
+    fn create_replica(&mut self, peer: u64, order: &GroupPlacementOrder) {
         let group = order.group;
-        let first = Placement {
+        let first = GroupPlacement {
             voters: order.initial_voters.iter().copied().collect(),
-            ..Placement::default()
+            ..GroupPlacement::default()
         };
         match self.create_empty_replica(group, peer, &first, order.placement.version) {
             Ok(snapshot) => {
                 tracing::info!(group, peer, "this node is given a replica");
                 self.mailboxes
                     .raft
-                    .send(RaftEvent::Create(Box::new(snapshot)));
+                    .send(RaftThreadEvent::Create(Box::new(snapshot)));
             }
             Err(Error::Store(error)) => {
-                self.store_failed(
+                self.handle_store_error(
                     &format!("a replica of group {group} cannot be made"),
                     &error,
                 );
@@ -1223,7 +1268,7 @@ impl StateThread {
                 self.health.stop_permanently(&format!(
                     "a replica of group {group} cannot be made: {error}"
                 ));
-                self.mailboxes.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftThreadEvent::Stop);
             }
         }
     }
@@ -1234,41 +1279,47 @@ impl StateThread {
         &mut self,
         group: u32,
         peer: u64,
-        first: &Placement,
+        first: &GroupPlacement,
         version: u64,
-    ) -> Result<Group, Error> {
+    ) -> Result<RaftGroup, Error> {
         let replica = log_group(group, peer);
         let members = initial_membership(first);
         let row = replica::wire::members::to_bytes(&members);
         self.store.create(replica, &row, version)?;
         self.placement_versions.insert(replica, version);
-        let rows = self.store.group(replica)?;
-        let voters = members.voters.iter().map(|peer| node_of(*peer)).collect();
+        let rows = self.store.load_group_state(replica)?;
+        let voters = members
+            .voters
+            .iter()
+            .map(|peer| node_of_peer(*peer))
+            .collect();
         self.directory.set_voters(group, voters);
         let mut config = GroupConfig::new(group, peer, members);
         config.log_group = replica;
         config.limits.silent_ticks = self.silent_ticks;
         config.carries_mail = replica::wire::log::carries_mail;
         let log = GroupLog::new(self.cache_budget.clone());
-        let snapshot = Group::new(config, log, HardState::default(), 0)?;
+        let snapshot = RaftGroup::new(config, log, HardState::default(), 0)?;
         if group == queue::control::CONTROL_GROUP {
-            let control = Control::new(rows, self.control_settings.clone());
+            let control = ControlGroupReplica::new(rows, self.control_settings.clone());
             self.control = Some(control.map_err(|e| Error::Recovered(e.to_string()))?);
         } else {
             self.history.register_replica(group - 1, 0);
-            self.shards.insert(group, Shard::new(rows));
+            self.shards.insert(group, LocalShard::new(rows));
         }
         Ok(snapshot)
     }
 
-    fn start_removal(&mut self, group: u32, peer: u64) {
+    fn start_replica_removal(&mut self, group: u32, peer: u64) {
         if self.groups_being_removed.insert(group) {
-            self.mailboxes.raft.send(RaftEvent::Destroy { group, peer });
+            self.mailboxes
+                .raft
+                .send(RaftThreadEvent::Destroy { group, peer });
         }
     }
 
     /// Cancels the removal of a replica that a leader still depends on.
-    fn cancel_removal(&mut self, group: u32) {
+    fn cancel_replica_removal(&mut self, group: u32) {
         self.groups_being_removed.remove(&group);
         tracing::debug!(
             group,
@@ -1278,7 +1329,7 @@ impl StateThread {
 
     /// Finishes removing a replica after the Raft thread has dropped it. It produces no more events
     /// and must never be recreated.
-    fn finish_removal(&mut self, group: u32, peer: u64) {
+    fn finish_replica_removal(&mut self, group: u32, peer: u64) {
         if self.local_peer_id(group) != Some(peer) {
             self.groups_being_removed.remove(&group);
             return;
@@ -1291,7 +1342,7 @@ impl StateThread {
                 self.removed_during_install.insert(group, peer);
                 return;
             }
-            Some(Some(snapshot)) => self.snapshots.discard(group, snapshot.id),
+            Some(Some(snapshot)) => self.snapshots.discard_staged(group, snapshot.id),
             None => {}
         }
         tracing::info!(
@@ -1301,8 +1352,8 @@ impl StateThread {
         );
         self.groups_being_removed.remove(&group);
         let replica = log_group(group, peer);
-        if let Err(error) = self.store.mark_removed(replica) {
-            self.store_failed(
+        if let Err(error) = self.store.mark_replica_removed(replica) {
+            self.handle_store_error(
                 &format!("the replica of group {group} cannot be given up"),
                 &error,
             );
@@ -1311,14 +1362,14 @@ impl StateThread {
         if group == queue::control::CONTROL_GROUP {
             self.control = None;
         } else {
-            self.end_leader(group);
+            self.step_down_leader(group);
             self.history.unregister_replica(group - 1);
             self.shards.remove(&group);
         }
         self.placement_versions.remove(&replica);
         self.removed_replicas.insert(replica);
         self.replicas_to_delete.insert(replica);
-        let _ = self.log.send(LogEvent::ReplicaRemoved(replica));
+        let _ = self.log.send(LogThreadEvent::ReplicaRemoved(replica));
     }
 
     /// Deletes the rows of removed replicas on a helper thread, unless a flush or snapshot install
@@ -1327,7 +1378,7 @@ impl StateThread {
         if self.flushing
             || self.deleting_replica_rows
             || !self.installing.is_empty()
-            || self.health.stopped().is_some()
+            || self.health.stop_reason().is_some()
         {
             return;
         }
@@ -1339,7 +1390,7 @@ impl StateThread {
         self.deleting_replica_rows = true;
         let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("sweep", move |helper| {
-            let _ = state.send(StateEvent::ReplicaRowsDeleted(
+            let _ = state.send(StateThreadEvent::ReplicaRowsDeleted(
                 sweep.run(|| helper.should_stop()),
             ));
         });
@@ -1361,30 +1412,30 @@ impl StateThread {
         }
     }
 
-    fn handle_members_call(&mut self, call: MembersCall) {
+    fn handle_members_call(&mut self, call: MembershipCall) {
         let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
         let Some(control) = &mut self.control else {
-            return not_leader(call, &leader);
+            return redirect_membership_request(call, &leader);
         };
         let proposal = control.handle_members_call(call, &leader, std::time::Instant::now());
-        self.propose_control(proposal.into_iter().collect());
+        self.propose_to_control_group(proposal.into_iter().collect());
     }
 
-    fn handle_put_call(&mut self, call: PutCall) {
+    fn handle_put_call(&mut self, call: ConfigWriteCall) {
         let leader = self.directory.leader_address(queue::control::CONTROL_GROUP);
         let proposal = match &mut self.control {
-            Some(control) => control.put(call, leader),
+            Some(control) => control.handle_config_write(call, leader),
             None => {
-                redirect_put(call, leader);
+                redirect_config_write(call, leader);
                 None
             }
         };
-        self.propose_control(proposal.into_iter().collect());
+        self.propose_to_control_group(proposal.into_iter().collect());
     }
 
-    fn propose_control(&self, proposals: Vec<replica::node::Proposal>) {
+    fn propose_to_control_group(&self, proposals: Vec<replica::node::Proposal>) {
         if !proposals.is_empty() {
-            self.mailboxes.raft.send(RaftEvent::Propose {
+            self.mailboxes.raft.send(RaftThreadEvent::Propose {
                 group: queue::control::CONTROL_GROUP,
                 proposals,
                 replies: Vec::new(),
@@ -1397,7 +1448,7 @@ impl StateThread {
 /// only on the thread that applies entries, so it cannot race with a settle: if the message was
 /// settled after the copy, its row is gone and the copy is garbage.
 impl StateThread {
-    fn relocate(&mut self, moves: MoveBatch, flush_now: bool) {
+    fn apply_body_moves(&mut self, moves: BodyMoveBatch, flush_now: bool) {
         for it in moves.moves {
             self.update_body_location(it.replica, it.index, it.from, it.to);
         }
@@ -1408,18 +1459,25 @@ impl StateThread {
         }
     }
 
-    /// Updates a body's location. Does nothing if the body was settled or moved meanwhile, the
-    /// replica was removed, or a snapshot (which has its own copy) is replacing the group's rows.
-    /// The pin is released with the next full flush either way.
-    fn update_body_location(&mut self, replica: u32, index: u64, from: Location, to: Location) {
-        let group = group_of(replica);
+    /// Updates a message body's stored location in the log. Does nothing if the message was settled
+    /// or the body moved meanwhile, the replica was removed, or a snapshot (which has its own copy)
+    /// is replacing the group's state. Either way, the log segment is unpinned with the next full
+    /// flush.
+    fn update_body_location(
+        &mut self,
+        replica: u32,
+        index: u64,
+        from: RecordLocation,
+        to: RecordLocation,
+    ) {
+        let group = raft_group_of_replica(replica);
         if self.installing.contains_key(&group) || self.local_replica_id(group) != Some(replica) {
             return;
         }
         if let Some(shard) = self.shards.get_mut(&group) {
-            shard.rows.relocate(index, from, to);
+            shard.rows.relocate_body(index, from, to);
         } else if let Some(control) = &mut self.control {
-            control.rows().relocate(index, from, to);
+            control.rows().relocate_body(index, from, to);
         }
     }
 }
@@ -1436,11 +1494,11 @@ impl StateThread {
                 let input = SnapshotInput::Made { to, snapshot };
                 self.mailboxes
                     .raft
-                    .send(RaftEvent::Snapshot { group, input });
+                    .send(RaftThreadEvent::Snapshot { group, input });
             }
             SnapshotWork::Install(snapshot) => {
                 self.installing.insert(group, Some(snapshot));
-                self.begin_installs();
+                self.start_snapshot_installs();
             }
             SnapshotWork::Installed(snapshot, outcome) => {
                 self.on_snapshot_installed(group, &snapshot, *outcome)
@@ -1451,13 +1509,13 @@ impl StateThread {
     /// Creates a snapshot from the last durable flush. The log is never truncated past that flush,
     /// so it is always recent enough. A member added since then must wait for the next flush.
     fn make_snapshot(&mut self, group: u32, to: u64) -> Result<Option<SnapshotMeta>, StoreError> {
-        if !self.snapshots.can_create() {
+        if !self.snapshots.can_create_outgoing() {
             return Ok(None);
         }
         let Some(replica) = self.local_replica_id(group) else {
             return Ok(None);
         };
-        let Some(export) = self.store.export(replica)? else {
+        let Some(export) = self.store.export_snapshot(replica)? else {
             return Ok(None);
         };
         let members = replica::wire::members::from_bytes(&export.conf_state)
@@ -1476,10 +1534,11 @@ impl StateThread {
         Ok(Some(snapshot))
     }
 
-    /// Starts pending installs. A running flush would overwrite the new rows, so installs start
-    /// between flushes and their groups are not flushed until they finish.
-    fn begin_installs(&mut self) {
-        if self.flushing || self.health.stopped().is_some() {
+    /// Starts pending snapshot installs. A running state flush would overwrite the installed rows,
+    /// so installs start between flushes, and their groups are not flushed until the install
+    /// finishes.
+    fn start_snapshot_installs(&mut self) {
+        if self.flushing || self.health.stop_reason().is_some() {
             return;
         }
         let begin: Vec<_> = self
@@ -1490,19 +1549,25 @@ impl StateThread {
         for (group, snapshot) in begin {
             let Some(replica) = self.local_replica_id(group) else {
                 self.installing.remove(&group);
-                self.snapshots.discard(group, snapshot.id);
+                self.snapshots.discard_staged(group, snapshot.id);
                 continue;
             };
-            let (hub, importer) = (self.snapshots.clone(), self.store.importer());
+            let (coordinator, importer) = (self.snapshots.clone(), self.store.snapshot_importer());
             let (log, state) = (self.log.clone(), self.mailboxes.state.clone());
             let spawned = self.helpers.spawn("install", move |helper| {
-                let outcome =
-                    snapshots::install(hub.staging(), helper, replica, &snapshot, &importer, &log);
+                let outcome = snapshots::install(
+                    coordinator.staging_area(),
+                    helper,
+                    replica,
+                    &snapshot,
+                    &importer,
+                    &log,
+                );
                 let work = SnapshotWork::Installed(snapshot, Box::new(outcome));
-                let _ = state.send(StateEvent::Snapshot { group, work });
+                let _ = state.send(StateThreadEvent::Snapshot { group, work });
             });
             if let Err(error) = spawned {
-                self.reopen(&format!("no thread to install a snapshot: {error}"));
+                self.request_node_reopen(&format!("no thread to install a snapshot: {error}"));
             }
         }
     }
@@ -1511,7 +1576,7 @@ impl StateThread {
         &mut self,
         group: u32,
         snapshot: &SnapshotMeta,
-        outcome: Result<CompletedImport, InstallError>,
+        outcome: Result<CompletedImport, SnapshotInstallError>,
     ) {
         self.installing.remove(&group);
         if let Some(peer) = self.removed_during_install.remove(&group) {
@@ -1519,56 +1584,57 @@ impl StateThread {
                 // Register the installed rows so that the removal finds them.
                 self.store.finish_import(switched);
             }
-            self.snapshots.discard(group, snapshot.id);
-            self.finish_removal(group, peer);
-            let _ = self.log.send(LogEvent::Unpin(vec![snapshot.id]));
+            self.snapshots.discard_staged(group, snapshot.id);
+            self.finish_replica_removal(group, peer);
+            let _ = self.log.send(LogThreadEvent::Unpin(vec![snapshot.id]));
             return;
         }
         let replaced = match outcome {
             Ok(switched) => {
-                let replica = switched.replica();
+                let replica = switched.replica_id();
                 self.store.finish_import(switched);
-                self.store.group(replica)
+                self.store.load_group_state(replica)
             }
-            Err(InstallError::ShuttingDown) => return,
-            Err(InstallError::Store(error)) => Err(error),
+            Err(SnapshotInstallError::ShuttingDown) => return,
+            Err(SnapshotInstallError::Store(error)) => Err(error),
             // Raft has the snapshot in memory but the disk has the old state. Reopen to continue
             // from the disk state.
-            Err(other) => return self.reopen(&format!("group {group}: {other}")),
+            Err(other) => return self.request_node_reopen(&format!("group {group}: {other}")),
         };
         match replaced {
             Ok(rows) => self.replace_group_state(group, rows, snapshot.index),
             Err(error) => {
-                self.store_failed(&format!("group {group}: a snapshot"), &error);
+                self.handle_store_error(&format!("group {group}: a snapshot"), &error);
                 return;
             }
         }
         tracing::info!(group, index = snapshot.index, "a snapshot is installed");
         metrics::counter!("postroad_snapshots_total", "outcome" => "installed").increment(1);
-        // Publish live segments before unpinning, so that new segments are never recycled.
+        // Publish the set of log segments in use before unpinning the snapshot's segments, so that
+        // they are not recycled.
         self.publish_durable_state();
-        let _ = self.log.send(LogEvent::Unpin(vec![snapshot.id]));
-        self.snapshots.discard(group, snapshot.id);
+        let _ = self.log.send(LogThreadEvent::Unpin(vec![snapshot.id]));
+        self.snapshots.discard_staged(group, snapshot.id);
         let input = SnapshotInput::Installed {
             index: snapshot.index,
         };
         self.mailboxes
             .raft
-            .send(RaftEvent::Snapshot { group, input });
-        self.start_cleanup();
+            .send(RaftThreadEvent::Snapshot { group, input });
+        self.start_stale_row_cleanup();
     }
 
     fn replace_group_state(&mut self, group: u32, rows: GroupState, index: u64) {
         if group != queue::control::CONTROL_GROUP {
-            let known = check_version(group, &rows, self.supported_version);
-            self.end_leader(group);
+            let known = check_state_machine_version(group, &rows, self.supported_version);
+            self.step_down_leader(group);
             self.history.register_replica(group - 1, index);
-            self.shards.insert(group, Shard::new(rows));
+            self.shards.insert(group, LocalShard::new(rows));
             if let Err(error) = known {
                 // The rows are durable, so a binary that supports the version can continue with
                 // them.
                 self.health.stop_permanently(&error.to_string());
-                self.mailboxes.raft.send(RaftEvent::Stop);
+                self.mailboxes.raft.send(RaftThreadEvent::Stop);
             }
             return;
         }
@@ -1576,29 +1642,29 @@ impl StateThread {
         let Some(control) = &mut self.control else {
             return;
         };
-        if let Err(error) = control.replace(rows, &self.directory) {
+        if let Err(error) = control.restore_from_snapshot(rows, &self.directory) {
             self.health.stop_permanently(&format!(
                 "the control group's state in a snapshot cannot be understood: {error}; run the version of postroad that \
                  the other replicas run"
             ));
-            self.mailboxes.raft.send(RaftEvent::Stop);
+            self.mailboxes.raft.send(RaftThreadEvent::Stop);
         }
     }
 
-    fn reopen(&self, reason: &str) {
+    fn request_node_reopen(&self, reason: &str) {
         self.health.reopen(reason);
-        self.mailboxes.raft.send(RaftEvent::Stop);
+        self.mailboxes.raft.send(RaftThreadEvent::Stop);
     }
 
     /// Deletes state rows that were replaced by snapshots, on a thread started while no install is
     /// running. Only one cleaner may run at a time, because the store reuses the storage slots that
     /// were cleaned, and a second cleaner could delete their new contents.
-    fn start_cleanup(&mut self) {
+    fn start_stale_row_cleanup(&mut self) {
         self.cleanup_requested = true;
         if !self.installing.is_empty() || self.cleaning {
             return;
         }
-        let cleaner = match StaleRowCleaner::new(&self.store, self.helpers.closing()) {
+        let cleaner = match StaleRowCleaner::new(&self.store, self.helpers.stop_flag()) {
             Ok(cleaner) => cleaner,
             Err(error) => {
                 return tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
@@ -1606,16 +1672,16 @@ impl StateThread {
         };
         let state = self.mailboxes.state.clone();
         let spawned = self.helpers.spawn("clean", move |_| {
-            let _ = state.send(StateEvent::SnapshotRowsDeleted(cleaner.run()));
+            let _ = state.send(StateThreadEvent::SnapshotRowsDeleted(cleaner.run()));
         });
         // If the thread could not be spawned, the old rows remain until the next start.
         (self.cleaning, self.cleanup_requested) = (spawned.is_ok(), false);
     }
 
-    fn cleanup_finished(&mut self, result: Result<(), replica::state::StoreError>) {
+    fn on_stale_rows_deleted(&mut self, result: Result<(), replica::state::StoreError>) {
         self.cleaning = false;
         match result {
-            Ok(()) if self.cleanup_requested => self.start_cleanup(),
+            Ok(()) if self.cleanup_requested => self.start_stale_row_cleanup(),
             Ok(()) => {}
             Err(error) => {
                 tracing::warn!(%error, "cannot delete the rows that a snapshot replaced; retrying at the next start");
@@ -1624,15 +1690,15 @@ impl StateThread {
     }
 }
 
-/// Tracks the startup wait for config.
+/// Tracks how long shard leaders wait for the initial config at startup.
 #[derive(Debug, Default)]
-pub struct ConfigWait {
+pub struct StartupConfigWait {
     /// The deadline, or `None` until the node first leads. After a power failure the other nodes
     /// may start minutes later, and no config can arrive before then.
     deadline: Option<Instant>,
 }
 
-impl ConfigWait {
+impl StartupConfigWait {
     /// Returns whether the config has arrived, or the timeout has elapsed since the node first
     /// became a leader.
     fn is_over(&mut self, has_config: bool, leads: bool, now: Instant) -> bool {
@@ -1645,9 +1711,9 @@ impl ConfigWait {
 
 /// Broadcasts a shard's changed record keys to watchers. Dropping the feed ends all watches.
 #[derive(Default)]
-pub struct RecordFeed(Option<broadcast::Sender<RecordsChanged>>);
+pub struct RecordChangeFeed(Option<broadcast::Sender<IndexedRecordChanges>>);
 
-impl RecordFeed {
+impl RecordChangeFeed {
     /// Publishes the changes made by the entry at `index`.
     pub fn publish(&self, index: u64, effects: &[Effect]) {
         let Some(feed) = &self.0 else { return };
@@ -1660,15 +1726,16 @@ impl RecordFeed {
         }
     }
 
-    fn subscribe(&mut self) -> broadcast::Receiver<RecordsChanged> {
-        let new = || broadcast::Sender::new(WATCH_LAG_MAX);
+    fn subscribe(&mut self) -> broadcast::Receiver<IndexedRecordChanges> {
+        let new = || broadcast::Sender::new(WATCH_LAG_ENTRIES_MAX);
         self.0.get_or_insert_with(new).subscribe()
     }
 }
 
-/// Body relocations that are not yet durable.
-pub struct PendingRelocations {
-    collect: Sender<CollectEvent>,
+/// Tracks the message bodies that the log garbage collector has moved, until their new locations
+/// are durable.
+pub struct PendingBodyRelocations {
+    collect: Sender<GcThreadEvent>,
     /// IDs of the log segment pins for bodies relocated since the last flush started.
     unflushed_pins: Vec<u64>,
     /// IDs of the log segment pins for relocations that are part of the running flush.
@@ -1679,10 +1746,10 @@ pub struct PendingRelocations {
     last_frozen_batch: u64,
 }
 
-impl PendingRelocations {
+impl PendingBodyRelocations {
     /// Creates an empty tracker.
-    pub fn new(collect: Sender<CollectEvent>) -> PendingRelocations {
-        PendingRelocations {
+    pub fn new(collect: Sender<GcThreadEvent>) -> PendingBodyRelocations {
+        PendingBodyRelocations {
             collect,
             unflushed_pins: Vec::new(),
             flushing_pins: Vec::new(),
@@ -1691,30 +1758,40 @@ impl PendingRelocations {
         }
     }
 
-    /// Assigns pending relocations to the flush that is starting.
+    /// Assigns the pending body relocations to the state flush that is starting.
     ///
-    /// Must not be called while a snapshot install excludes a group from flushes. Its relocations
-    /// would count as durable, and if the install failed, a later flush would reference unpinned
-    /// copies.
-    fn freeze(&mut self) {
+    /// Must not be called while a snapshot install excludes a group from flushes. That group's
+    /// relocations would count as durable, and if the install failed, a later flush would reference
+    /// unpinned copies.
+    fn assign_to_flush(&mut self) {
         self.flushing_pins.append(&mut self.unflushed_pins);
         self.last_frozen_batch = self.last_batch;
     }
 
     /// Unpins the log segments of the relocations that a flush has made durable. The log thread
     /// must already have received the new set of live segments.
-    fn on_flush_durable(&mut self, log: &Sender<LogEvent>, live: BTreeMap<u64, SegmentLiveData>) {
+    fn on_flush_durable(
+        &mut self,
+        log: &Sender<LogThreadEvent>,
+        live: BTreeMap<u64, SegmentLiveData>,
+    ) {
         if !self.flushing_pins.is_empty() {
-            let _ = log.send(LogEvent::Unpin(std::mem::take(&mut self.flushing_pins)));
+            let _ = log.send(LogThreadEvent::Unpin(std::mem::take(
+                &mut self.flushing_pins,
+            )));
         }
         let moves = self.last_frozen_batch;
-        let _ = self.collect.send(CollectEvent::Durable { moves, live });
+        let _ = self.collect.send(GcThreadEvent::Durable { moves, live });
     }
 }
 
 /// Checks that this binary supports the group's state machine version.
-fn check_version(group: u32, rows: &GroupState, supported_version: u32) -> Result<(), Error> {
-    let in_force = queue::Rows::shard(rows).active_version();
+fn check_state_machine_version(
+    group: u32,
+    rows: &GroupState,
+    supported_version: u32,
+) -> Result<(), Error> {
+    let in_force = queue::Rows::shard_state(rows).active_version();
     if in_force <= supported_version {
         Ok(())
     } else {
@@ -1736,18 +1813,18 @@ fn slept_ms() -> u64 {
     u64::try_from(ms(ClockId::Boottime) - ms(ClockId::Monotonic)).unwrap_or(0)
 }
 
-/// Only Linux reports the time spent suspended.
+/// Returns 0, because only Linux reports how long the machine has been suspended.
 #[cfg(not(target_os = "linux"))]
 fn slept_ms() -> u64 {
     0
 }
 
-/// Tracks which bodies are live in which segment. This is local to the replica, so it is outside
-/// the state machine.
+/// Records which message bodies are in use in which log segment, based on an applied entry's
+/// effects. This data is local to the replica, so it is outside the replicated state machine.
 pub fn track_body_locations(
     rows: &mut GroupState,
     index: u64,
-    location: Option<Location>,
+    location: Option<RecordLocation>,
     effects: &[Effect],
 ) {
     for effect in effects {
@@ -1758,7 +1835,7 @@ pub fn track_body_locations(
                 }
             }
             Effect::BodyKept(extent) => {
-                if let Some(location) = rows.locate(extent.index) {
+                if let Some(location) = rows.locate_body(extent.index) {
                     rows.add_body_extent(*extent, location);
                 }
             }
@@ -1768,7 +1845,7 @@ pub fn track_body_locations(
     }
 }
 
-fn stop_or_reopen(health: &Health, what: &str, error: &StoreError) -> bool {
+fn stop_or_reopen(health: &NodeHealth, what: &str, error: &StoreError) -> bool {
     let reason = format!("{what}: {error}");
     match error {
         StoreError::NoSpace(_) => health.reopen(&reason),
@@ -1788,9 +1865,9 @@ fn suppression_list_full_response(tenant: &str) -> v1::WriteRecordsResponse {
     }
 }
 
-fn placement_to_plan(placement: &Placement) -> MembershipPlan {
+fn placement_to_plan(placement: &GroupPlacement) -> MembershipPlan {
     let voters: BTreeSet<u64> = placement.voters.clone();
-    let leader = placement.peer_on(placement.leader).unwrap_or(0);
+    let leader = placement.peer_on_node(placement.leader).unwrap_or(0);
     MembershipPlan {
         version: placement.version,
         voters,
@@ -1810,14 +1887,14 @@ mod flush_tests {
     /// A full disk while adding or removing a replica must not stop the node permanently.
     #[test]
     fn store_reopens_after_no_space_but_not_after_fatal_error() {
-        let (full, failed) = (Health::new(), Health::new());
+        let (full, failed) = (NodeHealth::new(), NodeHealth::new());
         assert!(stop_or_reopen(
             &full,
             "a replica of group 3 cannot be made",
             &StoreError::NoSpace("no space left on device".to_owned())
         ));
         assert!(full.wants_reopen());
-        let reason = full.stopped().expect("it closes");
+        let reason = full.stop_reason().expect("it closes");
         assert!(reason.contains("a replica of group 3"), "{reason}");
         let error = StoreError::Fatal("input/output error".to_owned());
         assert!(!stop_or_reopen(
@@ -1825,7 +1902,7 @@ mod flush_tests {
             "a replica is not given up",
             &error
         ));
-        assert!(failed.stopped().is_some() && !failed.wants_reopen());
+        assert!(failed.stop_reason().is_some() && !failed.wants_reopen());
     }
 }
 
@@ -1833,11 +1910,11 @@ mod flush_tests {
 mod declared_tests {
     use super::*;
 
-    /// The timeout must not expire before the other nodes start, or the first mail would use the
-    /// default retry policy.
+    /// The startup wait for config must not time out before the other nodes start, or the first
+    /// mail would use the default retry policy.
     #[test]
     fn config_wait_starts_when_node_first_leads() {
-        let (mut config_wait, begun) = (ConfigWait::default(), Instant::now());
+        let (mut config_wait, begun) = (StartupConfigWait::default(), Instant::now());
         let late = begun + 60 * CONFIG_WAIT_TIMEOUT;
         assert!(!config_wait.is_over(false, false, late));
         assert!(!config_wait.is_over(false, true, late));

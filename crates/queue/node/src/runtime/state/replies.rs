@@ -3,64 +3,77 @@
 
 use std::collections::HashMap;
 
-use leader::{Answer, LeaderOutput};
-use leader::{Outgoing, RequestId, StreamId, Ticket};
+use leader::{LeaderOutput, LeaderResponse};
+use leader::{LeaseStreamId, OutgoingLeaseMessage, ProposalId, RequestId};
 use proto::v1;
 use tokio::sync::{mpsc::UnboundedSender, oneshot};
 
-use crate::event::{AppendReply, SettleReply};
+use crate::event::{AppendResponder, SettleResponder};
 
 /// The reply channel of one request.
-pub enum Reply {
-    Append(AppendReply),
-    Settle(SettleReply),
+pub enum ReplySender {
+    Append(AppendResponder),
+    Settle(SettleResponder),
     Act(oneshot::Sender<v1::ActResponse>),
     Records(oneshot::Sender<v1::WriteRecordsResponse>),
 }
 
 /// All pending requests and lease streams. Dropping an unanswered reply notifies its client.
 #[derive(Default)]
-pub struct Replies {
+pub struct PendingReplies {
     last_request_id: RequestId,
-    waiting: HashMap<RequestId, Reply>,
-    streams: HashMap<StreamId, UnboundedSender<Outgoing>>,
+    waiting: HashMap<RequestId, ReplySender>,
+    streams: HashMap<LeaseStreamId, UnboundedSender<OutgoingLeaseMessage>>,
 }
 
-impl Replies {
+impl PendingReplies {
     /// Registers a request and returns its ID.
-    pub fn add(&mut self, reply: Reply) -> RequestId {
+    pub fn add_request(&mut self, reply: ReplySender) -> RequestId {
         self.last_request_id += 1;
         self.waiting.insert(self.last_request_id, reply);
         self.last_request_id
     }
 
     /// Drops a request that will not be answered. Its outcome is unknown.
-    pub fn forget(&mut self, request: RequestId) {
+    pub fn drop_request(&mut self, request: RequestId) {
         self.waiting.remove(&request);
     }
 
     /// Registers a lease stream.
-    pub fn add_stream(&mut self, stream: StreamId, to: UnboundedSender<Outgoing>) {
+    pub fn add_lease_stream(
+        &mut self,
+        stream: LeaseStreamId,
+        to: UnboundedSender<OutgoingLeaseMessage>,
+    ) {
         self.streams.insert(stream, to);
     }
 
     /// Removes a lease stream.
-    pub fn remove_stream(&mut self, stream: StreamId) {
+    pub fn remove_lease_stream(&mut self, stream: LeaseStreamId) {
         self.streams.remove(&stream);
     }
 
-    /// Sends a leader's responses and events. Disconnected clients will retry.
-    pub fn deliver(&mut self, out: &mut LeaderOutput) {
+    /// Sends a shard leader's responses and lease events to their clients. Send errors are ignored,
+    /// because disconnected clients retry.
+    pub fn send_leader_output(&mut self, out: &mut LeaderOutput) {
         for (request, answer) in out.answers.drain(..) {
             match (self.waiting.remove(&request), answer) {
-                (Some(Reply::Append(reply)), Answer::Append(outcome, leader_address)) => {
-                    reply.send_with(outcome, leader_address, String::new());
+                (
+                    Some(ReplySender::Append(reply)),
+                    LeaderResponse::Append(outcome, leader_address),
+                ) => {
+                    reply.send_with_details(outcome, leader_address, String::new());
                 }
-                (Some(Reply::Settle(reply)), Answer::Settle(outcome, leader_address)) => {
+                (
+                    Some(ReplySender::Settle(reply)),
+                    LeaderResponse::Settle(outcome, leader_address),
+                ) => {
                     reply.send(outcome, leader_address);
                 }
-                (Some(Reply::Act(reply)), Answer::Act(response)) => drop(reply.send(response)),
-                (Some(Reply::Records(reply)), Answer::Records(response)) => {
+                (Some(ReplySender::Act(reply)), LeaderResponse::Act(response)) => {
+                    drop(reply.send(response))
+                }
+                (Some(ReplySender::Records(reply)), LeaderResponse::Records(response)) => {
                     drop(reply.send(response));
                 }
                 (_, answer) => debug_assert!(false, "nobody asked for {answer:?}"),
@@ -76,12 +89,12 @@ impl Replies {
     /// Removes and returns the replies that the Raft thread sends at commit.
     pub fn take_commit_replies(
         &mut self,
-        requests: Vec<(Ticket, RequestId)>,
-    ) -> Vec<(Ticket, AppendReply)> {
+        requests: Vec<(ProposalId, RequestId)>,
+    ) -> Vec<(ProposalId, AppendResponder)> {
         let replies = requests.into_iter().filter_map(|(ticket, request)| {
             match self.waiting.remove(&request)? {
-                Reply::Append(reply) => Some((ticket, reply)),
-                Reply::Settle(_) | Reply::Act(_) | Reply::Records(_) => None,
+                ReplySender::Append(reply) => Some((ticket, reply)),
+                ReplySender::Settle(_) | ReplySender::Act(_) | ReplySender::Records(_) => None,
             }
         });
         replies.collect()

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use queue::ClusterId;
 use wal::{LogConfig, SimDisk};
 
-use super::super::CollectConfig;
+use super::super::LogGcConfig;
 use super::harness::{CollectorHarness, SplitMix64};
 
 const SECONDS_PER_HOUR: f64 = 3_600.0;
@@ -26,7 +26,7 @@ const BODY_BYTES: usize = 1_024 - 64;
 
 /// Samples a message lifetime: 95% leave in about 2 s, 4% in about half an hour, 1% within five
 /// days.
-fn normal_lifetime(rng: &mut SplitMix64, _now: f64) -> f64 {
+fn sample_normal_lifetime_secs(rng: &mut SplitMix64, _now: f64) -> f64 {
     let kind = rng.next_f64();
     let exponential = |rng: &mut SplitMix64, mean: f64| -mean * (1.0 - rng.next_f64()).ln();
     if kind < 0.95 {
@@ -40,51 +40,52 @@ fn normal_lifetime(rng: &mut SplitMix64, _now: f64) -> f64 {
 
 /// Samples a message lifetime in seconds with a two-hour outage: 30% of the messages that arrive
 /// during the outage stay queued until it ends.
-fn outage_lifetime(rng: &mut SplitMix64, now: f64) -> f64 {
+fn sample_outage_lifetime_secs(rng: &mut SplitMix64, now: f64) -> f64 {
     if now > 2.0 * SECONDS_PER_HOUR && now < 4.0 * SECONDS_PER_HOUR && rng.next_f64() < 0.3 {
         return 4.0 * SECONDS_PER_HOUR - now - 1_200.0 * (1.0 - rng.next_f64()).ln();
     }
-    normal_lifetime(rng, now)
+    sample_normal_lifetime_secs(rng, now)
 }
 
 /// Samples a message lifetime in seconds with a throttling destination: 40% of the messages wait
 /// for up to two hours.
-fn throttled_lifetime(rng: &mut SplitMix64, now: f64) -> f64 {
+fn sample_throttled_lifetime_secs(rng: &mut SplitMix64, now: f64) -> f64 {
     if rng.next_f64() < 0.4 {
         return rng.next_f64() * 2.0 * SECONDS_PER_HOUR;
     }
-    normal_lifetime(rng, now)
+    sample_normal_lifetime_secs(rng, now)
 }
 
-type Workload = fn(&mut SplitMix64, f64) -> f64;
+type MessageLifetimeSampler = fn(&mut SplitMix64, f64) -> f64;
 
 /// Workloads with the expected amplification at thresholds of 25% and 50%, from an independent
 /// Python model with the same parameters (20 units per second, 8 h, 256 units per segment, 60 s, no
 /// sorting by exit time, seed 1). The model in this file is validated against these.
-const WORKLOADS: [(&str, Workload, [f64; 2]); 3] = [
+const WORKLOADS: [(&str, MessageLifetimeSampler, [f64; 2]); 3] = [
     (
         "95% 2 s, 4% 30 min, 1% to 5 days",
-        normal_lifetime,
+        sample_normal_lifetime_secs,
         [1.058, 1.081],
     ),
     (
         "30% parked in a 2 h outage",
-        outage_lifetime,
+        sample_outage_lifetime_secs,
         [1.121, 1.219],
     ),
     (
         "40% throttled, 0 to 2 h",
-        throttled_lifetime,
+        sample_throttled_lifetime_secs,
         [1.275, 1.753],
     ),
 ];
 
-/// Percent by which two runs of one model with different random numbers may differ.
+/// Percent by which two runs of the write amplification model may differ when they use different
+/// random numbers.
 const MODEL_TOLERANCE_PERCENT: f64 = 3.0;
 
 /// Measures the write amplification of the real log and collector.
 fn measure_amplification(
-    workload: Workload,
+    workload: MessageLifetimeSampler,
     threshold: u8,
 ) -> Result<f64, Box<dyn std::error::Error>> {
     let log = LogConfig {
@@ -95,11 +96,11 @@ fn measure_amplification(
         background: false,
         ..LogConfig::new(ClusterId([7; 16]), 42)
     };
-    let config = CollectConfig {
+    let config = LogGcConfig {
         live_threshold_percent: Some(threshold),
         min_age_ms: MIN_SEGMENT_AGE_SECONDS * 1_000,
         step_bytes: 64 << 10,
-        ..CollectConfig::default()
+        ..LogGcConfig::default()
     };
     let mut harness = CollectorHarness::new(SimDisk::new(8 << 30, 1), log, config);
     let mut rng = SplitMix64(1);
@@ -108,7 +109,7 @@ fn measure_amplification(
         harness.now_ms = second * 1_000;
         while deaths.peek().is_some_and(|Reverse((at, _))| *at <= second) {
             if let Some(Reverse((_, id))) = deaths.pop() {
-                harness.settle(id);
+                harness.settle_message(id);
             }
         }
         for id in harness.append_many(1, BODY_BYTES, MESSAGES_PER_SECOND as usize)? {
@@ -118,7 +119,7 @@ fn measure_amplification(
         if second % 2 == 0 {
             harness.flush();
         }
-        while harness.collect_step()? {}
+        while harness.run_gc_step()? {}
         harness.apply_pending_moves();
     }
     harness.verify_bodies()?;
@@ -127,7 +128,7 @@ fn measure_amplification(
 
 /// Computes the write amplification in a simplified model. Segments hold 256 messages, and are
 /// considered for collection at an age of 60 s and every 60 s after that.
-fn model_amplification(workload: Workload, threshold: f64) -> f64 {
+fn model_amplification(workload: MessageLifetimeSampler, threshold: f64) -> f64 {
     #[derive(Default)]
     struct Segment {
         units: usize,
@@ -136,7 +137,7 @@ fn model_amplification(workload: Workload, threshold: f64) -> f64 {
         sealed: bool,
     }
     #[derive(Default)]
-    struct Model {
+    struct AmplificationModel {
         segments: BTreeMap<u64, Segment>,
         open: BTreeMap<u32, u64>,
         segment_of_unit: BTreeMap<u64, u64>,
@@ -144,8 +145,8 @@ fn model_amplification(workload: Workload, threshold: f64) -> f64 {
         next: u64,
         written: u64,
     }
-    impl Model {
-        fn put(&mut self, unit: u64, generation: u32, now: u64) {
+    impl AmplificationModel {
+        fn write_message(&mut self, unit: u64, generation: u32, now: u64) {
             let open = self.open.get(&generation).copied();
             let full = open.is_none_or(|id| self.segments[&id].units >= MESSAGES_PER_SEGMENT);
             let id = if full {
@@ -170,7 +171,7 @@ fn model_amplification(workload: Workload, threshold: f64) -> f64 {
             self.written += 1;
         }
     }
-    let (mut it, mut rng) = (Model::default(), SplitMix64(1));
+    let (mut it, mut rng) = (AmplificationModel::default(), SplitMix64(1));
     let mut deaths = BinaryHeap::new();
     let mut units = 0;
     for second in 0..SIMULATED_SECONDS {
@@ -188,7 +189,7 @@ fn model_amplification(workload: Workload, threshold: f64) -> f64 {
         for _ in 0..MESSAGES_PER_SECOND {
             units += 1;
             let life = workload(&mut rng, second as f64);
-            it.put(units, 0, second);
+            it.write_message(units, 0, second);
             deaths.push(Reverse(((second as f64 + life).ceil() as u64, units)));
         }
         while it
@@ -206,7 +207,7 @@ fn model_amplification(workload: Workload, threshold: f64) -> f64 {
                 let generation = segment.generation + 1;
                 let live: Vec<u64> = segment.live.keys().copied().collect();
                 live.into_iter()
-                    .for_each(|unit| it.put(unit, generation, second));
+                    .for_each(|unit| it.write_message(unit, generation, second));
                 it.segments.remove(&id);
             } else {
                 it.scheduled_checks

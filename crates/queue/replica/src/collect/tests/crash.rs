@@ -2,7 +2,7 @@
 
 use wal::SimDisk;
 
-use super::super::{BodyMove, MoveBatch};
+use super::super::{BodyMove, BodyMoveBatch};
 use super::harness::{
     CollectorHarness, SplitMix64, eager_collect_config, entry_data, small_log_config,
 };
@@ -21,7 +21,7 @@ fn replica_with_mostly_dead_segments(
     for at in 0..150 {
         let id = harness.append(1 + at % 2, 3_000)?.ok_or("full")?;
         if at % 5 != 0 {
-            harness.settle(id);
+            harness.settle_message(id);
         }
     }
     harness.flush();
@@ -37,10 +37,10 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> TestResult {
     loop {
         let mut harness = replica_with_mostly_dead_segments(operations)?;
         let before = harness.rows.clone();
-        assert!(before.len() == 30 && harness.max_generation() == 0);
+        assert!(before.len() == 30 && harness.max_segment_generation() == 0);
         harness.disk.crash_after(operations);
-        let collected = harness.collect_all();
-        let crashed = harness.disk.is_down();
+        let collected = harness.run_gc_until_idle();
+        let crashed = harness.disk.has_lost_power();
         if operations.is_multiple_of(3) && crashed {
             harness.disk.kill_process();
         } else {
@@ -54,8 +54,8 @@ fn a_crash_at_every_operation_of_a_collection_loses_no_body() -> TestResult {
             harness.rows.keys().eq(before.keys()),
             "crash at {operations}"
         );
-        // The interrupted collection can be completed.
-        harness.collect_all()?;
+        // Check that the interrupted garbage collection can be completed after the restart.
+        harness.run_gc_until_idle()?;
         harness.verify_bodies()?;
         assert!(harness.rows.keys().eq(before.keys()));
         let segments = harness.segments.list();
@@ -86,22 +86,22 @@ fn run_random_operations(seed: u64) -> Result<(u64, u64), String> {
     let mut crashes = 0;
     for _ in 0..1_500 {
         harness.now_ms += 10;
-        match rng.below(100) {
+        match rng.next_below(100) {
             0..=44 => {
-                let (group, len) = (1 + rng.below(3) as u32, 500 + rng.below(5_000));
+                let (group, len) = (1 + rng.next_below(3) as u32, 500 + rng.next_below(5_000));
                 if let Ok(Some(id)) = harness.append(group, len as usize)
-                    && rng.below(10) > 0
+                    && rng.next_below(10) > 0
                 {
-                    harness.settle(id);
+                    harness.settle_message(id);
                 }
             }
             45..=49 => {
-                let at = rng.below(harness.rows.len().max(1) as u64) as usize;
+                let at = rng.next_below(harness.rows.len().max(1) as u64) as usize;
                 let id = harness.rows.keys().nth(at).copied();
-                id.into_iter().for_each(|id| harness.settle(id));
+                id.into_iter().for_each(|id| harness.settle_message(id));
             }
             50..=74 => {
-                let _ = harness.collect_step();
+                let _ = harness.run_gc_step();
             }
             75..=84 => harness.apply_pending_moves(),
             85..=94 => harness.flush(),
@@ -109,18 +109,18 @@ fn run_random_operations(seed: u64) -> Result<(u64, u64), String> {
                 let (reader, _index) = harness.body_reader();
                 for (id, at) in &harness.rows {
                     let whole = reader.read_data(*at, id.0, id.1, 0, at.data_len);
-                    if !harness.disk.is_down() {
+                    if !harness.disk.has_lost_power() {
                         let whole = whole.map_err(|error| format!("{id:?}: {error}"))?;
                         assert_eq!(whole, entry_data(*id, at.data_len as usize));
                     }
                 }
             }
-            96 | 97 => harness.disk.crash_after(rng.below(40)),
+            96 | 97 => harness.disk.crash_after(rng.next_below(40)),
             _ => {}
         }
-        if harness.disk.is_down() {
+        if harness.disk.has_lost_power() {
             crashes += 1;
-            match rng.below(3) {
+            match rng.next_below(3) {
                 0 => harness.disk.kill_process(),
                 _ => harness.disk.restart(),
             }
@@ -131,7 +131,7 @@ fn run_random_operations(seed: u64) -> Result<(u64, u64), String> {
     harness.disk.kill_process();
     harness.reopen()?;
     harness.verify_bodies()?;
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     harness.verify_bodies()?;
     Ok((crashes, harness.moved))
 }
@@ -159,26 +159,27 @@ fn live_bodies_survive_random_crashes() {
 fn a_settle_while_its_body_is_copied_is_not_undone() -> TestResult {
     let mut harness = replica_with_mostly_dead_segments(1)?;
     harness.flush();
-    while harness.collect_step()? {}
+    while harness.run_gc_step()? {}
     let settled: Vec<_> = harness.rows.keys().copied().take(10).collect();
-    settled.iter().for_each(|id| harness.settle(*id));
+    settled.iter().for_each(|id| harness.settle_message(*id));
     harness.apply_pending_moves();
     assert!(settled.iter().all(|id| !harness.rows.contains_key(id)));
     assert!(harness.moved > 5 && harness.moved <= harness.rows.len() as u64);
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     harness.verify_bodies()?;
     Ok(())
 }
 
-/// A reader looked up a body's location before the segment was recycled and overwritten.
+/// A read must succeed even if the body's location was looked up before garbage collection moved
+/// the body and reused its segment.
 #[test]
 fn reader_follows_relocated_body() -> TestResult {
     let mut harness = replica_with_mostly_dead_segments(2)?;
     let before = harness.rows.clone();
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     for _ in 0..400 {
         let id = harness.append(1, 3_000)?.ok_or("full")?;
-        harness.settle(id);
+        harness.settle_message(id);
         harness.flush();
     }
     let held: Vec<u64> = harness.segments.list().iter().map(|it| it.id).collect();
@@ -191,12 +192,13 @@ fn reader_follows_relocated_body() -> TestResult {
     Ok(())
 }
 
-/// A target segment has no live data yet, but is kept until the durable state refers to its copies.
+/// A segment that receives copied bodies has no live data at first, but must be kept until the
+/// durable state refers to the copies.
 #[test]
 fn target_segment_is_pinned_until_moves_are_durable() -> TestResult {
     let mut harness = replica_with_mostly_dead_segments(3)?;
     harness.flush();
-    while harness.collect_step()? {}
+    while harness.run_gc_step()? {}
     let targets: Vec<u64> = harness
         .segments
         .list()
@@ -206,17 +208,22 @@ fn target_segment_is_pinned_until_moves_are_durable() -> TestResult {
         .collect();
     assert!(!targets.is_empty());
     for target in &targets {
-        assert!(!harness.segments.truncatable().contains(target));
+        assert!(
+            !harness
+                .segments
+                .fully_truncated_segment_ids()
+                .contains(target)
+        );
         harness.segments.release(*target);
     }
-    harness.segments.maintain();
+    harness.segments.recycle_and_create_spares();
     harness.apply_pending_moves();
     harness.verify_bodies()?;
     // A move whose source location is out of date must change nothing.
     let (id, at) = harness.rows.first_key_value().ok_or("rows")?;
     let (group, index, to) = (id.0, id.1, *at);
-    let from = wal::Location { offset: 1, ..to };
-    harness.apply_moves(MoveBatch {
+    let from = wal::RecordLocation { offset: 1, ..to };
+    harness.apply_body_moves(BodyMoveBatch {
         number: 99,
         moves: vec![BodyMove {
             replica: group,
@@ -239,7 +246,7 @@ fn a_failed_fsync_of_copies_stops_the_collection_and_moves_nothing() -> TestResu
     let before = harness.rows.clone();
     harness.disk.fail_next_sync();
     let failed = loop {
-        match harness.collect_step() {
+        match harness.run_gc_step() {
             Ok(true) => {}
             Ok(false) => break None,
             Err(error) => break Some(error),

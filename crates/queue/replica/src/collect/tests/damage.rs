@@ -2,7 +2,7 @@
 
 use wal::SimDisk;
 
-use super::super::{BodyMove, CollectConfig, MoveBatch, Scrubber};
+use super::super::{BodyMove, BodyMoveBatch, LogGcConfig, Scrubber};
 use super::harness::{CollectorHarness, eager_collect_config, entry_data, small_log_config};
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
@@ -10,13 +10,13 @@ type TestResult = Result<(), Box<dyn std::error::Error>>;
 const KEEP_ONE_IN: u32 = 10;
 
 fn mostly_dead_replica(
-    config: CollectConfig,
+    config: LogGcConfig,
 ) -> Result<CollectorHarness, Box<dyn std::error::Error>> {
     let mut harness = CollectorHarness::new(SimDisk::new(8 << 20, 1), small_log_config(), config);
     for at in 0..200 {
         let id = harness.append(1, 3_000)?.ok_or("full")?;
         if at % KEEP_ONE_IN != 0 {
-            harness.settle(id);
+            harness.settle_message(id);
         }
     }
     harness.flush();
@@ -28,7 +28,7 @@ fn run_scrub_pass(harness: &CollectorHarness, scrub: &mut Scrubber) -> Vec<u64> 
     let (ended, mut suspects, mut now_us) = (scrub.passes + 1, Vec::new(), 0);
     while scrub.passes < ended {
         // The first step reads immediately; later steps wait as the scrubber requests.
-        now_us += scrub.delay(now_us).as_micros() as u64;
+        now_us += scrub.delay_until_next_step(now_us).as_micros() as u64;
         suspects.extend(scrub.step(&harness.segments, 64 << 10, now_us));
     }
     suspects
@@ -45,7 +45,7 @@ fn one_corrupt_body_stops_the_collection_of_its_segment_only() -> TestResult {
     let (&id, &at) = harness.rows.iter().nth(5).ok_or("rows")?;
     let offset = at.offset as usize + 100;
     assert!(harness.disk.flip_bit(&segment_path(at.segment, 0), offset));
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     let reported: Vec<_> = harness
         .corrupt_bodies
         .iter()
@@ -67,8 +67,10 @@ fn one_corrupt_body_stops_the_collection_of_its_segment_only() -> TestResult {
 
     // Repair the body as if from another replica. The segment is then freed.
     let body = entry_data(id, at.data_len as usize);
-    let written = harness.writer.write_bodies(id.0, &[(id.1, body)])?;
-    harness.apply_moves(MoveBatch {
+    let written = harness
+        .writer
+        .write_snapshot_bodies(id.0, &[(id.1, body)])?;
+    harness.apply_body_moves(BodyMoveBatch {
         number: 0,
         moves: vec![BodyMove {
             replica: id.0,
@@ -99,14 +101,14 @@ fn bodies_behind_a_corrupt_header_are_found_by_their_rows() -> TestResult {
     ids.iter()
         .skip(1)
         .filter(|id| id.1 % 8 != 0)
-        .for_each(|id| harness.settle(*id));
+        .for_each(|id| harness.settle_message(*id));
     let (&id, &at) = harness.rows.first_key_value().ok_or("rows")?;
     assert!(
         harness
             .disk
             .flip_bit(&segment_path(at.segment, 0), at.offset as usize + 9)
     );
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     assert_eq!(
         harness.corrupt_bodies.len(),
         1,
@@ -120,8 +122,8 @@ fn bodies_behind_a_corrupt_header_are_found_by_their_rows() -> TestResult {
         ),
         id
     );
-    harness.settle(id);
-    harness.collect_all()?;
+    harness.settle_message(id);
+    harness.run_gc_until_idle()?;
     harness.verify_bodies()?;
     assert!(harness.segments.list().iter().all(|it| it.id != at.segment));
     Ok(())
@@ -132,17 +134,22 @@ fn bodies_behind_a_corrupt_header_are_found_by_their_rows() -> TestResult {
 #[test]
 fn bit_flip_in_copy_is_not_propagated() -> TestResult {
     let mut harness = mostly_dead_replica(eager_collect_config())?;
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     let copied = harness.rows.iter().find(|(_, at)| at.segment >= 1 << 31);
     let (&id, &at) = copied.ok_or("nothing was copied")?;
     for flipped in 0..48 + 16 + 64 {
         let at_byte = at.offset as usize + flipped;
         assert!(harness.disk.flip_bit(&segment_path(at.segment, 1), at_byte));
-        let read = harness.reader.read_body(at, id.0, id.1);
+        let read = harness.reader.read_body_for_relocation(at, id.0, id.1);
         assert!(read.is_err(), "byte {flipped}");
         assert!(harness.disk.flip_bit(&segment_path(at.segment, 1), at_byte));
     }
-    assert!(harness.reader.read_body(at, id.0, id.1).is_ok());
+    assert!(
+        harness
+            .reader
+            .read_body_for_relocation(at, id.0, id.1)
+            .is_ok()
+    );
     Ok(())
 }
 
@@ -160,7 +167,7 @@ fn idle_scrubber_sleeps() -> TestResult {
         let mut scrub = Scrubber::default();
         let (mut now_us, mut steps) = (0, 0);
         while now_us < 60_000_000 {
-            now_us += scrub.delay(now_us).as_micros() as u64;
+            now_us += scrub.delay_until_next_step(now_us).as_micros() as u64;
             scrub.step(&harness.segments, 64 << 10, now_us);
             steps += 1;
             assert!(steps < 200, "{steps} steps in {now_us} us");
@@ -172,7 +179,7 @@ fn idle_scrubber_sleeps() -> TestResult {
 #[test]
 fn scrubber_flags_only_the_corrupt_segment() -> TestResult {
     // Disable normal collection, so that only segments flagged by the scrubber are examined.
-    let never = CollectConfig {
+    let never = LogGcConfig {
         min_age_ms: u64::MAX,
         ..eager_collect_config()
     };
@@ -182,7 +189,7 @@ fn scrubber_flags_only_the_corrupt_segment() -> TestResult {
     let mut pass = |harness: &CollectorHarness, scrub: &mut Scrubber| {
         let (ended, mut suspects) = (scrub.passes + 1, Vec::new());
         while scrub.passes < ended {
-            now_us += scrub.delay(now_us).as_micros() as u64;
+            now_us += scrub.delay_until_next_step(now_us).as_micros() as u64;
             suspects.extend(scrub.step(&harness.segments, 64 << 10, now_us));
         }
         (suspects, now_us)
@@ -198,8 +205,8 @@ fn scrubber_flags_only_the_corrupt_segment() -> TestResult {
         now_us > 86_400_000_000,
         "a small store is not read all day long"
     );
-    harness.collector.flag_corrupt(at.segment);
-    while harness.collect_step()? {}
+    harness.collector.flag_corrupt_segment(at.segment);
+    while harness.run_gc_step()? {}
     let reported: Vec<_> = harness
         .corrupt_bodies
         .iter()
@@ -218,10 +225,10 @@ fn segment_recycled_during_scrub_is_not_flagged() -> TestResult {
     assert_eq!(scrub.step(&harness.segments, 64 << 10, 0), None);
     let first = harness.segments.list().iter().map(|it| it.id).min();
     let first = first.ok_or("no segment")?;
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     assert!(harness.segments.list().iter().all(|it| it.id != first));
     // Simulate reuse of the file by changing a byte of its first record.
-    for name in wal::Disk::list(&harness.disk, std::path::Path::new("/log"))? {
+    for name in wal::Disk::list_dir(&harness.disk, std::path::Path::new("/log"))? {
         harness
             .disk
             .flip_bit(&std::path::Path::new("/log").join(name), 4_096 + 50);
@@ -234,7 +241,7 @@ fn segment_recycled_during_scrub_is_not_flagged() -> TestResult {
 /// and freed even though most of it is live.
 #[test]
 fn corrupt_segment_is_evacuated_before_restart() -> TestResult {
-    let never = CollectConfig {
+    let never = LogGcConfig {
         min_age_ms: u64::MAX,
         ..eager_collect_config()
     };
@@ -242,7 +249,7 @@ fn corrupt_segment_is_evacuated_before_restart() -> TestResult {
     for at in 0..100 {
         let id = harness.append(1, 3_000)?.ok_or("full")?;
         if at % KEEP_ONE_IN == 0 {
-            harness.settle(id);
+            harness.settle_message(id);
         }
     }
     harness.flush();
@@ -261,8 +268,8 @@ fn corrupt_segment_is_evacuated_before_restart() -> TestResult {
             .corrupt_on_device(&segment_path(hit, 0), 4_096 + 50, 1)
     );
     assert_eq!(run_scrub_pass(&harness, &mut Scrubber::default()), [hit]);
-    harness.collector.flag_corrupt(hit);
-    harness.collect_all()?;
+    harness.collector.flag_corrupt_segment(hit);
+    harness.run_gc_until_idle()?;
     assert_eq!(harness.corrupt_bodies, [], "no body was hit");
     harness.verify_bodies()?;
     assert!(harness.segments.list().iter().all(|it| it.id != hit));
@@ -275,7 +282,7 @@ fn corrupt_segment_is_evacuated_before_restart() -> TestResult {
 /// An unreadable sector must be reported as corruption, not only logged.
 #[test]
 fn scrubber_detects_unreadable_sector() -> TestResult {
-    let never = CollectConfig {
+    let never = LogGcConfig {
         min_age_ms: u64::MAX,
         ..eager_collect_config()
     };
@@ -285,14 +292,14 @@ fn scrubber_detects_unreadable_sector() -> TestResult {
     assert!(
         harness
             .disk
-            .fail_read(&segment_path(at.segment, 0), from..from + 512)
+            .make_range_unreadable(&segment_path(at.segment, 0), from..from + 512)
     );
     assert_eq!(
         run_scrub_pass(&harness, &mut Scrubber::default()),
         [at.segment]
     );
-    harness.collector.flag_corrupt(at.segment);
-    harness.collect_all()?;
+    harness.collector.flag_corrupt_segment(at.segment);
+    harness.run_gc_until_idle()?;
     let reported: Vec<_> = harness
         .corrupt_bodies
         .iter()
@@ -311,7 +318,7 @@ fn deleted_segment_is_reported_as_corruption() -> TestResult {
     use crate::collect::{BodyReadError, BodyReader};
     use wal::{Disk as _, ReadError};
     let mut harness = mostly_dead_replica(eager_collect_config())?;
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     let copied = harness.rows.iter().find(|(_, at)| at.segment >= 1 << 31);
     let (&id, &at) = copied.ok_or("nothing was copied")?;
     harness.disk.unlink(&segment_path(at.segment, 1))?;
@@ -327,10 +334,10 @@ fn deleted_segment_is_reported_as_corruption() -> TestResult {
     assert!(matches!(error, ReadError::Corrupt { .. }), "{error}");
     assert!(error.to_string().contains("missing"), "{error}");
     // Checking the rows reports every body in the missing segment.
-    harness.collector.flag_corrupt(at.segment);
-    while harness.collect_step()? {}
-    let lay_there = harness.rows.values().filter(|it| it.segment == at.segment);
-    assert_eq!(harness.corrupt_bodies.len(), lay_there.count());
+    harness.collector.flag_corrupt_segment(at.segment);
+    while harness.run_gc_step()? {}
+    let in_lost_segment = harness.rows.values().filter(|it| it.segment == at.segment);
+    assert_eq!(harness.corrupt_bodies.len(), in_lost_segment.count());
     assert!(
         harness
             .corrupt_bodies

@@ -8,70 +8,72 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use queue::ClusterId;
 use wal::{
-    Entry, EntryKind, Location, Log, LogConfig, LogReader, LogWriter, Segments, SimDisk,
+    Entry, EntryKind, Log, LogConfig, LogReader, LogWriter, RecordLocation, Segments, SimDisk,
     WriteError, WriteTask,
 };
 
 use super::super::{
-    BodyIndex, BodyReader, CollectConfig, CollectStep, Collector, CorruptBody, MoveBatch,
+    BodyLocationIndex, BodyMoveBatch, BodyReader, CorruptBody, GcStepOutcome, LogGarbageCollector,
+    LogGcConfig,
 };
 use crate::state::{SegmentLiveData, StoreError};
 
 /// Identifies a log entry by Raft group and index.
 pub type EntryId = (u32, u64);
-pub type Rows = BTreeMap<EntryId, Location>;
+pub type BodyLocations = BTreeMap<EntryId, RecordLocation>;
 
-/// The flushed rows, as seen by the collector thread.
+/// The body locations as of the last flush, which is what the garbage collector thread sees.
 #[derive(Default)]
-pub struct DurableRows(Mutex<Rows>);
+pub struct DurableBodyLocations(Mutex<BodyLocations>);
 
-impl DurableRows {
-    fn rows(&self) -> Rows {
+impl DurableBodyLocations {
+    fn rows(&self) -> BodyLocations {
         self.0.lock().clone()
     }
 }
 
-impl BodyIndex for DurableRows {
-    fn locate(&self, group: u32, index: u64) -> Result<Option<Location>, StoreError> {
+impl BodyLocationIndex for DurableBodyLocations {
+    fn locate(&self, group: u32, index: u64) -> Result<Option<RecordLocation>, StoreError> {
         let rows = self.0.lock();
         Ok(rows.get(&(group, index)).copied())
     }
 
-    fn replica_of(&self, group: u32) -> Option<u32> {
+    fn local_replica_of_group(&self, group: u32) -> Option<u32> {
         Some(group)
     }
 
-    fn rows(
+    fn list_locations(
         &self,
         from: (u32, u64),
         limit: usize,
-    ) -> Result<Vec<(u32, u64, Location)>, StoreError> {
+    ) -> Result<Vec<(u32, u64, RecordLocation)>, StoreError> {
         let rows = self.0.lock();
         let from = rows.range(from..).take(limit);
         Ok(from.map(|((g, i), at)| (*g, *i, *at)).collect())
     }
 }
 
-/// A simulated replica. A crash loses only unflushed rows.
+/// A simulated replica for garbage collection tests. A crash loses only the body locations that
+/// were not yet flushed.
 pub struct CollectorHarness {
     pub disk: SimDisk,
     pub log_config: LogConfig,
-    pub config: CollectConfig,
+    pub config: LogGcConfig,
     pub writer: LogWriter,
     pub reader: LogReader,
     pub segments: Segments,
-    pub collector: Collector,
-    pub durable: Arc<DurableRows>,
+    pub collector: LogGarbageCollector,
+    pub durable: Arc<DurableBodyLocations>,
     durable_upto: BTreeMap<u32, u64>,
     /// Current body locations, including changes since the last flush.
-    pub rows: Rows,
+    pub rows: BodyLocations,
     /// Entries whose messages were settled. Kept across crashes, because real settles are stored in
     /// the log.
     settled: BTreeSet<EntryId>,
     next_index: BTreeMap<u32, u64>,
     write_number: u64,
     /// Moves waiting to be applied by the state thread.
-    pending_moves: VecDeque<MoveBatch>,
+    pending_moves: VecDeque<BodyMoveBatch>,
     unflushed_pins: Vec<u64>,
     last_moves: u64,
     pub corrupt_bodies: Vec<CorruptBody>,
@@ -93,11 +95,11 @@ pub fn small_log_config() -> LogConfig {
 
 /// Returns a collector config with no minimum segment age and small steps, so that a collection
 /// takes many steps.
-pub fn eager_collect_config() -> CollectConfig {
-    CollectConfig {
+pub fn eager_collect_config() -> LogGcConfig {
+    LogGcConfig {
         min_age_ms: 0,
         step_bytes: 8 << 10,
-        ..CollectConfig::default()
+        ..LogGcConfig::default()
     }
 }
 
@@ -108,12 +110,12 @@ pub fn entry_data(id: EntryId, len: usize) -> Bytes {
 }
 
 impl CollectorHarness {
-    pub fn new(disk: SimDisk, log_config: LogConfig, config: CollectConfig) -> CollectorHarness {
-        let durable = Arc::new(DurableRows::default());
+    pub fn new(disk: SimDisk, log_config: LogConfig, config: LogGcConfig) -> CollectorHarness {
+        let durable = Arc::new(DurableBodyLocations::default());
         let (writer, reader, _) =
-            Log::open_on(Arc::new(disk.clone()), "/log".as_ref(), log_config.clone())
+            Log::open_on_disk(Arc::new(disk.clone()), "/log".as_ref(), log_config.clone())
                 .unwrap_or_else(|error| panic!("the log does not open: {error}"));
-        let collector = Collector::new(
+        let collector = LogGarbageCollector::new(
             config.clone(),
             &writer,
             reader.clone(),
@@ -130,7 +132,7 @@ impl CollectorHarness {
             collector,
             durable,
             durable_upto: BTreeMap::new(),
-            rows: Rows::new(),
+            rows: BodyLocations::new(),
             settled: BTreeSet::new(),
             next_index: BTreeMap::new(),
             write_number: 0,
@@ -207,26 +209,27 @@ impl CollectorHarness {
         Ok(places.iter().map(|(index, _)| (group, *index)).collect())
     }
 
-    pub fn settle(&mut self, id: EntryId) {
+    pub fn settle_message(&mut self, id: EntryId) {
         self.settled.insert(id);
         self.rows.remove(&id);
     }
 
-    /// Runs one collector step and queues its moves.
-    pub fn collect_step(&mut self) -> Result<bool, String> {
+    /// Runs one garbage collection step and queues its body moves. Returns `false` if the collector
+    /// is idle or out of space.
+    pub fn run_gc_step(&mut self) -> Result<bool, String> {
         let step = self
             .collector
             .step(self.now_ms)
             .map_err(|e| e.to_string())?;
         match step {
-            CollectStep::Idle => return Ok(false),
-            CollectStep::Worked { .. } => {}
-            CollectStep::Moved(moves) => self.pending_moves.push_back(moves),
-            CollectStep::NoRoom(moves) => {
+            GcStepOutcome::Idle => return Ok(false),
+            GcStepOutcome::Worked { .. } => {}
+            GcStepOutcome::Moved(moves) => self.pending_moves.push_back(moves),
+            GcStepOutcome::NoRoom(moves) => {
                 self.pending_moves.push_back(moves);
                 return Ok(false);
             }
-            CollectStep::Examined { moves, damages } => {
+            GcStepOutcome::Examined { moves, damages } => {
                 self.pending_moves.extend(moves);
                 self.corrupt_bodies.extend(damages);
             }
@@ -237,11 +240,11 @@ impl CollectorHarness {
     /// Applies the queued moves, as the state thread would.
     pub fn apply_pending_moves(&mut self) {
         while let Some(moves) = self.pending_moves.pop_front() {
-            self.apply_moves(moves);
+            self.apply_body_moves(moves);
         }
     }
 
-    pub fn apply_moves(&mut self, moves: MoveBatch) {
+    pub fn apply_body_moves(&mut self, moves: BodyMoveBatch) {
         for it in &moves.moves {
             if let Some(row) = self.rows.get_mut(&(it.replica, it.index))
                 && *row == it.from
@@ -258,26 +261,26 @@ impl CollectorHarness {
     /// spare segments.
     pub fn flush(&mut self) {
         *self.durable.0.lock() = self.rows.clone();
-        let live = self.live_data();
+        let live = self.live_data_by_segment();
         for pin in std::mem::take(&mut self.unflushed_pins) {
             self.segments.unpin(pin);
         }
         self.collector
-            .on_durable(self.last_moves, live.clone(), self.now_ms);
+            .on_state_flushed(self.last_moves, live.clone(), self.now_ms);
         for (group, next) in &self.next_index {
-            self.segments.set_truncated(*group, (next - 1, 1));
+            self.segments.set_truncation_point(*group, (next - 1, 1));
             self.durable_upto.insert(*group, next - 1);
         }
-        for segment in self.segments.truncatable() {
+        for segment in self.segments.fully_truncated_segment_ids() {
             if !live.contains_key(&segment) {
                 self.segments.release(segment);
             }
         }
-        let _ = self.writer.mark_durable();
-        self.segments.maintain();
+        let _ = self.writer.write_durability_marker();
+        self.segments.recycle_and_create_spares();
     }
 
-    fn live_data(&self) -> BTreeMap<u64, SegmentLiveData> {
+    fn live_data_by_segment(&self) -> BTreeMap<u64, SegmentLiveData> {
         let mut live = BTreeMap::<u64, SegmentLiveData>::new();
         for location in self.durable.rows().values() {
             let of = live.entry(location.segment).or_default();
@@ -287,12 +290,13 @@ impl CollectorHarness {
         live
     }
 
-    /// Collects until there is nothing to do, flushing as often as it takes.
-    pub fn collect_all(&mut self) -> Result<(), String> {
+    /// Runs garbage collection until there is nothing left to collect, flushing the body locations
+    /// between rounds.
+    pub fn run_gc_until_idle(&mut self) -> Result<(), String> {
         for _ in 0..1_000 {
             self.flush();
             let mut worked = false;
-            while self.collect_step()? {
+            while self.run_gc_step()? {
                 worked = true;
             }
             self.apply_pending_moves();
@@ -307,7 +311,7 @@ impl CollectorHarness {
     /// Recovers the log after a crash and replays the entries written since the last flush.
     pub fn reopen(&mut self) -> Result<(), String> {
         let disk = Arc::new(self.disk.clone());
-        let opened = Log::open_on(disk, "/log".as_ref(), self.log_config.clone());
+        let opened = Log::open_on_disk(disk, "/log".as_ref(), self.log_config.clone());
         let (writer, reader, recovered) = opened.map_err(|error| error.to_string())?;
         self.rows = self.durable.rows();
         self.next_index.clear();
@@ -323,12 +327,12 @@ impl CollectorHarness {
         self.pending_moves.clear();
         self.unflushed_pins.clear();
         self.last_moves = 0;
-        self.collector = Collector::new(
+        self.collector = LogGarbageCollector::new(
             self.config.clone(),
             &writer,
             reader.clone(),
             self.durable.clone(),
-            self.live_data(),
+            self.live_data_by_segment(),
         );
         (self.writer, self.reader) = (writer, reader);
         Ok(())
@@ -346,14 +350,14 @@ impl CollectorHarness {
         Ok(())
     }
 
-    pub fn body_reader(&self) -> (BodyReader, Arc<dyn BodyIndex>) {
-        let index: Arc<dyn BodyIndex> = self.durable.clone();
+    pub fn body_reader(&self) -> (BodyReader, Arc<dyn BodyLocationIndex>) {
+        let index: Arc<dyn BodyLocationIndex> = self.durable.clone();
         let reader = BodyReader::new(self.reader.clone(), &index);
         (reader, index)
     }
 
     /// Returns the highest generation of any segment.
-    pub fn max_generation(&self) -> u32 {
+    pub fn max_segment_generation(&self) -> u32 {
         let segments = self.segments.list();
         segments.iter().map(|it| it.generation).max().unwrap_or(0)
     }
@@ -363,7 +367,7 @@ impl CollectorHarness {
 pub struct SplitMix64(pub u64);
 
 impl SplitMix64 {
-    pub fn below(&mut self, end: u64) -> u64 {
+    pub fn next_below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -373,6 +377,6 @@ impl SplitMix64 {
 
     /// Returns a random number between 0 and 1.
     pub fn next_f64(&mut self) -> f64 {
-        self.below(1 << 53) as f64 / (1u64 << 53) as f64
+        self.next_below(1 << 53) as f64 / (1u64 << 53) as f64
     }
 }

@@ -2,7 +2,7 @@
 
 use wal::SimDisk;
 
-use super::super::CollectConfig;
+use super::super::LogGcConfig;
 use super::harness::{CollectorHarness, eager_collect_config, small_log_config};
 
 type TestResult = Result<(), Box<dyn std::error::Error>>;
@@ -25,11 +25,11 @@ fn long_queued_messages_do_not_pin_log_segments() -> TestResult {
         harness.now_ms += 1;
         let id = harness.append(1, 3_000)?.ok_or("full")?;
         if !at.is_multiple_of(200) {
-            harness.settle(id);
+            harness.settle_message(id);
         }
         if at.is_multiple_of(20) {
             harness.flush();
-            while harness.collect_step()? {}
+            while harness.run_gc_step()? {}
             harness.apply_pending_moves();
             most = most.max(harness.segments.disk_usage().used);
             let oldest = harness
@@ -45,7 +45,7 @@ fn long_queued_messages_do_not_pin_log_segments() -> TestResult {
             harness.verify_bodies()?;
         }
     }
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     harness.verify_bodies()?;
     let parked = harness.rows.len() as u64 * 3_000;
     assert_eq!(harness.rows.len(), 100);
@@ -60,10 +60,11 @@ fn long_queued_messages_do_not_pin_log_segments() -> TestResult {
 /// BK#571, BK#3205, ra#578, tikv#15846).
 #[test]
 fn a_full_disk_does_not_block_the_collection_that_frees_it() -> TestResult {
-    // Use the default minimum age, which a full disk must skip.
-    let config = CollectConfig {
+    // Keep the default minimum segment age, which garbage collection must ignore when the disk is
+    // full.
+    let config = LogGcConfig {
         step_bytes: 8 << 10,
-        ..CollectConfig::default()
+        ..LogGcConfig::default()
     };
     let mut harness =
         CollectorHarness::new(SimDisk::new(DISK_BYTES, 1), small_log_config(), config);
@@ -72,28 +73,28 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> TestResult {
         all.push(id);
         if all.len().is_multiple_of(50) {
             harness.flush();
-            while harness.collect_step()? {}
+            while harness.run_gc_step()? {}
             harness.apply_pending_moves();
         }
     }
     harness.flush();
     assert!(harness.segments.disk_usage().full);
     assert_eq!(harness.rows.len(), all.len());
-    while harness.collect_step()? {}
+    while harness.run_gc_step()? {}
     harness.apply_pending_moves();
     assert_eq!(harness.append(1, 3_000)?, None, "all of it lives");
 
     // Settle three of every four messages, so that no segment becomes completely dead.
     for id in all.iter().filter(|id| !id.1.is_multiple_of(4)) {
-        harness.settle(*id);
+        harness.settle_message(*id);
     }
     let mut more = 0;
     for _ in 0..400 {
         harness.flush();
-        while harness.collect_step()? {}
+        while harness.run_gc_step()? {}
         harness.apply_pending_moves();
         if let Some(id) = harness.append(1, 3_000)? {
-            harness.settle(id);
+            harness.settle_message(id);
             more += 1;
         }
         harness.verify_bodies()?;
@@ -110,7 +111,7 @@ fn a_full_disk_does_not_block_the_collection_that_frees_it() -> TestResult {
         harness.segments.disk_usage()
     );
 
-    // The state survives a restart, which needs no free space.
+    // Check that the bodies survive a restart, which needs no free disk space.
     harness.disk.kill_process();
     harness.reopen()?;
     harness.verify_bodies()?;
@@ -129,7 +130,7 @@ fn collection_resumes_after_other_program_frees_disk() -> TestResult {
     while let Some(id) = harness.append(1, 3_000)? {
         at += 1;
         if at % 4 != 0 {
-            harness.settle(id);
+            harness.settle_message(id);
         }
         if at == 200 {
             harness.disk.set_foreign_bytes(DISK_BYTES);
@@ -139,13 +140,13 @@ fn collection_resumes_after_other_program_frees_disk() -> TestResult {
     for _ in 0..50 {
         harness.now_ms += 2_000;
         harness.flush();
-        while harness.collect_step()? {}
+        while harness.run_gc_step()? {}
         harness.apply_pending_moves();
         harness.verify_bodies()?;
     }
     harness.disk.set_foreign_bytes(0);
     harness.now_ms += 2_000;
-    harness.collect_all()?;
+    harness.run_gc_until_idle()?;
     harness.verify_bodies()?;
     assert!(!harness.segments.disk_usage().full);
     assert!(harness.append(1, 3_000)?.is_some());

@@ -4,7 +4,7 @@ use super::*;
 
 fn propose(cluster: &mut TestCluster, tickets: std::ops::Range<u64>) {
     for ticket in tickets {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 100)]));
     }
 }
 
@@ -14,12 +14,12 @@ fn applied_entries_leave_the_cache_unless_a_follower_lacks_them() {
     cluster.tick(12);
     propose(&mut cluster, 0..100);
     for group in &cluster.groups {
-        assert!(group.cached(50).is_none() && group.location(50).is_some());
-        assert!(group.cached(90).is_some(), "the newest stay");
+        assert!(group.cached_entry(50).is_none() && group.entry_location(50).is_some());
+        assert!(group.cached_entry(90).is_some(), "the newest stay");
     }
 
     cluster.dropping_inbound = Some(2);
     propose(&mut cluster, 100..200);
-    assert!(cluster.groups[0].cached(110).is_some());
-    assert!(cluster.groups[1].cached(110).is_none());
+    assert!(cluster.groups[0].cached_entry(110).is_some());
+    assert!(cluster.groups[1].cached_entry(110).is_none());
 }

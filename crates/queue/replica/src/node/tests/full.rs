@@ -5,46 +5,46 @@ use super::*;
 fn cluster_with_full_disks(full: &[u64]) -> TestCluster {
     let mut cluster = TestCluster::with_three_replicas();
     cluster.tick(12);
-    assert_eq!(cluster.leader(), Some(0));
+    assert_eq!(cluster.leader_index(), Some(0));
     for k in 0..3 {
         for &peer in full {
-            cluster.handle(k, Input::PeerFull { peer, full: true });
+            cluster.handle_and_run(k, GroupInput::PeerFull { peer, full: true });
         }
     }
     cluster
 }
 
-fn last_index(cluster: &TestCluster, k: usize) -> u64 {
+fn last_log_index(cluster: &TestCluster, k: usize) -> u64 {
     cluster.groups[k].status().last
 }
 
 #[test]
 fn replication_pauses_for_one_full_follower_not_two() {
     let mut cluster = cluster_with_full_disks(&[3]);
-    let before = last_index(&cluster, 2);
+    let before = last_log_index(&cluster, 2);
     for ticket in 1..=5 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
         cluster.tick(2);
     }
-    assert_eq!(last_index(&cluster, 1), before + 5);
+    assert_eq!(last_log_index(&cluster, 1), before + 5);
     assert_eq!(
-        last_index(&cluster, 2),
+        last_log_index(&cluster, 2),
         before,
         "the others can do without it"
     );
 
     // With both followers full, entries must still replicate so that space can be freed.
-    cluster.handle(
+    cluster.handle_and_run(
         0,
-        Input::PeerFull {
+        GroupInput::PeerFull {
             peer: 2,
             full: true,
         },
     );
-    cluster.handle(0, Input::Propose(vec![proposal(6, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(6, 10)]));
     cluster.tick(10);
     assert_eq!(
-        (last_index(&cluster, 1), last_index(&cluster, 2)),
+        (last_log_index(&cluster, 1), last_log_index(&cluster, 2)),
         (before + 6, before + 6)
     );
     assert_eq!(cluster.groups[0].status().committed, before + 6);
@@ -55,42 +55,42 @@ fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
     let mut cluster = cluster_with_full_disks(&[1, 2]);
     cluster.tick(40);
     assert_eq!(
-        cluster.leader(),
+        cluster.leader_index(),
         Some(0),
         "with two full there is nobody who could do better"
     );
     for k in 0..3 {
-        cluster.handle(
+        cluster.handle_and_run(
             k,
-            Input::PeerFull {
+            GroupInput::PeerFull {
                 peer: 2,
                 full: false,
             },
         );
-        cluster.handle(
+        cluster.handle_and_run(
             k,
-            Input::PeerFull {
+            GroupInput::PeerFull {
                 peer: 3,
                 full: true,
             },
         );
-        cluster.handle(
+        cluster.handle_and_run(
             k,
-            Input::PeerFull {
+            GroupInput::PeerFull {
                 peer: 1,
                 full: false,
             },
         );
-        cluster.handle(
+        cluster.handle_and_run(
             k,
-            Input::PeerFull {
+            GroupInput::PeerFull {
                 peer: 3,
                 full: false,
             },
         );
-        cluster.handle(
+        cluster.handle_and_run(
             k,
-            Input::PeerFull {
+            GroupInput::PeerFull {
                 peer: 1,
                 full: true,
             },
@@ -98,9 +98,9 @@ fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
     }
     cluster.tick(40);
     assert!(
-        matches!(cluster.leader(), Some(1 | 2)),
+        matches!(cluster.leader_index(), Some(1 | 2)),
         "{:?}",
-        cluster.leader()
+        cluster.leader_index()
     );
 }
 
@@ -108,20 +108,20 @@ fn a_leader_with_a_full_disk_hands_over_to_one_with_room() {
 fn hung_disk_timer_restarts_when_space_returns() {
     let mut cluster = cluster_with_full_disks(&[2]);
     cluster.hung_disk = Some(1);
-    cluster.handle(
+    cluster.handle_and_run(
         0,
-        Input::PeerFull {
+        GroupInput::PeerFull {
             peer: 2,
             full: false,
         },
     );
-    cluster.handle(0, Input::Propose(vec![proposal(1, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(1, 10)]));
     cluster.tick(700);
-    let died = |event: &(usize, Action)| matches!(event, (1, Action::Abort { .. }));
+    let died = |event: &(usize, GroupAction)| matches!(event, (1, GroupAction::Abort { .. }));
     assert!(!cluster.events.iter().any(died), "it waits for room");
-    cluster.handle(
+    cluster.handle_and_run(
         1,
-        Input::PeerFull {
+        GroupInput::PeerFull {
             peer: 2,
             full: false,
         },
@@ -139,15 +139,15 @@ fn hung_disk_timer_restarts_when_space_returns() {
 fn stuck_full_follower_does_not_block_truncation() {
     let mut cluster = cluster_with_full_disks(&[3]);
     for ticket in 1..=5 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
     }
     let truncate = |cluster: &mut TestCluster| {
         let upto = cluster.groups[0].status().committed;
         for index in 1..=upto {
-            cluster.handle(0, Input::Applied { index });
+            cluster.handle_and_run(0, GroupInput::Applied { index });
         }
         let over_budget = true;
-        cluster.handle(0, Input::Truncate { upto, over_budget });
+        cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
         cluster.groups[0].status().first > upto
     };
     assert!(
@@ -159,11 +159,11 @@ fn stuck_full_follower_does_not_block_truncation() {
         !truncate(&mut cluster),
         "our disk has room, so it is kept on"
     );
-    // Now the leader is full too, but peer 2 is not. Peer 3 still gets no appends and must not
-    // block truncation.
-    cluster.handle(
+    // Fill the leader's disk too, but not that of peer 2. Peer 3, whose disk is full, still gets no
+    // appends and must not block log truncation.
+    cluster.handle_and_run(
         0,
-        Input::PeerFull {
+        GroupInput::PeerFull {
             peer: 1,
             full: true,
         },
@@ -182,8 +182,9 @@ fn stuck_full_follower_does_not_block_truncation() {
     assert!(left(3) && !left(2));
 }
 
-/// A bounce is stored in its settle entry, which therefore has data. Followers must not treat it as
-/// new mail, or it cannot use a reserved segment and the group stalls on full disks.
+/// A bounce is stored in the log entry that records the delivery failure, so that entry has data.
+/// Followers must not treat the entry as new mail, or it cannot use a reserved log segment and the
+/// group stalls on full disks.
 #[test]
 fn followers_treat_settle_with_bounce_as_urgent() {
     let config = |peer| GroupConfig {
@@ -199,7 +200,7 @@ fn followers_treat_settle_with_bounce_as_urgent() {
     };
     for (context, urgent) in [(&b"mail"[..], false), (&b"settle"[..], true)] {
         cluster.written.clear();
-        cluster.handle(0, Input::Propose(vec![entry(1, context, urgent)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![entry(1, context, urgent)]));
         cluster.written.sort_unstable();
         cluster.written.dedup();
         assert_eq!(cluster.written, [(0, urgent), (1, urgent), (2, urgent)]);
@@ -211,25 +212,30 @@ fn followers_treat_settle_with_bounce_as_urgent() {
 /// groups of a node share one cache budget, and entries that are not yet on disk cannot be evicted.
 #[test]
 fn follower_with_hung_disk_has_bounded_memory() {
-    const LIMIT: usize = 1 << 20;
+    const CACHE_LIMIT_BYTES: usize = 1 << 20;
     const ENTRY_BYTES: usize = 128 << 10;
-    let budgets: Vec<_> = (0..3).map(|_| CacheBudget::new(LIMIT)).collect();
+    let budgets: Vec<_> = (0..3)
+        .map(|_| CacheBudget::new(CACHE_LIMIT_BYTES))
+        .collect();
     let groups = (1..=3).zip(&budgets).map(|(peer, budget)| {
         let log = GroupLog::new(budget.clone());
-        Group::new(config(peer, &[1, 2, 3]), log, HardState::default(), 0).unwrap()
+        RaftGroup::new(config(peer, &[1, 2, 3]), log, HardState::default(), 0).unwrap()
     });
     let mut cluster = TestCluster::new(groups.collect());
     cluster.tick(12);
     cluster.hung_disk = Some(1);
     for ticket in 1..=200 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, ENTRY_BYTES)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, ENTRY_BYTES)]));
         cluster.tick(1);
-        let used = budgets[1].used();
+        let used = budgets[1].used_bytes();
         assert!(
-            used <= 2 * LIMIT + 2 * ENTRY_BYTES,
+            used <= 2 * CACHE_LIMIT_BYTES + 2 * ENTRY_BYTES,
             "{used} octets after {ticket}"
         );
     }
-    assert!(cluster.committed(200), "the others go on");
-    assert!(budgets[1].used() > LIMIT, "the bound was reached");
+    assert!(cluster.is_proposal_committed(200), "the others go on");
+    assert!(
+        budgets[1].used_bytes() > CACHE_LIMIT_BYTES,
+        "the bound was reached"
+    );
 }

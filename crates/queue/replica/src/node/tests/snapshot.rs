@@ -31,11 +31,12 @@ fn three_node_cluster(silent_ticks: u64) -> TestCluster {
 impl TestCluster {
     /// Performs the pending snapshot actions and returns their count.
     fn run_snapshot_actions(&mut self, mut outcome: impl FnMut() -> TransferOutcome) -> usize {
-        let is_ours = |event: &mut (usize, Action)| matches!(event.1, Action::Snapshot(_));
+        let is_ours =
+            |event: &mut (usize, GroupAction)| matches!(event.1, GroupAction::Snapshot(_));
         let asked: Vec<_> = self.events.extract_if(.., is_ours).collect();
         let count = asked.len();
         for (k, action) in asked {
-            if let Action::Snapshot(action) = action {
+            if let GroupAction::Snapshot(action) = action {
                 self.run_snapshot_action(k, action, &mut outcome);
             }
         }
@@ -60,23 +61,23 @@ impl TestCluster {
                     body_bytes: 0,
                 });
                 let input = SnapshotInput::Made { to, snapshot: made };
-                self.handle(k, Input::Snapshot(input));
+                self.handle_and_run(k, GroupInput::Snapshot(input));
             }
             SnapshotAction::Send { to, id, message } => {
                 let outcome = outcome();
                 let receiver = to as usize - 1;
                 if outcome == TransferOutcome::Arrives && self.dropping_inbound != Some(receiver) {
                     let input = SnapshotInput::Staged(*message);
-                    self.handle(receiver, Input::Snapshot(input));
+                    self.handle_and_run(receiver, GroupInput::Snapshot(input));
                 }
                 let staged =
                     outcome != TransferOutcome::Fails && self.dropping_inbound != Some(receiver);
                 let input = SnapshotInput::Sent { to, id, staged };
-                self.handle(k, Input::Snapshot(input));
+                self.handle_and_run(k, GroupInput::Snapshot(input));
             }
             SnapshotAction::Install(made) => {
                 let index = made.index;
-                self.handle(k, Input::Snapshot(SnapshotInput::Installed { index }));
+                self.handle_and_run(k, GroupInput::Snapshot(SnapshotInput::Installed { index }));
             }
             SnapshotAction::Drop { .. } | SnapshotAction::Discard { .. } => {}
         }
@@ -86,10 +87,10 @@ impl TestCluster {
     fn truncate_past_third_peer(&mut self) {
         self.dropping_inbound = Some(2);
         for ticket in 0..10 {
-            self.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+            self.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
         }
         let (upto, over_budget) = (self.groups[0].status().applied, true);
-        self.handle(0, Input::Truncate { upto, over_budget });
+        self.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
         let status = self.groups[0].status();
         assert_eq!(status.first, upto + 1, "the log keeps nothing");
         self.dropping_inbound = None;
@@ -112,17 +113,17 @@ fn follower_behind_truncation_catches_up_by_snapshot() {
     }
     assert_eq!(carried, 3, "made, sent, installed; once each");
     assert_eq!(cluster.groups[2].status().applied, 11);
-    assert_eq!(cluster.groups[2].truncated().0, 11);
+    assert_eq!(cluster.groups[2].last_truncated_index_and_term().0, 11);
     cluster.groups[0].config.limits.silent_ticks = 100;
     let (upto, over_budget) = (11, false);
-    cluster.handle(0, Input::Truncate { upto, over_budget });
+    cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
     let peer = seen(&cluster);
     assert!(!peer.needs_snapshot && peer.matched == 11, "{peer:?}");
-    // The follower now replicates normally.
+    // Cut off the other follower and check that the restored one replicates normally.
     cluster.dropping_inbound = Some(1);
-    cluster.handle(0, Input::Propose(vec![proposal(50, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(50, 10)]));
     cluster.tick(4);
-    assert!(cluster.committed(50));
+    assert!(cluster.is_proposal_committed(50));
     assert_eq!(cluster.groups[2].status().applied, 12);
 }
 
@@ -168,11 +169,11 @@ fn run_until_installing(cluster: &mut TestCluster) -> SnapshotMeta {
     cluster.truncate_past_third_peer();
     for _ in 0..40 {
         cluster.tick(1);
-        let install = |event: &mut (usize, Action)| {
-            matches!(event.1, Action::Snapshot(SnapshotAction::Install(_)))
+        let install = |event: &mut (usize, GroupAction)| {
+            matches!(event.1, GroupAction::Snapshot(SnapshotAction::Install(_)))
         };
         let install = cluster.events.extract_if(.., install).next();
-        if let Some((2, Action::Snapshot(SnapshotAction::Install(made)))) = install {
+        if let Some((2, GroupAction::Snapshot(SnapshotAction::Install(made)))) = install {
             return made;
         }
         cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
@@ -189,13 +190,15 @@ fn no_writes_acks_or_campaigns_during_install() {
         matched(&cluster) < made.index,
         "nothing is acknowledged yet"
     );
-    cluster.handle(0, Input::Propose(vec![proposal(60, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(60, 10)]));
     // Even with no messages, a replica installing a snapshot neither campaigns nor reports a hung
     // disk.
     for _ in 0..1_000 {
-        cluster.groups[2].handle(Input::Tick);
-        let actions = cluster.groups[2].drain();
-        let quiet = |action: &Action| !matches!(action, Action::Write(_) | Action::Abort { .. });
+        cluster.groups[2].handle(GroupInput::Tick);
+        let actions = cluster.groups[2].drain_actions();
+        let quiet = |action: &GroupAction| {
+            !matches!(action, GroupAction::Write(_) | GroupAction::Abort { .. })
+        };
         assert!(actions.iter().all(quiet), "{actions:?}");
         assert_eq!(cluster.groups[2].role(), Role::Follower);
     }
@@ -206,24 +209,24 @@ fn no_writes_acks_or_campaigns_during_install() {
         ..Message::default()
     };
     now.set_msg_type(MessageType::MsgTimeoutNow);
-    cluster.handle(2, Input::Step(now));
+    cluster.handle_and_run(2, GroupInput::Step(now));
     assert_eq!(cluster.groups[2].role(), Role::Follower);
     // After installation, the first write resets the log to the snapshot, and later writes append
     // the entries.
     let index = made.index;
-    cluster.groups[2].handle(Input::Snapshot(SnapshotInput::Installed { index }));
+    cluster.groups[2].handle(GroupInput::Snapshot(SnapshotInput::Installed { index }));
     let writes: Vec<_> = cluster.groups[2]
-        .drain()
+        .drain_actions()
         .into_iter()
         .filter_map(|action| match action {
-            Action::Write(task) => Some(task),
+            GroupAction::Write(task) => Some(task),
             _ => None,
         })
         .collect();
     assert_eq!(writes[0].reset, Some((made.index, made.term)));
     assert!(writes[1..].iter().all(|task| task.reset.is_none()));
     for task in writes {
-        cluster.perform_action(2, Action::Write(task));
+        cluster.perform_action(2, GroupAction::Write(task));
     }
     cluster.tick(10);
     assert_eq!(cluster.groups[2].status().applied, 12);
@@ -238,11 +241,11 @@ fn a_snapshot_that_comes_too_late_is_discarded() {
     let mut late = None;
     for _ in 0..60 {
         cluster.tick(1);
-        let send = |event: &mut (usize, Action)| {
-            matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
+        let send = |event: &mut (usize, GroupAction)| {
+            matches!(event.1, GroupAction::Snapshot(SnapshotAction::Send { .. }))
         };
         let sent = cluster.events.extract_if(.., send).next();
-        if let Some((k, Action::Snapshot(action))) = sent {
+        if let Some((k, GroupAction::Snapshot(action))) = sent {
             if let SnapshotAction::Send { message, .. } = &action {
                 late = Some(message.clone());
             }
@@ -252,9 +255,12 @@ fn a_snapshot_that_comes_too_late_is_discarded() {
     }
     assert_eq!(cluster.groups[2].status().applied, 11);
     let message = *late.expect("one was sent");
-    cluster.handle(2, Input::Snapshot(SnapshotInput::Staged(message)));
-    let discarded = |event: &(usize, Action)| {
-        matches!(event, (2, Action::Snapshot(SnapshotAction::Discard { .. })))
+    cluster.handle_and_run(2, GroupInput::Snapshot(SnapshotInput::Staged(message)));
+    let discarded = |event: &(usize, GroupAction)| {
+        matches!(
+            event,
+            (2, GroupAction::Snapshot(SnapshotAction::Discard { .. }))
+        )
     };
     assert!(cluster.events.iter().any(discarded));
     assert_eq!(cluster.groups[2].status().applied, 11);
@@ -280,7 +286,7 @@ fn unstaged_snapshot_message_is_ignored() {
     };
     let manifest = crate::wire::snapshot::manifest(&made);
     message.set_snapshot(crate::wire::snapshot::to_raft(&manifest));
-    cluster.handle(1, Input::Step(message));
+    cluster.handle_and_run(1, GroupInput::Step(message));
     assert_eq!(cluster.groups[1].status().last, 1);
 }
 
@@ -292,26 +298,26 @@ fn inflight_snapshot_holds_truncation_and_throttles_mail() {
     let mut sent = None;
     while sent.is_none() {
         cluster.tick(1);
-        let send = |event: &mut (usize, Action)| {
-            matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
+        let send = |event: &mut (usize, GroupAction)| {
+            matches!(event.1, GroupAction::Snapshot(SnapshotAction::Send { .. }))
         };
         sent = cluster.events.extract_if(.., send).next();
         if sent.is_none() {
             cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
         }
     }
-    // Over the disk budget and with no snapshot progress, new mail is rejected as busy but a settle
-    // is accepted.
+    // With the log over its disk budget and no snapshot progress, check that new mail is rejected
+    // as busy but an urgent proposal (a delivery result) is accepted.
     let truncate = |cluster: &mut TestCluster| {
         let (upto, over_budget) = (cluster.groups[0].status().applied, true);
-        cluster.handle(0, Input::Truncate { upto, over_budget });
+        cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
     };
     truncate(&mut cluster);
-    cluster.handle(0, Input::Propose(vec![proposal(70, 10)]));
-    let busy = |event: &(usize, Action)| {
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(70, 10)]));
+    let busy = |event: &(usize, GroupAction)| {
         matches!(
             event.1,
-            Action::Refused {
+            GroupAction::Refused {
                 ticket: 70,
                 reason: ProposalRejection::Busy
             }
@@ -322,22 +328,25 @@ fn inflight_snapshot_holds_truncation_and_throttles_mail() {
         urgent: true,
         ..proposal(71, 10)
     };
-    cluster.handle(0, Input::Propose(vec![urgent]));
-    assert!(cluster.committed(71));
-    let octets = 1000;
-    cluster.handle(
+    cluster.handle_and_run(0, GroupInput::Propose(vec![urgent]));
+    assert!(cluster.is_proposal_committed(71));
+    let sent_bytes = 1000;
+    cluster.handle_and_run(
         0,
-        Input::Snapshot(SnapshotInput::Progress { bytes: octets }),
+        GroupInput::Snapshot(SnapshotInput::Progress { bytes: sent_bytes }),
     );
-    cluster.handle(0, Input::Propose(vec![proposal(72, 10)]));
-    assert!(cluster.committed(72), "half of what left may come");
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(72, 10)]));
+    assert!(
+        cluster.is_proposal_committed(72),
+        "half of what left may come"
+    );
     truncate(&mut cluster);
     assert_eq!(
         cluster.groups[0].status().first,
         12,
         "what follows the snapshot is kept until it has arrived"
     );
-    let Some((k, Action::Snapshot(send))) = sent else {
+    let Some((k, GroupAction::Snapshot(send))) = sent else {
         panic!("it was sent");
     };
     cluster.run_snapshot_action(k, send, &mut || TransferOutcome::Arrives);
@@ -357,8 +366,8 @@ fn a_leader_that_steps_down_drops_its_snapshots() {
     cluster.truncate_past_third_peer();
     for _ in 0..20 {
         cluster.tick(1);
-        let sent = |event: &(usize, Action)| {
-            matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
+        let sent = |event: &(usize, GroupAction)| {
+            matches!(event.1, GroupAction::Snapshot(SnapshotAction::Send { .. }))
         };
         if cluster.events.iter().any(sent) {
             break;
@@ -373,18 +382,21 @@ fn a_leader_that_steps_down_drops_its_snapshots() {
         cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
     }
     assert!(cluster.groups[0].status().peers[1].snapshot.is_some());
-    cluster.handle(0, Input::TransferLeader { to: Some(2) });
+    cluster.handle_and_run(0, GroupInput::TransferLeader { to: Some(2) });
     cluster.tick(5);
-    assert_ne!(cluster.leader(), Some(0));
-    let dropped = |event: &(usize, Action)| {
-        matches!(event, (0, Action::Snapshot(SnapshotAction::Drop { .. })))
+    assert_ne!(cluster.leader_index(), Some(0));
+    let dropped = |event: &(usize, GroupAction)| {
+        matches!(
+            event,
+            (0, GroupAction::Snapshot(SnapshotAction::Drop { .. }))
+        )
     };
     assert!(cluster.events.iter().any(dropped));
 }
 
 #[test]
 fn new_replica_takes_membership_from_snapshot() {
-    let mut groups: Vec<Group> = (1..=3)
+    let mut groups: Vec<RaftGroup> = (1..=3)
         .map(|peer| group(config(peer, &[1, 2, 3]), 1 << 20))
         .collect();
     // The new replica starts with the group's initial membership.
@@ -393,13 +405,13 @@ fn new_replica_takes_membership_from_snapshot() {
     cluster.crashed = Some(3);
     cluster.tick(12);
     for ticket in 0..10 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
     }
     let (upto, over_budget) = (cluster.groups[0].status().applied, false);
     cluster.tick(4);
-    cluster.handle(0, Input::Truncate { upto, over_budget });
+    cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
     assert_eq!(
-        cluster.groups[0].truncated().0,
+        cluster.groups[0].last_truncated_index_and_term().0,
         upto,
         "nothing is kept for it"
     );
@@ -410,7 +422,7 @@ fn new_replica_takes_membership_from_snapshot() {
             voters: [1, 2, 4].into(),
             leader: 1,
         };
-        cluster.handle(k, Input::Plan(plan));
+        cluster.handle_and_run(k, GroupInput::Plan(plan));
     }
     let mut carried = 0;
     for _ in 0..400 {
@@ -419,18 +431,18 @@ fn new_replica_takes_membership_from_snapshot() {
     }
     assert!(carried >= 3, "made, sent, installed: {carried}");
     assert!(
-        cluster.groups[3].truncated().0 > upto,
+        cluster.groups[3].last_truncated_index_and_term().0 > upto,
         "it began at a snapshot"
     );
     for k in [0, 1, 3] {
         let voters: BTreeSet<u64> = cluster.groups[k].members().voters.iter().copied().collect();
         assert_eq!(voters, BTreeSet::from([1, 2, 4]), "{k}");
     }
-    // The new replica counts towards the quorum.
+    // Cut off peer 2 and check that the new replica counts towards the quorum.
     cluster.dropping_inbound = Some(1);
-    cluster.handle(0, Input::Propose(vec![proposal(50, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(50, 10)]));
     cluster.tick(4);
-    assert!(cluster.committed(50));
+    assert!(cluster.is_proposal_committed(50));
 }
 
 #[test]
@@ -441,8 +453,11 @@ fn stop_or_follower_removal_drops_snapshots() {
         cluster.tick(12);
         cluster.truncate_past_third_peer();
         let dropped = |cluster: &TestCluster| {
-            let is = |event: &(usize, Action)| {
-                matches!(event, (0, Action::Snapshot(SnapshotAction::Drop { .. })))
+            let is = |event: &(usize, GroupAction)| {
+                matches!(
+                    event,
+                    (0, GroupAction::Snapshot(SnapshotAction::Drop { .. }))
+                )
             };
             cluster.events.iter().any(is)
         };
@@ -461,34 +476,34 @@ fn stop_or_follower_removal_drops_snapshots() {
                 voters: [1, 2].into(),
                 leader: 1,
             };
-            cluster.handle(0, Input::Plan(plan));
+            cluster.handle_and_run(0, GroupInput::Plan(plan));
             cluster.tick(100);
             assert!(!cluster.groups[0].members().voters.contains(&3));
         } else {
-            cluster.handle(0, Input::Stop)
+            cluster.handle_and_run(0, GroupInput::Stop)
         }
         assert!(dropped(&cluster), "leaves: {leaves}");
     }
 }
 
-/// After staging and until the receiver has caught up, mail is throttled to the snapshot's rate but
-/// not stopped.
+/// From the time a snapshot is fully received until its receiver has caught up, new mail is
+/// throttled based on the snapshot's transfer rate, but not stopped.
 #[test]
 fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
     let mut cluster = three_node_cluster(0);
     let made = run_until_installing(&mut cluster);
     let truncate = |cluster: &mut TestCluster| {
         let (upto, over_budget) = (cluster.groups[0].status().applied, true);
-        cluster.handle(0, Input::Truncate { upto, over_budget });
+        cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
     };
     // The follower responds, so it must not count as silent.
     cluster.groups[0].config.limits.silent_ticks = 1_000;
     truncate(&mut cluster);
     let busy = |cluster: &TestCluster| {
-        let is = |event: &&(usize, Action)| {
+        let is = |event: &&(usize, GroupAction)| {
             matches!(
                 event.1,
-                Action::Refused {
+                GroupAction::Refused {
                     reason: ProposalRejection::Busy,
                     ..
                 }
@@ -497,7 +512,7 @@ fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
         cluster.events.iter().filter(is).count()
     };
     for ticket in 100..200 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 100_000)]));
         if busy(&cluster) > 0 {
             break;
         }
@@ -508,16 +523,16 @@ fn mail_is_slowed_until_the_receiver_has_matched_the_log() {
         "there is an end of what may come at once"
     );
     cluster.tick(1);
-    cluster.handle(0, Input::Propose(vec![proposal(300, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(300, 10)]));
     assert_eq!(busy(&cluster), 1, "a little may come with each tick");
     // Once the follower has installed the snapshot and caught up, mail is no longer throttled.
     let index = made.index;
-    cluster.handle(2, Input::Snapshot(SnapshotInput::Installed { index }));
+    cluster.handle_and_run(2, GroupInput::Snapshot(SnapshotInput::Installed { index }));
     cluster.tick(20);
     let last = cluster.groups[0].status();
     assert_eq!(last.peers[1].matched, last.last, "{last:?}");
     for ticket in 400..500 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 100_000)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 100_000)]));
     }
     assert_eq!(busy(&cluster), 1);
 }

@@ -21,19 +21,23 @@ fn plan(voters: &[u64]) -> MembershipPlan {
     }
 }
 
-fn step(own: u64, members: &Membership, plan: &MembershipPlan) -> Option<MembershipStep> {
-    let peers = PeerView {
+fn next_step_with_healthy_peers(
+    own: u64,
+    members: &Membership,
+    plan: &MembershipPlan,
+) -> Option<MembershipStep> {
+    let peers = PeerHealthView {
         own,
         ready: &|_| true,
         alive: &|_| true,
     };
-    next_step(members, Some(plan), &peers)
+    next_membership_step(members, Some(plan), &peers)
 }
 
 #[test]
 fn replica_moves_via_learner_and_joint_consensus() {
     let wanted = plan(&[1, 2, 4]);
-    let ask = |members: &Membership| step(1, members, &wanted);
+    let ask = |members: &Membership| next_step_with_healthy_peers(1, members, &wanted);
     assert_eq!(
         ask(&members(&[1, 2, 3], &[], &[])),
         Some(MembershipStep::AddLearner(4))
@@ -55,7 +59,7 @@ fn replica_moves_via_learner_and_joint_consensus() {
 #[test]
 fn outgoing_leader_transfers_instead_of_removing_itself() {
     let wanted = plan(&[2, 3, 4]);
-    let ask = |own, members: &Membership| step(own, members, &wanted);
+    let ask = |own, members: &Membership| next_step_with_healthy_peers(own, members, &wanted);
     assert_eq!(
         ask(1, &members(&[1, 2, 3], &[], &[])),
         Some(MembershipStep::AddLearner(4))
@@ -78,12 +82,12 @@ fn outgoing_leader_transfers_instead_of_removing_itself() {
 fn outgoing_leader_does_not_wait_for_lost_successor() {
     let wanted = plan(&[2, 5, 7]);
     let ask = |own, members: &Membership| {
-        let peers = PeerView {
+        let peers = PeerHealthView {
             own,
             ready: &|_| true,
             alive: &|peer| peer != 2,
         };
-        next_step(members, Some(&wanted), &peers)
+        next_membership_step(members, Some(&wanted), &peers)
     };
     let swap = |promote: &[u64], demote: &[u64]| {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
@@ -95,13 +99,13 @@ fn outgoing_leader_does_not_wait_for_lost_successor() {
     assert_eq!(ask(3, &all), Some(MembershipStep::Lead(5)));
     assert_eq!(ask(5, &all), swap(&[], &[1, 3]));
     // With no live successor and no learner to promote, the leader must wait.
-    let peers = PeerView {
+    let peers = PeerHealthView {
         own: 1,
         ready: &|_| true,
         alive: &|peer| peer == 1,
     };
     let last = members(&[1, 2], &[], &[]);
-    assert_eq!(next_step(&last, Some(&plan(&[2])), &peers), None);
+    assert_eq!(next_membership_step(&last, Some(&plan(&[2])), &peers), None);
 }
 
 #[test]
@@ -111,13 +115,16 @@ fn single_replica_group_can_move() {
         let (promote, demote) = (promote.to_vec(), demote.to_vec());
         Some(MembershipStep::Swap { promote, demote })
     };
-    assert_eq!(step(1, &members(&[1], &[2], &[]), &wanted), swap(&[2], &[]));
     assert_eq!(
-        step(1, &members(&[1, 2], &[], &[]), &wanted),
+        next_step_with_healthy_peers(1, &members(&[1], &[2], &[]), &wanted),
+        swap(&[2], &[])
+    );
+    assert_eq!(
+        next_step_with_healthy_peers(1, &members(&[1, 2], &[], &[]), &wanted),
         Some(MembershipStep::Lead(2))
     );
     assert_eq!(
-        step(2, &members(&[1, 2], &[], &[]), &wanted),
+        next_step_with_healthy_peers(2, &members(&[1, 2], &[], &[]), &wanted),
         swap(&[], &[1])
     );
 }
@@ -127,12 +134,12 @@ fn swap_requires_ready_learner_and_live_majority() {
     let now = members(&[1, 2, 3], &[4], &[]);
     let ask = |ready: bool, alive: &dyn Fn(u64) -> bool| {
         let ready = move |_| ready;
-        let peers = PeerView {
+        let peers = PeerHealthView {
             own: 1,
             ready: &ready,
             alive,
         };
-        next_step(&now, Some(&plan(&[1, 3, 4])), &peers)
+        next_membership_step(&now, Some(&plan(&[1, 3, 4])), &peers)
     };
     assert_eq!(ask(false, &|_| true), None);
     assert!(
@@ -151,14 +158,14 @@ fn cluster_with_peers(count: u64) -> TestCluster {
     )
 }
 
-fn send_plan(cluster: &mut TestCluster, plan: &MembershipPlan) {
+fn send_plan_to_all(cluster: &mut TestCluster, plan: &MembershipPlan) {
     for k in 0..cluster.groups.len() {
-        cluster.handle(k, Input::Plan(plan.clone()));
+        cluster.handle_and_run(k, GroupInput::Plan(plan.clone()));
     }
 }
 
 fn has_converged(cluster: &TestCluster, voters: &[u64]) -> bool {
-    let leader = cluster.leader().map(|k| &cluster.groups[k]);
+    let leader = cluster.leader_index().map(|k| &cluster.groups[k]);
     leader.is_some_and(|leader| {
         let mut now = leader.members().clone();
         now.voters.sort_unstable();
@@ -170,26 +177,26 @@ fn has_converged(cluster: &TestCluster, voters: &[u64]) -> bool {
 fn replacing_all_replicas_keeps_committed_entries() {
     let mut cluster = cluster_with_peers(6);
     cluster.tick(12);
-    cluster.handle(
+    cluster.handle_and_run(
         0,
-        Input::Propose(vec![super::super::tests::proposal(7, 10)]),
+        GroupInput::Propose(vec![super::super::tests::proposal(7, 10)]),
     );
     for (version, voters) in [(1, [2, 3, 4]), (2, [3, 4, 5]), (3, [4, 5, 6])] {
         let plan = MembershipPlan {
             version,
             ..plan(&voters)
         };
-        send_plan(&mut cluster, &plan);
+        send_plan_to_all(&mut cluster, &plan);
         cluster.tick(150);
         assert!(
             has_converged(&cluster, &voters),
             "{version}: {:?}",
-            cluster.leader().map(|k| cluster.groups[k].members())
+            cluster.leader_index().map(|k| cluster.groups[k].members())
         );
     }
-    let leader = cluster.leader().expect("somebody leads");
+    let leader = cluster.leader_index().expect("somebody leads");
     assert!(leader >= 3, "one of the new ones leads");
-    assert!(cluster.committed(7));
+    assert!(cluster.is_proposal_committed(7));
     assert!(
         cluster.groups[5].status().applied >= 2,
         "the new ones have it"
@@ -204,8 +211,8 @@ fn older_plan_is_ignored() {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    send_plan(&mut cluster, &newer);
-    send_plan(&mut cluster, &plan(&[1, 2, 3]));
+    send_plan_to_all(&mut cluster, &newer);
+    send_plan_to_all(&mut cluster, &plan(&[1, 2, 3]));
     cluster.tick(120);
     assert!(has_converged(&cluster, &[1, 2, 4]));
 }
@@ -220,18 +227,22 @@ fn only_current_members_are_needed() {
         version: 2,
         ..plan(&[1, 2, 4])
     };
-    send_plan(&mut cluster, &there);
+    send_plan_to_all(&mut cluster, &there);
     cluster.tick(150);
     assert!(has_converged(&cluster, &[1, 2, 4]));
     let needed = |cluster: &TestCluster| -> Vec<bool> {
-        cluster.groups.iter().map(Group::is_needed).collect()
+        cluster
+            .groups
+            .iter()
+            .map(RaftGroup::is_leader_or_hears_from_one)
+            .collect()
     };
     assert_eq!(needed(&cluster), [true, true, false, true]);
     let back = MembershipPlan {
         version: 3,
         ..plan(&[1, 2, 3])
     };
-    send_plan(&mut cluster, &back);
+    send_plan_to_all(&mut cluster, &back);
     cluster.tick(150);
     assert!(has_converged(&cluster, &[1, 2, 3]));
     assert_eq!(needed(&cluster), [true, true, true, false]);
@@ -244,9 +255,9 @@ fn new_leader_completes_interrupted_membership_change() {
     for died_after in 0..120 {
         let mut cluster = cluster_with_peers(4);
         cluster.tick(12);
-        send_plan(&mut cluster, &plan(&[1, 2, 4]));
+        send_plan_to_all(&mut cluster, &plan(&[1, 2, 4]));
         cluster.tick(died_after);
-        let Some(leader) = cluster.leader() else {
+        let Some(leader) = cluster.leader_index() else {
             continue;
         };
         // Crash the leader, so that it neither sends nor receives messages.
@@ -271,29 +282,29 @@ fn new_leader_completes_interrupted_membership_change() {
 fn preferred_leader_takes_over_after_delay() {
     let mut cluster = cluster_with_peers(3);
     cluster.tick(12);
-    assert_eq!(cluster.leader(), Some(0));
+    assert_eq!(cluster.leader_index(), Some(0));
     let preferred = MembershipPlan {
         leader: 3,
         ..plan(&[1, 2, 3])
     };
-    send_plan(&mut cluster, &preferred);
+    send_plan_to_all(&mut cluster, &preferred);
     cluster.tick(50);
-    assert_eq!(cluster.leader(), Some(0), "not at once");
+    assert_eq!(cluster.leader_index(), Some(0), "not at once");
     cluster.tick(80);
-    assert_eq!(cluster.leader(), Some(2));
-    cluster.handle(
+    assert_eq!(cluster.leader_index(), Some(2));
+    cluster.handle_and_run(
         2,
-        Input::PeerFull {
+        GroupInput::PeerFull {
             peer: 3,
             full: true,
         },
     );
     cluster.tick(60);
     assert_ne!(
-        cluster.leader(),
+        cluster.leader_index(),
         Some(2),
         "a full disk does not lead while others can"
     );
     cluster.tick(300);
-    assert_ne!(cluster.leader(), Some(2));
+    assert_ne!(cluster.leader_index(), Some(2));
 }

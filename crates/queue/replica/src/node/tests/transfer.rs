@@ -12,7 +12,7 @@ fn leadership_transfer_works_despite_late_heartbeat_responses() {
         cluster.dropping_inbound = Some(0);
         cluster.tick(2);
         cluster.dropping_inbound = None;
-        cluster.handle(0, Input::TransferLeader { to: None });
-        assert_eq!(cluster.leader(), Some(1), "after {ticks} ticks");
+        cluster.handle_and_run(0, GroupInput::TransferLeader { to: None });
+        assert_eq!(cluster.leader_index(), Some(1), "after {ticks} ticks");
     }
 }

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use ::message::{Notify, RecipientDsn};
+use ::message::{DsnNotifyFlags, RecipientDsnParams};
 use queue::{
-    Item, ItemState, LeaseSessionId, LeaseToken, Owner, PendingAction, Recipient, RecipientResult,
-    Verdict,
+    DeliveryVerdict, Item, ItemState, LeaseSessionId, LeaseToken, MailOwner, PendingAdminAction,
+    Recipient, RecipientResult,
 };
 
 use super::*;
 
-fn recipient_dsn(from: &mut Reader<'_>) -> Option<RecipientDsn> {
-    let notify = read_option(from, |from| Notify::from_bits(from.byte()?))?;
+fn read_recipient_dsn(from: &mut ByteReader<'_>) -> Option<RecipientDsnParams> {
+    let notify = read_option(from, |from| DsnNotifyFlags::from_bits(from.read_byte()?))?;
     let original = from.str()?.to_owned();
-    Some(RecipientDsn { notify, original })
+    Some(RecipientDsnParams { notify, original })
 }
 
 impl Row for Item {
@@ -31,7 +31,7 @@ impl Row for Item {
             } => {
                 out.push(1);
                 for n in [session.0, token.0, deadline.0] {
-                    put_number(out, n);
+                    put_varint(out, n);
                 }
             }
             ItemState::Held { reason } => {
@@ -41,18 +41,18 @@ impl Row for Item {
             ItemState::Settled => out.push(3),
         }
         for n in [self.attempts, self.unreached_attempts, self.lost_attempts] {
-            put_number(out, u64::from(n));
+            put_varint(out, u64::from(n));
         }
         match &self.pending_action {
             None => out.push(0),
-            Some(PendingAction::Hold { reason }) => {
+            Some(PendingAdminAction::Hold { reason }) => {
                 out.push(1);
                 put_text(out, reason);
             }
-            Some(PendingAction::Drop) => out.push(2),
+            Some(PendingAdminAction::Drop) => out.push(2),
         }
-        put_number(out, u64::from(self.recipients));
-        put_number(out, u64::from(self.recipients_left));
+        put_varint(out, u64::from(self.recipients));
+        put_varint(out, u64::from(self.recipients_left));
         out.push(u8::from(self.notice_sent));
         put_time(out, self.timer);
         put_text(out, &self.reason);
@@ -64,57 +64,57 @@ impl Row for Item {
                 put_text(out, text);
             }
         });
-        put_number(out, u64::from(self.unreported));
+        put_varint(out, u64::from(self.unreported));
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Item> {
+    fn read(from: &mut ByteReader<'_>) -> Option<Item> {
         let mut item = Item {
             destination: intern::destination(from.str()?),
-            state: match from.byte()? {
+            state: match from.read_byte()? {
                 0 => ItemState::Waiting {
                     due: read_time(from)?,
                 },
                 1 => ItemState::Leased {
-                    session: LeaseSessionId(from.number()?),
-                    token: LeaseToken(from.number()?),
+                    session: LeaseSessionId(from.read_varint()?),
+                    token: LeaseToken(from.read_varint()?),
                     deadline: read_time(from)?,
                 },
                 2 => ItemState::Held {
-                    reason: from.text()?,
+                    reason: from.read_arc_str()?,
                 },
                 3 => ItemState::Settled,
                 _ => return None,
             },
-            attempts: from.number_u32()?,
-            unreached_attempts: from.number_u32()?,
-            lost_attempts: from.number_u32()?,
-            pending_action: match from.byte()? {
+            attempts: from.read_varint_u32()?,
+            unreached_attempts: from.read_varint_u32()?,
+            lost_attempts: from.read_varint_u32()?,
+            pending_action: match from.read_byte()? {
                 0 => None,
-                1 => Some(PendingAction::Hold {
-                    reason: from.text()?,
+                1 => Some(PendingAdminAction::Hold {
+                    reason: from.read_arc_str()?,
                 }),
-                2 => Some(PendingAction::Drop),
+                2 => Some(PendingAdminAction::Drop),
                 _ => return None,
             },
-            recipients: from.number_u32()?,
-            recipients_left: from.number_u32()?,
-            notice_sent: from.flag()?,
+            recipients: from.read_varint_u32()?,
+            recipients_left: from.read_varint_u32()?,
+            notice_sent: from.read_bool()?,
             timer: read_time(from)?,
-            reason: from.text()?,
+            reason: from.read_arc_str()?,
             owner: None,
             unreported: 0,
         };
         if !from.is_at_end() {
-            let next = |from: &mut Reader<'_>| from.str().map(intern::text);
+            let next = |from: &mut ByteReader<'_>| from.str().map(intern::text);
             item.owner = read_option(from, |from| {
-                Some(Owner {
+                Some(MailOwner {
                     tenant: next(from)?,
                     class: next(from)?,
                     principal: next(from)?,
                 })
             })?
             .map(Arc::new);
-            item.unreported = from.number_u32()?;
+            item.unreported = from.read_varint_u32()?;
         }
         Some(item)
     }
@@ -145,16 +145,16 @@ impl Row for Recipient {
         });
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Recipient> {
-        let address = from.text()?;
-        let result = if from.flag()? {
+    fn read(from: &mut ByteReader<'_>) -> Option<Recipient> {
+        let address = from.read_arc_str()?;
+        let result = if from.read_bool()? {
             Some(RecipientResult::read(from)?)
         } else {
             None
         };
         let (mut dsn, mut unreported_since) = (None, None);
         if !from.is_at_end() {
-            dsn = read_option(from, recipient_dsn)?.map(Arc::new);
+            dsn = read_option(from, read_recipient_dsn)?.map(Arc::new);
             unreported_since = read_option(from, read_time)?;
         }
         Some(Recipient {
@@ -176,13 +176,13 @@ impl Row for Recipient {
 
 impl Row for RecipientResult {
     fn write(&self, out: &mut Vec<u8>) {
-        put_number(out, u64::from(self.recipient));
+        put_varint(out, u64::from(self.recipient));
         out.push(match self.verdict {
-            Verdict::Delivered => 1,
-            Verdict::Deferred => 2,
-            Verdict::Failed => 3,
+            DeliveryVerdict::Delivered => 1,
+            DeliveryVerdict::Deferred => 2,
+            DeliveryVerdict::Failed => 3,
         });
-        put_number(out, u64::from(self.code));
+        put_varint(out, u64::from(self.code));
         for t in [
             &self.enhanced,
             &self.text,
@@ -192,9 +192,9 @@ impl Row for RecipientResult {
         ] {
             put_text(out, t);
         }
-        put_number(out, u64::from(self.connect_ms));
-        put_number(out, u64::from(self.total_ms));
-        put_number(out, self.dkim_selectors.len() as u64);
+        put_varint(out, u64::from(self.connect_ms));
+        put_varint(out, u64::from(self.total_ms));
+        put_varint(out, self.dkim_selectors.len() as u64);
         self.dkim_selectors
             .iter()
             .for_each(|name| put_text(out, name));
@@ -202,37 +202,37 @@ impl Row for RecipientResult {
         out.extend([u8::from(self.never_reached), ends]);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<RecipientResult> {
+    fn read(from: &mut ByteReader<'_>) -> Option<RecipientResult> {
         let mut result = RecipientResult {
-            recipient: from.number_u32()?,
-            verdict: match from.byte()? {
-                1 => Verdict::Delivered,
-                2 => Verdict::Deferred,
-                3 => Verdict::Failed,
+            recipient: from.read_varint_u32()?,
+            verdict: match from.read_byte()? {
+                1 => DeliveryVerdict::Delivered,
+                2 => DeliveryVerdict::Deferred,
+                3 => DeliveryVerdict::Failed,
                 _ => return None,
             },
-            code: from.number()?.try_into().ok()?,
+            code: from.read_varint()?.try_into().ok()?,
             enhanced: intern::text(from.str()?),
-            text: from.text()?,
+            text: from.read_arc_str()?,
             remote_host: intern::text(from.str()?),
             remote_address: intern::text(from.str()?),
             tls: intern::text(from.str()?),
-            connect_ms: from.number_u32()?,
-            total_ms: from.number_u32()?,
+            connect_ms: from.read_varint_u32()?,
+            total_ms: from.read_varint_u32()?,
             dkim_selectors: {
-                let count = from.number_u32()?;
+                let count = from.read_varint_u32()?;
                 (0..count)
                     .map(|_| from.str().map(intern::text))
                     .collect::<Option<_>>()?
             },
-            never_reached: from.flag()?,
+            never_reached: from.read_bool()?,
             ambiguous: false,
             dsn_passed: false,
             smart_host: false,
             reason: None,
             suppressed: false,
         };
-        let ends = from.byte().filter(|ends| *ends < 4)?;
+        let ends = from.read_byte().filter(|ends| *ends < 4)?;
         (result.ambiguous, result.dsn_passed) = (ends & 1 == 1, ends & 2 == 2);
         Some(result)
     }

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use ::message::{Digest, HeadDigest, MessageDsn, ReturnContent};
-use queue::{Message, Origin, PendingDsn};
+use ::message::{Digest, MessageDsnParams, PrependedHeaderDigest, ReturnContent};
+use queue::{Message, MessageOrigin, PendingDsn};
 
 use super::*;
 
-fn message_dsn(from: &mut Reader<'_>) -> Option<MessageDsn> {
-    let returned = match from.byte()? {
+fn read_message_dsn(from: &mut ByteReader<'_>) -> Option<MessageDsnParams> {
+    let returned = match from.read_byte()? {
         0 => None,
         1 => Some(ReturnContent::Whole),
         2 => Some(ReturnContent::Header),
         _ => return None,
     };
     let envid = from.str()?.to_owned();
-    Some(MessageDsn { returned, envid })
+    Some(MessageDsnParams { returned, envid })
 }
 
 impl Row for Message {
@@ -29,12 +29,12 @@ impl Row for Message {
         put_time(out, self.expires);
         out.push(u8::from(self.delay_notice_at.is_some()));
         put_time(out, self.delay_notice_at.unwrap_or_default());
-        put_number(out, self.size);
+        put_varint(out, self.size);
         out.extend_from_slice(&self.digest.0);
-        put_number(out, u64::from(self.header_size));
+        put_varint(out, u64::from(self.header_size));
         out.extend([self.eight_bit, self.smtputf8, self.is_dsn].map(u8::from));
         put_extents(out, &self.body);
-        put_number(out, u64::from(self.items_left));
+        put_varint(out, u64::from(self.items_left));
         put_outcome(out, self.outcome);
         put_origin(out, &self.origin);
         put_text(out, &self.trace_context);
@@ -42,7 +42,7 @@ impl Row for Message {
             return;
         }
         put_option(out, self.head.as_ref(), |out, head| {
-            put_number(out, u64::from(head.size));
+            put_varint(out, u64::from(head.size));
             out.extend_from_slice(&head.digest.0);
         });
         put_option(out, self.dsn.as_deref(), |out, dsn| {
@@ -54,20 +54,24 @@ impl Row for Message {
             put_text(out, &dsn.envid);
         });
         put_option(out, self.pending_dsn.as_ref(), |out, pending_dsn| {
-            put_number(out, u64::from(pending_dsn.recipients));
-            put_number(out, u64::from(pending_dsn.items));
+            put_varint(out, u64::from(pending_dsn.recipients));
+            put_varint(out, u64::from(pending_dsn.items));
             put_time(out, pending_dsn.due);
         });
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Message> {
+    fn read(from: &mut ByteReader<'_>) -> Option<Message> {
         let (tenant, class) = (intern::text(from.str()?), intern::text(from.str()?));
-        let (priority, return_path) = (from.byte()? as i8, from.text()?);
+        let (priority, return_path) = (from.read_byte()? as i8, from.read_arc_str()?);
         let (arrived, appended, expires) = (read_time(from)?, read_time(from)?, read_time(from)?);
-        let (noticed, notice) = (from.flag()?, read_time(from)?);
-        let (size, digest, header_size) =
-            (from.number()?, Digest(from.fixed()?), from.number_u32()?);
-        let (eight_bit, smtputf8, is_report) = (from.flag()?, from.flag()?, from.flag()?);
+        let (noticed, notice) = (from.read_bool()?, read_time(from)?);
+        let (size, digest, header_size) = (
+            from.read_varint()?,
+            Digest(from.read_array()?),
+            from.read_varint_u32()?,
+        );
+        let (eight_bit, smtputf8, is_report) =
+            (from.read_bool()?, from.read_bool()?, from.read_bool()?);
         let mut message = Message {
             tenant,
             class,
@@ -84,24 +88,24 @@ impl Row for Message {
             smtputf8,
             is_dsn: is_report,
             body: read_extents(from)?,
-            items_left: from.number_u32()?,
+            items_left: from.read_varint_u32()?,
             outcome: read_outcome(from)?,
             origin: Arc::new(read_origin(from)?),
-            trace_context: from.text()?,
+            trace_context: from.read_arc_str()?,
             head: None,
             dsn: None,
             pending_dsn: None,
         };
         if !from.is_at_end() {
             message.head = read_option(from, |from| {
-                let (size, digest) = (from.number_u32()?, Digest(from.fixed()?));
-                Some(HeadDigest { size, digest })
+                let (size, digest) = (from.read_varint_u32()?, Digest(from.read_array()?));
+                Some(PrependedHeaderDigest { size, digest })
             })?;
-            message.dsn = read_option(from, message_dsn)?.map(Arc::new);
+            message.dsn = read_option(from, read_message_dsn)?.map(Arc::new);
             message.pending_dsn = read_option(from, |from| {
                 Some(PendingDsn {
-                    recipients: from.number_u32()?,
-                    items: from.number_u32()?,
+                    recipients: from.read_varint_u32()?,
+                    items: from.read_varint_u32()?,
                     due: read_time(from)?,
                 })
             })?;
@@ -110,7 +114,8 @@ impl Row for Message {
     }
 
     fn heap_bytes(&self) -> usize {
-        // The constant covers the fixed overhead of the origin's ten strings.
+        // The 400 bytes cover the fixed overhead of the ten strings in the message's
+        // `MessageOrigin`.
         400 + self.return_path.len()
             + self.origin.meta.len()
             + self.origin.message_id.len()
@@ -118,7 +123,7 @@ impl Row for Message {
     }
 }
 
-fn put_origin(out: &mut Vec<u8>, it: &Origin) {
+fn put_origin(out: &mut Vec<u8>, it: &MessageOrigin) {
     let texts = [
         &it.message_id,
         &it.tag,
@@ -134,9 +139,9 @@ fn put_origin(out: &mut Vec<u8>, it: &Origin) {
     texts.iter().for_each(|text| put_text(out, text));
 }
 
-fn read_origin(from: &mut Reader<'_>) -> Option<Origin> {
+fn read_origin(from: &mut ByteReader<'_>) -> Option<MessageOrigin> {
     let mut next = || from.str().map(str::to_owned);
-    Some(Origin {
+    Some(MessageOrigin {
         message_id: next()?,
         tag: next()?,
         meta: next()?,

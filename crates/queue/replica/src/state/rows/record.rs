@@ -6,27 +6,28 @@ use queue::{Record, RecordExpiry, Timestamp};
 
 use super::{put_option, put_time, read_option, read_time};
 use crate::state::ROW_BYTES_MAX;
-use crate::state::codec::{Reader, Row, put_number};
+use crate::state::codec::{ByteReader, Row, put_varint};
 use crate::state::key::Key;
 
-/// Maximum bytes for the key prefix, row version, revision, expiry and length.
+/// Maximum bytes that a stored record takes besides its key and value: key prefix, row version,
+/// revision, expiry and value length.
 const ROW_OVERHEAD_BYTES: usize = 28;
 
 const _: () = assert!(RECORD_KEY_MAX + RECORD_VALUE_MAX + ROW_OVERHEAD_BYTES <= ROW_BYTES_MAX);
 
 impl Row for Record {
     fn write(&self, out: &mut Vec<u8>) {
-        put_number(out, self.revision);
+        put_varint(out, self.revision);
         put_option(out, self.expires.as_ref(), |out, at| put_time(out, *at));
-        put_number(out, self.value.len() as u64);
+        put_varint(out, self.value.len() as u64);
         out.extend_from_slice(&self.value);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Record> {
-        let (revision, expires) = (from.number()?, read_option(from, read_time)?);
-        let length = from.number_u32()? as usize;
+    fn read(from: &mut ByteReader<'_>) -> Option<Record> {
+        let (revision, expires) = (from.read_varint()?, read_option(from, read_time)?);
+        let length = from.read_varint_u32()? as usize;
         Some(Record {
-            value: Bytes::copy_from_slice(from.bytes(length)?),
+            value: Bytes::copy_from_slice(from.read_bytes(length)?),
             revision,
             expires,
         })
@@ -44,8 +45,8 @@ impl Key for Bytes {
         out.extend_from_slice(self);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Bytes> {
-        Some(Bytes::copy_from_slice(from.rest()))
+    fn read(from: &mut ByteReader<'_>) -> Option<Bytes> {
+        Some(Bytes::copy_from_slice(from.read_remaining()))
     }
 }
 
@@ -55,8 +56,11 @@ impl Key for (RecordExpiry, Bytes) {
         out.extend_from_slice(&self.1);
     }
 
-    fn read(from: &mut Reader<'_>) -> Option<Self> {
-        Some((read_expiry(from)?, Bytes::copy_from_slice(from.rest())))
+    fn read(from: &mut ByteReader<'_>) -> Option<Self> {
+        Some((
+            read_expiry(from)?,
+            Bytes::copy_from_slice(from.read_remaining()),
+        ))
     }
 }
 
@@ -65,9 +69,9 @@ pub(super) fn put_expiry(out: &mut Vec<u8>, expiry: &RecordExpiry) {
     out.extend_from_slice(&expiry.revision.to_be_bytes());
 }
 
-pub(super) fn read_expiry(from: &mut Reader<'_>) -> Option<RecordExpiry> {
+pub(super) fn read_expiry(from: &mut ByteReader<'_>) -> Option<RecordExpiry> {
     Some(RecordExpiry {
-        at: Timestamp(from.fixed().map(u64::from_be_bytes)?),
-        revision: from.fixed().map(u64::from_be_bytes)?,
+        at: Timestamp(from.read_array().map(u64::from_be_bytes)?),
+        revision: from.read_array().map(u64::from_be_bytes)?,
     })
 }

@@ -9,19 +9,19 @@ use message::{Destination, Ulid};
 use queue::*;
 
 use super::TestStore;
-use super::model::{apply_to, message_facts};
+use super::model::{apply_entry_to_group, sample_envelope};
 use crate::state::GroupState;
 
-const MESSAGES: u64 = 200_000;
+const MESSAGE_COUNT: u64 = 200_000;
 
 /// Number of messages between append and settle at any time: half a second at 10,000 messages per
 /// second.
-const IN_FLIGHT: u64 = 5_000;
+const MESSAGES_IN_FLIGHT: u64 = 5_000;
 
 /// Number of messages between two flushes: two seconds' worth.
 const MESSAGES_PER_FLUSH: u64 = 20_000;
 
-const GROUPS: u64 = 4;
+const RAFT_GROUP_COUNT: u64 = 4;
 
 /// An encoded log entry for message `n`, at `index` in its group's log.
 struct EncodedEntry {
@@ -30,19 +30,19 @@ struct EncodedEntry {
     context: Bytes,
 }
 
-fn id(n: u64) -> Ulid {
+fn message_id(n: u64) -> Ulid {
     let random = n.wrapping_mul(0x9E37_79B9_7F4A_7C15);
     Ulid::from_bytes((u128::from(n / 10) << 80 | u128::from(random)).to_be_bytes())
 }
 
 fn item(n: u64) -> ItemId {
     ItemId {
-        message: id(n),
+        message: message_id(n),
         number: 0,
     }
 }
 
-fn open_session() -> Command {
+fn open_session_command() -> Command {
     let (node, boot_id) = ("delivery-0".into(), "boot".into());
     let retry = Timestamp(0);
     Command::OpenSession(OpenSession {
@@ -56,13 +56,13 @@ fn open_session() -> Command {
     })
 }
 
-fn append(n: u64) -> Command {
+fn append_command(n: u64) -> Command {
     let mut facts = MessageEnvelope {
-        message: id(n),
-        ..message_facts(0, 0, 0)
+        message: message_id(n),
+        ..sample_envelope(0, 0, 0)
     };
     facts.items[0].destination = Destination::from_canonical(&format!("d{}.example", n % 1000));
-    Command::Append(Box::new(Append {
+    Command::Append(Box::new(AppendCommand {
         facts,
         expires: Timestamp(u64::MAX),
         delay_notice_at: None,
@@ -70,8 +70,8 @@ fn append(n: u64) -> Command {
     }))
 }
 
-fn grant(n: u64) -> Command {
-    let grants = vec![GrantBatch {
+fn grant_lease_command(n: u64) -> Command {
+    let grants = vec![LeaseGrantBatch {
         session: LeaseSessionId(1),
         items: vec![(item(n), Timestamp(2_000_000))],
     }];
@@ -81,10 +81,10 @@ fn grant(n: u64) -> Command {
     })
 }
 
-fn settle(n: u64, token: u64) -> Command {
+fn settle_command(n: u64, token: u64) -> Command {
     let result = RecipientResult {
         recipient: 0,
-        verdict: Verdict::Delivered,
+        verdict: DeliveryVerdict::Delivered,
         code: 250,
         enhanced: "2.0.0".into(),
         text: "Ok: queued as 4Xyz".into(),
@@ -101,7 +101,7 @@ fn settle(n: u64, token: u64) -> Command {
         reason: None,
         suppressed: false,
     };
-    Command::Settle(vec![SettleItem {
+    Command::Settle(vec![ItemDeliveryReport {
         item: item(n),
         token: LeaseToken(token),
         session: LeaseSessionId(1),
@@ -113,12 +113,12 @@ fn settle(n: u64, token: u64) -> Command {
     }])
 }
 
-/// Returns the entries of all groups in arrival order.
-fn entries() -> Vec<EncodedEntry> {
-    let mut indexes = [0_u64; GROUPS as usize];
+/// Returns the encoded log entries of all Raft groups for the whole benchmark, in arrival order.
+fn benchmark_log_entries() -> Vec<EncodedEntry> {
+    let mut indexes = [0_u64; RAFT_GROUP_COUNT as usize];
     let mut steps = Vec::new();
     let mut push = |n: u64, command: Command| {
-        let index = &mut indexes[(n % GROUPS) as usize];
+        let index = &mut indexes[(n % RAFT_GROUP_COUNT) as usize];
         *index += 1;
         let time = Timestamp(1_000_000 + steps.len() as u64 / 30);
         let context = crate::wire::log::encode(&LogEntry { time, command });
@@ -129,24 +129,24 @@ fn entries() -> Vec<EncodedEntry> {
         });
         *index
     };
-    for n in 0..GROUPS {
-        push(n, open_session());
+    for n in 0..RAFT_GROUP_COUNT {
+        push(n, open_session_command());
     }
     let mut tokens = Vec::new();
-    for n in 0..MESSAGES + IN_FLIGHT {
-        if n < MESSAGES {
-            push(n, append(n));
-            tokens.push(push(n, grant(n)));
+    for n in 0..MESSAGE_COUNT + MESSAGES_IN_FLIGHT {
+        if n < MESSAGE_COUNT {
+            push(n, append_command(n));
+            tokens.push(push(n, grant_lease_command(n)));
         }
-        if let Some(n) = n.checked_sub(IN_FLIGHT) {
-            push(n, settle(n, tokens[n as usize]));
+        if let Some(n) = n.checked_sub(MESSAGES_IN_FLIGHT) {
+            push(n, settle_command(n, tokens[n as usize]));
         }
     }
     steps
 }
 
 /// Returns this thread's CPU time in nanoseconds, which excludes other work on the machine.
-fn thread_ns() -> u64 {
+fn thread_cpu_time_ns() -> u64 {
     let stat = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     stat.split(' ')
         .next()
@@ -157,32 +157,32 @@ fn thread_ns() -> u64 {
 #[test]
 #[ignore = "a measurement"]
 fn whole_life_of_200_000_messages() {
-    let steps = entries();
-    let mut test_store = TestStore::new(GROUPS as u32);
+    let steps = benchmark_log_entries();
+    let mut test_store = TestStore::new(RAFT_GROUP_COUNT as u32);
     let (mut decode, mut apply, mut flush, mut rows, mut settled) = (0, 0, 0, 0, 0);
     for (number, window) in steps.chunks(MESSAGES_PER_FLUSH as usize * 3).enumerate() {
         let take = |step: &EncodedEntry| {
             crate::wire::log::decode(&step.context, queue::version::NEWEST).unwrap()
         };
-        let start = thread_ns();
+        let start = thread_cpu_time_ns();
         window
             .iter()
             .for_each(|step| drop(std::hint::black_box(take(step))));
-        let decoded = thread_ns();
+        let decoded = thread_cpu_time_ns();
         for step in window {
-            apply_to(
-                &mut test_store.groups[(step.n % GROUPS) as usize],
+            apply_entry_to_group(
+                &mut test_store.groups[(step.n % RAFT_GROUP_COUNT) as usize],
                 step.index,
                 &take(step),
             );
         }
-        let applied = thread_ns();
+        let applied = thread_cpu_time_ns();
         let overlay: usize = test_store
             .groups
             .iter()
             .map(GroupState::overlay_bytes)
             .sum();
-        let (frozen, began) = (test_store.freeze().unwrap(), Instant::now());
+        let (frozen, began) = (test_store.prepare_flush().unwrap(), Instant::now());
         let written = test_store.run_flush(frozen);
         println!(
             "overlay {} KiB, {written} rows, flush {} ms",
@@ -196,14 +196,15 @@ fn whole_life_of_200_000_messages() {
             rows += written;
             decode += decoded - start;
             apply += (applied - decoded).saturating_sub(decoded - start);
-            flush += thread_ns() - applied;
+            flush += thread_cpu_time_ns() - applied;
         }
     }
     assert!(
         test_store
             .groups
             .iter()
-            .all(|group| group.shard().messages == 0 && group.segments().is_empty())
+            .all(|group| group.shard_state().messages == 0
+                && group.live_data_by_segment().is_empty())
     );
     let each = |ns: u64| ns as f64 / settled as f64 / 1000.0;
     let (decode, apply, flush, rows) = (

@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use message::{
-    Destination, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid,
+    Destination, Digest, DsnNotifyFlags, MessageDsnParams, PrependedHeaderDigest,
+    RecipientDsnParams, ReturnContent, Ulid,
 };
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use queue::*;
 
-use crate::state::codec::{self, Reader, Row};
+use crate::state::codec::{self, ByteReader, Row};
 use crate::state::key::{self, Key};
 
 fn text() -> impl Strategy<Value = Arc<str>> {
@@ -31,9 +32,9 @@ fn item() -> impl Strategy<Value = ItemId> {
     (ulid(), any::<u32>()).prop_map(|(message, number)| ItemId { message, number })
 }
 
-fn due() -> impl Strategy<Value = DueKey> {
+fn due() -> impl Strategy<Value = DueIndexKey> {
     (number(), text(), text(), any::<i8>(), number(), item()).prop_map(
-        |(minute, class, to, rank, due, item)| DueKey {
+        |(minute, class, to, rank, due, item)| DueIndexKey {
             minute,
             class,
             destination: Destination::from_canonical(&to),
@@ -45,7 +46,10 @@ fn due() -> impl Strategy<Value = DueKey> {
 }
 
 fn check_key_encoding<K: Key + std::fmt::Debug>(a: K, b: K) -> Result<(), TestCaseError> {
-    let (x, y) = (key::prefixed(7, &a), key::prefixed(7, &b));
+    let (x, y) = (
+        key::encode_with_prefix(7, &a),
+        key::encode_with_prefix(7, &b),
+    );
     prop_assert_eq!(x.cmp(&y), a.cmp(&b));
     prop_assert_eq!(key::parse::<K>(&x), Some(a));
     Ok(())
@@ -60,9 +64,9 @@ fn check_round_trip<R: Row + PartialEq + std::fmt::Debug>(row: R) -> Result<(), 
 
 fn result() -> impl Strategy<Value = RecipientResult> {
     let verdict = prop_oneof![
-        Just(Verdict::Delivered),
-        Just(Verdict::Deferred),
-        Just(Verdict::Failed)
+        Just(DeliveryVerdict::Delivered),
+        Just(DeliveryVerdict::Deferred),
+        Just(DeliveryVerdict::Failed)
     ];
     (
         verdict,
@@ -106,10 +110,10 @@ fn state() -> impl Strategy<Value = ItemState> {
     ]
 }
 
-fn item_row() -> impl Strategy<Value = Item> {
+fn arb_item_row() -> impl Strategy<Value = Item> {
     let mark = prop_oneof![
-        Just(PendingAction::Drop),
-        text().prop_map(|reason| PendingAction::Hold { reason })
+        Just(PendingAdminAction::Drop),
+        text().prop_map(|reason| PendingAdminAction::Hold { reason })
     ];
     (
         state(),
@@ -134,7 +138,7 @@ fn item_row() -> impl Strategy<Value = Item> {
                 timer: Timestamp(timer),
                 reason,
                 owner: owner.map(|t| {
-                    Arc::new(Owner {
+                    Arc::new(MailOwner {
                         tenant: t[0].clone(),
                         class: t[1].clone(),
                         principal: t[2].clone(),
@@ -153,8 +157,8 @@ fn ending() -> impl Strategy<Value = MessageOutcome> {
     ]
 }
 
-fn extents() -> impl Strategy<Value = Vec<Extent>> {
-    let extent = any::<[u64; 3]>().prop_map(|[index, offset, length]| Extent {
+fn arb_extents() -> impl Strategy<Value = Vec<BodyExtent>> {
+    let extent = any::<[u64; 3]>().prop_map(|[index, offset, length]| BodyExtent {
         index,
         offset,
         length,
@@ -168,7 +172,7 @@ fn message() -> impl Strategy<Value = Message> {
         vec(text(), 14),
         numbers,
         option::of(number()),
-        extents(),
+        arb_extents(),
         ending(),
         any::<[bool; 3]>(),
     )
@@ -192,7 +196,7 @@ fn message() -> impl Strategy<Value = Message> {
                 items_left: n.2,
                 is_dsn: n.4[2],
                 outcome: ending,
-                origin: Arc::new(Origin {
+                origin: Arc::new(MessageOrigin {
                     message_id: word(3),
                     tag: word(4),
                     meta: word(5),
@@ -205,12 +209,12 @@ fn message() -> impl Strategy<Value = Message> {
                     edge: word(12),
                 }),
                 trace_context: t[13].clone(),
-                head: later[0].then_some(HeadDigest {
+                head: later[0].then_some(PrependedHeaderDigest {
                     size: n.1,
                     digest: Digest(n.5),
                 }),
                 dsn: later[1].then(|| {
-                    Arc::new(MessageDsn {
+                    Arc::new(MessageDsnParams {
                         returned: n.4[0].then_some(ReturnContent::Whole),
                         envid: word(3),
                     })
@@ -241,13 +245,13 @@ proptest! {
 
     #[test]
     fn due_keys_of_one_minute_and_class_differ_in_the_rest(a in due(), b in due()) {
-        check_key_encoding(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), ..b.clone() })?;
-        check_key_encoding(a.clone(), DueKey { minute: a.minute, class: a.class.clone(), destination: a.destination.clone(), ..b })?;
+        check_key_encoding(a.clone(), DueIndexKey { minute: a.minute, class: a.class.clone(), ..b.clone() })?;
+        check_key_encoding(a.clone(), DueIndexKey { minute: a.minute, class: a.class.clone(), destination: a.destination.clone(), ..b })?;
     }
 
     #[test]
     fn rows_round_trip(
-        message in message(), item in item_row(), address in text(), result in option::of(result()), chunks in extents(),
+        message in message(), item in arb_item_row(), address in text(), result in option::of(result()), chunks in arb_extents(),
         n in any::<[u64; 3]>(), small in any::<([u8; 16], u128)>(), ending in ending(),
     ) {
         let at = Timestamp(n[2]);
@@ -255,15 +259,15 @@ proptest! {
         check_round_trip(item)?;
         check_round_trip(LeaseSession { node: address.clone(), incarnation: small.0, sequence: 3, boot_id: "b".into(), opened: at })?;
         let dsn = small.0[0].is_multiple_of(2).then(|| {
-            let notify = Notify::from_bits(small.0[1] % 9);
-            Arc::new(RecipientDsn { notify, original: address.to_string() })
+            let notify = DsnNotifyFlags::from_bits(small.0[1] % 9);
+            Arc::new(RecipientDsnParams { notify, original: address.to_string() })
         });
         let unreported = small.0[2].is_multiple_of(2).then_some(at);
         check_round_trip(Recipient { address, result, dsn, unreported_since: unreported })?;
-        check_round_trip(InFlight { token: LeaseToken(n[0]), deadline: at })?;
-        check_round_trip(DestinationCounts { waiting: n[0], leased: n[1], held: n[2] })?;
+        check_round_trip(LeasedItemRow { token: LeaseToken(n[0]), deadline: at })?;
+        check_round_trip(DestinationItemCounts { waiting: n[0], leased: n[1], held: n[2] })?;
         check_round_trip(DedupeRecord { digest: Digest(small.0), expires_at: at, outcome: ending })?;
-        check_round_trip(Upload { chunks, bytes: n[0], last_chunk_at: at })?;
+        check_round_trip(ChunkedUpload { chunks, bytes: n[0], last_chunk_at: at })?;
         let (time, sweep_from) = (Timestamp(n[0]), Ulid::from_bytes(small.1.to_be_bytes()));
         check_round_trip(ShardState { time, bytes: n[1], held: n[2], dedupe_cleanup_from: sweep_from, dedupe_cleanup_at: at, ..ShardState::default() })?;
         check_round_trip(())?;
@@ -273,6 +277,6 @@ proptest! {
     fn damaged_rows_are_refused_without_panic(bytes in vec(any::<u8>(), 0..80)) {
         let _ = codec::decode::<Message>(&bytes);
         let _ = codec::decode::<Item>(&bytes);
-        let _ = DueKey::read(&mut Reader(&bytes));
+        let _ = DueIndexKey::read(&mut ByteReader(&bytes));
     }
 }

@@ -8,21 +8,21 @@ use message::{Destination, Digest, Ulid};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::*;
-use wal::Location;
+use wal::RecordLocation;
 
 use super::{TestStore, dump_rows};
 use crate::state::GroupState;
 
 /// A test operation on one of a few messages.
 #[derive(Clone, Debug)]
-pub(super) enum Step {
+pub(super) enum StoreTestStep {
     Append(u8, u8),
     Chunk(u8, u8),
     AppendChunked(u8, u8),
     ExpireUpload(u8),
     Open(u8),
     Grant(u8, u8, u8),
-    Settle(u8, u8, Verdict),
+    Settle(u8, u8, DeliveryVerdict),
     ExpireSession(u8),
     Admin(AdminAction, u8, u8),
     Wait(u32),
@@ -33,9 +33,9 @@ pub(super) enum Step {
     Crash,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step() -> impl Strategy<Value = StoreTestStep> {
     let (m, i) = (0..6_u8, 0..3_u8);
-    let verdict = prop_oneof![3 => Just(Verdict::Delivered), 2 => Just(Verdict::Deferred), 1 => Just(Verdict::Failed)];
+    let verdict = prop_oneof![3 => Just(DeliveryVerdict::Delivered), 2 => Just(DeliveryVerdict::Deferred), 1 => Just(DeliveryVerdict::Failed)];
     let action = prop_oneof![
         Just(AdminAction::Hold),
         Just(AdminAction::Release),
@@ -43,34 +43,34 @@ fn step() -> impl Strategy<Value = Step> {
         Just(AdminAction::Drop)
     ];
     prop_oneof![
-        8 => (m.clone(), i.clone()).prop_map(|(m, n)| Step::Append(m, n)),
-        2 => (m.clone(), i.clone()).prop_map(|(m, n)| Step::Chunk(m, n)),
-        1 => (m.clone(), i.clone()).prop_map(|(m, n)| Step::AppendChunked(m, n)),
-        1 => m.clone().prop_map(Step::ExpireUpload),
-        2 => i.clone().prop_map(Step::Open),
-        8 => (m.clone(), i.clone(), i.clone()).prop_map(|(m, n, s)| Step::Grant(m, n, s)),
-        8 => (m.clone(), i.clone(), verdict).prop_map(|(m, n, v)| Step::Settle(m, n, v)),
-        1 => i.clone().prop_map(Step::ExpireSession),
-        3 => (action, m, i).prop_map(|(a, m, n)| Step::Admin(a, m, n)),
-        2 => prop_oneof![Just(1000_u32), Just(2_000_000)].prop_map(Step::Wait),
-        3 => Just(Step::Freeze),
-        3 => Just(Step::Flush),
-        1 => Just(Step::Crash),
+        8 => (m.clone(), i.clone()).prop_map(|(m, n)| StoreTestStep::Append(m, n)),
+        2 => (m.clone(), i.clone()).prop_map(|(m, n)| StoreTestStep::Chunk(m, n)),
+        1 => (m.clone(), i.clone()).prop_map(|(m, n)| StoreTestStep::AppendChunked(m, n)),
+        1 => m.clone().prop_map(StoreTestStep::ExpireUpload),
+        2 => i.clone().prop_map(StoreTestStep::Open),
+        8 => (m.clone(), i.clone(), i.clone()).prop_map(|(m, n, s)| StoreTestStep::Grant(m, n, s)),
+        8 => (m.clone(), i.clone(), verdict).prop_map(|(m, n, v)| StoreTestStep::Settle(m, n, v)),
+        1 => i.clone().prop_map(StoreTestStep::ExpireSession),
+        3 => (action, m, i).prop_map(|(a, m, n)| StoreTestStep::Admin(a, m, n)),
+        2 => prop_oneof![Just(1000_u32), Just(2_000_000)].prop_map(StoreTestStep::Wait),
+        3 => Just(StoreTestStep::Freeze),
+        3 => Just(StoreTestStep::Flush),
+        1 => Just(StoreTestStep::Crash),
     ]
 }
 
-fn id(m: u8) -> Ulid {
+fn message_id(m: u8) -> Ulid {
     Ulid::from_bytes((u128::from(m) + 1).to_be_bytes())
 }
 
 fn item(m: u8, n: u8) -> ItemId {
     ItemId {
-        message: id(m),
+        message: message_id(m),
         number: u32::from(n),
     }
 }
 
-pub(super) fn message_facts(m: u8, items: u8, chunks: u32) -> MessageEnvelope {
+pub(super) fn sample_envelope(m: u8, items: u8, chunks: u32) -> MessageEnvelope {
     let item = |n: u8| ItemEnvelope {
         destination: Destination::from_canonical(["a.example", "b.example"][usize::from(n % 2)]),
         recipients: (0..=n)
@@ -81,7 +81,7 @@ pub(super) fn message_facts(m: u8, items: u8, chunks: u32) -> MessageEnvelope {
         dsn: Vec::new(),
     };
     MessageEnvelope {
-        message: id(m),
+        message: message_id(m),
         tenant: "default".into(),
         class: "default".into(),
         priority: 0,
@@ -101,7 +101,7 @@ pub(super) fn message_facts(m: u8, items: u8, chunks: u32) -> MessageEnvelope {
     }
 }
 
-/// Turns test steps into log entries, which the store and the in-memory model both apply.
+/// Turns test steps into log entries, which both the durable store and the in-memory model apply.
 #[derive(Clone, Default)]
 struct FakeLeader {
     index: u64,
@@ -110,14 +110,14 @@ struct FakeLeader {
 }
 
 impl FakeLeader {
-    fn report(&self, m: u8) -> QueuedDsn {
+    fn sample_dsn(&self, m: u8) -> QueuedDsn {
         let message = Ulid::from_bytes(
             ((1 << 64) + (u128::from(self.index) << 8) + u128::from(m)).to_be_bytes(),
         );
         let facts = MessageEnvelope {
             message,
             return_path: "".into(),
-            ..message_facts(m, 0, 0)
+            ..sample_envelope(m, 0, 0)
         };
         QueuedDsn {
             facts,
@@ -127,36 +127,36 @@ impl FakeLeader {
     }
 
     /// Returns the command for a test step, or `None` if the step produces no log entry.
-    fn command(&self, step: &Step, rows: &mut impl Rows) -> Option<Command> {
+    fn command_for_step(&self, step: &StoreTestStep, rows: &mut impl Rows) -> Option<Command> {
         let session = |s: u8| self.sessions.get(&s).copied().unwrap_or(LeaseSessionId(0));
         let (expires, retry) = (
             Timestamp(self.time + 5_000_000),
             Timestamp(self.time + 60_000),
         );
         Some(match *step {
-            Step::Append(m, n) | Step::AppendChunked(m, n) => {
-                let chunks = if matches!(step, Step::Append(..)) {
+            StoreTestStep::Append(m, n) | StoreTestStep::AppendChunked(m, n) => {
+                let chunks = if matches!(step, StoreTestStep::Append(..)) {
                     0
                 } else {
                     1
                 };
-                let facts = message_facts(m, n, chunks);
-                Command::Append(Box::new(Append {
+                let facts = sample_envelope(m, n, chunks);
+                Command::Append(Box::new(AppendCommand {
                     facts,
                     expires,
                     delay_notice_at: Some(retry),
                     express_grants: vec![],
                 }))
             }
-            Step::Chunk(m, seq) => Command::BodyChunk {
-                message: id(m),
+            StoreTestStep::Chunk(m, seq) => Command::BodyChunk {
+                message: message_id(m),
                 seq: u32::from(seq),
                 size: 100,
             },
-            Step::ExpireUpload(m) => Command::ExpireUpload {
-                messages: vec![id(m)],
+            StoreTestStep::ExpireUpload(m) => Command::ExpireUpload {
+                messages: vec![message_id(m)],
             },
-            Step::Open(s) => Command::OpenSession(OpenSession {
+            StoreTestStep::Open(s) => Command::OpenSession(OpenSession {
                 node: format!("node-{s}").into(),
                 incarnation: [s; 16],
                 sequence: 0,
@@ -165,8 +165,8 @@ impl FakeLeader {
                 handed_back: vec![item(1, 0)],
                 retry_at: retry,
             }),
-            Step::Grant(m, n, s) => {
-                let grants = vec![GrantBatch {
+            StoreTestStep::Grant(m, n, s) => {
+                let grants = vec![LeaseGrantBatch {
                     session: session(s),
                     items: vec![(item(m, n), retry)],
                 }];
@@ -175,7 +175,7 @@ impl FakeLeader {
                     ..LeaseBatch::default()
                 })
             }
-            Step::Settle(m, n, verdict) => {
+            StoreTestStep::Settle(m, n, verdict) => {
                 let Some(ItemState::Leased { session, token, .. }) =
                     rows.items().get(&item(m, n)).map(|item| item.state.clone())
                 else {
@@ -204,7 +204,7 @@ impl FakeLeader {
                     recipient,
                     ..result.clone()
                 });
-                Command::Settle(vec![SettleItem {
+                Command::Settle(vec![ItemDeliveryReport {
                     item: item(m, n),
                     token,
                     session,
@@ -212,30 +212,30 @@ impl FakeLeader {
                     results: results.collect(),
                     retry_at: Some(retry),
                     give_up: false,
-                    reports: vec![self.report(m)],
+                    reports: vec![self.sample_dsn(m)],
                 }])
             }
-            Step::ExpireSession(s) => Command::ExpireSession {
+            StoreTestStep::ExpireSession(s) => Command::ExpireSession {
                 session: session(s),
                 retry,
             },
-            Step::Admin(action, m, n) => Command::Admin(AdminItemsCommand {
+            StoreTestStep::Admin(action, m, n) => Command::Admin(AdminItemsCommand {
                 action,
                 items: vec![item(m, n)],
                 actor: "eve".into(),
                 reason: "test".into(),
             }),
-            Step::Wait(_) => Command::Note {
+            StoreTestStep::Wait(_) => Command::Note {
                 actor: "eve".into(),
                 text: "later".into(),
             },
-            Step::Freeze | Step::Flush | Step::Crash => return None,
+            StoreTestStep::Freeze | StoreTestStep::Flush | StoreTestStep::Crash => return None,
         })
     }
 }
 
-fn location(index: u64) -> Location {
-    Location {
+fn location_for_index(index: u64) -> RecordLocation {
+    RecordLocation {
         segment: index / 8,
         offset: 4096,
         context_len: 100,
@@ -244,10 +244,12 @@ fn location(index: u64) -> Location {
 }
 
 /// Applies an entry and tracks its body locations, as the state thread does.
-pub(super) fn apply_to(group: &mut GroupState, index: u64, facts: &LogEntry) {
+pub(super) fn apply_entry_to_group(group: &mut GroupState, index: u64, facts: &LogEntry) {
     for effect in queue::apply(group, index, facts) {
         match effect {
-            Effect::BodyKept(extent) => group.add_body_extent(extent, location(extent.index)),
+            Effect::BodyKept(extent) => {
+                group.add_body_extent(extent, location_for_index(extent.index))
+            }
             Effect::BodyDropped(extent) => group.remove_body_extent(extent),
             _ => {}
         }
@@ -258,18 +260,18 @@ pub(super) fn apply_to(group: &mut GroupState, index: u64, facts: &LogEntry) {
 /// All committed entries and the in-memory model of their result. Used to replay the log after a
 /// crash.
 #[derive(Default)]
-struct History {
+struct ReferenceModel {
     leader: FakeLeader,
     memory: MemoryRows,
     log: Vec<LogEntry>,
 }
 
-impl History {
-    fn apply_step(&mut self, step: &Step, group: &mut GroupState) {
-        if let Step::Wait(ms) = step {
+impl ReferenceModel {
+    fn apply_step(&mut self, step: &StoreTestStep, group: &mut GroupState) {
+        if let StoreTestStep::Wait(ms) = step {
             self.leader.time += u64::from(*ms);
         }
-        let Some(command) = self.leader.command(step, &mut self.memory) else {
+        let Some(command) = self.leader.command_for_step(step, &mut self.memory) else {
             return;
         };
         self.leader.time += 1;
@@ -278,20 +280,20 @@ impl History {
             time: Timestamp(self.leader.time),
             command,
         };
-        if let Step::Open(s) = step {
+        if let StoreTestStep::Open(s) = step {
             self.leader
                 .sessions
                 .insert(*s, LeaseSessionId(self.leader.index));
         }
         queue::apply(&mut self.memory, self.leader.index, &facts);
-        apply_to(group, self.leader.index, &facts);
+        apply_entry_to_group(group, self.leader.index, &facts);
         self.log.push(facts);
     }
 
-    fn replay(&self, group: &mut GroupState) {
+    fn replay_unapplied_entries(&self, group: &mut GroupState) {
         let applied = group.applied().0 as usize;
         for (facts, index) in self.log[applied..].iter().zip(applied as u64 + 1..) {
-            apply_to(group, index, facts);
+            apply_entry_to_group(group, index, facts);
         }
     }
 }
@@ -302,23 +304,23 @@ proptest! {
     #[test]
     fn durable_rows_equal_rows_in_memory(steps in vec((0..2_usize, step()), 1..120)) {
         let mut test_store = TestStore::new(2);
-        let mut histories = [History::default(), History::default()];
+        let mut histories = [ReferenceModel::default(), ReferenceModel::default()];
         let mut frozen = None;
         for (which, step) in &steps {
             match step {
-                Step::Freeze if frozen.is_none() => frozen = test_store.freeze(),
-                Step::Freeze => {}
-                Step::Flush => match frozen.take() {
+                StoreTestStep::Freeze if frozen.is_none() => frozen = test_store.prepare_flush(),
+                StoreTestStep::Freeze => {}
+                StoreTestStep::Flush => match frozen.take() {
                     Some(flush) => { test_store.run_flush(flush); }
                     None => { test_store.flush(); }
                 },
-                Step::Crash => {
-                    let durable = [1, 2].map(|group| test_store.store().durable_applied(group));
+                StoreTestStep::Crash => {
+                    let durable = [1, 2].map(|group| test_store.store().durable_applied_index(group));
                     frozen = None;
-                    test_store.crash();
+                    test_store.crash_and_reopen();
                     prop_assert_eq!([0, 1].map(|n: usize| test_store.groups[n].applied().0), durable);
                     for (history, group) in histories.iter().zip(&mut test_store.groups) {
-                        history.replay(group);
+                        history.replay_unapplied_entries(group);
                     }
                 }
                 step => histories[*which].apply_step(step, &mut test_store.groups[*which]),
@@ -329,18 +331,18 @@ proptest! {
                     let in_memory = crate::state::digest(&mut history.memory, from, 30);
                     prop_assert_eq!(crate::state::digest(group, from, 30), in_memory);
                 }
-                check_bodies(group);
+                assert_body_tracking_consistent(group);
             }
         }
         for group in &test_store.groups {
-            prop_assert!(group.error().is_none());
+            prop_assert!(group.read_error().is_none());
         }
     }
 }
 
 /// Checks that the live bodies and per-segment counts match exactly what messages and uploads refer
 /// to.
-fn check_bodies(group: &mut GroupState) {
+fn assert_body_tracking_consistent(group: &mut GroupState) {
     let messages = group.messages().range(None, 1000);
     let uploads = group.uploads().range(None, 1000);
     let live = messages
@@ -367,7 +369,7 @@ fn check_bodies(group: &mut GroupState) {
         *live = (live.0 + bytes, live.1 + 1);
     }
     let counted: BTreeMap<_, _> = group
-        .segments()
+        .live_data_by_segment()
         .iter()
         .map(|(s, live)| (*s, (live.bytes, live.count)))
         .collect();

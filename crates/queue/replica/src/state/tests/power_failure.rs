@@ -6,8 +6,8 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::model::apply_to;
-use super::recovery::append;
+use super::model::apply_entry_to_group;
+use super::recovery::append_entry;
 use super::{TestStore, dump_rows};
 use crate::state::{MetadataStore, StoreConfig};
 
@@ -20,7 +20,7 @@ const CAPTURED_BYTES: usize = 1 << 20;
 /// A directory's files, each with its length and its first [`CAPTURED_BYTES`] bytes.
 type DirImage = BTreeMap<PathBuf, (u64, Vec<u8>)>;
 
-fn capture_image(dir: &Path) -> DirImage {
+fn capture_dir_image(dir: &Path) -> DirImage {
     let mut files = DirImage::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(at) = dirs.pop() {
@@ -43,7 +43,7 @@ fn capture_image(dir: &Path) -> DirImage {
     files
 }
 
-fn restore_image(image: &DirImage, dir: &Path) {
+fn restore_dir_image(image: &DirImage, dir: &Path) {
     for (path, (length, bytes)) in image {
         let path = dir.join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -66,7 +66,7 @@ fn seed_count() -> u64 {
 struct TestRng(u64);
 
 impl TestRng {
-    fn below(&mut self, n: u64) -> u64 {
+    fn next_below(&mut self, n: u64) -> u64 {
         self.0 = self
             .0
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -75,8 +75,8 @@ impl TestRng {
     }
 }
 
-/// nats#7564: after a cluster-wide power failure, the state is exactly that before or after the
-/// flush, and Raft reapplies the rest.
+/// After a power failure during a flush, the store must hold exactly the state from before or after
+/// the flush, and Raft reapplies the rest (nats#7564).
 #[test]
 fn flush_is_atomic_across_power_failure() {
     let (mut before, mut after) = (0, 0);
@@ -85,21 +85,22 @@ fn flush_is_atomic_across_power_failure() {
         let mut test_store = TestStore::new(1);
         let mut index = 0;
         let mut more = |test_store: &mut TestStore, rng: &mut TestRng| {
-            for _ in 0..1 + rng.below(20) {
+            for _ in 0..1 + rng.next_below(20) {
                 index += 1;
-                apply_to(&mut test_store.groups[0], index, &append(index as u8));
+                apply_entry_to_group(&mut test_store.groups[0], index, &append_entry(index as u8));
             }
-            // Blobs produce the largest values.
-            let blob = vec![index as u8; rng.below(9_000) as usize];
+            // Also set a control group state of random size, because it produces the largest stored
+            // values.
+            let blob = vec![index as u8; rng.next_below(9_000) as usize];
             test_store.groups[0].set_control_state(blob.into());
             test_store.flush();
             (
                 index,
                 dump_rows(&mut test_store.groups[0]),
-                capture_image(test_store.dir.path()),
+                capture_dir_image(test_store.dir.path()),
             )
         };
-        for _ in 0..rng.below(3) {
+        for _ in 0..rng.next_below(3) {
             more(&mut test_store, &mut rng);
         }
         let (old_index, old_rows, old) = more(&mut test_store, &mut rng);
@@ -111,7 +112,7 @@ fn flush_is_atomic_across_power_failure() {
                 store: None,
                 groups: Vec::new(),
             };
-            restore_image(&mixed, cut.dir.path());
+            restore_dir_image(&mixed, cut.dir.path());
             cut.open(1);
             let applied = cut.groups[0].applied().0;
             let rows = dump_rows(&mut cut.groups[0]);
@@ -120,7 +121,7 @@ fn flush_is_atomic_across_power_failure() {
                     assert_eq!(rows, old_rows);
                     before += 1;
                     for index in old_index + 1..=new_index {
-                        apply_to(&mut cut.groups[0], index, &append(index as u8));
+                        apply_entry_to_group(&mut cut.groups[0], index, &append_entry(index as u8));
                     }
                 }
                 a => {
@@ -129,7 +130,7 @@ fn flush_is_atomic_across_power_failure() {
                 }
             }
             cut.flush();
-            cut.crash();
+            cut.crash_and_reopen();
             assert_eq!(dump_rows(&mut cut.groups[0]), new_rows);
         }
     }
@@ -143,14 +144,14 @@ fn flush_is_atomic_across_power_failure() {
 /// Sometimes keeps all new pages.
 fn mix_journal_pages(old: &DirImage, new: &DirImage, rng: &mut TestRng) -> DirImage {
     let mut mixed = new.clone();
-    let all = rng.below(4) == 0;
+    let all = rng.next_below(4) == 0;
     for (path, (_, bytes)) in &mut mixed {
         let journal = path.extension().is_some_and(|e| e == "jnl");
         let Some((_, before)) = old.get(path).filter(|_| journal && !all) else {
             continue;
         };
         for (now, then) in bytes.chunks_mut(PAGE_BYTES).zip(before.chunks(PAGE_BYTES)) {
-            if now != then && rng.below(2) == 0 {
+            if now != then && rng.next_below(2) == 0 {
                 now.copy_from_slice(then);
             }
         }
@@ -163,11 +164,11 @@ fn mix_journal_pages(old: &DirImage, new: &DirImage, rng: &mut TestRng) -> DirIm
 #[test]
 fn store_opens_after_page_cache_is_dropped() {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
     test_store.flush();
     let rows = dump_rows(&mut test_store.groups[0]);
     test_store.groups.clear();
     test_store.store = None;
     let store = MetadataStore::open(test_store.dir.path(), StoreConfig::default()).unwrap();
-    assert_eq!(dump_rows(&mut store.group(1).unwrap()), rows);
+    assert_eq!(dump_rows(&mut store.load_group_state(1).unwrap()), rows);
 }

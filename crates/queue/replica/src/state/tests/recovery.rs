@@ -5,16 +5,16 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use queue::*;
-use wal::Location;
+use wal::RecordLocation;
 
-use super::model::{apply_to, message_facts};
+use super::model::{apply_entry_to_group, sample_envelope};
 use super::{TestStore, dump_rows};
 use crate::state::{MetadataStore, StoreConfig, StoreError, journal};
 
-pub(super) fn append(m: u8) -> LogEntry {
+pub(super) fn append_entry(m: u8) -> LogEntry {
     let expires = Timestamp(1_000_000);
-    let append = Append {
-        facts: message_facts(m, 0, 0),
+    let append = AppendCommand {
+        facts: sample_envelope(m, 0, 0),
         expires,
         delay_notice_at: None,
         express_grants: vec![],
@@ -25,9 +25,9 @@ pub(super) fn append(m: u8) -> LogEntry {
     }
 }
 
-pub(super) fn drop_item(m: u8) -> LogEntry {
+pub(super) fn drop_item_entry(m: u8) -> LogEntry {
     let items = vec![ItemId {
-        message: message_facts(m, 0, 0).message,
+        message: sample_envelope(m, 0, 0).message,
         number: 0,
     }];
     let admin = AdminItemsCommand {
@@ -45,18 +45,18 @@ pub(super) fn drop_item(m: u8) -> LogEntry {
 #[test]
 fn a_crash_returns_to_the_last_flush() {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
     test_store.groups[0].set_conf_state(Bytes::from_static(b"voters"));
     test_store.groups[0].set_control_state(Bytes::from(vec![7; 9000]));
     test_store.flush();
     let durable = dump_rows(&mut test_store.groups[0]);
-    assert_eq!(test_store.store().durable_applied(1), 1);
+    assert_eq!(test_store.store().durable_applied_index(1), 1);
 
-    apply_to(&mut test_store.groups[0], 2, &append(2));
+    apply_entry_to_group(&mut test_store.groups[0], 2, &append_entry(2));
     assert_ne!(dump_rows(&mut test_store.groups[0]), durable);
-    test_store.crash();
+    test_store.crash_and_reopen();
     assert_eq!(test_store.groups[0].applied(), (1, 1));
-    assert_eq!(test_store.store().durable_applied(1), 1);
+    assert_eq!(test_store.store().durable_applied_index(1), 1);
     assert_eq!(dump_rows(&mut test_store.groups[0]), durable);
     assert_eq!(&test_store.groups[0].conf_state()[..], b"voters");
     assert_eq!(test_store.groups[0].control_state(), vec![7; 9000]);
@@ -68,7 +68,7 @@ fn a_shorter_blob_replaces_a_longer_one() {
     for blob in [vec![1; 9000], vec![2; 10], vec![]] {
         test_store.groups[0].set_control_state(blob.clone().into());
         test_store.flush();
-        test_store.crash();
+        test_store.crash_and_reopen();
         assert_eq!(test_store.groups[0].control_state(), blob);
     }
 }
@@ -76,64 +76,68 @@ fn a_shorter_blob_replaces_a_longer_one() {
 #[test]
 fn mail_settled_before_flush_writes_only_finished_rows() {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(0));
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(0));
     // Keep one message queued, so the tables are not empty and deletions might need tombstones.
     test_store.flush();
     for m in 1..50_u8 {
-        apply_to(&mut test_store.groups[0], u64::from(m) * 2, &append(m));
-        apply_to(
+        apply_entry_to_group(
+            &mut test_store.groups[0],
+            u64::from(m) * 2,
+            &append_entry(m),
+        );
+        apply_entry_to_group(
             &mut test_store.groups[0],
             u64::from(m) * 2 + 1,
-            &drop_item(m),
+            &drop_item_entry(m),
         );
     }
     let rows = test_store.flush();
-    // Expect one `finished` row per message, plus a few rows for destination counts, per-group
-    // values and changed segments.
+    // Expect one deduplication row (table `finished`) per message, plus a few rows for destination
+    // counts, per-group values and changed segments.
     assert!((49..49 + 25).contains(&rows), "{rows} rows");
 }
 
 #[test]
 fn segments_are_released_when_the_flush_is_durable_and_not_before() {
     let mut test_store = TestStore::new(2);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
-    apply_to(&mut test_store.groups[1], 1, &append(1));
-    assert!(test_store.store().segments_live().is_empty());
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
+    apply_entry_to_group(&mut test_store.groups[1], 1, &append_entry(1));
+    assert!(test_store.store().live_data_by_segment().is_empty());
     test_store.flush();
-    let live = test_store.store().segments_live();
+    let live = test_store.store().live_data_by_segment();
     assert_eq!((live[&0].bytes, live[&0].count), (200, 2));
 
-    apply_to(&mut test_store.groups[0], 2, &drop_item(1));
-    apply_to(&mut test_store.groups[1], 2, &drop_item(1));
-    assert_eq!(test_store.store().segments_live(), live);
-    test_store.crash();
-    assert_eq!(test_store.store().segments_live(), live);
-    apply_to(&mut test_store.groups[0], 2, &drop_item(1));
-    apply_to(&mut test_store.groups[1], 2, &drop_item(1));
+    apply_entry_to_group(&mut test_store.groups[0], 2, &drop_item_entry(1));
+    apply_entry_to_group(&mut test_store.groups[1], 2, &drop_item_entry(1));
+    assert_eq!(test_store.store().live_data_by_segment(), live);
+    test_store.crash_and_reopen();
+    assert_eq!(test_store.store().live_data_by_segment(), live);
+    apply_entry_to_group(&mut test_store.groups[0], 2, &drop_item_entry(1));
+    apply_entry_to_group(&mut test_store.groups[1], 2, &drop_item_entry(1));
     test_store.flush();
-    assert!(test_store.store().segments_live().is_empty());
-    assert_eq!(test_store.groups[0].locate(1), None);
+    assert!(test_store.store().live_data_by_segment().is_empty());
+    assert_eq!(test_store.groups[0].locate_body(1), None);
 }
 
 #[test]
 fn relocate_requires_current_location() {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
     test_store.flush();
-    let from = test_store.groups[0].locate(1).unwrap();
-    let to = Location { segment: 9, ..from };
+    let from = test_store.groups[0].locate_body(1).unwrap();
+    let to = RecordLocation { segment: 9, ..from };
     assert!(
-        !test_store.groups[0].relocate(1, to, from),
+        !test_store.groups[0].relocate_body(1, to, from),
         "it was never there"
     );
-    assert!(test_store.groups[0].relocate(1, from, to));
+    assert!(test_store.groups[0].relocate_body(1, from, to));
     test_store.flush();
-    test_store.crash();
-    assert_eq!(test_store.groups[0].locate(1), Some(to));
+    test_store.crash_and_reopen();
+    assert_eq!(test_store.groups[0].locate_body(1), Some(to));
     assert_eq!(
         test_store
             .store()
-            .segments_live()
+            .live_data_by_segment()
             .keys()
             .collect::<Vec<_>>(),
         [&9]
@@ -143,15 +147,18 @@ fn relocate_requires_current_location() {
 #[test]
 fn one_flush_at_a_time() {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
-    let first = test_store.freeze().unwrap();
-    apply_to(&mut test_store.groups[0], 2, &append(2));
-    assert!(test_store.freeze().is_none());
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
+    let first = test_store.prepare_flush().unwrap();
+    apply_entry_to_group(&mut test_store.groups[0], 2, &append_entry(2));
+    assert!(test_store.prepare_flush().is_none());
     test_store.run_flush(first);
-    assert_eq!(test_store.store().durable_applied(1), 1);
+    assert_eq!(test_store.store().durable_applied_index(1), 1);
     test_store.flush();
-    assert_eq!(test_store.store().durable_applied(1), 2);
-    assert!(test_store.freeze().is_none(), "nothing changed since");
+    assert_eq!(test_store.store().durable_applied_index(1), 2);
+    assert!(
+        test_store.prepare_flush().is_none(),
+        "nothing changed since"
+    );
 }
 
 #[test]
@@ -165,10 +172,10 @@ fn a_second_process_is_refused() {
 /// content of its active journal.
 fn closed_store_with_two_flushes() -> (TestStore, Vec<String>, PathBuf, Vec<u8>) {
     let mut test_store = TestStore::new(1);
-    apply_to(&mut test_store.groups[0], 1, &append(1));
+    apply_entry_to_group(&mut test_store.groups[0], 1, &append_entry(1));
     test_store.flush();
     let first = dump_rows(&mut test_store.groups[0]);
-    apply_to(&mut test_store.groups[0], 2, &append(2));
+    apply_entry_to_group(&mut test_store.groups[0], 2, &append_entry(2));
     test_store.flush();
     test_store.groups.clear();
     test_store.store = None;
@@ -205,9 +212,9 @@ fn a_torn_last_batch_is_cut_off() {
     test_store.open(1);
     assert_eq!(test_store.groups[0].applied(), (1, 1));
     assert_eq!(dump_rows(&mut test_store.groups[0]), first);
-    apply_to(&mut test_store.groups[0], 2, &append(2));
+    apply_entry_to_group(&mut test_store.groups[0], 2, &append_entry(2));
     test_store.flush();
-    test_store.crash();
+    test_store.crash_and_reopen();
     assert_eq!(test_store.groups[0].applied(), (2, 1));
 }
 
@@ -241,7 +248,7 @@ fn closed_store_with_three_flushes() -> (TestStore, PathBuf, Vec<u8>, [usize; 3]
     };
     let journal = journal();
     let ends = [1, 2, 3].map(|n| {
-        apply_to(&mut test_store.groups[0], n, &append(n as u8));
+        apply_entry_to_group(&mut test_store.groups[0], n, &append_entry(n as u8));
         test_store.flush();
         let bytes = fs::read(&journal).unwrap();
         1 + bytes.iter().rposition(|octet| *octet != 0).unwrap()
@@ -254,7 +261,7 @@ fn closed_store_with_three_flushes() -> (TestStore, PathBuf, Vec<u8>, [usize; 3]
 
 /// Byte range of the sequence number within a batch.
 const SEQUENCE_NUMBER_RANGE: std::ops::Range<usize> = 5..13;
-const FIRST_ITEM: std::ops::Range<usize> = 13..13 + 21 + 5;
+const FIRST_ITEM_BYTE_RANGE: std::ops::Range<usize> = 13..13 + 21 + 5;
 
 #[test]
 fn flipped_byte_in_earlier_flush_is_detected() {
@@ -275,9 +282,10 @@ fn flipped_byte_in_earlier_flush_is_detected() {
                 continue;
             }
             assert!(sealed.is_err(), "octet {at} of a journal that was sealed");
-            // With only one flush after it, a batch that no longer looks like a flush could be an
-            // unsynced write.
-            let may_be_torn = at >= first && FIRST_ITEM.contains(&own);
+            // A miss is allowed if the flipped byte is in the first item of the second flush. The
+            // batch then no longer looks like a flush and, with only one flush after it, could be
+            // an unsynced write.
+            let may_be_torn = at >= first && FIRST_ITEM_BYTE_RANGE.contains(&own);
             assert!(found.is_err() || may_be_torn, "octet {at} of {second}");
         }
     }

@@ -5,18 +5,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use queue::Extent;
+use queue::BodyExtent;
 use tempfile::TempDir;
-use wal::Location;
+use wal::RecordLocation;
 
-use super::model::apply_to;
-use super::recovery::{append, drop_item};
+use super::model::apply_entry_to_group;
+use super::recovery::{append_entry, drop_item_entry};
 use super::{TestStore, dump_rows};
-use crate::collect::BodyIndex;
+use crate::collect::BodyLocationIndex;
 use crate::state::{MetadataStore, SnapshotImport, StaleRowCleaner, StoreConfig, StoreError};
 
-fn location(segment: u64) -> Location {
-    Location {
+fn location_in_segment(segment: u64) -> RecordLocation {
+    RecordLocation {
         segment,
         offset: 0,
         context_len: 0,
@@ -30,20 +30,20 @@ fn sender_store() -> TestStore {
     let mut test_store = TestStore::new(2);
     let group = &mut test_store.groups[1];
     for m in 0..20 {
-        apply_to(group, u64::from(2 * m) + 1, &append(m));
+        apply_entry_to_group(group, u64::from(2 * m) + 1, &append_entry(m));
         let index = u64::from(2 * m) + 2;
         match m % 2 {
-            0 => apply_to(group, index, &drop_item(m)),
-            _ => apply_to(group, index, &append(100 + m)),
+            0 => apply_entry_to_group(group, index, &drop_item_entry(m)),
+            _ => apply_entry_to_group(group, index, &append_entry(100 + m)),
         };
     }
     for index in [3, 7] {
-        let extent = Extent {
+        let extent = BodyExtent {
             index,
             offset: 0,
             length: 90,
         };
-        group.add_body_extent(extent, location(5));
+        group.add_body_extent(extent, location_in_segment(5));
     }
     group.set_conf_state(bytes::Bytes::from_static(b"new members"));
     group.set_applied(40, 4);
@@ -57,31 +57,37 @@ fn import(
     to: &MetadataStore,
     step: impl FnMut(&str),
 ) -> Result<(), StoreError> {
-    import_as(2, from, to, step)
+    import_snapshot_as_replica(2, from, to, step)
 }
 
-/// Imports a snapshot into the replica with this log ID.
-fn import_as(
+/// Imports a snapshot of `from` into `to` as the replica with log group ID `replica`, calling
+/// `step` at each possible crash point.
+fn import_snapshot_as_replica(
     replica: u32,
     from: &MetadataStore,
     to: &MetadataStore,
     mut step: impl FnMut(&str),
 ) -> Result<(), StoreError> {
-    let export = from.export(2)?.expect("it has rows");
+    let export = from.export_snapshot(2)?.expect("it has rows");
     assert_eq!(export.applied, (40, 4));
-    let mut import: SnapshotImport = to.importer().begin(replica)?;
+    let mut import: SnapshotImport = to.snapshot_importer().begin(replica)?;
     step("begun");
-    export.rows(|table, key, value| {
-        import.row(table, key, value)?;
+    export.for_each_row(|table, key, value| {
+        import.add_row(table, key, value)?;
         step("row");
         Ok::<_, StoreError>(())
     })?;
-    export.bodies(|body| {
-        import.body(body.index, body.extents, body.bytes, location(77))?;
+    export.for_each_body(|body| {
+        import.add_body(
+            body.index,
+            body.extents,
+            body.bytes,
+            location_in_segment(77),
+        )?;
         step("body");
         Ok::<_, StoreError>(())
     })?;
-    let switched = import.switch(export.applied)?;
+    let switched = import.replace_group_rows(export.applied)?;
     step("switched");
     to.finish_import(switched);
     let cleaner = StaleRowCleaner::new(to, Arc::new(AtomicBool::new(false)))?;
@@ -90,8 +96,9 @@ fn import_as(
     Ok(())
 }
 
-/// Opens a copy of the directory to see what a restart would find.
-fn inspect_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
+/// Opens a copy of the store directory, as a restart would, and returns group 2's applied index,
+/// rows and number of live bodies. If `clean` is set, deletes obsolete rows first.
+fn read_state_from_dir_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
     let copy = TempDir::new().unwrap();
     let done = std::process::Command::new("cp")
         .arg("-a")
@@ -104,9 +111,9 @@ fn inspect_copy(dir: &Path, clean: bool) -> (u64, Vec<String>, usize) {
         let cleaner = StaleRowCleaner::new(&store, Arc::new(AtomicBool::new(false))).unwrap();
         cleaner.run().unwrap();
     }
-    let mut group = store.group(2).unwrap();
+    let mut group = store.load_group_state(2).unwrap();
     let (applied, bodies) = (group.applied().0, group.live_bodies_from(0, 100).len());
-    assert_eq!(store.durable_applied(2), applied);
+    assert_eq!(store.durable_applied_index(2), applied);
     (applied, dump_rows(&mut group), bodies)
 }
 
@@ -116,17 +123,17 @@ fn import_is_atomic_across_crashes() {
     let mut receiver = TestStore::new(2);
     for m in 50..55 {
         let group = &mut receiver.groups[1];
-        apply_to(group, u64::from(m) - 49, &append(m));
+        apply_entry_to_group(group, u64::from(m) - 49, &append_entry(m));
     }
     receiver.groups[1].add_body_extent(
-        Extent {
+        BodyExtent {
             index: 1,
             offset: 0,
             length: 5,
         },
-        location(900),
+        location_in_segment(900),
     );
-    apply_to(&mut receiver.groups[0], 1, &append(1));
+    apply_entry_to_group(&mut receiver.groups[0], 1, &append_entry(1));
     receiver.flush();
     let (old, new) = (
         dump_rows(&mut receiver.groups[1]),
@@ -144,7 +151,7 @@ fn import_is_atomic_across_crashes() {
             return;
         }
         for clean in [false, true] {
-            let (applied, rows, bodies) = inspect_copy(&dir, clean);
+            let (applied, rows, bodies) = read_state_from_dir_copy(&dir, clean);
             match step {
                 "switched" | "cleaned" => {
                     assert_eq!((applied, bodies), (40, new_bodies), "{step}");
@@ -161,26 +168,26 @@ fn import_is_atomic_across_crashes() {
     assert!(steps > 50, "{steps}");
     // Without a restart, reload the group. Other groups are unaffected.
     let store = receiver.store();
-    let mut rows = store.group(2).unwrap();
+    let mut rows = store.load_group_state(2).unwrap();
     assert_eq!(dump_rows(&mut rows), new);
     assert_eq!(&rows.conf_state()[..], b"new members");
-    assert_eq!(rows.locate(7), Some(location(77)));
+    assert_eq!(rows.locate_body(7), Some(location_in_segment(77)));
     assert_eq!(store.installed_snapshot(2).unwrap(), Some((40, 4)));
-    assert_eq!(store.segments_live()[&77].count, new_bodies as u64);
+    assert_eq!(store.live_data_by_segment()[&77].count, new_bodies as u64);
     assert!(
-        !store.segments_live().contains_key(&900),
+        !store.live_data_by_segment().contains_key(&900),
         "the old body is nobody's"
     );
     receiver.groups[1] = rows;
-    apply_to(&mut receiver.groups[1], 41, &append(90));
+    apply_entry_to_group(&mut receiver.groups[1], 41, &append_entry(90));
     receiver.flush();
     let after = dump_rows(&mut receiver.groups[1]);
-    receiver.crash();
+    receiver.crash_and_reopen();
     assert_eq!(dump_rows(&mut receiver.groups[1]), after);
     assert_eq!(dump_rows(&mut receiver.groups[0]), other);
     // Import a second snapshot over the first.
     import(sender.store(), receiver.store(), |_| {}).unwrap();
-    receiver.crash();
+    receiver.crash_and_reopen();
     assert_eq!(dump_rows(&mut receiver.groups[1]), new);
 }
 
@@ -188,20 +195,20 @@ fn import_is_atomic_across_crashes() {
 fn import_with_wrong_applied_index_changes_nothing() {
     let sender = sender_store();
     let mut receiver = TestStore::new(2);
-    apply_to(&mut receiver.groups[1], 1, &append(1));
+    apply_entry_to_group(&mut receiver.groups[1], 1, &append_entry(1));
     receiver.flush();
     let old = dump_rows(&mut receiver.groups[1]);
-    let export = sender.store().export(2).unwrap().unwrap();
-    let mut import = receiver.store().importer().begin(2).unwrap();
+    let export = sender.store().export_snapshot(2).unwrap().unwrap();
+    let mut import = receiver.store().snapshot_importer().begin(2).unwrap();
     export
-        .rows(|table, key, value| import.row(table, key, value))
+        .for_each_row(|table, key, value| import.add_row(table, key, value))
         .unwrap();
-    assert!(import.switch((41, 4)).is_err());
-    receiver.crash();
+    assert!(import.replace_group_rows((41, 4)).is_err());
+    receiver.crash_and_reopen();
     assert_eq!(dump_rows(&mut receiver.groups[1]), old);
-    let mut import = receiver.store().importer().begin(2).unwrap();
+    let mut import = receiver.store().snapshot_importer().begin(2).unwrap();
     assert!(
-        import.row(200, b"key", b"value").is_err(),
+        import.add_row(200, b"key", b"value").is_err(),
         "a table that nobody knows"
     );
 }
@@ -216,15 +223,18 @@ fn recreated_replica_does_not_share_keys_with_old_one() {
     // Fill the first replica from a snapshot, then mark it as removed.
     store.create(2, b"first members", 0).unwrap();
     import(sender.store(), store, |_| {}).unwrap();
-    assert_eq!(store.replicas().unwrap(), BTreeMap::from([(2, Some(0))]));
-    store.mark_removed(2).unwrap();
+    assert_eq!(
+        store.replica_placement_versions().unwrap(),
+        BTreeMap::from([(2, Some(0))])
+    );
+    store.mark_replica_removed(2).unwrap();
     // Create and fill a second replica before the first one's rows are deleted.
     store.create(again, b"first members", 9).unwrap();
-    let mut rows = store.group(again).unwrap();
-    let nothing = dump_rows(&mut store.group(99).unwrap());
+    let mut rows = store.load_group_state(again).unwrap();
+    let nothing = dump_rows(&mut store.load_group_state(99).unwrap());
     assert_eq!(dump_rows(&mut rows), nothing, "none of the first one's");
     assert_eq!(&rows.conf_state()[..], b"first members");
-    import_as(again, sender.store(), store, |_| {}).unwrap();
+    import_snapshot_as_replica(again, sender.store(), store, |_| {}).unwrap();
     assert!(store.delete_replica_rows(2).run(|| false).unwrap() > 0);
     let both = BTreeMap::from([(2, None), (again, Some(9))]);
     for open_again in [false, true] {
@@ -243,22 +253,28 @@ fn recreated_replica_does_not_share_keys_with_old_one() {
             )
         });
         let store = opened.as_ref().map_or(store, |(store, _)| store);
-        assert_eq!(store.replicas().unwrap(), both);
-        let mut rows = store.group(again).unwrap();
+        assert_eq!(store.replica_placement_versions().unwrap(), both);
+        let mut rows = store.load_group_state(again).unwrap();
         assert_eq!(dump_rows(&mut rows), new);
         assert_eq!(&rows.conf_state()[..], b"new members");
-        assert_eq!(dump_rows(&mut store.group(2).unwrap()), nothing);
-        assert_eq!(store.segments_live().keys().collect::<Vec<_>>(), [&77]);
-        let bodies = store.bodies();
-        assert_eq!(bodies.replica_of(2), Some(again));
-        assert_eq!(bodies.replica_of(3), None);
-        assert_eq!(bodies.locate(again, 3).unwrap(), Some(location(77)));
+        assert_eq!(dump_rows(&mut store.load_group_state(2).unwrap()), nothing);
+        assert_eq!(
+            store.live_data_by_segment().keys().collect::<Vec<_>>(),
+            [&77]
+        );
+        let bodies = store.body_location_index();
+        assert_eq!(bodies.local_replica_of_group(2), Some(again));
+        assert_eq!(bodies.local_replica_of_group(3), None);
+        assert_eq!(
+            bodies.locate(again, 3).unwrap(),
+            Some(location_in_segment(77))
+        );
         assert_eq!(
             bodies.locate(2, 3).unwrap(),
             None,
             "of the one that is gone"
         );
-        let found = bodies.rows((0, 0), 100).unwrap();
+        let found = bodies.list_locations((0, 0), 100).unwrap();
         assert!(!found.is_empty() && found.iter().all(|(replica, ..)| *replica == again));
     }
 }
@@ -266,10 +282,10 @@ fn recreated_replica_does_not_share_keys_with_old_one() {
 #[test]
 fn export_does_not_see_later_flushes() {
     let mut sender = sender_store();
-    let export = sender.store().export(2).unwrap().unwrap();
+    let export = sender.store().export_snapshot(2).unwrap().unwrap();
     let count = |export: &crate::state::SnapshotExport| {
         let mut rows = 0;
-        let counted = export.rows(|_, _, _| {
+        let counted = export.for_each_row(|_, _, _| {
             rows += 1;
             Ok::<_, StoreError>(())
         });
@@ -277,7 +293,7 @@ fn export_does_not_see_later_flushes() {
     };
     let before = count(&export);
     for m in 200..220 {
-        apply_to(&mut sender.groups[1], u64::from(m) - 100, &append(m));
+        apply_entry_to_group(&mut sender.groups[1], u64::from(m) - 100, &append_entry(m));
     }
     sender.flush();
     assert_eq!(count(&export), before);
@@ -290,57 +306,70 @@ fn export_does_not_see_later_flushes() {
 fn bodies_are_listed_in_group_order_after_import() {
     let sender = sender_store();
     let mut receiver = TestStore::new(2);
-    let extent = |index| Extent {
+    let extent = |index| BodyExtent {
         index,
         offset: 0,
         length: 90,
     };
     for group in &mut receiver.groups {
-        apply_to(group, 1, &append(1));
+        apply_entry_to_group(group, 1, &append_entry(1));
     }
     // Group 1 gets its rows from a snapshot, so its key prefix sorts after that of group 2.
-    receiver.groups[0].add_body_extent(extent(50), location(900));
-    receiver.groups[1].add_body_extent(extent(60), location(6));
+    receiver.groups[0].add_body_extent(extent(50), location_in_segment(900));
+    receiver.groups[1].add_body_extent(extent(60), location_in_segment(6));
     receiver.flush();
-    let bodies = receiver.store().bodies();
-    assert_eq!(bodies.locate(1, 50).unwrap(), Some(location(900)));
-    let export = sender.store().export(2).unwrap().unwrap();
-    let mut import = receiver.store().importer().begin(1).unwrap();
+    let bodies = receiver.store().body_location_index();
+    assert_eq!(
+        bodies.locate(1, 50).unwrap(),
+        Some(location_in_segment(900))
+    );
+    let export = sender.store().export_snapshot(2).unwrap().unwrap();
+    let mut import = receiver.store().snapshot_importer().begin(1).unwrap();
     export
-        .rows(|table, key, value| import.row(table, key, value))
+        .for_each_row(|table, key, value| import.add_row(table, key, value))
         .unwrap();
     let mut sent = Vec::new();
     export
-        .bodies(|body| {
+        .for_each_body(|body| {
             sent.push(body.index);
-            import.body(body.index, body.extents, body.bytes, location(77))
+            import.add_body(
+                body.index,
+                body.extents,
+                body.bytes,
+                location_in_segment(77),
+            )
         })
         .unwrap();
-    let before = bodies.rows((0, 0), 100).unwrap();
+    let before = bodies.list_locations((0, 0), 100).unwrap();
     assert!(
         before.iter().all(|(_, _, at)| at.segment != 77),
         "staged: {before:?}"
     );
-    let switched = import.switch(export.applied).unwrap();
+    let switched = import.replace_group_rows(export.applied).unwrap();
     receiver.store().finish_import(switched);
-    assert_eq!(bodies.locate(1, 3).unwrap(), Some(location(77)));
+    assert_eq!(bodies.locate(1, 3).unwrap(), Some(location_in_segment(77)));
     assert_eq!(bodies.locate(1, 50).unwrap(), None, "of the old rows");
-    assert_eq!(bodies.locate(2, 60).unwrap(), Some(location(6)));
-    let all = bodies.rows((0, 0), 100).unwrap();
+    assert_eq!(bodies.locate(2, 60).unwrap(), Some(location_in_segment(6)));
+    let all = bodies.list_locations((0, 0), 100).unwrap();
     assert!(all.is_sorted_by_key(|(group, index, _)| (*group, *index)));
-    assert!(all.contains(&(2, 60, location(6))));
+    assert!(all.contains(&(2, 60, location_in_segment(6))));
     let of_first = all.iter().filter(|(group, ..)| *group == 1);
-    assert!(of_first.clone().all(|(_, _, at)| *at == location(77)));
+    assert!(
+        of_first
+            .clone()
+            .all(|(_, _, at)| *at == location_in_segment(77))
+    );
     assert_eq!(of_first.count(), sent.len());
     // Page through the rows one at a time, resuming as the garbage collector does.
     let (mut from, mut paged) = ((0, 0), Vec::new());
-    while let Some(&(group, index, at)) = bodies.rows(from, 1).unwrap().first() {
+    while let Some(&(group, index, at)) = bodies.list_locations(from, 1).unwrap().first() {
         paged.push((group, index, at));
         from = (group, index + 1);
     }
     assert_eq!(paged, all);
-    // Entries are copied whole, so they are counted whole, as on append.
-    let live = receiver.store().segments_live()[&77];
+    // Check that live bytes count whole log entries, as they do on append, because garbage
+    // collection copies entries whole.
+    let live = receiver.store().live_data_by_segment()[&77];
     assert_eq!(live.count, sent.len() as u64);
     assert_eq!(live.bytes, 100 * sent.len() as u64);
 }
@@ -352,39 +381,49 @@ fn bodies_are_listed_in_group_order_after_import() {
 fn nothing_is_exported_while_a_flush_is_under_way() {
     let mut sender = sender_store();
     let group = &mut sender.groups[1];
-    let from = group.locate(3).unwrap();
-    assert!(group.relocate(3, from, location(9)));
-    let flush = sender.freeze().expect("a row moved");
-    assert!(sender.store().export(2).unwrap().is_none(), "frozen");
+    let from = group.locate_body(3).unwrap();
+    assert!(group.relocate_body(3, from, location_in_segment(9)));
+    let flush = sender.prepare_flush().expect("a row moved");
+    assert!(
+        sender.store().export_snapshot(2).unwrap().is_none(),
+        "frozen"
+    );
     let flushed = flush.run().unwrap();
-    assert!(sender.store().export(2).unwrap().is_none(), "visible");
+    assert!(
+        sender.store().export_snapshot(2).unwrap().is_none(),
+        "visible"
+    );
     let (store, groups) = (sender.store.as_ref().unwrap(), &mut sender.groups);
     store.finish_flush(flushed, groups);
-    let export = sender.store().export(2).unwrap().unwrap();
+    let export = sender.store().export_snapshot(2).unwrap().unwrap();
     assert!(export.segments.contains(&9), "{:?}", export.segments);
     // A group with nothing to flush can be exported while other groups are being flushed.
     let group = &mut sender.groups[1];
-    let from = group.locate(7).unwrap();
-    assert!(group.relocate(7, from, location(9)));
-    apply_to(&mut sender.groups[0], 1, &append(1));
+    let from = group.locate_body(7).unwrap();
+    assert!(group.relocate_body(7, from, location_in_segment(9)));
+    apply_entry_to_group(&mut sender.groups[0], 1, &append_entry(1));
     sender.flush();
-    apply_to(&mut sender.groups[0], 2, &append(2));
-    let flush = sender.freeze().expect("group 1 changed");
-    assert!(sender.store().export(2).unwrap().is_some());
-    assert!(sender.store().export(1).unwrap().is_none());
+    apply_entry_to_group(&mut sender.groups[0], 2, &append_entry(2));
+    let flush = sender.prepare_flush().expect("group 1 changed");
+    assert!(sender.store().export_snapshot(2).unwrap().is_some());
+    assert!(sender.store().export_snapshot(1).unwrap().is_none());
     sender.run_flush(flush);
 }
 
 /// Deleting a removed replica's rows must stop on shutdown and finish after the next startup.
 #[test]
-fn cancelled_sweep_resumes() {
+fn cancelled_replica_row_deletion_resumes() {
     let mut test_store = TestStore::new(1);
     for m in 0..200_u8 {
-        apply_to(&mut test_store.groups[0], u64::from(m) + 1, &append(m));
+        apply_entry_to_group(
+            &mut test_store.groups[0],
+            u64::from(m) + 1,
+            &append_entry(m),
+        );
     }
     test_store.flush();
     test_store.store().create(1, b"members", 0).unwrap();
-    test_store.store().mark_removed(1).unwrap();
+    test_store.store().mark_replica_removed(1).unwrap();
     let looks = std::cell::Cell::new(0);
     let must_end = || {
         looks.set(looks.get() + 1);
@@ -396,7 +435,7 @@ fn cancelled_sweep_resumes() {
         .run(must_end)
         .unwrap();
     assert_eq!(looks.get(), 3, "nothing more is looked at");
-    test_store.crash();
+    test_store.crash_and_reopen();
     let rest = test_store
         .store()
         .delete_replica_rows(1)
@@ -421,7 +460,10 @@ fn expected_digests_finds_messages_by_entry_index() {
     let receiver = TestStore::new(2);
     let all = |store: &MetadataStore, replica: u32, wanted: &[u64]| {
         let wanted = wanted.iter().map(|index| (replica, *index)).collect();
-        let found = store.bodies().expected_digests(&wanted, || false).unwrap();
+        let found = store
+            .body_location_index()
+            .expected_digests(&wanted, || false)
+            .unwrap();
         let of = found.get(&replica).cloned().unwrap_or_default();
         let entries = of
             .iter()
@@ -435,7 +477,7 @@ fn expected_digests_finds_messages_by_entry_index() {
     import(store, into, |_| {}).unwrap();
     assert_eq!(all(into, 2, &[3, 7]), [3, 7]);
     let found = store
-        .bodies()
+        .body_location_index()
         .expected_digests(&[(2, 3)].into(), || true)
         .unwrap();
     assert!(found.is_empty(), "it ends when it is told to");

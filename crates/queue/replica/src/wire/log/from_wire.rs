@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use message::{Digest, HeadDigest, Ulid};
+use message::{Digest, PrependedHeaderDigest, Ulid};
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    AdminAction, AdminItemsCommand, Append, Command, ExpressGrant, GrantBatch, ItemEnvelope,
-    ItemId, ItemTimer, LeaseBatch, LeaseSessionId, LeaseToken, MessageDsnCommand, MessageEnvelope,
-    OpenSession, Origin, Owner, QueuedDsn, RecipientResult, ReportedItem, SettleItem, Timestamp,
-    Verdict,
+    AdminAction, AdminItemsCommand, AppendCommand, AppendTimeLeaseGrant, Command, DeliveryVerdict,
+    DsnItemRecipients, ItemDeliveryReport, ItemEnvelope, ItemId, ItemTimerCommand, LeaseBatch,
+    LeaseGrantBatch, LeaseSessionId, LeaseToken, MailOwner, MessageDsnCommand, MessageEnvelope,
+    MessageOrigin, OpenSession, QueuedDsn, RecipientResult, Timestamp,
 };
 
 use super::{WireError, intern};
@@ -20,7 +20,7 @@ fn field_error(field: &'static str, problem: impl Into<String>) -> WireError {
     }
 }
 
-fn required<T>(value: Option<T>, field: &'static str) -> Result<T, WireError> {
+fn require_field<T>(value: Option<T>, field: &'static str) -> Result<T, WireError> {
     value.ok_or_else(|| field_error(field, "is missing"))
 }
 
@@ -41,8 +41,8 @@ pub(super) fn ulid(bytes: &[u8]) -> Result<Ulid, WireError> {
     to_array_16(bytes, "message").map(Ulid::from_bytes)
 }
 
-pub(super) fn item(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
-    let it = required(it, "item")?;
+pub(super) fn decode_item_id(it: Option<v1::ItemRef>) -> Result<ItemId, WireError> {
+    let it = require_field(it, "item")?;
     Ok(ItemId {
         message: ulid(&it.message)?,
         number: it.number,
@@ -54,9 +54,9 @@ fn optional_timestamp(ms: u64) -> Option<Timestamp> {
     (ms != 0).then_some(Timestamp(ms))
 }
 
-pub(super) fn command(wire: Wire) -> Result<Command, WireError> {
+pub(super) fn decode_command(wire: Wire) -> Result<Command, WireError> {
     Ok(match wire {
-        Wire::Append(it) => Command::Append(Box::new(append(it)?)),
+        Wire::Append(it) => Command::Append(Box::new(decode_append(it)?)),
         Wire::BodyChunk(it) => Command::BodyChunk {
             message: ulid(&it.message)?,
             seq: it.seq,
@@ -65,31 +65,31 @@ pub(super) fn command(wire: Wire) -> Result<Command, WireError> {
         Wire::ExpireUpload(it) => Command::ExpireUpload {
             messages: try_map_all(it.messages, |id| ulid(&id))?,
         },
-        Wire::OpenSession(it) => Command::OpenSession(open_session(it)?),
+        Wire::OpenSession(it) => Command::OpenSession(decode_open_session(it)?),
         Wire::Window(it) => Command::LeaseBatch(LeaseBatch {
             keepalives: it.keepalives.into_iter().map(LeaseSessionId).collect(),
-            grants: try_map_all(it.grants, batch)?,
-            extends: try_map_all(it.extends, batch)?,
+            grants: try_map_all(it.grants, decode_grant_batch)?,
+            extends: try_map_all(it.extends, decode_grant_batch)?,
         }),
         Wire::ExpireSession(it) => Command::ExpireSession {
             session: LeaseSessionId(it.session),
             retry: Timestamp(it.retry_ms),
         },
-        Wire::Settle(it) => Command::Settle(try_map_all(it.items, settle_item)?),
-        Wire::ItemTimer(it) => Command::ItemTimer(ItemTimer {
-            item: item(it.item)?,
+        Wire::Settle(it) => Command::Settle(try_map_all(it.items, decode_settle_item)?),
+        Wire::ItemTimer(it) => Command::ItemTimerCommand(ItemTimerCommand {
+            item: decode_item_id(it.item)?,
             expire: it.expire,
-            reports: try_map_all(it.reports, report)?,
+            reports: try_map_all(it.reports, decode_queued_dsn)?,
         }),
         Wire::Report(it) => Command::Report(MessageDsnCommand {
             message: ulid(&it.message)?,
             delayed: it.delayed,
-            items: it.items.into_iter().map(reported_item).collect(),
-            reports: try_map_all(it.reports, report)?,
+            items: it.items.into_iter().map(decode_reported_item).collect(),
+            reports: try_map_all(it.reports, decode_queued_dsn)?,
         }),
         Wire::Admin(it) => Command::Admin(AdminItemsCommand {
-            action: admin_action(it.action)?,
-            items: try_map_all(it.items, |id| item(Some(id)))?,
+            action: decode_admin_action(it.action)?,
+            items: try_map_all(it.items, |id| decode_item_id(Some(id)))?,
             actor: it.actor.into(),
             reason: it.reason.into(),
         }),
@@ -120,14 +120,14 @@ pub(super) fn command(wire: Wire) -> Result<Command, WireError> {
     })
 }
 
-fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
-    let grant = |g: v1::ExpressGrant| ExpressGrant {
+fn decode_append(it: v1::AppendCommand) -> Result<AppendCommand, WireError> {
+    let grant = |g: v1::ExpressGrant| AppendTimeLeaseGrant {
         number: g.item,
         session: LeaseSessionId(g.session),
         deadline: Timestamp(g.deadline_ms),
     };
-    Ok(Append {
-        facts: message(required(it.facts, "append.facts")?)?,
+    Ok(AppendCommand {
+        facts: decode_envelope(require_field(it.facts, "append.facts")?)?,
         expires: Timestamp(it.expires_ms),
         delay_notice_at: optional_timestamp(it.notice_ms),
         express_grants: it.grant_to.into_iter().map(grant).collect(),
@@ -135,7 +135,7 @@ fn append(it: v1::AppendCommand) -> Result<Append, WireError> {
 }
 
 /// Converts message metadata without checking size limits, which request validation enforces.
-pub(super) fn message(it: v1::MessageFacts) -> Result<MessageEnvelope, WireError> {
+pub(super) fn decode_envelope(it: v1::MessageFacts) -> Result<MessageEnvelope, WireError> {
     let priority = i8::try_from(it.priority)
         .map_err(|_| field_error("priority", "is not between -9 and 9"))?;
     let digest = Digest(to_array_16(&it.digest, "digest")?);
@@ -145,30 +145,30 @@ pub(super) fn message(it: v1::MessageFacts) -> Result<MessageEnvelope, WireError
         class: intern::text(&it.class),
         priority,
         return_path: it.return_path.into(),
-        items: try_map_all(it.items, item_facts)?,
+        items: try_map_all(it.items, decode_item_envelope)?,
         size: it.size,
         digest,
-        head: it.head.map(head).transpose()?,
+        head: it.head.map(decode_head_digest).transpose()?,
         header_size: it.header_size,
         eight_bit: it.eight_bit,
         smtputf8: it.smtputf8,
         chunks: it.chunks,
-        origin: Arc::new(it.origin.map(origin).unwrap_or_default()),
+        origin: Arc::new(it.origin.map(decode_origin).unwrap_or_default()),
         trace_context: it.trace_context.into(),
         arrived: Timestamp(it.arrived_ms),
         dsn: it.dsn.as_ref().map(|dsn| Arc::new(dsn.into())),
     })
 }
 
-fn head(it: v1::HeadDigest) -> Result<HeadDigest, WireError> {
+fn decode_head_digest(it: v1::HeadDigest) -> Result<PrependedHeaderDigest, WireError> {
     let digest = Digest(to_array_16(&it.digest, "head.digest")?);
-    Ok(HeadDigest {
+    Ok(PrependedHeaderDigest {
         size: it.size,
         digest,
     })
 }
 
-fn item_facts(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
+fn decode_item_envelope(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
     let mut dsn = Vec::new();
     let mut recipients = Vec::with_capacity(it.recipients.len());
     for (number, to) in (0..).zip(it.recipients) {
@@ -186,21 +186,21 @@ fn item_facts(it: v1::ItemFacts) -> Result<ItemEnvelope, WireError> {
     })
 }
 
-fn owner(it: &v1::Owner) -> Owner {
-    Owner {
+fn owner(it: &v1::Owner) -> MailOwner {
+    MailOwner {
         tenant: intern::text(&it.tenant),
         class: intern::text(&it.class),
         principal: intern::text(&it.principal),
     }
 }
 
-fn reported_item(it: v1::ReportedItem) -> ReportedItem {
+fn decode_reported_item(it: v1::ReportedItem) -> DsnItemRecipients {
     let (number, recipients) = (it.number, it.recipients);
-    ReportedItem { number, recipients }
+    DsnItemRecipients { number, recipients }
 }
 
-fn origin(it: v1::Origin) -> Origin {
-    Origin {
+fn decode_origin(it: v1::Origin) -> MessageOrigin {
+    MessageOrigin {
         message_id: it.message_id,
         tag: it.tag,
         meta: it.meta,
@@ -214,46 +214,48 @@ fn origin(it: v1::Origin) -> Origin {
     }
 }
 
-fn open_session(it: v1::OpenSessionCommand) -> Result<OpenSession, WireError> {
+fn decode_open_session(it: v1::OpenSessionCommand) -> Result<OpenSession, WireError> {
     Ok(OpenSession {
         node: it.node.into(),
         incarnation: to_array_16(&it.incarnation, "incarnation")?,
         boot_id: it.boot_id.into(),
-        final_dot_sent: try_map_all(it.past_dot, |id| item(Some(id)))?,
-        handed_back: try_map_all(it.handed_back, |id| item(Some(id)))?,
+        final_dot_sent: try_map_all(it.past_dot, |id| decode_item_id(Some(id)))?,
+        handed_back: try_map_all(it.handed_back, |id| decode_item_id(Some(id)))?,
         retry_at: Timestamp(it.retry_ms),
         sequence: it.sequence,
     })
 }
 
-fn batch(it: v1::GrantBatch) -> Result<GrantBatch, WireError> {
+fn decode_grant_batch(it: v1::GrantBatch) -> Result<LeaseGrantBatch, WireError> {
     let items = try_map_all(it.items, |grant| {
-        Ok((item(grant.item)?, Timestamp(grant.deadline_ms)))
+        Ok((decode_item_id(grant.item)?, Timestamp(grant.deadline_ms)))
     })?;
-    Ok(GrantBatch {
+    Ok(LeaseGrantBatch {
         session: LeaseSessionId(it.session),
         items,
     })
 }
 
-fn settle_item(it: v1::SettleItem) -> Result<SettleItem, WireError> {
-    Ok(SettleItem {
-        item: item(it.item)?,
+fn decode_settle_item(it: v1::SettleItem) -> Result<ItemDeliveryReport, WireError> {
+    Ok(ItemDeliveryReport {
+        item: decode_item_id(it.item)?,
         token: LeaseToken(it.token),
         session: LeaseSessionId(it.session),
         release: it.release,
-        results: try_map_all(it.results, result)?,
+        results: try_map_all(it.results, decode_recipient_result)?,
         retry_at: optional_timestamp(it.retry_ms),
         give_up: it.give_up,
-        reports: try_map_all(it.reports, report)?,
+        reports: try_map_all(it.reports, decode_queued_dsn)?,
     })
 }
 
-pub(super) fn result(it: v1::RecipientResult) -> Result<RecipientResult, WireError> {
+pub(super) fn decode_recipient_result(
+    it: v1::RecipientResult,
+) -> Result<RecipientResult, WireError> {
     let verdict = match v1::Verdict::try_from(it.verdict) {
-        Ok(v1::Verdict::Delivered) => Verdict::Delivered,
-        Ok(v1::Verdict::Deferred) => Verdict::Deferred,
-        Ok(v1::Verdict::Failed) => Verdict::Failed,
+        Ok(v1::Verdict::Delivered) => DeliveryVerdict::Delivered,
+        Ok(v1::Verdict::Deferred) => DeliveryVerdict::Deferred,
+        Ok(v1::Verdict::Failed) => DeliveryVerdict::Failed,
         Ok(v1::Verdict::Unspecified) | Err(_) => {
             return Err(field_error(
                 "verdict",
@@ -287,15 +289,15 @@ pub(super) fn result(it: v1::RecipientResult) -> Result<RecipientResult, WireErr
     })
 }
 
-fn report(it: v1::ReportFacts) -> Result<QueuedDsn, WireError> {
+fn decode_queued_dsn(it: v1::ReportFacts) -> Result<QueuedDsn, WireError> {
     Ok(QueuedDsn {
-        facts: message(required(it.facts, "report.facts")?)?,
+        facts: decode_envelope(require_field(it.facts, "report.facts")?)?,
         offset: it.offset,
         expires: Timestamp(it.expires_ms),
     })
 }
 
-fn admin_action(action: i32) -> Result<AdminAction, WireError> {
+fn decode_admin_action(action: i32) -> Result<AdminAction, WireError> {
     match v1::AdminAction::try_from(action) {
         Ok(v1::AdminAction::Hold) => Ok(AdminAction::Hold),
         Ok(v1::AdminAction::Release) => Ok(AdminAction::Release),

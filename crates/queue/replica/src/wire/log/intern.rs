@@ -6,17 +6,17 @@ use std::sync::Arc;
 
 use message::Destination;
 
-/// Cache slots per thread and string type. Enough for a node's busy destinations, and at most 64
-/// KiB including the strings.
+/// Number of slots in the string interning cache, per thread and string type. Enough for a node's
+/// busy destinations, and at most 64 KiB including the strings.
 const CACHE_SLOTS: usize = 512;
 
 /// Maximum length in bytes of an interned string. Longer strings are rarely repeated and would
 /// waste memory.
-const LENGTH_MAX: usize = 64;
+const INTERNED_BYTES_MAX: usize = 64;
 
 thread_local! {
-    static TEXTS: RefCell<Vec<Option<Arc<str>>>> = RefCell::new(vec![None; CACHE_SLOTS]);
-    static DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; CACHE_SLOTS]);
+    static INTERNED_STRINGS: RefCell<Vec<Option<Arc<str>>>> = RefCell::new(vec![None; CACHE_SLOTS]);
+    static INTERNED_DESTINATIONS: RefCell<Vec<Option<Destination>>> = RefCell::new(vec![None; CACHE_SLOTS]);
 }
 
 /// Returns a shared copy of `text` from a direct-mapped cache. A colliding string replaces the
@@ -27,11 +27,11 @@ fn intern_in<T: Clone>(
     as_str: impl Fn(&T) -> &str,
     make: impl Fn(&str) -> T,
 ) -> T {
-    if text.len() > LENGTH_MAX {
+    if text.len() > INTERNED_BYTES_MAX {
         return make(text);
     }
     let mut slots = slots.borrow_mut();
-    let slot = &mut slots[slot_of(text)];
+    let slot = &mut slots[cache_slot_of(text)];
     if let Some(known) = slot.as_ref().filter(|known| as_str(known) == text) {
         return known.clone();
     }
@@ -42,7 +42,7 @@ fn intern_in<T: Clone>(
 
 /// Returns the cache slot for `text`, using FNV-1a. The strings are short, and a deliberate
 /// collision costs only an allocation.
-fn slot_of(text: &str) -> usize {
+fn cache_slot_of(text: &str) -> usize {
     let hash = text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| {
         (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)
     });
@@ -50,11 +50,11 @@ fn slot_of(text: &str) -> usize {
 }
 
 pub(crate) fn text(text: &str) -> Arc<str> {
-    TEXTS.with(|slots| intern_in(slots, text, |known| known, |text| Arc::from(text)))
+    INTERNED_STRINGS.with(|slots| intern_in(slots, text, |known| known, |text| Arc::from(text)))
 }
 
 pub(crate) fn destination(text: &str) -> Destination {
-    DESTINATIONS.with(|slots| {
+    INTERNED_DESTINATIONS.with(|slots| {
         intern_in(
             slots,
             text,

@@ -1,25 +1,29 @@
 //! Protobuf conversion and size limits for writes of key-value records.
 
 use bytes::Bytes;
-use events::{Event, Kind};
+use events::{Event, EventKind};
 use prost::Message as _;
 use proto::limits::{
-    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX, RECORDS_SINCE,
+    RECORD_KEY_MAX, RECORD_VALUE_MAX, RECORD_WRITE_BYTES_MAX, RECORD_WRITES_MAX,
+    RECORDS_MIN_STATE_MACHINE_VERSION,
 };
 use proto::v1;
 use queue::{Record, RecordBatch, RecordWrite, Timestamp};
 
 use super::{CONTEXT_BYTES_MAX, WireError};
 
-/// Maximum size of an encoded command in bytes. The rest of the context holds the version, time and
-/// framing.
-const COMMAND_MAX: usize = CONTEXT_BYTES_MAX - 64;
+/// Maximum size in bytes of an encoded record write command. The log entry also needs room for the
+/// version, time and framing.
+const COMMAND_BYTES_MAX: usize = CONTEXT_BYTES_MAX - 64;
 
 /// Maximum bytes of tags, lengths and numbers around one write's key and value.
-const WRITE_FRAMING: usize = 32;
+const FRAMING_BYTES_PER_WRITE: usize = 32;
 
-const _: () = assert!(RECORD_WRITE_BYTES_MAX + RECORD_WRITES_MAX * WRITE_FRAMING < COMMAND_MAX);
-const _: () = assert!(RECORDS_SINCE == queue::version::RECORDS);
+const _: () = assert!(
+    RECORD_WRITE_BYTES_MAX + RECORD_WRITES_MAX * FRAMING_BYTES_PER_WRITE < COMMAND_BYTES_MAX
+);
+const _: () =
+    assert!(RECORDS_MIN_STATE_MACHINE_VERSION == queue::version::KEY_VALUE_RECORDS_VERSION);
 
 pub(super) fn to_wire(batch: &RecordBatch) -> v1::RecordsCommand {
     let write = |it: &RecordWrite| v1::RecordWrite {
@@ -44,7 +48,7 @@ pub(super) fn from_wire(command: v1::RecordsCommand) -> Result<RecordBatch, Wire
     let events: Result<Vec<Event>, _> = command.events.into_iter().map(Event::try_from).collect();
     Ok(RecordBatch {
         writes: command.writes.into_iter().map(write).collect(),
-        events: events.map_err(|problem| invalid("events", problem))?,
+        events: events.map_err(|problem| invalid_field_error("events", problem))?,
     })
 }
 
@@ -58,7 +62,7 @@ pub fn record_to_wire(key: Bytes, record: &Record) -> v1::Record {
     }
 }
 
-/// Checks a Write request before it is proposed.
+/// Validates a request to write key-value records and converts it to the batch that is proposed.
 ///
 /// # Errors
 /// [`WireError::Field`] names the field and the limit.
@@ -69,11 +73,11 @@ pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatc
     let mut total_bytes = 0;
     for write in &writes {
         if write.key.is_empty() {
-            return Err(invalid("key", "is empty".to_owned()));
+            return Err(invalid_field_error("key", "is empty".to_owned()));
         }
-        if write.key.starts_with(queue::USAGE_PREFIX) {
+        if write.key.starts_with(queue::USAGE_COUNTER_KEY_PREFIX) {
             let problem = "the prefix usage/ is reserved for the queue";
-            return Err(invalid("key", problem.to_owned()));
+            return Err(invalid_field_error("key", problem.to_owned()));
         }
         let value = write.value.as_ref().map_or(0, Bytes::len);
         check_limit("key", write.key.len(), "octets", RECORD_KEY_MAX)?;
@@ -82,21 +86,22 @@ pub fn batch_from_request(request: v1::WriteRecordsRequest) -> Result<RecordBatc
     }
     check_limit("writes", total_bytes, "octets", RECORD_WRITE_BYTES_MAX)?;
     let batch = from_wire(v1::RecordsCommand { writes, events })?;
-    let is_feedback = |event: &Event| matches!(event.kind, Kind::LateBounce | Kind::Complained);
+    let is_feedback =
+        |event: &Event| matches!(event.kind, EventKind::LateBounce | EventKind::Complained);
     if !batch.events.iter().all(is_feedback) {
         let problem = "only late bounces and complaints can be written";
-        return Err(invalid("events", problem.to_owned()));
+        return Err(invalid_field_error("events", problem.to_owned()));
     }
     check_limit(
         "request",
         to_wire(&batch).encoded_len(),
         "octets",
-        COMMAND_MAX,
+        COMMAND_BYTES_MAX,
     )?;
     Ok(batch)
 }
 
-fn invalid(field: &'static str, problem: String) -> WireError {
+fn invalid_field_error(field: &'static str, problem: String) -> WireError {
     WireError::Field { field, problem }
 }
 
@@ -105,7 +110,7 @@ fn check_limit(field: &'static str, found: usize, unit: &str, max: usize) -> Res
         return Ok(());
     }
     let problem = format!("has {found} {unit}, at most {max} are allowed");
-    Err(invalid(field, problem))
+    Err(invalid_field_error(field, problem))
 }
 
 #[cfg(test)]
@@ -115,7 +120,7 @@ mod tests {
     use super::*;
     use crate::wire::log::{carries_mail, decode, encode};
 
-    fn request(count: usize, key: usize, value: usize, kind: Kind) -> v1::WriteRecordsRequest {
+    fn request(count: usize, key: usize, value: usize, kind: EventKind) -> v1::WriteRecordsRequest {
         let write = v1::RecordWrite {
             key: vec![b'k'; key].into(),
             value: Some(vec![b'v'; value].into()),
@@ -124,7 +129,7 @@ mod tests {
         };
         let event = Event {
             kind,
-            detail: events::Detail::Feedback(Default::default()),
+            detail: events::EventDetail::Feedback(Default::default()),
             ..Event::default()
         };
         v1::WriteRecordsRequest {
@@ -137,7 +142,8 @@ mod tests {
     #[test]
     fn the_largest_requests_fit_into_an_entry_of_version_5() {
         for (count, key, value) in [(1, 768, 3_000), (1_000, 196, 0), (64, 72, 3_000)] {
-            let batch = batch_from_request(request(count, key, value, Kind::Complained)).unwrap();
+            let batch =
+                batch_from_request(request(count, key, value, EventKind::Complained)).unwrap();
             let facts = LogEntry {
                 time: Timestamp(u64::MAX),
                 command: Command::Records(batch),
@@ -154,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_request_beyond_a_limit_is_refused_by_name() {
-        let kind = Kind::LateBounce;
+        let kind = EventKind::LateBounce;
         let mut long_event = request(1, 1, 1, kind);
         long_event.events[0].recipient = "r".repeat(300);
         long_event.events = vec![long_event.events[0].clone(); 1_000];
@@ -167,7 +173,7 @@ mod tests {
             (request(1, 1, 3_001, kind), "value: has 3001 octets"),
             (request(1_001, 1, 1, kind), "writes: has 1001 elements"),
             (request(1_000, 197, 0, kind), "writes: has 197000 octets"),
-            (request(1, 1, 1, Kind::Delivered), "events: "),
+            (request(1, 1, 1, EventKind::Delivered), "events: "),
             (long_event, "request: has "),
         ] {
             let error = batch_from_request(request).unwrap_err().to_string();

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use message::{
-    Destination, Digest, HeadDigest, MessageDsn, Notify, RecipientDsn, ReturnContent, Ulid,
+    Destination, Digest, DsnNotifyFlags, MessageDsnParams, PrependedHeaderDigest,
+    RecipientDsnParams, ReturnContent, Ulid,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -28,10 +29,10 @@ fn time() -> impl Strategy<Value = Timestamp> {
     (1..u64::MAX).prop_map(Timestamp)
 }
 
-fn origin() -> impl Strategy<Value = Origin> {
+fn origin() -> impl Strategy<Value = MessageOrigin> {
     vec("[a-z0-9<>@.]{0,20}", 10).prop_map(|mut t| {
         let mut next = || t.pop().unwrap_or_default();
-        Origin {
+        MessageOrigin {
             message_id: next(),
             tag: next(),
             meta: next(),
@@ -68,13 +69,13 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
             )| {
                 // Derive the optional fields from the generated values, so that every combination
                 // of present and absent occurs.
-                let owner = Owner {
+                let owner = MailOwner {
                     tenant: tenant.clone(),
                     class: class.clone(),
                     principal: trace_context.clone(),
                 };
-                let wishes = Arc::new(RecipientDsn {
-                    notify: Notify::from_bits(digest[0] % 9),
+                let wishes = Arc::new(RecipientDsnParams {
+                    notify: DsnNotifyFlags::from_bits(digest[0] % 9),
                     original: return_path.to_string(),
                 });
                 let item = |(to, recipients): (Arc<str>, Vec<_>)| ItemEnvelope {
@@ -103,12 +104,12 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
                     origin: Arc::new(origin),
                     trace_context,
                     arrived,
-                    head: flags[0].then_some(HeadDigest {
+                    head: flags[0].then_some(PrependedHeaderDigest {
                         size: numbers.1,
                         digest: Digest(digest),
                     }),
                     dsn: flags[1].then(|| {
-                        Arc::new(MessageDsn {
+                        Arc::new(MessageDsnParams {
                             returned: [
                                 None,
                                 Some(ReturnContent::Whole),
@@ -122,15 +123,16 @@ fn message() -> impl Strategy<Value = MessageEnvelope> {
         )
 }
 
-fn append() -> impl Strategy<Value = Append> {
-    let grant =
-        (any::<(u32, u64)>(), time()).prop_map(|((number, session), deadline)| ExpressGrant {
+fn append() -> impl Strategy<Value = AppendCommand> {
+    let grant = (any::<(u32, u64)>(), time()).prop_map(|((number, session), deadline)| {
+        AppendTimeLeaseGrant {
             number,
             session: LeaseSessionId(session),
             deadline,
-        });
+        }
+    });
     (message(), time(), option::of(time()), vec(grant, 0..3)).prop_map(
-        |(facts, expires, notice, grant_to)| Append {
+        |(facts, expires, notice, grant_to)| AppendCommand {
             facts,
             expires,
             delay_notice_at: notice,
@@ -141,9 +143,9 @@ fn append() -> impl Strategy<Value = Append> {
 
 fn result() -> impl Strategy<Value = RecipientResult> {
     let verdict = prop_oneof![
-        Just(Verdict::Delivered),
-        Just(Verdict::Deferred),
-        Just(Verdict::Failed)
+        Just(DeliveryVerdict::Delivered),
+        Just(DeliveryVerdict::Deferred),
+        Just(DeliveryVerdict::Failed)
     ];
     let numbers = (any::<(u32, u32, u32)>(), 0..1000_u16, any::<[bool; 2]>());
     (
@@ -191,7 +193,7 @@ fn reports() -> impl Strategy<Value = Vec<QueuedDsn>> {
     vec(report, 0..2)
 }
 
-fn settle_item() -> impl Strategy<Value = SettleItem> {
+fn arb_settle_item() -> impl Strategy<Value = ItemDeliveryReport> {
     let flags = any::<[bool; 2]>();
     (
         item(),
@@ -202,23 +204,25 @@ fn settle_item() -> impl Strategy<Value = SettleItem> {
         reports(),
     )
         .prop_map(
-            |(item, [token, session], [release, give_up], results, retry, reports)| SettleItem {
-                item,
-                token: LeaseToken(token),
-                session: LeaseSessionId(session),
-                release,
-                results,
-                retry_at: retry,
-                give_up,
-                reports,
+            |(item, [token, session], [release, give_up], results, retry, reports)| {
+                ItemDeliveryReport {
+                    item,
+                    token: LeaseToken(token),
+                    session: LeaseSessionId(session),
+                    release,
+                    results,
+                    retry_at: retry,
+                    give_up,
+                    reports,
+                }
             },
         )
 }
 
-fn batches() -> impl Strategy<Value = Vec<GrantBatch>> {
+fn arb_grant_batches() -> impl Strategy<Value = Vec<LeaseGrantBatch>> {
     let batch = (any::<u64>(), vec((item(), time()), 0..3));
     vec(
-        batch.prop_map(|(session, items)| GrantBatch {
+        batch.prop_map(|(session, items)| LeaseGrantBatch {
             session: LeaseSessionId(session),
             items,
         }),
@@ -252,13 +256,16 @@ fn command() -> impl Strategy<Value = Command> {
                 retry_at: retry,
             },
         );
-    let window = (vec(any::<u64>(), 0..3), batches(), batches()).prop_map(
-        |(keepalives, grants, extends)| LeaseBatch {
+    let window = (
+        vec(any::<u64>(), 0..3),
+        arb_grant_batches(),
+        arb_grant_batches(),
+    )
+        .prop_map(|(keepalives, grants, extends)| LeaseBatch {
             keepalives: keepalives.into_iter().map(LeaseSessionId).collect(),
             grants,
             extends,
-        },
-    );
+        });
     prop_oneof![
         append().prop_map(|it| Command::Append(Box::new(it))),
         (ulid(), any::<u32>(), any::<u32>()).prop_map(|(message, seq, size)| Command::BodyChunk {
@@ -273,14 +280,14 @@ fn command() -> impl Strategy<Value = Command> {
             session: LeaseSessionId(session),
             retry
         }),
-        vec(settle_item(), 0..3).prop_map(Command::Settle),
-        (item(), any::<bool>(), reports()).prop_map(|(item, expire, reports)| Command::ItemTimer(
-            ItemTimer {
+        vec(arb_settle_item(), 0..3).prop_map(Command::Settle),
+        (item(), any::<bool>(), reports()).prop_map(|(item, expire, reports)| {
+            Command::ItemTimerCommand(ItemTimerCommand {
                 item,
                 expire,
-                reports
-            }
-        )),
+                reports,
+            })
+        }),
         (
             ulid(),
             any::<bool>(),
@@ -288,7 +295,7 @@ fn command() -> impl Strategy<Value = Command> {
             reports()
         )
             .prop_map(|(message, delayed, items, reports)| {
-                let item = |(number, recipients)| ReportedItem { number, recipients };
+                let item = |(number, recipients)| DsnItemRecipients { number, recipients };
                 let items = items.into_iter().map(item).collect();
                 Command::Report(MessageDsnCommand {
                     message,
@@ -344,7 +351,7 @@ proptest! {
     }
 }
 
-fn wire_append(body: &'static [u8]) -> v1::AppendMessage {
+fn sample_wire_append(body: &'static [u8]) -> v1::AppendMessage {
     let facts = v1::MessageFacts {
         message: Bytes::from_static(&[7; 16]),
         tenant: "default".into(),
@@ -370,56 +377,61 @@ fn wire_append(body: &'static [u8]) -> v1::AppendMessage {
     }
 }
 
-fn validation_error(change: impl FnOnce(&mut v1::MessageFacts)) -> String {
-    let mut append = wire_append(b"\r\nhello\r\n");
+fn validation_error_after(change: impl FnOnce(&mut v1::MessageFacts)) -> String {
+    let mut append = sample_wire_append(b"\r\nhello\r\n");
     change(append.facts.as_mut().unwrap());
-    facts_from_append(append).unwrap_err().to_string()
+    envelope_from_append(append).unwrap_err().to_string()
 }
 
 #[test]
 fn validation_accepts_valid_and_names_invalid_field() {
-    let (facts, body) = facts_from_append(wire_append(b"\r\nhello\r\n")).unwrap();
+    let (facts, body) = envelope_from_append(sample_wire_append(b"\r\nhello\r\n")).unwrap();
     assert_eq!(facts.items[0].destination.as_str(), "example.net");
     assert_eq!(&body[..], b"\r\nhello\r\n");
 
-    assert!(validation_error(|f| f.tenant.clear()).starts_with("tenant: is empty"));
-    assert!(validation_error(|f| f.class = "x".repeat(64)).starts_with("class: has 64 octets"));
-    for priority in [10, -10, i32::MAX, i32::MIN] {
-        assert!(validation_error(|f| f.priority = priority).starts_with("priority"));
-    }
-    assert!(validation_error(|f| f.items.clear()).starts_with("items"));
+    assert!(validation_error_after(|f| f.tenant.clear()).starts_with("tenant: is empty"));
     assert!(
-        validation_error(|f| f.items[0].destination = "a\0b".into())
+        validation_error_after(|f| f.class = "x".repeat(64)).starts_with("class: has 64 octets")
+    );
+    for priority in [10, -10, i32::MAX, i32::MIN] {
+        assert!(validation_error_after(|f| f.priority = priority).starts_with("priority"));
+    }
+    assert!(validation_error_after(|f| f.items.clear()).starts_with("items"));
+    assert!(
+        validation_error_after(|f| f.items[0].destination = "a\0b".into())
             .starts_with("destination: holds NUL")
     );
-    assert!(validation_error(|f| f.items[0].recipients.clear()).starts_with("recipients: are 0"));
     assert!(
-        validation_error(|f| f.items[0].recipients = vec![Default::default(); 101])
+        validation_error_after(|f| f.items[0].recipients.clear()).starts_with("recipients: are 0")
+    );
+    assert!(
+        validation_error_after(|f| f.items[0].recipients = vec![Default::default(); 101])
             .starts_with("recipients: are 101")
     );
     assert!(
-        validation_error(|f| f.origin.as_mut().unwrap().meta = "m".repeat(513)).starts_with("meta")
+        validation_error_after(|f| f.origin.as_mut().unwrap().meta = "m".repeat(513))
+            .starts_with("meta")
     );
     assert!(
-        validation_error(|f| f.origin.as_mut().unwrap().message_id = "m".repeat(251))
+        validation_error_after(|f| f.origin.as_mut().unwrap().message_id = "m".repeat(251))
             .starts_with("message_id")
     );
-    assert!(validation_error(|f| f.size += 1).starts_with("size: says 10"));
+    assert!(validation_error_after(|f| f.size += 1).starts_with("size: says 10"));
     assert!(
-        validation_error(|f| f.digest = Bytes::from_static(&[0; 16]))
+        validation_error_after(|f| f.digest = Bytes::from_static(&[0; 16]))
             .starts_with("digest: is not the body's")
     );
     assert!(
-        validation_error(|f| f.message = Bytes::from_static(&[0; 15]))
+        validation_error_after(|f| f.message = Bytes::from_static(&[0; 15]))
             .starts_with("message: has 15 octets")
     );
-    assert!(validation_error(|f| f.chunks = 1).starts_with("body: is present"));
+    assert!(validation_error_after(|f| f.chunks = 1).starts_with("body: is present"));
 }
 
 #[test]
 fn validation_rejects_oversized_context() {
     let many = |f: &mut v1::MessageFacts| f.items = vec![f.items[0].clone(); 8000];
-    assert!(validation_error(many).contains("too many recipients"));
+    assert!(validation_error_after(many).contains("too many recipients"));
 }
 
 #[test]
@@ -452,20 +464,20 @@ fn unknown_version_or_command_is_an_error() {
 
 #[test]
 fn head_does_not_count_toward_chunk_size_limit() {
-    const HEAD: &[u8] = b"Received: by relay.example\r\n";
+    const PREPENDED_HEADER: &[u8] = b"Received: by relay.example\r\n";
     let accepted = |chunks: u32, content: u64| {
-        let mut append = wire_append(HEAD);
+        let mut append = sample_wire_append(PREPENDED_HEADER);
         let facts = append.facts.as_mut().unwrap();
-        facts.header_size = HEAD.len() as u32;
+        facts.header_size = PREPENDED_HEADER.len() as u32;
         facts.head = Some(v1::HeadDigest {
             size: facts.header_size,
             digest: facts.digest.clone(),
         });
         facts.chunks = chunks;
         facts.size += content;
-        facts_from_append(append).is_ok()
+        envelope_from_append(append).is_ok()
     };
-    for chunks in [1, 2, super::validate::CHUNKS_MAX] {
+    for chunks in [1, 2, super::validate::BODY_CHUNKS_MAX] {
         let room = u64::from(chunks) * BODY_PART_MAX;
         assert!(accepted(chunks, room - 1) && accepted(chunks, room));
         assert!(!accepted(chunks, room + 1));

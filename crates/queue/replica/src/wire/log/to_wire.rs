@@ -4,12 +4,12 @@ use bytes::Bytes;
 use message::Ulid;
 use proto::v1::{self, log_entry::Command as Wire};
 use queue::{
-    AdminAction, AdminItemsCommand, Append, Command, GrantBatch, ItemId, ItemTimer, LeaseBatch,
-    LogEntry, MessageEnvelope, OpenSession, Origin, QueuedDsn, RecipientResult, SettleItem,
-    Timestamp, Verdict,
+    AdminAction, AdminItemsCommand, AppendCommand, Command, DeliveryVerdict, ItemDeliveryReport,
+    ItemId, ItemTimerCommand, LeaseBatch, LeaseGrantBatch, LogEntry, MessageEnvelope,
+    MessageOrigin, OpenSession, QueuedDsn, RecipientResult, Timestamp,
 };
 
-pub(super) fn entry(facts: &LogEntry) -> v1::LogEntry {
+pub(super) fn encode_log_entry(facts: &LogEntry) -> v1::LogEntry {
     v1::LogEntry {
         version: facts.command.min_version(),
         cluster_time_ms: facts.time.0,
@@ -20,7 +20,7 @@ pub(super) fn entry(facts: &LogEntry) -> v1::LogEntry {
 
 fn command(command: &Command) -> Wire {
     match command {
-        Command::Append(it) => Wire::Append(append(it)),
+        Command::Append(it) => Wire::Append(encode_append(it)),
         Command::BodyChunk { message, seq, size } => Wire::BodyChunk(v1::BodyChunkCommand {
             message: ulid(*message),
             seq: *seq,
@@ -29,8 +29,8 @@ fn command(command: &Command) -> Wire {
         Command::ExpireUpload { messages } => Wire::ExpireUpload(v1::ExpireUploadCommand {
             messages: messages.iter().map(|id| ulid(*id)).collect(),
         }),
-        Command::OpenSession(it) => Wire::OpenSession(open_session(it)),
-        Command::LeaseBatch(it) => Wire::Window(window(it)),
+        Command::OpenSession(it) => Wire::OpenSession(encode_open_session(it)),
+        Command::LeaseBatch(it) => Wire::Window(encode_lease_batch(it)),
         Command::ExpireSession { session, retry } => {
             Wire::ExpireSession(v1::ExpireSessionCommand {
                 session: session.0,
@@ -38,16 +38,16 @@ fn command(command: &Command) -> Wire {
             })
         }
         Command::Settle(items) => Wire::Settle(v1::SettleCommand {
-            items: items.iter().map(settle_item).collect(),
+            items: items.iter().map(encode_settle_item).collect(),
         }),
-        Command::ItemTimer(it) => Wire::ItemTimer(item_timer(it)),
+        Command::ItemTimerCommand(it) => Wire::ItemTimer(encode_item_timer(it)),
         Command::Report(it) => Wire::Report(v1::ReportCommand {
             message: ulid(it.message),
             delayed: it.delayed,
-            items: it.items.iter().map(reported_item).collect(),
-            reports: it.reports.iter().map(report).collect(),
+            items: it.items.iter().map(encode_reported_item).collect(),
+            reports: it.reports.iter().map(encode_queued_dsn).collect(),
         }),
-        Command::Admin(it) => Wire::Admin(admin(it)),
+        Command::Admin(it) => Wire::Admin(encode_admin_command(it)),
         Command::Records(it) => Wire::Records(super::records::to_wire(it)),
         Command::Note { actor, text } => Wire::Note(v1::NoteCommand {
             actor: actor.to_string(),
@@ -67,7 +67,7 @@ fn ulid(id: Ulid) -> Bytes {
     Bytes::copy_from_slice(&id.to_bytes())
 }
 
-pub(super) fn item(id: &ItemId) -> v1::ItemRef {
+pub(super) fn encode_item_id(id: &ItemId) -> v1::ItemRef {
     v1::ItemRef {
         message: ulid(id.message),
         number: id.number,
@@ -79,35 +79,35 @@ fn optional_timestamp_ms(at: Option<Timestamp>) -> u64 {
     at.map_or(0, |at| at.0)
 }
 
-fn append(it: &Append) -> v1::AppendCommand {
-    let grant = |g: &queue::ExpressGrant| v1::ExpressGrant {
+fn encode_append(it: &AppendCommand) -> v1::AppendCommand {
+    let grant = |g: &queue::AppendTimeLeaseGrant| v1::ExpressGrant {
         item: g.number,
         session: g.session.0,
         deadline_ms: g.deadline.0,
     };
     v1::AppendCommand {
-        facts: Some(message(&it.facts)),
+        facts: Some(encode_envelope(&it.facts)),
         expires_ms: it.expires.0,
         notice_ms: optional_timestamp_ms(it.delay_notice_at),
         grant_to: it.express_grants.iter().map(grant).collect(),
     }
 }
 
-pub(super) fn message(it: &MessageEnvelope) -> v1::MessageFacts {
+pub(super) fn encode_envelope(it: &MessageEnvelope) -> v1::MessageFacts {
     v1::MessageFacts {
         message: ulid(it.message),
         tenant: it.tenant.to_string(),
         class: it.class.to_string(),
         priority: i32::from(it.priority),
         return_path: it.return_path.to_string(),
-        items: it.items.iter().map(item_facts).collect(),
+        items: it.items.iter().map(encode_item_envelope).collect(),
         size: it.size,
         digest: Bytes::copy_from_slice(&it.digest.0),
         header_size: it.header_size,
         eight_bit: it.eight_bit,
         smtputf8: it.smtputf8,
         chunks: it.chunks,
-        origin: Some(origin(&it.origin)),
+        origin: Some(encode_origin(&it.origin)),
         trace_context: it.trace_context.to_string(),
         arrived_ms: it.arrived.0,
         head: it.head.as_ref().map(Into::into),
@@ -115,7 +115,7 @@ pub(super) fn message(it: &MessageEnvelope) -> v1::MessageFacts {
     }
 }
 
-fn item_facts(it: &queue::ItemEnvelope) -> v1::ItemFacts {
+fn encode_item_envelope(it: &queue::ItemEnvelope) -> v1::ItemFacts {
     let recipients = it.recipients.iter().map(|to| v1::RecipientFacts {
         address: to.to_string(),
         dsn: None,
@@ -138,14 +138,14 @@ fn item_facts(it: &queue::ItemEnvelope) -> v1::ItemFacts {
     }
 }
 
-fn reported_item(it: &queue::ReportedItem) -> v1::ReportedItem {
+fn encode_reported_item(it: &queue::DsnItemRecipients) -> v1::ReportedItem {
     v1::ReportedItem {
         number: it.number,
         recipients: it.recipients.clone(),
     }
 }
 
-pub(super) fn origin(it: &Origin) -> v1::Origin {
+pub(super) fn encode_origin(it: &MessageOrigin) -> v1::Origin {
     v1::Origin {
         message_id: it.message_id.clone(),
         tag: it.tag.clone(),
@@ -160,29 +160,29 @@ pub(super) fn origin(it: &Origin) -> v1::Origin {
     }
 }
 
-fn open_session(it: &OpenSession) -> v1::OpenSessionCommand {
+fn encode_open_session(it: &OpenSession) -> v1::OpenSessionCommand {
     v1::OpenSessionCommand {
         node: it.node.to_string(),
         incarnation: Bytes::copy_from_slice(&it.incarnation),
         boot_id: it.boot_id.to_string(),
-        past_dot: it.final_dot_sent.iter().map(item).collect(),
-        handed_back: it.handed_back.iter().map(item).collect(),
+        past_dot: it.final_dot_sent.iter().map(encode_item_id).collect(),
+        handed_back: it.handed_back.iter().map(encode_item_id).collect(),
         retry_ms: it.retry_at.0,
         sequence: it.sequence,
     }
 }
 
-fn window(it: &LeaseBatch) -> v1::WindowCommand {
+fn encode_lease_batch(it: &LeaseBatch) -> v1::WindowCommand {
     v1::WindowCommand {
         keepalives: it.keepalives.iter().map(|session| session.0).collect(),
-        grants: it.grants.iter().map(batch).collect(),
-        extends: it.extends.iter().map(batch).collect(),
+        grants: it.grants.iter().map(encode_grant_batch).collect(),
+        extends: it.extends.iter().map(encode_grant_batch).collect(),
     }
 }
 
-fn batch(it: &GrantBatch) -> v1::GrantBatch {
+fn encode_grant_batch(it: &LeaseGrantBatch) -> v1::GrantBatch {
     let grant = |(id, deadline): &(ItemId, Timestamp)| v1::GrantItem {
-        item: Some(item(id)),
+        item: Some(encode_item_id(id)),
         deadline_ms: deadline.0,
     };
     v1::GrantBatch {
@@ -191,24 +191,24 @@ fn batch(it: &GrantBatch) -> v1::GrantBatch {
     }
 }
 
-fn settle_item(it: &SettleItem) -> v1::SettleItem {
+fn encode_settle_item(it: &ItemDeliveryReport) -> v1::SettleItem {
     v1::SettleItem {
-        item: Some(item(&it.item)),
+        item: Some(encode_item_id(&it.item)),
         token: it.token.0,
         session: it.session.0,
         release: it.release,
-        results: it.results.iter().map(result).collect(),
+        results: it.results.iter().map(encode_recipient_result).collect(),
         retry_ms: optional_timestamp_ms(it.retry_at),
-        reports: it.reports.iter().map(report).collect(),
+        reports: it.reports.iter().map(encode_queued_dsn).collect(),
         give_up: it.give_up,
     }
 }
 
-pub(super) fn result(it: &RecipientResult) -> v1::RecipientResult {
+pub(super) fn encode_recipient_result(it: &RecipientResult) -> v1::RecipientResult {
     let verdict = match it.verdict {
-        Verdict::Delivered => v1::Verdict::Delivered,
-        Verdict::Deferred => v1::Verdict::Deferred,
-        Verdict::Failed => v1::Verdict::Failed,
+        DeliveryVerdict::Delivered => v1::Verdict::Delivered,
+        DeliveryVerdict::Deferred => v1::Verdict::Deferred,
+        DeliveryVerdict::Failed => v1::Verdict::Failed,
     };
     v1::RecipientResult {
         recipient: it.recipient,
@@ -235,23 +235,23 @@ pub(super) fn result(it: &RecipientResult) -> v1::RecipientResult {
     }
 }
 
-fn report(it: &QueuedDsn) -> v1::ReportFacts {
+fn encode_queued_dsn(it: &QueuedDsn) -> v1::ReportFacts {
     v1::ReportFacts {
-        facts: Some(message(&it.facts)),
+        facts: Some(encode_envelope(&it.facts)),
         offset: it.offset,
         expires_ms: it.expires.0,
     }
 }
 
-fn item_timer(it: &ItemTimer) -> v1::ItemTimerCommand {
+fn encode_item_timer(it: &ItemTimerCommand) -> v1::ItemTimerCommand {
     v1::ItemTimerCommand {
-        item: Some(item(&it.item)),
+        item: Some(encode_item_id(&it.item)),
         expire: it.expire,
-        reports: it.reports.iter().map(report).collect(),
+        reports: it.reports.iter().map(encode_queued_dsn).collect(),
     }
 }
 
-fn admin(it: &AdminItemsCommand) -> v1::AdminCommand {
+fn encode_admin_command(it: &AdminItemsCommand) -> v1::AdminCommand {
     let action = match it.action {
         AdminAction::Hold => v1::AdminAction::Hold,
         AdminAction::Release => v1::AdminAction::Release,
@@ -260,7 +260,7 @@ fn admin(it: &AdminItemsCommand) -> v1::AdminCommand {
     };
     v1::AdminCommand {
         action: action.into(),
-        items: it.items.iter().map(item).collect(),
+        items: it.items.iter().map(encode_item_id).collect(),
         actor: it.actor.to_string(),
         reason: it.reason.to_string(),
     }

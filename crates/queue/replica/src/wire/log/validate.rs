@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use message::notify::{ENVID_BYTES_MAX, ORCPT_BYTES_MAX};
-use message::{MessageDsn, RecipientDsn};
+use message::{MessageDsnParams, RecipientDsnParams};
 use prost::Message as _;
 use proto::v1;
 use queue::{MessageEnvelope, RECIPIENTS_PER_ITEM_MAX};
@@ -14,42 +14,44 @@ use super::{CONTEXT_BYTES_MAX, WireError, from_wire};
 
 /// Bytes of a log entry's encoded command that are reserved for the leader's additions: times,
 /// lease grants and framing.
-const CONTEXT_RESERVE: usize = 16 * 1024;
+const LEADER_RESERVED_BYTES: usize = 16 * 1024;
 
-/// Maximum bytes in a tenant or class. Both are Kubernetes names (RFC 1123 labels).
-pub const LABEL_MAX: usize = 63;
+/// Maximum bytes in the name of a tenant or mail class. Both are Kubernetes names (RFC 1123
+/// labels).
+pub const TENANT_OR_CLASS_BYTES_MAX: usize = 63;
 
 /// Maximum bytes in a destination. RFC 5321 4.5.3.1.2 limits a domain to 255.
-pub const DESTINATION_MAX: usize = 255;
+pub const DESTINATION_BYTES_MAX: usize = 255;
 
 /// Maximum bytes in an address. RFC 5321 4.5.3.1 limits the local part to 64 and the domain to 255.
-pub const ADDRESS_MAX: usize = 64 + 1 + 255;
+pub const ADDRESS_BYTES_MAX: usize = 64 + 1 + 255;
 
 /// Maximum bytes in the recorded Message-ID.
-pub const MESSAGE_ID_MAX: usize = 250;
+pub const MESSAGE_ID_BYTES_MAX: usize = 250;
 
 /// Maximum bytes in the sender-supplied tag.
-pub const TAG_MAX: usize = 128;
+pub const TAG_BYTES_MAX: usize = 128;
 
 /// Maximum bytes of sender-supplied metadata.
-pub const META_MAX: usize = 512;
+pub const METADATA_BYTES_MAX: usize = 512;
 
 /// Maximum bytes in a host, node or principal name.
-pub const NAME_MAX: usize = 255;
+pub const HOST_OR_PRINCIPAL_BYTES_MAX: usize = 255;
 
 /// Maximum bytes in a message's client address, listener name, TLS version or cipher, and in a
 /// traceparent (which has 55).
-pub const SHORT_FIELD_MAX: usize = 64;
+pub const SHORT_FIELD_BYTES_MAX: usize = 64;
 
 /// Maximum bytes in the hold reason of a queue item that starts out held.
-pub const HOLD_REASON_MAX: usize = 200;
+pub const HOLD_REASON_BYTES_MAX: usize = 200;
 
 /// Maximum size in bytes of an inline body, and of each chunk of a larger one. A Raft message holds
 /// a few of these; larger parts would delay small mail.
 pub const BODY_PART_MAX: u64 = 1024 * 1024;
 
-/// Maximum chunks per body. The message's row lists each one.
-pub const CHUNKS_MAX: u32 = 256;
+/// Maximum number of chunks in one message body. Limited because the message's stored row lists
+/// each chunk.
+pub const BODY_CHUNKS_MAX: u32 = 256;
 
 /// Maximum absolute value of a priority (RFC 6710).
 pub const PRIORITY_MAX: i32 = 9;
@@ -89,7 +91,9 @@ fn check_required_text(field: &'static str, value: &str, max: usize) -> Result<(
 /// # Errors
 /// [`WireError::Field`] names the field and the limit. Respond with `APPEND_OUTCOME_INVALID` and
 /// its text.
-pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageEnvelope, Bytes), WireError> {
+pub fn envelope_from_append(
+    append: v1::AppendMessage,
+) -> Result<(MessageEnvelope, Bytes), WireError> {
     let facts = append
         .facts
         .ok_or_else(|| field_error("facts", "are missing"))?;
@@ -100,14 +104,14 @@ pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageEnvelope, 
         .ok_or_else(|| field_error("origin", "is missing"))?;
     check_origin(origin)?;
     let length = facts.encoded_len();
-    if length > CONTEXT_BYTES_MAX - CONTEXT_RESERVE {
-        let max = CONTEXT_BYTES_MAX - CONTEXT_RESERVE;
+    if length > CONTEXT_BYTES_MAX - LEADER_RESERVED_BYTES {
+        let max = CONTEXT_BYTES_MAX - LEADER_RESERVED_BYTES;
         return Err(field_error(
             "facts",
             format!("have {length} octets, at most {max} are allowed: too many recipients"),
         ));
     }
-    let facts = from_wire::message(facts)?;
+    let facts = from_wire::decode_envelope(facts)?;
     check_body(&facts, &append.body)?;
     Ok((facts, append.body))
 }
@@ -115,7 +119,7 @@ pub fn facts_from_append(append: v1::AppendMessage) -> Result<(MessageEnvelope, 
 /// Validates a body chunk and returns its message ID.
 ///
 /// # Errors
-/// [`WireError::Field`], as in [`facts_from_append`].
+/// [`WireError::Field`], as in [`envelope_from_append`].
 pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<message::Ulid, WireError> {
     if chunk.data.is_empty() || chunk.data.len() as u64 > BODY_PART_MAX {
         return Err(field_error(
@@ -126,11 +130,11 @@ pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<message::Ulid, WireE
             ),
         ));
     }
-    if chunk.seq >= CHUNKS_MAX {
+    if chunk.seq >= BODY_CHUNKS_MAX {
         return Err(field_error(
             "seq",
             format!(
-                "{} is too high, a body has at most {CHUNKS_MAX} chunks",
+                "{} is too high, a body has at most {BODY_CHUNKS_MAX} chunks",
                 chunk.seq
             ),
         ));
@@ -139,10 +143,10 @@ pub fn chunk_from_append(chunk: &v1::AppendChunk) -> Result<message::Ulid, WireE
 }
 
 fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
-    check_required_text("tenant", &facts.tenant, LABEL_MAX)?;
-    check_required_text("class", &facts.class, LABEL_MAX)?;
-    check_text("return_path", &facts.return_path, ADDRESS_MAX)?;
-    check_text("trace_context", &facts.trace_context, SHORT_FIELD_MAX)?;
+    check_required_text("tenant", &facts.tenant, TENANT_OR_CLASS_BYTES_MAX)?;
+    check_required_text("class", &facts.class, TENANT_OR_CLASS_BYTES_MAX)?;
+    check_text("return_path", &facts.return_path, ADDRESS_BYTES_MAX)?;
+    check_text("trace_context", &facts.trace_context, SHORT_FIELD_BYTES_MAX)?;
     if !(-PRIORITY_MAX..=PRIORITY_MAX).contains(&facts.priority) {
         return Err(field_error(
             "priority",
@@ -164,7 +168,7 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
         return Err(field_error("head.size", "is more than the header block's"));
     }
     if let Some(dsn) = &facts.dsn
-        && !(dsn.envid.is_empty() || MessageDsn::is_valid_envid(&dsn.envid))
+        && !(dsn.envid.is_empty() || MessageDsnParams::is_valid_envid(&dsn.envid))
     {
         let problem = format!("is no xtext of at most {ENVID_BYTES_MAX} octets");
         return Err(field_error("dsn.envid", problem));
@@ -173,7 +177,7 @@ fn check_message(facts: &v1::MessageFacts) -> Result<(), WireError> {
 }
 
 fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
-    check_required_text("destination", &item.destination, DESTINATION_MAX)?;
+    check_required_text("destination", &item.destination, DESTINATION_BYTES_MAX)?;
     let count = item.recipients.len();
     if count == 0 || count > RECIPIENTS_PER_ITEM_MAX {
         let problem =
@@ -181,34 +185,42 @@ fn check_item(item: &v1::ItemFacts) -> Result<(), WireError> {
         return Err(field_error("recipients", problem));
     }
     if let Some(owner) = &item.owner {
-        check_required_text("owner.tenant", &owner.tenant, LABEL_MAX)?;
-        check_required_text("owner.class", &owner.class, LABEL_MAX)?;
-        check_text("owner.principal", &owner.principal, NAME_MAX)?;
+        check_required_text("owner.tenant", &owner.tenant, TENANT_OR_CLASS_BYTES_MAX)?;
+        check_required_text("owner.class", &owner.class, TENANT_OR_CLASS_BYTES_MAX)?;
+        check_text(
+            "owner.principal",
+            &owner.principal,
+            HOST_OR_PRINCIPAL_BYTES_MAX,
+        )?;
     }
-    check_text("hold", &item.hold, HOLD_REASON_MAX)?;
+    check_text("hold", &item.hold, HOLD_REASON_BYTES_MAX)?;
     item.recipients.iter().try_for_each(check_recipient)
 }
 
 fn check_recipient(to: &v1::RecipientFacts) -> Result<(), WireError> {
     let original = to.dsn.as_ref().map_or("", |dsn| &dsn.original);
-    if !original.is_empty() && !RecipientDsn::is_valid_orcpt(original) {
+    if !original.is_empty() && !RecipientDsnParams::is_valid_orcpt(original) {
         let problem = format!("is no type and address of at most {ORCPT_BYTES_MAX} octets");
         return Err(field_error("dsn.original", problem));
     }
-    check_required_text("address", &to.address, ADDRESS_MAX)
+    check_required_text("address", &to.address, ADDRESS_BYTES_MAX)
 }
 
 fn check_origin(origin: &v1::Origin) -> Result<(), WireError> {
-    check_text("message_id", &origin.message_id, MESSAGE_ID_MAX)?;
-    check_text("tag", &origin.tag, TAG_MAX)?;
-    check_text("meta", &origin.meta, META_MAX)?;
-    check_text("client_address", &origin.client_address, SHORT_FIELD_MAX)?;
-    check_text("helo", &origin.helo, NAME_MAX)?;
-    check_text("principal", &origin.principal, NAME_MAX)?;
-    check_text("listener", &origin.listener, SHORT_FIELD_MAX)?;
-    check_text("tls_version", &origin.tls_version, SHORT_FIELD_MAX)?;
-    check_text("tls_cipher", &origin.tls_cipher, SHORT_FIELD_MAX)?;
-    check_text("edge", &origin.edge, NAME_MAX)
+    check_text("message_id", &origin.message_id, MESSAGE_ID_BYTES_MAX)?;
+    check_text("tag", &origin.tag, TAG_BYTES_MAX)?;
+    check_text("meta", &origin.meta, METADATA_BYTES_MAX)?;
+    check_text(
+        "client_address",
+        &origin.client_address,
+        SHORT_FIELD_BYTES_MAX,
+    )?;
+    check_text("helo", &origin.helo, HOST_OR_PRINCIPAL_BYTES_MAX)?;
+    check_text("principal", &origin.principal, HOST_OR_PRINCIPAL_BYTES_MAX)?;
+    check_text("listener", &origin.listener, SHORT_FIELD_BYTES_MAX)?;
+    check_text("tls_version", &origin.tls_version, SHORT_FIELD_BYTES_MAX)?;
+    check_text("tls_cipher", &origin.tls_cipher, SHORT_FIELD_BYTES_MAX)?;
+    check_text("edge", &origin.edge, HOST_OR_PRINCIPAL_BYTES_MAX)
 }
 
 fn check_body(facts: &MessageEnvelope, body: &[u8]) -> Result<(), WireError> {
@@ -216,17 +228,17 @@ fn check_body(facts: &MessageEnvelope, body: &[u8]) -> Result<(), WireError> {
     if facts.chunks > 0 {
         if facts.head.is_none() {
             return match length {
-                0 => check_chunks(facts),
+                0 => check_chunk_count(facts),
                 _ => Err(field_error(
                     "body",
                     "is present though the body came in chunks",
                 )),
             };
         }
-        if !facts.matches_data(body) {
+        if !facts.matches_body_digest(body) {
             return Err(field_error("body", "is not the head that it should be"));
         }
-        return check_chunks(facts);
+        return check_chunk_count(facts);
     }
     if length != facts.size {
         return Err(field_error(
@@ -240,7 +252,7 @@ fn check_body(facts: &MessageEnvelope, body: &[u8]) -> Result<(), WireError> {
             format!("has {length} octets; above {BODY_PART_MAX} it comes in chunks"),
         ));
     }
-    if !facts.matches_data(body) {
+    if !facts.matches_body_digest(body) {
         return Err(field_error(
             "digest",
             "is not the body's: it was damaged on the way",
@@ -249,14 +261,14 @@ fn check_body(facts: &MessageEnvelope, body: &[u8]) -> Result<(), WireError> {
     Ok(())
 }
 
-fn check_chunks(facts: &MessageEnvelope) -> Result<(), WireError> {
+fn check_chunk_count(facts: &MessageEnvelope) -> Result<(), WireError> {
     // The size includes the head (the header fields stored in the append entry itself), which is
     // not part of any chunk.
     let head = facts.head.map_or(0, |head| u64::from(head.size));
     let content = facts.size.saturating_sub(head);
-    if facts.chunks > CHUNKS_MAX || content > u64::from(facts.chunks) * BODY_PART_MAX {
+    if facts.chunks > BODY_CHUNKS_MAX || content > u64::from(facts.chunks) * BODY_PART_MAX {
         let problem = format!(
-            "{} for {content} octets: at most {CHUNKS_MAX}, of 1 MiB each",
+            "{} for {content} octets: at most {BODY_CHUNKS_MAX}, of 1 MiB each",
             facts.chunks
         );
         return Err(field_error("chunks", problem));

@@ -18,7 +18,7 @@ pub fn destination(name: &str) -> Destination {
 }
 
 /// Builds a message with one item per (domain, recipient count) pair.
-pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
+pub fn sample_envelope(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
     let item = |(n, (domain, recipients)): (usize, &(&str, usize))| ItemEnvelope {
         destination: destination(domain),
         recipients: (0..*recipients)
@@ -49,8 +49,8 @@ pub fn message(id: Ulid, items: &[(&str, usize)]) -> MessageEnvelope {
     }
 }
 
-pub fn append(facts: MessageEnvelope, expires: Timestamp) -> Append {
-    Append {
+pub fn append(facts: MessageEnvelope, expires: Timestamp) -> AppendCommand {
+    AppendCommand {
         facts,
         expires,
         delay_notice_at: None,
@@ -58,11 +58,11 @@ pub fn append(facts: MessageEnvelope, expires: Timestamp) -> Append {
     }
 }
 
-pub fn result(recipient: u32, verdict: Verdict) -> RecipientResult {
+pub fn sample_recipient_result(recipient: u32, verdict: DeliveryVerdict) -> RecipientResult {
     let (code, enhanced) = match verdict {
-        Verdict::Delivered => (250, "2.0.0"),
-        Verdict::Deferred => (451, "4.7.1"),
-        Verdict::Failed => (550, "5.1.1"),
+        DeliveryVerdict::Delivered => (250, "2.0.0"),
+        DeliveryVerdict::Deferred => (451, "4.7.1"),
+        DeliveryVerdict::Failed => (550, "5.1.1"),
     };
     RecipientResult {
         recipient,
@@ -85,11 +85,11 @@ pub fn result(recipient: u32, verdict: Verdict) -> RecipientResult {
     }
 }
 
-pub fn report(id: Ulid) -> QueuedDsn {
+pub fn sample_dsn(id: Ulid) -> QueuedDsn {
     let facts = MessageEnvelope {
         return_path: "".into(),
         size: 40,
-        ..message(id, &[("example.com", 1)])
+        ..sample_envelope(id, &[("example.com", 1)])
     };
     QueuedDsn {
         facts,
@@ -107,7 +107,7 @@ pub struct TestShard {
     /// All entries applied so far, with their indexes.
     pub log: Vec<(u64, LogEntry)>,
     /// The body extents that are currently referenced, by entry index and offset.
-    pub bodies: BTreeMap<(u64, u64), Extent>,
+    pub bodies: BTreeMap<(u64, u64), BodyExtent>,
 }
 
 impl TestShard {
@@ -148,7 +148,7 @@ impl TestShard {
         let all = usize::MAX;
         let (mut due, mut inflight, mut held, mut timers) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut counts: BTreeMap<Destination, DestinationCounts> = BTreeMap::new();
+        let mut counts: BTreeMap<Destination, DestinationItemCounts> = BTreeMap::new();
         let mut left: BTreeMap<Ulid, u32> = BTreeMap::new();
         let mut reports: BTreeMap<Ulid, (u32, u32)> = BTreeMap::new();
         let mut recipients = 0;
@@ -161,7 +161,7 @@ impl TestShard {
             let count = counts.entry(item.destination.clone()).or_default();
             match &item.state {
                 ItemState::Waiting { due: at } => {
-                    due.push(DueKey::new(
+                    due.push(DueIndexKey::new(
                         id,
                         item.class(&message),
                         &item.destination,
@@ -198,11 +198,11 @@ impl TestShard {
                     })
                     .expect("a recipient's row");
                 unreported += u32::from(row.unreported_since.is_some());
-                !row.is_ended()
+                !row.has_final_outcome()
             });
             let (open, settled) = (open.count(), item.state == ItemState::Settled);
-            // Once reported, an expired recipient's row no longer shows that it ended, so use the
-            // item's state instead.
+            // Treat all recipients of a settled item as finished. Once its DSN is queued, an
+            // expired recipient's row no longer shows that it ended.
             let open = if settled { 0 } else { open };
             assert_eq!(open, item.recipients_left as usize, "{id:?}");
             assert_eq!(unreported, item.unreported, "{id:?}");
@@ -219,35 +219,35 @@ impl TestShard {
                 at: unreported.due,
                 item: ItemId {
                     message: id,
-                    number: ItemId::DSN_TIMER,
+                    number: ItemId::DSN_TIMER_ITEM_NUMBER,
                 },
             }));
         }
         due.sort();
         inflight.sort();
         timers.sort();
-        assert_eq!(keys(rows.due().range(None, all)), due);
-        assert_eq!(keys(rows.inflight().range(None, all)), inflight);
-        assert_eq!(keys(rows.held().range(None, all)), held);
+        assert_eq!(keys(rows.due_index().range(None, all)), due);
+        assert_eq!(keys(rows.leased_index().range(None, all)), inflight);
+        assert_eq!(keys(rows.held_index().range(None, all)), held);
         assert_eq!(keys(rows.timers().range(None, all)), timers);
         assert_eq!(rows.recipients().range(None, all).len(), recipients);
         let found: Vec<_> = rows
-            .destinations()
+            .destination_counts()
             .range(None, all)
             .into_iter()
             .map(|(k, v)| (k, *v))
             .collect();
-        counts.retain(|_, counts| *counts != DestinationCounts::default());
+        counts.retain(|_, counts| *counts != DestinationItemCounts::default());
         assert_eq!(found, counts.into_iter().collect::<Vec<_>>());
-        let shard = rows.shard();
+        let shard = rows.shard_state();
         assert_eq!(
             (shard.waiting, shard.leased, shard.held),
             (due.len() as u64, inflight.len() as u64, held.len() as u64)
         );
-        self.check_messages(left);
+        self.assert_message_invariants(left);
     }
 
-    fn check_messages(&mut self, left: BTreeMap<Ulid, u32>) {
+    fn assert_message_invariants(&mut self, left: BTreeMap<Ulid, u32>) {
         let (rows, all) = (&mut self.rows, usize::MAX);
         let messages = rows.messages().range(None, all);
         assert_eq!(
@@ -258,7 +258,8 @@ impl TestShard {
             left
         );
         let uploads = rows.uploads().range(None, all);
-        let mut bodies: Vec<Extent> = messages.iter().flat_map(|(_, m)| m.body.clone()).collect();
+        let mut bodies: Vec<BodyExtent> =
+            messages.iter().flat_map(|(_, m)| m.body.clone()).collect();
         bodies.extend(uploads.iter().flat_map(|(_, upload)| upload.chunks.clone()));
         bodies.sort_by_key(|extent| (extent.index, extent.offset));
         assert_eq!(
@@ -266,7 +267,7 @@ impl TestShard {
             self.bodies.values().copied().collect::<Vec<_>>(),
             "what is kept is what is referred to"
         );
-        let shard = rows.shard();
+        let shard = rows.shard_state();
         assert_eq!(shard.messages, messages.len() as u64);
         assert_eq!(
             shard.bytes,
@@ -276,7 +277,7 @@ impl TestShard {
             shard.upload_bytes,
             uploads.iter().map(|(_, upload)| upload.bytes).sum::<u64>()
         );
-        for (id, _) in rows.finished().range(None, all) {
+        for (id, _) in rows.dedupe_records().range(None, all) {
             assert!(
                 rows.messages().get(&id).is_none(),
                 "{id:?} lives and is finished"
@@ -284,7 +285,7 @@ impl TestShard {
         }
         for (key, _) in rows.dedupe_expiries().range(None, all) {
             assert!(
-                rows.finished().get(&key.message).is_some(),
+                rows.dedupe_records().get(&key.message).is_some(),
                 "{key:?} forgets nothing"
             );
         }

@@ -1,6 +1,6 @@
 //! For any commands, the events account for every recipient, and deriving them changes nothing.
 
-use events::Ledger;
+use events::ReplayedQueueState;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use queue::{ItemState, MemoryRows, Rows, apply, apply_with_events};
@@ -8,11 +8,11 @@ use queue::{ItemState, MemoryRows, Rows, apply, apply_with_events};
 use super::{Model, ModelRun, op, time_gap_ms};
 use crate::common::TestShard;
 
-fn ledger_from_rows(rows: &mut MemoryRows) -> Ledger {
-    let mut ledger = Ledger::default();
+fn ledger_from_rows(rows: &mut MemoryRows) -> ReplayedQueueState {
+    let mut ledger = ReplayedQueueState::default();
     for (id, row) in rows.recipients().range(None, usize::MAX) {
         let item = rows.items().get(&id.item).expect("a recipient has an item");
-        if !row.is_ended() && item.state != ItemState::Settled {
+        if !row.has_final_outcome() && item.state != ItemState::Settled {
             let item = (id.item.message, id.item.number);
             ledger
                 .pending_recipients
@@ -21,7 +21,7 @@ fn ledger_from_rows(rows: &mut MemoryRows) -> Ledger {
                 .push(row.address.clone());
         }
     }
-    let held = rows.held().range(None, usize::MAX);
+    let held = rows.held_index().range(None, usize::MAX);
     ledger
         .held
         .extend(held.iter().map(|(id, _)| (id.message, id.number)));
@@ -38,7 +38,7 @@ proptest! {
             run.step(op, *pause);
         }
         let (mut with, mut without) = (MemoryRows::default(), MemoryRows::default());
-        let (mut events, mut ledger) = (Vec::new(), Ledger::default());
+        let (mut events, mut ledger) = (Vec::new(), ReplayedQueueState::default());
         for (index, facts) in &run.shard.log {
             let first = events.len();
             let effects = apply_with_events(&mut with, 3, *index, facts, &mut events);
@@ -46,7 +46,7 @@ proptest! {
             prop_assert_eq!(&with, &without);
             for (number, event) in (0u32..).zip(&events[first..]) {
                 prop_assert_eq!((event.id.shard, event.id.index, event.id.number), (3, *index, number));
-                prop_assert_eq!(ledger.apply(event), Ok(()));
+                prop_assert_eq!(ledger.apply_event(event), Ok(()));
             }
             prop_assert_eq!(ledger.clone(), ledger_from_rows(&mut with));
         }

@@ -6,7 +6,7 @@ use message::Ulid;
 use queue::*;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ModelState {
+pub enum ModelItemState {
     Waiting(u64),
     Leased(u64, u64),
     Held,
@@ -22,7 +22,7 @@ pub enum RecipientOutcome {
 
 #[derive(Clone, PartialEq, Debug)]
 pub struct ModelItem {
-    pub state: ModelState,
+    pub state: ModelItemState,
     pub unfinished: BTreeSet<u32>,
     pub lost_attempts: u32,
     pub pending_action: Option<AdminAction>,
@@ -71,7 +71,7 @@ pub struct Model {
 
 impl Model {
     /// Whether the item's failures are reported to the sender in a batched DSN.
-    fn batches_failures(&self, id: ItemId) -> bool {
+    fn uses_batched_dsn(&self, id: ItemId) -> bool {
         let message = self.messages.get(&id.message);
         let has_sender = message.is_some_and(|m| !m.report && !m.facts.return_path.is_empty());
         let item = self.items.get(&id);
@@ -79,8 +79,8 @@ impl Model {
         self.version >= 4 && has_sender && !dropped
     }
 
-    fn set_recipient_outcome(&mut self, id: ItemId, recipient: u32, fate: RecipientOutcome) {
-        let needs_report = self.batches_failures(id) && fate == RecipientOutcome::Failed;
+    fn set_recipient_outcome(&mut self, id: ItemId, recipient: u32, outcome: RecipientOutcome) {
+        let needs_report = self.uses_batched_dsn(id) && outcome == RecipientOutcome::Failed;
         if self
             .items
             .get_mut(&id)
@@ -90,7 +90,7 @@ impl Model {
                 item.unreported.insert(recipient);
             }
             assert_eq!(
-                self.recipient_outcomes.insert((id, recipient), fate),
+                self.recipient_outcomes.insert((id, recipient), outcome),
                 None,
                 "{id:?} {recipient} met two fates"
             );
@@ -98,20 +98,20 @@ impl Model {
     }
 
     /// Gives all unfinished recipients of an item the same outcome. Returns whether there were any.
-    fn finish_remaining(&mut self, id: ItemId, fate: RecipientOutcome) -> bool {
+    fn finish_remaining_recipients(&mut self, id: ItemId, outcome: RecipientOutcome) -> bool {
         let open = self
             .items
             .get(&id)
             .map(|item| item.unfinished.clone())
             .unwrap_or_default();
         open.iter()
-            .for_each(|recipient| self.set_recipient_outcome(id, *recipient, fate));
+            .for_each(|recipient| self.set_recipient_outcome(id, *recipient, outcome));
         if let Some(item) = self
             .items
             .get_mut(&id)
-            .filter(|_| fate == RecipientOutcome::Dropped)
+            .filter(|_| outcome == RecipientOutcome::Dropped)
         {
-            if item.state == ModelState::Settled {
+            if item.state == ModelItemState::Settled {
                 self.reports_dropped.insert(id.message);
             }
             item.unreported.clear();
@@ -129,19 +129,21 @@ impl Model {
             return false;
         }
         if let Some(item) = self.items.get_mut(&id).filter(|i| !i.unreported.is_empty()) {
-            item.state = ModelState::Settled;
+            item.state = ModelItemState::Settled;
             return true;
         }
         self.items.remove(&id);
         if !self.items.keys().any(|other| other.message == id.message) {
             let message = self.messages.remove(&id.message).expect("lives");
-            self.finished
-                .insert(id.message, message.appended.saturating_add(DEDUPE_MS));
+            self.finished.insert(
+                id.message,
+                message.appended.saturating_add(DEDUPE_WINDOW_MS),
+            );
         }
         true
     }
 
-    pub(super) fn create(&mut self, message: ModelMessage, grants: &[ExpressGrant]) {
+    pub(super) fn create(&mut self, message: ModelMessage, grants: &[AppendTimeLeaseGrant]) {
         let id = message.facts.message;
         // An ID whose dedupe record has expired is treated as a new message.
         self.finished.remove(&id);
@@ -158,8 +160,8 @@ impl Model {
                 .iter()
                 .find(|g| g.number == number && self.sessions.contains_key(&g.session.0));
             let place = match grant {
-                Some(grant) => self.lease(item, grant.session.0),
-                None => ModelState::Waiting(self.now),
+                Some(grant) => self.record_lease_grant(item, grant.session.0),
+                None => ModelItemState::Waiting(self.now),
             };
             let open: BTreeSet<u32> = (0..facts.recipients.len() as u32).collect();
             all.extend(open.iter().map(|recipient| (item, *recipient)));
@@ -179,12 +181,12 @@ impl Model {
         self.messages.insert(id, message);
     }
 
-    fn lease(&mut self, id: ItemId, session: u64) -> ModelState {
+    fn record_lease_grant(&mut self, id: ItemId, session: u64) -> ModelItemState {
         self.grants
             .entry(id)
             .or_default()
             .push((session, self.index));
-        ModelState::Leased(session, self.index)
+        ModelItemState::Leased(session, self.index)
     }
 
     fn end_lease(&mut self, id: ItemId, due: u64) {
@@ -194,21 +196,21 @@ impl Model {
         };
         match item.pending_action.take() {
             Some(AdminAction::Drop) => {
-                self.finish_remaining(id, RecipientOutcome::Dropped);
+                self.finish_remaining_recipients(id, RecipientOutcome::Dropped);
             }
-            Some(_) => item.state = ModelState::Held,
-            None => item.state = ModelState::Waiting(due.min(expires).max(now)),
+            Some(_) => item.state = ModelItemState::Held,
+            None => item.state = ModelItemState::Waiting(due.min(expires).max(now)),
         }
     }
 
-    fn lose_attempt(&mut self, id: ItemId, retry: u64) {
+    fn handle_lost_attempt(&mut self, id: ItemId, retry: u64) {
         let now = self.now;
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
         item.lost_attempts += 1;
         if item.lost_attempts >= 5 && item.pending_action.is_none() {
-            item.state = ModelState::Held;
+            item.state = ModelItemState::Held;
         } else {
             let due = if item.lost_attempts == 1 { now } else { retry };
             self.end_lease(id, due);
@@ -216,15 +218,20 @@ impl Model {
     }
 
     /// Queues the bounces of an entry that failed some recipients of a message.
-    fn reports(&mut self, about: Option<ModelMessage>, reports: &[QueuedDsn], failed: bool) {
+    fn queue_unbatched_bounces(
+        &mut self,
+        about: Option<ModelMessage>,
+        reports: &[QueuedDsn],
+        failed: bool,
+    ) {
         let Some(about) = about else { return };
         if !failed || self.version >= 4 {
             return;
         }
-        self.create_reports(&about, reports);
+        self.enqueue_dsn_messages(&about, reports);
     }
 
-    pub(super) fn is_known(&self, id: Ulid) -> bool {
+    pub(super) fn is_known_message(&self, id: Ulid) -> bool {
         self.messages.contains_key(&id) || self.retained_ids.contains(&id)
     }
 
@@ -235,7 +242,7 @@ impl Model {
         match &facts.command {
             Command::Append(append) => self.append(append),
             Command::BodyChunk { message, seq, .. } => {
-                let known = self.is_known(*message);
+                let known = self.is_known_message(*message);
                 let have = self.chunks.get(message).map_or(0, |(have, _)| *have);
                 if !known && *seq == have {
                     self.chunks.insert(*message, (have + 1, self.now));
@@ -250,27 +257,27 @@ impl Model {
             Command::LeaseBatch(window) => self.apply_lease_batch(window),
             Command::ExpireSession { session, retry } => {
                 if self.sessions.remove(&session.0).is_some() {
-                    self.held_by(session.0)
+                    self.items_leased_to(session.0)
                         .into_iter()
-                        .for_each(|id| self.lose_attempt(id, retry.0));
+                        .for_each(|id| self.handle_lost_attempt(id, retry.0));
                 }
             }
-            Command::Settle(items) => items.iter().for_each(|item| self.settle(item)),
-            Command::ItemTimer(timer) => self.timer(timer),
-            Command::Report(report) => self.report(report),
+            Command::Settle(items) => items.iter().for_each(|item| self.apply_settle(item)),
+            Command::ItemTimerCommand(timer) => self.apply_item_timer(timer),
+            Command::Report(report) => self.apply_dsn_command(report),
             Command::Admin(admin) => admin
                 .items
                 .iter()
-                .for_each(|id| self.admin(*id, admin.action)),
+                .for_each(|id| self.apply_admin_action(*id, admin.action)),
             Command::SetVersion { version } => self.version = self.version.max(*version),
             Command::Records(_) | Command::Note { .. } | Command::VerifyDigest { .. } => {}
         }
     }
 
-    fn append(&mut self, append: &Append) {
+    fn append(&mut self, append: &AppendCommand) {
         let id = append.facts.message;
         let upload = self.chunks.remove(&id);
-        if self.is_known(id) {
+        if self.is_known_message(id) {
             return;
         }
         if append.facts.chunks > 0 && upload.is_none_or(|(have, _)| have != append.facts.chunks) {
@@ -286,9 +293,9 @@ impl Model {
         self.create(message, &append.express_grants);
     }
 
-    fn held_by(&self, session: u64) -> Vec<ItemId> {
+    fn items_leased_to(&self, session: u64) -> Vec<ItemId> {
         let of =
-            |item: &ModelItem| matches!(item.state, ModelState::Leased(by, _) if by == session);
+            |item: &ModelItem| matches!(item.state, ModelItemState::Leased(by, _) if by == session);
         self.items
             .iter()
             .filter(|(_, item)| of(item))
@@ -311,14 +318,14 @@ impl Model {
         let older: Vec<u64> = older.into_iter().map(|(id, _)| id).collect();
         for session in older {
             self.sessions.remove(&session);
-            for id in self.held_by(session) {
+            for id in self.items_leased_to(session) {
                 if open.final_dot_sent.contains(&id) {
-                    let place = self.lease(id, self.index);
+                    let place = self.record_lease_grant(id, self.index);
                     self.items.get_mut(&id).expect("lives").state = place;
                 } else if open.handed_back.contains(&id) {
                     self.end_lease(id, self.now);
                 } else {
-                    self.lose_attempt(id, open.retry_at.0);
+                    self.handle_lost_attempt(id, open.retry_at.0);
                 }
             }
         }
@@ -329,7 +336,7 @@ impl Model {
         for batch in &window.grants {
             for (id, _) in &batch.items {
                 let due = match self.items.get(id).map(|item| item.state) {
-                    Some(ModelState::Waiting(due))
+                    Some(ModelItemState::Waiting(due))
                         if self.sessions.contains_key(&batch.session.0) =>
                     {
                         due
@@ -337,14 +344,14 @@ impl Model {
                     _ => continue,
                 };
                 if due <= self.now {
-                    let place = self.lease(*id, batch.session.0);
+                    let place = self.record_lease_grant(*id, batch.session.0);
                     self.items.get_mut(id).expect("lives").state = place;
                 }
             }
         }
     }
 
-    fn settle(&mut self, settle: &SettleItem) {
+    fn apply_settle(&mut self, settle: &ItemDeliveryReport) {
         let left = |model: &Model| {
             model
                 .items
@@ -356,10 +363,12 @@ impl Model {
         let success = settle
             .results
             .iter()
-            .any(|result| result.verdict == Verdict::Delivered);
+            .any(|result| result.verdict == DeliveryVerdict::Delivered);
         self.outcomes.push(match before {
             None => SettleOutcome::AlreadyTerminal,
-            Some((place, _)) if place == ModelState::Leased(settle.session.0, settle.token.0) => {
+            Some((place, _))
+                if place == ModelItemState::Leased(settle.session.0, settle.token.0) =>
+            {
                 SettleOutcome::Applied
             }
             Some(_) if !success => SettleOutcome::Fenced,
@@ -368,13 +377,13 @@ impl Model {
         });
     }
 
-    fn settle_item(&mut self, settle: &SettleItem) {
+    fn settle_item(&mut self, settle: &ItemDeliveryReport) {
         let id = settle.item;
         let Some(item) = self.items.get(&id).cloned() else {
             return;
         };
         let about = self.messages.get(&id.message).cloned();
-        let current = item.state == ModelState::Leased(settle.session.0, settle.token.0);
+        let current = item.state == ModelItemState::Leased(settle.session.0, settle.token.0);
         let mut failed = false;
         for result in &settle.results {
             let open = self
@@ -382,7 +391,7 @@ impl Model {
                 .get(&id)
                 .is_some_and(|item| item.unfinished.contains(&result.recipient));
             let late = (id, result.recipient);
-            let undoes = !current && result.verdict == Verdict::Delivered;
+            let undoes = !current && result.verdict == DeliveryVerdict::Delivered;
             if let Some(item) = self.items.get_mut(&id).filter(|_| undoes)
                 && item.unreported.remove(&result.recipient)
             {
@@ -391,10 +400,10 @@ impl Model {
                 self.undone.insert(id.message);
             }
             match result.verdict {
-                Verdict::Delivered => {
+                DeliveryVerdict::Delivered => {
                     self.set_recipient_outcome(id, result.recipient, RecipientOutcome::Delivered)
                 }
-                Verdict::Failed if current => {
+                DeliveryVerdict::Failed if current => {
                     self.set_recipient_outcome(id, result.recipient, RecipientOutcome::Failed);
                     failed |= open;
                 }
@@ -402,7 +411,7 @@ impl Model {
             }
         }
         if self.end_item_if_done(id) || !current {
-            return self.reports(
+            return self.queue_unbatched_bounces(
                 about,
                 &settle.reports,
                 failed && item.pending_action != Some(AdminAction::Drop),
@@ -412,36 +421,36 @@ impl Model {
             self.items.get_mut(&id).expect("lives").lost_attempts = 0;
         }
         if settle.give_up && !settle.release && item.pending_action != Some(AdminAction::Drop) {
-            failed |= self.finish_remaining(id, RecipientOutcome::Failed);
+            failed |= self.finish_remaining_recipients(id, RecipientOutcome::Failed);
         } else {
             match (settle.release, settle.retry_at) {
-                (true, Some(retry)) => self.lose_attempt(id, retry.0),
+                (true, Some(retry)) => self.handle_lost_attempt(id, retry.0),
                 (true, None) => self.end_lease(id, self.now),
                 (false, retry) => {
                     self.end_lease(id, retry.map_or(self.now + 300_000, |retry| retry.0))
                 }
             }
         }
-        self.reports(
+        self.queue_unbatched_bounces(
             about,
             &settle.reports,
             failed && item.pending_action != Some(AdminAction::Drop),
         );
     }
 
-    fn timer(&mut self, timer: &ItemTimer) {
+    fn apply_item_timer(&mut self, timer: &ItemTimerCommand) {
         let id = timer.item;
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
         let message = self.messages[&id.message].clone();
-        if !matches!(item.state, ModelState::Waiting(_)) {
+        if !matches!(item.state, ModelItemState::Waiting(_)) {
             return;
         }
         if timer.expire {
             if self.now >= message.expires {
-                self.finish_remaining(id, RecipientOutcome::Failed);
-                self.reports(Some(message), &timer.reports, true);
+                self.finish_remaining_recipients(id, RecipientOutcome::Failed);
+                self.queue_unbatched_bounces(Some(message), &timer.reports, true);
             }
         } else if !item.delay_notified
             && self.now
@@ -451,33 +460,35 @@ impl Model {
                     .min(message.expires)
         {
             item.delay_notified = true;
-            self.create_reports(&message, &timer.reports);
+            self.enqueue_dsn_messages(&message, &timer.reports);
         }
     }
 
-    fn admin(&mut self, id: ItemId, action: AdminAction) {
+    fn apply_admin_action(&mut self, id: ItemId, action: AdminAction) {
         let now = self.now;
         let Some(item) = self.items.get_mut(&id) else {
             return;
         };
         match (action, item.state) {
-            (AdminAction::Hold, ModelState::Waiting(_)) => item.state = ModelState::Held,
-            (AdminAction::Hold, ModelState::Leased(..)) if item.pending_action.is_none() => {
+            (AdminAction::Hold, ModelItemState::Waiting(_)) => item.state = ModelItemState::Held,
+            (AdminAction::Hold, ModelItemState::Leased(..)) if item.pending_action.is_none() => {
                 item.pending_action = Some(action)
             }
-            (AdminAction::Release, ModelState::Held) => {
+            (AdminAction::Release, ModelItemState::Held) => {
                 item.lost_attempts = 0;
                 self.end_lease(id, now);
             }
-            (AdminAction::Release, ModelState::Leased(..))
+            (AdminAction::Release, ModelItemState::Leased(..))
                 if item.pending_action == Some(AdminAction::Hold) =>
             {
                 item.pending_action = None
             }
-            (AdminAction::Retry, ModelState::Waiting(due)) if due > now => self.end_lease(id, now),
-            (AdminAction::Drop, ModelState::Leased(..)) => item.pending_action = Some(action),
+            (AdminAction::Retry, ModelItemState::Waiting(due)) if due > now => {
+                self.end_lease(id, now)
+            }
+            (AdminAction::Drop, ModelItemState::Leased(..)) => item.pending_action = Some(action),
             (AdminAction::Drop, _) => {
-                self.finish_remaining(id, RecipientOutcome::Dropped);
+                self.finish_remaining_recipients(id, RecipientOutcome::Dropped);
             }
             _ => {}
         }

@@ -2,16 +2,16 @@
 
 use queue::*;
 
-use super::machine::{Model, ModelMessage, ModelState};
+use super::machine::{Model, ModelItemState, ModelMessage};
 
 impl Model {
-    pub(super) fn create_reports(&mut self, about: &ModelMessage, reports: &[QueuedDsn]) {
+    pub(super) fn enqueue_dsn_messages(&mut self, about: &ModelMessage, reports: &[QueuedDsn]) {
         if about.report || about.facts.return_path.is_empty() {
             return;
         }
         for report in reports
             .iter()
-            .filter(|report| !self.is_known(report.facts.message))
+            .filter(|report| !self.is_known_message(report.facts.message))
             .collect::<Vec<_>>()
         {
             let message = ModelMessage {
@@ -25,11 +25,11 @@ impl Model {
         }
     }
 
-    pub(super) fn report(&mut self, report: &MessageDsnCommand) {
+    pub(super) fn apply_dsn_command(&mut self, report: &MessageDsnCommand) {
         let Some(about) = self.messages.get(&report.message).cloned() else {
             return;
         };
-        let of = |item: &ReportedItem| ItemId {
+        let of = |item: &DsnItemRecipients| ItemId {
             message: report.message,
             number: item.number,
         };
@@ -38,7 +38,7 @@ impl Model {
             let row = self.items.get(&of(item));
             row.is_some_and(|row| {
                 if report.delayed {
-                    matches!(row.state, ModelState::Waiting(_))
+                    matches!(row.state, ModelItemState::Waiting(_))
                         && !row.delay_notified
                         && self.now >= due
                 } else {
@@ -62,10 +62,10 @@ impl Model {
             item.recipients.iter().for_each(|n| {
                 row.unreported.remove(n);
             });
-            if row.state == ModelState::Settled {
+            if row.state == ModelItemState::Settled {
                 self.end_item_if_done(of(item));
             }
         }
-        self.create_reports(&about, &report.reports);
+        self.enqueue_dsn_messages(&about, &report.reports);
     }
 }

@@ -1,23 +1,25 @@
 //! A test leader for the scheduler tests: a shard and its pending proposals.
 
-use queue::scheduler::{CacheLimits, Credit, Scheduler};
+use queue::scheduler::{DeliveryCapacity, ItemCacheLimits, Scheduler};
 use queue::*;
 
 use super::counted::CountingRows;
-use crate::common::{START_MS, TestShard, append, destination, message, result, ulid};
+use crate::common::{
+    START_MS, TestShard, append, destination, sample_envelope, sample_recipient_result, ulid,
+};
 
 /// Bytes that each test item consumes from a delivery node's flow-control credit.
-pub const ITEM_BYTES: u64 = 100;
+pub const CREDIT_BYTES_PER_ITEM: u64 = 100;
 
 /// Flow-control credit that is large enough never to limit a pick.
-pub const AMPLE_CREDIT: Credit = Credit {
+pub const AMPLE_CREDIT: DeliveryCapacity = DeliveryCapacity {
     items: 10_000,
     bytes: u64::MAX,
 };
 
 /// Returns the key of the lane (scheduling queue) for `tenant`'s mail to `domain`, in the class
 /// `default`.
-pub fn lane(tenant: &str, domain: &str) -> LaneKey {
+pub fn lane_key(tenant: &str, domain: &str) -> LaneKey {
     LaneKey {
         destination: destination(domain),
         class: "default".into(),
@@ -25,22 +27,23 @@ pub fn lane(tenant: &str, domain: &str) -> LaneKey {
     }
 }
 
-/// A leader: a shard, its scheduler, and grants that are proposed and not applied yet.
-pub struct Leader {
+/// A simulated shard leader: a shard, its scheduler, and the lease grants that are proposed but not
+/// yet applied.
+pub struct TestLeader {
     pub shard: TestShard,
     pub scheduler: Scheduler,
     pub proposed: Vec<(LeaseSessionId, Vec<ItemId>)>,
     pub appended: u128,
     /// Number of item rows that the scheduler has read to find their tenant.
     pub lookups: usize,
-    pub limits: CacheLimits,
+    pub limits: ItemCacheLimits,
 }
 
-impl Leader {
-    pub fn new(limits: CacheLimits) -> Leader {
+impl TestLeader {
+    pub fn new(limits: ItemCacheLimits) -> TestLeader {
         let mut world = TestShard::new();
         let scheduler = Scheduler::start(&mut world.rows, limits);
-        Leader {
+        TestLeader {
             shard: world,
             scheduler,
             proposed: Vec::new(),
@@ -58,29 +61,30 @@ impl Leader {
         let effects = self.shard.apply(command);
         effects
             .iter()
-            .for_each(|effect| self.scheduler.observe(effect));
+            .for_each(|effect| self.scheduler.apply_effect(effect));
         effects
     }
 
     pub fn append(&mut self, domain: &str, class: &str, priority: i8) -> ItemId {
         let lane = LaneKey {
             class: class.into(),
-            ..lane("default", domain)
+            ..lane_key("default", domain)
         };
-        self.append_with(&lane, priority, Vec::new())
+        self.append_with_options(&lane, priority, Vec::new())
     }
 
     pub fn append_to_lane(&mut self, lane: &LaneKey) -> ItemId {
-        self.append_with(lane, 0, Vec::new())
+        self.append_with_options(lane, 0, Vec::new())
     }
 
-    /// Appends a one-item message to `lane`. In every third message the item's owner differs from
-    /// the message's tenant, as when a message has recipients of several tenants.
-    pub fn append_with(
+    /// Appends a one-item message to `lane` (a scheduling queue) and returns the item's ID. Every
+    /// third message is sent by a different tenant than the one its item is scheduled under, as
+    /// when a message has recipients of several tenants.
+    pub fn append_with_options(
         &mut self,
         lane: &LaneKey,
         priority: i8,
-        grant_to: Vec<ExpressGrant>,
+        grant_to: Vec<AppendTimeLeaseGrant>,
     ) -> ItemId {
         self.appended += 1;
         let id = ulid(START_MS, self.appended);
@@ -88,17 +92,17 @@ impl Leader {
             class: lane.class.clone(),
             tenant: lane.tenant.clone(),
             priority,
-            ..message(id, &[(lane.destination.as_str(), 1)])
+            ..sample_envelope(id, &[(lane.destination.as_str(), 1)])
         };
         if self.appended.is_multiple_of(3) {
-            let owner = Owner {
+            let owner = MailOwner {
                 tenant: std::mem::replace(&mut facts.tenant, "another".into()),
                 class: lane.class.clone(),
                 principal: "".into(),
             };
             facts.items[0].owner = Some(owner.into());
         }
-        self.apply(Command::Append(Box::new(Append {
+        self.apply(Command::Append(Box::new(AppendCommand {
             express_grants: grant_to,
             ..append(facts, Timestamp(u64::MAX))
         })));
@@ -116,32 +120,32 @@ impl Leader {
             boot_id: "boot".into(),
             final_dot_sent: Vec::new(),
             handed_back: Vec::new(),
-            retry_at: self.now().plus(60_000),
+            retry_at: self.now().plus_ms(60_000),
         };
         self.apply(Command::OpenSession(open));
         let session = LeaseSessionId(self.shard.index);
-        self.scheduler.connect(
+        self.scheduler.connect_session(
             session,
             classes.iter().map(|class| (*class).into()).collect(),
         );
         session
     }
 
-    pub fn load(&mut self) {
+    pub fn load_scheduler(&mut self) {
         let now = self.now();
         let mut rows = CountingRows {
             rows: &mut self.shard.rows,
             item_lookups: &mut self.lookups,
         };
-        while self.scheduler.load(&mut rows, now) {}
+        while self.scheduler.load_waiting_items(&mut rows, now) {}
     }
 
     /// Advances time until the scheduler has finished its background scan of due items on disk.
-    pub fn finish_survey(&mut self) {
-        self.load();
-        while let Some(next) = self.scheduler.next_survey() {
+    pub fn finish_background_scan(&mut self) {
+        self.load_scheduler();
+        while let Some(next) = self.scheduler.next_skipped_range_read_time() {
             self.shard.now = self.shard.now.max(next.0);
-            self.load();
+            self.load_scheduler();
         }
     }
 
@@ -155,52 +159,59 @@ impl Leader {
     pub fn lane_of(&mut self, item: ItemId) -> Option<LaneKey> {
         let row = self.shard.rows.items().get(&item)?;
         let message = self.shard.rows.messages().get(&item.message)?;
-        Some(row.lane(&message))
+        Some(row.lane_key(&message))
     }
 
-    /// Runs one round of loading, picking and delivering. Returns the lanes of the delivered items.
-    pub fn deliver(&mut self, session: LeaseSessionId, items: usize) -> Vec<LaneKey> {
-        self.load();
-        let picked = self.pick(session, items);
+    /// Loads due items, leases up to `items` of them to `session` and settles them as delivered.
+    /// Returns the lane (scheduling queue) of each picked item.
+    pub fn run_delivery_round(&mut self, session: LeaseSessionId, items: usize) -> Vec<LaneKey> {
+        self.load_scheduler();
+        let picked = self.pick_items(session, items);
         let lanes = picked.iter().flat_map(|item| self.lane_of(*item)).collect();
-        self.commit();
-        for grant in self.leased() {
+        self.commit_oldest_grant();
+        for grant in self.current_leases() {
             self.settle(grant, None);
         }
         lanes
     }
 
-    pub fn pick(&mut self, session: LeaseSessionId, items: usize) -> Vec<ItemId> {
+    pub fn pick_items(&mut self, session: LeaseSessionId, items: usize) -> Vec<ItemId> {
         let bytes = u64::MAX;
-        self.pick_within(session, Credit { items, bytes })
+        self.pick_within_credit(session, DeliveryCapacity { items, bytes })
     }
 
-    /// Picks items within `credit`, at [`ITEM_BYTES`] bytes each.
-    pub fn pick_within(&mut self, session: LeaseSessionId, credit: Credit) -> Vec<ItemId> {
+    /// Picks items within `credit`, at [`CREDIT_BYTES_PER_ITEM`] bytes each.
+    pub fn pick_within_credit(
+        &mut self,
+        session: LeaseSessionId,
+        credit: DeliveryCapacity,
+    ) -> Vec<ItemId> {
         let now = self.now();
-        let picked = self.scheduler.pick(now, session, credit, |_| ITEM_BYTES);
+        let picked = self
+            .scheduler
+            .pick_items_to_lease(now, session, credit, |_| CREDIT_BYTES_PER_ITEM);
         if !picked.is_empty() {
             self.proposed.push((session, picked.clone()));
         }
         picked
     }
 
-    /// Applies the oldest proposed grant.
-    pub fn commit(&mut self) {
+    /// Applies the oldest lease grant that is proposed but not yet committed, if any.
+    pub fn commit_oldest_grant(&mut self) {
         if self.proposed.is_empty() {
             return;
         }
         let (session, items) = self.proposed.remove(0);
-        let deadline = self.now().plus(600_000);
+        let deadline = self.now().plus_ms(600_000);
         let items = items.into_iter().map(|item| (item, deadline)).collect();
         self.apply(Command::LeaseBatch(LeaseBatch {
-            grants: vec![GrantBatch { session, items }],
+            grants: vec![LeaseGrantBatch { session, items }],
             ..LeaseBatch::default()
         }));
     }
 
-    pub fn leased(&mut self) -> Vec<(ItemId, LeaseSessionId, LeaseToken)> {
-        let rows = self.shard.rows.inflight().range(None, usize::MAX);
+    pub fn current_leases(&mut self) -> Vec<(ItemId, LeaseSessionId, LeaseToken)> {
+        let rows = self.shard.rows.leased_index().range(None, usize::MAX);
         rows.into_iter()
             .map(|((session, item), row)| (item, session, row.token))
             .collect()
@@ -212,16 +223,16 @@ impl Leader {
         retry: Option<Timestamp>,
     ) {
         let verdict = if retry.is_some() {
-            Verdict::Deferred
+            DeliveryVerdict::Deferred
         } else {
-            Verdict::Delivered
+            DeliveryVerdict::Delivered
         };
-        self.apply(Command::Settle(vec![SettleItem {
+        self.apply(Command::Settle(vec![ItemDeliveryReport {
             item,
             token,
             session,
             release: false,
-            results: vec![result(0, verdict)],
+            results: vec![sample_recipient_result(0, verdict)],
             retry_at: retry,
             give_up: false,
             reports: Vec::new(),

@@ -1,21 +1,26 @@
-//! Tests parking, which pauses one scheduler lane for one delivery node: what it blocks and when it
-//! ends.
+//! Tests parking, which pauses one lane (the scheduling queue for a tenant, class and destination)
+//! for one delivery node: what it blocks and when it ends.
 
-use queue::scheduler::{CacheLimits, PARKED_LANES_MAX};
+use queue::scheduler::{ItemCacheLimits, PAUSED_LANES_MAX};
 use queue::{Command, LaneKey, LeaseSessionId};
 
-use super::leader::{AMPLE_CREDIT, Leader, lane};
+use super::leader::{AMPLE_CREDIT, TestLeader, lane_key};
 
-const PARK_MS: u64 = 5_000;
+const LANE_PAUSE_MS: u64 = 5_000;
 
 /// Returns a leader, its only lease session, and an empty lane (scheduling queue) that is paused
 /// for that session.
-fn leader_with_parked_lane() -> (Leader, LeaseSessionId, LaneKey) {
-    let mut leader = Leader::new(CacheLimits::default());
+fn leader_with_parked_lane() -> (TestLeader, LeaseSessionId, LaneKey) {
+    let mut leader = TestLeader::new(ItemCacheLimits::default());
     let session = leader.open_session("node", &[]);
-    leader.load();
-    let (news, until) = (lane("news", "big.example"), leader.now().plus(PARK_MS));
-    leader.scheduler.park(session, &news, until, "full".into());
+    leader.load_scheduler();
+    let (news, until) = (
+        lane_key("news", "big.example"),
+        leader.now().plus_ms(LANE_PAUSE_MS),
+    );
+    leader
+        .scheduler
+        .pause_lane(session, &news, until, "full".into());
     (leader, session, news)
 }
 
@@ -33,66 +38,75 @@ fn parking_blocks_one_lane_for_one_node_until_expiry() {
         class: "bulk".into(),
         ..news.clone()
     };
-    for other in [bulk, lane("shop", "big.example"), lane("news", "a.example")] {
+    for other in [
+        bulk,
+        lane_key("shop", "big.example"),
+        lane_key("news", "a.example"),
+    ] {
         assert!(
             leader
                 .scheduler
                 .can_grant_on_append(session, &other, now, AMPLE_CREDIT)
         );
         let item = leader.append_to_lane(&other);
-        assert_eq!(leader.pick(session, 9), [item]);
+        assert_eq!(leader.pick_items(session, 9), [item]);
     }
     assert!(!leader.scheduler.is_unreached_by_all(&news.destination));
     let second = leader.open_session("second", &[]);
-    assert_eq!(leader.pick(second, 1), items[..1]);
-    assert_eq!(leader.scheduler.next_wake(), Some(now.plus(PARK_MS)));
-    leader.shard.now += PARK_MS;
-    assert_eq!(leader.pick(session, 9), items[1..]);
+    assert_eq!(leader.pick_items(second, 1), items[..1]);
+    assert_eq!(
+        leader.scheduler.next_wakeup_time(),
+        Some(now.plus_ms(LANE_PAUSE_MS))
+    );
+    leader.shard.now += LANE_PAUSE_MS;
+    assert_eq!(leader.pick_items(session, 9), items[1..]);
 }
 
 #[test]
 fn parking_ends_on_unpark_end_busy_or_reconnect() {
-    let ends: [fn(&mut Leader, LeaseSessionId, &LaneKey); 3] = [
-        |leader, session, lane| leader.scheduler.unpark(session, lane),
-        |leader, _, lane| leader.scheduler.end_busy(&lane.destination),
+    let ends: [fn(&mut TestLeader, LeaseSessionId, &LaneKey); 3] = [
+        |leader, session, lane| leader.scheduler.resume_lane(session, lane),
+        |leader, _, lane| leader.scheduler.resume_destination(&lane.destination),
         |leader, session, _| {
-            leader.scheduler.disconnect(session);
-            leader.scheduler.connect(session, Vec::new());
+            leader.scheduler.disconnect_session(session);
+            leader.scheduler.connect_session(session, Vec::new());
         },
     ];
     for end in ends {
         let (mut leader, session, news) = leader_with_parked_lane();
         let item = leader.append_to_lane(&news);
-        assert_eq!(leader.pick(session, 9), []);
+        assert_eq!(leader.pick_items(session, 9), []);
         end(&mut leader, session, &news);
-        assert_eq!(leader.pick(session, 9), [item]);
-        assert!(leader.scheduler.next_wake() > Some(leader.now().plus(PARK_MS)));
+        assert_eq!(leader.pick_items(session, 9), [item]);
+        assert!(leader.scheduler.next_wakeup_time() > Some(leader.now().plus_ms(LANE_PAUSE_MS)));
     }
 }
 
 #[test]
-fn ended_session_leaves_no_parks() {
+fn ending_a_session_removes_its_lane_pauses() {
     let (mut leader, session, _) = leader_with_parked_lane();
     let retry = leader.now();
     leader.apply(Command::ExpireSession { session, retry });
-    assert!(leader.scheduler.next_wake() > Some(retry.plus(PARK_MS)));
+    assert!(leader.scheduler.next_wakeup_time() > Some(retry.plus_ms(LANE_PAUSE_MS)));
 }
 
 #[test]
 fn a_lane_is_paused_when_no_node_takes_it() {
     let (mut leader, _, news) = leader_with_parked_lane();
-    let until = leader.now().plus(PARK_MS);
+    let until = leader.now().plus_ms(LANE_PAUSE_MS);
     let pause = Some((until, "full".into()));
     assert_eq!(leader.scheduler.lane_pause(&news), pause);
     assert_eq!(
-        leader.scheduler.lane_pause(&lane("shop", "big.example")),
+        leader
+            .scheduler
+            .lane_pause(&lane_key("shop", "big.example")),
         None
     );
     let second = leader.open_session("second", &[]);
     assert_eq!(leader.scheduler.lane_pause(&news), None);
     leader
         .scheduler
-        .busy(second, &news.destination, until.plus(1));
+        .pause_destination(second, &news.destination, until.plus_ms(1));
     assert_eq!(leader.scheduler.lane_pause(&news), pause);
 }
 
@@ -100,14 +114,14 @@ fn a_lane_is_paused_when_no_node_takes_it() {
 fn parked_lanes_are_bounded_and_expire_on_time() {
     let (mut leader, session, news) = leader_with_parked_lane();
     let now = leader.now();
-    let numbered = |n: usize| lane("news", &format!("d{n}.example"));
-    for n in 1..=PARKED_LANES_MAX {
-        let until = now.plus(n as u64 % PARK_MS + 1);
+    let numbered = |n: usize| lane_key("news", &format!("d{n}.example"));
+    for n in 1..=PAUSED_LANES_MAX {
+        let until = now.plus_ms(n as u64 % LANE_PAUSE_MS + 1);
         leader
             .scheduler
-            .park(session, &numbered(n), until, "".into());
+            .pause_lane(session, &numbered(n), until, "".into());
     }
-    let (last, beyond) = (numbered(PARKED_LANES_MAX - 1), numbered(PARKED_LANES_MAX));
+    let (last, beyond) = (numbered(PAUSED_LANES_MAX - 1), numbered(PAUSED_LANES_MAX));
     assert!(
         !leader
             .scheduler
@@ -120,15 +134,17 @@ fn parked_lanes_are_bounded_and_expire_on_time() {
     );
     // A lane that is already parked can have its pause extended, even though the limit on parked
     // lanes is reached.
-    let renewed = now.plus(2 * PARK_MS);
-    leader.scheduler.park(session, &news, renewed, "".into());
-    for ms in 1..=PARK_MS {
-        leader.scheduler.advance(now.plus(ms));
+    let renewed = now.plus_ms(2 * LANE_PAUSE_MS);
+    leader
+        .scheduler
+        .pause_lane(session, &news, renewed, "".into());
+    for ms in 1..=LANE_PAUSE_MS {
+        leader.scheduler.advance_clock(now.plus_ms(ms));
     }
     assert!(
         leader
             .scheduler
             .can_grant_on_append(session, &last, now, AMPLE_CREDIT)
     );
-    assert_eq!(leader.scheduler.next_wake(), Some(renewed));
+    assert_eq!(leader.scheduler.next_wakeup_time(), Some(renewed));
 }

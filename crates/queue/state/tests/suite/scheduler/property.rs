@@ -9,22 +9,26 @@ use std::collections::{BTreeMap, BTreeSet};
 use message::Destination;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use queue::scheduler::{Credit, SURVEY_INTERVAL_MS, WINDOW_ITEMS};
+use queue::scheduler::{
+    DEFAULT_UNSETTLED_ITEMS_PER_LANE, DeliveryCapacity, SKIPPED_RANGE_READ_INTERVAL_MS,
+};
 use queue::*;
 
-use super::leader::{AMPLE_CREDIT, ITEM_BYTES, Leader};
-use super::ops::{Op, ROOMY_LIMITS, TIGHT_LIMITS, op};
+use super::leader::{AMPLE_CREDIT, CREDIT_BYTES_PER_ITEM, TestLeader};
+use super::ops::{
+    LARGE_SHARD_CACHE_LIMITS, SMALL_SHARD_CACHE_LIMITS, SchedulerOp, any_scheduler_op,
+};
 use crate::common::{START_MS, keys, ulid};
 
 /// Returns the mail classes that a test node accepts. Node 0 gets an empty list, which means all
 /// classes.
-fn classes(node: usize) -> &'static [&'static str] {
+fn classes_of_node(node: usize) -> &'static [&'static str] {
     if node == 0 { &[] } else { &["default"] }
 }
 
 /// The test's model of the constraints that the scheduler must respect.
 struct SchedulerModel {
-    leader: Leader,
+    leader: TestLeader,
     sessions: [Option<LeaseSessionId>; 2],
     windows: BTreeMap<(usize, Destination), u32>,
     busy: BTreeMap<(usize, Destination), Timestamp>,
@@ -32,20 +36,22 @@ struct SchedulerModel {
 }
 
 impl SchedulerModel {
-    fn session(&self, node: usize) -> LeaseSessionId {
+    fn session_of_node(&self, node: usize) -> LeaseSessionId {
         self.sessions[node].unwrap_or(LeaseSessionId(u64::MAX))
     }
 
     fn open(&mut self, node: usize) {
         let name = format!("node-{node}");
-        self.sessions[node] = Some(self.leader.open_session(&name, classes(node)));
+        self.sessions[node] = Some(self.leader.open_session(&name, classes_of_node(node)));
         self.clear_constraints(node);
     }
 
-    fn connect(&mut self, node: usize) {
+    fn connect_node(&mut self, node: usize) {
         if let Some(session) = self.sessions[node] {
-            let classes = classes(node).iter().map(|class| (*class).into());
-            self.leader.scheduler.connect(session, classes.collect());
+            let classes = classes_of_node(node).iter().map(|class| (*class).into());
+            self.leader
+                .scheduler
+                .connect_session(session, classes.collect());
         }
     }
 
@@ -57,24 +63,28 @@ impl SchedulerModel {
         self.parks.retain(|(of, _), _| *of != node);
     }
 
-    /// How many unsettled items of the lane the node wants now.
+    /// Returns how many unsettled items of `lane` (a scheduling queue) the delivery node may hold
+    /// now. Returns 0 if the node is disconnected, paused or does not accept the lane's class.
     fn allowed_in_flight(&self, node: usize, lane: &LaneKey) -> usize {
         let to = (node, lane.destination.clone());
         let paused = self
             .busy
             .get(&to)
             .max(self.parks.get(&(node, lane.clone())));
-        let takes = node == 0 || classes(node).contains(&&*lane.class);
+        let takes = node == 0 || classes_of_node(node).contains(&&*lane.class);
         if self.sessions[node].is_none() || !takes || paused > Some(&self.leader.now()) {
             return 0;
         }
-        self.windows.get(&to).copied().unwrap_or(WINDOW_ITEMS) as usize
+        self.windows
+            .get(&to)
+            .copied()
+            .unwrap_or(DEFAULT_UNSETTLED_ITEMS_PER_LANE) as usize
     }
 
     /// Returns the node's leased and proposed item counts, by lane.
     fn in_flight_by_lane(&mut self, node: usize) -> BTreeMap<LaneKey, usize> {
-        let session = self.session(node);
-        let leased = self.leader.leased().into_iter();
+        let session = self.session_of_node(node);
+        let leased = self.leader.current_leases().into_iter();
         let mut items: Vec<ItemId> = leased.filter(|g| g.1 == session).map(|g| g.0).collect();
         let proposed = self.leader.proposed.iter().filter(|(to, _)| *to == session);
         items.extend(proposed.flat_map(|(_, items)| items));
@@ -85,68 +95,68 @@ impl SchedulerModel {
         held
     }
 
-    fn proposed(&self) -> BTreeSet<ItemId> {
+    fn proposed_items(&self) -> BTreeSet<ItemId> {
         let proposed = self.leader.proposed.iter();
         proposed.flat_map(|(_, items)| items.clone()).collect()
     }
 
     /// Returns the lanes that have an item due at or before `by` that has not been picked.
     fn lanes_with_due_items(&mut self, by: Timestamp) -> BTreeSet<LaneKey> {
-        let proposed = self.proposed();
-        let all = keys(self.leader.shard.rows.due().range(None, usize::MAX));
+        let proposed = self.proposed_items();
+        let all = keys(self.leader.shard.rows.due_index().range(None, usize::MAX));
         all.into_iter()
             .filter(|key| key.due <= by && !proposed.contains(&key.item))
             .flat_map(|key| self.leader.lane_of(key.item))
             .collect()
     }
 
-    fn step(&mut self, op: Op) {
+    fn apply_op(&mut self, op: SchedulerOp) {
         let now = self.leader.now();
-        let sessions = [self.session(0), self.session(1)];
+        let sessions = [self.session_of_node(0), self.session_of_node(1)];
         let leader = &mut self.leader;
         match op {
-            Op::Append(lane, priority) => {
-                leader.append_with(&lane, priority, Vec::new());
+            SchedulerOp::Append(lane, priority) => {
+                leader.append_with_options(&lane, priority, Vec::new());
             }
-            Op::Campaign(mut lane, tenants) => {
+            SchedulerOp::Campaign(mut lane, tenants) => {
                 for tenant in tenants {
                     lane.tenant = tenant.into();
                     leader.append_to_lane(&lane);
                 }
             }
-            Op::Express(node, lane) => self.append_with_grant(node, lane),
-            Op::Open(node) => self.open(node),
-            Op::Expire(node) => {
+            SchedulerOp::Express(node, lane) => self.append_with_grant(node, lane),
+            SchedulerOp::Open(node) => self.open(node),
+            SchedulerOp::Expire(node) => {
                 if let Some(session) = self.sessions[node].take() {
-                    let retry = now.plus(60_000);
+                    let retry = now.plus_ms(60_000);
                     leader.apply(Command::ExpireSession { session, retry });
                 }
             }
-            Op::Disconnect(node) => {
-                leader.scheduler.disconnect(sessions[node]);
+            SchedulerOp::Disconnect(node) => {
+                leader.scheduler.disconnect_session(sessions[node]);
                 self.parks.retain(|(of, _), _| *of != node);
-                self.connect(node);
+                self.connect_node(node);
             }
-            Op::Pick(node, credit) => self.pick(node, credit),
-            Op::Serve(node) => self.check_no_starvation(node),
-            Op::Commit => leader.commit(),
-            Op::Drop => {
+            SchedulerOp::Pick(node, credit) => self.pick_and_check(node, credit),
+            SchedulerOp::Serve(node) => self.check_no_starvation(node),
+            SchedulerOp::Commit => leader.commit_oldest_grant(),
+            SchedulerOp::Drop => {
                 for item in leader.proposed.pop().into_iter().flat_map(|p| p.1) {
-                    leader.scheduler.unpick(item);
+                    leader.scheduler.return_picked_item(item);
                 }
             }
-            Op::Settle { n, retry } => {
-                let leased = leader.leased();
+            SchedulerOp::Settle { n, retry } => {
+                let leased = leader.current_leases();
                 if let Some(grant) = leased.get(n % leased.len().max(1)) {
-                    leader.settle(*grant, retry.map(|ms| now.plus(ms)));
+                    leader.settle(*grant, retry.map(|ms| now.plus_ms(ms)));
                 }
             }
-            Op::DeferAll(ms) => {
-                for (n, grant) in (0..).zip(leader.leased()) {
-                    leader.settle(grant, Some(now.plus(ms + n % 5 * 9_000)));
+            SchedulerOp::DeferAll(ms) => {
+                for (n, grant) in (0..).zip(leader.current_leases()) {
+                    leader.settle(grant, Some(now.plus_ms(ms + n % 5 * 9_000)));
                 }
             }
-            Op::Admin { n, action } => {
+            SchedulerOp::Admin { n, action } => {
                 use AdminAction::*;
                 let all = keys(leader.shard.rows.items().range(None, usize::MAX));
                 leader.apply(Command::Admin(AdminItemsCommand {
@@ -156,35 +166,39 @@ impl SchedulerModel {
                     reason: "".into(),
                 }));
             }
-            Op::Window(node, LaneKey { destination, .. }, items) => {
+            SchedulerOp::Window(node, LaneKey { destination, .. }, items) => {
                 leader
                     .scheduler
-                    .set_window(sessions[node], &destination, items);
+                    .set_unsettled_item_limit(sessions[node], &destination, items);
                 self.windows.insert((node, destination), items);
             }
-            Op::Busy(node, LaneKey { destination, .. }, ms) => {
-                let until = now.plus(ms);
-                leader.scheduler.busy(sessions[node], &destination, until);
+            SchedulerOp::Busy(node, LaneKey { destination, .. }, ms) => {
+                let until = now.plus_ms(ms);
+                leader
+                    .scheduler
+                    .pause_destination(sessions[node], &destination, until);
                 self.busy.insert((node, destination), until);
             }
-            Op::EndBusy(LaneKey { destination, .. }) => {
-                leader.scheduler.end_busy(&destination);
+            SchedulerOp::EndBusy(LaneKey { destination, .. }) => {
+                leader.scheduler.resume_destination(&destination);
                 self.busy.retain(|(_, to), _| *to != destination);
                 self.parks
                     .retain(|(_, to), _| to.destination != destination);
             }
-            Op::Park(node, lane, ms) => {
-                let (session, until) = (sessions[node], now.plus(ms));
-                leader.scheduler.park(session, &lane, until, "".into());
+            SchedulerOp::Park(node, lane, ms) => {
+                let (session, until) = (sessions[node], now.plus_ms(ms));
+                leader
+                    .scheduler
+                    .pause_lane(session, &lane, until, "".into());
                 self.parks.insert((node, lane), until);
             }
-            Op::Load => leader.load(),
-            Op::Sleep(ms) => leader.shard.now += ms,
-            Op::NewLeader => {
+            SchedulerOp::Load => leader.load_scheduler(),
+            SchedulerOp::Sleep(ms) => leader.shard.now += ms,
+            SchedulerOp::NewLeader => {
                 leader.fail_over();
                 for node in 0..2 {
                     self.clear_constraints(node);
-                    self.connect(node);
+                    self.connect_node(node);
                 }
             }
         }
@@ -193,7 +207,7 @@ impl SchedulerModel {
     }
 
     fn append_with_grant(&mut self, node: usize, lane: LaneKey) {
-        let (session, now) = (self.session(node), self.leader.now());
+        let (session, now) = (self.session_of_node(node), self.leader.now());
         if !self
             .leader
             .scheduler
@@ -214,21 +228,23 @@ impl SchedulerModel {
             message: ulid(START_MS, self.leader.appended + 1),
             number: 0,
         };
-        let grant = ExpressGrant {
+        let grant = AppendTimeLeaseGrant {
             number: 0,
             session,
-            deadline: now.plus(600_000),
+            deadline: now.plus_ms(600_000),
         };
         let leader = &mut self.leader;
         leader
             .scheduler
-            .reserve(session, item, lane.clone(), ITEM_BYTES);
-        leader.append_with(&lane, 0, vec![grant]);
+            .reserve(session, item, lane.clone(), CREDIT_BYTES_PER_ITEM);
+        leader.append_with_options(&lane, 0, vec![grant]);
     }
 
-    fn pick(&mut self, node: usize, credit: Credit) {
-        let mut seen = self.proposed();
-        let picked = self.leader.pick_within(self.session(node), credit);
+    fn pick_and_check(&mut self, node: usize, credit: DeliveryCapacity) {
+        let mut seen = self.proposed_items();
+        let picked = self
+            .leader
+            .pick_within_credit(self.session_of_node(node), credit);
         assert!(picked.len() <= credit.items);
         let held = self.in_flight_by_lane(node);
         for item in picked {
@@ -249,14 +265,15 @@ impl SchedulerModel {
     /// Picks with unlimited credit and asserts that no lane starves: unless the scheduler's memory
     /// can fill up, the node gets an item from every lane that it accepts.
     fn check_no_starvation(&mut self, node: usize) {
-        self.leader.finish_survey();
+        self.leader.finish_background_scan();
         // Items due in the current minute may be loaded late, so check only earlier ones.
         let waiting =
             self.lanes_with_due_items(Timestamp(self.leader.shard.now / 60_000 * 60_000 - 1));
-        self.pick(node, AMPLE_CREDIT);
-        // A proposed grant counts against the window even if its item has since been deleted.
-        let mut proposed = self.proposed().into_iter();
-        if self.leader.limits != ROOMY_LIMITS
+        self.pick_and_check(node, AMPLE_CREDIT);
+        // A proposed lease grant counts against the per-destination limit on unsettled items even
+        // if its item was deleted since, so skip the check in that case.
+        let mut proposed = self.proposed_items().into_iter();
+        if self.leader.limits != LARGE_SHARD_CACHE_LIMITS
             || proposed.any(|item| self.leader.lane_of(item).is_none())
         {
             return;
@@ -272,18 +289,18 @@ impl SchedulerModel {
     }
 
     /// Delivers every lease and advances time, then asserts that nothing is left waiting.
-    fn drain(&mut self) {
+    fn deliver_all_and_check(&mut self) {
         if self.sessions[0].is_none() || self.windows.values().any(|items| *items == 0) {
             self.open(0);
         }
         for _ in 0..1_000 {
-            self.leader.load();
-            self.pick(0, AMPLE_CREDIT);
+            self.leader.load_scheduler();
+            self.pick_and_check(0, AMPLE_CREDIT);
             let proposed = !self.leader.proposed.is_empty();
             while !self.leader.proposed.is_empty() {
-                self.leader.commit();
+                self.leader.commit_oldest_grant();
             }
-            let leased = self.leader.leased();
+            let leased = self.leader.current_leases();
             let idle = !proposed && leased.is_empty();
             leased
                 .into_iter()
@@ -291,18 +308,22 @@ impl SchedulerModel {
             if !idle {
                 continue;
             }
-            let Some((key, _)) = self.leader.shard.rows.due().range(None, 1).pop() else {
+            let Some((key, _)) = self.leader.shard.rows.due_index().range(None, 1).pop() else {
                 assert_eq!(self.leader.scheduler.cached_item_count(), 0);
                 return;
             };
             // The scheduler must wake when the first item is due, or within that minute if the item
             // is behind higher-priority rows left on disk. It may also wake when a pause ends or a
             // survey step is due.
-            let wake = self.leader.scheduler.next_wake().expect("something waits");
+            let wake = self
+                .leader
+                .scheduler
+                .next_wakeup_time()
+                .expect("something waits");
             let pauses = self.busy.values().chain(self.parks.values()).copied();
             let others = [
                 Timestamp((key.minute + 1) * 60_000 - 1),
-                self.leader.now().plus(SURVEY_INTERVAL_MS),
+                self.leader.now().plus_ms(SKIPPED_RANGE_READ_INTERVAL_MS),
             ];
             assert!(
                 Some(wake) <= pauses.chain(others).max(),
@@ -312,7 +333,7 @@ impl SchedulerModel {
         }
         panic!(
             "left waiting: {:?}",
-            self.leader.shard.rows.due().range(None, 9)
+            self.leader.shard.rows.due_index().range(None, 9)
         );
     }
 }
@@ -321,17 +342,17 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(op(), 1..150)) {
+    fn every_waiting_item_is_picked_once_when_eligible(roomy: bool, ops in vec(any_scheduler_op(), 1..150)) {
         let mut run = SchedulerModel {
-            leader: Leader::new(if roomy { ROOMY_LIMITS } else { TIGHT_LIMITS }),
+            leader: TestLeader::new(if roomy { LARGE_SHARD_CACHE_LIMITS } else { SMALL_SHARD_CACHE_LIMITS }),
             sessions: [None, None],
             windows: BTreeMap::new(),
             busy: BTreeMap::new(),
             parks: BTreeMap::new(),
         };
         for op in ops {
-            run.step(op);
+            run.apply_op(op);
         }
-        run.drain();
+        run.deliver_all_and_check();
     }
 }

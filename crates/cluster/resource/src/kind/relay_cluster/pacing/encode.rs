@@ -3,47 +3,49 @@
 use std::collections::{HashMap, HashSet};
 
 use super::{MailboxProviderSpec, PacingSpec, ReplyAction, ReplyRuleSpec, TenantPacingSpec};
-use crate::document::{PacingBody, ProviderBody, ReplyRuleBody, TenantBody};
-use crate::encode::Validator;
+use crate::document::{MailboxProviderBody, PacingBody, ReplyRuleBody, TenantPacingBody};
+use crate::encode::FieldErrorCollector;
 use crate::kind::Switch;
-use crate::pacing::Pacing;
-use crate::reply_rule::{CodePattern, parse_phrase};
+use crate::pacing::PacingConfig;
+use crate::reply_rule::{StatusCodePattern, parse_phrase};
 use crate::shared_limits;
-use crate::validate::{check_bounds, parse_any_domain, parse_label};
+use crate::validate::{check_bounds, parse_any_domain, parse_dns_label};
 
 /// Maximum providers per RelayCluster. Few receivers are large enough to need an entry.
-const PROVIDERS_MAX: usize = 128;
+const MAILBOX_PROVIDERS_MAX: usize = 128;
 /// Maximum MX suffixes per provider: one for each of its brands and countries.
-const SUFFIXES_MAX: usize = 64;
+const MX_SUFFIXES_PER_PROVIDER_MAX: usize = 64;
 /// Upper bound for messages per connection, as in a DeliveryPool.
 const MESSAGES_PER_CONNECTION_MAX: u32 = 10_000;
-/// Maximum tenant entries: about as many as fit in the cluster's document.
-const TENANTS_MAX: usize = 512;
+/// Maximum entries in a RelayCluster's `spec.pacing.tenants`: about as many as fit in its config
+/// document.
+const TENANT_ENTRIES_MAX: usize = 512;
 /// Maximum scheduling weight of a tenant. A competing tenant of weight 1 still gets a thousandth of
 /// the throughput.
-const WEIGHT_MAX: u32 = 1000;
+const TENANT_WEIGHT_MAX: u32 = 1000;
 /// Maximum reply rules per RelayCluster. Each rejection is compared with all of them.
-const RULES_MAX: usize = 128;
+const REPLY_RULES_MAX: usize = 128;
 /// Maximum reply codes per reply rule: about the number of failure codes in SMTP.
-const CODES_MAX: usize = 16;
+const REPLY_CODES_PER_RULE_MAX: usize = 16;
 /// Maximum enhanced status codes, and phrases, per rule: enough for a provider's whole list.
 const PATTERNS_PER_RULE_MAX: usize = 64;
-/// Maximum pause: one day. Mail bounces after a few days and should get several attempts first.
+/// Maximum pause in seconds that a reply rule may set: one day. Mail bounces after a few days and
+/// should get several attempts first.
 const PAUSE_SECONDS_MAX: u32 = 86_400;
 
 /// Encodes the overrides in `spec` of the built-in providers and rules, recording errors in
 /// `check`.
-pub(crate) fn pacing_body(
-    check: &mut Validator,
+pub(crate) fn encode_pacing(
+    check: &mut FieldErrorCollector,
     spec: &PacingSpec,
-    built_in: &Pacing,
+    built_in: &PacingConfig,
 ) -> PacingBody {
     let providers = spec.providers.iter().map(|one| one.name.as_str());
-    check_names(check, "providers", PROVIDERS_MAX, providers);
+    check_list_length_and_names(check, "providers", MAILBOX_PROVIDERS_MAX, providers);
     let tenants = spec.tenants.iter().map(|one| one.name.as_str());
-    check_names(check, "tenants", TENANTS_MAX, tenants);
+    check_list_length_and_names(check, "tenants", TENANT_ENTRIES_MAX, tenants);
     let rules = spec.replies.iter().map(|one| one.name.as_str());
-    check_names(check, "replies", RULES_MAX, rules);
+    check_list_length_and_names(check, "replies", REPLY_RULES_MAX, rules);
 
     let mut body = PacingBody {
         without_built_in_replies: spec.built_in_replies == Switch::Disabled,
@@ -79,13 +81,13 @@ pub(crate) fn pacing_body(
     body
 }
 
-fn provider_names(pacing: &Pacing) -> Vec<&str> {
+fn provider_names(pacing: &PacingConfig) -> Vec<&str> {
     pacing.providers().map(|one| &*one.name).collect()
 }
 
 /// Checks a list's length, and that its entries have valid, unique names.
-fn check_names<'a>(
-    check: &mut Validator,
+fn check_list_length_and_names<'a>(
+    check: &mut FieldErrorCollector,
     list: &str,
     max: usize,
     all: impl ExactSizeIterator<Item = &'a str>,
@@ -97,7 +99,7 @@ fn check_names<'a>(
     let mut seen = HashSet::new();
     for (n, name) in all.enumerate() {
         let field = format!("spec.pacing.{list}[{n}].name");
-        check.ok_or_record(&field, parse_label(name));
+        check.ok_or_record(&field, parse_dns_label(name));
         if !seen.insert(name) {
             let text = format!("`{name}` is in this list twice; rename one entry, or remove it");
             check.add_error(field, text);
@@ -110,7 +112,7 @@ type ProviderBySuffix = HashMap<String, String>;
 
 /// Maps each MX suffix of the built-in providers to its provider's name, skipping providers whose
 /// `mx` is overridden in `spec`.
-fn built_in_providers_by_suffix(spec: &PacingSpec, built_in: &Pacing) -> ProviderBySuffix {
+fn built_in_providers_by_suffix(spec: &PacingSpec, built_in: &PacingConfig) -> ProviderBySuffix {
     let mut owners = ProviderBySuffix::new();
     for known in built_in.providers() {
         let mut declared = spec.providers.iter();
@@ -123,13 +125,15 @@ fn built_in_providers_by_suffix(spec: &PacingSpec, built_in: &Pacing) -> Provide
 }
 
 fn encode_provider(
-    check: &mut Validator,
+    check: &mut FieldErrorCollector,
     field: &str,
     spec: &MailboxProviderSpec,
     owners: &mut ProviderBySuffix,
-) -> ProviderBody {
+) -> MailboxProviderBody {
     let list = format!("{field}.mx");
-    let mut mx = check.parse_each(&list, SUFFIXES_MAX, &spec.mx, |text| parse_suffix(text));
+    let mut mx = check.parse_each(&list, MX_SUFFIXES_PER_PROVIDER_MAX, &spec.mx, |text| {
+        parse_mx_suffix(text)
+    });
     mx.sort_unstable();
     mx.dedup();
     for suffix in &mx {
@@ -147,10 +151,14 @@ fn encode_provider(
         let messages = check_bounds(messages, 1, MESSAGES_PER_CONNECTION_MAX);
         check.ok_or_record(&format!("{field}.messagesPerConnection"), messages);
     }
-    ProviderBody {
+    MailboxProviderBody {
         name: spec.name.clone(),
         mx,
-        limits: shared_limits::validate(check, &format!("{field}.limits"), &spec.limits),
+        limits: shared_limits::validate_and_encode_limits(
+            check,
+            &format!("{field}.limits"),
+            &spec.limits,
+        ),
         messages_per_connection: spec.messages_per_connection.unwrap_or_default(),
     }
 }
@@ -158,28 +166,36 @@ fn encode_provider(
 /// A provider's MX suffix is not a domain name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{input}` is no suffix of host names; write whole labels, like mx.example.net")]
-struct InvalidSuffix {
+struct InvalidMxSuffix {
     input: String,
 }
 
 /// Parses a hostname suffix to lowercase A-labels, ignoring a leading `*.` or `.`.
-fn parse_suffix(text: &str) -> Result<String, InvalidSuffix> {
+fn parse_mx_suffix(text: &str) -> Result<String, InvalidMxSuffix> {
     let bare = text.strip_prefix("*.").or_else(|| text.strip_prefix('.'));
-    parse_any_domain(bare.unwrap_or(text)).map_err(|_| InvalidSuffix { input: text.into() })
+    parse_any_domain(bare.unwrap_or(text)).map_err(|_| InvalidMxSuffix { input: text.into() })
 }
 
-fn encode_tenant(check: &mut Validator, field: &str, spec: &TenantPacingSpec) -> TenantBody {
-    let weight = check_bounds(spec.weight, 1, WEIGHT_MAX);
+fn encode_tenant(
+    check: &mut FieldErrorCollector,
+    field: &str,
+    spec: &TenantPacingSpec,
+) -> TenantPacingBody {
+    let weight = check_bounds(spec.weight, 1, TENANT_WEIGHT_MAX);
     check.ok_or_record(&format!("{field}.weight"), weight);
-    TenantBody {
+    TenantPacingBody {
         name: spec.name.clone(),
         weight: spec.weight,
-        limits: shared_limits::validate(check, &format!("{field}.limits"), &spec.limits),
+        limits: shared_limits::validate_and_encode_limits(
+            check,
+            &format!("{field}.limits"),
+            &spec.limits,
+        ),
     }
 }
 
 fn encode_reply_rule(
-    check: &mut Validator,
+    check: &mut FieldErrorCollector,
     field: &str,
     spec: &ReplyRuleSpec,
     known: &[&str],
@@ -194,17 +210,20 @@ fn encode_reply_rule(
         );
         check.add_error(under("provider"), text);
     }
-    let codes = check.parse_each(&under("codes"), CODES_MAX, &spec.codes, |text| {
-        CodePattern::parse_reply_code(text)
-    });
+    let codes = check.parse_each(
+        &under("codes"),
+        REPLY_CODES_PER_RULE_MAX,
+        &spec.codes,
+        |text| StatusCodePattern::parse_reply_code(text),
+    );
     let field_of_enhanced = under("enhanced");
     let enhanced = check.parse_each(
         &field_of_enhanced,
         PATTERNS_PER_RULE_MAX,
         &spec.enhanced,
-        |text| CodePattern::parse_enhanced_code(text),
+        |text| StatusCodePattern::parse_enhanced_code(text),
     );
-    let has_a_code = |one: &CodePattern| codes.iter().any(|code| code.shares_class_with(one));
+    let has_a_code = |one: &StatusCodePattern| codes.iter().any(|code| code.shares_class_with(one));
     if !codes.is_empty() && !enhanced.is_empty() && !enhanced.iter().any(has_a_code) {
         let text = "no reply can match: an enhanced status code begins with the same digit as its reply code; change codes or enhanced";
         check.add_error(field_of_enhanced, text);
@@ -238,7 +257,7 @@ fn encode_reply_rule(
         codes: spec.codes.clone(),
         enhanced: spec.enhanced.clone(),
         text: phrases,
-        action: action.number(),
+        action: action.to_wire_number(),
         pause_seconds: spec.pause_seconds.unwrap_or_default(),
     }
 }

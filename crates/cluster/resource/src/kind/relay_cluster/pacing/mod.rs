@@ -86,7 +86,8 @@ pub struct TenantPacingSpec {
     pub limits: SharedLimitsSpec,
 }
 
-/// The weight of a tenant that declares none.
+/// Returns the default scheduling weight of a tenant, which sets its share of deliveries when
+/// tenants compete for a next hop.
 pub(crate) fn default_weight() -> u32 {
     1
 }

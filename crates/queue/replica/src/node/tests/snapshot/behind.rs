@@ -10,11 +10,11 @@ fn truncation_waits_for_snapshot_behind_other_replicas() {
     cluster.tick(12);
     cluster.dropping_inbound = Some(2);
     for ticket in 0..10 {
-        cluster.handle(0, Input::Propose(vec![proposal(ticket, 10)]));
+        cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(ticket, 10)]));
     }
     let truncate = |cluster: &mut TestCluster, upto: u64| {
         let over_budget = true;
-        cluster.handle(0, Input::Truncate { upto, over_budget });
+        cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
         cluster.groups[0].status().first
     };
     assert_eq!(truncate(&mut cluster, 5), 6);
@@ -23,11 +23,11 @@ fn truncation_waits_for_snapshot_behind_other_replicas() {
     let mut sent = None;
     for _ in 0..40 {
         cluster.tick(1);
-        let ours = |event: &mut (usize, Action)| matches!(event.1, Action::Snapshot(_));
+        let ours = |event: &mut (usize, GroupAction)| matches!(event.1, GroupAction::Snapshot(_));
         let asked: Vec<_> = cluster.events.extract_if(.., ours).collect();
         for (k, action) in asked {
             match action {
-                Action::Snapshot(SnapshotAction::Make { to }) => {
+                GroupAction::Snapshot(SnapshotAction::Make { to }) => {
                     makes += 1;
                     let made = Some(SnapshotMeta {
                         id: 7,
@@ -36,13 +36,13 @@ fn truncation_waits_for_snapshot_behind_other_replicas() {
                         members: members(&[1, 2, 3]),
                         body_bytes: 0,
                     });
-                    cluster.handle(
+                    cluster.handle_and_run(
                         k,
-                        Input::Snapshot(SnapshotInput::Made { to, snapshot: made }),
+                        GroupInput::Snapshot(SnapshotInput::Made { to, snapshot: made }),
                     );
                     assert_eq!(truncate(&mut cluster, 11), 6, "it is offered");
                 }
-                Action::Snapshot(send @ SnapshotAction::Send { .. }) => sent = Some((k, send)),
+                GroupAction::Snapshot(send @ SnapshotAction::Send { .. }) => sent = Some((k, send)),
                 _ => {}
             }
         }
@@ -69,30 +69,33 @@ fn idle_group_promotes_learner_after_late_snapshot_report() {
     let mut cluster = TestCluster::new(groups.collect());
     cluster.crashed = Some(3);
     cluster.tick(12);
-    cluster.handle(0, Input::Propose(vec![proposal(0, 10)]));
+    cluster.handle_and_run(0, GroupInput::Propose(vec![proposal(0, 10)]));
     cluster.tick(4);
     let (upto, over_budget) = (cluster.groups[0].status().applied, false);
-    cluster.handle(0, Input::Truncate { upto, over_budget });
+    cluster.handle_and_run(0, GroupInput::Truncate { upto, over_budget });
     cluster.crashed = None;
     let plan = MembershipPlan {
         version: 1,
         voters: [1, 2, 4].into(),
         leader: 1,
     };
-    cluster.handle(0, Input::Plan(plan));
+    cluster.handle_and_run(0, GroupInput::Plan(plan));
     let mut sent = 0;
     for _ in 0..400 {
         cluster.tick(1);
-        let is_send = |event: &mut (usize, Action)| {
-            matches!(event.1, Action::Snapshot(SnapshotAction::Send { .. }))
+        let is_send = |event: &mut (usize, GroupAction)| {
+            matches!(event.1, GroupAction::Snapshot(SnapshotAction::Send { .. }))
         };
         let send = cluster.events.extract_if(.., is_send).next();
-        if let Some((k, Action::Snapshot(SnapshotAction::Send { to, id, message }))) = send {
-            cluster.handle(3, Input::Snapshot(SnapshotInput::Staged(*message)));
+        if let Some((k, GroupAction::Snapshot(SnapshotAction::Send { to, id, message }))) = send {
+            cluster.handle_and_run(3, GroupInput::Snapshot(SnapshotInput::Staged(*message)));
             cluster.run_snapshot_actions(|| TransferOutcome::Arrives);
             cluster.tick(4);
             let staged = true;
-            cluster.handle(k, Input::Snapshot(SnapshotInput::Sent { to, id, staged }));
+            cluster.handle_and_run(
+                k,
+                GroupInput::Snapshot(SnapshotInput::Sent { to, id, staged }),
+            );
             sent += 1;
         }
         cluster.run_snapshot_actions(|| TransferOutcome::Arrives);

@@ -11,17 +11,18 @@ use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 use util::clock::unix_ms;
 
-use crate::endpoint::Endpoints;
-use crate::feed::{self, Feed};
-use crate::lease::{Lease, RENEW_INTERVAL};
-use crate::requests;
+use crate::admin_requests;
+use crate::endpoint::EndpointsByName;
+use crate::feed::{self, EventFeed};
+use crate::lease::{LEASE_RENEW_INTERVAL, Lease};
 use crate::stored::{
-    Action, CURSOR_PREFIX, Cursor, DEAD_LETTER_TTL_MS, REQUEST_PREFIX, Request, Shard, put,
+    ADMIN_REQUEST_KEY_PREFIX, Action, AdminRequest, CURSOR_KEY_PREFIX, Cursor, DEAD_LETTER_TTL_MS,
+    ShardRecords, put_record_write,
 };
-use crate::stream::Stream;
+use crate::stream::WebhookStream;
 
-/// Commit interval for cursors that only skipped filtered-out events. A new owner rereads those
-/// events.
+/// Commit interval for webhook cursors that only moved past filtered-out events. The next lease
+/// holder rereads any such uncommitted events.
 const IDLE_COMMIT_INTERVAL: Duration = Duration::from_secs(300);
 /// How long a deleted webhook's records are kept, so that an accidental deletion loses no events.
 const DELETED_GRACE_MS: u64 = 600_000;
@@ -34,12 +35,12 @@ struct CommittedCursor {
 }
 
 /// Runs the webhooks of one leased shard. All maps except `requests` are keyed by webhook name.
-pub(crate) struct ShardOwner {
-    shard: Shard,
+pub(crate) struct ShardWebhookRunner {
+    shard: ShardRecords,
     node: String,
     lease: Lease,
-    feed: Option<Arc<Feed>>,
-    streams: BTreeMap<String, Stream>,
+    feed: Option<Arc<EventFeed>>,
+    streams: BTreeMap<String, WebhookStream>,
     committed: BTreeMap<String, CommittedCursor>,
     /// Final cursors of deleted webhooks, kept until they are written.
     stopped: BTreeMap<String, Cursor>,
@@ -47,11 +48,15 @@ pub(crate) struct ShardOwner {
     last_full_commit: Instant,
 }
 
-impl ShardOwner {
-    pub async fn load(shard: Shard, node: String, lease: Lease) -> Result<ShardOwner, CallError> {
+impl ShardWebhookRunner {
+    pub async fn load(
+        shard: ShardRecords,
+        node: String,
+        lease: Lease,
+    ) -> Result<ShardWebhookRunner, CallError> {
         let mut committed = BTreeMap::new();
-        for found in shard.list::<Cursor>(CURSOR_PREFIX).await? {
-            let name = found.key[CURSOR_PREFIX.len()..].to_owned();
+        for found in shard.list::<Cursor>(CURSOR_KEY_PREFIX).await? {
+            let name = found.key[CURSOR_KEY_PREFIX.len()..].to_owned();
             committed.insert(
                 name,
                 CommittedCursor {
@@ -60,7 +65,7 @@ impl ShardOwner {
                 },
             );
         }
-        Ok(ShardOwner {
+        Ok(ShardWebhookRunner {
             shard,
             node,
             lease,
@@ -74,11 +79,11 @@ impl ShardOwner {
     }
 
     /// Runs until no webhook is left.
-    pub async fn run(&mut self, declared: &mut watch::Receiver<Endpoints>) {
+    pub async fn run(&mut self, declared: &mut watch::Receiver<EndpointsByName>) {
         let mut failing = false;
         loop {
             let endpoints = declared.borrow_and_update().clone();
-            self.adjust_streams(&endpoints);
+            self.sync_streams_with_endpoints(&endpoints);
             let result = self.commit_and_handle_requests().await;
             match &result {
                 Ok(()) if endpoints.is_empty() => return,
@@ -89,7 +94,7 @@ impl ShardOwner {
             }
             failing = result.is_err();
             tokio::select! {
-                () = sleep(RENEW_INTERVAL) => {}
+                () = sleep(LEASE_RENEW_INTERVAL) => {}
                 Ok(()) = declared.changed() => {}
             }
         }
@@ -99,18 +104,18 @@ impl ShardOwner {
     pub async fn shut_down(mut self) -> Result<(), CallError> {
         let cursors = self.changed_cursors(true);
         self.streams.clear();
-        self.commit(cursors).await?;
+        self.commit_cursors(cursors).await?;
         self.lease.release().await
     }
 
-    fn adjust_streams(&mut self, endpoints: &Endpoints) {
+    fn sync_streams_with_endpoints(&mut self, endpoints: &EndpointsByName) {
         let filter = endpoints
             .values()
-            .filter_map(|endpoint| endpoint.filter())
-            .reduce(feed::union);
+            .filter_map(|endpoint| endpoint.event_filter())
+            .reduce(feed::union_of_filters);
         let same_feed = filter.as_ref() == self.feed.as_ref().map(|feed| &feed.filter);
         if !same_feed {
-            self.feed = filter.map(|filter| Arc::new(Feed::start(self.shard.clone(), filter)));
+            self.feed = filter.map(|filter| Arc::new(EventFeed::start(self.shard.clone(), filter)));
         }
         let now = unix_ms();
         self.committed
@@ -130,14 +135,14 @@ impl ShardOwner {
                 let committed = self.committed.get(name).map(|known| known.cursor.clone());
                 let cursor = self.stopped.remove(name).or(committed);
                 let cursor = cursor.unwrap_or_else(|| Cursor::starting_at(endpoint.start_ms));
-                Stream::start(&self.shard, endpoint.clone(), self.feed.clone(), cursor)
+                WebhookStream::start(&self.shard, endpoint.clone(), self.feed.clone(), cursor)
             });
             endpoint.update_lag_and_prune_connections(self.shard.number, stream.cursor().oldest_ms);
         }
     }
 
     async fn commit_and_handle_requests(&mut self) -> Result<(), CallError> {
-        self.update_expiry().await?;
+        self.update_deleted_webhook_expiry().await?;
         if self.streams.is_empty() {
             return self.lease.remove().await;
         }
@@ -151,11 +156,11 @@ impl ShardOwner {
             .changed_cursors(all)
             .into_iter()
             .partition(|(name, _)| self.committed.contains_key(name));
-        self.commit(known).await?;
+        self.commit_cursors(known).await?;
         if !new.is_empty() {
-            self.commit(new).await?;
+            self.commit_cursors(new).await?;
         }
-        self.take_requests().await
+        self.spawn_admin_request_tasks().await
     }
 
     /// Returns the cursors to commit. Unless `all` is set, skips cursors where only the position
@@ -172,10 +177,12 @@ impl ShardOwner {
         changed.collect()
     }
 
-    async fn commit(&mut self, cursors: Vec<(String, Cursor)>) -> Result<(), CallError> {
+    async fn commit_cursors(&mut self, cursors: Vec<(String, Cursor)>) -> Result<(), CallError> {
         let writes: Vec<_> = cursors
             .iter()
-            .map(|(name, cursor)| put(&format!("{CURSOR_PREFIX}{name}"), cursor, 0))
+            .map(|(name, cursor)| {
+                put_record_write(&format!("{CURSOR_KEY_PREFIX}{name}"), cursor, 0)
+            })
             .collect();
         self.lease.renew(&writes).await?;
         for (name, cursor) in cursors {
@@ -191,7 +198,7 @@ impl ShardOwner {
     }
 
     /// Sets an expiry on the records of deleted webhooks, and reverts it for recreated ones.
-    async fn update_expiry(&mut self) -> Result<(), CallError> {
+    async fn update_deleted_webhook_expiry(&mut self) -> Result<(), CallError> {
         for (name, known) in &mut self.committed {
             let declared = self.streams.contains_key(name);
             if declared == (known.expires_ms == 0) {
@@ -204,12 +211,17 @@ impl ShardOwner {
             let mut writes = Vec::new();
             for letter in self.shard.dead_letters(name).await? {
                 let usual_ms = letter.value.time_ms + DEAD_LETTER_TTL_MS;
-                writes.push(put(&letter.key, &letter.value, end_ms.unwrap_or(usual_ms)));
+                writes.push(put_record_write(
+                    &letter.key,
+                    &letter.value,
+                    end_ms.unwrap_or(usual_ms),
+                ));
             }
-            // The cursor comes last, so that the next owner repeats interrupted work.
+            // Write the cursor last, so that the next lease holder repeats this update if it is
+            // interrupted.
             let expires_ms = end_ms.unwrap_or(0);
-            writes.push(put(
-                &format!("{CURSOR_PREFIX}{name}"),
+            writes.push(put_record_write(
+                &format!("{CURSOR_KEY_PREFIX}{name}"),
                 &known.cursor,
                 expires_ms,
             ));
@@ -220,38 +232,46 @@ impl ShardOwner {
         Ok(())
     }
 
-    async fn take_requests(&mut self) -> Result<(), CallError> {
+    async fn spawn_admin_request_tasks(&mut self) -> Result<(), CallError> {
         self.requests.retain(|_, task| !task.is_finished());
-        for request in self.shard.list::<Request>(REQUEST_PREFIX).await? {
+        for request in self
+            .shard
+            .list::<AdminRequest>(ADMIN_REQUEST_KEY_PREFIX)
+            .await?
+        {
             if request.value.answer.is_some() || self.requests.contains_key(&request.key) {
                 continue;
             }
             let name = &request.value.sink;
             if let Some(Action::Replay(since_ms)) = request.value.action {
-                self.replay(name, since_ms).await?;
+                self.replay_events_since(name, since_ms).await?;
             }
             let endpoint = self.streams.get(name).map(|stream| stream.endpoint.clone());
             let key = request.key.clone();
-            let task =
-                requests::handle_request(self.shard.clone(), self.node.clone(), endpoint, request);
+            let task = admin_requests::handle_request(
+                self.shard.clone(),
+                self.node.clone(),
+                endpoint,
+                request,
+            );
             self.requests
                 .insert(key, AbortOnDropHandle::new(tokio::spawn(task)));
         }
         Ok(())
     }
 
-    async fn replay(&mut self, name: &str, since_ms: u64) -> Result<(), CallError> {
+    async fn replay_events_since(&mut self, name: &str, since_ms: u64) -> Result<(), CallError> {
         let Some(stream) = self.streams.get_mut(name) else {
             return Ok(());
         };
         let mut cursor = stream.cursor();
         cursor.rewind(since_ms);
-        *stream = Stream::start(
+        *stream = WebhookStream::start(
             &self.shard,
             stream.endpoint.clone(),
             self.feed.clone(),
             cursor.clone(),
         );
-        self.commit(vec![(name.to_owned(), cursor)]).await
+        self.commit_cursors(vec![(name.to_owned(), cursor)]).await
     }
 }

@@ -25,23 +25,25 @@ use serde_json::json;
 use tokio_util::sync::CancellationToken;
 
 use super::finalizer::would_lose_mail;
-use crate::context::Context;
+use crate::context::ControllerContext;
 use crate::deletion::delete_own;
 use crate::error::Error;
-use crate::names::{self, Component, PoolName};
+use crate::names::{self, PoolIdentity, PoolRole};
 use crate::pool::build::queue_address;
-use crate::pool::renew_leaf;
+use crate::pool::renew_node_certificate;
 use crate::{lookup, pki};
 
-/// Interval between scans for orphaned objects.
-const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between scans for delivery nodes and CA bundles whose DeliveryPool or RelayCluster was
+/// deleted.
+const ORPHAN_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an orphaned CA and trust bundle are kept. Reapplying or restoring a relay takes some
 /// time.
 const ORPHANED_CA_GRACE: Duration = Duration::from_secs(30);
 /// How long a deleted DeliveryPool's nodes keep running alongside another pool. If that pool and
 /// the queue are deleted too, each pool's nodes are needed for its own mail classes.
-const ORPHAN_OVERLAP: Duration = Duration::from_secs(300);
-/// Maximum length of a pool name from [`extra_pool`], which appears in pod names and labels.
+const ORPHANED_NODES_GRACE: Duration = Duration::from_secs(300);
+/// Maximum length of a pool name from [`extra_delivery_pool`], which appears in pod names and
+/// labels.
 const EXTRA_POOL_NAME_MAX: usize = 40;
 
 /// When each orphaned object was first seen, by namespace and name.
@@ -50,7 +52,7 @@ pub struct OrphanTracker(Mutex<HashMap<String, Instant>>);
 
 impl OrphanTracker {
     /// Returns the time since the object was first seen, and whether this is the first time.
-    fn age(&self, key: &str) -> (Duration, bool) {
+    fn track_and_get_age(&self, key: &str) -> (Duration, bool) {
         let mut all = self.0.lock();
         let is_new = !all.contains_key(key);
         let since = all.entry(key.to_owned()).or_insert_with(Instant::now);
@@ -67,7 +69,7 @@ impl OrphanTracker {
 /// Returns whether the cluster has a queue whose volumes are deleted with it, so that its mail must
 /// be delivered first.
 pub async fn must_drain_queue(
-    context: &Context,
+    context: &ControllerContext,
     namespace: &str,
     cluster: &str,
 ) -> Result<bool, Error> {
@@ -77,7 +79,7 @@ pub async fn must_drain_queue(
 
 /// Returns a cluster's queue pools, with those being deleted last.
 pub async fn list_queue_pools(
-    context: &Context,
+    context: &ControllerContext,
     namespace: &str,
     cluster: &str,
 ) -> Result<Vec<QueuePool>, Error> {
@@ -92,28 +94,29 @@ pub async fn list_queue_pools(
     Ok(pools)
 }
 
-/// Assigns a cluster's queues, as returned by [`queues`], to a pool. Returns the queue of the
-/// pool's own nodes, and the queues for which a delivery pool runs extra nodes ([`extra_pool`]).
-/// Edges never use a queue that is being deleted. Delivery nodes stay with one whose mail would
-/// otherwise be lost, and the next queue gets extra nodes meanwhile.
-pub fn assign_queues(
-    component: Component,
+/// Selects the queues that a pool's nodes connect to, from the cluster's QueuePools in the order of
+/// [`list_queue_pools`]. Returns the queue of the pool's own nodes, and the queues for which a
+/// delivery pool runs extra nodes ([`extra_delivery_pool`]). Edges never use a queue that is being
+/// deleted. Delivery nodes stay with one whose mail would otherwise be lost, and the next queue
+/// gets extra nodes meanwhile.
+pub fn select_queues_for_role(
+    component: PoolRole,
     queues: Vec<QueuePool>,
 ) -> (Option<QueuePool>, Vec<QueuePool>) {
     let is_deleting = |queue: &QueuePool| queue.metadata.deletion_timestamp.is_some();
     let stays = |queue: &QueuePool| {
-        component == Component::Delivery && is_deleting(queue) && would_lose_mail(queue)
+        component == PoolRole::Delivery && is_deleting(queue) && would_lose_mail(queue)
     };
     let (full, mut rest): (Vec<_>, Vec<_>) = queues.into_iter().partition(stays);
-    rest.retain(|queue| !is_deleting(queue) || component == Component::Delivery && full.is_empty());
+    rest.retain(|queue| !is_deleting(queue) || component == PoolRole::Delivery && full.is_empty());
     let mut all = full.into_iter().chain(rest.into_iter().next());
     (all.next(), all.collect())
 }
 
 /// Returns the name of the extra delivery nodes that a pool runs for another queue. They have no
 /// owner, and are removed like those of a deleted pool once the pool's own nodes use that queue.
-pub fn extra_pool(name: &PoolName, queue: &str) -> PoolName {
-    PoolName {
+pub fn extra_delivery_pool(name: &PoolIdentity, queue: &str) -> PoolIdentity {
+    PoolIdentity {
         pool: extra_pool_name(&name.pool, queue),
         ..name.clone()
     }
@@ -125,7 +128,7 @@ pub fn extra_pool_name(pool: &str, queue: &str) -> String {
     if name.len() <= EXTRA_POOL_NAME_MAX {
         name
     } else {
-        format!("to-{}", names::digest(&name))
+        format!("to-{}", names::stable_hash_hex(&name))
     }
 }
 
@@ -153,14 +156,17 @@ pub fn serialize_cluster(cluster: &RelayCluster) -> Result<String, Error> {
 
 /// Returns the last declared state of a deleted cluster.
 pub async fn last_declared_cluster(
-    context: &Context,
-    name: &PoolName,
+    context: &ControllerContext,
+    name: &PoolIdentity,
 ) -> Result<Option<RelayCluster>, Error> {
     let bundles: Api<ConfigMap> = Api::namespaced(context.client.clone(), &name.namespace);
-    let bundle = lookup::get(&bundles, &names::ca_bundle(&name.cluster)).await?;
-    let Some(text) =
-        bundle.and_then(|bundle| bundle.annotations().get(names::LAST_DECLARED).cloned())
-    else {
+    let bundle = lookup::get(&bundles, &names::ca_bundle_config_map_name(&name.cluster)).await?;
+    let Some(text) = bundle.and_then(|bundle| {
+        bundle
+            .annotations()
+            .get(names::LAST_DECLARED_CLUSTER_ANNOTATION)
+            .cloned()
+    }) else {
         return Ok(None);
     };
     Ok(serde_json::from_str(&text).ok())
@@ -168,7 +174,7 @@ pub async fn last_declared_cluster(
 
 /// The facts that decide whether orphaned delivery nodes keep running.
 #[derive(Clone, Copy, Debug)]
-struct OrphanFacts {
+struct OrphanedNodesSituation {
     /// Whether the queue's volumes are deleted with it.
     loses_mail: bool,
     /// Whether the queue is being deleted.
@@ -180,21 +186,25 @@ struct OrphanFacts {
 }
 
 /// Returns whether nodes without a DeliveryPool keep running.
-fn should_keep_nodes(facts: OrphanFacts) -> bool {
+fn should_keep_nodes(facts: OrphanedNodesSituation) -> bool {
     facts.loses_mail
-        && (facts.queue_deleting || !facts.has_other_pool || facts.age < ORPHAN_OVERLAP)
+        && (facts.queue_deleting || !facts.has_other_pool || facts.age < ORPHANED_NODES_GRACE)
 }
 
 /// Periodically handles orphaned objects until `stop` is cancelled. `files` is the API for listing
 /// ConfigMaps.
-pub async fn run(files: Api<ConfigMap>, context: Arc<Context>, stop: CancellationToken) {
+pub async fn run_orphan_cleanup(
+    files: Api<ConfigMap>,
+    context: Arc<ControllerContext>,
+    stop: CancellationToken,
+) {
     let mut last_error = String::new();
     while stop
-        .run_until_cancelled(tokio::time::sleep(SCAN_INTERVAL))
+        .run_until_cancelled(tokio::time::sleep(ORPHAN_SCAN_INTERVAL))
         .await
         .is_some()
     {
-        let text = match scan(&files, &context).await {
+        let text = match scan_for_orphans(&files, &context).await {
             Ok(()) => String::new(),
             Err(error) => error.to_string(),
         };
@@ -207,25 +217,34 @@ pub async fn run(files: Api<ConfigMap>, context: Arc<Context>, stop: Cancellatio
 
 /// Finds orphans through their ownerless ConfigMaps, of which each pool and cluster has one. A
 /// failure does not stop the scan, and the last error is returned.
-async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
-    let ours = format!("app.kubernetes.io/managed-by={}", names::MANAGED_BY);
+async fn scan_for_orphans(
+    files: &Api<ConfigMap>,
+    context: &ControllerContext,
+) -> Result<(), Error> {
+    let ours = format!(
+        "app.kubernetes.io/managed-by={}",
+        names::MANAGED_BY_LABEL_VALUE
+    );
     let ours = ListParams::default().labels(&ours).match_any();
     let mut outcome = Ok(());
     for file in files.list(&ours).await?.items {
         let labels = file.labels();
-        let Some(cluster) = labels.get(names::CLUSTER) else {
+        let Some(cluster) = labels.get(names::CLUSTER_LABEL) else {
             continue;
         };
         if !file.owner_references().is_empty() {
             continue;
         }
-        let name = PoolName {
+        let name = PoolIdentity {
             namespace: file.namespace().unwrap_or_default(),
             cluster: cluster.clone(),
-            pool: labels.get(names::POOL).cloned().unwrap_or_default(),
-            component: Component::Delivery,
+            pool: labels.get(names::POOL_LABEL).cloned().unwrap_or_default(),
+            component: PoolRole::Delivery,
         };
-        let result = if file.annotations().contains_key(names::LAST_DECLARED) {
+        let result = if file
+            .annotations()
+            .contains_key(names::LAST_DECLARED_CLUSTER_ANNOTATION)
+        {
             reconcile_orphaned_trust(context, &name).await
         } else if file.name_any() == name.object_name() {
             reconcile_orphaned_nodes(context, &name).await
@@ -239,7 +258,10 @@ async fn scan(files: &Api<ConfigMap>, context: &Context) -> Result<(), Error> {
 
 /// Keeps or removes ownerless delivery nodes whose DeliveryPool was deleted, and renews their
 /// certificates while they run.
-async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
+async fn reconcile_orphaned_nodes(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<(), Error> {
     let key = format!("{}/{}", name.namespace, name.object_name());
     let pools: Api<DeliveryPool> = Api::namespaced(context.client.clone(), &name.namespace);
     let mut pools = pools.list(&ListParams::default()).await?.items;
@@ -251,8 +273,8 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
     } else {
         let queues = list_queue_pools(context, &name.namespace, &name.cluster).await?;
         let queue = queues.iter().find(|queue| would_lose_mail(queue));
-        let (age, is_new) = context.cache::<OrphanTracker>().age(&key);
-        let facts = OrphanFacts {
+        let (age, is_new) = context.cache::<OrphanTracker>().track_and_get_age(&key);
+        let facts = OrphanedNodesSituation {
             loses_mail: queue.is_some(),
             queue_deleting: queues
                 .iter()
@@ -276,7 +298,9 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
                 "the DeliveryPool {} was deleted, and its nodes go on: the volumes of this queue would go with mail in them",
                 name.pool
             );
-            context.publish_info(queue, "DeliveryGoesOn", text).await;
+            context
+                .publish_normal_event(queue, "DeliveryGoesOn", text)
+                .await;
         }
     }
     // While the cluster exists, a declared pool is handled by its own controller.
@@ -288,16 +312,19 @@ async fn reconcile_orphaned_nodes(context: &Context, name: &PoolName) -> Result<
     };
     let ca = pki::find_ca(&context.client, &name.namespace, &name.cluster).await?;
     if let Some((ca, cluster)) = ca.zip(cluster) {
-        renew_leaf(context, name, &json!([]), &ca, &cluster.spec).await?;
+        renew_node_certificate(context, name, &json!([]), &ca, &cluster.spec).await?;
     }
     Ok(())
 }
 
 /// Deletes the trust bundle of a deleted cluster once no queue needs it, and also its CA and
 /// sealing key if the policy says so.
-async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<(), Error> {
+async fn reconcile_orphaned_trust(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<(), Error> {
     let (client, namespace, cluster) = (&context.client, &name.namespace, &name.cluster);
-    let key = format!("{namespace}/{}", names::ca_bundle(cluster));
+    let key = format!("{namespace}/{}", names::ca_bundle_config_map_name(cluster));
     let clusters: Api<RelayCluster> = Api::namespaced(client.clone(), namespace);
     if clusters.get_opt(cluster).await?.is_some()
         || must_drain_queue(context, namespace, cluster).await?
@@ -305,31 +332,34 @@ async fn reconcile_orphaned_trust(context: &Context, name: &PoolName) -> Result<
         context.cache::<OrphanTracker>().forget(&key);
         return Ok(());
     }
-    if context.cache::<OrphanTracker>().age(&key).0 < ORPHANED_CA_GRACE {
+    if context.cache::<OrphanTracker>().track_and_get_age(&key).0 < ORPHANED_CA_GRACE {
         return Ok(());
     }
     let last = last_declared_cluster(context, name).await?;
     if last.is_some_and(|last| last.spec.deletion_policy == Retention::Delete) {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-        delete_own(&secrets, &names::ca_secret(cluster)).await?;
-        delete_own(&secrets, &names::seal_secret(cluster)).await?;
+        delete_own(&secrets, &names::ca_secret_name(cluster)).await?;
+        delete_own(&secrets, &names::sealing_key_secret_name(cluster)).await?;
     }
     let bundles: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
-    delete_own(&bundles, &names::ca_bundle(cluster)).await?;
+    delete_own(&bundles, &names::ca_bundle_config_map_name(cluster)).await?;
     context.cache::<OrphanTracker>().forget(&key);
     Ok(())
 }
 
 /// Returns the number of delivery nodes for a queue, as declared by their Deployments.
-pub async fn count_delivery_nodes(context: &Context, name: &PoolName) -> Result<i32, Error> {
-    let of = PoolName {
-        component: Component::Delivery,
+pub async fn count_delivery_nodes(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<i32, Error> {
+    let of = PoolIdentity {
+        component: PoolRole::Delivery,
         ..name.clone()
     };
-    let selected = ListParams::default().labels(&of.cluster_selector());
+    let selected = ListParams::default().labels(&of.role_pods_selector());
     let deployments: Api<Deployment> = Api::namespaced(context.client.clone(), &name.namespace);
     let found = deployments.list(&selected).await?.items;
-    let queue = names::queue_service(&name.pool, &name.namespace);
+    let queue = names::queue_service_address(&name.pool, &name.namespace);
     let specs = found.iter().filter_map(|one| one.spec.as_ref());
     let its = specs
         .filter(|spec| spec.template.spec.as_ref().and_then(queue_address) == Some(queue.as_str()));
@@ -338,7 +368,10 @@ pub async fn count_delivery_nodes(context: &Context, name: &PoolName) -> Result<
 
 /// Deletes a pool's delivery nodes and related objects. The ConfigMap goes last, because orphans
 /// are found through it.
-async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(), Error> {
+async fn delete_delivery_nodes(
+    context: &ControllerContext,
+    name: &PoolIdentity,
+) -> Result<(), Error> {
     let (client, namespace) = (&context.client, &name.namespace);
     let object = name.object_name();
     let deployments: Api<Deployment> = Api::namespaced(client.clone(), namespace);
@@ -348,7 +381,7 @@ async fn delete_delivery_nodes(context: &Context, name: &PoolName) -> Result<(),
     let policies: Api<NetworkPolicy> = Api::namespaced(client.clone(), namespace);
     delete_own(&policies, &object).await?;
     let secrets: Api<Secret> = Api::namespaced(client.clone(), namespace);
-    delete_own(&secrets, &names::leaf_secret(&object)).await?;
+    delete_own(&secrets, &names::node_cert_secret_name(&object)).await?;
     let files: Api<ConfigMap> = Api::namespaced(client.clone(), namespace);
     delete_own(&files, &object).await?;
     tracing::info!(
@@ -367,32 +400,32 @@ mod tests {
     /// must still be delivered.
     #[test]
     fn delivery_nodes_outlive_pool_while_mail_could_be_lost() {
-        let facts = OrphanFacts {
+        let facts = OrphanedNodesSituation {
             loses_mail: true,
             queue_deleting: false,
             has_other_pool: false,
-            age: ORPHAN_OVERLAP * 10,
+            age: ORPHANED_NODES_GRACE * 10,
         };
         assert!(should_keep_nodes(facts), "the queue may be deleted next");
-        assert!(should_keep_nodes(OrphanFacts {
+        assert!(should_keep_nodes(OrphanedNodesSituation {
             queue_deleting: true,
             has_other_pool: true,
             ..facts
         }));
-        let replaced = OrphanFacts {
+        let replaced = OrphanedNodesSituation {
             has_other_pool: true,
             ..facts
         };
         assert!(!should_keep_nodes(replaced), "another pool delivers");
         assert!(
-            should_keep_nodes(OrphanFacts {
-                age: ORPHAN_OVERLAP / 2,
+            should_keep_nodes(OrphanedNodesSituation {
+                age: ORPHANED_NODES_GRACE / 2,
                 ..replaced
             }),
             "which may go next"
         );
         assert!(
-            !should_keep_nodes(OrphanFacts {
+            !should_keep_nodes(OrphanedNodesSituation {
                 loses_mail: false,
                 queue_deleting: true,
                 ..facts
@@ -414,13 +447,13 @@ mod tests {
         };
         let shared = |component, queues: &[&QueuePool]| {
             let queues = queues.iter().map(|queue| (*queue).clone()).collect();
-            let (own, others) = assign_queues(component, queues);
+            let (own, others) = select_queues_for_role(component, queues);
             let own = own.map(|queue| queue.name_any()).unwrap_or_default();
             let others = others.iter().map(ResourceExt::name_any);
             (own, others.collect::<Vec<_>>().join(" "))
         };
         let pair = |own: &str, others: &str| (own.to_owned(), others.to_owned());
-        let (edge, delivery) = (Component::Edge, Component::Delivery);
+        let (edge, delivery) = (PoolRole::Edge, PoolRole::Delivery);
         // Pass the queues in their listing order, with those being deleted last.
         let (next, first) = (queue("b", "Retain", false), queue("a", "Delete", true));
         assert_eq!(shared(delivery, &[&next, &first]), pair("a", "b"));
@@ -433,15 +466,18 @@ mod tests {
         assert_eq!(shared(delivery, &[&next, &kept]), pair("b", ""));
         assert_eq!(shared(delivery, &[&next]), pair("b", ""));
 
-        let own = PoolName {
+        let own = PoolIdentity {
             namespace: "mail".into(),
             cluster: "a".into(),
             pool: "out".into(),
             component: delivery,
         };
-        assert_eq!(extra_pool(&own, "b").object_name(), "out-to-b-delivery");
+        assert_eq!(
+            extra_delivery_pool(&own, "b").object_name(),
+            "out-to-b-delivery"
+        );
         // A long extra pool name must still fit in a label, which has at most 63 characters.
-        assert!(extra_pool(&own, &"b".repeat(60)).pool.len() < 63);
+        assert!(extra_delivery_pool(&own, &"b".repeat(60)).pool.len() < 63);
     }
 
     #[test]

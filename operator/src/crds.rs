@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 /// Poll interval for a missing CRD.
-const POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
+const CRD_POLL_INTERVAL: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 10_000 });
 
 /// Fails with installation advice if the CRDs are missing.
 pub async fn require_crds(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
@@ -21,17 +21,20 @@ pub async fn require_crds(clusters: &Api<RelayCluster>) -> anyhow::Result<()> {
 }
 
 /// A kind of object that can be read from the API server.
-pub trait Kind:
+pub trait KubeResourceKind:
     kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug
 {
 }
 
-impl<K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug> Kind for K {}
+impl<K: kube::Resource<DynamicType = ()> + Clone + DeserializeOwned + std::fmt::Debug>
+    KubeResourceKind for K
+{
+}
 
 /// Returns `api` if the API server has the CRD of its kind. An operator that was upgraded without
 /// its CRDs runs without that kind.
-pub async fn if_installed<K: Kind>(api: Api<K>) -> Option<Api<K>> {
-    let knows = is_installed(&api).await;
+pub async fn api_if_crd_installed<K: KubeResourceKind>(api: Api<K>) -> Option<Api<K>> {
+    let knows = is_crd_installed(&api).await;
     if !knows {
         tracing::warn!(
             "the API server does not know {}, or does not let this account list it, so objects of that kind have no effect; install the \
@@ -42,7 +45,7 @@ pub async fn if_installed<K: Kind>(api: Api<K>) -> Option<Api<K>> {
     knows.then_some(api)
 }
 
-async fn is_installed<K: Kind>(api: &Api<K>) -> bool {
+async fn is_crd_installed<K: KubeResourceKind>(api: &Api<K>) -> bool {
     match api.list(&ListParams::default().limit(1)).await {
         Err(kube::Error::Api(status)) => ![403, 404].contains(&status.code),
         _ => true,
@@ -51,11 +54,11 @@ async fn is_installed<K: Kind>(api: &Api<K>) -> bool {
 
 /// Triggers a graceful shutdown once the CRD appears. Kubernetes then restarts the operator, which
 /// watches the kind. An upgrade may install the CRD just after the operator starts.
-pub async fn restart_when_installed<K: Kind>(api: &Api<K>, stop: &CancellationToken) {
+pub async fn restart_when_installed<K: KubeResourceKind>(api: &Api<K>, stop: &CancellationToken) {
     let come = async {
         loop {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            if is_installed(api).await {
+            tokio::time::sleep(CRD_POLL_INTERVAL).await;
+            if is_crd_installed(api).await {
                 return;
             }
         }
@@ -102,7 +105,7 @@ mod tests {
             Api::<resource::SubmissionAccount>::all(client),
             CancellationToken::new(),
         );
-        assert!(if_installed(accounts.clone()).await.is_none());
+        assert!(api_if_crd_installed(accounts.clone()).await.is_none());
         restart_when_installed(&accounts, &stop).await;
         assert!(stop.is_cancelled() && requests.load(Ordering::Relaxed) == 4);
     }

@@ -4,19 +4,21 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use ::doctor::{CheckTarget, Selector};
-use resource::{Catalog, HostnameCandidates, Route, apex, parse_domain, parse_hostname};
+use ::doctor::{CheckTarget, DkimSelector};
+use resource::{
+    Catalog, HostnameCandidates, Route, parse_domain, parse_hostname, strip_wildcard_prefix,
+};
 
 use super::Args;
 use crate::admin::key_files;
-use crate::admin::table::sanitize;
+use crate::admin::table::sanitize_for_terminal;
 use crate::failure::Failure;
 
 /// A domain that is never declared, used to look up the default route.
 const UNDECLARED_DOMAIN: &str = "other.invalid";
 
 /// Returns the domain and relay setup to check, and the name servers configured in the resources.
-pub fn from_args(args: &Args) -> Result<(CheckTarget, Vec<SocketAddr>), Failure> {
+pub fn check_target_from_args(args: &Args) -> Result<(CheckTarget, Vec<SocketAddr>), Failure> {
     let domain = args.domain.as_deref().unwrap_or_default();
     let domain = parse_domain(domain.trim()).map_err(Failure::usage)?;
     let host = |flag: &str, text: &Option<String>| {
@@ -34,7 +36,7 @@ pub fn from_args(args: &Args) -> Result<(CheckTarget, Vec<SocketAddr>), Failure>
     let mut servers = Vec::new();
     if let Some(dir) = &args.files {
         let catalog = load_from_directory(dir, &mut subject)?;
-        servers = catalog.resolvers().to_vec();
+        servers = catalog.dns_servers().to_vec();
         if let Some(key) = subject.selectors.first() {
             signer.clone_from(&key.domain);
         }
@@ -51,7 +53,7 @@ pub fn from_args(args: &Args) -> Result<(CheckTarget, Vec<SocketAddr>), Failure>
     for name in selectors {
         if subject.selectors.iter().all(|known| known.name != name) {
             let (domain, key) = (signer.clone(), None);
-            subject.selectors.push(Selector { name, domain, key });
+            subject.selectors.push(DkimSelector { name, domain, key });
         }
     }
     Ok((subject, servers))
@@ -74,15 +76,15 @@ fn selector(text: &str) -> Result<String, Failure> {
     }
 }
 
-/// Fills in the subject from the catalog, except for its DKIM keys. Returns whether the domain is
-/// declared.
+/// Fills in the check target `subject` from the catalog (compiled config), except for its DKIM
+/// keys. Returns whether the domain is declared.
 pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
     let domain = subject.domain.as_str();
-    let sender = catalog.outbound_declaration(domain);
-    let inbound = catalog.inbound(domain);
+    let sender = catalog.declared_outbound_domain(domain);
+    let inbound = catalog.inbound_settings_for(domain);
     let takes_bounces = catalog.return_path_tenant(domain).is_some();
-    // Without targets the relay itself follows the MX records, so pointing them only at the relay
-    // would leave the mail nowhere to go.
+    // Expect MX records that point at the relay only if the domain has inbound targets. Without
+    // targets the relay itself follows the MX records, so the mail would have nowhere to go.
     subject.inbound = inbound.map_or(takes_bounces, |inbound| !inbound.targets.is_empty());
     let name = |pool: Option<&str>| {
         let names = HostnameCandidates {
@@ -91,7 +93,7 @@ pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
             ..HostnameCandidates::default()
         };
         pool.or(names.cluster)
-            .map(|_| names.select().name.to_owned())
+            .map(|_| names.select_preferred().name.to_owned())
     };
     subject.ehlo = name(catalog.delivery_hostname());
     subject.mx = name(catalog.edge_hostname());
@@ -99,24 +101,27 @@ pub fn fill_from_catalog(catalog: &Catalog, subject: &mut CheckTarget) -> bool {
         Some(sender) => has_smart_host(catalog, sender, domain),
         None => inbound.is_some(),
     };
-    let return_path = catalog.return_paths().find(|(of, _)| Some(*of) == sender);
+    let return_path = catalog
+        .return_path_domains()
+        .find(|(of, _)| Some(*of) == sender);
     let return_path = return_path.map(|(_, path)| path.to_owned());
     subject.return_path = return_path.filter(|path| path != domain);
     sender.is_some() || inbound.is_some() || takes_bounces
 }
 
-/// Fills in the subject from a resource directory, and returns the directory's catalog.
+/// Fills in the check target `subject` from a resource directory, and returns the directory's
+/// catalog (compiled config).
 pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Catalog, Failure> {
     let (compiled, _) = crate::resource_dir::compile_dir(dir).map_err(Failure::failed)?;
-    let catalog = compiled.catalog();
+    let catalog = compiled.to_catalog();
     let domain = subject.domain.clone();
     if !fill_from_catalog(&catalog, subject) {
-        warn(&format!(
+        print_warning(&format!(
             "{} has no RelayDomain for {domain}",
             dir.display()
         ));
     }
-    let sender = catalog.outbound_declaration(&domain);
+    let sender = catalog.declared_outbound_domain(&domain);
     for key in compiled
         .keys
         .iter()
@@ -124,14 +129,14 @@ pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Cata
     {
         let public = key_files::read(dir, key).map(|(_, public)| public);
         let unread = |fault: &keys::FileError| {
-            warn(&format!(
+            print_warning(&format!(
                 "selector {} is not compared with its key: {fault}",
                 key.selector
             ));
         };
-        subject.selectors.push(Selector {
+        subject.selectors.push(DkimSelector {
             name: key.selector.clone(),
-            domain: apex(&key.domain).to_owned(),
+            domain: strip_wildcard_prefix(&key.domain).to_owned(),
             key: public.inspect_err(unread).ok(),
         });
     }
@@ -140,19 +145,25 @@ pub fn load_from_directory(dir: &Path, subject: &mut CheckTarget) -> Result<Cata
 
 /// Returns whether mail from `domain`, covered by the RelayDomain `sender`, goes to a smart host.
 fn has_smart_host(catalog: &Catalog, sender: &str, domain: &str) -> bool {
-    // A domain's own smart hosts apply only to its tenant. The pool's apply to all.
-    let networks = catalog.senders().filter(|(of, ..)| *of == sender);
+    // Check the route for every tenant: a domain's own smart hosts apply only to its tenant, while
+    // the delivery pool's smart hosts apply to all.
+    let networks = catalog
+        .permitted_sender_networks()
+        .filter(|(of, ..)| *of == sender);
     let networks = networks.map(|(.., principal)| &*principal.tenant);
     let accounts = catalog.accounts().map(|account| &*account.tenant);
     let mut tenants = networks.chain(accounts).chain([""]);
     tenants.any(|tenant| {
-        let route = catalog.route_from(UNDECLARED_DOMAIN, u64::MAX, tenant, Some(domain));
+        let route = catalog.route_for_sender(UNDECLARED_DOMAIN, u64::MAX, tenant, Some(domain));
         matches!(route, Route::SmartHosts(_))
     })
 }
 
-fn warn(text: &str) {
-    eprintln!("warning: {}", sanitize(&keys::redact_keys(text)));
+fn print_warning(text: &str) {
+    eprintln!(
+        "warning: {}",
+        sanitize_for_terminal(&keys::redact_keys(text))
+    );
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::net::IpAddr;
 
 use clap::ValueEnum;
-use resource::{SmartHostProvider, parse_domain, parse_hostname, parse_label};
+use resource::{SmartHostProvider, parse_dns_label, parse_domain, parse_hostname};
 use sasl::Secret;
 
 use crate::admin::password;
@@ -27,12 +27,12 @@ pub struct InitInputs {
 pub struct SmartHost {
     pub host: String,
     pub port: u16,
-    pub preset: Option<SmartHostProvider>,
+    pub preset_and_default_server: Option<SmartHostProvider>,
     pub username: String,
     pub password: Secret,
 }
 
-pub fn collect(flags: &Init) -> Result<InitInputs, Failure> {
+pub fn collect_inputs(flags: &Init) -> Result<InitInputs, Failure> {
     let prompt = Prompt {
         is_interactive: io::stdin().is_terminal() && !flags.password_stdin,
     };
@@ -47,15 +47,15 @@ pub fn collect(flags: &Init) -> Result<InitInputs, Failure> {
         let name = parse_hostname(text).map_err(Failure::usage)?;
         require_fully_qualified(name.unwrap_or_default(), &default)
     })?;
-    let smart_host = smart_host(flags, &prompt)?;
+    let collect_smart_host = smart_host(flags, &prompt)?;
     let question = ("--account", "Name of the first application's account");
     let account = prompt.ask(question, flags.account.as_deref(), Some("app"), |text| {
-        parse_label(text).map_err(Failure::usage)
+        parse_dns_label(text).map_err(Failure::usage)
     })?;
     Ok(InitInputs {
         domain,
         hostname,
-        smart_host,
+        smart_host: collect_smart_host,
         account,
     })
 }
@@ -70,7 +70,7 @@ fn require_fully_qualified(name: String, example: &str) -> Result<String, Failur
     }
 }
 
-fn provider(flags: &Init, prompt: &Prompt) -> Result<Provider, Failure> {
+fn choose_provider(flags: &Init, prompt: &Prompt) -> Result<Provider, Failure> {
     let implied = flags.smart_host.as_ref().map(|_| Provider::Other);
     if let Some(provider) = flags.provider.or(implied) {
         return Ok(provider);
@@ -97,7 +97,7 @@ fn provider(flags: &Init, prompt: &Prompt) -> Result<Provider, Failure> {
 }
 
 fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failure> {
-    let provider = provider(flags, prompt)?;
+    let provider = choose_provider(flags, prompt)?;
     if provider == Provider::Direct {
         let has_password = flags.password_file.is_some() || flags.password_stdin;
         if has_password || flags.username.is_some() || flags.smart_host.is_some() {
@@ -107,7 +107,7 @@ fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failur
         }
         return Ok(None);
     }
-    let (preset, default) = preset(provider);
+    let (preset_and_default_server, default) = preset(provider);
     let question = ("--smart-host", "The provider's SMTP server, as HOST[:PORT]");
     let (host, port) = prompt.ask(question, flags.smart_host.as_deref(), default, parse_server)?;
     let question = ("--username", "User name at the provider");
@@ -118,14 +118,14 @@ fn smart_host(flags: &Init, prompt: &Prompt) -> Result<Option<SmartHost>, Failur
     let password = if flags.password_stdin {
         password::from_stdin()?
     } else if let Some(file) = &flags.password_file {
-        password::for_login(&username, Some(file))?
+        password::read_login_password(&username, Some(file))?
     } else {
-        prompt.password(&username)?
+        prompt.ask_password(&username)?
     };
     Ok(Some(SmartHost {
         host,
         port,
-        preset,
+        preset_and_default_server,
         username,
         password,
     }))
@@ -139,7 +139,7 @@ pub fn default_username(provider: Provider) -> Option<&'static str> {
 /// The provider's preset, and its server if all customers use the same one.
 pub fn preset(provider: Provider) -> (Option<SmartHostProvider>, Option<&'static str>) {
     use SmartHostProvider as Preset;
-    let (preset, server) = match provider {
+    let (preset_and_default_server, server) = match provider {
         Provider::Direct | Provider::Other => return (None, None),
         // Amazon SES has a different server in each region, so there is no default.
         Provider::AmazonSes => return (Some(Preset::AmazonSES), None),
@@ -151,7 +151,7 @@ pub fn preset(provider: Provider) -> (Option<SmartHostProvider>, Option<&'static
         Provider::Postmark => (Preset::Postmark, "smtp.postmarkapp.com"),
         Provider::Sendgrid => (Preset::SendGrid, "smtp.sendgrid.net"),
     };
-    (Some(preset), Some(server))
+    (Some(preset_and_default_server), Some(server))
 }
 
 /// Parses `HOST[:PORT]`. An IPv6 address needs brackets only before a port.
@@ -206,7 +206,7 @@ impl Prompt {
         }
     }
 
-    fn password(&self, username: &str) -> Result<Secret, Failure> {
+    fn ask_password(&self, username: &str) -> Result<Secret, Failure> {
         if !self.is_interactive {
             return Err(Failure::usage(
                 "--password-file or --password-stdin is required without a terminal",

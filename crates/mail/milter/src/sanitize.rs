@@ -7,7 +7,7 @@ use crate::types::Error;
 
 /// Parses a milter's custom reply, ensuring an enhanced code of the same class (RFC 2034 section
 /// 4). A malformed rejection still rejects.
-pub(crate) fn parse_reply(raw: &[u8]) -> Result<Reply, Error> {
+pub(crate) fn parse_rejection_reply(raw: &[u8]) -> Result<Reply, Error> {
     let default_reply = match raw.first() {
         Some(b'4') => Reply::filter_deferred(),
         Some(b'5') => Reply::filter_rejected(),
@@ -23,7 +23,7 @@ pub(crate) fn parse_reply(raw: &[u8]) -> Result<Reply, Error> {
     let mut texts = Vec::new();
     for line in lines {
         // Sendmail treats the text as a format string, so filters double each percent sign.
-        let text = printable(line.text).replace("%%", "%");
+        let text = to_printable_ascii(line.text).replace("%%", "%");
         let (head, tail) = text.split_once(' ').unwrap_or((&text, ""));
         let own = EnhancedCode::parse(head);
         enhanced = enhanced.or(own.filter(|own| u16::from(own.class) == code / 100));
@@ -39,11 +39,11 @@ pub(crate) fn parse_reply(raw: &[u8]) -> Result<Reply, Error> {
 
 /// Truncates and sanitizes a quarantine reason.
 pub(crate) fn sanitize_reason(raw: &[u8]) -> String {
-    printable(&raw[..raw.len().min(REASON_BYTES_MAX)])
+    to_printable_ascii(&raw[..raw.len().min(REASON_BYTES_MAX)])
 }
 
 /// Converts text to printable ASCII, as replies require (RFC 5321 section 4.2).
-pub(crate) fn printable(raw: &[u8]) -> String {
+pub(crate) fn to_printable_ascii(raw: &[u8]) -> String {
     let shown = |byte: &u8| match *byte {
         byte if byte.is_ascii_control() => ' ',
         byte if byte.is_ascii() => char::from(byte),

@@ -9,11 +9,11 @@ use crate::header::field_name;
 
 /// Maximum number of distinct addresses in From and Sender. Real mail has one or two, and each is
 /// kept in memory until the message ends.
-pub const AUTHORS_MAX: usize = 64;
+pub const AUTHOR_ADDRESSES_MAX: usize = 64;
 
 /// The addresses in the From and Sender fields of a header block, each once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Authors {
+pub struct AuthorAddresses {
     /// Addresses from all From fields. Never empty.
     pub from: Vec<Mailbox>,
     /// Addresses from all Sender fields. Outlook displays them before the author.
@@ -32,28 +32,28 @@ pub enum AuthorError {
         "the {0} field has no valid address or is ambiguous; write it as \"Name\" <user@domain>, with the name in quotes"
     )]
     Malformed(&'static str),
-    /// The From and Sender fields have more than [`AUTHORS_MAX`] addresses.
-    #[error("the From and Sender fields name more than {AUTHORS_MAX} addresses")]
+    /// The From and Sender fields have more than [`AUTHOR_ADDRESSES_MAX`] addresses.
+    #[error("the From and Sender fields name more than {AUTHOR_ADDRESSES_MAX} addresses")]
     TooMany,
 }
 
-impl Authors {
+impl AuthorAddresses {
     /// Parses the authors from a header block.
     ///
     /// # Errors
     /// See [`AuthorError`].
-    pub fn from_header(block: &[u8]) -> Result<Authors, AuthorError> {
-        let mut authors = Authors::default();
+    pub fn from_header(block: &[u8]) -> Result<AuthorAddresses, AuthorError> {
+        let mut authors = AuthorAddresses::default();
         for field in fields_split_at_bare_cr(block) {
             let name = field_name(field).unwrap_or_default();
             let value = field.splitn(2, |byte| *byte == b':').nth(1);
             let value = || String::from_utf8_lossy(value.unwrap_or_default());
             if name.eq_ignore_ascii_case(b"from") {
-                authors.add("From", &value())?;
+                authors.add_field_addresses("From", &value())?;
             } else if name.eq_ignore_ascii_case(b"sender") && field.contains(&b'@') {
                 // A Sender field without `@`, such as the common `Sender: www-data`, has no address
                 // and is ignored.
-                authors.add("Sender", &value())?;
+                authors.add_field_addresses("Sender", &value())?;
             }
         }
         if authors.from.is_empty() {
@@ -62,18 +62,18 @@ impl Authors {
         Ok(authors)
     }
 
-    /// The addresses of From, then those of Sender.
+    /// Returns the addresses of the From fields, followed by those of the Sender fields.
     pub fn all(&self) -> impl Iterator<Item = &Mailbox> {
         self.from.iter().chain(&self.sender)
     }
 
-    fn add(&mut self, field: &'static str, value: &str) -> Result<(), AuthorError> {
+    fn add_field_addresses(&mut self, field: &'static str, value: &str) -> Result<(), AuthorError> {
         let malformed = AuthorError::Malformed(field);
-        for text in address_texts(value).ok_or(malformed)? {
+        for text in split_addresses_strictly(value).ok_or(malformed)? {
             let address = Mailbox::parse(text, true).map_err(|_| malformed)?;
             // Reject a local part with `@` or an encoded word. Some mail clients unquote or decode
             // it and display the address inside.
-            if address.local().contains('@') || has_encoded_word(address.local()) {
+            if address.local_part().contains('@') || has_encoded_word(address.local_part()) {
                 return Err(malformed);
             }
             let list = if field == "From" {
@@ -84,7 +84,7 @@ impl Authors {
             if !list.contains(&address) {
                 list.push(address);
             }
-            if self.from.len() + self.sender.len() > AUTHORS_MAX {
+            if self.from.len() + self.sender.len() > AUTHOR_ADDRESSES_MAX {
                 return Err(AuthorError::TooMany);
             }
         }
@@ -92,8 +92,8 @@ impl Authors {
     }
 }
 
-/// Like [`crate::header::fields`], but a bare CR also ends a line. Some mail clients read it that
-/// way, so it must not hide a From field.
+/// Like [`crate::header::split_fields`], but a bare CR also ends a line. Some mail clients read it
+/// that way, so it must not hide a From field.
 fn fields_split_at_bare_cr(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     block.chunk_by(|byte, next| {
         !matches!(byte, b'\r' | b'\n') || matches!(next, b'\r' | b'\n' | b' ' | b'\t')
@@ -141,7 +141,7 @@ impl<'a> Lexer<'a> {
 
     /// Returns the length in bytes of the comment or quoted string at the start of `text`, or
     /// `None` if there is none or it is unclosed.
-    fn enclosed_len(&mut self, text: &str, opens: char, closes: char) -> Option<usize> {
+    fn comment_or_quote_len(&mut self, text: &str, opens: char, closes: char) -> Option<usize> {
         let searches = if opens == '(' {
             &mut self.comments
         } else {
@@ -161,23 +161,23 @@ impl<'a> Iterator for Lexer<'a> {
     type Item = Token<'a>;
 
     fn next(&mut self) -> Option<Token<'a>> {
-        const SPECIALS: [char; 5] = ['<', '>', ',', ';', ':'];
+        const ADDRESS_LIST_SPECIALS: [char; 5] = ['<', '>', ',', ';', ':'];
         let mut text = self.rest.trim_ascii_start();
-        while let Some(end) = self.enclosed_len(text, '(', ')') {
+        while let Some(end) = self.comment_or_quote_len(text, '(', ')') {
             text = text[end..].trim_ascii_start();
         }
         let first = text.chars().next()?;
-        if SPECIALS.contains(&first) {
+        if ADDRESS_LIST_SPECIALS.contains(&first) {
             self.rest = &text[1..];
             return Some(Token::Special(first));
         }
         let (mut end, mut has_at) = (0, false);
         while let Some(next) = text[end..].chars().next() {
-            let ends_word = next.is_ascii_whitespace() || SPECIALS.contains(&next);
-            if ends_word || self.enclosed_len(&text[end..], '(', ')').is_some() {
+            let ends_word = next.is_ascii_whitespace() || ADDRESS_LIST_SPECIALS.contains(&next);
+            if ends_word || self.comment_or_quote_len(&text[end..], '(', ')').is_some() {
                 break;
             }
-            if let Some(length) = self.enclosed_len(&text[end..], '"', '"') {
+            if let Some(length) = self.comment_or_quote_len(&text[end..], '"', '"') {
                 end += length;
                 continue;
             }
@@ -200,7 +200,7 @@ impl<'a> Iterator for Lexer<'a> {
 ///
 /// A display name may be unquoted, even with commas, as in `Shop, Inc. <a@shop.example>`. An
 /// unquoted display name that is itself an address counts as an address.
-fn address_texts(value: &str) -> Option<Vec<&str>> {
+fn split_addresses_strictly(value: &str) -> Option<Vec<&str>> {
     use Token::{Address, Special, Word};
 
     let mut lexer = Lexer::new(value);
@@ -252,7 +252,7 @@ mod tests {
     /// Returns the From and Sender addresses of `header`, separated by spaces. In `header`, `|`
     /// stands for CRLF.
     fn parse_authors(header: &str) -> Result<String, AuthorError> {
-        let authors = Authors::from_header(header.replace('|', "\r\n").as_bytes())?;
+        let authors = AuthorAddresses::from_header(header.replace('|', "\r\n").as_bytes())?;
         let all: Vec<String> = authors.all().map(String::from).collect();
         Ok(all.join(" "))
     }
@@ -343,8 +343,8 @@ mod tests {
         let same = format!("From: {}|", "s@a,".repeat(60_000));
         assert_eq!(parse_authors(&same).as_deref(), Ok("s@a"));
         let list = |count| (0..count).map(|n| format!("s{n}@a,")).collect::<String>();
-        assert!(parse_authors(&format!("From: {}|", list(AUTHORS_MAX))).is_ok());
-        let long = parse_authors(&format!("From: {}|", list(AUTHORS_MAX + 1)));
+        assert!(parse_authors(&format!("From: {}|", list(AUTHOR_ADDRESSES_MAX))).is_ok());
+        let long = parse_authors(&format!("From: {}|", list(AUTHOR_ADDRESSES_MAX + 1)));
         assert_eq!(long, Err(AuthorError::TooMany));
     }
 }

@@ -11,8 +11,10 @@ use util::clock::unix_ms;
 
 use crate::endpoint::Endpoint;
 use crate::error::ConfigError;
-use crate::response::{Verdict, one_line};
-use crate::stored::{Action, Answer, Request, Shard, StoredRecord, delete, put};
+use crate::response::{ResponseClass, truncate_to_one_line};
+use crate::stored::{
+    Action, AdminRequest, AdminResponse, ShardRecords, StoredRecord, delete, put_record_write,
+};
 
 /// A redelivery starts no new HTTP request after this time, because the CLI command is waiting for
 /// the result.
@@ -40,40 +42,42 @@ enum CommandError {
     TooSlow,
 }
 
-/// Executes a request and stores the response. For a replay, the lease owner has already committed
-/// the cursor.
+/// Executes a `postroad sink` admin request and stores the response in its record. For a replay,
+/// the caller has already committed the rewound cursor.
 pub(crate) async fn handle_request(
-    shard: Shard,
+    shard: ShardRecords,
     node: String,
     endpoint: Option<Arc<Endpoint>>,
-    mut request: StoredRecord<Request>,
+    mut request: StoredRecord<AdminRequest>,
 ) {
     let result = match (endpoint, request.value.action) {
         (None, _) => Err(CommandError::UnknownSink),
         (_, None) => Err(CommandError::UnknownAction),
-        (Some(endpoint), Some(Action::Test(()))) => test(&endpoint, &node).await,
-        (Some(endpoint), Some(Action::Redeliver(()))) => redeliver(&shard, &endpoint).await,
+        (Some(endpoint), Some(Action::Test(()))) => send_test_event(&endpoint, &node).await,
+        (Some(endpoint), Some(Action::Redeliver(()))) => {
+            redeliver_dead_letters(&shard, &endpoint).await
+        }
         (Some(_), Some(Action::Replay(_))) => Ok(String::new()),
     };
     let ok = result.is_ok();
     let text = result.unwrap_or_else(|error| error.to_string());
-    request.value.answer = Some(Answer {
+    request.value.answer = Some(AdminResponse {
         node,
         ok,
-        text: one_line(&text),
+        text: truncate_to_one_line(&text),
     });
     // Write only if the record is unchanged: the CLI command may have timed out and deleted its
     // request.
     let write = v1::RecordWrite {
         expected: Some(request.revision),
-        ..put(&request.key, &request.value, request.expires_ms)
+        ..put_record_write(&request.key, &request.value, request.expires_ms)
     };
     if let Err(error) = shard.write(write).await {
         tracing::warn!(shard = shard.number, %error, "cannot answer a `postroad sink` command; retrying");
     }
 }
 
-async fn test(endpoint: &Endpoint, node: &str) -> Result<String, CommandError> {
+async fn send_test_event(endpoint: &Endpoint, node: &str) -> Result<String, CommandError> {
     if let Some(problem) = endpoint.config_problem() {
         return Err(CommandError::Config(problem));
     }
@@ -92,13 +96,16 @@ async fn test(endpoint: &Endpoint, node: &str) -> Result<String, CommandError> {
     json["kind"] = "test".into();
     let outcome = endpoint.post(&id, format!("[{json}]").into()).await;
     match outcome.verdict {
-        Verdict::Accepted => Ok(outcome.text),
+        ResponseClass::Accepted => Ok(outcome.text),
         _ => Err(CommandError::NotAccepted(outcome.text)),
     }
 }
 
 /// Sends each dead letter in its own request and deletes the accepted ones.
-async fn redeliver(shard: &Shard, endpoint: &Endpoint) -> Result<String, CommandError> {
+async fn redeliver_dead_letters(
+    shard: &ShardRecords,
+    endpoint: &Endpoint,
+) -> Result<String, CommandError> {
     let began = Instant::now();
     let letters = shard.dead_letters(&endpoint.name).await?;
     let mut result = Ok(String::new());
@@ -113,11 +120,11 @@ async fn redeliver(shard: &Shard, endpoint: &Endpoint) -> Result<String, Command
             })?)];
         let outcome = endpoint.post_events(&events, rand::random()).await;
         match outcome.verdict {
-            Verdict::Accepted => shard.write(delete(&letter.key)).await?,
-            Verdict::Refused | Verdict::TooLarge => {
+            ResponseClass::Accepted => shard.write(delete(&letter.key)).await?,
+            ResponseClass::Refused | ResponseClass::TooLarge => {
                 result = Err(CommandError::NotAccepted(outcome.text))
             }
-            Verdict::Unavailable => return Err(CommandError::NotAccepted(outcome.text)),
+            ResponseClass::Unavailable => return Err(CommandError::NotAccepted(outcome.text)),
         }
     }
     result

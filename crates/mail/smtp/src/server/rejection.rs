@@ -51,7 +51,9 @@ pub(super) fn loggable_command(line: &[u8]) -> String {
     let verbs: [&[u8]; 4] = [b"MAIL", b"RCPT", b"EHLO", b"HELO"];
     let (verb, rest) = line.split_at(line.len().min(4));
     if verb.eq_ignore_ascii_case(b"AUTH") {
-        return format!("AUTH {}", mechanism(rest)).trim_end().to_owned();
+        return format!("AUTH {}", known_mechanism_name(rest))
+            .trim_end()
+            .to_owned();
     }
     // A base64 password may start like a verb, but never contains these separators.
     let is_verb = matches!(rest.first(), None | Some(b' ' | b'\t' | b':' | b'<'));
@@ -67,7 +69,7 @@ pub(super) fn loggable_command(line: &[u8]) -> String {
 }
 
 /// Returns the mechanism name only if it is a known one, because the argument could be a password.
-fn mechanism(rest: &[u8]) -> &'static str {
+fn known_mechanism_name(rest: &[u8]) -> &'static str {
     let mut words = rest.split(|byte| *byte == b' ');
     let word = words.find(|word| !word.is_empty()).unwrap_or_default();
     let mut names = Mechanism::ALL.iter().map(|known| known.name());

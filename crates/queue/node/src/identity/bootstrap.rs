@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{ClusterId, Identity, StoreState};
+use super::{ClusterId, StoreIdentity, StoreMembershipState};
 
 /// The identity and bootstrap settings that a node sends to a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Introduction {
+pub struct NodeIntroduction {
     /// The sender's cluster ID.
     pub cluster: ClusterId,
     /// The sender's node ID.
@@ -18,7 +18,7 @@ pub struct Introduction {
     /// The random ID of the sender's data directory.
     pub incarnation: u128,
     /// The sender's cluster membership state.
-    pub state: StoreState,
+    pub state: StoreMembershipState,
     /// The peer incarnations (data directory IDs) that the sender has recorded, by node ID. For
     /// initial members, these are the ones it saw during bootstrap.
     pub known: BTreeMap<u64, u128>,
@@ -30,10 +30,10 @@ pub struct Introduction {
     pub initial_cluster: String,
 }
 
-impl Introduction {
+impl NodeIntroduction {
     /// Builds the introduction for a store's identity and startup arguments.
     pub fn from_identity(
-        identity: &Identity,
+        identity: &StoreIdentity,
         replication_factor: u32,
         initial_cluster: &str,
     ) -> Self {
@@ -60,7 +60,7 @@ pub enum BootstrapStep {
     },
     /// Durably record this node as a member with these peer incarnations, then join the cluster.
     BecomeMember {
-        /// The peer incarnations to record.
+        /// The incarnation (data directory ID) to record for each peer, by node ID.
         known: BTreeMap<u64, u128>,
     },
     /// Bootstrap cannot proceed. Exit with this error message.
@@ -73,11 +73,11 @@ pub enum BootstrapStep {
 /// Decides the next bootstrap step from the introductions received so far from the other initial
 /// members. `initial` holds the node IDs of `--initial-cluster`.
 pub fn next_bootstrap_step(
-    own: &Introduction,
+    own: &NodeIntroduction,
     initial: &[u64],
-    introductions: &BTreeMap<u64, Introduction>,
+    introductions: &BTreeMap<u64, NodeIntroduction>,
 ) -> BootstrapStep {
-    if own.state == StoreState::Member {
+    if own.state == StoreMembershipState::Member {
         return BootstrapStep::BecomeMember {
             known: own.known.clone(),
         };
@@ -112,7 +112,7 @@ pub fn next_bootstrap_step(
 
 /// Why two nodes must not be in one cluster. The text tells the operator what to do.
 #[derive(Debug, thiserror::Error)]
-enum Conflict {
+enum BootstrapConflict {
     #[error(
         "the address of node {expected} in --initial-cluster is answered by node {found}; correct \
          the addresses"
@@ -176,70 +176,76 @@ enum Conflict {
 }
 
 fn check_bootstrap_peer(
-    own: &Introduction,
+    own: &NodeIntroduction,
     address_of: u64,
-    other: &Introduction,
-) -> Result<(), Conflict> {
+    other: &NodeIntroduction,
+) -> Result<(), BootstrapConflict> {
     if other.node != address_of {
-        return Err(Conflict::WrongAddress {
+        return Err(BootstrapConflict::WrongAddress {
             expected: address_of,
             found: other.node,
         });
     }
     check_same_arguments(own, other)?;
     match (other.state, other.known.get(&own.node)) {
-        (StoreState::Starting, _) => Ok(()),
-        (StoreState::Joining, _) => Err(Conflict::PeerIsJoining(other.node)),
-        (StoreState::Member, Some(recorded)) if *recorded == own.incarnation => Ok(()),
-        (StoreState::Member, Some(_)) => Err(Conflict::ReusedId(own.node)),
-        (StoreState::Member, None) => Err(Conflict::BeganWithoutThisNode {
+        (StoreMembershipState::Starting, _) => Ok(()),
+        (StoreMembershipState::Joining, _) => Err(BootstrapConflict::PeerIsJoining(other.node)),
+        (StoreMembershipState::Member, Some(recorded)) if *recorded == own.incarnation => Ok(()),
+        (StoreMembershipState::Member, Some(_)) => Err(BootstrapConflict::ReusedId(own.node)),
+        (StoreMembershipState::Member, None) => Err(BootstrapConflict::BeganWithoutThisNode {
             member: other.node,
             own: own.node,
         }),
     }
 }
 
-/// Checks a peer's introduction. Returns the reason if it is rejected; the peer then exits with
-/// that message.
-pub fn check_introduction(own: &Introduction, peer: &Introduction) -> Option<String> {
+/// Checks a peer's introduction (its identity and bootstrap settings) against this node's. Returns
+/// the reason if the peer is rejected; the peer then exits with that message.
+pub fn introduction_rejection_reason(
+    own: &NodeIntroduction,
+    peer: &NodeIntroduction,
+) -> Option<String> {
     let refused = if peer.cluster != own.cluster {
-        Err(other_cluster(own, peer))
+        Err(cluster_mismatch_error(own, peer))
     } else if peer.node == own.node && peer.incarnation != own.incarnation {
-        Err(Conflict::DuplicateId(own.node))
+        Err(BootstrapConflict::DuplicateId(own.node))
     } else {
         match (own.state, own.known.get(&peer.node)) {
-            (StoreState::Member, Some(recorded)) if *recorded != peer.incarnation => {
-                Err(Conflict::ReusedId(peer.node))
+            (StoreMembershipState::Member, Some(recorded)) if *recorded != peer.incarnation => {
+                Err(BootstrapConflict::ReusedId(peer.node))
             }
-            (StoreState::Member, None)
-                if peer.state == StoreState::Starting && peer.node != own.node =>
+            (StoreMembershipState::Member, None)
+                if peer.state == StoreMembershipState::Starting && peer.node != own.node =>
             {
-                Err(Conflict::BeganWithoutPeer(peer.node))
+                Err(BootstrapConflict::BeganWithoutPeer(peer.node))
             }
             // Members compare only the shard count. The replication factor can change after
             // bootstrap.
-            (StoreState::Member, _) => check_same_shard_count(own, peer),
-            (StoreState::Starting, _) if peer.state == StoreState::Starting => {
+            (StoreMembershipState::Member, _) => check_same_shard_count(own, peer),
+            (StoreMembershipState::Starting, _) if peer.state == StoreMembershipState::Starting => {
                 check_same_arguments(own, peer)
             }
-            (StoreState::Starting | StoreState::Joining, _) => Ok(()),
+            (StoreMembershipState::Starting | StoreMembershipState::Joining, _) => Ok(()),
         }
     };
     refused.err().map(|conflict| conflict.to_string())
 }
 
-fn check_same_arguments(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
+fn check_same_arguments(
+    own: &NodeIntroduction,
+    other: &NodeIntroduction,
+) -> Result<(), BootstrapConflict> {
     if own.cluster != other.cluster {
-        return Err(other_cluster(own, other));
+        return Err(cluster_mismatch_error(own, other));
     }
     check_same_shard_count(own, other)?;
     // Skip the remaining checks for an existing member, which may have been restarted with
     // different arguments since bootstrap. Its recorded incarnations decide instead.
-    if other.state == StoreState::Member {
+    if other.state == StoreMembershipState::Member {
         return Ok(());
     }
     let differs = |flag, ours: &str, theirs: &str| {
-        Err(Conflict::Argument {
+        Err(BootstrapConflict::Argument {
             flag,
             own: own.node,
             ours: ours.to_owned(),
@@ -264,11 +270,14 @@ fn check_same_arguments(own: &Introduction, other: &Introduction) -> Result<(), 
     Ok(())
 }
 
-fn check_same_shard_count(own: &Introduction, other: &Introduction) -> Result<(), Conflict> {
+fn check_same_shard_count(
+    own: &NodeIntroduction,
+    other: &NodeIntroduction,
+) -> Result<(), BootstrapConflict> {
     if own.shards == other.shards {
         return Ok(());
     }
-    Err(Conflict::Shards {
+    Err(BootstrapConflict::Shards {
         own: own.node,
         ours: own.shards,
         other: other.node,
@@ -276,8 +285,8 @@ fn check_same_shard_count(own: &Introduction, other: &Introduction) -> Result<()
     })
 }
 
-fn other_cluster(own: &Introduction, other: &Introduction) -> Conflict {
-    Conflict::Cluster {
+fn cluster_mismatch_error(own: &NodeIntroduction, other: &NodeIntroduction) -> BootstrapConflict {
+    BootstrapConflict::Cluster {
         own: own.node,
         ours: own.cluster,
         other: other.node,

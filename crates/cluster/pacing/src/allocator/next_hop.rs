@@ -6,30 +6,32 @@ use std::time::{Duration, Instant};
 
 use proto::v1;
 
-use crate::limit::{LimitState, LimitStates};
+use crate::limit::{LimitState, LimitStateByKey};
 
 /// A connection may be opened for a message if the rate limits will allow that message within this
 /// time.
-const DIAL_AHEAD: Duration = Duration::from_secs(5);
+const CONNECT_LOOKAHEAD: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct Site {
+pub(super) struct NodeNextHopState {
     pub(super) demand: v1::SiteDemand,
-    /// Keys of the limits that apply to all of the site's messages in this run.
+    /// Keys of the cluster-wide limits that apply to all messages from this node to this next hop,
+    /// as of the current allocator run.
     pub(super) limit_keys: Vec<Arc<str>>,
-    /// Keys of the limits on the site's connections: `limit_keys` or, if that is empty, the limit
-    /// of the site's only tenant.
+    /// Keys of the limits on this node's connections to this next hop: `limit_keys` or, if that is
+    /// empty and only one tenant has mail here, that tenant's limit.
     pub(super) connection_limit_keys: Vec<Arc<str>>,
-    /// Whether the site's node is connected and reporting.
+    /// Whether the delivery node is still connected to the allocator and sending reports.
     pub(super) is_live: bool,
     pub(super) granted_slots: u32,
     pub(super) charged_slots: u32,
     /// Sequence number of the response that sent the current `granted_slots` slot count to the
     /// node, or `None` if it has not been sent yet.
     pub(super) sent_in_answer: Option<u64>,
-    /// When the site got its first connection slot or lost its last one.
+    /// When the node got its first connection slot for this next hop, or lost its last one.
     pub(super) slots_changed_at: Instant,
-    /// Whether the site has received a message permit since `slots_changed_at`.
+    /// Whether the node has received a message permit (permission to start one message) for this
+    /// next hop since `slots_changed_at`.
     pub(super) has_received_permit: bool,
     /// Number of granted message permits that the node has not yet reported as used or returned, by
     /// tenant.
@@ -38,11 +40,11 @@ pub(super) struct Site {
     pub(super) unsent_permits: Vec<v1::Permits>,
 }
 
-impl Site {
+impl NodeNextHopState {
     /// Creates the state for a newly reported next hop on a node. Connections that are already open
     /// get connection slots, since an earlier grant allowed them.
-    pub(super) fn new(demand: v1::SiteDemand, now: Instant) -> Site {
-        Site {
+    pub(super) fn new(demand: v1::SiteDemand, now: Instant) -> NodeNextHopState {
+        NodeNextHopState {
             limit_keys: Vec::new(),
             connection_limit_keys: Vec::new(),
             is_live: true,
@@ -59,7 +61,7 @@ impl Site {
 
     /// Applies the node's latest reported demand. The node has applied all responses up to sequence
     /// number `acked_answer`.
-    pub(super) fn update(&mut self, demand: v1::SiteDemand, acked_answer: u64) {
+    pub(super) fn update_demand(&mut self, demand: v1::SiteDemand, acked_answer: u64) {
         if self
             .sent_in_answer
             .is_some_and(|sent_in| acked_answer >= sent_in)
@@ -76,9 +78,14 @@ impl Site {
         self.demand = demand;
     }
 
-    /// Sets how many connections the site may have open, and updates the usage totals of its
-    /// limits.
-    pub(super) fn set_granted(&mut self, granted: u32, keys: &mut LimitStates, now: Instant) {
+    /// Sets how many connections the node may have open to this next hop, and updates the usage
+    /// totals of the limits that apply.
+    pub(super) fn set_granted_connections(
+        &mut self,
+        granted: u32,
+        keys: &mut LimitStateByKey,
+        now: Instant,
+    ) {
         let charged = self.charged_slots.max(granted);
         for name in &self.connection_limit_keys {
             if let Some(key) = keys.get_mut(name) {
@@ -110,23 +117,23 @@ impl Site {
     }
 
     /// Returns the number of idle connections that no outstanding message permit is about to use.
-    pub(super) fn free_connections(&self) -> u32 {
+    pub(super) fn unreserved_idle_connections(&self) -> u32 {
         let permits = self.outstanding_permits.values().sum();
         self.demand.idle.saturating_sub(permits)
     }
 
-    /// Returns the site's per-tenant flows that have a waiting message which the limits will allow
-    /// soon.
-    pub(super) fn due_flows<'a>(
+    /// Returns the demand of each tenant that has a message waiting for this next hop which the
+    /// rate limits will allow soon.
+    pub(super) fn tenant_demands_due_soon<'a>(
         &'a self,
-        keys: &'a LimitStates,
+        keys: &'a LimitStateByKey,
         now: Instant,
     ) -> impl Iterator<Item = &'a v1::FlowDemand> {
         let is_soon = move |key: &LimitState| {
-            key.pause_left(now).is_zero()
+            key.remaining_pause(now).is_zero()
                 && key
                     .next_message_at(now)
-                    .is_none_or(|due| due <= now + DIAL_AHEAD)
+                    .is_none_or(|due| due <= now + CONNECT_LOOKAHEAD)
         };
         self.demand.flows.iter().filter(move |flow| {
             flow.waiting > 0
@@ -138,11 +145,11 @@ impl Site {
     }
 
     /// Returns true if one more connection slot would be used to send mail.
-    pub(super) fn needs_slot(&self, keys: &LimitStates, now: Instant) -> bool {
-        let has_spare = self.granted_slots > 0 && self.free_connections() > 0;
+    pub(super) fn needs_connection_slot(&self, keys: &LimitStateByKey, now: Instant) -> bool {
+        let has_spare = self.granted_slots > 0 && self.unreserved_idle_connections() > 0;
         self.is_live
             && self.demand.wanted > self.granted_slots
             && !has_spare
-            && self.due_flows(keys, now).next().is_some()
+            && self.tenant_demands_due_soon(keys, now).next().is_some()
     }
 }

@@ -2,16 +2,16 @@
 
 use serde_json::json;
 
-use super::answers::{InitInputs, SmartHost};
-use crate::settings::SELECTOR_DEFAULT;
+use super::inputs::{InitInputs, SmartHost};
+use crate::settings::DEFAULT_DKIM_SELECTOR;
 
-pub const DKIM_SECRET: &str = "dkim";
-pub const PROVIDER_SECRET: &str = "provider";
+pub const DKIM_SECRET_NAME: &str = "dkim";
+pub const PROVIDER_SECRET_NAME: &str = "provider";
 /// The implicit TLS submission port (RFC 8314).
 const IMPLICIT_TLS_PORT: u16 = 465;
 
 /// Returns the name and YAML text of each resource file that `postroad init` writes.
-pub fn resources(answers: &InitInputs) -> Vec<(String, String)> {
+pub fn resource_files(answers: &InitInputs) -> Vec<(String, String)> {
     let mut files = vec![
         (
             "relay.yaml".to_owned(),
@@ -25,9 +25,9 @@ pub fn resources(answers: &InitInputs) -> Vec<(String, String)> {
     files
 }
 
-pub fn relay_yaml(hostname: &str, domain: &str) -> String {
+pub fn relay_yaml(hostname: &str, relay_domain_yaml: &str) -> String {
     let hostname = json!(hostname);
-    let postmaster = json!(format!("postmaster@{domain}"));
+    let postmaster = json!(format!("postmaster@{relay_domain_yaml}"));
     format!(
         "\
 # A running relay picks up changes to this directory within seconds.
@@ -50,7 +50,7 @@ spec:
 }
 
 fn domain(answers: &InitInputs) -> String {
-    let domain = json!(answers.domain);
+    let relay_domain_yaml = json!(answers.domain);
     format!(
         "\
 # The domain that your applications send from. Add one RelayDomain for each further domain.
@@ -58,15 +58,15 @@ apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {{name: main}}
 spec:
-  domain: {domain}
+  domain: {relay_domain_yaml}
   outbound:
     # Networks that may send without a login, such as [10.0.0.0/8]. Others need an account.
     networks: []
     dkim:
       mode: Imported
-      # The key is secrets/{DKIM_SECRET}/private.key. `postroad dkim generate` makes another.
+      # The key is secrets/{DKIM_SECRET_NAME}/private.key. `postroad dkim generate` makes another.
       keys:
-        - {{selector: {SELECTOR_DEFAULT}, secretName: {DKIM_SECRET}}}
+        - {{selector: {DEFAULT_DKIM_SELECTOR}, secretName: {DKIM_SECRET_NAME}}}
 "
     )
 }
@@ -75,15 +75,15 @@ spec:
 /// signs.
 pub fn unsigned_domains_yaml(domains: &[String], networks: &[&str]) -> String {
     let networks = json!(networks);
-    let document = |(index, domain): (usize, &String)| {
-        let domain = json!(domain);
+    let document = |(index, relay_domain_yaml): (usize, &String)| {
+        let relay_domain_yaml = json!(relay_domain_yaml);
         format!(
             "\
 apiVersion: postroad.dev/v1alpha1
 kind: RelayDomain
 metadata: {{name: sender-{index}}}
 spec:
-  domain: {domain}
+  domain: {relay_domain_yaml}
   outbound:
     networks: {networks}
     dkim: {{mode: Off}}
@@ -114,11 +114,11 @@ spec:
       port: {port}
       # Required is STARTTLS, Implicit is TLS from the start. Both verify the certificate.
       tls: {tls}
-      # The login is in secrets/{PROVIDER_SECRET}/username and secrets/{PROVIDER_SECRET}/password.
-      auth: {{secretName: {PROVIDER_SECRET}}}
+      # The login is in secrets/{PROVIDER_SECRET_NAME}/username and secrets/{PROVIDER_SECRET_NAME}/password.
+      auth: {{secretName: {PROVIDER_SECRET_NAME}}}
 "
     );
-    if let Some(preset) = smart_host.preset {
+    if let Some(preset) = smart_host.preset_and_default_server {
         text.push_str("      # Keeps to this provider's published limits.\n");
         text.push_str(&format!("      provider: {}\n", json!(preset)));
     }
@@ -136,7 +136,7 @@ mod tests {
         let provider = SmartHost {
             host: "smtp.example.com".into(),
             port: IMPLICIT_TLS_PORT,
-            preset: Some(SmartHostProvider::AmazonSES),
+            preset_and_default_server: Some(SmartHostProvider::AmazonSES),
             username: "ann".into(),
             password: "secret".into(),
         };
@@ -147,7 +147,7 @@ mod tests {
                 smart_host,
                 account: "app".into(),
             };
-            let compiled = resource::compile_dir(resources(&answers)).unwrap();
+            let compiled = resource::compile_dir(resource_files(&answers)).unwrap();
             assert_eq!(compiled.keys.len(), 1);
         }
     }

@@ -11,32 +11,35 @@ use proto::v1;
 use queue::control::CONTROL_GROUP;
 use tokio::sync::watch;
 
-use crate::digests::{DigestComparison, Digests};
+use crate::digests::{DigestComparison, ReplicaDigestTracker};
 
-/// A node heard from within this time is considered up. Peers send a frame every second.
-const LIVENESS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
+/// A queue node heard from within this time is considered up. Peers send a status message every
+/// second.
+const PEER_LIVENESS_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3);
 
-/// Maximum outdated clients named in a status report.
+/// Maximum number of edge and delivery nodes with an outdated version that are named in a status
+/// report.
 const OLD_CLIENTS_REPORTED_MAX: usize = 10;
 
-/// This node's view of the cluster, shared by all its threads.
+/// This queue node's view of the cluster (Raft leaders, node addresses, full disks and wall
+/// clocks), shared by all its threads.
 #[derive(Clone)]
-pub struct Directory {
-    inner: Arc<RwLock<Inner>>,
+pub struct ClusterView {
+    inner: Arc<RwLock<ClusterViewState>>,
     topology: Arc<watch::Sender<v1::Topology>>,
     leads: Arc<watch::Sender<Vec<v1::GroupLead>>>,
 }
 
-struct Inner {
+struct ClusterViewState {
     own: u64,
     nodes: BTreeMap<u64, NodeInfo>,
-    leaders: BTreeMap<u32, Leader>,
+    leaders: BTreeMap<u32, KnownRaftLeader>,
     voters: BTreeMap<u32, Vec<u64>>,
     /// For each node, the Raft term of its control group replica and the time at which it was
     /// queried.
     control_terms: BTreeMap<u64, (u64, Instant)>,
     cluster_time_ms: u64,
-    digests: Digests,
+    digests: ReplicaDigestTracker,
     /// Highest state machine version that the control group's leader allows shards to use.
     allowed: u32,
     /// Name and supported state machine version of each edge or delivery node watching the topology
@@ -46,7 +49,7 @@ struct Inner {
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
-struct Leader {
+struct KnownRaftLeader {
     term: u64,
     node: u64,
 }
@@ -60,8 +63,8 @@ struct NodeInfo {
     wall: Option<(u64, Instant)>,
 }
 
-impl Inner {
-    fn addresses(&self) -> BTreeMap<u64, String> {
+impl ClusterViewState {
+    fn client_addresses(&self) -> BTreeMap<u64, String> {
         let nodes = self.nodes.iter();
         nodes
             .map(|(id, node)| (*id, node.client_address.clone()))
@@ -69,23 +72,23 @@ impl Inner {
     }
 }
 
-impl Directory {
-    /// Creates the directory for node `own`.
-    pub fn new(own: u64, cluster_id: Bytes, shards: u32) -> Directory {
+impl ClusterView {
+    /// Creates an empty cluster view for the node with ID `own`.
+    pub fn new(own: u64, cluster_id: Bytes, shards: u32) -> ClusterView {
         let topology = v1::Topology {
             cluster_id,
             shards,
             ..Default::default()
         };
-        Directory {
-            inner: Arc::new(RwLock::new(Inner {
+        ClusterView {
+            inner: Arc::new(RwLock::new(ClusterViewState {
                 own,
                 nodes: BTreeMap::new(),
                 leaders: BTreeMap::new(),
                 voters: BTreeMap::new(),
                 control_terms: BTreeMap::new(),
                 cluster_time_ms: 0,
-                digests: Digests::default(),
+                digests: ReplicaDigestTracker::default(),
                 allowed: 0,
                 clients: BTreeMap::new(),
                 last_client: 0,
@@ -109,7 +112,7 @@ impl Directory {
             changed
         });
         if changed {
-            self.publish();
+            self.publish_topology();
         }
     }
 
@@ -121,7 +124,7 @@ impl Directory {
     /// Records a group's leader as seen by the local replica; `node` is 0 if unknown. Older terms
     /// are ignored.
     pub fn set_leader(&self, group: u32, term: u64, node: u64) {
-        let new = Leader { term, node };
+        let new = KnownRaftLeader { term, node };
         let changed = self.write(|i| {
             let known = i.leaders.entry(group).or_default();
             let changed = term >= known.term && *known != new;
@@ -131,8 +134,8 @@ impl Directory {
             changed
         });
         if changed {
-            self.publish_leads();
-            self.publish();
+            self.publish_led_groups();
+            self.publish_topology();
         }
     }
 
@@ -142,7 +145,7 @@ impl Directory {
         let changed = self.write(|i| {
             let mut changed = false;
             for lead in leads {
-                let new = Leader {
+                let new = KnownRaftLeader {
                     term: lead.term,
                     node,
                 };
@@ -155,8 +158,8 @@ impl Directory {
             changed
         });
         if changed {
-            self.publish_leads();
-            self.publish();
+            self.publish_led_groups();
+            self.publish_topology();
         }
     }
 
@@ -164,7 +167,7 @@ impl Directory {
     pub fn forget_group(&self, group: u32) {
         self.write(|i| {
             i.voters.remove(&group);
-            i.digests.forget(group);
+            i.digests.forget_group(group);
             let own = i.own;
             if let Some(leader) = i.leaders.get_mut(&group)
                 && leader.node == own
@@ -172,31 +175,31 @@ impl Directory {
                 leader.node = 0;
             }
         });
-        self.publish_leads();
+        self.publish_led_groups();
     }
 
     /// Replaces the cluster's nodes and their client addresses, removing unlisted nodes.
     pub fn set_nodes(&self, nodes: &BTreeMap<u64, String>) {
         let changed = self.write(|i| {
-            let before: BTreeMap<u64, String> = i.addresses();
+            let before: BTreeMap<u64, String> = i.client_addresses();
             let own = i.own;
             i.nodes.retain(|id, _| nodes.contains_key(id) || *id == own);
             for (id, address) in nodes.iter().filter(|(_, address)| !address.is_empty()) {
                 i.nodes.entry(*id).or_default().client_address = address.clone();
             }
-            before != i.addresses()
+            before != i.client_addresses()
         });
         if changed {
-            self.publish();
+            self.publish_topology();
         }
     }
 
     /// Watches the groups this node leads, which it announces to all peers.
-    pub fn watch_leads(&self) -> watch::Receiver<Vec<v1::GroupLead>> {
+    pub fn watch_led_groups(&self) -> watch::Receiver<Vec<v1::GroupLead>> {
         self.leads.subscribe()
     }
 
-    fn publish_leads(&self) {
+    fn publish_led_groups(&self) {
         let leads: Vec<v1::GroupLead> = self.read(|i| {
             let led = i.leaders.iter().filter(|(_, leader)| leader.node == i.own);
             led.map(|(group, leader)| v1::GroupLead {
@@ -214,12 +217,12 @@ impl Directory {
 
     /// Returns the node ID of a group's leader, or 0 if unknown.
     #[cfg(test)]
-    pub fn leader_of(&self, group: u32) -> u64 {
+    pub fn leader_node_id(&self, group: u32) -> u64 {
         self.read(|i| i.leaders.get(&group).map_or(0, |leader| leader.node))
     }
 
     /// Whether this node leads any group.
-    pub fn leads_any(&self) -> bool {
+    pub fn leads_any_group(&self) -> bool {
         self.read(|i| i.leaders.values().any(|l| l.node == i.own))
     }
 
@@ -257,7 +260,7 @@ impl Directory {
     }
 
     /// Returns the newest state machine version that this node advertises, as set by
-    /// [`Directory::set_own_state_machine`].
+    /// [`ClusterView::set_own_state_machine`].
     pub fn own_state_machine(&self) -> u32 {
         self.read(|i| i.nodes.get(&i.own).map_or(0, |n| n.state_machine))
     }
@@ -274,8 +277,9 @@ impl Directory {
         })
     }
 
-    /// Records a node's row digest at a group's entry and compares it with the other replicas'.
-    pub fn record_digest(
+    /// Records the digest of its replica's state that `node` computed at log entry `index` of a
+    /// Raft group, and compares it with the other replicas' digests.
+    pub fn record_state_digest(
         &self,
         group: u32,
         index: u64,
@@ -287,12 +291,13 @@ impl Directory {
                 return DigestComparison::NoMismatch; // This node has no replica of it to compare.
             };
             i.digests
-                .record(i.own, voters, (group, index), node, digest)
+                .record_and_compare(i.own, voters, (group, index), node, digest)
         })
     }
 
-    /// Returns this node's recent row digests, to send to peers.
-    pub fn own_digests(&self) -> Vec<v1::RowsDigest> {
+    /// Returns the recent digests of this node's replica state, which peers use to detect
+    /// divergence.
+    pub fn own_state_digests(&self) -> Vec<v1::RowsDigest> {
         let own = self.read(|i| i.digests.recent_own_digests(i.own));
         own.into_iter()
             .map(|(group, index, digest)| v1::RowsDigest {
@@ -304,7 +309,7 @@ impl Directory {
     }
 
     /// Sets whether this node's disk is full.
-    pub fn set_own_full(&self, full: bool) {
+    pub fn set_own_disk_full(&self, full: bool) {
         self.write(|i| {
             let own = i.own;
             i.nodes.entry(own).or_default().full = full;
@@ -318,7 +323,7 @@ impl Directory {
 
     /// Returns whether a majority of a Raft group's replicas have full disks, in which case the
     /// group accepts no more mail. A group with a single replica is full when that replica is.
-    pub fn majority_full(&self, group: u32) -> bool {
+    pub fn is_majority_disk_full(&self, group: u32) -> bool {
         self.read(|i| {
             let Some(voters) = i.voters.get(&group) else {
                 return false;
@@ -327,7 +332,7 @@ impl Directory {
                 .iter()
                 .filter(|n| i.nodes.get(n).is_some_and(|n| n.full))
                 .count();
-            replica::majority_full(voters.len(), full)
+            replica::lacks_quorum_with_disk_space(voters.len(), full)
         })
     }
 
@@ -339,14 +344,14 @@ impl Directory {
             others
                 .filter_map(|n| i.nodes.get(n)?.wall)
                 // Ignore the clocks of nodes that are down.
-                .filter(|(_, at)| now.saturating_duration_since(*at) < LIVENESS_TIMEOUT)
+                .filter(|(_, at)| now.saturating_duration_since(*at) < PEER_LIVENESS_TIMEOUT)
                 .map(|(ms, at)| ms + now.saturating_duration_since(at).as_millis() as u64)
                 .collect()
         })
     }
 
     /// Watches the topology that is published to clients.
-    pub fn watch(&self) -> watch::Receiver<v1::Topology> {
+    pub fn watch_topology(&self) -> watch::Receiver<v1::Topology> {
         self.topology.subscribe()
     }
 
@@ -357,8 +362,8 @@ impl Directory {
     }
 
     /// Publishes the current topology to clients. Called on changes and every five seconds.
-    pub fn publish(&self) {
-        let allowed = self.allowed_version();
+    pub fn publish_topology(&self) {
+        let allowed = self.allowed_state_machine_version();
         let (groups, nodes, time) = self.read(|i| {
             let address = |n: u64| {
                 i.nodes
@@ -392,25 +397,25 @@ impl Directory {
         });
     }
 
-    fn read<T>(&self, f: impl FnOnce(&Inner) -> T) -> T {
+    fn read<T>(&self, f: impl FnOnce(&ClusterViewState) -> T) -> T {
         f(&self.inner.read())
     }
 
-    fn write<T>(&self, f: impl FnOnce(&mut Inner) -> T) -> T {
+    fn write<T>(&self, f: impl FnOnce(&mut ClusterViewState) -> T) -> T {
         f(&mut self.inner.write())
     }
 }
 
 /// Confirms that this node still leads the control group. Raft notifies a deposed leader late, and
 /// rate-limit allocations to delivery nodes bypass the log, so a majority must confirm the term.
-impl Directory {
+impl ClusterView {
     /// Records that a node's control group replica was in `term` when queried at `queried_at`.
-    pub fn confirm_control(&self, node: u64, term: u64, queried_at: Instant) {
+    pub fn record_control_replica_term(&self, node: u64, term: u64, queried_at: Instant) {
         self.write(|i| i.control_terms.insert(node, (term, queried_at)));
     }
 
     /// Returns this node's control group leadership, or `None` if it is not the leader.
-    pub fn control_lead(&self) -> Option<ControlLead> {
+    pub fn control_leadership(&self) -> Option<ControlLeadership> {
         self.read(|i| {
             let leader = i.leaders.get(&CONTROL_GROUP);
             let term = leader.filter(|leader| leader.node == i.own)?.term;
@@ -421,17 +426,17 @@ impl Directory {
                 .collect();
             times.sort_by(|one, other| other.cmp(one));
             let confirmed = times.get(voters.len() / 2).copied();
-            Some(ControlLead { term, confirmed })
+            Some(ControlLeadership { term, confirmed })
         })
     }
 }
 
 /// Tracks the state machine version that the control group allows and the versions that this node's
 /// clients support.
-impl Directory {
+impl ClusterView {
     /// Returns the newest state machine version a shard may use. Versions that depend only on the
     /// shard's voters are always allowed.
-    pub fn allowed_version(&self) -> u32 {
+    pub fn allowed_state_machine_version(&self) -> u32 {
         self.read(|i| i.allowed.max(queue::version::ALLOWED_BY_CONTROL - 1))
     }
 
@@ -443,7 +448,7 @@ impl Directory {
             changed
         });
         if changed {
-            self.publish();
+            self.publish_topology();
         }
     }
 
@@ -461,7 +466,7 @@ impl Directory {
 
     /// Returns the newest version all watching clients support (0 if there are none), and the names
     /// of some that are older than this node.
-    pub fn client_versions(&self) -> (u32, Vec<String>) {
+    pub fn min_version_and_outdated_clients(&self) -> (u32, Vec<String>) {
         self.read(|i| {
             let own = i.nodes.get(&i.own).map_or(0, |node| node.state_machine);
             let old = i.clients.values().filter(|(_, version)| *version < own);
@@ -476,18 +481,18 @@ impl Directory {
 
 /// This node's term as the control group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ControlLead {
+pub struct ControlLeadership {
     /// Raft's term.
     pub term: u64,
-    /// Latest instant at which no newer leader had been elected. `None` until a majority has
-    /// confirmed the term.
+    /// The latest instant at which a majority confirmed that no newer leader had been elected.
+    /// `None` until a majority has confirmed the term.
     pub confirmed: Option<Instant>,
 }
 
 /// Guard that keeps an edge or delivery node registered until dropped. See
-/// [`Directory::register_client`].
+/// [`ClusterView::register_client`].
 pub struct ClientRegistration {
-    directory: Directory,
+    directory: ClusterView,
     id: u64,
 }
 
@@ -501,8 +506,8 @@ impl Drop for ClientRegistration {
 mod tests {
     use super::*;
 
-    fn three_voter_directory() -> Directory {
-        let d = Directory::new(1, Bytes::from_static(&[0; 16]), 4);
+    fn three_voter_directory() -> ClusterView {
+        let d = ClusterView::new(1, Bytes::from_static(&[0; 16]), 4);
         d.set_voters(1, vec![1, 2, 3]);
         d
     }
@@ -510,12 +515,12 @@ mod tests {
     #[test]
     fn majority_full_needs_two_of_three() {
         let d = three_voter_directory();
-        d.set_own_full(true);
-        assert!(!d.majority_full(1));
+        d.set_own_disk_full(true);
+        assert!(!d.is_majority_disk_full(1));
         d.record_peer_status(2, 0, true, Instant::now());
-        assert!(d.majority_full(1));
+        assert!(d.is_majority_disk_full(1));
         d.record_peer_status(2, 0, false, Instant::now());
-        assert!(!d.majority_full(1));
+        assert!(!d.is_majority_disk_full(1));
     }
 
     #[test]
@@ -534,17 +539,17 @@ mod tests {
         let d = three_voter_directory();
         let lead = |term| [v1::GroupLead { group: 3, term }];
         d.record_peer_leads(2, &lead(5));
-        assert_eq!(d.leader_of(3), 2);
+        assert_eq!(d.leader_node_id(3), 2);
         d.record_peer_leads(1, &lead(4));
         d.set_leader(3, 4, 1);
-        assert_eq!(d.leader_of(3), 2);
+        assert_eq!(d.leader_node_id(3), 2);
         d.set_leader(3, 6, 1);
         assert_eq!(
-            d.watch_leads().borrow().as_slice(),
+            d.watch_led_groups().borrow().as_slice(),
             [v1::GroupLead { group: 3, term: 6 }]
         );
         d.record_peer_leads(3, &lead(7));
-        assert!(d.watch_leads().borrow().is_empty());
+        assert!(d.watch_led_groups().borrow().is_empty());
     }
 
     #[test]
@@ -581,19 +586,19 @@ mod lead_tests {
 
     #[test]
     fn leadership_is_confirmed_by_majority_in_same_term() {
-        let directory = Directory::new(1, bytes::Bytes::new(), 1);
+        let directory = ClusterView::new(1, bytes::Bytes::new(), 1);
         directory.set_voters(CONTROL_GROUP, vec![1, 2, 3]);
         directory.set_leader(CONTROL_GROUP, 7, 1);
-        let confirmed = || directory.control_lead().unwrap().confirmed;
+        let confirmed = || directory.control_leadership().unwrap().confirmed;
         let early = Instant::now();
         let late = early + Duration::from_secs(1);
-        directory.confirm_control(1, 7, late);
-        directory.confirm_control(4, 7, late);
-        directory.confirm_control(3, 8, late);
+        directory.record_control_replica_term(1, 7, late);
+        directory.record_control_replica_term(4, 7, late);
+        directory.record_control_replica_term(3, 8, late);
         assert_eq!(confirmed(), None);
-        directory.confirm_control(2, 7, early);
+        directory.record_control_replica_term(2, 7, early);
         assert_eq!(confirmed(), Some(early));
         directory.set_leader(CONTROL_GROUP, 8, 3);
-        assert_eq!(directory.control_lead(), None);
+        assert_eq!(directory.control_leadership(), None);
     }
 }

@@ -6,17 +6,18 @@ use std::fmt::Display;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed, Deserializer, IntoDeserializer, Visitor};
 
-use crate::node::{Node, ScalarValue, Value, is_same_word};
+use crate::yaml_tree::{ScalarValue, Value, YamlNode, is_same_word};
 
 /// Case-insensitive words for true and false, all valid in YAML 1.1.
-const TRUE_WORDS: [&str; 4] = ["true", "yes", "on", "y"];
-const FALSE_WORDS: [&str; 4] = ["false", "no", "off", "n"];
-/// Enum variants that a boolean maps to, since template tools write `false` for `Off`.
-const ON_WORDS: [&str; 2] = ["On", "Enabled"];
-const OFF_WORDS: [&str; 2] = ["Off", "Disabled"];
+const YAML_TRUE_WORDS: [&str; 4] = ["true", "yes", "on", "y"];
+const YAML_FALSE_WORDS: [&str; 4] = ["false", "no", "off", "n"];
+/// Names of the enum variants that a YAML `true` is read as, since template tools write booleans
+/// for `On` and `Off`.
+const VARIANTS_MEANING_TRUE: [&str; 2] = ["On", "Enabled"];
+const VARIANTS_MEANING_FALSE: [&str; 2] = ["Off", "Disabled"];
 
 /// Typographic quotation marks.
-const QUOTES: &[char] = &['“', '”', '„', '‟', '‘', '’', '‚', '‛', '«', '»'];
+const TYPOGRAPHIC_QUOTES: &[char] = &['“', '”', '„', '‟', '‘', '’', '‚', '‛', '«', '»'];
 
 /// Name of the `verifiers` field. Users may put a password there by mistake, so errors must not
 /// quote its value.
@@ -49,11 +50,11 @@ impl Wrong {
     }
 
     /// Creates the error for a duplicate field, possibly spelled differently.
-    pub fn duplicate(field: &str) -> Wrong {
-        Wrong::new("stands here twice; keep one of them").with_parent(field)
+    pub fn for_duplicate_field(field: &str) -> Wrong {
+        Wrong::new("stands here twice; keep one of them").with_parent_path(field)
     }
 
-    fn with_parent(mut self, part: &str) -> Wrong {
+    fn with_parent_path(mut self, part: &str) -> Wrong {
         self.field = match self.field.as_str() {
             "" => part.to_owned(),
             field if field.starts_with('[') => format!("{part}{field}"),
@@ -77,20 +78,23 @@ impl de::Error for Wrong {
     }
 
     fn duplicate_field(field: &'static str) -> Wrong {
-        Wrong::duplicate(field)
+        Wrong::for_duplicate_field(field)
     }
 }
 
 /// Deserializes a typed value from a YAML node.
-pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Wrong> {
-    T::deserialize(Reader(node))
+pub(crate) fn deserialize_lenient<T: DeserializeOwned>(node: &YamlNode) -> Result<T, Wrong> {
+    T::deserialize(LenientDeserializer(node))
 }
 
 /// Resolves a key to one of `fields`, ignoring case and punctuation.
 ///
 /// # Errors
 /// Fails for an unknown field, listing the valid ones.
-pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'static str, Wrong> {
+pub(crate) fn resolve_field_name(
+    key: &str,
+    fields: &[&'static str],
+) -> Result<&'static str, Wrong> {
     let exact = fields.iter().find(|field| **field == key);
     let found = exact.or_else(|| fields.iter().find(|field| is_same_word(field, key)));
     found.copied().ok_or_else(|| {
@@ -102,7 +106,7 @@ pub(crate) fn resolve_field(key: &str, fields: &[&'static str]) -> Result<&'stat
 } else {
 format!("unknown field `{key}`; {}", valid_fields_hint(fields))
 };
-        Wrong::new(text).with_parent(key)
+        Wrong::new(text).with_parent_path(key)
     })
 }
 
@@ -122,19 +126,19 @@ fn join_with_or(words: &[&str]) -> String {
 }
 
 #[derive(Clone, Copy)]
-struct Reader<'n>(&'n Node);
+struct LenientDeserializer<'n>(&'n YamlNode);
 
-impl<'n> Reader<'n> {
+impl<'n> LenientDeserializer<'n> {
     /// Returns the scalar without surrounding whitespace or typographic quotes, which YAML treats
     /// as part of the value.
-    fn scalar(self, expected: &str) -> Result<&'n str, Wrong> {
+    fn scalar_text(self, expected: &str) -> Result<&'n str, Wrong> {
         match &self.0.value {
             Value::Plain { raw: raw_text, .. } => Ok(raw_text),
             Value::Text(text) => {
                 let text = text.trim();
                 let bare = text
-                    .strip_prefix(QUOTES)
-                    .and_then(|text| text.strip_suffix(QUOTES));
+                    .strip_prefix(TYPOGRAPHIC_QUOTES)
+                    .and_then(|text| text.strip_suffix(TYPOGRAPHIC_QUOTES));
                 Ok(bare.map_or(text, str::trim))
             }
             _ => Err(self.type_error(expected)),
@@ -144,13 +148,13 @@ impl<'n> Reader<'n> {
     fn type_error(self, expected: &str) -> Wrong {
         Wrong::new(format!(
             "{} stands here; write {expected}",
-            self.0.describe()
+            self.0.describe_for_error()
         ))
     }
 
     fn number<T: TryFrom<i128> + Display>(self, min: T, max: T) -> Result<T, Wrong> {
         let expected = format!("a whole number from {min} to {max}");
-        let word = self.scalar(&expected)?;
+        let word = self.scalar_text(&expected)?;
         let value_found = match &self.0.value {
             Value::Plain {
                 parsed: ScalarValue::Unsigned(value),
@@ -176,7 +180,7 @@ macro_rules! numbers {
     )*};
 }
 
-impl<'de> Deserializer<'de> for Reader<'_> {
+impl<'de> Deserializer<'de> for LenientDeserializer<'_> {
     type Error = Wrong;
 
     /// Used for values that are passed through unchanged, such as a pod template.
@@ -190,8 +194,8 @@ impl<'de> Deserializer<'de> for Reader<'_> {
                 ScalarValue::Float(value) => visitor.visit_f64(value),
             },
             Value::Text(text) => visitor.visit_str(text),
-            Value::List(items) => visitor.visit_seq(Items(items.iter().enumerate())),
-            Value::Map(fields) => visitor.visit_map(Fields {
+            Value::List(items) => visitor.visit_seq(YamlSeqAccess(items.iter().enumerate())),
+            Value::Map(fields) => visitor.visit_map(YamlMapAccess {
                 rest: fields,
                 known: None,
                 value: None,
@@ -200,9 +204,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        let word = self.scalar("true or false")?;
+        let word = self.scalar_text("true or false")?;
         let is_in = |words: &[&str]| words.iter().any(|one| one.eq_ignore_ascii_case(word));
-        match (is_in(&TRUE_WORDS), is_in(&FALSE_WORDS)) {
+        match (is_in(&YAML_TRUE_WORDS), is_in(&YAML_FALSE_WORDS)) {
             (true, _) => visitor.visit_bool(true),
             (_, true) => visitor.visit_bool(false),
             _ => Err(self.type_error("true or false")),
@@ -216,7 +220,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     );
 
     fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
-        visitor.visit_str(self.scalar("one text")?)
+        visitor.visit_str(self.scalar_text("one text")?)
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
@@ -240,7 +244,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Wrong> {
         match &self.0.value {
-            Value::List(items) => visitor.visit_seq(Items(items.iter().enumerate())),
+            Value::List(items) => visitor.visit_seq(YamlSeqAccess(items.iter().enumerate())),
             Value::Plain { raw: one, .. } | Value::Text(one) => {
                 Err(self.type_error(&format!("a list: [{one}]")))
             }
@@ -262,7 +266,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         visitor: V,
     ) -> Result<V::Value, Wrong> {
         match &self.0.value {
-            Value::Map(rest) => visitor.visit_map(Fields {
+            Value::Map(rest) => visitor.visit_map(YamlMapAccess {
                 rest,
                 known: Some(fields),
                 value: None,
@@ -278,13 +282,16 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         visitor: V,
     ) -> Result<V::Value, Wrong> {
         let expected = join_with_or(words);
-        let word = self.scalar(&expected)?;
+        let word = self.scalar_text(&expected)?;
         let matches_any = |these: &[&str]| these.iter().any(|one| one.eq_ignore_ascii_case(word));
         let named = words.iter().find(|one| is_same_word(one, word));
         let value_found = named.or_else(|| {
-            let same = match (matches_any(&TRUE_WORDS), matches_any(&FALSE_WORDS)) {
-                (true, _) => ON_WORDS,
-                (_, true) => OFF_WORDS,
+            let same = match (
+                matches_any(&YAML_TRUE_WORDS),
+                matches_any(&YAML_FALSE_WORDS),
+            ) {
+                (true, _) => VARIANTS_MEANING_TRUE,
+                (_, true) => VARIANTS_MEANING_FALSE,
                 _ => return None,
             };
             words.iter().find(|one| same.contains(one))
@@ -299,9 +306,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 }
 
-struct Items<'n>(std::iter::Enumerate<std::slice::Iter<'n, Node>>);
+struct YamlSeqAccess<'n>(std::iter::Enumerate<std::slice::Iter<'n, YamlNode>>);
 
-impl<'de> de::SeqAccess<'de> for Items<'_> {
+impl<'de> de::SeqAccess<'de> for YamlSeqAccess<'_> {
     type Error = Wrong;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -311,21 +318,21 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         let Some((n, item)) = self.0.next() else {
             return Ok(None);
         };
-        let value = seed.deserialize(Reader(item));
+        let value = seed.deserialize(LenientDeserializer(item));
         value
             .map(Some)
-            .map_err(|error| error.with_parent(&format!("[{n}]")))
+            .map_err(|error| error.with_parent_path(&format!("[{n}]")))
     }
 }
 
-struct Fields<'n> {
-    rest: &'n [(String, Node)],
+struct YamlMapAccess<'n> {
+    rest: &'n [(String, YamlNode)],
     /// The struct's field names, or `None` for a map with arbitrary keys.
     known: Option<&'static [&'static str]>,
-    value: Option<(&'n str, &'n Node)>,
+    value: Option<(&'n str, &'n YamlNode)>,
 }
 
-impl<'de> de::MapAccess<'de> for Fields<'_> {
+impl<'de> de::MapAccess<'de> for YamlMapAccess<'_> {
     type Error = Wrong;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(
@@ -335,7 +342,7 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
         while let Some(((key, node), rest)) = self.rest.split_first() {
             self.rest = rest;
             let name = match self.known {
-                Some(known) => resolve_field(key, known)?,
+                Some(known) => resolve_field_name(key, known)?,
                 None => key.as_str(),
             };
             // A null field takes its default, as on an API server.
@@ -354,10 +361,10 @@ impl<'de> de::MapAccess<'de> for Fields<'_> {
             .value
             .take()
             .ok_or_else(|| Wrong::new("a value without a name"))?;
-        let value = seed.deserialize(Reader(node));
+        let value = seed.deserialize(LenientDeserializer(node));
         value.map_err(|error| match name {
-            VERIFIERS_FIELD => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").with_parent(name),
-            _ => error.with_parent(name),
+            VERIFIERS_FIELD => Wrong::new("write a list of verifiers, as `postroad account` makes them; a password does not stand here").with_parent_path(name),
+            _ => error.with_parent_path(name),
         })
     }
 }

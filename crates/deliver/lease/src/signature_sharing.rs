@@ -1,12 +1,12 @@
-//! Decides which leased items may share a DKIM signature: those with the same message, owner and
-//! outgoing form.
+//! Decides which leased items may share a DKIM signature: those with the same message, tenant and
+//! signed header fields.
 
 use std::sync::Arc;
 
 use message::Ulid;
 use proto::v1;
 
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{DeliveryBug as Bug, planted};
 
 /// The key under which DKIM signatures are shared: queue items with equal scopes use the same
 /// signatures. The tenant selects the keys, and any of its principals may use them, so the
@@ -45,12 +45,12 @@ pub type RewrittenFields = Arc<[Arc<str>]>;
 /// the same way for all next hops, so its signatures differ only in the excluded
 /// [`RewrittenFields`].
 #[derive(Debug, Default)]
-pub struct SignatureForms<T>(Vec<(RewrittenFields, Arc<T>)>);
+pub struct SharedSignatureCache<T>(Vec<(RewrittenFields, Arc<T>)>);
 
-impl<T: Default> SignatureForms<T> {
+impl<T: Default> SharedSignatureCache<T> {
     /// Returns the shared cache entry for the signature that omits the `rewritten` header fields,
     /// creating it on first use.
-    pub fn slot_excluding(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
+    pub fn entry_excluding_fields(&mut self, rewritten: &RewrittenFields) -> Arc<T> {
         let any = planted(Bug::SignatureIgnoresRewrittenFields);
         if let Some((_, known)) = self.0.iter().find(|(fields, _)| fields == rewritten || any) {
             return known.clone();

@@ -21,9 +21,9 @@ use rustix::fs::Mode;
 use crate::failure::Failure;
 
 /// The permission bits for group and others.
-const GROUP_AND_OTHERS: u32 = 0o077;
+const GROUP_AND_OTHERS_MODE_BITS: u32 = 0o077;
 /// The permission bits for others.
-const OTHERS: u32 = 0o007;
+const OTHERS_MODE_BITS: u32 = 0o007;
 /// The setgid bit, which makes new files inherit the directory's group. It marks volumes whose
 /// group is meant to have access.
 const SET_GROUP_ID: u32 = 0o2000;
@@ -43,7 +43,7 @@ pub struct DataDirKind {
 }
 
 /// The data directory of `postroad up`.
-pub const UP: DataDirKind = DataDirKind {
+pub const UP_DATA_DIR: DataDirKind = DataDirKind {
     marker_file: "up.json",
     names: &[
         "DEV",
@@ -59,7 +59,7 @@ pub const UP: DataDirKind = DataDirKind {
     ],
 };
 /// The data directory of a queue node.
-pub const QUEUE: DataDirKind = DataDirKind {
+pub const QUEUE_DATA_DIR: DataDirKind = DataDirKind {
     marker_file: "IDENTITY",
     names: &[
         "LOCK",
@@ -72,7 +72,7 @@ pub const QUEUE: DataDirKind = DataDirKind {
     ],
 };
 /// The data directory of a delivery node.
-pub const DELIVERY: DataDirKind = DataDirKind {
+pub const DELIVERY_DATA_DIR: DataDirKind = DataDirKind {
     marker_file: "journal",
     names: &["LOCK", "journal.new"],
 };
@@ -124,14 +124,14 @@ fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
     // Root does not need group access.
     let needs_group_access = top.uid() != own_uid && own_uid != 0;
     let forbidden_bits = if needs_group_access {
-        OTHERS
+        OTHERS_MODE_BITS
     } else {
-        GROUP_AND_OTHERS
+        GROUP_AND_OTHERS_MODE_BITS
     };
     if needs_group_access {
         rustix::process::umask(Mode::RWXO);
     }
-    let (ours, others): (Vec<PathBuf>, Vec<PathBuf>) = entries(dir).partition(|entry| {
+    let (ours, others): (Vec<PathBuf>, Vec<PathBuf>) = list_dir_entries(dir).partition(|entry| {
         entry
             .file_name()
             .is_some_and(|name| kind.owns_entry(&name.to_string_lossy()))
@@ -152,14 +152,14 @@ fn restrict_permissions(dir: &Path, kind: &DataDirKind, own_uid: u32) -> usize {
         open += restrict_entry(&entry, own_uid, forbidden_bits, &mut directories);
     }
     while let Some(dir) = directories.pop() {
-        for entry in entries(&dir) {
+        for entry in list_dir_entries(&dir) {
             open += restrict_entry(&entry, own_uid, forbidden_bits, &mut directories);
         }
     }
     open
 }
 
-fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn list_dir_entries(dir: &Path) -> impl Iterator<Item = PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| entry.path())
 }
@@ -200,7 +200,7 @@ fn restrict_path(path: &Path, found: &Metadata, own_uid: u32, forbidden_bits: u3
         Some(Ok(())) => 0,
         // The entry was deleted concurrently.
         Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => 0,
-        _ => usize::from(mode & OTHERS != 0),
+        _ => usize::from(mode & OTHERS_MODE_BITS != 0),
     }
 }
 
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     /// Creates a tree with loose permissions, as left by an earlier version or another umask.
-    fn permissive_tree() -> tempfile::TempDir {
+    fn permissive_data_dir() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let inner = dir.path().join("queue-1/log");
         fs::create_dir_all(&inner).unwrap();
@@ -227,46 +227,52 @@ mod tests {
         dir
     }
 
-    fn modes(dir: &Path) -> [u32; 4] {
+    fn permission_modes(dir: &Path) -> [u32; 4] {
         ["", "queue-1", "queue-1/log", "queue-1/log/mail"]
             .map(|path| fs::metadata(dir.join(path)).unwrap().mode() & 0o777)
     }
 
     #[test]
     fn own_entries_become_owner_only() {
-        let dir = permissive_tree();
+        let dir = permissive_data_dir();
         let own_uid = fs::metadata(dir.path()).unwrap().uid();
-        assert_eq!(restrict_permissions(dir.path(), &UP, own_uid), 0);
-        assert_eq!(modes(dir.path()), [0o700, 0o700, 0o700, 0o600]);
+        assert_eq!(restrict_permissions(dir.path(), &UP_DATA_DIR, own_uid), 0);
+        assert_eq!(permission_modes(dir.path()), [0o700, 0o700, 0o700, 0o600]);
     }
 
     #[test]
     fn unrelated_entries_are_unchanged() {
-        let dir = permissive_tree();
+        let dir = permissive_data_dir();
         let own_uid = fs::metadata(dir.path()).unwrap().uid();
         let site = dir.path().join("index.html");
         fs::write(&site, "hello").unwrap();
         fs::set_permissions(&site, Permissions::from_mode(0o644)).unwrap();
-        assert_eq!(restrict_permissions(dir.path(), &UP, own_uid), 0);
-        assert_eq!(modes(dir.path()), [0o775, 0o700, 0o700, 0o600]);
+        assert_eq!(restrict_permissions(dir.path(), &UP_DATA_DIR, own_uid), 0);
+        assert_eq!(permission_modes(dir.path()), [0o775, 0o700, 0o700, 0o600]);
         assert_eq!(fs::metadata(&site).unwrap().mode() & 0o777, 0o644);
 
-        let before = permissive_tree();
+        let before = permissive_data_dir();
         fs::remove_file(before.path().join("up.json")).unwrap();
-        assert_eq!(restrict_permissions(before.path(), &UP, own_uid), 0);
-        assert_eq!(modes(before.path()), [0o775, 0o755, 0o777, 0o664]);
+        assert_eq!(
+            restrict_permissions(before.path(), &UP_DATA_DIR, own_uid),
+            0
+        );
+        assert_eq!(
+            permission_modes(before.path()),
+            [0o775, 0o755, 0o777, 0o664]
+        );
     }
 
     #[test]
     fn entries_of_other_users_are_unchanged_and_counted() {
-        let dir = permissive_tree();
+        let dir = permissive_data_dir();
         let other = fs::metadata(dir.path()).unwrap().uid() + 1;
         // The setgid top directory is treated as a volume's root, so only the three entries below
         // it are counted.
-        assert_eq!(restrict_permissions(dir.path(), &UP, other), 3);
-        assert_eq!(modes(dir.path()), [0o775, 0o755, 0o777, 0o664]);
+        assert_eq!(restrict_permissions(dir.path(), &UP_DATA_DIR, other), 3);
+        assert_eq!(permission_modes(dir.path()), [0o775, 0o755, 0o777, 0o664]);
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(restrict_permissions(dir.path(), &UP, other), 4);
+        assert_eq!(restrict_permissions(dir.path(), &UP_DATA_DIR, other), 4);
         // Restore the umask of the test process.
         set_private_umask();
     }

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use util::clock::unix_ms;
 
-use super::Writer;
+use super::HistoryWriter;
 use crate::format::export::RetentionFloor;
 use crate::format::rollup::HOUR_MS;
-use crate::format::segment::{Builder, Segment, is_corruption};
+use crate::format::segment::{Segment, SegmentBuilder, is_corruption};
 
 /// Target size of a merged segment in bytes. Larger segments speed up reports, but merging is done
 /// in memory and delays syncs.
@@ -18,7 +18,7 @@ const MERGE_TARGET_BYTES: u64 = 8 << 20;
 const MERGED_SEGMENTS_MAX: usize = 64;
 /// Maximum time range of a merged segment file, in milliseconds. Files are deleted whole, so
 /// expired events can stay on disk this long.
-const MERGED_MS_MAX: u64 = 24 * HOUR_MS;
+const MERGED_TIME_RANGE_MS_MAX: u64 = 24 * HOUR_MS;
 /// Age at which a shard's in-memory events are written to a segment file and the journal is
 /// rewritten, so that events of quiet shards expire too.
 const TAIL_AGE_MAX: Duration = Duration::from_secs(6 * 3600);
@@ -33,8 +33,9 @@ fn find_mergeable_segments(mut segments: &[Arc<Segment>], target: u64) -> Option
         while is_small(first) && bytes < target && count < MERGED_SEGMENTS_MAX {
             let next = segments.get(count)?;
             let joined = span.join(next.span);
-            let too_long = joined.until_ms.saturating_sub(joined.since_ms) > MERGED_MS_MAX;
-            if too_long || !is_small(next) || !span.precedes(&next.span) {
+            let too_long =
+                joined.until_ms.saturating_sub(joined.since_ms) > MERGED_TIME_RANGE_MS_MAX;
+            if too_long || !is_small(next) || !span.directly_precedes(&next.span) {
                 break;
             }
             (span, bytes, count) = (joined, bytes + next.size_bytes, count + 1);
@@ -59,13 +60,16 @@ fn oldest_segment_with_time(
     Some((first, dated.unwrap_or(first).span.until_ms))
 }
 
-impl Writer {
-    pub(super) fn maintain(&mut self) {
+impl HistoryWriter {
+    pub(super) fn run_periodic_maintenance(&mut self) {
         self.last_maintenance = Instant::now();
         let old_ms = unix_ms().saturating_sub(TAIL_AGE_MAX.as_millis() as u64);
-        for shard in self.shared.all() {
-            if shard.tail_span().is_some_and(|span| span.since_ms < old_ms) {
-                self.flush_tail(shard.number);
+        for shard in self.shared.all_shard_snapshots() {
+            if shard
+                .in_memory_span()
+                .is_some_and(|span| span.since_ms < old_ms)
+            {
+                self.flush_buffered_events(shard.number);
             }
             self.merge_candidates.insert(shard.number);
         }
@@ -75,15 +79,15 @@ impl Writer {
     }
 
     /// Deletes the oldest segment files until both the age and size limits are met.
-    pub(super) fn expire(&mut self) {
-        let cutoff_ms = self.shared.cutoff_ms();
+    pub(super) fn delete_expired_segments(&mut self) {
+        let cutoff_ms = self.shared.retention_cutoff_ms();
         let future_ms = unix_ms() + HOUR_MS;
         let budget = self
             .retention
             .max_bytes
-            .saturating_sub(self.journal_limit());
+            .saturating_sub(self.journal_size_limit_bytes());
         loop {
-            let shards = self.shared.all();
+            let shards = self.shared.all_shard_snapshots();
             let bytes: u64 = shards
                 .iter()
                 .flat_map(|shard| &shard.segments)
@@ -95,38 +99,41 @@ impl Writer {
             match firsts.min_by_key(|(_, until_ms)| *until_ms) {
                 Some((oldest, until_ms)) if bytes > budget || until_ms < cutoff_ms => {
                     let index = oldest.span.last;
-                    self.raise_floor(oldest.shard, RetentionFloor { index, until_ms });
+                    self.advance_retention_floor(oldest.shard, RetentionFloor { index, until_ms });
                 }
                 _ => return,
             }
         }
     }
 
-    pub(super) fn raise_floor(&mut self, number: u32, floor: RetentionFloor) {
-        let shard = self.shared.shard(number);
-        if let Err(error) = self.directory.move_floor(number, shard.floor, floor) {
+    pub(super) fn advance_retention_floor(&mut self, number: u32, floor: RetentionFloor) {
+        let shard = self.shared.shard_snapshot(number);
+        if let Err(error) = self
+            .directory
+            .update_retention_floor_file(number, shard.floor, floor)
+        {
             tracing::warn!(shard = number, %error, "the history cannot record which events expired; check the disk");
         }
         let expired = &shard.segments[..shard
             .segments
             .partition_point(|segment| segment.span.last <= floor.index)];
-        self.shared.update(number, |shard| {
+        self.shared.update_shard(number, |shard| {
             shard.floor = floor;
-            shard.replace(expired, []);
+            shard.replace_segments(expired, []);
         });
     }
 
     /// Performs at most one merge of small segment files, so that appends and syncs are not delayed
     /// for long.
-    pub(super) fn merge_one(&mut self) {
+    pub(super) fn merge_one_segment_group(&mut self) {
         // Limit the merged size, so that deleting one file for the size limit removes only a small
         // part of a shard's history.
         let shards = self.shared.shards.lock().len().max(1) as u64;
         let target = (self.retention.max_bytes / shards / 8).min(MERGE_TARGET_BYTES);
         while let Some(number) = self.merge_candidates.pop_first() {
-            let shard = self.shared.shard(number);
+            let shard = self.shared.shard_snapshot(number);
             if let Some(group) = find_mergeable_segments(&shard.segments, target) {
-                match self.merge(number, group) {
+                match self.merge_segments(number, group) {
                     Ok(()) => _ = self.merge_candidates.insert(number),
                     Err(error) => {
                         tracing::warn!(shard = number, %error, "history files cannot be merged; check the disk")
@@ -137,19 +144,19 @@ impl Writer {
         }
     }
 
-    fn merge(&mut self, shard: u32, group: &[Arc<Segment>]) -> io::Result<()> {
-        let mut builder = Builder::default();
+    fn merge_segments(&mut self, shard: u32, group: &[Arc<Segment>]) -> io::Result<()> {
+        let mut builder = SegmentBuilder::default();
         for segment in group {
             if let Err(error) = builder.add_segment(segment) {
                 if is_corruption(&error) {
-                    self.repair(segment.clone())?;
+                    self.repair_segment(segment.clone())?;
                 }
                 return Err(error);
             }
         }
         let merged = self.directory.write_segment(shard, builder)?;
         self.shared
-            .update(shard, |shard| shard.replace(group, [merged]));
+            .update_shard(shard, |shard| shard.replace_segments(group, [merged]));
         Ok(())
     }
 }

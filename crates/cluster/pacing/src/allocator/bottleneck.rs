@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use v1::ConstraintKind as Kind;
 
-use super::site::Site;
-use crate::limit::{LimitState, LimitStates};
-use crate::{format_rate, hourly_rate, millis};
+use super::next_hop::NodeNextHopState;
+use crate::limit::{LimitState, LimitStateByKey};
+use crate::{format_rate, millis_rounded_up, strictest_hourly_rate};
 
 /// A limit that delayed mail within this time is still reported as the bottleneck, because a
 /// saturated limit clears briefly for each message.
@@ -16,9 +16,9 @@ const RECENTLY_BLOCKED_WINDOW: Duration = Duration::from_secs(1);
 /// Returns the limit that is delaying mail for `site` (one next hop on one delivery node), if any.
 /// `hold_off_left` is how much longer a new allocator must wait for its predecessor's grants to
 /// expire.
-pub(super) fn binding_constraint(
-    site: &Site,
-    keys: &LimitStates,
+pub(super) fn find_bottleneck(
+    site: &NodeNextHopState,
+    keys: &LimitStateByKey,
     hold_off_left: Duration,
     now: Instant,
 ) -> Option<v1::Constraint> {
@@ -29,30 +29,32 @@ pub(super) fn binding_constraint(
         return Some(v1::Constraint {
             kind: Kind::NoAllocator.into(),
             text: "the control group has a new leader, which waits until the shares of the previous one have ended".into(),
-            left_ms: millis(hold_off_left).into(),
+            left_ms: millis_rounded_up(hold_off_left).into(),
             ..Default::default()
         });
     }
     let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + RECENTLY_BLOCKED_WINDOW);
-    let by_rate = keys.iter().filter(|key| hourly_rate(&key.limit).is_some());
+    let by_rate = keys
+        .iter()
+        .filter(|key| strictest_hourly_rate(&key.limit).is_some());
     let by_rate = by_rate
         .filter(|key| is_recent(key.rate_blocked_at) || key.next_message_at(now) != Some(now));
-    if let Some(key) = by_rate.max_by_key(|key| key.interval()) {
-        let per_hour = hourly_rate(&key.limit).unwrap_or_default();
+    if let Some(key) = by_rate.max_by_key(|key| key.message_interval()) {
+        let per_hour = strictest_hourly_rate(&key.limit).unwrap_or_default();
         return Some(v1::Constraint {
             per_hour,
-            ..constraint(key, Kind::Rate, &format_rate(per_hour))
+            ..describe_limit(key, Kind::Rate, &format_rate(per_hour))
         });
     }
     let key = keys.iter().find(|key| is_recent(key.slots_blocked_at))?;
-    let amount = match key.connection_slots() {
+    let amount = match key.max_connections() {
         1 => "1 connection".to_owned(),
         slots => format!("{slots} connections"),
     };
-    Some(constraint(key, Kind::Connections, &amount))
+    Some(describe_limit(key, Kind::Connections, &amount))
 }
 
-fn constraint(key: &LimitState, kind: Kind, amount: &str) -> v1::Constraint {
+fn describe_limit(key: &LimitState, kind: Kind, amount: &str) -> v1::Constraint {
     let (kind, text) = match (key.is_learned, key.paused_until) {
         (true, Some(_)) => (
             Kind::SlowedDown,
@@ -66,7 +68,7 @@ fn constraint(key: &LimitState, kind: Kind, amount: &str) -> v1::Constraint {
             kind,
             format!(
                 "{} is limited to {amount}",
-                crate::provider_name(&key.limit.key)
+                crate::provider_name_from_key(&key.limit.key)
             ),
         ),
     };

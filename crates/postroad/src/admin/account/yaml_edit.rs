@@ -14,7 +14,7 @@ pub struct NewAccount<'a> {
 
 impl NewAccount<'_> {
     /// Renders the resource as YAML. JSON string literals are also valid YAML.
-    pub fn yaml(&self) -> String {
+    pub fn to_yaml(&self) -> String {
         let senders: Vec<String> = self
             .senders
             .iter()
@@ -36,7 +36,7 @@ impl NewAccount<'_> {
     }
 
     /// Returns the resource as JSON.
-    pub fn json(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mut spec =
             json!({ "senders": self.senders, "state": "Active", "verifiers": [self.verifier] });
         if let Some(username) = self.username {

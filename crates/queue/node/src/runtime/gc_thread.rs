@@ -7,38 +7,39 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use queue::control::group_of;
+use queue::control::raft_group_of_replica;
 use replica::collect::{
-    BodyIndex, BodyReader, ByteThrottle, CollectConfig, CollectError, CollectEvent, CollectStep,
-    Collector, MoveBatch, OnDamage, Scrubber,
+    BodyLocationIndex, BodyMoveBatch, BodyReader, ByteThrottle, CorruptBodyCallback,
+    GarbageCollectionError, GcStepOutcome, GcThreadEvent, LogGarbageCollector, LogGcConfig,
+    Scrubber,
 };
-use replica::state::StoredBodies;
+use replica::state::StoredBodyLocations;
 use wal::Segments;
 
 use super::BodyRepairer;
-use super::recover::Recovered;
-use crate::event::{Mailboxes, RaftEvent, StateEvent};
+use super::recover::RecoveredNode;
+use crate::event::{RaftThreadEvent, StateThreadEvent, ThreadMailboxes};
 
 /// How long the log garbage collector sleeps when it has nothing to do. Segments become eligible
 /// with age, or after a state flush, which wakes the thread.
-const IDLE_SLEEP: Duration = Duration::from_millis(500);
+const GC_IDLE_SLEEP: Duration = Duration::from_millis(500);
 
 /// Interval between metric updates.
 const METRICS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// State of the garbage collector thread.
-pub struct CollectThread {
-    pub collector: Collector,
-    pub config: CollectConfig,
+pub struct LogGcThread {
+    pub collector: LogGarbageCollector,
+    pub config: LogGcConfig,
     pub segments: Segments,
-    pub mail: Receiver<CollectEvent>,
-    pub to: Mailboxes,
-    pub health: super::Health,
-    pub on_damage: OnDamage,
+    pub mail: Receiver<GcThreadEvent>,
+    pub to: ThreadMailboxes,
+    pub health: super::NodeHealth,
+    pub on_damage: CorruptBodyCallback,
 }
 
-/// Pacing state and counters of the running thread.
-struct Progress {
+/// The garbage collector thread's rate-limiting state and its counters of copied and checked bytes.
+struct GcProgress {
     begun: Instant,
     pace: ByteThrottle,
     scrub: Scrubber,
@@ -48,31 +49,38 @@ struct Progress {
     scrubbed: u64,
 }
 
-impl CollectThread {
-    /// Creates the thread's state from the recovered log, with a reader that follows relocated
-    /// bodies. Corrupt live bodies are reported to `mender`.
+impl LogGcThread {
+    /// Creates the garbage collector thread's state from the recovered log, with a reader that
+    /// follows relocated message bodies. Corrupt bodies that are still needed are reported to the
+    /// given body repairer.
     pub fn new(
-        recovered: &Recovered,
-        mail: Receiver<CollectEvent>,
-        to: Mailboxes,
-        health: super::Health,
-        mender: BodyRepairer,
-        index: Arc<StoredBodies>,
-    ) -> (CollectThread, BodyReader) {
+        recovered: &RecoveredNode,
+        mail: Receiver<GcThreadEvent>,
+        to: ThreadMailboxes,
+        health: super::NodeHealth,
+        repairer: BodyRepairer,
+        index: Arc<StoredBodyLocations>,
+    ) -> (LogGcThread, BodyReader) {
         let store = &recovered.state.store;
-        let index: Arc<dyn BodyIndex> = index;
+        let index: Arc<dyn BodyLocationIndex> = index;
         let reader = recovered.reader.clone();
         let bodies = BodyReader::new(reader.clone(), &index);
-        let (config, live) = (CollectConfig::default(), store.segments_live());
-        let thread = CollectThread {
-            collector: Collector::new(config.clone(), &recovered.writer, reader, index, live),
+        let (config, live) = (LogGcConfig::default(), store.live_data_by_segment());
+        let thread = LogGcThread {
+            collector: LogGarbageCollector::new(
+                config.clone(),
+                &recovered.writer,
+                reader,
+                index,
+                live,
+            ),
             config,
             segments: recovered.writer.segments(),
             mail,
             to,
             health,
             on_damage: Arc::new(move |it| {
-                mender.report_corrupt(group_of(it.replica), it.index, it.location)
+                repairer.report_corrupt(raft_group_of_replica(it.replica), it.index, it.location)
             }),
         };
         (thread, bodies)
@@ -80,7 +88,7 @@ impl CollectThread {
 
     /// Runs until it receives `Stop` or the disk fails.
     pub fn run(mut self) {
-        let mut progress = Progress {
+        let mut progress = GcProgress {
             begun: Instant::now(),
             pace: ByteThrottle::default(),
             scrub: Scrubber::default(),
@@ -92,13 +100,14 @@ impl CollectThread {
         loop {
             let now_us = progress.begun.elapsed().as_micros() as u64;
             let copy = if progress.idle {
-                IDLE_SLEEP
+                GC_IDLE_SLEEP
             } else {
-                progress.pace.delay(now_us)
+                progress.pace.delay_until_next_step(now_us)
             };
-            let mut next = self
-                .mail
-                .recv_timeout(copy.min(progress.scrub.delay(now_us)).min(IDLE_SLEEP));
+            let mut next = self.mail.recv_timeout(
+                copy.min(progress.scrub.delay_until_next_step(now_us))
+                    .min(GC_IDLE_SLEEP),
+            );
             loop {
                 match next {
                     Ok(event) => {
@@ -112,41 +121,44 @@ impl CollectThread {
                 }
                 next = self.mail.recv_timeout(Duration::ZERO);
             }
-            if let Err(error) = self.work(&mut progress) {
+            if let Err(error) = self.run_gc_and_scrub_steps(&mut progress) {
                 return self.report_fatal_error(&error);
             }
         }
     }
 
-    fn handle_event(&mut self, event: CollectEvent, progress: &Progress) -> bool {
+    fn handle_event(&mut self, event: GcThreadEvent, progress: &GcProgress) -> bool {
         match event {
-            CollectEvent::Durable { moves, live } => {
+            GcThreadEvent::Durable { moves, live } => {
                 let now_ms = progress.begun.elapsed().as_millis() as u64;
-                self.collector.on_durable(moves, live, now_ms);
+                self.collector.on_state_flushed(moves, live, now_ms);
             }
-            CollectEvent::Stop => return false,
+            GcThreadEvent::Stop => return false,
         }
         true
     }
 
     /// Runs one garbage collection step and one scrub (integrity check) step, each only if it is
     /// due.
-    fn work(&mut self, progress: &mut Progress) -> Result<(), CollectError> {
+    fn run_gc_and_scrub_steps(
+        &mut self,
+        progress: &mut GcProgress,
+    ) -> Result<(), GarbageCollectionError> {
         let now_us = progress.begun.elapsed().as_micros() as u64;
-        if progress.pace.delay(now_us).is_zero() {
+        if progress.pace.delay_until_next_step(now_us).is_zero() {
             let step = self.collector.step(now_us / 1_000)?;
-            progress.idle = matches!(step, CollectStep::Idle | CollectStep::NoRoom(_));
-            self.dispatch_step(step);
+            progress.idle = matches!(step, GcStepOutcome::Idle | GcStepOutcome::NoRoom(_));
+            self.handle_gc_step_result(step);
             let copied = self.collector.copied_bytes - progress.copied;
             progress.copied = self.collector.copied_bytes;
             metrics::counter!("postroad_collect_copied_bytes_total").increment(copied);
             if !self.under_disk_pressure() {
                 progress
                     .pace
-                    .record(copied, self.config.bytes_per_second, now_us);
+                    .record_work(copied, self.config.bytes_per_second, now_us);
             }
         }
-        if progress.scrub.delay(now_us).is_zero() {
+        if progress.scrub.delay_until_next_step(now_us).is_zero() {
             let segment_bytes = self.segments.segment_bytes();
             if let Some(segment) = progress.scrub.step(&self.segments, segment_bytes, now_us) {
                 tracing::error!(
@@ -156,7 +168,7 @@ impl CollectThread {
                      then replace it"
                 );
                 metrics::counter!("postroad_scrub_damaged_segments_total").increment(1);
-                self.collector.flag_corrupt(segment);
+                self.collector.flag_corrupt_segment(segment);
                 progress.idle = false;
             }
             let read = progress.scrub.read_bytes - progress.scrubbed;
@@ -171,34 +183,34 @@ impl CollectThread {
         Ok(())
     }
 
-    fn dispatch_step(&self, step: CollectStep) {
+    fn handle_gc_step_result(&self, step: GcStepOutcome) {
         match step {
-            CollectStep::Idle | CollectStep::Worked { .. } => {}
-            CollectStep::Moved(moves) | CollectStep::NoRoom(moves) => {
-                self.send_moves(moves, self.under_disk_pressure())
+            GcStepOutcome::Idle | GcStepOutcome::Worked { .. } => {}
+            GcStepOutcome::Moved(moves) | GcStepOutcome::NoRoom(moves) => {
+                self.send_relocated_bodies(moves, self.under_disk_pressure())
             }
-            CollectStep::Examined { moves, damages } => {
+            GcStepOutcome::Examined { moves, damages } => {
                 damages.iter().for_each(|damage| (self.on_damage)(damage));
                 if let Some(moves) = moves {
-                    self.send_moves(moves, self.under_disk_pressure());
+                    self.send_relocated_bodies(moves, self.under_disk_pressure());
                 }
             }
         }
     }
 
-    fn send_moves(&self, moves: MoveBatch, hurry: bool) {
-        let _ = self.to.state.send(StateEvent::Moved { moves, hurry });
+    fn send_relocated_bodies(&self, moves: BodyMoveBatch, hurry: bool) {
+        let _ = self.to.state.send(StateThreadEvent::Moved { moves, hurry });
     }
 
     /// Returns whether disk space is low, in which case copying is not rate limited.
     fn under_disk_pressure(&self) -> bool {
-        let disk = self.health.disk();
+        let disk = self.health.disk_usage();
         disk.full || disk.used_percent > replica::collect::DISK_PRESSURE_PERCENT
     }
 
     fn update_metrics(&self, now_ms: u64) {
         let stats = self.collector.stats(now_ms);
-        self.health.set_space(stats.space);
+        self.health.set_log_space_usage(stats.space);
         for (generation, ratio) in stats.live_ratio {
             metrics::gauge!("postroad_log_live_ratio", "generation" => generation.to_string())
                 .set(ratio);
@@ -213,8 +225,8 @@ impl CollectThread {
         metrics::gauge!("postroad_log_live_bytes").set(stats.space.live as f64);
     }
 
-    fn report_fatal_error(&self, error: &CollectError) {
+    fn report_fatal_error(&self, error: &GarbageCollectionError) {
         let reason = format!("{error}; this replica node stops for good");
-        self.to.raft.send(RaftEvent::Failed(reason));
+        self.to.raft.send(RaftThreadEvent::Failed(reason));
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use resource::encode::{self, ResourceId};
-use resource::seal::{SealContext, SealingKeys, SecretBody};
+use resource::seal::{SealContext, SealingKeys, SmartHostSecretBody};
 use resource::{CompiledResources, Document};
 use rpc::QueueClient;
 
@@ -15,7 +15,7 @@ use crate::secret_files::{LoadedSecrets, SecretReader};
 use crate::settings::Apply;
 
 /// Timeout for getting the cluster id from the queue.
-const READY_TIMEOUT: Duration = Duration::from_secs(15);
+const QUEUE_READY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Returns the sealed documents, and adds the account and CA bundle documents to `compiled`.
 ///
@@ -35,7 +35,7 @@ pub async fn seal_secrets(
     {
         return Ok(Vec::new());
     }
-    let view = client.ready(READY_TIMEOUT).await?;
+    let view = client.wait_for_topology(QUEUE_READY_TIMEOUT).await?;
     let dir = &settings.files;
     // Salt with the cluster id, so that the same passwords yield the same documents and nodes
     // receive only real changes.
@@ -49,9 +49,9 @@ pub async fn seal_secrets(
             name: &file.secret_name,
             generation: 0,
         };
-        // Do not flag the bundle as the pool's: edge nodes receive the applied pool config, which
-        // names its bundle.
-        let document = |bundle| encode::ca_bundle(named, bundle, false);
+        // Do not mark the CA bundle as belonging to a node pool: edge nodes receive the applied
+        // pool config, which names its own bundle.
+        let document = |bundle| encode::encode_ca_bundle_document(named, bundle, false);
         compiled
             .documents
             .extend(file.bundle.as_ref().map(document));
@@ -59,9 +59,10 @@ pub async fn seal_secrets(
     if compiled.keys.is_empty() && found.credentials.is_empty() && compiled.sinks.is_empty() {
         return Ok(Vec::new());
     }
-    let sealing = key_files::sealing_keys(settings)?;
-    let mut sealed = key_files::seal(dir, &compiled.keys, &sealing, view.cluster_id())?;
-    sealed.extend(credentials(&found, &sealing, view.cluster_id())?);
+    let sealing = key_files::load_sealing_keys(settings)?;
+    let mut sealed =
+        key_files::encrypt_dkim_keys(dir, &compiled.keys, &sealing, view.cluster_id())?;
+    sealed.extend(seal_credentials(&found, &sealing, view.cluster_id())?);
     let (newest, cluster_id) = key_files::current_sealing_key(&sealing, view.cluster_id())?;
     for sink in &compiled.sinks {
         sealed.extend(
@@ -73,14 +74,14 @@ pub async fn seal_secrets(
     Ok(sealed)
 }
 
-fn credentials(
+fn seal_credentials(
     found: &LoadedSecrets,
     sealing: &SealingKeys,
     cluster_id: &[u8],
 ) -> Result<Vec<Document>, Failure> {
     let (newest, cluster_id) = key_files::current_sealing_key(sealing, cluster_id)?;
     let documents = found.credentials.iter().map(|((namespace, name), login)| {
-        let secret = SecretBody {
+        let secret = SmartHostSecretBody {
             username: login.username.clone().unwrap_or_default(),
             password: login.password.expose().into(),
             client_secret: (login.client_secret.as_ref())
@@ -89,13 +90,13 @@ fn credentials(
             refresh_token: (login.refresh_token.as_ref())
                 .map_or_else(String::new, |token| token.expose().into()),
         };
-        let context = SealContext::credential(cluster_id, namespace, name);
+        let context = SealContext::for_smart_host_credential(cluster_id, namespace, name);
         let named = ResourceId {
             namespace,
             name,
             generation: 0,
         };
-        encode::credential(named, newest.seal(context, &secret.encode_to_vec()))
+        encode::encode_credential_document(named, newest.seal(context, &secret.encode_to_vec()))
     });
     Ok(documents.collect())
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use proto::v1;
 
-use crate::Pause;
+use crate::LeasePause;
 
 /// Maximum number of unsent requests to pause leasing for a lane, per stream. Matches the queue's
 /// limit per lease session.
@@ -29,7 +29,7 @@ pub struct Lane {
 
 impl Lane {
     /// Builds the request that pauses leasing for this lane, or resumes it if `pause` is `None`.
-    pub(super) fn to_busy_hint(&self, pause: Option<Pause>) -> v1::DestinationBusy {
+    pub(super) fn to_busy_hint(&self, pause: Option<LeasePause>) -> v1::DestinationBusy {
         let ms = pause.as_ref().map_or(0, |pause| pause.duration.as_millis());
         v1::DestinationBusy {
             destination: self.destination.to_string(),

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use proto::v1;
 use tokio::sync::oneshot;
 
-/// Timeout for the delivery nodes' responses, allowing for an MX lookup.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the delivery nodes to explain a delay (`postroad why`), allowing for an MX
+/// lookup.
+const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum bytes of destinations in one response: half the gRPC message limit.
 const DESTINATION_BYTES_MAX: usize = 2 << 20;
 
-struct Inquiry {
+struct DelayQuery {
     until: Instant,
     response: v1::WhyResponse,
     destinations: BTreeSet<String>,
@@ -21,15 +22,15 @@ struct Inquiry {
 }
 
 #[derive(Default)]
-pub(super) struct Inquiries {
-    open: BTreeMap<u64, Inquiry>,
+pub(super) struct PendingDelayQueries {
+    open: BTreeMap<u64, DelayQuery>,
     last: u64,
 }
 
-impl Inquiries {
-    /// Starts an inquiry. `send_question` sends the query and returns the number of nodes it went
-    /// to.
-    pub(super) fn begin(
+impl PendingDelayQueries {
+    /// Starts a `postroad why` query, which asks the delivery nodes what is delaying mail.
+    /// `send_question` sends the query and returns the number of nodes it went to.
+    pub(super) fn start_query(
         &mut self,
         request: v1::WhyRequest,
         send_question: impl FnOnce(&v1::WhyQuestion) -> usize,
@@ -41,8 +42,8 @@ impl Inquiries {
             id: self.last,
             request: Some(request),
         };
-        let inquiry = Inquiry {
-            until: now + RESPONSE_TIMEOUT,
+        let inquiry = DelayQuery {
+            until: now + NODE_RESPONSE_TIMEOUT,
             response: v1::WhyResponse {
                 silent_nodes: send_question(&question) as u32,
                 ..Default::default()
@@ -76,10 +77,11 @@ impl Inquiries {
         response.nodes.push(explanation);
     }
 
-    /// Responds to inquiries that are complete or timed out. Returns the next deadline.
-    pub(super) fn finish(&mut self, now: Instant) -> Option<Instant> {
+    /// Sends the merged response for each `postroad why` query that is complete or timed out.
+    /// Returns the next deadline.
+    pub(super) fn respond_to_finished_queries(&mut self, now: Instant) -> Option<Instant> {
         let is_over =
-            |_: &u64, one: &mut Inquiry| one.response.silent_nodes == 0 || now >= one.until;
+            |_: &u64, one: &mut DelayQuery| one.response.silent_nodes == 0 || now >= one.until;
         for (_, mut inquiry) in self.open.extract_if(.., is_over) {
             inquiry.response.destinations.extend(inquiry.destinations);
             let _ = inquiry.answer.send(inquiry.response);

@@ -9,7 +9,7 @@ use proto::v1;
 use proto::v1::lease_request::What as Request;
 use queue::{ItemId, LaneKey, LeaseSessionId};
 
-use crate::{LeaseStreams, StreamId};
+use crate::{LeaseStreamId, LeaseStreams};
 
 /// Maximum bytes in the reason for pausing delivery to a destination, or one tenant's mail to it.
 /// There may be 100,000 such reasons.
@@ -18,7 +18,7 @@ const REASON_BYTES_MAX: usize = 200;
 /// Maximum total bytes of the destination, class and tenant names in a request to pause a lane (one
 /// tenant's mail of one class to one destination). This bounds memory. Each name is at most as long
 /// as a DNS name.
-const LANE_NAMES_MAX: usize = 3 * 255;
+const LANE_NAME_BYTES_MAX: usize = 3 * 255;
 
 /// Maximum queue items that a delivery node may report as waiting for a rate or connection limit:
 /// twice as many as it can lease.
@@ -27,18 +27,19 @@ const LIMITED_ITEMS_MAX: usize = 4_000;
 /// A delivery node's flow control preference for one lease session.
 #[derive(Clone, PartialEq, Debug)]
 pub enum FlowControlHint {
-    /// The accepted mail classes. Empty means all.
+    /// The mail classes that the delivery node accepts. Empty means all.
     Classes(Vec<Arc<str>>),
     /// Maximum number of items that the node may hold leased at once for this destination, per
     /// tenant and class.
     Window(Destination, u32),
-    /// Pauses a destination.
+    /// Pauses leasing of mail for one destination to the delivery node.
     Busy {
-        /// The destination.
+        /// The destination whose mail is paused.
         destination: Destination,
         /// Duration of the pause in milliseconds. 0 ends the pause.
         for_ms: u32,
-        /// True if the hosts are deferring mail, false if none is reachable.
+        /// True if the destination's hosts are reachable but deferring mail, false if none is
+        /// reachable.
         is_reachable: bool,
         /// Human-readable reason. May be empty.
         reason: Arc<str>,
@@ -54,22 +55,22 @@ pub enum FlowControlHint {
     },
 }
 
-/// What the caller must do with a request after [`LeaseStreams::route`].
+/// What the caller must do with a request after [`LeaseStreams::route_request`].
 #[derive(Clone, PartialEq, Debug)]
-pub enum RouteAction {
+pub enum LeaseRequestRouting {
     /// The request is fully handled.
     Done,
-    /// Pass the request to this shard's [`Leader::lease_request`]. If this node does not lead the
-    /// shard, respond with `NotLeader`.
+    /// Pass the request to this shard's [`Leader::handle_lease_request`]. If this node does not
+    /// lead the shard, respond with `NotLeader`.
     Request(u32, Request),
-    /// Pass the flow-control hint to [`Leader::apply_hint`] for each of these shards that this node
-    /// leads.
+    /// Pass the flow-control hint to [`Leader::apply_flow_control_hint`] for each of these shards
+    /// that this node leads.
     FlowControlHint(Vec<(u32, LeaseSessionId)>, FlowControlHint),
 }
 
 impl LeaseStreams {
     /// Applies a request's stream-level changes and returns which shard leaders must handle it.
-    pub fn route(&mut self, id: StreamId, request: Request) -> RouteAction {
+    pub fn route_request(&mut self, id: LeaseStreamId, request: Request) -> LeaseRequestRouting {
         let shard = match &request {
             Request::Open(open) => open.shard,
             Request::Reattach(reattach) => reattach.shard,
@@ -78,7 +79,7 @@ impl LeaseStreams {
             Request::Retry(retry) => retry.shard,
             Request::Credit(credit) if self.add_credit(id, credit) => {
                 let classes = self.get(id).map(|stream| stream.classes.clone());
-                return self.route_hint(
+                return self.route_flow_control_hint(
                     id,
                     None,
                     FlowControlHint::Classes(classes.unwrap_or_default()),
@@ -86,8 +87,8 @@ impl LeaseStreams {
             }
             Request::Window(window) => {
                 let destination = Destination::from_canonical(&window.destination);
-                self.set_window(id, &destination, window.items);
-                return self.route_hint(
+                self.set_destination_lease_limit(id, &destination, window.items);
+                return self.route_flow_control_hint(
                     id,
                     None,
                     FlowControlHint::Window(destination, window.items),
@@ -95,35 +96,36 @@ impl LeaseStreams {
             }
             Request::Busy(busy) => {
                 let only = busy.lane.as_ref().map(|lane| lane.shard);
-                return busy_hint(busy)
-                    .map_or(RouteAction::Done, |hint| self.route_hint(id, only, hint));
+                return pause_hint_from_request(busy).map_or(LeaseRequestRouting::Done, |hint| {
+                    self.route_flow_control_hint(id, only, hint)
+                });
             }
             Request::Limited(limited) => {
                 if let Some(stream) = self.get(id) {
                     stream.limited = limits_by_item(limited);
                 }
-                return RouteAction::Done;
+                return LeaseRequestRouting::Done;
             }
-            Request::Credit(_) | Request::Hello(_) => return RouteAction::Done,
+            Request::Credit(_) | Request::Hello(_) => return LeaseRequestRouting::Done,
         };
-        RouteAction::Request(shard, request)
+        LeaseRequestRouting::Request(shard, request)
     }
 
     /// Returns the action that sends a flow-control hint to all of the stream's lease sessions, or
     /// only to the session of shard `only` if that is set.
-    fn route_hint(
+    fn route_flow_control_hint(
         &mut self,
-        id: StreamId,
+        id: LeaseStreamId,
         only: Option<u32>,
         hint: FlowControlHint,
-    ) -> RouteAction {
+    ) -> LeaseRequestRouting {
         let Some(stream) = self.get(id) else {
-            return RouteAction::Done;
+            return LeaseRequestRouting::Done;
         };
         let shards = only.map_or(0..=u32::MAX, |shard| shard..=shard);
         let sessions = stream.sessions.range(shards);
         let sessions = sessions.map(|(shard, session)| (*shard, *session));
-        RouteAction::FlowControlHint(sessions.collect(), hint)
+        LeaseRequestRouting::FlowControlHint(sessions.collect(), hint)
     }
 }
 
@@ -131,7 +133,7 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
     let all = limited.groups.iter().flat_map(|group| {
         let limit: Arc<str> =
             group.limit[..group.limit.floor_char_boundary(REASON_BYTES_MAX)].into();
-        let items = group.items.iter().filter_map(crate::item_id);
+        let items = group.items.iter().filter_map(crate::item_id_from_wire);
         items.map(move |item| (item, limit.clone()))
     });
     all.take(LIMITED_ITEMS_MAX).collect()
@@ -139,7 +141,7 @@ fn limits_by_item(limited: &v1::LimitedItems) -> BTreeMap<ItemId, Arc<str>> {
 
 /// Converts a delivery node's request to pause a destination into a scheduler hint. Returns `None`
 /// if the destination, class and tenant names are too long to be valid.
-fn busy_hint(busy: &v1::DestinationBusy) -> Option<FlowControlHint> {
+fn pause_hint_from_request(busy: &v1::DestinationBusy) -> Option<FlowControlHint> {
     let destination = Destination::from_canonical(&busy.destination);
     let reason: Arc<str> =
         Arc::from(&busy.reason[..busy.reason.floor_char_boundary(REASON_BYTES_MAX)]);
@@ -152,7 +154,7 @@ fn busy_hint(busy: &v1::DestinationBusy) -> Option<FlowControlHint> {
             reason,
         });
     };
-    if busy.destination.len() + lane.class.len() + lane.tenant.len() > LANE_NAMES_MAX {
+    if busy.destination.len() + lane.class.len() + lane.tenant.len() > LANE_NAME_BYTES_MAX {
         return None;
     }
     let lane = LaneKey {

@@ -12,14 +12,14 @@ use serde_saphyr::Spanned;
 const DUPLICATE_KEY_ADVICE: &str = ", set DuplicateKeyPolicy in Options if acceptable";
 /// Number of YAML parser events allowed beyond the budget derived from the input size, for events
 /// that correspond to no input bytes.
-const EXTRA_EVENTS: usize = 16;
+const YAML_PARSER_EXTRA_EVENTS: usize = 16;
 
 /// Maximum characters of a value quoted in an error.
 const QUOTED_CHARS_MAX: usize = 80;
 
 /// A YAML value and its line number.
 #[derive(Clone, Debug)]
-pub(crate) struct Node {
+pub(crate) struct YamlNode {
     /// Line of the file, from 1; 0: not known.
     pub line: u64,
     pub value: Value,
@@ -34,8 +34,8 @@ pub(crate) enum Value {
         parsed: ScalarValue,
     },
     Text(String),
-    List(Vec<Node>),
-    Map(Vec<(String, Node)>),
+    List(Vec<YamlNode>),
+    Map(Vec<(String, YamlNode)>),
 }
 
 /// YAML's interpretation of an unquoted scalar.
@@ -47,16 +47,16 @@ pub(crate) enum ScalarValue {
     Float(f64),
 }
 
-impl Node {
+impl YamlNode {
     /// Parses one YAML document that starts after `line_offset` lines of its file.
     ///
     /// # Errors
     /// Returns the line and message of a syntax error.
-    pub fn parse(text: &str, line_offset: u64) -> Result<Node, (u64, String)> {
+    pub fn parse(text: &str, line_offset: u64) -> Result<YamlNode, (u64, String)> {
         // Limit a document only by its size, since one list may hold a hundred thousand resources.
         let budget = serde_saphyr::budget! {
-            max_events: text.len().saturating_mul(2).saturating_add(EXTRA_EVENTS),
-            max_nodes: text.len().saturating_add(EXTRA_EVENTS),
+            max_events: text.len().saturating_mul(2).saturating_add(YAML_PARSER_EXTRA_EVENTS),
+            max_nodes: text.len().saturating_add(YAML_PARSER_EXTRA_EVENTS),
         };
         let options = serde_saphyr::options! {
             // Keep `on` and `yes` as strings. Boolean fields accept them later.
@@ -64,8 +64,8 @@ impl Node {
             with_snippet: false,
             budget: budget
         };
-        serde_saphyr::from_str_with_options::<Spanned<Content>>(text, options)
-            .map(|found| node(found, text, line_offset))
+        serde_saphyr::from_str_with_options::<Spanned<RawYamlValue>>(text, options)
+            .map(|found| build_node_tree(found, text, line_offset))
             .map_err(|error| {
                 let line = error.location().map_or(0, |at| at.line() + line_offset);
                 let describe = serde_saphyr::render_options! { line_offset: line_offset };
@@ -76,14 +76,14 @@ impl Node {
     }
 
     /// Returns an empty map.
-    pub fn empty(line: u64) -> Node {
+    pub fn empty_map(line: u64) -> YamlNode {
         let value = Value::Map(Vec::new());
-        Node { line, value }
+        YamlNode { line, value }
     }
 
     /// Returns the value of the map field `name`, ignoring case and punctuation. Returns `None` if
     /// it is absent or this node is not a map.
-    pub fn field(&self, name: &str) -> Option<&Node> {
+    pub fn field(&self, name: &str) -> Option<&YamlNode> {
         match &self.value {
             Value::Map(fields) => fields
                 .iter()
@@ -95,7 +95,7 @@ impl Node {
 
     /// Returns the line of a field such as `spec.outbound.networks[0]`, or of its nearest existing
     /// ancestor.
-    pub fn line_of(&self, path: &str) -> u64 {
+    pub fn line_of_field(&self, path: &str) -> u64 {
         let mut at = self;
         let parts = path
             .split(['.', '['])
@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// Describes the value for an error message.
-    pub fn describe(&self) -> String {
+    pub fn describe_for_error(&self) -> String {
         match &self.value {
             Value::Null => "nothing".into(),
             Value::Plain { raw, .. } => format!("`{raw}`"),
@@ -145,7 +145,7 @@ pub(crate) fn normalized_chars(text: &str) -> impl Iterator<Item = char> {
     letters.map(|c| c.to_ascii_lowercase())
 }
 
-fn node(found: Spanned<Content>, text: &str, line_offset: u64) -> Node {
+fn build_node_tree(found: Spanned<RawYamlValue>, text: &str, line_offset: u64) -> YamlNode {
     let span = found.defined.span();
     let raw = || {
         let (begin, len) = (span.byte_offset()? as usize, span.byte_len()? as usize);
@@ -153,20 +153,24 @@ fn node(found: Spanned<Content>, text: &str, line_offset: u64) -> Node {
             .map(|word| word.trim().to_owned())
     };
     let value = match found.value {
-        Content::Null => Value::Null,
-        Content::Plain(parsed) => Value::Plain {
+        RawYamlValue::Null => Value::Null,
+        RawYamlValue::Plain(parsed) => Value::Plain {
             raw: raw().unwrap_or_else(|| parsed.to_string()),
             parsed,
         },
-        Content::Text(text) => Value::Text(text),
-        Content::List(items) => {
+        RawYamlValue::Text(text) => Value::Text(text),
+        RawYamlValue::List(items) => {
             let items = items.into_iter();
-            Value::List(items.map(|item| node(item, text, line_offset)).collect())
+            Value::List(
+                items
+                    .map(|item| build_node_tree(item, text, line_offset))
+                    .collect(),
+            )
         }
-        Content::Map(fields) => {
+        RawYamlValue::Map(fields) => {
             let fields = fields.into_iter();
             let fields = fields.map(|(key, field)| {
-                let mut field = node(field, text, line_offset);
+                let mut field = build_node_tree(field, text, line_offset);
                 // A field's line is that of its key, even if its value starts on a later line.
                 match key.referenced.line() {
                     0 => {}
@@ -177,7 +181,7 @@ fn node(found: Spanned<Content>, text: &str, line_offset: u64) -> Node {
             Value::Map(fields.collect())
         }
     };
-    Node {
+    YamlNode {
         line: found.referenced.line() + line_offset,
         value,
     }
@@ -194,70 +198,70 @@ impl fmt::Display for ScalarValue {
     }
 }
 
-enum Content {
+enum RawYamlValue {
     Null,
     Plain(ScalarValue),
     Text(String),
-    List(Vec<Spanned<Content>>),
-    Map(Vec<(Spanned<String>, Spanned<Content>)>),
+    List(Vec<Spanned<RawYamlValue>>),
+    Map(Vec<(Spanned<String>, Spanned<RawYamlValue>)>),
 }
 
-impl<'de> Deserialize<'de> for Content {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Content, D::Error> {
-        deserializer.deserialize_any(ContentVisitor)
+impl<'de> Deserialize<'de> for RawYamlValue {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<RawYamlValue, D::Error> {
+        deserializer.deserialize_any(RawYamlValueVisitor)
     }
 }
 
-struct ContentVisitor;
+struct RawYamlValueVisitor;
 
-impl<'de> Visitor<'de> for ContentVisitor {
-    type Value = Content;
+impl<'de> Visitor<'de> for RawYamlValueVisitor {
+    type Value = RawYamlValue;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("any YAML")
     }
 
-    fn visit_unit<E>(self) -> Result<Content, E> {
-        Ok(Content::Null)
+    fn visit_unit<E>(self) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Null)
     }
 
-    fn visit_none<E>(self) -> Result<Content, E> {
-        Ok(Content::Null)
+    fn visit_none<E>(self) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Null)
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Content, E> {
-        Ok(Content::Plain(ScalarValue::Bool(value)))
+    fn visit_bool<E>(self, value: bool) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Plain(ScalarValue::Bool(value)))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Content, E> {
-        Ok(Content::Plain(ScalarValue::Unsigned(value)))
+    fn visit_u64<E>(self, value: u64) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Plain(ScalarValue::Unsigned(value)))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Content, E> {
-        Ok(Content::Plain(ScalarValue::Signed(value)))
+    fn visit_i64<E>(self, value: i64) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Plain(ScalarValue::Signed(value)))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Content, E> {
-        Ok(Content::Plain(ScalarValue::Float(value)))
+    fn visit_f64<E>(self, value: f64) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Plain(ScalarValue::Float(value)))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Content, E> {
-        Ok(Content::Text(value.into()))
+    fn visit_str<E>(self, value: &str) -> Result<RawYamlValue, E> {
+        Ok(RawYamlValue::Text(value.into()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Content, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<RawYamlValue, A::Error> {
         let mut list = Vec::new();
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
-        Ok(Content::List(list))
+        Ok(RawYamlValue::List(list))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<Content, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<RawYamlValue, A::Error> {
         let mut map = Vec::new();
         while let Some(field) = fields.next_entry()? {
             map.push(field);
         }
-        Ok(Content::Map(map))
+        Ok(RawYamlValue::Map(map))
     }
 }

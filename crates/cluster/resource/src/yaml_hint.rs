@@ -1,7 +1,7 @@
 //! Hints for YAML errors caused by editors, word processors and templates.
 
 /// Unicode lookalikes of YAML syntax characters, each with its ASCII equivalent.
-const LOOKALIKES: &[(char, char)] = &[
+const UNICODE_LOOKALIKE_CHARS: &[(char, char)] = &[
     ('–', '-'),
     ('—', '-'),
     ('−', '-'),
@@ -66,7 +66,7 @@ pub(crate) fn for_parse_error(text: &str, line_offset: u64) -> String {
     let mut typed = numbered().filter_map(|(n, line)| Some((n, syntax_mistake_hint(line)?)));
     match typed.next() {
         Some((n, hint)) => format!("; line {n} {hint}"),
-        None => lookalike_hint(text, line_offset),
+        None => unicode_lookalike_hint(text, line_offset),
     }
 }
 
@@ -102,7 +102,7 @@ fn syntax_mistake_hint(line: &str) -> Option<String> {
     }
     let word = value.trim_start().split(" #").next()?.trim_end();
     let is_reserved =
-        word.starts_with(RESERVED_START_CHARS) && (!word.starts_with('*') || !is_alias(word));
+        word.starts_with(RESERVED_START_CHARS) && (!word.starts_with('*') || !is_yaml_alias(word));
     is_reserved.then(|| {
         if word.contains('.') {
             format!("needs quotes: write \"{word}\"")
@@ -114,12 +114,12 @@ fn syntax_mistake_hint(line: &str) -> Option<String> {
 }
 
 /// Returns true if the word could be a YAML alias.
-fn is_alias(word: &str) -> bool {
+fn is_yaml_alias(word: &str) -> bool {
     word.len() > 1 && !word.contains('.')
 }
 
 /// Returns a hint for the first lookalike of a YAML syntax character outside comments.
-pub(crate) fn lookalike_hint(text: &str, line_offset: u64) -> String {
+pub(crate) fn unicode_lookalike_hint(text: &str, line_offset: u64) -> String {
     if let Some(hint) = other_format_hint(text) {
         return hint.into();
     }
@@ -128,7 +128,9 @@ pub(crate) fn lookalike_hint(text: &str, line_offset: u64) -> String {
         if code.trim_start().starts_with('#') {
             continue;
         }
-        let found = LOOKALIKES.iter().find(|(wrong, _)| code.contains(*wrong));
+        let found = UNICODE_LOOKALIKE_CHARS
+            .iter()
+            .find(|(wrong, _)| code.contains(*wrong));
         if let Some((wrong, right)) = found {
             return format!("; line {n} has `{wrong}` where YAML has `{right}`: write that");
         }
