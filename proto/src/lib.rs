@@ -2,7 +2,6 @@
 //! them. The gRPC clients and servers are in `rpc`, so that pure crates do not depend on tonic.
 
 mod convert;
-mod events;
 pub mod limits;
 pub mod version;
 

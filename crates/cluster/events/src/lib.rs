@@ -14,6 +14,7 @@ mod redirect;
 mod report;
 mod schema;
 pub mod varint;
+mod wire;
 
 pub use error::{ParseError, RecipientNotQueuedError};
 pub use event::{

@@ -1,11 +1,11 @@
 //! Converts events, filters and report queries to and from their wire form.
 
-use ::events::{
+use crate::{
     AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventDetail, EventFilter,
     EventId, EventKind, HistoryGap, Reason, ReportQuery,
 };
 
-use crate::v1::{self, event::Detail as Wire};
+use proto::v1::{self, event::Detail as Wire};
 
 impl From<EventId> for v1::EventId {
     fn from(id: EventId) -> Self {
@@ -73,7 +73,7 @@ impl From<&Event> for v1::Event {
         Self {
             id: Some(event.id.into()),
             kind: event.kind as u32,
-            message: crate::ulid_bytes(event.message),
+            message: proto::ulid_bytes(event.message),
             time_ms: event.time_ms,
             item: event.item,
             recipient: (*event.recipient).to_owned(),
@@ -154,7 +154,7 @@ impl TryFrom<v1::Event> for Event {
 impl From<&EventFilter> for v1::EventFilter {
     fn from(filter: &EventFilter) -> Self {
         Self {
-            message: filter.message.map(crate::ulid_bytes),
+            message: filter.message.map(proto::ulid_bytes),
             message_id: filter.message_id.clone(),
             recipient: filter.recipient.clone(),
             sender: filter.sender.clone(),
@@ -204,7 +204,7 @@ impl From<&ReportQuery> for v1::ReportQuery {
 }
 
 impl TryFrom<v1::ReportQuery> for ReportQuery {
-    type Error = ::events::ParseError;
+    type Error = crate::ParseError;
 
     fn try_from(query: v1::ReportQuery) -> Result<Self, Self::Error> {
         Ok(Self {
@@ -229,5 +229,5 @@ fn parse_event_kind(number: u32) -> Result<EventKind, String> {
 }
 
 fn parse_queue_id(bytes: &[u8]) -> Result<ulid::Ulid, String> {
-    crate::ulid(bytes).ok_or_else(|| format!("a queue id has 16 octets, not {}", bytes.len()))
+    proto::ulid(bytes).ok_or_else(|| format!("a queue id has 16 octets, not {}", bytes.len()))
 }
