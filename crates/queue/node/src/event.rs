@@ -30,7 +30,7 @@ use proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
 use crate::mailbox::Mailbox;
-use crate::runtime::placement_sync::PlacementSyncError;
+use crate::peer::PeerError;
 
 /// Error installing a snapshot. The old state is intact, and the replica node reopens with it.
 #[derive(Debug, thiserror::Error)]
@@ -382,6 +382,20 @@ pub struct ThreadMailboxes {
     pub raft: Mailbox<RaftThreadEvent>,
     /// Reports a group's applied index to the Raft thread, without waking it.
     pub applied: Sender<(u32, u64)>,
+}
+
+/// Why the control group's leader could not get a status report from a node.
+#[derive(Debug, thiserror::Error)]
+pub enum PlacementSyncError {
+    /// The connection to the node could not be set up.
+    #[error(transparent)]
+    Peer(#[from] PeerError),
+    /// The gRPC call to the node returned an error status.
+    #[error("{}", rpc::client::describe_status(.0))]
+    Status(Box<tonic::Status>),
+    /// The node did not respond in time.
+    #[error("no answer within {} s", .0.as_secs())]
+    Timeout(std::time::Duration),
 }
 
 #[cfg(test)]

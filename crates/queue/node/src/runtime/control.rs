@@ -25,10 +25,10 @@ use replica::wire::{config, control};
 use resource::document::FORMAT_UPGRADE_DOCUMENT_KEY;
 use tokio::sync::{oneshot, watch};
 
-use super::placement_sync::PlacementSyncError;
 use super::{HandshakedNodes, NodeHealth};
 use crate::cluster_view::ClusterView;
 use crate::config_broadcaster::ConfigBroadcaster;
+use crate::event::PlacementSyncError;
 use crate::event::{ConfigWriteCall, MembershipCall, UpgradeCommand};
 
 /// Delay before retrying a proposal with no known outcome.

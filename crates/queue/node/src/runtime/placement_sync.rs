@@ -21,9 +21,10 @@ use tonic::transport::Channel;
 use super::PeerHandshake;
 use super::control::PlacementOrders;
 use crate::config::Config;
+use crate::event::PlacementSyncError;
 use crate::event::{RaftThreadEvent, StateThreadEvent, ThreadMailboxes};
+use crate::peer;
 use crate::peer::RaftTransport;
-use crate::peer::{self, PeerError};
 
 /// Interval at which the control group's leader sends replica placements to all nodes. Nodes learn
 /// of a change within this time. Each request is a few kilobytes.
@@ -158,20 +159,6 @@ pub async fn run_placement_sync(
     }
 }
 
-/// Why the control group's leader could not get a status report from a node.
-#[derive(Debug, thiserror::Error)]
-pub enum PlacementSyncError {
-    /// The connection to the node could not be set up.
-    #[error(transparent)]
-    Peer(#[from] PeerError),
-    /// The gRPC call to the node returned an error status.
-    #[error("{}", rpc::client::describe_status(.0))]
-    Status(Box<tonic::Status>),
-    /// The node did not respond in time.
-    #[error("no answer within {} s", PLACEMENT_RESPONSE_TIMEOUT.as_secs())]
-    Timeout,
-}
-
 fn connect_to_node(
     config: &Config,
     node: u64,
@@ -190,7 +177,7 @@ async fn send_placement_request(
     match tokio::time::timeout(PLACEMENT_RESPONSE_TIMEOUT, client.steer(request)).await {
         Ok(Ok(report)) => Ok(report.into_inner()),
         Ok(Err(status)) => Err(PlacementSyncError::Status(Box::new(status))),
-        Err(_) => Err(PlacementSyncError::Timeout),
+        Err(_) => Err(PlacementSyncError::Timeout(PLACEMENT_RESPONSE_TIMEOUT)),
     }
 }
 
