@@ -29,7 +29,7 @@ const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The started edge, delivery and queue roles of one process, ready to be passed to
-/// [`shutdown::run`].
+/// [`shutdown::run_until_shutdown`].
 pub struct RunningRelay {
     /// The roles, grouped into stages in shutdown order.
     pub stages: Vec<Vec<Role>>,

@@ -1,4 +1,4 @@
-//! DeliveryPool controller. Applies the objects from [`super::delivery_specs_by_version`] for each
+//! DeliveryPool controller. Applies the objects from `delivery.rs` for each
 //! queue that the pool delivers for, which is usually one.
 
 use std::sync::Arc;

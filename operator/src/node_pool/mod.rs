@@ -1,8 +1,8 @@
 //! Controllers for edge and delivery pools, whose diskless nodes run as Deployments and drain on
 //! shutdown.
 //!
-//! The two differ in arguments, ports and Services ([`edge_specs_by_version`], [`delivery`]). This
-//! module has the shared reconcile steps, and [`build_deployment`] has the shared objects.
+//! The two differ in arguments, ports and Services (`edge.rs`, `delivery.rs`). This
+//! module has the shared reconcile steps, and `pool/build.rs` has the shared objects.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Blocks the deletion of a QueuePool with `whenDeleted: Delete` while it holds mail or edge nodes
 //! can still add some. Edge nodes are stopped, and delivery nodes keep running
-//! ([`super::leftover`]).
+//! (`orphans.rs`).
 //!
 //! Only this module deletes the volumes, when it releases the pool. An owner reference would
 //! neither check that they are empty nor follow a changed `whenDeleted`.
@@ -122,7 +122,7 @@ async fn delete_claims_and_release(
 }
 
 /// Removes the finalizer without touching the volumes. Objects kept for the pool's mail are cleaned
-/// up shortly afterwards ([`leftover`]).
+/// up shortly afterwards (`orphans.rs`).
 async fn remove_finalizer(
     context: &ControllerContext,
     pool: &QueuePool,

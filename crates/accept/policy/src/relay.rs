@@ -33,7 +33,7 @@ struct ResponsibleSender<'a> {
 ///
 /// The first match applies: (1) the recipient's domain is inbound, or the address is our
 /// postmaster's, which anyone must be able to reach (RFC 5321 section 4.5.1); (2) the client is
-/// logged in and passed [`crate::sender`]; (3) the client is not logged in but its network may send
+/// logged in and passed [`crate::check_sender`]; (3) the client is not logged in but its network may send
 /// from the MAIL FROM domain, or from any domain for the null sender; (4) 550 5.7.1.
 ///
 /// # Errors

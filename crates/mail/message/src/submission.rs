@@ -40,7 +40,7 @@ const COMMON_FIELD_PREFIXES: [&str; 5] = ["x-", "content-", "resent-", "received
 pub struct DefaultHeaderFields {
     /// The author's address. `None` for the null path or a non-ASCII address.
     pub from: Option<String>,
-    /// The Date value; see [`crate::time::date`].
+    /// The Date value; see [`crate::time::format_rfc5322_date`].
     pub date: String,
     /// The Message-ID, including angle brackets.
     pub message_id: String,

@@ -60,10 +60,10 @@ pub enum FlowControlHint {
 pub enum LeaseRequestRouting {
     /// The request is fully handled.
     Done,
-    /// Pass the request to this shard's [`Leader::handle_lease_request`]. If this node does not
+    /// Pass the request to this shard's `Leader::handle_lease_request`. If this node does not
     /// lead the shard, respond with `NotLeader`.
     Request(u32, Request),
-    /// Pass the flow-control hint to [`Leader::apply_flow_control_hint`] for each of these shards
+    /// Pass the flow-control hint to `Leader::apply_flow_control_hint` for each of these shards
     /// that this node leads.
     FlowControlHint(Vec<(u32, LeaseSessionId)>, FlowControlHint),
 }

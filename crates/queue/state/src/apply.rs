@@ -1368,7 +1368,7 @@ impl ShardApplier<'_> {
 ///
 /// The entry that gives a recipient its final outcome flags it as unreported. An item with no
 /// unfinished recipients but some unreported ones becomes [`ItemState::Settled`], and its message
-/// records when the DSN is due. [`Command::Report`](crate::Command::Report) queues the DSN and
+/// records when the DSN is due. [`Command::Report`] queues the DSN and
 /// clears the flags in one entry. Each recipient is therefore reported once, even across a leader
 /// change.
 impl ShardApplier<'_> {

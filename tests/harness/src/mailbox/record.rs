@@ -26,7 +26,7 @@ pub struct AcceptedRecipient {
 }
 
 impl AcceptedRecipient {
-    /// Returns the numeric message ID that the load generator [`crate::process::Client`] encodes in
+    /// Returns the numeric message ID that the load generator [`crate::process::LoadGenerator`] encodes in
     /// the recipient address: message 7 goes to `r7@DOMAIN`. Returns `None` for other addresses.
     pub fn message_id(&self) -> Option<u64> {
         self.to.strip_prefix('r')?.split_once('@')?.0.parse().ok()

@@ -489,7 +489,7 @@ pub struct EventSinkBody {
     /// The webhook receives the events of every tenant.
     #[prost(bool, tag = "2")]
     pub all_tenants: bool,
-    /// The event kinds to send, as numbers of [`events::Kind`]. Empty sends all.
+    /// The event kinds to send, as numbers of `events::EventKind`. Empty sends all.
     #[prost(uint32, repeated, tag = "3")]
     pub kinds: Vec<u32>,
     /// The mail classes whose events are sent. Empty sends all.

@@ -38,7 +38,7 @@ pub enum AddressError {
 }
 
 /// Builds an endpoint for `host:port` with the cluster's HTTP/2 window and keepalive settings. Use
-/// with `connect_with_connector_lazy(Connector::new(..))`. The scheme is `http` so that tonic does
+/// with `connect_with_connector_lazy(QueueTlsConnector::new(..))`. The scheme is `http` so that tonic does
 /// not add its own TLS.
 pub fn grpc_endpoint(address: &str) -> Result<Endpoint, AddressError> {
     let endpoint = Endpoint::from_shared(format!("http://{address}"))

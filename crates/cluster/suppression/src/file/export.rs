@@ -8,7 +8,7 @@ use crate::entry::{SuppressionEntry, format_rfc3339};
 /// them. A cell starting with one of these gets a leading apostrophe.
 const FORMULA_PREFIXES: [char; 5] = ['=', '+', '-', '@', '\''];
 
-/// Writes the entries as CSV with a header row, readable by [`import`](super::import()).
+/// Writes the entries as CSV with a header row, readable by `parse_suppression_list`.
 ///
 /// # Errors
 /// Fails if the CSV writer fails.

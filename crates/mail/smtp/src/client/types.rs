@@ -124,7 +124,7 @@ pub struct Transaction {
 pub enum Output {
     /// Write these bytes to the connection.
     Write(Bytes),
-    /// The session needs input from the caller, who may answer with [`super::Session::answer`] at
+    /// The session needs input from the caller, who may answer with [`super::Session::handle_answer`] at
     /// any later time.
     Ask(Question),
     /// The transaction's outcome. [`Question::Next`] or [`Output::Close`] follows.

@@ -196,7 +196,7 @@ impl NextHopQueue {
     }
 
     /// Returns the constraint that delays this next hop's mail, other than the pauses in
-    /// [`crate::limits::Rules`].
+    /// [`crate::limits::LimitRules`].
     pub(crate) fn limiting_constraint(&self, now: Instant) -> Option<v1::Constraint> {
         let state = self.state();
         let constraint = |kind: Kind, text: &str, set_by: &str| v1::Constraint {

@@ -127,7 +127,7 @@ pub struct StateThread {
     /// The placement version at which each replica was created, by log group ID.
     pub placement_versions: BTreeMap<u32, u64>,
     /// Number of Raft ticks after which an unresponsive follower counts as silent. See
-    /// [`replica::node::Limits::silent_ticks`].
+    /// `GroupLimits::silent_ticks`.
     pub silent_ticks: u64,
     /// Groups whose replica is being removed.
     pub groups_being_removed: BTreeSet<u32>,
