@@ -125,7 +125,7 @@ fn run_script(
         }
         session.drain_outputs(&mut events);
         for event in merge_body_events(events) {
-            let long = event.len() > 300;
+            let long = event.len() > 320;
             out += &if long {
                 format!("({} octets like this) {}\n", event.len(), &event[..40])
             } else {
