@@ -198,11 +198,7 @@ async fn only_lost_history_is_reported_as_a_gap() {
     let mut queue = write_config_and_start_nodes(dir.path(), 1).await;
     let events = deliver_ten_messages(&queue).await;
     let admin = queue.client_for_role("admin").unwrap();
-    let has_gap = |events: Vec<Event>| {
-        events
-            .iter()
-            .any(|event| event.kind == EventKind::HistoryGap)
-    };
+    let has_gap = |events: Vec<Event>| events.iter().any(|event| event.kind == EventKind::Gap);
     restart_with_data_change(&mut queue, 1, |_| {}).await;
     assert_eq!(find_all_events(&admin).await, events);
 

@@ -45,10 +45,10 @@ pub enum EventKind {
     /// The recipient reported the message as unwanted.
     Complained = 12,
     /// A marker for a range of events that are missing from the history.
-    HistoryGap = 13,
+    Gap = 13,
 }
 
-/// A history event for one recipient of a message. A `HistoryGap` event, which marks missing
+/// A history event for one recipient of a message. A `Gap` event, which marks missing
 /// events, has only id, time, kind and detail.
 #[derive(Clone, PartialEq, Default, Debug)]
 pub struct Event {
@@ -100,7 +100,7 @@ pub enum EventDetail {
     },
     /// Details of a `LateBounce` or `Complained` event.
     Feedback(BounceOrComplaint),
-    /// Details of a `HistoryGap` event.
+    /// Details of a `Gap` event.
     HistoryGap(HistoryGap),
 }
 

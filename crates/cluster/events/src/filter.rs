@@ -101,7 +101,7 @@ mod tests {
         };
         let gap = Event {
             time_ms: 60,
-            kind: EventKind::HistoryGap,
+            kind: EventKind::Gap,
             detail: EventDetail::HistoryGap(HistoryGap {
                 since_ms: 40,
                 ..HistoryGap::default()

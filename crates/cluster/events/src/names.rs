@@ -42,7 +42,7 @@ message::named_enum! {
     Dropped => "dropped",
     LateBounce => "late_bounce",
     Complained => "complained",
-    HistoryGap => "gap",
+    Gap => "gap",
 }
 
 #[cfg(test)]

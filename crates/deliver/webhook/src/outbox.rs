@@ -254,7 +254,7 @@ impl Outbox {
             .filter(move |event| seen.insert(event.message))
             .skip(1);
         others
-            .filter(|event| event.kind != EventKind::HistoryGap)
+            .filter(|event| event.kind != EventKind::Gap)
             .take(PROBE_CANDIDATES_MAX)
     }
 

@@ -192,9 +192,8 @@ async fn search_events(
 fn paginate(mut all: Vec<Event>, shown: usize) -> EventPage {
     all.sort_by_key(|event| Reverse((event.time_ms, event.id)));
     all.dedup_by_key(|event| (event.id, event.kind));
-    let (gaps, mut events): (Vec<_>, Vec<_>) = all
-        .into_iter()
-        .partition(|it| it.kind == EventKind::HistoryGap);
+    let (gaps, mut events): (Vec<_>, Vec<_>) =
+        all.into_iter().partition(|it| it.kind == EventKind::Gap);
     let has_more = events.len() > shown + EVENTS_PER_PAGE;
     events.truncate(shown + EVENTS_PER_PAGE);
     let next = events
@@ -214,7 +213,7 @@ fn paginate(mut all: Vec<Event>, shown: usize) -> EventPage {
 fn form(params: &FormParams, is_filtered: bool) -> Markup {
     let kinds = EventKind::ALL
         .into_iter()
-        .filter(|kind| *kind != EventKind::HistoryGap);
+        .filter(|kind| *kind != EventKind::Gap);
     let kinds: Vec<&str> = kinds.map(EventKind::as_str).collect();
     html! {
         form action="/messages" role="search" {

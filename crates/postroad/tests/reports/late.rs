@@ -140,7 +140,7 @@ impl FeedbackTestRelay {
             .unwrap()
             .block_on(find)
             .unwrap();
-        found.retain(|event| event.kind != EventKind::HistoryGap);
+        found.retain(|event| event.kind != EventKind::Gap);
         found
             .iter()
             .map(|event| format!("{} {}", event.kind, event.recipient))

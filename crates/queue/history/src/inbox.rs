@@ -92,7 +92,7 @@ impl WriterInbox {
             return;
         }
         let stored = |event: &&Event| {
-            event.kind != EventKind::HistoryGap && (first..=last).contains(&event.id.index)
+            event.kind != EventKind::Gap && (first..=last).contains(&event.id.index)
         };
         let rows = events.iter().filter(stored).map(EventRow::new);
         match runs.last_mut().filter(|run| run.can_append(first)) {

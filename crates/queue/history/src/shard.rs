@@ -51,7 +51,7 @@ impl MissingEventRange {
         Event {
             id: shard.cursor_after(self.last),
             time_ms: self.until_ms,
-            kind: EventKind::HistoryGap,
+            kind: EventKind::Gap,
             detail: EventDetail::HistoryGap(events::HistoryGap {
                 first_index: self.first,
                 since_ms: self.since_ms,

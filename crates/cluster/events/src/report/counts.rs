@@ -33,7 +33,7 @@ impl CounterId {
     /// a `Gap` event.
     pub fn new(kind: EventKind, reason: Option<Reason>, latency_ms: u64) -> Option<Self> {
         Some(Self(match kind {
-            EventKind::HistoryGap => return None,
+            EventKind::Gap => return None,
             EventKind::Delivered => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms),
             EventKind::Relayed => LATENCY_COUNTER_BASE + 2 * latency_bucket_index(latency_ms) + 1,
             EventKind::Bounced => BOUNCE_COUNTER_BASE + reason.unwrap_or(Reason::Other) as u16,
@@ -112,7 +112,7 @@ pub struct EventCounts {
 impl EventCounts {
     /// Returns the number of events of this kind. Gaps are not counted.
     pub fn count_for_kind(&self, kind: EventKind) -> u64 {
-        if kind == EventKind::HistoryGap {
+        if kind == EventKind::Gap {
             0
         } else {
             self.plain[kind as usize]

@@ -156,7 +156,7 @@ fn read_gap_event(from: &mut VarintReader<'_>) -> Option<Event> {
             number: from.read_varint_as()?,
         },
         time_ms: from.read_varint()?,
-        kind: EventKind::HistoryGap,
+        kind: EventKind::Gap,
         detail: EventDetail::HistoryGap(HistoryGap {
             first_index: from.read_varint()?,
             since_ms: from.read_varint()?,

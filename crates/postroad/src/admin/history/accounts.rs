@@ -87,7 +87,7 @@ impl AccountEventReader {
                 self.cache.borrow_mut().clear();
             }
             self.cache_principal(&event);
-            if event.kind == EventKind::HistoryGap {
+            if event.kind == EventKind::Gap {
                 found.push((event, Principal::default()));
             } else if filter.kinds.is_empty() || filter.kinds.contains(&event.kind) {
                 let principal = self.look_up_principal(&event).await?;
@@ -171,8 +171,7 @@ pub async fn build_report_by_account(
             cursor = next;
             progress.advance(events.len());
             for (event, principal) in events {
-                if event.kind != EventKind::HistoryGap
-                    && account.is_none_or(|it| principal.is_account(it))
+                if event.kind != EventKind::Gap && account.is_none_or(|it| principal.is_account(it))
                 {
                     let key = by
                         .iter()

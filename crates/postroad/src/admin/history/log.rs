@@ -140,7 +140,7 @@ impl EventPrinter {
         };
         let (mut events, next) = reader.read(after, &self.filter, wait).await?;
         events.retain(|(event, principal)| {
-            event.kind == EventKind::HistoryGap || principal.is_account(name)
+            event.kind == EventKind::Gap || principal.is_account(name)
         });
         Ok((events.into_iter().map(|(event, _)| event).collect(), next))
     }
@@ -226,7 +226,7 @@ impl EventPrinter {
 
 fn format_event_line(event: &Event) -> String {
     let mut line = format!("{}  {:11}  ", format_time(event.time_ms), event.kind);
-    if event.kind != EventKind::HistoryGap {
+    if event.kind != EventKind::Gap {
         line += &format!(
             "{}  {} -> {}  ",
             event.message,

@@ -198,7 +198,7 @@ fn format_bounce_reasons(counts: &EventCounts) -> String {
 fn row_values(counts: &EventCounts) -> Vec<(String, Option<u64>)> {
     let kinds = EventKind::ALL
         .into_iter()
-        .filter(|kind| *kind != EventKind::HistoryGap);
+        .filter(|kind| *kind != EventKind::Gap);
     kinds
         .map(|kind| (kind.to_string(), Some(counts.count_for_kind(kind))))
         .chain([("corrected".to_owned(), Some(counts.superseded_failures()))])

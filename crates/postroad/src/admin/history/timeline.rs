@@ -56,7 +56,7 @@ impl Timeline {
         let truncated = events.len() >= HISTORY_EVENTS_MAX;
         let (mut gaps, events): (Vec<_>, Vec<_>) = events
             .into_iter()
-            .partition(|event| event.kind == EventKind::HistoryGap);
+            .partition(|event| event.kind == EventKind::Gap);
         let accepted_ms = events.first().map_or(0, |event| event.accepted_ms);
         gaps.retain(|gap| gap.time_ms >= accepted_ms);
         let mut recipients: BTreeMap<_, RecipientHistory> = BTreeMap::new();
@@ -435,7 +435,7 @@ mod tests {
         let gap = |time_ms| Event {
             time_ms,
             detail: EventDetail::HistoryGap(HistoryGap::default()),
-            ..sample_event(EventKind::HistoryGap)
+            ..sample_event(EventKind::Gap)
         };
         let text = Timeline::new(
             Ulid::nil(),

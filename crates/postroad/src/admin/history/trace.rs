@@ -131,7 +131,7 @@ async fn search_messages(
         ..SearchResult::default()
     };
     for event in events.into_iter().rev() {
-        if event.kind == EventKind::HistoryGap {
+        if event.kind == EventKind::Gap {
             found.gaps.insert(0, event);
         } else if let Some((since_ms, _)) = found
             .messages

@@ -150,7 +150,7 @@ impl TestEventLog {
         assert!(read.is_sorted_by(|a, b| a.id < b.id));
         let (gaps, found): (Vec<_>, Vec<_>) = read
             .into_iter()
-            .partition(|event| event.kind == EventKind::HistoryGap);
+            .partition(|event| event.kind == EventKind::Gap);
         let hides = |gap: &Event, event: &Event| {
             matches!(&gap.detail, EventDetail::HistoryGap(it) if (it.first_index..=gap.id.index).contains(&event.id.index)
                 && (it.since_ms..=gap.time_ms).contains(&event.time_ms))

@@ -65,11 +65,7 @@ impl HistoryClient {
         if let Some(message) = filter.message {
             shards = vec![self.client.current_topology().shard_of_message(message)];
         }
-        let has_gap = |events: &Vec<Event>| {
-            events
-                .iter()
-                .any(|event| event.kind == EventKind::HistoryGap)
-        };
+        let has_gap = |events: &Vec<Event>| events.iter().any(|event| event.kind == EventKind::Gap);
         self.query_with_failover(
             &shards,
             |plan| self.find_events_on_nodes(plan, filter, limit),

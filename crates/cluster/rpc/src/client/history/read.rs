@@ -123,10 +123,7 @@ fn fill_gap_from_responses(
         .iter()
         .any(|answer| matches!(answer, Err(HistoryCallError::Unavailable(..))));
     let page = fill_gap_from_replicas(after, gap.clone(), answers.into_iter().flatten());
-    let is_gap = page
-        .events
-        .iter()
-        .any(|event| event.kind == EventKind::HistoryGap);
+    let is_gap = page.events.iter().any(|event| event.kind == EventKind::Gap);
     (page, !(silent && is_gap))
 }
 
@@ -172,7 +169,7 @@ mod tests {
     fn gap_marker_event(first_index: u64, last: u64) -> Event {
         Event {
             id: last_event_id_at_index(last),
-            kind: EventKind::HistoryGap,
+            kind: EventKind::Gap,
             detail: EventDetail::HistoryGap(HistoryGap {
                 first_index,
                 ..HistoryGap::default()
