@@ -8,9 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use events::EventKind::{
-    self, Accepted, Bounced, Deferred, Delivered, Expired, HistoryGap, Relayed,
-};
+use events::EventKind::{self, Accepted, Bounced, Deferred, Delivered, Expired, Gap, Relayed};
 use events::{Event, EventDetail, EventFilter, EventId, ReplayedQueueState};
 use harness::process::{Cluster, ClusterSpec, pick_by_test_size};
 use harness::queue::unix_time_ms;
@@ -396,7 +394,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
         "events: {:?}; {waiting} waiting, {} reports, {} gaps",
         events.kinds,
         events.reports,
-        events.count_of(HistoryGap)
+        events.count_of(Gap)
     );
     println!(
         "sender: {} got 250; {} attempts got no reply, {lost_replies} of them were accepted",
@@ -419,7 +417,7 @@ async fn events_account_for_every_message_after_five_kills_of_the_whole_queue() 
     println!("postroad report: {}", report["total"]);
 
     assert_eq!(events.faults.first(), None);
-    assert_eq!(events.count_of(HistoryGap), 0);
+    assert_eq!(events.count_of(Gap), 0);
     assert!(waiting > 0 && !ends.contains(&0), "every outcome occurs");
     assert_eq!(
         events.count_of(Accepted),
