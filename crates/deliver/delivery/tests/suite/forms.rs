@@ -13,7 +13,7 @@ use mail_parser::{MessageParser, MimeHeaders};
 use proto::v1::Verdict;
 
 use crate::support::remote::{AcceptedMessage, ServerAction, reply_with};
-use crate::support::{TEST_TIMEOUT, TestEnv};
+use crate::support::{TEST_TIMEOUT, TestEnv, eventually_within};
 
 /// EHLO replies, and whether each includes 8BITMIME and SMTPUTF8.
 const EHLO_REPLIES_WITH_8BIT_UTF8_FLAGS: [(&str, bool, bool); 3] = [
@@ -49,7 +49,8 @@ pub fn base64(bytes: &[u8]) -> String {
 fn long_timeout_config(world: &TestEnv) -> delivery::DeliveryNodeConfig {
     let mut config = world.node_config();
     if let Some(settings) = &mut config.settings {
-        (settings.reply_timeout, settings.final_reply_timeout) = (TEST_TIMEOUT, TEST_TIMEOUT);
+        (settings.reply_timeout, settings.final_reply_timeout) =
+            (5 * TEST_TIMEOUT, 5 * TEST_TIMEOUT);
     }
     config
 }
@@ -258,6 +259,12 @@ async fn large_message_is_converted_while_streaming() {
     let ids = [text("shop.example", &body), ascii.clone()]
         .map(|text| world.queue.append("a.test", &["b"], text));
     let node = world.start_node(long_timeout_config(&world)).await;
+    // Converting and signing 80 MiB takes an unoptimised build several seconds of CPU time, and
+    // many times as long on a busy machine.
+    eventually_within(10 * TEST_TIMEOUT, "both messages were settled", || {
+        (world.queue.settle_count() >= ids.len()).then_some(())
+    })
+    .await;
     for id in ids {
         let results = world.queue.wait_for_results(id, 0).await;
         assert_eq!(results[0].verdict(), Verdict::Delivered, "{results:?}");

@@ -283,8 +283,17 @@ pub fn verdicts(results: &[proto::v1::RecipientResult]) -> Vec<proto::v1::Verdic
 }
 
 /// Polls `check` until it returns a value. Panics with `what` on timeout.
-pub async fn eventually<T>(what: &str, mut check: impl FnMut() -> Option<T>) -> T {
-    let until = tokio::time::Instant::now() + TEST_TIMEOUT;
+pub async fn eventually<T>(what: &str, check: impl FnMut() -> Option<T>) -> T {
+    eventually_within(TEST_TIMEOUT, what, check).await
+}
+
+/// Like [`eventually`], with another timeout.
+pub async fn eventually_within<T>(
+    timeout: Duration,
+    what: &str,
+    mut check: impl FnMut() -> Option<T>,
+) -> T {
+    let until = tokio::time::Instant::now() + timeout;
     loop {
         if let Some(found) = check() {
             return found;

@@ -152,6 +152,11 @@ impl FakeQueue {
         .await
     }
 
+    /// Returns the number of settle requests received so far.
+    pub fn settle_count(&self) -> usize {
+        self.state.lock().settled.len()
+    }
+
     /// Leases the item again, as if its retry time had come.
     pub fn lease_again(&self, id: Ulid) {
         let mut state = self.state.lock();
