@@ -15,7 +15,7 @@ pub struct EntryVerifier {
     expected_digests: ExpectedBodyDigest,
     index: u64,
     /// Data of the message's other entries, if its body spans several.
-    other_entry_indexes: BTreeMap<u64, Bytes>,
+    other_entries: BTreeMap<u64, Bytes>,
 }
 
 impl EntryVerifier {
@@ -29,7 +29,7 @@ impl EntryVerifier {
         EntryVerifier {
             expected_digests: expected_digests.clone(),
             index,
-            other_entry_indexes: others,
+            other_entries: others,
         }
     }
 
@@ -43,7 +43,7 @@ impl EntryVerifier {
     /// Returns whether the message matches its digest when the entry has this data.
     pub fn verify(&self, data: &Bytes) -> bool {
         let entry_data = |index| {
-            let other = self.other_entry_indexes.get(&index).cloned();
+            let other = self.other_entries.get(&index).cloned();
             Ok::<_, Infallible>(if index == self.index {
                 data.clone()
             } else {
