@@ -32,7 +32,7 @@ const WARM_UP_TIME: Duration = Duration::from_secs(2);
 /// The number of recipient domains.
 const DESTINATIONS: usize = 16;
 
-/// What of it, and how.
+/// Options of `bench append`.
 #[derive(Clone, Debug, Args)]
 pub struct Options {
     #[command(flatten)]

@@ -185,7 +185,9 @@ spec:
                     type: array
                   verification:
                     default: Report
-                    description: Whether SPF, DKIM and DMARC are checked for mail of clients that may not relay.
+                    description: >-
+                      Whether SPF, DKIM, ARC and DMARC are checked for mail from clients that may not
+                      relay.
                     enum:
                     - "Off"
                     - Report

@@ -2237,8 +2237,8 @@ pub struct AckConfigRequest {
     /// If set, the node reads its configuration from this directory instead of the control group.
     #[prost(string, tag = "5")]
     pub files: ::prost::alloc::string::String,
-    /// The node's `FEATURE_LEVEL`. Level 1 adds domain suppression and access limits, and level 2 adds
-    /// CA bundles and more. Older releases send 0.
+    /// The node's `CONFIG_FEATURE_LEVEL`. Level 1 adds domain suppression and access limits, level 2
+    /// CA bundles and smart host settings, and level 3 `delivery.catch`. Older releases send 0.
     #[prost(uint32, tag = "6")]
     pub feature_level: u32,
     /// With `files`, the namespaces of the RelayDomains in that directory.

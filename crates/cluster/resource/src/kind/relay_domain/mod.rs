@@ -111,7 +111,7 @@ pub struct InboundSpec {
     /// Which of the domain's addresses exist. Mail to others is refused while the client is
     /// connected.
     pub recipients: RecipientsSpec,
-    /// Whether SPF, DKIM and DMARC are checked for mail of clients that may not relay.
+    /// Whether SPF, DKIM, ARC and DMARC are checked for mail from clients that may not relay.
     pub verification: Verification,
 }
 
