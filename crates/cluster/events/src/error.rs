@@ -17,6 +17,12 @@ pub enum ParseError {
          queue nodes"
     )]
     Table,
+    /// The number is not an [`EventKind`](crate::EventKind) that this version knows.
+    #[error("event kind {0} is unknown to this version; upgrade it")]
+    EventKind(u32),
+    /// A queue id has this many bytes instead of 16.
+    #[error("a queue id has 16 bytes, not {0}")]
+    QueueIdLength(usize),
 }
 
 /// Error from replaying history events: an event refers to a recipient that is not queued according

@@ -2,7 +2,7 @@
 
 use crate::{
     AcceptanceDetails, BounceOrComplaint, DeliveryAttempt, Event, EventDetail, EventFilter,
-    EventId, EventKind, HistoryGap, Reason, ReportQuery,
+    EventId, EventKind, HistoryGap, ParseError, Reason, ReportQuery,
 };
 
 use proto::v1::{self, event::Detail as Wire};
@@ -89,9 +89,9 @@ impl From<&Event> for v1::Event {
 }
 
 impl TryFrom<v1::Event> for Event {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(event: v1::Event) -> Result<Self, String> {
+    fn try_from(event: v1::Event) -> Result<Self, ParseError> {
         let detail = match event.detail {
             None => EventDetail::None,
             Some(Wire::Acceptance(it)) => EventDetail::AcceptanceDetails(AcceptanceDetails {
@@ -168,9 +168,9 @@ impl From<&EventFilter> for v1::EventFilter {
 }
 
 impl TryFrom<v1::EventFilter> for EventFilter {
-    type Error = String;
+    type Error = ParseError;
 
-    fn try_from(filter: v1::EventFilter) -> Result<Self, String> {
+    fn try_from(filter: v1::EventFilter) -> Result<Self, ParseError> {
         Ok(Self {
             message: filter.message.as_deref().map(parse_queue_id).transpose()?,
             message_id: filter.message_id,
@@ -204,7 +204,7 @@ impl From<&ReportQuery> for v1::ReportQuery {
 }
 
 impl TryFrom<v1::ReportQuery> for ReportQuery {
-    type Error = crate::ParseError;
+    type Error = ParseError;
 
     fn try_from(query: v1::ReportQuery) -> Result<Self, Self::Error> {
         Ok(Self {
@@ -223,11 +223,10 @@ impl TryFrom<v1::ReportQuery> for ReportQuery {
     }
 }
 
-fn parse_event_kind(number: u32) -> Result<EventKind, String> {
-    EventKind::from_number(number)
-        .ok_or_else(|| format!("event kind {number} is unknown to this version; upgrade it"))
+fn parse_event_kind(number: u32) -> Result<EventKind, ParseError> {
+    EventKind::from_number(number).ok_or(ParseError::EventKind(number))
 }
 
-fn parse_queue_id(bytes: &[u8]) -> Result<ulid::Ulid, String> {
-    proto::ulid(bytes).ok_or_else(|| format!("a queue id has 16 octets, not {}", bytes.len()))
+fn parse_queue_id(bytes: &[u8]) -> Result<ulid::Ulid, ParseError> {
+    proto::ulid(bytes).ok_or(ParseError::QueueIdLength(bytes.len()))
 }

@@ -117,7 +117,7 @@ pub use sink::{
 };
 pub use target::{Host, Target, TlsPolicy};
 pub use tenancy::MessageAcceptance;
-pub use text::{decode_text, file_bytes_max};
+pub use text::{EncodingError, decode_text, file_bytes_max};
 pub use token_issuer::TokenIssuer;
 pub use validate::{
     DOMAIN_BYTES_MAX, DomainError, InvalidDnsLabel, NetworkError, OutOfBounds, QuantityError,

@@ -10,6 +10,34 @@ const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 /// The DOS end-of-file character.
 const END_OF_TEXT: char = '\u{1a}';
 
+/// The reason that a file cannot be decoded as text.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum EncodingError {
+    /// The file contains a NUL byte.
+    #[error("line {line} holds a NUL octet, so this is no text; write the file again")]
+    Nul {
+        /// The line number, starting at 1.
+        line: usize,
+    },
+    /// The file is in a legacy encoding.
+    #[error(
+        "line {line} holds the octet 0x{byte:02X}, which is not UTF-8: the file was saved in an \
+         older encoding (such as Windows-1252); save it as UTF-8"
+    )]
+    NotUtf8 {
+        /// The line number, starting at 1.
+        line: usize,
+        /// The first invalid byte.
+        byte: u8,
+    },
+    /// The file starts in UTF-16 or UTF-32, but the rest is invalid in that encoding.
+    #[error("it begins as {encoding} and does not go on as such; save it as UTF-8")]
+    Invalid {
+        /// The detected encoding.
+        encoding: &'static str,
+    },
+}
+
 /// Returns the size limit in bytes for a file whose first four bytes are `start`. The limit is
 /// higher for UTF-16 and UTF-32, which need more bytes than UTF-8 for the same text.
 pub fn file_bytes_max(start: &[u8]) -> u64 {
@@ -25,23 +53,22 @@ pub fn file_bytes_max(start: &[u8]) -> u64 {
 /// line endings.
 ///
 /// # Errors
-/// Returns a message that describes the invalid encoding and how to fix it.
-pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+/// Fails if the bytes are in another encoding or are not text.
+pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes)?,
         [0, 0, 0xfe, 0xff, rest @ ..] => decode_utf32(rest, u32::from_be_bytes)?,
         _ => match Utf16Text::detect(bytes, ENCODING_DETECTION_BYTES) {
             Some(text) => text
                 .decode()
-                .ok_or_else(|| invalid_encoding_message("UTF-16"))?,
+                .ok_or(EncodingError::Invalid { encoding: "UTF-16" })?,
             None => decode_utf8(bytes.strip_prefix(UTF8_BOM).unwrap_or(bytes))?,
         },
     };
     if let Some(at) = text.find('\0') {
-        return Err(format!(
-            "line {} holds a NUL octet, so this is no text; write the file again",
-            line_number_at_end(&text.as_bytes()[..at])
-        ));
+        return Err(EncodingError::Nul {
+            line: line_number_at_end(&text.as_bytes()[..at]),
+        });
     }
     Ok(normalize_whitespace(text.trim_end_matches(END_OF_TEXT)))
 }
@@ -73,31 +100,25 @@ fn normalize_whitespace(text: &str) -> String {
     out
 }
 
-fn decode_utf8(bytes: &[u8]) -> Result<String, String> {
+fn decode_utf8(bytes: &[u8]) -> Result<String, EncodingError> {
     let text = std::str::from_utf8(bytes);
     text.map(str::to_owned).map_err(|error| {
         let at = error.valid_up_to();
-        format!(
-            "line {} holds the octet 0x{:02X}, which is not UTF-8: the file was saved in an older encoding (such as \
-             Windows-1252); save it as UTF-8",
-            line_number_at_end(&bytes[..at]),
-            bytes.get(at).copied().unwrap_or_default()
-        )
+        EncodingError::NotUtf8 {
+            line: line_number_at_end(&bytes[..at]),
+            byte: bytes.get(at).copied().unwrap_or_default(),
+        }
     })
 }
 
-fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, String> {
+fn decode_utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Result<String, EncodingError> {
     let fours = bytes.chunks_exact(4);
     let whole = fours.remainder().is_empty();
     let text: Option<String> = fours
         .map(|four| char::from_u32(unit([four[0], four[1], four[2], four[3]])))
         .collect();
     text.filter(|_| whole)
-        .ok_or_else(|| invalid_encoding_message("UTF-32"))
-}
-
-fn invalid_encoding_message(encoding: &str) -> String {
-    format!("it begins as {encoding} and does not go on as such; save it as UTF-8")
+        .ok_or(EncodingError::Invalid { encoding: "UTF-32" })
 }
 
 /// Returns the line number at the end of `before`.
@@ -139,12 +160,15 @@ mod tests {
 
     #[test]
     fn invalid_encoding_error_names_byte_and_line() {
-        let error = decode_text(b"a: 1\nb: K\xf6ln\n").unwrap_err();
+        let error = decode_text(b"a: 1\nb: K\xf6ln\n").unwrap_err().to_string();
         assert!(
             error.starts_with("line 2 holds the octet 0xF6, which is not UTF-8"),
             "{error}"
         );
-        assert!(decode_text(b"\xff\xfea").unwrap_err().contains("UTF-16"));
-        assert!(decode_text(b"abc\0\n").unwrap_err().contains("line 1"));
+        assert_eq!(
+            decode_text(b"\xff\xfea"),
+            Err(EncodingError::Invalid { encoding: "UTF-16" })
+        );
+        assert_eq!(decode_text(b"abc\0\n"), Err(EncodingError::Nul { line: 1 }));
     }
 }

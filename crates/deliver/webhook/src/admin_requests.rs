@@ -33,7 +33,7 @@ enum CommandError {
     Queue(#[from] CallError),
     /// This version cannot decode the event of a dead letter.
     #[error(transparent)]
-    UnreadableEvent(Box<dyn std::error::Error + Send + Sync>),
+    UnreadableEvent(events::ParseError),
     /// The receiver did not accept the request. Holds a description of its response, or of why
     /// there was none.
     #[error("{0}")]
@@ -114,10 +114,7 @@ async fn redeliver_dead_letters(
             return Err(CommandError::TooSlow);
         }
         let event = letter.value.to_event();
-        let events =
-            [Arc::new(event.map_err(|error| {
-                CommandError::UnreadableEvent(error.into())
-            })?)];
+        let events = [Arc::new(event.map_err(CommandError::UnreadableEvent)?)];
         let outcome = endpoint.post_events(&events, rand::random()).await;
         match outcome.verdict {
             ResponseClass::Accepted => shard.write(delete(&letter.key)).await?,

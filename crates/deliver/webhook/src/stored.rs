@@ -106,7 +106,7 @@ pub struct DeadLetter {
 
 impl DeadLetter {
     /// Decodes the event. Fails if this version cannot read it.
-    pub fn to_event(&self) -> Result<Event, String> {
+    pub fn to_event(&self) -> Result<Event, events::ParseError> {
         Event::try_from(self.event.clone().unwrap_or_default())
     }
 }

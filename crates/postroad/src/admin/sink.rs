@@ -212,7 +212,9 @@ async fn run_dead_letters_command(settings: DeadLetters) -> Result<(), Failure> 
     }
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for (_, StoredRecord { value: letter, .. }) in found {
-        let event = letter.to_event().map_err(Failure::Failed)?;
+        let event = letter
+            .to_event()
+            .map_err(|error| Failure::Failed(error.to_string()))?;
         objects.push(json!({ "event": event.to_json(), "set_aside_ms": letter.time_ms, "response": letter.response }));
         rows.push(vec![
             event.id.to_string(),

@@ -86,7 +86,10 @@ pub(super) fn read_files(path: &Path) -> Result<ResourceFiles, DirError> {
                 files.others.push(name);
                 continue;
             }
-            Err(fault) => return Err(DirError::Text { path: file, fault }),
+            Err(error) => {
+                let fault = error.to_string();
+                return Err(DirError::Text { path: file, fault });
+            }
         };
         if !is_always_read(&file) && !text.to_ascii_lowercase().contains(API_GROUP_PREFIX) {
             files.others.push(name);

@@ -97,8 +97,8 @@ fn filter_for_tenant(
     filter: Option<v1::EventFilter>,
     tenant: Option<String>,
 ) -> Result<EventFilter, Status> {
-    let mut filter =
-        EventFilter::try_from(filter.unwrap_or_default()).map_err(Status::invalid_argument)?;
+    let mut filter = EventFilter::try_from(filter.unwrap_or_default())
+        .map_err(|error| Status::invalid_argument(error.to_string()))?;
     filter.tenant = tenant.or(filter.tenant);
     Ok(filter)
 }

@@ -191,6 +191,6 @@ impl HistoryClient {
 }
 
 fn decode_events(events: Vec<v1::Event>) -> Result<Vec<Event>, HistoryCallError> {
-    let events: Result<_, String> = events.into_iter().map(Event::try_from).collect();
-    events.map_err(HistoryCallError::Declined)
+    let events: Result<_, _> = events.into_iter().map(Event::try_from).collect();
+    events.map_err(|error| HistoryCallError::Declined(error.to_string()))
 }

@@ -48,7 +48,7 @@ pub(super) fn from_wire(command: v1::RecordsCommand) -> Result<RecordBatch, Wire
     let events: Result<Vec<Event>, _> = command.events.into_iter().map(Event::try_from).collect();
     Ok(RecordBatch {
         writes: command.writes.into_iter().map(write).collect(),
-        events: events.map_err(|problem| invalid_field_error("events", problem))?,
+        events: events.map_err(|problem| invalid_field_error("events", problem.to_string()))?,
     })
 }
 
