@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Result, ensure};
 
 /// Returns the path of the `tests/clients` directory.
-pub fn clients_dir() -> PathBuf {
+pub fn mail_client_sources_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("clients")
 }
 
@@ -21,7 +21,7 @@ pub fn fetch_client_libraries(language: &str) -> Result<Option<PathBuf>> {
         );
         return Ok(None);
     }
-    let output = Command::new(clients_dir().join("fetch"))
+    let output = Command::new(mail_client_sources_dir().join("fetch"))
         .arg(language)
         .stdin(Stdio::null())
         .output()?;

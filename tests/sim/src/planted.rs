@@ -12,13 +12,13 @@ pub struct Planted {
     pub group: Option<replica::node::PlantedBug>,
     /// A bug in the leader's decisions.
     #[cfg(feature = "planted-bugs")]
-    pub leader: Option<leader::Mutation>,
+    pub leader: Option<leader::PlantedBug>,
     /// A bug in the delivery node's lease rules.
     #[cfg(feature = "planted-bugs")]
     pub lease: Option<lease::DeliveryBug>,
     /// A bug in the state machine.
     #[cfg(feature = "planted-bugs")]
-    pub rows: Option<queue::Mutation>,
+    pub rows: Option<queue::PlantedBug>,
     /// A bug in the write-ahead log.
     #[cfg(feature = "planted-bugs")]
     pub log: Option<wal::InjectedBug>,

@@ -1,8 +1,8 @@
 //! The bugs that can be injected into production code, and where the simulator searches for each.
 
-use leader::Mutation as Leader;
+use leader::PlantedBug as Leader;
 use lease::DeliveryBug as Lease;
-use queue::Mutation as Rows;
+use queue::PlantedBug as Rows;
 use replica::node::PlantedBug as Group;
 use wal::InjectedBug as Log;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output};
 
 use anyhow::{Context, Result, bail};
-use harness::clients::{clients_dir, fetch_client_libraries};
+use harness::clients::{fetch_client_libraries, mail_client_sources_dir};
 use harness::process::node::program;
 use lettre::address::Envelope;
 use lettre::transport::smtp::authentication::{Credentials, Mechanism};
@@ -215,7 +215,7 @@ impl SmtpClientKind {
             SmtpClientKind::Smtplib => {
                 command = relay.command_in_network("python3");
                 command
-                    .arg(clients_dir().join("python/send.py"))
+                    .arg(mail_client_sources_dir().join("python/send.py"))
                     .args(arguments);
             }
             SmtpClientKind::Nodemailer => {

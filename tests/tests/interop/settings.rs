@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use harness::child::run;
-use harness::clients::{clients_dir, fetch_client_libraries};
+use harness::clients::{fetch_client_libraries, mail_client_sources_dir};
 
 use super::clients::{RECIPIENT, SmtpClientKind, TlsMode};
 use super::relay::{AccountCredentials, Relay, with_relay};
@@ -115,7 +115,7 @@ impl DocumentedApplication {
             .replace(PASSWORD_PLACEHOLDER, password);
         let dir = relay.dir().join(self.folder);
         fs::create_dir(&dir)?;
-        for entry in fs::read_dir(clients_dir().join("manual").join(self.folder))? {
+        for entry in fs::read_dir(mail_client_sources_dir().join("manual").join(self.folder))? {
             let entry = entry?;
             let text = fs::read_to_string(entry.path())?;
             fs::write(

@@ -34,7 +34,7 @@ pub struct Verifier {
 pub struct Verification {
     verifier: Verifier,
     client: IpAddr,
-    /// The identities of HELO and MAIL FROM, not yet checked.
+    /// Placeholder SPF results for HELO and MAIL FROM, used if the check does not finish.
     identities: (SpfResult, Option<SpfResult>),
     /// The task that runs iprev and SPF, or `None` if the client's address is unknown.
     envelope: Option<AbortOnDropHandle<(IprevResult, SpfResult, Option<SpfResult>)>>,

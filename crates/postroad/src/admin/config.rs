@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::table::{sanitize_for_terminal, table};
 use super::{connect, print_json, prune, removal, seal_secrets};
 use crate::failure::Failure;
-use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, Prune};
+use crate::settings::{Apply, ConfigCommand, ConfigStatus, Output, PruneMode};
 
 /// Interval between polls for the nodes' acknowledgements of a config revision.
 const ACK_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,7 +58,7 @@ pub async fn apply(settings: Apply) -> Result<(), Failure> {
     let upserts: Vec<ConfigDocument> = all.map(to_wire).collect();
     let count = upserts.len();
     let revision = match settings.prune {
-        Some(Prune::Complete) => {
+        Some(PruneMode::Complete) => {
             let gone = prune::removed_keys(&client, &settings.writer, &upserts).await?;
             removal::confirm_removal(&gone, &upserts, settings.yes)?;
             prune::put_and_prune(&client, &settings.writer, upserts).await?

@@ -84,7 +84,7 @@ pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<ShardRecords>, Fa
     Ok(shards)
 }
 
-/// Returns the shards and the webhook's full name.
+/// Returns record clients for all shards, and the webhook's name as `NAMESPACE/NAME`.
 async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<ShardRecords>, String), Failure> {
     let shards = connect_to_shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));

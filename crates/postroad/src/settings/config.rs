@@ -23,7 +23,7 @@ pub struct Apply {
     pub writer: String,
     /// Remove what this writer declared before and DIR does not hold. At a terminal it asks before
     #[arg(long, value_enum, value_name = "WHAT")]
-    pub prune: Option<Prune>,
+    pub prune: Option<PruneMode>,
     /// With --prune: do not ask for confirmation, also when no RelayDomain would remain
     #[arg(short, long)]
     pub yes: bool,
@@ -40,7 +40,7 @@ pub struct Apply {
 
 /// See [`Apply::prune`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Prune {
+pub enum PruneMode {
     /// The directory is all that this writer declares
     Complete,
 }

@@ -43,7 +43,7 @@ pub use admin::{
 };
 pub use backup::{Backup, Directories, Restore};
 pub use client_address::{ClientAddresses, Source};
-pub use config::{Apply, ConfigCommand, ConfigStatus, Get, Prune};
+pub use config::{Apply, ConfigCommand, ConfigStatus, Get, PruneMode};
 pub use console::{Console, WebListen};
 pub use delivery::{Delivery, ResolverFlags};
 pub use dev::{DEV_DATA_DEFAULT, Dev};

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use queue::{Rows, Timestamp};
 
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{PlantedBug as Bug, planted};
 
 /// Maximum difference between two wall clocks that are still considered to agree.
 pub const WALL_CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(60);

@@ -17,7 +17,7 @@ use queue::{
 use resource::DsnSenderDomain;
 
 use crate::RequestId;
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{PlantedBug as Bug, planted};
 
 /// Maximum bytes of the original header block quoted in a DSN.
 pub const QUOTED_HEADER_BYTES_MAX: u64 = 64 * 1024;

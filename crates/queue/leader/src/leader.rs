@@ -39,7 +39,7 @@ use crate::dsn::{
     log_undeliverable_dsn, returns_full_message, to_reported_recipient, warn_if_fallback_domain,
 };
 use crate::grants::{CreditReservation, LeaseCreditLedger};
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{PlantedBug as Bug, planted};
 use crate::waiter::PendingProposalWork;
 use crate::{
     AppendOperation, BodyExtentLocation, BodyReadFailure, ClockOffset, DsnSettings,

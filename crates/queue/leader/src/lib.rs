@@ -37,7 +37,7 @@ pub use leader::{
 };
 pub use output::{LeaderOutput, LeaderResponse};
 #[cfg(feature = "planted-bugs")]
-pub use planted::{Mutation, plant};
+pub use planted::{PlantedBug, plant};
 pub use request::{
     AppendOperation, AppendRequestError, BodyExtentLocation, BodyReadFailure, DsnSettings,
     GroupPlacementOrder, ItemSendReason, ItemTransmissionId, LeaseStreamId, OutgoingLeaseMessage,

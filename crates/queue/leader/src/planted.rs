@@ -3,7 +3,7 @@
 
 /// A bug that can be injected into a leader.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Mutation {
+pub enum PlantedBug {
     /// A leased item is sent when its grant is proposed, before it is applied.
     HandOutEarly,
     /// Lease sessions expire too early, before their delivery nodes stop sending.
@@ -94,20 +94,20 @@ mod cell {
 
     use queue::{Effect, LeaseToken};
 
-    use super::Mutation;
+    use super::PlantedBug;
 
     thread_local! {
-        static INJECTED_BUG: Cell<Option<Mutation>> = const { Cell::new(None) };
+        static INJECTED_BUG: Cell<Option<PlantedBug>> = const { Cell::new(None) };
         static LAST_APPLIED_INDEX: Cell<u64> = const { Cell::new(0) };
     }
 
     /// Injects a bug into the leaders that this thread runs from now on. `None` removes it.
-    pub fn plant(mutation: Option<Mutation>) {
+    pub fn plant(mutation: Option<PlantedBug>) {
         INJECTED_BUG.set(mutation);
         LAST_APPLIED_INDEX.set(0);
     }
 
-    pub(crate) fn planted(mutation: Mutation) -> bool {
+    pub(crate) fn planted(mutation: PlantedBug) -> bool {
         INJECTED_BUG.get() == Some(mutation)
     }
 
@@ -132,9 +132,9 @@ mod cell {
 mod cell {
     use queue::{Effect, LeaseToken};
 
-    use super::Mutation;
+    use super::PlantedBug;
 
-    pub(crate) const fn planted(_mutation: Mutation) -> bool {
+    pub(crate) const fn planted(_mutation: PlantedBug) -> bool {
         false
     }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use queue::version::ALLOWED_BY_CONTROL;
 
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{PlantedBug as Bug, planted};
 
 /// The administrator's setting for when new state machine versions (storage formats) are activated.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -9,7 +9,7 @@ use events::{AcceptanceDetails, DeliveryAttempt, Event, EventDetail, EventId, Ev
 use message::{Digest, Ulid};
 
 use crate::history::{EventRecorder, EventSubject, attempt_count, attempt_from_result};
-use crate::planted::{Mutation, opinion, planted};
+use crate::planted::{PlantedBug, opinion, planted};
 use crate::record_quota::{
     decode_usage_counter, record_size_delta, tenant_of_suppression_key, usage_counter_key,
 };
@@ -338,7 +338,7 @@ impl ShardApplier<'_> {
         let token = LeaseToken(self.index);
         let express = grant_to.iter().find(|grant| grant.number == id.number);
         let hold = facts.hold.as_ref();
-        let hold = hold.filter(|_| !planted(Mutation::HoldIgnored));
+        let hold = hold.filter(|_| !planted(PlantedBug::HoldIgnored));
         let grant = express.filter(|grant| hold.is_none() && self.session_exists(grant.session));
         let state = match (hold, grant) {
             (Some(reason), _) => ItemState::Held {
@@ -390,7 +390,7 @@ impl ShardApplier<'_> {
 
     /// Retains a finished message's ID for deduplication, unless its dedupe window has passed.
     fn retain_for_dedupe(&mut self, id: Ulid, message: &Message, outcome: MessageOutcome) {
-        let kept_ms = if planted(Mutation::DedupeExpiresEarly) {
+        let kept_ms = if planted(PlantedBug::DedupeExpiresEarly) {
             2000
         } else {
             DEDUPE_WINDOW_MS
@@ -524,7 +524,7 @@ impl ShardApplier<'_> {
             // Check the idle time again, because a chunk may have arrived since the leader proposed
             // the expiry.
             if row.last_chunk_at.plus_ms(UPLOAD_IDLE_MS) <= self.now
-                && !planted(Mutation::UploadsNeverExpire)
+                && !planted(PlantedBug::UploadsNeverExpire)
             {
                 self.drop_upload(*message);
             }
@@ -786,7 +786,7 @@ impl ShardApplier<'_> {
             None => {
                 // Clamp the due time to between now and the message's expiry.
                 let due = due.min(message.expires).max(self.now);
-                item.owner = item.owner.filter(|_| !planted(Mutation::OwnerForgotten));
+                item.owner = item.owner.filter(|_| !planted(PlantedBug::OwnerForgotten));
                 self.set_retry_time_on_events(id, due);
                 item.state = ItemState::Waiting { due };
                 self.transition_item(id, Some(before), Some(item), message);
@@ -956,7 +956,7 @@ impl ShardApplier<'_> {
             let Some((before, message)) = self.item_with_message(id) else {
                 continue;
             };
-            if planted(Mutation::SessionsLeaveItems) {
+            if planted(PlantedBug::SessionsLeaveItems) {
                 continue;
             }
             self.handle_lost_attempt(id, &before, (*before).clone(), &message, retry);
@@ -1026,7 +1026,7 @@ impl ShardApplier<'_> {
         };
         // The item may have been leased and deferred since the leader picked it. Never lease an
         // item before it is due.
-        if !session_exists || (due > self.now && !planted(Mutation::GrantEarly)) {
+        if !session_exists || (due > self.now && !planted(PlantedBug::GrantEarly)) {
             self.emit_effect(Effect::GrantSkipped { item: id, session });
             return self.emit_item_waiting(id, &before, &message, due);
         }
@@ -1099,7 +1099,7 @@ impl ShardApplier<'_> {
         match before.state {
             ItemState::Leased { session, token, .. }
                 if (session == settle.session && token == settle.token)
-                    || planted(Mutation::StaleResultApplied) =>
+                    || planted(PlantedBug::StaleResultApplied) =>
             {
                 self.settle_under_current_lease(settle, &before, &message);
                 SettleOutcome::Applied
@@ -1195,10 +1195,10 @@ impl ShardApplier<'_> {
             .results
             .iter()
             .any(|result| result.verdict == DeliveryVerdict::Delivered);
-        if !success || planted(Mutation::LateSuccessRefused) {
+        if !success || planted(PlantedBug::LateSuccessRefused) {
             return SettleOutcome::Fenced;
         }
-        if !planted(Mutation::FailureNotUndone) && self.undo_failures_on_late_success(settle) {
+        if !planted(PlantedBug::FailureNotUndone) && self.undo_failures_on_late_success(settle) {
             self.emit_effect(Effect::PossibleDuplicate {
                 item: id,
                 cause: "stale success",
@@ -1344,7 +1344,7 @@ impl ShardApplier<'_> {
             return;
         };
         if timer.expire {
-            if self.now < message.expires && !planted(Mutation::ExpireEarly) {
+            if self.now < message.expires && !planted(PlantedBug::ExpireEarly) {
                 return;
             }
             self.record_expiry_events((id, &*before, &*message), None);
@@ -1390,12 +1390,12 @@ impl ShardApplier<'_> {
         match result.verdict {
             DeliveryVerdict::Deferred => false,
             DeliveryVerdict::Failed => {
-                notify.is_none_or(|notify| notify.failure) || planted(Mutation::NotifyIgnored)
+                notify.is_none_or(|notify| notify.failure) || planted(PlantedBug::NotifyIgnored)
             }
             DeliveryVerdict::Delivered => {
                 let wanted = notify.is_some_and(|notify| notify.success);
-                let passed = result.dsn_passed && !planted(Mutation::DsnPassedIgnored);
-                wanted && !passed && !planted(Mutation::SuccessNotReported)
+                let passed = result.dsn_passed && !planted(PlantedBug::DsnPassedIgnored);
+                wanted && !passed && !planted(PlantedBug::SuccessNotReported)
             }
         }
     }
@@ -1471,7 +1471,7 @@ impl ShardApplier<'_> {
         });
         pending.recipients += recipients;
         pending.items += items;
-        if planted(Mutation::ReportLate) {
+        if planted(PlantedBug::ReportLate) {
             pending.due = self.now.plus_ms(DSN_BATCH_DELAY_MS);
         }
         self.set_pending_dsn(id, &mut row, pending);
@@ -1481,7 +1481,7 @@ impl ShardApplier<'_> {
     /// Sets a message's pending DSN and its timer. The DSN is due immediately if all items are
     /// settled.
     fn set_pending_dsn(&mut self, id: Ulid, row: &mut Message, mut pending: PendingDsn) {
-        if pending.items == row.items_left || planted(Mutation::ReportEarly) {
+        if pending.items == row.items_left || planted(PlantedBug::ReportEarly) {
             pending.due = pending.due.min(self.now);
         }
         let after = (pending.recipients > 0).then_some(pending);
@@ -1493,7 +1493,7 @@ impl ShardApplier<'_> {
         if let Some(due) = due(before) {
             self.rows.timers().delete(&dsn_timer_key(id, due));
         }
-        if let Some(due) = due(after).filter(|_| !planted(Mutation::ReportForgotten)) {
+        if let Some(due) = due(after).filter(|_| !planted(PlantedBug::ReportForgotten)) {
             self.rows.timers().put(dsn_timer_key(id, due), ());
             self.emit_effect(Effect::ReportDue { message: id, due });
         }
@@ -1516,7 +1516,7 @@ impl ShardApplier<'_> {
         };
         // Ignore the DSN if its recipients' state changed after it was proposed, because a former
         // leader's entry or an admin action was applied first.
-        let stale = !holds && !planted(Mutation::StaleReport);
+        let stale = !holds && !planted(PlantedBug::StaleReport);
         if stale || report.items.is_empty() {
             return;
         }
@@ -1526,7 +1526,7 @@ impl ShardApplier<'_> {
                 number: item.number,
             };
             match report.delayed {
-                true if planted(Mutation::NoticeRepeated) => {}
+                true if planted(PlantedBug::NoticeRepeated) => {}
                 true => self.mark_delay_notified(id),
                 false => self.mark_dsn_queued(id, &item.recipients),
             }
@@ -1558,7 +1558,7 @@ impl ShardApplier<'_> {
         let Some((before, message)) = self.item_with_message(id) else {
             return;
         };
-        if planted(Mutation::ReportedTwice) {
+        if planted(PlantedBug::ReportedTwice) {
             return;
         }
         for number in recipients {
@@ -1797,7 +1797,7 @@ impl ShardApplier<'_> {
             let live = old.as_deref().filter(|old| old.is_live(now));
             let revision = live.map_or(0, |old| old.revision);
             if write.expected.is_some_and(|expected| expected != revision)
-                && !planted(Mutation::RevisionIgnored)
+                && !planted(PlantedBug::RevisionIgnored)
             {
                 return RecordWriteOutcome::Conflict;
             }
@@ -1815,7 +1815,7 @@ impl ShardApplier<'_> {
         for (_, old, new) in plan.values() {
             count = (count + u64::from(new.is_some())).saturating_sub(u64::from(old.is_some()));
         }
-        if count > RECORDS_PER_SHARD_MAX && !planted(Mutation::RecordsUnlimited) {
+        if count > RECORDS_PER_SHARD_MAX && !planted(PlantedBug::RecordsUnlimited) {
             return RecordWriteOutcome::Full;
         }
         self.state.records = count;
@@ -1836,7 +1836,7 @@ impl ShardApplier<'_> {
     fn replace_record(&mut self, key: &Bytes, old: Option<&Record>, new: Option<Record>) {
         self.update_tenant_usage(key, old, new.as_ref().map(|new| &new.value));
         if let Some(expiry) = old.and_then(Record::expiry)
-            && !planted(Mutation::OldExpiryKept)
+            && !planted(PlantedBug::OldExpiryKept)
         {
             self.rows.record_expiries().delete(&(expiry, key.clone()));
         }
@@ -1914,7 +1914,7 @@ impl ShardApplier<'_> {
 
     fn record_accepted_events(&mut self, subject: EventSubject<'_>, recipients: &[Arc<str>]) {
         let (_, item, message) = subject;
-        if self.recorder.is_none() || (message.is_dsn && planted(Mutation::ReportWithoutEvent)) {
+        if self.recorder.is_none() || (message.is_dsn && planted(PlantedBug::ReportWithoutEvent)) {
             return;
         }
         let origin = &message.origin;
@@ -1961,7 +1961,7 @@ impl ShardApplier<'_> {
         let kind = match result.verdict {
             DeliveryVerdict::Delivered if result.smart_host => EventKind::Relayed,
             DeliveryVerdict::Delivered => EventKind::Delivered,
-            DeliveryVerdict::Deferred if planted(Mutation::DeferralEventFinal) => {
+            DeliveryVerdict::Deferred if planted(PlantedBug::DeferralEventFinal) => {
                 EventKind::Bounced
             }
             DeliveryVerdict::Deferred => EventKind::Deferred,
@@ -2049,7 +2049,7 @@ impl ShardApplier<'_> {
         actor: &str,
         reason: &str,
     ) {
-        if kind == EventKind::Held && planted(Mutation::HoldWithoutEvent) {
+        if kind == EventKind::Held && planted(PlantedBug::HoldWithoutEvent) {
             return;
         }
         for (_, row) in self.unfinished_recipients(subject) {

@@ -8,7 +8,7 @@ use message::{
 };
 
 use crate::RecordBatch;
-use crate::planted::{Mutation as Bug, planted};
+use crate::planted::{PlantedBug as Bug, planted};
 
 /// Cluster time, or another instant, in milliseconds since the Unix epoch. Due times compare only
 /// with cluster time.

@@ -42,7 +42,7 @@ pub use cluster_id::{ClusterId, ParseClusterIdError};
 pub use command::*;
 pub use effect::*;
 #[cfg(feature = "planted-bugs")]
-pub use planted::{Mutation, plant};
+pub use planted::{PlantedBug, plant};
 pub use record_quota::{SUPPRESSION_LIST_BYTES_MAX, USAGE_COUNTER_KEY_PREFIX};
 pub use records::*;
 pub use row::*;

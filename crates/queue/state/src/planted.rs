@@ -3,7 +3,7 @@
 
 /// A bug that can be injected into the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-pub enum Mutation {
+pub enum PlantedBug {
     /// The id of a finished message is forgotten within seconds.
     DedupeExpiresEarly,
     /// A queue item expires before its message's expiry time.
@@ -68,26 +68,26 @@ pub enum Mutation {
 mod cell {
     use std::cell::Cell;
 
-    use super::Mutation;
+    use super::PlantedBug;
 
     thread_local! {
-        static PLANTED_BUG: Cell<Option<Mutation>> = const { Cell::new(None) };
+        static PLANTED_BUG: Cell<Option<PlantedBug>> = const { Cell::new(None) };
         static NONDETERMINISM_CALL_COUNT: Cell<u64> = const { Cell::new(0) };
     }
 
     /// Injects a bug into everything this thread applies from now on. `None` removes it.
-    pub fn plant(mutation: Option<Mutation>) {
+    pub fn plant(mutation: Option<PlantedBug>) {
         PLANTED_BUG.set(mutation);
     }
 
-    pub(crate) fn planted(mutation: Mutation) -> bool {
+    pub(crate) fn planted(mutation: PlantedBug) -> bool {
         PLANTED_BUG.get() == Some(mutation)
     }
 
     /// Returns a value that differs between replicas if the nondeterminism bug is injected, and 0
     /// otherwise.
     pub(crate) fn opinion() -> u64 {
-        if !planted(Mutation::NondeterministicApply) {
+        if !planted(PlantedBug::NondeterministicApply) {
             return 0;
         }
         NONDETERMINISM_CALL_COUNT.set(NONDETERMINISM_CALL_COUNT.get() + 1);
@@ -97,14 +97,14 @@ mod cell {
 
 #[cfg(not(feature = "planted-bugs"))]
 mod cell {
-    use super::Mutation;
+    use super::PlantedBug;
 
-    pub(crate) const fn planted(_mutation: Mutation) -> bool {
+    pub(crate) const fn planted(_mutation: PlantedBug) -> bool {
         false
     }
 
     pub(crate) const fn opinion() -> u64 {
-        planted(Mutation::NondeterministicApply) as u64
+        planted(PlantedBug::NondeterministicApply) as u64
     }
 }
 

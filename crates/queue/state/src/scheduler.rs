@@ -467,8 +467,8 @@ impl Scheduler {
                     item: *item,
                 };
                 match self.picked.get_mut(item) {
-                    // A lease grant for this item is already proposed. Keep the item out of the
-                    // lanes, and remember it in case that grant fails.
+                    // A lease grant for this item is already proposed. Do not schedule the item
+                    // again, but remember it in case that grant fails.
                     Some(picked) => picked.restore = Some((lane.clone(), head)),
                     None => self.insert(lane, head),
                 }

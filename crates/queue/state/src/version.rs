@@ -17,7 +17,7 @@
 //! - Version 5: each shard stores key-value records. Adds `Records`.
 
 use crate::control::{ControlState, NodeRow};
-use crate::planted::{Mutation, planted};
+use crate::planted::{PlantedBug, planted};
 use crate::{Command, ItemEnvelope, MessageEnvelope, ShardState};
 
 /// The newest state machine version that this program supports.
@@ -85,7 +85,7 @@ impl ControlState {
     /// leader calls this before proposing the row, because older releases would store a different
     /// one.
     pub fn strip_unsupported_fields(&self, row: &mut NodeRow) {
-        if self.active_version() < BATCHED_DSNS_VERSION && !planted(Mutation::MachineEarly) {
+        if self.active_version() < BATCHED_DSNS_VERSION && !planted(PlantedBug::MachineEarly) {
             row.machine = "".into();
         }
     }

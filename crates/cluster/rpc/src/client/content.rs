@@ -12,8 +12,7 @@ use proto::v1::{ReadContentRequest, ReadContentResponse};
 /// The header and body of a queued message. Reading continues after a change of leader.
 pub struct QueuedMessageReader {
     client: QueueClient,
-    /// The request for the next byte range of the message that [`QueuedMessageReader::next_chunk`]
-    /// will return.
+    /// The next request to send. Its offset advances with each chunk.
     request: ReadContentRequest,
     /// The first byte range of the message, already fetched when the reader was opened.
     first: Option<Bytes>,

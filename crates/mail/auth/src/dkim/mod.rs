@@ -87,10 +87,10 @@ impl DkimResult {
 #[derive(Default)]
 pub(crate) struct DkimVerifier {
     /// Each signature's result so far, and its pending verification if any, in header order.
-    signatures: Vec<(DkimResult, Option<PendingSignature>)>,
+    signatures: Vec<(DkimResult, Option<SignatureAwaitingKey>)>,
 }
 
-struct PendingSignature {
+struct SignatureAwaitingKey {
     signature: Signature,
     header_hash: Digest,
     unsigned: UnsignedFields,
@@ -141,7 +141,7 @@ impl DkimVerifier {
                 Ok(signature) => {
                     body.request_hash(signature.body_canonicalization, signature.length);
                     let (header_hash, unsigned) = index.hash(&signature, place);
-                    let pending = PendingSignature {
+                    let pending = SignatureAwaitingKey {
                         records: spawn_key_lookup(
                             resolver.clone(),
                             signature.key_name.clone(),
@@ -187,7 +187,7 @@ pub(crate) fn spawn_key_lookup(
     }))
 }
 
-impl PendingSignature {
+impl SignatureAwaitingKey {
     async fn verify(self, mut result: DkimResult, body: &BodyHashes) -> DkimResult {
         let signature = &self.signature;
         // Check the body first: a mismatch fails regardless of the key lookup.

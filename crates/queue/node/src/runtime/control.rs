@@ -44,12 +44,12 @@ const LEADERSHIP_PAUSE_MS: u64 = 10 * 60 * 1000;
 
 type MembersResponseSender = oneshot::Sender<v1::ChangeMembersResponse>;
 
-/// Number of config documents hashed per digest when replicas are checked for consistency. Applying
-/// one digest takes a few milliseconds.
-const DOCUMENTS_PER_DIGEST: u32 = 500;
+/// Number of config documents hashed at once when replicas are checked for consistency. Hashing
+/// that many takes a few milliseconds.
+const DOCUMENTS_PER_CONSISTENCY_HASH: u32 = 500;
 
-/// Maximum documents per digest, regardless of what the entry requests.
-const DOCUMENTS_PER_DIGEST_MAX: u32 = 2_000;
+/// Maximum documents hashed at once, regardless of what the log entry requests.
+const DOCUMENTS_PER_CONSISTENCY_HASH_MAX: u32 = 2_000;
 
 /// Delay between two digests of a replica consistency check.
 const DELAY_BETWEEN_DIGESTS: Duration = Duration::from_secs(1);
@@ -849,7 +849,7 @@ impl ControlGroupReplica {
             self.state.active_version() >= CONFIG_DOCUMENTS_VERSION && now >= self.pass.next_at;
         let command = ControlCommand::VerifyDigest {
             from: self.pass.from.as_slice().into(),
-            rows: DOCUMENTS_PER_DIGEST,
+            rows: DOCUMENTS_PER_CONSISTENCY_HASH,
         };
         due.then_some((ControlProposalKey::Digest, command))
     }
@@ -1164,7 +1164,7 @@ fn digest_config_range(
     let mut last = Vec::new();
     for (key, held) in rest
         .by_ref()
-        .take(rows.clamp(1, DOCUMENTS_PER_DIGEST_MAX) as usize)
+        .take(rows.clamp(1, DOCUMENTS_PER_CONSISTENCY_HASH_MAX) as usize)
     {
         add(&config::stored_document_to_bytes(held));
         last = key.as_bytes().to_vec();

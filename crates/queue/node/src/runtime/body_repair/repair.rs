@@ -188,7 +188,7 @@ impl BodyRepairer {
                 continue;
             }
             let mut others = BTreeMap::new();
-            for other in EntryVerifier::others(expected_digests, index) {
+            for other in EntryVerifier::other_entry_indexes(expected_digests, index) {
                 let Some(data) = self.read_sibling_entry(replica, other).await else {
                     return Err(RepairError::SiblingUnavailable(other));
                 };

@@ -20,7 +20,7 @@ pub struct EntryVerifier {
 
 impl EntryVerifier {
     /// Creates a verifier for entry `index` from a message's digest and the data of its
-    /// [`EntryVerifier::others`].
+    /// [`EntryVerifier::other_entry_indexes`].
     pub fn new(
         expected_digests: &ExpectedBodyDigest,
         index: u64,
@@ -35,7 +35,7 @@ impl EntryVerifier {
 
     /// Returns the indexes of the log entries, other than `index`, that hold parts of the message's
     /// body.
-    pub fn others(expected_digests: &ExpectedBodyDigest, index: u64) -> BTreeSet<u64> {
+    pub fn other_entry_indexes(expected_digests: &ExpectedBodyDigest, index: u64) -> BTreeSet<u64> {
         let entries = expected_digests.extents.iter().map(|extent| extent.index);
         entries.filter(|entry| *entry != index).collect()
     }
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn body_must_match_edge_digest() {
         let whole = expected_digests(b"body", &[(7, 0, 4)]);
-        assert!(EntryVerifier::others(&whole, 7).is_empty());
+        assert!(EntryVerifier::other_entry_indexes(&whole, 7).is_empty());
         let verifier = EntryVerifier::new(&whole, 7, BTreeMap::new());
         assert!(verifier.verify(&Bytes::from_static(b"body")));
         assert!(!verifier.verify(&Bytes::from_static(b"bodx")));
@@ -90,7 +90,10 @@ mod tests {
     #[test]
     fn chunk_is_verified_with_the_other_chunks() {
         let chain = expected_digests(b"one two three", &[(5, 0, 4), (7, 0, 4), (9, 2, 5)]);
-        assert_eq!(EntryVerifier::others(&chain, 7), BTreeSet::from([5, 9]));
+        assert_eq!(
+            EntryVerifier::other_entry_indexes(&chain, 7),
+            BTreeSet::from([5, 9])
+        );
         let others = [(5, &b"one "[..]), (9, b"xxthree")];
         let others = others.map(|(index, data)| (index, Bytes::from_static(data)));
         let verifier = EntryVerifier::new(&chain, 7, others.into());

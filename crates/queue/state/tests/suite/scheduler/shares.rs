@@ -51,8 +51,7 @@ fn many_tenants_on_a_stalled_host_leave_credit_for_others() {
         leader.pick_within_credit(session, remaining_credit(held)),
         [other]
     );
-    // With more byte credit, the blocked lanes can be picked again, including those with no leased
-    // items.
+    // Once the node holds no items, it has room again for mail to the stalled host.
     assert!(
         !leader
             .pick_within_credit(session, remaining_credit(0))

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// A snapshot reflects the durably applied state, which may be behind all other replicas.
-/// Truncating past it would make the receiver need another snapshot.
+/// A snapshot in transfer may be older than the applied index of every other replica. The leader
+/// must keep the log entries after it, or the receiver would need another snapshot.
 #[test]
 fn truncation_waits_for_snapshot_behind_other_replicas() {
     let mut cluster = three_node_cluster(0);
