@@ -20,7 +20,7 @@ pub enum ParseError {
     /// The number is not an [`EventKind`](crate::EventKind) that this version knows.
     #[error("event kind {0} is unknown to this version; upgrade it")]
     EventKind(u32),
-    /// A queue id has this many bytes instead of 16.
+    /// The queue id is not 16 bytes long. Holds the actual length.
     #[error("a queue id has 16 bytes, not {0}")]
     QueueIdLength(usize),
 }

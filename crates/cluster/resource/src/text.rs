@@ -53,7 +53,7 @@ pub fn file_bytes_max(start: &[u8]) -> u64 {
 /// line endings.
 ///
 /// # Errors
-/// Fails if the bytes are in another encoding or are not text.
+/// Fails if the input is not valid UTF-8, UTF-16 or UTF-32, or contains a NUL character.
 pub fn decode_text(bytes: &[u8]) -> Result<String, EncodingError> {
     let text = match bytes {
         [0xff, 0xfe, 0, 0, rest @ ..] => decode_utf32(rest, u32::from_le_bytes)?,

@@ -84,7 +84,8 @@ pub async fn webhook_shards(queue: &QueueClient) -> Result<Vec<ShardRecords>, Fa
     Ok(shards)
 }
 
-/// Returns record clients for all shards, and the webhook's name as `NAMESPACE/NAME`.
+/// Expands a webhook's name to `NAMESPACE/NAME`, and returns it with a client for each shard's
+/// key-value store. Fails if the name is unknown or ambiguous.
 async fn resolve_webhook(sink: &SinkName) -> Result<(Vec<ShardRecords>, String), Failure> {
     let shards = connect_to_shards(&sink.connection).await?;
     let (began, suffix) = (Instant::now(), format!("/{}", sink.name));

@@ -113,7 +113,7 @@ async fn broken_stream_reattaches_with_leased_items() {
 }
 
 #[tokio::test]
-async fn restarted_node_reports_journaled_results_before_leasing() {
+async fn restarted_node_reports_journaled_results_without_resending() {
     let mut env = TestEnv::new().await;
     let remote = env
         .start_mx_host("d.test", |_, _| ServerAction::Normal)

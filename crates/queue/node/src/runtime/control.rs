@@ -48,7 +48,7 @@ type MembersResponseSender = oneshot::Sender<v1::ChangeMembersResponse>;
 /// that many takes a few milliseconds.
 const DOCUMENTS_PER_CONSISTENCY_HASH: u32 = 500;
 
-/// Maximum documents hashed at once, regardless of what the log entry requests.
+/// Upper bound on the batch size that a `VerifyDigest` log entry can request, in config documents.
 const DOCUMENTS_PER_CONSISTENCY_HASH_MAX: u32 = 2_000;
 
 /// Delay between two digests of a replica consistency check.

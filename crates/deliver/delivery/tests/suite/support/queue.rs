@@ -152,7 +152,7 @@ impl FakeQueue {
         .await
     }
 
-    /// Returns the number of settle requests received so far.
+    /// Returns how many times the delivery node has reported the results of a delivery attempt.
     pub fn settle_count(&self) -> usize {
         self.state.lock().settled.len()
     }
