@@ -19,6 +19,7 @@ mod envelope;
 pub mod escape;
 pub mod feedback;
 pub mod header;
+pub mod labels;
 pub mod limits;
 mod mbox;
 pub mod mime;
