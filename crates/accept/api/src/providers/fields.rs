@@ -1,0 +1,315 @@
+//! Field types and checks that the providers' requests share.
+//!
+//! Errors name a field by its path with dots, such as `attachments.0.path`.
+
+use std::borrow::Cow;
+use std::fmt;
+use std::ops::Deref;
+
+use http::{HeaderMap, HeaderValue};
+use message::Ulid;
+use message::labels::Labels;
+use serde::de::{Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::{Deserialize, Deserializer};
+
+use crate::json::{self, Map, Text};
+use crate::limits::{REQUEST_HEADER_BYTES_MAX, REQUEST_RECIPIENTS_MAX};
+use crate::{Address, ApiError, Outgoing};
+
+/// Parses a JSON request.
+pub(super) fn parse_json<'a, T: Deserialize<'a>>(
+    headers: &HeaderMap,
+    body: &'a [u8],
+) -> Result<T, ApiError> {
+    json::require_content_type(headers, "application/json")?;
+    json::parse(body).map_err(|mut error| {
+        error.field = error.field.as_deref().and_then(pointer_to_path);
+        error
+    })
+}
+
+/// Converts a JSON pointer to a path with dots. The whole document has none.
+fn pointer_to_path(pointer: &str) -> Option<String> {
+    let path = pointer.strip_prefix('/')?.replace('/', ".");
+    Some(path.replace("~1", "/").replace("~0", "~"))
+}
+
+/// Returns the text of a field that is neither absent, null nor empty.
+pub(super) fn non_empty<'t>(text: &'t Option<Text<'_>>) -> Option<&'t str> {
+    text.as_deref().filter(|text| !text.is_empty())
+}
+
+/// Returns the items of a list that may be absent or null.
+pub(super) fn items<T, L: Deref<Target = [T]>>(list: &Option<L>) -> &[T] {
+    list.as_deref().unwrap_or_default()
+}
+
+/// Returns the entries of an object that may be absent or null, without those that are null.
+pub(super) fn entries<'m, const MAX: usize>(
+    map: &'m Option<Map<'_, Option<Scalar<'_>>, MAX>>,
+) -> Vec<(&'m str, &'m str)> {
+    let all = map.iter().flat_map(|map| &map.0);
+    all.filter_map(|(name, value)| Some((&**name, &*value.as_ref()?.0)))
+        .collect()
+}
+
+/// Returns the error for a required field that is absent.
+pub(super) fn missing(field: impl Into<String>) -> ApiError {
+    ApiError::invalid("this field is required").at(field)
+}
+
+/// Parses a list of addresses, each with an optional name. A lone empty string is an empty list.
+pub(super) fn parse_addresses(list: &[Text<'_>], field: &str) -> Result<Vec<Address>, ApiError> {
+    if matches!(list, [only] if only.is_empty()) {
+        return Ok(Vec::new());
+    }
+    let numbered = list.iter().enumerate();
+    numbered
+        .map(|(index, text)| Address::parse(text, format!("{field}.{index}")))
+        .collect()
+}
+
+/// Adds the tag `name=value`. `field` is called only to name an error.
+pub(super) fn add_named_tag(
+    labels: &mut Labels,
+    name: &str,
+    value: &str,
+    field: impl Fn() -> String,
+) -> Result<(), ApiError> {
+    if name.is_empty() {
+        return Err(ApiError::invalid("a tag must have a name").at(field()));
+    }
+    let added = labels.add_tag(&[name, value].join("="));
+    added.map_err(|error| ApiError::from(error).at(field()))
+}
+
+/// Formats an ID for a response header.
+pub(super) fn id_header_value(id: Ulid) -> HeaderValue {
+    HeaderValue::try_from(id.to_string()).expect("a ULID consists of letters and digits")
+}
+
+/// Counts what the messages of one request hold besides their bodies. A value that all of them
+/// inherit is copied into each, so the size of the request does not bound it.
+#[derive(Default)]
+pub(super) struct RequestTotals {
+    recipients: usize,
+    header_bytes: usize,
+}
+
+impl RequestTotals {
+    pub(super) fn add(&mut self, message: &Outgoing) -> Result<(), ApiError> {
+        self.recipients += message.recipients.len();
+        self.header_bytes += message.content.first().map_or(0, |header| header.len());
+        self.header_bytes += message.labels.bytes();
+        if self.recipients > REQUEST_RECIPIENTS_MAX || self.header_bytes > REQUEST_HEADER_BYTES_MAX
+        {
+            return Err(ApiError::invalid(format_args!(
+                "the messages of a request can have at most {REQUEST_RECIPIENTS_MAX} recipients \
+                 and {REQUEST_HEADER_BYTES_MAX} bytes of headers, tags and metadata in total; \
+                 split the request"
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// A feature of the providers that Postroad does not have.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Feature {
+    Templates,
+    Tracking,
+    SubscriptionLists,
+    RemoteAttachments,
+    Subaccounts,
+    MultiRegionEndpoints,
+    BatchIds,
+    MailSettings,
+}
+
+impl Feature {
+    /// Returns the error for a request that uses this feature in `field`.
+    pub(super) fn refusal(self, field: impl Into<String>) -> ApiError {
+        let (feature, advice) = match self {
+            Feature::Templates => ("templates", "render the message in the application"),
+            Feature::Tracking => ("tracking", "switch it off"),
+            Feature::SubscriptionLists => (
+                "subscription lists",
+                "set the List-Unsubscribe header in the application",
+            ),
+            Feature::RemoteAttachments => ("attachments by URL", "send the file's content instead"),
+            Feature::Subaccounts => (
+                "sending for a subaccount",
+                "remove it and use that account's own key",
+            ),
+            Feature::MultiRegionEndpoints => ("multi-region endpoints", "remove this field"),
+            Feature::BatchIds => ("batch IDs", "remove it and cancel messages by their own ID"),
+            Feature::MailSettings => ("this mail setting", "switch it off"),
+        };
+        ApiError::unsupported(format_args!(
+            "Postroad does not support {feature}; {advice}"
+        ))
+        .at(field)
+    }
+}
+
+/// Whether a JSON value of any type asks for something. The value itself is skipped.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// Absent, `null`, `false`, `""`, `[]` or `{}`.
+    #[default]
+    Empty,
+    True,
+    Other,
+}
+
+impl Presence {
+    /// Refuses the field `prefix` + `name`, which belongs to `feature`, unless it is empty.
+    pub(super) fn refuse(self, feature: Feature, prefix: &str, name: &str) -> Result<(), ApiError> {
+        if self == Presence::Empty {
+            Ok(())
+        } else {
+            Err(feature.refusal([prefix, name].concat()))
+        }
+    }
+
+    fn other_if(has_content: bool) -> Presence {
+        if has_content {
+            Presence::Other
+        } else {
+            Presence::Empty
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Presence {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(PresenceVisitor)
+    }
+}
+
+struct PresenceVisitor;
+
+impl<'de> Visitor<'de> for PresenceVisitor {
+    type Value = Presence;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("any value")
+    }
+
+    fn visit_unit<E: Error>(self) -> Result<Presence, E> {
+        Ok(Presence::Empty)
+    }
+
+    fn visit_bool<E: Error>(self, on: bool) -> Result<Presence, E> {
+        Ok(if on { Presence::True } else { Presence::Empty })
+    }
+
+    fn visit_i64<E: Error>(self, _: i64) -> Result<Presence, E> {
+        Ok(Presence::Other)
+    }
+
+    fn visit_u64<E: Error>(self, _: u64) -> Result<Presence, E> {
+        Ok(Presence::Other)
+    }
+
+    fn visit_f64<E: Error>(self, _: f64) -> Result<Presence, E> {
+        Ok(Presence::Other)
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Presence, E> {
+        Ok(Presence::other_if(!text.is_empty()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Presence, A::Error> {
+        let mut has_items = false;
+        while list.next_element::<IgnoredAny>()?.is_some() {
+            has_items = true;
+        }
+        Ok(Presence::other_if(has_items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Presence, A::Error> {
+        let mut has_entries = false;
+        while map.next_entry::<IgnoredAny, IgnoredAny>()?.is_some() {
+            has_entries = true;
+        }
+        Ok(Presence::other_if(has_entries))
+    }
+}
+
+/// A string, number or boolean as text. The SDKs for Node.js send header values and custom
+/// arguments with whatever type the application used.
+pub(super) struct Scalar<'a>(pub(super) Cow<'a, str>);
+
+impl<'de: 'a, 'a> Deserialize<'de> for Scalar<'a> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(ScalarVisitor).map(Scalar)
+    }
+}
+
+struct ScalarVisitor;
+
+impl<'de> Visitor<'de> for ScalarVisitor {
+    type Value = Cow<'de, str>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("a string, a number or a boolean")
+    }
+
+    fn visit_borrowed_str<E: Error>(self, text: &'de str) -> Result<Self::Value, E> {
+        Ok(text.into())
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(text.to_owned().into())
+    }
+
+    fn visit_bool<E: Error>(self, value: bool) -> Result<Self::Value, E> {
+        Ok(value.to_string().into())
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<Self::Value, E> {
+        Ok(value.to_string().into())
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<Self::Value, E> {
+        Ok(value.to_string().into())
+    }
+
+    fn visit_f64<E: Error>(self, value: f64) -> Result<Self::Value, E> {
+        Ok(value.to_string().into())
+    }
+}
+
+/// An integer. Unlike a plain `T`, it does not copy a string of any length into its error.
+#[derive(Clone, Copy)]
+pub(super) struct Integer<T>(pub(super) T);
+
+impl<'de, T: TryFrom<i64>> Deserialize<'de> for Integer<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let value = T::try_from(deserializer.deserialize_any(IntegerVisitor)?);
+        value
+            .map(Integer)
+            .map_err(|_| D::Error::custom("the number is out of range"))
+    }
+}
+
+struct IntegerVisitor;
+
+impl Visitor<'_> for IntegerVisitor {
+    type Value = i64;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter) -> fmt::Result {
+        formatter.write_str("an integer")
+    }
+
+    fn visit_i64<E: Error>(self, value: i64) -> Result<i64, E> {
+        Ok(value)
+    }
+
+    fn visit_u64<E: Error>(self, value: u64) -> Result<i64, E> {
+        Ok(i64::try_from(value).unwrap_or(i64::MAX))
+    }
+
+    json::refuse_string!();
+}

@@ -1,0 +1,193 @@
+//! The sending APIs of Amazon SES, Resend and SendGrid, as their SDKs use them.
+//!
+//! A feature that Postroad lacks is refused by name, because ignoring it would send other mail than
+//! the caller asked for. A null, an empty value and a switch that is off ask for nothing, and pass.
+
+mod fields;
+mod resend;
+mod sendgrid;
+mod ses;
+mod ses_v1;
+mod ses_v2;
+pub mod sigv4;
+#[cfg(test)]
+mod tests;
+
+use bytes::Bytes;
+use http::{HeaderMap, Method, Response};
+use message::Ulid;
+
+use crate::{Accepted, ApiError, Context, Dialect, SendRequest};
+
+/// The header in which the AWS SDKs send a value that is the same in all attempts of one call.
+pub const INVOCATION_ID_HEADER: &str = "amz-sdk-invocation-id";
+
+const SES_V1_PATH: &str = "/";
+const SES_V2_PATH: &str = "/v2/email/outbound-emails";
+const RESEND_PATH: &str = "/emails";
+const RESEND_BATCH_PATH: &str = "/emails/batch";
+const SENDGRID_PATH: &str = "/v3/mail/send";
+
+/// The first path segments of Resend's API, which has no common prefix.
+const RESEND_RESOURCES: &[&str] = &[
+    "api-keys",
+    "audiences",
+    "automations",
+    "broadcasts",
+    "contact-properties",
+    "contacts",
+    "domains",
+    "emails",
+    "events",
+    "inboxes",
+    "logs",
+    "oauth",
+    "segments",
+    "suppressions",
+    "templates",
+    "topics",
+    "usage",
+    "webhooks",
+];
+
+/// A provider's operation that sends mail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Endpoint {
+    /// `SendEmail` of SES v1. It also stands for a request whose action has not been read yet.
+    SesV1,
+    /// `SendRawEmail` of SES v1.
+    SesV1Raw,
+    /// `SendEmail` of SES v2.
+    SesV2,
+    /// One message in Resend's format.
+    Resend,
+    /// A Resend batch that is refused as a whole if one message is invalid.
+    ResendBatch,
+    /// A Resend batch whose valid messages are sent even if others are invalid.
+    ResendPermissiveBatch,
+    /// SendGrid's Mail Send.
+    SendGrid,
+}
+
+impl Endpoint {
+    /// Returns the format of this operation's errors.
+    pub fn dialect(self) -> Dialect {
+        match self {
+            Endpoint::SesV1 | Endpoint::SesV1Raw => Dialect::SesV1,
+            Endpoint::SesV2 => Dialect::SesV2,
+            Endpoint::Resend | Endpoint::ResendBatch | Endpoint::ResendPermissiveBatch => {
+                Dialect::Resend
+            }
+            Endpoint::SendGrid => Dialect::SendGrid,
+        }
+    }
+}
+
+/// Returns the provider whose API has this path, whether or not Postroad serves it.
+pub(crate) fn dialect_of_path(path: &str) -> Option<Dialect> {
+    if path == SES_V1_PATH {
+        Some(Dialect::SesV1)
+    } else if path.starts_with("/v2/email/") {
+        Some(Dialect::SesV2)
+    } else if path.starts_with("/v3/") {
+        Some(Dialect::SendGrid)
+    } else {
+        let resource = path.strip_prefix('/')?.split('/').next()?;
+        RESEND_RESOURCES
+            .contains(&resource)
+            .then_some(Dialect::Resend)
+    }
+}
+
+/// Finds the operation for a path of `dialect`.
+///
+/// Other operations are unsupported rather than not found: a caller that looks up a suppression
+/// would take a 404 to mean that the address is not suppressed.
+pub(crate) fn route(dialect: Dialect, method: &Method, path: &str) -> Result<Endpoint, ApiError> {
+    let endpoint = match path {
+        SES_V1_PATH => Endpoint::SesV1,
+        SES_V2_PATH => Endpoint::SesV2,
+        RESEND_PATH => Endpoint::Resend,
+        RESEND_BATCH_PATH => Endpoint::ResendBatch,
+        SENDGRID_PATH => Endpoint::SendGrid,
+        _ => {
+            let served = match dialect {
+                Dialect::Resend => RESEND_PATH,
+                Dialect::SendGrid => SENDGRID_PATH,
+                Dialect::SesV1 | Dialect::SesV2 | Dialect::Native => SES_V2_PATH,
+            };
+            return Err(ApiError::unsupported(format_args!(
+                "Postroad does not support {method} {path}; send mail with POST {served}"
+            )));
+        }
+    };
+    if method != Method::POST {
+        return Err(ApiError::method_not_allowed("POST"));
+    }
+    Ok(endpoint)
+}
+
+/// Parses a request and composes its messages.
+pub(crate) fn parse(
+    endpoint: Endpoint,
+    headers: &HeaderMap,
+    body: &Bytes,
+    context: &Context,
+) -> Result<SendRequest, ApiError> {
+    match endpoint {
+        Endpoint::SesV1 | Endpoint::SesV1Raw => ses_v1::parse(headers, body, context),
+        Endpoint::SesV2 => ses_v2::parse(headers, body, context),
+        Endpoint::Resend => resend::parse(headers, body, context),
+        Endpoint::ResendBatch | Endpoint::ResendPermissiveBatch => {
+            resend::parse_batch(headers, body, context)
+        }
+        Endpoint::SendGrid => sendgrid::parse(headers, body, context),
+    }
+}
+
+/// Answers a request whose messages were all queued. `ids` is empty only after a dry run.
+pub(crate) fn render_success(
+    endpoint: Endpoint,
+    ids: &[Ulid],
+    request_id: Ulid,
+) -> Response<Bytes> {
+    let first = ids.first().copied();
+    let only = first.unwrap_or_default();
+    match endpoint {
+        Endpoint::SesV1 => ses_v1::render_success("SendEmail", only, request_id),
+        Endpoint::SesV1Raw => ses_v1::render_success("SendRawEmail", only, request_id),
+        Endpoint::SesV2 => ses_v2::render_success(only, request_id),
+        Endpoint::Resend => resend::render_success(only),
+        Endpoint::ResendBatch | Endpoint::ResendPermissiveBatch => resend::render_batch(ids),
+        Endpoint::SendGrid => sendgrid::render_success(first),
+    }
+}
+
+/// Answers with a result for each message, if the operation has such an answer.
+pub(crate) fn render_each(
+    endpoint: Endpoint,
+    results: &[Result<Accepted, ApiError>],
+    request_id: Ulid,
+) -> Option<Response<Bytes>> {
+    match endpoint {
+        Endpoint::ResendPermissiveBatch => {
+            Some(resend::render_permissive_batch(results, request_id))
+        }
+        _ => None,
+    }
+}
+
+/// Renders an error in a provider's format.
+pub(crate) fn render_error(
+    dialect: Dialect,
+    error: &ApiError,
+    request_id: Ulid,
+) -> Response<Bytes> {
+    debug_assert_ne!(dialect, Dialect::Native);
+    match dialect {
+        Dialect::SesV1 => ses_v1::render_error(error, request_id),
+        Dialect::SesV2 | Dialect::Native => ses_v2::render_error(error, request_id),
+        Dialect::Resend => resend::render_error(error),
+        Dialect::SendGrid => sendgrid::render_error(error),
+    }
+}

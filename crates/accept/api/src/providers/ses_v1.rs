@@ -1,0 +1,261 @@
+//! `SendEmail` and `SendRawEmail` of the Amazon SES API v1, which takes forms and answers in XML.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use http::{HeaderMap, Response, StatusCode};
+use memchr::{memchr, memchr_iter, memchr2};
+use message::Ulid;
+use message::labels::{Labels, TAGS_MAX};
+use percent_encoding::percent_decode;
+
+use super::fields::{add_named_tag, missing};
+use super::{Endpoint, ses};
+use crate::limits::{RECIPIENTS_MAX, REPLY_TO_MAX};
+use crate::{
+    Address, ApiError, Body, Context, Draft, Outgoing, RawEnvelope, SendEndpoint, SendRequest, json,
+};
+
+const XML_NAMESPACE: &str = "http://ses.amazonaws.com/doc/2010-12-01/";
+
+/// Maximum number of parameters: the longest lists, and room for all single parameters.
+const PARAMETERS_MAX: usize = RECIPIENTS_MAX + REPLY_TO_MAX + 2 * TAGS_MAX + 32;
+/// Maximum length of an encoded parameter name in bytes. The longest in the SES API has about 100.
+const NAME_BYTES_MAX: usize = 256;
+
+/// Parameters that do not change what a recipient reads. The ARNs only authorize the use of an
+/// address, which the account's senders do here. Text is Unicode, and is always sent as UTF-8.
+const PARAMETERS_WITHOUT_EFFECT: &[&str] = &[
+    "Version",
+    "SourceArn",
+    "FromArn",
+    "ReturnPathArn",
+    "Message.Subject.Charset",
+    "Message.Body.Text.Charset",
+    "Message.Body.Html.Charset",
+];
+
+/// The parameters of a form that have not been taken yet. Values are still encoded.
+struct Form<'a>(BTreeMap<Cow<'a, str>, &'a [u8]>);
+
+impl<'a> Form<'a> {
+    fn parse(body: &'a [u8]) -> Result<Form<'a>, ApiError> {
+        let mut parameters = BTreeMap::new();
+        let mut start = 0;
+        for end in memchr_iter(b'&', body).chain([body.len()]) {
+            let pair = &body[start..end];
+            start = end + 1;
+            if pair.is_empty() {
+                continue;
+            }
+            let (name, value) = match memchr(b'=', pair) {
+                Some(at) => (&pair[..at], &pair[at + 1..]),
+                None => (pair, &[][..]),
+            };
+            let name = (name.len() <= NAME_BYTES_MAX).then(|| decode(name));
+            let name = name.flatten().ok_or_else(|| {
+                ApiError::malformed("invalid parameter name; send a URL-encoded form")
+            })?;
+            if parameters.len() == PARAMETERS_MAX {
+                return Err(ApiError::malformed(format_args!(
+                    "the request has more than {PARAMETERS_MAX} parameters; a message can have at \
+                     most {RECIPIENTS_MAX} recipients"
+                )));
+            }
+            if parameters.insert(name.clone(), value).is_some() {
+                return Err(ApiError::malformed("this parameter is repeated").at(name));
+            }
+        }
+        Ok(Form(parameters))
+    }
+
+    fn take(&mut self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+        let invalid = || ApiError::malformed("the value is not valid UTF-8").at(name);
+        let value = self.0.remove(name);
+        value
+            .map(|value| decode(value).ok_or_else(invalid))
+            .transpose()
+    }
+
+    fn take_non_empty(&mut self, name: &str) -> Result<Option<Cow<'a, str>>, ApiError> {
+        Ok(self.take(name)?.filter(|value| !value.is_empty()))
+    }
+
+    fn take_required(&mut self, name: &str) -> Result<Cow<'a, str>, ApiError> {
+        self.take(name)?.ok_or_else(|| missing(name))
+    }
+
+    fn take_address(&mut self, name: &str) -> Result<Option<Address>, ApiError> {
+        let text = self.take_non_empty(name)?;
+        text.map(|text| Address::parse(&text, name)).transpose()
+    }
+
+    /// Takes `name=`, which is how the SDKs send an empty list.
+    fn take_empty_list(&mut self, name: &str) -> Result<(), ApiError> {
+        match self.take_non_empty(name)? {
+            None => Ok(()),
+            Some(_) => Err(ApiError::malformed(format_args!(
+                "this is a list; name its first item {name}.member.1"
+            ))
+            .at(name)),
+        }
+    }
+
+    fn take_addresses(&mut self, name: &str) -> Result<Vec<Address>, ApiError> {
+        self.take_empty_list(name)?;
+        let mut addresses = Vec::new();
+        loop {
+            let field = format!("{name}.member.{}", addresses.len() + 1);
+            match self.take(&field)? {
+                Some(text) => addresses.push(Address::parse(&text, field)?),
+                None => return Ok(addresses),
+            }
+        }
+    }
+
+    fn take_labels(&mut self) -> Result<Labels, ApiError> {
+        let mut labels = Labels::default();
+        self.take_empty_list("Tags")?;
+        for number in 1.. {
+            let field = format!("Tags.member.{number}");
+            let Some(name) = self.take(&format!("{field}.Name"))? else {
+                break;
+            };
+            let value = self.take_required(&format!("{field}.Value"))?;
+            add_named_tag(&mut labels, &name, &value, || field.clone())?;
+        }
+        if let Some(name) = self.take_non_empty("ConfigurationSetName")? {
+            ses::set_configuration_set(&mut labels, &name, "ConfigurationSetName")?;
+        }
+        Ok(labels)
+    }
+
+    /// Refuses a parameter that nothing has taken.
+    fn finish(self) -> Result<(), ApiError> {
+        let mut names = self.0.into_keys();
+        match names.find(|name| !PARAMETERS_WITHOUT_EFFECT.contains(&&**name)) {
+            None => Ok(()),
+            Some(name) => Err(ApiError::malformed(
+                "unknown parameter for this action, or a gap in the numbers of a list",
+            )
+            .at(name)),
+        }
+    }
+}
+
+/// Decodes a name or value. `form_urlencoded` would replace invalid UTF-8 rather than fail, and
+/// would copy a large value twice.
+fn decode(encoded: &[u8]) -> Option<Cow<'_, str>> {
+    if memchr2(b'%', b'+', encoded).is_none() {
+        return str::from_utf8(encoded).ok().map(Cow::Borrowed);
+    }
+    let mut decoded = Vec::with_capacity(encoded.len());
+    for (index, word) in encoded.split(|byte| *byte == b'+').enumerate() {
+        if index > 0 {
+            decoded.push(b' ');
+        }
+        decoded.extend(percent_decode(word));
+    }
+    String::from_utf8(decoded).ok().map(Cow::Owned)
+}
+
+pub(super) fn parse(
+    headers: &HeaderMap,
+    body: &[u8],
+    context: &Context,
+) -> Result<SendRequest, ApiError> {
+    json::require_content_type(headers, "application/x-www-form-urlencoded")?;
+    let mut form = Form::parse(body)?;
+    let (endpoint, outgoing) = match &*form.take_required("Action")? {
+        "SendEmail" => (Endpoint::SesV1, send_email(form, context)?),
+        "SendRawEmail" => (Endpoint::SesV1Raw, send_raw_email(form)?),
+        action => {
+            return Err(ApiError::unsupported(format_args!(
+                "Postroad does not support {action:.64}; use SendEmail or SendRawEmail"
+            ))
+            .at("Action"));
+        }
+    };
+    let endpoint = SendEndpoint::Provider(endpoint);
+    Ok(SendRequest::single(endpoint, outgoing))
+}
+
+fn send_email(mut form: Form, context: &Context) -> Result<Outgoing, ApiError> {
+    let from = form.take_address("Source")?;
+    let mut draft = Draft::new(from.ok_or_else(|| missing("Source"))?);
+    draft.to = form.take_addresses("Destination.ToAddresses")?;
+    draft.cc = form.take_addresses("Destination.CcAddresses")?;
+    draft.bcc = form.take_addresses("Destination.BccAddresses")?;
+    draft.recipients_field = "Destination".into();
+    draft.reply_to = form.take_addresses("ReplyToAddresses")?;
+    draft.return_path = form.take_address("ReturnPath")?;
+    draft.labels = form.take_labels()?;
+    let subject_field = "Message.Subject.Data";
+    draft.set_encoded_subject(&form.take_required(subject_field)?, subject_field)?;
+    let text = form.take_non_empty("Message.Body.Text.Data")?;
+    let html = form.take_non_empty("Message.Body.Html.Data")?;
+    form.finish()?;
+    let body = Body {
+        text: text.as_deref(),
+        html: html.as_deref(),
+        field: "Message.Body".into(),
+        ..Body::default()
+    };
+    draft.compose(&body.encode(context)?)
+}
+
+fn send_raw_email(mut form: Form) -> Result<Outgoing, ApiError> {
+    let envelope = RawEnvelope {
+        return_path: form.take_address("Source")?,
+        recipients: form.take_addresses("Destinations")?,
+        content_field: "RawMessage.Data".into(),
+    };
+    let labels = form.take_labels()?;
+    let base64 = form.take_required(&envelope.content_field)?;
+    form.finish()?;
+    ses::raw_message(&base64, envelope, &[], labels)
+}
+
+pub(super) fn render_success(action: &str, id: Ulid, request_id: Ulid) -> Response<Bytes> {
+    let xml = format!(
+        "<{action}Response xmlns=\"{XML_NAMESPACE}\">\
+         <{action}Result><MessageId>{id}</MessageId></{action}Result>\
+         <ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>\
+         </{action}Response>\n"
+    );
+    xml_response(StatusCode::OK, xml, request_id)
+}
+
+pub(super) fn render_error(error: &ApiError, request_id: Ulid) -> Response<Bytes> {
+    let ((status, code), _) = ses::error_codes(error);
+    let fault = if status.is_server_error() {
+        "Receiver"
+    } else {
+        "Sender"
+    };
+    let text = escape_xml(&error.to_string());
+    let xml = format!(
+        "<ErrorResponse xmlns=\"{XML_NAMESPACE}\">\
+         <Error><Type>{fault}</Type><Code>{code}</Code><Message>{text}</Message></Error>\
+         <RequestId>{request_id}</RequestId></ErrorResponse>\n"
+    );
+    let mut response = xml_response(status, xml, request_id);
+    ses::set_retry_delay(&mut response, error);
+    response
+}
+
+fn xml_response(status: StatusCode, xml: String, request_id: Ulid) -> Response<Bytes> {
+    let mut response = json::typed_response(status, "text/xml; charset=utf-8", xml.into());
+    ses::set_request_id(&mut response, request_id);
+    response
+}
+
+/// Escapes the text of an element. XML cannot represent most control characters, U+FFFE or U+FFFF.
+fn escape_xml(text: &str) -> String {
+    message::escape::single_line(text)
+        .replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace(['\u{fffe}', '\u{ffff}'], "\u{fffd}")
+}

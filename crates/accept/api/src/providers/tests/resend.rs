@@ -1,0 +1,146 @@
+//! Tests of Resend's API.
+
+use serde_json::json;
+
+use super::*;
+use crate::ErrorKind::{Invalid, Malformed, Unsupported};
+use crate::SendMode;
+
+fn email() -> Value {
+    json!({
+        "from": "a@example.com",
+        "to": "b@example.net",
+        "subject": "s",
+        "text": "t",
+        "attachments": [{ "filename": "f.bin", "content": "AAH/" }],
+    })
+}
+
+fn batch(validation: &str, emails: Value) -> Request<Bytes> {
+    let mut request = post("/emails/batch", emails);
+    let value = validation.parse().unwrap();
+    request.headers_mut().insert("x-batch-validation", value);
+    request
+}
+
+#[test]
+fn refuses_by_name() {
+    for (pointer, value, kind) in [
+        ("/template", json!({ "id": "t" }), Unsupported),
+        ("/topic_id", json!("t"), Unsupported),
+        (
+            "/attachments/0/path",
+            json!("https://f.example"),
+            Unsupported,
+        ),
+        ("/attachments/0/content", json!(null), Invalid),
+        ("/replyTo", json!("c@example.com"), Malformed),
+        ("/scheduled_at", json!("in 1 min"), Invalid),
+        ("/from", json!(""), Invalid),
+        ("/subject", json!(null), Invalid),
+        ("/to", json!([]), Invalid),
+        ("/headers/X-Note", json!("a\nBcc: c@example.net"), Invalid),
+    ] {
+        let request = post("/emails", with(&email(), pointer, value));
+        assert_refused(&request, kind, &pointer[1..].replace('/', "."));
+    }
+    let not_bytes = with(&email(), "/attachments/0/content", json!([1, 256]));
+    let request = post("/emails", not_bytes);
+    assert_refused(&request, Malformed, "attachments.0.content.1");
+}
+
+#[test]
+fn empty_values_and_other_forms_of_a_value_change_nothing() {
+    let plain = text(&only_message(&post("/emails", email())));
+    let buffer = json!({ "type": "Buffer", "data": [0, 1, 255] });
+    for (pointer, value) in [
+        ("/template", json!(null)),
+        ("/topic_id", json!("")),
+        ("/scheduled_at", json!("")),
+        ("/html", json!("")),
+        ("/cc", json!("")),
+        ("/bcc", json!([])),
+        ("/reply_to", json!(null)),
+        ("/headers/X-Note", json!(null)),
+        ("/to", json!(["b@example.net"])),
+        ("/attachments/0/path", json!("")),
+        ("/attachments/0/content", json!([0, 1, 255])),
+        ("/attachments/0/content", buffer),
+    ] {
+        let message = only_message(&post("/emails", with(&email(), pointer, value)));
+        assert_eq!(text(&message), plain, "{pointer}");
+    }
+}
+
+#[test]
+fn scheduled_at_sets_the_send_time() {
+    let at_ms = CONTEXT.now_ms + 60_000;
+    let time = jiff::Timestamp::from_millisecond(at_ms as i64).unwrap();
+    let scheduled = with(&email(), "/scheduled_at", json!(time.to_string()));
+    let message = only_message(&post("/emails", scheduled));
+    assert_eq!(message.send_at_ms, Some(at_ms));
+}
+
+#[test]
+fn a_strict_batch_is_refused_as_a_whole() {
+    let invalid = with(&email(), "/to", json!("nobody"));
+    assert_refused(
+        &batch("strict", json!([email(), invalid])),
+        Invalid,
+        "1.to.0",
+    );
+    assert_refused(&batch("strict", json!([])), Invalid, "");
+    assert_refused(&batch("lax", json!([])), Invalid, "x-batch-validation");
+    let too_many = parse(&batch("strict", json!(vec![email(); 101])));
+    assert_eq!(too_many.err().unwrap().kind, Malformed);
+
+    let request = post("/emails/batch", json!([email(), email()]));
+    let mode = parse(&request).unwrap().mode;
+    assert!(matches!(mode, SendMode::AllCheckedFirst));
+    let ids = [1, 2].map(|id| json!({ "id": Ulid(id).to_string() }));
+    let response = respond(&request, &[queued(1), queued(2)]);
+    assert_eq!(json_body(&response), json!({ "data": ids }));
+}
+
+#[test]
+fn a_permissive_batch_lists_only_invalid_messages_as_errors() {
+    let request = batch("permissive", json!([{}, email(), email()]));
+    let parsed = parse(&request).unwrap();
+    assert!(matches!(parsed.mode, SendMode::EachWithResult));
+    let invalid = parsed.messages[0].as_ref().err().unwrap();
+
+    let response = respond(&request, &[Err(invalid.clone()), queued(1), queued(2)]);
+    assert_eq!(response.status(), 200);
+    let body = json_body(&response);
+    assert_eq!(body["data"][1]["id"], Ulid(2).to_string());
+    let errors = json!([{ "index": 0, "message": "0.from: this field is required" }]);
+    assert_eq!(body["errors"], errors);
+
+    let down = ApiError::new(ErrorKind::Unavailable, "no leader");
+    let response = respond(&request, &[Err(invalid.clone()), Err(down), queued(2)]);
+    assert_eq!(response.status(), 503);
+    let body = json_body(&response);
+    let message = body["message"].as_str().unwrap();
+    assert!(message.starts_with("no leader (1 of"), "{message}");
+}
+
+#[test]
+fn responses_have_resends_format() {
+    let response = respond(&recorded("resend-node"), &[queued(7)]);
+    assert_eq!(response.status(), 200);
+    assert_eq!(json_body(&response), json!({ "id": Ulid(7).to_string() }));
+    for (kind, status, name) in [
+        (Invalid, 422, "validation_error"),
+        (ErrorKind::Unauthenticated, 401, "validation_error"),
+        (ErrorKind::SenderRefused, 403, "validation_error"),
+        (ErrorKind::KeyConflict, 409, "invalid_idempotent_request"),
+        (ErrorKind::RateLimited, 429, "rate_limit_exceeded"),
+        (ErrorKind::Unavailable, 503, "application_error"),
+    ] {
+        let error = ApiError::new(kind, "reason").at("to");
+        let response = Dialect::Resend.render_error(&error, REQUEST_ID);
+        assert_eq!(response.status(), status);
+        let expected = json!({ "statusCode": status, "name": name, "message": "to: reason" });
+        assert_eq!(json_body(&response), expected);
+    }
+}

@@ -1,0 +1,193 @@
+//! Tests of SendGrid's API.
+
+use serde_json::json;
+
+use super::*;
+use crate::ErrorKind::{Invalid, Malformed, Unsupported};
+use crate::SendMode;
+use crate::limits::{REQUEST_HEADER_BYTES_MAX, REQUEST_RECIPIENTS_MAX};
+
+const PATH: &str = "/v3/mail/send";
+
+fn mail() -> Value {
+    json!({
+        "personalizations": [{ "to": [{ "email": "b@example.net" }] }],
+        "from": { "email": "a@example.com" },
+        "subject": "s",
+        "content": [{ "type": "text/plain", "value": "t" }],
+    })
+}
+
+fn with_personalizations(base: &Value, count: usize) -> Request<Bytes> {
+    let all = vec![base["personalizations"][0].clone(); count];
+    post(PATH, with(base, "/personalizations", json!(all)))
+}
+
+#[test]
+fn refuses_by_name() {
+    let on = || json!({ "enable": true });
+    for (pointer, value, kind) in [
+        ("/template_id", json!("d-1"), Unsupported),
+        ("/sections", json!({ "a": "b" }), Unsupported),
+        ("/asm", json!({ "group_id": 1 }), Unsupported),
+        ("/batch_id", json!("b"), Unsupported),
+        (
+            "/personalizations/0/substitutions",
+            json!({"a": ""}),
+            Unsupported,
+        ),
+        (
+            "/personalizations/0/dynamic_template_data",
+            on(),
+            Unsupported,
+        ),
+        ("/tracking_settings/open_tracking", on(), Unsupported),
+        ("/mail_settings/footer", on(), Unsupported),
+        ("/mail_settings/bypass_list_management", on(), Unsupported),
+        ("/mail_settings/sandboxMode", on(), Malformed),
+        (
+            "/mail_settings/sandbox_mode/enabled",
+            json!(true),
+            Malformed,
+        ),
+        ("/mail_settings/sandbox_mode/enable", json!("no"), Malformed),
+        ("/personalizations/0/too", json!([]), Malformed),
+        ("/personalizations/0/to/0/email", json!("nobody"), Invalid),
+        ("/personalizations/0/send_at", json!(i64::MAX), Invalid),
+        ("/personalizations", json!([]), Invalid),
+        ("/from/email", json!(null), Invalid),
+        ("/subject", json!(""), Invalid),
+        ("/custom_args/key", json!("a\nb"), Invalid),
+    ] {
+        let request = post(PATH, with(&mail(), pointer, value));
+        assert_refused(&request, kind, &pointer[1..].replace('/', "."));
+    }
+    let twice = json!(vec![mail()["content"][0].clone(); 2]);
+    let request = post(PATH, with(&mail(), "/content", twice));
+    assert_refused(&request, Invalid, "content.1");
+    let mut request = post(PATH, mail());
+    let subuser = "shop".parse().unwrap();
+    request.headers_mut().insert("on-behalf-of", subuser);
+    assert_refused(&request, Unsupported, "On-Behalf-Of");
+}
+
+#[test]
+fn accepts_what_asks_for_nothing() {
+    let plain = text(&only_message(&post(PATH, mail())));
+    for (pointer, value) in [
+        ("/template_id", json!("")),
+        ("/asm", json!({})),
+        ("/send_at", json!(0)),
+        ("/reply_to", json!({ "email": "" })),
+        ("/personalizations/0/substitutions", json!(null)),
+        ("/tracking_settings/ganalytics", json!(null)),
+        (
+            "/mail_settings/footer",
+            json!({"enable": false, "text": "x"}),
+        ),
+        ("/mail_settings/sandbox_mode/enable", json!(false)),
+    ] {
+        let request = post(PATH, with(&mail(), pointer, value));
+        assert!(!parse(&request).unwrap().dry_run, "{pointer}");
+        assert_eq!(text(&only_message(&request)), plain, "{pointer}");
+    }
+}
+
+#[test]
+fn a_personalization_overrides_only_its_own_message() {
+    let now = CONTEXT.now_ms / 1000;
+    let mut mail = mail();
+    mail["headers"] = json!({ "X-One": "shared", "X-Two": 2 });
+    mail["custom_args"] = json!({ "one": "shared", "two": true });
+    mail["send_at"] = json!(now + 60);
+    mail["personalizations"] = json!([
+        {
+            "to": [{ "email": "c@example.net" }],
+            "from": { "email": "own@example.com" },
+            "subject": "own",
+            "headers": { "x-one": "own" },
+            "custom_args": { "one": "own" },
+            "send_at": now + 120,
+        },
+        { "to": [{ "email": "b@example.net" }] },
+    ]);
+    let request = post(PATH, mail);
+    let mode = parse(&request).unwrap().mode;
+    assert!(matches!(mode, SendMode::AllCheckedFirst));
+    let all = messages(&request);
+    for (message, to, from, subject, one, delay) in [
+        (
+            &all[0],
+            "c@example.net",
+            "own@example.com",
+            "own",
+            "own",
+            120,
+        ),
+        (&all[1], "b@example.net", "a@example.com", "s", "shared", 60),
+    ] {
+        assert_eq!(recipients(message), [to]);
+        assert_eq!(message.return_path.to_string(), from);
+        assert_eq!(read_back(message).subject(), Some(subject));
+        let text = text(message).to_lowercase();
+        assert_eq!(text.matches("x-one:").count(), 1);
+        assert!(text.contains(&format!("x-one: {one}\r\n")) && text.contains("x-two: 2\r\n"));
+        assert_eq!(message.labels.metadata()["one"], one);
+        assert_eq!(message.labels.metadata()["two"], "true");
+        assert_eq!(message.send_at_ms, Some((now + delay) * 1000));
+    }
+}
+
+#[test]
+fn personalizations_share_the_memory_of_their_body() {
+    let files = json!([{ "content": "AAAA".repeat(10_000), "filename": "f.bin" }]);
+    let mail = with(&mail(), "/attachments", files);
+    let all = messages(&with_personalizations(&mail, 1000));
+    let largest = |message: &Outgoing| {
+        let piece = message.content.iter().max_by_key(|piece| piece.len());
+        piece.unwrap().as_ptr()
+    };
+    assert_eq!(all.len(), 1000);
+    assert_eq!(largest(&all[0]), largest(&all[999]));
+}
+
+#[test]
+fn the_totals_of_a_request_are_limited() {
+    let too_many = with_personalizations(&mail(), 1001);
+    assert_refused(&too_many, Malformed, "personalizations");
+
+    let list = json!(vec![json!({ "email": "b@example.net" }); 1000]);
+    let crowded = with(&mail(), "/personalizations/0/to", list);
+    let crowded = with_personalizations(&crowded, REQUEST_RECIPIENTS_MAX / 1000 + 1);
+    assert_refused(&crowded, Malformed, "personalizations");
+
+    let inherited = with(&mail(), "/custom_args/key", json!("v".repeat(16_000)));
+    let inherited = with(&inherited, "/headers/X-Note", json!("word ".repeat(400)));
+    let count = REQUEST_HEADER_BYTES_MAX / 18_000 + 1;
+    assert_refused(&with_personalizations(&inherited, count), Invalid, "");
+}
+
+#[test]
+fn sandbox_mode_is_a_dry_run() {
+    let sandbox = with(&mail(), "/mail_settings/sandbox_mode/enable", json!(true));
+    let request = post(PATH, sandbox);
+    assert!(parse(&request).unwrap().dry_run);
+    let response = respond(&request, &[]);
+    assert_eq!(response.status(), 200);
+    assert!(!response.headers().contains_key("x-message-id"));
+}
+
+#[test]
+fn responses_have_sendgrids_format() {
+    let response = respond(&with_personalizations(&mail(), 2), &[queued(7), queued(8)]);
+    assert_eq!(response.status(), 202);
+    assert!(response.body().is_empty());
+    let id = response.headers()["x-message-id"].to_str().unwrap();
+    assert_eq!(id, Ulid(7).to_string());
+
+    let error = ApiError::unsupported("reason").at("asm");
+    let response = Dialect::SendGrid.render_error(&error, REQUEST_ID);
+    assert_eq!(response.status(), 400);
+    let entry = json!({ "message": "reason", "field": "asm", "help": null });
+    assert_eq!(json_body(&response), json!({ "errors": [entry] }));
+}
