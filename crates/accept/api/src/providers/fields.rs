@@ -16,6 +16,10 @@ use crate::json::{self, Map, Text};
 use crate::limits::{REQUEST_HEADER_BYTES_MAX, REQUEST_RECIPIENTS_MAX};
 use crate::{Address, ApiError, Outgoing};
 
+/// Maximum bytes of all messages of a request, which fits 1,000 copies of 1 MB. A request keeps its
+/// memory until its last message is queued, and other tenants may be waiting for that memory.
+const REQUEST_MESSAGE_BYTES_MAX: u64 = 1 << 30;
+
 /// Parses a JSON request.
 pub(super) fn parse_json<'a, T: Deserialize<'a>>(
     headers: &HeaderMap,
@@ -88,12 +92,13 @@ pub(super) fn id_header_value(id: Ulid) -> HeaderValue {
     HeaderValue::try_from(id.to_string()).expect("a ULID consists of letters and digits")
 }
 
-/// Counts what the messages of one request hold besides their bodies. A value that all of them
-/// inherit is copied into each, so the size of the request does not bound it.
+/// Counts what the messages of one request hold. A value that all of them inherit is repeated in
+/// each, so the size of the request does not bound it.
 #[derive(Default)]
 pub(super) struct RequestTotals {
     recipients: usize,
     header_bytes: usize,
+    message_bytes: u64,
 }
 
 impl RequestTotals {
@@ -107,6 +112,13 @@ impl RequestTotals {
                 "the messages of a request can have at most {REQUEST_RECIPIENTS_MAX} recipients \
                  and {REQUEST_HEADER_BYTES_MAX} bytes of headers, tags and metadata in total; \
                  split the request"
+            )));
+        }
+        self.message_bytes += message.size();
+        if self.message_bytes > REQUEST_MESSAGE_BYTES_MAX {
+            return Err(ApiError::invalid(format_args!(
+                "the messages of a request can have at most {REQUEST_MESSAGE_BYTES_MAX} bytes in \
+                 total, counting each copy of the content; split the request"
             )));
         }
         Ok(())

@@ -24,11 +24,12 @@ pub(super) fn set_configuration_set(
 
 /// Decodes a raw message, and applies and removes the `X-SES-*` header fields that SES would.
 ///
-/// `labels` come from the request's parameters, which take precedence over the header fields.
+/// `labels` and `envelope` come from the request's parameters, which take precedence over the
+/// header fields, including Return-Path.
 /// `reply_to` cannot change a raw message, so the message must already have those addresses.
 pub(super) fn raw_message(
     base64: &str,
-    envelope: RawEnvelope,
+    mut envelope: RawEnvelope,
     reply_to: &[Address],
     mut labels: Labels,
 ) -> Result<Outgoing, ApiError> {
@@ -71,6 +72,12 @@ pub(super) fn raw_message(
             name => {
                 if name == b"reply-to" && !reply_to.is_empty() {
                     header_reply_to = Address::parse_list(unfolded().trim(), field)?;
+                }
+                if name == b"return-path" && envelope.return_path.is_none() {
+                    envelope.return_path = match unfolded().trim() {
+                        "" | "<>" => None,
+                        path => Some(Address::parse(path, "Return-Path")?),
+                    };
                 }
                 kept.extend_from_slice(header.whole);
             }

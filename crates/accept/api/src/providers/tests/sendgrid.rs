@@ -165,6 +165,11 @@ fn the_totals_of_a_request_are_limited() {
     let inherited = with(&inherited, "/headers/X-Note", json!("word ".repeat(400)));
     let count = REQUEST_HEADER_BYTES_MAX / 18_000 + 1;
     assert_refused(&with_personalizations(&inherited, count), Invalid, "");
+
+    let files = json!([{ "content": "AAAA".repeat(300_000), "filename": "f.bin" }]);
+    let large = with(&mail(), "/attachments", files);
+    assert_eq!(messages(&with_personalizations(&large, 800)).len(), 800);
+    assert_refused(&with_personalizations(&large, 900), Invalid, "");
 }
 
 #[test]

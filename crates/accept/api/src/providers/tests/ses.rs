@@ -103,6 +103,18 @@ fn parameters_take_precedence_over_the_raw_header() {
 }
 
 #[test]
+fn return_path_of_a_raw_message_is_the_default_envelope_sender() {
+    let sender = |request| only_message(&post(PATH, request)).return_path.to_string();
+    let mut request = raw("Return-Path:\r\n <bounces@example.com>\r\n", "t");
+    assert_eq!(sender(request.clone()), "bounces@example.com");
+    request["FeedbackForwardingEmailAddress"] = json!("feedback@example.com");
+    assert_eq!(sender(request), "feedback@example.com");
+    assert_eq!(sender(raw("Return-Path: <>\r\n", "t")), "a@example.com");
+    let invalid = post(PATH, raw("Return-Path: nobody\r\n", "t"));
+    assert_refused(&invalid, Invalid, "Return-Path");
+}
+
+#[test]
 fn a_raw_message_cannot_ask_for_what_would_be_ignored() {
     for name in ["X-SES-LIST-MANAGEMENT-OPTIONS", "X-SES-TENANT"] {
         let request = post(PATH, raw(&format!("{name}: x\r\n"), "t"));
